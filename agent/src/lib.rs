@@ -17,7 +17,9 @@ mod child;
 mod gate;
 mod hangup;
 mod signals;
+mod task_args;
 mod context;
+mod args;
 mod admin;
 mod probe;
 mod last_traffic;
@@ -26,218 +28,38 @@ mod managed_servers;
 mod last_answers;
 mod supervisor;
 
-use std::ffi::OsString;
 use std::future::pending;
-use std::net::{SocketAddr, TcpListener};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use clap::Args;
 use futures_util::TryFutureExt as _;
-use mandoline_cli_support::access_args::AccessArgs;
 use mandoline_cli_support::server_defaults::{LINGER, default_assigners};
 use mandoline_cli_support::{ports, shutdown_signal};
 use mandoline_config_values::units::HumanDuration;
-use mandoline_control_port::access_config::{AccessConfig, connector};
-use mandoline_core::name::{JobName, TaskName};
-use mandoline_core::task::Address;
+use mandoline_control_port::access_config::connector;
 use mandoline_core::user_error::UserError;
 use mandoline_upstream::descriptors;
 use rustix::process::{Signal, kill_process};
 use tracing::{error, info};
 
 use crate::admin::serve_admin;
+use crate::args::GateSetup;
 use crate::child::port::with_port;
 use crate::child::{Child, ServerEnd, find_process};
-use crate::context::{
-    AgentContext, HealthArgs, MIN_INTERVAL, SocketsOnMove, StartedServer, TaskInfoArgs,
-};
-use crate::gate::Gate;
-use crate::gate::options::{GateArgs, address_of, free_address};
+use crate::context::{AgentContext, StartedServer};
 use crate::hangup::Hangups;
-use crate::kubernetes::KubernetesArgs;
 use crate::last_answers::wait_for_answers;
 use crate::managed_servers::{TasksAtEnd, register_all};
-use crate::server_list::{ServerArgs, ServerSource, ServerUrl, default_name};
+use crate::server_list::ServerSource;
 use crate::signals::signals;
 use crate::supervisor::Supervisor;
+use crate::task_args::MIN_INTERVAL;
 
+pub use crate::args::AgentArgs;
 pub use crate::child::reaper::{REAPER_COMMAND, ReaperArgs};
 pub use crate::probe::ProbeArgs;
-
-/// Registers unchanged HTTP or gRPC servers as tasks, while they pass a health check
-///
-/// One server, started by you or by the agent:
-///   mandoline agent --job kv --for http://127.0.0.1:9000 --health /livez
-///   mandoline agent --job kv --for grpc://127.0.0.1:9000 --name kv-0 -- ./server --port 9000
-///
-/// One server that owns its keys, such as rooms or counters. Its callers use the gate:
-///   mandoline agent --job rooms --gate 127.0.0.1:9001 --key path:0 --hook /_unload -- node server.js
-///
-/// Several servers:
-///   mandoline agent --job kv --tasks kv-0=10.0.0.7:9000,kv-1=10.0.0.8:9000 --health /livez
-///   mandoline agent --job kv --dns kv.internal:9000
-///   mandoline agent --job kv --file tasks.txt         # one task per line: NAME=HOST:PORT zone=a
-///   mandoline agent --job kv --endpoint-slices default/kv  # the pods of a Kubernetes service
-///
-/// A server gets keys once it is healthy. The agent moves them to other tasks when the server
-/// becomes unhealthy, when it leaves the list, and when the agent stops. On SIGTERM the agent waits
-/// until this is done. A server that is missing in a DNS answer stays while it is healthy. With
-/// --endpoint-slices, the pods keep their keys when the agent stops, and the next agent takes them
-/// over.
-///
-/// Send requests through `mandoline proxy` or a clerk: they also report the load of each server.
-/// With `-- COMMAND` the agent starts the server, forwards signals to it, and stops it after the
-/// drain.
-///
-/// Jobs with `consistency: exclusive` need --gate, or the server could serve keys that it has lost.
-/// A server behind a gate listens at --for, or without it at the address in its variables HOST and
-/// PORT. If it reads neither, write {port} in its command:
-///   mandoline agent --job docs --gate 127.0.0.1:9001 --key path:0 -- uvicorn main:app --port {port}
-#[derive(Debug, Args)]
-#[command(verbatim_doc_comment)]
-pub struct AgentArgs {
-    /// The job of the servers
-    #[arg(long, env = "MANDOLINE_JOB")]
-    job: JobName,
-    #[command(flatten)]
-    servers: ServerArgs,
-    #[command(flatten)]
-    kubernetes: KubernetesArgs,
-    /// The task's name, the same after each restart [default: its address, such as 127.0.0.1-9000]
-    #[arg(long, env = "MANDOLINE_NAME")]
-    name: Option<TaskName>,
-    /// The server's address for callers, if it is not the one in --for
-    #[arg(long, env = "MANDOLINE_ADVERTISE", value_name = "HOST:PORT")]
-    advertise: Option<Address>,
-    #[command(flatten)]
-    health: HealthArgs,
-    /// Time between two reads of the file or the DNS name
-    #[arg(long, env = "MANDOLINE_LIST_EVERY", default_value = "2s", value_name = "DURATION")]
-    list_every: HumanDuration,
-    /// Addresses of the assigners [default: 127.0.0.1:7400]
-    #[arg(
-        long,
-        visible_alias = "assigner",
-        env = "MANDOLINE_ASSIGNERS",
-        value_name = "HOST:PORT,..",
-        value_delimiter = ','
-    )]
-    assigners: Option<Vec<Address>>,
-    #[command(flatten)]
-    task: TaskInfoArgs,
-    /// Serve /metrics, /livez and /readyz at this address, without TLS [default: no such port]
-    #[arg(long, env = "MANDOLINE_AGENT_ADMIN", value_name = "IP:PORT")]
-    admin: Option<SocketAddr>,
-    /// Send SIGTERM to this process after the drain
-    #[arg(long, value_name = "PID", conflicts_with = "command")]
-    then_stop: Option<u32>,
-    /// After the drain, wait this long at most until a model server has ended its answers, by its
-    /// /metrics
-    ///
-    /// The agent reads that page without TLS. If it cannot use the page, it warns and goes on. The
-    /// server of COMMAND may use the rest of this time after its SIGTERM.
-    #[arg(long, env = "MANDOLINE_FINISH_ANSWERS", value_name = "DURATION")]
-    finish_answers: Option<HumanDuration>,
-    /// How long COMMAND may take to stop before the agent kills it
-    #[arg(long, env = "MANDOLINE_STOP_WITHIN", default_value = "10s", value_name = "DURATION")]
-    stop_within: HumanDuration,
-    /// Start the server of --for with this command, and exit with its exit code
-    ///
-    /// `{port}` in a word without spaces or quotes stands for the server's port.
-    ///
-    /// The server gets SIGTERM half a second after the drain. Its other processes get it
-    /// if it dies of that, or after half of --stop-within. After that time all get SIGKILL.
-    /// The exit code is 0 if that SIGTERM ended the server, and 128 plus the signal's number if
-    /// another signal did. It is 1 instead of 0 if the stop has lost a key or cut an answer. If the
-    /// server ends by itself, its slices move away at once. An end with an error counts as a crash,
-    /// for the job's `grace` and for the quarantine. The agent passes on SIGHUP, SIGQUIT, SIGUSR1
-    /// and SIGUSR2, but it drains if its terminal closes.
-    ///
-    /// If an agent with --gate gets SIGKILL, all processes of its server end. Without --gate they
-    /// run on.
-    #[arg(last = true, value_name = "COMMAND")]
-    command: Vec<OsString>,
-    #[command(flatten)]
-    access: AccessArgs,
-    #[command(flatten)]
-    gate: GateArgs,
-}
-
-impl AgentArgs {
-    /// Checks that options for one server come with `--for`, and `--port` with `--endpoint-slices`.
-    /// `requires` of clap does not do this: clap ignores it if the required option conflicts with a
-    /// given one.
-    fn check_combination(&self) -> Result<(), UserError> {
-        if self.kubernetes.port.is_some() && self.servers.endpoint_slices.is_none() {
-            return Err(UserError::new("--port goes with --endpoint-slices")
-                .try_this("write the port behind the host, such as --dns kv.internal:9000"));
-        }
-        self.gate.check()?;
-        if self.gate.gate.is_some() {
-            return self.check_gate();
-        }
-        let of_one = [
-            ("--name", self.name.is_some()),
-            ("--advertise", self.advertise.is_some()),
-            ("--then-stop", self.then_stop.is_some()),
-            ("--finish-answers", self.finish_answers.is_some()),
-            ("a command", !self.command.is_empty()),
-        ];
-        match of_one.iter().find(|(_, given)| *given && self.servers.server.is_none()) {
-            Some((what, _)) => Err(UserError::new(format!("{what} goes with one server"))
-                .because("--tasks, --dns, --file and --endpoint-slices can have several servers")
-                .try_this("--for http://127.0.0.1:9000")),
-            None => Ok(()),
-        }
-    }
-
-    fn check_gate(&self) -> Result<(), UserError> {
-        if self.task.on_move == SocketsOnMove::Keep {
-            return Err(UserError::new("--on-move keep does not go with --gate")
-                .because("a gate closes the sockets of each key that leaves"));
-        }
-        if self.servers.server.as_ref().is_some_and(|server| server.tls) {
-            return Err(UserError::new("the gate speaks to its server without TLS")
-                .try_this("--for http://127.0.0.1:9000"));
-        }
-        match self.gate.gate.filter(|gate| gate.ip().is_unspecified() && self.advertise.is_none()) {
-            Some(gate) => Err(UserError::new(format!("callers cannot connect to {gate}"))
-                .try_this(format!("name this machine: --advertise HOST:{}", gate.port()))),
-            None => Ok(()),
-        }
-    }
-
-    /// Opens the gate's port, if there is a gate. It becomes the task's address and its default
-    /// name.
-    fn open_gate(&mut self, access: &AccessConfig) -> Result<Option<GateSetup>, UserError> {
-        let Some(address) = self.gate.gate else { return Ok(None) };
-        let listener = ports::bind(address, "callers", "--gate")?;
-        let bound = address_of(listener.local_addr().unwrap_or(address));
-        let advertised = self.advertise.get_or_insert(bound);
-        if self.name.is_none() {
-            self.name = Some(default_name(advertised)?);
-        }
-        let chosen = self.servers.server.is_none().then(free_address).transpose()?;
-        if let Some(address) = chosen.clone() {
-            self.servers.server = Some(ServerUrl { address, grpc: false, tls: false });
-        }
-        let server = self.servers.server.as_ref().expect("it was given or chosen");
-        let health = self.health.schedule(server.grpc);
-        let gate = Gate::new(&self.gate, server, health, self.health.host_header.clone(), access)?;
-        Ok(Some(GateSetup { gate, listener, chosen }))
-    }
-}
-
-/// A gate before its server starts.
-struct GateSetup {
-    gate: Gate,
-    listener: TcpListener,
-    /// The server's address, if the agent chose it.
-    chosen: Option<Address>,
-}
 
 /// Runs until a signal stops the process, or until the command has ended.
 pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
@@ -352,122 +174,4 @@ fn exit_code(setup: &AgentContext, of_server: ExitCode) -> ExitCode {
         error!(losses, "Agent ends with keys that were not stored, or answers that were cut");
     }
     if losses > 0 && of_server == ExitCode::SUCCESS { ExitCode::from(1) } else { of_server }
-}
-
-#[cfg(test)]
-mod tests {
-    use clap::Parser;
-    use mandoline_distributor::connect::Connector;
-
-    use super::*;
-
-    #[derive(Debug, Parser)]
-    struct Line {
-        #[command(flatten)]
-        agent: AgentArgs,
-    }
-
-    fn parse(line: &str) -> Result<AgentArgs, String> {
-        let words = format!("agent {line}");
-        let parsed = Line::try_parse_from(words.split_whitespace());
-        parsed.map(|line| line.agent).map_err(|error| error.to_string())
-    }
-
-    /// Returns the settings of an agent without assigners.
-    pub(crate) fn context(line: &str) -> AgentContext {
-        let args = parse(line).unwrap();
-        AgentContext {
-            job: args.job,
-            assigners: Vec::new(),
-            connector: Connector::default(),
-            advertise: None,
-            info: args.task,
-            health: args.health.schedule(false),
-            healthy_within: None,
-            gate: None,
-            started: OnceLock::new(),
-            is_silent: AtomicBool::default(),
-            server_end: ServerEnd::default(),
-            cut_requests: AtomicU64::default(),
-            listed: AtomicUsize::default(),
-            serving: Mutex::default(),
-        }
-    }
-
-    #[test]
-    fn one_kind_of_list_is_given() {
-        let agent = parse("--job kv --for http://a:1 --name x -- ./server --port 1").unwrap();
-        assert_eq!(agent.command, ["./server", "--port", "1"]);
-        let agent = parse("--job kv --tasks a=b:1,c=d:2 --assigner x:1 --assigner y:2").unwrap();
-        assert_eq!(agent.servers.tasks.unwrap().len(), 2);
-        assert_eq!(agent.assigners.unwrap().len(), 2);
-        for (line, says) in [
-            ("--job kv", "--for <URL>"),
-            ("--for http://a:1", "--job <JOB>"),
-            ("--job kv --for http://a:1 --dns b:1", "cannot be used with"),
-            ("--job kv --for http://a:1 --then-stop 1 -- ./server", "cannot be used with"),
-            ("--job kv --tasks a", "expected NAME=HOST:PORT"),
-            ("--job kv --for http://a:1 --unhealthy-after 0", "0 is not in"),
-        ] {
-            let error = parse(line).unwrap_err();
-            assert!(error.contains(says), "{line}: {error}");
-        }
-        for (line, what) in [
-            ("--job kv --dns b:1 --name x", "--name"),
-            ("--job kv --tasks a=b:1 --advertise b:2", "--advertise"),
-            ("--job kv --file f --then-stop 1", "--then-stop"),
-            ("--job kv --file f --finish-answers 1m", "--finish-answers"),
-            ("--job kv --dns b:1 -- ./server", "a command"),
-        ] {
-            let error = parse(line).unwrap().check_combination().unwrap_err().to_string();
-            assert!(error.contains(&format!("{what} goes with one server")), "{error}");
-        }
-    }
-
-    #[test]
-    fn a_gate_that_could_not_work_is_refused() {
-        for (line, says) in [
-            ("--gate 127.0.0.1:1 -- x", "--key <KEY>"),
-            ("--gate 127.0.0.1:1 --key path:0", "<COMMAND>"),
-            ("--gate 127.0.0.1:1 --key path:0 --dns b:1 -- x", "cannot be used with"),
-            ("--gate 127.0.0.1:1 --key path:0 --hook / -- x", "give a plain path"),
-            ("--gate 127.0.0.1:1 --key path:0 --hook /a/../b -- x", "give a plain path"),
-            ("--gate 127.0.0.1:1 --key json(/id) -- x", "it reads no bodies"),
-            ("--gate 127.0.0.1:1 --key first(cookie:s,client) -- x", "a proxy's client"),
-            ("--gate 127.0.0.1:1 --key path:0/path:1 --hook /h -- x", "the grouped key"),
-            ("--gate 127.0.0.1:1 --key path:0 --finish-within 0s -- x", "give 1s to 24h"),
-            ("--gate 127.0.0.1:1 --key path:0 --on-move keep -- x", "does not go with --gate"),
-            ("--gate 127.0.0.1:1 --key path:0 --for https://a:1 -- x", "without TLS"),
-            ("--gate 127.0.0.1:0 --key path:0 --for 192.0.2.1:1 -- x", "is not on loopback"),
-            ("--gate 0.0.0.0:9001 --key path:0 -- x", "--advertise HOST:9001"),
-            ("--gate 127.0.0.1:0 --key path:0 --hook http://192.0.2.1:1/h -- x", "not on loopback"),
-            ("--gate 127.0.0.1:0 --key path:0 --gate-tls mutual -- x", "--tls-cert"),
-            ("--gate 127.0.0.1:1 --key path:0 --subscriptions Watch -- x", "SERVICE/METHOD"),
-            ("--gate 127.0.0.1:1 --key path:0 --host-header a/b -- x", "--host-header"),
-            ("--for a:1 --gate-tls required", "go with --gate"),
-            ("--for a:1 --hook /h", "--key and --hook go with --gate"),
-        ] {
-            let open = |mut args: AgentArgs| {
-                args.check_combination().and_then(|()| args.open_gate(&AccessConfig::default()))
-            };
-            let opened = parse(&format!("--job kv {line}"));
-            let opened = opened.and_then(|args| open(args).map_err(|error| error.to_string()));
-            let error = opened.err().unwrap();
-            assert!(error.contains(says), "{line}: {error}");
-        }
-    }
-
-    #[test]
-    fn a_task_without_a_name_has_that_of_its_address() {
-        let open = |line: &str| {
-            let args = parse(line).unwrap();
-            ServerSource::open(args.servers, args.kubernetes, None, &args.health.schedule(false))
-        };
-        let list = open("--job kv --for http://127.0.0.1:9000").unwrap();
-        assert_eq!(list.1[0].name.as_str(), "127.0.0.1-9000");
-        let long = format!("--job kv --for http://{}:1", "x".repeat(70));
-        assert!(open(&long).err().unwrap().to_string().contains("try: --name kv-0"));
-        let twice = open("--job kv --tasks a=b:1,a=b:2").err().unwrap().to_string();
-        assert!(twice.contains("--tasks: a=b:2 has the name of a=b:1"), "{twice}");
-    }
 }

@@ -235,8 +235,8 @@ const RETRY_EVERY: Duration = Duration::from_secs(1);
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::args::tests::context;
     use crate::context::{LastCheck, ServingTask};
-    use crate::tests::context;
 
     #[tokio::test]
     async fn a_server_that_dns_leaves_out_stays_while_it_is_healthy() {

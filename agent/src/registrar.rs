@@ -4,23 +4,21 @@
 //! of an unhealthy server (`mandoline_core::health`). The task leaves only when it has none left,
 //! so a server never has to forget a key that no other task has had.
 
+mod drain;
+
 use std::collections::BTreeSet;
-use std::convert::Infallible;
-use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use mandoline::Generation;
-use mandoline::slicelet::{Health, Shutdown, Slicelet, State};
+use mandoline::slicelet::{Health, Slicelet, State};
 use mandoline_cli_support::server_defaults::GRACE;
 use mandoline_config_values::units::HumanDuration;
-use mandoline_core::name::{JobName, TaskName};
+use mandoline_core::name::JobName;
 use mandoline_core::user_error::UserError;
 use mandoline_distributor::log_throttle::LogThrottle;
-use mandoline_upstream::health_check::HealthCheckSchedule;
-use mandoline_upstream::health_check::{CheckFailure, HealthTracker};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use mandoline_upstream::health_check::{CheckFailure, HealthCheckSchedule, HealthTracker};
+use tokio::time::{Instant, MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -28,7 +26,7 @@ use crate::child::port::{PortWatch, WrongPort};
 use crate::context::{AgentContext, LastCheck, ServingTask, StartedServer};
 use crate::gate::Gate;
 use crate::gate::hook::HOST_ADVICE;
-use crate::last_traffic::{LEADER_WAIT, wait_for_traffic};
+use crate::registrar::drain::{DrainCause, drain_task};
 use crate::server_entry::ServerEntry;
 
 /// The silence after which `/livez` fails. A restart loses the server's memory, so it comes last.
@@ -75,14 +73,6 @@ pub(crate) async fn keep_registered(
         false => keeper.drain(DrainCause::Stopped).await,
     }
     Ok(())
-}
-
-/// Why a task leaves.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum DrainCause {
-    /// The agent stops, or the server has left the list.
-    Stopped,
-    Unhealthy,
 }
 
 struct Registrar {
@@ -294,101 +284,8 @@ impl Registrar {
 
     async fn drain(&mut self, cause: DrainCause) {
         let Some(slicelet) = self.slicelet.take() else { return };
-        let setup = &self.setup;
-        let task = &self.entry.name;
-        setup.serving().remove(task);
-        info!(%task, ?cause, "Task is leaving; moving its slices to other tasks");
-        if cause == DrainCause::Unhealthy {
-            slicelet.hurry_drain();
-        }
-        let deadline = Instant::now() + setup.info.grace.0;
-        let cut_at = Instant::now() + slicelet.work_grace();
-        let last = async {
-            let has_leader = match slicelet.state() {
-                State::Alone { since, .. } => {
-                    since.elapsed() < LEADER_WAIT && slicelet.generation() > Generation::ZERO
-                }
-                State::Attached { .. } => true,
-                State::Stopped => false,
-            };
-            match (&setup.gate, cause) {
-                (Some(gate), DrainCause::Stopped) => gate.release_rest(cut_at).await,
-                (Some(gate), DrainCause::Unhealthy) if slicelet.owned() > 0 => {
-                    gate.release_rest(Instant::now()).await;
-                }
-                (None, DrainCause::Stopped) if has_leader => {
-                    let client = setup.client();
-                    let ended = wait_for_traffic(&client, &setup.job, task, &slicelet, deadline);
-                    if let Some(requests @ 1..) =
-                        setup.server_end.ended.run_until_cancelled(ended).await
-                    {
-                        warn!(%task, requests, "Requests are still under way; raise --grace to wait longer");
-                        setup.cut_requests.fetch_add(requests, Ordering::Relaxed);
-                        slicelet.report_cut_answers(requests, &[]);
-                    }
-                }
-                _ => {}
-            }
-        };
-        let mut shutdown = Box::pin(async {
-            tokio::select! {
-                shutdown = slicelet.shutdown_with(last) => shutdown,
-                never = watch_drain(&slicelet, task) => match never {},
-            }
-        });
-        let shutdown = match setup.server_end.ended.run_until_cancelled(&mut shutdown).await {
-            Some(shutdown) => shutdown,
-            None => {
-                slicelet.hurry_drain();
-                shutdown.await
-            }
-        };
-        if let Some(gate) = &setup.gate {
-            gate.unregister();
-        }
-        match shutdown {
-            Shutdown::Drained => info!(%task, "Task is drained"),
-            Shutdown::GraceOver { slices } if has_local_disks(setup).await => {
-                info!(%task, slices, "Task has stopped; its slices wait for its return");
-            }
-            Shutdown::GraceOver { slices } => warn!(
-                %task,
-                slices,
-                "Task left slices behind: there is no other task, or none took them within --grace"
-            ),
-        }
+        drain_task(&self.setup, &self.entry.name, &slicelet, cause).await;
         self.last_session = None;
-    }
-}
-
-/// The wait for a job's spec at the end of a drain. It only decides the words of the log.
-const SPEC_WITHIN: Duration = Duration::from_millis(200);
-
-async fn has_local_disks(agent: &AgentContext) -> bool {
-    let status = timeout(SPEC_WITHIN, agent.client().job_status(&agent.job)).await;
-    status.ok().and_then(|status| status.ok()??.spec?.local_disks).is_some()
-}
-
-/// The time between two lines about a drain's progress.
-const LOG_PROGRESS_EVERY: Duration = Duration::from_secs(5);
-
-/// Logs what a drain waits for, and ends its wait if there is no leader.
-async fn watch_drain(slicelet: &Slicelet, task: &TaskName) -> Infallible {
-    let mut next_line = Instant::now() + LOG_PROGRESS_EVERY;
-    loop {
-        sleep(LEADER_WAIT / 16).await;
-        if matches!(slicelet.state(), State::Alone { since, .. } if since.elapsed() >= LEADER_WAIT)
-        {
-            warn!(%task, "No leader answers, so the task leaves without a drain");
-            slicelet.abandon_drain();
-            return pending().await;
-        }
-        if next_line <= Instant::now()
-            && let Some(waits_for) = slicelet.waits_for()
-        {
-            next_line = Instant::now() + LOG_PROGRESS_EVERY;
-            info!(%task, slices = slicelet.owned(), waits_for, "Drain waits for the server");
-        }
     }
 }
 
@@ -429,13 +326,14 @@ pub(crate) fn exclusive_job_error(job: &JobName) -> UserError {
 #[cfg(test)]
 mod tests {
     use mandoline::slicelet::SessionProblem;
+    use tokio::time::sleep;
 
     use super::*;
     use crate::child::tree::ProcessTree;
 
     #[tokio::test(start_paused = true)]
     async fn only_a_server_that_has_answered_and_then_is_silent_for_a_minute_is_not_alive() {
-        let setup = Arc::new(crate::tests::context("--job kv --for a:1"));
+        let setup = Arc::new(crate::args::tests::context("--job kv --for a:1"));
         let own = rustix::process::getpid();
         let tree = ProcessTree { reaper: own, main: own };
         setup.started.get_or_init(|| StartedServer { tree, has_chosen_port: false });

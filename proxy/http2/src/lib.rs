@@ -11,5 +11,5 @@ pub mod flow;
 pub mod event;
 mod stream;
 pub mod connection;
-mod heads;
+mod header_blocks;
 mod sending;

@@ -9,6 +9,7 @@
 
 pub mod budget;
 pub mod error;
+mod byte_set;
 pub mod pattern;
 mod strings;
 pub mod sandbox;

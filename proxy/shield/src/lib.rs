@@ -7,6 +7,7 @@ pub mod patterns;
 pub mod client_hash;
 pub mod rate;
 mod hashed_map;
+mod slot_leases;
 pub mod slot_table;
 pub mod loans;
 pub mod rate_table;

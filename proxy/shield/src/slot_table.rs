@@ -11,91 +11,9 @@
 use std::collections::hash_map::Entry;
 
 use crate::hashed_map::SharedMap;
+use crate::slot_leases::{CLIENTS_MAX, LEASE};
 
-/// The leases of clients that this proxy owns, by a hash of the limit and the client.
-#[derive(Debug, Default)]
-pub struct SlotLeases(SharedMap<Vec<Lease>>);
-
-/// The most clients in a part. For those beyond it, each proxy counts for itself. It does not
-/// remember those whose owner has to hear that they need no slot.
-const CLIENTS_MAX: usize = 16_384;
-
-/// A lease ends after 15 seconds, unless the proxy renews it. So the slots of a proxy that was
-/// killed come back.
-pub(crate) const LEASE: u64 = 15_000_000_000;
-
-/// After a change of owners, leases end after 7 seconds.
-const SOON: u64 = 7_000_000_000;
-
-/// The slots that one proxy has for a client.
-#[derive(Clone, Copy, Debug)]
-struct Lease {
-    proxy: u64,
-    slots: u32,
-    /// The number of the latest question.
-    number: u64,
-    until: u64,
-}
-
-/// What a proxy says and asks about a client.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct SlotQuestion {
-    /// Higher than in each earlier question of the proxy about the client. The owner ignores what
-    /// comes late.
-    pub number: u64,
-    /// The requests in flight.
-    pub used: u32,
-    /// The slots that the proxy wants in all. What it had beyond them is free again.
-    pub wanted: u32,
-}
-
-impl SlotLeases {
-    /// Returns the slots that a proxy has from now on, in answer to its question. `most` is the
-    /// limit of the client.
-    pub fn lend(
-        &self,
-        client: u64,
-        most: u32,
-        (proxy, question): (u64, SlotQuestion),
-        now: u64,
-    ) -> u32 {
-        let mut part = self.0.part(client);
-        if part.len() >= CLIENTS_MAX && !part.contains_key(&client) {
-            return question.wanted;
-        }
-        let leases = part.entry(client).or_default();
-        leases.retain(|lease| lease.until > now);
-        let known = leases.iter().position(|lease| lease.proxy == proxy);
-        let known = known.map(|place| leases.swap_remove(place));
-        if let Some(lease) = known.filter(|lease| lease.number > question.number) {
-            leases.push(lease);
-            return lease.slots;
-        }
-        let others = leases.iter().fold(0_u32, |sum, lease| sum.saturating_add(lease.slots));
-        // Nobody can take a slot from a request in flight.
-        let slots = question.wanted.min(most.saturating_sub(others)).max(question.used);
-        if slots > 0 {
-            leases.push(Lease { proxy, slots, number: question.number, until: now + LEASE });
-        } else if leases.is_empty() {
-            part.remove(&client);
-        }
-        slots
-    }
-
-    /// Forgets leases that have ended. `is_changed` is true if clients have new owners. Then all
-    /// proxies renew their leases soon, and others may be from a time when this proxy owned the
-    /// client before.
-    pub fn forget_ended(&self, now: u64, is_changed: bool) {
-        for mut part in self.0.parts() {
-            part.retain(|_, leases| {
-                if is_changed {
-                    leases.iter_mut().for_each(|lease| lease.until = lease.until.min(now + SOON));
-                }
-                leases.iter().any(|lease| lease.until > now)
-            });
-        }
-    }
-}
+pub use crate::slot_leases::{SlotLeases, SlotQuestion};
 
 /// What a proxy knows of its clients, by a hash of the limit and the client. Clients without a
 /// request or a slot take no memory.
