@@ -19,12 +19,12 @@ fn owner(slices: u64) -> Slicelet {
     let other = SessionId(2);
     let generation = Generation { incarnation: 1, number: 7 };
     let job: JobName = "kv".parse().expect("a name");
-    let mut made = Assignment::exclusive(job, generation);
+    let mut assignment = Assignment::exclusive(job, generation);
     for session in [mine, other] {
         let name = format!("t{session}").parse().expect("a name");
         let address = format!("h:{}", session.0).parse().expect("an address");
         let task = Task::new(session, TaskInfo::new(name, session.0, address));
-        made.tasks.insert(session, Arc::new(task));
+        assignment.tasks.insert(session, Arc::new(task));
     }
     let run = |nth: u64| {
         let session = if nth.is_multiple_of(2) { mine } else { other };
@@ -33,8 +33,9 @@ fn owner(slices: u64) -> Slicelet {
         let first = SliceKey(nth * (u64::MAX / slices));
         (first, SliceAssignment { replicas, token: generation, ..SliceAssignment::default() })
     };
-    made.slices = SliceMap::from_runs((0..slices).map(run).collect()).expect("they are in order");
-    Slicelet::frozen(mine, Arc::new(made))
+    assignment.slices =
+        SliceMap::from_runs((0..slices).map(run).collect()).expect("they are in order");
+    Slicelet::frozen(mine, Arc::new(assignment))
 }
 
 fn checks(c: &mut Criterion) {

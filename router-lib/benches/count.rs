@@ -42,8 +42,8 @@ fn slicelet() -> Slicelet {
     let session = SessionId(1);
     let address: Address = "10.0.0.1:80".parse().expect("an address");
     let info = TaskInfo::new("t1".parse().expect("a name"), 1, address);
-    let mut made = Assignment::new("bench".parse().expect("a name"), generation);
-    made.tasks.insert(session, Arc::new(Task::new(session, info)));
+    let mut assignment = Assignment::new("bench".parse().expect("a name"), generation);
+    assignment.tasks.insert(session, Arc::new(Task::new(session, info)));
     let replicas = Replicas::One(Replica { session, since: generation });
     let run = |nth: usize| {
         let first = (u128::from(u64::MAX) * nth as u128 / SLICES as u128) as u64;
@@ -52,8 +52,8 @@ fn slicelet() -> Slicelet {
             SliceAssignment { replicas: replicas.clone(), ..SliceAssignment::default() },
         )
     };
-    made.slices = SliceMap::from_runs((0..SLICES).map(run).collect()).expect("sorted");
-    Slicelet::frozen(session, Arc::new(made))
+    assignment.slices = SliceMap::from_runs((0..SLICES).map(run).collect()).expect("sorted");
+    Slicelet::frozen(session, Arc::new(assignment))
 }
 
 fn zipf() -> Vec<SliceKey> {

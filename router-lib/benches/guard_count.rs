@@ -1,8 +1,9 @@
 //! Measures the parts of a guard, in nanoseconds: `cargo bench -p mandoline --bench guard_count`.
 //!
-//! Enters and leaves a gate with one thread, with two threads at the same gate, and with two
-//! threads at two gates. Also measures a refused entry, and both checks of "do I still own this":
-//! the flag and the clock of leases. For comparison, it measures the clock that stops in suspend.
+//! Enters and leaves a counter with one thread, with two threads at the same counter, and with two
+//! threads at two counters. Also measures a refused entry, and both checks of "do I still own
+//! this": the flag and the clock of leases. For comparison, it measures the clock that stops in
+//! suspend.
 
 use std::hint::black_box;
 use std::sync::Arc;
@@ -22,40 +23,40 @@ mod sync {
     pub(crate) use std::sync::atomic::{AtomicU64, Ordering};
 }
 
-use guard_count::Gate;
+use guard_count::GuardCount;
 
-fn visit(gate: &Gate) {
-    gate.enter().expect("it is open");
-    black_box(gate.leave());
+fn visit(counter: &GuardCount) {
+    counter.enter().expect("it is open");
+    black_box(counter.leave());
 }
 
 /// Runs `visit` this often on two threads, and returns the time of the slower one.
-fn by_two(times: u64, gates: [&Gate; 2]) -> Duration {
-    let run = |gate: &Gate| {
+fn by_two(times: u64, counters: [&GuardCount; 2]) -> Duration {
+    let run = |counter: &GuardCount| {
         let began = boot_clock::now();
-        (0..times).for_each(|_| visit(gate));
+        (0..times).for_each(|_| visit(counter));
         boot_clock::now().since(began)
     };
     std::thread::scope(|scope| {
-        let threads = gates.map(|gate| scope.spawn(move || run(gate)));
+        let threads = counters.map(|counter| scope.spawn(move || run(counter)));
         let [one, other] = threads.map(|thread| thread.join().expect("no panic"));
         one.max(other)
     })
 }
 
-fn gates(c: &mut Criterion) {
-    let mut group = c.benchmark_group("gate");
-    let one = Arc::new(Gate::open());
-    let other = Arc::new(Gate::open());
+fn counters(c: &mut Criterion) {
+    let mut group = c.benchmark_group("guard_count");
+    let one = Arc::new(GuardCount::open());
+    let other = Arc::new(GuardCount::open());
     group.bench_function("in and out", |b| b.iter(|| visit(black_box(&one))));
-    group.bench_function("in and out, two threads at one gate", |b| {
+    group.bench_function("in and out, two threads at one counter", |b| {
         b.iter_custom(|times| by_two(times, [&one, &one]));
     });
-    group.bench_function("in and out, two threads at two gates", |b| {
+    group.bench_function("in and out, two threads at two counters", |b| {
         b.iter_custom(|times| by_two(times, [&one, &other]));
     });
     group.bench_function("not revoked", |b| b.iter(|| black_box(&one).is_revoked()));
-    let closed = Gate::open();
+    let closed = GuardCount::open();
     assert!(closed.close());
     group.bench_function("refused", |b| b.iter(|| black_box(&closed).enter().is_err()));
     group.finish();
@@ -65,5 +66,5 @@ fn gates(c: &mut Criterion) {
     group.finish();
 }
 
-criterion_group!(benches, gates);
+criterion_group!(benches, counters);
 criterion_main!(benches);

@@ -35,10 +35,10 @@ impl State for Bytes {
     }
 
     fn import(&self, _: &HandOff, pass: Pass, bytes: &mut Source) -> io::Result<()> {
-        let most = if pass == Pass::Bulk { self.bulk.len() } else { self.last.len() };
-        let mut into = Vec::with_capacity(most);
+        let length = if pass == Pass::Bulk { self.bulk.len() } else { self.last.len() };
+        let mut into = Vec::with_capacity(length);
         bytes.read_to_end(&mut into)?;
-        assert_eq!(into.len(), most);
+        assert_eq!(into.len(), length);
         Ok(())
     }
 
@@ -51,13 +51,13 @@ fn serve(state: Arc<dyn State>, outgoing: watch::Receiver<PendingExports>) -> (A
     let exports = Exports::new("bench".parse().expect("a name"), Some(state), outgoing);
     let service = exports.service();
     let clearing = exports.clone();
-    let (told, address) = mpsc::channel();
+    let (sender, address) = mpsc::channel();
     std::thread::spawn(move || {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
         runtime.expect("a runtime").block_on(async move {
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("a port");
             let address = listener.local_addr().expect("an address").to_string();
-            told.send(address.parse().expect("an address")).expect("someone waits");
+            sender.send(address.parse().expect("an address")).expect("someone waits");
             let server = tonic::transport::Server::builder().add_service(service);
             let incoming = TcpIncoming::from(listener).with_nodelay(Some(true));
             let (served, ()) = tokio::join!(server.serve_with_incoming(incoming), clearing.clear());
@@ -97,7 +97,7 @@ fn cpu_time() -> Duration {
 
 async fn rounds(bulk: usize, last: usize, rounds: u64) {
     let state: Arc<dyn State> = Arc::new(Bytes { bulk: vec![7; bulk], last: vec![8; last] });
-    let (told, outgoing) =
+    let (sender, outgoing) =
         watch::channel(PendingExports { me: Some(OLD), ..PendingExports::default() });
     let (address, exports) = serve(Arc::clone(&state), outgoing);
     let puller = Puller::new("bench".parse().expect("a name"), state, Connector::default());
@@ -108,7 +108,7 @@ async fn rounds(bulk: usize, last: usize, rounds: u64) {
     for number in 1..=rounds {
         let id = HandOffId { began: Generation { incarnation: 1, number }, first: SliceKey::MIN };
         let due = |due| {
-            told.send_modify(|outgoing| {
+            sender.send_modify(|outgoing| {
                 outgoing.hand_offs =
                     BTreeMap::from([(id, PendingExport { slice, to, key: None, due })]);
             });

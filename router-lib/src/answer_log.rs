@@ -1,4 +1,5 @@
-//! Samples answers on the request path, for the next load report.
+//! Samples responses on the request path, for the next load report. An `Answer` is one response's
+//! key, task, latency and kind.
 //!
 //! Each lane of threads has its own sample, so a lock is hardly ever contended.
 
@@ -10,16 +11,16 @@ use crate::counters::{lane, lanes};
 use crate::sync::lock;
 
 /// The answers since the last report.
-pub(crate) struct AnswerLog<const MOST: usize> {
+pub(crate) struct AnswerLog<const CAPACITY: usize> {
     // Invariant: the number of lanes is a power of two.
-    lanes: Box<[AnswerLane<MOST>]>,
+    lanes: Box<[AnswerLane<CAPACITY>]>,
 }
 
 #[derive(Default)]
 #[repr(align(64))]
-struct AnswerLane<const MOST: usize>(Mutex<AnswerSample<MOST>>);
+struct AnswerLane<const CAPACITY: usize>(Mutex<AnswerSample<CAPACITY>>);
 
-impl<const MOST: usize> AnswerLog<MOST> {
+impl<const CAPACITY: usize> AnswerLog<CAPACITY> {
     pub(crate) fn new() -> Self {
         Self { lanes: (0..lanes()).map(|_| AnswerLane::default()).collect() }
     }
@@ -32,7 +33,7 @@ impl<const MOST: usize> AnswerLog<MOST> {
     }
 
     /// Returns a sample of all lanes, and empties them.
-    pub(crate) fn take(&self) -> AnswerSample<MOST> {
+    pub(crate) fn take(&self) -> AnswerSample<CAPACITY> {
         let mut all = AnswerSample::EMPTY;
         for lane in &self.lanes {
             let sample = std::mem::take(&mut *lock(&lane.0));

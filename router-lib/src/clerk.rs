@@ -96,7 +96,7 @@ struct ClerkInner {
     offered: Option<Arc<OfferCounters>>,
     sockets: SocketTable,
     /// The counts of each task, which outlive the snapshots.
-    _gauges: Arc<TaskHealthTable>,
+    _task_health: Arc<TaskHealthTable>,
     stop: CancellationToken,
     /// The task that updates the rest; none for a frozen clerk. It ends by itself soon after
     /// `stop`.
@@ -155,13 +155,13 @@ impl Clerk {
     /// Finds the task for a slice key, such as a grouped one.
     #[inline]
     pub fn route_at(&self, key: SliceKey) -> Result<Target<SnapshotGuard>, NoTask> {
-        let held = SnapshotGuard(self.inner.snapshot.load());
-        let Some(cap) = held.spill else {
-            let found = held.find(key, next_turn)?;
-            return Ok(Target::new(held, key, found));
+        let snapshot = SnapshotGuard(self.inner.snapshot.load());
+        let Some(cap) = snapshot.spill else {
+            let found = snapshot.find(key, next_turn)?;
+            return Ok(Target::new(snapshot, key, found));
         };
-        let routed = self.spill(cap, &held, key)?;
-        Ok(Target::new(held, key, routed.found).with_spill(routed.sent, routed.is_spilled))
+        let routed = self.spill(cap, &snapshot, key)?;
+        Ok(Target::new(snapshot, key, routed.found).with_spill(routed.sent, routed.is_spilled))
     }
 
     /// Finds the task that serves a key while its owner `unreached` cannot be reached. All callers
@@ -177,36 +177,36 @@ impl Clerk {
 
     /// Finds an owner of a key, whatever its load.
     pub(crate) fn route_to_holder(&self, key: SliceKey) -> Result<Target<SnapshotGuard>, NoTask> {
-        let held = SnapshotGuard(self.inner.snapshot.load());
-        let found = held.find(key, next_turn)?;
-        Ok(Target::new(held, key, found))
+        let snapshot = SnapshotGuard(self.inner.snapshot.load());
+        let found = snapshot.find(key, next_turn)?;
+        Ok(Target::new(snapshot, key, found))
     }
 
-    /// Finds the task for a key, unless the assignment may be older than `most`: see
+    /// Finds the task for a key, unless the assignment may be older than `max_age`: see
     /// [`Clerk::check_age`].
     pub fn route_within(
         &self,
         key: &[u8],
-        most: Duration,
+        max_age: Duration,
     ) -> Result<Target<SnapshotGuard>, RouteWithinError> {
         let target = self.route(key)?;
-        self.check_age(most)?;
+        self.check_age(max_age)?;
         Ok(target)
     }
 
-    /// Returns an error if the assignment may be older than `most`. That is so if no source has
+    /// Returns an error if the assignment may be older than `max_age`. That is so if no source has
     /// sent updates for this long, or none since the clerk started. While a source is connected the
     /// assignment is current, however long ago its last change was.
-    pub fn check_age(&self, most: Duration) -> Result<(), StaleAssignment> {
+    pub fn check_age(&self, max_age: Duration) -> Result<(), StaleAssignment> {
         let now = self.inner.clock.now();
-        let heard = self.inner.last_contact.age(now);
-        if heard.is_some_and(|ago| ago <= most) {
+        let age = self.inner.last_contact.age(now);
+        if age.is_some_and(|ago| ago <= max_age) {
             return Ok(());
         }
         let generation = self.inner.snapshot.load().assignment().generation;
         let lasting = now.since(Time::ZERO);
         let state = self.state();
-        Err(StaleAssignment { most, heard, lasting, generation, state })
+        Err(StaleAssignment { most: max_age, heard: age, lasting, generation, state })
     }
 
     /// Returns how long no source of this clerk has heard a leader. Zero while one does. The state
@@ -228,18 +228,18 @@ impl Clerk {
         self.inner.shared_spill.get_or_init(SharedSpill::new).route(cap, snapshot, key)
     }
 
-    /// Records the load of a task from its answer (`mandoline-load`), for jobs with spill. The more
-    /// answers you record, the better callers know the tasks above the cap.
-    pub fn record_utilisation(&self, sent: SendReceipt, told: Utilisation) {
+    /// Records the load of a task from its response (`mandoline-load`), for jobs with spill. The
+    /// more you record, the better callers know the tasks above the cap.
+    pub fn record_utilisation(&self, sent: SendReceipt, utilisation: Utilisation) {
         if let Some(lanes) = self.inner.shared_spill.get() {
-            lanes.record(sent, told);
+            lanes.record(sent, utilisation);
         }
     }
 
     /// The former name of [`Self::record_utilisation`].
     #[deprecated(note = "renamed to `record_utilisation`")]
-    pub fn heard(&self, sent: SendReceipt, told: Utilisation) {
-        self.record_utilisation(sent, told);
+    pub fn heard(&self, sent: SendReceipt, utilisation: Utilisation) {
+        self.record_utilisation(sent, utilisation);
     }
 
     /// Counts a request as it is sent, with its cost: 1, unless your tasks count in another unit.
@@ -298,7 +298,8 @@ impl Clerk {
         Ok(())
     }
 
-    /// Records the answer of a task, so that a slow or failing task gets fewer keys. For the proxy.
+    /// Records the response of a task, so that a slow or failing task gets fewer keys. For the
+    /// proxy.
     #[doc(hidden)]
     pub fn note_answer(&self, answer: Answer) {
         if let Some(offered) = &self.inner.offered {
@@ -336,11 +337,11 @@ impl Clerk {
     /// source does not send that generation soon, the clerk asks another source.
     pub fn refresh(&self, seen: Generation) {
         let known = self.inner.snapshot.load().assignment().generation;
-        let news = |told: &mut Option<Generation>| {
-            *told = (*told).max(Some(seen));
+        let update = |newest_seen: &mut Option<Generation>| {
+            *newest_seen = (*newest_seen).max(Some(seen));
             seen > known
         };
-        self.inner.seen.send_if_modified(news);
+        self.inner.seen.send_if_modified(update);
     }
 
     /// Returns how up to date the clerk is.
@@ -361,16 +362,16 @@ impl ClerkInner {
         job: JobName,
         known: Option<Arc<Assignment>>,
         state: WatchState,
-        place: Locality,
+        locality: Locality,
     ) -> (Self, ClerkPublisher, watch::Receiver<Option<Generation>>) {
         let nothing = || Arc::new(Assignment::new(job.clone(), Generation::ZERO));
-        let gauges = TaskHealthTable::new(place);
-        let first = Snapshot::counted(known.clone().unwrap_or_else(nothing), &gauges);
+        let task_health = TaskHealthTable::new(locality);
+        let first = Snapshot::counted(known.clone().unwrap_or_else(nothing), &task_health);
         let snapshot = Arc::new(ArcSwap::from_pointee(first));
         let last_contact = Arc::new(LastContact::new(&state));
         let (assignments, current) = watch::channel(known);
         let (states, state) = watch::channel(state);
-        let (seen, sightings) = watch::channel(None);
+        let (seen, seen_receiver) = watch::channel(None);
         let (contacts, leaderless) = watch::channel(None);
         let clock = TokioClock::start();
         let sockets = SocketTable::default();
@@ -378,7 +379,7 @@ impl ClerkInner {
             sockets: sockets.clone(),
             snapshot: Arc::clone(&snapshot),
             offered: None,
-            gauges: Arc::clone(&gauges),
+            task_health: Arc::clone(&task_health),
             last_contact: Arc::clone(&last_contact),
             current: assignments,
             state: states,
@@ -397,11 +398,11 @@ impl ClerkInner {
             shared_spill: OnceLock::new(),
             offered: None,
             sockets,
-            _gauges: gauges,
+            _task_health: task_health,
             stop: CancellationToken::new(),
             updates: None,
         };
-        (inner, publisher, sightings)
+        (inner, publisher, seen_receiver)
     }
 }
 

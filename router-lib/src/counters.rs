@@ -20,7 +20,7 @@ pub const COST_MAX_UNITS: f64 = 1e6;
 /// The most counters of one assignment (8 MiB), lanes times slices. Beyond it there are fewer
 /// lanes.
 const CELLS_MAX: usize = 1 << 20;
-/// The most lanes. With more, threads hardly meet less often.
+/// The most lanes. More would hardly reduce contention.
 const LANES_MAX: usize = 16;
 
 /// The error for an invalid cost. Nothing was counted.
@@ -121,25 +121,26 @@ impl ServedTotals {
 pub(crate) fn redistribute<V>(
     mut counted: u64,
     slice: Slice,
-    now: &SliceMap<V>,
+    slices: &SliceMap<V>,
     hot: &[HotKey],
     into: &mut [u64],
 ) {
     for hot in HotKey::overlapping(hot, slice) {
         let carried = hot.load_on(slice).milli().min(counted);
-        spread(carried, hot.slice().overlap(slice).expect("they overlap"), now, into);
+        spread(carried, hot.slice().overlap(slice).expect("they overlap"), slices, into);
         counted -= carried;
     }
-    spread(counted, slice, now, into);
+    spread(counted, slice, slices, into);
 }
 
 /// Shares a count out by width, among the current slices in a range.
-fn spread<V>(counted: u64, slice: Slice, now: &SliceMap<V>, into: &mut [u64]) {
+fn spread<V>(counted: u64, slice: Slice, slices: &SliceMap<V>, into: &mut [u64]) {
     let mut given = 0;
     let mut covered = 0;
-    let places = now.index_of(slice.first())..=now.index_of(slice.last());
-    for (index, sum) in places.clone().zip(&mut into[places]) {
-        let part = now.slice_at(index).overlap(slice).expect("the places between touch the slice");
+    let indexes = slices.index_of(slice.first())..=slices.index_of(slice.last());
+    for (index, sum) in indexes.clone().zip(&mut into[indexes]) {
+        let part =
+            slices.slice_at(index).overlap(slice).expect("the slices in between overlap the slice");
         covered += part.width();
         let due = share(counted, covered, slice.width());
         *sum = sum.saturating_add(due - given);
@@ -222,23 +223,23 @@ mod tests {
 
     #[test]
     fn a_split_shares_by_width_and_loses_nothing() {
-        let mut now = SliceMap::uniform(());
-        now.split(SliceKey(1 << 62));
+        let mut slices = SliceMap::uniform(());
+        slices.split(SliceKey(1 << 62));
         let mut into = [0, 0];
-        redistribute(1_001, Slice::FULL, &now, &[], &mut into);
+        redistribute(1_001, Slice::FULL, &slices, &[], &mut into);
         assert_eq!(into, [250, 751]);
         let mut into = [0, 0];
         let key = |key, count| HotKey::new(SliceKey(key), Load::from_milli(count));
         let hot = [key(5, 600), key(1 << 62, 1)];
-        redistribute(1_001, Slice::FULL, &now, &hot, &mut into);
+        redistribute(1_001, Slice::FULL, &slices, &hot, &mut into);
         assert_eq!(into, [700, 301]);
         let mut into = [0, 0];
-        redistribute(400, Slice::FULL, &now, &hot, &mut into);
+        redistribute(400, Slice::FULL, &slices, &hot, &mut into);
         assert_eq!(into, [400, 0], "an estimate is no more than the whole");
-        now.split(SliceKey(1 << 31));
+        slices.split(SliceKey(1 << 31));
         let mut into = [0, 0, 0];
         let group = HotKey::group(SliceKey(0), Load::from_milli(600));
-        redistribute(1_000, Slice::FULL, &now, &[group], &mut into);
+        redistribute(1_000, Slice::FULL, &slices, &[group], &mut into);
         assert_eq!(into, [300, 400, 300], "a group lies evenly in its range");
 
         let mut prng = SplitMix64::seed_from_u64(3);

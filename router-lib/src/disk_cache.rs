@@ -149,7 +149,7 @@ pub(crate) async fn save_newest<T: CacheContent>(
     let Some(path) = path else { return };
     let mut failing = false;
     loop {
-        let goes_on = tokio::select! {
+        let keeps_running = tokio::select! {
             () = stop.cancelled() => false,
             changed = current.changed() => changed.is_ok(),
         };
@@ -171,7 +171,7 @@ pub(crate) async fn save_newest<T: CacheContent>(
             }
             failing = result.is_err();
         }
-        if !goes_on {
+        if !keeps_running {
             return;
         }
         tokio::select! {
@@ -193,11 +193,11 @@ fn read(path: &Path) -> io::Result<Option<Vec<u8>>> {
 }
 
 fn write(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let beside = temporary_path(path);
-    let written = write_synced(&beside, bytes).and_then(|()| fs::rename(&beside, path));
+    let temporary = temporary_path(path);
+    let written = write_synced(&temporary, bytes).and_then(|()| fs::rename(&temporary, path));
     if let Err(error) = written {
         // The first error matters more than a failed clean-up.
-        drop(fs::remove_file(&beside));
+        drop(fs::remove_file(&temporary));
         return Err(error);
     }
     // The new name is durable once the folder is synced.
@@ -270,10 +270,10 @@ mod tests {
     use mandoline_core::generation::Generation;
 
     fn assignment() -> Assignment {
-        let mut made =
+        let mut assignment =
             Assignment::new("kv".parse().unwrap(), Generation { incarnation: 1, number: 3 });
-        made.slices.split(SliceKey(77));
-        made
+        assignment.slices.split(SliceKey(77));
+        assignment
     }
 
     fn job() -> JobName {

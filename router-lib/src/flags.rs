@@ -1,5 +1,5 @@
-//! What all proxies know: the flags, which are pauses set by operators, and the documents. And the
-//! proxy's reports about pauses.
+//! Follows the state that all proxies share: the flags, which are pauses set by operators, and the
+//! documents. Also sends the proxy's reports about pauses.
 //!
 //! A follower runs on the thread of the clerks. Its flags never go back to an older version. With a
 //! cache file, it continues after a restart, even if no source answers. Pauses keep their age then,
@@ -69,7 +69,7 @@ pub struct Follower {
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
     /// The address of a source is invalid.
-    #[error("the address of whom to ask")]
+    #[error("the address of a source")]
     Address(#[from] AddressError),
     /// There was no source.
     #[error(transparent)]
@@ -214,14 +214,14 @@ impl Builder {
         if let Some(known) = &known {
             hub.publish_flags(Arc::clone(known));
         }
-        let (shown, flags) = watch::channel(known.clone().unwrap_or_default());
+        let (sender, flags) = watch::channel(known.clone().unwrap_or_default());
         let (saved, to_save) = watch::channel(None);
         let flags_hub = hub.clone();
         let tell = move |flags: Arc<Flags>| {
             let aged = Arc::new(history.update(flags, wall_millis()));
             flags_hub.publish_flags(Arc::clone(&aged));
-            shown.send_replace(aged);
-            saved.send_replace(Some(Arc::clone(&history.kept)));
+            sender.send_replace(aged);
+            saved.send_replace(Some(Arc::clone(&history.stored)));
         };
         let flags_follower = SubjectFollower {
             sources: sources.clone(),
@@ -236,10 +236,10 @@ impl Builder {
         {
             hub.publish_documents(Arc::clone(known));
         }
-        let (shown, documents) = watch::channel(self.documents.clone().unwrap_or_default());
+        let (sender, documents) = watch::channel(self.documents.clone().unwrap_or_default());
         let tell = move |documents: Arc<Documents>| {
             hub.publish_documents(Arc::clone(&documents));
-            shown.send_replace(documents);
+            sender.send_replace(documents);
         };
         let documents_follower = self.documents.map(|known| SubjectFollower {
             sources: sources.clone(),
@@ -249,18 +249,20 @@ impl Builder {
             newest: newest_documents,
         });
 
-        let (rejected, told_rejected) = watch::channel(Vec::new());
+        let (rejected, rejected_receiver) = watch::channel(Vec::new());
         let reporter = (!self.silent).then(|| {
-            StandingReporter::new(self.connector, sources, newest, self.name, told_rejected)
+            StandingReporter::new(self.connector, sources, newest, self.name, rejected_receiver)
         });
-        let (standing, told) = watch::channel(PauseReport::default());
+        let (standing, standing_receiver) = watch::channel(PauseReport::default());
         let stop = CancellationToken::new();
         let follow_flags = flags_follower.run(stop.clone());
         let follow_documents = documents_follower.map(|follower| follower.run(stop.clone()));
         let follow_documents = OptionFuture::from(follow_documents);
         // After a restart without assigners, the newest pause has to hold.
         let save = save_newest(self.cache, None, to_save, Duration::ZERO, stop.clone());
-        let report = OptionFuture::from(reporter.map(|reporter| reporter.run(told, stop.clone())));
+        let report = OptionFuture::from(
+            reporter.map(|reporter| reporter.run(standing_receiver, stop.clone())),
+        );
         let (working, ended) = mpsc::channel();
         drop(spawn_shared(async move {
             tokio::join!(follow_flags, follow_documents, save, report);

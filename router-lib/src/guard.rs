@@ -19,12 +19,13 @@ use mandoline_core::task::{Address, SessionId};
 use mandoline_core::time::Time;
 
 use crate::counters::CostError;
-use crate::guard_count::{CloseReason, Gate};
+use crate::guard_count::{CloseReason, GuardCount};
 use crate::owned_slices::OwnedSlices;
+use crate::owned_slices::holdings::Release;
 use crate::owned_slices::view::{OwnershipView, before};
 use crate::sync::lock;
 
-/// The longest timer before the next look at the clock. The clock counts suspend, and timers do
+/// The longest timer before the clock is read again. The clock counts suspend, and timers do
 /// not.
 const MAX_TIMER: Duration = Duration::from_millis(500);
 
@@ -43,8 +44,8 @@ pub struct Guard {
 
 /// What ties a guard to its key. It follows the splits and merges of the key's slice.
 enum GuardHold {
-    /// In an exclusive job: the gate that counts the guard.
-    Gate(Arc<Gate>),
+    /// In an exclusive job: the counter that includes the guard.
+    Counted(Arc<GuardCount>),
     /// In an affinity job, where nothing waits for guards: the newest generation in which the key
     /// was found to be owned. A merge raises the slice's `since`, but not beyond that generation.
     Checked(Generation),
@@ -101,16 +102,16 @@ impl Guard {
             let Some(holding) = holdings.of(index, key) else {
                 return Err(owned_elsewhere(&view, key));
             };
-            if let Some((id, _)) = holding.release {
+            if let Some(Release { id, .. }) = holding.release {
                 let generation = view.assignment().generation;
                 return Err(NotOwner::InTransit { id, generation });
             }
-            let gate = holding.gates.own();
-            match gate.enter() {
+            let counter = holding.guards.own();
+            match counter.enter() {
                 Ok(()) => {
                     let mut guard = Self {
                         owned: Arc::clone(owned),
-                        hold: Mutex::new(GuardHold::Gate(Arc::clone(gate))),
+                        hold: Mutex::new(GuardHold::Counted(Arc::clone(counter))),
                         work: None,
                         key,
                         session: holdings.lease_end.session,
@@ -140,7 +141,7 @@ impl Guard {
                     if refused.why == CloseReason::Revoked {
                         return Err(owned_elsewhere(&view, key));
                     }
-                    // The gate closed after this view was read. The newer view says more.
+                    // The counter closed after this view was read. Retry with the newer view.
                 }
             }
         }
@@ -177,10 +178,10 @@ impl Guard {
             return false;
         }
         match (view.holding(self.key), &mut *hold) {
-            (Some((lease_end, holding)), GuardHold::Gate(gate)) => {
-                let is_held = !gate.is_revoked() && holding.since == self.since;
+            (Some((lease_end, holding)), GuardHold::Counted(counter)) => {
+                let is_held = !counter.is_revoked() && holding.since == self.since;
                 if is_held {
-                    self.follow(gate, holding.gates.own());
+                    self.follow(counter, holding.guards.own());
                 }
                 is_held && lease_end.may_serve(holding.limit())
             }
@@ -197,14 +198,14 @@ impl Guard {
         }
     }
 
-    /// Changes to the gate of the key's present slice. A gate from before a split delays the
+    /// Changes to the counter of the key's present slice. A counter from before a split delays the
     /// release of both halves.
-    fn follow(&self, gate: &mut Arc<Gate>, present: &Arc<Gate>) {
-        if Arc::ptr_eq(gate, present) {
+    fn follow(&self, counter: &mut Arc<GuardCount>, present: &Arc<GuardCount>) {
+        if Arc::ptr_eq(counter, present) {
             return;
         }
         let is_drained = match present.enter() {
-            Ok(()) => std::mem::replace(gate, Arc::clone(present)).leave(),
+            Ok(()) => std::mem::replace(counter, Arc::clone(present)).leave(),
             Err(refused) => refused.wake,
         };
         if is_drained {
@@ -350,7 +351,7 @@ fn owned_elsewhere(view: &OwnershipView, key: SliceKey) -> NotOwner {
 impl Drop for Guard {
     fn drop(&mut self) {
         let hold = self.hold.get_mut().unwrap_or_else(PoisonError::into_inner);
-        let mut is_awaited = matches!(hold, GuardHold::Gate(gate) if gate.leave());
+        let mut is_awaited = matches!(hold, GuardHold::Counted(counter) if counter.leave());
         if let Some((work, id)) = self.owned.work.as_ref().zip(self.work) {
             is_awaited |= work.finisher().end_work(work.now(), id);
         }

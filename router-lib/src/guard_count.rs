@@ -1,21 +1,24 @@
-//! A gate counts the guards of a slice and closes for its release. The count and the flags share
-//! one atomic word.
+//! Counts the guards of a slice, so that its release can wait for them.
 //!
-//! A release asks one question about both: "is the gate empty, and can no guard enter any more?"
+//! A guard *enters* the counter when it is taken, and *leaves* when it is dropped. A release
+//! *closes* the counter to new guards. A closed counter without guards is *drained*. The count and
+//! the flags share one atomic word.
+//!
+//! A release asks one question about both: "is the counter empty, and can no guard enter any more?"
 //! All changes of one word have a single order for every thread. So an entry comes either before
 //! the close, and the release waits for it, or after the close, and it is refused. Two words would
 //! need a fence between a store and a load on either side.
 //!
 //! * `enter` is wait-free: one load, and one addition that cannot fail. If the addition finds the
-//!   gate closed, the thread subtracts again. In between, the count is one too high. So this thread
-//!   may be the one to take it to zero, and then has to report that. Because of the load at the
-//!   start, a thread does this at most once for each close, and callers that keep asking cannot
-//!   keep a closed gate from draining.
-//! * `DRAINED` is set once, when a closed gate is first found empty. The thread that sets it
-//!   reports the empty gate: the closing one, the last guard, or a refused entry. So there is
+//!   counter closed, the thread subtracts again. In between, the count is one too high. So this
+//!   thread may be the one to take it to zero, and then has to report that. Because of the load at
+//!   the start, a thread does this at most once for each close, and callers that keep asking cannot
+//!   keep a closed counter from draining.
+//! * `DRAINED` is set once, when a closed counter is first found empty. The thread that sets it
+//!   reports the empty counter: the closing one, the last guard, or a refused entry. So there is
 //!   *exactly one* report. `reopen` clears the flag.
 //! * Orderings. `leave` releases and `try_mark_drained` acquires. Every change in between is a
-//!   read-modify-write, which continues the release sequence. So the thread that finds the gate
+//!   read-modify-write, which continues the release sequence. So the thread that finds the counter
 //!   drained sees all work done inside. `close`, `reopen` and `revoke` release; `enter` and
 //!   `is_revoked` acquire. So an entry refused after a split finds the new view, an entry after an
 //!   aborted release sees the restored state, and a revoked guard sees the reason. Nothing here
@@ -27,19 +30,19 @@ use std::sync::Arc;
 
 use crate::sync::{AtomicU64, Ordering};
 
-/// The entrance to a slice: admits and counts guards until it is closed.
+/// The counter of a slice's guards. It admits new ones until it is closed.
 #[derive(Debug)]
-pub(crate) struct Gate {
+pub(crate) struct GuardCount {
     /// The number of guards in the low bits, and the flags above it.
-    word: AtomicU64,
+    state: AtomicU64,
 }
 
-/// The reason why a gate admits no guard.
+/// The reason why a counter admits no guard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CloseReason {
-    /// The slice is being released: it is in transit, or the gate will reopen.
+    /// The slice is being released: it is in transit, or the counter will reopen.
     Releasing,
-    /// The slice was split or merged: newer gates have its keys, so look again.
+    /// The slice was split or merged: newer counters have its keys, so read the view again.
     Superseded,
     /// The slice is lost.
     Revoked,
@@ -51,29 +54,29 @@ pub(crate) enum CloseReason {
 pub(crate) struct RefusedEntry {
     /// The reason.
     pub(crate) why: CloseReason,
-    /// True if this attempt delayed a release and must report the empty gate, as [`Gate::leave`]
-    /// does.
+    /// True if this attempt delayed a release and must report the empty counter, as
+    /// [`GuardCount::leave`] does.
     pub(crate) wake: bool,
 }
 
-impl Gate {
-    /// Makes an open and empty gate.
+impl GuardCount {
+    /// Makes an open and empty counter.
     pub(crate) fn open() -> Self {
-        Self { word: AtomicU64::new(0) }
+        Self { state: AtomicU64::new(0) }
     }
 
     /// Admits one guard, which must [`leave`](Self::leave) once.
     pub(crate) fn enter(&self) -> Result<(), RefusedEntry> {
-        if let Some(why) = close_reason(self.word.load(Ordering::Acquire)) {
+        if let Some(why) = close_reason(self.state.load(Ordering::Acquire)) {
             return Err(RefusedEntry { why, wake: false });
         }
-        match close_reason(self.word.fetch_add(1, Ordering::Acquire)) {
+        match close_reason(self.state.fetch_add(1, Ordering::Acquire)) {
             None => Ok(()),
             Some(why) => Err(RefusedEntry { why, wake: self.leave() }),
         }
     }
 
-    /// Removes one guard. Returns true if it was the last one of a closed gate: then wake the
+    /// Removes one guard. Returns true if it was the last one of a closed counter: then wake the
     /// waiting release. Only one caller gets true for each close, and never while a guard is
     /// inside.
     ///
@@ -81,125 +84,131 @@ impl Gate {
     /// again.
     #[must_use]
     pub(crate) fn leave(&self) -> bool {
-        let before = self.word.fetch_sub(1, Ordering::Release);
+        let before = self.state.fetch_sub(1, Ordering::Release);
         debug_assert!(before & COUNT > 0, "a guard leaves only once");
         before & (CLOSED | COUNT) == CLOSED | 1 && self.try_mark_drained()
     }
 
-    /// Closes the gate. Returns true if it is empty; otherwise exactly one later `leave` returns
+    /// Closes the counter. Returns true if it is empty; otherwise exactly one later `leave` returns
     /// true.
     #[must_use]
     pub(crate) fn close(&self) -> bool {
         self.close_with(CLOSED)
     }
 
-    /// Closes the gate for good because newer gates have its keys. Guards inside stay valid.
-    /// Publish the newer gates first: refused callers look for them next.
+    /// Closes the counter for good because newer counters have its keys. Guards inside stay valid.
+    /// Publish the newer counters first: refused callers look for them next.
     ///
-    /// Returns true if the gate is empty, as [`close`](Self::close) does.
+    /// Returns true if the counter is empty, as [`close`](Self::close) does.
     #[must_use]
     pub(crate) fn supersede(&self) -> bool {
         self.close_with(CLOSED | SUPERSEDED)
     }
 
-    /// Reopens the gate after an aborted release. A superseded or revoked gate stays closed.
+    /// Reopens the counter after an aborted release. A superseded or revoked counter stays closed.
     pub(crate) fn reopen(&self) {
-        let open = |word| (word & SUPERSEDED == 0).then_some(word & !(CLOSED | DRAINED));
-        // A superseded gate refuses this, and has nothing to reopen.
-        let _reopened = self.word.fetch_update(Ordering::Release, Ordering::Relaxed, open);
+        let open = |state| (state & SUPERSEDED == 0).then_some(state & !(CLOSED | DRAINED));
+        // A superseded counter refuses this, and has nothing to reopen.
+        let _reopened = self.state.fetch_update(Ordering::Release, Ordering::Relaxed, open);
     }
 
-    /// Revokes every guard inside for good, and closes the gate. The guards still count until they
-    /// leave.
+    /// Revokes every guard inside for good, and closes the counter. The guards still count until
+    /// they leave.
     pub(crate) fn revoke(&self) {
-        self.word.fetch_or(REVOKED, Ordering::Release);
+        self.state.fetch_or(REVOKED, Ordering::Release);
     }
 
     /// Returns true if the guards inside are revoked.
     pub(crate) fn is_revoked(&self) -> bool {
-        self.word.load(Ordering::Acquire) & REVOKED != 0
+        self.state.load(Ordering::Acquire) & REVOKED != 0
     }
 
-    /// Returns true if the gate is closed and empty.
+    /// Returns true if the counter is closed and empty.
     pub(crate) fn is_drained(&self) -> bool {
-        self.word.load(Ordering::Acquire) & DRAINED != 0
+        self.state.load(Ordering::Acquire) & DRAINED != 0
     }
 
     fn close_with(&self, flags: u64) -> bool {
-        let before = self.word.fetch_or(flags, Ordering::AcqRel);
+        let before = self.state.fetch_or(flags, Ordering::AcqRel);
         before & DRAINED != 0 || self.try_mark_drained()
     }
 
-    /// Sets `DRAINED` on a closed, empty gate. Returns true for the thread that set it.
+    /// Sets `DRAINED` on a closed, empty counter. Returns true for the thread that set it.
     ///
     /// It retries only if another thread changed the word meanwhile, which each thread can do only
     /// a few times.
     fn try_mark_drained(&self) -> bool {
-        let empty = |word| (word & (CLOSED | DRAINED | COUNT) == CLOSED).then_some(word | DRAINED);
-        self.word.fetch_update(Ordering::Acquire, Ordering::Relaxed, empty).is_ok()
+        let empty =
+            |state| (state & (CLOSED | DRAINED | COUNT) == CLOSED).then_some(state | DRAINED);
+        self.state.fetch_update(Ordering::Acquire, Ordering::Relaxed, empty).is_ok()
     }
 }
 
-fn close_reason(word: u64) -> Option<CloseReason> {
-    match word {
-        word if word & REVOKED != 0 => Some(CloseReason::Revoked),
-        word if word & SUPERSEDED != 0 => Some(CloseReason::Superseded),
-        word if word & CLOSED != 0 => Some(CloseReason::Releasing),
+fn close_reason(state: u64) -> Option<CloseReason> {
+    match state {
+        state if state & REVOKED != 0 => Some(CloseReason::Revoked),
+        state if state & SUPERSEDED != 0 => Some(CloseReason::Superseded),
+        state if state & CLOSED != 0 => Some(CloseReason::Releasing),
         _ => None,
     }
 }
 
-/// The gate of a slice, and its gates from before a split or merge while they still have guards.
+/// The counter of a slice, and its counters from before a split or merge while they still have
+/// guards.
 ///
-/// A guard of an older gate may belong to any of the slices after a split. A release therefore
+/// A guard of an older counter may belong to any of the slices after a split. A release therefore
 /// waits for all of them, and a loss revokes all of them. At worst a release takes a little longer,
-/// or a guard is revoked without need. A guard that looks at its key changes to the gate of its own
-/// slice.
+/// or a guard is revoked without need. A guard that checks its key changes to the counter of its
+/// own slice.
 #[derive(Debug)]
-pub(crate) struct Gates {
-    own: Arc<Gate>,
+pub(crate) struct SliceGuards {
+    own: Arc<GuardCount>,
     // Each is superseded, at the latest when the view with this slice is published.
-    older: Vec<Arc<Gate>>,
+    older: Vec<Arc<GuardCount>>,
 }
 
-impl Gates {
-    /// Makes the gates of a new slice.
+impl SliceGuards {
+    /// Makes the counters of a new slice.
     pub(crate) fn open() -> Self {
-        Self { own: Arc::new(Gate::open()), older: Vec::new() }
+        Self { own: Arc::new(GuardCount::open()), older: Vec::new() }
     }
 
-    /// Makes the gates of a slice from those of the slices it replaces. Once it is published, call
-    /// [`supersede`](Self::supersede) on each replaced one.
+    /// Makes the counters of a slice from those of the slices it replaces. Once it is published,
+    /// call [`supersede`](Self::supersede) on each replaced one.
     pub(crate) fn replacing<'a>(replaced: impl IntoIterator<Item = &'a Self>) -> Self {
-        let mut older: Vec<Arc<Gate>> = Vec::new();
-        for gate in replaced.into_iter().flat_map(|gates| gates.older.iter().chain([&gates.own])) {
-            if !gate.is_drained() && !older.iter().any(|known| Arc::ptr_eq(known, gate)) {
-                older.push(Arc::clone(gate));
+        let mut older: Vec<Arc<GuardCount>> = Vec::new();
+        for counter in
+            replaced.into_iter().flat_map(|guards| guards.older.iter().chain([&guards.own]))
+        {
+            if !counter.is_drained() && !older.iter().any(|known| Arc::ptr_eq(known, counter)) {
+                older.push(Arc::clone(counter));
             }
         }
-        Self { own: Arc::new(Gate::open()), older }
+        Self { own: Arc::new(GuardCount::open()), older }
     }
 
-    /// Takes the gates of an unchanged slice into the next view, without those that have drained.
+    /// Takes the counters of an unchanged slice into the next view, without those that have
+    /// drained.
     pub(crate) fn carry_over(&self) -> Self {
-        let older = self.older.iter().filter(|gate| !gate.is_drained()).map(Arc::clone).collect();
+        let older =
+            self.older.iter().filter(|counter| !counter.is_drained()).map(Arc::clone).collect();
         Self { own: Arc::clone(&self.own), older }
     }
 
-    /// Returns the gate for new guards.
-    pub(crate) const fn own(&self) -> &Arc<Gate> {
+    /// Returns the counter for new guards.
+    pub(crate) const fn own(&self) -> &Arc<GuardCount> {
         &self.own
     }
 
-    /// Redirects new guards to the gates that replace these. Guards inside stay. Call it before one
-    /// of the new gates is closed, since an open gate never reports its last guard.
+    /// Redirects new guards to the counters that replace these. Guards inside stay. Call it before
+    /// one of the new counters is closed, since an open counter never reports its last guard.
     pub(crate) fn supersede(&self) {
         // No release waits for these yet: a release of a successor checks `is_drained` first.
         let _drained = self.own.supersede();
     }
 
     /// Starts a release. Returns true if no guard is inside. Otherwise check
-    /// [`is_drained`](Self::is_drained) each time `leave` reports a drained gate.
+    /// [`is_drained`](Self::is_drained) each time `leave` reports a drained counter.
     #[must_use]
     pub(crate) fn close(&self) -> bool {
         self.own.close() && self.older_are_drained()
@@ -212,21 +221,21 @@ impl Gates {
 
     /// Revokes all guards for good: the slice is lost.
     pub(crate) fn revoke(&self) {
-        for gate in self.older.iter().chain([&self.own]) {
-            gate.revoke();
+        for counter in self.older.iter().chain([&self.own]) {
+            counter.revoke();
         }
     }
 
-    /// Returns true if the release can be acknowledged: the gates are closed and empty.
+    /// Returns true if the release can be acknowledged: the counters are closed and empty.
     ///
-    /// A check of one gate after the other is enough. Each stays drained until `reopen`, and only
-    /// the caller of this function calls that.
+    /// A check of one counter after the other is enough. Each stays drained until `reopen`, and
+    /// only the caller of this function calls that.
     pub(crate) fn is_drained(&self) -> bool {
         self.own.is_drained() && self.older_are_drained()
     }
 
     fn older_are_drained(&self) -> bool {
-        self.older.iter().all(|gate| gate.is_drained())
+        self.older.iter().all(|counter| counter.is_drained())
     }
 }
 

@@ -168,8 +168,8 @@ impl HotKeyFinder {
         self.visit(|_| ()).counts()
     }
 
-    /// Adds up the lanes, and calls `leave` on each.
-    fn visit(&self, leave: impl Fn(&mut SketchLane)) -> HotKeySample {
+    /// Adds up the lanes, and calls `after_merge` on each.
+    fn visit(&self, after_merge: impl Fn(&mut SketchLane)) -> HotKeySample {
         let mut found = HotKeySample { sketches: Sketches::new(), samples: 0 };
         for lane in &self.lanes {
             let mut lane = lock(lane);
@@ -177,7 +177,7 @@ impl HotKeyFinder {
                 found.sketches.merge(sketches);
                 found.samples += u64::from(lane.samples);
             }
-            leave(&mut lane);
+            after_merge(&mut lane);
         }
         found
     }
@@ -220,12 +220,12 @@ impl HotKeySample {
 struct SampleCountdown {
     left: Cell<u32>,
     every: Cell<u32>,
-    chance: Cell<Option<SplitMix64>>,
+    prng: Cell<Option<SplitMix64>>,
 }
 
 thread_local! {
     static NEXT_SAMPLE: SampleCountdown =
-        const { SampleCountdown { left: Cell::new(0), every: Cell::new(1), chance: Cell::new(None) } };
+        const { SampleCountdown { left: Cell::new(0), every: Cell::new(1), prng: Cell::new(None) } };
 }
 
 impl SampleCountdown {
@@ -238,12 +238,11 @@ impl SampleCountdown {
             return;
         }
         // Each thread has its own random sequence, with an arbitrary seed.
-        let mut chance =
-            self.chance.take().unwrap_or_else(|| SplitMix64::seed_from_u64(lane() as u64));
-        let unit = 1.0 - chance.random::<f64>();
+        let mut prng = self.prng.take().unwrap_or_else(|| SplitMix64::seed_from_u64(lane() as u64));
+        let unit = 1.0 - prng.random::<f64>();
         let pass = 1.0 - 1.0 / f64::from(every);
         self.left.set((unit.ln() / pass.ln()) as u32);
-        self.chance.set(Some(chance));
+        self.prng.set(Some(prng));
     }
 }
 
@@ -323,8 +322,8 @@ mod tests {
             hot.note(SliceKey(prng.next_u64()), ONE_UNIT);
         }
         (0..5).for_each(|_| hot.note(SliceKey(1), ONE_UNIT));
-        let told = hot.take().reportable();
-        assert_eq!(told.iter().map(|heavy| heavy.key).collect::<Vec<_>>(), [SliceKey(1)]);
+        let reported = hot.take().reportable();
+        assert_eq!(reported.iter().map(|heavy| heavy.key).collect::<Vec<_>>(), [SliceKey(1)]);
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! The texts of hot keys. A task counts keys only by their hash, but people want to read them.
 //!
-//! One request in seventeen stores its key's text in a table, at a place chosen by the hash. A hot
+//! One request in seventeen stores its key's text in a table, in a slot chosen by the hash. A hot
 //! key comes often, so mostly its text is the last one there. Nothing waits and nothing allocates:
 //! while the table is being read, new texts are dropped.
 
@@ -11,8 +11,8 @@ use mandoline_core::key_hash::{KeyText, SliceKey, TEXT_MAX};
 
 use crate::sync::lock;
 
-/// The places of the table: four for each key of a report, so that few hot keys collide. 80 KB.
-const PLACES: usize = 1_024;
+/// The slots of the table: four for each key of a report, so that few hot keys collide. 80 KB.
+const SLOTS: usize = 1_024;
 /// One request in this many stores its key's text. A prime, so that clients that repeat the same
 /// few keys in turn hide none of them.
 const EVERY: u32 = 17;
@@ -46,26 +46,26 @@ impl KeyTexts {
     #[cold]
     #[inline(never)]
     pub(crate) fn note(&self, key: SliceKey, text: &[u8]) {
-        let Ok(mut places) = self.0.try_lock() else { return };
-        if places.is_empty() {
-            *places = vec![FREE; PLACES].into();
+        let Ok(mut slots) = self.0.try_lock() else { return };
+        if slots.is_empty() {
+            *slots = vec![FREE; SLOTS].into();
         }
-        let place = &mut places[key.0 as usize % PLACES];
-        if place.key != key || place.length == 0 {
+        let slot = &mut slots[key.0 as usize % SLOTS];
+        if slot.key != key || slot.length == 0 {
             let length = text.len().min(TEXT_MAX);
-            place.key = key;
-            place.length = length;
-            place.text[..length].copy_from_slice(&text[..length]);
+            slot.key = key;
+            slot.length = length;
+            slot.text[..length].copy_from_slice(&text[..length]);
         }
     }
 
     /// Returns the known texts of `keys`.
     pub(crate) fn of(&self, keys: impl Iterator<Item = SliceKey>) -> Vec<(SliceKey, KeyText)> {
-        let places = lock(&self.0);
+        let slots = lock(&self.0);
         let known = |key: SliceKey| {
-            let place = places.get(key.0 as usize % PLACES)?;
-            let is_known = place.key == key && place.length > 0;
-            is_known.then(|| (key, KeyText::new(&place.text[..place.length])))
+            let slot = slots.get(key.0 as usize % SLOTS)?;
+            let is_known = slot.key == key && slot.length > 0;
+            is_known.then(|| (key, KeyText::new(&slot.text[..slot.length])))
         };
         keys.filter_map(known).collect()
     }

@@ -33,7 +33,7 @@ use crate::sockets::SocketTable;
 use crate::sync::lock;
 
 pub(crate) mod lease_end;
-mod holdings;
+pub(crate) mod holdings;
 mod counted_slices;
 pub(crate) mod view;
 mod current_view;
@@ -76,8 +76,8 @@ pub(crate) struct OwnedSlices {
     lost: Mutex<Vec<Slice>>,
     /// The next holdings, in an exclusive job.
     pending: Mutex<PendingHoldings>,
-    /// Wakes at each new view or demand. `drained` wakes at the last guard of a closed gate, and at
-    /// each guard of a closed key.
+    /// Wakes at each new view or demand. `drained` wakes at the last guard of a closed counter, and
+    /// at each guard of a closed key.
     pub(crate) changed: Notify,
     pub(crate) drained: Notify,
 }
@@ -152,14 +152,14 @@ impl OwnedSlices {
         drop(old);
         // A slice may come back while others fetch its last changes.
         let is_returning = !intersection(&lock(&self.lost), &change.added).is_empty();
-        if is_returning || !(change.removed.is_empty() && change.broken.is_empty()) {
+        if is_returning || !(change.removed.is_empty() && change.regained.is_empty()) {
             // Their new owners wait for the last changes, and there are none after this.
-            let kept = Arc::new(new.without(&change.added));
-            self.publish(&kept);
-            transfer(TransferStep::Export(&kept));
+            let remaining = Arc::new(new.without(&change.added));
+            self.publish(&remaining);
+            transfer(TransferStep::Export(&remaining));
         }
         // A slice that was lost and came back in between is first removed, then added.
-        self.announce_removed(&change.broken);
+        self.announce_removed(&change.regained);
         self.release_returning(&change.added);
         staged.into_iter().for_each(|staged| transfer(TransferStep::Settle(staged)));
         self.announce_added(&change.added);
@@ -175,7 +175,7 @@ impl OwnedSlices {
         self.announce_removed(&lost);
     }
 
-    /// Does so for the keys that come back.
+    /// Announces as lost only those lost keys that are about to be added again.
     fn release_returning(&self, added: &[Slice]) {
         let mut lost = lock(&self.lost);
         let returning = intersection(&lost, added);
@@ -254,12 +254,12 @@ impl OwnedSlices {
     /// Announces lost slices, then new ones, and serves the new ones. Runs beside the session,
     /// since the application may take long. A slice lost in between is not served afterwards.
     pub(crate) fn announce_changes(&self, transfer: impl Fn(TransferStep<'_>)) {
-        while let Some(Announcement { gone, staged, coming }) = self.take_announcement() {
-            self.announce_removed(&gone);
+        while let Some(Announcement { removed, staged, added }) = self.take_announcement() {
+            self.announce_removed(&removed);
             staged.into_iter().for_each(|staged| transfer(TransferStep::Settle(staged)));
-            self.announce_added(&union(coming.iter().map(|held| held.slice)));
+            self.announce_added(&union(added.iter().map(|held| held.slice)));
             let mut pending = lock(&self.pending);
-            pending.make_ready(&coming);
+            pending.make_ready(&added);
             let assignment = Arc::clone(self.view().assignment());
             self.publish_holdings(&pending, assignment);
         }
@@ -296,9 +296,9 @@ impl OwnedSlices {
         });
         self.publish(&new);
         if let Some(holdings) = new.holdings() {
-            holdings.apply_gates(old.holdings());
+            holdings.update_guard_counts(old.holdings());
         }
-        // If a release started without guards, no guard will report the empty gate.
+        // If a release started without guards, no guard will report the empty counter.
         self.drained.notify_one();
     }
 }

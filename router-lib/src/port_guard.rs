@@ -25,11 +25,11 @@ use tonic::transport::{Certificate, CertificateDer};
 pub(crate) type ClientCheck =
     Arc<dyn Fn(&[CertificateDer<'_>]) -> Result<(), &'static str> + Send + Sync>;
 
-/// Admits callers at the port of a task. Clones share what the leader has told.
+/// Admits callers at the port of a task. Clones share the list of callers.
 #[derive(Clone)]
 pub(crate) struct PortGuard {
     token: TokenVerifier,
-    told: Arc<ArcSwap<ToldCallers>>,
+    access: Arc<ArcSwap<JobAccess>>,
     counts: Arc<CallCounts>,
     stop: CancellationToken,
     /// `None`: the TLS handshake checks enough.
@@ -38,12 +38,12 @@ pub(crate) struct PortGuard {
     constrained: Option<ConstrainedRoots>,
 }
 
-/// What the leader has told about callers.
-struct ToldCallers {
-    /// `None`: nothing, or that the assigners have no access file.
+/// The leader's newest list of the job's callers.
+struct JobAccess {
+    /// `None`: the leader has sent no list yet, or the assigners have no access file.
     callers: Option<CallerList>,
     is_known: bool,
-    /// Cancelled when the leader tells something else.
+    /// Cancelled when the leader sends a different list.
     replaced: CancellationToken,
 }
 
@@ -58,10 +58,10 @@ pub(crate) struct Admitted {
 impl PortGuard {
     /// Admits callers with this task's token until `stop`.
     pub(crate) fn new(token: TokenVerifier, stop: CancellationToken) -> Self {
-        let told = ToldCallers { callers: None, is_known: false, replaced: stop.child_token() };
-        let told = Arc::new(ArcSwap::from_pointee(told));
+        let access = JobAccess { callers: None, is_known: false, replaced: stop.child_token() };
+        let access = Arc::new(ArcSwap::from_pointee(access));
         let counts = Arc::default();
-        Self { token, told, counts, stop, check: None, constrained: None }
+        Self { token, access, counts, stop, check: None, constrained: None }
     }
 
     /// Also checks the certificates of clients by `check`.
@@ -79,13 +79,13 @@ impl PortGuard {
         &self.token
     }
 
-    /// Takes over what the leader tells. Open watches end if that has changed, and their callers
-    /// ask again.
+    /// Installs the leader's list. If it has changed, open watches end, and their callers
+    /// reconnect.
     pub(crate) fn set_callers(&self, callers: Option<CallerList>) {
-        let before = self.told.load();
+        let before = self.access.load();
         let has_changed = before.callers != callers;
         let replaced = if has_changed { self.stop.child_token() } else { before.replaced.clone() };
-        self.told.store(Arc::new(ToldCallers { callers, is_known: true, replaced }));
+        self.access.store(Arc::new(JobAccess { callers, is_known: true, replaced }));
         if has_changed {
             before.replaced.cancel();
         }
@@ -98,12 +98,14 @@ impl PortGuard {
         names: &[CertificateName],
         job: &JobName,
     ) -> Result<(), Status> {
-        let told = self.told.load();
+        let access = self.access.load();
         let may_call = |callers: &CallerList| {
             callers.with_certificate(names).is_some_and(|it| it.allows(Need::Call(job.as_str())))
         };
-        match &told.callers {
-            _ if !told.is_known => Err(Status::unavailable("no leader has named the callers yet")),
+        match &access.callers {
+            _ if !access.is_known => {
+                Err(Status::unavailable("no leader has named the callers yet"))
+            }
             Some(callers) if !may_call(callers) => Err(Status::permission_denied(format!(
                 "the certificate names no caller with the right `call {job}`: add it to the access file of the assigners"
             ))),
@@ -113,8 +115,8 @@ impl PortGuard {
 
     /// Returns true if callers can prove their names by certificates.
     pub(crate) fn knows_certificates(&self) -> bool {
-        let told = self.told.load();
-        let mut callers = told.callers.iter().flat_map(CallerList::all);
+        let access = self.access.load();
+        let mut callers = access.callers.iter().flat_map(CallerList::all);
         callers.any(|caller| !caller.certificates.is_empty())
     }
 
@@ -125,29 +127,29 @@ impl PortGuard {
         extensions: &Extensions,
         is_secured: bool,
     ) -> Result<Admitted, Status> {
-        let told = self.told.load();
-        let shown = headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);
-        let caller = match &told.callers {
+        let access = self.access.load();
+        let authorization = headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);
+        let caller = match &access.callers {
             None if !is_secured => None,
             None => {
-                self.token.check(shown)?;
+                self.token.check(authorization)?;
                 None
             }
             Some(callers) => {
                 let names = self.client_names(extensions);
                 let names = names.as_ref().map(|names| names.as_deref().map_err(|why| *why));
-                match callers.identify(shown, names) {
+                match callers.identify(authorization, names) {
                     Err(ended @ CallerProofError::TokenEnded(..)) => {
                         return Err(self.refuse(ended.to_string()));
                     }
-                    _ if self.token.is_shown(shown) => None,
+                    _ if self.token.is_shown(authorization) => None,
                     Ok(Some(caller)) => Some(Caller::named(caller, Arc::clone(&self.counts))),
                     Ok(None) => return Err(self.refuse(UNKNOWN_CALLER.to_owned())),
                     Err(why) => return Err(self.refuse(why.to_string())),
                 }
             }
         };
-        Ok(Admitted { caller, until: told.replaced.clone() })
+        Ok(Admitted { caller, until: access.replaced.clone() })
     }
 
     /// Returns the names in the certificate of a client. The TLS handshake has verified its

@@ -36,7 +36,7 @@ use crate::sync::lock;
 
 /// The counts of a clerk for all tasks of its job, and the clerk's own zone and region.
 pub(crate) struct TaskHealthTable {
-    place: Locality,
+    locality: Locality,
     clock: TokioClock,
     /// The tasks of the newest assignment, by session.
     known: Mutex<JudgedTasks>,
@@ -47,7 +47,7 @@ pub(crate) struct TaskHealthTable {
 
 #[derive(Default)]
 struct JudgedTasks {
-    gauges: BTreeMap<SessionId, Arc<TaskHealth>>,
+    task_health: BTreeMap<SessionId, Arc<TaskHealth>>,
     outliers: OutlierDetector,
 }
 
@@ -60,14 +60,14 @@ pub(crate) struct TaskHealth {
     clock: TokioClock,
     /// True if the caller knows its own region.
     pub(crate) is_by_region: bool,
-    siblings: Weak<TaskHealthTable>,
+    table: Weak<TaskHealthTable>,
     in_flight: AtomicU32,
-    in_a_row: AtomicU32,
+    consecutive_failures: AtomicU32,
     sent: AtomicU64,
     served: AtomicU64,
     failed: AtomicU64,
     /// The end of the ejection, in nanoseconds; zero if the task was never ejected.
-    out_until: AtomicU64,
+    ejected_until: AtomicU64,
     /// Until when the clerk reports that it gets no connection, in nanoseconds.
     unreached_until: AtomicU64,
     others: OtherCallers,
@@ -90,45 +90,46 @@ const MIN_JUDGE_INTERVAL_NANOS: u64 = 50_000_000;
 const UNREACHED_FOR: Duration = Duration::from_secs(30);
 
 impl TaskHealthTable {
-    pub(crate) fn new(place: Locality) -> Arc<Self> {
+    pub(crate) fn new(locality: Locality) -> Arc<Self> {
         let known = Mutex::default();
         let judge_at = AtomicU64::new(0);
-        Arc::new(Self { place, clock: TokioClock::start(), known, judge_at })
+        Arc::new(Self { locality, clock: TokioClock::start(), known, judge_at })
     }
 
     /// Returns the counts of these tasks, new ones for new tasks. Other tasks are forgotten.
     pub(crate) fn of(self: &Arc<Self>, tasks: &[Arc<Task>]) -> Box<[Arc<TaskHealth>]> {
         let mut known = lock(&self.known);
-        let mut before = std::mem::take(&mut known.gauges);
+        let mut before = std::mem::take(&mut known.task_health);
         for task in tasks {
-            let gauge = before.remove(&task.session);
-            let gauge = gauge.unwrap_or_else(|| Arc::new(self.new_gauge(task)));
-            known.gauges.insert(task.session, gauge);
+            let health = before.remove(&task.session);
+            let health = health.unwrap_or_else(|| Arc::new(self.new_health(task)));
+            known.task_health.insert(task.session, health);
         }
-        known.gauges.values().map(Arc::clone).collect()
+        known.task_health.values().map(Arc::clone).collect()
     }
 
     /// Returns the tasks to which connections have failed lately, in a run of failures.
     pub(crate) fn unreached(&self) -> Vec<SessionId> {
         let now = self.clock.now().as_nanos();
         let known = lock(&self.known);
-        let tasks = known.gauges.iter().filter(|(_, it)| now < it.unreached_until.load(Relaxed));
+        let tasks =
+            known.task_health.iter().filter(|(_, it)| now < it.unreached_until.load(Relaxed));
         tasks.map(|(session, _)| *session).collect()
     }
 
-    fn new_gauge(self: &Arc<Self>, task: &Task) -> TaskHealth {
+    fn new_health(self: &Arc<Self>, task: &Task) -> TaskHealth {
         TaskHealth {
-            nearness: self.place.nearness(task),
+            nearness: self.locality.nearness(task),
             capacity: task.info.capacity,
             clock: self.clock,
-            is_by_region: self.place.region.is_some(),
-            siblings: Arc::downgrade(self),
+            is_by_region: self.locality.region.is_some(),
+            table: Arc::downgrade(self),
             in_flight: AtomicU32::new(0),
-            in_a_row: AtomicU32::new(0),
+            consecutive_failures: AtomicU32::new(0),
             sent: AtomicU64::new(0),
             served: AtomicU64::new(0),
             failed: AtomicU64::new(0),
-            out_until: AtomicU64::new(0),
+            ejected_until: AtomicU64::new(0),
             unreached_until: AtomicU64::new(0),
             others: OtherCallers::default(),
         }
@@ -147,11 +148,12 @@ impl TaskHealthTable {
             return;
         }
         let mut known = lock(&self.known);
-        let JudgedTasks { gauges, outliers } = &mut *known;
-        let tallies = gauges.iter().map(|(session, gauge)| (*session, gauge.tally())).collect();
+        let JudgedTasks { task_health, outliers } = &mut *known;
+        let tallies =
+            task_health.iter().map(|(session, health)| (*session, health.tally())).collect();
         for Ejection { session, until, reason: why } in outliers.judge(now, &tallies) {
-            let Some(gauge) = gauges.get(&session) else { continue };
-            gauge.out_until.store(until.as_nanos(), Relaxed);
+            let Some(health) = task_health.get(&session) else { continue };
+            health.ejected_until.store(until.as_nanos(), Relaxed);
             let pause = until.since(now);
             warn!(%session, ?why, ?pause, "A task is failing; avoiding it if there are other replicas");
         }
@@ -161,7 +163,7 @@ impl TaskHealthTable {
 impl TaskHealth {
     fn tally(&self) -> AttemptCounts {
         AttemptCounts {
-            consecutive_failures: self.in_a_row.load(Relaxed),
+            consecutive_failures: self.consecutive_failures.load(Relaxed),
             served: self.served.load(Relaxed),
             failed: self.failed.load(Relaxed),
         }
@@ -173,12 +175,12 @@ impl TaskHealth {
             in_flight: self.in_flight.load(Relaxed),
             others: self.others.in_flight(now),
             capacity: self.capacity,
-            is_ejected: self.is_out(now),
+            is_ejected: self.is_ejected(now),
         }
     }
 
-    fn is_out(&self, now: Time) -> bool {
-        let until = self.out_until.load(Relaxed);
+    fn is_ejected(&self, now: Time) -> bool {
+        let until = self.ejected_until.load(Relaxed);
         until > 0 && now.as_nanos() < until
     }
 
@@ -189,12 +191,12 @@ impl TaskHealth {
 
     /// Returns true while callers avoid the task.
     pub(crate) fn is_avoided(&self) -> bool {
-        self.out_until.load(Relaxed) > 0 && self.is_out(self.clock.now())
+        self.ejected_until.load(Relaxed) > 0 && self.is_ejected(self.clock.now())
     }
 
-    /// Chooses among replicas, given by their places in `gauges`. `turn` is a random number.
-    pub(crate) fn choose(gauges: &[Arc<Self>], replicas: &[u32], turn: u32) -> u32 {
-        let at = |nth: usize| &gauges[replicas[nth] as usize];
+    /// Chooses among replicas, given by their indexes in `task_health`. `turn` is a random number.
+    pub(crate) fn choose(task_health: &[Arc<Self>], replicas: &[u32], turn: u32) -> u32 {
+        let at = |nth: usize| &task_health[replicas[nth] as usize];
         let now = at(0).clock.now();
         // The first draw visits all replicas evenly. The second must not depend on it.
         let draws = [turn, mix(turn)];
@@ -206,15 +208,16 @@ impl TaskHealth {
             Verdict::Served => {
                 self.served.fetch_add(1, Relaxed);
                 // Nearly always this is zero already, and no write is needed.
-                if self.in_a_row.load(Relaxed) > 0 {
-                    self.in_a_row.store(0, Relaxed);
+                if self.consecutive_failures.load(Relaxed) > 0 {
+                    self.consecutive_failures.store(0, Relaxed);
                 }
             }
             Verdict::Failed => {
                 self.failed.fetch_add(1, Relaxed);
-                let in_a_row = self.in_a_row.fetch_add(1, Relaxed).saturating_add(1);
-                let Some(all) = self.siblings.upgrade() else { return };
-                if in_a_row == CONSECUTIVE_FAILURES {
+                let consecutive_failures =
+                    self.consecutive_failures.fetch_add(1, Relaxed).saturating_add(1);
+                let Some(all) = self.table.upgrade() else { return };
+                if consecutive_failures == CONSECUTIVE_FAILURES {
                     all.judge_at.store(0, Relaxed);
                 }
                 all.judge();
@@ -247,7 +250,7 @@ const fn mix(mut z: u32) -> u32 {
 /// The result of a request to a task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// The task served the request, even if the caller dislikes the answer.
+    /// The task served the request, even if the caller dislikes the response.
     Served,
     /// The task was unreachable, broke off, was too late, or answered with a failure of its own
     /// (500).
@@ -258,7 +261,7 @@ pub enum Verdict {
 /// [`crate::Target::begin`].
 #[derive(Debug)]
 pub struct Call {
-    gauge: Arc<TaskHealth>,
+    health: Arc<TaskHealth>,
     began: Time,
     // From this time on, a caller that gives up does so because the task is late.
     late_at: Option<Time>,
@@ -266,11 +269,11 @@ pub struct Call {
 }
 
 impl Call {
-    pub(crate) fn begin(gauge: &Arc<TaskHealth>) -> Self {
-        gauge.in_flight.fetch_add(1, Relaxed);
-        gauge.sent.fetch_add(1, Relaxed);
-        let began = gauge.clock.now();
-        Self { gauge: Arc::clone(gauge), began, late_at: None, is_finished: false }
+    pub(crate) fn begin(health: &Arc<TaskHealth>) -> Self {
+        health.in_flight.fetch_add(1, Relaxed);
+        health.sent.fetch_add(1, Relaxed);
+        let began = health.clock.now();
+        Self { health: Arc::clone(health), began, late_at: None, is_finished: false }
     }
 
     /// Sets the caller's timeout. A call that is dropped close to its timeout counts as failed.
@@ -285,15 +288,15 @@ impl Call {
         self.set_timeout(limit);
     }
 
-    /// Records how many requests the task has served in all, from its answer (`mandoline-load`).
+    /// Records how many requests the task has served in all, from its response (`mandoline-load`).
     /// The difference to this caller's own requests is the load by others.
     pub fn record_served(&self, served: u64) {
-        // If another thread is busy with this, skip the answer: more will come.
-        let Ok(mut estimate) = self.gauge.others.estimate.try_lock() else { return };
-        let now = self.gauge.clock.now();
-        let sent = self.gauge.sent.load(Relaxed);
+        // If another thread is busy with this, skip the response: more will come.
+        let Ok(mut estimate) = self.health.others.estimate.try_lock() else { return };
+        let now = self.health.clock.now();
+        let sent = self.health.sent.load(Relaxed);
         if let Some(others) = estimate.update(now, served, sent, now.since(self.began)) {
-            self.gauge.others.set(others, now);
+            self.health.others.set(others, now);
         }
     }
 
@@ -307,19 +310,19 @@ impl Call {
     /// the task: if the caller left, or if the task refused the request because of the key's owner.
     pub fn finish(mut self, verdict: Verdict) {
         self.is_finished = true;
-        self.gauge.record(verdict);
+        self.health.record(verdict);
     }
 
     /// Ends a call that got no connection to its task. It counts as [`Verdict::Failed`]. After
     /// several in a row, `mandoline check` names the link.
     pub fn finish_unreached(mut self) {
         self.is_finished = true;
-        let gauge = &self.gauge;
-        gauge.record(Verdict::Failed);
-        if gauge.in_a_row.load(Relaxed) >= CONSECUTIVE_FAILURES {
-            // The leader has to know the cause for as long as it hears of the ejection.
-            let until = (gauge.clock.now() + UNREACHED_FOR).as_nanos();
-            gauge.unreached_until.store(until.max(gauge.out_until.load(Relaxed)), Relaxed);
+        let health = &self.health;
+        health.record(Verdict::Failed);
+        if health.consecutive_failures.load(Relaxed) >= CONSECUTIVE_FAILURES {
+            // The leader has to know the cause for as long as the ejection is reported.
+            let until = (health.clock.now() + UNREACHED_FOR).as_nanos();
+            health.unreached_until.store(until.max(health.ejected_until.load(Relaxed)), Relaxed);
         }
     }
 
@@ -332,11 +335,11 @@ impl Call {
 
 impl Drop for Call {
     fn drop(&mut self) {
-        self.gauge.in_flight.fetch_sub(1, Relaxed);
+        self.health.in_flight.fetch_sub(1, Relaxed);
         if !self.is_finished
-            && self.late_at.is_some_and(|late_at| self.gauge.clock.now() >= late_at)
+            && self.late_at.is_some_and(|late_at| self.health.clock.now() >= late_at)
         {
-            self.gauge.record(Verdict::Failed);
+            self.health.record(Verdict::Failed);
         }
     }
 }
@@ -355,16 +358,17 @@ mod tests {
     /// Returns a clerk for this number of tasks, all of them replicas of every slice.
     fn clerk(tasks: u64) -> Clerk {
         let generation = Generation { incarnation: 1, number: 1 };
-        let mut made = Assignment::new("kv".parse().unwrap(), generation);
+        let mut assignment = Assignment::new("kv".parse().unwrap(), generation);
         for id in 1..=tasks {
             let address = format!("127.0.0.1:{id}").parse().unwrap();
             let info = TaskInfo::new(format!("t{id}").parse().unwrap(), id, address);
-            made.tasks.insert(SessionId(id), Arc::new(Task::new(SessionId(id), info)));
+            assignment.tasks.insert(SessionId(id), Arc::new(Task::new(SessionId(id), info)));
         }
         let replica = |id| Replica { session: SessionId(id), since: generation };
         let replicas: Replicas = (1..=tasks).map(replica).collect();
-        made.slices = SliceMap::uniform(SliceAssignment { replicas, ..SliceAssignment::default() });
-        Clerk::frozen(Arc::new(made))
+        assignment.slices =
+            SliceMap::uniform(SliceAssignment { replicas, ..SliceAssignment::default() });
+        Clerk::frozen(Arc::new(assignment))
     }
 
     fn begin(clerk: &Clerk) -> (u64, Call) {

@@ -1,6 +1,6 @@
 //! The attempts of a request until a task accepts it, within the caller's timeout.
 //!
-//! A task that refuses a request has done nothing, and its answer has the generation of its
+//! A task that refuses a request has done nothing, and its response has the generation of its
 //! assignment. This decides the next step:
 //!
 //! * The task has a newer assignment: wait until the clerk has it too.
@@ -37,7 +37,7 @@ const BREAK_PAUSE: Duration = Duration::from_millis(80);
 /// The attempts of one request.
 ///
 /// In HTTP a task refuses with 421, or with 503 and `mandoline-transit`. Its `mandoline-generation`
-/// is the generation of its assignment. Any other protocol needs the same two answers.
+/// is the generation of its assignment. Any other protocol needs the same two responses.
 ///
 /// ```no_run
 /// # use std::time::Duration;
@@ -64,9 +64,9 @@ pub struct Attempts<'a> {
     began: Instant,
     deadline: Instant,
     // The generation by which the last task was chosen.
-    asked_by: Generation,
+    routed_by: Generation,
     // The last task, and whether its key has other replicas.
-    asked: Option<SessionId>,
+    last_task: Option<SessionId>,
     has_replicas: bool,
     // Whether the last task was no owner of the key.
     is_spilled: bool,
@@ -106,17 +106,17 @@ pub enum AttemptsError {
 
 impl<'a> Attempts<'a> {
     /// Starts the attempts of a request, with the caller's timeout.
-    pub fn new(clerk: &'a Clerk, key: SliceKey, patience: Duration) -> Self {
+    pub fn new(clerk: &'a Clerk, key: SliceKey, timeout: Duration) -> Self {
         let began = Instant::now();
-        let deadline = began + patience;
-        let asked_by = Generation::ZERO;
+        let deadline = began + timeout;
+        let routed_by = Generation::ZERO;
         Self {
             clerk,
             key,
             began,
             deadline,
-            asked_by,
-            asked: None,
+            routed_by,
+            last_task: None,
             has_replicas: false,
             is_spilled: false,
             refusal: None,
@@ -134,12 +134,12 @@ impl<'a> Attempts<'a> {
             None => self.clerk.route_at(self.key)?,
         };
         self.is_spilled = target.is_spilled();
-        self.asked = Some(target.session());
+        self.last_task = Some(target.session());
         self.has_replicas = target.replicas().len() > 1;
-        if target.generation() > self.asked_by {
+        if target.generation() > self.routed_by {
             self.backoff.reset();
         }
-        self.asked_by = target.generation();
+        self.routed_by = target.generation();
         Ok(target)
     }
 
@@ -168,18 +168,18 @@ impl<'a> Attempts<'a> {
     /// the request must not be sent again: it is not idempotent, or has broken off before.
     #[must_use]
     pub fn broke_off(&mut self, is_idempotent: bool) -> bool {
-        let Some(task) = self.asked else { return is_idempotent };
+        let Some(task) = self.last_task else { return is_idempotent };
         self.unreached();
         if !self.has_replicas {
             self.backoff.continue_at(BREAK_PAUSE);
         }
-        self.policy.next(AttemptFailure::Broken { task, is_idempotent }, self.asked_by).is_some()
+        self.policy.next(AttemptFailure::Broken { task, is_idempotent }, self.routed_by).is_some()
     }
 
     /// Does the same for a task that was declared lost. It had accepted the request, so the timeout
     /// starts anew.
     pub(crate) fn lost(&mut self, is_idempotent: bool) -> bool {
-        let Some(task) = self.asked else { return is_idempotent };
+        let Some(task) = self.last_task else { return is_idempotent };
         let timeout = self.deadline - self.began;
         *self = Self { policy: self.policy, ..Self::new(self.clerk, self.key, timeout) };
         self.policy.may_leave_lost(task, is_idempotent)
@@ -187,14 +187,14 @@ impl<'a> Attempts<'a> {
 
     /// Records the task of this attempt. With regions, it may be another replica than the target.
     pub(crate) const fn send_to(&mut self, task: SessionId) {
-        self.asked = Some(task);
+        self.last_task = Some(task);
     }
 
     /// Waits until a task serves the key. Returns false after the caller's timeout. Use it to wait
     /// instead of failing with [`AttemptsError::NoTask`].
     pub async fn wait_for_task(&self) -> bool {
         let mut changes = self.clerk.changes();
-        let comes = async {
+        let task_appears = async {
             while self.clerk.route_at(self.key).is_err() {
                 if changes.changed().await.is_err() {
                     return false;
@@ -202,7 +202,7 @@ impl<'a> Attempts<'a> {
             }
             true
         };
-        timeout_at(self.deadline, comes).await.unwrap_or(false)
+        timeout_at(self.deadline, task_appears).await.unwrap_or(false)
     }
 
     /// The former name of [`Self::wait_for_task`].
@@ -213,7 +213,7 @@ impl<'a> Attempts<'a> {
 
     /// Finds the task for a retry, and waits until the retry can succeed.
     async fn after(&mut self, refusal: Refusal) -> Result<Target<SnapshotGuard>, AttemptsError> {
-        let failed = self.asked.filter(|_| refusal == Refusal::Unreached);
+        let failed = self.last_task.filter(|_| refusal == Refusal::Unreached);
         let has_time = Instant::now() < self.deadline;
         if has_time
             && let Some(second) = failed.and_then(|task| self.clerk.second_choice(self.key, task))
@@ -239,12 +239,12 @@ impl<'a> Attempts<'a> {
             Refusal::InTransit(known) => AttemptFailure::InTransit(known),
             Refusal::Unreached => AttemptFailure::Unreached,
         };
-        let Some(wait) = self.policy.next(failure, self.asked_by) else { return Ok(false) };
+        let Some(wait) = self.policy.next(failure, self.routed_by) else { return Ok(false) };
         match wait {
             RetryWait::LiveOwner => {
                 let pause = self.backoff.pause().min(left);
                 // The first of two: a newer assignment, or the next attempt at the same task.
-                let _news = self.clerk.wait_for(self.asked_by.next(), pause).await;
+                let _newer = self.clerk.wait_for(self.routed_by.next(), pause).await;
                 Ok(left > pause)
             }
             RetryWait::LaggingTask(_) => {
@@ -297,18 +297,19 @@ mod tests {
     }
 
     fn assignment(number: u64, owners: &[u64]) -> Arc<Assignment> {
-        let mut made = Assignment::new("kv".parse().unwrap(), generation(number));
-        let since = made.generation;
+        let mut fixture = Assignment::new("kv".parse().unwrap(), generation(number));
+        let since = fixture.generation;
         let replicas = owners.iter().map(|&owner| {
             let session = SessionId(owner);
             let address = format!("127.0.0.1:{owner}").parse().unwrap();
             let info = TaskInfo::new(format!("t{owner}").parse().unwrap(), owner, address);
-            made.tasks.insert(session, Arc::new(Task::new(session, info)));
+            fixture.tasks.insert(session, Arc::new(Task::new(session, info)));
             Replica { session, since }
         });
         let replicas: Replicas = replicas.collect();
-        made.slices = SliceMap::uniform(SliceAssignment { replicas, ..SliceAssignment::default() });
-        Arc::new(made)
+        fixture.slices =
+            SliceMap::uniform(SliceAssignment { replicas, ..SliceAssignment::default() });
+        Arc::new(fixture)
     }
 
     async fn clerk(hub: &Hub) -> Clerk {
@@ -317,8 +318,8 @@ mod tests {
         clerk
     }
 
-    async fn asked(tries: &mut Attempts<'_>) -> (u64, u64) {
-        let target = tries.next().await.unwrap();
+    async fn next_target(attempts: &mut Attempts<'_>) -> (u64, u64) {
+        let target = attempts.next().await.unwrap();
         (target.session().0, target.generation().number)
     }
 
@@ -328,24 +329,24 @@ mod tests {
         give(&hub, 1, 1);
         let clerk = clerk(&hub).await;
         let mut attempts = Attempts::new(&clerk, SliceKey(7), TEST_TIMEOUT);
-        assert_eq!(asked(&mut attempts).await, (1, 1));
+        assert_eq!(next_target(&mut attempts).await, (1, 1));
         // The task is releasing the slice by 1.2, so wait for a later generation.
         attempts.in_transit(generation(2));
         give(&hub, 2, 1);
-        let (next, ()) = tokio::join!(asked(&mut attempts), async { give(&hub, 3, 2) });
+        let (next, ()) = tokio::join!(next_target(&mut attempts), async { give(&hub, 3, 2) });
         assert_eq!(next, (2, 3));
         // The new owner does not know yet: it is asked again and again.
         for _ in 0..3 {
             attempts.not_owner(generation(2));
-            assert_eq!(asked(&mut attempts).await, (2, 3));
+            assert_eq!(next_target(&mut attempts).await, (2, 3));
         }
         // The task has a newer assignment than the clerk.
         attempts.not_owner(generation(4));
-        let (next, ()) = tokio::join!(asked(&mut attempts), async { give(&hub, 4, 3) });
+        let (next, ()) = tokio::join!(next_target(&mut attempts), async { give(&hub, 4, 3) });
         assert_eq!(next, (3, 4));
         // If it refuses by the same assignment, the next one decides.
         attempts.not_owner(generation(4));
-        let (next, ()) = tokio::join!(asked(&mut attempts), async { give(&hub, 5, 1) });
+        let (next, ()) = tokio::join!(next_target(&mut attempts), async { give(&hub, 5, 1) });
         assert_eq!(next, (1, 5));
     }
 
@@ -356,10 +357,10 @@ mod tests {
         let clerk = clerk(&hub).await;
         assert!(!Attempts::new(&clerk, SliceKey(7), TEST_TIMEOUT).broke_off(false));
         let mut attempts = Attempts::new(&clerk, SliceKey(7), TEST_TIMEOUT);
-        assert_eq!(asked(&mut attempts).await, (1, 1));
+        assert_eq!(next_target(&mut attempts).await, (1, 1));
         assert!(attempts.broke_off(true));
         assert!(attempts.lost(true));
-        assert_eq!(asked(&mut attempts).await, (1, 1));
+        assert_eq!(next_target(&mut attempts).await, (1, 1));
         assert!(!attempts.broke_off(true));
     }
 
@@ -369,9 +370,9 @@ mod tests {
         // The choice among replicas is random.
         for _ in 0..20 {
             let mut attempts = Attempts::new(&clerk, SliceKey(7), TEST_TIMEOUT);
-            let first = asked(&mut attempts).await;
+            let first = next_target(&mut attempts).await;
             assert!(attempts.broke_off(true));
-            assert_ne!(asked(&mut attempts).await, first);
+            assert_ne!(next_target(&mut attempts).await, first);
         }
     }
 
@@ -387,8 +388,8 @@ mod tests {
             (Refusal::NotOwner(generation(0)), "a task that never hears"),
             (Refusal::Unreached, "a task that is gone"),
         ] {
-            let patience = Duration::from_millis(30);
-            let mut attempts = Attempts::new(&clerk, SliceKey(7), patience);
+            let timeout = Duration::from_millis(30);
+            let mut attempts = Attempts::new(&clerk, SliceKey(7), timeout);
             let error = loop {
                 match attempts.next().await {
                     Ok(target) => assert_eq!(target.session(), SessionId(1), "{known}"),
@@ -398,7 +399,7 @@ mod tests {
             };
             let AttemptsError::TimedOut { waited, last, .. } = error else { panic!("{error}") };
             assert_eq!(last, refusal, "{known}");
-            assert!(waited >= patience, "{known}: {waited:?}");
+            assert!(waited >= timeout, "{known}: {waited:?}");
         }
     }
 
@@ -413,9 +414,9 @@ mod tests {
         hub.publish(Arc::new(Assignment::new("kv".parse().unwrap(), generation(2))), None);
         assert!(matches!(attempts.next().await, Err(AttemptsError::NoTask(_))));
         // A new task wakes the waiting caller.
-        let (comes, ()) = tokio::join!(attempts.wait_for_task(), async { give(&hub, 3, 2) });
-        assert!(comes);
-        assert_eq!(asked(&mut attempts).await, (2, 3));
+        let (task_appears, ()) = tokio::join!(attempts.wait_for_task(), async { give(&hub, 3, 2) });
+        assert!(task_appears);
+        assert_eq!(next_target(&mut attempts).await, (2, 3));
         let hub = Hub::new();
         give(&hub, 1, 1);
         let clerk = self::clerk(&hub).await;
@@ -427,15 +428,15 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn with_spill_the_second_choice_follows_the_unreachable_owners_once() {
-        let mut made = Arc::unwrap_or_clone(assignment(1, &[1, 2]));
-        made.tasks.extend(assignment(1, &[3]).tasks.clone());
-        made.spill = Some(Ratio::percent(1_000));
-        let clerk = Clerk::frozen(Arc::new(made));
+        let mut fixture = Arc::unwrap_or_clone(assignment(1, &[1, 2]));
+        fixture.tasks.extend(assignment(1, &[3]).tasks.clone());
+        fixture.spill = Some(Ratio::percent(1_000));
+        let clerk = Clerk::frozen(Arc::new(fixture));
         let mut attempts = Attempts::new(&clerk, SliceKey(7), TEST_TIMEOUT);
         let ask_both_owners = async |attempts: &mut Attempts<'_>| {
-            let (first, _) = asked(attempts).await;
+            let (first, _) = next_target(attempts).await;
             attempts.unreached();
-            assert!(matches!((first, asked(attempts).await.0), (1, 2) | (2, 1)));
+            assert!(matches!((first, next_target(attempts).await.0), (1, 2) | (2, 1)));
             attempts.unreached();
         };
         ask_both_owners(&mut attempts).await;

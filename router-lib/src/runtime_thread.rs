@@ -45,10 +45,10 @@ pub(crate) fn spawn_thread(
     blocking_max: usize,
     work: impl Future<Output = ()> + Send + 'static,
 ) -> io::Result<Handle> {
-    let (give, given) = mpsc::sync_channel::<Runtime>(1);
+    let (sender, receiver) = mpsc::sync_channel::<Runtime>(1);
     let thread = thread::Builder::new().name(name.into()).spawn(move || {
         // Without a runtime there is nothing to do, and the caller has the error.
-        if let Ok(runtime) = given.recv() {
+        if let Ok(runtime) = receiver.recv() {
             runtime.block_on(work);
         }
     });
@@ -58,7 +58,7 @@ pub(crate) fn spawn_thread(
     builder.max_blocking_threads(blocking_max).thread_keep_alive(IDLE_THREAD_ENDS_AFTER);
     let runtime = builder.enable_all().build()?;
     let handle = runtime.handle().clone();
-    drop(give.send(runtime));
+    drop(sender.send(runtime));
     Ok(handle)
 }
 

@@ -179,8 +179,8 @@ impl Session {
     }
 
     fn report_load(&mut self) {
-        // Close the period even if no leader hears the report. A period that spans an outage would
-        // blur the next figures.
+        // Close the period even if no leader receives the report. A period that spans an outage
+        // would blur the next figures.
         let report = self.reports.close(&self.config.owned, Instant::now());
         if let Some(report) = report.filter(|report| Some(report.session) == self.protocol.id()) {
             let request = pb::SessionRequest { request: Some(Request::Report((&report).into())) };
@@ -359,11 +359,11 @@ impl Session {
     }
 }
 
-/// Adds the task's report of its work to a message that has a place for it.
+/// Adds the task's report of its work to a message that has a field for it.
 fn with_work(message: TaskMessage, owned: &OwnedSlices) -> pb::SessionRequest {
     let mut request = message.into();
-    if let Some(place) = report_place(&mut request) {
-        *place = owned.work_report().as_ref().map(Into::into);
+    if let Some(field) = report_place(&mut request) {
+        *field = owned.work_report().as_ref().map(Into::into);
     }
     request
 }

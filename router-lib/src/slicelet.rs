@@ -85,7 +85,7 @@ pub struct Slicelet {
     watch_address: Option<Address>,
 }
 
-/// The answer to the question if a request is for this task.
+/// Whether a request is for this task.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use = "refuse requests for other tasks' keys"]
 pub enum Claim {
@@ -178,9 +178,9 @@ impl Slicelet {
     /// Returns [`Claim::Mine`] if this task owns the key of a request, and counts one unit of load
     /// for its slice. Misrouted requests count too, since they also cost something.
     pub fn claim(&self, key: &[u8]) -> Claim {
-        let place = SliceKey::of(key);
-        self.name_at(place, key);
-        self.claim_thousandths(place, ONE_UNIT)
+        let key_hash = SliceKey::of(key);
+        self.name_at(key_hash, key);
+        self.claim_thousandths(key_hash, ONE_UNIT)
     }
 
     /// Does the same for a slice key and another cost than one unit.
@@ -193,9 +193,9 @@ impl Slicelet {
     /// In an exclusive job no other task gives out a guard of the key at the same time. Check
     /// [`Guard::still_owned`] before you answer, and pass [`Guard::fencing_token`] to storage.
     pub fn acquire(&self, key: &[u8]) -> Result<Guard, NotOwner> {
-        let place = SliceKey::of(key);
-        self.name_at(place, key);
-        Guard::take(&self.owned, place, ONE_UNIT).inspect(|guard| guard.name(key))
+        let key_hash = SliceKey::of(key);
+        self.name_at(key_hash, key);
+        Guard::take(&self.owned, key_hash, ONE_UNIT).inspect(|guard| guard.name(key))
     }
 
     /// Takes a guard for a slice key and another cost than one unit.
@@ -234,7 +234,7 @@ impl Slicelet {
         }
     }
 
-    /// Returns the load that this task has served since it began, for its answers
+    /// Returns the load that this task has served since it began, for its responses
     /// (`mandoline-load`). With it, callers of a job with spill find the tasks above the load cap.
     /// Other jobs do not need it, and it stays unchanged there.
     pub fn utilisation(&self) -> Utilisation {
@@ -247,7 +247,7 @@ impl Slicelet {
         self.owned.view().takes_spilled()
     }
 
-    /// Returns the load for the answers of this task, if its job allows spill.
+    /// Returns the load for the responses of this task, if its job allows spill.
     pub(crate) fn reported_load(&self) -> Option<Utilisation> {
         self.owned.view().lets_spill().then(|| self.utilisation())
     }
@@ -268,9 +268,9 @@ impl Slicelet {
 
     /// Counts the cost of a request after it was served. Use it with [`Slicelet::owns`].
     pub fn count(&self, key: &[u8], cost: f64) -> Result<(), CostError> {
-        let place = SliceKey::of(key);
-        self.name_at(place, key);
-        self.count_at(place, cost)
+        let key_hash = SliceKey::of(key);
+        self.name_at(key_hash, key);
+        self.count_at(key_hash, cost)
     }
 
     /// Counts the cost of a request for a slice key, such as a grouped one.
@@ -282,7 +282,7 @@ impl Slicelet {
         Ok(())
     }
 
-    /// Records an answer, so that this task gets fewer keys if it is slow or fails. For the gate
+    /// Records a response, so that this task gets fewer keys if it is slow or fails. For the gate
     /// and the HTTP layers.
     #[doc(hidden)]
     pub fn note_answer(&self, key: SliceKey, took: Duration, kind: AnswerKind) {
@@ -326,11 +326,14 @@ impl Slicelet {
         }
     }
 
-    /// Returns another owner of a key, for the answer to a misrouted request.
+    /// Returns another owner of a key, for the response to a misrouted request.
     pub fn owner_of(&self, key: &[u8]) -> Owner {
         let view = self.owned.view();
-        let place = SliceKey::of(key);
-        Owner { address: view.other_owner(place), generation: view.refusing_generation(place) }
+        let key_hash = SliceKey::of(key);
+        Owner {
+            address: view.other_owner(key_hash),
+            generation: view.refusing_generation(key_hash),
+        }
     }
 
     /// Returns the generation of the current assignment.
@@ -366,24 +369,24 @@ impl Slicelet {
     /// task, this returns an error, and the slicelet itself keeps trying.
     pub async fn ready(&self) -> Result<(), NotReady> {
         self.registered().await?;
-        let nothing_comes = tokio::time::sleep(READY_WITHOUT_SLICES_AFTER);
-        tokio::pin!(nothing_comes);
+        let no_slices_timeout = tokio::time::sleep(READY_WITHOUT_SLICES_AFTER);
+        tokio::pin!(no_slices_timeout);
         let mut state = self.state.clone();
         loop {
             if *state.borrow_and_update() == State::Stopped {
                 return Err(NotReady::Stopped);
             }
-            let is_given = {
+            let is_assigned_slices = {
                 let view = self.owned.view();
-                let gets = |session| !view.assignment().has_nothing_for(session);
+                let has_slices = |session| !view.assignment().has_nothing_for(session);
                 match view.owned() {
-                    0 => view.session.is_some_and(gets),
+                    0 => view.session.is_some_and(has_slices),
                     _ => return Ok(()),
                 }
             };
             tokio::select! {
                 changed = state.changed() => changed.map_err(|_| NotReady::Stopped)?,
-                () = &mut nothing_comes, if !is_given => return Ok(()),
+                () = &mut no_slices_timeout, if !is_assigned_slices => return Ok(()),
             }
         }
     }

@@ -2,8 +2,8 @@
 //! task, or the slices to search.
 //!
 //! Most buckets of that table lie within one slice. If that slice has one replica, the bucket holds
-//! the answer: a read of two bytes, instead of 20 ns for a binary search in 10,000 slices. A
-//! snapshot never changes, so any number of threads may read it.
+//! the task: a read of two bytes, instead of 20 ns for a binary search in 10,000 slices. A snapshot
+//! never changes, so any number of threads may read it.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -60,9 +60,9 @@ pub struct Snapshot {
     /// The tasks' sessions, close together: connections are looked up by them.
     sessions: Box<[SessionId]>,
     /// A clerk's counts for each task; empty elsewhere.
-    gauges: Box<[Arc<TaskHealth>]>,
+    task_health: Box<[Arc<TaskHealth>]>,
     /// The replicas of slices with several, as indexes into `tasks`.
-    many: Box<[u32]>,
+    replica_lists: Box<[u32]>,
 }
 
 /// Marks a bucket with several slices, several replicas or none. No found task has this index.
@@ -72,7 +72,7 @@ const SEARCH_SLICES: u16 = u16::MAX;
 #[derive(Clone, Copy, Debug)]
 struct SliceEntry {
     first: u64,
-    /// For one replica, its index in `tasks`; for several, their start in `many`.
+    /// For one replica, its index in `tasks`; for several, their start in `replica_lists`.
     at: u32,
     replicas: u32,
 }
@@ -82,18 +82,19 @@ impl Snapshot {
     pub fn of(assignment: Arc<Assignment>) -> Self {
         let tasks: Box<[Arc<Task>]> = assignment.tasks.values().map(Arc::clone).collect();
         let position = assignment.task_positions();
-        let place = |session| position(session).expect("replicas name tasks of the assignment");
-        let mut many = Vec::new();
+        let task_index =
+            |session| position(session).expect("replicas name tasks of the assignment");
+        let mut replica_lists = Vec::new();
         let mut is_any_releasing = false;
         let mut entry = |(slice, assigned): (Slice, &SliceAssignment)| {
             is_any_releasing |= assigned.is_releasing();
             let replicas = assigned.replicas.as_slice();
             let at = match replicas {
                 [] => 0,
-                [one] => place(one.session),
+                [one] => task_index(one.session),
                 several => {
-                    let at = many.len() as u32;
-                    many.extend(several.iter().map(|replica| place(replica.session)));
+                    let at = replica_lists.len() as u32;
+                    replica_lists.extend(several.iter().map(|replica| task_index(replica.session)));
                     at
                 }
             };
@@ -111,16 +112,16 @@ impl Snapshot {
             buckets,
             sessions: tasks.iter().map(|task| task.session).collect(),
             tasks,
-            gauges: Box::default(),
-            many: many.into(),
+            task_health: Box::default(),
+            replica_lists: replica_lists.into(),
             assignment,
         }
     }
 
     /// Prepares an assignment for a clerk, with its counts for each task.
-    pub(crate) fn counted(assignment: Arc<Assignment>, gauges: &Arc<TaskHealthTable>) -> Self {
-        let made = Self::of(assignment);
-        Self { gauges: gauges.of(&made.tasks), ..made }
+    pub(crate) fn counted(assignment: Arc<Assignment>, task_health: &Arc<TaskHealthTable>) -> Self {
+        let snapshot = Self::of(assignment);
+        Self { task_health: task_health.of(&snapshot.tasks), ..snapshot }
     }
 
     /// Returns the assignment. Its generation is zero before any assignment is known.
@@ -151,32 +152,36 @@ impl Snapshot {
         match entry.replicas {
             1 => Ok(entry.at),
             0 => Err(self.nobody(slice)),
-            several => Ok(self.choose(&self.many[entry.at as usize..][..several as usize], turn())),
+            several => {
+                let replicas = &self.replica_lists[entry.at as usize..][..several as usize];
+                Ok(self.choose(replicas, turn()))
+            }
         }
     }
 
     /// Chooses one of several replicas, given as indexes of tasks.
     fn choose(&self, replicas: &[u32], turn: u32) -> u32 {
-        if self.gauges.is_empty() {
+        if self.task_health.is_empty() {
             // Multiply-shift: an even choice without a division.
             return replicas[((u64::from(turn) * replicas.len() as u64) >> 32) as usize];
         }
-        TaskHealth::choose(&self.gauges, replicas, turn)
+        TaskHealth::choose(&self.task_health, replicas, turn)
     }
 
     /// Returns true while callers avoid a task, given by its index.
     pub(crate) fn is_avoided(&self, task: u32) -> bool {
-        self.gauges.get(task as usize).is_some_and(|gauge| gauge.is_avoided())
+        self.task_health.get(task as usize).is_some_and(|health| health.is_avoided())
     }
 
     /// Returns the clerk's requests under way at a task, given by its index.
     pub(crate) fn in_flight(&self, task: u32) -> u32 {
-        self.gauges.get(task as usize).map_or(0, |gauge| gauge.in_flight())
+        self.task_health.get(task as usize).map_or(0, |health| health.in_flight())
     }
 
     /// Returns the tasks avoided because of failures.
     pub(crate) fn avoided(&self) -> impl Iterator<Item = &Arc<Task>> {
-        let avoided = self.tasks.iter().zip(&self.gauges).filter(|(_, gauge)| gauge.is_avoided());
+        let avoided =
+            self.tasks.iter().zip(&self.task_health).filter(|(_, health)| health.is_avoided());
         avoided.map(|(task, _)| task)
     }
 
@@ -192,7 +197,7 @@ impl Snapshot {
         match entry.replicas {
             0 => &[],
             1 => std::slice::from_ref(&entry.at),
-            several => &self.many[entry.at as usize..][..several as usize],
+            several => &self.replica_lists[entry.at as usize..][..several as usize],
         }
     }
 
@@ -222,7 +227,7 @@ fn table(buckets: &Buckets, entries: &[SliceEntry]) -> Box<[u16]> {
 /// `H` holds the snapshot: a borrow from a `Router`, or a guard of its own.
 #[derive(Clone, Copy)]
 pub struct Target<H> {
-    held: H,
+    snapshot: H,
     key: SliceKey,
     task: u32,
     // Keep this small: a target is copied.
@@ -231,7 +236,7 @@ pub struct Target<H> {
     is_spilled: bool,
 }
 
-/// A receipt for a sent request. Return it with the answer: see
+/// A receipt for a sent request. Return it with the response: see
 /// [`crate::Clerk::record_utilisation`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SendReceipt {
@@ -243,8 +248,8 @@ pub struct SendReceipt {
 
 impl<H: Deref<Target = Snapshot>> Target<H> {
     #[inline]
-    pub(crate) fn new(held: H, key: SliceKey, task: u32) -> Self {
-        Self { held, key, task, ticket: None, lane: 0, is_spilled: false }
+    pub(crate) fn new(snapshot: H, key: SliceKey, task: u32) -> Self {
+        Self { snapshot, key, task, ticket: None, lane: 0, is_spilled: false }
     }
 
     /// Adds the receipt of the request, and marks a spilled one.
@@ -253,22 +258,22 @@ impl<H: Deref<Target = Snapshot>> Target<H> {
     }
 
     /// Finds the second choice of a key whose owner `unreached` cannot be reached.
-    pub(crate) fn second_choice(held: H, key: SliceKey, unreached: SessionId) -> Option<Self> {
-        let session = second_choice(&held.assignment, key, unreached)?;
-        let task = held.sessions.binary_search(&session).ok()? as u32;
-        Some(Self { is_spilled: true, ..Self::new(held, key, task) })
+    pub(crate) fn second_choice(snapshot: H, key: SliceKey, unreached: SessionId) -> Option<Self> {
+        let session = second_choice(&snapshot.assignment, key, unreached)?;
+        let task = snapshot.sessions.binary_search(&session).ok()? as u32;
+        Some(Self { is_spilled: true, ..Self::new(snapshot, key, task) })
     }
 
     /// Returns the key's next replica in place of this task, if there is another one.
     pub(crate) fn or_other_replica(self) -> Self {
-        let holders = self.held.holders(self.key).unwrap_or_default();
+        let holders = self.snapshot.holders(self.key).unwrap_or_default();
         let mut later = holders.iter().skip_while(|task| **task != self.task);
         let next = later.nth(1).or_else(|| holders.first()).copied().unwrap_or(self.task);
-        Self::new(self.held, self.key, next)
+        Self::new(self.snapshot, self.key, next)
     }
 
     /// Returns the receipt of the request, for jobs with spill. Pass it to
-    /// [`crate::Clerk::record_utilisation`] with the load in the answer.
+    /// [`crate::Clerk::record_utilisation`] with the load in the response.
     pub fn sent(&self) -> Option<SendReceipt> {
         let session = self.session();
         let lane = self.lane;
@@ -284,26 +289,26 @@ impl<H: Deref<Target = Snapshot>> Target<H> {
 
     /// Returns true if the clerk knows its region. Then a replica far away was chosen on purpose.
     pub(crate) fn is_by_region(&self) -> bool {
-        self.held.gauges.first().is_some_and(|gauge| gauge.is_by_region)
+        self.snapshot.task_health.first().is_some_and(|health| health.is_by_region)
     }
 
     /// Counts a request to the task, until the result is dropped. With these counts a clerk chooses
     /// better among replicas: it prefers the less loaded of two, and avoids failing ones. In a job
     /// with spill it also relieves a slow task.
     pub fn begin(&self) -> Call {
-        Call::begin(&self.held.gauges[self.task as usize])
+        Call::begin(&self.snapshot.task_health[self.task as usize])
     }
 
     /// Returns the task.
     #[inline]
     pub fn task(&self) -> &Arc<Task> {
-        &self.held.tasks[self.task as usize]
+        &self.snapshot.tasks[self.task as usize]
     }
 
     /// Returns the task's session.
     #[inline]
     pub fn session(&self) -> SessionId {
-        self.held.sessions[self.task as usize]
+        self.snapshot.sessions[self.task as usize]
     }
 
     /// Returns the task's name.
@@ -318,28 +323,28 @@ impl<H: Deref<Target = Snapshot>> Target<H> {
 
     /// Returns the generation of the assignment.
     pub fn generation(&self) -> Generation {
-        self.held.assignment.generation
+        self.snapshot.assignment.generation
     }
 
     /// Returns the key's slice.
     pub fn slice(&self) -> Slice {
-        self.held.assignment.slices.slice_at(self.held.index_of(self.key))
+        self.snapshot.assignment.slices.slice_at(self.snapshot.index_of(self.key))
     }
 
     /// Returns the slice's entry in the assignment.
     pub fn assigned(&self) -> &SliceAssignment {
-        self.held.assignment.slices.value_at(self.held.index_of(self.key))
+        self.snapshot.assignment.slices.value_at(self.snapshot.index_of(self.key))
     }
 
     /// Returns true if the owner is releasing the slice. No task accepts new work on it then.
     pub fn is_releasing(&self) -> bool {
-        self.held.is_any_releasing && self.assigned().is_releasing()
+        self.snapshot.is_any_releasing && self.assigned().is_releasing()
     }
 
     /// Returns all replicas of the slice. They include this task, unless the request is spilled.
     pub fn replicas(&self) -> impl ExactSizeIterator<Item = &Arc<Task>> + Clone {
-        let places = self.held.holders_of(self.held.index_of(self.key));
-        places.iter().map(|place| &self.held.tasks[*place as usize])
+        let holders = self.snapshot.holders_of(self.snapshot.index_of(self.key));
+        holders.iter().map(|task_index| &self.snapshot.tasks[*task_index as usize])
     }
 }
 
@@ -371,12 +376,12 @@ mod tests {
         firsts.sort_unstable();
         firsts.dedup();
         let generation = Generation { incarnation: 1, number: 7 };
-        let mut made = Assignment::new("kv".parse().unwrap(), generation);
+        let mut assignment = Assignment::new("kv".parse().unwrap(), generation);
         for id in 1..=5 {
             let name = format!("t{id}").parse().unwrap();
             let info = TaskInfo::new(name, id, format!("127.0.0.1:{id}").parse().unwrap());
             let task = Task::new(SessionId(id), info);
-            made.tasks.insert(SessionId(id), Arc::new(task));
+            assignment.tasks.insert(SessionId(id), Arc::new(task));
         }
         let replica = |id: u64| Replica { session: SessionId(id), since: generation };
         let run = |(index, first): (usize, u64)| {
@@ -385,9 +390,9 @@ mod tests {
                 (0..index as u64 % 4).map(|n| replica(1 + (index as u64 + n) % 5)).collect();
             (SliceKey(first), SliceAssignment { replicas, ..SliceAssignment::default() })
         };
-        made.slices =
+        assignment.slices =
             SliceMap::from_runs(firsts.into_iter().enumerate().map(run).collect()).unwrap();
-        Arc::new(made)
+        Arc::new(assignment)
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! A router has a `SpillRouter` of its own. A clerk shared by threads has one for each lane of
 //! threads, behind a lock with little contention. Each acts as a separate caller: it knows only its
-//! own requests and the loads in the answers. `core::spill` is made for such callers. None is
+//! own requests and the loads in the responses. `core::spill` is made for such callers. None is
 //! created before the first request of a job with spill.
 
 use std::fmt;
@@ -32,11 +32,11 @@ const DEFAULT_ROUND: Duration = Duration::from_secs(10);
 /// whatever their number.
 pub(crate) const TURN_STEP: u32 = 0x9E37_79B9;
 
-/// The total load that a task has served since it began, as in its answers:
+/// The total load that a task has served since it began, as in its responses:
 /// `requests=5120, units=5120.5`.
 ///
-/// It only grows, so a caller that misses answers loses nothing, and needs no clock in common with
-/// the task.
+/// It only grows, so a caller that misses responses loses nothing, and needs no clock in common
+/// with the task.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Utilisation {
     /// The number of requests.
@@ -99,16 +99,16 @@ pub(crate) struct SpillRoute {
 /// The spill state of one caller.
 #[derive(Debug)]
 pub(crate) struct CallerSpill {
-    overflow: SpillRouter,
+    router: SpillRouter,
     cap: Ratio,
-    /// The generation of the tasks in `overflow`.
-    seated: Generation,
+    /// The generation of the tasks in `router`.
+    generation: Generation,
     clock: TokioClock,
     lane: u16,
     requests: u64,
     thousandths: u64,
     /// The last load of each task.
-    heard: Vec<(SessionId, Utilisation)>,
+    last_loads: Vec<(SessionId, Utilisation)>,
     /// The task whose requests under way were read last, in turn.
     polled: u32,
 }
@@ -118,14 +118,14 @@ impl CallerSpill {
         // Different seeds, so that callers do not choose alike.
         let seed = RandomState::new().hash_one(lane);
         Self {
-            overflow: SpillRouter::new(cap, DEFAULT_ROUND, seed),
+            router: SpillRouter::new(cap, DEFAULT_ROUND, seed),
             cap,
-            seated: Generation::ZERO,
+            generation: Generation::ZERO,
             clock: TokioClock::start(),
             lane,
             requests: 0,
             thousandths: 0,
-            heard: Vec::new(),
+            last_loads: Vec::new(),
             polled: 0,
         }
     }
@@ -144,16 +144,17 @@ impl CallerSpill {
             *spill = Some(Box::new(Self::new(cap, lane)));
         }
         let spill = spill.as_mut().expect("it was made just now");
-        if spill.seated != snapshot.assignment().generation {
+        if spill.generation != snapshot.assignment().generation {
             spill.follow(snapshot);
         }
         let holders = snapshot.holders(key)?;
         spill.read_in_flight(snapshot, holders);
         let now = spill.clock.now();
-        let must_stay = holders.iter().any(|seat| is_exempt(&snapshot.tasks[*seat as usize], key));
+        let must_stay =
+            holders.iter().any(|task_index| is_exempt(&snapshot.tasks[*task_index as usize], key));
         let mut choice = match must_stay {
-            true => spill.overflow.choose_holder(now, holders),
-            false => spill.overflow.choose(now, key, holders, 1),
+            true => spill.router.choose_holder(now, holders),
+            false => spill.router.choose(now, key, holders, 1),
         };
         // A failing task is avoided even below the load cap.
         if snapshot.is_avoided(choice.seat) {
@@ -172,35 +173,41 @@ impl CallerSpill {
     /// the work does not grow with the job, and the counts of a small job are all fresh.
     fn read_in_flight(&mut self, snapshot: &Snapshot, holders: &[u32]) {
         let tasks = snapshot.tasks.len();
-        for seat in holders.iter().take(POLLED_MAX) {
-            self.overflow.set_in_flight(*seat, snapshot.in_flight(*seat));
+        for task_index in holders.iter().take(POLLED_MAX) {
+            self.router.set_in_flight(*task_index, snapshot.in_flight(*task_index));
         }
         for _ in 0..tasks.min(POLLED_MAX) {
             self.polled = (self.polled + 1) % tasks as u32;
-            self.overflow.set_in_flight(self.polled, snapshot.in_flight(self.polled));
+            self.router.set_in_flight(self.polled, snapshot.in_flight(self.polled));
         }
     }
 
-    /// Records the load in an answer.
-    pub(crate) fn record(&mut self, sent: SendReceipt, told: Utilisation) {
-        let place = self.heard.binary_search_by_key(&sent.session, |(session, _)| *session);
+    /// Records the load in a response.
+    pub(crate) fn record(&mut self, sent: SendReceipt, utilisation: Utilisation) {
+        let position = self.last_loads.binary_search_by_key(&sent.session, |(session, _)| *session);
         // The task has left.
-        let Ok(seat) = place else { return };
-        self.update_cost(seat, told);
-        self.overflow.record_answer(self.clock.now(), seat as u32, sent.ticket, told.thousandths);
+        let Ok(task_index) = position else { return };
+        self.update_cost(task_index, utilisation);
+        self.router.record_answer(
+            self.clock.now(),
+            task_index as u32,
+            sent.ticket,
+            utilisation.thousandths,
+        );
     }
 
-    /// Updates the mean cost of a request from the loads in two answers.
-    fn update_cost(&mut self, seat: usize, told: Utilisation) {
-        let before = std::mem::replace(&mut self.heard[seat].1, told);
+    /// Updates the mean cost of a request from the loads in two responses.
+    fn update_cost(&mut self, task_index: usize, utilisation: Utilisation) {
+        let before = std::mem::replace(&mut self.last_loads[task_index].1, utilisation);
         if before == Utilisation::default() {
             return;
         }
-        self.requests += told.requests.saturating_sub(before.requests);
-        self.thousandths =
-            self.thousandths.saturating_add(told.thousandths.saturating_sub(before.thousandths));
+        self.requests += utilisation.requests.saturating_sub(before.requests);
+        self.thousandths = self
+            .thousandths
+            .saturating_add(utilisation.thousandths.saturating_sub(before.thousandths));
         if self.requests >= REQUESTS_PER_COST_UPDATE {
-            self.overflow.set_request_cost(self.thousandths / self.requests);
+            self.router.set_request_cost(self.thousandths / self.requests);
             // Halve the sums, so that new requests count for half.
             self.requests /= 2;
             self.thousandths /= 2;
@@ -209,15 +216,15 @@ impl CallerSpill {
 
     fn follow(&mut self, snapshot: &Snapshot) {
         let tasks = &snapshot.tasks;
-        self.overflow.set_tasks(&tasks.iter().map(|task| SpillTask::of(task)).collect::<Vec<_>>());
+        self.router.set_tasks(&tasks.iter().map(|task| SpillTask::of(task)).collect::<Vec<_>>());
         let known = |session| {
-            let place = self.heard.binary_search_by_key(&session, |(session, _)| *session);
-            place.map_or_else(|_| Utilisation::default(), |place| self.heard[place].1)
+            let position = self.last_loads.binary_search_by_key(&session, |(session, _)| *session);
+            position.map_or_else(|_| Utilisation::default(), |position| self.last_loads[position].1)
         };
         // Tasks are sorted by session.
-        self.heard = tasks.iter().map(|task| (task.session, known(task.session))).collect();
-        self.seated = snapshot.assignment().generation;
-        self.overflow
+        self.last_loads = tasks.iter().map(|task| (task.session, known(task.session))).collect();
+        self.generation = snapshot.assignment().generation;
+        self.router
             .set_request_cost(self.thousandths.checked_div(self.requests).unwrap_or(ONE_UNIT));
     }
 }
@@ -250,11 +257,11 @@ impl SharedSpill {
         CallerSpill::route(&mut spill, cap, lane as u16, snapshot, key)
     }
 
-    pub(crate) fn record(&self, sent: SendReceipt, told: Utilisation) {
+    pub(crate) fn record(&self, sent: SendReceipt, utilisation: Utilisation) {
         let Some(lane) = self.lanes.get(usize::from(sent.lane)) else { return };
         let mut spill = lock(lane);
         if let Some(spill) = &mut *spill {
-            spill.record(sent, told);
+            spill.record(sent, utilisation);
         }
     }
 }
@@ -278,29 +285,29 @@ mod tests {
     /// Returns an assignment of three tasks; the first one owns all keys.
     fn assignment(spill: Option<Ratio>) -> Arc<Assignment> {
         let generation = Generation { incarnation: 1, number: 1 };
-        let mut made = Assignment::new("kv".parse().unwrap(), generation);
+        let mut fixture = Assignment::new("kv".parse().unwrap(), generation);
         for id in 1..=3 {
             let address = format!("10.0.0.{id}:80").parse().unwrap();
             let info = TaskInfo::new(format!("t{id}").parse().unwrap(), id, address);
             let task = Task::new(SessionId(id), info);
-            made.tasks.insert(task.session, Arc::new(task));
+            fixture.tasks.insert(task.session, Arc::new(task));
         }
         let replica = Replica { session: SessionId(1), since: generation };
-        made.slices = SliceMap::uniform(SliceAssignment {
+        fixture.slices = SliceMap::uniform(SliceAssignment {
             replicas: [replica].into_iter().collect(),
             ..SliceAssignment::default()
         });
-        made.spill = spill;
-        Arc::new(made)
+        fixture.spill = spill;
+        Arc::new(fixture)
     }
 
     const CAP: Option<Ratio> = Some(Ratio::percent(115));
 
     #[test]
     fn a_utilisation_is_read_as_it_was_written() {
-        let told = Utilisation { requests: 5_120, thousandths: 5_120_007 };
-        assert_eq!(told.to_string(), "requests=5120, units=5120.007");
-        assert_eq!(told.to_string().parse(), Ok(told));
+        let utilisation = Utilisation { requests: 5_120, thousandths: 5_120_007 };
+        assert_eq!(utilisation.to_string(), "requests=5120, units=5120.007");
+        assert_eq!(utilisation.to_string().parse(), Ok(utilisation));
         let short = Utilisation { requests: 1, thousandths: 2_500 };
         assert_eq!("units=2.5,requests=1, later=x".parse(), Ok(short));
         for bad in [
@@ -355,8 +362,9 @@ mod tests {
             mine[task] += 1;
             // Others load the second task, and each request costs three units.
             served[1] += 1;
-            let told = Utilisation { requests: served[task], thousandths: 3_000 * served[task] };
-            router.record_utilisation(sent, told);
+            let utilisation =
+                Utilisation { requests: served[task], thousandths: 3_000 * served[task] };
+            router.record_utilisation(sent, utilisation);
         }
         assert!(mine[1] < 1_000, "{mine:?} of {served:?}");
         // A receipt for a missing task or from another caller does no harm.
@@ -410,10 +418,10 @@ mod tests {
 
     #[test]
     fn an_exempt_key_stays_with_its_overloaded_owner() {
-        let mut made = Arc::unwrap_or_clone(assignment(CAP));
-        let owner = Arc::make_mut(made.tasks.get_mut(&SessionId(1)).unwrap());
+        let mut fixture = Arc::unwrap_or_clone(assignment(CAP));
+        let owner = Arc::make_mut(fixture.tasks.get_mut(&SessionId(1)).unwrap());
         owner.info.labels.insert(NO_SPILL.to_owned(), QUARANTINE.to_owned());
-        let clerk = Clerk::frozen(Arc::new(made));
+        let clerk = Clerk::frozen(Arc::new(fixture));
         assert!((0..1_000).all(|_| clerk.route(b"x").unwrap().session() == SessionId(1)));
     }
 }

@@ -1,5 +1,5 @@
-//! Locks, and the atomics for `guard_count`: `tests/guard_count.rs` replaces this module, and so the atomics,
-//! with loom's.
+//! Locks, and the atomics for `guard_count`: `tests/guard_count.rs` replaces this module, and so
+//! the atomics, with loom's.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 

@@ -44,12 +44,12 @@ impl Owner {
     }
 
     fn try_advance(&self, range: Slice, token: Token) -> rusqlite::Result<Result<(), Stale>> {
-        let place = |key: Option<SliceKey>| key.map_or(Value::Null, blob);
+        let to_value = |key: Option<SliceKey>| key.map_or(Value::Null, blob);
         let values = [
             (":first", blob(range.first())),
             (":last", blob(range.last())),
-            (":before", place(range.first().previous())),
-            (":after", place(range.last().next())),
+            (":before", to_value(range.first().previous())),
+            (":after", to_value(range.last().next())),
             (":token", Value::Blob(token.to_be_bytes().into())),
         ];
         for text in recipe("sqlite: advance") {
@@ -254,16 +254,16 @@ fn the_table_and_the_fence_in_memory_agree() {
         let mut fence = Fence::new();
         let mut prng = SplitMix64::seed_from_u64(seed);
         // The places include both ends of the key space.
-        let place = |n| if n < KEYS / 2 { n } else { u64::MAX - (KEYS - 1 - n) };
+        let to_key = |n| if n < KEYS / 2 { n } else { u64::MAX - (KEYS - 1 - n) };
         for step in 0..60 {
-            let one = place(prng.random_range(0..KEYS));
-            let other = place(prng.random_range(0..KEYS));
+            let one = to_key(prng.random_range(0..KEYS));
+            let other = to_key(prng.random_range(0..KEYS));
             let range = slice(one.min(other), one.max(other));
             let token = token(prng.random_range(0..step / 4 + 2));
             let expected = fence.advance(range, token).map_err(|_| Stale);
             assert_eq!(owner.advance(range, token), expected, "seed {seed}, step {step}");
             assert_eq!(owner.tokens(), fence.tokens().collect::<Vec<_>>(), "seed {seed}");
-            let key = SliceKey(place(prng.random_range(0..KEYS)));
+            let key = SliceKey(to_key(prng.random_range(0..KEYS)));
             let expected = fence.check(key, token).map_err(|_| Stale);
             assert_eq!(owner.write(key, 1, token), expected, "seed {seed}, step {step}");
         }

@@ -147,7 +147,7 @@ pub async fn run(mut args: DistributorArgs) -> Result<ExitCode, UserError> {
         flags.start().map_err(|error| UserError::new("cannot follow pauses").caused_by(&error))?;
     if let Some(cache) = document_cache {
         // Ends with the process.
-        drop(tokio::spawn(keep_documents(cache, flags.documents())));
+        drop(tokio::spawn(cache_documents(cache, flags.documents())));
     }
     let followed = jobs.iter().map(follow).collect::<Result<Vec<Clerk>, _>>()?;
     let names: Vec<&str> = jobs.iter().map(JobName::as_str).collect();
@@ -163,7 +163,7 @@ pub async fn run(mut args: DistributorArgs) -> Result<ExitCode, UserError> {
 }
 
 /// Keeps each version of the documents on disk.
-async fn keep_documents(cache: DocumentCache, mut documents: watch::Receiver<Arc<Documents>>) {
+async fn cache_documents(cache: DocumentCache, mut documents: watch::Receiver<Arc<Documents>>) {
     while documents.changed().await.is_ok() {
         let newest = Arc::clone(&documents.borrow_and_update());
         if let Err(error) = cache.save(newest).await {
@@ -203,10 +203,10 @@ impl FollowedJobs {
     /// Answers `/readyz`. The distributor is ready once it knows every job's assignment. A stale
     /// assignment is good enough, and the page says how old it is.
     fn readiness(&self) -> Response {
-        let mut good = true;
+        let mut all_ready = true;
         let mut text = String::new();
         for clerk in &self.jobs {
-            let (is_ready, found) = match (clerk.assignment(), clerk.state()) {
+            let (is_ready, detail) = match (clerk.assignment(), clerk.state()) {
                 (None, State::Empty { why, .. }) => (false, format!("no assignment yet: {why}")),
                 (None, _) => (false, "no assignment yet".to_owned()),
                 (Some(known), State::Stale { lasting, why }) => {
@@ -216,12 +216,12 @@ impl FollowedJobs {
                 }
                 (Some(known), _) => (true, format!("at {}", known.generation)),
             };
-            good &= is_ready;
+            all_ready &= is_ready;
             let mark = if is_ready { "ok" } else { "failed" };
-            text.push_str(&format!("[{mark}] {}: {found}\n", clerk.job()));
+            text.push_str(&format!("[{mark}] {}: {detail}\n", clerk.job()));
         }
-        text.push_str(if good { "ok\n" } else { "not ready\n" });
-        let status = if good { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+        text.push_str(if all_ready { "ok\n" } else { "not ready\n" });
+        let status = if all_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
         (status, text).into_response()
     }
 

@@ -9,7 +9,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, Once, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Once, Weak};
 use std::time::Duration;
 
 use mandoline_access::join_token::{JoinToken, read_token_file};
@@ -27,6 +27,7 @@ use tracing::warn;
 
 pub use crate::connect::pages::{BoxedError, check_responds, read_page};
 pub use crate::connect::token::{TokenInjector, TokenVerifier};
+use crate::lock::lock;
 
 /// The timeout for a new connection.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -157,16 +158,16 @@ impl Connector {
     /// updates. So by default it gives up a silent server sooner than other connections do.
     pub async fn share(&self, address: &Address) -> Result<SharedConnection, Arc<Error>> {
         let state = {
-            let mut shared = self.shared.lock().unwrap_or_else(PoisonError::into_inner);
-            let place = (std::process::id(), address.clone());
-            let known = shared.get(&place).and_then(Weak::upgrade);
+            let mut shared = lock(&self.shared);
+            let pool_key = (std::process::id(), address.clone());
+            let known = shared.get(&pool_key).and_then(Weak::upgrade);
             known.filter(|known| known.is_usable()).unwrap_or_else(|| {
                 let new = Arc::default();
-                shared.insert(place, Arc::downgrade(&new));
+                shared.insert(pool_key, Arc::downgrade(&new));
                 new
             })
         };
-        // One caller connects, and all who wait get the result.
+        // One caller connects, and all waiting callers get the result.
         let connect = async || {
             let endpoint = self
                 .endpoint(address)?
@@ -225,9 +226,9 @@ struct ConnectionState {
 impl SharedConnection {
     /// Returns the cluster of the server, if it is an assigner node that hears a leader.
     pub async fn cluster(&self) -> Option<String> {
-        let question = http::Request::get("/readyz").body(Body::empty());
-        let answer = self.channel.clone().oneshot(question.expect("the request is valid")).await;
-        Some(answer.ok()?.headers().get(CLUSTER)?.to_str().ok()?.to_owned())
+        let request = http::Request::get("/readyz").body(Body::empty());
+        let response = self.channel.clone().oneshot(request.expect("the request is valid")).await;
+        Some(response.ok()?.headers().get(CLUSTER)?.to_str().ok()?.to_owned())
     }
 
     /// Records a failed call. If the connection broke, or if the server does not know this process,
@@ -236,8 +237,7 @@ impl SharedConnection {
         if is_access_refusal(status) {
             self.refusals.note(&self.address, status.message());
         }
-        // The status of a server has no source. A new connection shows the certificate of that
-        // time.
+        // Only transport errors have a source. A new connection presents the current certificate.
         if status.source().is_some() || status.code() == Code::Unauthenticated {
             self.retire();
         }
@@ -265,8 +265,8 @@ pub fn is_access_refusal(status: &Status) -> bool {
 #[derive(Debug, Default)]
 struct RefusalLog(Mutex<BTreeMap<String, Instant>>);
 
-/// The time without a refusal after which it is over. Callers try again within some seconds.
-const REFUSAL_OVER_AFTER: Duration = Duration::from_secs(60);
+/// A reason is forgotten after this time without a repeat. Callers try again within some seconds.
+const REFUSAL_EXPIRY: Duration = Duration::from_secs(60);
 
 impl RefusalLog {
     fn note(&self, server: &Address, why: &str) {
@@ -276,8 +276,8 @@ impl RefusalLog {
     }
 
     fn is_new(&self, why: &str) -> bool {
-        let mut latest = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        latest.retain(|_, at| at.elapsed() < REFUSAL_OVER_AFTER);
+        let mut latest = lock(&self.0);
+        latest.retain(|_, at| at.elapsed() < REFUSAL_EXPIRY);
         latest.insert(why.to_owned(), Instant::now()).is_none()
     }
 }
@@ -331,7 +331,7 @@ mod tests {
         let log = RefusalLog::default();
         assert!(log.is_new("no right") && log.is_new("no token"));
         for _ in 0..9 {
-            tokio::time::advance(REFUSAL_OVER_AFTER / 2).await;
+            tokio::time::advance(REFUSAL_EXPIRY / 2).await;
             assert!(!log.is_new("no right"));
         }
         assert!(log.is_new("no token"), "it was over in between");

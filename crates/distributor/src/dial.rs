@@ -20,12 +20,12 @@ pub async fn first_connection<C, E, F>(
 where
     F: Future<Output = Result<C, E>>,
 {
-    let attempts = assigners.iter().zip(0..).map(|(address, place)| {
+    let attempts = assigners.iter().zip(0..).map(|(address, index)| {
         let connecting = connect(address.clone());
         let address = address.clone();
         Box::pin(async move {
-            if place > 0 {
-                sleep(HEAD_START * place).await;
+            if index > 0 {
+                sleep(HEAD_START * index).await;
             }
             match connecting.await {
                 Ok(connection) => Ok((address, connection)),
@@ -37,7 +37,7 @@ where
     select_ok(attempts).await.map(|(first, _)| first)
 }
 
-/// Returns a request for the leader. If the leader is the unreached one, a node that hears it
+/// Returns a request for the leader. If `unreached_leader` still leads, a node in contact with it
 /// relays the request.
 pub fn leader_request<T>(message: T, unreached_leader: Option<NodeId>) -> Request<T> {
     let mut request = Request::new(message);

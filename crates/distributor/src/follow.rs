@@ -95,13 +95,17 @@ impl AssignmentFollower {
         Ok(Self { watcher, job, upstream, clock, seen })
     }
 
-    /// Follows until `stop`, and calls `tell` for each event.
-    pub async fn run(mut self, mut tell: impl FnMut(FollowerEvent<'_>), stop: CancellationToken) {
+    /// Follows until `stop`, and calls `on_event` for each event.
+    pub async fn run(
+        mut self,
+        mut on_event: impl FnMut(FollowerEvent<'_>),
+        stop: CancellationToken,
+    ) {
         let mut out = Vec::new();
         let mut events: WatchEventStream = Box::pin(stream::empty());
         let mut state = self.watcher.state().clone();
         let mut is_leaderless = true;
-        tell(FollowerEvent::Leaderless(Some(Instant::now())));
+        on_event(FollowerEvent::Leaderless(Some(Instant::now())));
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -125,7 +129,7 @@ impl AssignmentFollower {
                     }
                     WatchAction::Close => events = Box::pin(stream::empty()),
                     WatchAction::Install { assignment, delta } => {
-                        tell(FollowerEvent::Installed {
+                        on_event(FollowerEvent::Installed {
                             assignment: &assignment,
                             delta: delta.as_ref(),
                         });
@@ -133,25 +137,25 @@ impl AssignmentFollower {
                 }
             }
             if *self.watcher.state() != state {
-                let was = std::mem::replace(&mut state, self.watcher.state().clone());
-                self.log(&was, &state);
-                tell(FollowerEvent::StateChanged(&state));
+                let previous = std::mem::replace(&mut state, self.watcher.state().clone());
+                self.log(&previous, &state);
+                on_event(FollowerEvent::StateChanged(&state));
             }
             if self.watcher.leaderless_since().is_some() != is_leaderless {
                 is_leaderless = !is_leaderless;
                 if is_leaderless && matches!(state, WatchState::Live { .. }) {
                     info!(job = %self.job, "The source hears no leader; asking others");
                 }
-                tell(FollowerEvent::Leaderless(is_leaderless.then(Instant::now)));
+                on_event(FollowerEvent::Leaderless(is_leaderless.then(Instant::now)));
             }
         }
     }
 
     /// Logs when the watch is lost or found. Failed attempts in between are only logged at debug
     /// level.
-    fn log(&self, was: &WatchState, is: &WatchState) {
+    fn log(&self, previous: &WatchState, current: &WatchState) {
         let job = &self.job;
-        match (was, is) {
+        match (previous, current) {
             // The sources take turns until one hears a leader.
             (WatchState::Live { .. }, WatchState::Live { .. })
                 if self.watcher.leaderless_since().is_some() => {}
@@ -234,7 +238,7 @@ fn listen(
     let events = stream::unfold(start, move |state| async move {
         let (mut messages, mut assembler, source) = state?;
         let address = &source.address;
-        let mut last_word = None;
+        let mut leaderless_event = None;
         let why = loop {
             let update = match messages.message().await {
                 Ok(Some(update)) => assembler.take(update),
@@ -244,7 +248,7 @@ fn listen(
                 }
                 Err(status) => {
                     source.note_failure(&status);
-                    last_word = leaderless(id, status.metadata());
+                    leaderless_event = leaderless(id, status.metadata());
                     break format!("{address} broke the stream: {}", status.message());
                 }
             };
@@ -257,7 +261,7 @@ fn listen(
             };
             return Some(([Some(event), None], Some((messages, assembler, source))));
         };
-        Some(([last_word, Some(WatchEvent::Failed(id, why))], None))
+        Some(([leaderless_event, Some(WatchEvent::Failed(id, why))], None))
     });
     events.flat_map(|events| stream::iter(events.into_iter().flatten()))
 }
@@ -314,7 +318,7 @@ mod tests {
             }
             let (state, states) = watch::channel(follower.watcher.state().clone());
             let published = hub.clone();
-            let tell = move |news: FollowerEvent<'_>| match news {
+            let on_event = move |event: FollowerEvent<'_>| match event {
                 FollowerEvent::Installed { assignment, delta } => {
                     published.publish(Arc::clone(assignment), delta);
                 }
@@ -322,7 +326,7 @@ mod tests {
                 FollowerEvent::Leaderless(_) => {}
             };
             let stop = CancellationToken::new();
-            let task = tokio::spawn(follower.run(tell, stop.clone()));
+            let task = tokio::spawn(follower.run(on_event, stop.clone()));
             Self { hub, states, seen, stop, task }
         }
 
@@ -587,8 +591,8 @@ mod tests {
         let wrong = Connector::default().with_token("barley").unwrap();
         for connector in [wrong, Connector::default()] {
             let mut stranger = Following::start_with(connector, &[&node]);
-            let said = "refused: the token is not this cluster's";
-            let refused = |state: &WatchState| matches!(state, WatchState::Empty { why, .. } if why.to_string().contains(said));
+            let message = "refused: the token is not this cluster's";
+            let refused = |state: &WatchState| matches!(state, WatchState::Empty { why, .. } if why.to_string().contains(message));
             stranger.becomes("a refusal", refused).await;
             stranger.end().await;
         }

@@ -19,13 +19,13 @@ use crate::follow_subject::Subject;
 pub struct DocumentsSubject<T> {
     known: Arc<Documents>,
     parts: DocumentAssembler,
-    tell: T,
+    on_update: T,
 }
 
 impl<T: FnMut(Arc<Documents>)> DocumentsSubject<T> {
-    /// Continues from the `known` documents, and calls `tell` for each newer version.
-    pub fn new(known: Arc<Documents>, tell: T) -> Self {
-        Self { known, parts: DocumentAssembler::default(), tell }
+    /// Continues from the `known` documents, and calls `on_update` for each newer version.
+    pub fn new(known: Arc<Documents>, on_update: T) -> Self {
+        Self { known, parts: DocumentAssembler::default(), on_update }
     }
 }
 
@@ -54,7 +54,7 @@ impl<T: FnMut(Arc<Documents>) + Send> Subject for DocumentsSubject<T> {
         let Some(changes) = self.parts.take(message)? else { return Ok(()) };
         if changes.version > self.known.version {
             self.known = Arc::new(self.known.with_changes(changes));
-            (self.tell)(Arc::clone(&self.known));
+            (self.on_update)(Arc::clone(&self.known));
         }
         Ok(())
     }
@@ -80,9 +80,9 @@ mod tests {
     }
 
     fn follow(nodes: &[&TestNode], known: &Arc<Documents>, passed_on: &Hub) -> Following {
-        let (newest, told) = watch::channel(Arc::clone(known));
+        let (newest, receiver) = watch::channel(Arc::clone(known));
         let hub = passed_on.clone();
-        let tell = move |documents: Arc<Documents>| {
+        let on_update = move |documents: Arc<Documents>| {
             hub.publish_documents(Arc::clone(&documents));
             newest.send_replace(documents);
         };
@@ -90,12 +90,12 @@ mod tests {
             sources: nodes.iter().map(|node| node.address.clone()).collect(),
             connector: Connector::default(),
             watcher: "test".to_owned(),
-            subject: DocumentsSubject::new(Arc::clone(known), tell),
+            subject: DocumentsSubject::new(Arc::clone(known), on_update),
             newest: watch::channel(Generation::ZERO).1,
         };
         let stop = CancellationToken::new();
         tokio::spawn(follower.run(stop.clone()));
-        Following { documents: told, _stop: stop.drop_guard() }
+        Following { documents: receiver, _stop: stop.drop_guard() }
     }
 
     impl Following {

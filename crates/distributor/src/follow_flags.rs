@@ -84,7 +84,7 @@ mod tests {
         hub: Hub,
         flags: watch::Receiver<Option<Arc<Flags>>>,
         leader: watch::Sender<Generation>,
-        told: watch::Receiver<u64>,
+        update_count: watch::Receiver<u64>,
         _stop: tokio_util::sync::DropGuard,
     }
 
@@ -92,7 +92,7 @@ mod tests {
         fn start(nodes: &[&TestNode], known: Option<Arc<Flags>>) -> Self {
             let (leader, newest) = watch::channel(Generation::ZERO);
             let (newer, flags) = watch::channel(known.clone());
-            let (count, told) = watch::channel(0);
+            let (count, update_count) = watch::channel(0);
             let hub = Hub::new();
             let publish = hub.clone();
             let tell = move |flags: Arc<Flags>| {
@@ -109,7 +109,7 @@ mod tests {
             };
             let stop = CancellationToken::new();
             tokio::spawn(follower.run(stop.clone()));
-            Self { hub, flags, leader, told, _stop: stop.drop_guard() }
+            Self { hub, flags, leader, update_count, _stop: stop.drop_guard() }
         }
 
         async fn reaches(&mut self, wanted: &Arc<Flags>) {
@@ -169,7 +169,7 @@ mod tests {
         let mut lagging = Following::start(&[&second], known);
         behind.publish_flags(flags(3, &[9]));
         lagging.reaches(&flags(3, &[9])).await;
-        assert_eq!(*lagging.told.borrow_and_update(), 1, "the older ones were not told");
+        assert_eq!(*lagging.update_count.borrow_and_update(), 1, "the older ones were not told");
     }
 
     #[tokio::test]

@@ -30,14 +30,14 @@ const FIRST_MESSAGE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The shortest and the longest wait after a round without an answer.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(2));
 
-/// Something that all proxies know, at a version.
+/// Versioned state that all proxies share.
 pub trait Subject {
     /// The message that brings a new version, or a part of it.
     type Message;
     /// The longest time that a source may lag behind the leader. Each message must arrive within
     /// this time.
     const LAG_TIMEOUT: Duration;
-    /// What does not work while servers refuse this process, for its log.
+    /// The consequence if servers refuse this process, for its log.
     const IF_REFUSED: &str;
 
     /// Begins to watch at a source, as this watcher.
@@ -47,7 +47,7 @@ pub trait Subject {
         watcher: String,
     ) -> impl Future<Output = Result<Streaming<Self::Message>, Status>> + Send;
 
-    /// Takes a message. Ignores what is not newer.
+    /// Applies a message, unless its version is not newer.
     fn take(&mut self, message: Self::Message) -> Result<(), WireError>;
 
     /// Returns the version that is known.
@@ -81,20 +81,20 @@ impl<S: Subject> SubjectFollower<S> {
     async fn follow(&mut self) {
         let mut prng = SplitMix64::seed_from_u64(RandomState::new().hash_one(&self.watcher));
         // A random start spreads watchers with the same list over its sources.
-        let mut at = prng.random_range(0..self.sources.len().max(1) as u64) as usize;
+        let mut source_index = prng.random_range(0..self.sources.len().max(1) as u64) as usize;
         let mut backoff = BACKOFF;
         loop {
-            let mut heard = false;
+            let mut has_received = false;
             for _ in 0..self.sources.len() {
-                let source = self.sources[at].clone();
-                let why = self.listen(&source, &mut heard).await;
+                let source = self.sources[source_index].clone();
+                let why = self.listen(&source, &mut has_received).await;
                 debug!(%source, error = why, "Stopped following this source");
-                at = (at + 1) % self.sources.len();
-                if heard {
+                source_index = (source_index + 1) % self.sources.len();
+                if has_received {
                     break;
                 }
             }
-            if heard {
+            if has_received {
                 backoff.reset();
             }
             sleep(jitter(&mut prng, backoff.pause())).await;
@@ -102,7 +102,7 @@ impl<S: Subject> SubjectFollower<S> {
     }
 
     /// Follows one source until it fails or lags, and returns the reason.
-    async fn listen(&mut self, source: &Address, heard: &mut bool) -> String {
+    async fn listen(&mut self, source: &Address, has_received: &mut bool) -> String {
         let connection = match self.connector.share(source).await {
             Ok(connection) => connection,
             Err(error) => return describe(&error),
@@ -128,7 +128,7 @@ impl<S: Subject> SubjectFollower<S> {
                 () = sleep(FIRST_MESSAGE_TIMEOUT), if first => {
                     return format!("it sent nothing within {FIRST_MESSAGE_TIMEOUT:?}");
                 }
-                () = lags(&mut self.newest, self.subject.version(), S::LAG_TIMEOUT) => {
+                () = wait_until_lagging(&mut self.newest, self.subject.version(), S::LAG_TIMEOUT) => {
                     info!(%source, "This source is behind the leader: trying another one");
                     return "it lags behind the leader".to_owned();
                 }
@@ -145,14 +145,14 @@ impl<S: Subject> SubjectFollower<S> {
                 return format!("it sent an invalid message: {error}");
             }
             first = false;
-            *heard = true;
+            *has_received = true;
         }
     }
 }
 
 /// Waits until the leader has had a newer version for a while. Waits forever if the leader's
 /// version is not updated.
-async fn lags(
+async fn wait_until_lagging(
     newest: &mut watch::Receiver<Generation>,
     known: Option<Generation>,
     within: Duration,

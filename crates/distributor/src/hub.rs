@@ -94,12 +94,12 @@ impl Default for Hub {
 }
 
 impl Hub {
-    /// Creates a hub without jobs, with room for `WATCHERS_MAX` watchers.
+    /// Creates a hub without jobs, for at most `WATCHERS_MAX` watchers.
     pub fn new() -> Self {
         Self::with_watchers_max(WATCHERS_MAX)
     }
 
-    /// Creates a hub without jobs, with room for `watchers_max` watchers.
+    /// Creates a hub without jobs, for at most `watchers_max` watchers.
     pub fn with_watchers_max(watchers_max: usize) -> Self {
         let topics = Mutex::default();
         let watchers = AtomicUsize::new(0);
@@ -119,7 +119,7 @@ impl Hub {
     pub fn publish(&self, assignment: Arc<Assignment>, delta: Option<&Delta>) {
         let delta =
             delta.filter(|delta| delta.slices.len() <= DELTA_SLICES_MAX).map(EncodedDelta::new);
-        let edition = Arc::new(EncodedAssignment {
+        let encoded = Arc::new(EncodedAssignment {
             assignment: Arc::clone(&assignment),
             frames: OnceCell::new(),
             text: SharedText::default(),
@@ -127,7 +127,7 @@ impl Hub {
         let mut topics = lock(&self.inner.topics);
         let topic = get_or_insert_topic(&mut topics, &assignment.job);
         let mut log = lock(&topic.log);
-        let known = log.latest.as_ref().map(|edition| edition.assignment.generation);
+        let known = log.latest.as_ref().map(|encoded| encoded.assignment.generation);
         if known >= Some(assignment.generation) {
             return;
         }
@@ -140,7 +140,7 @@ impl Hub {
             }
             None => log.deltas.clear(),
         }
-        log.latest = Some(edition);
+        log.latest = Some(encoded);
         topic.current.send_replace(Some(assignment));
     }
 
@@ -162,15 +162,15 @@ impl Hub {
 
     /// Returns the flags, once they are known.
     pub fn flags(&self) -> Option<Arc<Flags>> {
-        self.inner.flags.borrow().as_ref().map(|edition| Arc::clone(&edition.flags))
+        self.inner.flags.borrow().as_ref().map(|encoded| Arc::clone(&encoded.flags))
     }
 
     /// Subscribes to the flags.
     pub fn subscribe_flags(&self) -> Result<FlagsSubscription, TooManyWatchers> {
-        let place = WatcherSlot::take(&self.inner)?;
+        let slot = WatcherSlot::take(&self.inner)?;
         let mut changed = self.inner.flags.subscribe();
         changed.mark_changed();
-        Ok(FlagsSubscription { changed, _place: place })
+        Ok(FlagsSubscription { changed, _slot: slot })
     }
 
     /// Publishes newer documents. Never waits. Documents that are not newer change nothing.
@@ -194,9 +194,9 @@ impl Hub {
         known: DocumentRevisions,
         version: Generation,
     ) -> Result<DocumentsSubscription, TooManyWatchers> {
-        let place = WatcherSlot::take(&self.inner)?;
+        let slot = WatcherSlot::take(&self.inner)?;
         let changed = self.inner.documents.subscribe();
-        Ok(DocumentsSubscription::new(changed, known, version, place))
+        Ok(DocumentsSubscription::new(changed, known, version, slot))
     }
 
     /// Forgets a removed job. Its watchers get an update that the job is unknown.
@@ -275,7 +275,7 @@ impl Hub {
     }
 }
 
-/// One of the hub's places for watchers. It is free again after the drop.
+/// Counts one watcher against the hub's limit, until it is dropped.
 #[derive(Debug)]
 struct WatcherSlot(Arc<HubInner>);
 
@@ -302,7 +302,7 @@ impl Drop for WatcherSlot {
 pub struct FlagsSubscription {
     changed: watch::Receiver<Option<EncodedFlags>>,
     /// Holds the hub, and with it the sender.
-    _place: WatcherSlot,
+    _slot: WatcherSlot,
 }
 
 impl FlagsSubscription {
@@ -312,8 +312,8 @@ impl FlagsSubscription {
             if self.changed.changed().await.is_err() {
                 std::future::pending::<()>().await;
             }
-            if let Some(edition) = &*self.changed.borrow_and_update() {
-                return edition.frame.clone();
+            if let Some(encoded) = &*self.changed.borrow_and_update() {
+                return encoded.frame.clone();
             }
         }
     }

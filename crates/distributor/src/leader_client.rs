@@ -29,15 +29,15 @@ const RELAY_FOR: Duration = Duration::from_secs(30);
 /// Sends reports of one kind to the leader.
 pub struct LeaderClient {
     /// The kind of the reports, for the log.
-    what: &'static str,
+    report_kind: &'static str,
     connector: Connector,
     dialer: Dialer<Address>,
     route: Option<ReportRoute>,
-    /// True from a refusal until a report is accepted. Only time can help then.
+    /// True from a refusal until a report is accepted. An immediate retry would be refused too.
     pub is_refused: bool,
 }
 
-/// The way that the last report took. Its connection stays open in between.
+/// The route that the last report took. Its connection stays open in between.
 struct ReportRoute {
     assigner: SharedConnection,
     /// The leader behind the assigner, if that was asked for a relay.
@@ -50,9 +50,14 @@ pub type ReportReply<A> = Result<A, Option<pb::Redirect>>;
 
 impl LeaderClient {
     /// Asks `sources` for the leader. Sources that are not assigners are skipped.
-    pub fn new(what: &'static str, connector: Connector, sources: Vec<Address>, seed: u64) -> Self {
+    pub fn new(
+        report_kind: &'static str,
+        connector: Connector,
+        sources: Vec<Address>,
+        seed: u64,
+    ) -> Self {
         let dialer = Dialer::new(sources, seed);
-        Self { what, connector, dialer, route: None, is_refused: false }
+        Self { report_kind, connector, dialer, route: None, is_refused: false }
     }
 
     /// Records how often the leader wants reports.
@@ -66,16 +71,16 @@ impl LeaderClient {
         self.send_offer(caller_report_message(job, report)).await
     }
 
-    /// Does the same for a report in the form of the wire.
+    /// Does the same for a report in wire format.
     pub async fn send_offer(&mut self, message: pb::Offer) -> Option<Duration> {
-        let ask = |channel, request| async move {
+        let send = |channel, request| async move {
             Ok(match TasksClient::new(channel).offer(request).await?.into_inner().reply {
                 Some(Reply::Taken(taken)) => Ok(Duration::from_millis(taken.report_every_ms)),
                 Some(Reply::Redirect(leader)) => Err(Some(leader)),
                 None => Err(None),
             })
         };
-        self.report(message, ask).await.ok()
+        self.report(message, send).await.ok()
     }
 
     /// Asks the assigners in turn until the leader accepts a report. After a refusal, or once all
@@ -83,7 +88,7 @@ impl LeaderClient {
     pub async fn report<M: Clone, A, F>(
         &mut self,
         message: M,
-        ask: impl Fn(SourceChannel, Request<M>) -> F,
+        send: impl Fn(SourceChannel, Request<M>) -> F,
     ) -> Result<A, Duration>
     where
         F: Future<Output = Result<ReportReply<A>, Status>>,
@@ -96,13 +101,13 @@ impl LeaderClient {
             let Some(assigner) = self.connect(&assigners, deadline).await else { continue };
             let address = assigner.address.clone();
             let request = leader_request(message.clone(), unreached_leader);
-            let answer = timeout_at(deadline, ask(assigner.channel.clone(), request)).await;
-            let answer = answer.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer")));
-            match answer.inspect_err(|status| assigner.note_failure(status)) {
-                Ok(Ok(answer)) => {
+            let reply = timeout_at(deadline, send(assigner.channel.clone(), request)).await;
+            let reply = reply.unwrap_or_else(|_| Err(Status::deadline_exceeded("no answer")));
+            match reply.inspect_err(|status| assigner.note_failure(status)) {
+                Ok(Ok(reply)) => {
                     self.route = Some(ReportRoute { assigner, unreached_leader, since });
                     self.is_refused = false;
-                    return Ok(answer);
+                    return Ok(reply);
                 }
                 Ok(Err(redirect)) => {
                     if let Some(pb::Redirect { node, address }) = redirect
@@ -116,19 +121,19 @@ impl LeaderClient {
                     if !std::mem::replace(&mut self.is_refused, true) && !is_access_refusal(&status)
                     {
                         let problem = status.message();
-                        warn!(%address, problem, "The assigner rejected {}", self.what);
+                        warn!(%address, problem, "The assigner rejected {}", self.report_kind);
                     }
                     return Err(REPORT_TIMEOUT);
                 }
                 Err(status) => {
-                    debug!(%address, %status, "Could not send {}", self.what);
+                    debug!(%address, %status, "Could not send {}", self.report_kind);
                     self.dialer.unreached(address);
                 }
             }
         }
     }
 
-    /// Returns the next attempt, and since when its way is in use.
+    /// Returns the next attempt, and since when its route is in use.
     fn next_attempt(
         &mut self,
         route: Option<&ReportRoute>,
@@ -160,7 +165,7 @@ impl LeaderClient {
             Ok(Err((address, error))) => (address, describe(&error)),
             Err(_) => (assigners[0].clone(), format!("no connection within {REPORT_TIMEOUT:?}")),
         };
-        debug!(%address, problem, "Could not send {}", self.what);
+        debug!(%address, problem, "Could not send {}", self.report_kind);
         self.dialer.unreached(address);
         None
     }

@@ -1,9 +1,11 @@
 //! Limits how often a log line is written whose cause may repeat without end.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use tokio::time::Instant;
+
+use crate::lock::lock;
 
 /// The shortest time between two such lines. During a failure the log has a recent line, but is not
 /// flooded.
@@ -16,7 +18,7 @@ pub struct LogThrottle(Mutex<Option<Instant>>);
 impl LogThrottle {
     /// Returns true if the line should be written now, and starts the next interval.
     pub fn is_due(&self, now: Instant) -> bool {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = lock(&self.0);
         let due = last.is_none_or(|last| now.duration_since(last) >= MIN_INTERVAL);
         if due {
             *last = Some(now);

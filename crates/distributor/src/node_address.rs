@@ -1,16 +1,16 @@
-//! Where an assigner node is: one host, and a port for each kind of caller.
+//! The address of an assigner node: one host, and a port for each kind of caller.
 
 use std::fmt;
 use std::str::FromStr;
 
 use mandoline_core::task::{Address, AddressError};
 
-/// Where callers and operators reach a node, unless told.
+/// The default port for callers and operators.
 pub const CLIENT_PORT: u16 = 7400;
-/// Where a node's peers reach it, unless told.
+/// The default port for a node's peers.
 pub const PEER_PORT: u16 = 7401;
 
-/// Where a member is: one host, a port for callers and one for peers.
+/// The address of a node: one host, a port for callers and one for peers.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct NodeAddress {
     /// Where callers and operators reach it.
@@ -19,7 +19,7 @@ pub struct NodeAddress {
     pub peer: Address,
 }
 
-/// A text is no seat.
+/// The error for an invalid node address.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{text:?} names no node: give HOST, HOST:PEER_PORT or HOST:CLIENT_PORT/PEER_PORT, such as 10.0.0.7:7400/7401"
@@ -76,9 +76,9 @@ mod tests {
             ("[::1]", "[::1]:7400/7401"),
             ("[::1]:81", "[::1]:80/81"),
         ] {
-            let seat: NodeAddress = text.parse().unwrap();
-            assert_eq!(seat.to_string(), full);
-            assert_eq!(full.parse(), Ok(seat));
+            let node: NodeAddress = text.parse().unwrap();
+            assert_eq!(node.to_string(), full);
+            assert_eq!(full.parse(), Ok(node));
         }
         for bad in ["", ":80", "a:1", "a:80/", "a:80/x", "a b"] {
             assert!(bad.parse::<NodeAddress>().is_err(), "{bad}");

@@ -42,7 +42,7 @@ const REQUEST_MAX_BYTES: usize = 4 * 1024;
 /// KB.
 const REVISIONS_MAX_BYTES: usize = 256 * 1024;
 
-/// Defines a gRPC service over a hub. Its method `answer` answers each request.
+/// Defines a gRPC service over a hub. Its method `respond` handles each request.
 macro_rules! grpc_service {
     ($(#[$doc:meta])* $type:ident, $name:literal) => {
         $(#[$doc])*
@@ -76,13 +76,13 @@ macro_rules! grpc_service {
             fn call(&mut self, request: http::Request<Body>) -> Self::Future {
                 let service = self.clone();
                 Box::pin(async move {
-                    let answer = async {
+                    let response = async {
                         check_method(&request, Self::NAME)?;
                         let caller = Caller::of(request.extensions());
-                        service.answer(request.into_body(), caller).await
+                        service.respond(request.into_body(), caller).await
                     }
                     .await;
-                    Ok(answer.unwrap_or_else(Status::into_http))
+                    Ok(response.unwrap_or_else(Status::into_http))
                 })
             }
         }
@@ -104,7 +104,7 @@ grpc_service! {
 }
 
 impl WatchService {
-    async fn answer(self, body: Body, caller: Caller) -> Result<http::Response<Body>, Status> {
+    async fn respond(self, body: Body, caller: Caller) -> Result<http::Response<Body>, Status> {
         let pb::WatchRequest { job, known, watcher } = read(body, REQUEST_MAX_BYTES).await?;
         let job = job_name(&job)?;
         let known = known.map(Generation::from);
@@ -116,7 +116,7 @@ impl WatchService {
 }
 
 impl FlagsService {
-    async fn answer(self, body: Body, caller: Caller) -> Result<http::Response<Body>, Status> {
+    async fn respond(self, body: Body, caller: Caller) -> Result<http::Response<Body>, Status> {
         let request: pb::WatchFlagsRequest = read(body, REQUEST_MAX_BYTES).await?;
         caller.require(Need::Proxy)?;
         debug!(watcher = request.watcher, "Watch of the flags began");
@@ -125,7 +125,7 @@ impl FlagsService {
 }
 
 impl DocumentsService {
-    async fn answer(self, body: Body, caller: Caller) -> Result<http::Response<Body>, Status> {
+    async fn respond(self, body: Body, caller: Caller) -> Result<http::Response<Body>, Status> {
         let request: pb::WatchDocumentsRequest = read(body, REVISIONS_MAX_BYTES).await?;
         caller.require(Need::Proxy)?;
         debug!(watcher = request.watcher, "Watch of the documents began");
@@ -189,17 +189,21 @@ impl AnySubscription {
 }
 
 /// Answers with a stream of shared frames. It ends after `stop`, or if the hub has no leader.
-fn streaming(told: AnySubscription, hub: &Hub, stop: CancellationToken) -> http::Response<Body> {
+fn streaming(
+    subscription: AnySubscription,
+    hub: &Hub,
+    stop: CancellationToken,
+) -> http::Response<Body> {
     let is_leaderless = hub.leader_contact().is_lost();
     let ends = Box::pin(hub.leader_contact().clone().until_stream_ends(is_leaderless));
-    let frames = stream::unfold((told, ends), |(mut told, mut ends)| async move {
-        // The watcher gets all that there is before it is sent away.
+    let frames = stream::unfold((subscription, ends), |(mut subscription, mut ends)| async move {
+        // The watcher gets all pending updates before its stream ends.
         let frame = tokio::select! {
             biased;
-            frame = told.next() => frame,
+            frame = subscription.next() => frame,
             () = &mut ends => return None,
         };
-        Some((Ok(frame.framed()), (told, ends)))
+        Some((Ok(frame.framed()), (subscription, ends)))
     });
     let frames = frames.take_until(stop.clone().cancelled_owned());
     let why = async move {
@@ -269,7 +273,7 @@ mod tests {
         Ok(soon("an answer", client.watch(request)).await?.into_inner())
     }
 
-    async fn hear(stream: &mut Streaming<pb::Update>) -> Update {
+    async fn next_update(stream: &mut Streaming<pb::Update>) -> Update {
         let mut assembler = Assembler::default();
         loop {
             let message = soon("a message", stream.message()).await.unwrap().unwrap();
@@ -284,11 +288,11 @@ mod tests {
         let hub = Hub::new();
         let node = TestNode::serve(&hub);
         let mut stream = watch(client(&node).await, None).await.unwrap();
-        assert_eq!(hear(&mut stream).await, Update::Unknown("kv".parse().unwrap()));
+        assert_eq!(next_update(&mut stream).await, Update::Unknown("kv".parse().unwrap()));
         hub.publish(empty("kv", 1), None);
-        assert_eq!(hear(&mut stream).await, Update::Full(empty("kv", 1).as_ref().clone()));
+        assert_eq!(next_update(&mut stream).await, Update::Full(empty("kv", 1).as_ref().clone()));
         let next = advance(&hub, "kv");
-        let Update::Delta(delta) = hear(&mut stream).await else { panic!("no delta") };
+        let Update::Delta(delta) = next_update(&mut stream).await else { panic!("no delta") };
         assert_eq!(delta.apply_to(&empty("kv", 1)).as_ref(), Ok(next.as_ref()));
         drop(stream);
         soon("the place of a watcher that left", async {
@@ -307,11 +311,11 @@ mod tests {
         hub.publish(std::sync::Arc::clone(&large), None);
         let node = TestNode::serve(&hub);
         let mut stream = watch(client(&node).await, None).await.unwrap();
-        assert_eq!(hear(&mut stream).await, Update::Full(large.as_ref().clone()));
+        assert_eq!(next_update(&mut stream).await, Update::Full(large.as_ref().clone()));
         // After the job is known, there is no second message.
         let mut stream = watch(client(&node).await, Some(generation(3))).await.unwrap();
         let next = advance(&hub, "kv");
-        let Update::Delta(delta) = hear(&mut stream).await else { panic!("no delta") };
+        let Update::Delta(delta) = next_update(&mut stream).await else { panic!("no delta") };
         assert_eq!(delta.to, next.generation);
     }
 
@@ -331,21 +335,23 @@ mod tests {
             advance(&hub, "kv");
         }
         let newest = hub.get(&"kv".parse().unwrap()).unwrap();
-        let Update::Full(first) = hear(&mut slow).await else { panic!("no full assignment") };
+        let Update::Full(first) = next_update(&mut slow).await else {
+            panic!("no full assignment")
+        };
         assert_eq!(first.generation, generation(1));
-        let mut heard = 0;
+        let mut received = 0;
         let mut known = first;
         while known.generation < newest.generation {
-            known = match hear(&mut slow).await {
+            known = match next_update(&mut slow).await {
                 Update::Full(full) => full,
                 Update::Delta(delta) => delta.apply_to(&known).unwrap(),
                 Update::Unknown(_) => panic!("the job is known"),
             };
-            heard += 1;
+            received += 1;
         }
         assert_eq!(&known, newest.as_ref());
-        assert!(heard < 80, "it heard all {heard} steps");
-        hear(&mut quick).await;
+        assert!(received < 80, "it heard all {received} steps");
+        next_update(&mut quick).await;
     }
 
     #[tokio::test]
@@ -360,11 +366,11 @@ mod tests {
         }
         assert_eq!(hub.watchers(), 500);
         for stream in &mut streams {
-            assert_eq!(hear(stream).await, Update::Full(empty("kv", 1).as_ref().clone()));
+            assert_eq!(next_update(stream).await, Update::Full(empty("kv", 1).as_ref().clone()));
         }
         let next = advance(&hub, "kv");
         for stream in &mut streams {
-            let Update::Delta(delta) = hear(stream).await else { panic!("no delta") };
+            let Update::Delta(delta) = next_update(stream).await else { panic!("no delta") };
             assert_eq!(delta.to, next.generation);
         }
     }
@@ -375,7 +381,7 @@ mod tests {
         hub.publish(empty("kv", 1), None);
         let node = TestNode::serve(&hub);
         let mut stream = watch(client(&node).await, None).await.unwrap();
-        hear(&mut stream).await;
+        next_update(&mut stream).await;
         node.stop();
         let status = soon("the end", stream.message()).await.unwrap_err();
         assert_eq!(status.code(), Code::Unavailable);

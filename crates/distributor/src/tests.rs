@@ -77,11 +77,11 @@ pub(crate) fn advance(hub: &Hub, job: &str) -> Arc<Assignment> {
 
 /// Returns an assignment of several parts.
 pub(crate) fn large(job: &str, number: u64) -> Arc<Assignment> {
-    let mut made = Assignment::clone(&empty(job, number));
+    let mut assignment = Assignment::clone(&empty(job, number));
     for n in 1..100_000_u64 {
-        made.slices.split(SliceKey(n << 44));
+        assignment.slices.split(SliceKey(n << 44));
     }
-    Arc::new(made)
+    Arc::new(assignment)
 }
 
 /// A server on a runtime of its own, so that it can die with all its connections at once.
@@ -234,8 +234,8 @@ impl tower::Service<http::Request<Body>> for ScriptedWatch {
     }
 
     fn call(&mut self, _: http::Request<Body>) -> Self::Future {
-        let said = stream::iter(self.0.clone()).chain(stream::pending());
-        let frames = said.map(|bytes| Ok::<_, Status>(http_body::Frame::data(bytes)));
+        let messages = stream::iter(self.0.clone()).chain(stream::pending());
+        let frames = messages.map(|bytes| Ok::<_, Status>(http_body::Frame::data(bytes)));
         let body = Body::new(http_body_util::StreamBody::new(frames));
         let head = http::Response::builder().header("content-type", "application/grpc");
         std::future::ready(Ok(head.body(body).unwrap()))

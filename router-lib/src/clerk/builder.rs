@@ -34,7 +34,7 @@ pub struct Builder {
     cache: Option<PathBuf>,
     hub: Option<Hub>,
     report_offered: bool,
-    place: Locality,
+    locality: Locality,
 }
 
 impl Builder {
@@ -57,14 +57,14 @@ impl Builder {
     /// Sets the zone of the clerk, as in the tasks' label `zone`. Replicas in this zone come first,
     /// unless they are overloaded.
     pub fn zone(mut self, zone: impl Into<String>) -> Self {
-        self.place.zone = Some(zone.into());
+        self.locality.zone = Some(zone.into());
         self
     }
 
     /// Sets the region of the clerk, as in the tasks' label `region`. Replicas in this region come
     /// after those in the clerk's zone, and before all others.
     pub fn region(mut self, region: impl Into<String>) -> Self {
-        self.place.region = Some(region.into());
+        self.locality.region = Some(region.into());
         self
     }
 
@@ -119,7 +119,7 @@ impl Builder {
         let saved = known.clone();
         let state = initial_state(known.is_some());
         let (mut inner, mut publisher, seen) =
-            ClerkInner::new(job.clone(), known.clone(), state, self.place);
+            ClerkInner::new(job.clone(), known.clone(), state, self.locality);
         let report = self.report_offered.then(|| {
             let snapshot = Arc::clone(&inner.snapshot.load());
             let offered = Arc::new(OfferCounters::new(snapshot, inner.sockets.clone()));
@@ -128,16 +128,16 @@ impl Builder {
             let sources = upstream.sources.clone();
             let connector = upstream.connector.clone();
             let reporter = OfferReporter::new(job.clone(), random_seed(), sources, connector);
-            reporter.run(offered, Arc::clone(&publisher.gauges), inner.stop.clone())
+            reporter.run(offered, Arc::clone(&publisher.task_health), inner.stop.clone())
         });
         let first = upstream.sources.iter().chain(&upstream.peers).next().cloned();
         let problem = startup_problem(job.clone(), first, inner.state.clone());
         let follower = AssignmentFollower::new(job, upstream, known, seen, inner.clock)?;
-        let tell = {
+        let on_event = {
             let hub = self.hub.map(|hub| (hub.leader_contact().feed(), hub));
-            move |news: FollowerEvent<'_>| {
-                publisher.publish(news);
-                match (news, &hub) {
+            move |event: FollowerEvent<'_>| {
+                publisher.publish(event);
+                match (event, &hub) {
                     (FollowerEvent::Installed { assignment, delta }, Some((_, hub))) => {
                         hub.publish(Arc::clone(assignment), delta);
                     }
@@ -148,7 +148,7 @@ impl Builder {
                 }
             }
         };
-        let follow = follower.run(tell, inner.stop.clone());
+        let follow = follower.run(on_event, inner.stop.clone());
         let save =
             save_newest(self.cache, saved, inner.current.clone(), SAVE_EVERY, inner.stop.clone());
         let warn = warn_while_starting(inner.stop.clone(), problem);

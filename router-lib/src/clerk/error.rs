@@ -30,7 +30,7 @@ pub enum StartError {
     #[error("job {0:?}")]
     Job(String, #[source] NameError),
     /// The address of a source or a peer is invalid.
-    #[error("the address of whom to ask")]
+    #[error("the address of a source or peer")]
     Address(#[from] AddressError),
     /// There was neither a source nor a peer.
     #[error(transparent)]
@@ -86,7 +86,7 @@ pub enum WaitMovedError {
     TimedOut {
         /// The key.
         key: SliceKey,
-        /// The generation in the task's answer.
+        /// The generation in the task's response.
         told: Generation,
         /// The timeout.
         waited: Duration,

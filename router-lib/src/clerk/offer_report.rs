@@ -41,9 +41,8 @@ use crate::sockets::SocketTable;
 const INITIAL_PERIOD: Duration = Duration::from_secs(1);
 /// The longest window of a report.
 const WINDOW_MAX: Duration = Duration::from_secs(3_600);
-/// The periods without a report after a refusal that only time can fix, since thousands of callers
-/// may get the same refusal. Also those after a report of nothing, while there is nothing to
-/// report.
+/// The periods to skip after a refusal that a quick retry cannot fix, since thousands of callers
+/// may get the same refusal. An idle caller skips as many after an empty report.
 const PERIODS_SKIPPED: u32 = 12;
 /// The time from a task's drain to the first report of its last requests. Its agent asks for them
 /// after half a second.
@@ -287,9 +286,9 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     fn snapshot(splits: &[u64]) -> Arc<Snapshot> {
-        let mut made = Assignment::new("kv".parse().unwrap(), Generation::ZERO);
-        splits.iter().for_each(|at| made.slices.split(SliceKey(*at)));
-        Arc::new(Snapshot::of(Arc::new(made)))
+        let mut assignment = Assignment::new("kv".parse().unwrap(), Generation::ZERO);
+        splits.iter().for_each(|at| assignment.slices.split(SliceKey(*at)));
+        Arc::new(Snapshot::of(Arc::new(assignment)))
     }
 
     fn slice(first: u64, last: u64) -> Slice {
@@ -327,24 +326,24 @@ mod tests {
         }
         offered.install(snapshot(&[50, 100]));
         offered.offer(SliceKey(60), 1_000);
-        let told = offered.take(CallerId(1), SECOND).slices;
+        let slice_loads = offered.take(CallerId(1), SECOND).slices;
         // The hot key counts where it lies, and its neighbour half on each side.
         let expected = [
             part(slice(0, 49), 4_500, 0),
             part(slice(50, 99), 1_500, 0),
             part(slice(100, u64::MAX), 2_000, 0),
         ];
-        assert_eq!(told, expected);
+        assert_eq!(slice_loads, expected);
     }
 
     #[test]
     fn the_heaviest_slices_are_told_in_their_order() {
         let count = CALLER_SLICES_MAX as u64 + 10;
         let all = (0..count).map(|n| part(slice(n, n), (n * 7) % count, 0)).collect();
-        let kept = heaviest(all);
-        assert_eq!(kept.len(), CALLER_SLICES_MAX);
-        assert!(kept.is_sorted_by_key(|part| part.slice));
-        assert!(kept.iter().all(|part| part.load.milli() >= 10));
+        let selected = heaviest(all);
+        assert_eq!(selected.len(), CALLER_SLICES_MAX);
+        assert!(selected.is_sorted_by_key(|part| part.slice));
+        assert!(selected.iter().all(|part| part.load.milli() >= 10));
     }
 
     #[test]

@@ -21,7 +21,7 @@ pub(super) struct ClerkPublisher {
     pub(super) snapshot: Arc<ArcSwap<Snapshot>>,
     pub(super) offered: Option<Arc<OfferCounters>>,
     pub(super) sockets: SocketTable,
-    pub(super) gauges: Arc<TaskHealthTable>,
+    pub(super) task_health: Arc<TaskHealthTable>,
     pub(super) last_contact: Arc<LastContact>,
     pub(super) current: watch::Sender<Option<Arc<Assignment>>>,
     pub(super) state: watch::Sender<WatchState>,
@@ -30,10 +30,11 @@ pub(super) struct ClerkPublisher {
 }
 
 impl ClerkPublisher {
-    pub(super) fn publish(&mut self, news: FollowerEvent<'_>) {
-        match news {
+    pub(super) fn publish(&mut self, event: FollowerEvent<'_>) {
+        match event {
             FollowerEvent::Installed { assignment, .. } => {
-                let snapshot = Arc::new(Snapshot::counted(Arc::clone(assignment), &self.gauges));
+                let snapshot =
+                    Arc::new(Snapshot::counted(Arc::clone(assignment), &self.task_health));
                 if let Some(offered) = &self.offered {
                     offered.install(Arc::clone(&snapshot));
                 }

@@ -57,18 +57,18 @@ impl Router {
         Ok(Target::new(snapshot, key, found))
     }
 
-    /// Records the load of a task from its answer to a request of this router: see
+    /// Records the load of a task from its response to a request of this router: see
     /// [`Clerk::record_utilisation`].
-    pub fn record_utilisation(&mut self, sent: SendReceipt, told: Utilisation) {
+    pub fn record_utilisation(&mut self, sent: SendReceipt, utilisation: Utilisation) {
         if let Some(spill) = &mut self.spill {
-            spill.record(sent, told);
+            spill.record(sent, utilisation);
         }
     }
 
     /// The former name of [`Self::record_utilisation`].
     #[deprecated(note = "renamed to `record_utilisation`")]
-    pub fn heard(&mut self, sent: SendReceipt, told: Utilisation) {
-        self.record_utilisation(sent, told);
+    pub fn heard(&mut self, sent: SendReceipt, utilisation: Utilisation) {
+        self.record_utilisation(sent, utilisation);
     }
 
     /// Returns the clerk of this handle.

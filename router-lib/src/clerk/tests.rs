@@ -442,8 +442,8 @@ async fn a_clerk_waits_until_a_slice_has_moved() {
         let WaitMovedError::TimedOut { told, waited, .. } = &error else { panic!("{error}") };
         assert_eq!((*told, *waited), (generation(2), short));
         assert!(error.to_string().contains("was still moving after 20ms"), "{error}");
-        let over = delta(4).apply_to(&hub.get(&job()).unwrap()).unwrap();
-        hub.publish(Arc::new(over), None);
+        let settled = delta(4).apply_to(&hub.get(&job()).unwrap()).unwrap();
+        hub.publish(Arc::new(settled), None);
     };
     let (target, ()) = tokio::join!(wait, moves);
     assert_eq!(target.unwrap().name().as_str(), "t4");
@@ -461,26 +461,26 @@ async fn a_target_keeps_its_snapshot_and_may_be_sent_elsewhere() {
     let target = clerk.route(b"x").unwrap();
     advance(&hub);
     clerk.wait_for(generation(2), TEST_TIMEOUT).await.unwrap();
-    let told = tokio::spawn(async move { format!("{target:?}") }).await.unwrap();
-    assert_eq!(told, format!("t1 at 127.0.0.1:1 for {} as of 1.1", Slice::FULL));
+    let text = tokio::spawn(async move { format!("{target:?}") }).await.unwrap();
+    assert_eq!(text, format!("t1 at 127.0.0.1:1 for {} as of 1.1", Slice::FULL));
 }
 
 #[test]
 fn a_lookup_does_not_allocate() {
-    let mut made = assignment(1).as_ref().clone();
+    let mut fixture = assignment(1).as_ref().clone();
     for number in 2..=4_u64 {
-        made = delta(number).apply_to(&made).unwrap();
+        fixture = delta(number).apply_to(&fixture).unwrap();
     }
     let replica = |id| Replica { session: SessionId(id), since: generation(4) };
     for n in 1..1_000_u64 {
         let replicas = (0..n % 4).map(|k| replica(1 + (n + k) % 4)).collect();
         let slice = Slice::new(SliceKey(n << 54), SliceKey(((n + 1) << 54) - 1)).unwrap();
-        made.slices.set(slice, SliceAssignment { replicas, ..Default::default() });
+        fixture.slices.set(slice, SliceAssignment { replicas, ..Default::default() });
     }
-    let clerk = Clerk::frozen(Arc::new(made));
+    let clerk = Clerk::frozen(Arc::new(fixture));
     let mut router = clerk.router();
     let mut found = 0;
-    let mut look = || {
+    let mut route_keys = || {
         for n in 0..10_000_u64 {
             let key = n.to_be_bytes();
             found += usize::from(clerk.route(&key).is_ok());
@@ -488,8 +488,8 @@ fn a_lookup_does_not_allocate() {
             found += usize::from(router.route_at(SliceKey(n << 50)).is_ok());
         }
     };
-    look(); // a thread allocates at its first lookup
-    let counted = allocation_counter::measure(look);
+    route_keys(); // a thread allocates at its first lookup
+    let counted = allocation_counter::measure(route_keys);
     assert_eq!(counted.count_total, 0, "{counted:?}");
     assert!(found > 10_000);
     let counted = allocation_counter::measure(|| drop(vec![found]));

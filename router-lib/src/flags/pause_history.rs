@@ -19,10 +19,10 @@ pub(super) struct StoredFlags {
 }
 
 impl From<&StoredFlags> for pb::KeptFlags {
-    fn from(kept: &StoredFlags) -> Self {
+    fn from(stored: &StoredFlags) -> Self {
         Self {
-            flags: Some((&*kept.flags).into()),
-            since_ms: kept.since_ms.iter().map(|(id, since)| (id.0, *since)).collect(),
+            flags: Some((&*stored.flags).into()),
+            since_ms: stored.since_ms.iter().map(|(id, since)| (id.0, *since)).collect(),
         }
     }
 }
@@ -30,9 +30,10 @@ impl From<&StoredFlags> for pb::KeptFlags {
 impl TryFrom<pb::KeptFlags> for StoredFlags {
     type Error = WireError;
 
-    fn try_from(kept: pb::KeptFlags) -> Result<Self, WireError> {
-        let flags = Flags::try_from(need(kept.flags, "flags")?)?;
-        let since_ms = kept.since_ms.into_iter().map(|(id, since)| (PauseId(id), since)).collect();
+    fn try_from(stored: pb::KeptFlags) -> Result<Self, WireError> {
+        let flags = Flags::try_from(need(stored.flags, "flags")?)?;
+        let since_ms =
+            stored.since_ms.into_iter().map(|(id, since)| (PauseId(id), since)).collect();
         Ok(Self { flags: Arc::new(flags), since_ms })
     }
 }
@@ -48,31 +49,31 @@ impl CacheContent for StoredFlags {
 #[derive(Debug)]
 pub(super) struct PauseHistory {
     /// The flags as the source sent them, without the corrected ages.
-    pub(super) kept: Arc<StoredFlags>,
+    pub(super) stored: Arc<StoredFlags>,
     /// The age of each pause at the start of the process.
     ages: PauseAges,
 }
 
 impl PauseHistory {
     /// Starts from the stored flags, and returns them with corrected pauses.
-    pub(super) fn new(kept: Option<Arc<StoredFlags>>, now_ms: u64) -> (Self, Option<Arc<Flags>>) {
-        let Some(kept) = kept else {
-            return (Self { kept: Arc::default(), ages: PauseAges::default() }, None);
+    pub(super) fn new(stored: Option<Arc<StoredFlags>>, now_ms: u64) -> (Self, Option<Arc<Flags>>) {
+        let Some(stored) = stored else {
+            return (Self { stored: Arc::default(), ages: PauseAges::default() }, None);
         };
         // If the clock went back, no pause gets older.
         let age = |since: &u64| Duration::from_millis(now_ms.saturating_sub(*since));
-        let ages = PauseAges(kept.since_ms.iter().map(|(id, since)| (*id, age(since))).collect());
-        let flags = Arc::new(ages.apply_to(&kept.flags));
-        (Self { kept, ages }, Some(flags))
+        let ages = PauseAges(stored.since_ms.iter().map(|(id, since)| (*id, age(since))).collect());
+        let flags = Arc::new(ages.apply_to(&stored.flags));
+        (Self { stored, ages }, Some(flags))
     }
 
     /// Stores newer flags, and returns them with corrected pauses.
     pub(super) fn update(&mut self, flags: Arc<Flags>, now_ms: u64) -> Flags {
-        let since = |id: &PauseId| self.kept.since_ms.get(id).copied().unwrap_or(now_ms);
+        let since = |id: &PauseId| self.stored.since_ms.get(id).copied().unwrap_or(now_ms);
         let since_ms = flags.pauses.keys().map(|id| (*id, since(id))).collect();
         self.ages.0.retain(|id, _| flags.pauses.contains_key(id));
         let aged = self.ages.apply_to(&flags);
-        self.kept = Arc::new(StoredFlags { flags, since_ms });
+        self.stored = Arc::new(StoredFlags { flags, since_ms });
         aged
     }
 }
@@ -120,9 +121,9 @@ mod tests {
         let path = folder.path().join("flags");
         // A restart 15 seconds after the first pause came, and two more.
         let restarted = |now_ms, memory: &PauseHistory| {
-            disk_cache::save(&path, &*memory.kept).unwrap();
-            let kept = disk_cache::load::<StoredFlags>(&path).unwrap();
-            let (memory, known) = PauseHistory::new(kept.map(Arc::new), now_ms);
+            disk_cache::save(&path, &*memory.stored).unwrap();
+            let stored = disk_cache::load::<StoredFlags>(&path).unwrap();
+            let (memory, known) = PauseHistory::new(stored.map(Arc::new), now_ms);
             (memory, lasts(&known.unwrap()))
         };
         let (mut memory, known) = restarted(1_015_000, &memory);
@@ -144,7 +145,7 @@ mod tests {
         let path = folder.path().join("flags");
         let (mut memory, _) = PauseHistory::new(None, 1);
         memory.update(flags(1, &[7]), 1);
-        disk_cache::save(&path, &*memory.kept).unwrap();
+        disk_cache::save(&path, &*memory.stored).unwrap();
         let whole = std::fs::read(&path).unwrap();
         for len in 0..whole.len() {
             std::fs::write(&path, &whole[..len]).unwrap();

@@ -1,4 +1,4 @@
-//! Reports the proxy's counts for each pause to the leader.
+//! Reports the proxy's *standing* to the leader: its request counts for each pause.
 
 use std::time::Duration;
 
@@ -32,7 +32,7 @@ pub(super) struct StandingReporter {
     newest: LeaderVersions,
 }
 
-/// The leader's newest versions of what all proxies know.
+/// The leader's newest versions of the flags and the documents.
 pub(super) struct LeaderVersions {
     pub(super) flags: watch::Sender<Generation>,
     pub(super) documents: watch::Sender<Generation>,
@@ -59,9 +59,9 @@ impl StandingReporter {
         mut standing: watch::Receiver<PauseReport>,
         stop: CancellationToken,
     ) {
-        let mut told = PauseReport::default();
+        let mut last_report = PauseReport::default();
         let mut due = Instant::now();
-        let mut spoke = Instant::now();
+        let mut reported_at = Instant::now();
         loop {
             tokio::select! {
                 biased;
@@ -69,9 +69,9 @@ impl StandingReporter {
                 () = sleep_until(due) => {}
                 Ok(()) = self.rejected.changed() => {}
                 changed = standing.changed() => if changed.is_ok() {
-                    let urgent = is_urgent(&told, &standing.borrow_and_update());
+                    let urgent = is_urgent(&last_report, &standing.borrow_and_update());
                     let soon = if urgent { Duration::ZERO } else { REPORT_DELAY };
-                    due = due.min(spoke + soon);
+                    due = due.min(reported_at + soon);
                     continue;
                 } else {
                     stop.cancelled().await;
@@ -83,11 +83,11 @@ impl StandingReporter {
                 () = stop.cancelled() => break,
                 outcome = self.report(Some(&now)) => outcome,
             };
-            spoke = Instant::now();
+            reported_at = Instant::now();
             if outcome.is_ok() {
-                told = now;
+                last_report = now;
             }
-            due = spoke + outcome.unwrap_or_else(|pause| pause);
+            due = reported_at + outcome.unwrap_or_else(|pause| pause);
         }
         // If this report fails, the leader finds the proxy gone by its silence.
         drop(timeout(LEAVE_TIMEOUT, self.report(None)).await);
@@ -101,32 +101,32 @@ impl StandingReporter {
         if !message.rejected.is_empty() {
             message.name.clone_from(&self.name);
         }
-        let ask = |channel, request| async move {
+        let send = |channel, request| async move {
             Ok(match ProxiesClient::new(channel).stand(request).await?.into_inner().reply {
-                Some(Reply::Heard(heard)) => Ok(heard),
+                Some(Reply::Heard(reply)) => Ok(reply),
                 Some(Reply::Redirect(leader)) => Err(Some(leader)),
                 None => Err(None),
             })
         };
-        let heard = self.leader.report(message, ask).await?;
-        let every = Duration::from_millis(heard.every_ms);
+        let reply = self.leader.report(message, send).await?;
+        let every = Duration::from_millis(reply.every_ms);
         let every = every.clamp(Duration::from_millis(100), PAUSE_REPORT_EVERY);
         self.leader.set_interval(every);
         let version = |version: Option<pb::Generation>| version.map(Into::into).unwrap_or_default();
-        self.newest.flags.send_replace(version(heard.version));
-        self.newest.documents.send_replace(version(heard.documents));
+        self.newest.flags.send_replace(version(reply.version));
+        self.newest.documents.send_replace(version(reply.documents));
         Ok(every)
     }
 }
 
 /// Returns true if an operator may wait for this change: a new version, a new or ended pause, or
 /// the first or last request in flight.
-fn is_urgent(told: &PauseReport, now: &PauseReport) -> bool {
+fn is_urgent(last_report: &PauseReport, now: &PauseReport) -> bool {
     let is_quiet = |count: &PauseCounts| count.in_flight == 0;
-    told.version != now.version
-        || told.counts.len() != now.counts.len()
+    last_report.version != now.version
+        || last_report.counts.len() != now.counts.len()
         || now.counts.iter().any(|(id, count)| {
-            told.counts.get(id).is_none_or(|before| is_quiet(before) != is_quiet(count))
+            last_report.counts.get(id).is_none_or(|before| is_quiet(before) != is_quiet(count))
         })
 }
 
@@ -147,7 +147,7 @@ mod tests {
                 })
                 .collect(),
         };
-        let told = standing(3, &[5, 0]);
+        let last_report = standing(3, &[5, 0]);
         for (now, urgent) in [
             (standing(3, &[4, 0]), false),
             (standing(3, &[5, 0]), false),
@@ -157,7 +157,7 @@ mod tests {
             (standing(3, &[5]), true),
             (standing(3, &[5, 0, 9]), true),
         ] {
-            assert_eq!(is_urgent(&told, &now), urgent, "{now:?}");
+            assert_eq!(is_urgent(&last_report, &now), urgent, "{now:?}");
         }
     }
 }

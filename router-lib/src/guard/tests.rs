@@ -36,13 +36,13 @@ fn assignment(
     generation: u64,
     runs: &[(u64, SessionId, u64, Option<SessionId>)],
 ) -> Arc<Assignment> {
-    let mut made = Assignment::exclusive("kv".parse().unwrap(), number(generation));
+    let mut fixture = Assignment::exclusive("kv".parse().unwrap(), number(generation));
     for session in [A, B] {
         let name = format!("t{}", session.0);
         let address = format!("h:{}", session.0);
         let info = TaskInfo::new(name.parse().unwrap(), session.0, address.parse().unwrap());
         let task = Task { lease: Some(LEASE), ..Task::new(session, info) };
-        made.tasks.insert(session, Arc::new(task));
+        fixture.tasks.insert(session, Arc::new(task));
     }
     for (first, owner, since, to) in runs {
         let id = HandOffId { began: number(generation), first: SliceKey(*first) };
@@ -54,10 +54,10 @@ fn assignment(
             transit: transit.map(Arc::new),
             ..SliceAssignment::default()
         };
-        made.slices.set(slice(*first, u64::MAX), assigned);
+        fixture.slices.set(slice(*first, u64::MAX), assigned);
     }
-    assert_eq!(made.broken_slice(), None);
-    Arc::new(made)
+    assert_eq!(fixture.broken_slice(), None);
+    Arc::new(fixture)
 }
 
 /// A task, driven as by its session.
@@ -67,18 +67,18 @@ struct Scene {
     lease_end: Arc<LeaseEnd>,
     /// The time of the lease clock.
     nanos: Arc<AtomicU64>,
-    told: Arc<Mutex<Vec<String>>>,
+    callbacks: Arc<Mutex<Vec<String>>>,
 }
 
 impl Scene {
     fn new() -> Self {
-        let told: Arc<Mutex<Vec<String>>> = Arc::default();
+        let callbacks: Arc<Mutex<Vec<String>>> = Arc::default();
         let note = |what: &'static str| {
-            let told = Arc::clone(&told);
+            let callbacks = Arc::clone(&callbacks);
             Box::new(move |slices: &[Slice]| {
                 let ranges = slices.iter().map(|slice| format!("{:x}", slice.first().0));
                 let ranges: Vec<String> = ranges.collect();
-                told.lock().unwrap().push(format!("{what} {}", ranges.join(",")));
+                callbacks.lock().unwrap().push(format!("{what} {}", ranges.join(",")));
             })
         };
         let start = Assignment::new("kv".parse().unwrap(), Generation::ZERO);
@@ -88,7 +88,7 @@ impl Scene {
         let lease_end = Arc::new(LeaseEnd::leased_by(LeaseClock::manual(Arc::clone(&nanos)), A));
         owned.begin(Arc::clone(&lease_end), Arc::new(start));
         let holder = LeaseHolder::new(Margin::STANDARD);
-        let mut scene = Self { owned, holder, lease_end, nanos, told };
+        let mut scene = Self { owned, holder, lease_end, nanos, callbacks };
         scene.happen(LeaseEvent::Connected { session: A, lease: Some(LEASE) });
         scene
     }
@@ -165,7 +165,7 @@ fn a_guard_survives_a_split_and_a_merge_that_move_nothing() {
     let other = scene.take(600).unwrap();
     scene.know(assignment(4, &[(0, A, 2, None)]));
     assert!(guard.still_owned() && other.still_owned());
-    assert_eq!(*scene.told.lock().unwrap(), ["added 0"], "nothing came or went");
+    assert_eq!(*scene.callbacks.lock().unwrap(), ["added 0"], "nothing came or went");
 }
 
 #[test]
@@ -184,7 +184,7 @@ fn a_guard_ends_where_its_slice_goes_and_does_not_come_back_with_it() {
     scene.know(assignment(5, &[(0, A, 2, None), (500, A, 5, None)]));
     scene.owned.announce_changes(|_| ());
     assert!(!goes.still_owned() && scene.take(700).unwrap().still_owned());
-    assert_eq!(*scene.told.lock().unwrap(), ["added 0", "removed 1f4", "added 1f4"]);
+    assert_eq!(*scene.callbacks.lock().unwrap(), ["added 0", "removed 1f4", "added 1f4"]);
 }
 
 #[test]
@@ -215,7 +215,7 @@ fn a_lapse_ends_every_guard_for_good() {
     scene.owned.end_lease(Arc::clone(scene.owned.view().assignment()), AfterSession::Release);
     assert!(!guard.still_owned());
     scene.owned.announce_changes(|_| ());
-    assert_eq!(*scene.told.lock().unwrap(), ["added 0", "removed 0"]);
+    assert_eq!(*scene.callbacks.lock().unwrap(), ["added 0", "removed 0"]);
     // The same process serves again, in a new session.
     let again = Scene { owned: Arc::clone(&scene.owned), ..Scene::new() };
     again.owned.begin(Arc::new(LeaseEnd::leased(B)), assignment(6, &[(0, B, 6, None)]));
@@ -272,11 +272,12 @@ fn a_guard_hears_of_the_release_of_its_own_half_and_does_not_delay_the_other() {
 fn in_an_affinity_job_a_key_leaves_by_a_move_and_not_by_a_merge() {
     let scene = Scene::new();
     let install = |generation, runs: &[_]| {
-        let mut made = Arc::unwrap_or_clone(assignment(generation, runs));
-        made.slices
+        let mut fixture = Arc::unwrap_or_clone(assignment(generation, runs));
+        fixture
+            .slices
             .values_mut()
             .for_each(|it| it.replicas = it.replicas.as_slice().iter().copied().collect());
-        scene.owned.install(Some(A), Arc::new(made), |_| ());
+        scene.owned.install(Some(A), Arc::new(fixture), |_| ());
     };
     install(2, &[(0, A, 2, None), (500, B, 2, None)]);
     let guard = scene.take(7).unwrap();
@@ -300,5 +301,5 @@ fn a_served_piece_keeps_its_guards_when_one_that_is_not_announced_merges_into_it
     assert!(guard.still_owned() && scene.take(8).is_ok() && scene.take(0x107).is_err());
     scene.owned.announce_changes(|_| ());
     assert!(guard.still_owned() && scene.take(0x107).is_ok());
-    assert_eq!(*scene.told.lock().unwrap(), ["added 0", "added 100"]);
+    assert_eq!(*scene.callbacks.lock().unwrap(), ["added 0", "added 100"]);
 }

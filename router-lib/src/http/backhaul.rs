@@ -17,8 +17,8 @@
 //!
 //! With gateways (`Routing::by_gateways`), a request for another region goes to one of that
 //! region's gateways, with 1 hop left. The gateway looks up the owner and forwards to it. If no
-//! gateway accepts a connection, the answer is 503 with the region's name; while the link is known
-//! to be down, it comes at once.
+//! gateway accepts a connection, the response is 503 with the region's name; while the link is
+//! known to be down, it comes at once.
 //!
 //! ```no_run
 //! use std::sync::Arc;
@@ -132,29 +132,31 @@ where
         let (mut head, body) = request.into_parts();
         let is_grpc = is_grpc(&head.headers);
         let refused = match accept(slicelet, route.routing().key(), &mut head) {
-            Ok(taken) => {
-                let answer = self.inner.call(Request::from_parts(head, body));
-                return Box::pin(async move { Ok(taken.answer(answer.await?).map(Either::Left)) });
+            Ok(accepted) => {
+                let response = self.inner.call(Request::from_parts(head, body));
+                return Box::pin(async move {
+                    Ok(accepted.into_response(response.await?).map(Either::Left))
+                });
             }
             Err(refused) => refused,
         };
         if matches!(refused, Rejection::NoKey(_)) || hops(&head.headers) == Some(0) {
-            let answer = ResponseBody::refused(&refused, is_grpc).map(Either::Left);
-            return Box::pin(std::future::ready(Ok(answer)));
+            let response = ResponseBody::refused(&refused, is_grpc).map(Either::Left);
+            return Box::pin(std::future::ready(Ok(response)));
         }
         let backhaul = Arc::clone(&self.backhaul);
         let reads_status = is_grpc && head.version == Version::HTTP_2;
         let request = Request::from_parts(head, body.map_err(Into::into).boxed_unsync());
         Box::pin(async move {
             Ok(match backhaul.forward(request).await {
-                Ok(answer) if reads_status && grpc_end::is_in_trailers(answer.headers()) => {
-                    answer.map(GrpcBody::new).map(ResponseBody::forwarded).map(Either::Left)
+                Ok(response) if reads_status && grpc_end::is_in_trailers(response.headers()) => {
+                    response.map(GrpcBody::new).map(ResponseBody::forwarded).map(Either::Left)
                 }
-                Ok(answer) => answer.map(Either::Right),
+                Ok(response) => response.map(Either::Right),
                 Err(error) => {
                     debug!(error = %error, "Request was not forwarded");
-                    let answer = error.answer(is_grpc, &backhaul.name);
-                    answer.map(ResponseBody::from_text).map(Either::Left)
+                    let response = error.into_response(is_grpc, &backhaul.name);
+                    response.map(ResponseBody::from_text).map(Either::Left)
                 }
             })
         })
@@ -174,21 +176,21 @@ impl Backhaul {
         self.prepare_head(&mut head, !body.is_end_stream(), protocol.as_ref());
         let mut request = Request::from_parts(head, body);
         let upgrade = protocol.map(|_| upgrade::on(&mut request));
-        let mut answer = self.route.clone().call(request).await?;
+        let mut response = self.route.clone().call(request).await?;
         match upgrade {
-            Some(client) if answer.status() == StatusCode::SWITCHING_PROTOCOLS => {
-                relay_upgraded(client, upgrade::on(&mut answer));
+            Some(client) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
+                relay_upgraded(client, upgrade::on(&mut response));
             }
-            _ => strip_hop_by_hop(answer.headers_mut()),
+            _ => strip_hop_by_hop(response.headers_mut()),
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Removes the fields for this hop, and adds this task to `Via`.
     fn prepare_head(&self, head: &mut Parts, has_body: bool, upgrade: Option<&HeaderValue>) {
         // The client's scheme, such as HTTPS, does not apply to the connection between tasks.
-        if let Some(asked) = head.uri.authority().cloned() {
-            head.extensions.insert(ClientAuthority(asked));
+        if let Some(client_authority) = head.uri.authority().cloned() {
+            head.extensions.insert(ClientAuthority(client_authority));
         }
         let path = head.uri.path_and_query().cloned();
         head.uri = path.map_or_else(Uri::default, Uri::from);

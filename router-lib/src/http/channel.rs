@@ -60,7 +60,7 @@ impl Clerk {
 pub struct Builder {
     clerk: Clerk,
     key: KeyFrom,
-    patience: Duration,
+    timeout: Duration,
     max_staleness: Option<Duration>,
     tls: Option<ClientTlsConfig>,
     configure: Box<ConfigureEndpoint>,
@@ -69,21 +69,21 @@ pub struct Builder {
 impl Builder {
     /// Sets how long a call looks for a task that accepts it, unless its own deadline is earlier.
     /// The default is 10 s.
-    pub const fn timeout(mut self, patience: Duration) -> Self {
-        self.patience = patience;
+    pub const fn timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
         self
     }
 
     /// The former name of [`Self::timeout`].
     #[deprecated(note = "renamed to `timeout`")]
-    pub const fn patience(self, patience: Duration) -> Self {
-        self.timeout(patience)
+    pub const fn patience(self, timeout: Duration) -> Self {
+        self.timeout(timeout)
     }
 
     /// Fails calls while the assignment may be older than this: see [`Routing::max_staleness`]. By
     /// default any age is accepted.
-    pub const fn max_staleness(mut self, most: Duration) -> Self {
-        self.max_staleness = Some(most);
+    pub const fn max_staleness(mut self, max_age: Duration) -> Self {
+        self.max_staleness = Some(max_age);
         self
     }
 
@@ -103,14 +103,14 @@ impl Builder {
 
     /// Makes the channel.
     pub fn build(self) -> Channel {
-        let Self { clerk, key, patience, max_staleness, tls, configure } = self;
+        let Self { clerk, key, timeout, max_staleness, tls, configure } = self;
         let channels = Mutex::default();
         let closing = Mutex::default();
         let open = Arc::new(OpenChannels { channels, tls, configure, closing });
         let tasks = TaskChannels { open: Arc::clone(&open), clerk: clerk.clone() };
-        let mut routing = Routing::with_timeout(clerk, key, patience);
-        if let Some(most) = max_staleness {
-            routing = routing.max_staleness(most);
+        let mut routing = Routing::with_timeout(clerk, key, timeout);
+        if let Some(max_age) = max_staleness {
+            routing = routing.max_staleness(max_age);
         }
         Channel { route: RouteLayer::from(routing).layer(tasks), open }
     }
@@ -120,7 +120,7 @@ impl Channel {
     /// Starts the configuration of a channel.
     pub fn builder(clerk: Clerk, key: KeyFrom) -> Builder {
         let configure = Box::new(|endpoint| endpoint);
-        Builder { clerk, key, patience: DEFAULT_TIMEOUT, max_staleness: None, tls: None, configure }
+        Builder { clerk, key, timeout: DEFAULT_TIMEOUT, max_staleness: None, tls: None, configure }
     }
 
     /// Returns the number of tasks with an open channel.
@@ -147,13 +147,13 @@ impl Service<Request<Body>> for Channel {
 
     fn call(&mut self, request: Request<Body>) -> Self::Future {
         let limit = grpc_timeout::of(request.headers()).map(|limit| Box::pin(sleep(limit)));
-        ResponseFuture { answer: self.route.call(request), limit }
+        ResponseFuture { response: self.route.call(request), limit }
     }
 }
 
 /// The future of a call. It ends with the start of the response, or at the call's deadline.
 pub struct ResponseFuture {
-    answer: <Route<TaskChannels> as Service<Request<Body>>>::Future,
+    response: <Route<TaskChannels> as Service<Request<Body>>>::Future,
     limit: Option<Pin<Box<Sleep>>>,
 }
 
@@ -161,8 +161,8 @@ impl Future for ResponseFuture {
     type Output = Result<Response<Body>, Status>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        if let Poll::Ready(answer) = self.answer.as_mut().poll(cx) {
-            return Poll::Ready(answer.map_err(Status::from));
+        if let Poll::Ready(response) = self.response.as_mut().poll(cx) {
+            return Poll::Ready(response.map_err(Status::from));
         }
         let Some(limit) = &mut self.limit else { return Poll::Pending };
         ready!(limit.as_mut().poll(cx));

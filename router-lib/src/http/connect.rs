@@ -18,10 +18,10 @@ const KEEPALIVE_RETRIES: u32 = 3;
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Makes a connector for tasks, with a timeout for each connection.
-pub(super) fn connector(patience: Duration) -> HttpConnector {
+pub(super) fn connector(timeout: Duration) -> HttpConnector {
     let mut connector = HttpConnector::new();
     connector.set_nodelay(true);
-    connector.set_connect_timeout(Some(patience));
+    connector.set_connect_timeout(Some(timeout));
     connector.set_keepalive(Some(KEEPALIVE_IDLE));
     connector.set_keepalive_interval(Some(KEEPALIVE_INTERVAL));
     connector.set_keepalive_retries(Some(KEEPALIVE_RETRIES));
@@ -30,8 +30,8 @@ pub(super) fn connector(patience: Duration) -> HttpConnector {
 
 /// Makes a connector for HTTP/2. Its servers read at all times, so one that acknowledges nothing
 /// for this long is gone. An HTTP/1.1 server may let a body wait.
-pub(super) fn connector_http2(patience: Duration) -> HttpConnector {
-    let mut connector = connector(patience);
+pub(super) fn connector_http2(timeout: Duration) -> HttpConnector {
+    let mut connector = connector(timeout);
     #[cfg(target_os = "linux")]
     connector.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
     #[cfg(not(target_os = "linux"))]

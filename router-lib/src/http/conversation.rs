@@ -55,14 +55,14 @@ impl<'de> Visitor<'de> for RequestVisitor {
         let mut digests = [None; PROMPT_FIELDS.len()];
         let mut has_duplicate = false;
         while let Some(name) = fields.next_key::<Cow<'de, str>>()? {
-            let Some(place) = PROMPT_FIELDS.iter().position(|(known, _)| *known == name) else {
+            let Some(index) = PROMPT_FIELDS.iter().position(|(known, _)| *known == name) else {
                 fields.next_value::<IgnoredAny>()?;
                 continue;
             };
             let mut digest =
-                Digest { hash: None, bytes_left: PROMPT_FIELDS[place].1, is_user: false };
+                Digest { hash: None, bytes_left: PROMPT_FIELDS[index].1, is_user: false };
             fields.next_value_seed(&mut digest)?;
-            has_duplicate |= digests[place].replace(digest.hash).is_some();
+            has_duplicate |= digests[index].replace(digest.hash).is_some();
         }
         if has_duplicate {
             return Ok(Err(KeyError::Twice));
@@ -186,7 +186,8 @@ const PROMPT_FIELDS: [(&str, usize); 8] = [
 ];
 /// Some clients begin the system prompt with this line, and change it with each turn.
 const BILLING_LINE: &str = "x-anthropic-billing-header:";
-/// The others count only without these, since `text` is a setting in the Responses API.
+/// The number of usual fields at the start of `PROMPT_FIELDS`. The rest count only if these give no
+/// hash, since `text` is a setting in the Responses API.
 const USUAL_FIELDS: usize = 5;
 
 #[cfg(test)]

@@ -4,16 +4,16 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Response, StatusCode};
 use mandoline_proto::metadata;
 
-/// In a 421 answer: the address of the key's owner, as far as the sender knows. It is for people;
+/// In a 421 response: the address of the key's owner, as far as the sender knows. It is for people;
 /// no program connects to an address from a response.
 pub const OWNER: HeaderName = HeaderName::from_static(metadata::OWNER);
-/// In a 421 answer: the generation of the sender's assignment, as `incarnation.number`.
+/// In a 421 response: the generation of the sender's assignment, as `incarnation.number`.
 pub const GENERATION: HeaderName = HeaderName::from_static(metadata::GENERATION);
-/// In a 503 answer: the id of the hand-off (`HandOffId`) by which the task is releasing the key's
+/// In a 503 response: the id of the hand-off (`HandOffId`) by which the task is releasing the key's
 /// slice. The task has done nothing. `mandoline-generation` is the generation of its assignment; a
 /// newer one names the next owner.
 pub const TRANSIT: HeaderName = HeaderName::from_static("mandoline-transit");
-/// In a gate's 502 answer: its server broke off before it answered. Callers treat that like a
+/// In a gate's 502 response: its server broke off before it answered. Callers treat that like a
 /// broken connection to the task.
 pub const BROKEN: HeaderName = HeaderName::from_static("mandoline-broken");
 /// In a request to a gate: `Expect` is the proxy's own, so the gate answers it without the server.
@@ -23,10 +23,10 @@ pub const OWN_EXPECT: HeaderName = HeaderName::from_static("mandoline-own-expect
 /// cap. The value is the generation of the proxy's assignment, as `incarnation.number`. The proxy
 /// removes this field from clients' requests.
 pub const SPILL: HeaderName = HeaderName::from_static("mandoline-spill");
-/// In an answer: the load that the task has served since it began, as
+/// In a response: the load that the task has served since it began, as
 /// `requests=5120, units=5120.5`. The proxy does not pass it on.
 pub const LOAD: HeaderName = HeaderName::from_static("mandoline-load");
-/// In an answer: the cost of this request in the job's units of load, such as `50`. The proxy
+/// In a response: the cost of this request in the job's units of load, such as `50`. The proxy
 /// counts it, and does not pass it on.
 pub const COST: HeaderName = HeaderName::from_static("mandoline-cost");
 
@@ -65,9 +65,9 @@ pub fn is_event_stream(headers: &HeaderMap) -> bool {
         && !headers.contains_key(header::CONTENT_LENGTH)
 }
 
-/// Returns true for the answer of a gate whose server broke off.
-pub fn is_broken<B>(answer: &Response<B>) -> bool {
-    answer.status() == StatusCode::BAD_GATEWAY && answer.headers().contains_key(BROKEN)
+/// Returns true for the response of a gate whose server broke off.
+pub fn is_broken<B>(response: &Response<B>) -> bool {
+    response.status() == StatusCode::BAD_GATEWAY && response.headers().contains_key(BROKEN)
 }
 
 /// Removes the hop-by-hop fields (RFC 9110, 7.6.1) and those named in `Connection`.
@@ -86,8 +86,7 @@ pub fn strip_hop_by_hop(headers: &mut HeaderMap) {
     }
 }
 
-/// Looks for a header that few messages have. To compare it with the others costs less than to hash
-/// it.
+/// Looks for a header that few messages have. A scan of the names costs less than a hash lookup.
 #[inline]
 pub fn has_rare(headers: &HeaderMap, name: &HeaderName) -> bool {
     headers.keys().any(|present| present == name)

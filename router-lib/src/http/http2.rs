@@ -57,7 +57,7 @@ pub(super) struct Http2Connections<B> {
 struct TaskConnection<B> {
     // Locked while the connection opens, so that there is only one.
     open: tokio::sync::Mutex<Option<SendRequest<B>>>,
-    used: Mutex<Instant>,
+    last_used: Mutex<Instant>,
 }
 
 impl<B> Http2Connections<B>
@@ -80,44 +80,44 @@ where
         to: Authority,
         mut request: Request<B>,
     ) -> Result<Response<Incoming>, BoxError> {
-        let place = self.place(&to);
+        let connection = self.connection(&to);
         loop {
-            let (mut sender, is_kept) = self.sender(&to, &place).await?;
+            let (mut sender, is_reused) = self.sender(&to, &connection).await?;
             let mut error = match sender.try_send_request(request).await {
-                Ok(answer) => return Ok(answer),
+                Ok(response) => return Ok(response),
                 Err(error) => error,
             };
             match error.take_message() {
                 // The connection had ended before the request was written.
-                Some(unsent) if is_kept => request = unsent,
+                Some(unsent) if is_reused => request = unsent,
                 _ => return Err(error.into_error().into()),
             }
         }
     }
 
-    fn place(&self, to: &Authority) -> Arc<TaskConnection<B>> {
+    fn connection(&self, to: &Authority) -> Arc<TaskConnection<B>> {
         let mut tasks = lock(&self.tasks);
         let now = Instant::now();
-        if let Some(place) = tasks.get(to) {
-            *lock(&place.used) = now;
-            return Arc::clone(place);
+        if let Some(connection) = tasks.get(to) {
+            *lock(&connection.last_used) = now;
+            return Arc::clone(connection);
         }
         // Requests in progress keep their connection open by themselves.
-        tasks.retain(|_, place| now < *lock(&place.used) + IDLE_TIMEOUT);
+        tasks.retain(|_, connection| now < *lock(&connection.last_used) + IDLE_TIMEOUT);
         let open = tokio::sync::Mutex::default();
-        let used = Mutex::new(now);
-        let place = Arc::new(TaskConnection { open, used });
-        tasks.insert(to.clone(), Arc::clone(&place));
-        place
+        let last_used = Mutex::new(now);
+        let connection = Arc::new(TaskConnection { open, last_used });
+        tasks.insert(to.clone(), Arc::clone(&connection));
+        connection
     }
 
     /// Returns the connection to a task, and true if it was already open.
     async fn sender(
         &self,
         to: &Authority,
-        place: &TaskConnection<B>,
+        connection: &TaskConnection<B>,
     ) -> Result<(SendRequest<B>, bool), BoxError> {
-        let mut open = place.open.lock().await;
+        let mut open = connection.open.lock().await;
         if let Some(sender) = open.as_ref().filter(|sender| !sender.is_closed()) {
             return Ok((sender.clone(), true));
         }
@@ -184,7 +184,7 @@ mod tests {
             timeout(Duration::from_secs(600), pinged).await
         };
         tokio::select! {
-            answer = client.send(address.parse().unwrap(), request) => panic!("{answer:?}"),
+            response = client.send(address.parse().unwrap(), request) => panic!("{response:?}"),
             pinged = silence => assert!(pinged.is_err(), "it was pinged"),
         }
     }

@@ -73,11 +73,11 @@ impl<'de> Visitor<'de> for FieldSeed<'_> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut elements: A) -> Result<Self::Value, A::Error> {
-        let way = self.0.split_first().and_then(|(name, rest)| Some((array_index(name)?, rest)));
-        let Some((place, rest)) = way else {
+        let step = self.0.split_first().and_then(|(name, rest)| Some((array_index(name)?, rest)));
+        let Some((index, rest)) = step else {
             return Err(A::Error::invalid_type(Unexpected::Seq, &self));
         };
-        for _ in 0..place {
+        for _ in 0..index {
             if elements.next_element::<IgnoredAny>()?.is_none() {
                 return Ok(None);
             }
@@ -121,8 +121,8 @@ impl FieldSeed<'_> {
 
 /// Parses an array index: from 0, without leading zeros (RFC 6901, 4).
 fn array_index(name: &str) -> Option<usize> {
-    let is_place = name == "0" || !name.starts_with(['0', '+']);
-    name.parse().ok().filter(|_| is_place)
+    let is_canonical = name == "0" || !name.starts_with(['0', '+']);
+    name.parse().ok().filter(|_| is_canonical)
 }
 
 #[cfg(test)]

@@ -106,17 +106,17 @@ impl KeyFrom {
     }
 
     /// Finds a request's key with more than its head, such as its body.
-    pub fn find_in(&self, asked: &KeyInput<'_>) -> Result<SliceKey, KeyError> {
-        let fields = HeaderFields(&asked.head.headers);
-        let whole = asked.whole(&fields);
+    pub fn find_in(&self, input: &KeyInput<'_>) -> Result<SliceKey, KeyError> {
+        let fields = HeaderFields(&input.head.headers);
+        let view = input.view(&fields);
         match &self.0 {
             KeyRule::Typed => {
-                asked.head.extensions.get::<Key>().map(|key| key.0).ok_or(KeyError::NoKey)
+                input.head.extensions.get::<Key>().map(|key| key.0).ok_or(KeyError::NoKey)
             }
-            KeyRule::Part(part) => Ok(SliceKey::of(&part.key(&whole, &JSON_READER)?)),
+            KeyRule::Part(part) => Ok(SliceKey::of(&part.key(&view, &JSON_READER)?)),
             KeyRule::Group { group, member } => Ok(SliceKey::grouped(
-                &group.key(&whole, &JSON_READER)?,
-                &member.key(&whole, &JSON_READER)?,
+                &group.key(&view, &JSON_READER)?,
+                &member.key(&view, &JSON_READER)?,
             )),
         }
     }
@@ -135,10 +135,10 @@ impl KeyFrom {
     }
 
     /// Returns the key's bytes, for other look-ups by this key. A typed or grouped key has none.
-    pub fn bytes_in(&self, asked: &KeyInput<'_>) -> Result<Vec<u8>, KeyError> {
-        let fields = HeaderFields(&asked.head.headers);
+    pub fn bytes_in(&self, input: &KeyInput<'_>) -> Result<Vec<u8>, KeyError> {
+        let fields = HeaderFields(&input.head.headers);
         match &self.0 {
-            KeyRule::Part(part) => Ok(part.key(&asked.whole(&fields), &JSON_READER)?.into_owned()),
+            KeyRule::Part(part) => Ok(part.key(&input.view(&fields), &JSON_READER)?.into_owned()),
             KeyRule::Typed | KeyRule::Group { .. } => Err(KeyError::NoKey),
         }
     }
@@ -160,9 +160,9 @@ impl KeyFrom {
 
     /// Returns true if the head of this request does not decide its key, so that its body must be
     /// read.
-    pub fn needs_body(&self, asked: &KeyInput<'_>) -> bool {
+    pub fn needs_body(&self, input: &KeyInput<'_>) -> bool {
         // An empty body is invalid JSON, so a recipe fails if it gets as far as the body.
-        self.reads_body() && self.find_in(&KeyInput { body: Some(b""), ..*asked }).is_err()
+        self.reads_body() && self.find_in(&KeyInput { body: Some(b""), ..*input }).is_err()
     }
 
     /// Returns true if the key names a session with a language model: it has `llm-session` or
@@ -203,7 +203,7 @@ pub struct KeyInput<'a> {
 }
 
 impl<'a> KeyInput<'a> {
-    fn whole(&self, headers: &'a HeaderFields<'a>) -> RequestView<'a, HeaderFields<'a>> {
+    fn view(&self, headers: &'a HeaderFields<'a>) -> RequestView<'a, HeaderFields<'a>> {
         let uri = &self.head.uri;
         let parts = key_source::RequestParts {
             path: uri.path(),
@@ -337,14 +337,14 @@ mod tests {
         }
         let client = Some("10.1.2.3".parse().unwrap());
         let body = Some(&br#"{"user": {"id": "u1"}}"#[..]);
-        let asked = KeyInput { head: &head, host: Some("a.example"), client, body };
+        let input = KeyInput { head: &head, host: Some("a.example"), client, body };
         for (from, key) in [
             ("client:8", "10.0.0.0"),
             ("json(/user/id)", "u1"),
             ("first(cookie:c, lower(header:tenant))", "acme"),
         ] {
             let from: KeyFrom = from.parse().unwrap();
-            assert_eq!(from.find_in(&asked), Ok(SliceKey::of(key.as_bytes())), "{from:?}");
+            assert_eq!(from.find_in(&input), Ok(SliceKey::of(key.as_bytes())), "{from:?}");
         }
         let grouped = KeyFrom::header("x-shard-key").within(KeyFrom::header("tenant"));
         assert_eq!(grouped, "header:tenant/header:x-shard-key".parse().unwrap());

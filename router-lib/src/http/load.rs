@@ -89,13 +89,13 @@ where
         let (mut head, body) = request.into_parts();
         let key = find_key(slicelet, key, &head).ok();
         let count = key.and_then(|key| RequestCost::begin(slicelet, key, &mut head));
-        let answer = self.inner.call(Request::from_parts(head, body));
+        let response = self.inner.call(Request::from_parts(head, body));
         Box::pin(async move {
-            let mut answer = answer.await?;
+            let mut response = response.await?;
             if let Some(count) = count {
-                count.answered(&mut answer);
+                count.finish(&mut response);
             }
-            Ok(answer)
+            Ok(response)
         })
     }
 }
@@ -143,16 +143,16 @@ impl RequestCost {
 
     /// Takes the cost from the handler's response. Then adds the task's total load to the response,
     /// so that callers of a job with spill know it.
-    pub(crate) fn answered<R>(mut self, answer: &mut Response<R>) {
-        let named = answer.extensions().get().map(|Cost(cost)| *cost);
+    pub(crate) fn finish<R>(mut self, response: &mut Response<R>) {
+        let named = response.extensions().get().map(|Cost(cost)| *cost);
         self.cost = named.unwrap_or(self.cost);
-        let kind = answer_kind(answer, named.is_none() && !self.is_upload);
+        let kind = answer_kind(response, named.is_none() && !self.is_upload);
         self.slicelet.note_answer(self.key, self.began.elapsed(), kind);
         let slicelet = Arc::clone(&self.slicelet);
         drop(self); // the total includes this request
         if let Some(load) = slicelet.reported_load() {
             let load = HeaderValue::try_from(load.to_string()).expect("numbers fit a header");
-            answer.headers_mut().insert(LOAD, load);
+            response.headers_mut().insert(LOAD, load);
         }
     }
 }

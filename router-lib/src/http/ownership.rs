@@ -84,7 +84,7 @@ pub struct OwnershipService<S> {
 
 /// The guard and the cost of a request in progress.
 pub(crate) struct AcceptedRequest {
-    own: Option<KeyGuard>,
+    guard: Option<KeyGuard>,
     count: Option<RequestCost>,
 }
 
@@ -97,26 +97,26 @@ pub(crate) fn accept(
     let key = find_key(slicelet, key, head).map_err(Rejection::NoKey)?;
     // The cost is counted at the end of the request.
     let is_spilled = head.headers.contains_key(SPILL) && slicelet.takes_spilled();
-    let own = match is_spilled {
+    let guard = match is_spilled {
         true => None,
         false => Some(KeyGuard(Arc::new(slicelet.acquire_at(key, 0.0)?))),
     };
-    if let Some(own) = &own {
-        head.extensions.insert(own.clone());
+    if let Some(guard) = &guard {
+        head.extensions.insert(guard.clone());
     }
     let count = RequestCost::begin(slicelet, key, head);
-    Ok(AcceptedRequest { own, count })
+    Ok(AcceptedRequest { guard, count })
 }
 
 impl AcceptedRequest {
     /// Makes the final response. It carries the task's load, and holds the guard until its last
     /// byte.
-    pub(crate) fn answer<R>(self, mut answer: Response<R>) -> Response<ResponseBody<R>> {
+    pub(crate) fn into_response<R>(self, mut response: Response<R>) -> Response<ResponseBody<R>> {
         if let Some(count) = self.count {
-            count.answered(&mut answer);
+            count.finish(&mut response);
         }
-        strip_rejection_headers(&mut answer);
-        answer.map(|body| ResponseBody(BodyKind::Served { body, _own: self.own }))
+        strip_rejection_headers(&mut response);
+        response.map(|body| ResponseBody(BodyKind::Served { body, _guard: self.guard }))
     }
 }
 
@@ -124,7 +124,7 @@ impl AcceptedRequest {
 pub struct ResponseBody<R>(BodyKind<R>);
 
 enum BodyKind<R> {
-    Served { body: R, _own: Option<KeyGuard> },
+    Served { body: R, _guard: Option<KeyGuard> },
     Forwarded(GrpcBody),
     Refused(Bytes),
 }
@@ -198,14 +198,14 @@ where
         let OwnershipLayer { slicelet, key } = &self.layer;
         let (mut head, body) = request.into_parts();
         let is_grpc = is_grpc(&head.headers);
-        let taken = match accept(slicelet, key, &mut head) {
-            Ok(taken) => taken,
+        let accepted = match accept(slicelet, key, &mut head) {
+            Ok(accepted) => accepted,
             Err(why) => {
                 return Box::pin(std::future::ready(Ok(ResponseBody::refused(&why, is_grpc))));
             }
         };
-        let answer = self.inner.call(Request::from_parts(head, body));
-        Box::pin(async move { Ok(taken.answer(answer.await?)) })
+        let response = self.inner.call(Request::from_parts(head, body));
+        Box::pin(async move { Ok(accepted.into_response(response.await?)) })
     }
 }
 

@@ -91,34 +91,36 @@ impl Rejection {
             Self::NoKey(KeyError::TooLong(_)) => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
             Self::NoKey(_) => StatusCode::BAD_REQUEST,
         };
-        let mut answer = Response::new(Bytes::from(format!("{self}\n")));
-        *answer.status_mut() = status;
-        answer.extensions_mut().insert(LocalRejection);
-        let headers = answer.headers_mut();
+        let mut response = Response::new(Bytes::from(format!("{self}\n")));
+        *response.status_mut() = status;
+        response.extensions_mut().insert(LocalRejection);
+        let headers = response.headers_mut();
         headers.extend(self.fields());
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
         if status == StatusCode::SERVICE_UNAVAILABLE {
             headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }
-        answer
+        response
     }
 
     /// Reads a refusal from a response, if there is one and a retry may help.
-    pub fn read<B>(answer: &Response<B>) -> Option<retry::Refusal> {
-        let headers = answer.headers();
+    pub fn read<B>(response: &Response<B>) -> Option<retry::Refusal> {
+        let headers = response.headers();
         let code = headers.get(Status::GRPC_STATUS);
-        let is = |status: StatusCode, of_grpc: Code| match code {
-            None => answer.status() == status,
+        let has_status = |status: StatusCode, of_grpc: Code| match code {
+            None => response.status() == status,
             Some(code) => Code::from_bytes(code.as_bytes()) == of_grpc,
         };
-        let told = parse_header::<Generation>(headers, &GENERATION);
-        if is(StatusCode::MISDIRECTED_REQUEST, Code::FailedPrecondition) {
-            return Some(retry::Refusal::NotOwner(told?));
+        let generation = parse_header::<Generation>(headers, &GENERATION);
+        if has_status(StatusCode::MISDIRECTED_REQUEST, Code::FailedPrecondition) {
+            return Some(retry::Refusal::NotOwner(generation?));
         }
-        if is(StatusCode::SERVICE_UNAVAILABLE, Code::Unavailable) {
+        if has_status(StatusCode::SERVICE_UNAVAILABLE, Code::Unavailable) {
             let transit = parse_header::<HandOffId>(headers, &TRANSIT);
-            return match (transit, told) {
-                (Some(id), told) => Some(retry::Refusal::InTransit(told.unwrap_or(id.began))),
+            return match (transit, generation) {
+                (Some(id), generation) => {
+                    Some(retry::Refusal::InTransit(generation.unwrap_or(id.began)))
+                }
                 // A task without a lease gets one soon, or another task gets the key.
                 (None, Some(_)) => Some(retry::Refusal::Unreached),
                 (None, None) => None,
@@ -183,8 +185,8 @@ struct LocalRejection;
 
 /// Removes the fields of a refusal from a handler's response, unless the handler refused the
 /// request itself.
-pub(crate) fn strip_rejection_headers<B>(answer: &mut Response<B>) {
-    let extensions = answer.extensions();
+pub(crate) fn strip_rejection_headers<B>(response: &mut Response<B>) {
+    let extensions = response.extensions();
     let source = extensions.get::<Status>().and_then(std::error::Error::source);
     if extensions.get::<LocalRejection>().is_some()
         || source.is_some_and(|source| source.is::<LocalRejection>())
@@ -192,7 +194,7 @@ pub(crate) fn strip_rejection_headers<B>(answer: &mut Response<B>) {
         return;
     }
     for field in [OWNER, GENERATION, TRANSIT, BROKEN] {
-        answer.headers_mut().remove(field);
+        response.headers_mut().remove(field);
     }
 }
 
@@ -234,30 +236,30 @@ mod tests {
     #[test]
     fn callers_read_what_tasks_say_in_either_language() {
         use retry::Refusal::{InTransit, NotOwner, Unreached};
-        let told = [
+        let expected = [
             Some(NotOwner(GENERATION_7)),
             Some(NotOwner(GENERATION_7)),
             Some(InTransit(GENERATION_7)),
             Some(Unreached),
             None,
         ];
-        for (refused, told) in all().iter().zip(told) {
-            assert_eq!(Rejection::read(&refused.answer(false)), told, "{refused:?}");
-            assert_eq!(Rejection::read(&refused.answer(true)), told, "{refused:?}");
+        for (refused, expected) in all().iter().zip(expected) {
+            assert_eq!(Rejection::read(&refused.answer(false)), expected, "{refused:?}");
+            assert_eq!(Rejection::read(&refused.answer(true)), expected, "{refused:?}");
         }
     }
 
     #[test]
     fn an_application_s_own_answers_are_not_taken_for_refusals() {
         for status in [200, 404, 421, 503] {
-            let answer = Response::builder().status(status).body(()).unwrap();
-            assert_eq!(Rejection::read(&answer), None, "{status} without a generation");
+            let response = Response::builder().status(status).body(()).unwrap();
+            assert_eq!(Rejection::read(&response), None, "{status} without a generation");
         }
         for status in [Status::failed_precondition("mine"), Status::unavailable("later")] {
             assert_eq!(Rejection::read(&status.into_http::<()>()), None);
         }
-        let answer = Response::builder().header(GENERATION, "1.7").body(()).unwrap();
-        assert_eq!(Rejection::read(&answer), None, "it was taken");
+        let response = Response::builder().header(GENERATION, "1.7").body(()).unwrap();
+        assert_eq!(Rejection::read(&response), None, "it was taken");
     }
 
     #[test]

@@ -33,12 +33,12 @@ pub(crate) struct BodyBuffer<B>(Arc<Mutex<BufferState<B>>>);
 pub struct ReplayBody<B> {
     inner: Arc<Mutex<BufferState<B>>>,
     attempt: u64,
-    at: usize,
+    position: usize,
 }
 
 struct BufferState<B> {
     source: Pin<Box<B>>,
-    kept: Vec<BufferedFrame>,
+    buffered: Vec<BufferedFrame>,
     bytes: usize,
     /// True if the buffer has everything read so far.
     is_whole: bool,
@@ -58,7 +58,7 @@ impl<B> BodyBuffer<B> {
     pub(crate) fn new(body: B) -> Self {
         Self(Arc::new(Mutex::new(BufferState {
             source: Box::pin(body),
-            kept: Vec::new(),
+            buffered: Vec::new(),
             bytes: 0,
             is_whole: true,
             may_repeat: true,
@@ -71,7 +71,7 @@ impl<B> BodyBuffer<B> {
     pub(crate) fn start_attempt(&self) -> ReplayBody<B> {
         let mut inner = lock(&self.0);
         inner.attempt += 1;
-        ReplayBody { inner: Arc::clone(&self.0), attempt: inner.attempt, at: 0 }
+        ReplayBody { inner: Arc::clone(&self.0), attempt: inner.attempt, position: 0 }
     }
 
     /// Ends the current attempt if another one can start, and returns true then. Both must happen
@@ -108,11 +108,11 @@ impl<B: Body<Data = Bytes>> BufferState<B> {
             }
             Some(Ok(frame)) => frame,
         };
-        self.keep(&frame);
+        self.buffer_frame(&frame);
         Poll::Ready(Some(Ok(frame)))
     }
 
-    fn keep(&mut self, frame: &Frame<Bytes>) {
+    fn buffer_frame(&mut self, frame: &Frame<Bytes>) {
         let length = frame.data_ref().map_or(0, Bytes::len);
         if frame.is_data() && length == 0 {
             // An empty frame means nothing, and any number of them would fit.
@@ -124,9 +124,9 @@ impl<B: Body<Data = Bytes>> BufferState<B> {
         }
         self.bytes += length;
         if let Some(data) = frame.data_ref() {
-            self.kept.push(BufferedFrame::Data(data.clone()));
+            self.buffered.push(BufferedFrame::Data(data.clone()));
         } else if let Some(trailers) = frame.trailers_ref() {
-            self.kept.push(BufferedFrame::Trailers(trailers.clone()));
+            self.buffered.push(BufferedFrame::Trailers(trailers.clone()));
         }
     }
 }
@@ -143,41 +143,41 @@ where
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        let at = self.at;
+        let position = self.position;
         let mut inner = lock(&self.inner);
         if inner.attempt != self.attempt {
             return Poll::Ready(Some(Err(Superseded.into())));
         }
-        let frame = match inner.kept.get(at) {
+        let frame = match inner.buffered.get(position) {
             Some(BufferedFrame::Data(data)) => Frame::data(data.clone()),
             Some(BufferedFrame::Trailers(trailers)) => Frame::trailers(trailers.clone()),
             None => {
                 if !inner.is_whole {
                     // No further attempt needs the buffer.
-                    inner.kept = Vec::new();
+                    inner.buffered = Vec::new();
                 }
                 let read = ready!(inner.poll_next(cx));
-                let place = inner.kept.len();
+                let next_position = inner.buffered.len();
                 drop(inner);
-                self.at = place;
+                self.position = next_position;
                 return Poll::Ready(read.map(|frame| frame.map_err(Into::into)));
             }
         };
         drop(inner);
-        self.at += 1;
+        self.position += 1;
         Poll::Ready(Some(Ok(frame)))
     }
 
     fn is_end_stream(&self) -> bool {
         let inner = lock(&self.inner);
         let ends = inner.has_ended || inner.source.is_end_stream();
-        ends && self.at >= inner.kept.len()
+        ends && self.position >= inner.buffered.len()
     }
 
     fn size_hint(&self) -> SizeHint {
         let inner = lock(&self.inner);
-        let ahead = inner.kept.get(self.at..).unwrap_or_default();
-        let ahead = ahead.iter().map(|kept| match kept {
+        let ahead = inner.buffered.get(self.position..).unwrap_or_default();
+        let ahead = ahead.iter().map(|buffered| match buffered {
             BufferedFrame::Data(data) => data.len() as u64,
             BufferedFrame::Trailers(_) => 0,
         });
@@ -225,41 +225,41 @@ mod tests {
 
     #[tokio::test]
     async fn a_small_body_is_sent_again_from_its_beginning() {
-        let reel = BodyBuffer::new(body(10, 100));
-        let mut first = reel.start_attempt();
+        let buffer = BodyBuffer::new(body(10, 100));
+        let mut first = buffer.start_attempt();
         for _ in 0..3 {
             first.frame().await.unwrap().unwrap();
         }
-        assert!(reel.rewind());
-        assert_eq!(read(reel.start_attempt()).await, (1_000, true));
+        assert!(buffer.rewind());
+        assert_eq!(read(buffer.start_attempt()).await, (1_000, true));
         assert!(first.frame().await.unwrap().is_err(), "another sending has begun");
-        assert_eq!(read(reel.start_attempt()).await, (1_000, true), "and again");
+        assert_eq!(read(buffer.start_attempt()).await, (1_000, true), "and again");
     }
 
     #[tokio::test]
     async fn a_large_body_streams_once_and_is_not_kept() {
-        let reel = BodyBuffer::new(body(100, 1_000));
-        let mut first = reel.start_attempt();
+        let buffer = BodyBuffer::new(body(100, 1_000));
+        let mut first = buffer.start_attempt();
         let mut bytes = 0;
         while let Some(frame) = first.frame().await {
             bytes += frame.unwrap().data_ref().map_or(0, Bytes::len);
-            assert!(lock(&reel.0).bytes <= MAX_BUFFERED_BYTES);
+            assert!(lock(&buffer.0).bytes <= MAX_BUFFERED_BYTES);
         }
-        assert_eq!((bytes, reel.rewind()), (100_000, false));
-        assert!(lock(&reel.0).kept.is_empty());
+        assert_eq!((bytes, buffer.rewind()), (100_000, false));
+        assert!(lock(&buffer.0).buffered.is_empty());
     }
 
     #[tokio::test]
     async fn a_sending_that_was_refused_reads_no_further() {
-        let reel = BodyBuffer::new(body(100, 1_000));
-        let mut first = reel.start_attempt();
+        let buffer = BodyBuffer::new(body(100, 1_000));
+        let mut first = buffer.start_attempt();
         first.frame().await.unwrap().unwrap();
-        assert!(reel.rewind());
+        assert!(buffer.rewind());
         // The connection to the refusing task would read on while the caller waits for the next
         // owner.
         while first.frame().await.is_some_and(|frame| frame.is_ok()) {}
         assert_eq!(
-            read(reel.start_attempt()).await,
+            read(buffer.start_attempt()).await,
             (100_000, true),
             "all of it, not what was left"
         );
@@ -267,19 +267,19 @@ mod tests {
 
     #[tokio::test]
     async fn empty_frames_are_not_kept() {
-        let reel = BodyBuffer::new(body(1_000, 0));
-        let mut first = reel.start_attempt();
+        let buffer = BodyBuffer::new(body(1_000, 0));
+        let mut first = buffer.start_attempt();
         while first.frame().await.is_some() {}
-        assert_eq!(lock(&reel.0).kept.len(), 1, "the trailers");
+        assert_eq!(lock(&buffer.0).buffered.len(), 1, "the trailers");
     }
 
     #[tokio::test]
     async fn what_is_left_is_known_at_each_point() {
-        let reel = BodyBuffer::new(Full::new(Bytes::from_static(b"hello")));
-        let replay = reel.start_attempt();
+        let buffer = BodyBuffer::new(Full::new(Bytes::from_static(b"hello")));
+        let replay = buffer.start_attempt();
         assert_eq!((replay.size_hint().exact(), replay.is_end_stream()), (Some(5), false));
         assert_eq!(replay.collect().await.unwrap().to_bytes(), "hello");
-        let again = reel.start_attempt();
+        let again = buffer.start_attempt();
         assert_eq!((again.size_hint().exact(), again.is_end_stream()), (Some(5), false));
         assert!(BodyBuffer::new(Full::<Bytes>::default()).start_attempt().is_end_stream());
     }

@@ -75,7 +75,7 @@ pub struct Routing(Arc<RoutingConfig>);
 struct RoutingConfig {
     clerk: Clerk,
     key: KeyFrom,
-    patience: Duration,
+    timeout: Duration,
     max_staleness: Option<Duration>,
     budget: Arc<RetryBudget>,
     gateways: Option<Gateways>,
@@ -102,38 +102,38 @@ impl Routing {
     }
 
     /// Does the same with another timeout for the search for a task.
-    pub fn with_timeout(clerk: Clerk, key: KeyFrom, patience: Duration) -> Self {
+    pub fn with_timeout(clerk: Clerk, key: KeyFrom, timeout: Duration) -> Self {
         let max_staleness = None;
         let budget = Arc::new(RetryBudget::new());
         let gateways = None;
-        Self(Arc::new(RoutingConfig { clerk, key, patience, max_staleness, budget, gateways }))
+        Self(Arc::new(RoutingConfig { clerk, key, timeout, max_staleness, budget, gateways }))
     }
 
     /// The former name of [`Self::with_timeout`].
     #[deprecated(note = "renamed to `with_timeout`")]
-    pub fn with_patience(clerk: Clerk, key: KeyFrom, patience: Duration) -> Self {
-        Self::with_timeout(clerk, key, patience)
+    pub fn with_patience(clerk: Clerk, key: KeyFrom, timeout: Duration) -> Self {
+        Self::with_timeout(clerk, key, timeout)
     }
 
     /// Fails requests with [`RouteError::TooOld`] while the assignment may be older than this.
     /// Without a limit the clerk uses its last assignment, however old. Most of that is still
     /// right, and a wrong task refuses the request.
     #[must_use]
-    pub fn max_staleness(self, most: Duration) -> Self {
-        self.with(|rules| rules.max_staleness = Some(most))
+    pub fn max_staleness(self, max_age: Duration) -> Self {
+        self.with(|config| config.max_staleness = Some(max_age))
     }
 
     /// Sends requests for other regions through their gateways.
     #[must_use]
     pub fn by_gateways(self, gateways: Gateways) -> Self {
-        self.with(|rules| rules.gateways = Some(gateways))
+        self.with(|config| config.gateways = Some(gateways))
     }
 
     fn with(self, change: impl FnOnce(&mut RoutingConfig)) -> Self {
         let budget = Arc::new(RetryBudget::new());
-        let mut rules = RoutingConfig { budget, ..Arc::unwrap_or_clone(self.0) };
-        change(&mut rules);
-        Self(Arc::new(rules))
+        let mut config = RoutingConfig { budget, ..Arc::unwrap_or_clone(self.0) };
+        change(&mut config);
+        Self(Arc::new(config))
     }
 
     /// Returns the clerk.
@@ -154,59 +154,59 @@ impl Routing {
         B: Body<Data = Bytes>,
         B::Error: Into<BoxError>,
     {
-        let RoutingConfig { clerk, key, patience, max_staleness, budget, .. } = &*self.0;
+        let RoutingConfig { clerk, key, timeout, max_staleness, budget, .. } = &*self.0;
         let (head, body) = request.into_parts();
         let key = key.find(&head)?;
-        let mut attempt =
+        let mut routed =
             RoutedRequest { routing: &self, client, key, body: BodyBuffer::new(body), head };
-        let mut tries = Attempts::new(clerk, key, *patience);
+        let mut attempts = Attempts::new(clerk, key, *timeout);
         budget.deposit();
         let mut failure = None;
         let mut failed = None;
         loop {
-            let target = match tries.next().await {
+            let target = match attempts.next().await {
                 Ok(target) => target,
-                Err(AttemptsError::NoTask(_)) if tries.wait_for_task().await => continue,
+                Err(AttemptsError::NoTask(_)) if attempts.wait_for_task().await => continue,
                 // The last failure says more than the timeout does.
                 Err(error) => return Err(failure.unwrap_or_else(|| error.into())),
             };
-            if let Some(most) = max_staleness {
-                clerk.check_age(*most)?;
+            if let Some(max_age) = max_staleness {
+                clerk.check_age(*max_age)?;
             }
             failure = None;
             let next = self.destination(&target, failed.take());
             let generation = target.generation();
             drop(target);
-            let (asked, answer) = match next {
+            let (session, response) = match next {
                 Destination::Task(task) => {
-                    tries.send_to(task.to.session);
-                    (Some(task.to.session), attempt.at_task(task).await)
+                    attempts.send_to(task.to.session);
+                    (Some(task.to.session), routed.send_to_task(task).await)
                 }
                 Destination::Region(region) => {
-                    (None, attempt.by_gateway(&region, generation).await)
+                    (None, routed.send_to_gateway(&region, generation).await)
                 }
             };
-            let (error, may_retry) = match answer {
-                Ok(answer) => return Ok(answer),
+            let (error, may_retry) = match response {
+                Ok(response) => return Ok(response),
                 Err(SendError::Final(error)) => return Err(error),
-                Err(SendError::NotTaken(refusal)) => {
-                    tries.refused(refusal);
+                Err(SendError::Refused(refusal)) => {
+                    attempts.refused(refusal);
                     continue;
                 }
                 Err(SendError::Unreached(error)) => {
-                    tries.unreached();
+                    attempts.unreached();
                     (error, true)
                 }
                 Err(SendError::BrokeOff(error)) => {
-                    (error, tries.broke_off(attempt.is_idempotent()) && budget.withdraw())
+                    (error, attempts.broke_off(routed.is_idempotent()) && budget.withdraw())
                 }
-                Err(SendError::Lost(error)) => (error, tries.lost(attempt.is_idempotent())),
+                Err(SendError::Lost(error)) => (error, attempts.lost(routed.is_idempotent())),
             };
             if !may_retry {
                 return Err(error);
             }
             failure = Some(error);
-            failed = asked;
+            failed = session;
         }
     }
 
@@ -225,12 +225,12 @@ impl Routing {
         };
         let session = task.session;
         let address = task.info.address.clone();
-        let is_it = session == target.session();
+        let is_target = session == target.session();
         Destination::Task(NextTask {
             to: ToTask { session, address, generation: target.generation() },
-            call: is_it.then(|| target.begin()),
-            receipt: target.sent().filter(|_| is_it),
-            is_spilled: is_it && target.is_spilled(),
+            call: is_target.then(|| target.begin()),
+            receipt: target.sent().filter(|_| is_target),
+            is_spilled: is_target && target.is_spilled(),
         })
     }
 }

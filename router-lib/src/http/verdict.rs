@@ -18,11 +18,11 @@ const FAILED: [&[u8]; 5] = [b"2", b"4", b"13", b"14", b"15"];
 static GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 
 /// Returns the result of a request that a task accepted.
-pub fn verdict<B>(answer: &Response<B>) -> Verdict {
-    let status = answer.status();
+pub fn verdict<B>(response: &Response<B>) -> Verdict {
+    let status = response.status();
     let is_missing =
         matches!(status, StatusCode::NOT_IMPLEMENTED | StatusCode::HTTP_VERSION_NOT_SUPPORTED);
-    let grpc = answer.headers().get(&GRPC_STATUS);
+    let grpc = response.headers().get(&GRPC_STATUS);
     let has_failed = (status.is_server_error() && !is_missing)
         || grpc.is_some_and(|code| FAILED.contains(&code.as_bytes()));
     if has_failed { Verdict::Failed } else { Verdict::Served }
@@ -31,12 +31,12 @@ pub fn verdict<B>(answer: &Response<B>) -> Verdict {
 /// Returns what a response says about its task. A refusal is quick whatever the task's speed, so
 /// its time never counts.
 #[doc(hidden)]
-pub fn answer_kind<B>(answer: &Response<B>, may_time: bool) -> AnswerKind {
-    let is_served = (200..400).contains(&answer.status().as_u16())
-        && !answer.headers().contains_key(&GRPC_STATUS);
+pub fn answer_kind<B>(response: &Response<B>, may_time: bool) -> AnswerKind {
+    let is_served = (200..400).contains(&response.status().as_u16())
+        && !response.headers().contains_key(&GRPC_STATUS);
     match is_served {
         true if may_time => AnswerKind::Timed,
-        false if verdict(answer) == Verdict::Failed => AnswerKind::Failed,
+        false if verdict(response) == Verdict::Failed => AnswerKind::Failed,
         _ => AnswerKind::Untimed,
     }
 }
@@ -55,11 +55,11 @@ mod tests {
     #[test]
     fn a_task_fails_where_it_says_that_it_does() {
         let of = |status: u16, grpc: Option<&str>| {
-            let mut answer = Response::builder().status(status);
+            let mut response = Response::builder().status(status);
             if let Some(code) = grpc {
-                answer = answer.header("grpc-status", code);
+                response = response.header("grpc-status", code);
             }
-            verdict(&answer.body(()).unwrap())
+            verdict(&response.body(()).unwrap())
         };
         for status in [500, 502, 503, 504] {
             assert_eq!(of(status, None), Verdict::Failed, "{status}");

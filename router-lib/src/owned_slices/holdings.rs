@@ -11,7 +11,7 @@ use mandoline_core::lease::HeldSlice;
 use mandoline_core::slice::{Slice, union};
 use mandoline_core::slice_map::SliceMap;
 
-use crate::guard_count::{Gate, Gates};
+use crate::guard_count::{GuardCount, SliceGuards};
 use crate::owned_slices::lease_end::LeaseEnd;
 
 /// A slice held by the task.
@@ -21,24 +21,32 @@ pub(crate) struct Holding {
     pub(crate) since: Generation,
     /// Its fencing token.
     pub(crate) token: Generation,
-    pub(crate) gates: Gates,
-    /// The hand-off that releases it, and the end of the ownership even with guards inside, in
-    /// nanoseconds of the lease clock.
-    pub(crate) release: Option<(HandOffId, u64)>,
-    /// The parts that the application has yet to hear of. Pieces of one hand-off arrive one by one,
+    pub(crate) guards: SliceGuards,
+    /// Set while the slice is being released.
+    pub(crate) release: Option<Release>,
+    /// The parts not yet announced to the application. Pieces of one hand-off arrive one by one,
     /// and may merge before the last one is announced.
     unannounced: Box<[Slice]>,
 }
 
+/// The release of a held slice.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Release {
+    /// The hand-off that releases the slice.
+    pub(crate) id: HandOffId,
+    /// The end of the ownership even if guards remain, on the lease clock.
+    deadline_nanos: u64,
+}
+
 impl Holding {
-    /// Returns true if the application has heard of all its keys.
+    /// Returns true if all its keys were announced to the application.
     pub(super) fn is_announced(&self) -> bool {
         self.unannounced.is_empty()
     }
 
     /// Returns the end of the ownership of this slice, if it comes before the end of the lease.
     pub(crate) fn limit(&self) -> u64 {
-        self.release.map_or(u64::MAX, |(_, limit)| limit)
+        self.release.map_or(u64::MAX, |release| release.deadline_nanos)
     }
 }
 
@@ -72,18 +80,19 @@ impl Holdings {
             if unannounced == [*slice] {
                 continue;
             }
-            let gates = old.map(|(old, before)| old.gates_of(*slice, *since, before));
-            let gates = gates.unwrap_or_else(Gates::open);
-            let release = release.map(|(id, until)| (id, until.as_nanos()));
+            let guards = old.map(|(old, before)| old.guards_of(*slice, *since, before));
+            let guards = guards.unwrap_or_else(SliceGuards::open);
+            let release =
+                release.map(|(id, until)| Release { id, deadline_nanos: until.as_nanos() });
             by_slice[assignment.slices.index_of(slice.first())] = holdings.len() as u32;
             let unannounced = unannounced.into();
-            holdings.push(Holding { since: *since, token: *token, gates, release, unannounced });
+            holdings.push(Holding { since: *since, token: *token, guards, release, unannounced });
         }
         Self { lease_end: Arc::clone(lease_end), held: holdings, by_slice }
     }
 
-    /// Returns the gates of a slice, from those of the former slices with its keys.
-    fn gates_of(&self, slice: Slice, since: Generation, before: &Assignment) -> Gates {
+    /// Returns the counters of a slice, from those of the former slices with its keys.
+    fn guards_of(&self, slice: Slice, since: Generation, before: &Assignment) -> SliceGuards {
         let parts: Vec<Slice> = before.slices.touching(slice).map(|(part, _)| part).collect();
         let holding = |part: &Slice| {
             let holding = self.at(before.slices.index_of(part.first()))?;
@@ -91,9 +100,9 @@ impl Holdings {
         };
         let known: Vec<&Holding> = parts.iter().filter_map(holding).collect();
         match known.as_slice() {
-            [same] if parts == [slice] => same.gates.carry_over(),
-            [] => Gates::open(),
-            _ => Gates::replacing(known.iter().map(|holding| &holding.gates)),
+            [same] if parts == [slice] => same.guards.carry_over(),
+            [] => SliceGuards::open(),
+            _ => SliceGuards::replacing(known.iter().map(|holding| &holding.guards)),
         }
     }
 
@@ -118,35 +127,35 @@ impl Holdings {
             && self.lease_end.may_serve(u64::MAX)
     }
 
-    /// Closes the gates of released slices, and redirects new guards from replaced gates to the new
-    /// ones. Call it after the view with these holdings is published.
-    pub(crate) fn apply_gates(&self, old: Option<&Self>) {
-        let kept: BTreeSet<*const Gate> =
-            self.iter().map(|holding| Arc::as_ptr(holding.gates.own())).collect();
+    /// Closes the counters of released slices, and redirects new guards from replaced counters to
+    /// the new ones. Call it after the view with these holdings is published.
+    pub(crate) fn update_guard_counts(&self, old: Option<&Self>) {
+        let in_use: BTreeSet<*const GuardCount> =
+            self.iter().map(|holding| Arc::as_ptr(holding.guards.own())).collect();
         let replaced = old.into_iter().flat_map(Self::iter);
-        for holding in replaced.filter(|old| !kept.contains(&Arc::as_ptr(old.gates.own()))) {
-            holding.gates.supersede();
+        for holding in replaced.filter(|old| !in_use.contains(&Arc::as_ptr(old.guards.own()))) {
+            holding.guards.supersede();
         }
         for holding in self.iter() {
             match holding.release {
-                // The waiting release checks if the gate has drained.
-                Some(_) => drop(holding.gates.close()),
-                None => holding.gates.reopen(),
+                // The waiting release checks if the counter has drained.
+                Some(_) => drop(holding.guards.close()),
+                None => holding.guards.reopen(),
             }
         }
     }
 
     /// Revokes all guards for good.
     pub(crate) fn revoke(&self) {
-        self.iter().for_each(|holding| holding.gates.revoke());
+        self.iter().for_each(|holding| holding.guards.revoke());
     }
 
     /// Returns true if a slice being released has no guard left.
     pub(crate) fn is_drained(&self, id: HandOffId) -> bool {
-        let released = |holding: &&Holding| holding.release.is_some_and(|(own, _)| own == id);
+        let released = |holding: &&Holding| holding.release.is_some_and(|release| release.id == id);
         // A slice that is missing here is still being prepared, and cannot be passed on before
         // that.
-        self.iter().find(released).is_some_and(|it| it.is_announced() && it.gates.is_drained())
+        self.iter().find(released).is_some_and(|it| it.is_announced() && it.guards.is_drained())
     }
 
     fn iter(&self) -> impl Iterator<Item = &Holding> {

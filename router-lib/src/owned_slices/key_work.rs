@@ -33,7 +33,7 @@ impl KeyWork {
     }
 }
 
-/// What the application has said of its state and its losses.
+/// The application's reports of its state and its losses.
 #[derive(Debug, Default)]
 pub(crate) struct WorkLedger {
     pub(crate) loaded_keys: u64,
@@ -55,13 +55,13 @@ impl WorkLedger {
         self.last_loss = Some(Instant::now());
     }
 
-    /// Makes a report, if there is a finisher's `pending` work or anything else to say.
+    /// Makes a report, if there is a finisher's `pending` work or the ledger is not empty.
     pub(super) fn report(&self, pending: Option<PendingWork>) -> Option<WorkReport> {
-        let has_news = pending.is_some()
+        let has_content = pending.is_some()
             || self.server.is_some()
             || self.loaded_keys > 0
             || !self.losses.is_empty();
-        has_news.then(|| {
+        has_content.then(|| {
             let age = self.last_loss.map(|at| at.elapsed()).unwrap_or_default();
             let losses = Losses { age, ..self.losses.clone() };
             WorkReport {

@@ -91,37 +91,37 @@ impl ReportPeriod {
         report.answers = owned.answers.take();
         report.sizes = owned.meter.as_ref().map_or_else(Vec::new, |meter| {
             let used = report.slices.len() * 31 + report.sockets.len() * 40;
-            let room = REPORT_MAX_BYTES.saturating_sub(used);
-            measured_sizes(meter, &view, room)
+            let budget_bytes = REPORT_MAX_BYTES.saturating_sub(used);
+            measured_sizes(meter, &view, budget_bytes)
         });
         Some(report)
     }
 }
 
 /// Returns the application's sizes for the task's slices: sorted, each once, and as many as fit.
-fn measured_sizes(meter: &SliceMeter, view: &OwnershipView, mut room: usize) -> Vec<Size> {
+fn measured_sizes(meter: &SliceMeter, view: &OwnershipView, mut budget_bytes: usize) -> Vec<Size> {
     let held: Vec<Slice> = view.held().into_iter().map(|(slice, _)| slice).collect();
     // The callback belongs to the application: its panic must not end the session.
     let Ok(mut sizes) = catch_unwind(AssertUnwindSafe(|| meter(&held))) else {
         tracing::error!(slices = held.len(), "The meter panicked; the report has no sizes");
         return Vec::new();
     };
-    let told = sizes.len();
+    let measured = sizes.len();
     sizes.retain(|size| {
         held.binary_search(&size.slice).is_ok() && size.metrics.len() <= METRICS_MAX
     });
     sizes.sort_by_key(|size| size.slice);
     sizes.dedup_by_key(|size| size.slice);
     let fit = sizes.iter().take_while(|size| {
-        let left = room.checked_sub(40 + 8 * size.metrics.len());
-        room = left.unwrap_or(0);
+        let left = budget_bytes.checked_sub(40 + 8 * size.metrics.len());
+        budget_bytes = left.unwrap_or(0);
         left.is_some()
     });
     let fit = fit.count();
     sizes.truncate(fit);
-    if sizes.len() < told {
+    if sizes.len() < measured {
         tracing::warn!(
-            told,
+            told = measured,
             reported = sizes.len(),
             "Dropped some sizes from the meter: return each owned slice once, with at most {METRICS_MAX} metrics, and only as many as fit a report"
         );
@@ -252,7 +252,7 @@ mod tests {
         );
         tokio::time::advance(Duration::from_secs(1)).await;
         let report = window.close(&owned, Instant::now()).unwrap();
-        let load = |place: usize| report.slices[place].1.milli() / 1_000;
+        let load = |index: usize| report.slices[index].1.milli() / 1_000;
         assert_eq!((load(0), load(1), load(2)), (0, 500, 500));
     }
 
@@ -279,17 +279,17 @@ mod tests {
 
     #[test]
     fn what_the_meter_says_is_reported_in_order() {
-        let told = metered_by(|slices| slices.iter().rev().map(|one| size(*one, 2)).collect());
-        assert_eq!(told, [size(slice(0, 99), 2), size(slice(100, 199), 2)]);
+        let sizes = metered_by(|slices| slices.iter().rev().map(|one| size(*one, 2)).collect());
+        assert_eq!(sizes, [size(slice(0, 99), 2), size(slice(100, 199), 2)]);
     }
 
     #[test]
     fn what_a_meter_gets_wrong_costs_only_that() {
-        let told = metered_by(|slices| {
+        let sizes = metered_by(|slices| {
             let foreign = slice(200, 299);
             vec![size(slices[1], 1), size(slices[0], 9), size(foreign, 1), size(slices[1], 1)]
         });
-        assert_eq!(told, [size(slice(100, 199), 1)]);
+        assert_eq!(sizes, [size(slice(100, 199), 1)]);
         assert_eq!(metered_by(|_| panic!("the application's bug")), []);
     }
 

@@ -1,4 +1,7 @@
 //! The next holdings of an owner, before they become a view.
+//!
+//! A change is *announced* by calling the application's `on_added` or `on_removed`. A new slice is
+//! *ready*, and can be served, once that call has returned.
 
 use std::sync::Arc;
 
@@ -14,7 +17,7 @@ use crate::owned_slices::holdings::{Holdings, unannounced_parts};
 use crate::owned_slices::lease_end::LeaseEnd;
 use crate::owned_slices::view::OwnershipView;
 
-/// The next holdings of an owner, and what the application has yet to hear of them.
+/// The next holdings of an owner, and the changes that are not announced yet.
 #[derive(Default)]
 pub(super) struct PendingHoldings {
     /// The end of the current lease.
@@ -23,7 +26,7 @@ pub(super) struct PendingHoldings {
     /// The slices announced to the application, with the generation since which each is held.
     ready: Option<SliceMap<Option<Generation>>>,
     /// Lost slices that the application has yet to release.
-    gone: Vec<Slice>,
+    removed: Vec<Slice>,
     /// Slices from hand-offs, with their state still staged.
     arrived: Vec<ArrivedSlice>,
     /// Slices that the application retains after the end of the lease.
@@ -33,11 +36,11 @@ pub(super) struct PendingHoldings {
 /// Changes for the application.
 pub(super) struct Announcement {
     /// The slices to release.
-    pub(super) gone: Vec<Slice>,
+    pub(super) removed: Vec<Slice>,
     /// The decisions about staged state.
     pub(super) staged: Vec<StagedAction>,
     /// The new slices.
-    pub(super) coming: Vec<HeldSlice>,
+    pub(super) added: Vec<HeldSlice>,
 }
 
 /// A slice from a hand-off.
@@ -73,7 +76,7 @@ impl PendingHoldings {
         let ready = if same_lease { still_held(&before, &held) } else { SliceMap::uniform(None) };
         match after {
             AfterSession::Release => {
-                self.gone.extend(difference(&announced(&before), &announced(&ready)));
+                self.removed.extend(difference(&announced(&before), &announced(&ready)));
             }
             AfterSession::Retain => {
                 for (slice, since) in before.iter() {
@@ -82,7 +85,7 @@ impl PendingHoldings {
             }
         }
         if let Some(lease_end) = lease_end.as_ref().filter(|_| same_lease) {
-            self.gone.extend(self.retained.reclaim(lease_end.session, assignment, &held));
+            self.removed.extend(self.retained.reclaim(lease_end.session, assignment, &held));
         }
         if !same_lease {
             // They came to an ended session. The next session may start with lower generations.
@@ -107,8 +110,8 @@ impl PendingHoldings {
 
     /// Releases the retained slices. Returns true if the application has any slices to release.
     pub(super) fn release_retained(&mut self) -> bool {
-        self.gone.extend(self.retained.release());
-        !self.gone.is_empty()
+        self.removed.extend(self.retained.release());
+        !self.removed.is_empty()
     }
 
     /// Records that a hand-off has brought a slice, by an assignment about to be installed.
@@ -117,38 +120,38 @@ impl PendingHoldings {
         self.arrived.push(ArrivedSlice { id, slice, known: by.generation });
     }
 
-    /// Returns true if the application has yet to hear of a change.
+    /// Returns true if a change is not announced yet.
     pub(super) fn has_changes(&self) -> bool {
-        !(self.gone.is_empty() && self.arrived.is_empty() && self.unannounced().is_empty())
+        !(self.removed.is_empty() && self.arrived.is_empty() && self.unannounced().is_empty())
     }
 
-    /// Takes the changes that the application has yet to hear of. `known` is the generation in
+    /// Takes the changes that are not announced yet. `known` is the generation in
     /// force. Returns `None` if there are no changes.
     pub(super) fn take_announcement(&mut self, known: Generation) -> Option<Announcement> {
-        let gone = std::mem::take(&mut self.gone);
+        let removed = std::mem::take(&mut self.removed);
         let held: Vec<_> = self.held.iter().map(|held| (held.slice, held.since)).collect();
         let staged = self.settle_arrived(known, &held);
-        let coming = self.unannounced();
+        let added = self.unannounced();
         // From here on these count as new slices.
-        for held in &coming {
+        for held in &added {
             self.retained.take(held.slice);
         }
-        let is_empty = gone.is_empty() && staged.is_empty() && coming.is_empty();
-        (!is_empty).then(|| Announcement { gone: union(gone), staged, coming })
+        let is_empty = removed.is_empty() && staged.is_empty() && added.is_empty();
+        (!is_empty).then(|| Announcement { removed: union(removed), staged, added })
     }
 
     /// Makes announced slices ready. Those lost since the announcement are to be released.
-    pub(super) fn make_ready(&mut self, coming: &[HeldSlice]) {
-        let mut come: Vec<(Slice, Generation)> = Vec::new();
-        for known in coming {
+    pub(super) fn make_ready(&mut self, added: &[HeldSlice]) {
+        let mut still_owned: Vec<(Slice, Generation)> = Vec::new();
+        for known in added {
             let held = self.held.iter().filter(|held| held.since == known.since);
             let still = held.filter_map(|held| held.slice.overlap(known.slice));
-            come.extend(still.map(|slice| (slice, known.since)));
+            still_owned.extend(still.map(|slice| (slice, known.since)));
         }
-        let came = union(come.iter().map(|(slice, _)| *slice));
-        self.gone.extend(difference(&union(coming.iter().map(|held| held.slice)), &came));
+        let owned_ranges = union(still_owned.iter().map(|(slice, _)| *slice));
+        self.removed.extend(difference(&union(added.iter().map(|held| held.slice)), &owned_ranges));
         if let Some(ready) = &mut self.ready {
-            come.into_iter().for_each(|(slice, since)| ready.set(slice, Some(since)));
+            still_owned.into_iter().for_each(|(slice, since)| ready.set(slice, Some(since)));
         }
     }
 
@@ -172,7 +175,7 @@ impl PendingHoldings {
         held: &[(Slice, Generation)],
     ) -> Vec<StagedAction> {
         let arrived = self.arrived.extract_if(.., |arrival| arrival.known <= known);
-        let aside = |ArrivedSlice { id, slice, .. }| {
+        let decide = |ArrivedSlice { id, slice, .. }| {
             let since = held.iter().filter(|(_, since)| *since == id.began);
             let here = union(since.map(|(slice, _)| *slice));
             if difference(&[slice], &here).is_empty() {
@@ -181,7 +184,7 @@ impl PendingHoldings {
                 StagedAction::Discard(id)
             }
         };
-        arrived.map(aside).collect()
+        arrived.map(decide).collect()
     }
 }
 

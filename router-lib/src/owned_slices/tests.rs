@@ -48,49 +48,49 @@ pub(super) fn view(session: u64, generation: u64, runs: &[(u64, u64, u64)]) -> O
 
 /// Returns an owner that records its callbacks.
 pub(crate) fn owned() -> (Arc<OwnedSlices>, Arc<Mutex<Vec<String>>>) {
-    let heard: Arc<Mutex<Vec<String>>> = Arc::default();
+    let callbacks: Arc<Mutex<Vec<String>>> = Arc::default();
     let note = |what: &'static str| -> SlicesCallback {
-        let heard = Arc::clone(&heard);
+        let callbacks = Arc::clone(&callbacks);
         Box::new(move |slices| {
             let slices: Vec<String> = slices.iter().map(Slice::to_string).collect();
-            heard.lock().unwrap().push(format!("{what} {}", slices.join(" ")));
+            callbacks.lock().unwrap().push(format!("{what} {}", slices.join(" ")));
         })
     };
     let start = Assignment::new("kv".parse().unwrap(), Generation::ZERO);
-    (Arc::new(OwnedSlices::new(start, note("added"), note("removed"))), heard)
+    (Arc::new(OwnedSlices::new(start, note("added"), note("removed"))), callbacks)
 }
 
 #[test]
 fn slices_are_announced_before_they_are_served_and_after() {
-    let (owned, heard) = owned();
+    let (owned, callbacks) = owned();
     owned.install(Some(SessionId(1)), assignment(2, &[(0, 1, 2), (100, 2, 2)]), |_| ());
     assert!(owned.view().owns(SliceKey(99)) && !owned.view().owns(SliceKey(100)));
     owned.install(None, assignment(2, &[(0, 1, 2), (100, 2, 2)]), |_| ());
     assert!(!owned.view().owns(SliceKey(99)));
-    let all = heard.lock().unwrap().join("; ");
+    let all = callbacks.lock().unwrap().join("; ");
     let range = slice(0, 99);
     assert_eq!(all, format!("added {range}; removed {range}"));
 }
 
 #[test]
 fn the_application_keeps_a_lost_slice_until_it_is_released_or_comes_back() {
-    let (owned, heard) = owned();
+    let (owned, callbacks) = owned();
     let switch = |generation, runs: &[(u64, u64, u64)]| {
         owned.switch(Some(SessionId(1)), assignment(generation, runs), |_| {
-            heard.lock().unwrap().push("export".to_owned());
+            callbacks.lock().unwrap().push("export".to_owned());
         });
-        std::mem::take(&mut *heard.lock().unwrap()).join("; ")
+        std::mem::take(&mut *callbacks.lock().unwrap()).join("; ")
     };
     switch(2, &[(0, 1, 2)]);
     assert_eq!(switch(3, &[(0, 2, 3), (100, 1, 2)]), "export; export");
     assert_eq!(switch(4, &[(0, 2, 3), (200, 1, 2)]), "export; export");
     let back = slice(50, 149);
-    let told = switch(5, &[(0, 2, 3), (50, 1, 5), (150, 2, 4), (200, 1, 2)]);
+    let transcript = switch(5, &[(0, 2, 3), (50, 1, 5), (150, 2, 4), (200, 1, 2)]);
     // Nobody may fetch changes any more once the application has released them.
-    assert_eq!(told, format!("export; removed {back}; added {back}; export"));
+    assert_eq!(transcript, format!("export; removed {back}; added {back}; export"));
     owned.release_lost();
     let rest = format!("removed {} {}", slice(0, 49), slice(150, 199));
-    assert_eq!(heard.lock().unwrap().join("; "), rest);
+    assert_eq!(callbacks.lock().unwrap().join("; "), rest);
 }
 
 fn hand_off(began: u64, first: u64) -> HandOffId {
@@ -98,10 +98,10 @@ fn hand_off(began: u64, first: u64) -> HandOffId {
 }
 
 /// Records the fate of staged state among the callbacks.
-fn settle<'a>(heard: &'a Mutex<Vec<String>>) -> impl Fn(TransferStep<'_>) + 'a {
+fn settle<'a>(callbacks: &'a Mutex<Vec<String>>) -> impl Fn(TransferStep<'_>) + 'a {
     |step| {
         let TransferStep::Settle(staged) = step else { return };
-        heard.lock().unwrap().push(match staged {
+        callbacks.lock().unwrap().push(match staged {
             StagedAction::Keep(id) => format!("keep {id}"),
             StagedAction::Discard(id) => format!("discard {id}"),
         });
@@ -110,13 +110,13 @@ fn settle<'a>(heard: &'a Mutex<Vec<String>>) -> impl Fn(TransferStep<'_>) + 'a {
 
 #[test]
 fn a_lost_slice_takes_no_work_before_its_changes_are_sent_and_is_released_afterwards() {
-    let (owned, heard) = owned();
+    let (owned, callbacks) = owned();
     owned.install(Some(SessionId(1)), assignment(2, &[(0, 1, 2), (100, 2, 2)]), |_| ());
-    heard.lock().unwrap().clear();
+    callbacks.lock().unwrap().clear();
     let lost = SliceKey(7);
     let came = SliceKey(100);
     owned.install(Some(SessionId(1)), assignment(3, &[(0, 2, 3), (100, 1, 3)]), |step| {
-        heard.lock().unwrap().push(match step {
+        callbacks.lock().unwrap().push(match step {
             TransferStep::Export(view) if !view.owns(came) => {
                 assert!(!view.owns(lost));
                 assert_eq!(view.refusing_generation(came), number(2), "callers retry");
@@ -129,7 +129,7 @@ fn a_lost_slice_takes_no_work_before_its_changes_are_sent_and_is_released_afterw
             TransferStep::Settle(staged) => panic!("nothing was staged: {staged:?}"),
         });
     });
-    let all = heard.lock().unwrap().join("; ");
+    let all = callbacks.lock().unwrap().join("; ");
     assert_eq!(
         all,
         format!(
@@ -142,24 +142,24 @@ fn a_lost_slice_takes_no_work_before_its_changes_are_sent_and_is_released_afterw
 
 #[test]
 fn state_that_came_is_used_after_what_was_lost_is_gone_and_before_what_came_is_served() {
-    let (owned, heard) = owned();
+    let (owned, callbacks) = owned();
     owned.install(Some(SessionId(1)), assignment(2, &[(0, 1, 2), (100, 2, 2)]), |_| ());
-    heard.lock().unwrap().clear();
+    callbacks.lock().unwrap().clear();
     // Lost and back by a hand-off, without a view in between.
     let newest = assignment(6, &[(0, 1, 5), (100, 2, 2)]);
     owned.arrived(hand_off(5, 0), &newest);
-    owned.install(Some(SessionId(1)), assignment(3, &[(0, 1, 2), (100, 2, 2)]), settle(&heard));
-    assert!(heard.lock().unwrap().is_empty(), "an older assignment does not show it");
-    owned.install(Some(SessionId(1)), newest, settle(&heard));
+    owned.install(Some(SessionId(1)), assignment(3, &[(0, 1, 2), (100, 2, 2)]), settle(&callbacks));
+    assert!(callbacks.lock().unwrap().is_empty(), "an older assignment does not show it");
+    owned.install(Some(SessionId(1)), newest, settle(&callbacks));
     let range = slice(0, 99);
     let id = hand_off(5, 0);
-    let all = heard.lock().unwrap().join("; ");
+    let all = callbacks.lock().unwrap().join("; ");
     assert_eq!(all, format!("removed {range}; keep {id}; added {range}"));
 }
 
 #[test]
 fn state_of_a_slice_that_was_lost_again_is_let_go_of() {
-    let (owned, heard) = owned();
+    let (owned, callbacks) = owned();
     let came = assignment(6, &[(0, 1, 5), (100, 2, 2)]);
     for lost in [
         assignment(7, &[(0, 2, 7), (100, 2, 2)]),
@@ -167,24 +167,24 @@ fn state_of_a_slice_that_was_lost_again_is_let_go_of() {
         assignment(7, &[(0, 1, 5), (50, 2, 7), (100, 2, 2)]),
     ] {
         owned.arrived(hand_off(5, 0), &came);
-        owned.install(Some(SessionId(1)), lost, settle(&heard));
+        owned.install(Some(SessionId(1)), lost, settle(&callbacks));
     }
-    let told = heard.lock().unwrap();
-    let settled = told.iter().filter(|one| one.contains('/')).collect::<Vec<_>>();
+    let transcript = callbacks.lock().unwrap();
+    let settled = transcript.iter().filter(|one| one.contains('/')).collect::<Vec<_>>();
     assert_eq!(settled, [&format!("discard {}", hand_off(5, 0)); 3]);
 }
 
 #[test]
 fn an_owner_that_lapses_before_it_was_told_of_a_slice_keeps_nothing_of_it() {
     for lapses in [false, true] {
-        let (owned, heard) = owned();
+        let (owned, callbacks) = owned();
         let came = assignment(6, &[(0, 1, 5), (100, 2, 2)]);
         let lease_end = Arc::new(LeaseEnd::leased(SessionId(1)));
         owned.begin(Arc::clone(&lease_end), assignment(4, &[(0, 2, 2)]));
         owned.arrived(hand_off(5, 0), &came);
         // An older assignment is still being announced.
-        owned.announce_changes(settle(&heard));
-        assert!(heard.lock().unwrap().is_empty());
+        owned.announce_changes(settle(&callbacks));
+        assert!(callbacks.lock().unwrap().is_empty());
         let slice = slice(0, 99);
         let since = number(5);
         let held = HeldSlice { slice, since, token: since, release: None };
@@ -193,18 +193,18 @@ fn an_owner_that_lapses_before_it_was_told_of_a_slice_keeps_nothing_of_it() {
             owned.end_lease(came, AfterSession::Release);
             owned.begin(Arc::new(LeaseEnd::leased(SessionId(3))), assignment(1, &[(0, 2, 1)]));
         }
-        owned.announce_changes(settle(&heard));
-        let told = heard.lock().unwrap().join("; ");
+        owned.announce_changes(settle(&callbacks));
+        let transcript = callbacks.lock().unwrap().join("; ");
         let id = hand_off(5, 0);
         let expected =
             if lapses { format!("discard {id}") } else { format!("keep {id}; added {slice}") };
-        assert_eq!(told, expected);
+        assert_eq!(transcript, expected);
     }
 }
 
 #[test]
 fn what_an_owner_holds_stays_over_a_lapse_unless_another_may_have_owned_it() {
-    let (owned, heard) = owned();
+    let (owned, callbacks) = owned();
     let begin = |session| {
         let start = Assignment::new("kv".parse().unwrap(), Generation::ZERO);
         owned.begin(Arc::new(LeaseEnd::leased(SessionId(session))), Arc::new(start));
@@ -221,30 +221,30 @@ fn what_an_owner_holds_stays_over_a_lapse_unless_another_may_have_owned_it() {
         });
         owned.hold(by, held.collect());
     };
-    let told = || {
-        owned.announce_changes(settle(&heard));
-        std::mem::take(&mut *heard.lock().unwrap()).join("; ")
+    let transcript = || {
+        owned.announce_changes(settle(&callbacks));
+        std::mem::take(&mut *callbacks.lock().unwrap()).join("; ")
     };
     let [low, middle, high] = [slice(0, 99), slice(100, 199), slice(200, u64::MAX)];
     begin(1);
     let runs = [(0, 1, 5), (100, 1, 6), (200, 1, 7)];
     hold(assignment(8, &runs), &[(low, 5), (middle, 6), (high, 7)]);
-    assert_eq!(told(), format!("added {}", Slice::FULL));
+    assert_eq!(transcript(), format!("added {}", Slice::FULL));
     for _ in 0..2 {
         owned.end_lease(assignment(8, &runs), AfterSession::Retain);
         assert!(!owned.view().owns(SliceKey(7)));
-        assert_eq!(told(), "");
+        assert_eq!(transcript(), "");
         begin(2);
-        assert_eq!(told(), "", "no assignment has said who owns what");
+        assert_eq!(transcript(), "", "no assignment has said who owns what");
     }
     // One slice came back, one did so after another owner, and one did not.
     hold(assignment(11, &[(0, 2, 5), (100, 2, 10), (200, 1, 9)]), &[(low, 5), (middle, 10)]);
     let lost = slice(100, u64::MAX);
     let has = slice(0, 199);
-    assert_eq!(told(), format!("removed {lost}; added {has}"));
+    assert_eq!(transcript(), format!("removed {lost}; added {has}"));
     owned.end_lease(assignment(11, &runs), AfterSession::Retain);
     assert!(owned.release_retained());
-    assert_eq!(told(), format!("removed {has}"));
+    assert_eq!(transcript(), format!("removed {has}"));
 }
 
 #[test]

@@ -93,7 +93,7 @@ impl OwnershipView {
         }
     }
 
-    /// Returns true if the application has heard of all keys of a slice, in an exclusive job.
+    /// Returns true if all keys of a slice were announced to the application, in an exclusive job.
     pub(crate) fn holds_whole(&self, slice: Slice) -> bool {
         self.holding(slice.first()).is_some_and(|(_, holding)| holding.is_announced())
     }
@@ -200,22 +200,23 @@ pub(crate) const fn before(Generation { incarnation, number }: Generation) -> Ge
 pub(super) struct SliceChanges {
     pub(super) added: Vec<Slice>,
     pub(super) removed: Vec<Slice>,
-    pub(super) broken: Vec<Slice>,
+    /// Slices that were lost and came back between the views. They are in `added`, too.
+    pub(super) regained: Vec<Slice>,
 }
 
 /// Compares two views by ranges of keys. A split or merge that moves nothing is no change.
 pub(super) fn slice_changes(old: &OwnershipView, new: &OwnershipView) -> SliceChanges {
-    let same_life = old.session == new.session;
+    let same_session = old.session == new.session;
     let known = old.assignment().generation;
-    let is_fresh = |since: Generation| !same_life || since > known;
+    let is_fresh = |since: Generation| !same_session || since > known;
     let keys = |held: Vec<(Slice, Generation)>| union(held.into_iter().map(|(slice, _)| slice));
     let had = keys(old.held());
     let has = keys(new.held());
     let mut fresh = new.held();
     fresh.retain(|(_, since)| is_fresh(*since));
-    let broken = intersection(&had, &keys(fresh));
-    let added = difference(&has, &had).into_iter().chain(broken.iter().copied());
-    SliceChanges { added: union(added), removed: difference(&had, &has), broken }
+    let regained = intersection(&had, &keys(fresh));
+    let added = difference(&has, &had).into_iter().chain(regained.iter().copied());
+    SliceChanges { added: union(added), removed: difference(&had, &has), regained }
 }
 
 #[cfg(test)]
@@ -238,7 +239,7 @@ mod tests {
         let expected = SliceChanges {
             added: vec![slice(100, 299)],
             removed: vec![slice(50, 99)],
-            broken: vec![],
+            regained: vec![],
         };
         assert_eq!(slice_changes(&before, &after), expected);
     }
@@ -248,7 +249,7 @@ mod tests {
         let before = view(1, 5, &[(0, 1, 3), (100, 2, 3)]);
         let after = view(1, 9, &[(0, 1, 8), (100, 2, 3)]);
         let gone = vec![slice(0, 99)];
-        let expected = SliceChanges { added: gone.clone(), removed: vec![], broken: gone };
+        let expected = SliceChanges { added: gone.clone(), removed: vec![], regained: gone };
         assert_eq!(slice_changes(&before, &after), expected);
     }
 

@@ -21,7 +21,7 @@ const VALID_FOR: Duration = Duration::from_secs(5);
 /// How long an answer counts. A node names no cluster during an election or a restart.
 const REMEMBERED_FOR: Duration = Duration::from_secs(60);
 
-/// What the assigners have said about their clusters.
+/// The cluster that each assigner has named.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterCheck {
     at: Option<Instant>,

@@ -25,11 +25,11 @@ use crate::session::config::SessionConfig;
 const START_DELAY: Duration = Duration::from_millis(100);
 
 /// The most other tasks to ask.
-const MAX_TASKS_ASKED: usize = 8;
+const PEERS_MAX: usize = 8;
 
 /// A watch of other sources, until it is dropped.
 pub(crate) struct FallbackWatch {
-    news: watch::Receiver<Option<Arc<Assignment>>>,
+    assignments: watch::Receiver<Option<Arc<Assignment>>>,
     _watch: AbortOnDropHandle<()>,
 }
 
@@ -43,10 +43,7 @@ impl FallbackWatch {
         let others = known.tasks.values().filter(|other| other.info.name != *task);
         let upstream = WatchUpstreams {
             sources: config.assigners.clone(),
-            peers: others
-                .filter_map(|other| other.info.watch.clone())
-                .take(MAX_TASKS_ASKED)
-                .collect(),
+            peers: others.filter_map(|other| other.info.watch.clone()).take(PEERS_MAX).collect(),
             connector: connector.clone(),
             watcher: format!("task {task}"),
         };
@@ -56,23 +53,23 @@ impl FallbackWatch {
         let follower =
             AssignmentFollower::new(config.job.clone(), upstream, known, seen, TokioClock::start())
                 .ok()?;
-        let (tell, news) = watch::channel(None);
+        let (sender, assignments) = watch::channel(None);
         let watch = tokio::spawn(async move {
             sleep(START_DELAY).await;
-            let tell = move |heard: FollowerEvent<'_>| {
-                if let FollowerEvent::Installed { assignment, .. } = heard {
-                    tell.send_replace(Some(Arc::clone(assignment)));
+            let on_event = move |event: FollowerEvent<'_>| {
+                if let FollowerEvent::Installed { assignment, .. } = event {
+                    sender.send_replace(Some(Arc::clone(assignment)));
                 }
             };
-            follower.run(tell, CancellationToken::new()).await;
+            follower.run(on_event, CancellationToken::new()).await;
         });
-        Some(Self { news, _watch: AbortOnDropHandle::new(watch) })
+        Some(Self { assignments, _watch: AbortOnDropHandle::new(watch) })
     }
 
     /// Waits for the next assignment; older ones are skipped. Returns `None` after the end of the
     /// watch. Cancel safe.
     pub(crate) async fn next(&mut self) -> Option<Arc<Assignment>> {
-        self.news.changed().await.ok()?;
-        self.news.borrow_and_update().clone()
+        self.assignments.changed().await.ok()?;
+        self.assignments.borrow_and_update().clone()
     }
 }

@@ -17,10 +17,10 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::owned_slices::OwnedSlices;
 
-/// The time between two looks at the finisher's timeouts, and at guards that begin to listen. It is
-/// short beside the half second that keys wait for a neighbour.
+/// The time between two ticks, which check the finisher's timeouts and find guards that begin to
+/// listen. It is short beside the half second that keys wait for a neighbour.
 const TICK_EVERY: Duration = Duration::from_millis(50);
-/// The same after a change. A look reads all work that moves wait for, so changes gather a moment.
+/// The same after a change. A tick reads all work that moves wait for, so changes are batched.
 const TICK_SOON: Duration = Duration::from_millis(2);
 
 /// The application's callback that stores ranges of keys, and returns the keys that have to stay.
@@ -34,9 +34,9 @@ pub(super) struct FinishDriver {
     stores: JoinSet<(StoreId, StoreResult)>,
     /// The changes for the next tick.
     stored: Vec<(StoreId, StoreResult)>,
-    over: Vec<Slice>,
+    to_unseal: Vec<Slice>,
     /// A slice waits here until the application has loaded it.
-    begun: Vec<(Generation, Slice)>,
+    to_finish: Vec<(Generation, Slice)>,
     next_tick: Option<Instant>,
 }
 
@@ -47,22 +47,22 @@ impl FinishDriver {
             store,
             stores: JoinSet::new(),
             stored: Vec::new(),
-            over: Vec::new(),
-            begun: Vec::new(),
+            to_unseal: Vec::new(),
+            to_finish: Vec::new(),
             next_tick: None,
         }
     }
 
     /// Begins to finish the work on a slice.
     pub(super) fn finish(&mut self, began: Generation, slice: Slice) {
-        self.begun.push((began, slice));
+        self.to_finish.push((began, slice));
         self.wake();
     }
 
     /// Opens keys whose hand-off is over.
     pub(super) fn unseal(&mut self, keys: Slice) {
-        self.begun.retain(|(_, slice)| slice.overlap(keys).is_none());
-        self.over.push(keys);
+        self.to_finish.retain(|(_, slice)| slice.overlap(keys).is_none());
+        self.to_unseal.push(keys);
         self.wake();
     }
 
@@ -84,7 +84,7 @@ impl FinishDriver {
         }
     }
 
-    /// Takes the steps that are due, and returns the news for the session.
+    /// Takes the steps that are due, and returns the events for the session.
     pub(super) fn tick(&mut self, session: &TaskSession) -> Vec<SessionEvent> {
         let Some(work) = &self.owned.work else { return Vec::new() };
         let task = session.id().and_then(|id| session.known().tasks.get(&id));
@@ -92,21 +92,21 @@ impl FinishDriver {
         let mut actions = Vec::new();
         let mut finisher = work.finisher();
         finisher.set_draining(now, task.is_some_and(|task| task.phase == TaskPhase::Draining));
-        if !self.over.is_empty() {
-            finisher.unseal(&union(self.over.drain(..)));
+        if !self.to_unseal.is_empty() {
+            finisher.unseal(&union(self.to_unseal.drain(..)));
         }
         let view = self.owned.view();
-        for (began, slice) in self.begun.extract_if(.., |(_, slice)| view.holds_whole(*slice)) {
+        for (began, slice) in self.to_finish.extract_if(.., |(_, slice)| view.holds_whole(*slice)) {
             finisher.finish(now, began, slice);
         }
-        for (id, kept) in self.stored.drain(..) {
-            match kept {
-                Ok(kept) => finisher.stored(now, id, kept, &mut actions),
+        for (id, staying) in self.stored.drain(..) {
+            match staying {
+                Ok(staying) => finisher.stored(now, id, staying, &mut actions),
                 Err(_) => finisher.store_failed(now, id),
             }
         }
         let has_changed = finisher.tick(now, &mut actions);
-        let has_work = finisher.is_finishing() || !self.begun.is_empty();
+        let has_work = finisher.is_finishing() || !self.to_finish.is_empty();
         self.next_tick = has_work.then(|| Instant::now() + TICK_EVERY);
         drop((finisher, view));
         if has_changed {

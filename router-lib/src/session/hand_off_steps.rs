@@ -1,5 +1,5 @@
 //! The application's part in hand-offs. Each callback runs on a thread of its own, and the session
-//! hears when it is done.
+//! gets an event when the callback returns.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -46,15 +46,15 @@ pub(crate) struct HandOffSteps {
 }
 
 impl HandOffSteps {
-    pub(crate) fn new(calls: HandOffCallbacks, moving: Option<TransferDriver>) -> Self {
-        let (done, heard) = mpsc::unbounded_channel();
+    pub(crate) fn new(calls: HandOffCallbacks, transfers: Option<TransferDriver>) -> Self {
+        let (done, finished) = mpsc::unbounded_channel();
         Self {
             calls,
-            transfers: moving,
+            transfers,
             draining: BTreeMap::new(),
             releases: BTreeMap::new(),
             done,
-            finished: heard,
+            finished,
         }
     }
 
@@ -63,8 +63,8 @@ impl HandOffSteps {
     pub(crate) fn update_outgoing(&self, owned: &OwnedSlices, newest: &Assignment) {
         let view = owned.view();
         let is_affinity = view.session.is_some() && view.holdings().is_none();
-        if let Some(moving) = self.transfers.as_ref().filter(|_| !is_affinity) {
-            moving.update_outgoing(&view, newest);
+        if let Some(transfers) = self.transfers.as_ref().filter(|_| !is_affinity) {
+            transfers.update_outgoing(&view, newest);
         }
     }
 
@@ -85,8 +85,8 @@ impl HandOffSteps {
     }
 
     /// Prepares the application for a slice: first by its callback, then by its state.
-    pub(crate) fn prepare(&self, me: SessionId, coming: IncomingSlice, known: &Assignment) {
-        let IncomingSlice { id, slice, from } = coming;
+    pub(crate) fn prepare(&self, me: SessionId, incoming: IncomingSlice, known: &Assignment) {
+        let IncomingSlice { id, slice, from } = incoming;
         // The application has prepared the whole slice, and its pieces may arrive at any moment.
         let transit = known.get(id.first).1.transit.as_deref();
         let is_piece = transit.is_some_and(|it| it.step == HandOffPhase::Finishing);
@@ -95,9 +95,9 @@ impl HandOffSteps {
         let old = from.and_then(|from| known.tasks.get(&from));
         let has_whole_state = is_exclusive || old.is_none_or(|task| moves_last_changes(task));
         match self.transfers.as_ref().filter(|_| from.is_some() && has_whole_state) {
-            Some(moving) => {
+            Some(transfers) => {
                 let origin = old.and_then(|task| Origin::of(task));
-                let prepared = moving.prepare(me, &coming, origin, is_exclusive, call);
+                let prepared = transfers.prepare(me, &incoming, origin, is_exclusive, call);
                 self.run(SessionEvent::Prepared(id), prepared);
             }
             None => self.run(SessionEvent::Prepared(id), call),
@@ -105,8 +105,8 @@ impl HandOffSteps {
     }
 
     /// Releases a slice as soon as it has no guards: see [`Self::release_drained`].
-    pub(crate) fn release_when_drained(&mut self, going: DepartingSlice) {
-        self.draining.insert(going.id, going);
+    pub(crate) fn release_when_drained(&mut self, departing: DepartingSlice) {
+        self.draining.insert(departing.id, departing);
     }
 
     /// Starts the release of the slices that have lost their last guard.
@@ -115,16 +115,17 @@ impl HandOffSteps {
             return;
         }
         let view = owned.view();
-        let is_drained = |id: &HandOffId, going: &mut DepartingSlice| {
+        let is_drained = |id: &HandOffId, departing: &mut DepartingSlice| {
             view.holdings().is_none_or(|holdings| holdings.is_drained(*id))
-                // The gate from before a division also counts the guards of the other pieces.
-                || (view.holds_whole(going.slice) && owned.has_finished(going.slice))
+                // The guard count from before a division also counts the guards of the other
+                // pieces.
+                || (view.holds_whole(departing.slice) && owned.has_finished(departing.slice))
         };
         let drained: Vec<DepartingSlice> =
-            self.draining.extract_if(.., is_drained).map(|(_, going)| going).collect();
+            self.draining.extract_if(.., is_drained).map(|(_, departing)| departing).collect();
         drop(view);
-        for going in drained {
-            self.release(owned, going);
+        for departing in drained {
+            self.release(owned, departing);
         }
     }
 
@@ -134,17 +135,17 @@ impl HandOffSteps {
     }
 
     /// Runs the release callback for a slice without guards, and sends the last pass of its state.
-    fn release(&mut self, owned: &Arc<OwnedSlices>, going: DepartingSlice) {
-        let moving = self.transfers.clone();
+    fn release(&mut self, owned: &Arc<OwnedSlices>, departing: DepartingSlice) {
+        let transfers = self.transfers.clone();
         let owned = Arc::clone(owned);
-        let call = run_callback(self.calls.release.clone(), going.slice);
+        let call = run_callback(self.calls.release.clone(), departing.slice);
         let returned = CancellationToken::new();
-        self.releases.insert(going.id, returned.clone());
-        self.run(SessionEvent::Released(going.id), async move {
+        self.releases.insert(departing.id, returned.clone());
+        self.run(SessionEvent::Released(departing.id), async move {
             call.await;
             returned.cancel();
-            if let Some(moving) = moving {
-                moving.send_last_pass(&owned, going.id).await;
+            if let Some(transfers) = transfers {
+                transfers.send_last_pass(&owned, departing.id).await;
             }
         });
     }
@@ -168,7 +169,7 @@ impl HandOffSteps {
         drop(tokio::spawn(async move {
             work.await;
             // After the session's end there is no receiver.
-            let _unheard = sender.send(done);
+            let _sent = sender.send(done);
         }));
     }
 }
@@ -224,12 +225,12 @@ mod tests {
         let may_return = Mutex::new(may_return);
         let calls = HandOffCallbacks {
             release: Some(Arc::new(move |_| {
-                let _told = released.send("releases");
+                let _sent = released.send("releases");
                 let _gone = may_return.lock().unwrap().recv();
-                let _told = released.send("has released");
+                let _sent = released.send("has released");
             })),
             resume: Some(Arc::new(move |_| {
-                let _told = resumed.send("resumes");
+                let _sent = resumed.send("resumes");
             })),
             ..HandOffCallbacks::default()
         };
@@ -237,10 +238,11 @@ mod tests {
         let owned = Arc::new(OwnedSlices::new(start, Box::new(|_| ()), Box::new(|_| ())));
         let id =
             HandOffId { began: Generation { incarnation: 1, number: 7 }, first: SliceKey::MIN };
-        let going = DepartingSlice { id, slice: Slice::FULL, to: SessionId(2), until: Time::ZERO };
+        let departing =
+            DepartingSlice { id, slice: Slice::FULL, to: SessionId(2), until: Time::ZERO };
 
         let mut steps = HandOffSteps::new(calls, None);
-        steps.release(&owned, going);
+        steps.release(&owned, departing);
         assert_eq!(timeout(TEST_TIMEOUT, noted.recv()).await.unwrap(), Some("releases"));
         steps.resume(id, Slice::FULL);
         assert!(timeout(SOON, noted.recv()).await.is_err(), "it has not returned");
@@ -282,7 +284,7 @@ mod tests {
     }
 
     /// Returns the n-th slice, on its way from `OLD` to `NEW`.
-    fn coming(n: u64) -> IncomingSlice {
+    fn incoming(n: u64) -> IncomingSlice {
         let width = u64::MAX / SLICES + 1;
         let slice = Slice::new(SliceKey(n * width), SliceKey(n * width + (width - 1))).unwrap();
         let id = HandOffId { began: generation(7), first: slice.first() };
@@ -292,15 +294,15 @@ mod tests {
     /// Returns the assignment before or after all slices have moved.
     fn assignment(address: &str, is_moved: bool) -> Arc<Assignment> {
         let number = if is_moved { 8 } else { 7 };
-        let mut made = Assignment::new("kv".parse().unwrap(), generation(number));
+        let mut fixture = Assignment::new("kv".parse().unwrap(), generation(number));
         for session in [OLD, NEW] {
             let name = format!("t{}", session.0).parse().unwrap();
             let mut info = TaskInfo::new(name, 1, address.parse().unwrap());
             info.watch = Some(address.parse().unwrap());
             info.secret_digest = Some(SecretDigest(1));
-            made.tasks.insert(session, Arc::new(Task::new(session, info)));
+            fixture.tasks.insert(session, Arc::new(Task::new(session, info)));
         }
-        for IncomingSlice { id, slice, from } in (0..SLICES).map(coming) {
+        for IncomingSlice { id, slice, from } in (0..SLICES).map(incoming) {
             let transit = Transit { id, from, to: NEW, step: HandOffPhase::Preparing };
             let (session, since) = if is_moved { (NEW, id.began) } else { (OLD, generation(2)) };
             let assigned = SliceAssignment {
@@ -308,9 +310,9 @@ mod tests {
                 transit: (!is_moved).then(|| Arc::new(transit)),
                 ..SliceAssignment::default()
             };
-            made.slices.set(slice, assigned);
+            fixture.slices.set(slice, assigned);
         }
-        Arc::new(made)
+        Arc::new(fixture)
     }
 
     /// One of the two tasks.
@@ -356,23 +358,23 @@ mod tests {
 
     /// Moves all slices but the last one from one task to the other, and the last one back.
     async fn move_all(old: &mut TestTask, new: &mut TestTask, address: &str) {
-        let back = coming(SLICES - 1).slice;
+        let back = incoming(SLICES - 1).slice;
         let with_last = |assignment: Arc<Assignment>, session, since| {
-            let mut made = Assignment::clone(&assignment);
+            let mut fixture = Assignment::clone(&assignment);
             let replicas = Replicas::One(Replica { session, since: generation(since) });
-            made.slices.set(back, SliceAssignment { replicas, ..SliceAssignment::default() });
-            Arc::new(made)
+            fixture.slices.set(back, SliceAssignment { replicas, ..SliceAssignment::default() });
+            Arc::new(fixture)
         };
         let leaving = with_last(assignment(address, false), NEW, 2);
         old.install(&leaving);
         old.install.done().await;
-        (0..SLICES - 1).for_each(|n| new.steps.prepare(NEW, coming(n), &leaving));
+        (0..SLICES - 1).for_each(|n| new.steps.prepare(NEW, incoming(n), &leaving));
         for _ in 0..SLICES - 1 {
             let done = timeout(TEST_TIMEOUT, new.steps.next()).await.unwrap();
             assert!(matches!(done, SessionEvent::Prepared(_)), "{done:?}");
         }
         let moved = with_last(assignment(address, true), OLD, 8);
-        for IncomingSlice { id, .. } in (0..SLICES - 1).map(coming) {
+        for IncomingSlice { id, .. } in (0..SLICES - 1).map(incoming) {
             new.steps.transfer(|state| state.arrived(id));
             new.owned.arrived(id, &moved);
         }
@@ -444,7 +446,7 @@ mod tests {
         let address = serve(&source).await;
         // The application takes its time with the slice that it gets, until others have left.
         let sent = Mutex::new(sent);
-        let back = coming(SLICES - 1).slice;
+        let back = incoming(SLICES - 1).slice;
         let serves = Arc::new(Mutex::new(Vec::new()));
         let seen = Arc::clone(&serves);
         let mut old = TestTask::with(OLD, source, move |added| {

@@ -17,7 +17,7 @@ pub(crate) struct Installer {
     running: Option<JoinHandle<()>>,
     newest: Option<InstallTask>,
     transfers: Option<TransferDriver>,
-    /// Ends the wait for those who fetch the last changes of lost slices, because there is a newer
+    /// Ends the wait for tasks that fetch the last changes of lost slices, because there is a newer
     /// assignment.
     hurry: CancellationToken,
     /// The start of the first wait since the last one that was not cut short.
@@ -133,7 +133,7 @@ mod tests {
 
     #[tokio::test]
     async fn an_announcement_takes_a_thread_only_if_it_may_have_work() {
-        let (owned, heard) = owned();
+        let (owned, callbacks) = owned();
         let me = Some(SessionId(1));
         let mut installer = Installer::new(None);
         installer.announce(&owned);
@@ -146,6 +146,6 @@ mod tests {
         owned.switch(me, assignment(2, &[(0, 2, 2)]), |_| ());
         installer.next(&owned);
         installer.done().await.expect("the announcement has waited");
-        assert!(heard.lock().unwrap().last().unwrap().starts_with("removed"));
+        assert!(callbacks.lock().unwrap().last().unwrap().starts_with("removed"));
     }
 }

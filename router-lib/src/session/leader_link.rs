@@ -42,7 +42,7 @@ const REQUESTS_MAX: usize = 64;
 /// heartbeat.
 const RESERVED_REQUESTS: usize = REQUESTS_MAX / 2;
 
-/// The way to the assigners.
+/// The transport to the assigners.
 #[derive(Clone)]
 pub(crate) enum LeaderTransport {
     /// Over the network.
@@ -244,33 +244,38 @@ impl LeaderConnection {
         }
         loop {
             self.send_notices();
-            let has_room =
+            let has_capacity =
                 async { self.requests.reserve_many(RESERVED_REQUESTS + 1).await.is_ok() };
             tokio::select! {
                 reply = self.replies.next() => {
                     return reply.ok_or(CLOSED)?.map_err(|status| describe_status(&status));
                 }
-                true = has_room, if !self.notices.is_empty() => {}
+                true = has_capacity, if !self.notices.is_empty() => {}
             }
         }
     }
 }
 
 /// Opens a stream with this first message, and waits for the first reply.
-pub(super) fn dial(way: LeaderTransport, new: NewStream, first: pb::SessionRequest) -> Dialing {
+pub(super) fn dial(
+    transport: LeaderTransport,
+    new: NewStream,
+    first: pb::SessionRequest,
+) -> Dialing {
     let NewStream { stream, attempt, timeout, .. } = new;
     Box::pin(async move {
         let deadline = Instant::now() + timeout;
         let late = || StreamEvent::Broke(format!("no answer within {timeout:?}"));
-        let connecting = first_connection(&attempt.assigners, |address| connect(&way, address));
-        let (assigner, line) = match timeout_at(deadline, connecting).await {
+        let connecting =
+            first_connection(&attempt.assigners, |address| connect(&transport, address));
+        let (assigner, channel) = match timeout_at(deadline, connecting).await {
             Ok(Ok(connected)) => connected,
             Ok(Err((assigner, failure))) => return LinkEvent::Failed(stream, assigner, failure),
             Err(_) => return LinkEvent::Failed(stream, attempt.assigners[0].clone(), late()),
         };
         let (requests, queue) = mpsc::channel(REQUESTS_MAX);
         requests.try_send(first).expect("a new queue has room");
-        let opened = timeout_at(deadline, open(line, queue, attempt.unreached_leader)).await;
+        let opened = timeout_at(deadline, open(channel, queue, attempt.unreached_leader)).await;
         match opened.unwrap_or_else(|_| Err(late())) {
             Ok((reply, replies)) => {
                 let connection = LeaderConnection::new(stream, assigner, requests, replies);
@@ -282,40 +287,43 @@ pub(super) fn dial(way: LeaderTransport, new: NewStream, first: pb::SessionReque
 }
 
 /// A connection to an assigner, without a session.
-enum AssignerLine {
+enum AssignerChannel {
     Network(SourceChannel),
     #[cfg(feature = "testing")]
     InProcess(mpsc::Sender<InProcessSession>),
 }
 
-async fn connect(way: &LeaderTransport, address: Address) -> Result<AssignerLine, StreamEvent> {
+async fn connect(
+    transport: &LeaderTransport,
+    address: Address,
+) -> Result<AssignerChannel, StreamEvent> {
     let failed = |error: &dyn Error| StreamEvent::Broke(describe(error));
-    match way {
+    match transport {
         LeaderTransport::Network(connector) => {
             let endpoint = connector.endpoint(&address).map_err(|error| failed(&error))?;
             let channel = endpoint.connect_timeout(CONNECT_TIMEOUT).connect().await;
             let channel = channel.map_err(|error| failed(&error))?;
-            Ok(AssignerLine::Network(SourceChannel::new(channel, connector.authorize())))
+            Ok(AssignerChannel::Network(SourceChannel::new(channel, connector.authorize())))
         }
         #[cfg(feature = "testing")]
-        LeaderTransport::InProcess(sessions) => Ok(AssignerLine::InProcess(sessions.clone())),
+        LeaderTransport::InProcess(sessions) => Ok(AssignerChannel::InProcess(sessions.clone())),
     }
 }
 
 /// Begins the call. Returns the first reply, and the stream of the others.
 async fn open(
-    line: AssignerLine,
+    channel: AssignerChannel,
     requests: mpsc::Receiver<pb::SessionRequest>,
     unreached_leader: Option<NodeId>,
 ) -> Result<(pb::SessionReply, LeaderReplies), StreamEvent> {
-    let mut replies: LeaderReplies = match line {
-        AssignerLine::Network(channel) => {
+    let mut replies: LeaderReplies = match channel {
+        AssignerChannel::Network(channel) => {
             let request = leader_request(ReceiverStream::new(requests), unreached_leader);
             let response = TasksClient::new(channel).session(request).await;
             Box::pin(response.map_err(|status| failure(&status))?.into_inner())
         }
         #[cfg(feature = "testing")]
-        AssignerLine::InProcess(sessions) => {
+        AssignerChannel::InProcess(sessions) => {
             let (sender, replies) = mpsc::channel(REQUESTS_MAX);
             let session = InProcessSession { requests, replies: sender };
             let stopped = |_| StreamEvent::Broke("the service has stopped".to_owned());

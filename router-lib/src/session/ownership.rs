@@ -65,9 +65,9 @@ impl Ownership {
                 self.installer.announce(&self.owned);
                 self.update_outgoing(known);
             }
-            LeaseAction::Prepare(coming) => {
+            LeaseAction::Prepare(incoming) => {
                 if let Some(me) = session.id() {
-                    self.steps.prepare(me, coming, known);
+                    self.steps.prepare(me, incoming, known);
                 }
             }
             LeaseAction::Fetch(id) => self.steps.transfer(|state| state.start_last_pass(id)),
@@ -76,7 +76,7 @@ impl Ownership {
                 self.steps.transfer(|state| state.arrived(id));
                 self.owned.arrived(id, known);
             }
-            LeaseAction::Release(going) => self.steps.release_when_drained(going),
+            LeaseAction::Release(departing) => self.steps.release_when_drained(departing),
             LeaseAction::Resume(id) => self.steps.resume(id, known.get(id.first).0),
             // An affinity job installs whole assignments, and the session handles the others.
             LeaseAction::Hold(_)

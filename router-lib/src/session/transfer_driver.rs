@@ -124,15 +124,15 @@ impl TransferDriver {
             self.0.outgoing.send_replace(PendingExports::default());
             return;
         };
-        let mut quiet = lock(&self.0.idle);
+        let mut idle = lock(&self.0.idle);
         let mut outgoing =
-            PendingExports::of(view.assignment(), self.party(session), |id| quiet.contains(&id));
+            PendingExports::of(view.assignment(), self.party(session), |id| idle.contains(&id));
         outgoing.hand_offs.retain(|id, _| {
             let (_, assigned) = newest.get(id.first);
             assigned.transit.as_deref().is_some_and(|transit| transit.id == *id)
         });
-        quiet.retain(|id| outgoing.hand_offs.contains_key(id));
-        drop(quiet);
+        idle.retain(|id| outgoing.hand_offs.contains_key(id));
+        drop(idle);
         let PendingExports { known, hand_offs, .. } = &mut outgoing;
         hand_offs.retain(|id, leaving| {
             let is_ready = view.holds(leaving.slice.first());
@@ -212,16 +212,16 @@ impl TransferDriver {
     pub(crate) fn prepare<R: Future<Output = ()> + Send + 'static>(
         &self,
         me: SessionId,
-        coming: &IncomingSlice,
+        incoming: &IncomingSlice,
         from: Option<Origin>,
         is_exclusive: bool,
         ready: R,
     ) -> impl Future<Output = ()> + Send + use<R> {
-        let id = coming.id;
-        let slice = coming.slice;
+        let id = incoming.id;
+        let slice = incoming.slice;
         let mut import = self.0.puller.begin(self.party(me), from, HandOff { id, slice });
         let (goal, mut wanted) = watch::channel(PullGoal::Bulk);
-        let (told, prepared) = tokio::sync::oneshot::channel();
+        let (bulk_done, prepared) = tokio::sync::oneshot::channel();
         let switch_timeout = self.0.switch_timeout;
         let task = self.0.runtime.get_or_init(Handle::current).spawn(async move {
             let bulk = async {
@@ -235,16 +235,16 @@ impl TransferDriver {
                     return None;
                 }
             };
-            let _gone = told.send(());
+            let _gone = bulk_done.send(());
             // The import logs why a pass has failed. The slice starts empty then.
             bulk.ok()?;
             let goal = *wanted.wait_for(|goal| *goal != PullGoal::Bulk).await.ok()?;
-            let most = match (goal, is_exclusive) {
+            let pass_timeout = match (goal, is_exclusive) {
                 (PullGoal::Done, true) => return Some(import),
                 (_, true) => PASS_TIMEOUT,
                 (_, false) => switch_timeout,
             };
-            import.last(Instant::now() + most).await.ok()?;
+            import.last(Instant::now() + pass_timeout).await.ok()?;
             Some(import)
         });
         let task = AbortOnDropHandle::new(task);
@@ -281,14 +281,14 @@ impl TransferDriver {
     /// a thread of its own.
     pub(crate) fn commit(&self, id: HandOffId) {
         let Some(pull) = lock(&self.0.pulls).remove(&id) else { return };
-        let kept = Handle::current().block_on(async {
+        let result = Handle::current().block_on(async {
             let import = timeout(ARRIVAL_TIMEOUT, pull.task).await;
             let import = import.map_err(|_| "its last pass timed out".to_owned())?;
             // Without an import, the reason has been logged.
             let Some(import) = import.ok().flatten() else { return Ok(()) };
             import.keep().await.map_err(|error| error.to_string())
         });
-        if let Err(problem) = kept {
+        if let Err(problem) = result {
             tracing::warn!(%id, problem, "The slice's state could not be used, so the slice starts empty");
         }
     }
@@ -378,12 +378,12 @@ mod tests {
 
     /// Returns an assignment of all keys to A, with or without a hand-off to B.
     fn assignment(generation: u64, is_leaving: bool) -> Arc<Assignment> {
-        let mut made = Assignment::new("kv".parse().unwrap(), number(generation));
+        let mut assignment = Assignment::new("kv".parse().unwrap(), number(generation));
         for session in [A, B] {
             let name = format!("t{}", session.0);
             let address = format!("h:{}", session.0);
             let info = TaskInfo::new(name.parse().unwrap(), 1, address.parse().unwrap());
-            made.tasks.insert(session, Arc::new(Task::new(session, info)));
+            assignment.tasks.insert(session, Arc::new(Task::new(session, info)));
         }
         let transit = Transit { id: id(), from: Some(A), to: B, step: HandOffPhase::Preparing };
         let assigned = SliceAssignment {
@@ -391,8 +391,8 @@ mod tests {
             transit: is_leaving.then(|| Arc::new(transit)),
             ..SliceAssignment::default()
         };
-        made.slices.set(Slice::FULL, assigned);
-        Arc::new(made)
+        assignment.slices.set(Slice::FULL, assigned);
+        Arc::new(assignment)
     }
 
     #[tokio::test]
@@ -413,14 +413,14 @@ mod tests {
         let leaving = assignment(7, true);
         owned.install(Some(A), Arc::clone(&leaving), |_| ());
         let moving = moving();
-        let told = || moving.0.outgoing.borrow().hand_offs.len();
+        let export_count = || moving.0.outgoing.borrow().hand_offs.len();
         moving.update_outgoing(&owned.view(), &leaving);
-        assert_eq!(told(), 1);
+        assert_eq!(export_count(), 1);
         // It is over in the newest assignment, which is not in force yet.
         moving.update_outgoing(&owned.view(), &assignment(8, false));
-        assert_eq!(told(), 0);
+        assert_eq!(export_count(), 0);
         moving.update_outgoing(&owned.view(), &leaving);
-        assert_eq!(told(), 1);
+        assert_eq!(export_count(), 1);
         // The session has ended.
         owned.install(None, leaving, |_| ());
         moving.update_outgoing(&owned.view(), owned.view().assignment());

@@ -1,4 +1,4 @@
-//! What only the agent's gate needs of its slicelet.
+//! Hidden methods of a slicelet that only the agent's gate calls.
 
 use mandoline_access::certificate::CertificateName;
 use mandoline_core::work_report::ServerFaults;
@@ -9,7 +9,7 @@ use crate::sync::lock;
 
 #[doc(hidden)]
 impl Slicelet {
-    /// Says what is wrong with the server. Each fault raises an alarm.
+    /// Reports the server's faults. Each fault raises an alarm.
     pub fn report_server(&self, faults: ServerFaults) {
         lock(&self.owned.ledger).server = Some(faults);
     }

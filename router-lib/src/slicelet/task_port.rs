@@ -6,9 +6,9 @@
 //! The guard of the port admits watches (`port_guard`), and pulls of state prove themselves
 //! (`transfer::serve`).
 //!
-//! The port asks clients for certificates only once the leader has told callers that have some. A
-//! client whose certificate is of another authority, or only for servers, cannot finish such a
-//! handshake.
+//! The port asks clients for certificates only once the leader has listed a caller with a
+//! certificate. A client whose certificate is of another authority, or only for servers, cannot
+//! finish such a handshake.
 
 use std::convert::Infallible;
 use std::future::{pending, ready};
@@ -83,15 +83,15 @@ impl TaskPort {
             match tls {
                 None => ports.serve_plain(listener, &stop).await,
                 Some(tls) => {
-                    let asking = client_authority.map(|authority| {
+                    let mutual_tls = client_authority.map(|authority| {
                         tls.clone().client_ca_root(authority).client_auth_optional(true)
                     });
-                    ports.serve_both(listener, tls, asking, accepts_plain, &stop).await
+                    ports.serve_both(listener, tls, mutual_tls, accepts_plain, &stop).await
                 }
             }
         };
         // An open connection must not keep the thread alive.
-        let over = async {
+        let cutoff = async {
             stop.cancelled().await;
             sleep(SHUTDOWN_DELAY).await;
         };
@@ -103,7 +103,7 @@ impl TaskPort {
         tokio::select! {
             () = clear => {}
             Err(error) = served => tracing::error!(%error, "The port for other tasks has failed: a drain of this task would lose its state"),
-            () = over => {}
+            () = cutoff => {}
             else => {}
         }
     }
@@ -128,21 +128,21 @@ impl PortServices {
         &self,
         listener: Acceptor,
         tls: ServerTlsConfig,
-        asking: Option<ServerTlsConfig>,
+        mutual_tls: Option<ServerTlsConfig>,
         plain: bool,
         stop: &CancellationToken,
     ) -> io::Result<()> {
         let (by_tls, secured) = mpsc::channel(QUEUE_MAX);
         let (by_certificate, certified) = mpsc::channel(QUEUE_MAX);
-        let (by_text, bare) = mpsc::channel(QUEUE_MAX);
+        let (by_plain_text, bare) = mpsc::channel(QUEUE_MAX);
         let queues = PortQueues {
             by_tls,
-            by_certificate: asking.is_some().then_some(by_certificate),
-            by_text: plain.then_some(by_text),
+            by_certificate: mutual_tls.is_some().then_some(by_certificate),
+            by_plain_text: plain.then_some(by_plain_text),
         };
-        let asking = asking.unwrap_or_else(|| tls.clone());
+        let mutual_tls = mutual_tls.unwrap_or_else(|| tls.clone());
         let certified = self
-            .secured(asking)?
+            .secured(mutual_tls)?
             .serve_with_incoming_shutdown(ReceiverStream::new(certified), stop.cancelled());
         let secured = self
             .secured(tls)?
@@ -213,7 +213,7 @@ struct PortQueues {
     by_tls: ConnectionQueue,
     /// For TLS that asks clients for certificates.
     by_certificate: Option<ConnectionQueue>,
-    by_text: Option<ConnectionQueue>,
+    by_plain_text: Option<ConnectionQueue>,
 }
 
 impl PortQueues {
@@ -229,13 +229,13 @@ impl PortQueues {
             let by_certificate = self.by_certificate.as_ref();
             let by_certificate = by_certificate.filter(|_| guard.knows_certificates());
             let by_tls = by_certificate.unwrap_or(&self.by_tls).clone();
-            let by_text = self.by_text.clone();
+            let by_plain_text = self.by_plain_text.clone();
             silent.spawn(async move {
                 let mut first = [0];
                 let peeked = timeout(FIRST_BYTE_TIMEOUT, stream.peek(&mut first)).await;
                 let queue = match (peeked, first) {
                     (Ok(Ok(1)), [TLS_HANDSHAKE]) => Some(by_tls),
-                    (Ok(Ok(1)), _) => by_text,
+                    (Ok(Ok(1)), _) => by_plain_text,
                     _ => None,
                 };
                 if let Some(queue) = queue {
@@ -292,8 +292,8 @@ mod tests {
     async fn watch(port: &str, client: &Connector) -> Result<Streaming<pb::Update>, Status> {
         let channel = client.connect(&port.parse().unwrap()).await.unwrap();
         let mut client = AssignmentsClient::with_interceptor(channel, client.authorize());
-        let asked = pb::WatchRequest { job: "kv".to_owned(), ..pb::WatchRequest::default() };
-        let watching = timeout(TEST_TIMEOUT, client.watch(asked)).await.expect("an answer");
+        let request = pb::WatchRequest { job: "kv".to_owned(), ..pb::WatchRequest::default() };
+        let watching = timeout(TEST_TIMEOUT, client.watch(request)).await.expect("an answer");
         watching.map(tonic::Response::into_inner)
     }
 
@@ -354,8 +354,8 @@ mod tests {
         let mut ended = caller("old", "ended", &[]);
         ended.tokens[0] += " until 2020-01-01";
         let callers = vec![caller("ann", "ann's", &["spiffe://example.org/ann"]), ended];
-        let told = pb::JobCallers { are_named: true, callers };
-        guard.set_callers(job_callers(told.clone(), &job));
+        let message = pb::JobCallers { are_named: true, callers };
+        guard.set_callers(job_callers(message.clone(), &job));
         let last = timeout(TEST_TIMEOUT, async { while let Ok(Some(_)) = open.message().await {} });
         last.await.expect("callers have to prove themselves again");
         let by_name = [
@@ -375,7 +375,7 @@ mod tests {
 
         // The same callers again, as after a change of leaders, end no watch.
         let mut open = watch(&port, &client("ann's", None)).await.unwrap();
-        guard.set_callers(job_callers(told, &job));
+        guard.set_callers(job_callers(message, &job));
         assert!(timeout(TEST_TIMEOUT, open.message()).await.unwrap().unwrap().is_some());
         let next = timeout(Duration::from_millis(50), open.message());
         assert!(next.await.is_err(), "it goes on");

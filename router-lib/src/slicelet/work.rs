@@ -1,5 +1,5 @@
-//! What a task with state needs beside guards: the wait for a closed key, the time that its lease
-//! has left, and a way to tell operators of lost work.
+//! Methods for tasks with state: wait for a closed key, read the time left on the lease, and report
+//! lost work to operators.
 
 use std::time::Duration;
 
@@ -53,7 +53,7 @@ impl Slicelet {
         (!left.is_zero()).then_some(LeaseTime { left, length })
     }
 
-    /// Says how many keys have state that only this task has. If the task crashes with any, the
+    /// Reports how many keys have state that only this task has. If the task crashes with any, the
     /// alarm `work_lost` says so.
     pub fn report_loaded_keys(&self, count: usize) {
         lock(&self.owned.ledger).loaded_keys = count as u64;

@@ -78,13 +78,13 @@ impl ControlPlane {
     }
 
     /// Reads the job's state.
-    pub(super) fn read<R>(&self, look: impl FnOnce(&Job) -> R) -> R {
-        self.read_state(|state| look(state.job(&self.job).expect("the job exists from the start")))
+    pub(super) fn read<R>(&self, read: impl FnOnce(&Job) -> R) -> R {
+        self.read_state(|state| read(state.job(&self.job).expect("the job exists from the start")))
     }
 
     /// Reads the cluster's state.
-    pub(super) fn read_state<R>(&self, look: impl FnOnce(&ClusterState) -> R) -> R {
-        look(&lock(&self.inner).state)
+    pub(super) fn read_state<R>(&self, read: impl FnOnce(&ClusterState) -> R) -> R {
+        read(&lock(&self.inner).state)
     }
 
     /// Applies commands in turn, up to the first refused one. The leader hears of them afterwards.

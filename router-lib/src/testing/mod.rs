@@ -34,10 +34,10 @@
 //! service.kill(&owner).await?;
 //! service.advance(Duration::from_secs(5)).await; // the leader finds it lost, and gives its keys to the other task
 //!
-//! let heir = clerk.route(b"user-42")?.name().to_string();
-//! assert_ne!(heir, owner);
-//! assert!(service.slicelet(&heir)?.owns(b"user-42"));
-//! assert!(caches[heir.as_str()].is_empty(), "what was cached is lost: fetch it again");
+//! let new_owner = clerk.route(b"user-42")?.name().to_string();
+//! assert_ne!(new_owner, owner);
+//! assert!(service.slicelet(&new_owner)?.owns(b"user-42"));
+//! assert!(caches[new_owner.as_str()].is_empty(), "what was cached is lost: fetch it again");
 //! # Ok(())
 //! # }
 //! # tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(test())?;
@@ -137,7 +137,7 @@ pub enum Error {
     #[error("the ranges leave out {0}: give every key to a task")]
     Gap(Slice),
     /// The timeout has passed on the service's clock.
-    #[error("{what} did not come to pass within {TIMEOUT:?} of the service's own time")]
+    #[error("{what} did not happen within {TIMEOUT:?} of the service's own time")]
     TimedOut {
         /// The missing condition.
         what: String,
@@ -221,9 +221,9 @@ impl TestService {
         let builder =
             Slicelet::builder(self.control_plane.job.as_str(), name, &format!("{name}.test:7000"));
         let builder = describe(builder).assigners(["leader.test:7400"]);
-        let way = LeaderTransport::InProcess(self.sessions.clone());
+        let transport = LeaderTransport::InProcess(self.sessions.clone());
         let clock = LeaseClock::manual(Arc::clone(&self.control_plane.nanos));
-        let started = builder.start_by(way, clock);
+        let started = builder.start_by(transport, clock);
         let (slicelet, session) = started.map_err(|why| Error::Task(name.to_owned(), why))?;
         let slicelet = Arc::new(slicelet);
         let switch = Arc::<PauseSwitch>::default();
@@ -394,10 +394,10 @@ impl TestService {
     }
 
     /// Advances the time until a condition holds.
-    async fn advance_until(&self, what: &str, is_so: impl Fn() -> bool) -> Result<(), Error> {
+    async fn advance_until(&self, what: &str, condition: impl Fn() -> bool) -> Result<(), Error> {
         let mut waited = Duration::ZERO;
         self.advance(Duration::ZERO).await;
-        while !is_so() {
+        while !condition() {
             if waited >= TIMEOUT {
                 return Err(Error::TimedOut { what: what.to_owned() });
             }
@@ -420,9 +420,9 @@ impl TestService {
     fn all_know(&self, wanted: Generation) -> bool {
         let assignment = self.control_plane.assignment();
         let tasks = lock(&self.tasks);
-        let mut hear =
+        let mut running =
             tasks.values().filter(|member| !member.is_dead && !member.switch.is_paused());
-        hear.all(|member| {
+        running.all(|member| {
             let slicelet = &member.slicelet;
             let State::Attached { session, .. } = slicelet.state() else { return false };
             let serves =

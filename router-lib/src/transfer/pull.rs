@@ -39,7 +39,7 @@ pub use crate::transfer::pull::error::PullError;
 
 /// The queue of messages. It has room for all chunks in transit, so it fills only if the other side
 /// does not read.
-const ASKS_MAX: usize = 16;
+const REQUESTS_MAX: usize = 16;
 
 /// The first pause after a fruitless connection. Each next pause is twice as long, up to
 /// `PAUSE_MAX`. All eight together take under two seconds: the price of a lost peer.
@@ -190,13 +190,13 @@ impl Import {
     pub async fn keep_bulk(mut self) -> Result<(), PullError> {
         self.bulk.ok_or(PullError::NoBulk)?;
         let stage = self.stage.take().expect("it is taken only here and in `drop`");
-        let kept = tokio::task::spawn_blocking(move || {
+        let commit = tokio::task::spawn_blocking(move || {
             let mut stage = stage.lock().map_err(|_| PullError::Panicked)?;
             stage.is_used = true;
             stage.state.keep(&stage.hand_off);
             Ok(())
         });
-        kept.await.unwrap_or(Err(PullError::Panicked))
+        commit.await.unwrap_or(Err(PullError::Panicked))
     }
 
     /// Pulls a pass, and logs a failure.
@@ -234,25 +234,25 @@ impl Import {
         problem: &mut String,
     ) -> Result<PassStats, PullError> {
         let shared = Arc::clone(&self.shared);
-        let line = match wanted.pass() {
+        let semaphore = match wanted.pass() {
             Pass::Bulk => &shared.bulk,
             Pass::Last => &shared.last,
         };
-        let _place = line.acquire().await.expect("the semaphore is never closed");
+        let _permit = semaphore.acquire().await.expect("the semaphore is never closed");
         let mut failures = 0;
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
-        let mut inflow = self.start_pass(wanted);
+        let mut incoming = self.start_pass(wanted);
         let mut resumed = 0;
         loop {
-            let before = inflow.offset;
-            let (broke, is_gone) = match self.connection(wanted, &mut inflow).await {
-                Ok(()) => return Ok(PassStats { bytes: inflow.offset, resumed }),
+            let before = incoming.offset;
+            let (broke, must_restart) = match self.connection(wanted, &mut incoming).await {
+                Ok(()) => return Ok(PassStats { bytes: incoming.offset, resumed }),
                 Err(StreamError::Fatal(error)) => return Err(error),
                 Err(StreamError::Restart(why)) => (why, true),
                 Err(StreamError::Resumable(why)) => (why, false),
             };
-            tracing::debug!(hand_off = %self.hand_off, at = inflow.offset, broke, "The pull's connection broke");
-            if before < inflow.offset {
+            tracing::debug!(hand_off = %self.hand_off, at = incoming.offset, broke, "The pull's connection broke");
+            if before < incoming.offset {
                 failures = 0;
                 backoff.reset();
             }
@@ -262,13 +262,13 @@ impl Import {
             }
             sleep(backoff.pause()).await;
             *problem = broke;
-            if is_gone {
+            if must_restart {
                 // The import must end before it starts again.
-                inflow.break_off().await;
-                inflow = self.start_pass(wanted);
+                incoming.break_off().await;
+                incoming = self.start_pass(wanted);
                 resumed = 0;
             } else {
-                resumed += u32::from(inflow.offset > 0);
+                resumed += u32::from(incoming.offset > 0);
             }
         }
     }
@@ -283,7 +283,7 @@ impl Import {
     async fn connection(
         &mut self,
         wanted: PassRequest,
-        inflow: &mut IncomingPass,
+        incoming: &mut IncomingPass,
     ) -> Result<(), StreamError> {
         let origin = self.from.clone().ok_or(PullError::NoAddress)?;
         let channel = self.channel(&origin.address).await?;
@@ -294,15 +294,16 @@ impl Import {
             server: origin.party,
             wanted,
             attempt: self.attempt,
-            offset: inflow.offset,
+            offset: incoming.offset,
             signature: None,
         };
         let pull = match &self.key {
             Some(key) => pull.signed(key),
             None => pull,
         };
-        let (asks, queue) = mpsc::channel(ASKS_MAX);
-        asks.try_send(pb::PullRequest::from(&PullRequest::Pull(pull)))
+        let (requests, queue) = mpsc::channel(REQUESTS_MAX);
+        requests
+            .try_send(pb::PullRequest::from(&PullRequest::Pull(pull)))
             .expect("a new queue has room");
         let authorize = self.shared.connector.authorize();
         let mut client = TransfersClient::with_interceptor(channel, authorize);
@@ -312,26 +313,26 @@ impl Import {
         loop {
             let reply = match replies.message().await {
                 Ok(Some(reply)) => reply,
-                Ok(None) if inflow.is_imported() => return Ok(()),
+                Ok(None) if incoming.is_imported() => return Ok(()),
                 Ok(None) => {
                     return Err(StreamError::Resumable("the stream ended early".to_owned()));
                 }
                 Err(status) => return Err(self.stream_error(&status)),
             };
-            let say = PullReply::try_from(reply).map_err(PullError::Corrupt)?;
-            let ask = match say {
+            let reply = PullReply::try_from(reply).map_err(PullError::Corrupt)?;
+            let request = match reply {
                 PullReply::Begun { server, offset } if !has_begun => {
                     has_begun = true;
-                    check_begun(&origin, inflow.offset, server, offset)?;
+                    check_begun(&origin, incoming.offset, server, offset)?;
                     continue;
                 }
                 PullReply::Refused(refusal) => return Err(refused(refusal)),
                 PullReply::Chunk { offset, bytes } if has_begun => {
-                    inflow.take(offset, bytes).await?;
-                    PullRequest::Consumed(inflow.offset)
+                    incoming.take(offset, bytes).await?;
+                    PullRequest::Consumed(incoming.offset)
                 }
                 PullReply::End(end) if has_begun => {
-                    inflow.end(self.hand_off, &end).await?;
+                    incoming.end(self.hand_off, &end).await?;
                     PullRequest::Imported
                 }
                 PullReply::Begun { .. } | PullReply::Chunk { .. } | PullReply::End(_) => {
@@ -339,7 +340,7 @@ impl Import {
                     return Err(corrupt_error("reply", problem).into());
                 }
             };
-            if asks.send(pb::PullRequest::from(&ask)).await.is_err() {
+            if requests.send(pb::PullRequest::from(&request)).await.is_err() {
                 return Err(StreamError::Resumable("the connection is gone".to_owned()));
             }
         }
@@ -367,14 +368,14 @@ impl Import {
     /// Drops the connection after a failed call, since it may be broken too.
     fn stream_error(&mut self, status: &Status) -> StreamError {
         self.channel = None;
-        let said = format!("{}: {}", status.code(), status.message());
+        let problem = format!("{}: {}", status.code(), status.message());
         match status.code() {
             Code::Unimplemented => {
                 let message = "the slice's old task does not support transfers".to_owned();
                 refused(PullRefusal { code: RefusalCode::NoExporter, message })
             }
-            Code::InvalidArgument => corrupt_error("request", said).into(),
-            _ => StreamError::Resumable(said),
+            Code::InvalidArgument => corrupt_error("request", problem).into(),
+            _ => StreamError::Resumable(problem),
         }
     }
 }

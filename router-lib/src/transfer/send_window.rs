@@ -23,9 +23,9 @@ pub(crate) struct SendWindow {
     limits: Limits,
     inner: Mutex<WindowState>,
     // Wakes the export's thread: there is room, or the rest is not needed.
-    room: Condvar,
+    writable: Condvar,
     // Wakes the connection: there is more data, or the end.
-    news: Notify,
+    readable: Notify,
 }
 
 #[derive(Default)]
@@ -69,9 +69,9 @@ pub(crate) struct WindowReader {
 impl SendWindow {
     pub(crate) fn new(limits: Limits) -> Arc<Self> {
         let inner = WindowState { unread_since: Some(Instant::now()), ..WindowState::default() };
-        let room = Condvar::new();
-        let news = Notify::new();
-        Arc::new(Self { limits, inner: Mutex::new(inner), room, news })
+        let writable = Condvar::new();
+        let readable = Notify::new();
+        Arc::new(Self { limits, inner: Mutex::new(inner), writable, readable })
     }
 
     /// Starts to read at `offset`, and replaces the former reader. Returns `None` if that data is
@@ -86,8 +86,8 @@ impl SendWindow {
         inner.unread_since = None;
         let number = inner.reader;
         drop(inner);
-        self.room.notify_one();
-        self.news.notify_waiters();
+        self.writable.notify_one();
+        self.readable.notify_waiters();
         Some(WindowReader { window: Arc::clone(self), number, at: offset })
     }
 
@@ -100,8 +100,8 @@ impl SendWindow {
         inner.chunks.clear();
         inner.start = inner.end;
         drop(inner);
-        self.room.notify_one();
-        self.news.notify_waiters();
+        self.writable.notify_one();
+        self.readable.notify_waiters();
     }
 
     /// Adds a chunk, once there is room.
@@ -116,11 +116,11 @@ impl SendWindow {
             }
             let waits = inner
                 .unread_since
-                .map(|alone| self.limits.resume_within.checked_sub(alone.elapsed()));
+                .map(|since| self.limits.resume_within.checked_sub(since.elapsed()));
             inner = match waits {
-                None => self.room.wait(inner).unwrap_or_else(PoisonError::into_inner),
+                None => self.writable.wait(inner).unwrap_or_else(PoisonError::into_inner),
                 Some(Some(left)) => {
-                    let waited = self.room.wait_timeout(inner, left);
+                    let waited = self.writable.wait_timeout(inner, left);
                     waited.unwrap_or_else(PoisonError::into_inner).0
                 }
                 Some(None) => {
@@ -134,7 +134,7 @@ impl SendWindow {
         inner.checksum.update(&chunk);
         inner.chunks.push_back(chunk);
         drop(inner);
-        self.news.notify_waiters();
+        self.readable.notify_waiters();
         Ok(())
     }
 
@@ -144,7 +144,7 @@ impl SendWindow {
             inner.outcome = outcome;
         }
         drop(inner);
-        self.news.notify_waiters();
+        self.readable.notify_waiters();
     }
 }
 
@@ -184,9 +184,9 @@ impl WindowReader {
     /// Waits for the next part. Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<ExportPart, PullRefusal> {
         loop {
-            let news = self.window.news.notified();
-            tokio::pin!(news);
-            news.as_mut().enable();
+            let readable = self.window.readable.notified();
+            tokio::pin!(readable);
+            readable.as_mut().enable();
             let is_export_due = {
                 let inner = lock(&self.window.inner);
                 if inner.reader != self.number {
@@ -208,8 +208,8 @@ impl WindowReader {
                 inner.held() + CHUNK_MAX_BYTES <= WINDOW_BYTES
             };
             if !is_export_due {
-                news.await;
-            } else if timeout(self.window.limits.stall, news).await.is_err() {
+                readable.await;
+            } else if timeout(self.window.limits.stall, readable).await.is_err() {
                 let stall = self.window.limits.stall;
                 let why = format!("the export has written nothing for {stall:?}");
                 self.window.close(RefusalCode::ExportStalled, why);
@@ -229,7 +229,7 @@ impl WindowReader {
             inner.acknowledge(taken.min(self.at));
         }
         drop(inner);
-        self.window.room.notify_one();
+        self.window.writable.notify_one();
     }
 }
 
@@ -241,7 +241,7 @@ impl Drop for WindowReader {
         }
         drop(inner);
         // From now on the export waits for a limited time.
-        self.window.room.notify_one();
+        self.window.writable.notify_one();
     }
 }
 

@@ -170,14 +170,14 @@ impl ExportsInner {
     fn take_finished(&self, all: bool) -> Vec<ExportSlot> {
         let mut slots = lock(&self.slots);
         let live = self.outgoing.borrow();
-        let over = slots.extract_if(.., |id, _| all || !live.hand_offs.contains_key(id));
-        let over: Vec<ExportSlot> = over.map(|(_, slot)| slot).collect();
+        let finished = slots.extract_if(.., |id, _| all || !live.hand_offs.contains_key(id));
+        let finished: Vec<ExportSlot> = finished.map(|(_, slot)| slot).collect();
         drop(live);
         drop(slots);
-        for running in over.iter().filter_map(|slot| slot.running.as_ref()) {
+        for running in finished.iter().filter_map(|slot| slot.running.as_ref()) {
             running.window.close(RefusalCode::Over, "the hand-off is over");
         }
-        over
+        finished
     }
 
     /// Starts to answer a pull, or refuses it.
@@ -343,13 +343,13 @@ impl ExportsInner {
             }
             Arc::clone(&slot.turn)
         };
-        let line = match pull.wanted.pass() {
+        let semaphore = match pull.wanted.pass() {
             Pass::Bulk => Arc::clone(&self.bulk),
             Pass::Last => Arc::clone(&self.last),
         };
         let both = async {
             let turn = turn.lock_owned().await;
-            (turn, line.acquire_owned().await.expect("the semaphore is never closed"))
+            (turn, semaphore.acquire_owned().await.expect("the semaphore is never closed"))
         };
         timeout(self.limits.stall, both).await.map_err(|_| {
             let why = "timed out waiting for other exports: they take too long, or never return";
@@ -415,7 +415,7 @@ impl Transfers for Exports {
         let began = self.shared.begin(&pull, token.is_ok(), requests).await;
         let replies: Self::PullStream = match began {
             Ok(connection) => Box::pin(stream::unfold(connection, |mut connection| async {
-                connection.next().await.map(|said| (said, connection))
+                connection.next().await.map(|reply| (reply, connection))
             })),
             Err(refusal) => {
                 tracing::debug!(hand_off = %pull.hand_off, from = %pull.puller, %refusal, "Pull refused");

@@ -9,9 +9,9 @@ use tower::ServiceExt as _;
 /// for a process that hangs. After a change was sent to such a process, its result would be
 /// unknown.
 pub async fn check_responds(channel: &Channel) -> Result<(), Error> {
-    let question = http::Request::get("/livez").body(Body::empty());
-    let question = question.expect("the request is valid");
-    channel.clone().oneshot(question).await.map(drop)
+    let request = http::Request::get("/livez").body(Body::empty());
+    let request = request.expect("the request is valid");
+    channel.clone().oneshot(request).await.map(drop)
 }
 
 /// Returns a page of a server, such as `/metrics`. `max` limits its size in bytes.

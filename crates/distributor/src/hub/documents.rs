@@ -78,11 +78,11 @@ pub struct DocumentsSubscription {
     known: Arc<DocumentRevisions>,
     /// The version with which the watcher came.
     known_version: Generation,
-    told: Option<Generation>,
+    sent_version: Option<Generation>,
     /// The messages that are ready. They must be sent to their end.
     ready: VecDeque<Frame>,
     /// Holds the hub, and with it the sender.
-    _place: WatcherSlot,
+    _slot: WatcherSlot,
 }
 
 impl DocumentsSubscription {
@@ -90,11 +90,11 @@ impl DocumentsSubscription {
         changed: watch::Receiver<Option<Arc<PublishedDocuments>>>,
         known: DocumentRevisions,
         known_version: Generation,
-        place: WatcherSlot,
+        slot: WatcherSlot,
     ) -> Self {
         let known = Arc::new(known);
         let ready = VecDeque::new();
-        Self { changed, known, known_version, told: None, ready, _place: place }
+        Self { changed, known, known_version, sent_version: None, ready, _slot: slot }
     }
 
     /// Returns the next message, as soon as there is one. Safe to cancel.
@@ -105,7 +105,7 @@ impl DocumentsSubscription {
             }
             let published = self.changed.borrow_and_update().clone();
             if let Some(published) = published
-                && self.told != Some(published.documents.version)
+                && self.sent_version != Some(published.documents.version)
                 && self.known_version <= published.documents.version
             {
                 self.prepare(&published);
@@ -120,14 +120,14 @@ impl DocumentsSubscription {
     fn prepare(&mut self, published: &PublishedDocuments) {
         let version = published.documents.version;
         if version.number == 0 {
-            // A new cluster has no documents to take the place of earlier ones.
+            // A new cluster has no documents to replace earlier ones.
             let nothing = DocumentChanges { version, ..DocumentChanges::default() };
             self.ready.extend(encode(&nothing).iter().cloned());
         } else {
             self.ready.extend(published.frames(&self.known).iter().cloned());
             self.known = Arc::clone(&published.revisions);
         }
-        self.told = Some(version);
+        self.sent_version = Some(version);
     }
 }
 

@@ -1,18 +1,20 @@
-//! Whether a leader stands behind a hub. Without one its data may be outdated, so it sends its
-//! watchers elsewhere.
+//! Tracks whether a hub is in contact with a leader. Without one its data may be outdated, so the
+//! hub sends its watchers elsewhere.
 //!
-//! A hub has one feed in an assigner node, and one for each job in a distributor or proxy. It is
-//! without a leader while all its feeds are.
+//! A *feed* is a source of the hub's data. A hub has one feed in an assigner node, and one for each
+//! job in a distributor or proxy. It is without a leader while all its feeds are.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mandoline_core::watch::{LEADERLESS_AFTER, LEADERLESS_STAY};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// What a hub tells its watchers when it ends their streams.
+use crate::lock::lock;
+
+/// The status message with which a hub without a leader ends its watchers' streams.
 pub const LEADERLESS: &str = "this node hears no leader, so its data may be old: ask another node";
 
 /// A hub's contact with a leader. Clones share their state.
@@ -23,7 +25,7 @@ pub struct LeaderContact(Arc<ContactState>);
 struct ContactState {
     /// Since when each feed is without a leader, by its number.
     feeds: Mutex<BTreeMap<u64, Option<Instant>>>,
-    /// Since when all are.
+    /// Since when all feeds are without a leader.
     lost_at: watch::Sender<Option<Instant>>,
 }
 
@@ -55,8 +57,8 @@ impl LeaderContact {
         self.lost_for() >= LEADERLESS_AFTER
     }
 
-    /// Waits until a stream has to end. `was_lost` is what its watcher was told at the start. Such
-    /// a stream ends even if a leader is back, so that the next one tells the watcher.
+    /// Waits until a stream has to end. `was_lost` is true if the stream began without a leader.
+    /// Such a stream ends even if a leader is back, so that the next one tells the watcher.
     pub async fn until_stream_ends(self, was_lost: bool) {
         if was_lost {
             return sleep(LEADERLESS_STAY).await;
@@ -72,7 +74,7 @@ impl LeaderContact {
     }
 
     fn change(&self, change: impl FnOnce(&mut BTreeMap<u64, Option<Instant>>)) {
-        let mut feeds = self.0.feeds.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut feeds = lock(&self.0.feeds);
         change(&mut feeds);
         let all_lost = feeds.values().all(Option::is_some);
         let lost_at = feeds.values().flatten().max().copied().filter(|_| all_lost);

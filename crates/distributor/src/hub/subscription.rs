@@ -24,11 +24,11 @@ pub struct Subscription {
     number: u64,
     changed: watch::Receiver<Option<Arc<Assignment>>>,
     /// The generation that the watcher has, once it has received all pending parts.
-    told: Option<Generation>,
-    told_unknown: bool,
+    sent_generation: Option<Generation>,
+    has_sent_unknown: bool,
     /// The rest of a full assignment, last part first. It must be sent to its end.
     pending: Vec<Frame>,
-    _place: WatcherSlot,
+    _slot: WatcherSlot,
 }
 
 /// The next update for a watcher, with a full assignment in decoded form.
@@ -46,7 +46,7 @@ pub enum SubscriptionUpdate {
 enum NextMessage {
     Delta(Frame, SharedText),
     Unknown,
-    Everything(Arc<EncodedAssignment>),
+    Full(Arc<EncodedAssignment>),
     Nothing,
 }
 
@@ -57,7 +57,7 @@ impl Subscription {
         job: &JobName,
         known: Option<Generation>,
     ) -> Result<Self, TooManyWatchers> {
-        let place = WatcherSlot::take(&hub.inner)?;
+        let slot = WatcherSlot::take(&hub.inner)?;
         let mut topics = lock(&hub.inner.topics);
         let topic = get_or_insert_topic(&mut topics, job);
         let changed = topic.current.subscribe();
@@ -69,10 +69,10 @@ impl Subscription {
             topic,
             number,
             changed,
-            told: known,
-            told_unknown: false,
+            sent_generation: known,
+            has_sent_unknown: false,
             pending: Vec::new(),
-            _place: place,
+            _slot: slot,
         })
     }
 
@@ -89,12 +89,12 @@ impl Subscription {
                 return frame;
             }
             self.changed.borrow_and_update();
-            match self.ready() {
+            match self.next_message() {
                 NextMessage::Delta(frame, _) => return frame,
                 NextMessage::Unknown => return Frame::new(&encode_unknown(&self.topic.job)),
-                NextMessage::Everything(edition) => {
-                    let frames = edition.frames().await;
-                    self.note_told(Some(edition.assignment.generation));
+                NextMessage::Full(encoded) => {
+                    let frames = encoded.frames().await;
+                    self.record_sent(Some(encoded.assignment.generation));
                     self.pending = frames.iter().rev().cloned().collect();
                 }
                 NextMessage::Nothing => self.wait_for_change().await,
@@ -102,30 +102,30 @@ impl Subscription {
         }
     }
 
-    /// Returns the next update for protocols other than gRPC, with the place for its text. A
+    /// Returns the next update for protocols other than gRPC, with the shared cache of its text. A
     /// watcher uses either this or `next`. Safe to cancel, like `next`.
     pub async fn tell(&mut self) -> (SubscriptionUpdate, SharedText) {
         loop {
             self.changed.borrow_and_update();
-            match self.ready() {
+            match self.next_message() {
                 NextMessage::Delta(frame, text) => return (SubscriptionUpdate::Delta(frame), text),
                 NextMessage::Unknown => {
                     let job = self.topic.job.clone();
                     return (SubscriptionUpdate::Unknown(job), SharedText::default());
                 }
-                NextMessage::Everything(edition) => {
-                    self.note_told(Some(edition.assignment.generation));
-                    let assignment = Arc::clone(&edition.assignment);
-                    return (SubscriptionUpdate::Full(assignment), edition.text.clone());
+                NextMessage::Full(encoded) => {
+                    self.record_sent(Some(encoded.assignment.generation));
+                    let assignment = Arc::clone(&encoded.assignment);
+                    return (SubscriptionUpdate::Full(assignment), encoded.text.clone());
                 }
                 NextMessage::Nothing => self.wait_for_change().await,
             }
         }
     }
 
-    fn note_told(&mut self, told: Option<Generation>) {
-        self.told = told;
-        self.topic.watchers.note(self.number, told);
+    fn record_sent(&mut self, sent_generation: Option<Generation>) {
+        self.sent_generation = sent_generation;
+        self.topic.watchers.note(self.number, sent_generation);
     }
 
     /// The topic has the sender, so this ends only after a change.
@@ -135,28 +135,28 @@ impl Subscription {
         }
     }
 
-    fn ready(&mut self) -> NextMessage {
+    fn next_message(&mut self) -> NextMessage {
         let topic = Arc::clone(&self.topic);
         let log = lock(&topic.log);
-        let Some(edition) = &log.latest else {
-            self.note_told(None);
-            if std::mem::replace(&mut self.told_unknown, true) {
+        let Some(encoded) = &log.latest else {
+            self.record_sent(None);
+            if std::mem::replace(&mut self.has_sent_unknown, true) {
                 return NextMessage::Nothing;
             }
             return NextMessage::Unknown;
         };
-        self.told_unknown = false;
+        self.has_sent_unknown = false;
         // A watcher with a newer generation waits until the hub has caught up.
-        if self.told >= Some(edition.assignment.generation) {
+        if self.sent_generation >= Some(encoded.assignment.generation) {
             return NextMessage::Nothing;
         }
         // Most watchers lack only the newest delta.
-        match log.deltas.iter().rfind(|step| Some(step.from) == self.told) {
+        match log.deltas.iter().rfind(|step| Some(step.from) == self.sent_generation) {
             Some(step) => {
-                self.note_told(Some(step.to));
+                self.record_sent(Some(step.to));
                 NextMessage::Delta(step.frame.clone(), step.text.clone())
             }
-            None => NextMessage::Everything(Arc::clone(edition)),
+            None => NextMessage::Full(Arc::clone(encoded)),
         }
     }
 }

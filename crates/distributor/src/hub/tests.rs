@@ -10,35 +10,37 @@ fn job() -> JobName {
 }
 
 /// Returns all updates that are ready, as text.
-fn told(subscription: &mut Subscription) -> Vec<String> {
+fn ready_updates(subscription: &mut Subscription) -> Vec<String> {
     let mut assembler = Assembler::default();
-    let mut told = Vec::new();
+    let mut updates = Vec::new();
     while let Some(frame) = subscription.next().now_or_never() {
         assert_eq!(frame.framed()[5..], frame.message());
         let len = u32::from_be_bytes(frame.framed()[1..5].try_into().unwrap());
         assert_eq!((frame.framed()[0], len as usize), (0, frame.message().len()));
-        told.extend(assembler.take_bytes(&frame.message()).unwrap().map(|update| match update {
-            Update::Full(full) => format!("full {}", full.generation),
-            Update::Delta(delta) => format!("delta {} {}", delta.from, delta.to),
-            Update::Unknown(job) => format!("unknown {job}"),
-        }));
+        updates.extend(assembler.take_bytes(&frame.message()).unwrap().map(
+            |update| match update {
+                Update::Full(full) => format!("full {}", full.generation),
+                Update::Delta(delta) => format!("delta {} {}", delta.from, delta.to),
+                Update::Unknown(job) => format!("unknown {job}"),
+            },
+        ));
     }
-    told
+    updates
 }
 
 #[test]
 fn a_watcher_hears_everything_once_and_then_what_changes() {
     let hub = Hub::new();
     let mut early = hub.subscribe(&job(), None).unwrap();
-    assert_eq!(told(&mut early), ["unknown kv"]);
-    assert_eq!(told(&mut early), Vec::<String>::new());
+    assert_eq!(ready_updates(&mut early), ["unknown kv"]);
+    assert_eq!(ready_updates(&mut early), Vec::<String>::new());
     hub.publish(empty("kv", 1), None);
-    assert_eq!(told(&mut early), ["full 1.1"]);
+    assert_eq!(ready_updates(&mut early), ["full 1.1"]);
     advance(&hub, "kv");
     advance(&hub, "kv");
-    assert_eq!(told(&mut early), ["delta 1.1 1.2", "delta 1.2 1.3"]);
+    assert_eq!(ready_updates(&mut early), ["delta 1.1 1.2", "delta 1.2 1.3"]);
     let mut late = hub.subscribe(&job(), None).unwrap();
-    assert_eq!(told(&mut late), ["full 1.3"]);
+    assert_eq!(ready_updates(&mut late), ["full 1.3"]);
 }
 
 #[test]
@@ -52,11 +54,11 @@ fn a_watcher_that_does_not_read_is_found() {
         lagging.map(|it| (it.name.to_string(), it.has)).collect::<Vec<_>>()
     };
     assert_eq!(lagging().len(), 2);
-    told(&mut reads);
-    told(&mut sleeps);
+    ready_updates(&mut reads);
+    ready_updates(&mut sleeps);
     assert_eq!(lagging(), []);
     advance(&hub, "kv");
-    told(&mut reads);
+    ready_updates(&mut reads);
     assert_eq!(lagging(), [("sleeps".to_owned(), Some(generation(1)))]);
     drop(sleeps);
     assert_eq!(lagging(), []);
@@ -67,16 +69,16 @@ fn another_form_is_told_the_same() {
     let hub = Hub::new();
     hub.publish(empty("kv", 1), None);
     let mut watcher = hub.subscribe(&job(), None).unwrap();
-    let mut tell = || watcher.tell().now_or_never().map(|(update, _)| update);
-    assert_eq!(tell(), Some(SubscriptionUpdate::Full(empty("kv", 1))));
-    assert_eq!(tell(), None);
+    let mut next_update = || watcher.tell().now_or_never().map(|(update, _)| update);
+    assert_eq!(next_update(), Some(SubscriptionUpdate::Full(empty("kv", 1))));
+    assert_eq!(next_update(), None);
     advance(&hub, "kv");
     hub.forget(&job());
-    assert_eq!(tell(), Some(SubscriptionUpdate::Unknown(job())));
+    assert_eq!(next_update(), Some(SubscriptionUpdate::Unknown(job())));
     hub.publish(empty("kv", 5), None);
-    assert_eq!(tell(), Some(SubscriptionUpdate::Full(empty("kv", 5))));
+    assert_eq!(next_update(), Some(SubscriptionUpdate::Full(empty("kv", 5))));
     advance(&hub, "kv");
-    assert!(matches!(tell(), Some(SubscriptionUpdate::Delta(_))));
+    assert!(matches!(next_update(), Some(SubscriptionUpdate::Delta(_))));
 }
 
 #[test]
@@ -97,13 +99,13 @@ fn what_a_watcher_knows_is_where_it_begins() {
     ];
     for (known, expected) in cases {
         let mut subscription = hub.subscribe(&job(), known).unwrap();
-        assert_eq!(told(&mut subscription), expected, "{known:?}");
+        assert_eq!(ready_updates(&mut subscription), expected, "{known:?}");
     }
     let mut ahead = hub.subscribe(&job(), Some(generation(9))).unwrap();
     advance(&hub, "kv");
-    assert_eq!(told(&mut ahead), Vec::<String>::new());
+    assert_eq!(ready_updates(&mut ahead), Vec::<String>::new());
     advance(&hub, "kv");
-    assert_eq!(told(&mut ahead), ["delta 1.9 1.10"]);
+    assert_eq!(ready_updates(&mut ahead), ["delta 1.9 1.10"]);
 }
 
 #[test]
@@ -111,15 +113,15 @@ fn a_watcher_that_fell_too_far_behind_hears_everything_anew() {
     let hub = Hub::new();
     hub.publish(empty("kv", 1), None);
     let mut slow = hub.subscribe(&job(), None).unwrap();
-    assert_eq!(told(&mut slow), ["full 1.1"]);
+    assert_eq!(ready_updates(&mut slow), ["full 1.1"]);
     for _ in 0..DELTAS_MAX {
         advance(&hub, "kv");
     }
-    assert_eq!(told(&mut slow).len(), DELTAS_MAX);
+    assert_eq!(ready_updates(&mut slow).len(), DELTAS_MAX);
     for _ in 0..=DELTAS_MAX {
         advance(&hub, "kv");
     }
-    assert_eq!(told(&mut slow), ["full 1.130"]);
+    assert_eq!(ready_updates(&mut slow), ["full 1.130"]);
 }
 
 #[test]
@@ -129,16 +131,16 @@ fn what_is_older_or_does_not_follow_is_never_told_as_a_step() {
     let mut watcher = hub.subscribe(&job(), Some(generation(5))).unwrap();
     hub.publish(empty("kv", 5), None);
     hub.publish(empty("kv", 4), None);
-    assert_eq!(told(&mut watcher), Vec::<String>::new());
+    assert_eq!(ready_updates(&mut watcher), Vec::<String>::new());
     // A delta from a generation that this hub never had.
     let (_, delta) = step(&empty("kv", 6));
     hub.publish(empty("kv", 7), Some(&delta));
-    assert_eq!(told(&mut watcher), ["full 1.7"]);
+    assert_eq!(ready_updates(&mut watcher), ["full 1.7"]);
     // A delta too large to store.
     let (next, mut delta) = step(&empty("kv", 7));
     delta.slices = vec![delta.slices[0].clone(); DELTA_SLICES_MAX + 1];
     hub.publish(next, Some(&delta));
-    assert_eq!(told(&mut watcher), ["full 1.8"]);
+    assert_eq!(ready_updates(&mut watcher), ["full 1.8"]);
 }
 
 #[tokio::test]
@@ -182,9 +184,9 @@ fn a_job_that_is_forgotten_is_unknown_and_may_come_back() {
     let mut watcher = hub.subscribe(&job(), Some(generation(5))).unwrap();
     hub.forget(&job());
     assert_eq!((hub.get(&job()), hub.jobs()), (None, vec![]));
-    assert_eq!(told(&mut watcher), ["unknown kv"]);
+    assert_eq!(ready_updates(&mut watcher), ["unknown kv"]);
     hub.publish(empty("kv", 2), None);
-    assert_eq!(told(&mut watcher), ["full 1.2"]);
+    assert_eq!(ready_updates(&mut watcher), ["full 1.2"]);
     assert_eq!(hub.jobs(), [job()]);
 }
 
@@ -220,7 +222,7 @@ async fn news_wakes_who_waits() {
     let hub = Hub::new();
     let mut changes = hub.watch_changes(&job());
     let mut watcher = hub.subscribe(&job(), None).unwrap();
-    assert_eq!(told(&mut watcher), ["unknown kv"]);
+    assert_eq!(ready_updates(&mut watcher), ["unknown kv"]);
     let publisher = hub.clone();
     let publish = tokio::spawn(async move { publisher.publish(empty("kv", 1), None) });
     soon("a frame", watcher.next()).await;

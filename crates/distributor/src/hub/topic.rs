@@ -97,8 +97,8 @@ impl EncodedAssignment {
             if self.assignment.slices.count() <= INLINE_SLICES_MAX {
                 return self.encode();
             }
-            let edition = Arc::clone(self);
-            spawn_blocking(move || edition.encode()).await.unwrap_or_else(|_| self.encode())
+            let encoded = Arc::clone(self);
+            spawn_blocking(move || encoded.encode()).await.unwrap_or_else(|_| self.encode())
         });
         Arc::clone(frames.await)
     }

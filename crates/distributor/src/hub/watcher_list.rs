@@ -3,10 +3,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 use mandoline_core::generation::Generation;
 use mandoline_core::name::JobName;
+
+use crate::lock::lock;
 
 /// A watcher without the newest assignment of its job.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -84,6 +86,6 @@ impl WatcherList {
     }
 
     fn with<T>(&self, act: impl FnOnce(&mut BTreeMap<u64, Watcher>) -> T) -> T {
-        act(&mut self.watchers.lock().unwrap_or_else(PoisonError::into_inner))
+        act(&mut lock(&self.watchers))
     }
 }

@@ -21,7 +21,7 @@ pub(super) enum ForwardError {
 }
 
 impl ForwardError {
-    pub(super) fn answer(self, is_grpc: bool, name: &str) -> Response<Bytes> {
+    pub(super) fn into_response(self, is_grpc: bool, name: &str) -> Response<Bytes> {
         let (status, proxy_error) = match &self {
             Self::Loop | Self::Route(RouteError::Astray(_)) => {
                 (StatusCode::BAD_GATEWAY, "proxy_loop_detected")
@@ -48,23 +48,23 @@ impl ForwardError {
             _ => String::new(),
         };
         let message = self.to_string();
-        let mut answer = match self {
+        let mut response = match self {
             Self::Loop if is_grpc => Status::internal(message).into_http(),
             Self::Route(error) if is_grpc => Status::from(error).into_http(),
             _ => {
-                let mut answer = Response::new(Bytes::from(format!("{message}\n")));
-                *answer.status_mut() = status;
-                answer
+                let mut response = Response::new(Bytes::from(format!("{message}\n")));
+                *response.status_mut() = status;
+                response
             }
         };
         let name = structured_item(name);
         if let Ok(status) = HeaderValue::try_from(format!("{name}; error={proxy_error}{details}")) {
-            answer.headers_mut().insert(PROXY_STATUS, status);
+            response.headers_mut().insert(PROXY_STATUS, status);
         }
         if status == StatusCode::SERVICE_UNAVAILABLE {
-            answer.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+            response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
         }
-        answer
+        response
     }
 }
 

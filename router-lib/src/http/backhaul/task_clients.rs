@@ -37,7 +37,7 @@ pub(super) struct ClientAuthority(pub(super) Authority);
 #[derive(Clone)]
 pub(super) struct TaskClients {
     http1: Client<UpstreamConnector, HeldBody<ReplayBody<ForwardBody>>>,
-    http1_far: Client<UpstreamConnector, HeldBody<ReplayBody<ForwardBody>>>,
+    http1_gateways: Client<UpstreamConnector, HeldBody<ReplayBody<ForwardBody>>>,
     http2: Arc<Http2Connections<ReplayBody<ForwardBody>>>,
 }
 
@@ -53,9 +53,9 @@ impl TaskClients {
         builder.set_host(false);
         builder.http1_max_buf_size(BUFFER_BYTES);
         let http1 = builder.build(connector.clone());
-        let http1_far = builder.pool_idle_timeout(GATEWAY_IDLE_TIMEOUT).build(connector);
+        let http1_gateways = builder.pool_idle_timeout(GATEWAY_IDLE_TIMEOUT).build(connector);
         let http2 = Http2Connections::new(connector_http2(CONNECT_TIMEOUT));
-        Self { http1, http1_far, http2 }
+        Self { http1, http1_gateways, http2 }
     }
 }
 
@@ -71,20 +71,20 @@ impl Service<Request<ReplayBody<ForwardBody>>> for TaskClients {
     fn call(&mut self, mut request: Request<ReplayBody<ForwardBody>>) -> Self::Future {
         if request.version() == Version::HTTP_2 {
             let to = request.uri().authority().expect("routing addresses each request").clone();
-            let asked = request.extensions().get::<ClientAuthority>().cloned();
-            set_authority(&mut request, asked);
+            let client_authority = request.extensions().get::<ClientAuthority>().cloned();
+            set_authority(&mut request, client_authority);
             return self.http2.send(to, request);
         }
-        let is_far = request.extensions().get::<ToGateway>().is_some();
-        let client = if is_far { &self.http1_far } else { &self.http1 };
-        let answer = client.request(hold_body(request));
-        Box::pin(async move { Ok(answer.await?) })
+        let is_to_gateway = request.extensions().get::<ToGateway>().is_some();
+        let client = if is_to_gateway { &self.http1_gateways } else { &self.http1 };
+        let response = client.request(hold_body(request));
+        Box::pin(async move { Ok(response.await?) })
     }
 }
 
 /// Sets the authority of a request to the client's, instead of the task's address.
-fn set_authority<B>(request: &mut Request<B>, asked: Option<ClientAuthority>) {
-    let Some(ClientAuthority(authority)) = asked else { return };
+fn set_authority<B>(request: &mut Request<B>, client_authority: Option<ClientAuthority>) {
+    let Some(ClientAuthority(authority)) = client_authority else { return };
     let mut parts = std::mem::take(request.uri_mut()).into_parts();
     parts.authority = Some(authority);
     *request.uri_mut() = Uri::from_parts(parts).expect("it has a scheme and a path, as before");

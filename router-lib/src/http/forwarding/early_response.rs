@@ -56,9 +56,9 @@ impl AsyncRead for UpstreamSocket {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let room = buffer.remaining();
+        let free_bytes = buffer.remaining();
         let read = ready!(Pin::new(&mut self.stream).poll_read(context, buffer));
-        if room == 0 || buffer.remaining() < room {
+        if free_bytes == 0 || buffer.remaining() < free_bytes {
             return Poll::Ready(read);
         }
         self.is_read_to_end = true;

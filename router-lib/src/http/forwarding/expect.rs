@@ -31,11 +31,11 @@ pub fn hold_body<B>(mut request: Request<B>) -> Request<HeldBody<B>> {
     if !has_rare(request.headers(), &header::EXPECT) {
         return request.map(|body| HeldBody { body, wait: None });
     }
-    let asked = CancellationToken::new();
-    let wait = asked.clone().cancelled_owned();
+    let got_continue = CancellationToken::new();
+    let wait = got_continue.clone().cancelled_owned();
     hyper::ext::on_informational(&mut request, move |interim| {
         if interim.status() == StatusCode::CONTINUE {
-            asked.cancel();
+            got_continue.cancel();
         }
     });
     // The timeout begins with the first poll, after the head has been written.

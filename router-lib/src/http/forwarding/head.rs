@@ -40,8 +40,8 @@ pub fn prepare_request(head: &mut Parts, has_body: bool, next: NextHop<'_>) {
         headers.append(header::CONNECTION, HeaderValue::from_static("upgrade"));
     }
     // An HTTP/2 body needs no length. Without this field, the body of a GET would be dropped.
-    let is_of_frames = head.version == Version::HTTP_2 && has_body && !has.content_length;
-    if has.transfer_encoding || is_of_frames {
+    let lacks_length = head.version == Version::HTTP_2 && has_body && !has.content_length;
+    if has.transfer_encoding || lacks_length {
         headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
         if has.content_length {
             headers.remove(header::CONTENT_LENGTH);

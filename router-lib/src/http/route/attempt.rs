@@ -1,4 +1,4 @@
-//! Sends a request to one task or gateway, and judges what a failure allows next.
+//! Sends a request to one task or gateway, and classifies a failure for the retry loop.
 
 use std::error::Error;
 use std::future::pending;
@@ -35,7 +35,7 @@ use crate::spill::Utilisation;
 
 /// The reason why one attempt failed.
 pub(super) enum SendError {
-    NotTaken(Refusal),
+    Refused(Refusal),
     Unreached(RouteError),
     /// The leader declared the task lost before it answered.
     Lost(RouteError),
@@ -61,7 +61,7 @@ where
 {
     /// Sends the request to a task.
     // Takes `&mut`, because the client need not be `Sync`.
-    pub(super) async fn at_task(&mut self, task: NextTask) -> Result<Response<R>, SendError> {
+    pub(super) async fn send_to_task(&mut self, task: NextTask) -> Result<Response<R>, SendError> {
         let NextTask { to, mut call, receipt, is_spilled } = task;
         let mut request = self.request(&to.address)?;
         if let Some(left) = request.headers_mut().get_mut(HOPS) {
@@ -78,9 +78,9 @@ where
         }
         let client = self.client.clone();
         let mut sending = pin!(async { client.oneshot(request).await.map_err(S::Error::into) });
-        let answered = tokio::select! {
+        let result = tokio::select! {
             biased;
-            answered = &mut sending => answered,
+            result = &mut sending => result,
             () = wait_until_gone(self.routing.clerk(), &to) => {
                 if self.is_idempotent() && self.body.rewind() {
                     let source = "the task was declared lost before it answered".into();
@@ -89,29 +89,29 @@ where
                 sending.await
             }
         };
-        match answered {
-            Ok(answer) => {
-                if let Some(told) = load_header(&answer) {
-                    call.iter().for_each(|call| call.record_served(told.requests));
+        match result {
+            Ok(response) => {
+                if let Some(utilisation) = load_header(&response) {
+                    call.iter().for_each(|call| call.record_served(utilisation.requests));
                     if let Some(receipt) = receipt {
-                        self.routing.clerk().record_utilisation(receipt, told);
+                        self.routing.clerk().record_utilisation(receipt, utilisation);
                     }
                 }
                 if let Some(call) = call
-                    && Rejection::read(&answer).is_none()
+                    && Rejection::read(&response).is_none()
                 {
-                    call.finish(verdict(&answer));
+                    call.finish(verdict(&response));
                 }
-                if is_broken(&answer) && self.is_idempotent() && self.body.rewind() {
+                if is_broken(&response) && self.is_idempotent() && self.body.rewind() {
                     let source = "the server behind its gate broke off".into();
                     return Err(SendError::BrokeOff(RouteError::Task {
                         address: to.address,
                         source,
                     }));
                 }
-                let Some(refusal) = self.refusal(&answer) else { return Ok(answer) };
+                let Some(refusal) = self.refusal(&response) else { return Ok(response) };
                 debug!(key = %self.key, task = %to.address, ?refusal, "Request was not taken");
-                Err(SendError::NotTaken(refusal))
+                Err(SendError::Refused(refusal))
             }
             Err(error) => {
                 if let Some(call) = call.filter(|_| !is_caller_error(&*error)) {
@@ -127,7 +127,7 @@ where
 
     /// Sends the request to a gateway of the key's region, or to the next one if that is
     /// unreachable. The gateway may forward it once more, to its task.
-    pub(super) async fn by_gateway(
+    pub(super) async fn send_to_gateway(
         &mut self,
         region: &Region,
         generation: Generation,
@@ -146,16 +146,16 @@ where
             request.headers_mut().insert(HOPS, HeaderValue::from_static("1"));
             request.extensions_mut().insert(ToGateway(gateway.clone()));
             let error: BoxError = match self.client.clone().oneshot(request).await {
-                Ok(answer) => {
+                Ok(response) => {
                     gateways.answered(&gateway);
-                    return match self.refusal(&answer) {
-                        None => Ok(answer),
+                    return match self.refusal(&response) {
+                        None => Ok(response),
                         // The gateway has our assignment, and still does not consider itself a
                         // gateway of the region.
                         Some(Refusal::NotOwner(known)) if known == generation => {
                             Err(SendError::Final(RouteError::Astray(gateway)))
                         }
-                        Some(refusal) => Err(SendError::NotTaken(refusal)),
+                        Some(refusal) => Err(SendError::Refused(refusal)),
                     };
                 }
                 Err(error) => error.into(),
@@ -180,8 +180,8 @@ where
     }
 
     /// Reads a refusal from a response, if the request can be sent again.
-    fn refusal(&mut self, answer: &Response<R>) -> Option<Refusal> {
-        Rejection::read(answer).filter(|_| self.body.rewind())
+    fn refusal(&mut self, response: &Response<R>) -> Option<Refusal> {
+        Rejection::read(response).filter(|_| self.body.rewind())
     }
 
     /// Returns true if the request is idempotent.
@@ -202,7 +202,7 @@ where
     }
 }
 
-/// The delay before the first check if the task still exists. Nearly all answers come sooner, and
+/// The delay before the first check if the task still exists. Nearly all responses come sooner, and
 /// need no check.
 const LIVENESS_CHECK_AFTER: Duration = Duration::from_millis(100);
 
@@ -236,8 +236,8 @@ fn set_destination<B>(request: &mut Request<B>, address: &Address) -> Result<(),
 }
 
 /// Parses a task's load from its response. An invalid one counts as missing.
-fn load_header<R>(answer: &Response<R>) -> Option<Utilisation> {
-    answer.headers().get(LOAD)?.to_str().ok()?.parse().ok()
+fn load_header<R>(response: &Response<R>) -> Option<Utilisation> {
+    response.headers().get(LOAD)?.to_str().ok()?.parse().ok()
 }
 
 /// Returns true if the caller itself broke the request off, such as in the middle of its body.

@@ -46,18 +46,18 @@ where
 async fn handle(name: String, request: Request<Incoming>) -> Result<Response<Any>, Infallible> {
     let via = request.headers().get(VIA).cloned();
     let path = request.uri().path().to_owned();
-    let mut answer = if path.starts_with("/upgrade") {
+    let mut response = if path.starts_with("/upgrade") {
         tokio::spawn(async move {
             let upgraded = hyper::upgrade::on(request).await.unwrap();
             let mut upgraded = TokioIo::new(upgraded);
-            let mut word = [0; 5];
-            upgraded.read_exact(&mut word).await.unwrap();
-            upgraded.write_all(&word).await.unwrap();
+            let mut message = [0; 5];
+            upgraded.read_exact(&mut message).await.unwrap();
+            upgraded.write_all(&message).await.unwrap();
             upgraded.shutdown().await.unwrap();
         });
-        let answer = Response::builder().status(101);
-        let answer = answer.header(CONNECTION, "upgrade").header(UPGRADE, "words");
-        answer.body(any(Empty::new())).unwrap()
+        let response = Response::builder().status(101);
+        let response = response.header(CONNECTION, "upgrade").header(UPGRADE, "words");
+        response.body(any(Empty::new())).unwrap()
     } else if path.starts_with("/echo") {
         let trailers = HeaderMap::from_iter([(ETAG, "end".parse().unwrap())]);
         let end = stream::once(std::future::ready(Ok(Frame::trailers(trailers))));
@@ -70,9 +70,9 @@ async fn handle(name: String, request: Request<Incoming>) -> Result<Response<Any
         Response::new(any(Full::new(Bytes::from(name))))
     };
     if let Some(via) = via {
-        answer.headers_mut().insert(VIA, via);
+        response.headers_mut().insert(VIA, via);
     }
-    Ok(answer)
+    Ok(response)
 }
 
 /// Returns two forwarding tasks, each with half of the keys.
@@ -100,8 +100,8 @@ async fn ask(fleet: &Fleet, at: usize, path: &str, body: Any) -> Response<Incomi
     tokio::time::timeout(TEST_TIMEOUT, client().request(request)).await.unwrap().unwrap()
 }
 
-async fn text(answer: Response<Incoming>) -> String {
-    let bytes = answer.into_body().collect().await.unwrap().to_bytes();
+async fn text(response: Response<Incoming>) -> String {
+    let bytes = response.into_body().collect().await.unwrap().to_bytes();
     String::from_utf8(bytes.to_vec()).unwrap()
 }
 
@@ -111,21 +111,21 @@ async fn whoever_is_asked_the_owner_answers() {
     for at in [0, 1] {
         for (upper, owner) in [(false, "t1"), (true, "t2")] {
             let path = format!("/kv/{}", key_in(upper));
-            let answer = ask(&fleet, at, &path, any(Empty::new())).await;
-            let via = answer.headers().get(VIA).map(|via| via.to_str().unwrap().to_owned());
+            let response = ask(&fleet, at, &path, any(Empty::new())).await;
+            let via = response.headers().get(VIA).map(|via| via.to_str().unwrap().to_owned());
             let is_forwarded = fleet.tasks[at].name() != owner;
             assert_eq!(via, is_forwarded.then(|| format!("1.1 t{}", at + 1)));
-            assert_eq!(text(answer).await, owner);
+            assert_eq!(text(response).await, owner);
         }
     }
     // The key has moved, and the clerk does not know yet. The old owner refuses, and the clerk
     // learns the news meanwhile.
-    let made = fleet.give_quietly(&[(SliceKey::MIN, 1)]);
+    let assignment = fleet.give_quietly(&[(SliceKey::MIN, 1)]);
     let path = format!("/kv/{}", key_in(true));
-    let (answer, ()) = tokio::join!(ask(&fleet, 1, &path, any(Empty::new())), async {
-        fleet.hub.publish(made, None);
+    let (response, ()) = tokio::join!(ask(&fleet, 1, &path, any(Empty::new())), async {
+        fleet.hub.publish(assignment, None);
     });
-    assert_eq!(text(answer).await, "t1");
+    assert_eq!(text(response).await, "t1");
 }
 
 #[tokio::test]
@@ -136,9 +136,9 @@ async fn the_owner_is_told_for_which_host_a_request_by_http2_is() {
         let uri = format!("http://shop.example:8080/host/{}", key_in(upper));
         let request = Request::get(uri).body(any(Empty::new())).unwrap();
         let first = fleet.tasks[0].address.to_string().parse().unwrap();
-        let answer = client.send(first, request).await.unwrap();
-        assert_eq!(answer.headers().contains_key(VIA), upper, "the second half is forwarded");
-        assert_eq!(text(answer).await, "shop.example:8080");
+        let response = client.send(first, request).await.unwrap();
+        assert_eq!(response.headers().contains_key(VIA), upper, "the second half is forwarded");
+        assert_eq!(text(response).await, "shop.example:8080");
     }
 }
 
@@ -149,10 +149,10 @@ async fn bodies_stream_both_ways_with_their_trailers() {
     let part = Bytes::from(vec![7; 64 * 1024]);
     let parts = stream::iter((0..PARTS).map(move |_| Ok::<_, BoxError>(Frame::data(part.clone()))));
     let path = format!("/echo/{}", key_in(true));
-    let mut answer = ask(&fleet, 0, &path, any(StreamBody::new(parts))).await;
+    let mut response = ask(&fleet, 0, &path, any(StreamBody::new(parts))).await;
     let mut bytes = 0;
     let mut trailers = None;
-    while let Some(frame) = answer.body_mut().frame().await {
+    while let Some(frame) = response.body_mut().frame().await {
         match frame.unwrap().into_data() {
             Ok(data) => bytes += data.len(),
             Err(frame) => trailers = frame.into_trailers().ok(),
@@ -171,7 +171,7 @@ async fn who_reads_slowly_slows_the_sender_down() {
         receive.recv().await.map(|frame| (frame, receive))
     });
     let path = format!("/echo/{}", key_in(true));
-    let mut answer = ask(&fleet, 0, &path, any(StreamBody::new(receive))).await;
+    let mut response = ask(&fleet, 0, &path, any(StreamBody::new(receive))).await;
     // The client does not read the answer. Only the buffers of the kernel and of HTTP fill, on each
     // hop.
     let part = Bytes::from(vec![7; 64 * 1024]);
@@ -188,14 +188,14 @@ async fn who_reads_slowly_slows_the_sender_down() {
     let first = send.send(Ok(Frame::data(part.clone())));
     let reading = async {
         while read < sent {
-            read += answer.body_mut().frame().await.unwrap().unwrap().into_data().unwrap().len();
+            read += response.body_mut().frame().await.unwrap().unwrap().into_data().unwrap().len();
         }
     };
     let (sent_on, ()) =
         tokio::time::timeout(TEST_TIMEOUT, async { tokio::join!(first, reading) }).await.unwrap();
     sent_on.unwrap();
     // When the client leaves, the sender notices.
-    drop(answer);
+    drop(response);
     let gone = async { while send.send(Ok(Frame::data(part.clone()))).await.is_ok() {} };
     tokio::time::timeout(TEST_TIMEOUT, gone).await.expect("it is told to stop");
 }
@@ -234,8 +234,8 @@ async fn grpc_is_forwarded_with_its_trailers() {
         // Before the timeout.
         fleet.hub.publish(fleet.give_quietly(&[(SliceKey::MIN, 1)]), None);
     });
-    let answer = status.unwrap().into_inner();
-    assert_eq!(answer, "t1:a", "and the task that was asked has it by now");
+    let response = status.unwrap().into_inner();
+    assert_eq!(response, "t1:a", "and the task that was asked has it by now");
 }
 
 #[tokio::test]
@@ -243,10 +243,10 @@ async fn an_upgraded_connection_is_joined_to_the_owner_s() {
     let fleet = two_halves().await;
     let uri = format!("http://{}/upgrade/{}", fleet.tasks[0].address, key_in(true));
     let request = Request::get(uri).header(CONNECTION, "Upgrade").header(UPGRADE, "words");
-    let answer = client().request(request.body(any(Empty::new())).unwrap()).await.unwrap();
-    assert_eq!(answer.status(), StatusCode::SWITCHING_PROTOCOLS);
-    assert_eq!(answer.headers()[UPGRADE], "words");
-    let mut upgraded = TokioIo::new(hyper::upgrade::on(answer).await.unwrap());
+    let response = client().request(request.body(any(Empty::new())).unwrap()).await.unwrap();
+    assert_eq!(response.status(), StatusCode::SWITCHING_PROTOCOLS);
+    assert_eq!(response.headers()[UPGRADE], "words");
+    let mut upgraded = TokioIo::new(hyper::upgrade::on(response).await.unwrap());
     upgraded.write_all(b"hello").await.unwrap();
     let mut echoed = Vec::new();
     upgraded.read_to_end(&mut echoed).await.unwrap();
@@ -261,16 +261,16 @@ async fn what_was_forwarded_is_not_forwarded_again_nor_round_in_circles() {
         let request = request.uri(&uri).body(any(Empty::new())).unwrap();
         client().request(request)
     };
-    let answer = send(Request::builder().header(HOPS, "0")).await.unwrap();
-    assert_eq!(answer.status(), StatusCode::MISDIRECTED_REQUEST);
-    let answer = send(Request::builder().header(VIA, "1.1 edge, 1.1 t1")).await.unwrap();
-    assert_eq!(answer.status(), StatusCode::BAD_GATEWAY);
-    assert_eq!(answer.headers()[PROXY_STATUS], "t1; error=proxy_loop_detected");
+    let response = send(Request::builder().header(HOPS, "0")).await.unwrap();
+    assert_eq!(response.status(), StatusCode::MISDIRECTED_REQUEST);
+    let response = send(Request::builder().header(VIA, "1.1 edge, 1.1 t1")).await.unwrap();
+    assert_eq!(response.status(), StatusCode::BAD_GATEWAY);
+    assert_eq!(response.headers()[PROXY_STATUS], "t1; error=proxy_loop_detected");
     // An invalid number counts as 0, and 1 is enough for one hop.
-    let answer = send(Request::builder().header(HOPS, "many")).await.unwrap();
-    assert_eq!(answer.status(), StatusCode::MISDIRECTED_REQUEST);
-    let answer = send(Request::builder().header(HOPS, "1")).await.unwrap();
-    assert_eq!((answer.status(), text(answer).await.as_str()), (StatusCode::OK, "t2"));
+    let response = send(Request::builder().header(HOPS, "many")).await.unwrap();
+    assert_eq!(response.status(), StatusCode::MISDIRECTED_REQUEST);
+    let response = send(Request::builder().header(HOPS, "1")).await.unwrap();
+    assert_eq!((response.status(), text(response).await.as_str()), (StatusCode::OK, "t2"));
 }
 
 #[tokio::test]
@@ -285,9 +285,10 @@ async fn a_client_that_came_by_tls_is_forwarded_and_its_host_goes_on() {
     // The URI as hyper's server has it from HTTP/2 behind TLS.
     let uri = format!("https://kv.example/kv/{}", key_in(true));
     let request = Request::get(uri).version(Version::HTTP_2).body(any(Empty::new())).unwrap();
-    let answer = tokio::time::timeout(TEST_TIMEOUT, here.oneshot(request)).await.unwrap().unwrap();
-    assert_eq!(answer.status(), StatusCode::OK);
-    assert_eq!(answer.into_body().collect().await.unwrap().to_bytes(), "t2");
+    let response =
+        tokio::time::timeout(TEST_TIMEOUT, here.oneshot(request)).await.unwrap().unwrap();
+    assert_eq!(response.status(), StatusCode::OK);
+    assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), "t2");
 }
 
 #[tokio::test]

@@ -108,24 +108,25 @@ async fn call(clerk: &Clerk, keys: &[&str]) -> Status {
 async fn backhaul(layer: &BackhaulLayer, request: Request<Empty<Bytes>>) -> [Response<()>; 2] {
     let plain = layer.layer(named("here")).oneshot(request.clone()).await.unwrap();
     let grpc = layer.layer(named("here")).oneshot(as_grpc(request)).await.unwrap();
-    [plain, grpc].map(|answer| answer.map(drop))
+    [plain, grpc].map(|response| response.map(drop))
 }
 
-fn code(answer: &Response<()>) -> Code {
-    let status = answer.headers().get(Status::GRPC_STATUS).expect("it is an answer of gRPC");
+fn code(response: &Response<()>) -> Code {
+    let status = response.headers().get(Status::GRPC_STATUS).expect("it is an answer of gRPC");
     Code::from_bytes(status.as_bytes())
 }
 
 /// Returns an assignment with everything at task `t1` and this address.
 fn all_at(address: &str) -> Arc<Assignment> {
     let generation = Generation { incarnation: 1, number: 1 };
-    let mut made = Assignment::new("kv".parse().unwrap(), generation);
+    let mut assignment = Assignment::new("kv".parse().unwrap(), generation);
     let session = SessionId(1);
     let info = TaskInfo::new("t1".parse().unwrap(), 1, address.parse().unwrap());
-    made.tasks.insert(session, Arc::new(Task::new(session, info)));
+    assignment.tasks.insert(session, Arc::new(Task::new(session, info)));
     let replicas = Replicas::One(Replica { session, since: generation });
-    made.slices = SliceMap::uniform(SliceAssignment { replicas, ..SliceAssignment::default() });
-    Arc::new(made)
+    assignment.slices =
+        SliceMap::uniform(SliceAssignment { replicas, ..SliceAssignment::default() });
+    Arc::new(assignment)
 }
 
 /// Returns the application of task `t2`, which owns nothing of `assignment`.
@@ -155,10 +156,10 @@ async fn a_request_without_one_usable_key_is_refused_alike_by_all() {
         assert!(by_channel.message().contains(&miss.to_string()), "{by_channel}");
 
         let own = OwnershipLayer::new(Arc::clone(slicelet), key());
-        let answer = own.layer(named("here")).oneshot(with_keys(keys)).await.unwrap();
-        assert_eq!(answer.status().as_u16(), status, "{miss}");
-        let answer = own.layer(named("here")).oneshot(as_grpc(with_keys(keys))).await.unwrap();
-        assert_eq!(code(&answer.map(drop)), Code::InvalidArgument, "{miss}");
+        let response = own.layer(named("here")).oneshot(with_keys(keys)).await.unwrap();
+        assert_eq!(response.status().as_u16(), status, "{miss}");
+        let response = own.layer(named("here")).oneshot(as_grpc(with_keys(keys))).await.unwrap();
+        assert_eq!(code(&response.map(drop)), Code::InvalidArgument, "{miss}");
 
         let layer = BackhaulLayer::new("t1", Arc::clone(slicelet), fleet.clerk.clone(), key());
         let [plain, grpc] = backhaul(&layer, with_keys(keys)).await;
@@ -174,8 +175,8 @@ async fn an_address_that_does_not_resolve_is_an_owner_that_is_not_reached() {
     let assignment = all_at(&address);
     let clerk = Clerk::frozen(Arc::clone(&assignment));
     let error = route(&clerk, &["a"]).await.unwrap_err();
-    let RouteError::Task { address: asked, source } = &error else { panic!("{error}") };
-    assert_eq!(asked.as_str(), address);
+    let RouteError::Task { address: failed_at, source } = &error else { panic!("{error}") };
+    assert_eq!(failed_at.as_str(), address);
     assert!(format!("{source:?}").contains("dns"), "{source:?}");
     let status = call(&clerk, &["a"]).await;
     assert_eq!(status.code(), Code::Unavailable, "{status}");
@@ -200,10 +201,10 @@ impl Drop for Leaves {
 async fn a_task_that_accepts_and_never_answers_costs_the_caller_s_own_time() {
     let mut fleet = Fleet::of(2).await;
     let (left, mut has_left) = mpsc::unbounded_channel();
-    let (asked, mut was_asked) = mpsc::unbounded_channel();
+    let (on_request, mut arrivals) = mpsc::unbounded_channel();
     fleet.tasks[0].serve(service_fn(move |_: Request<Incoming>| {
         let leaves = Leaves(left.clone());
-        asked.send(()).unwrap();
+        on_request.send(()).unwrap();
         async move {
             let _leaves = leaves;
             std::future::pending::<Result<Response<Empty<Bytes>>, Infallible>>().await
@@ -215,7 +216,7 @@ async fn a_task_that_accepts_and_never_answers_costs_the_caller_s_own_time() {
         Ok::<_, Infallible>(Response::new(Empty::<Bytes>::new()))
     })));
     let mut soon = async |what: &str| {
-        let gone = async { (was_asked.recv().await, has_left.recv().await) };
+        let gone = async { (arrivals.recv().await, has_left.recv().await) };
         tokio::time::timeout(TEST_TIMEOUT, gone).await.unwrap_or_else(|_| panic!("{what} hangs"));
     };
     // The caller has its own timeout, with and without an application in between. The owner notices
@@ -315,7 +316,7 @@ async fn an_assignment_from_an_impostor_job_is_not_routed_by() {
     let impostor = source(Impostor(service)).await;
     let builder = Clerk::builder("kv");
     let clerk = builder.sources([&impostor]).start().unwrap();
-    let told = async {
+    let notified = async {
         loop {
             match clerk.state() {
                 State::Empty { why, .. } if why.contains("sent job impostor") => break,
@@ -324,7 +325,7 @@ async fn an_assignment_from_an_impostor_job_is_not_routed_by() {
             }
         }
     };
-    tokio::time::timeout(TEST_TIMEOUT, told).await.expect("it is told");
+    tokio::time::timeout(TEST_TIMEOUT, notified).await.expect("it is told");
 
     let error = route(&clerk, &["a"]).await.unwrap_err();
     assert!(matches!(error, RouteError::GaveUp(AttemptsError::NoTask(NoTask::Unknown))), "{error}");
@@ -370,10 +371,10 @@ async fn a_forwarded_request_that_comes_back_ends() {
     let mut request = with_keys(&["a"]);
     *request.uri_mut() = format!("http://{}/", fleet.tasks[0].address).parse().unwrap();
     let client = Client::builder(TokioExecutor::new()).build_http();
-    let answer = client.request(request).await.unwrap();
-    assert_eq!(answer.status(), StatusCode::SERVICE_UNAVAILABLE);
-    assert_eq!(answer.headers()[PROXY_STATUS], "t1; error=destination_unavailable");
-    let sentence = answer.into_body().collect().await.unwrap().to_bytes();
+    let response = client.request(request).await.unwrap();
+    assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
+    assert_eq!(response.headers()[PROXY_STATUS], "t1; error=destination_unavailable");
+    let sentence = response.into_body().collect().await.unwrap().to_bytes();
     assert!(sentence.starts_with(b"no task accepted key"), "{sentence:?}");
     // A request that was here before is a loop. Without hops left, a task that is not the owner
     // refuses it.

@@ -107,7 +107,8 @@ where
         connections.spawn(async move {
             let builder = auto::Builder::new(TokioExecutor::new());
             // Connection errors are the client's business.
-            let _over = builder.serve_connection_with_upgrades(TokioIo::new(stream), service).await;
+            let _result =
+                builder.serve_connection_with_upgrades(TokioIo::new(stream), service).await;
         });
     }
 }
@@ -151,7 +152,7 @@ impl Fleet {
     fn assignment(&self, runs: &[(SliceKey, u64)], number: u64) -> Assignment {
         let job = "kv".parse().unwrap();
         let generation = Generation { incarnation: 1, number };
-        let mut made = match self.exclusive {
+        let mut assignment = match self.exclusive {
             true => Assignment::exclusive(job, generation),
             false => Assignment::new(job, generation),
         };
@@ -161,7 +162,7 @@ impl Fleet {
                 let mut info = TaskInfo::new(name, session.0, address.to_string().parse().unwrap());
                 let region = region.map(|region| ("region".to_owned(), region.to_owned()));
                 info.labels.extend(region);
-                made.tasks.insert(*session, Arc::new(Task::new(*session, info)));
+                assignment.tasks.insert(*session, Arc::new(Task::new(*session, info)));
             }
         }
         let run = |(first, owner): &(SliceKey, u64)| {
@@ -173,26 +174,26 @@ impl Fleet {
             (*first, SliceAssignment { replicas, token: generation, ..SliceAssignment::default() })
         };
         if !runs.is_empty() {
-            made.slices = SliceMap::from_runs(runs.iter().map(run).collect()).unwrap();
+            assignment.slices = SliceMap::from_runs(runs.iter().map(run).collect()).unwrap();
         }
-        made
+        assignment
     }
 
     /// Assigns each run to a task, and informs the tasks but no caller.
     pub(super) fn give_quietly(&self, runs: &[(SliceKey, u64)]) -> Arc<Assignment> {
         let number = self.generation.fetch_add(1, Ordering::Relaxed) + 1;
-        let made = Arc::new(self.assignment(runs, number));
+        let assignment = Arc::new(self.assignment(runs, number));
         for task in &self.tasks {
-            task.slicelet.take(task.session, Arc::clone(&made));
+            task.slicelet.take(task.session, Arc::clone(&assignment));
         }
-        made
+        assignment
     }
 
     /// Assigns each run to a task, and informs tasks and callers.
     pub(super) async fn give(&self, runs: &[(SliceKey, u64)]) {
-        let made = self.give_quietly(runs);
-        self.hub.publish(Arc::clone(&made), None);
-        self.clerk.wait_for(made.generation, TEST_TIMEOUT).await.unwrap();
+        let assignment = self.give_quietly(runs);
+        self.hub.publish(Arc::clone(&assignment), None);
+        self.clerk.wait_for(assignment.generation, TEST_TIMEOUT).await.unwrap();
     }
 }
 

@@ -41,14 +41,14 @@ async fn what_another_task_owns_is_refused_with_its_name() {
         Ok::<_, Infallible>(Response::new(Full::new(Bytes::from_static(b"mine"))))
     });
     let service = OwnershipLayer::new(Arc::clone(&fleet.tasks[0].slicelet), key()).layer(handler);
-    let answer = service.clone().oneshot(ask(&key_in(false))).await.unwrap();
-    assert_eq!(answer.status(), StatusCode::OK);
-    assert_eq!(answer.into_body().collect().await.unwrap().to_bytes(), "mine");
-    let answer = service.clone().oneshot(ask(&key_in(true))).await.unwrap();
-    assert_eq!(answer.status(), StatusCode::MISDIRECTED_REQUEST);
-    assert_eq!(answer.headers()[OWNER], fleet.tasks[1].address.to_string());
-    assert_eq!(answer.headers()[GENERATION], "1.2");
-    let sentence = answer.into_body().collect().await.unwrap().to_bytes();
+    let response = service.clone().oneshot(ask(&key_in(false))).await.unwrap();
+    assert_eq!(response.status(), StatusCode::OK);
+    assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), "mine");
+    let response = service.clone().oneshot(ask(&key_in(true))).await.unwrap();
+    assert_eq!(response.status(), StatusCode::MISDIRECTED_REQUEST);
+    assert_eq!(response.headers()[OWNER], fleet.tasks[1].address.to_string());
+    assert_eq!(response.headers()[GENERATION], "1.2");
+    let sentence = response.into_body().collect().await.unwrap().to_bytes();
     assert!(sentence.starts_with(b"this task does not own the key"), "{sentence:?}");
     for (path, status) in [("/kv", 400), ("/kv/", 400), ("/kv/%zz", 400)] {
         let request = Request::get(path).body(Full::default()).unwrap();
@@ -70,10 +70,10 @@ async fn the_guard_is_held_to_the_last_byte() {
         })
     };
     let service = OwnershipLayer::new(Arc::clone(&fleet.tasks[0].slicelet), key()).layer(handler);
-    let answer = service.oneshot(ask("a")).await.unwrap();
+    let response = service.oneshot(ask("a")).await.unwrap();
     let guard = seen.lock().unwrap().clone();
     assert_eq!(guard.strong_count(), 1, "the answer is not read yet");
-    answer.into_body().collect().await.unwrap();
+    response.into_body().collect().await.unwrap();
     assert_eq!(guard.strong_count(), 0);
 }
 
@@ -84,11 +84,11 @@ async fn each_request_is_counted_once_at_what_it_cost() {
     let slicelet = &fleet.tasks[0].slicelet;
     let mut window = ReportPeriod::begin(slicelet.owned_for_tests(), Instant::now());
     let handler = service_fn(|request: Request<Full<Bytes>>| async move {
-        let mut answer = Response::new(Full::<Bytes>::default());
+        let mut response = Response::new(Full::<Bytes>::default());
         if let Some(cost) = request.headers().get("cost") {
-            answer.extensions_mut().insert(Cost(cost.to_str().unwrap().parse().unwrap()));
+            response.extensions_mut().insert(Cost(cost.to_str().unwrap().parse().unwrap()));
         }
-        Ok::<_, Infallible>(answer)
+        Ok::<_, Infallible>(response)
     });
     let load = LoadLayer::new(Arc::clone(slicelet), key());
     let own = OwnershipLayer::new(Arc::clone(slicelet), key());
@@ -119,31 +119,35 @@ async fn another_job_s_refusal_is_not_passed_on_as_this_task_s() {
     let generation = Generation { incarnation: 1, number: 7 };
     let refused = Rejection::NotOwner { owner: None, generation };
     let own = OwnershipLayer::new(Arc::clone(&fleet.tasks[0].slicelet), key());
-    let asked = |made: Response<Bytes>| {
+    let through_layer = |from_handler: Response<Bytes>| {
         let handler = service_fn(move |_: Request<Full<Bytes>>| {
-            let made = made.clone().map(Full::new);
-            async { Ok::<_, Infallible>(made) }
+            let from_handler = from_handler.clone().map(Full::new);
+            async { Ok::<_, Infallible>(from_handler) }
         });
         let service = own.layer(handler);
         async move { service.oneshot(ask("a")).await.unwrap() }
     };
     // The response as a client of the other job has it, without the parts that are not sent.
     for is_grpc in [false, true] {
-        let mut heard = refused.answer(is_grpc);
-        heard.extensions_mut().clear();
-        assert!(Rejection::read(&heard).is_some());
-        let answer = asked(heard.clone()).await;
-        assert_eq!(answer.status(), heard.status());
-        assert_eq!(Rejection::read(&answer), None, "the handler has done something by then");
-        let status = Status::from_header_map(heard.headers());
-        let passed_on = status.map(|status| asked(status.into_http()));
-        if let Some(answer) = passed_on {
-            assert_eq!(Rejection::read(&answer.await), None);
+        let mut received = refused.answer(is_grpc);
+        received.extensions_mut().clear();
+        assert!(Rejection::read(&received).is_some());
+        let response = through_layer(received.clone()).await;
+        assert_eq!(response.status(), received.status());
+        assert_eq!(Rejection::read(&response), None, "the handler has done something by then");
+        let status = Status::from_header_map(received.headers());
+        let passed_on = status.map(|status| through_layer(status.into_http()));
+        if let Some(response) = passed_on {
+            assert_eq!(Rejection::read(&response.await), None);
         }
     }
     // The response as a handler makes it that lost its key before doing anything.
-    let made = [refused.answer(false), refused.answer(true), Status::from(&refused).into_http()];
-    for made in made {
-        assert_eq!(Rejection::read(&asked(made).await), Some(Refusal::NotOwner(generation)));
+    let from_handler =
+        [refused.answer(false), refused.answer(true), Status::from(&refused).into_http()];
+    for from_handler in from_handler {
+        assert_eq!(
+            Rejection::read(&through_layer(from_handler).await),
+            Some(Refusal::NotOwner(generation))
+        );
     }
 }

@@ -21,14 +21,14 @@ use crate::http::route::RouteLayer;
 async fn what_may_be_repeated_goes_to_the_next_owner_once_its_task_is_lost() {
     for (method, wanted) in [("GET", "t2"), ("PUT", "t2"), ("POST", "t1")] {
         let mut fleet = Fleet::of(2).await;
-        let [asked, go] = [(); 2].map(|()| Arc::new(Notify::new()));
-        let tell = Arc::clone(&asked);
+        let [request_arrived, go] = [(); 2].map(|()| Arc::new(Notify::new()));
+        let on_request = Arc::clone(&request_arrived);
         let wait = Arc::clone(&go);
         fleet.tasks[0].serve(service_fn(move |_: Request<Incoming>| {
-            let tell = Arc::clone(&tell);
+            let on_request = Arc::clone(&on_request);
             let wait = Arc::clone(&wait);
             async move {
-                tell.notify_one();
+                on_request.notify_one();
                 wait.notified().await;
                 Ok::<_, Infallible>(Response::new(Full::new(Bytes::from("t1"))))
             }
@@ -39,17 +39,17 @@ async fn what_may_be_repeated_goes_to_the_next_owner_once_its_task_is_lost() {
         let client = Client::builder(TokioExecutor::new()).build_http();
         let client = RouteLayer::new(fleet.clerk.clone(), KeyFrom::path(1)).layer(client);
         let request = Request::builder().method(method).uri("/kv/a");
-        let answer = client.oneshot(request.body(Full::new(Bytes::from("body"))).unwrap());
+        let response = client.oneshot(request.body(Full::new(Bytes::from("body"))).unwrap());
         let loss = async {
-            asked.notified().await;
+            request_arrived.notified().await;
             fleet.give(&[(SliceKey::MIN, 2)]).await;
             if wanted == "t1" {
                 go.notify_one();
             }
         };
-        let both = async { tokio::join!(answer, loss).0 };
-        let answer = tokio::time::timeout(TEST_TIMEOUT, both).await.expect("somebody answers");
-        let body = answer.unwrap().into_body().collect().await.unwrap().to_bytes();
+        let both = async { tokio::join!(response, loss).0 };
+        let response = tokio::time::timeout(TEST_TIMEOUT, both).await.expect("somebody answers");
+        let body = response.unwrap().into_body().collect().await.unwrap().to_bytes();
         assert_eq!(body, wanted, "{method}");
     }
 }
@@ -57,24 +57,24 @@ async fn what_may_be_repeated_goes_to_the_next_owner_once_its_task_is_lost() {
 #[tokio::test]
 async fn a_request_fails_when_its_second_task_is_lost() {
     let mut fleet = Fleet::of(3).await;
-    let asked = Arc::new(Notify::new());
+    let request_arrived = Arc::new(Notify::new());
     for task in &mut fleet.tasks {
-        let asked = Arc::clone(&asked);
+        let request_arrived = Arc::clone(&request_arrived);
         task.serve(service_fn(move |_: Request<Incoming>| {
-            asked.notify_one();
+            request_arrived.notify_one();
             std::future::pending::<Result<Response<Full<Bytes>>, Infallible>>()
         }));
     }
     let client = Client::builder(TokioExecutor::new()).build_http();
     let client = RouteLayer::new(fleet.clerk.clone(), KeyFrom::path(1)).layer(client);
-    let answer = client.oneshot(Request::get("/kv/a").body(Full::<Bytes>::default()).unwrap());
+    let response = client.oneshot(Request::get("/kv/a").body(Full::<Bytes>::default()).unwrap());
     let losses = async {
         for next in [2, 3] {
-            asked.notified().await;
+            request_arrived.notified().await;
             fleet.give(&[(SliceKey::MIN, next)]).await;
         }
     };
-    let both = async { tokio::join!(answer, losses).0 };
+    let both = async { tokio::join!(response, losses).0 };
     let error = tokio::time::timeout(TEST_TIMEOUT, both).await.expect("it ends").unwrap_err();
     assert!(error.to_string().ends_with(&fleet.tasks[1].address.to_string()), "{error}");
 }

@@ -76,8 +76,8 @@ async fn ask(fleet: &Fleet, at: usize, path: &str, hops: Option<&str>) -> Respon
     tokio::time::timeout(TEST_TIMEOUT, client.request(request)).await.unwrap().unwrap()
 }
 
-async fn text(answer: Response<Incoming>) -> String {
-    let bytes = answer.into_body().collect().await.unwrap().to_bytes();
+async fn text(response: Response<Incoming>) -> String {
+    let bytes = response.into_body().collect().await.unwrap().to_bytes();
     String::from_utf8(bytes.to_vec()).unwrap()
 }
 
@@ -88,8 +88,8 @@ async fn what_lives_beyond_goes_by_a_gateway_that_answers() {
     let there = format!("/kv/{}", key_in(true));
     assert_eq!(text(ask(&fleet, 0, &here, None).await).await, "t1 - []");
     for _ in 0..5 {
-        let answer = text(ask(&fleet, 0, &there, None).await).await;
-        assert_eq!(answer, "t2 0 [1.1 t1, 1.1 t3]");
+        let response = text(ask(&fleet, 0, &there, None).await).await;
+        assert_eq!(response, "t2 0 [1.1 t1, 1.1 t3]");
     }
     assert_eq!(text(ask(&fleet, 2, &there, None).await).await, "t2 0 [1.1 t3]");
     // No gateway answers: the error comes at once, and no task sees the request.
@@ -97,10 +97,10 @@ async fn what_lives_beyond_goes_by_a_gateway_that_answers() {
     let path = format!("{there}?again");
     until("the connections to it to be gone", || fleet.tasks[2].is_stopped()).await;
     let lost = loop {
-        let answer = ask(&fleet, 0, &path, None).await;
+        let response = ask(&fleet, 0, &path, None).await;
         // A request in progress broke off.
-        if answer.status() != StatusCode::BAD_GATEWAY {
-            break answer;
+        if response.status() != StatusCode::BAD_GATEWAY {
+            break response;
         }
     };
     assert_eq!(lost.status(), StatusCode::SERVICE_UNAVAILABLE);
@@ -115,12 +115,12 @@ async fn what_crossed_once_is_not_sent_across_again() {
     let fleet = two_regions().await;
     let there = format!("/kv/{}", key_in(true));
     for hops in ["0", "1", "many"] {
-        let answer = ask(&fleet, 0, &there, Some(hops)).await;
-        assert_eq!(answer.status(), StatusCode::MISDIRECTED_REQUEST, "{hops}");
-        assert!(answer.headers().contains_key(GENERATION), "{hops}");
+        let response = ask(&fleet, 0, &there, Some(hops)).await;
+        assert_eq!(response.status(), StatusCode::MISDIRECTED_REQUEST, "{hops}");
+        assert!(response.headers().contains_key(GENERATION), "{hops}");
     }
-    let answer = ask(&fleet, 2, &there, Some("1")).await;
-    assert_eq!(text(answer).await, "t2 0 [1.1 t3]");
+    let response = ask(&fleet, 2, &there, Some("1")).await;
+    assert_eq!(text(response).await, "t2 0 [1.1 t3]");
 }
 
 #[tokio::test]
@@ -143,14 +143,14 @@ async fn a_gateway_that_leads_back_is_named() {
         })));
     }
     fleet.give(&[(SliceKey::MIN, 3)]).await;
-    for (at, says) in [(0, "refuses keys of its region"), (1, "forwarding loop")] {
-        let answer = ask(&fleet, at, "/kv/a", None).await;
-        assert_eq!(answer.status(), StatusCode::BAD_GATEWAY, "{at}");
+    for (at, expected) in [(0, "refuses keys of its region"), (1, "forwarding loop")] {
+        let response = ask(&fleet, at, "/kv/a", None).await;
+        assert_eq!(response.status(), StatusCode::BAD_GATEWAY, "{at}");
         let status = format!("t{}; error=proxy_loop_detected", 1 + at);
-        let status_of = answer.headers()[PROXY_STATUS].to_str().unwrap().to_owned();
-        let text = text(answer).await;
+        let status_of = response.headers()[PROXY_STATUS].to_str().unwrap().to_owned();
+        let text = text(response).await;
         // The client gets the second task's answer unchanged.
-        assert!(status_of == status && text.contains(says), "{at}: {status_of} {text}");
+        assert!(status_of == status && text.contains(expected), "{at}: {status_of} {text}");
     }
 }
 
@@ -188,18 +188,19 @@ async fn a_grpc_call_to_a_lost_region_is_unavailable_and_names_it() {
 async fn a_replica_far_away_is_asked_once_the_one_at_home_did_not_answer() {
     let job = "kv".parse().unwrap();
     let since = Generation { incarnation: 1, number: 1 };
-    let mut made = Assignment::new(job, since);
+    let mut assignment = Assignment::new(job, since);
     for (id, region) in [(1, "us"), (2, "eu")] {
         let address = format!("10.0.0.{id}:80").parse().unwrap();
         let mut info = TaskInfo::new(format!("t{id}").parse().unwrap(), id, address);
         info.labels.insert("region".to_owned(), region.to_owned());
         let session = SessionId(id);
-        made.tasks.insert(session, Arc::new(Task::new(session, info)));
+        assignment.tasks.insert(session, Arc::new(Task::new(session, info)));
     }
     let replicas: Replicas =
         [1, 2].map(|id| Replica { session: SessionId(id), since }).into_iter().collect();
-    made.slices = SliceMap::uniform(SliceAssignment { replicas, ..SliceAssignment::default() });
-    let clerk = Clerk::frozen(Arc::new(made));
+    assignment.slices =
+        SliceMap::uniform(SliceAssignment { replicas, ..SliceAssignment::default() });
+    let clerk = Clerk::frozen(Arc::new(assignment));
     let gateways = gateways("eu", &["us=10.8.0.1:80".to_owned()]);
     for (broken, by) in [("nobody", "10.0.0.2:80 -"), ("10.0.0.2:80", "10.8.0.1:80 1")] {
         let client = service_fn(move |request: Request<ReplayBody<Full<Bytes>>>| async move {
@@ -213,8 +214,8 @@ async fn a_replica_far_away_is_asked_once_the_one_at_home_did_not_answer() {
         let layer = RouteLayer::new(clerk.clone(), KeyFrom::path(1)).by_gateways(gateways.clone());
         for n in 0..10 {
             let request = Request::get(format!("/kv/{n}")).body(Full::<Bytes>::default()).unwrap();
-            let answer = layer.layer(client).oneshot(request).await.unwrap();
-            assert_eq!(answer.body(), by, "{broken} is gone");
+            let response = layer.layer(client).oneshot(request).await.unwrap();
+            assert_eq!(response.body(), by, "{broken} is gone");
         }
     }
 }
@@ -229,10 +230,10 @@ async fn an_http_client_goes_by_gateways_too() {
     let client = layer.layer(client);
     let get = |path: String| Request::get(path).body(Full::<Bytes>::default()).unwrap();
     let send = |path| client.clone().oneshot(get(path));
-    let answer = send(format!("/kv/{}", key_in(true))).await.unwrap();
-    assert_eq!(text(answer).await, "t2 0 [1.1 t3]");
-    let answer = send(format!("/kv/{}", key_in(false))).await.unwrap();
-    assert_eq!(text(answer).await, "t1 - []");
+    let response = send(format!("/kv/{}", key_in(true))).await.unwrap();
+    assert_eq!(text(response).await, "t2 0 [1.1 t3]");
+    let response = send(format!("/kv/{}", key_in(false))).await.unwrap();
+    assert_eq!(text(response).await, "t1 - []");
     let stats = gateways.stats();
     assert_eq!((stats.lost, stats.gateways[0].1.sent), (0, 1));
     // The error names the unreachable region.

@@ -45,7 +45,7 @@ fn request<T>(key: &str, message: T) -> tonic::Request<T> {
     request
 }
 
-async fn say(channel: &Channel, request: tonic::Request<String>) -> Result<String, Status> {
+async fn call_unary(channel: &Channel, request: tonic::Request<String>) -> Result<String, Status> {
     let mut client = Grpc::new(channel.clone());
     client.ready().await.unwrap();
     let each = PathAndQuery::from_static("/t.Echo/Each");
@@ -73,7 +73,10 @@ async fn calls_of_all_kinds_go_to_their_keys_owners() {
     let channel = channel(&fleet);
     for (upper, name) in [(false, "t1"), (true, "t2")] {
         let key = key_in(upper);
-        assert_eq!(say(&channel, request(&key, "a".into())).await.unwrap(), format!("{name}:a"));
+        assert_eq!(
+            call_unary(&channel, request(&key, "a".into())).await.unwrap(),
+            format!("{name}:a")
+        );
         let mut client = Grpc::new(channel.clone());
         let each = "/t.Echo/Each";
         let all = "/t.Echo/All";
@@ -94,33 +97,33 @@ async fn calls_of_all_kinds_go_to_their_keys_owners() {
     let typed = fleet.clerk.channel(KeyFrom::typed());
     let mut call = request(&key_in(true), "a".into());
     call.extensions_mut().insert(Key::of(key_in(true).as_bytes()));
-    assert_eq!(say(&typed, call).await.unwrap(), "t2:a");
+    assert_eq!(call_unary(&typed, call).await.unwrap(), "t2:a");
 }
 
 #[tokio::test]
 async fn a_key_that_has_moved_is_found_before_the_caller_notices() {
     let fleet = two_halves().await;
     let channel = channel(&fleet);
-    let made = fleet.give_quietly(&[(SliceKey::MIN, 2)]);
+    let assignment = fleet.give_quietly(&[(SliceKey::MIN, 2)]);
     let key = key_in(false);
     // The tasks know the new assignment, and the clerk does not. It learns of it from the refusal.
-    let news = async {
+    let publish = async {
         tokio::task::yield_now().await;
-        fleet.hub.publish(made, None);
+        fleet.hub.publish(assignment, None);
     };
-    let (answer, ()) = tokio::join!(say(&channel, request(&key, "a".into())), news);
-    assert_eq!(answer.unwrap(), "t2:a");
+    let (response, ()) = tokio::join!(call_unary(&channel, request(&key, "a".into())), publish);
+    assert_eq!(response.unwrap(), "t2:a");
     // A streaming call is sent again with the part streamed so far.
     fleet.give(&[(SliceKey::MIN, 1)]).await;
-    let made = fleet.give_quietly(&[(SliceKey::MIN, 2)]);
+    let assignment = fleet.give_quietly(&[(SliceKey::MIN, 2)]);
     let mut client = Grpc::new(channel);
     client.ready().await.unwrap();
     let words = stream::iter((0..50).map(|n| n.to_string()));
     let all = PathAndQuery::from_static("/t.Echo/All");
     let call = client.client_streaming(request(&key, words), all, codec());
-    let (answer, ()) = tokio::join!(call, async { fleet.hub.publish(made, None) });
+    let (response, ()) = tokio::join!(call, async { fleet.hub.publish(assignment, None) });
     let expected: String = (0..50).map(|n| n.to_string()).collect();
-    assert_eq!(answer.unwrap().into_inner(), format!("t2:{expected}"));
+    assert_eq!(response.unwrap().into_inner(), format!("t2:{expected}"));
 }
 
 #[tokio::test]
@@ -133,12 +136,12 @@ async fn a_slice_on_its_way_is_waited_for() {
     }));
     fleet.tasks[1].serve(Echo("t2".to_owned()));
     let channel = channel(&fleet);
-    let call = say(&channel, request("a", "a".into()));
-    let (answer, ()) = tokio::join!(call, async {
+    let call = call_unary(&channel, request("a", "a".into()));
+    let (response, ()) = tokio::join!(call, async {
         tokio::task::yield_now().await;
         fleet.give(&[(SliceKey::MIN, 2)]).await;
     });
-    assert_eq!(answer.unwrap(), "t2:a");
+    assert_eq!(response.unwrap(), "t2:a");
 }
 
 #[tokio::test]
@@ -147,17 +150,17 @@ async fn a_task_that_is_gone_is_waited_out() {
     fleet.tasks[0].stop();
     fleet.tasks[1].serve(Echo("t2".to_owned()));
     let channel = channel(&fleet);
-    let call = say(&channel, request("a", "a".into()));
-    let (answer, ()) = tokio::join!(call, async {
+    let call = call_unary(&channel, request("a", "a".into()));
+    let (response, ()) = tokio::join!(call, async {
         tokio::task::yield_now().await;
         fleet.give(&[(SliceKey::MIN, 2)]).await;
     });
-    assert_eq!(answer.unwrap(), "t2:a");
+    assert_eq!(response.unwrap(), "t2:a");
     // Without an owner, the error names the last task.
     fleet.give(&[(SliceKey::MIN, 1)]).await;
     let short = Channel::builder(fleet.clerk.clone(), KeyFrom::metadata(KEY));
     let short = short.timeout(Duration::from_millis(30)).build();
-    let status = say(&short, request("a", "a".into())).await.unwrap_err();
+    let status = call_unary(&short, request("a", "a".into())).await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable, "{status}");
     let address = fleet.tasks[0].address.to_string();
     assert!(status.message().contains(&address), "{status}");
@@ -173,12 +176,12 @@ async fn what_may_have_had_an_effect_is_not_done_again_unasked() {
         std::future::ready(Err::<Response<Empty<Bytes>>, _>("it breaks off"))
     }));
     let channel = channel(&fleet);
-    let status = say(&channel, request("a", "a".into())).await.unwrap_err();
+    let status = call_unary(&channel, request("a", "a".into())).await.unwrap_err();
     assert!(status.message().contains(&fleet.tasks[0].address.to_string()), "{status}");
     assert_eq!(count.load(Ordering::Relaxed), 1, "{status}");
-    let mut twice_is_fine = request("a", "a".into());
-    twice_is_fine.extensions_mut().insert(Idempotent);
-    say(&channel, twice_is_fine).await.unwrap_err();
+    let mut idempotent = request("a", "a".into());
+    idempotent.extensions_mut().insert(Idempotent);
+    call_unary(&channel, idempotent).await.unwrap_err();
     assert_eq!(count.load(Ordering::Relaxed), 1 + 2, "the second break is the last");
 }
 
@@ -190,8 +193,8 @@ async fn a_task_that_never_answers_costs_the_call_s_own_time() {
     }));
     let mut call = request("a", "a".into());
     call.set_timeout(Duration::from_millis(50));
-    let answer = tokio::time::timeout(TEST_TIMEOUT, say(&channel(&fleet), call)).await;
-    let status = answer.expect("the call has a deadline").unwrap_err();
+    let response = tokio::time::timeout(TEST_TIMEOUT, call_unary(&channel(&fleet), call)).await;
+    let status = response.expect("the call has a deadline").unwrap_err();
     assert!(matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled), "{status}");
 }
 
@@ -200,15 +203,15 @@ async fn connections_go_with_their_tasks() {
     let fleet = two_halves().await;
     let channel = channel(&fleet);
     for upper in [false, true] {
-        say(&channel, request(&key_in(upper), "a".into())).await.unwrap();
+        call_unary(&channel, request(&key_in(upper), "a".into())).await.unwrap();
     }
     assert_eq!(channel.connected(), 2);
     fleet.give(&[(SliceKey::MIN, 2)]).await;
     until("the connection to be closed", || channel.connected() == 1).await;
-    say(&channel, request(&key_in(false), "a".into())).await.unwrap();
+    call_unary(&channel, request(&key_in(false), "a".into())).await.unwrap();
     fleet.give(&[(SliceKey::MIN, 1)]).await;
     until("the other to be closed", || channel.connected() == 0).await;
-    assert_eq!(say(&channel, request(&key_in(true), "a".into())).await.unwrap(), "t1:a");
+    assert_eq!(call_unary(&channel, request(&key_in(true), "a".into())).await.unwrap(), "t1:a");
     fleet.give(&[(SliceKey::MIN, 2)]).await;
     until("the follower to have begun anew", || channel.connected() == 0).await;
 }
@@ -217,11 +220,11 @@ async fn connections_go_with_their_tasks() {
 async fn a_call_without_a_usable_key_is_refused_by_stub_and_server_alike() {
     let fleet = two_halves().await;
     let channel = channel(&fleet);
-    let unkeyed = say(&channel, tonic::Request::new("a".to_owned())).await.unwrap_err();
-    let empty = say(&channel, request("", "a".into())).await.unwrap_err();
+    let unkeyed = call_unary(&channel, tonic::Request::new("a".to_owned())).await.unwrap_err();
+    let empty = call_unary(&channel, request("", "a".into())).await.unwrap_err();
     let mut twice = request("a", "a".to_owned());
     twice.metadata_mut().append(KEY, "b".parse().unwrap());
-    let twice = say(&channel, twice).await.unwrap_err();
+    let twice = call_unary(&channel, twice).await.unwrap_err();
     for (status, why) in [(unkeyed, "no key"), (empty, "empty"), (twice, "more than one")] {
         assert_eq!(status.code(), Code::InvalidArgument, "{status}");
         assert!(status.message().contains(why), "{status}");
@@ -229,10 +232,10 @@ async fn a_call_without_a_usable_key_is_refused_by_stub_and_server_alike() {
     // Straight to a server: it also answers with a gRPC status.
     let plain = Request::post("/t.Echo/Each").header("content-type", "application/grpc");
     let own = OwnershipLayer::new(Arc::clone(&fleet.tasks[0].slicelet), KeyFrom::metadata(KEY));
-    let answer = own.layer(Echo(String::new())).oneshot(plain.body(Empty::new()).unwrap()).await;
-    let answer = answer.unwrap();
-    assert_eq!(answer.headers()["grpc-status"], (Code::InvalidArgument as i32).to_string());
-    assert!(answer.into_body().collect().await.is_ok());
+    let response = own.layer(Echo(String::new())).oneshot(plain.body(Empty::new()).unwrap()).await;
+    let response = response.unwrap();
+    assert_eq!(response.headers()["grpc-status"], (Code::InvalidArgument as i32).to_string());
+    assert!(response.into_body().collect().await.is_ok());
 }
 
 #[tokio::test]
@@ -241,21 +244,22 @@ async fn a_channel_that_is_to_speak_tls_does() {
     let address = listener.local_addr().unwrap().to_string();
     let generation = Generation { incarnation: 1, number: 1 };
     let info = TaskInfo::new("t1".parse().unwrap(), 1, address.parse().unwrap());
-    let mut made = Assignment::new("kv".parse().unwrap(), generation);
-    made.tasks.insert(SessionId(1), Arc::new(Task::new(SessionId(1), info)));
+    let mut assignment = Assignment::new("kv".parse().unwrap(), generation);
+    assignment.tasks.insert(SessionId(1), Arc::new(Task::new(SessionId(1), info)));
     let replicas = Replicas::One(Replica { session: SessionId(1), since: generation });
-    made.slices = SliceMap::uniform(SliceAssignment { replicas, ..SliceAssignment::default() });
-    let clerk = Clerk::frozen(Arc::new(made));
+    assignment.slices =
+        SliceMap::uniform(SliceAssignment { replicas, ..SliceAssignment::default() });
+    let clerk = Clerk::frozen(Arc::new(assignment));
     let tls = ClientTlsConfig::new();
-    let patience = Duration::from_millis(50);
-    let builder = Channel::builder(clerk, KeyFrom::metadata(KEY)).tls(tls).timeout(patience);
+    let timeout = Duration::from_millis(50);
+    let builder = Channel::builder(clerk, KeyFrom::metadata(KEY)).tls(tls).timeout(timeout);
     let channel = builder.build();
     // Another connection is refused.
     let first_byte = async move {
         let (mut stream, _) = listener.accept().await.unwrap();
         stream.read_u8().await.unwrap()
     };
-    let (said, first) = tokio::join!(say(&channel, request("k", "a".into())), first_byte);
+    let (result, first) = tokio::join!(call_unary(&channel, request("k", "a".into())), first_byte);
     assert_eq!(first, 22, "TLS begins with a handshake record, HTTP/2 with P");
-    assert_eq!(said.unwrap_err().code(), Code::Unavailable);
+    assert_eq!(result.unwrap_err().code(), Code::Unavailable);
 }

@@ -79,18 +79,19 @@ impl IncomingPass {
     /// Checks the end, and waits for the application's import. Does so once: if the connection
     /// breaks right after, the end comes again.
     pub(super) async fn end(&mut self, hand_off: HandOff, end: &PassEnd) -> Result<(), PullError> {
-        let meant = PassEnd {
+        let expected = PassEnd {
             hand_off: hand_off.id,
             pass: self.pass,
             length: self.offset,
             checksum: self.checksum.digest(),
         };
-        if *end != meant {
+        if *end != expected {
             let PassEnd { hand_off, pass, length, checksum } = end;
-            let said = format!("says {hand_off}, {pass}, {length} bytes, checksum {checksum:016x}");
-            let PassEnd { hand_off, pass, length, checksum } = meant;
+            let declared =
+                format!("says {hand_off}, {pass}, {length} bytes, checksum {checksum:016x}");
+            let PassEnd { hand_off, pass, length, checksum } = expected;
             let found = format!("{hand_off}, {pass}, {length} bytes, checksum {checksum:016x}");
-            return Err(corrupt_error("end", format!("{said}, but received {found}")));
+            return Err(corrupt_error("end", format!("{declared}, but received {found}")));
         }
         let Some(feed) = self.feed.take() else { return Ok(()) };
         // If the receiver is gone, the import has returned, and its result says why.

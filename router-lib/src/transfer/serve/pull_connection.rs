@@ -53,18 +53,18 @@ impl PullConnection {
             return Some(Ok(PullReply::Begun { server, offset: self.reader.at }.into()));
         }
         while self.phase != SendPhase::Over {
-            let said = tokio::select! {
+            let result = tokio::select! {
                 biased;
-                ask = self.requests.message() => match ask {
-                    Ok(Some(request)) => self.ask(request),
+                request = self.requests.message() => match request {
+                    Ok(Some(request)) => self.handle_request(request),
                     // The other side has disconnected, and may come back.
                     Ok(None) | Err(_) => return None,
                 },
-                changed = self.outgoing.changed() => Ok(self.look(changed.is_ok()).map(|no| self.end(no))),
-                piece = self.reader.next(), if self.phase == SendPhase::Sending => Ok(Some(self.piece(piece))),
+                changed = self.outgoing.changed() => Ok(self.check_hand_off(changed.is_ok()).map(|refusal| self.end(refusal))),
+                part = self.reader.next(), if self.phase == SendPhase::Sending => Ok(Some(self.reply_with(part))),
             };
-            match said {
-                Ok(Some(say)) => return Some(Ok(say.into())),
+            match result {
+                Ok(Some(reply)) => return Some(Ok(reply.into())),
                 Ok(None) => {}
                 Err(status) => {
                     self.phase = SendPhase::Over;
@@ -75,10 +75,10 @@ impl PullConnection {
         None
     }
 
-    fn ask(&mut self, request: pb::PullRequest) -> Result<Option<PullReply>, Status> {
-        let ask = PullRequest::try_from(request);
-        let ask = ask.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        match (ask, self.phase) {
+    fn handle_request(&mut self, request: pb::PullRequest) -> Result<Option<PullReply>, Status> {
+        let request = PullRequest::try_from(request);
+        let request = request.map_err(|error| Status::invalid_argument(error.to_string()))?;
+        match (request, self.phase) {
             (PullRequest::Consumed(taken), _) if taken <= self.reader.at => {
                 self.reader.acknowledge(taken);
                 Ok(None)
@@ -98,8 +98,8 @@ impl PullConnection {
         }
     }
 
-    fn piece(&mut self, piece: Result<ExportPart, PullRefusal>) -> PullReply {
-        match piece {
+    fn reply_with(&mut self, part: Result<ExportPart, PullRefusal>) -> PullReply {
+        match part {
             Ok(ExportPart::Chunk(bytes)) => {
                 PullReply::Chunk { offset: self.reader.at - bytes.len() as u64, bytes }
             }
@@ -114,8 +114,8 @@ impl PullConnection {
     }
 
     /// Checks that the hand-off goes on.
-    fn look(&self, is_there: bool) -> Option<PullRefusal> {
-        if !is_there {
+    fn check_hand_off(&self, is_running: bool) -> Option<PullRefusal> {
+        if !is_running {
             return Some(refusal(RefusalCode::Over, "this task is stopping"));
         }
         self.shared.check_pull(&self.pull, &self.outgoing.borrow()).err()

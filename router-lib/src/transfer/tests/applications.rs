@@ -41,7 +41,7 @@ async fn a_last_pass_that_fails_is_not_waited_for() {
     // The hand-off is aborted during the last pass.
     let (last, sent) = soon("both ends", async {
         tokio::join!(import.last(later()), async {
-            old.is_over();
+            old.end_hand_off();
             old.exports.sent(hand_off(7).id).await
         })
     })

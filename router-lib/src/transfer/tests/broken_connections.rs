@@ -43,8 +43,8 @@ impl Relay {
                     passing.cancelled().await;
                 }
                 let far = TcpStream::connect(target.as_str()).await.unwrap();
-                let most = breaks.next().copied().unwrap_or(u64::MAX);
-                relay(near, far, most).await;
+                let max_bytes = breaks.next().copied().unwrap_or(u64::MAX);
+                relay(near, far, max_bytes).await;
                 counted.send_modify(|passed| *passed += 1);
             }
         });
@@ -58,11 +58,11 @@ impl Drop for Relay {
     }
 }
 
-async fn relay(near: TcpStream, far: TcpStream, most: u64) {
+async fn relay(near: TcpStream, far: TcpStream, max_bytes: u64) {
     let (mut near_read, mut near_write) = near.into_split();
     let (far_read, mut far_write) = far.into_split();
     let down = async {
-        let mut far_read = far_read.take(most);
+        let mut far_read = far_read.take(max_bytes);
         tokio::io::copy(&mut far_read, &mut near_write).await
     };
     tokio::select! {
@@ -108,7 +108,7 @@ async fn a_puller_that_was_away_for_too_long_begins_anew() {
         soon("the bulk pass", async { tokio::join!(import.bulk(later()), back) }).await;
     assert_eq!(moved.unwrap().bytes, 16 * MIB);
     let calls = old.app.calls();
-    let count = |call: &str| calls.iter().filter(|made| *made == call).count();
+    let count = |call: &str| calls.iter().filter(|recorded| *recorded == call).count();
     assert_eq!((count("export bulk"), count("import bulk"), count("broken bulk")), (2, 2, 1));
     assert_eq!((count("imported bulk"), count("discard")), (1, 0));
 }
@@ -158,6 +158,6 @@ async fn a_puller_that_leaves_ends_the_export_and_what_it_had_is_discarded() {
     old.app.go_on();
     old.app.called("discard").await;
     let calls = old.app.calls();
-    let at = |call: &str| calls.iter().position(|made| made == call).unwrap();
+    let at = |call: &str| calls.iter().position(|recorded| recorded == call).unwrap();
     assert!(at("broken bulk") < at("discard"), "{calls:?}");
 }

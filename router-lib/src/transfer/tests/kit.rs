@@ -104,7 +104,7 @@ impl App {
 
     pub(super) async fn called(&self, call: &str) {
         let mut calls = self.calls.subscribe();
-        let called = calls.wait_for(|calls| calls.iter().any(|made| made == call));
+        let called = calls.wait_for(|calls| calls.iter().any(|recorded| recorded == call));
         drop(soon(call, called).await.unwrap());
     }
 
@@ -242,7 +242,7 @@ impl Old {
         });
     }
 
-    pub(super) fn is_over(&self) {
+    pub(super) fn end_hand_off(&self) {
         self.outgoing.send_modify(|outgoing| outgoing.hand_offs.clear());
     }
 

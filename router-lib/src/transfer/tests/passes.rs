@@ -21,7 +21,7 @@ async fn moves(size: u64) {
     })
     .await;
     assert_eq!((last.unwrap().bytes, sent.unwrap().bytes), (1_000, 1_000));
-    old.is_over();
+    old.end_hand_off();
     import.keep().await.unwrap();
     old.app.called("exported").await;
     let mut calls = old.app.calls();

@@ -32,16 +32,16 @@ impl Transfers for Liar {
         &self,
         request: Request<Streaming<pb::PullRequest>>,
     ) -> Result<Response<Replies>, Status> {
-        let said = self.0.clone().into_iter().map(|say| Ok(say.into()));
+        let replies = self.0.clone().into_iter().map(|reply| Ok(reply.into()));
         // It reads all requests, so that the test judges the end of its own messages.
-        let heard = request.into_inner().take(said.len()).filter_map(async |_| None);
-        Ok(Response::new(stream::iter(said).chain(heard).boxed()))
+        let requests = request.into_inner().take(replies.len()).filter_map(async |_| None);
+        Ok(Response::new(stream::iter(replies).chain(requests).boxed()))
     }
 }
 
 /// Pulls from such a peer, and returns the result.
-async fn pull_from(said: Vec<PullReply>) -> PullError {
-    let (address, serving) = serve(Routes::new(TransfersServer::new(Liar(said)))).await;
+async fn pull_from(replies: Vec<PullReply>) -> PullError {
+    let (address, serving) = serve(Routes::new(TransfersServer::new(Liar(replies)))).await;
     let app = Arc::new(App::new(7, 0));
     let puller = puller(&app);
     let mut import = puller.begin(NEW, Some(Origin { address, party: OLD }), hand_off(7));
@@ -92,8 +92,8 @@ async fn streams_that_lie_are_typed_and_nothing_of_them_is_kept() {
         ),
         (vec![begun.clone(), chunk.clone(), chunk.clone()], "chunk.offset: is 0, and 7 comes next"),
     ];
-    for (said, expected) in corrupt {
-        let error = pull_from(said).await;
+    for (replies, expected) in corrupt {
+        let error = pull_from(replies).await;
         let PullError::Corrupt(why) = &error else { panic!("{expected}: {error:?}") };
         assert!(why.to_string().contains(expected), "{why} has no {expected}");
     }
@@ -110,10 +110,10 @@ impl Raw {
         let server = OLD;
         let signature = None;
         let pull = PullStart { job, hand_off, puller, server, wanted, attempt, offset, signature };
-        Self::say(old, (&PullRequest::Pull(pull)).into()).await.unwrap()
+        Self::open_with(old, (&PullRequest::Pull(pull)).into()).await.unwrap()
     }
 
-    async fn say(old: &Old, first: pb::PullRequest) -> Result<Self, Status> {
+    async fn open_with(old: &Old, first: pb::PullRequest) -> Result<Self, Status> {
         let (asks, queue) = tokio::sync::mpsc::channel(8);
         asks.send(first).await.unwrap();
         let channel = Connector::default().connect(&old.address).await.unwrap();
@@ -122,14 +122,14 @@ impl Raw {
         Ok(Self(asks, replies.into_inner()))
     }
 
-    async fn hear(&mut self) -> Result<PullReply, Status> {
+    async fn next_reply(&mut self) -> Result<PullReply, Status> {
         let reply = soon("a reply", self.1.message()).await?;
         Ok(reply.expect("the stream goes on").try_into().unwrap())
     }
 
     async fn refused(&mut self) -> PullRefusal {
         loop {
-            match self.hear().await.unwrap() {
+            match self.next_reply().await.unwrap() {
                 PullReply::Refused(refusal) => return refusal,
                 PullReply::Begun { .. } | PullReply::Chunk { .. } => {}
                 PullReply::End(end) => panic!("{end:?}"),
@@ -143,22 +143,22 @@ async fn the_newer_of_two_pulls_replaces_the_older() {
     let limits = Limits { resume_within: 10 * SOON, ..Limits::default() };
     let old = Old::serve_with(App::new(16 * MIB, 0), limits).await;
     let mut first = Raw::pull(&old, PassRequest::Bulk, 1, 0).await;
-    assert!(matches!(first.hear().await, Ok(PullReply::Begun { .. })));
+    assert!(matches!(first.next_reply().await, Ok(PullReply::Begun { .. })));
     // The same attempt over another connection.
     let mut second = Raw::pull(&old, PassRequest::Bulk, 1, 0).await;
-    assert!(matches!(second.hear().await, Ok(PullReply::Begun { .. })));
+    assert!(matches!(second.next_reply().await, Ok(PullReply::Begun { .. })));
     assert_eq!(first.refused().await.code, RefusalCode::Superseded);
     // A new attempt: the export starts again.
     let mut third = Raw::pull(&old, PassRequest::Bulk, 2, 0).await;
-    assert!(matches!(third.hear().await, Ok(PullReply::Begun { .. })));
-    assert!(matches!(third.hear().await, Ok(PullReply::Chunk { .. })));
+    assert!(matches!(third.next_reply().await, Ok(PullReply::Begun { .. })));
+    assert!(matches!(third.next_reply().await, Ok(PullReply::Chunk { .. })));
     assert_eq!(second.refused().await.code, RefusalCode::Superseded);
     let calls = old.app.calls();
     assert_eq!(calls, ["export bulk", "nobody wants it", "export bulk"]);
     // An old attempt comes too late.
     let mut late = Raw::pull(&old, PassRequest::Bulk, 1, 0).await;
     assert_eq!(late.refused().await.code, RefusalCode::Superseded);
-    assert!(matches!(third.hear().await, Ok(PullReply::Chunk { .. })));
+    assert!(matches!(third.next_reply().await, Ok(PullReply::Chunk { .. })));
 }
 
 #[tokio::test]
@@ -184,7 +184,7 @@ async fn requests_that_make_no_sense_are_refused_by_name() {
     for first in
         [nothing.clone(), (&PullRequest::Consumed(1)).into(), (&PullRequest::Imported).into()]
     {
-        let Err(status) = Raw::say(&old, first).await else { panic!("it was taken") };
+        let Err(status) = Raw::open_with(&old, first).await else { panic!("it was taken") };
         assert_eq!(status.code(), Code::InvalidArgument, "{status}");
     }
     for second in
@@ -194,7 +194,7 @@ async fn requests_that_make_no_sense_are_refused_by_name() {
         raw.0.send(second).await.unwrap();
         let status = soon("a refusal", async {
             loop {
-                match raw.hear().await {
+                match raw.next_reply().await {
                     Ok(PullReply::Begun { .. } | PullReply::Chunk { .. }) => {}
                     Ok(other) => panic!("{other:?}"),
                     Err(status) => return status,

@@ -29,8 +29,8 @@ async fn whoever_is_not_meant_is_refused() {
     assert_eq!(code(&refused), RefusalCode::WrongServer);
     let meant = "session s1 of process 00000000000000ff of job kv";
     let found = "but this is session s1";
-    let said = refused.to_string();
-    assert!(said.contains(meant) && said.contains(found), "{said}");
+    let message = refused.to_string();
+    assert!(message.contains(meant) && message.contains(found), "{message}");
     // An ended session of the same process.
     let party = Party { session: SessionId(9), ..OLD };
     let origin = Origin { party, ..old.origin() };
@@ -105,14 +105,14 @@ async fn a_hand_off_that_is_over_moves_nothing_and_is_no_empty_start() {
         while old.app.read.load(Ordering::SeqCst) < 8 * MIB {
             tokio::task::yield_now().await;
         }
-        old.is_over();
+        old.end_hand_off();
         // The export ends even without a reader.
         old.app.called("nobody wants it").await;
         old.app.called("exported").await;
         old.app.go_on();
     };
-    let (over, ()) = soon("the end", async { tokio::join!(import.bulk(later()), abort) }).await;
-    assert_eq!(code(&over.unwrap_err()), RefusalCode::Over);
+    let (result, ()) = soon("the end", async { tokio::join!(import.bulk(later()), abort) }).await;
+    assert_eq!(code(&result.unwrap_err()), RefusalCode::Over);
     drop(import);
     old.app.called("discard").await;
     assert_eq!(puller.pulled().empty_starts, 0);
