@@ -1,9 +1,9 @@
-//! A request's body on its way to a task, kept while it is short so that it can be sent again to
-//! another one.
+//! A request's body on its way to a task. A short body is buffered, so that a retry can send it
+//! again.
 //!
-//! A `ClientBody` belongs to the request, an `Upload` to one try. A try that was given up may still
-//! be asked for frames by a connection that is about to end: it gets an error, never a frame that
-//! the next try is waiting for.
+//! A `ClientBody` belongs to the request, an `Upload` to one attempt. A closing connection may
+//! still poll an abandoned upload. It then gets an error, never a frame that the next attempt
+//! needs. To *gather* is to buffer the body while no attempt reads it.
 //!
 //! # Bodies that are refused
 //!
@@ -47,35 +47,35 @@ use crate::messages::verified_headers::VerifiedHeaders;
 use crate::metrics::counters::Counters;
 use crate::own_responses::proxy_error::ProxyError;
 
-/// The body of one request, and what its client can be told while it is sent.
+/// The body of one request, and the channel for interim responses to its client.
 pub(crate) struct ClientBody {
     state: Option<Rc<RefCell<BodyState>>>,
     interims: Option<InterimSender>,
 }
 
 impl ClientBody {
-    /// `waits` says whether the client waits for leave to send the body.
+    /// `expects_continue` is true if the client waits for `100 Continue` before it sends the body.
     pub(crate) fn new(
         source: RequestBody,
-        room: &Rc<ByteBudget>,
+        budget: &Rc<ByteBudget>,
         interims: Option<InterimSender>,
-        waits: bool,
+        expects_continue: bool,
     ) -> Self {
         if source.is_end_stream() {
             return Self { state: None, interims };
         }
-        let source = BodySource::new(source, interims.clone().filter(|_| waits));
-        let state = BodyState::new(source, room);
+        let source = BodySource::new(source, interims.clone().filter(|_| expects_continue));
+        let state = BodyState::new(source, budget);
         Self { state: Some(Rc::new(RefCell::new(state))), interims }
     }
 
-    /// Gives what sends the client interim answers, if it can be sent any.
+    /// Returns the sender of interim responses, if the client can receive them.
     pub(crate) const fn interims(&self) -> Option<&InterimSender> {
         self.interims.as_ref()
     }
 
-    /// Keeps the body from the try that begins until the task wants it. Says no if the client has
-    /// been asked for it already.
+    /// Holds the body back from the new attempt until the task sends `100 Continue`. Returns false
+    /// if the proxy has already begun to read the body.
     pub(crate) fn hold_back(&self) -> bool {
         let Some(state) = &self.state else { return false };
         let mut state = state.borrow_mut();
@@ -83,7 +83,7 @@ impl ClientBody {
         state.is_held_back
     }
 
-    /// Does the same for a body that may be too long to be kept for another try.
+    /// Does the same for a body that may be too long to be kept for another attempt.
     pub(crate) fn hold_back_if_long(&self) -> bool {
         let Some(state) = &self.state else { return false };
         let mut state = state.borrow_mut();
@@ -93,19 +93,19 @@ impl ClientBody {
         state.is_held_back
     }
 
-    /// Lets the try under way have the body.
+    /// Lets the current attempt read a body that was held back.
     pub(crate) fn release(&self) {
         if let Some(state) = &self.state {
             state.borrow_mut().release();
         }
     }
 
-    /// Gives what ends the rest of the body once its request has an answer. In HTTP/1.1 a client
-    /// that was asked for the body goes on with it, or its connection would end.
-    pub(crate) fn rest(&self, is_http2: bool) -> Option<Rest> {
+    /// Returns a guard that cancels the unread part of the body after the response. In HTTP/1.1 a
+    /// body that the client has begun is not cancelled, because that would end the connection.
+    pub(crate) fn unread_body(&self, is_http2: bool) -> Option<UnreadBody> {
         let state = self.state.as_ref()?;
-        let is_left = !state.borrow().is_over() && (is_http2 || state.borrow().held_back);
-        is_left.then(|| Rest(Rc::downgrade(state)))
+        let is_left = !state.borrow().source.is_over() && (is_http2 || state.borrow().is_held_back);
+        is_left.then(|| UnreadBody(Rc::downgrade(state)))
     }
 
     pub(crate) const fn is_empty(&self) -> bool {
@@ -115,27 +115,32 @@ impl ClientBody {
     /// Removes trailers with names that only the proxy may use.
     pub(crate) fn strip_trailers(&self, names: &Arc<VerifiedHeaders>) {
         if let Some(state) = &self.state {
-            state.borrow_mut().reserved = Some(Arc::clone(names));
+            state.borrow_mut().source.reserved_headers = Some(Arc::clone(names));
         }
     }
 
-    /// Refuses a body that says that it is longer than this, and cuts off one that turns out to be.
-    pub(crate) fn bound(&self, most: u64, counters: &Arc<Counters>) -> Result<(), ProxyError> {
+    /// Rejects a body that declares more than `max_bytes`. A body without a declared length fails
+    /// when it exceeds the limit.
+    pub(crate) fn limit_size(
+        &self,
+        max_bytes: u64,
+        counters: &Arc<Counters>,
+    ) -> Result<(), ProxyError> {
         let Some(state) = &self.state else { return Ok(()) };
         let mut state = state.borrow_mut();
-        let bound = SizeLimit { most, left: most, counters: Arc::clone(counters) };
+        let limit = SizeLimit { max_bytes, left: max_bytes, counters: Arc::clone(counters) };
         match state.source.length {
-            Some(length) if length > most => Err(bound.too_long()),
+            Some(length) if length > max_bytes => Err(limit.too_long()),
             Some(_) => Ok(()),
             None => {
-                state.source.size_limit = Some(bound);
+                state.source.size_limit = Some(limit);
                 Ok(())
             }
         }
     }
 
-    /// Starts a try from the beginning, unless part of the body was sent and not kept. Earlier
-    /// tries get nothing more.
+    /// Starts an attempt from the beginning, unless part of the body was sent and not kept. Earlier
+    /// attempts get nothing more.
     pub(crate) fn begin_upload(&self) -> Option<Upload> {
         let Some(state) = &self.state else {
             return Some(Upload { state: None, attempt: 0, sent: 0, ended: true });
@@ -147,7 +152,7 @@ impl ClientBody {
         inner.attempt += 1;
         inner.replay.rewind();
         inner.release();
-        // Nobody has waited for the client since the last try was given up.
+        // The time since the previous attempt was abandoned does not count against the client.
         inner.source.meter.cancel_wait();
         Some(Upload {
             state: Some(Rc::clone(state)),
@@ -157,67 +162,67 @@ impl ClientBody {
         })
     }
 
-    /// Says whether the body can be sent from its beginning.
-    pub(crate) fn is_whole(&self) -> bool {
-        self.state.as_ref().is_none_or(|state| state.borrow().whole)
+    /// Returns true if the body can be sent from its beginning.
+    pub(crate) fn is_replayable(&self) -> bool {
+        self.state.as_ref().is_none_or(|state| state.borrow().replay.is_replayable())
     }
 
-    /// Keeps the body for another try even if it is long: up to `most` bytes, and in this room. If
-    /// the part that was read does not fit there, the next try is the last.
-    pub(crate) fn keep_up_to(&self, most: usize, room: &Rc<ByteBudget>) {
+    /// Buffers up to `max_bytes` for retries, counted against `budget`. If the bytes read so far do
+    /// not fit into the budget, the next attempt is the last.
+    pub(crate) fn set_replay_limit(&self, max_bytes: usize, budget: &Rc<ByteBudget>) {
         let Some(state) = &self.state else { return };
-        let fits = room.fits(self.kept_bytes());
+        let fits = budget.fits(self.buffered_bytes());
         if fits {
-            self.count_in(room);
+            self.set_budget(budget);
         }
-        state.borrow_mut().keeps_bytes = if fits { most } else { 0 };
+        state.borrow_mut().replay.max_bytes = if fits { max_bytes } else { 0 };
     }
 
-    /// Keeps nothing from now on: there will be no other try.
-    pub(crate) fn settle(&self) {
+    /// Stops buffering, because no other attempt will follow.
+    pub(crate) fn disable_replay(&self) {
         if let Some(state) = &self.state {
-            state.borrow_mut().forget();
+            state.borrow_mut().replay.disable_replay();
         }
     }
 
-    /// Says when the body last got on, if it is still under way.
-    pub(crate) fn moved(&self) -> Option<Instant> {
-        self.state.as_ref().map(|state| state.borrow().moved)
+    /// Returns the time of the latest read from the client, if there is a body.
+    pub(crate) fn last_progress(&self) -> Option<Instant> {
+        self.state.as_ref().map(|state| state.borrow().source.meter.last_progress)
     }
 
-    /// Says how fast the body has come so far.
+    /// Returns how fast the body has come so far.
     pub(crate) fn pace(&self) -> Pace {
         let Some(state) = &self.state else { return Pace::default() };
         state.borrow().source.meter.pace()
     }
 
-    /// Says whether the client is the one to send next.
-    pub(crate) fn is_waiting(&self) -> bool {
-        self.state.as_ref().is_some_and(|state| state.borrow().waiting)
+    /// Returns true if the attempt is waiting for the client to send more.
+    pub(crate) fn waits_for_client(&self) -> bool {
+        self.state.as_ref().is_some_and(|state| state.borrow().waits_for_client)
     }
 
-    /// Says how much of the body is kept, in bytes.
-    pub(crate) fn kept_bytes(&self) -> usize {
-        self.state.as_ref().map_or(0, |state| state.borrow().kept_bytes)
+    /// Returns the size of the replay buffer.
+    pub(crate) fn buffered_bytes(&self) -> usize {
+        self.state.as_ref().map_or(0, |state| state.borrow().replay.bytes())
     }
 
-    /// Says how long the body is, if that was said beforehand.
+    /// Returns the length that the head declares.
     pub(crate) fn length(&self) -> Option<u64> {
-        self.state.as_ref().map_or(Some(0), |state| state.borrow().length)
+        self.state.as_ref().map_or(Some(0), |state| state.borrow().source.length)
     }
 
-    /// Counts what is kept in this room from now on.
-    pub(crate) fn count_in(&self, room: &Rc<ByteBudget>) {
+    /// Counts the buffered bytes against this budget from now on.
+    pub(crate) fn set_budget(&self, budget: &Rc<ByteBudget>) {
         let Some(state) = &self.state else { return };
-        state.borrow_mut().replay.set_budget(room);
+        state.borrow_mut().replay.set_budget(budget);
     }
 
-    /// Says whether the client has more to send than was read.
-    pub(crate) fn is_coming(&self) -> bool {
-        self.state.as_ref().is_some_and(|state| !state.borrow().is_over())
+    /// Returns true if the client has more to send than was read.
+    pub(crate) fn has_unread(&self) -> bool {
+        self.state.as_ref().is_some_and(|state| !state.borrow().source.is_over())
     }
 
-    /// Is ready once the client has sent all of the body. It reads nothing itself.
+    /// Ready once the client has sent all of the body. It reads nothing itself.
     pub(crate) fn poll_end(&self, context: &Context<'_>) -> Poll<()> {
         let Some(state) = &self.state else { return Poll::Ready(()) };
         let mut state = state.borrow_mut();
@@ -228,58 +233,58 @@ impl ClientBody {
         Poll::Pending
     }
 
-    /// Reads on while nobody takes the body, up to about `most` bytes and only where there is room:
-    /// `reserve` is asked for it beforehand. May be given up at any time.
+    /// Buffers up to about `max_bytes` while no attempt reads the body. Each read needs space in
+    /// the budget, and `reserve` must grant the bytes first. Cancel safe.
     pub(crate) async fn gather(
         &self,
-        most: usize,
+        max_bytes: usize,
         mut reserve: impl FnMut(usize) -> bool,
     ) -> GatherEnd {
         let Some(state) = &self.state else { return GatherEnd::Enough };
-        let mut room = 0;
+        let mut reserved_bytes = 0;
         loop {
-            let rest = state.borrow().rest();
-            if rest == 0 || state.borrow().kept_bytes > most {
+            let remaining_bytes = state.borrow().bytes_to_gather();
+            if remaining_bytes == 0 || state.borrow().replay.bytes() > max_bytes {
                 return GatherEnd::Enough;
             }
-            let next = PIECE_MAX_BYTES.min(rest);
-            if !state.borrow().room.fits(next) {
+            let next_bytes = PIECE_MAX_BYTES.min(remaining_bytes);
+            if !state.borrow().replay.budget().fits(next_bytes) {
                 return GatherEnd::Full;
             }
-            if room < next {
-                if !reserve(next - room) {
+            if reserved_bytes < next_bytes {
+                if !reserve(next_bytes - reserved_bytes) {
                     return GatherEnd::Full;
                 }
-                room = next;
+                reserved_bytes = next_bytes;
             }
-            let gathered = poll_fn(|context| state.borrow_mut().poll_gather(context)).await;
-            match gathered {
-                // A piece that is longer than was thought is here: it stays, and no more is read
-                // beside it.
-                Ok(length) if length > room && !reserve(length - room) => return GatherEnd::Full,
-                // Others have read at the same time, and what fitted one by one did not fit
-                // together.
-                Ok(_) if !state.borrow().room.fits(0) => return GatherEnd::Full,
-                Ok(length) => room = room.saturating_sub(length),
-                Err(gathered) => return gathered,
+            let result = poll_fn(|context| state.borrow_mut().poll_gather(context)).await;
+            match result {
+                // The piece is longer than expected. It stays in the buffer, but reading stops.
+                Ok(length) if length > reserved_bytes && !reserve(length - reserved_bytes) => {
+                    return GatherEnd::Full;
+                }
+                // Other requests have read at the same time, and together they exceed the budget.
+                Ok(_) if !state.borrow().replay.budget().fits(0) => return GatherEnd::Full,
+                Ok(length) => reserved_bytes = reserved_bytes.saturating_sub(length),
+                Err(result) => return result,
             }
         }
     }
 
-    /// Gives the body, if it has been read to its end and is kept.
+    /// Returns the body, if it has been read to its end and is kept.
     pub(crate) fn gathered(&self) -> Option<Vec<u8>> {
         let Some(state) = &self.state else { return Some(Vec::new()) };
         let state = state.borrow();
         (state.source.is_over() && state.replay.is_replayable()).then(|| state.replay.to_vec())
     }
 
-    /// Says what is wrong with the client's body, if anything is so far.
+    /// Returns the error, if the client's body has failed.
     pub(crate) fn fault(&self) -> Option<ProxyError> {
-        self.state.as_ref().and_then(|state| state.borrow().fault.clone())
+        self.state.as_ref().and_then(|state| state.borrow().source.fault.clone())
     }
 
-    /// Reads what is left, up to `most` bytes, and throws it away. No try gets any more.
-    pub(crate) async fn discard(self, most: usize) {
+    /// Reads what is left, up to `max_bytes` bytes, and throws it away. No attempt gets any more.
+    pub(crate) async fn discard(self, max_bytes: usize) {
         let Some(state) = self.state else { return };
         {
             let mut state = state.borrow_mut();
@@ -291,8 +296,8 @@ impl ClientBody {
                 return;
             }
         }
-        let mut left = most;
-        let _closes = Rest(Rc::downgrade(&state));
+        let mut left = max_bytes;
+        let _closes = UnreadBody(Rc::downgrade(&state));
         while let Some(Ok(frame)) = poll_fn(|context| {
             let state = &mut *state.borrow_mut();
             let Some(source) = &mut state.source.body else { return Poll::Ready(None) };
@@ -301,36 +306,37 @@ impl ClientBody {
         .await
         {
             let length = frame.data_ref().map_or(0, Bytes::len);
-            let Some(rest) = left.checked_sub(length) else { return };
-            left = rest;
+            let Some(remaining) = left.checked_sub(length) else { return };
+            left = remaining;
         }
     }
 }
 
-/// What is left of a body when its request has an answer. When this is dropped, nobody wants it any
-/// more.
-pub(crate) struct Rest(Weak<RefCell<BodyState>>);
+/// The unread part of a body whose request has a response. Dropping it cancels that part.
+pub(crate) struct UnreadBody(Weak<RefCell<BodyState>>);
 
-impl Rest {
-    /// Waits until the body has ended, or has stood still for so long.
-    pub(crate) async fn unwanted(self, within: Duration) {
+impl UnreadBody {
+    /// Waits until the body has ended, or has made no progress for `stall_timeout`.
+    pub(crate) async fn wait_for_end_or_stall(self, stall_timeout: Duration) {
         let mut since = Instant::now();
         loop {
             {
                 let Some(state) = self.0.upgrade() else { return };
                 let state = state.borrow();
                 since = since.max(state.source.meter.last_progress);
-                if state.source.is_over() || state.is_held_back || since + within <= Instant::now()
+                if state.source.is_over()
+                    || state.is_held_back
+                    || since + stall_timeout <= Instant::now()
                 {
                     return;
                 }
             }
-            sleep_until(since + within).await;
+            sleep_until(since + stall_timeout).await;
         }
     }
 }
 
-impl Drop for Rest {
+impl Drop for UnreadBody {
     fn drop(&mut self) {
         let Some(state) = self.0.upgrade() else { return };
         let source = {
