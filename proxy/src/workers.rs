@@ -70,14 +70,14 @@ pub(crate) struct RouteSetup {
     /// The time until a task begins its response.
     pub(crate) response_timeout: Duration,
     config: Arc<ActiveConfig>,
-    /// Its place among the routes of the configuration.
-    place: usize,
+    /// The route's index in the configuration.
+    index: usize,
 }
 
 impl RouteSetup {
     /// Returns what the configuration says about it.
     pub(crate) fn config(&self) -> &RouteConfig {
-        &self.config.routes[self.place]
+        &self.config.routes[self.index]
     }
 
     /// Returns what the configuration says about its requests and responses.
@@ -85,7 +85,7 @@ impl RouteSetup {
         &self.config().options
     }
 
-    /// Returns the place of the key. Requests to a pool have none.
+    /// Returns the source of the key. Requests to a pool have none.
     pub(crate) fn key(&self) -> Option<&KeyFrom> {
         self.config().to.key()
     }
@@ -123,7 +123,7 @@ impl WorkerSetup {
         });
         let jobs: BTreeMap<JobName, Rc<WorkerJob>> = jobs.collect();
         let mut scripts: Vec<Rc<RouteScript>> = Vec::new();
-        let routes = config.routes.iter().enumerate().map(|(place, route)| {
+        let routes = config.routes.iter().enumerate().map(|(index, route)| {
             let job = jobs.get(route.to.job()).expect("the configuration was checked");
             let script = route.script.as_ref().map(|script| {
                 // Routes with the same script share its state.
@@ -144,7 +144,7 @@ impl WorkerSetup {
                 is_llm: route.is_llm(),
                 response_timeout: route.response_timeout(config.timeouts.response),
                 config: Arc::clone(&config),
-                place,
+                index,
             })
         });
         let routes = routes.collect();
@@ -350,10 +350,10 @@ impl Worker {
         self.pool.set(config.timeouts, config.limits);
         self.queues.registry.set_limits(config.limits);
         self.pauses.follow(config.services.flags.clone());
-        let was = before.config.limits;
-        let is = config.limits;
-        self.replay_budget.resize(was.replay_bytes, is.replay_bytes);
-        self.key_body_budget.resize(was.key_bytes, is.key_bytes);
+        let old_limits = before.config.limits;
+        let new_limits = config.limits;
+        self.replay_budget.resize(old_limits.replay_bytes, new_limits.replay_bytes);
+        self.key_body_budget.resize(old_limits.key_bytes, new_limits.key_bytes);
         let setup = Rc::new(WorkerSetup::new(config, Some(&before), &self.queues));
         self.start_jobs(&setup, Some(&before));
         self.counters.keep_routes(setup.config.routes.iter().map(|route| &*route.name));

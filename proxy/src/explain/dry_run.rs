@@ -26,7 +26,7 @@ use crate::own_responses::proxy_error::ProxyError;
 use crate::stages::cache::explain_cache;
 use crate::stages::explanation_draft::{DryOutcome, ExplanationDraft, seconds};
 use crate::stages::incoming_request::{ClientLink, IncomingRequest};
-use crate::stages::serve::{by_script, enter, find_task};
+use crate::stages::serve::{enter, find_task, run_script};
 use crate::upstreams::target::{NextHop, RequestTarget};
 use crate::workers::{RouteSetup, Worker};
 
@@ -84,7 +84,7 @@ impl DryRun {
         let DryRequest { head, client, body, response } = request;
         let draft = ExplanationDraft { body, ..ExplanationDraft::default() };
         let mut request = begin(&self.0, head, client, draft);
-        let ended = at_once(answer(&mut request, response));
+        let ended = at_once(run_scripts(&mut request, response));
         let mut outcome = request.exchange.outcome.take();
         outcome.headers = request.head.headers;
         match ended {
@@ -107,7 +107,7 @@ pub(crate) async fn explain(
     connected: IpAddr,
     is_running: bool,
 ) -> Explanation {
-    let asked = format!("{} {}", head.method, head.uri);
+    let request_line = format!("{} {}", head.method, head.uri);
     let draft = ExplanationDraft { is_running, ..ExplanationDraft::default() };
     let mut request = begin(worker, head, connected, draft);
     let end = match find(&mut request).await {
@@ -116,7 +116,7 @@ pub(crate) async fn explain(
     };
     observe(&request);
     let stages = request.exchange.stages.take();
-    let request = json!({"asked": asked, "client": request.client.address().to_string()});
+    let request = json!({"asked": request_line, "client": request.client.address().to_string()});
     Explanation(json!({"request": request, "stages": stages, "end": end}))
 }
 
@@ -160,7 +160,7 @@ async fn find(request: &mut IncomingRequest<ExplanationDraft>) -> Result<Value, 
 }
 
 /// Lets the route's script act on the request, and on the response of its task.
-async fn answer(
+async fn run_scripts(
     request: &mut IncomingRequest<ExplanationDraft>,
     response: Option<Response<()>>,
 ) -> Result<Option<Response<()>>, ProxyError> {
@@ -172,15 +172,15 @@ async fn answer(
     }
     let Some(mut response) = response else { return Ok(None) };
     if admitted.route.cache.is_some() {
-        by_script(request, &admitted, ScriptStage::Store, &mut response).await?;
+        run_script(request, &admitted, ScriptStage::Store, &mut response).await?;
     }
-    by_script(request, &admitted, ScriptStage::Respond, &mut response).await?;
+    run_script(request, &admitted, ScriptStage::Respond, &mut response).await?;
     Ok(Some(response))
 }
 
 /// Explains why a request gets no further.
 fn refused(draft: &ExplanationDraft, refusal: &ProxyError) -> Value {
-    draft.says(match refusal {
+    draft.add_sentence(match refusal {
         ProxyError::Key(_) if draft.lacks_body.get() => {
             "the key is in the body, which this request does not include"
         }
@@ -194,7 +194,7 @@ fn refused(draft: &ExplanationDraft, refusal: &ProxyError) -> Value {
         _ => {
             let status = refusal.status().as_u16();
             let text = refusal.to_string();
-            draft.says(format!("answers {status}: {text}"));
+            draft.add_sentence(format!("answers {status}: {text}"));
             return json!({"answers": {"status": status, "text": text}});
         }
     });
@@ -208,7 +208,7 @@ fn forward(
     target: &RequestTarget,
 ) -> Value {
     let draft = &request.exchange;
-    draft.enters("forward");
+    draft.begin_stage("forward");
     let to = match &target.to {
         NextHop::Task(upstream) => upstream.endpoint.to_string(),
         NextHop::Region(region) => format!("region {region}"),
@@ -225,8 +225,8 @@ fn forward(
     let applying: Vec<(&str, Duration)> = always.into_iter().chain(total).collect();
     let all: Vec<String> =
         applying.iter().map(|(name, length)| format!("{name} {}", seconds(*length))).collect();
-    draft.says(format!("it is sent to {to}"));
-    draft.says(format!("time-outs: {}", all.join(", ")));
+    draft.add_sentence(format!("it is sent to {to}"));
+    draft.add_sentence(format!("time-outs: {}", all.join(", ")));
     let facts =
         applying.iter().map(|(name, length)| ((*name).to_owned(), json!(length.as_secs_f64())));
     draft.fact("timeouts", Value::Object(facts.collect()));
@@ -239,14 +239,14 @@ fn forward(
 fn observe(request: &IncomingRequest<ExplanationDraft>) {
     let config = &request.setup.config;
     let draft = &request.exchange;
-    draft.enters("observe");
+    draft.begin_stage("observe");
     match &config.access_log {
-        None => draft.says("there is no access log"),
+        None => draft.add_sentence("there is no access log"),
         Some(log) => {
             let slow = log.slow.map(|slow| format!(", or takes {}", seconds(slow)));
             let share = &log.share;
             let slow = slow.unwrap_or_default();
-            draft.says(format!(
+            draft.add_sentence(format!(
                 "the access log tells of {share} of such requests, and of any that fails{slow}"
             ));
         }
@@ -254,7 +254,7 @@ fn observe(request: &IncomingRequest<ExplanationDraft>) {
     if let Some(debug) = &config.debug {
         let header = &debug.header;
         let client = request.client.address();
-        draft.says(match debug.trusts(client) {
+        draft.add_sentence(match debug.trusts(client) {
             true => {
                 format!("{client} may use the header {header} to see what became of the request")
             }

@@ -67,16 +67,16 @@ impl ShieldTrial {
     pub fn decide(&self, request: &TrialRequest<'_>) -> Option<Vec<TrialDecision>> {
         let head = head(request)?;
         let client = request.client;
-        let asked = ConditionInput::new(&head, request.host, client);
+        let condition_input = ConditionInput::new(&head, request.host, client);
         let input = LimitInput::new(&head, request.host, client);
         let now = u64::try_from(request.at.as_nanos()).unwrap_or(u64::MAX);
         let knows_agent = request.agent.is_some();
         let mut decisions = Vec::new();
         let mut taken = TakenLimits::default();
         let decides = |matching: ShieldMatch<'_>| match matching {
-            ShieldMatch::Limit(place, limit) => {
+            ShieldMatch::Limit(index, limit) => {
                 if is_tested(limit, knows_agent) {
-                    taken.add(place, limit.stage);
+                    taken.add(index, limit.stage);
                 }
                 false
             }
@@ -87,7 +87,9 @@ impl ShieldTrial {
             }
             ShieldMatch::Rule(_) => false,
         };
-        if deciding_rule(&self.shield, &asked, &ClientFindings::default(), decides).is_some() {
+        if deciding_rule(&self.shield, &condition_input, &ClientFindings::default(), decides)
+            .is_some()
+        {
             return Some(decisions);
         }
         let limits = (&self.tables, &*self.shield);
@@ -133,7 +135,7 @@ fn is_known(conditions: &RequestConditions, knows_agent: bool) -> bool {
 fn is_tested(limit: &ShieldLimit, knows_agent: bool) -> bool {
     let is_in_headers = |part: &KeyFrom| {
         let part = part.to_string();
-        ["header:", "metadata:", "cookie:", "jwt("].iter().any(|place| part.contains(place))
+        ["header:", "metadata:", "cookie:", "jwt("].iter().any(|source| part.contains(source))
     };
     limit.stage == LimitStage::Admitted
         && matches!(limit.amount, LimitAmount::Rate { .. })

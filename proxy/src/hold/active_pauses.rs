@@ -38,7 +38,7 @@ pub(crate) struct ActivePauses {
     pauses: RefCell<Vec<Rc<ActivePause>>>,
     // True if there is any pause. Nearly every request reads only this cell.
     is_any: Cell<bool>,
-    stirred: Rc<Notify>,
+    wakeup: Rc<Notify>,
     // The time at which the proxy stops and rejects all held requests.
     stops_at: Cell<Option<Instant>>,
 }
@@ -69,7 +69,7 @@ impl ActivePauses {
             flags: RefCell::new(flags),
             pauses: RefCell::default(),
             is_any: Cell::new(false),
-            stirred: Rc::new(Notify::new()),
+            wakeup: Rc::new(Notify::new()),
             stops_at: Cell::new(None),
         }
     }
@@ -79,41 +79,41 @@ impl ActivePauses {
         let is_same = self.flags.borrow().same_channel(&flags);
         if !is_same {
             *self.flags.borrow_mut() = flags;
-            self.stirred.notify_one();
+            self.wakeup.notify_one();
         }
     }
 
     /// Rejects all requests that are still held at this time, because the proxy is stopping.
     pub(crate) fn stop_at(&self, then: Instant) {
         self.stops_at.set(Some(then));
-        self.stirred.notify_one();
+        self.wakeup.notify_one();
     }
 
     /// Applies the flags, and ends pauses on time, for as long as the worker lives.
     pub(crate) async fn run(&self) {
         let mut flags = self.flags.borrow().clone();
-        let mut has_news = true;
-        let mut is_told = true;
+        let mut is_source_open = true;
+        let mut has_new_flags = true;
         loop {
-            if std::mem::take(&mut is_told) {
-                let told = Arc::clone(&flags.borrow_and_update());
-                self.apply_flags(&told);
+            if std::mem::take(&mut has_new_flags) {
+                let new_flags = Arc::clone(&flags.borrow_and_update());
+                self.apply_flags(&new_flags);
             }
             let due = self.release_due(Instant::now());
             tokio::select! {
                 // Without a source of flags, known pauses still end by the clock.
-                changed = flags.changed(), if has_news => {
-                    has_news = changed.is_ok();
-                    is_told = has_news;
+                changed = flags.changed(), if is_source_open => {
+                    is_source_open = changed.is_ok();
+                    has_new_flags = is_source_open;
                 }
-                () = self.stirred.notified() => {}
+                () = self.wakeup.notified() => {}
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
             }
             let newest = self.flags.borrow();
             if !newest.same_channel(&flags) {
                 flags = newest.clone();
-                has_news = true;
-                is_told = true;
+                is_source_open = true;
+                has_new_flags = true;
             }
         }
     }
@@ -171,9 +171,9 @@ impl ActivePauses {
         let lasts = state.until.saturating_duration_since(Instant::now());
         info!(pause = %pause.id, scope = %pause.order.scope, ?lasts, "Pause begins");
         let queues = Rc::clone(&self.queues);
-        let stirred = Rc::clone(&self.stirred);
+        let wakeup = Rc::clone(&self.wakeup);
         ActivePause {
-            queue: BoundedQueue::new(queues, Some(Arc::clone(&state)), stirred),
+            queue: BoundedQueue::new(queues, Some(Arc::clone(&state)), wakeup),
             state,
             phase: Cell::new(pause.phase),
             flags_version: Cell::new(flags_version),
@@ -219,7 +219,7 @@ impl ActivePauses {
             .iter()
             .filter(|active| !waited_at.contains(&active.state.id) && !active.refuses_held());
         let holds = |active: &&Rc<ActivePause>| {
-            facts.with_scope_view(|asked| active.state.order.scope.covers(asked))
+            facts.with_scope_view(|attributes| active.state.order.scope.covers(attributes))
         };
         others.find(holds).map(Rc::clone)
     }

@@ -68,9 +68,9 @@ impl HoldCapacity {
     }
 }
 
-/// Adds to a counter unless the sum exceeds `most`.
-fn add(cell: &AtomicUsize, more: usize, most: usize) -> bool {
-    let sum = |now: usize| now.checked_add(more).filter(|sum| *sum <= most);
+/// Adds to a counter unless the sum exceeds `limit`.
+fn add(cell: &AtomicUsize, more: usize, limit: usize) -> bool {
+    let sum = |now: usize| now.checked_add(more).filter(|sum| *sum <= limit);
     cell.fetch_update(Relaxed, Relaxed, sum).is_ok()
 }
 
@@ -80,24 +80,24 @@ mod tests {
 
     #[test]
     fn a_room_takes_what_it_may_and_no_more() {
-        let room = HoldCapacity::new(2, 100);
-        assert_eq!(room.enter(60), Ok(()));
-        assert_eq!(room.enter(60), Err(PauseRefusalReason::TooManyBytes(100)));
-        assert_eq!((room.requests(), room.bytes()), (1, 60));
-        assert_eq!(room.enter(40), Ok(()));
-        assert_eq!(room.enter(0), Err(PauseRefusalReason::TooManyRequests(2)));
-        room.leave(60);
-        assert_eq!(room.enter(60), Ok(()));
+        let capacity = HoldCapacity::new(2, 100);
+        assert_eq!(capacity.enter(60), Ok(()));
+        assert_eq!(capacity.enter(60), Err(PauseRefusalReason::TooManyBytes(100)));
+        assert_eq!((capacity.requests(), capacity.bytes()), (1, 60));
+        assert_eq!(capacity.enter(40), Ok(()));
+        assert_eq!(capacity.enter(0), Err(PauseRefusalReason::TooManyRequests(2)));
+        capacity.leave(60);
+        assert_eq!(capacity.enter(60), Ok(()));
     }
 
     #[test]
     fn what_is_read_on_leaves_room_for_those_who_come() {
-        let room = HoldCapacity::new(9, 100);
-        assert_eq!(room.enter(10), Ok(()));
-        assert!(room.grow(40) && !room.grow(1));
-        assert_eq!(room.enter(50), Ok(()));
-        room.shrink(40);
-        room.leave(10);
-        assert_eq!((room.requests(), room.bytes()), (1, 50));
+        let capacity = HoldCapacity::new(9, 100);
+        assert_eq!(capacity.enter(10), Ok(()));
+        assert!(capacity.grow(40) && !capacity.grow(1));
+        assert_eq!(capacity.enter(50), Ok(()));
+        capacity.shrink(40);
+        capacity.leave(10);
+        assert_eq!((capacity.requests(), capacity.bytes()), (1, 50));
     }
 }

@@ -50,14 +50,14 @@ impl EndedPauses {
 
     /// Returns the end of the last pause that covered a request, or may have.
     pub(crate) fn last_covering(&self, facts: &RequestFacts) -> Option<Instant> {
-        self.last_of(facts, |scope, asked| scope.covers(asked))
+        self.last_of(facts, |scope, attributes| scope.covers(attributes))
     }
 
     /// Does the same for a request without a known key, which may belong to any slice.
     pub(crate) fn last_covering_any_key(&self, facts: &RequestFacts) -> Option<Instant> {
-        self.last_of(facts, |scope, asked| match scope.slice {
-            None => scope.covers(asked),
-            Some(_) => PauseScope { slice: None, ..scope.clone() }.covers(asked),
+        self.last_of(facts, |scope, attributes| match scope.slice {
+            None => scope.covers(attributes),
+            Some(_) => PauseScope { slice: None, ..scope.clone() }.covers(attributes),
         })
     }
 
@@ -70,8 +70,8 @@ impl EndedPauses {
         if ended.is_empty() {
             return None;
         }
-        let covering = facts.with_scope_view(|asked| {
-            let covering = ended.iter().filter(|end| covers(&end.scope, asked));
+        let covering = facts.with_scope_view(|attributes| {
+            let covering = ended.iter().filter(|end| covers(&end.scope, attributes));
             covering.map(|end| end.at).max()
         });
         covering.max(*others)
@@ -106,7 +106,7 @@ mod tests {
         for (host, second) in [("a.org", 1), ("b.org", 2), ("a.org", 3), ("b.org", 4)] {
             ends.note(PauseId(second), &of(host), at(second));
         }
-        // Repeated news of the same pause do not count as another end.
+        // Repeated updates of the same pause do not count as another end.
         ends.note(PauseId(1), &of("a.org"), at(5));
         assert_eq!(ends.last_covering(&facts("a.org")), Some(at(3)));
         assert_eq!(ends.last_covering(&facts("c.org")), None);

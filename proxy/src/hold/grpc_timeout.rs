@@ -29,7 +29,7 @@ const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
 mod tests {
     use super::*;
 
-    fn asked(kind: &'static str, timeout: &'static str) -> Option<Duration> {
+    fn timeout_of(kind: &'static str, timeout: &'static str) -> Option<Duration> {
         let mut headers = HeaderMap::new();
         headers.insert(http::header::CONTENT_TYPE, HeaderValue::from_static(kind));
         headers.insert(TIMEOUT, HeaderValue::from_static(timeout));
@@ -39,11 +39,11 @@ mod tests {
     #[test]
     fn a_client_of_grpc_says_how_long_it_waits() {
         let one = Some(Duration::from_secs(1));
-        assert_eq!(asked("application/grpc", "1S"), one);
-        assert_eq!(asked("application/grpc+proto", "1S"), one);
-        assert_eq!(asked("application/grpc; x=1", "1S"), one);
-        assert_eq!(asked("application/grpc-web", "1S"), None);
-        assert_eq!(asked("text/plain", "1S"), None);
+        assert_eq!(timeout_of("application/grpc", "1S"), one);
+        assert_eq!(timeout_of("application/grpc+proto", "1S"), one);
+        assert_eq!(timeout_of("application/grpc; x=1", "1S"), one);
+        assert_eq!(timeout_of("application/grpc-web", "1S"), None);
+        assert_eq!(timeout_of("text/plain", "1S"), None);
     }
 
     #[test]

@@ -92,7 +92,7 @@ impl InFlightRequests {
     /// Counts the requests in a new pause's scope, until each of them ends.
     pub(crate) fn count_for_pause(&self, scope: &PauseScope, pause: &Arc<PauseState>) {
         for (_, request) in &mut *self.0.borrow_mut() {
-            if request.facts.with_scope_view(|asked| scope.covers(asked)) {
+            if request.facts.with_scope_view(|attributes| scope.covers(attributes)) {
                 pause.add_in_flight();
                 request.awaited.push(Arc::clone(pause));
             }

@@ -47,7 +47,7 @@ pub(crate) struct HeldRequest<'a> {
     pub(crate) totals: &'a mut WaitTotals,
     /// True if the client waits for `100 Continue` before it sends the body. The task decides about
     /// that.
-    pub(crate) waits_for_leave: bool,
+    pub(crate) expects_continue: bool,
 }
 
 /// The total of a request's waits so far.
@@ -77,7 +77,7 @@ pub(crate) enum WaitError {
 
 /// A request waiting for an owner of its key. The limit covers all such waits together.
 pub(crate) struct OwnerWait<'a> {
-    settling: &'a OwnerQueue,
+    owner_queue: &'a OwnerQueue,
     key: SliceKey,
     waiter: HeldRequest<'a>,
     // The latest time to wait for an owner.
@@ -86,11 +86,11 @@ pub(crate) struct OwnerWait<'a> {
 
 impl<'a> OwnerWait<'a> {
     pub(crate) const fn new(
-        settling: &'a OwnerQueue,
+        owner_queue: &'a OwnerQueue,
         key: SliceKey,
         waiter: HeldRequest<'a>,
     ) -> Self {
-        Self { settling, key, waiter, owner_deadline: None }
+        Self { owner_queue, key, waiter, owner_deadline: None }
     }
 
     /// Returns the total time on hold, including pauses.
@@ -101,22 +101,28 @@ impl<'a> OwnerWait<'a> {
     /// Waits behind other requests for the same key, if there are any. Returns true if it had to
     /// wait.
     pub(crate) async fn wait_behind_others(&mut self) -> Result<bool, ProxyError> {
-        match self.settling.last_with_key(self.key) {
-            Some(WaitCondition::Settled(told)) => self.until_settled(told).await.map(|()| true),
+        match self.owner_queue.last_with_key(self.key) {
+            Some(WaitCondition::Settled(task_generation)) => {
+                self.until_settled(task_generation).await.map(|()| true)
+            }
             // The owner may be back. The requests that wait for it detect that themselves.
             Some(WaitCondition::Owner { .. }) | None => Ok(false),
         }
     }
 
-    /// Waits for an assignment newer than `told` in which the slice of the key has settled.
-    pub(crate) async fn until_settled(&mut self, told: Generation) -> Result<(), ProxyError> {
-        let Self { settling, key, waiter, .. } = self;
-        let latest = || Instant::now() + settling.wait_max;
+    /// Waits for an assignment newer than `task_generation` in which the slice of the key has
+    /// settled.
+    pub(crate) async fn until_settled(
+        &mut self,
+        task_generation: Generation,
+    ) -> Result<(), ProxyError> {
+        let Self { owner_queue, key, waiter, .. } = self;
+        let latest = || Instant::now() + owner_queue.wait_max;
         let until = *waiter.totals.settle_deadline.get_or_insert_with(latest);
         // The task knows this assignment, so the clerk's source should have it soon.
-        settling.clerk.refresh(told);
-        let awaited = (*key, WaitCondition::Settled(told));
-        let waited = waiter.wait(&settling.queue, until, awaited, pending()).await;
+        owner_queue.clerk.refresh(task_generation);
+        let awaited = (*key, WaitCondition::Settled(task_generation));
+        let waited = waiter.wait(&owner_queue.queue, until, awaited, pending()).await;
         waited.map_err(|ended| match ended {
             WaitError::NoCapacity(_) => ProxyError::OwnerQueueFull,
             WaitError::TimedOut | WaitError::Refused => ProxyError::OwnerTimeout,
@@ -124,18 +130,18 @@ impl<'a> OwnerWait<'a> {
         })
     }
 
-    /// Waits until a task other than `lost` serves the key, or until `returns` completes because
+    /// Waits until a task other than `lost` serves the key, or until `recovery` completes because
     /// the lost task answers again. Returns false on a timeout or without capacity.
     pub(crate) async fn until_owned(
         &mut self,
         lost: Option<SessionId>,
-        returns: impl Future<Output = ()>,
+        recovery: impl Future<Output = ()>,
     ) -> Result<bool, ProxyError> {
-        let Self { settling, key, waiter, owner_deadline: owned_by } = self;
-        let latest = || Instant::now() + settling.wait_max.min(OWNER_WAIT);
+        let Self { owner_queue, key, waiter, owner_deadline: owned_by } = self;
+        let latest = || Instant::now() + owner_queue.wait_max.min(OWNER_WAIT);
         let until = *owned_by.get_or_insert_with(latest);
         let awaited = (*key, WaitCondition::Owner { not: lost });
-        match waiter.wait(&settling.queue, until, awaited, returns).await {
+        match waiter.wait(&owner_queue.queue, until, awaited, recovery).await {
             Ok(()) => Ok(true),
             Err(WaitError::NoCapacity(_) | WaitError::TimedOut | WaitError::Refused) => Ok(false),
             Err(WaitError::ClientGone(refusal)) => Err(refusal),
@@ -144,17 +150,17 @@ impl<'a> OwnerWait<'a> {
 }
 
 impl HeldRequest<'_> {
-    /// Waits in a queue until the request is released or `or` completes. `awaited` has its key and
-    /// its condition.
+    /// Waits in a queue until the request is released or `early_release` completes. `awaited` has
+    /// its key and its condition.
     pub(crate) async fn wait<F>(
         &mut self,
         queue: &BoundedQueue<F>,
         until: Instant,
         awaited: (SliceKey, F),
-        or: impl Future<Output = ()>,
+        early_release: impl Future<Output = ()>,
     ) -> Result<(), WaitError> {
         let since = Instant::now();
-        let ended = self.wait_in(queue, until, awaited, or).await;
+        let ended = self.wait_in(queue, until, awaited, early_release).await;
         self.totals.held += since.elapsed();
         ended
     }
@@ -164,21 +170,22 @@ impl HeldRequest<'_> {
         queue: &BoundedQueue<F>,
         until: Instant,
         awaited: (SliceKey, F),
-        or: impl Future<Output = ()>,
+        early_release: impl Future<Output = ()>,
     ) -> Result<(), WaitError> {
-        let bytes = head_bytes(self.head) + self.body.kept_bytes();
+        let bytes = head_bytes(self.head) + self.body.buffered_bytes();
         if self.totals.arrival.is_none() {
-            let patience = grpc_timeout::client_timeout(&self.head.headers);
-            self.totals.deadline = patience.and_then(|length| Instant::now().checked_add(length));
+            let client_timeout = grpc_timeout::client_timeout(&self.head.headers);
+            self.totals.deadline =
+                client_timeout.and_then(|length| Instant::now().checked_add(length));
         }
         let deadline = self.totals.deadline;
-        let (mut ticket, turn) =
+        let (mut ticket, signal) =
             queue.enter(&mut self.totals.arrival, bytes, awaited).map_err(WaitError::NoCapacity)?;
-        let is_clients = deadline.is_some_and(|deadline| deadline <= until);
-        let end = deadline.filter(|_| is_clients).unwrap_or(until);
+        let is_client_deadline = deadline.is_some_and(|deadline| deadline <= until);
+        let end = deadline.filter(|_| is_client_deadline).unwrap_or(until);
         tokio::select! {
             biased;
-            turn = turn => match turn {
+            signal = signal => match signal {
                 // The sender disappears only together with the queue and its worker.
                 Ok(ReleaseSignal::Go) | Err(_) => {
                     ticket.end = WaitEnd::Released;
@@ -189,14 +196,14 @@ impl HeldRequest<'_> {
                     Err(WaitError::Refused)
                 }
             },
-            () = or => {
+            () = early_release => {
                 ticket.end = WaitEnd::Released;
                 Ok(())
             }
             refusal = self.client_gone(&ticket) => Err(WaitError::ClientGone(refusal)),
             () = sleep_until(end) => {
                 ticket.end = WaitEnd::TimedOut;
-                Err(if is_clients { WaitError::ClientGone(ProxyError::ClientDeadline) } else { WaitError::TimedOut })
+                Err(if is_client_deadline { WaitError::ClientGone(ProxyError::ClientDeadline) } else { WaitError::TimedOut })
             }
         }
     }
@@ -204,13 +211,13 @@ impl HeldRequest<'_> {
     /// Waits until the client disconnects or sends an invalid body, in the cases that the
     /// connection does not detect.
     async fn client_gone<F>(&self, ticket: &QueueTicket<'_, F>) -> ProxyError {
-        if !self.body.is_coming() {
-            self.presence.is_followed().await;
-            self.presence.hung_up().await;
+        if !self.body.has_unread() {
+            self.presence.wait_for_pipelined().await;
+            self.presence.wait_for_disconnect().await;
             return ProxyError::ClientLeft;
         }
         let reads_on = async {
-            if self.waits_for_leave {
+            if self.expects_continue {
                 return pending().await;
             }
             match self.body.gather(GATHER_MAX, |more| ticket.grow(more)).await {
@@ -221,7 +228,7 @@ impl HeldRequest<'_> {
         };
         tokio::select! {
             refusal = reads_on => refusal,
-            () = self.presence.hung_up() => ProxyError::ClientLeft,
+            () = self.presence.wait_for_disconnect() => ProxyError::ClientLeft,
         }
     }
 }

@@ -39,7 +39,7 @@ impl WaitCondition {
     /// Returns true if the assignment meets the condition.
     fn is_met(&self, newest: &Assignment, key: SliceKey) -> bool {
         match self {
-            Self::Settled(told) => is_settled(newest, key, *told),
+            Self::Settled(task_generation) => is_settled(newest, key, *task_generation),
             Self::Owner { not } => {
                 let assigned = newest.get(key).1;
                 let mut owners = assigned.replicas.as_slice().iter();
@@ -55,7 +55,7 @@ pub(crate) struct OwnerQueue {
     pub(crate) queue: BoundedQueue<WaitCondition>,
     /// The longest total wait of a request.
     pub(crate) wait_max: Duration,
-    stirred: Rc<Notify>,
+    wakeup: Rc<Notify>,
     retired: Cell<bool>,
     // The latest assignment that this worker has applied.
     newest: RefCell<Option<Arc<Assignment>>>,
@@ -67,13 +67,13 @@ pub(crate) struct OwnerQueue {
 
 impl OwnerQueue {
     pub(crate) fn new(clerk: Clerk, wait_max: Duration, shared: &Rc<WorkerQueues>) -> Self {
-        let stirred = Rc::new(Notify::new());
-        let queue = BoundedQueue::new(Rc::clone(shared), None, Rc::clone(&stirred));
+        let wakeup = Rc::new(Notify::new());
+        let queue = BoundedQueue::new(Rc::clone(shared), None, Rc::clone(&wakeup));
         Self {
             clerk,
             queue,
             wait_max,
-            stirred,
+            wakeup,
             retired: Cell::default(),
             newest: RefCell::default(),
             departures: Notify::default(),
@@ -84,7 +84,7 @@ impl OwnerQueue {
     /// Ends the loop once no request can arrive any more.
     pub(crate) fn retire(&self) {
         self.retired.set(true);
-        self.stirred.notify_one();
+        self.wakeup.notify_one();
     }
 
     /// Returns the condition of the last request for this key.
@@ -120,9 +120,9 @@ impl OwnerQueue {
             || self.all_tasks_lost_at.get().is_some_and(was_lately)
     }
 
-    /// Applies an assignment, and wakes requests in flight if a task has gone. Calls `ends` for
-    /// tasks whose lease has ended.
-    fn apply_assignment(&self, newest: &Arc<Assignment>, ends: &impl Fn(SessionId)) {
+    /// Applies an assignment, and wakes requests in flight if a task has gone. Calls `on_lease_end`
+    /// for tasks whose lease has ended.
+    fn apply_assignment(&self, newest: &Arc<Assignment>, on_lease_end: &impl Fn(SessionId)) {
         let Some(before) = self.newest.replace(Some(Arc::clone(newest))) else { return };
         match (before.tasks.is_empty(), newest.tasks.is_empty()) {
             (false, true) => self.all_tasks_lost_at.set(Some(Instant::now())),
@@ -135,19 +135,19 @@ impl OwnerQueue {
             self.departures.notify_waiters();
         }
         if newest.is_exclusive() {
-            gone.copied().for_each(ends);
+            gone.copied().for_each(on_lease_end);
         }
     }
 
-    /// Releases requests once their key has an owner, until `retire` is called. Calls `ends` for
-    /// each task that an exclusive job has lost, because its lease has ended.
-    pub(crate) async fn run(&self, ends: impl Fn(SessionId)) {
+    /// Releases requests once their key has an owner, until `retire` is called. Calls
+    /// `on_lease_end` for each task that an exclusive job has lost, because its lease has ended.
+    pub(crate) async fn run(&self, on_lease_end: impl Fn(SessionId)) {
         let mut changes = self.clerk.changes();
-        let mut has_news = true;
+        let mut is_source_open = true;
         loop {
             let newest = changes.borrow_and_update().clone();
             let due = newest.and_then(|newest| {
-                self.apply_assignment(&newest, &ends);
+                self.apply_assignment(&newest, &on_lease_end);
                 let is_ready = |key, awaited: &WaitCondition| awaited.is_met(&newest, key);
                 self.queue.release(Instant::now(), ReleaseSignal::Go, is_ready)
             });
@@ -156,8 +156,8 @@ impl OwnerQueue {
             }
             tokio::select! {
                 // Without the clerk's thread there are no more changes.
-                changed = changes.changed(), if has_news => has_news = changed.is_ok(),
-                () = self.stirred.notified() => {}
+                changed = changes.changed(), if is_source_open => is_source_open = changed.is_ok(),
+                () = self.wakeup.notified() => {}
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
             }
         }

@@ -2,8 +2,8 @@
 //! earlier requests still in flight. The capacity for held requests is also here.
 //!
 //! The first worker that learns of a pause starts its clock for all of them. The pause ends by that
-//! clock, even if no assigner can be reached to end it. Later news of the same pause do not restart
-//! it.
+//! clock, even if no assigner can be reached to end it. Later updates of the same pause do not
+//! restart it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};

@@ -38,19 +38,19 @@ impl ServiceHolds {
     pub(crate) fn set(&self, job: &JobName, key: Option<SliceKey>, length: Duration) -> bool {
         let now = Instant::now();
         let mut keys = lock(&self.keys);
-        let place = (job.clone(), key);
+        let hold_key = (job.clone(), key);
         if length.is_zero() {
-            keys.ends.remove(&place);
+            keys.ends.remove(&hold_key);
             return true;
         }
-        if keys.ends.len() >= KEYS_MAX && !keys.ends.contains_key(&place) {
+        if keys.ends.len() >= KEYS_MAX && !keys.ends.contains_key(&hold_key) {
             keys.ends.retain(|_, end| *end > now);
             if keys.ends.len() >= KEYS_MAX {
                 return false;
             }
         }
         let end = now + length.min(SERVICE_HOLD_MAX);
-        keys.ends.insert(place, end);
+        keys.ends.insert(hold_key, end);
         keys.last_end = keys.last_end.max(Some(end));
         self.is_any.store(true, Relaxed);
         true

@@ -30,7 +30,7 @@ struct QueuedRequest<F> {
     key: SliceKey,
     waits_for: F,
     // `None` once the request was released.
-    tell: Option<oneshot::Sender<ReleaseSignal>>,
+    sender: Option<oneshot::Sender<ReleaseSignal>>,
 }
 
 /// The signal to end a request's wait.
@@ -54,12 +54,12 @@ impl<F> WaitQueue<F> {
         key: SliceKey,
         waits_for: F,
     ) -> oneshot::Receiver<ReleaseSignal> {
-        let (tell, turn) = oneshot::channel();
+        let (sender, signal) = oneshot::channel();
         // While earlier requests are being released, the head leaves in exchange.
         self.ramp.joined();
-        self.members.insert(arrival, QueuedRequest { key, waits_for, tell: Some(tell) });
+        self.members.insert(arrival, QueuedRequest { key, waits_for, sender: Some(sender) });
         self.by_key.insert((key, arrival));
-        turn
+        signal
     }
 
     /// Removes a request that was released or has stopped waiting.
@@ -93,20 +93,20 @@ impl<F> WaitQueue<F> {
     pub(crate) fn release(
         &mut self,
         now: Time,
-        turn: ReleaseSignal,
+        signal: ReleaseSignal,
         is_ready: impl Fn(SliceKey, &F) -> bool,
     ) -> Option<Time> {
         let ready = |member: &QueuedRequest<F>| {
-            member.tell.is_some() && is_ready(member.key, &member.waits_for)
+            member.sender.is_some() && is_ready(member.key, &member.waits_for)
         };
         let heads = self.members.iter().filter(|(_, member)| ready(member));
         // One more than the largest burst, to see whether any remain.
         let heads: Vec<u64> = heads.map(|(arrival, _)| *arrival).take(BURST + 1).collect();
         let going = self.ramp.tick(now, heads.len());
         for arrival in &heads[..going] {
-            let tell = self.members.get_mut(arrival).and_then(|member| member.tell.take());
+            let sender = self.members.get_mut(arrival).and_then(|member| member.sender.take());
             // The request may have left at this moment.
-            let _: Option<Result<(), ReleaseSignal>> = tell.map(|tell| tell.send(turn));
+            let _: Option<Result<(), ReleaseSignal>> = sender.map(|sender| sender.send(signal));
         }
         (heads.len() > going).then(|| self.ramp.deadline())
     }
@@ -129,7 +129,7 @@ pub(crate) struct BoundedQueue<F> {
     pause: Option<Arc<PauseState>>,
     pub(crate) waiting: RefCell<WaitQueue<F>>,
     // Wakes the loop that releases them.
-    stirred: Rc<Notify>,
+    wakeup: Rc<Notify>,
 }
 
 /// A request's ticket in a queue. Dropping it ends the wait, which is counted exactly once.
@@ -168,17 +168,17 @@ impl<F> BoundedQueue<F> {
     pub(crate) fn new(
         shared: Rc<WorkerQueues>,
         pause: Option<Arc<PauseState>>,
-        stirred: Rc<Notify>,
+        wakeup: Rc<Notify>,
     ) -> Self {
         let waiting = RefCell::new(WaitQueue::new(Ramp::fastest(Time::ZERO)));
-        Self { shared, pause, waiting, stirred }
+        Self { shared, pause, waiting, wakeup }
     }
 
     /// Adds a request if there is capacity. It keeps its earlier position if it has waited before;
     /// otherwise it joins at the end. The receiver gets the signal to end the wait.
     pub(crate) fn enter(
         &self,
-        place: &mut Option<u64>,
+        first_arrival: &mut Option<u64>,
         bytes: usize,
         (key, waits_for): (SliceKey, F),
     ) -> Result<(QueueTicket<'_, F>, oneshot::Receiver<ReleaseSignal>), PauseRefusalReason> {
@@ -188,21 +188,21 @@ impl<F> BoundedQueue<F> {
                 pause.count_refused();
             }
         })?;
-        let arrival = *place.get_or_insert_with(|| self.shared.next_arrival());
-        let turn = self.waiting.borrow_mut().join(arrival, key, waits_for);
+        let arrival = *first_arrival.get_or_insert_with(|| self.shared.next_arrival());
+        let signal = self.waiting.borrow_mut().join(arrival, key, waits_for);
         self.shared.counters.count(CounterId::Holds);
-        self.stirred.notify_one();
+        self.wakeup.notify_one();
         let bytes = Cell::new(bytes);
         let since = Instant::now();
-        Ok((QueueTicket { queue: self, arrival, bytes, since, end: WaitEnd::ClientLeft }, turn))
+        Ok((QueueTicket { queue: self, arrival, bytes, since, end: WaitEnd::ClientLeft }, signal))
     }
 
     fn reserve(&self, bytes: usize) -> Result<(), PauseRefusalReason> {
-        let room = &self.shared.registry.capacity;
-        room.enter(bytes)?;
+        let capacity = &self.shared.registry.capacity;
+        capacity.enter(bytes)?;
         match &self.pause {
             None => Ok(()),
-            Some(pause) => pause.enter(bytes).inspect_err(|_| room.leave(bytes)),
+            Some(pause) => pause.enter(bytes).inspect_err(|_| capacity.leave(bytes)),
         }
     }
 
@@ -211,10 +211,10 @@ impl<F> BoundedQueue<F> {
     pub(crate) fn release(
         &self,
         now: Instant,
-        turn: ReleaseSignal,
+        signal: ReleaseSignal,
         is_ready: impl Fn(SliceKey, &F) -> bool,
     ) -> Option<Instant> {
-        let due = self.waiting.borrow_mut().release(self.shared.ramp_time(now), turn, is_ready);
+        let due = self.waiting.borrow_mut().release(self.shared.ramp_time(now), signal, is_ready);
         due.and_then(|due| self.shared.instant(due))
     }
 }
@@ -222,12 +222,12 @@ impl<F> BoundedQueue<F> {
 impl<F> QueueTicket<'_, F> {
     /// Reserves more bytes for the request, if there is capacity.
     pub(crate) fn grow(&self, more: usize) -> bool {
-        let room = &self.queue.shared.registry.capacity;
-        if !room.grow(more) {
+        let capacity = &self.queue.shared.registry.capacity;
+        if !capacity.grow(more) {
             return false;
         }
         if self.queue.pause.as_ref().is_some_and(|pause| !pause.grow(more)) {
-            room.shrink(more);
+            capacity.shrink(more);
             return false;
         }
         self.bytes.set(self.bytes.get() + more);
@@ -243,7 +243,7 @@ impl<F> Drop for QueueTicket<'_, F> {
         waiting.leave(self.arrival);
         if waiting.is_empty() {
             // The loop may have to remove the empty queue.
-            queue.stirred.notify_one();
+            queue.wakeup.notify_one();
         }
         queue.shared.registry.capacity.leave(bytes);
         if let Some(pause) = &queue.pause {
@@ -269,7 +269,7 @@ mod tests {
     fn gone(waiting: &mut [(u64, oneshot::Receiver<ReleaseSignal>)]) -> Vec<u64> {
         waiting
             .iter_mut()
-            .filter_map(|(arrival, turn)| turn.try_recv().is_ok().then_some(*arrival))
+            .filter_map(|(arrival, signal)| signal.try_recv().is_ok().then_some(*arrival))
             .collect()
     }
 

@@ -27,18 +27,18 @@ struct PendingSlot<'a> {
 impl Drop for PendingSlot<'_> {
     fn drop(&mut self) {
         // The client may have left before the answer.
-        let told = self.tables.slots.end_ask(&self.ask, self.tables.now());
-        self.tables.tell_owner(self.id, told, self.peers);
+        let update = self.tables.slots.end_ask(&self.ask, self.tables.now());
+        self.tables.notify_owner(self.id, update, self.peers);
     }
 }
 
 impl LimitTables {
     /// Counts a request, unless the client has this many in flight. The owner of a client may have
     /// to be asked.
-    pub(crate) fn take_slot(&self, id: u64, most: u32, now: u64) -> SlotState {
+    pub(crate) fn take_slot(&self, id: u64, max_slots: u32, now: u64) -> SlotState {
         match self.peers() {
-            Some(_) => self.slots.take_lent(id, most, now),
-            None if self.slots.take(id, most) => SlotState::Taken,
+            Some(_) => self.slots.take_lent(id, max_slots, now),
+            None if self.slots.take(id, max_slots) => SlotState::Taken,
             None => SlotState::Refused,
         }
     }
@@ -57,14 +57,14 @@ impl LimitTables {
         let mut retries = RETRIES.iter().filter(|_| !is_dry_run);
         loop {
             let question = self.slots.question(&mut pending.ask, self.now());
-            let asked = SlotsAsked { id, client, question };
+            let query = SlotsAsked { id, client, question };
             let is_answered = match peers.owner_of(&client.digest) {
                 LimitOwner::This => {
-                    self.lend_own_slots(asked);
+                    self.lend_own_slots(query);
                     true
                 }
                 LimitOwner::Other(owner) => {
-                    peers.ask(owner, |reply| Asked::Slots(asked, Some(reply))).await.is_some()
+                    peers.ask(owner, |reply| Asked::Slots(query, Some(reply))).await.is_some()
                 }
                 LimitOwner::Unknown => false,
             };
@@ -79,7 +79,7 @@ impl LimitTables {
     /// Ends a request.
     pub(crate) fn give_back_slot(&self, id: u64) {
         match self.peers() {
-            Some(peers) => self.tell_owner(id, self.slots.give_back(id, self.now()), peers),
+            Some(peers) => self.notify_owner(id, self.slots.give_back(id, self.now()), peers),
             None => drop(self.slots.give_back(id, 0)),
         }
     }
@@ -89,18 +89,18 @@ impl LimitTables {
     pub(crate) fn lend_slots(
         &self,
         client: &ClientDigest,
-        most: u32,
-        asked: (u64, SlotQuestion),
+        max_slots: u32,
+        query: (u64, SlotQuestion),
     ) -> u32 {
-        self.leases.lend(self.owned_id(client), most, asked, self.now())
+        self.leases.lend(self.owned_id(client), max_slots, query, self.now())
     }
 
     /// Notes the slots that this proxy has of a client, as the owner says.
-    pub(crate) fn note_slots(&self, asked: SlotsAsked, lent: u32) {
-        let SlotsAsked { id, client, question } = asked;
-        let told = self.slots.note(id, client, question, lent, self.now());
+    pub(crate) fn note_slots(&self, query: SlotsAsked, lent: u32) {
+        let SlotsAsked { id, client, question } = query;
+        let update = self.slots.note(id, client, question, lent, self.now());
         if let Some(peers) = self.peers() {
-            self.tell_owner(id, told, peers);
+            self.notify_owner(id, update, peers);
         }
     }
 
@@ -110,7 +110,7 @@ impl LimitTables {
         self.leases.forget_ended(self.now(), is_changed);
         for some in self.slots.due(self.now(), is_changed).chunks(RENEWED_AT_ONCE) {
             for id in some {
-                self.tell_owner(*id, self.slots.renew(*id, self.now()), peers);
+                self.notify_owner(*id, self.slots.renew(*id, self.now()), peers);
             }
             sleep(RENEWAL_PAUSE).await;
         }
@@ -123,21 +123,26 @@ impl LimitTables {
         }
     }
 
-    fn tell_owner(&self, id: u64, told: Option<(SharedClient, SlotQuestion)>, peers: &LimitPeers) {
-        let Some((client, question)) = told else { return };
-        let asked = SlotsAsked { id, client, question };
+    fn notify_owner(
+        &self,
+        id: u64,
+        update: Option<(SharedClient, SlotQuestion)>,
+        peers: &LimitPeers,
+    ) {
+        let Some((client, question)) = update else { return };
+        let query = SlotsAsked { id, client, question };
         match peers.owner_of(&client.digest) {
-            LimitOwner::This => self.lend_own_slots(asked),
-            LimitOwner::Other(owner) => peers.tell(owner, asked),
+            LimitOwner::This => self.lend_own_slots(query),
+            LimitOwner::Other(owner) => peers.notify(owner, query),
             LimitOwner::Unknown => {}
         }
     }
 
     /// Lends this proxy slots of a client that it owns.
-    fn lend_own_slots(&self, asked: SlotsAsked) {
-        let SlotsAsked { client, question, .. } = asked;
+    fn lend_own_slots(&self, query: SlotsAsked) {
+        let SlotsAsked { client, question, .. } = query;
         let lent = self.lend_slots(&client.digest, client.most, (self.number, question));
-        self.note_slots(asked, lent);
+        self.note_slots(query, lent);
     }
 
     pub(crate) fn now(&self) -> u64 {

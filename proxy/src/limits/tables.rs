@@ -26,7 +26,7 @@ pub(crate) struct LimitPeers {
     questions: mpsc::Sender<PeerQuestion>,
 }
 
-/// What all proxies call a client of a limit.
+/// Identifies a client of a limit in all proxies.
 pub(crate) type ClientDigest = [u8; 16];
 
 /// The proxy that owns the limit of a client.
@@ -58,7 +58,7 @@ pub(crate) struct SlotsAsked {
 }
 
 /// The longest wait for an answer. Proxies are near each other.
-const ANSWER_WITHIN: Duration = Duration::from_millis(50);
+const REPLY_TIMEOUT: Duration = Duration::from_millis(50);
 /// The most questions on their way. With more, the proxy goes on with its fair share.
 const QUESTIONS_MAX: usize = 10_000;
 
@@ -72,8 +72,8 @@ impl LimitPeers {
     /// Returns the owner of a client's limit. This counts as load, which moves busy limits to other
     /// proxies.
     pub(crate) fn owner_of(&self, client: &ClientDigest) -> LimitOwner {
-        let place = u64::from_be_bytes(*client.first_chunk().expect("it is long enough"));
-        match self.slicelet.claim_at(SliceKey(place), 1.0) {
+        let key_hash = u64::from_be_bytes(*client.first_chunk().expect("it is long enough"));
+        match self.slicelet.claim_at(SliceKey(key_hash), 1.0) {
             Ok(Claim::Mine) => LimitOwner::This,
             Ok(Claim::Elsewhere(Owner { address: Some(owner), .. })) => LimitOwner::Other(owner),
             Ok(Claim::Elsewhere(Owner { address: None, .. })) | Err(_) => LimitOwner::Unknown,
@@ -88,12 +88,12 @@ impl LimitPeers {
     ) -> Option<T> {
         let (reply, replied) = oneshot::channel();
         self.questions.try_send(PeerQuestion { to, asked: asked(reply) }).ok()?;
-        timeout(ANSWER_WITHIN, replied).await.ok()?.ok()
+        timeout(REPLY_TIMEOUT, replied).await.ok()?.ok()
     }
 
     /// Tells a proxy which slots are in use. If that is lost, it hears of them with the next
     /// renewal.
-    pub(crate) fn tell(&self, to: Address, slots: SlotsAsked) {
+    pub(crate) fn notify(&self, to: Address, slots: SlotsAsked) {
         drop(self.questions.try_send(PeerQuestion { to, asked: Asked::Slots(slots, None) }));
     }
 
@@ -118,7 +118,7 @@ pub struct LimitTables {
     pub(crate) tasks: TaskQueues,
     /// Keeps clients from choosing values that count as another client's.
     pub(crate) secret: u64,
-    /// What other proxies know this process by.
+    /// The ID of this process among the proxies.
     pub(crate) number: u64,
     start: Instant,
 }
@@ -257,7 +257,7 @@ pub(crate) enum Wanted {
     /// Requests of a limit on a rate.
     Requests(RateLimit, LoanQuestion),
     /// One of this many slots. In a dry run, the request does not wait for one.
-    Slot { most: u32, is_dry_run: bool },
+    Slot { max_slots: u32, is_dry_run: bool },
 }
 
 /// Whether a request may pass, after a question to the owner.
@@ -276,8 +276,9 @@ impl LimitTables {
                 let asked = (limit, *question);
                 Borrowed::Requests(self.borrow_requests((client, *id), asked, peers).await)
             }
-            Wanted::Slot { most, is_dry_run } => {
-                let client = SharedClient { digest: *client, most: *most, proxies: peers.count() };
+            Wanted::Slot { max_slots, is_dry_run } => {
+                let client =
+                    SharedClient { digest: *client, most: *max_slots, proxies: peers.count() };
                 Borrowed::Slot(self.borrow_slot(*id, client, *is_dry_run, peers).await)
             }
         }

@@ -55,12 +55,12 @@ pub(crate) struct TaskTurn {
 /// A request that waits for its turn.
 pub(crate) struct WaitingRequest {
     queue: Arc<TaskQueue>,
-    place: Place,
-    told: oneshot::Receiver<TurnNumber>,
+    position: Place,
+    receiver: oneshot::Receiver<TurnNumber>,
 }
 
-/// Turns come when others end, and after some time. This is how often a waiting request looks.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// A turn can also become free by time alone, so a waiting request checks at this interval.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl TaskQueue {
     /// Lets a request go to the task, or wait.
@@ -74,10 +74,10 @@ impl TaskQueue {
         if let Some(number) = turns.begin(self.start.elapsed()) {
             return Ok(TaskTurn::new(self, number));
         }
-        let (tell, told) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let (flows, has_session) = flows();
-        let place = turns.wait(flows, has_session, tell);
-        Err(WaitingRequest { queue: Arc::clone(self), place, told })
+        let position = turns.wait(flows, has_session, sender);
+        Err(WaitingRequest { queue: Arc::clone(self), position, receiver })
     }
 
     /// Lets a request go to the task in any case. The flag is true if it would have had to wait.
@@ -90,14 +90,14 @@ impl TaskQueue {
         (TaskTurn::new(self, number.unwrap_or_else(|| turns.send(now))), has_to_wait)
     }
 
-    /// Returns how long a request may wait, at least `least`.
-    pub(crate) fn patience(&self, least: Duration) -> Duration {
-        lock(&self.turns).patience(least)
+    /// Returns how long a request may wait, at least `min_wait`.
+    pub(crate) fn max_wait(&self, min_wait: Duration) -> Duration {
+        lock(&self.turns).patience(min_wait)
     }
 
     /// Lets the requests go whose turn has come.
     fn release(&self, mut turns: MutexGuard<'_, TaskTurns<oneshot::Sender<TurnNumber>>>) {
-        turns.release(self.start.elapsed(), |tell, number| tell.send(number).is_ok());
+        turns.release(self.start.elapsed(), |sender, number| sender.send(number).is_ok());
     }
 }
 
@@ -129,12 +129,12 @@ impl Drop for TaskTurn {
 impl WaitingRequest {
     /// Waits for the turn. Returns `None` if it does not come in time, or if the queue is full of
     /// requests that come first.
-    pub(crate) async fn turn(mut self, patience: Duration) -> Option<TaskTurn> {
-        let end = Instant::now() + patience;
+    pub(crate) async fn turn(mut self, max_wait: Duration) -> Option<TaskTurn> {
+        let end = Instant::now() + max_wait;
         loop {
-            let next = end.min(Instant::now() + LOOK_EVERY);
-            match timeout_at(next, &mut self.told).await {
-                Ok(told) => return Some(TaskTurn::new(&self.queue, told.ok()?)),
+            let next = end.min(Instant::now() + POLL_INTERVAL);
+            match timeout_at(next, &mut self.receiver).await {
+                Ok(number) => return Some(TaskTurn::new(&self.queue, number.ok()?)),
                 Err(_) if next == end => return None,
                 Err(_) => self.queue.release(lock(&self.queue.turns)),
             }
@@ -144,10 +144,10 @@ impl WaitingRequest {
 
 impl Drop for WaitingRequest {
     fn drop(&mut self) {
-        lock(&self.queue.turns).leave(self.place);
-        self.told.close();
+        lock(&self.queue.turns).leave(self.position);
+        self.receiver.close();
         // Its turn came at this moment, and nobody took it.
-        if let Ok(number) = self.told.try_recv() {
+        if let Ok(number) = self.receiver.try_recv() {
             TaskTurn::new(&self.queue, number).end(false);
         }
     }

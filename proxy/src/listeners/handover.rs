@@ -58,7 +58,7 @@ const READY: u8 = b'r';
 const LATE: u8 = b'l';
 /// The time that either process waits for the other. The new one needs part of it to get the first
 /// assignments.
-const WORD_WAIT: Duration = Duration::from_secs(30);
+const PEER_TIMEOUT: Duration = Duration::from_secs(30);
 /// The most sockets to receive: one for each worker on a few listeners, and the admin address.
 const SOCKETS_MAX: usize = 1 + 8 * crate::config::WORKERS_MAX;
 
@@ -67,7 +67,7 @@ const SOCKETS_MAX: usize = 1 + 8 * crate::config::WORKERS_MAX;
 #[derive(Debug)]
 pub struct PreparedOffer {
     listener: UnixListener,
-    beside: TemporaryFile,
+    temporary: TemporaryFile,
     path: PathBuf,
 }
 
@@ -89,7 +89,7 @@ pub struct HandoverOffer {
 enum OfferState {
     Offered(Sockets),
     /// Another process has asked for the sockets, and this one is sending them.
-    Asked,
+    Sending,
     Taken,
     Withdrawn,
 }
@@ -97,12 +97,12 @@ enum OfferState {
 /// Creates the handover socket next to `path`. Call this before the old process is told to stop, so
 /// that a directory without write access is detected in time.
 pub fn prepare(path: &Path) -> io::Result<PreparedOffer> {
-    let beside = TemporaryFile(path.with_extension(std::process::id().to_string()));
+    let temporary = TemporaryFile(path.with_extension(std::process::id().to_string()));
     // Remove the file of an earlier process with the same ID.
-    drop(std::fs::remove_file(&beside.0));
-    let listener = UnixListener::bind(&beside.0)?;
-    std::fs::set_permissions(&beside.0, Permissions::from_mode(0o600))?;
-    Ok(PreparedOffer { listener, beside, path: path.to_owned() })
+    drop(std::fs::remove_file(&temporary.0));
+    let listener = UnixListener::bind(&temporary.0)?;
+    std::fs::set_permissions(&temporary.0, Permissions::from_mode(0o600))?;
+    Ok(PreparedOffer { listener, temporary, path: path.to_owned() })
 }
 
 impl PreparedOffer {
@@ -114,15 +114,15 @@ impl PreparedOffer {
         handed_over: CancellationToken,
         stop: CancellationToken,
     ) -> io::Result<HandoverOffer> {
-        let Self { listener, beside, path } = self;
-        let file = number(&beside.0)?;
+        let Self { listener, temporary, path } = self;
+        let file = number(&temporary.0)?;
         let state = Arc::new(Mutex::new(OfferState::Offered(sockets)));
         let offer = HandoverOffer { state: Arc::clone(&state), path, file };
         // The thread waits for other processes until this process ends.
         thread::Builder::new()
             .name("mandoline-handover".to_owned())
-            .spawn(move || answer(&listener, &state, &[handed_over, stop]))?;
-        std::fs::rename(&beside.0, &offer.path)?;
+            .spawn(move || serve_offer(&listener, &state, &[handed_over, stop]))?;
+        std::fs::rename(&temporary.0, &offer.path)?;
         Ok(offer)
     }
 }
@@ -149,7 +149,7 @@ impl Drop for HandoverOffer {
             // The other process is about to put its own file there. If it fails, later processes
             // find nobody behind this file. The other process continues by itself, so this one does
             // not wait for it.
-            OfferState::Asked => return *state = OfferState::Withdrawn,
+            OfferState::Sending => return *state = OfferState::Withdrawn,
             OfferState::Taken | OfferState::Withdrawn => return,
         }
         // No other process gets the sockets from here on, so a new file there has another origin.
@@ -166,7 +166,7 @@ fn number(path: &Path) -> io::Result<(u64, u64)> {
 }
 
 /// Offers the sockets to one process after another, until one serves on them.
-fn answer(listener: &UnixListener, state: &Mutex<OfferState>, stop: &[CancellationToken]) {
+fn serve_offer(listener: &UnixListener, state: &Mutex<OfferState>, stop: &[CancellationToken]) {
     let mut backoff = AcceptBackoff::default();
     // A second process waits here for the first.
     for stream in listener.incoming() {
@@ -177,7 +177,7 @@ fn answer(listener: &UnixListener, state: &Mutex<OfferState>, stop: &[Cancellati
                 continue;
             }
         };
-        let before = std::mem::replace(&mut *lock(state), OfferState::Asked);
+        let before = std::mem::replace(&mut *lock(state), OfferState::Sending);
         let OfferState::Offered(sockets) = before else {
             *lock(state) = before;
             return;
@@ -205,8 +205,8 @@ fn answer(listener: &UnixListener, state: &Mutex<OfferState>, stop: &[Cancellati
 /// Sends the sockets to a process and waits until it serves. After a timeout it tells the process
 /// that it is too late.
 fn hand_over(stream: &UnixStream, sockets: &Sockets) -> io::Result<()> {
-    stream.set_read_timeout(Some(WORD_WAIT))?;
-    stream.set_write_timeout(Some(WORD_WAIT))?;
+    stream.set_read_timeout(Some(PEER_TIMEOUT))?;
+    stream.set_write_timeout(Some(PEER_TIMEOUT))?;
     let peer = sockopt::socket_peercred(stream)?;
     if peer.uid != getuid() && !peer.uid.is_root() {
         return Err(io::Error::new(
@@ -215,16 +215,16 @@ fn hand_over(stream: &UnixStream, sockets: &Sockets) -> io::Result<()> {
         ));
     }
     send_sockets(stream, sockets)?;
-    let mut word = [0];
+    let mut signal = [0];
     let mut stream = stream;
-    let heard = match stream.read_exact(&mut word) {
-        Ok(()) if word[0] == READY => return Ok(()),
+    let failure = match stream.read_exact(&mut signal) {
+        Ok(()) if signal[0] == READY => return Ok(()),
         Ok(()) => io::Error::other("the other process did not confirm that it serves"),
         Err(error) => error,
     };
     // The other process may have ended.
     drop(stream.write_all(&[LATE]));
-    Err(heard)
+    Err(failure)
 }
 
 /// Sends each socket with its address.
@@ -268,7 +268,7 @@ pub fn request_sockets(path: &Path) -> io::Result<Option<ReceivedSockets>> {
             };
         }
     };
-    stream.set_read_timeout(Some(WORD_WAIT))?;
+    stream.set_read_timeout(Some(PEER_TIMEOUT))?;
     let mut sockets = Vec::new();
     loop {
         let (record, descriptor) = match record(&stream) {
@@ -327,9 +327,9 @@ impl ReceivedSockets {
             // The last byte from the old process can still be read after it closed the connection.
             _ => {}
         }
-        let mut word = [0];
-        match self.stream.read(&mut word) {
-            Ok(1..) if word[0] == LATE => Err(io::Error::new(
+        let mut signal = [0];
+        match self.stream.read(&mut signal) {
+            Ok(1..) if signal[0] == LATE => Err(io::Error::new(
                 io::ErrorKind::TimedOut,
                 "the old process stopped waiting and keeps serving: start the handover again",
             )),
@@ -354,15 +354,15 @@ pub fn from_service_manager() -> io::Result<Option<Vec<TcpListener>>> {
     }
     let mut held = ListenFd::from_env();
     let mut sockets = Vec::new();
-    for place in 0..held.len().min(SOCKETS_MAX) {
-        let descriptor = match held.take_unix_listener(place) {
+    for index in 0..held.len().min(SOCKETS_MAX) {
+        let descriptor = match held.take_unix_listener(index) {
             Ok(socket) => socket.map(OwnedFd::from),
             // The socket has another type, or is not a socket.
-            Err(_) => held.take_tcp_listener(place)?.map(OwnedFd::from),
+            Err(_) => held.take_tcp_listener(index)?.map(OwnedFd::from),
         };
         let descriptor = descriptor.expect("each socket is taken once");
         if !sockopt::socket_acceptconn(&descriptor)? {
-            let what = format!("socket {} from the service manager is not listening", place + 1);
+            let what = format!("socket {} from the service manager is not listening", index + 1);
             return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
         }
         sockets.push(TcpListener::from(descriptor));

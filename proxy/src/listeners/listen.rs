@@ -105,16 +105,16 @@ pub(crate) type WorkerListener = (Arc<Entrance>, ClientListener);
 /// period.
 pub(crate) async fn run(
     worker: Rc<Worker>,
-    doors: Vec<WorkerListener>,
+    listeners: Vec<WorkerListener>,
     open_connections: Arc<AtomicUsize>,
     ShutdownTokens { stop, handed_over, patient }: ShutdownTokens,
 ) {
     let connections = TaskTracker::new();
-    let room = descriptors::for_clients();
+    let descriptor_limit = descriptors::for_clients();
     let admit = |entrance: &Arc<Entrance>, (socket, peer): AcceptedClient| {
         worker.counters.count(CounterId::ConnectionsOpened);
-        let most = worker.setup().config.limits.connections.min(room);
-        let Some(permit) = Permit::take(&open_connections, most) else {
+        let max_connections = worker.setup().config.limits.connections.min(descriptor_limit);
+        let Some(permit) = Permit::take(&open_connections, max_connections) else {
             return turn_away(&worker, entrance, &socket);
         };
         let open = OpenConnection { worker: Rc::clone(&worker), _permit: permit };
@@ -137,12 +137,12 @@ pub(crate) async fn run(
             biased;
             () = stop.cancelled() => break,
             _ = sweep.tick() => worker.pool.sweep(Instant::now()),
-            (place, accepted) = accept(&doors, turn) => {
-                turn = place + 1;
+            (index, accepted) = accept(&listeners, turn) => {
+                turn = index + 1;
                 match accepted {
                     Ok(client) => {
                         backoff.reset();
-                        admit(&doors[place].0, client);
+                        admit(&listeners[index].0, client);
                     }
                     Err(error) => sleep(backoff.pause_after(&error)).await,
                 }
@@ -152,18 +152,18 @@ pub(crate) async fn run(
     worker.stopping.set(true);
     // Accept the clients already connected by the kernel. Closing the port would reset their
     // connections.
-    for (entrance, listening) in doors {
+    for (entrance, listening) in listeners {
         listening.drain().into_iter().for_each(|client| admit(&entrance, client));
     }
     connections.close();
     let limit = async {
-        let until = Instant::now() + LAST_ANSWERS_WITHIN;
+        let until = Instant::now() + LAST_RESPONSES_TIMEOUT;
         grace(&worker, &handed_over).await;
-        // The last bytes of an answer may still be on their way to its client.
-        let mut had_answers = patient.is_cancelled();
-        while had_answers && Instant::now() < until {
-            had_answers = worker.pool.has_answers();
-            sleep(ANSWERS_LOOK_EVERY).await;
+        // The last bytes of a response may still be on their way to its client.
+        let mut had_responses = patient.is_cancelled();
+        while had_responses && Instant::now() < until {
+            had_responses = worker.pool.has_open_responses();
+            sleep(RESPONSES_POLL_INTERVAL).await;
         }
     };
     let is_over = tokio::select! {
@@ -186,14 +186,14 @@ pub(crate) struct ShutdownTokens {
     pub(crate) stop: CancellationToken,
     /// Cancelled before `stop` if another process serves on the same sockets.
     pub(crate) handed_over: CancellationToken,
-    /// Cancelled with `stop` if answers may outlast the grace period.
+    /// Cancelled with `stop` if responses may outlast the grace period.
     pub(crate) patient: CancellationToken,
 }
 
-/// How long a patient stop waits for answers: a little longer than a gate does.
-const LAST_ANSWERS_WITHIN: Duration = Duration::from_secs(310);
+/// How long a patient stop waits for responses: a little longer than a gate does.
+const LAST_RESPONSES_TIMEOUT: Duration = Duration::from_secs(310);
 /// The interval at which it counts them.
-const ANSWERS_LOOK_EVERY: Duration = Duration::from_millis(500);
+const RESPONSES_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Waits for the end of the grace period.
 ///
@@ -220,7 +220,7 @@ async fn grace(worker: &Worker, handed_over: &CancellationToken) {
         if !is_holding && until <= Instant::now() {
             return;
         }
-        sleep(HELD_LOOK_EVERY).await;
+        sleep(HELD_POLL_INTERVAL).await;
         // The last request may have been released just now.
         if is_holding {
             until = Instant::now() + grace;
@@ -230,15 +230,15 @@ async fn grace(worker: &Worker, handed_over: &CancellationToken) {
 
 /// The interval at which a proxy checks for held requests after a handover. It is short compared to
 /// any grace period.
-const HELD_LOOK_EVERY: Duration = Duration::from_millis(100);
+const HELD_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Accepts the next client from any listener, and returns the listener's position. The check starts
 /// at `first`, so a busy listener cannot block the others.
-async fn accept(doors: &[WorkerListener], first: usize) -> (usize, io::Result<AcceptedClient>) {
+async fn accept(listeners: &[WorkerListener], first: usize) -> (usize, io::Result<AcceptedClient>) {
     poll_fn(|context| {
-        for place in (first..first + doors.len()).map(|place| place % doors.len()) {
-            if let Poll::Ready(accepted) = doors[place].1.poll_accept(context) {
-                return Poll::Ready((place, accepted));
+        for index in (first..first + listeners.len()).map(|index| index % listeners.len()) {
+            if let Poll::Ready(accepted) = listeners[index].1.poll_accept(context) {
+                return Poll::Ready((index, accepted));
             }
         }
         Poll::Pending
@@ -270,7 +270,7 @@ fn turn_away(worker: &Worker, entrance: &Entrance, socket: &dial::Socket) {
     }
     let refusal = ProxyError::TooManyConnections;
     let text = format!("mandoline: {refusal}\n");
-    let answer = format!(
+    let response = format!(
         "HTTP/1.1 {}\r\nproxy-status: {}\r\nretry-after: 1\r\ncontent-type: text/plain\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{text}",
         refusal.status(),
         refusal.proxy_status(),
@@ -279,8 +279,8 @@ fn turn_away(worker: &Worker, entrance: &Entrance, socket: &dial::Socket) {
     // The buffer of a new socket is large enough. If the write fails, the client still sees the
     // connection close.
     let written = match socket {
-        Either::Left(stream) => stream.try_write(answer.as_bytes()),
-        Either::Right(stream) => stream.try_write(answer.as_bytes()),
+        Either::Left(stream) => stream.try_write(response.as_bytes()),
+        Either::Right(stream) => stream.try_write(response.as_bytes()),
     };
     if let Err(error) = written {
         debug!(%error, "Cannot tell a client that the connection limit is reached");
@@ -297,21 +297,21 @@ mod tests {
     async fn a_crowd_at_one_door_keeps_nobody_waiting_at_the_next() {
         let address: SocketAddr = "127.0.0.1:0".parse().unwrap();
         let sockets = [(); 2].map(|()| open(address, PortSharing::Alone).unwrap());
-        let places = sockets.each_ref().map(|socket| socket.local_addr().unwrap());
-        let clients = places.map(|place| {
-            let place = place.as_socket().unwrap();
-            [(); 3].map(|()| TcpStream::connect(place).unwrap())
+        let addresses = sockets.each_ref().map(|socket| socket.local_addr().unwrap());
+        let clients = addresses.map(|address| {
+            let address = address.as_socket().unwrap();
+            [(); 3].map(|()| TcpStream::connect(address).unwrap())
         });
         let entrance = Arc::new(Entrance::new(address.into(), None));
-        let doors =
+        let listeners =
             sockets.map(|socket| (Arc::clone(&entrance), ClientListener::new(socket).unwrap()));
         let mut turn = 0;
         let mut came = Vec::new();
         for _ in clients.iter().flatten() {
-            let (place, accepted) = accept(&doors, turn).await;
+            let (index, accepted) = accept(&listeners, turn).await;
             accepted.unwrap();
-            came.push(place);
-            turn = place + 1;
+            came.push(index);
+            turn = index + 1;
         }
         assert_eq!(came, [0, 1, 0, 1, 0, 1]);
     }

@@ -73,8 +73,8 @@ impl Sockets {
     /// admin address itself.
     pub fn adopt(config: &ProxyConfig, given: Vec<TcpListener>) -> Result<Self, SocketsError> {
         let SortedSockets { requests, admin, others } = SortedSockets::of(config, given)?;
-        if let Some(place) = requests.iter().position(Vec::is_empty) {
-            return Err(SocketsError::Missing(config.listeners[place].address.clone(), others));
+        if let Some(index) = requests.iter().position(Vec::is_empty) {
+            return Err(SocketsError::Missing(config.listeners[index].address.clone(), others));
         }
         Ok(Self { requests, admin: with_admin(admin, config)? })
     }
@@ -158,8 +158,8 @@ impl SortedSockets {
         for socket in given.into_iter().map(Socket::from) {
             let address = socket.local_addr().map_err(SocketsError::NoListener)?;
             let listens = config.listeners.iter().position(|l| is_at(&l.address, &address));
-            if let Some(place) = listens {
-                requests[place].push(socket);
+            if let Some(index) = listens {
+                requests[index].push(socket);
             } else if admin.is_none() && address.as_socket() == config.admin {
                 admin = Some(socket);
             } else {

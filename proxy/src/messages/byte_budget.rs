@@ -45,29 +45,29 @@ mod tests {
 
     #[test]
     fn what_was_taken_beyond_the_room_does_not_make_it_larger_when_it_comes_back() {
-        let room = ByteBudget::new(100);
-        assert!(room.fits(100) && !room.fits(101));
-        room.take(150);
-        assert!(!room.fits(1));
-        room.give_back(150);
-        assert!(room.fits(100) && !room.fits(101));
+        let budget = ByteBudget::new(100);
+        assert!(budget.fits(100) && !budget.fits(101));
+        budget.take(150);
+        assert!(!budget.fits(1));
+        budget.give_back(150);
+        assert!(budget.fits(100) && !budget.fits(101));
     }
 
     #[test]
     fn a_limit_that_is_lowered_below_what_is_kept_is_met_once_that_is_gone() {
-        let room = ByteBudget::new(100);
-        room.take(80);
-        room.resize(100, 50);
-        assert!(!room.fits(1));
-        room.give_back(80);
-        assert!(room.fits(50) && !room.fits(51));
+        let budget = ByteBudget::new(100);
+        budget.take(80);
+        budget.resize(100, 50);
+        assert!(!budget.fits(1));
+        budget.give_back(80);
+        assert!(budget.fits(50) && !budget.fits(51));
     }
 
     #[test]
     fn a_limit_without_end_is_one() {
-        let room = ByteBudget::new(usize::MAX);
-        room.take(1 << 40);
-        room.resize(usize::MAX, usize::MAX);
-        assert!(room.fits(1 << 50));
+        let budget = ByteBudget::new(usize::MAX);
+        budget.take(1 << 40);
+        budget.resize(usize::MAX, usize::MAX);
+        assert!(budget.fits(1 << 50));
     }
 }

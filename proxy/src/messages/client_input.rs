@@ -29,16 +29,16 @@ pub(crate) struct ClientInput {
     pub(crate) stream: Rc<RefCell<ClientStream>>,
     received: RefCell<BytesMut>,
     buffers: Rc<BufferPool>,
-    // Of the latest request.
+    // The body of the latest request.
     body: RefCell<BodyReader>,
     // True if that body may have enlarged the buffer.
     has_long_body: Cell<bool>,
-    // Bodies that are not dropped yet. That of an earlier request may go late.
+    // The number of live `Http1Body` values. That of an earlier request may be dropped late.
     readers: Cell<usize>,
     // Wakes the connection when the body is over or has no reader.
-    connection: Cell<Option<Waker>>,
-    // Wakes a request on hold when something comes behind it.
-    behind: Cell<Option<Waker>>,
+    connection_waker: Cell<Option<Waker>>,
+    // Wakes a held request when pipelined bytes arrive after it.
+    pipelined_waker: Cell<Option<Waker>>,
 }
 
 /// The body of a request on such a connection.
@@ -96,24 +96,23 @@ impl Presence {
     /// something to read is always ready. So this asks for urgent data, which nobody sends, and for
     /// the end, through a descriptor of its own. A close that waits in the client's kernel, behind
     /// more than the socket holds, has not reached this side, and nobody can tell.
-    pub(crate) async fn hung_up(&self) {
+    pub(crate) async fn wait_for_disconnect(&self) {
         #[cfg(target_os = "linux")]
-        if let Some(second) = self.second() {
-            // An error would be the runtime's end, and then there is nobody to tell.
-            drop(second.ready(tokio::io::Interest::PRIORITY).await);
+        if let Some(duplicate_socket) = self.duplicate_socket() {
+            // An error means that the runtime is shutting down.
+            drop(duplicate_socket.ready(tokio::io::Interest::PRIORITY).await);
             return;
         }
         pending::<()>().await;
     }
 
-    /// Waits until something has come behind the request. Until then the connection itself notices
-    /// that the client leaves.
+    /// Waits until pipelined bytes have arrived after the request. Until then the connection itself
+    /// notices a disconnect.
     ///
-    /// To watch every connection by a second descriptor would take as many as there are requests
-    /// held.
-    pub(crate) async fn is_followed(&self) {
+    /// Without this wait, every held request would need a second file descriptor.
+    pub(crate) async fn wait_for_pipelined(&self) {
         poll_fn(|context| match self.0.upgrade() {
-            Some(input) => input.poll_behind(context),
+            Some(input) => input.poll_pipelined(context),
             None => Poll::Pending,
         })
         .await;
@@ -122,11 +121,11 @@ impl Presence {
     /// The same socket by another descriptor; none if the connection has ended or the process has
     /// no descriptor left.
     #[cfg(target_os = "linux")]
-    fn second(&self) -> Option<TcpStream> {
+    fn duplicate_socket(&self) -> Option<TcpStream> {
         let input = self.0.upgrade()?;
         let stream = input.stream.borrow();
         let descriptor = BufferedSocket::of(&stream).as_fd().try_clone_to_owned().ok()?;
-        // Whatever kind of socket it is: nothing is asked of it but whether it is ready.
+        // The type of the socket does not matter, because only its readiness is polled.
         TcpStream::from_std(descriptor.into()).ok()
     }
 }
@@ -147,8 +146,8 @@ impl ClientInput {
             body: RefCell::new(BodyReader::new(BodyLength::Exact(0))),
             has_long_body: Cell::new(false),
             readers: Cell::new(0),
-            connection: Cell::new(None),
-            behind: Cell::new(None),
+            connection_waker: Cell::new(None),
+            pipelined_waker: Cell::new(None),
         }
     }
 
@@ -217,8 +216,8 @@ impl ClientInput {
     }
 
     fn wake_connection(&self) {
-        if let Some(connection) = self.connection.take() {
-            connection.wake();
+        if let Some(connection_waker) = self.connection_waker.take() {
+            connection_waker.wake();
         }
     }
 
@@ -227,7 +226,7 @@ impl ClientInput {
     pub(crate) fn poll_body_end(&self, context: &Context<'_>) -> Poll<bool> {
         let body = &mut *self.body.borrow_mut();
         if !body.is_over() && self.readers.get() > 0 {
-            self.connection.set(Some(context.waker().clone()));
+            self.connection_waker.set(Some(context.waker().clone()));
             return Poll::Pending;
         }
         // Nobody wants the rest. If it is here already, the connection can go on.
@@ -240,15 +239,15 @@ impl ClientInput {
     pub(crate) fn poll_disconnect(&self, context: &mut Context<'_>) -> Poll<()> {
         if !self.is_body_over() {
             // Another task may read the body. Its end wakes the connection.
-            self.connection.set(Some(context.waker().clone()));
+            self.connection_waker.set(Some(context.waker().clone()));
             return Poll::Pending;
         }
         if self.is_in_head() {
             return Poll::Pending;
         }
-        let room = self.received.borrow().capacity();
-        let read = match room {
-            // Into the room behind the head, which still uses the buffer.
+        let capacity = self.received.borrow().capacity();
+        let read = match capacity {
+            // Read into the spare capacity after the head, which still uses the buffer.
             1..=HEAD_READ_BYTES if !self.has_long_body.get() => {
                 let stream = &mut *self.stream.borrow_mut();
                 poll_read_buf(Pin::new(stream), context, &mut *self.received.borrow_mut())
@@ -257,8 +256,8 @@ impl ClientInput {
             _ => self.poll_read(context, HEAD_READ_BYTES),
         };
         if let Ok(1..) = ready!(read) {
-            if let Some(behind) = self.behind.take() {
-                behind.wake();
+            if let Some(pipelined_waker) = self.pipelined_waker.take() {
+                pipelined_waker.wake();
             }
             return Poll::Pending;
         }
@@ -276,12 +275,12 @@ impl ClientInput {
         Poll::Ready(())
     }
 
-    /// Waits until something comes behind the latest request.
-    pub(crate) fn poll_behind(&self, context: &Context<'_>) -> Poll<()> {
+    /// Waits until pipelined bytes arrive after the latest request.
+    pub(crate) fn poll_pipelined(&self, context: &Context<'_>) -> Poll<()> {
         if self.is_body_over() && self.is_in_head() {
             return Poll::Ready(());
         }
-        self.behind.set(Some(context.waker().clone()));
+        self.pipelined_waker.set(Some(context.waker().clone()));
         Poll::Pending
     }
 

@@ -93,7 +93,7 @@ pub(crate) struct BufferedSocket {
     stall: Option<Box<StallTimeout>>,
 }
 
-/// Ends the writing to a client that has made no room for so long.
+/// Fails a write if the client has read nothing for `limit`.
 struct StallTimeout {
     limit: Duration,
     timer: Option<Pin<Box<Sleep>>>,
@@ -116,7 +116,7 @@ impl BufferedSocket {
         }
     }
 
-    /// Takes in how a write went.
+    /// Passes on the result of a write, or fails if writes have been blocked for too long.
     fn check_stall(
         &mut self,
         context: &mut Context<'_>,

@@ -13,7 +13,7 @@ pub(crate) struct Deadline {
     at: Instant,
     // Expires at the deadline or before it.
     timer: Option<Pin<Box<Sleep>>>,
-    // Whom the timer wakes.
+    // The waker that is registered with the timer.
     waker: Option<Waker>,
 }
 
@@ -35,7 +35,7 @@ impl Deadline {
     /// Waits until the deadline.
     pub(crate) fn poll(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(self.at)));
-        // The timer has not expired and wakes this task, so it has nothing to say.
+        // A running timer that already has this task's waker need not be polled.
         let is_set = self.waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker()));
         if is_set && !timer.is_elapsed() {
             return Poll::Pending;
@@ -56,7 +56,7 @@ impl Deadline {
 #[derive(Default)]
 pub(crate) struct DeadlinePool(RefCell<Vec<Deadline>>);
 
-/// So many are kept. One takes about 200 bytes.
+/// The maximum size of the pool. A deadline takes about 200 bytes.
 const POOLED_MAX: usize = 1024;
 
 impl DeadlinePool {

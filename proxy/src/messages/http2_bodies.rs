@@ -86,7 +86,7 @@ impl<B: Body<Data = Bytes> + Unpin> OutgoingBody<B> {
         Self { body, piece: None, next: Next::Unknown }
     }
 
-    /// Sends what there is. Ready when the body has ended, or the other side wants no more of it.
+    /// Sends the available data. Ready when the body has ended, or the peer refuses the rest.
     pub(crate) fn poll(
         &mut self,
         context: &mut Context<'_>,
@@ -104,8 +104,8 @@ impl<B: Body<Data = Bytes> + Unpin> OutgoingBody<B> {
                 }
                 streams.connection.send_window(stream.id)
             };
-            // The last piece says that it is the last one, so what follows is looked for before a
-            // piece leaves. Behind one that has to wait, nothing else is taken: a client that reads
+            // The last piece carries the end-of-stream flag, so look ahead before sending a piece.
+            // But do not read past a piece that must wait for the window: a client that reads
             // nothing must not fill the memory.
             let leaves = self.piece.as_ref().is_none_or(|piece| piece.len() <= window);
             if leaves

@@ -29,26 +29,26 @@ pub(crate) struct Streams {
     pub(crate) inboxes: Slab<Inbox>,
     // The task that reads and writes the socket.
     driver: Option<Waker>,
-    // Those who wait until the other side allows more, or until the socket has taken what is there.
+    // Senders that wait for flow-control credit, or for the output buffer to drain.
     pub(crate) blocked: Vec<Waker>,
     // Requests that wait until another stream ends.
     pub(crate) waiting: Vec<Waker>,
     pub(crate) failure: Option<Failure>,
 }
 
-/// What has come for one request.
+/// The received head and frames of one stream.
 #[derive(Default)]
 pub(crate) struct Inbox {
     head: Option<Http2ResponseHead>,
     frames: VecDeque<Frame<Bytes>>,
     // The bytes in `frames`.
-    untaken: usize,
+    unread_bytes: usize,
     is_over: bool,
     error: Option<StreamFailure>,
-    // The other side wants no more of what is sent.
+    // True if the peer accepts no more data on this stream.
     pub(crate) is_refused: bool,
     reader: Option<Waker>,
-    // Who is to know that the other side has ended the stream.
+    // Woken when the peer ends the stream.
     owner: Option<Waker>,
 }
 
@@ -73,7 +73,7 @@ pub(crate) enum StreamFailure {
     Connection(#[from] Failure),
 }
 
-/// With so many bytes waiting, the socket comes first.
+/// Senders wait while the output buffer is larger than this.
 pub(crate) const OUTPUT_BYTES: usize = 64 << 10;
 /// The longest frame fits into one read.
 const READ_BYTES: usize = 17 << 10;
@@ -96,15 +96,15 @@ impl Streams {
         }
     }
 
-    /// Has the driver write what there is.
+    /// Wakes the driver if there is output to write.
     pub(crate) fn flush(&mut self) {
         if !self.connection.output().is_empty() {
             self.wake_driver();
         }
     }
 
-    /// Puts what has come into its inbox.
-    pub(crate) fn take_in(&mut self, event: Event) {
+    /// Delivers an event to the inbox of its stream.
+    pub(crate) fn dispatch(&mut self, event: Event) {
         let (token, frame, is_end) = match event {
             Event::Room => return self.wake_blocked(),
             // The caller opens streams for requests, and wants no interim responses.
@@ -115,7 +115,7 @@ impl Streams {
                 (token, None, is_end)
             }
             Event::Data { token, data, is_end } => {
-                self.inboxes[token].untaken += data.len();
+                self.inboxes[token].unread_bytes += data.len();
                 (token, Some(Frame::data(data)), is_end)
             }
             Event::Trailers { token, trailers } => (token, Some(Frame::trailers(trailers)), true),
@@ -139,14 +139,14 @@ impl Streams {
         self.blocked.drain(..).chain(self.waiting.drain(..)).for_each(Waker::wake);
     }
 
-    /// Ends all that is under way.
+    /// Fails all open streams.
     pub(crate) fn fail(&mut self, failure: Failure) {
         self.failure = Some(failure);
         self.inboxes.iter_mut().for_each(|(_, inbox)| inbox.fail(failure.into()));
         self.wake_blocked();
     }
 
-    /// Writes what there is. Returns false if the socket takes no more at this moment.
+    /// Writes the output buffer. Returns false if the socket would block.
     pub(crate) fn poll_write(
         &mut self,
         context: &mut Context<'_>,
@@ -211,8 +211,9 @@ impl Inbox {
     }
 }
 
-/// Says why a connection ended, if the socket still takes that, and closes it.
-pub(crate) async fn say_goodbye(
+/// Fails all streams, and closes the socket. A protocol error is first reported with GOAWAY, unless
+/// the socket would block.
+pub(crate) async fn close_connection(
     streams: &RefCell<Streams>,
     failure: Failure,
     mut io: impl AsyncWrite + Unpin,
@@ -229,7 +230,7 @@ pub(crate) async fn say_goodbye(
         while !last.is_empty() {
             match Pin::new(&mut io).poll_write(context, &last) {
                 Poll::Ready(Ok(written)) if written > 0 => last.advance(written),
-                // Nobody waits for one who does not listen.
+                // Do not wait for a peer that does not read.
                 _ => return Poll::Ready(()),
             }
         }
@@ -239,7 +240,7 @@ pub(crate) async fn say_goodbye(
     .await;
 }
 
-/// A stream in use. It ends when the last of its users lets go.
+/// An open stream. Dropping the handle closes it.
 pub(crate) struct StreamHandle {
     pub(crate) streams: Rc<RefCell<Streams>>,
     pub(crate) token: usize,
@@ -342,7 +343,7 @@ impl Drop for StreamHandle {
     fn drop(&mut self) {
         let streams = &mut *self.streams.borrow_mut();
         let inbox = streams.inboxes.remove(self.token);
-        streams.connection.close(self.id, inbox.untaken, None);
+        streams.connection.close(self.id, inbox.unread_bytes, None);
         streams.waiting.drain(..).for_each(Waker::wake);
         // The driver may wait for the last stream to end.
         if streams.inboxes.is_empty() {
@@ -355,7 +356,7 @@ impl Drop for StreamHandle {
 /// The body that comes on a stream.
 pub(crate) struct StreamBody {
     pub(crate) stream: Rc<StreamHandle>,
-    // What is left of it, if its length was stated.
+    // The remaining bytes, if the head declared a length.
     left: Option<u64>,
     /// The rest of the request's body, if this is a response that came before its end.
     pub(crate) upload: Option<AbortOnDropHandle<()>>,
@@ -383,7 +384,7 @@ impl StreamBody {
             return Poll::Pending;
         };
         if let Some(data) = frame.data_ref() {
-            inbox.untaken -= data.len();
+            inbox.unread_bytes -= data.len();
             drop(inbox);
             self.left = self.left.map(|left| left.saturating_sub(data.len() as u64));
             let streams = &mut *self.stream.streams.borrow_mut();

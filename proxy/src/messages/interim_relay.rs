@@ -58,11 +58,15 @@ impl<'a> InterimRelay<'a> {
             }
             return Self { body, client, continue_timeout: None };
         }
-        let is_asked = expects && client.is_some() && body.hold_back();
-        if expects && !is_asked {
+        let awaits_continue = expects && client.is_some() && body.hold_back();
+        if expects && !awaits_continue {
             headers.to_mut().remove(header::EXPECT);
         }
-        Self { body, client, continue_timeout: is_asked.then(|| CONTINUE_TIMEOUT.min(limit / 2)) }
+        Self {
+            body,
+            client,
+            continue_timeout: awaits_continue.then(|| CONTINUE_TIMEOUT.min(limit / 2)),
+        }
     }
 
     /// Forwards an interim response. `via` names this proxy, as in the final response.
@@ -79,13 +83,13 @@ impl<'a> InterimRelay<'a> {
 
     /// Waits for the final response. If the task does not ask for the body in time, it gets the
     /// body all the same.
-    pub(crate) async fn wait_for<T>(&self, mut answer: Pin<&mut impl Future<Output = T>>) -> T {
+    pub(crate) async fn wait_for<T>(&self, mut response: Pin<&mut impl Future<Output = T>>) -> T {
         if let Some(wait) = self.continue_timeout {
-            if let Ok(answer) = Box::pin(timeout(wait, &mut answer)).await {
-                return answer;
+            if let Ok(response) = Box::pin(timeout(wait, &mut response)).await {
+                return response;
             }
             self.body.release();
         }
-        answer.await
+        response.await
     }
 }

@@ -54,7 +54,7 @@ pub(crate) enum SendError<E> {
 
 /// Shorter pieces are copied, so that they leave with the head or with others.
 const COPIED_BYTES: usize = 2 << 10;
-/// With so many bytes waiting, the socket comes first.
+/// Once this many bytes are buffered, they are written before more of the body is read.
 const LINES_MAX_BYTES: usize = 8 << 10;
 
 impl<B: Body> Default for OutgoingMessage<B> {
@@ -150,7 +150,7 @@ impl<B: Body<Data = Bytes> + Unpin> OutgoingMessage<B> {
         self.lines.is_empty() && self.piece.is_empty() && self.tail.is_empty()
     }
 
-    /// Writes what there is. Ready when the message is written to its end, or cannot be.
+    /// Writes the available data. Ready when the message is complete, or has failed.
     pub(crate) fn poll(
         &mut self,
         context: &mut Context<'_>,
@@ -196,8 +196,8 @@ impl<B: Body<Data = Bytes> + Unpin> OutgoingMessage<B> {
         if self.has_written { SendError::Broken(error) } else { SendError::Untouched(error) }
     }
 
-    /// Takes what has come of the body, as long as it is short. Pending if the body has to be
-    /// waited for.
+    /// Buffers the available pieces of the body, as long as they are short. Pending if the body has
+    /// nothing yet.
     fn poll_gather(&mut self, context: &mut Context<'_>) -> Poll<()> {
         while self.piece.is_empty() && self.tail.is_empty() && self.lines.len() < LINES_MAX_BYTES {
             let Some(body) = &mut self.body else { break };

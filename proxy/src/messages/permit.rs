@@ -9,10 +9,10 @@ pub(crate) struct Permit(Arc<AtomicUsize>);
 
 impl Permit {
     /// Takes a permit, unless the limit is reached.
-    pub(crate) fn take(taken: &Arc<AtomicUsize>, most: usize) -> Option<Self> {
+    pub(crate) fn take(taken: &Arc<AtomicUsize>, limit: usize) -> Option<Self> {
         // If the limit is exceeded, dropping the permit corrects the count.
         let permit = Self(Arc::clone(taken));
-        (taken.fetch_add(1, Relaxed) < most).then_some(permit)
+        (taken.fetch_add(1, Relaxed) < limit).then_some(permit)
     }
 }
 

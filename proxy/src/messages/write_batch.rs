@@ -209,7 +209,7 @@ mod tests {
         let batch_wakes = Arc::<Wakes>::default();
         let waker = Waker::from(Arc::clone(&batch_wakes));
         assert!(run.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
-        let mut connections = [(); 3].map(|()| Connection::answer(&batch, 100, "ok"));
+        let mut connections = [(); 3].map(|()| Connection::respond(&batch, 100, "ok"));
         assert_eq!(connections.each_mut().map(Connection::received), ["", "", ""]);
         assert_eq!(batch_wakes.count(), 1);
         assert!(run.poll(&mut Context::from_waker(&waker)).is_pending());
@@ -220,7 +220,7 @@ mod tests {
     #[test]
     fn a_long_message_is_written_immediately_and_its_memory_is_freed() {
         let body = Bytes::from(vec![b'x'; 5_000]);
-        let mut connection = Connection::answer(&batch(), 10_000, body.clone());
+        let mut connection = Connection::respond(&batch(), 10_000, body.clone());
         assert!(connection.received().as_bytes().ends_with(&body));
         assert!(body.is_unique());
     }
@@ -228,7 +228,7 @@ mod tests {
     #[test]
     fn a_full_batch_is_written_immediately() {
         let batch = batch();
-        let mut connections = [(); BATCH_MAX + 1].map(|()| Connection::answer(&batch, 100, "ok"));
+        let mut connections = [(); BATCH_MAX + 1].map(|()| Connection::respond(&batch, 100, "ok"));
         let received = connections.each_mut().map(Connection::received);
         assert_eq!(received[..BATCH_MAX], [RESPONSE; BATCH_MAX]);
         assert_eq!(received[BATCH_MAX], "");
@@ -237,7 +237,7 @@ mod tests {
     #[test]
     fn a_message_that_its_connection_wrote_is_not_written_again() {
         let batch = batch();
-        let mut connection = Connection::answer(&batch, 100, "ok");
+        let mut connection = Connection::respond(&batch, 100, "ok");
         assert!(matches!(connection.poll(), Poll::Ready(Ok(()))));
         assert_eq!(connection.received(), RESPONSE);
         batch.write();
@@ -247,7 +247,7 @@ mod tests {
     #[test]
     fn the_connection_writes_what_did_not_fit() {
         let batch = batch();
-        let mut connection = Connection::answer(&batch, 30, "ok");
+        let mut connection = Connection::respond(&batch, 30, "ok");
         batch.write();
         assert_eq!(connection.wakes.count(), 1);
         let first = connection.received();
@@ -258,7 +258,7 @@ mod tests {
     #[test]
     fn the_connection_learns_that_nothing_was_written() {
         let batch = batch();
-        let mut connection = Connection::answer(&batch, 100, "ok");
+        let mut connection = Connection::respond(&batch, 100, "ok");
         connection.peer = duplex(1).0;
         batch.write();
         assert_eq!(connection.wakes.count(), 1);
@@ -268,10 +268,10 @@ mod tests {
     #[test]
     fn the_next_connection_gets_no_bytes_of_a_failed_message() {
         let batch = batch();
-        let mut failed = Connection::answer(&batch, 100, "secret");
+        let mut failed = Connection::respond(&batch, 100, "secret");
         failed.peer = duplex(1).0;
         batch.write();
-        let mut next = Connection::answer(&batch, 100, "ok");
+        let mut next = Connection::respond(&batch, 100, "ok");
         batch.write();
         assert_eq!(next.received(), RESPONSE);
     }
@@ -279,7 +279,7 @@ mod tests {
     #[test]
     fn a_connection_writes_its_queued_message_before_it_closes() {
         let batch = batch();
-        let Connection { writer, mut peer, .. } = Connection::answer(&batch, 100, "ok");
+        let Connection { writer, mut peer, .. } = Connection::respond(&batch, 100, "ok");
         drop(writer);
         let mut received = String::new();
         peer.read_to_string(&mut received).now_or_never().unwrap().unwrap();
@@ -297,9 +297,9 @@ mod tests {
     }
 
     impl Connection {
-        /// Sends a response on a connection that holds `room` bytes.
-        fn answer(batch: &Rc<WriteBatch>, room: usize, body: impl Into<Bytes>) -> Self {
-            let (socket, peer) = duplex(room);
+        /// Sends a response on a connection that holds `capacity` bytes.
+        fn respond(batch: &Rc<WriteBatch>, capacity: usize, body: impl Into<Bytes>) -> Self {
+            let (socket, peer) = duplex(capacity);
             let writer = MessageWriter::new(&Rc::new(RefCell::new(socket)), batch);
             let (head, body) = Response::new(Full::new(body.into())).into_parts();
             writer.begin(true, |message| message.begin_response(&Method::GET, head, body));

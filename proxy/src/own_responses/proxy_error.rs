@@ -18,7 +18,7 @@ use tonic::Code;
 use crate::lookup::LookupError;
 use crate::no_assignment::NoAssignment;
 use crate::own_responses::refusals::{
-    AuthError, ChallengeAnswer, LimitRefusal, PauseRefusal, ReadyAnswer,
+    AuthError, ChallengeResponse, LimitRefusal, PauseRefusal, ReadyAnswer,
 };
 use crate::request_record::RequestOutcome;
 
@@ -181,7 +181,7 @@ pub(crate) enum ProxyError {
     RuleRefused(Arc<str>),
     /// The shield wants a proof of work, or the request brings one.
     #[error("{}", .0.reason)]
-    Challenged(Box<ChallengeAnswer>),
+    Challenged(Box<ChallengeResponse>),
     /// A limit of the shield is reached.
     #[error("the limit {} is reached ({}): retry in {} s", .0.limit, .0.amount, .0.retry_seconds)]
     LimitReached(Box<LimitRefusal>),
@@ -222,8 +222,8 @@ impl ProxyError {
             Self::Expectation => (417, "http_request_error", Unimplemented),
             Self::Upgrade | Self::TransferCoding => (501, "http_request_error", Unimplemented),
             Self::MaxForwardsReached => (200, "", Unavailable),
-            Self::Preflight(answer) => (answer.status.as_u16(), "", Unavailable),
-            Self::Scripted(answer) | Self::Denied(answer) => match answer.status.as_u16() {
+            Self::Preflight(ready) => (ready.status.as_u16(), "", Unavailable),
+            Self::Scripted(ready) | Self::Denied(ready) => match ready.status.as_u16() {
                 status @ 400 => (status, "", Internal),
                 status @ 401 => (status, "", Unauthenticated),
                 status @ 403 => (status, "", PermissionDenied),
@@ -231,7 +231,7 @@ impl ProxyError {
                 status @ (429 | 502 | 503 | 504) => (status, "", Unavailable),
                 status => (status, "", Unknown),
             },
-            Self::Challenged(answer) => (answer.response.status.as_u16(), "", PermissionDenied),
+            Self::Challenged(ready) => (ready.response.status.as_u16(), "", PermissionDenied),
             Self::NotAuthenticated(AuthError::NoKeys(_)) => {
                 (503, "proxy_internal_error", Unavailable)
             }
@@ -263,7 +263,7 @@ impl ProxyError {
                 (503, "connection_limit_reached", Unavailable)
             }
             Self::ClientLeft => (503, "destination_unavailable", Cancelled),
-            // What passes by itself, so that a retry helps.
+            // The other errors are temporary, so a retry helps.
             _ => (503, "destination_unavailable", Unavailable),
         }
     }
@@ -326,28 +326,28 @@ impl ProxyError {
             Self::LimitReached(refusal) => {
                 return format!("too many requests: retry in {} s", refusal.retry_seconds).into();
             }
-            Self::Scripted(answer) | Self::Denied(answer) if !answer.body.is_empty() => {
-                return String::from_utf8_lossy(&answer.body).into_owned().into();
+            Self::Scripted(ready) | Self::Denied(ready) if !ready.body.is_empty() => {
+                return String::from_utf8_lossy(&ready.body).into_owned().into();
             }
-            Self::Challenged(answer) => return answer.reason.advice().into(),
-            told => return told.to_string().into(),
+            Self::Challenged(ready) => return ready.reason.advice().into(),
+            error => return error.to_string().into(),
         })
     }
 
-    /// Returns the response, if it is not for this error to write.
-    pub(crate) fn ready_answer(&self) -> Option<&ReadyAnswer> {
+    /// Returns the complete response, if the error carries one.
+    pub(crate) fn ready_response(&self) -> Option<&ReadyAnswer> {
         match self {
-            Self::Scripted(answer) | Self::Denied(answer) | Self::Preflight(answer) => Some(answer),
-            Self::Challenged(answer) => Some(&answer.response),
+            Self::Scripted(ready) | Self::Denied(ready) | Self::Preflight(ready) => Some(ready),
+            Self::Challenged(ready) => Some(&ready.response),
             _ => None,
         }
     }
 
     pub(crate) fn response(&self) -> Response<Bytes> {
-        if let Some(answer) = self.ready_answer() {
-            let mut response = Response::new(answer.body.clone());
-            *response.status_mut() = answer.status;
-            *response.headers_mut() = answer.headers.clone();
+        if let Some(ready) = self.ready_response() {
+            let mut response = Response::new(ready.body.clone());
+            *response.status_mut() = ready.status;
+            *response.headers_mut() = ready.headers.clone();
             response.headers_mut().insert(PROXY_STATUS, HeaderValue::from_static("mandoline"));
             return response;
         }

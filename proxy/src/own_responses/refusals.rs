@@ -19,7 +19,7 @@ pub(crate) struct ReadyAnswer {
     pub(crate) body: Bytes,
 }
 
-/// A reason not to believe a caller. Names are those of auth methods.
+/// The reasons why authentication fails. Names are those of auth methods.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum AuthError {
     /// The request has no proof that the route accepts.
@@ -85,7 +85,7 @@ pub(crate) struct LimitRefusal {
 
 /// The response to a client that needs a proof of work, or brings one.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ChallengeAnswer {
+pub(crate) struct ChallengeResponse {
     pub(crate) reason: ChallengeReason,
     pub(crate) response: ReadyAnswer,
 }
@@ -178,14 +178,14 @@ impl fmt::Display for PauseRefusal {
                     "this proxy is shutting down before pause {pause} ends: retry in a second, and another proxy will hold the request"
                 );
             }
-            PauseRefusalReason::TooManyRequests(most) => {
-                format!("is holding these requests and the queue is full ({most})")
+            PauseRefusalReason::TooManyRequests(limit) => {
+                format!("is holding these requests and the queue is full ({limit})")
             }
-            PauseRefusalReason::TooManyBytes(most) => {
-                format!("is holding these requests and the queue is full ({most} bytes)")
+            PauseRefusalReason::TooManyBytes(limit) => {
+                format!("is holding these requests and the queue is full ({limit} bytes)")
             }
-            PauseRefusalReason::HeldTooLong(most) => {
-                format!("has held this request for {} s, the longest allowed", most.as_secs())
+            PauseRefusalReason::HeldTooLong(limit) => {
+                format!("has held this request for {} s, the longest allowed", limit.as_secs())
             }
         };
         write!(

@@ -32,7 +32,7 @@ pub(crate) fn admit<E: Effects>(
     }
     let found = request.setup.route(&request.head, host.as_str());
     request.exchange.explain(|draft| {
-        draft.enters("admit");
+        draft.begin_stage("admit");
         draft.route(&request.setup, &request.head, &host, found.as_ref().ok().copied());
     });
     let route = Rc::clone(found.map_err(refusal)?);
@@ -51,9 +51,9 @@ pub(crate) fn admit<E: Effects>(
         None => None,
     };
     if !body.is_empty()
-        && let Some(most) = body_bytes()
+        && let Some(max_bytes) = body_bytes()
     {
-        body.bound(most, &worker.counters)?;
+        body.limit_size(max_bytes, &worker.counters)?;
     }
     let accepted = (!route.options().compress.is_empty())
         .then(|| Box::new(AcceptedCoding::of(&head.headers, &route.options().compress)));
@@ -71,7 +71,7 @@ pub(crate) fn admit<E: Effects>(
     }))
 }
 
-/// Records the route, and keeps what its headers need for any answer. Returns the ID of the
+/// Records the route, and keeps what its headers need for any response. Returns the ID of the
 /// request, if the route uses one.
 fn enter_route<E: Effects>(
     request: &mut IncomingRequest<E>,
@@ -94,8 +94,7 @@ fn enter_route<E: Effects>(
     id
 }
 
-/// Finds the route of the request that a page wants to send, if a browser asks for leave and the
-/// route has rules for it.
+/// For a CORS preflight, finds the route of the announced request, if that route has CORS rules.
 fn preflight_route<E: Effects>(
     request: &mut IncomingRequest<E>,
     host: &Host,
@@ -121,13 +120,13 @@ fn tunnel_permit(worker: &Worker, setup: &WorkerSetup) -> Result<Permit, ProxyEr
 fn body_bytes(route: &RouteSetup, setup: &WorkerSetup, head: &Parts) -> Option<u64> {
     let usual = setup.config.limits.body_bytes;
     match route.options().body_bytes {
-        Some(ByteSize(most)) => Some(most),
+        Some(ByteSize(max_bytes)) => Some(max_bytes),
         None => (!is_grpc(&head.headers)).then_some(usual),
     }
 }
 
-fn refusal(astray: NoMatch) -> ProxyError {
-    match astray {
+fn refusal(no_match: NoMatch) -> ProxyError {
+    match no_match {
         NoMatch::NoRoute => ProxyError::NoRoute,
         NoMatch::Method(methods) => ProxyError::MethodNotRouted(methods),
         NoMatch::Dots => {

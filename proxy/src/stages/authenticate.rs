@@ -15,13 +15,15 @@ use crate::own_responses::proxy_error::ProxyError;
 use crate::own_responses::refusals::AuthError;
 use crate::stages::incoming_request::{Admitted, Effects, IncomingRequest};
 
-/// Removes what the client says of its identity itself.
+/// Removes identity headers that the client has set itself.
 pub(crate) fn strip_forged_headers<E: Effects>(request: &mut IncomingRequest<E>) {
     let verified = &request.setup.config.verified;
     if verified.strip(&mut request.head.headers) {
         request.count(CounterId::ForgedHeaders);
         request.exchange.explain(|draft| {
-            draft.says("it has headers that only the proxy may set, so the proxy removes them");
+            draft.add_sentence(
+                "it has headers that only the proxy may set, so the proxy removes them",
+            );
         });
     }
     if !request.body.is_empty() && verified.has_claims() {
@@ -35,14 +37,16 @@ pub(crate) async fn authenticate<E: Effects>(
     admitted: &Admitted,
     auth: &RouteAuth,
 ) -> Result<Option<Rc<Caller>>, ProxyError> {
-    request.exchange.explain(|draft| draft.enters("authenticate"));
+    request.exchange.explain(|draft| draft.begin_stage("authenticate"));
     let error = match (find_caller(request, auth).await, auth.service()) {
         (Ok(Some(caller)), _) => return Ok(Some(caller)),
         (Ok(None), None) => return Ok(None),
         (_, Some((method, _))) => {
             if let Some(draft) = request.exchange.explanation() {
                 let name = &method.name;
-                draft.says(format!("the service of {name} decides about it, and is not asked now"));
+                draft.add_sentence(format!(
+                    "the service of {name} decides about it, and is not asked now"
+                ));
                 return Ok(None);
             }
             return ask_service(request, admitted, auth).await.map(Some);
@@ -97,7 +101,7 @@ async fn ask_service<E: Effects>(
     let IncomingRequest { head, client, setup, .. } = request;
     let (method, service) = auth.service().expect("the caller has seen the service");
     let mut headers = head.headers.clone();
-    // The service must not believe them either.
+    // The auth service must not see forged identity headers either.
     setup.config.verified.strip(&mut headers);
     let head = RequestHead {
         method: head.method.clone(),
@@ -112,9 +116,9 @@ async fn ask_service<E: Effects>(
         Ok(AuthVerdict::Allowed(accepted)) => {
             Ok(Rc::new(Caller::accepted(method, service.subject.as_ref(), accepted)))
         }
-        Ok(AuthVerdict::Denied(answer)) => {
+        Ok(AuthVerdict::Denied(response)) => {
             request.count(CounterId::Unauthenticated);
-            Err(ProxyError::Denied(answer))
+            Err(ProxyError::Denied(response))
         }
         // `decide` has logged why.
         Err(_) => Err(refuse(request, AuthError::NoDecision(method.name.clone()))),

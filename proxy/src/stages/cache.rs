@@ -25,12 +25,12 @@ use crate::own_responses::proxy_error::ProxyError;
 use crate::response_cache::fetch::{FetchLead, Recording, WAIT_MAX, is_broken_off};
 use crate::response_cache::{CacheKey, ResponseCache, ResponseSource, StoredResponse};
 use crate::stages::explanation_draft::ExplanationDraft;
-use crate::stages::forward::message::Answer;
+use crate::stages::forward::message::UpstreamResponse;
 use crate::stages::incoming_request::{Admitted, IncomingRequest};
 use crate::workers::{RouteSetup, WorkerJob};
 
 /// What becomes of a request on a route with a cache.
-pub(crate) enum CacheAnswer {
+pub(crate) enum CacheDecision {
     /// The cache answers. With a lead, somebody must renew the response.
     Stored(Arc<StoredResponse>, Option<FetchLead>),
     /// The task answers.
@@ -73,9 +73,9 @@ struct Miss {
 }
 
 /// A response after its fetch.
-pub(crate) enum Fetched {
+pub(crate) enum FetchOutcome {
     /// The task's own, and perhaps on its way into the cache.
-    New(Box<Answer>, Option<Box<Recording>>),
+    New(Box<UpstreamResponse>, Option<Box<Recording>>),
     /// The stored one, because the task has confirmed it or failed. The cookies are for this
     /// client.
     Stored(Arc<StoredResponse>, Vec<HeaderValue>),
@@ -103,11 +103,11 @@ const UNKEYED: &[&str] = &[
 ];
 
 /// Looks for a stored response. Waits if another request fetches it.
-pub(crate) async fn ask_cache(
+pub(crate) async fn query_cache(
     request: &mut IncomingRequest,
     admitted: &Admitted,
     cache: &ResponseCache,
-) -> CacheAnswer {
+) -> CacheDecision {
     let lead = request.refresh.take().map(|refresh| refresh.lead);
     let key = match &lead {
         Some(lead) => lead.key.clone(),
@@ -123,11 +123,11 @@ pub(crate) async fn ask_cache(
     } else if admitted.upgrade.is_some() || !request.body.is_empty() || has_own_hop(headers) {
         CacheUpdate::None
     } else {
-        match look(request, admitted, cache, &key, lead, has_credentials).await {
+        match find_usable(request, admitted, cache, &key, lead, has_credentials).await {
             Ok((found, lead)) => {
                 debug!(route = %admitted.route.counters.name, is_renewed = lead.is_some(), "Cache hit");
                 request.worker.counters.count(CounterId::CacheHits);
-                return CacheAnswer::Stored(found, lead);
+                return CacheDecision::Stored(found, lead);
             }
             Err(miss) => {
                 debug!(route = %admitted.route.counters.name, has_credentials, "Cache miss");
@@ -136,7 +136,7 @@ pub(crate) async fn ask_cache(
                     true => CacheUpdate::Store(Box::new(Fetch {
                         cache: cache.clone(),
                         key,
-                        request: ask_for_all(request, &miss),
+                        request: make_shareable(request, &miss),
                         has_credentials,
                         route: Rc::clone(&admitted.route),
                         job: Rc::clone(&admitted.job),
@@ -148,12 +148,12 @@ pub(crate) async fn ask_cache(
             }
         }
     };
-    CacheAnswer::Task(update)
+    CacheDecision::Task(update)
 }
 
-/// Looks until the cache has a response that can be used, with a lead if somebody must renew it, or
-/// until the task has to be asked.
-async fn look(
+/// Returns a usable stored response, with a lead if this request must renew it. May wait for the
+/// fetch of another request. Returns a miss if the task has to be asked.
+async fn find_usable(
     request: &mut IncomingRequest,
     admitted: &Admitted,
     cache: &ResponseCache,
@@ -165,7 +165,7 @@ async fn look(
     let began = Instant::now();
     let is_whole = is_whole(&request.head);
     let source = source(&request.head.uri, admitted);
-    // The response to another client is hardly for one with credentials.
+    // The response to another client rarely applies to a client with credentials.
     let mut may_wait = !has_credentials;
     let (stale, is_passed) = loop {
         let (found, waits) = cache.find(key, source, &request.head.headers);
@@ -177,7 +177,7 @@ async fn look(
             }
             (_, found) if lead.is_some() || !is_whole || !waits => break (found, !waits),
             (_, found) => match cache.begin_fetch(key) {
-                // The response may have come since the look above, so there is another one.
+                // The response may have been stored since the lookup above, so look it up again.
                 Ok(new) => lead = Some(new),
                 Err(_) if !may_wait => break (found, false),
                 Err(fetch) => {
@@ -193,7 +193,7 @@ async fn look(
 
 /// Changes the headers of a request so that others may get its response, too. Returns those of the
 /// client.
-fn ask_for_all(request: &mut IncomingRequest, miss: &Miss) -> HeaderMap {
+fn make_shareable(request: &mut IncomingRequest, miss: &Miss) -> HeaderMap {
     let headers = &mut request.head.headers;
     let original = headers.clone();
     // A response that is not stored can at least be confirmed to its client.
@@ -217,14 +217,16 @@ pub(crate) fn explain_cache(request: &IncomingRequest<ExplanationDraft>, admitte
     let Some(cache) = admitted.route.cache.as_ref().filter(|_| may_be_stored(&head.method)) else {
         return;
     };
-    draft.enters("cache");
+    draft.begin_stage("cache");
     if let Some(chosen) = &admitted.cache_key {
         let chosen = String::from_utf8_lossy(chosen);
-        draft.says(format!("the script puts {chosen:?} in place of the target in the cache's key"));
+        draft.add_sentence(format!(
+            "the script puts {chosen:?} in place of the target in the cache's key"
+        ));
         draft.fact("cache_key", chosen);
     }
     if !draft.is_running {
-        return draft.says("it may answer, as the responses of tasks allow it");
+        return draft.add_sentence("it may answer, as the responses of tasks allow it");
     }
     let source = source(&head.uri, admitted);
     // An explanation is for clients of both schemes.
@@ -233,7 +235,7 @@ pub(crate) fn explain_cache(request: &IncomingRequest<ExplanationDraft>, admitte
     });
     let Some(found) = found else {
         draft.fact("cached", false);
-        return draft.says("the cache has no response for it");
+        return draft.add_sentence("the cache has no response for it");
     };
     let (state, does) = match found.head.usability(cache.now()) {
         Usability::Fresh => ("fresh", "a fresh response, and answers"),
@@ -242,7 +244,7 @@ pub(crate) fn explain_cache(request: &IncomingRequest<ExplanationDraft>, admitte
         Usability::Stale => ("stale", "a stale response, and asks whether it has changed"),
     };
     draft.fact("cached", state);
-    draft.says(format!("the cache has {does}"));
+    draft.add_sentence(format!("the cache has {does}"));
 }
 
 fn may_be_stored(method: &Method) -> bool {
@@ -309,21 +311,23 @@ impl CacheUpdate {
     pub(crate) fn finish(
         self,
         request: &mut IncomingRequest,
-        mut answer: Result<Answer, ProxyError>,
-    ) -> Result<Fetched, ProxyError> {
+        mut task_response: Result<UpstreamResponse, ProxyError>,
+    ) -> Result<FetchOutcome, ProxyError> {
         let cookies =
-            answer.as_mut().map(|(response, _)| CookieNames::take(response.headers_mut()));
+            task_response.as_mut().map(|(response, _)| CookieNames::take(response.headers_mut()));
         let cookies = cookies.ok().flatten();
         match self {
-            Self::None => Ok(Fetched::New(Box::new(answer?), None)),
+            Self::None => Ok(FetchOutcome::New(Box::new(task_response?), None)),
             Self::Invalidate(cache, key) => {
-                let answer = answer?;
-                if answer.0.status().is_success() || answer.0.status().is_redirection() {
+                let task_response = task_response?;
+                if task_response.0.status().is_success()
+                    || task_response.0.status().is_redirection()
+                {
                     cache.remove(&key);
                 }
-                Ok(Fetched::New(Box::new(answer), None))
+                Ok(FetchOutcome::New(Box::new(task_response), None))
             }
-            Self::Store(fetch) => fetch.finish(request, answer, cookies.as_ref()),
+            Self::Store(fetch) => fetch.finish(request, task_response, cookies.as_ref()),
         }
     }
 }
@@ -332,10 +336,12 @@ impl Fetch {
     fn finish(
         mut self,
         request: &mut IncomingRequest,
-        answer: Result<Answer, ProxyError>,
+        task_response: Result<UpstreamResponse, ProxyError>,
         cookies: Option<&CookieNames>,
-    ) -> Result<Fetched, ProxyError> {
-        let status = answer.as_ref().map_or_else(ProxyError::status, |answer| answer.0.status());
+    ) -> Result<FetchOutcome, ProxyError> {
+        let status = task_response
+            .as_ref()
+            .map_or_else(ProxyError::status, |task_response| task_response.0.status());
         if status.is_server_error()
             && let Some(stale) = self.miss.stale.take_if(|stale| {
                 let usability = stale.head.usability(self.cache.now());
@@ -343,18 +349,18 @@ impl Fetch {
             })
         {
             request.worker.counters.count(CounterId::CacheStale);
-            if let Ok((response, checkout)) = answer {
+            if let Ok((response, checkout)) = task_response {
                 request.worker.pool.give_back_unread(response.into_body(), checkout);
             }
             // The client's own conditions count, not those for the task.
             request.head.headers = self.request;
-            return Ok(Fetched::Stored(stale, vec![]));
+            return Ok(FetchOutcome::Stored(stale, vec![]));
         }
-        // The others ask the task themselves, and not one after the other.
-        let answer = answer.inspect_err(|_| self.end())?;
+        // The waiting requests go to the task themselves, in parallel.
+        let task_response = task_response.inspect_err(|_| self.end())?;
         match self.miss.stale.take().filter(|_| status == StatusCode::NOT_MODIFIED) {
-            Some(stale) => Ok(self.confirm(request, stale, answer)),
-            None => Ok(self.record(request, answer, cookies)),
+            Some(stale) => Ok(self.confirm(request, stale, task_response)),
+            None => Ok(self.record(request, task_response, cookies)),
         }
     }
 
@@ -363,8 +369,8 @@ impl Fetch {
         self,
         request: &mut IncomingRequest,
         stale: Arc<StoredResponse>,
-        (response, checkout): Answer,
-    ) -> Fetched {
+        (response, checkout): UpstreamResponse,
+    ) -> FetchOutcome {
         let confirmed = stale.head.confirmed(response.headers(), self.cache.arrival(self.sent));
         let cookies = response.headers().get_all(header::SET_COOKIE).iter().cloned().collect();
         request.worker.pool.give_back_unread(response.into_body(), checkout);
@@ -383,18 +389,18 @@ impl Fetch {
         };
         self.end();
         request.head.headers = self.request;
-        Fetched::Stored(stored, cookies)
+        FetchOutcome::Stored(stored, cookies)
     }
 
     /// Lets a new response go into the cache on its way to the client, if others may have it.
     fn record(
         self,
         request: &IncomingRequest,
-        answer: Answer,
+        task_response: UpstreamResponse,
         cookies: Option<&CookieNames>,
-    ) -> Fetched {
-        let status = answer.0.status();
-        let headers = answer.0.headers();
+    ) -> FetchOutcome {
+        let status = task_response.0.status();
+        let headers = task_response.0.headers();
         let arrival = self.cache.arrival(self.sent);
         let head =
             StoredHead::new(&self.request, self.has_credentials, cookies, status, headers, arrival);
@@ -418,21 +424,21 @@ impl Fetch {
                 None
             }
         };
-        Fetched::New(Box::new(answer), recording)
+        FetchOutcome::New(Box::new(task_response), recording)
     }
 
     fn source(&self) -> ResponseSource<'_> {
         [&self.route.counters.name, self.job.name.as_str(), &self.miss.spelling]
     }
 
-    /// Lets the others ask the task themselves.
+    /// Lets the waiting requests go to the task themselves.
     fn end(&self) {
         if let Some(lead) = &self.miss.lead {
             lead.end();
         }
     }
 
-    /// Lets nobody wait for this target for a while.
+    /// Marks the target as uncacheable for a while, so that requests do not wait for each other.
     fn pass(&self) {
         self.cache.pass(&self.key, self.source(), &self.request);
     }

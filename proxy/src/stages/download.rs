@@ -1,6 +1,5 @@
-//! The body of a response on its way to the client: the proxy's own few words, or what a task
-//! sends, with the connection it comes on. That is kept for the next request once the response has
-//! been read to its end.
+//! The body of a response on its way to the client: bytes from the proxy itself, or a task's
+//! stream. The task's connection returns to the pool once the stream has been read to its end.
 
 use std::pin::Pin;
 use std::rc::Rc;
@@ -14,7 +13,7 @@ use mandoline::http::grpc_end;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 use crate::config::compression::ResponseCoding;
-use crate::messages::client_body::Rest;
+use crate::messages::client_body::UnreadBody;
 use crate::messages::trailers;
 use crate::request_record::RequestOutcome;
 use crate::response_cache::fetch::Recording;
@@ -23,9 +22,9 @@ use crate::stages::observe::Exchange;
 use crate::upstreams::pool::upstream::{Checkout, ExchangeError, ResponseBody};
 use crate::workers::Worker;
 
-/// The body of an answer.
+/// The body of a response.
 pub(crate) enum Download {
-    /// The proxy's own words.
+    /// A complete body from the proxy itself.
     Own(Option<Bytes>),
     /// A task's stream.
     Task(Box<Stream>),
@@ -94,7 +93,7 @@ impl Compression {
     pub(super) fn poll<E>(&mut self, mut source: impl FnMut() -> PolledFrame<E>) -> PolledFrame<E> {
         while let Some(encoder) = &mut self.encoder {
             let ready = match source() {
-                // The client should not wait for what it could have.
+                // Flush, so that the client does not wait for data that the encoder already has.
                 Poll::Pending if std::mem::take(&mut self.holds_back) => encoder.flush(),
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(Some(Err(failure))) => return Poll::Ready(Some(Err(failure))),
@@ -124,20 +123,20 @@ pub(crate) struct Stream {
     worker: Rc<Worker>,
     exchange: Box<Exchange>,
     outcome: RequestOutcome,
-    // Of the request's body.
-    rest: Option<Rest>,
-    // There if the answer is compressed on its way.
+    // The unread part of the request's body.
+    unread_body: Option<UnreadBody>,
+    // Set if the response is compressed on its way.
     compression: Option<Box<Compression>>,
-    // There if the answer goes into the cache.
+    // Set if the response goes into the cache.
     recording: Option<Box<Recording>>,
     stall: Option<Pin<Box<Sleep>>>,
-    // There if a move of its key ends the answer.
+    // Set if a move of its key ends the response.
     key_moved: Option<Pin<Box<dyn Future<Output = ()>>>>,
-    // Why the answer breaks off.
+    // Why the response breaks off.
     failure: Option<DownloadError>,
     ends_with_grpc_status: bool,
-    // Whether something has come since the timer was set.
-    moved: bool,
+    // True if a frame has arrived since the timer was set.
+    has_progressed: bool,
 }
 
 impl Stream {
@@ -147,7 +146,7 @@ impl Stream {
         worker: Rc<Worker>,
         exchange: Box<Exchange>,
         outcome: RequestOutcome,
-        rest: Option<Rest>,
+        unread_body: Option<UnreadBody>,
         recording: Option<Box<Recording>>,
     ) -> Box<Self> {
         let mut stream = Box::new(Self {
@@ -156,14 +155,14 @@ impl Stream {
             worker,
             exchange,
             outcome,
-            rest,
+            unread_body,
             compression: None,
             recording,
             stall: None,
             key_moved: None,
             failure: None,
             ends_with_grpc_status: false,
-            moved: false,
+            has_progressed: false,
         });
         if stream.source.is_over() {
             stream.finish();
@@ -216,20 +215,20 @@ impl Stream {
             recording.finish();
         }
         if let Some(mut checkout) = self.checkout.take() {
-            checkout.broke();
+            checkout.record_break();
             self.worker.pool.give_back(*checkout);
         }
-        if let Some(rest) = self.rest.take() {
-            self.worker.pool.spawn(rest.unwanted(REST_WAIT));
+        if let Some(unread_body) = self.unread_body.take() {
+            self.worker.pool.spawn(unread_body.wait_for_end_or_stall(UNREAD_BODY_TIMEOUT));
         }
     }
 }
 
-/// How long a request's body may stand still once the answer is whole. Then its client is told that
-/// nobody wants the rest (RFC 9113, 8.1): some wait for as long as they have more to send.
-const REST_WAIT: Duration = Duration::from_millis(500);
+/// How long a request's body may stall after the response is complete. Then the proxy cancels the
+/// body (RFC 9113, 8.1), because some clients wait as long as they have more to send.
+const UNREAD_BODY_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// Why an answer broke off.
+/// Why a response broke off.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DownloadError {
     /// The task broke off.
@@ -278,13 +277,13 @@ impl Stream {
                 Some(Err(DownloadError::Stalled))
             }
         };
-        self.moved = true;
+        self.has_progressed = true;
         if let Some(Ok(frame)) = &mut frame
             && let Some(trailers) = frame.trailers_mut()
         {
             trailers::strip(trailers);
             if let Some(checkout) = &mut self.checkout {
-                checkout.hears(trailers);
+                checkout.record_trailers(trailers);
             }
         }
         if let (Some(llm), Some(Ok(frame))) = (&mut self.exchange.llm, &frame)
@@ -300,16 +299,16 @@ impl Stream {
             }
         }
         match frame {
-            // The client sees its connection break too: an answer must not seem whole when it is
+            // The client sees its connection break too: a response must not seem whole when it is
             // not.
             Some(Err(failure)) => {
                 self.exchange.record.outcome = RequestOutcome::Failed;
                 self.recording = None;
                 if let Some(mut checkout) = self.checkout.take() {
-                    checkout.broke();
+                    checkout.record_break();
                 }
-                // After a failure nothing more is sent on a stream of HTTP/2, so what has come is
-                // sent first.
+                // A failed HTTP/2 stream sends nothing more, so yield to let the earlier frames go
+                // out first.
                 self.failure = Some(failure);
                 context.waker().wake_by_ref();
                 return Poll::Pending;
@@ -320,8 +319,8 @@ impl Stream {
         Poll::Ready(frame)
     }
 
-    /// Is ready when nothing has come for too long. The timer is set when the first piece has to be
-    /// waited for, and again only when it has run out, so that a piece costs no more than a flag.
+    /// Ready when the task has sent nothing for too long. The timer is set at the first wait, and
+    /// reset only when it expires, so a frame costs only a flag.
     fn poll_stall(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let limit = self.worker.setup().config.timeouts.stall;
         let until = self.checkout.as_ref().and_then(|checkout| checkout.until);
@@ -330,13 +329,13 @@ impl Stream {
             until.map_or(stalled, |until| until.min(stalled))
         };
         let stall = self.stall.get_or_insert_with(|| {
-            self.moved = false;
+            self.has_progressed = false;
             Box::pin(sleep_until(next()))
         });
         loop {
             ready!(stall.as_mut().poll(context));
             let is_over = until.is_some_and(|until| until <= Instant::now());
-            if !std::mem::take(&mut self.moved) || is_over {
+            if !std::mem::take(&mut self.has_progressed) || is_over {
                 return Poll::Ready(());
             }
             stall.as_mut().reset(next());

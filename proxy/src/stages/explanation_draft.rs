@@ -66,15 +66,15 @@ pub(crate) struct ExplanationDraft {
 
 impl ExplanationDraft {
     /// Begins the next stage.
-    pub(crate) fn enters(&self, stage: &str) {
+    pub(crate) fn begin_stage(&self, stage: &str) {
         let begun = [("stage".to_owned(), stage.into()), ("says".to_owned(), json!([]))];
         self.stages.borrow_mut().push(begun.into_iter().collect());
     }
 
     /// Adds a sentence for people.
-    pub(crate) fn says(&self, text: impl Into<String>) {
+    pub(crate) fn add_sentence(&self, text: impl Into<String>) {
         let text: String = text.into();
-        self.adds("says", text);
+        self.append_fact("says", text);
     }
 
     /// Adds a fact for programs.
@@ -83,7 +83,7 @@ impl ExplanationDraft {
     }
 
     /// Adds to a list of facts.
-    pub(crate) fn adds(&self, list: &str, value: impl Into<Value>) {
+    pub(crate) fn append_fact(&self, list: &str, value: impl Into<Value>) {
         let mut stage = self.stage();
         let list = stage.entry(list).or_insert_with(|| json!([]));
         list.as_array_mut().expect("it is a list").push(value.into());
@@ -113,12 +113,12 @@ impl ExplanationDraft {
     pub(crate) fn host(&self, host: &Host) {
         if let Some((proxy, client)) = self.speaks_for {
             self.fact("speaks_for", client.to_string());
-            self.says(format!(
+            self.add_sentence(format!(
                 "it comes from the trusted proxy {proxy}, which speaks for {client}"
             ));
         }
         self.fact("host", host.as_str());
-        self.says(match host.as_str() {
+        self.add_sentence(match host.as_str() {
             Some(host) => format!("it is for the host {host}, and can be passed on"),
             None => "it names no host, and can be passed on".to_owned(),
         });
@@ -137,19 +137,19 @@ impl ExplanationDraft {
         if let Some(route) = found.map(|route| route.config()) {
             self.outcome.borrow_mut().route = Some(route.name.clone());
             self.fact("route", &*route.name);
-            self.says(format!("the route {:?} takes it", route.name));
+            self.add_sentence(format!("the route {:?} takes it", route.name));
             if let Some(document) = &route.document {
                 let version = setup.config.documents.get(document).copied();
                 self.fact("document", &**document);
                 self.fact("document_version", version);
                 let version = version.unwrap_or_default();
-                self.says(format!("it is in the document {document}, version {version}"));
+                self.add_sentence(format!("it is in the document {document}, version {version}"));
             }
         }
         let mut others = Vec::new();
         let mut is_taken = false;
-        for (place, misses) in table.mismatches(head, host.as_str()).unwrap_or_default() {
-            let name = &routes[place].name;
+        for (index, misses) in table.mismatches(head, host.as_str()).unwrap_or_default() {
+            let name = &routes[index].name;
             let why = match &misses[..] {
                 [] if !std::mem::replace(&mut is_taken, true) => continue,
                 [] => "it matches, but is less specific".to_owned(),
@@ -160,7 +160,7 @@ impl ExplanationDraft {
             if others.len() == OTHERS_MAX {
                 break;
             }
-            self.says(format!("not {name:?}: {why}"));
+            self.add_sentence(format!("not {name:?}: {why}"));
             others.push(json!({"route": &**name, "why": why}));
         }
         self.fact("others", others);
@@ -169,21 +169,21 @@ impl ExplanationDraft {
     /// Explains what a route does with bodies and responses.
     pub(crate) fn messages(&self, route: &RouteSetup, body_bytes: Option<u64>) {
         self.fact("body_bytes", body_bytes);
-        self.says(match body_bytes {
-            Some(most) => format!("its body may have {most} bytes"),
+        self.add_sentence(match body_bytes {
+            Some(max_bytes) => format!("its body may have {max_bytes} bytes"),
             None => "its body may have any length".to_owned(),
         });
         if !route.options().compress.is_empty() {
             let codings: Vec<String> =
                 route.options().compress.iter().map(ToString::to_string).collect();
-            self.says(format!("its response may be compressed by {}", codings.join(", ")));
+            self.add_sentence(format!("its response may be compressed by {}", codings.join(", ")));
             self.fact("compress", codings);
         }
         if route.is_llm {
-            self.says("it goes to a model server: its load counts in tokens, and a long queue may send it to another one");
+            self.add_sentence("it goes to a model server: its load counts in tokens, and a long queue may send it to another one");
         }
         if route.options().control_headers {
-            self.says("the proxy obeys the control headers of its response");
+            self.add_sentence("the proxy obeys the control headers of its response");
         }
     }
 
@@ -191,13 +191,15 @@ impl ExplanationDraft {
     pub(crate) fn upgrade(&self, protocol: Option<&HeaderValue>) {
         if let Some(protocol) = protocol.and_then(|protocol| protocol.to_str().ok()) {
             self.fact("upgrade", protocol);
-            self.says(format!("its connection may switch to {protocol}, if the task agrees"));
+            self.add_sentence(format!(
+                "its connection may switch to {protocol}, if the task agrees"
+            ));
         }
     }
 
     /// Explains the decision of a rule of the shield.
     pub(crate) fn rule(&self, name: &Arc<str>, decision: ShieldDecision) {
-        self.adds("rules", json!({"rule": &**name, "decision": decision.as_str()}));
+        self.append_fact("rules", json!({"rule": &**name, "decision": decision.as_str()}));
         let what = match decision {
             ShieldDecision::Allowed => "lets it pass all further rules and limits",
             ShieldDecision::WouldAllow => "would let it pass",
@@ -206,7 +208,7 @@ impl ExplanationDraft {
             // The response says it.
             _ => return,
         };
-        self.says(format!("the rule {name} {what}"));
+        self.add_sentence(format!("the rule {name} {what}"));
     }
 
     /// Explains how much of a limit is left.
@@ -218,8 +220,8 @@ impl ExplanationDraft {
             false => "",
         };
         let has = left.map_or_else(String::new, |left| format!(", which has {left} left"));
-        self.says(format!("it counts against the limit {name} ({limit}){dry}{has}"));
-        self.adds("limits", json!({"limit": &**name, "left": left}));
+        self.add_sentence(format!("it counts against the limit {name} ({limit}){dry}{has}"));
+        self.append_fact("limits", json!({"limit": &**name, "left": left}));
     }
 
     /// Explains who sends the request.
@@ -227,16 +229,22 @@ impl ExplanationDraft {
         if let Some(caller) = caller {
             self.fact("auth", caller.method());
             self.fact("subject", caller.subject());
-            self.says(format!("{} knows its sender as {:?}", caller.method(), caller.subject()));
+            self.add_sentence(format!(
+                "{} knows its sender as {:?}",
+                caller.method(),
+                caller.subject()
+            ));
         } else if route.auth.as_ref().is_some_and(|auth| auth.service().is_none()) {
-            self.says("it does not prove who sends it, and the route accepts that");
+            self.add_sentence("it does not prove who sends it, and the route accepts that");
         }
     }
 
     /// Explains that a session begins.
     pub(crate) fn session(&self, cookie: &str) {
         self.fact("new_session", cookie);
-        self.says(format!("it has no cookie {cookie}, so the proxy makes one with a random value"));
+        self.add_sentence(format!(
+            "it has no cookie {cookie}, so the proxy makes one with a random value"
+        ));
     }
 
     /// Explains what a script has done to a request.
@@ -248,11 +256,14 @@ impl ExplanationDraft {
     ) {
         let changes = changes(before, after);
         if !changes.is_empty() {
-            self.says(format!("the script {script} changes headers: {}", changes.join(", ")));
+            self.add_sentence(format!(
+                "the script {script} changes headers: {}",
+                changes.join(", ")
+            ));
             self.fact("headers", changes);
         }
         if let Some(job) = job {
-            self.says(format!("the script {script} chooses the job {job}"));
+            self.add_sentence(format!("the script {script} chooses the job {job}"));
         }
     }
 }
@@ -271,27 +282,27 @@ fn changes(before: &HeaderMap, after: &HeaderMap) -> Vec<String> {
 
 impl ExplanationDraft {
     /// Explains where the key is: its place, in a form for programs and in a sentence.
-    pub(crate) fn key_place(&self, job: &WorkerJob, place: String, sentence: String) {
-        self.enters("key");
+    pub(crate) fn key_source(&self, job: &WorkerJob, source: String, sentence: String) {
+        self.begin_stage("key");
         self.outcome.borrow_mut().job = Some((*job.name).clone());
         self.fact("job", job.name.as_str());
-        self.fact("from", place);
-        self.says(sentence);
+        self.fact("from", source);
+        self.add_sentence(sentence);
     }
 
     /// Explains the translation of a key.
-    pub(crate) fn translation(&self, asked: &[u8], answer: &[u8]) {
-        let [asked, answer] =
-            [asked, answer].map(|text| String::from_utf8_lossy(text).into_owned());
-        self.says(format!("{asked:?} translates to {answer:?}"));
-        self.fact("looked_up", asked);
-        self.fact("stands_for", answer);
+    pub(crate) fn translation(&self, key: &[u8], translation: &[u8]) {
+        let [key, translation] =
+            [key, translation].map(|text| String::from_utf8_lossy(text).into_owned());
+        self.add_sentence(format!("{key:?} translates to {translation:?}"));
+        self.fact("looked_up", key);
+        self.fact("stands_for", translation);
     }
 
     pub(crate) fn key(&self, key: SliceKey) {
         self.outcome.borrow_mut().key = Some(key);
         self.fact("key", key.to_string());
-        self.says(format!("it lies at {key}"));
+        self.add_sentence(format!("it lies at {key}"));
     }
 
     /// Explains what holds a request: pauses, its task, or the move of its slice. A pool has no
@@ -303,13 +314,13 @@ impl ExplanationDraft {
         to: &WorkerJob,
         is_exempt: bool,
     ) {
-        self.enters("pause");
+        self.begin_stage("pause");
         if is_exempt {
             self.fact("exempt", true);
-            return self.says("no pause holds it: it is exempt");
+            return self.add_sentence("no pause holds it: it is exempt");
         }
         if !self.is_running {
-            return self.says("only a running proxy knows whether a pause holds it");
+            return self.add_sentence("only a running proxy knows whether a pause holds it");
         }
         let mut waited_at = Vec::new();
         self.fact("pauses", json!([]));
@@ -320,37 +331,37 @@ impl ExplanationDraft {
             let id = state.id.to_string();
             let waiting = pause.queue.waiting.borrow().len();
             waited_at.push(state.id);
-            self.says(format!(
+            self.add_sentence(format!(
                 "the pause {id} ({scope}) holds it behind {waiting} other requests of this worker, for at most {}",
                 seconds(left)
             ));
-            self.adds("pauses", json!({"pause": id, "scope": scope, "waiting": waiting, "lasts_yet": left.as_secs_f64()}));
+            self.append_fact("pauses", json!({"pause": id, "scope": scope, "waiting": waiting, "lasts_yet": left.as_secs_f64()}));
         }
         let held = pauses.registry().service_holds.left(&to.name, facts.key);
         if let Some(left) = held {
             let left = seconds(left);
-            self.says(format!("its task lets requests for this key wait for {left} more"));
+            self.add_sentence(format!("its task lets requests for this key wait for {left} more"));
         }
         self.fact("held_by_task", held.map(|left| left.as_secs_f64()));
         // Requests to a pool have no key.
         let last = facts.key.and_then(|key| to.owner_queue.last_with_key(key));
         self.fact("behind_others", last.is_some());
         if last.is_some() {
-            self.says(
+            self.add_sentence(
                 "it waits behind other requests for its key until the key's slice has settled",
             );
         } else if waited_at.is_empty() && held.is_none() {
-            self.says("nothing holds it");
+            self.add_sentence("nothing holds it");
         }
     }
 
     /// Explains the choice of a pool's server.
     pub(crate) fn server(&self, pool: &WorkerJob, is_found: bool) {
-        self.enters("route");
+        self.begin_stage("route");
         self.fact("pool", pool.name.as_str());
         if is_found {
             let pool = &pool.name;
-            self.says(format!(
+            self.add_sentence(format!(
                 "any server of the pool {pool} that is available, such as the one below"
             ));
         }
@@ -358,9 +369,10 @@ impl ExplanationDraft {
 
     /// Explains which tasks serve a key, and why one of them gets the request.
     pub(crate) fn owners(&self, job: &WorkerJob, key: SliceKey, chosen: Option<&RequestTarget>) {
-        self.enters("route");
+        self.begin_stage("route");
         let Some(assignment) = job.owners.clerk.assignment() else {
-            return self.says(format!("no assignment of the job {} has come in yet", job.name));
+            return self
+                .add_sentence(format!("no assignment of the job {} has come in yet", job.name));
         };
         let (slice, assigned) = assignment.slices.get(key);
         let generation = assignment.generation.to_string();
@@ -372,7 +384,9 @@ impl ExplanationDraft {
             .map(|task| format!("{} at {}", task.info.name, task.info.address))
             .collect();
         let names = if names.is_empty() { "nobody".to_owned() } else { names.join(", ") };
-        self.says(format!("the slice {slice} is served by {names}, as of generation {generation}"));
+        self.add_sentence(format!(
+            "the slice {slice} is served by {names}, as of generation {generation}"
+        ));
         let owner = |task: &&Arc<Task>| {
             json!({
                 "session": task.session.to_string(),
@@ -384,7 +398,10 @@ impl ExplanationDraft {
         self.fact("generation", generation);
         self.fact("owners", tasks.iter().map(owner).collect::<Vec<_>>());
         if let Some(transit) = &assigned.transit {
-            self.says(format!("it is on its way to session {}: {}", transit.to, transit.step));
+            self.add_sentence(format!(
+                "it is on its way to session {}: {}",
+                transit.to, transit.step
+            ));
         }
         if let Some(target) = chosen {
             self.chosen(job, target, tasks.len());
@@ -408,13 +425,13 @@ impl ExplanationDraft {
             }
         };
         self.fact("why", why);
-        self.says(format!("session {session} is chosen: {why}"));
+        self.add_sentence(format!("session {session} is chosen: {why}"));
         if let NextHop::Region(region) = &target.to {
             let gateways = job.owners.gateways.as_ref().map(Gateways::stats).unwrap_or_default();
             let there = gateways.gateways.iter().filter(|(gateway, _)| gateway.region == *region);
             let there: Vec<String> =
                 there.map(|(gateway, _)| gateway.address.to_string()).collect();
-            self.says(format!(
+            self.add_sentence(format!(
                 "it is in region {region}: the request goes through a gateway there ({})",
                 there.join(", ")
             ));
@@ -425,14 +442,16 @@ impl ExplanationDraft {
 
     /// Explains how busy the task is.
     pub(crate) fn turns(&self, counts: Option<TurnCounts>) {
-        self.enters("overload");
+        self.begin_stage("overload");
         let Some(TurnCounts { limit, in_flight, waiting }) = counts else {
-            return self.says("its task has had no requests from this proxy yet");
+            return self.add_sentence("its task has had no requests from this proxy yet");
         };
         self.fact("limit", limit);
         self.fact("in_flight", in_flight);
         self.fact("waiting", waiting);
-        let most = limit.map_or_else(String::new, |limit| format!(" of at most {limit}"));
-        self.says(format!("its task has {in_flight} requests{most} at a time, and {waiting} wait"));
+        let limit_text = limit.map_or_else(String::new, |limit| format!(" of at most {limit}"));
+        self.add_sentence(format!(
+            "its task has {in_flight} requests{limit_text} at a time, and {waiting} wait"
+        ));
     }
 }

@@ -26,7 +26,7 @@ use mandoline_http1::encode::percent_encode;
 /// Checks the request, and determines its host.
 pub(crate) fn identify<E: Effects>(request: &mut IncomingRequest<E>) -> Result<Host, ProxyError> {
     let IncomingRequest { worker, head, exchange, .. } = request;
-    exchange.explain(|draft| draft.enters("identify"));
+    exchange.explain(|draft| draft.begin_stage("identify"));
     method(&head.method)?;
     let has = HeaderSet::of(&head.headers);
     framing(head, has)?;
@@ -155,9 +155,9 @@ fn host(head: &Parts) -> Result<Host, ProxyError> {
     let host = match head.uri.authority() {
         Some(authority) if head.version == Version::HTTP_2 => {
             let is_https = head.uri.scheme() == Some(&Scheme::HTTPS);
-            let asked = without_usual_port(authority.as_str().as_bytes(), is_https);
+            let authority_host = without_usual_port(authority.as_str().as_bytes(), is_https);
             let differs = |host: &HeaderValue| {
-                !without_usual_port(host.as_bytes(), is_https).eq_ignore_ascii_case(asked)
+                !without_usual_port(host.as_bytes(), is_https).eq_ignore_ascii_case(authority_host)
             };
             // RFC 9113, 8.3.1.
             if head.headers.get(header::HOST).is_some_and(differs) {
@@ -236,11 +236,11 @@ pub(crate) fn add_proxy_headers(request: &mut IncomingRequest, admitted: &Admitt
     headers.append(header::VIA, worker.via(head.version));
     headers.insert(header::FORWARDED, client.forwarded(host));
     if setup.config.forwarded.x_forwarded {
-        let [chain, proto, asked] = client.x_forwarded(host);
+        let [chain, proto, forwarded_host] = client.x_forwarded(host);
         headers.insert(X_FORWARDED_FOR, chain);
         headers.insert(X_FORWARDED_PROTO, proto);
-        if !asked.is_empty() {
-            headers.insert(X_FORWARDED_HOST, asked);
+        if !forwarded_host.is_empty() {
+            headers.insert(X_FORWARDED_HOST, forwarded_host);
         }
     }
     headers.insert(header::HOST, host.0.clone());

@@ -50,9 +50,9 @@ pub(crate) trait Effects: Sized {
 
     /// Adds to the explanation, if there is one.
     #[inline]
-    fn explain(&self, tell: impl FnOnce(&ExplanationDraft)) {
-        if let Some(told) = self.explanation() {
-            tell(told);
+    fn explain(&self, write: impl FnOnce(&ExplanationDraft)) {
+        if let Some(draft) = self.explanation() {
+            write(draft);
         }
     }
 
@@ -131,7 +131,7 @@ pub(crate) struct IncomingRequest<E = Exchange> {
     /// In a box, because the body of the response takes it over.
     pub(crate) exchange: Box<E>,
     /// True if the client waits for `100 Continue` before it sends the body.
-    pub(crate) waits_for_leave: bool,
+    pub(crate) expects_continue: bool,
     /// Set if the client can switch protocols.
     pub(crate) switch: Option<ProtocolSwitch>,
     pub(crate) is_http2: bool,
@@ -151,7 +151,7 @@ pub(crate) struct Refresh {
     pub(crate) caller: Option<Rc<Caller>>,
 }
 
-/// What `admit` has found out.
+/// The result of the stage `admit`.
 pub(crate) struct Admitted {
     pub(crate) host: Host,
     pub(crate) route: Rc<RouteSetup>,
@@ -171,27 +171,27 @@ pub(crate) struct Admitted {
     pub(crate) session: Option<Box<NewSession>>,
 }
 
-/// What `key` has found out.
+/// The result of the stage `key`.
 #[derive(Default)]
 pub(crate) struct Keyed {
     /// Set if the route leads to a job.
     pub(crate) key: Option<SliceKey>,
     /// Set if the route has a lookup.
-    pub(crate) translated: Option<Translated>,
+    pub(crate) translated: Option<KeyTranslation>,
 }
 
 /// A key that was looked up.
-pub(crate) struct Translated {
+pub(crate) struct KeyTranslation {
     pub(crate) looked_up: Vec<u8>,
     /// The translation, which is the key.
-    pub(crate) answer: Arc<[u8]>,
+    pub(crate) translation: Arc<[u8]>,
     /// The end of the last pause before the lookup, if there was one.
     pub(crate) since: Option<Instant>,
 }
 
-impl Translated {
+impl KeyTranslation {
     pub(crate) fn key(&self) -> SliceKey {
-        SliceKey::of(&self.answer)
+        SliceKey::of(&self.translation)
     }
 }
 
@@ -213,7 +213,7 @@ impl<E: Effects> IncomingRequest<E> {
         let exchange = Box::new(begin(&worker, &setup, &client, &mut head));
         strip_forwarding_headers(&mut head.headers, connected, forwarded);
         let is_relayed = forwarded.trusts(connected) && head.headers.contains_key(HOPS);
-        let waits_for_leave = !body.is_end_stream()
+        let expects_continue = !body.is_end_stream()
             && head.version != Version::HTTP_10
             && head.headers.contains_key(header::EXPECT);
         let ClientLink { presence, interims, switch, .. } = link;
@@ -222,9 +222,9 @@ impl<E: Effects> IncomingRequest<E> {
             client,
             is_http2: head.version == Version::HTTP_2,
             is_relayed,
-            waits_for_leave,
+            expects_continue,
             head,
-            body: ClientBody::new(body, &worker.replay_budget, interims, waits_for_leave),
+            body: ClientBody::new(body, &worker.replay_budget, interims, expects_continue),
             presence,
             switch,
             exchange,
@@ -291,9 +291,9 @@ impl IncomingRequest {
 
     /// Returns what a queue needs to hold the request, and its exchange.
     pub(crate) const fn held(&mut self) -> (HeldRequest<'_>, &mut Exchange) {
-        let Self { head, body, presence, waits, waits_for_leave, exchange, .. } = self;
-        let waits_for_leave = *waits_for_leave;
-        (HeldRequest { head, body, presence, totals: waits, waits_for_leave }, exchange)
+        let Self { head, body, presence, waits, expects_continue, exchange, .. } = self;
+        let expects_continue = *expects_continue;
+        (HeldRequest { head, body, presence, totals: waits, expects_continue }, exchange)
     }
 }
 
@@ -309,7 +309,7 @@ pub(crate) fn values<'a>(
         host: &admitted.host,
         route: &admitted.route.counters.name,
         key: keyed.key,
-        translation: keyed.translated.as_ref().map(|translated| &*translated.answer),
+        translation: keyed.translated.as_ref().map(|translated| &*translated.translation),
         task: None,
         generation: Generation::ZERO,
     }

@@ -14,7 +14,7 @@ use crate::identity::client::Host;
 use crate::lookup::{Lookup, LookupError};
 use crate::own_responses::proxy_error::ProxyError;
 use crate::script::RouteScript;
-use crate::stages::incoming_request::{Admitted, Effects, IncomingRequest, Keyed, Translated};
+use crate::stages::incoming_request::{Admitted, Effects, IncomingRequest, KeyTranslation, Keyed};
 use crate::stages::key_body::read_body;
 use crate::stages::scripted::{self, ScriptKey};
 
@@ -26,19 +26,19 @@ pub(crate) async fn key<E: Effects>(
     let Admitted { route, host, job, .. } = admitted;
     let Some(key) = route.key() else { return Ok(Keyed::default()) };
     if let Some(script) = route.script_at(ScriptStage::Key) {
-        return by_script(request, admitted, Rc::clone(script)).await;
+        return run_script(request, admitted, Rc::clone(script)).await;
     }
     request.exchange.explain(|draft| {
-        draft.key_place(job, key.to_string(), format!("the key is {}", key.describe()));
+        draft.key_source(job, key.to_string(), format!("the key is {}", key.describe()));
     });
-    let asked = KeyInput {
+    let input = KeyInput {
         head: &request.head,
         host: host.as_str(),
         client: Some(request.client.address()),
         body: None,
     };
     let needs_body = match route.is_llm {
-        true => key.needs_body(&asked) && !has_no_prompt(request),
+        true => key.needs_body(&input) && !has_no_prompt(request),
         false => key.reads_body(),
     };
     let body = match needs_body {
@@ -55,19 +55,19 @@ pub(crate) async fn key<E: Effects>(
     let (key, translated) = match &route.lookup {
         None => {
             let found = match body {
-                None => key.find_in(&asked).inspect(|found| {
+                None => key.find_in(&input).inspect(|found| {
                     if key.is_public() {
-                        job.owners.clerk.name_offered(*found, || key.bytes_in(&asked).ok());
+                        job.owners.clerk.name_offered(*found, || key.bytes_in(&input).ok());
                     }
                 }),
-                Some(body) => Box::pin(body.search(key, asked, KeyFrom::find_in)).await,
+                Some(body) => Box::pin(body.search(key, input, KeyFrom::find_in)).await,
             };
             (found.map_err(refusal)?, None)
         }
         Some(lookup) => {
             let looked_up = match body {
-                None => key.bytes_in(&asked),
-                Some(body) => Box::pin(body.search(key, asked, KeyFrom::bytes_in)).await,
+                None => key.bytes_in(&input),
+                Some(body) => Box::pin(body.search(key, input, KeyFrom::bytes_in)).await,
             };
             let translated =
                 translate(request, host, &job.name, lookup, looked_up.map_err(refusal)?);
@@ -89,7 +89,7 @@ fn has_no_prompt<E: Effects>(request: &IncomingRequest<E>) -> bool {
 }
 
 /// Lets the route's script find the key.
-async fn by_script<E: Effects>(
+async fn run_script<E: Effects>(
     request: &mut IncomingRequest<E>,
     admitted: &Admitted,
     script: Rc<RouteScript>,
@@ -97,7 +97,7 @@ async fn by_script<E: Effects>(
     let Admitted { route, host, job, .. } = admitted;
     request.exchange.explain(|draft| {
         let name = &script.config.name;
-        draft.key_place(job, format!("script {name}"), format!("the script {name} finds the key"));
+        draft.key_source(job, format!("script {name}"), format!("the script {name} finds the key"));
     });
     let (key, translated) = match (scripted::key(request, admitted, script).await?, &route.lookup) {
         (ScriptKey::Grouped(key), _) => (key, None),
@@ -116,12 +116,12 @@ fn found<E: Effects>(
     request: &mut IncomingRequest<E>,
     Admitted { route, job, upgrade, .. }: &Admitted,
     key: SliceKey,
-    translated: Option<Translated>,
+    translated: Option<KeyTranslation>,
 ) -> Keyed {
     request.exchange.explain(|draft| draft.key(key));
     if let Some(IncomingRequest { worker, setup, head, body, exchange, .. }) = E::real(request) {
         if route.is_llm {
-            body.keep_up_to(setup.config.limits.llm_body_bytes, &worker.replay_budget);
+            body.set_replay_limit(setup.config.limits.llm_body_bytes, &worker.replay_budget);
             let servers = job.llm(&setup.config, &worker.counters);
             exchange.llm = Some(Box::new(LlmRequest::new(servers, head, key, body.length())));
         }
@@ -139,10 +139,10 @@ async fn translate<E: Effects>(
     job: &Rc<JobName>,
     lookup: &Lookup,
     looked_up: Vec<u8>,
-) -> Result<Translated, ProxyError> {
+) -> Result<KeyTranslation, ProxyError> {
     request.exchange.explain(|draft| {
         draft.fact("lookup", lookup.name());
-        draft.says(format!("the lookup {:?} translates it", lookup.name()));
+        draft.add_sentence(format!("the lookup {:?} translates it", lookup.name()));
     });
     let mut found = request.look_up(lookup, &looked_up, None).await;
     let mut since = None;
@@ -156,7 +156,7 @@ async fn translate<E: Effects>(
             found = request.look_up(lookup, &looked_up, since).await;
         }
     }
-    let answer = found.map_err(ProxyError::Lookup)?;
-    request.exchange.explain(|draft| draft.translation(&looked_up, &answer));
-    Ok(Translated { looked_up, answer, since })
+    let translation = found.map_err(ProxyError::Lookup)?;
+    request.exchange.explain(|draft| draft.translation(&looked_up, &translation));
+    Ok(KeyTranslation { looked_up, translation, since })
 }

@@ -43,14 +43,14 @@ impl KeyBody {
     pub(crate) async fn search<T: Send + 'static>(
         self,
         key: &KeyFrom,
-        asked: KeyInput<'_>,
+        input: KeyInput<'_>,
         find: fn(&KeyFrom, &KeyInput<'_>) -> Result<T, KeyError>,
     ) -> Result<T, KeyError> {
         let content = self.content;
         if content.len() <= PARSE_INLINE_BYTES {
-            return find(key, &KeyInput { body: Some(&content), ..asked });
+            return find(key, &KeyInput { body: Some(&content), ..input });
         }
-        let KeyInput { head, host, client, .. } = asked;
+        let KeyInput { head, host, client, .. } = input;
         let key = key.clone();
         let head = head.clone();
         let host = host.map(str::to_owned);
@@ -83,17 +83,17 @@ pub(crate) async fn read_body<E: Effects>(
     is_llm: bool,
 ) -> Result<KeyBody, ProxyError> {
     let limits = &request.setup.config.limits;
-    let most = if is_llm { limits.llm_body_bytes } else { limits.key_body_bytes };
-    let most = most.min(limits.key_bytes);
+    let max_bytes = if is_llm { limits.llm_body_bytes } else { limits.key_body_bytes };
+    let max_bytes = max_bytes.min(limits.key_bytes);
     let too_long = || match is_llm {
         true => {
             request.worker.counters.count(CounterId::LongBodies);
-            ProxyError::LlmBodyTooLong(most)
+            ProxyError::LlmBodyTooLong(max_bytes)
         }
-        false => ProxyError::Key(KeyError::LongBody(most).to_string()),
+        false => ProxyError::Key(KeyError::LongBody(max_bytes).to_string()),
     };
     let body = match request.exchange.explanation() {
-        None => gather(request, most).await?.ok_or_else(too_long)?,
+        None => gather(request, max_bytes).await?.ok_or_else(too_long)?,
         Some(draft) => draft.body.clone().ok_or_else(|| {
             draft.lacks_body.set(true);
             ProxyError::Key(KeyError::NoKey.to_string())
@@ -102,14 +102,14 @@ pub(crate) async fn read_body<E: Effects>(
     let worker = &request.worker;
     let budget = Rc::clone(&worker.key_body_budget);
     let turn = Arc::clone(&worker.long_body_turn);
-    let is_long = most > DECODE_INLINE_BYTES && request.exchange.explanation().is_none();
+    let is_long = max_bytes > DECODE_INLINE_BYTES && request.exchange.explanation().is_none();
     let decoded = if headers.contains_key(CONTENT_ENCODING) && is_long {
         let headers = headers.clone();
         let body = body.clone();
-        let decoded = off_worker(&turn, move || decode(&headers, &body, most)).await;
+        let decoded = off_worker(&turn, move || decode(&headers, &body, max_bytes)).await;
         decoded.unwrap_or(Err(DecodeError::Damaged))
     } else {
-        decode(headers, &body, most)
+        decode(headers, &body, max_bytes)
     };
     let (content, bytes, fault) = match decoded {
         Ok(None) => (body, 0, None),
@@ -143,19 +143,19 @@ async fn off_worker<T: Send + 'static>(
 }
 
 /// Reads a body and keeps it for forwarding. It has a separate memory limit, so long bodies do not
-/// use up the memory for retries. Returns `None` for a body of more than `most` bytes.
+/// use up the memory for retries. Returns `None` for a body of more than `max_bytes` bytes.
 async fn gather<E>(
     request: &IncomingRequest<E>,
-    most: usize,
+    max_bytes: usize,
 ) -> Result<Option<Vec<u8>>, ProxyError> {
     let timeouts = &request.setup.config.timeouts;
-    if request.body.length().is_some_and(|length| length > most as u64) {
+    if request.body.length().is_some_and(|length| length > max_bytes as u64) {
         return Ok(None);
     }
-    request.body.count_in(&request.worker.key_body_budget);
+    request.body.set_budget(&request.worker.key_body_budget);
     let mut next = 0;
-    while next < most {
-        next = most.min(next + STEP_BYTES);
+    while next < max_bytes {
+        next = max_bytes.min(next + STEP_BYTES);
         match timeout(timeouts.header, request.body.gather(next, |_| true)).await {
             Err(_) => return Err(ProxyError::SlowBody),
             Ok(GatherEnd::Gone) => return Err(ProxyError::ClientLeft),
@@ -169,7 +169,7 @@ async fn gather<E>(
             Ok(GatherEnd::Enough) => {}
         }
         if let Some(body) = request.body.gathered() {
-            return Ok((body.len() <= most).then_some(body));
+            return Ok((body.len() <= max_bytes).then_some(body));
         }
     }
     Ok(None)

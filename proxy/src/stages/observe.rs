@@ -62,7 +62,7 @@ pub(crate) struct Exchange {
     // Set once the request has passed all pauses.
     flight: Option<InFlightId>,
     // Set if the request is traced.
-    trail: Option<Box<RequestTrace>>,
+    request_trace: Option<Box<RequestTrace>>,
     // Set if there is an access log or a trace.
     info: Option<Box<RequestInfo>>,
     // Set if a trusted client asks for debug information.
@@ -86,21 +86,21 @@ impl Exchange {
     ) -> Self {
         worker.counters.count(CounterId::Requests);
         let began = Instant::now();
-        let trail = setup.config.services.traces.as_ref().and_then(|traces| {
+        let request_trace = setup.config.services.traces.as_ref().and_then(|traces| {
             traces.begin(&mut head.headers, began, &mut worker.prng.borrow_mut())
         });
         let log = setup.config.access_log.as_ref();
-        let info = (log.is_some() || trail.is_some()).then(|| {
+        let info = (log.is_some() || request_trace.is_some()).then(|| {
             let headers = log.map(|log| log.format.headers(&head.headers)).unwrap_or_default();
             let mut info = Box::new(RequestInfo::of(client.address(), head, headers));
-            let trace = trail.as_ref().map(|trail| trail.request);
+            let trace = request_trace.as_ref().map(|request_trace| request_trace.request);
             let trace = trace.or_else(|| log.and_then(|_| TraceContext::of(&head.headers)));
             info.trace = trace.map(|context| format!("{:032x}", context.trace));
             info
         });
         let debug_header = setup.config.debug.as_ref().and_then(|debug| {
             // Remove the header in any case, because tasks must not see it. Untrusted clients get
-            // no answer to it.
+            // no response to it.
             head.headers.remove(&debug.header)?;
             debug.trusts(client.address()).then(|| debug.header.clone())
         });
@@ -115,7 +115,7 @@ impl Exchange {
             attempt_began: None,
             record: RequestRecord::default(),
             flight: None,
-            trail,
+            request_trace,
             info,
             debug_header,
             limits: TakenLimits::default(),
@@ -144,8 +144,8 @@ impl Exchange {
 
     fn add_hold(&mut self, held: Duration) {
         let lasted = held.saturating_sub(std::mem::replace(&mut self.record.held, held));
-        if let Some(trail) = self.trail.as_mut().filter(|_| !lasted.is_zero()) {
-            trail.add_hold(lasted, &mut self.worker.prng.borrow_mut());
+        if let Some(request_trace) = self.request_trace.as_mut().filter(|_| !lasted.is_zero()) {
+            request_trace.add_hold(lasted, &mut self.worker.prng.borrow_mut());
         }
     }
 
@@ -184,8 +184,8 @@ impl Exchange {
             llm.send(target.session());
         }
         self.attempt_began = Some(Instant::now());
-        if let Some(trail) = &mut self.trail {
-            trail.begin_attempt(&mut self.worker.prng.borrow_mut());
+        if let Some(request_trace) = &mut self.request_trace {
+            request_trace.begin_attempt(&mut self.worker.prng.borrow_mut());
         }
         self.set_answering_task(target);
     }
@@ -202,11 +202,11 @@ impl Exchange {
     pub(crate) fn end_attempt(&mut self) {
         let Some(began) = self.attempt_began.take() else { return };
         self.record.upstream += began.elapsed();
-        if let Some(trail) = &mut self.trail {
+        if let Some(request_trace) = &mut self.request_trace {
             let address = self.info.as_ref().and_then(|info| info.address.as_ref());
             let (host, port) = address.and_then(host_and_port).unzip();
             let resends = i64::from(self.record.tries) - 1;
-            trail.end_attempt(attributes([
+            request_trace.end_attempt(attributes([
                 ("server.address", host.map(text)),
                 ("mandoline.task", self.record.last.map(text)),
                 ("server.port", port.map(|port| Value::IntValue(port.into()))),
@@ -217,7 +217,7 @@ impl Exchange {
 
     /// Returns the trace context of the current attempt, if the request is traced.
     pub(crate) fn trace_context(&self) -> Option<TraceContext> {
-        self.trail.as_ref().map(|trail| trail.attempt_context())
+        self.request_trace.as_ref().map(|request_trace| request_trace.attempt_context())
     }
 
     /// Records the head of the response.
@@ -232,7 +232,7 @@ impl Exchange {
         }
     }
 
-    /// Gives an answer of the proxy itself the headers of the route.
+    /// Gives a response of the proxy itself the headers of the route.
     pub(crate) fn add_route_headers(&self, client: &ClientInfo, headers: &mut HeaderMap) {
         if let Some(route) = &self.route
             && let Some(rules) = &route.options().response
@@ -310,14 +310,16 @@ impl Exchange {
 
     /// Finishes the request's trace.
     fn finish_trace(&mut self) {
-        let (Some(trail), Some(info)) = (self.trail.take(), &self.info) else { return };
+        let (Some(request_trace), Some(info)) = (self.request_trace.take(), &self.info) else {
+            return;
+        };
         let record = &self.record;
         // Clients can invent methods, but the number of span names must stay small.
         let is_usual = USUAL_METHODS.contains(&info.method);
         let method = if is_usual { info.method.as_str() } else { "HTTP" };
         let route = record.route.as_deref();
         let name = route.map_or_else(|| method.to_owned(), |route| format!("{method} {route}"));
-        let said = attributes([
+        let span_attributes = attributes([
             ("http.request.method", Some(text(&info.method))),
             ("url.path", Some(text(info.uri.path()))),
             ("client.address", Some(text(info.client))),
@@ -331,7 +333,12 @@ impl Exchange {
                 record.status.map(|status| Value::IntValue(status.into())),
             ),
         ]);
-        trail.finish(name, record.duration, record.outcome == RequestOutcome::Failed, said);
+        request_trace.finish(
+            name,
+            record.duration,
+            record.outcome == RequestOutcome::Failed,
+            span_attributes,
+        );
     }
 }
 

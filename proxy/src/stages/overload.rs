@@ -65,8 +65,8 @@ pub(crate) async fn take_turn<E: Effects>(
         Ok(turn) => Ok(Some(turn)),
         Err(waiting) => {
             let given = overload.wait.map(|HumanDuration(wait)| wait);
-            let patience = given.unwrap_or_else(|| queue.patience(WAIT));
-            Box::pin(wait(request, waiting, patience)).await.map(Some)
+            let max_wait = given.unwrap_or_else(|| queue.max_wait(WAIT));
+            Box::pin(wait(request, waiting, max_wait)).await.map(Some)
         }
     }
 }
@@ -75,7 +75,7 @@ pub(crate) async fn take_turn<E: Effects>(
 async fn wait(
     request: &mut IncomingRequest,
     waiting: WaitingRequest,
-    patience: Duration,
+    max_wait: Duration,
 ) -> Result<TaskTurn, ProxyError> {
     let since = Instant::now();
     let waits = &mut request.waits;
@@ -84,19 +84,19 @@ async fn wait(
         waits.deadline = left.and_then(|left| since.checked_add(left));
     }
     let left = waits.deadline.map(|deadline| deadline.saturating_duration_since(since));
-    let patience = left.map_or(patience, |left| left.min(patience));
-    debug!(?patience, "Request waits for an overloaded task");
+    let max_wait = left.map_or(max_wait, |left| left.min(max_wait));
+    debug!(patience = ?max_wait, "Request waits for an overloaded task");
     let IncomingRequest { body, presence, .. } = &*request;
-    let leaves = async {
-        if !body.is_coming() {
+    let disconnect = async {
+        if !body.has_unread() {
             // Until then the connection itself notices it.
-            presence.is_followed().await;
+            presence.wait_for_pipelined().await;
         }
-        presence.hung_up().await;
+        presence.wait_for_disconnect().await;
     };
     let turn = tokio::select! {
-        turn = waiting.turn(patience) => turn,
-        () = leaves => return Err(ProxyError::ClientLeft),
+        turn = waiting.turn(max_wait) => turn,
+        () = disconnect => return Err(ProxyError::ClientLeft),
     };
     request.waits.held += since.elapsed();
     request.resume();

@@ -88,8 +88,8 @@ async fn retranslate<E: Effects>(
     let lookup = admitted.route.lookup.as_ref();
     let Some((lookup, translated)) = lookup.zip(keyed.translated.as_mut()) else { return Ok(()) };
     let since = ended.unwrap_or_else(Instant::now);
-    let answer = request.look_up(lookup, &translated.looked_up, Some(since)).await;
-    translated.answer = answer.map_err(ProxyError::Lookup)?;
+    let translation = request.look_up(lookup, &translated.looked_up, Some(since)).await;
+    translated.translation = translation.map_err(ProxyError::Lookup)?;
     translated.since = translated.since.max(Some(since));
     let key = translated.key();
     keyed.key = Some(key);
@@ -107,25 +107,25 @@ async fn wait_for_pauses(
     keyed: &mut Keyed,
     facts: &mut RequestFacts,
 ) -> Result<(), ProxyError> {
-    let most = request.setup.config.timeouts.pause;
-    let until = Instant::now() + most;
+    let timeout = request.setup.config.timeouts.pause;
+    let until = Instant::now() + timeout;
     let mut waited_at: Vec<PauseId> = Vec::new();
-    while let Some(gate) = request.worker.pauses.find_holding(facts, &waited_at) {
-        waited_at.push(gate.state.id);
-        debug!(pause = %gate.state.id, key = keyed.key.map(display), "Request waits for a pause");
+    while let Some(pause) = request.worker.pauses.find_holding(facts, &waited_at) {
+        waited_at.push(pause.state.id);
+        debug!(pause = %pause.state.id, key = keyed.key.map(display), "Request waits for a pause");
         // Requests without a key are ordered only by their arrival.
-        let place_of = keyed.key.unwrap_or(SliceKey::MIN);
+        let queue_key = keyed.key.unwrap_or(SliceKey::MIN);
         let (mut waiter, _) = request.held();
-        let waited = waiter.wait(&gate.queue, until, (place_of, ()), pending());
-        let refusal = |why| refusal(&gate, why);
+        let waited = waiter.wait(&pause.queue, until, (queue_key, ()), pending());
+        let refusal = |why| refusal(&pause, why);
         waited.await.map_err(|ended| match ended {
             WaitError::NoCapacity(why) => refusal(why),
-            WaitError::TimedOut => refusal(PauseRefusalReason::HeldTooLong(most)),
-            WaitError::Refused if gate.refuses_held() => refusal(PauseRefusalReason::FailsAtEnd),
+            WaitError::TimedOut => refusal(PauseRefusalReason::HeldTooLong(timeout)),
+            WaitError::Refused if pause.refuses_held() => refusal(PauseRefusalReason::FailsAtEnd),
             WaitError::Refused => refusal(PauseRefusalReason::ProxyStopping),
             WaitError::ClientGone(refusal) => refusal,
         })?;
-        retranslate(request, admitted, keyed, facts, gate.release_began()).await?;
+        retranslate(request, admitted, keyed, facts, pause.release_began()).await?;
         // Other pauses may have ended or begun meanwhile. There is no await between the last two
         // checks.
         retranslate_after_pauses(request, admitted, keyed, facts).await?;
@@ -136,9 +136,9 @@ async fn wait_for_pauses(
     Ok(())
 }
 
-fn refusal(gate: &ActivePause, why: PauseRefusalReason) -> ProxyError {
-    let pause = gate.state.id;
-    let lasts_yet = gate.state.time_left();
+fn refusal(active_pause: &ActivePause, why: PauseRefusalReason) -> ProxyError {
+    let pause = active_pause.state.id;
+    let lasts_yet = active_pause.state.time_left();
     ProxyError::Paused(PauseRefusal { pause, why, lasts_yet })
 }
 

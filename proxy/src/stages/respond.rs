@@ -25,47 +25,47 @@ use crate::request_record::RequestOutcome;
 use crate::response_cache::StoredResponse;
 use crate::response_cache::fetch::Recording;
 use crate::stages::download::{Download, Stream};
-use crate::stages::forward::message::Answer;
+use crate::stages::forward::message::UpstreamResponse;
 use crate::stages::incoming_request::{Admitted, IncomingRequest, Keyed, values};
 use crate::stages::stored_body::stored_body;
 use crate::stages::tunnel::Tunnel;
 use crate::workers::Worker;
 
-/// An answer to a request.
-pub(super) enum Passed {
+/// The response that the stages have produced.
+pub(super) enum StagesOutput {
     /// From a task.
-    Task(Keyed, Answer, Option<Box<Recording>>),
+    Task(Keyed, UpstreamResponse, Option<Box<Recording>>),
     /// From the cache.
     Stored(Response<Arc<StoredResponse>>),
 }
 
-/// Passes an answer on to the client.
-pub(super) fn pass_on(
+/// Builds the response for the client.
+pub(super) fn build_response(
     request: Box<IncomingRequest>,
-    (admitted, passed): (Box<Admitted>, Passed),
+    (admitted, output): (Box<Admitted>, StagesOutput),
 ) -> Response<Download> {
-    match passed {
-        Passed::Task(keyed, answer, recording) => {
-            pass_on_task(request, admitted, &keyed, answer, recording)
+    match output {
+        StagesOutput::Task(keyed, task_response, recording) => {
+            from_task(request, admitted, &keyed, task_response, recording)
         }
-        Passed::Stored(response) => pass_on_stored(request, admitted, response),
+        StagesOutput::Stored(response) => from_cache(request, admitted, response),
     }
 }
 
 /// Sends a stored response.
-fn pass_on_stored(
+fn from_cache(
     request: Box<IncomingRequest>,
     mut admitted: Box<Admitted>,
     response: Response<Arc<StoredResponse>>,
 ) -> Response<Download> {
-    let IncomingRequest { worker, client, mut exchange, head: asked, .. } = *request;
+    let IncomingRequest { worker, client, mut exchange, head: request_head, .. } = *request;
     let (mut head, stored) = response.into_parts();
     let keyed = Keyed::default();
     if let Some(rules) = &admitted.route.options().response {
         rules.apply(&mut head.headers, &values(&client, &admitted, &keyed));
     }
     let accepted = admitted.accepted.take();
-    let body = stored_body(&stored, &asked, &mut head, accepted);
+    let body = stored_body(&stored, &request_head, &mut head, accepted);
     add_own_headers(&mut admitted, &worker, &mut head);
     exchange.begin_response(head.status, &mut head.headers);
     exchange.record.bytes_out = body.as_ref().map_or(0, |body| body.len() as u64);
@@ -87,19 +87,19 @@ fn add_own_headers(admitted: &mut Admitted, worker: &Worker, head: &mut Parts) {
 }
 
 /// Forwards a task's response. The exchange ends with its last byte.
-fn pass_on_task(
+fn from_task(
     request: Box<IncomingRequest>,
     mut admitted: Box<Admitted>,
     keyed: &Keyed,
-    (response, mut checkout): Answer,
+    (response, mut checkout): UpstreamResponse,
     recording: Option<Box<Recording>>,
 ) -> Response<Download> {
     let is_subscription = request.head.method == Method::GET && is_event_stream(response.headers());
-    let rest = request.body.rest(request.is_http2);
+    let unread_body = request.body.unread_body(request.is_http2);
     let is_grpc_call = request.is_http2 && is_grpc(&request.head.headers);
     let is_head = request.head.method == Method::HEAD;
-    let IncomingRequest { worker, client, mut exchange, switch, head: asked, .. } = *request;
-    recycle(asked.headers);
+    let IncomingRequest { worker, client, mut exchange, switch, head: request_head, .. } = *request;
+    recycle(request_head.headers);
     let (mut head, body) = response.into_parts();
     if let Some(rules) = &admitted.route.options().response {
         let task = Some(&checkout.upstream.name);
@@ -117,8 +117,9 @@ fn pass_on_task(
             .zip(admitted.upgrade.take())
             .expect("an unrequested switch was rejected earlier");
         let is_websocket = Upgrade::WEBSOCKET.is(protocol.as_bytes());
-        let place = keyed.key.zip(checkout.upstream.task.as_ref());
-        let socket = place.and_then(|(key, task)| open_socket(&admitted, key, task, is_websocket));
+        let key_and_task = keyed.key.zip(checkout.upstream.task.as_ref());
+        let socket =
+            key_and_task.and_then(|(key, task)| open_socket(&admitted, key, task, is_websocket));
         if switch.is_stream() {
             // On HTTP/2 a tunnel begins with status 200, and there is no client key to confirm (RFC
             // 8441, 5).
@@ -140,11 +141,11 @@ fn pass_on_task(
     } else {
         RequestOutcome::Answered
     };
-    // It is endless, so no stop must wait for it.
+    // An event stream never ends, so a shutdown must not wait for it.
     checkout.under_way.take_if(|_| is_subscription);
-    let place = keyed.key.zip(checkout.upstream.task.as_ref()).filter(|_| is_subscription);
-    let socket = place.and_then(|(key, task)| open_subscription(&admitted, key, task));
-    let mut stream = Stream::new(body, checkout, worker, exchange, outcome, rest, recording);
+    let key_and_task = keyed.key.zip(checkout.upstream.task.as_ref()).filter(|_| is_subscription);
+    let socket = key_and_task.and_then(|(key, task)| open_subscription(&admitted, key, task));
+    let mut stream = Stream::new(body, checkout, worker, exchange, outcome, unread_body, recording);
     if let Some(socket) = socket {
         stream.end_when_moved(socket);
     }
@@ -195,10 +196,10 @@ fn open_subscription(admitted: &Admitted, key: SliceKey, task: &Arc<Task>) -> Op
 /// Answers the request with an error of the proxy.
 pub(super) fn refuse(request: Box<IncomingRequest>, refusal: &ProxyError) -> Response<Download> {
     let IncomingRequest {
-        worker, client, mut exchange, body, waits_for_leave, waits, head, ..
+        worker, client, mut exchange, body, expects_continue, waits, head, ..
     } = *request;
     // A client that waits for `100 Continue` reads the response before it sends its body.
-    if !waits_for_leave && *refusal != ProxyError::ClientLeft {
+    if !expects_continue && *refusal != ProxyError::ClientLeft {
         linger(&worker, body);
     }
     match refusal {
@@ -212,7 +213,7 @@ pub(super) fn refuse(request: Box<IncomingRequest>, refusal: &ProxyError) -> Res
     let mut response = if is_grpc { refusal.grpc_response() } else { refusal.response() };
     if let Some(texts) = exchange.options().and_then(|options| options.errors.as_ref())
         && !is_grpc
-        && refusal.ready_answer().is_none()
+        && refusal.ready_response().is_none()
     {
         texts.apply(&head.headers, &mut response);
     }

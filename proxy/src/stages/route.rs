@@ -59,7 +59,11 @@ fn model_server(
     let IncomingRequest { worker, setup, exchange, .. } = request;
     let owners = &job.owners;
     let llm = exchange.llm.as_ref()?;
-    if setup.config.max_staleness.is_some_and(|most| owners.clerk.check_age(most).is_err()) {
+    if setup
+        .config
+        .max_staleness
+        .is_some_and(|max_staleness| owners.clerk.check_age(max_staleness).is_err())
+    {
         return None;
     }
     let owner = owners.route_except(key, &worker.pool, None)?;
@@ -106,8 +110,8 @@ fn find(
         NoAssignment::of(&job.owners.clerk).map_or(ProxyError::Unserved, ProxyError::NoAssignment)
     };
     let target = job.owners.route(key, pool).ok_or_else(unserved)?;
-    if let Some(most) = setup.config.max_staleness {
-        job.owners.clerk.check_age(most).map_err(ProxyError::StaleAssignment)?;
+    if let Some(max_staleness) = setup.config.max_staleness {
+        job.owners.clerk.check_age(max_staleness).map_err(ProxyError::StaleAssignment)?;
     }
     Ok(target)
 }

@@ -42,7 +42,7 @@ pub(crate) async fn admit<E: Effects>(
     admitted: &mut Admitted,
     script: Rc<RouteScript>,
 ) -> Result<(), ProxyError> {
-    // Boxed, because the future of a real request has this place, too.
+    // Boxed, because this variable also takes space in the future of a real request.
     let before = request.exchange.explanation().map(|_| Box::new(request.head.headers.clone()));
     let mut call = Call::begin(request, admitted, &script, ScriptStage::Admit)?;
     call.run().await?;
@@ -205,9 +205,9 @@ impl<'a, E: Effects> Call<'a, E> {
         let lent = take_request(&self.run);
         let host = lent.host.as_str();
         let client = Some(lent.client);
-        let asked = KeyInput { head: &lent.head, host, client, body: None };
+        let input = KeyInput { head: &lent.head, host, client, body: None };
         let found = match read_body(self.request, &lent.head.headers, self.is_llm).await {
-            Ok(body) => Ok(body.search(part, asked, KeyFrom::bytes_in).await),
+            Ok(body) => Ok(body.search(part, input, KeyFrom::bytes_in).await),
             Err(error) => Err(error),
         };
         self.run.lent().request.replace(Some(lent));
@@ -288,8 +288,8 @@ impl<'a, E: Effects> Call<'a, E> {
 
     /// Explains what the script asks for.
     fn explain(&self, what: impl FnOnce() -> String) {
-        let says = || format!("the script {} {}", self.script.config.name, what());
-        self.request.exchange.explain(|draft| draft.says(says()));
+        let sentence = || format!("the script {} {}", self.script.config.name, what());
+        self.request.exchange.explain(|draft| draft.add_sentence(sentence()));
     }
 }
 

@@ -1,4 +1,4 @@
-//! The path of a request, from its head to the head of the response.
+//! Runs the stages of a request in order. `respond` builds the client's response from their result.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -19,9 +19,9 @@ use crate::response_cache::ResponseCache;
 use crate::response_cache::fetch::FetchLead;
 use crate::stages::admit::admit;
 use crate::stages::authenticate::{authenticate, strip_forged_headers};
-use crate::stages::cache::{CacheAnswer, Fetched, ask_cache};
+use crate::stages::cache::{CacheDecision, FetchOutcome, query_cache};
 use crate::stages::download::Download;
-use crate::stages::forward::message::Answer;
+use crate::stages::forward::message::UpstreamResponse;
 use crate::stages::forward::owner::forward;
 use crate::stages::identify::identify;
 use crate::stages::incoming_request::{
@@ -31,7 +31,7 @@ use crate::stages::key::key;
 use crate::stages::observe::Exchange;
 use crate::stages::overload::take_turn;
 use crate::stages::pause::pause;
-use crate::stages::respond::{Passed, pass_on, refuse};
+use crate::stages::respond::{StagesOutput, build_response, refuse};
 use crate::stages::route::route;
 use crate::stages::session_cookie::NewSession;
 use crate::stages::{control_headers, scripted, shield};
@@ -52,9 +52,10 @@ pub(crate) fn serve(
     let is_head = request.method() == Method::HEAD;
     let mut request = IncomingRequest::begin(worker, client, request, link, Exchange::begin);
     let headers = &request.head.headers;
-    let most = request.setup.config.limits.headers;
+    let max_headers = request.setup.config.limits.headers;
     // For HTTP/1.1, the parser checks this.
-    let is_too_long = is_http2 && headers.len() >= most && fields(headers) > most;
+    let is_too_long =
+        is_http2 && headers.len() >= max_headers && count_headers(headers) > max_headers;
     async move {
         if may_be_reset {
             // Yield once, so that a request that was reset in the meantime is dropped before it
@@ -62,13 +63,13 @@ pub(crate) fn serve(
             yield_now().await;
         }
         let stopping = Rc::clone(&request.worker);
-        let passed = match ambiguity {
+        let output = match ambiguity {
             Some(reason) => Err(ProxyError::Malformed(reason)),
             None if is_too_long => Err(ProxyError::HeadTooLong),
             None => stages(&mut request).await,
         };
-        let mut response = match passed {
-            Ok(passed) => pass_on(request, passed),
+        let mut response = match output {
+            Ok(output) => build_response(request, output),
             Err(refusal) => refuse(request, &refusal),
         };
         if is_http2 {
@@ -84,7 +85,7 @@ pub(crate) fn serve(
 }
 
 /// Counts headers as in HTTP/1.1, with a single `Cookie` and with `Host`.
-fn fields(headers: &HeaderMap) -> usize {
+fn count_headers(headers: &HeaderMap) -> usize {
     let crumbs = headers.get_all(header::COOKIE).iter().count();
     let host = usize::from(!headers.contains_key(header::HOST));
     headers.len() - crumbs.saturating_sub(1) + host
@@ -92,14 +93,16 @@ fn fields(headers: &HeaderMap) -> usize {
 
 /// Runs the stages in order. Each may end the request, and skips the steps that its route does not
 /// need.
-async fn stages(request: &mut IncomingRequest) -> Result<(Box<Admitted>, Passed), ProxyError> {
+async fn stages(
+    request: &mut IncomingRequest,
+) -> Result<(Box<Admitted>, StagesOutput), ProxyError> {
     let admitted = enter(request).await?;
     if let Some(cache) = admitted.route.cache.clone() {
-        return Box::pin(by_cache(request, admitted, cache)).await;
+        return Box::pin(fetch_through_cache(request, admitted, cache)).await;
     }
-    let (keyed, mut answer) = by_task(request, &admitted).await?;
-    by_script(request, &admitted, ScriptStage::Respond, &mut answer.0).await?;
-    Ok((admitted, Passed::Task(keyed, answer, None)))
+    let (keyed, mut task_response) = fetch_from_task(request, &admitted).await?;
+    run_script(request, &admitted, ScriptStage::Respond, &mut task_response.0).await?;
+    Ok((admitted, StagesOutput::Task(keyed, task_response, None)))
 }
 
 /// Runs the stages before the cache. Explanations call them, too.
@@ -157,11 +160,11 @@ pub(crate) async fn find_task<E: Effects>(
     Ok((keyed, target, turn))
 }
 
-/// Gets the answer of a task.
-async fn by_task(
+/// Gets the response of a task.
+async fn fetch_from_task(
     request: &mut IncomingRequest,
     admitted: &Admitted,
-) -> Result<(Keyed, Answer), ProxyError> {
+) -> Result<(Keyed, UpstreamResponse), ProxyError> {
     let (keyed, mut target, turn) = find_task(request, admitted).await?;
     if let Some(caller) = &admitted.caller {
         // Signed this late, because a pause can last longer than an assertion.
@@ -169,42 +172,44 @@ async fn by_task(
         let headers = &mut request.head.headers;
         caller.set_assertion(&request.setup.config.verified, job, headers);
     }
-    let mut answer = forward(request, admitted, &keyed, &mut target, turn).await?;
-    control_headers::obey(request, admitted, &keyed, &mut answer.0).await;
-    Ok((keyed, answer))
+    let mut task_response = forward(request, admitted, &keyed, &mut target, turn).await?;
+    control_headers::obey(request, admitted, &keyed, &mut task_response.0).await;
+    Ok((keyed, task_response))
 }
 
-/// Gets the answer of the cache, or that of a task for the cache.
-async fn by_cache(
+/// Gets the response of the cache, or that of a task for the cache.
+async fn fetch_through_cache(
     request: &mut IncomingRequest,
     admitted: Box<Admitted>,
     cache: ResponseCache,
-) -> Result<(Box<Admitted>, Passed), ProxyError> {
+) -> Result<(Box<Admitted>, StagesOutput), ProxyError> {
     let mut cookies = Vec::new();
-    let stored = match ask_cache(request, &admitted, &cache).await {
-        CacheAnswer::Stored(stored, lead) => {
+    let stored = match query_cache(request, &admitted, &cache).await {
+        CacheDecision::Stored(stored, lead) => {
             if let Some(lead) = lead {
                 refresh(request, &admitted, lead);
             }
             stored
         }
-        CacheAnswer::Task(update) => {
-            let (keyed, answer) = match by_task(request, &admitted).await {
-                Ok((keyed, mut answer)) if update.stores() => {
-                    let stored = by_script(request, &admitted, ScriptStage::Store, &mut answer.0);
-                    (keyed, stored.await.map(|()| answer))
+        CacheDecision::Task(update) => {
+            let (keyed, task_response) = match fetch_from_task(request, &admitted).await {
+                Ok((keyed, mut task_response)) if update.stores() => {
+                    let stored =
+                        run_script(request, &admitted, ScriptStage::Store, &mut task_response.0);
+                    (keyed, stored.await.map(|()| task_response))
                 }
-                Ok((keyed, answer)) => (keyed, Ok(answer)),
+                Ok((keyed, task_response)) => (keyed, Ok(task_response)),
                 Err(refusal) => (Keyed::default(), Err(refusal)),
             };
-            match update.finish(request, answer)? {
-                Fetched::Stored(stored, new) => {
+            match update.finish(request, task_response)? {
+                FetchOutcome::Stored(stored, new) => {
                     cookies = new;
                     stored
                 }
-                Fetched::New(mut answer, recording) => {
-                    by_script(request, &admitted, ScriptStage::Respond, &mut answer.0).await?;
-                    return Ok((admitted, Passed::Task(keyed, *answer, recording)));
+                FetchOutcome::New(mut task_response, recording) => {
+                    run_script(request, &admitted, ScriptStage::Respond, &mut task_response.0)
+                        .await?;
+                    return Ok((admitted, StagesOutput::Task(keyed, *task_response, recording)));
                 }
             }
         }
@@ -217,12 +222,12 @@ async fn by_cache(
     let mut response = Response::new(stored);
     *response.status_mut() = status;
     *response.headers_mut() = headers;
-    by_script(request, &admitted, ScriptStage::Respond, &mut response).await?;
-    Ok((admitted, Passed::Stored(response)))
+    run_script(request, &admitted, ScriptStage::Respond, &mut response).await?;
+    Ok((admitted, StagesOutput::Stored(response)))
 }
 
 /// Lets the route's script act on a response.
-pub(crate) async fn by_script<E: Effects, B>(
+pub(crate) async fn run_script<E: Effects, B>(
     request: &mut IncomingRequest<E>,
     admitted: &Admitted,
     stage: ScriptStage,
@@ -243,19 +248,19 @@ fn refresh(request: &IncomingRequest, admitted: &Admitted, lead: FetchLead) {
     own.headers_mut().insert(header::HOST, admitted.host.0.clone());
     let worker = Rc::clone(&request.worker);
     let client = Rc::clone(&request.client);
-    let passing = Rc::clone(&worker);
+    let own_worker = Rc::clone(&worker);
     let link = ClientLink::default();
-    let mut own = IncomingRequest::begin(passing, client, own, link, Exchange::begin);
+    let mut own = IncomingRequest::begin(own_worker, client, own, link, Exchange::begin);
     let job = Rc::clone(&admitted.job);
     let caller = admitted.caller.clone();
     own.refresh = Some(Refresh { lead, job, caller });
     // Boxed as a trait object, because this future is a part of itself.
     let renewed: Pin<Box<dyn Future<Output = ()>>> = Box::pin(async move {
         let mut body = match stages(&mut own).await {
-            Ok(passed) => pass_on(own, passed).into_body(),
+            Ok(output) => build_response(own, output).into_body(),
             Err(refusal) => return drop(refuse(own, &refusal)),
         };
-        // The rest of a response that is not stored is for nobody.
+        // Read the body only while the cache records it, because there is no client.
         while body.is_recorded() {
             drop(poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await);
         }

@@ -52,7 +52,7 @@ impl NewSession {
         }
         response.append(header::SET_COOKIE, self.set_cookie);
         // A cache between client and proxy would give the same session to others.
-        let is_kept_out = |word| lists(response.get_all(header::CACHE_CONTROL), word);
+        let is_kept_out = |directive| lists(response.get_all(header::CACHE_CONTROL), directive);
         if !is_kept_out("private") && !is_kept_out("no-store") {
             response.append(header::CACHE_CONTROL, HeaderValue::from_static("private"));
         }

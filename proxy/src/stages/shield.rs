@@ -28,8 +28,8 @@ pub(crate) fn take_proof<E: Effects>(request: &mut IncomingRequest<E>) -> Result
     let shield = setup.config.shield.as_deref().filter(|_| request.refresh.is_none());
     let Some(challenge) = shield.and_then(ShieldConfig::active_challenge) else { return Ok(()) };
     let IncomingRequest { head, client, exchange, .. } = request;
-    let asked = (&*head, client.address());
-    let Some(answer) = challenge::answer_proof(challenge, asked, client.is_https()) else {
+    let requester = (&*head, client.address());
+    let Some(answer) = challenge::answer_proof(challenge, requester, client.is_https()) else {
         return Ok(());
     };
     let is_solved = answer.reason == ChallengeReason::Solved;
@@ -48,23 +48,23 @@ pub(crate) async fn screen<E: Effects>(
     let shield = setup.config.shield.as_deref().filter(|_| request.refresh.is_none());
     let Some(shield) = shield else { return Ok(()) };
     let IncomingRequest { head, client, exchange, is_relayed, .. } = request;
-    exchange.explain(|draft| draft.enters("shield"));
-    let asked = ConditionInput::new(head, admitted.host.as_str(), client.address());
-    let asker = (&*head, client.address());
+    exchange.explain(|draft| draft.begin_stage("shield"));
+    let condition_input = ConditionInput::new(head, admitted.host.as_str(), client.address());
+    let requester = (&*head, client.address());
     let decides = |matching: ShieldMatch<'_>| {
         let rule = match matching {
             ShieldMatch::Rule(rule) => rule,
-            ShieldMatch::Limit(place, limit) => {
-                exchange.limits().add(place, limit.stage);
+            ShieldMatch::Limit(index, limit) => {
+                exchange.limits().add(index, limit.stage);
                 return false;
             }
         };
         // The other proxy has asked, and may have other keys.
-        let is_asked = || *is_relayed || has_pass(&shield.challenge, asker);
-        if rule.action == RuleAction::Challenge && is_asked() {
+        let has_proof = || *is_relayed || has_pass(&shield.challenge, requester);
+        if rule.action == RuleAction::Challenge && has_proof() {
             exchange.explain(|draft| {
                 let name = &rule.name;
-                draft.says(format!(
+                draft.add_sentence(format!(
                     "the rule {name} asks for a proof of work, and the client has a pass"
                 ));
             });
@@ -73,16 +73,16 @@ pub(crate) async fn screen<E: Effects>(
         exchange.record_shield(&rule.name, rule.decision());
         !rule.is_dry_run
     };
-    if let Some(rule) = deciding_rule(shield, &asked, &client.findings, decides) {
+    if let Some(rule) = deciding_rule(shield, &condition_input, &client.findings, decides) {
         return match rule.action {
             RuleAction::Allow => Ok(()),
             RuleAction::Refuse => Err(ProxyError::RuleRefused(Arc::clone(&rule.name))),
-            RuleAction::Challenge => Err(challenged(&shield.challenge, asker, &rule.name)),
+            RuleAction::Challenge => Err(challenged(&shield.challenge, requester, &rule.name)),
         };
     }
     exchange.explain(|draft| {
         if !draft.has("rules") {
-            draft.says("no rule refuses it");
+            draft.add_sentence("no rule refuses it");
         }
     });
     limit(request, admitted, None, LimitStage::Admitted).await
@@ -93,12 +93,12 @@ pub(crate) async fn screen<E: Effects>(
 #[inline]
 pub(crate) fn deciding_rule<'a>(
     shield: &'a ShieldConfig,
-    asked: &'a ConditionInput<'a>,
+    condition_input: &'a ConditionInput<'a>,
     findings: &ClientFindings,
     mut decides: impl FnMut(ShieldMatch<'a>) -> bool,
 ) -> Option<&'a ShieldRule> {
-    let for_all = shield.for_all().map(|(place, limit)| ShieldMatch::Limit(place, limit));
-    let mut matching = shield.matching(asked, findings).chain(for_all);
+    let for_all = shield.for_all().map(|(index, limit)| ShieldMatch::Limit(index, limit));
+    let mut matching = shield.matching(condition_input, findings).chain(for_all);
     match matching.find(|matching| decides(*matching))? {
         ShieldMatch::Rule(rule) => Some(rule),
         ShieldMatch::Limit(..) => None,
@@ -126,15 +126,15 @@ pub(crate) async fn limit<E: Effects>(
     input.caller = admitted.caller.as_deref();
     input.key = key;
     let tables = (&*worker.limits, shield);
-    let asker = (&*head, client.address());
+    let requester = (&*head, client.address());
     let refuses = |limit: &ShieldLimit, exchange: &mut Exchange| {
-        if limit.is_challenge && has_pass(&shield.challenge, asker) {
+        if limit.is_challenge && has_pass(&shield.challenge, requester) {
             return false;
         }
         exchange.record_shield(&limit.name, limit.decision());
         !limit.is_dry_run
     };
-    let refusal = |reached: LimitReached<'_>| refusal(&shield.challenge, asker, &reached);
+    let refusal = |reached: LimitReached<'_>| refusal(&shield.challenge, requester, &reached);
     loop {
         // Before later stages the request may have waited, such as for its body.
         let now = match stage {
@@ -170,9 +170,9 @@ fn explain_limits<E: Effects>(
     let mut input = LimitInput::new(head, admitted.host.as_str(), client.address());
     input.caller = admitted.caller.as_deref();
     input.key = key;
-    let asker = (head, client.address());
+    let requester = (head, client.address());
     for limit in draft.limits.matching(shield) {
-        let may_go_on = limit.is_challenge && has_pass(&shield.challenge, asker);
+        let may_go_on = limit.is_challenge && has_pass(&shield.challenge, requester);
         let is_known = draft.is_running && limit.stage == stage;
         let left = is_known.then(|| left(&worker.limits, limit, &input)).flatten();
         // Later stages have nothing to add but a refusal.
@@ -181,7 +181,7 @@ fn explain_limits<E: Effects>(
         }
         if let (Some((0, retry_seconds)), false) = (left, limit.is_dry_run || may_go_on) {
             let reached = LimitReached { limit, retry_seconds };
-            return Err(refusal(&shield.challenge, asker, &reached));
+            return Err(refusal(&shield.challenge, requester, &reached));
         }
     }
     Ok(())
@@ -189,11 +189,11 @@ fn explain_limits<E: Effects>(
 
 fn refusal(
     challenge: &Challenge,
-    asker: (&Parts, IpAddr),
+    requester: (&Parts, IpAddr),
     LimitReached { limit, retry_seconds }: &LimitReached<'_>,
 ) -> ProxyError {
     if limit.is_challenge {
-        return challenged(challenge, asker, &limit.name);
+        return challenged(challenge, requester, &limit.name);
     }
     ProxyError::LimitReached(Box::new(LimitRefusal {
         limit: Arc::clone(&limit.name),
@@ -203,7 +203,7 @@ fn refusal(
 }
 
 /// Returns the error that asks for a proof of work.
-fn challenged(challenge: &Challenge, asker: (&Parts, IpAddr), rule: &Arc<str>) -> ProxyError {
+fn challenged(challenge: &Challenge, requester: (&Parts, IpAddr), rule: &Arc<str>) -> ProxyError {
     let reason = ChallengeReason::Rule(Arc::clone(rule));
-    ProxyError::Challenged(Box::new(ask(challenge, asker, reason)))
+    ProxyError::Challenged(Box::new(ask(challenge, requester, reason)))
 }

@@ -13,11 +13,11 @@ use crate::stages::compression::{AcceptedCoding, Encoder};
 /// Returns the body for a request, and changes the head for it.
 pub(crate) fn stored_body(
     stored: &Arc<StoredResponse>,
-    asked: &request::Parts,
+    request_head: &request::Parts,
     head: &mut response::Parts,
     accepted: Option<Box<AcceptedCoding>>,
 ) -> Option<Bytes> {
-    if head.status == StatusCode::OK && is_not_modified(&asked.headers, &head.headers) {
+    if head.status == StatusCode::OK && is_not_modified(&request_head.headers, &head.headers) {
         head.status = StatusCode::NOT_MODIFIED;
         head.headers.remove(header::CONTENT_LENGTH);
     }
@@ -32,20 +32,22 @@ pub(crate) fn stored_body(
         }
         accepted.begin(head, true);
     }
-    if asked.method == Method::HEAD || head.status == StatusCode::NOT_MODIFIED {
+    if request_head.method == Method::HEAD || head.status == StatusCode::NOT_MODIFIED {
         return None;
     }
     Some(match encoded {
         Some(encoded) => encoded,
-        None if head.status == StatusCode::OK => part_of(stored.body(), &asked.headers, head),
+        None if head.status == StatusCode::OK => {
+            part_of(stored.body(), &request_head.headers, head)
+        }
         None => stored.body(),
     })
 }
 
 /// Returns the part of a stored body that the client asks for, and changes the head for it.
-fn part_of(body: Bytes, asked: &HeaderMap, head: &mut response::Parts) -> Bytes {
+fn part_of(body: Bytes, request_headers: &HeaderMap, head: &mut response::Parts) -> Bytes {
     let length = body.len();
-    let (status, range, part) = match requested_part(asked, &head.headers, length) {
+    let (status, range, part) = match requested_part(request_headers, &head.headers, length) {
         RequestedPart::Whole => return body,
         RequestedPart::Part(part) => {
             let range = format!("bytes {}-{}/{length}", part.start, part.end - 1);

@@ -36,7 +36,7 @@ impl<'a> LimitInput<'a> {
         Self { head, host, client, caller: None, key: None, latest: Cell::new(None) }
     }
 
-    /// Returns a number for everything that counts together with the request.
+    /// Returns the hash that identifies the request's client for these limits.
     fn client(&self, by: &'a [LimitBy], secret: u64) -> u64 {
         if let Some((known, client)) = self.latest.get()
             && std::ptr::eq(known, by)
@@ -105,27 +105,26 @@ pub(crate) struct LimitReached<'a> {
 pub(crate) fn left<'a>(
     tables: &LimitTables,
     limit: &'a ShieldLimit,
-    asked: &LimitInput<'a>,
+    input: &LimitInput<'a>,
 ) -> Option<(u32, u64)> {
-    let id = asked.client(&limit.by, tables.secret) ^ limit.id;
+    let id = input.client(&limit.by, tables.secret) ^ limit.id;
     match &limit.amount {
         LimitAmount::Rate { limit: rate, .. } => {
             let left = tables.peek_rate(rate, id);
             Some((rate.requests(left), seconds(rate.retry_in(left))))
         }
-        LimitAmount::Concurrent(most) => {
-            let left = most.saturating_sub(tables.slots.count(id));
+        LimitAmount::Concurrent(max_slots) => {
+            let left = max_slots.saturating_sub(tables.slots.count(id));
             (left == 0 || tables.peers().is_none()).then_some((left, 1))
         }
     }
 }
 
-/// What a limit has to do with a request.
+/// The state of a request in one limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum LimitState {
     New,
-    /// The request was taken from what a client has left. This is its number, mixed with that of
-    /// the limit.
+    /// The request is counted under this ID: the client's hash, mixed with the limit's ID.
     Taken(u64),
     /// The limit was reached, and the request took nothing. It may go on, such as in a dry run.
     Passed,
@@ -134,7 +133,7 @@ enum LimitState {
 /// What a request has taken from limits.
 #[derive(Default)]
 pub(crate) struct TakenLimits {
-    /// The places of the limits that match the request.
+    /// The limits that match the request, by their index in the configuration.
     limits: Vec<(usize, LimitState)>,
     /// True for the stages at which one of them counts.
     stages: [bool; LimitStage::Keyed as usize + 1],
@@ -146,7 +145,7 @@ pub(crate) struct TakenLimits {
 #[derive(Clone, Copy)]
 struct TightestLimit {
     /// The index of the limit in the configuration.
-    place: usize,
+    limit_index: usize,
     /// The requests that are left.
     requests: u32,
     /// The nanoseconds until the limit has refilled.
@@ -154,15 +153,15 @@ struct TightestLimit {
 }
 
 impl TakenLimits {
-    /// Adds a limit that matches the request, the one at this place of the configuration.
+    /// Adds a limit that matches the request, by its index in the configuration.
     #[inline]
-    pub(crate) fn add(&mut self, place: usize, stage: LimitStage) {
+    pub(crate) fn add(&mut self, limit_index: usize, stage: LimitStage) {
         self.stages[stage as usize] = true;
         if self.limits.capacity() == 0 {
             // Few requests match more.
             self.limits = Vec::with_capacity(8);
         }
-        self.limits.push((place, LimitState::New));
+        self.limits.push((limit_index, LimitState::New));
     }
 
     /// Returns the limits that match the request.
@@ -170,7 +169,7 @@ impl TakenLimits {
         &self,
         shield: &'a ShieldConfig,
     ) -> impl Iterator<Item = &'a ShieldLimit> {
-        self.limits.iter().map(|(place, _)| &shield.limits[*place])
+        self.limits.iter().map(|(limit_index, _)| &shield.limits[*limit_index])
     }
 
     /// Returns true if a limit counts at this stage.
@@ -188,63 +187,65 @@ impl TakenLimits {
         &mut self,
         (tables, shield): (&LimitTables, &'a ShieldConfig),
         stage: LimitStage,
-        asked: &LimitInput<'a>,
+        input: &LimitInput<'a>,
         now: u64,
         mut refuses: impl FnMut(&ShieldLimit) -> bool,
     ) -> Result<Option<(usize, OwnerQuestion)>, LimitReached<'a>> {
-        for nth in 0..self.limits.len() {
-            let (place, known) = self.limits[nth];
-            let limit = &shield.limits[place];
+        for match_index in 0..self.limits.len() {
+            let (limit_index, known) = self.limits[match_index];
+            let limit = &shield.limits[limit_index];
             if limit.stage != stage || known != LimitState::New {
                 continue;
             }
-            let id = asked.client(&limit.by, tables.secret) ^ limit.id;
+            let id = input.client(&limit.by, tables.secret) ^ limit.id;
             let retry_in = match &limit.amount {
                 LimitAmount::Rate { limit: rate, .. } => match tables.take_rate(rate, id, now) {
                     // Most requests are far from their limits.
                     Ok(Ok(left)) if !rate.is_half_used(left) => Ok(None),
-                    Ok(taken) => Ok(self.note(place, limit, taken)),
+                    Ok(taken) => Ok(self.note(limit_index, limit, taken)),
                     Err(question) => Err(Wanted::Requests(*rate, question)),
                 },
-                LimitAmount::Concurrent(most) => match tables.take_slot(id, *most, now) {
+                LimitAmount::Concurrent(max_slots) => match tables.take_slot(id, *max_slots, now) {
                     SlotState::Taken => Ok(None),
                     SlotState::Refused => Ok(Some(UNKNOWN)),
                     SlotState::Unknown => {
-                        Err(Wanted::Slot { most: *most, is_dry_run: limit.is_dry_run })
+                        Err(Wanted::Slot { max_slots: *max_slots, is_dry_run: limit.is_dry_run })
                     }
                 },
             };
             match retry_in {
-                Ok(None) => self.limits[nth].1 = LimitState::Taken(id),
-                Ok(Some(retry_in)) => self.pass(tables, shield, nth, retry_in, &mut refuses)?,
+                Ok(None) => self.limits[match_index].1 = LimitState::Taken(id),
+                Ok(Some(retry_in)) => {
+                    self.pass(tables, shield, match_index, retry_in, &mut refuses)?
+                }
                 Err(wants) => {
-                    let client = asked.digest(limit);
-                    return Ok(Some((nth, OwnerQuestion { client, id, wants })));
+                    let client = input.digest(limit);
+                    return Ok(Some((match_index, OwnerQuestion { client, id, wants })));
                 }
             }
         }
         Ok(None)
     }
 
-    /// Notes what the owner of a limit has said.
+    /// Applies the reply of the limit's owner.
     pub(crate) fn answer<'a>(
         &mut self,
         (tables, shield): (&LimitTables, &'a ShieldConfig),
-        (nth, question): &(usize, OwnerQuestion),
+        (match_index, question): &(usize, OwnerQuestion),
         answer: Borrowed,
         mut refuses: impl FnMut(&ShieldLimit) -> bool,
     ) -> Result<(), LimitReached<'a>> {
-        let place = self.limits[*nth].0;
+        let limit_index = self.limits[*match_index].0;
         let retry_in = match answer {
-            Borrowed::Requests(taken) => self.note(place, &shield.limits[place], taken),
+            Borrowed::Requests(taken) => self.note(limit_index, &shield.limits[limit_index], taken),
             Borrowed::Slot(is_free) => (!is_free).then_some(UNKNOWN),
         };
         match retry_in {
             None => {
-                self.limits[*nth].1 = LimitState::Taken(question.id);
+                self.limits[*match_index].1 = LimitState::Taken(question.id);
                 Ok(())
             }
-            Some(retry_in) => self.pass(tables, shield, *nth, retry_in, &mut refuses),
+            Some(retry_in) => self.pass(tables, shield, *match_index, retry_in, &mut refuses),
         }
     }
 
@@ -254,12 +255,12 @@ impl TakenLimits {
         &mut self,
         tables: &LimitTables,
         shield: &'a ShieldConfig,
-        nth: usize,
+        match_index: usize,
         retry_in: u64,
         refuses: &mut impl FnMut(&ShieldLimit) -> bool,
     ) -> Result<(), LimitReached<'a>> {
-        let (place, state) = &mut self.limits[nth];
-        let limit = &shield.limits[*place];
+        let (limit_index, state) = &mut self.limits[match_index];
+        let limit = &shield.limits[*limit_index];
         *state = LimitState::Passed;
         if !refuses(limit) {
             return Ok(());
@@ -270,7 +271,7 @@ impl TakenLimits {
 
     /// Notes what is left of a limit, if the client should know. Returns the time until the next
     /// request if nothing is left.
-    fn note(&mut self, place: usize, limit: &ShieldLimit, taken: RateTaken) -> Option<u64> {
+    fn note(&mut self, limit_index: usize, limit: &ShieldLimit, taken: RateTaken) -> Option<u64> {
         let LimitAmount::Rate { limit: rate, .. } = &limit.amount else { return None };
         let (requests, full_in, retry_in) = match taken {
             Ok(left) if !rate.is_half_used(left) => return None,
@@ -281,14 +282,14 @@ impl TakenLimits {
             && !limit.is_challenge
             && self.tightest.is_none_or(|other| requests < other.requests)
         {
-            self.tightest = Some(TightestLimit { place, requests, full_in });
+            self.tightest = Some(TightestLimit { limit_index, requests, full_in });
         }
         retry_in
     }
 
     fn give_back(&mut self, tables: &LimitTables, shield: &ShieldConfig) {
-        for (place, state) in &self.limits {
-            let limit = &shield.limits[*place];
+        for (limit_index, state) in &self.limits {
+            let limit = &shield.limits[*limit_index];
             let (LimitState::Taken(id), LimitAmount::Rate { limit: rate, .. }) =
                 (*state, &limit.amount)
             else {
@@ -301,8 +302,8 @@ impl TakenLimits {
 
     /// Ends the request for limits on concurrency.
     pub(crate) fn end(&mut self, tables: &LimitTables, shield: &ShieldConfig) {
-        for (place, state) in self.limits.drain(..) {
-            let limit = &shield.limits[place];
+        for (limit_index, state) in self.limits.drain(..) {
+            let limit = &shield.limits[limit_index];
             if let (LimitState::Taken(id), LimitAmount::Concurrent(_)) = (state, &limit.amount) {
                 tables.give_back_slot(id);
             }
@@ -312,11 +313,12 @@ impl TakenLimits {
     /// Tells the client what is left of the tightest limit, once half of it is used. The form is
     /// that of draft-ietf-httpapi-ratelimit-headers-10.
     pub(crate) fn announce(&self, shield: Option<&ShieldConfig>, headers: &mut HeaderMap) {
-        let Some((TightestLimit { place, requests, full_in }, shield)) = self.tightest.zip(shield)
+        let Some((TightestLimit { limit_index, requests, full_in }, shield)) =
+            self.tightest.zip(shield)
         else {
             return;
         };
-        let limit = &shield.limits[place];
+        let limit = &shield.limits[limit_index];
         let LimitAmount::Rate { policy, .. } = &limit.amount else { return };
         let state = format!("\"{}\";r={};t={}", limit.name, requests, seconds(full_in));
         let state = HeaderValue::try_from(state).expect("names of limits are plain text");
@@ -325,7 +327,7 @@ impl TakenLimits {
     }
 }
 
-/// Nobody knows when a request in flight ends.
+/// The retry time for a concurrency limit is unknown, because a request may end at any time.
 const UNKNOWN: u64 = 0;
 
 const RATE_LIMIT: HeaderName = HeaderName::from_static("ratelimit");

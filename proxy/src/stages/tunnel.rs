@@ -103,7 +103,7 @@ impl Tunnel {
         stop: &CancellationToken,
     ) {
         let Self { worker, task, mut exchange, permit: _permit, socket, is_websocket } = self;
-        let (mut task, said) = task;
+        let (mut task, task_ahead) = task;
         // Without keep-alive, nobody would notice a lost machine while the client keeps sending.
         if let Err(error) = TaskSocket::of(&task).keep_alive(worker.setup().config.timeouts.stall) {
             debug!(%error, "Cannot enable keep-alive for a tunnel: the proxy may not notice a lost task");
@@ -124,7 +124,7 @@ impl Tunnel {
                 socket.count_traffic(messages, up + down);
             }
         };
-        let flow = TunnelFlow::new(ahead, said, is_websocket);
+        let flow = TunnelFlow::new(ahead, task_ahead, is_websocket);
         let carrying = flow.carry(&mut client, &mut task, limit, moved, count);
         let end = tokio::select! {
             end = carrying => end,

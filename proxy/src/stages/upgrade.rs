@@ -84,9 +84,9 @@ pub(crate) fn accepted_upgrade<'a>(
 }
 
 /// Returns true if the headers of a 101 response switch to exactly this protocol.
-pub(crate) fn task_accepts(headers: &HeaderMap, wish: &HeaderValue) -> bool {
+pub(crate) fn task_accepts(headers: &HeaderMap, protocol: &HeaderValue) -> bool {
     let mut named = names(headers);
-    let is_it = named.next().is_some_and(|name| name.eq_ignore_ascii_case(wish.as_bytes()));
+    let is_it = named.next().is_some_and(|name| name.eq_ignore_ascii_case(protocol.as_bytes()));
     is_it && named.next().is_none() && lists(headers.get_all(header::CONNECTION), "upgrade")
 }
 
@@ -136,7 +136,7 @@ mod tests {
 
     #[test]
     fn a_stream_of_http_2_says_its_wish_as_a_connection_of_http_1_does() {
-        let asked = |method: Method, protocol: Option<&'static str>| {
+        let convert = |method: Method, protocol: Option<&'static str>| {
             let mut request =
                 Request::builder().method(method).version(Version::HTTP_2).body(()).unwrap();
             let protocol = protocol.map(HeaderValue::from_static);
@@ -144,7 +144,7 @@ mod tests {
             let is_one = from_http2_connect(&mut request, protocol.as_ref(), &mut prng);
             (request.into_parts().0, is_one)
         };
-        let (head, is_one) = asked(Method::CONNECT, Some("websocket"));
+        let (head, is_one) = convert(Method::CONNECT, Some("websocket"));
         assert!(is_one && head.method == Method::GET);
         let websocket = [Upgrade::WEBSOCKET];
         assert_eq!(accepted_upgrade(&head, false, &websocket), Ok(Some(websocket[0].value())));
@@ -156,7 +156,7 @@ mod tests {
             (Method::CONNECT, Some("connect-udp")),
             (Method::GET, Some("websocket")),
         ] {
-            let (head, is_one) = asked(method.clone(), protocol);
+            let (head, is_one) = convert(method.clone(), protocol);
             assert!(
                 !is_one && head.method == method && head.headers.is_empty(),
                 "{method} {protocol:?}"

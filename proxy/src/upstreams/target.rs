@@ -29,7 +29,7 @@ const FRESH_WAIT: Duration = Duration::from_millis(200);
 const NAMED_WAIT: Duration = Duration::from_secs(2);
 
 /// The cost of a request, unless its response names a higher one.
-const ONE: f64 = 1.0;
+const DEFAULT_COST: f64 = 1.0;
 
 /// Finds the owners of a job's keys for one worker, in the latest snapshot.
 pub(crate) struct OwnerLookup {
@@ -85,20 +85,22 @@ impl OwnerLookup {
 
     /// Counts a request for a key, regardless of its outcome.
     pub(crate) fn count_offered(&self, key: SliceKey) {
-        self.clerk.offer_at(key, ONE).expect("1 is a valid cost");
+        self.clerk.offer_at(key, DEFAULT_COST).expect("1 is a valid cost");
     }
 
     /// Counts the rest of a request's cost. Its first unit was counted when it came, because it
     /// might have got no response.
     pub(crate) fn count_cost(&self, key: SliceKey, cost: f64) {
-        if cost > ONE {
-            self.clerk.offer_at(key, cost - ONE).expect("the header's reader checks the cost");
+        if cost > DEFAULT_COST {
+            self.clerk
+                .offer_at(key, cost - DEFAULT_COST)
+                .expect("the header's reader checks the cost");
         }
     }
 
     /// Counts the failure of a request.
     pub(crate) fn count_failed(&self, key: SliceKey) {
-        self.clerk.failed_at(key, ONE).expect("1 is a valid cost");
+        self.clerk.failed_at(key, DEFAULT_COST).expect("1 is a valid cost");
     }
 
     /// Finds the owner of a key, or another task if the owner is loaded above the cap. Returns
@@ -145,30 +147,31 @@ impl OwnerLookup {
         }
     }
 
-    /// Finds the owner for a retry. The task `tried` could not be reached, or rejected the key by
-    /// an assignment of generation `told`. Waits for a newer assignment for at most `FRESH_WAIT`,
-    /// or `NAMED_WAIT` if the task has named one.
+    /// Finds the owner for a retry. The task `previous` could not be reached, or rejected the key
+    /// by an assignment of generation `task_generation`. Waits for a newer assignment for at most
+    /// `FRESH_WAIT`, or `NAMED_WAIT` if the task has named one.
     pub(crate) async fn wait_for_newer(
         &self,
         key: SliceKey,
         pool: &ConnectionPool,
-        tried: &RequestTarget,
-        told: Option<Generation>,
+        previous: &RequestTarget,
+        task_generation: Option<Generation>,
     ) -> Option<RequestTarget> {
-        let has_news = told.is_some_and(|told| told > tried.generation);
-        let deadline = Instant::now() + if has_news { NAMED_WAIT } else { FRESH_WAIT };
-        if let Some(told) = told {
-            self.clerk.refresh(told);
+        let task_is_ahead =
+            task_generation.is_some_and(|task_generation| task_generation > previous.generation);
+        let deadline = Instant::now() + if task_is_ahead { NAMED_WAIT } else { FRESH_WAIT };
+        if let Some(task_generation) = task_generation {
+            self.clerk.refresh(task_generation);
         }
-        let least = told.unwrap_or(tried.generation);
-        let failed = told.is_none().then(|| tried.session());
+        let min_generation = task_generation.unwrap_or(previous.generation);
+        let failed = task_generation.is_none().then(|| previous.session());
         let mut changes = self.clerk.changes();
         loop {
             let known = changes.borrow_and_update().as_ref().map(|known| known.generation);
-            if known >= Some(least) {
+            if known >= Some(min_generation) {
                 match self.route_except(key, pool, failed) {
-                    Some(target) if target.session() == tried.session() && !target.is_releasing => {
-                    }
+                    Some(target)
+                        if target.session() == previous.session() && !target.is_releasing => {}
                     other => return other,
                 }
             }
@@ -200,14 +203,14 @@ impl OwnerLookup {
         match way {
             RegionRoute::Straight(task) => {
                 // With several replicas, one in this region may replace the found task.
-                let is_it = task.session == found.session();
+                let is_found_task = task.session == found.session();
                 RequestTarget {
                     session: task.session,
                     to: NextHop::Task(pool.upstream(task, &self.transport)),
                     generation,
-                    sent: found.sent().filter(|_| is_it),
-                    call: RefCell::new(is_it.then(|| found.begin())),
-                    is_spilled: is_it && found.is_spilled(),
+                    sent: found.sent().filter(|_| is_found_task),
+                    call: RefCell::new(is_found_task.then(|| found.begin())),
+                    is_spilled: is_found_task && found.is_spilled(),
                     is_releasing: found.is_releasing(),
                 }
             }

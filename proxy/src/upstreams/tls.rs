@@ -192,14 +192,14 @@ impl Terminator {
         let http2 = listener.http2.is_some();
         let address = listener.address.clone();
         // Take the stamps before reading the files, so that a change in between is noticed later.
-        let looks = file_stamps(&tls);
+        let stamps = file_stamps(&tls);
         let loaded = load(&tls, http2, now()).map_err(ListenerTlsError)?;
         let stats = TlsStats {
             address: address.to_string(),
             valid_until: loaded.valid_until.clone(),
             ..TlsStats::default()
         };
-        let state = Mutex::new(TerminatorState { stamps: looks, stats });
+        let state = Mutex::new(TerminatorState { stamps, stats });
         Ok(Some(Self { tls, http2, address, loaded: ArcSwap::from_pointee(loaded), state }))
     }
 
@@ -210,12 +210,12 @@ impl Terminator {
 
     /// Reloads the files if they have changed. If they are invalid, the old settings stay in force.
     pub(crate) fn reload_if_changed(&self) {
-        let looks = file_stamps(&self.tls);
+        let stamps = file_stamps(&self.tls);
         let mut state = lock(&self.state);
-        if state.stamps == looks {
+        if state.stamps == stamps {
             return;
         }
-        state.stamps = looks;
+        state.stamps = stamps;
         let address = &self.address;
         match load(&self.tls, self.http2, now()) {
             Ok(loaded) => {

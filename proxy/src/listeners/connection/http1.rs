@@ -53,7 +53,7 @@ struct BusyConnection<'a> {
     /// When the connection closes unless a request begins.
     idle_until: Instant,
     stop: &'a CancellationToken,
-    /// Whom the end of the proxy wakes.
+    /// The waker that is registered for the proxy's shutdown.
     waker: Option<Waker>,
 }
 
@@ -69,13 +69,13 @@ enum NoRequest {
 type Switched = (Box<Tunnel>, Bytes);
 
 /// What a connection does once it is not busy any more.
-enum Rest {
+enum NextState {
     Quiet(Instant),
     Switched(Switched),
 }
 
 /// What the response has to know of its request.
-struct Asked {
+struct RequestSummary {
     method: Method,
     version: Version,
     keeps_alive: bool,
@@ -88,7 +88,7 @@ const BUSY_WAIT: Duration = Duration::from_secs(2);
 /// Serves requests until the connection ends or switches to another protocol.
 pub(super) async fn serve_http1(connection: &ClientConnection<'_>) -> Option<Switched> {
     let mut stopped = pin!(last_request(connection.stop));
-    // Who connects has something to say.
+    // A new client should send its first request at once.
     let mut idle_until = Instant::now() + connection.worker.setup().config.timeouts.header;
     loop {
         let received = tokio::select! {
@@ -99,8 +99,8 @@ pub(super) async fn serve_http1(connection: &ClientConnection<'_>) -> Option<Swi
         };
         let busy = BusyConnection::serve_while_busy(connection, received, stopped.as_mut());
         match Box::pin(busy).await? {
-            Rest::Quiet(until) => idle_until = until,
-            Rest::Switched(switched) => return Some(switched),
+            NextState::Quiet(until) => idle_until = until,
+            NextState::Switched(switched) => return Some(switched),
         }
     }
 }
@@ -145,7 +145,7 @@ impl<'a> BusyConnection<'a> {
         connection: &'a ClientConnection<'a>,
         received: BytesMut,
         mut stopped: Pin<&mut impl Future<Output = ()>>,
-    ) -> Option<Rest> {
+    ) -> Option<NextState> {
         let mut busy = Self::new(connection, received);
         loop {
             let next = busy.next(stopped.as_mut()).await;
@@ -153,19 +153,19 @@ impl<'a> BusyConnection<'a> {
             let head = match next? {
                 Ok(head) => head,
                 Err(NoRequest::Refused(error)) => return busy.refuse(error).await,
-                Err(NoRequest::Quiet(until)) => return Some(Rest::Quiet(until)),
+                Err(NoRequest::Quiet(until)) => return Some(NextState::Quiet(until)),
             };
             let RequestHead { version, keeps_alive, .. } = *head;
-            let asked = Asked { method: head.method.clone(), version, keeps_alive };
+            let request = RequestSummary { method: head.method.clone(), version, keeps_alive };
             let switch =
                 head.headers.contains_key(header::UPGRADE).then(ProtocolSwitch::connection);
             let response = {
                 let served = pin!(busy.serve(*head, switch.clone()));
                 busy.response(served).await?
             };
-            busy.send(&asked, response).await?;
+            busy.send(&request, response).await?;
             if let Some(tunnel) = switch.and_then(|switch| switch.take()) {
-                return Some(Rest::Switched((Box::new(tunnel), busy.input.take_unread())));
+                return Some(NextState::Switched((Box::new(tunnel), busy.input.take_unread())));
             }
             let now = Instant::now();
             busy.idle_until = now + busy.timeouts.client_idle;
@@ -191,7 +191,7 @@ impl<'a> BusyConnection<'a> {
                 has_begun = true;
                 self.deadline.set(Instant::now() + self.timeouts.header);
             }
-            // The proxy runs and its end wakes this task, so there is nothing to ask.
+            // Skip the poll if the proxy is running and this task's waker is registered.
             let is_set = self.waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker()));
             if !is_set || self.stop.is_cancelled() {
                 if stopped.as_mut().poll(context).is_ready() {
@@ -222,18 +222,19 @@ impl<'a> BusyConnection<'a> {
     }
 
     /// Refuses a head that cannot be read, and ends the connection.
-    async fn refuse(&self, error: HeadError) -> Option<Rest> {
+    async fn refuse(&self, error: HeadError) -> Option<NextState> {
         self.worker.counters.count(CounterId::Malformed);
         self.log_broken(&error);
-        // What was left for the request before is for nobody.
+        // Discard unsent interim responses of the previous request.
         drop(self.interims.take());
         let refusal = match error {
             HeadError::Malformed => ProxyError::Malformed(BAD_HEAD),
             HeadError::TooLarge => ProxyError::HeadTooLong,
         };
         let response = refusal.response().map(|text| Download::Own(Some(text)));
-        let asked = Asked { method: Method::GET, version: Version::HTTP_11, keeps_alive: false };
-        self.send(&asked, response).await;
+        let request =
+            RequestSummary { method: Method::GET, version: Version::HTTP_11, keeps_alive: false };
+        self.send(&request, response).await;
         self.linger().await;
         None
     }
@@ -250,14 +251,14 @@ impl<'a> BusyConnection<'a> {
         *request.uri_mut() = head.target;
         *request.version_mut() = head.version;
         *request.headers_mut() = head.headers;
-        // What was left for the request before is for nobody.
+        // Discard unsent interim responses of the previous request.
         drop(self.interims.take());
         let interims = InterimSender::Connection(self.interims.clone());
         let link = ClientLink {
             ambiguity: head.ambiguity,
             presence: self.input.presence(),
             may_be_reset: false,
-            // Nobody may tell a client of HTTP/1.0 anything ahead of its response (RFC 9110, 15.2).
+            // A client of HTTP/1.0 must not get interim responses (RFC 9110, 15.2).
             interims: Some(interims).filter(|_| head.version == Version::HTTP_11),
             switch,
         };
@@ -284,8 +285,8 @@ impl<'a> BusyConnection<'a> {
     }
 
     /// Sends a response. Returns `None` if it was the last one.
-    async fn send(&self, asked: &Asked, mut response: Response<Download>) -> Option<()> {
-        let keeps_alive = self.complete(asked, &mut response);
+    async fn send(&self, request: &RequestSummary, mut response: Response<Download>) -> Option<()> {
+        let keeps_alive = self.complete(request, &mut response);
         let (head, body) = response.into_parts();
         // Only the wait for the next request finishes a queued response, so queue only if another
         // request may follow.
@@ -294,9 +295,9 @@ impl<'a> BusyConnection<'a> {
             && self.input.is_body_over();
         self.writer.begin(may_queue, |message| {
             message.buffer().extend_from_slice(&self.interims.take());
-            message.begin_response(&asked.method, head, body);
+            message.begin_response(&request.method, head, body);
         });
-        poll_fn(|context| self.poll_send(context, asked)).await?;
+        poll_fn(|context| self.poll_send(context, request)).await?;
         let is_body_over = poll_fn(|context| self.input.poll_body_end(context)).await;
         if keeps_alive && is_body_over {
             return Some(());
@@ -321,9 +322,9 @@ impl<'a> BusyConnection<'a> {
     }
 
     /// Adds the headers that each response has. Returns true if another request may follow it.
-    fn complete(&self, asked: &Asked, response: &mut Response<Download>) -> bool {
-        *response.version_mut() = asked.version;
-        let is_old = asked.version == Version::HTTP_10;
+    fn complete(&self, request: &RequestSummary, response: &mut Response<Download>) -> bool {
+        *response.version_mut() = request.version;
+        let is_old = request.version == Version::HTTP_10;
         // HTTP/1.0 has no chunks, so that the end of the connection ends the body.
         let has_end = !is_old || response.body().size_hint().exact().is_some();
         let has_switched = response.status() == StatusCode::SWITCHING_PROTOCOLS;
@@ -334,7 +335,7 @@ impl<'a> BusyConnection<'a> {
         if has_switched {
             return true;
         }
-        let keeps_alive = asked.keeps_alive && has_end && keeps_alive(Version::HTTP_11, headers);
+        let keeps_alive = request.keeps_alive && has_end && keeps_alive(Version::HTTP_11, headers);
         if !keeps_alive || is_old {
             let option = if keeps_alive { "keep-alive" } else { "close" };
             headers.insert(header::CONNECTION, HeaderValue::from_static(option));
@@ -343,14 +344,14 @@ impl<'a> BusyConnection<'a> {
     }
 
     /// Writes the response, or queues it. Ready with `None` if it cannot be written to its end.
-    fn poll_send(&self, context: &mut Context<'_>, asked: &Asked) -> Poll<Option<()>> {
+    fn poll_send(&self, context: &mut Context<'_>, request: &RequestSummary) -> Poll<Option<()>> {
         match self.writer.poll_or_queue(context) {
             Poll::Ready(Ok(())) => return Poll::Ready(Some(())),
             Poll::Ready(Err(error)) => {
                 self.log_broken(&error);
-                if asked.version == Version::HTTP_10 {
-                    // A proper end would say that the response is whole. If this fails, nothing
-                    // else can tell the client.
+                if request.version == Version::HTTP_10 {
+                    // Reset the connection, because a clean close would mean that the response is
+                    // complete. If this fails, there is no other way to tell the client.
                     let stream = self.input.stream.borrow();
                     let socket = SockRef::from(BufferedSocket::of(&stream));
                     drop(socket.set_linger(Some(Duration::ZERO)));

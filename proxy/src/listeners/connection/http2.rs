@@ -1,5 +1,5 @@
-//! A connection of HTTP/2: its requests, side by side, and what a client may do wrong before it is
-//! ended.
+//! A client's HTTP/2 connection: its concurrent requests, its timeouts, and its limits against
+//! abuse.
 //!
 //! # Limits
 //!
@@ -30,12 +30,12 @@ use tracing::debug;
 use crate::config::listener::Http2Limits;
 use crate::config::timeouts::Timeouts;
 use crate::identity::client::ClientInfo;
-use crate::listeners::connection::ClientConnection;
-use crate::listeners::connection::http2_request::{RequestContext, answer};
-use crate::listeners::connection::stream_admission::Usher;
+use crate::listeners::connection::http2_request::{RequestContext, serve_stream};
+use crate::listeners::connection::stream_admission::StreamAdmission;
+use crate::listeners::connection::{ClientConnection, SlowHead};
 use crate::messages::client_stream::ClientStream;
 use crate::messages::deadline::Deadline;
-use crate::messages::http2_streams::{Failure, Inbox, StreamHandle, Streams, say_goodbye};
+use crate::messages::http2_streams::{Failure, Inbox, StreamHandle, Streams, close_connection};
 use crate::metrics::counters::CounterId;
 use crate::own_responses::proxy_error::ProxyError;
 
@@ -59,9 +59,9 @@ pub(super) async fn serve_http2(connection: ClientConnection<'_>, limits: Http2L
         })),
         received: BytesMut::new(),
         context: Rc::new(context),
-        usher: Usher::new(Instant::now()),
+        admission: StreamAdmission::new(Instant::now()),
         timeouts,
-        life: Life::new(Instant::now()),
+        timers: ConnectionTimers::new(Instant::now()),
     };
     let mut stopped = pin!(stop.cancelled());
     let ended = poll_fn(|context| driver.poll(context, stopped.as_mut())).await;
@@ -75,7 +75,7 @@ pub(super) async fn serve_http2(connection: ClientConnection<'_>, limits: Http2L
             if let Http2End::Failure(failure) = end { failure } else { Failure::Closed }
         }
     };
-    say_goodbye(&driver.streams, failure, driver.io).await;
+    close_connection(&driver.streams, failure, driver.io).await;
 }
 
 /// The reasons why a connection is ended.
@@ -83,7 +83,7 @@ pub(super) async fn serve_http2(connection: ClientConnection<'_>, limits: Http2L
 enum Http2End {
     #[error(transparent)]
     Failure(#[from] Failure),
-    /// The client began something and did not go on.
+    /// The client did not finish a head in time.
     #[error("{SlowHead}")]
     Slow,
     /// The client does not answer a ping.
@@ -98,7 +98,7 @@ impl From<ConnectionError> for Http2End {
 }
 
 impl Http2End {
-    /// Says what to count where a client broke the rules.
+    /// Returns the counter for a client that broke the rules.
     const fn count(self) -> Option<CounterId> {
         match self {
             Self::Failure(Failure::Protocol(ConnectionError(ErrorCode::ENHANCE_YOUR_CALM))) => {
@@ -116,44 +116,44 @@ struct Http2Driver {
     streams: Rc<RefCell<Streams>>,
     received: BytesMut,
     context: Rc<RequestContext>,
-    usher: Rc<Usher>,
+    admission: Rc<StreamAdmission>,
     timeouts: Timeouts,
-    life: Life,
+    timers: ConnectionTimers,
 }
 
 /// The state for a connection's timeouts. A *tick* is the periodic check for activity.
-struct Life {
+struct ConnectionTimers {
     /// Set while a head is incomplete: the number of heads before it.
     partial_head: Option<u32>,
     head_deadline: Deadline,
     tick: Deadline,
     /// The last tick that found a request.
-    busy: Instant,
+    last_busy: Instant,
     /// The last tick that found that the client had sent bytes.
-    heard: Instant,
+    last_read: Instant,
     /// True if the client has sent bytes since the last tick.
     has_read: bool,
     /// The number of heads at the last tick.
     heads: u32,
-    is_asked: bool,
+    awaits_pong: bool,
     /// Set once the proxy has sent GOAWAY.
-    ends: Option<Instant>,
-    counted: Instant,
+    close_at: Option<Instant>,
+    empty_frames_since: Instant,
 }
 
-impl Life {
+impl ConnectionTimers {
     const fn new(now: Instant) -> Self {
         Self {
             partial_head: None,
             head_deadline: Deadline::new(now),
             tick: Deadline::new(now),
-            busy: now,
-            heard: now,
+            last_busy: now,
+            last_read: now,
             has_read: false,
             heads: 0,
-            is_asked: false,
-            ends: None,
-            counted: now,
+            awaits_pong: false,
+            close_at: None,
+            empty_frames_since: now,
         }
     }
 }
@@ -167,7 +167,7 @@ impl Http2Driver {
         let streams = Rc::clone(&self.streams);
         loop {
             let streams = &mut *streams.borrow_mut();
-            if self.life.ends.is_none() && stopped.as_mut().poll(context).is_ready() {
+            if self.timers.close_at.is_none() && stopped.as_mut().poll(context).is_ready() {
                 self.leave(streams);
             }
             let is_over = streams.connection.is_leaving() && streams.inboxes.is_empty();
@@ -183,23 +183,23 @@ impl Http2Driver {
                 return self.poll_quiet(context, streams);
             };
             read?;
-            self.life.has_read = true;
+            self.timers.has_read = true;
             let now = Instant::now();
             while let Some(event) = streams.connection.read(&mut self.received)? {
                 match event {
                     Event::Request { id, head, is_end } => {
                         self.begin(streams, now, id, head, is_end);
                     }
-                    event => streams.take_in(event),
+                    event => streams.dispatch(event),
                 }
             }
             let empty = streams.connection.empty_frames();
             if *empty >= EMPTY_MAX {
-                if now < self.life.counted + EMPTY_WITHIN {
+                if now < self.timers.empty_frames_since + EMPTY_WITHIN {
                     return Poll::Ready(Err(ConnectionError(ErrorCode::ENHANCE_YOUR_CALM).into()));
                 }
                 *empty = 0;
-                self.life.counted = now;
+                self.timers.empty_frames_since = now;
             }
         }
     }
@@ -218,24 +218,24 @@ impl Http2Driver {
         let stream = Rc::new(StreamHandle { streams: Rc::clone(&self.streams), token, id });
         let may_be_reset = streams.connection.resets() > RESETS_USUAL;
         let context = Rc::clone(&self.context);
-        self.usher.admit(now, async move {
+        self.admission.admit(now, async move {
             let Some(head) = head else {
                 let (head, _) = ProxyError::HeadTooLong.response().into_parts();
                 return stream.respond(head.status, &head.headers, true);
             };
             // Boxed, since the runtime copies a new task several times, and this is by far its
             // largest part.
-            Box::pin(answer(&context, stream, *head, is_end, may_be_reset)).await;
+            Box::pin(serve_stream(&context, stream, *head, is_end, may_be_reset)).await;
         });
     }
 
     /// Asks the client to send no more requests.
     fn leave(&mut self, streams: &mut Streams) {
         streams.connection.leave_gently();
-        self.life.ends = Some(Instant::now() + self.timeouts.header);
+        self.timers.close_at = Some(Instant::now() + self.timeouts.header);
     }
 
-    /// Looks at the clock, while nothing comes.
+    /// Checks the timeouts while there is nothing to read.
     fn poll_quiet(
         &mut self,
         context: &mut Context<'_>,
@@ -243,46 +243,48 @@ impl Http2Driver {
     ) -> Poll<Result<(), Http2End>> {
         let heads = streams.connection.heads();
         if streams.connection.is_in_head(&self.received) {
-            // Another head has a time of its own.
-            if self.life.partial_head.replace(heads) != Some(heads) {
-                self.life.head_deadline.set(Instant::now() + self.timeouts.header);
+            // Each head gets its own timeout.
+            if self.timers.partial_head.replace(heads) != Some(heads) {
+                self.timers.head_deadline.set(Instant::now() + self.timeouts.header);
             }
-            ready!(self.life.head_deadline.poll(context));
+            ready!(self.timers.head_deadline.poll(context));
             return Poll::Ready(Err(Http2End::Slow));
         }
-        self.life.partial_head = None;
-        while self.life.tick.poll(context).is_ready() {
+        self.timers.partial_head = None;
+        while self.timers.tick.poll(context).is_ready() {
             let now = Instant::now();
-            if std::mem::take(&mut self.life.has_read) {
-                self.life.heard = now;
-                self.life.is_asked = false;
+            if std::mem::take(&mut self.timers.has_read) {
+                self.timers.last_read = now;
+                self.timers.awaits_pong = false;
             } else if self.received.is_empty() {
                 // An idle connection needs no memory for reading.
                 self.received = BytesMut::new();
             }
-            if std::mem::replace(&mut self.life.heads, heads) != heads
+            if std::mem::replace(&mut self.timers.heads, heads) != heads
                 || !streams.inboxes.is_empty()
             {
-                self.life.busy = now;
+                self.timers.last_busy = now;
             }
             let is_idle = streams.inboxes.is_empty();
-            if is_idle && self.life.ends.is_some_and(|ends| ends <= now) {
+            if is_idle && self.timers.close_at.is_some_and(|close_at| close_at <= now) {
                 return Poll::Ready(Ok(()));
             }
-            if self.life.ends.is_none() && now >= self.life.busy + self.timeouts.client_idle {
+            if self.timers.close_at.is_none()
+                && now >= self.timers.last_busy + self.timeouts.client_idle
+            {
                 self.leave(streams);
             }
-            if self.life.is_asked && now >= self.life.heard + PING_EVERY + PONG_WAIT {
+            if self.timers.awaits_pong && now >= self.timers.last_read + PING_EVERY + PONG_WAIT {
                 return Poll::Ready(Err(Http2End::Gone));
             }
-            if !self.life.is_asked && now >= self.life.heard + PING_EVERY {
-                self.life.is_asked = true;
+            if !self.timers.awaits_pong && now >= self.timers.last_read + PING_EVERY {
+                self.timers.awaits_pong = true;
                 streams.connection.ping();
             }
             let tick = (self.timeouts.client_idle / 8).min(TICK_MAX);
-            self.life.tick.set(now + tick);
+            self.timers.tick.set(now + tick);
         }
-        // What the clock made the connection say.
+        // A tick may have queued a ping or a GOAWAY.
         if !streams.connection.output().is_empty() {
             context.waker().wake_by_ref();
         }
@@ -291,15 +293,15 @@ impl Http2Driver {
 }
 
 /// The bytes that a client may leave unread before the proxy reads no more of it. Otherwise it
-/// could fill the memory with answers.
+/// could fill the memory with responses.
 const UNREAD_MAX: usize = 256 << 10;
-/// How often a silent client is asked whether it is still there, and how long it may take to say
-/// so.
+/// The interval of pings to a silent client, and the timeout for its reply.
 const PING_EVERY: Duration = Duration::from_secs(30);
 const PONG_WAIT: Duration = Duration::from_secs(20);
-/// How often a connection looks at the clock, at least.
+/// The longest interval between ticks.
 const TICK_MAX: Duration = Duration::from_secs(5);
-/// From so many on the client's requests wait for a moment, whether they are reset right away.
+/// After more resets than this, the client's requests yield once before they start, in case their
+/// reset follows at once.
 const RESETS_USUAL: u32 = 8;
 /// Frames that carry nothing, in one second. Measuring a path's bandwidth takes a ping in each
 /// round trip, on a LAN thousands a second.

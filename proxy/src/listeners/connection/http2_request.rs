@@ -35,9 +35,9 @@ pub(crate) struct RequestContext {
     worker: Rc<Worker>,
     client: Rc<ClientInfo>,
     stop: CancellationToken,
-    // Longer than all that the proxy may wait for itself. What makes no progress for so long waits
-    // for a client that does not read.
-    patience: Duration,
+    // Longer than all of the proxy's own waits together. A request that stalls for so long has a
+    // client that does not read.
+    stall_timeout: Duration,
 }
 
 impl RequestContext {
@@ -52,13 +52,13 @@ impl RequestContext {
             worker: Rc::clone(worker),
             client: Rc::clone(client),
             stop: stop.clone(),
-            patience: timeouts.pause + timeouts.hold + timeouts.response + longest,
+            stall_timeout: timeouts.pause + timeouts.hold + timeouts.response + longest,
         }
     }
 }
 
 /// Answers a request. The stream ends with this, or earlier if the client ends it.
-pub(crate) async fn answer(
+pub(crate) async fn serve_stream(
     context: &RequestContext,
     stream: Rc<StreamHandle>,
     head: Http2RequestHead,
@@ -76,11 +76,11 @@ pub(crate) async fn answer(
         if let Some(mut body) = body
             && poll_fn(|context| body.poll(context, &stream)).await.is_err()
         {
-            // The client must not take what it has for the whole.
+            // The client must not mistake a partial body for a complete one.
             stream.reset(ErrorCode::INTERNAL_ERROR);
         }
     };
-    if patiently(pin!(exchange), &stream, context).await.is_some()
+    if run_until_stalled(pin!(exchange), &stream, context).await.is_some()
         && let Some(tunnel) = switch.and_then(|switch| switch.take())
     {
         Box::pin(tunnel.run(Http2Tunnel::new(stream), Bytes::new(), &context.stop)).await;
@@ -147,49 +147,49 @@ fn begin_response(
 
 /// Goes on with a request until the client ends its stream, or nothing has happened to the request
 /// for too long.
-async fn patiently<T>(
+async fn run_until_stalled<T>(
     mut request: Pin<&mut impl Future<Output = T>>,
     stream: &StreamHandle,
     context: &RequestContext,
 ) -> Option<T> {
-    let RequestContext { worker, patience: length, .. } = context;
+    let RequestContext { worker, stall_timeout: length, .. } = context;
     let deadline = worker.deadlines.take(Instant::now() + *length);
-    let mut patience = Patience { length: *length, deadline, has_moved: false };
-    let done = poll_fn(|task: &mut Context<'_>| {
+    let mut timer = StallTimer { length: *length, deadline, has_progressed: false };
+    let result = poll_fn(|task: &mut Context<'_>| {
         if stream.poll_refused(task).is_ready() {
             return Poll::Ready(None);
         }
-        if let Poll::Ready(done) = request.as_mut().poll(task) {
-            return Poll::Ready(Some(done));
+        if let Poll::Ready(result) = request.as_mut().poll(task) {
+            return Poll::Ready(Some(result));
         }
-        patience.poll(task).map(|()| None)
+        timer.poll(task).map(|()| None)
     });
-    let done = done.await;
-    worker.deadlines.give_back(patience.deadline);
-    done
+    let result = result.await;
+    worker.deadlines.give_back(timer.deadline);
+    result
 }
 
-/// Ends when a task was woken by nothing else for `length`, or up to twice as long: it asks the
-/// clock only when `length` is over.
-struct Patience {
+/// Expires when nothing else has woken the task for `length`. It may take twice as long, because it
+/// reads the clock only once per `length`.
+struct StallTimer {
     length: Duration,
     deadline: Deadline,
-    // Since the deadline was set.
-    has_moved: bool,
+    // True if the task was woken since the deadline was set.
+    has_progressed: bool,
 }
 
-impl Patience {
+impl StallTimer {
     /// Call this each time the task is woken.
     fn poll(&mut self, task: &mut Context<'_>) -> Poll<()> {
-        let mut moves = true;
+        let mut is_progress = true;
         while self.deadline.poll(task).is_ready() {
-            if !std::mem::take(&mut self.has_moved) {
+            if !std::mem::take(&mut self.has_progressed) {
                 return Poll::Ready(());
             }
             self.deadline.set(Instant::now() + self.length);
-            moves = false;
+            is_progress = false;
         }
-        self.has_moved = moves;
+        self.has_progressed = is_progress;
         Poll::Pending
     }
 }
@@ -205,14 +205,14 @@ mod tests {
         let began = Instant::now();
         let length = Duration::from_secs(10);
         let deadline = Deadline::new(began + length);
-        let mut patience = Patience { length, deadline, has_moved: false };
+        let mut timer = StallTimer { length, deadline, has_progressed: false };
         // Something happens every 8 s, for 80 s.
         for _ in 0..10 {
-            let woken = timeout(Duration::from_secs(8), poll_fn(|task| patience.poll(task))).await;
+            let woken = timeout(Duration::from_secs(8), poll_fn(|task| timer.poll(task))).await;
             assert!(woken.is_err(), "it ended after {:?}", began.elapsed());
         }
         let last = Instant::now();
-        poll_fn(|task| patience.poll(task)).await;
+        poll_fn(|task| timer.poll(task)).await;
         assert!((length..=2 * length).contains(&last.elapsed()), "{:?}", last.elapsed());
     }
 }

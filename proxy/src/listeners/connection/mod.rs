@@ -1,5 +1,5 @@
-//! One client's connection: whom it is for, how it is encrypted, which HTTP is spoken on it, and
-//! its requests until it ends.
+//! One client's connection: its PROXY header, its TLS handshake, the choice of the HTTP version,
+//! and its requests.
 //!
 //! The proxy closes a connection in these cases. The counters begin with `mandoline_proxy_`.
 //!
@@ -60,7 +60,7 @@ impl Entrance {
         Self { listener, tls, handshakes: Arc::default() }
     }
 
-    /// Says whether whoever connects from there must say whom the connection is for.
+    /// Returns true if a connection from this address must begin with a PROXY header.
     fn expects_header(&self, address: Option<IpAddr>) -> bool {
         let trusted = &self.listener.proxy_protocol;
         match address {
@@ -161,7 +161,7 @@ pub(crate) fn connection(
 }
 
 /// What is known of a connection before its first request.
-type Opened = (ClientStream, Peer, Option<Http2Limits>);
+type OpenStream = (ClientStream, Peer, Option<Http2Limits>);
 
 /// Makes a connection ready for its first request. Returns `None` if that fails, and counts why.
 async fn try_open(
@@ -170,10 +170,10 @@ async fn try_open(
     address: Option<IpAddr>,
     entrance: Arc<Entrance>,
     stop: CancellationToken,
-) -> Option<Opened> {
+) -> Option<OpenStream> {
     let opened = tokio::select! {
         opened = open_stream(&worker, socket, address, &entrance) => opened,
-        // Who has said nothing by then has nothing to lose.
+        // A client that has sent no request by then loses nothing.
         () = last_request(&stop) => return None,
     };
     let explain = |error: &OpenError| {
@@ -185,13 +185,13 @@ async fn try_open(
     opened.inspect_err(explain).ok()
 }
 
-/// Finds out whom a connection is for and which HTTP is spoken on it.
+/// Reads the PROXY header, does the TLS handshake, and detects the HTTP version.
 async fn open_stream(
     worker: &Worker,
     socket: Socket,
     mut address: Option<IpAddr>,
     entrance: &Entrance,
-) -> Result<Opened, OpenError> {
+) -> Result<OpenStream, OpenError> {
     let Timeouts { header: wait, stall, .. } = worker.setup().config.timeouts;
     let mut plain = BufferedSocket::new(socket, stall);
     if entrance.expects_header(address) {
@@ -224,9 +224,9 @@ async fn last_request(stop: &CancellationToken) {
     Box::pin(sleep(LAST_REQUEST_WAIT)).await;
 }
 
-/// How long a connection of HTTP/1.1 that is kept goes on when the proxy stops. A client that is
-/// busy sends its next request in this time and is told with the answer that the connection ends;
-/// to close at once would cut off a request that is on its way.
+/// How long an idle HTTP/1.1 connection stays open when the proxy stops. A busy client sends its
+/// next request in this time, and gets `Connection: close`. Closing at once would cut off a request
+/// that is on its way.
 const LAST_REQUEST_WAIT: Duration = Duration::from_secs(1);
 
 /// Reads the header that a trusted sender must begin with.
@@ -243,22 +243,21 @@ async fn proxy_header(plain: &mut BufferedSocket) -> Result<ProxyHeader, OpenErr
     }
 }
 
-/// Says whether the client begins with what a client of HTTP/2 begins with, and puts back what was
-/// read.
+/// Returns true if the client sends the HTTP/2 preface. Puts the bytes back.
 async fn begins_http2(plain: &mut BufferedSocket, wait: Duration) -> Result<bool, OpenError> {
     let until = Instant::now() + wait;
     let mut read = BytesMut::with_capacity(FIRST_READ_BYTES);
     let begins = loop {
-        let Ok(got) = timeout_at(until, plain.read_buf(&mut read)).await else {
+        let Ok(read_bytes) = timeout_at(until, plain.read_buf(&mut read)).await else {
             return Err(if read.is_empty() {
                 OpenError::Silent
             } else {
                 OpenError::Slow(SlowHead)
             });
         };
-        let got = got.map_err(OpenError::Left)?;
+        let read_bytes = read_bytes.map_err(OpenError::Left)?;
         let common = read.len().min(PREFACE.len());
-        if got == 0 || read[..common] != PREFACE[..common] {
+        if read_bytes == 0 || read[..common] != PREFACE[..common] {
             break false;
         }
         if common == PREFACE.len() {

@@ -16,24 +16,28 @@ use tokio::task::{spawn_local, yield_now};
 use tokio::time::Instant;
 
 /// The requests of one connection, before they begin.
-pub(crate) struct Usher {
-    // When the round began, as far as can be told without asking, and how many have begun in it.
-    since: Cell<Instant>,
+pub(crate) struct StreamAdmission {
+    // The estimated start of the current round, and the number of requests begun in it.
+    round_start: Cell<Instant>,
     begun: Cell<usize>,
-    waiting: RefCell<VecDeque<Waiting>>,
+    waiting: RefCell<VecDeque<QueuedRequest>>,
 }
 
-type Waiting = Pin<Box<dyn Future<Output = ()>>>;
+type QueuedRequest = Pin<Box<dyn Future<Output = ()>>>;
 
-/// Begin in one round. What they send to one task then leaves in one write. Before they wait for
-/// their tasks, they usually cost a quarter of a millisecond together.
+/// The requests that begin in one round. Their messages to one task then share a write. Together
+/// they usually take a quarter of a millisecond before they wait for their tasks.
 const AT_ONCE: usize = 16;
 /// A round is over by then, or so short that it does not matter.
 const ROUND: Duration = Duration::from_millis(1);
 
-impl Usher {
+impl StreamAdmission {
     pub(crate) fn new(now: Instant) -> Rc<Self> {
-        Rc::new(Self { since: Cell::new(now), begun: Cell::new(0), waiting: RefCell::default() })
+        Rc::new(Self {
+            round_start: Cell::new(now),
+            begun: Cell::new(0),
+            waiting: RefCell::default(),
+        })
     }
 
     /// Begins a request, now or when it is its turn. They begin in the order in which they came.
@@ -42,8 +46,8 @@ impl Usher {
         now: Instant,
         request: impl Future<Output = ()> + 'static,
     ) {
-        if now >= self.since.get() + ROUND {
-            self.since.set(now);
+        if now >= self.round_start.get() + ROUND {
+            self.round_start.set(now);
             self.begun.set(0);
         }
         let mut waiting = self.waiting.borrow_mut();
@@ -58,7 +62,7 @@ impl Usher {
         }
     }
 
-    /// Lets in who waits, until nobody does.
+    /// Starts a batch in each round, until the queue is empty.
     async fn run(self: Rc<Self>) {
         loop {
             yield_now().await;
@@ -66,8 +70,8 @@ impl Usher {
             let next = AT_ONCE.min(waiting.len());
             waiting.drain(..next).for_each(|request| drop(spawn_local(request)));
             if waiting.is_empty() {
-                // Whoever comes in this round comes after these.
-                self.since.set(Instant::now());
+                // This batch counts against the current round.
+                self.round_start.set(Instant::now());
                 self.begun.set(next);
                 return;
             }
@@ -86,11 +90,11 @@ mod tests {
         let begun = Rc::new(RefCell::new(Vec::new()));
         LocalSet::new()
             .run_until(async {
-                let usher = Usher::new(Instant::now());
+                let admission = StreamAdmission::new(Instant::now());
                 let admit = |number: usize| {
                     let begun = Rc::clone(&begun);
-                    let now = usher.since.get();
-                    usher.admit(now, async move { begun.borrow_mut().push(number) });
+                    let now = admission.round_start.get();
+                    admission.admit(now, async move { begun.borrow_mut().push(number) });
                 };
                 (0..103).for_each(admit);
                 let mut before = 0;

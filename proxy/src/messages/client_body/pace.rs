@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How much of a body has come, and how long its client was waited for. What a task that does not
-/// read takes is not the client's.
+/// The bytes received, and the time spent waiting for the client. Time in which the task does not
+/// read is not counted.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Pace {
     bytes: u64,
@@ -13,12 +13,12 @@ pub(crate) struct Pace {
 }
 
 impl Pace {
-    /// Says whether since then the client brought less than so many bytes in each second that it
-    /// was waited for: for `within` at the least, so that a moment is not taken for a habit.
-    pub(crate) fn is_below(&self, rate: u64, then: &Self, within: Duration) -> bool {
-        let waited = self.waited.saturating_sub(then.waited);
-        let wanted = u128::from(rate) * waited.as_millis() / 1000;
-        waited >= within && u128::from(self.bytes.saturating_sub(then.bytes)) < wanted
+    /// Returns true if the client has sent fewer than `rate` bytes for each second of waiting since
+    /// `earlier`. Less waiting than `min_wait` is too short a sample, and gives false.
+    pub(crate) fn is_below(&self, rate: u64, earlier: &Self, min_wait: Duration) -> bool {
+        let waited = self.waited.saturating_sub(earlier.waited);
+        let required_bytes = u128::from(rate) * waited.as_millis() / 1000;
+        waited >= min_wait && u128::from(self.bytes.saturating_sub(earlier.bytes)) < required_bytes
     }
 }
 
@@ -71,14 +71,13 @@ mod tests {
     #[test]
     fn a_pace_is_measured_over_the_time_that_the_client_was_waited_for() {
         let pace = |bytes, seconds| Pace { bytes, waited: Duration::from_secs(seconds) };
-        let then = pace(1_000_000, 100);
+        let earlier = pace(1_000_000, 100);
         let half = Duration::from_secs(30);
-        let is_below = |now: Pace| now.is_below(256, &then, half);
+        let is_below = |now: Pace| now.is_below(256, &earlier, half);
         assert!(is_below(pace(1_000_060, 160)) && is_below(pace(1_015_359, 160)));
         assert!(!is_below(pace(1_015_360, 160)));
-        // A task that takes nothing makes the client wait; when it does at last, the client is not
-        // to blame.
+        // If the task does not read, the client has to wait. That time does not count against it.
         assert!(!is_below(pace(1_000_000, 129)));
-        assert!(!pace(1_000_000, 160).is_below(0, &then, half));
+        assert!(!pace(1_000_000, 160).is_below(0, &earlier, half));
     }
 }

@@ -132,8 +132,8 @@ impl Drop for ReplayBuffer {
     }
 }
 
-/// Copies a short piece behind the first few. Each would keep the whole buffer of its read in
-/// memory.
+/// Copies a short piece, unless it is one of the first few. Otherwise each piece would keep its
+/// whole read buffer in memory.
 fn copy_if_short(data: &Bytes, index: usize) -> Bytes {
     if index >= 16 && data.len() < JOINED_BYTES {
         Bytes::copy_from_slice(data)
@@ -163,12 +163,12 @@ fn join(pieces: &mut VecDeque<Bytes>) {
     }
 }
 
-/// The longest body that is kept, in bytes: most writes of a cache or a shop fit, and a slower
-/// client's does not pile up.
+/// The default for the longest replayable body. Most writes to a cache or a shop fit, and the
+/// bodies of slow clients do not pile up.
 const REPLAY_MAX_BYTES: usize = 64 << 10;
 
-/// The most pieces that are kept, so that a body of single bytes does not cost more to list than to
-/// keep.
+/// Limits the number of pieces, so that the list for a body of single bytes does not cost more
+/// memory than its data.
 const PIECES_MAX: usize = 1024;
 
 /// A long body may have a piece for each packet of a slow network.

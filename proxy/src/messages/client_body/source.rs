@@ -53,10 +53,10 @@ pub(crate) enum UploadError {
     /// The client left or broke the framing.
     #[error("the client's body broke off")]
     Client(#[source] RequestBodyError),
-    /// It is longer than a body may be.
+    /// The body exceeds the size limit.
     #[error("the client's body is too long")]
     Long,
-    /// This try was given up.
+    /// This attempt was given up.
     #[error("the body is sent elsewhere by now")]
     GivenUp,
 }
@@ -152,9 +152,9 @@ impl BodySource {
     }
 }
 
-/// How long a body may be, and how much of that is left.
+/// The maximum size of a body, and the bytes that are still allowed.
 pub(super) struct SizeLimit {
-    pub(super) most: u64,
+    pub(super) max_bytes: u64,
     pub(super) left: u64,
     pub(super) counters: Arc<Counters>,
 }
@@ -162,7 +162,7 @@ pub(super) struct SizeLimit {
 impl SizeLimit {
     pub(super) fn too_long(&self) -> ProxyError {
         self.counters.count(CounterId::LongBodies);
-        ProxyError::BodyTooLong(self.most)
+        ProxyError::BodyTooLong(self.max_bytes)
     }
 }
 

@@ -1,4 +1,4 @@
-//! A request's body for one try.
+//! A request's body for one attempt.
 
 use std::cell::RefCell;
 use std::pin::Pin;
@@ -11,7 +11,7 @@ use http_body::{Body, Frame, SizeHint};
 use crate::messages::client_body::source::UploadError;
 use crate::messages::client_body::state::BodyState;
 
-/// The body of one request, for one try.
+/// The body of one request, for one attempt.
 pub(crate) struct Upload {
     pub(super) state: Option<Rc<RefCell<BodyState>>>,
     pub(super) attempt: u32,

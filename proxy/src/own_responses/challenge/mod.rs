@@ -20,7 +20,7 @@ use mandoline_shield::challenge::{ANSWERS, Challenge};
 use mandoline_shield::client_hash::ClientParts;
 use serde_json::json;
 
-use crate::own_responses::refusals::{ChallengeAnswer, ChallengeReason, ReadyAnswer};
+use crate::own_responses::refusals::{ChallengeReason, ChallengeResponse, ReadyAnswer};
 
 /// The header with a proof of work.
 const PROOF: HeaderName = HeaderName::from_static("mandoline-proof");
@@ -32,7 +32,7 @@ pub(crate) fn answer_proof(
     challenge: &Challenge,
     (head, client): (&Parts, IpAddr),
     is_https: bool,
-) -> Option<ChallengeAnswer> {
+) -> Option<ChallengeResponse> {
     let proof = head.headers.get(PROOF)?.to_str().unwrap_or_default();
     let pass = match challenge.pass(proof, &identity(head, client), now()) {
         Ok(pass) => pass,
@@ -40,7 +40,12 @@ pub(crate) fn answer_proof(
     };
     // The page sends its proof twice, to see whether the browser keeps the cookie.
     if has_pass(challenge, (head, client)) {
-        return Some(answer(ChallengeReason::Solved, StatusCode::NO_CONTENT, HeaderMap::new(), ""));
+        return Some(build_response(
+            ChallengeReason::Solved,
+            StatusCode::NO_CONTENT,
+            HeaderMap::new(),
+            "",
+        ));
     }
     // Also sent when another site leads here by a form, as after a payment, or shows the page in a
     // frame.
@@ -49,7 +54,7 @@ pub(crate) fn answer_proof(
     let cookie = format!("{PASS}={pass}; Path=/; Max-Age={seconds}; HttpOnly{scope}");
     let cookie = HeaderValue::try_from(cookie).expect("a pass is visible text");
     let headers = [(header::SET_COOKIE, cookie)].into_iter().collect();
-    Some(answer(ChallengeReason::Solved, StatusCode::CREATED, headers, ""))
+    Some(build_response(ChallengeReason::Solved, StatusCode::CREATED, headers, ""))
 }
 
 /// Returns true if a request has a pass of its client.
@@ -78,7 +83,7 @@ pub(crate) fn ask(
     challenge: &Challenge,
     (head, client): (&Parts, IpAddr),
     reason: ChallengeReason,
-) -> ChallengeAnswer {
+) -> ChallengeResponse {
     let text = challenge.issue(&identity(head, client), now());
     let bound = challenge.bound();
     let mut headers = HeaderMap::new();
@@ -103,17 +108,17 @@ pub(crate) fn ask(
         });
         format!("{problem}\n")
     };
-    answer(reason, StatusCode::FORBIDDEN, headers, &body)
+    build_response(reason, StatusCode::FORBIDDEN, headers, &body)
 }
 
-fn answer(
+fn build_response(
     reason: ChallengeReason,
     status: StatusCode,
     headers: HeaderMap,
     body: &str,
-) -> ChallengeAnswer {
+) -> ChallengeResponse {
     let body = body.to_owned().into();
-    ChallengeAnswer { reason, response: ReadyAnswer { status, headers, body } }
+    ChallengeResponse { reason, response: ReadyAnswer { status, headers, body } }
 }
 
 /// Returns true for a browser that wants a page, and not a part of one.

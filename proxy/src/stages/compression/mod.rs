@@ -22,25 +22,25 @@ use crate::preferences::weighted;
 pub(crate) struct AcceptedCoding {
     coding: Option<ResponseCoding>,
     // The weak entity tags that the client knows, if it asks whether they still hold.
-    known: Option<HeaderValue>,
+    if_none_match: Option<HeaderValue>,
 }
 
 impl AcceptedCoding {
     /// Chooses among a route's codings: the one that the client likes best, and of several the
     /// route's first.
     pub(crate) fn of(request: &HeaderMap, offered: &[ResponseCoding]) -> Self {
-        // Some clients would rather have it as it is.
+        // Some clients prefer an uncompressed response.
         let plain = preference(request, "identity");
         let preference = |one: &ResponseCoding| preference(request, one.coding.as_str());
         let mut best = None;
-        for one in offered.iter().filter(|_| !is_fixed(request)) {
-            let liked = preference(one);
-            if liked >= plain && liked > best.map_or(0, |(_, most)| most) {
-                best = Some((*one, liked));
+        for one in offered.iter().filter(|_| !forbids_transform(request)) {
+            let weight = preference(one);
+            if weight >= plain && weight > best.map_or(0, |(_, best_weight)| best_weight) {
+                best = Some((*one, weight));
             }
         }
-        let known = request.get(header::IF_NONE_MATCH).cloned();
-        Self { coding: best.map(|(coding, _)| coding), known }
+        let if_none_match = request.get(header::IF_NONE_MATCH).cloned();
+        Self { coding: best.map(|(coding, _)| coding), if_none_match }
     }
 
     /// Returns the coding that a response with this head would get.
@@ -48,7 +48,7 @@ impl AcceptedCoding {
         self.coding.filter(|_| head.status != StatusCode::NOT_MODIFIED && is_compressible(head))
     }
 
-    /// Lets the client have the response as it is.
+    /// Turns compression off for this response.
     pub(crate) fn decline(&mut self) {
         self.coding = None;
     }
@@ -74,7 +74,7 @@ impl AcceptedCoding {
         let coding = self.coding?;
         let name = HeaderValue::from_static(coding.coding.as_str());
         headers.insert(header::CONTENT_ENCODING, name);
-        // These hold for the bytes before.
+        // These headers describe the uncompressed bytes.
         for name in OF_PLAIN_BYTES {
             headers.remove(name);
         }
@@ -88,10 +88,10 @@ impl AcceptedCoding {
     /// With another one it would not refresh what it has (RFC 9111, 4.3.4).
     fn weaken_known(&self, headers: &mut HeaderMap) {
         let Some(weak) = headers.get(header::ETAG).and_then(weak) else { return };
-        let known = self.known.as_ref().is_some_and(|known| {
-            known.as_bytes().windows(weak.len()).any(|tag| tag == weak.as_bytes())
+        let if_none_match = self.if_none_match.as_ref().is_some_and(|if_none_match| {
+            if_none_match.as_bytes().windows(weak.len()).any(|tag| tag == weak.as_bytes())
         });
-        if known {
+        if if_none_match {
             headers.insert(header::ETAG, weak);
         }
     }
@@ -123,19 +123,19 @@ fn preference(request: &HeaderMap, coding: &str) -> u16 {
 }
 
 /// Returns true if nobody on the way may change the content.
-fn is_fixed(headers: &HeaderMap) -> bool {
+fn forbids_transform(headers: &HeaderMap) -> bool {
     lists(headers.get_all(header::CACHE_CONTROL), "no-transform")
 }
 
 fn is_compressible(head: &Parts) -> bool {
     let headers = &head.headers;
-    let is_long = content_length(headers).is_none_or(|length| length >= LEAST_BYTES);
+    let is_long = content_length(headers).is_none_or(|length| length >= MIN_BYTES);
     head.status != StatusCode::PARTIAL_CONTENT
         && !head.status.is_informational()
         && is_long
         && !headers.contains_key(header::CONTENT_ENCODING)
         && !headers.contains_key(header::CONTENT_RANGE)
-        && !is_fixed(headers)
+        && !forbids_transform(headers)
         && headers.get(header::CONTENT_TYPE).is_some_and(is_text)
 }
 
@@ -163,7 +163,7 @@ const TYPES: [&str; 9] = [
 ];
 
 /// Shorter bodies fit into one packet in any case.
-const LEAST_BYTES: u64 = 1024;
+const MIN_BYTES: u64 = 1024;
 
 /// Headers that describe the bytes before they are compressed.
 const OF_PLAIN_BYTES: [HeaderName; 5] = [
@@ -281,7 +281,7 @@ mod tests {
             head.status = StatusCode::NOT_MODIFIED;
             let lines = lines.iter().cloned();
             head.headers.extend(lines.map(|(name, value)| (name, HeaderValue::from_static(value))));
-            AcceptedCoding { coding: None, known: None }.begin(&mut head, false);
+            AcceptedCoding { coding: None, if_none_match: None }.begin(&mut head, false);
             let vary = head.headers.get_all(header::VARY).iter();
             vary.map(|line| line.to_str().unwrap().to_owned()).collect::<Vec<_>>().join(", ")
         };

@@ -1,8 +1,8 @@
-//! One try: a request goes to one task, gateway or server, by a connection that was kept or by a
-//! new one, and what came of it is counted.
+//! One attempt: sends a request to one task, gateway or server, on a pooled or a new connection,
+//! and counts the result.
 //!
-//! A kept connection may be closing at the moment when it is used. Where the other side has not
-//! looked at the request, or to ask again does no harm, it is sent once more by another.
+//! A pooled connection may be closing at the moment when it is used. If the peer has not processed
+//! the request, or the request is idempotent, it is sent again on another connection.
 
 use std::future::poll_fn;
 use std::pin::pin;
@@ -24,8 +24,8 @@ use tracing::{debug, warn};
 use crate::messages::interim_relay::{InterimPeer, InterimRelay};
 use crate::metrics::counters::{CounterId, TaskCounterId};
 use crate::own_responses::proxy_error::ProxyError;
-use crate::stages::forward::message::{self, Answer, ForwardedRequest};
-use crate::stages::forward::response_timeout::within;
+use crate::stages::forward::message::{self, ForwardedRequest, UpstreamResponse};
+use crate::stages::forward::response_timeout::wait_for_response;
 use crate::stages::forward::retry::AttemptError;
 use crate::trace::TraceContext;
 use crate::upstreams::pool::fate::Fate;
@@ -34,8 +34,8 @@ use crate::upstreams::pool::upstream::{
 };
 use crate::upstreams::target::{NextHop, RequestTarget};
 
-/// How often a connection may turn out of no use before the task counts as not reached: one that
-/// lets each request go by GOAWAY or REFUSED_STREAM is no better than one that accepts none.
+/// How often a request is sent again after a connection did not process it. A task that rejects
+/// every request with GOAWAY or REFUSED_STREAM then counts as unreachable.
 const UNTOUCHED_MAX: usize = 4;
 
 /// The inputs that differ from one attempt to the next.
@@ -47,35 +47,34 @@ pub(crate) struct AttemptContext {
     pub(crate) trace: Option<TraceContext>,
 }
 
-/// Sends a request, and waits for the head of its answer.
+/// Sends a request, and waits for the head of its response.
 pub(crate) async fn exchange(
     forwarded: &ForwardedRequest<'_>,
     target: &RequestTarget,
     upstream: &Rc<Upstream>,
     AttemptContext { since, trace }: AttemptContext,
-) -> Result<Answer, AttemptError> {
+) -> Result<UpstreamResponse, AttemptError> {
     let ForwardedRequest { worker, admitted, body, .. } = forwarded;
     let version = http_version(forwarded, upstream);
     let limit = admitted.route.response_timeout;
     let has_broken_before = forwarded.has_broken.get();
     let mut untouched = 0;
     loop {
-        // After a break, other kept connections may be dead too, and a second break is the last.
-        let kept_may_do = !forwarded.has_broken.get();
-        // If a task breaks a kept connection and accepts no new one, the request may have crashed
+        // After a break, other pooled connections may be dead too, and a second break is the last.
+        let may_reuse = !forwarded.has_broken.get();
+        // If a task breaks a pooled connection and accepts no new one, the request may have crashed
         // it. Gateways run no requests, so the next one may be asked.
         let may_have_crashed =
-            !kept_may_do && !has_broken_before && matches!(target.to, NextHop::Task(_));
+            !may_reuse && !has_broken_before && matches!(target.to, NextHop::Task(_));
         let unreached = |error| match may_have_crashed {
             true => AttemptError::Broken,
             false => AttemptError::Unreached(error),
         };
-        // A kept connection that turns out closed costs nothing but the look, so this loop ends
-        // with a new one.
-        let kept = if kept_may_do { worker.pool.kept(upstream, version) } else { None };
-        let mut checkout = match kept {
+        // Finding a pooled connection closed is cheap, and the loop ends with a new connection.
+        let pooled = if may_reuse { worker.pool.take_pooled(upstream, version) } else { None };
+        let mut checkout = match pooled {
             Some(checkout) => checkout,
-            // Boxed, since few requests open a connection, and else each would have room for that.
+            // Boxed, because few requests connect, and this future would enlarge all of them.
             None => Box::pin(worker.pool.connect(upstream, version)).await.map_err(|error| {
                 debug!(%error, "Task not reached");
                 unreached(error)
@@ -85,17 +84,17 @@ pub(crate) async fn exchange(
             admitted.job.owners.clerk.request_counter(upstream.task.as_ref()?.session)
         });
         let request = counter.as_ref().and_then(RequestCounter::begin);
-        checkout.under_way = Some(worker.pool.begin_answer(request));
+        checkout.under_way = Some(worker.pool.begin_response(request));
         let began = Instant::now();
-        let answer = {
+        let result = {
             let sent = pin!(send(forwarded, target, trace, &mut checkout, limit));
-            within(forwarded, sent, limit, since).await
+            wait_for_response(forwarded, sent, limit, since).await
         };
-        if let Err(ProxyError::ResponseTimeout) = answer {
-            note_answer(forwarded, target, began, AnswerKind::Failed);
+        if let Err(ProxyError::ResponseTimeout) = result {
+            record_response(forwarded, target, began, AnswerKind::Failed);
         }
-        let answer = answer.map_err(AttemptError::Final)??;
-        let (fate, error) = match answer {
+        let result = result.map_err(AttemptError::Final)??;
+        let (fate, error) = match result {
             // The gate keeps connections to its server, so this counts as the break of a kept one.
             Ok(response) if is_broken(&response) && upstream.is_gate() => {
                 debug!("Server behind a gate broke off");
@@ -120,7 +119,7 @@ pub(crate) async fn exchange(
                     worker.pool.give_back_unread(response.into_body(), checkout);
                     return Err(error);
                 }
-                note_answer(forwarded, target, began, kind);
+                record_response(forwarded, target, began, kind);
                 checkout.until = forwarded.deadline;
                 return message::accept(response, checkout, forwarded.upgrade());
             }
@@ -130,9 +129,9 @@ pub(crate) async fn exchange(
         if let Some(fault) = body.fault() {
             return Err(AttemptError::Final(fault));
         }
-        // A kept connection may break because it was idle.
+        // A pooled connection may break because it was idle.
         if !checkout.reused && !matches!(fate, Fate::Untouched) {
-            note_answer(forwarded, target, began, AnswerKind::Failed);
+            record_response(forwarded, target, began, AnswerKind::Failed);
         }
         match (fate, checkout.reused) {
             (Fate::Garbled, _) => {
@@ -151,8 +150,8 @@ pub(crate) async fn exchange(
                 return Err(unreached(ConnectError::Closed(upstream.endpoint.clone())));
             }
             (Fate::Unknown, is_reused) => {
-                // The task may have closed an idle connection at the moment when it was used, so a
-                // new one is worth a try.
+                // The task may have closed an idle connection just as it was used, so try a new
+                // one.
                 if forwarded.has_broken.replace(true) || !is_reused || !forwarded.is_idempotent() {
                     return Err(AttemptError::Broken);
                 }
@@ -161,9 +160,9 @@ pub(crate) async fn exchange(
     }
 }
 
-/// Records a task's answer for the balancer. The time counts from the last part of the request, so
-/// a slow client adds nothing. Model servers have a rule of their own.
-fn note_answer(
+/// Records a task's response for the balancer. The time counts from the last part of the request,
+/// so a slow client adds nothing. Model servers have a rule of their own.
+fn record_response(
     forwarded: &ForwardedRequest<'_>,
     target: &RequestTarget,
     began: Instant,
@@ -171,9 +170,10 @@ fn note_answer(
 ) {
     let ForwardedRequest { admitted, body, key, .. } = forwarded;
     if forwarded.has_owner() && !admitted.route.is_llm && matches!(target.to, NextHop::Task(_)) {
-        let took = body.moved().map_or(began, |moved| moved.max(began)).elapsed();
-        let answer = answers::Answer { key: *key, task: target.session(), took, kind };
-        admitted.job.owners.clerk.note_answer(answer);
+        let took =
+            body.last_progress().map_or(began, |last_progress| last_progress.max(began)).elapsed();
+        let sample = answers::Answer { key: *key, task: target.session(), took, kind };
+        admitted.job.owners.clerk.note_answer(sample);
     }
 }
 
@@ -204,7 +204,7 @@ async fn send(
     limit: Duration,
 ) -> Result<Result<TaskResponse, (Fate, ExchangeError)>, AttemptError> {
     let ForwardedRequest { worker, head, body, .. } = forwarded;
-    if let Err(closed) = poll_fn(|context| checkout.poll_room(context)).await {
+    if let Err(closed) = poll_fn(|context| checkout.poll_capacity(context)).await {
         return Ok(Err(closed));
     }
     let upload = body.begin_upload().ok_or(AttemptError::Broken)?;
@@ -212,15 +212,15 @@ async fn send(
     let relay = InterimRelay::new(&mut request.headers, body, peer(checkout), limit);
     let mut sent = checkout.send(request);
     let mut interim = |interim| relay.forward(interim, worker.via(Version::HTTP_11));
-    let answer = {
-        let answer = pin!(poll_fn(|context| {
+    let result = {
+        let result = pin!(poll_fn(|context| {
             checkout.poll_response(context, &mut sent, &head.method, &mut interim)
         }));
-        relay.wait_for(answer).await
+        relay.wait_for(result).await
     };
-    Ok(match answer {
+    Ok(match result {
         Ok(response) if forwarded.is_inference => Box::pin(first_token(response, checkout)).await,
-        answer => answer,
+        result => result,
     })
 }
 
@@ -246,7 +246,7 @@ async fn first_token(
     Ok(response)
 }
 
-/// Says how a request is sent to a task.
+/// Returns the HTTP version for a request to this task.
 pub(crate) fn http_version(forwarded: &ForwardedRequest<'_>, upstream: &Upstream) -> HttpVersion {
     if forwarded.upgrade().is_some() {
         // Only a connection that carries nothing else can be switched.
@@ -259,12 +259,12 @@ pub(crate) fn http_version(forwarded: &ForwardedRequest<'_>, upstream: &Upstream
 pub(crate) async fn attempt(
     request: &ForwardedRequest<'_>,
     target: &RequestTarget,
-    this: AttemptContext,
-) -> Result<Answer, AttemptError> {
+    context: AttemptContext,
+) -> Result<UpstreamResponse, AttemptError> {
     let upstream = match &target.to {
         NextHop::Task(upstream) => upstream,
         NextHop::Region(region) => {
-            return Box::pin(by_gateway(request, region, target, this)).await;
+            return Box::pin(by_gateway(request, region, target, context)).await;
         }
     };
     upstream.counters.count(TaskCounterId::Tried);
@@ -272,47 +272,47 @@ pub(crate) async fn attempt(
         request.worker.counters.count(CounterId::Spilled);
     }
     let turn = request.turn.take();
-    let mut answer = exchange(request, target, upstream, this).await;
+    let mut result = exchange(request, target, upstream, context).await;
     if let Some(turn) = turn {
-        turn.end(tells_load(&answer));
+        turn.end(reflects_load(&result));
     }
-    if let Ok((response, checkout)) = &mut answer
+    if let Ok((response, checkout)) = &mut result
         && request.is_grpc
-        && says_at_its_end(response)
+        && has_status_in_trailers(response)
     {
-        checkout.judge = target.call.take();
-        // Whether it has answered or failed, its end tells.
-        if checkout.judge.is_some() {
-            return answer;
+        checkout.pending_call = target.call.take();
+        // The trailers will show whether the call has failed.
+        if checkout.pending_call.is_some() {
+            return result;
         }
     }
-    if let (Some(call), Some(verdict)) = (target.call.take(), judged(&answer)) {
-        match answer {
+    if let (Some(call), Some(verdict)) = (target.call.take(), task_verdict(&result)) {
+        match result {
             Err(AttemptError::Unreached(_)) => call.finish_unreached(),
             _ => call.finish(verdict),
         }
     }
-    upstream.counters.count(match &answer {
+    upstream.counters.count(match &result {
         Ok((response, _)) if response.status().is_server_error() => TaskCounterId::Failed,
         Ok(_) => TaskCounterId::Answered,
         Err(AttemptError::Misdirected(_) | AttemptError::NoLease(_)) => TaskCounterId::Misdirected,
         Err(AttemptError::InTransit(_)) => TaskCounterId::Releasing,
         Err(_) => TaskCounterId::Failed,
     });
-    answer
+    result
 }
 
-/// Returns true if an answer tells how busy the task is. An error is quick, or late for its own
+/// Returns true if a response tells how busy the task is. An error is quick, or late for its own
 /// reasons.
-fn tells_load(answer: &Result<Answer, AttemptError>) -> bool {
-    answer.as_ref().is_ok_and(|(response, _)| {
+fn reflects_load(result: &Result<UpstreamResponse, AttemptError>) -> bool {
+    result.as_ref().is_ok_and(|(response, _)| {
         !response.status().is_server_error() && response.status() != StatusCode::TOO_MANY_REQUESTS
     })
 }
 
-/// What an answer, or none, says of the task; nothing if it is not the task that failed.
-fn judged(answer: &Result<Answer, AttemptError>) -> Option<Verdict> {
-    match answer {
+/// Returns the verdict on the task's health, or `None` if the error is not the task's fault.
+fn task_verdict(result: &Result<UpstreamResponse, AttemptError>) -> Option<Verdict> {
+    match result {
         Ok((response, _)) => Some(verdict(response)),
         Err(AttemptError::Unreached(_) | AttemptError::Refused | AttemptError::Broken) => {
             Some(Verdict::Failed)
@@ -338,8 +338,8 @@ async fn by_gateway(
     request: &ForwardedRequest<'_>,
     region: &Region,
     target: &RequestTarget,
-    this: AttemptContext,
-) -> Result<Answer, AttemptError> {
+    context: AttemptContext,
+) -> Result<UpstreamResponse, AttemptError> {
     let ForwardedRequest { worker, admitted, key, head, body, .. } = request;
     if hops(&head.headers).is_some_and(|left| left < 2) {
         let region = region.clone();
@@ -351,17 +351,20 @@ async fn by_gateway(
     let mut tried = Vec::new();
     while let Some(gateway) = gateways.next(region, *key, &tried) {
         let upstream = worker.pool.gateway(&gateway.address);
-        let answer = exchange(request, target, &upstream, this).await;
-        match answer {
+        let result = exchange(request, target, &upstream, context).await;
+        match result {
             Err(AttemptError::Unreached(error)) => {
                 gateways.failed(&gateway, &error);
                 tried.push(gateway.address);
-                if !body.is_whole() {
+                if !body.is_replayable() {
                     break;
                 }
             }
-            // It knows what we know, and takes itself for no gateway of the region.
-            Err(AttemptError::Misdirected(told)) if told == target.generation => {
+            // The gateway has the same assignment, so it does not consider itself a gateway of that
+            // region.
+            Err(AttemptError::Misdirected(task_generation))
+                if task_generation == target.generation =>
+            {
                 gateways.answered(&gateway);
                 let refusal = ProxyError::GatewayRefused(gateway);
                 if worker.gateway_log_throttle.is_due(Instant::now()) {
@@ -376,18 +379,17 @@ async fn by_gateway(
                 | AttemptError::InTransit(_),
             ) => {
                 gateways.answered(&gateway);
-                return answer;
+                return result;
             }
-            Err(_) => return answer,
+            Err(_) => return result,
         }
     }
     gateways.lost();
     Err(AttemptError::Final(ProxyError::RegionUnreachable(region.clone())))
 }
 
-/// Says whether only the end of an answer tells how the call went: gRPC's, if its head holds no
-/// status.
-fn says_at_its_end(response: &Response<ResponseBody>) -> bool {
+/// Returns true if the status of a gRPC response is still to come in its trailers.
+fn has_status_in_trailers(response: &Response<ResponseBody>) -> bool {
     response.status() == StatusCode::OK
         && !response.headers().contains_key("grpc-status")
         && !response.body().is_over()

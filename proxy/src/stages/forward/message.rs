@@ -1,5 +1,4 @@
-//! What a request looks like on its way to a task or a server, and an answer on its way back: the
-//! same message, in the words of the connection that it goes by.
+//! Adapts a request to the connection that carries it to a task, and checks the response.
 
 use std::borrow::Cow;
 use std::cell::Cell;
@@ -32,10 +31,11 @@ use crate::upstreams::pool::upstream::{Checkout, ResponseBody, TaskResponse};
 use crate::upstreams::target::{NextHop, RequestTarget};
 use crate::workers::{Worker, WorkerSetup};
 
-/// A task's answer and the connection it comes on.
-pub(crate) type Answer = (TaskResponse, Box<Checkout>);
+/// A task's response and the connection it comes on.
+pub(crate) type UpstreamResponse = (TaskResponse, Box<Checkout>);
 
-/// A request on its way to a task, a server of a pool, or a gateway. It is the same for every try.
+/// A request on its way to a task, a server of a pool, or a gateway. It is the same for every
+/// attempt.
 pub(crate) struct ForwardedRequest<'a> {
     pub(crate) worker: &'a Worker,
     pub(crate) setup: &'a WorkerSetup,
@@ -46,11 +46,11 @@ pub(crate) struct ForwardedRequest<'a> {
     /// The values for header rules, as long as no task is chosen.
     pub(crate) values: RequestValues<'a>,
     pub(crate) is_grpc: bool,
-    /// True for gRPC that came by HTTP/2, and so knows nothing else.
+    /// True for gRPC that arrived over HTTP/2, and so needs HTTP/2 to the task.
     pub(crate) needs_http2: bool,
     /// True for a request that asks a model for an answer.
     pub(crate) is_inference: bool,
-    /// When nobody waits for the answer any longer, by the client's own word or the route's.
+    /// The earlier of the client's and the route's deadline.
     pub(crate) deadline: Option<Instant>,
     /// The turn at the task that is asked first, if tasks are protected from overload.
     pub(crate) turn: Cell<Option<TaskTurn>>,
@@ -75,7 +75,7 @@ impl ForwardedRequest<'_> {
     }
 }
 
-/// Makes a request to be sent by a connection. It has its place in a trace, if it is recorded.
+/// Builds the request for one connection. `trace` is set if the request is traced.
 pub(crate) fn request<'a>(
     forwarded: &ForwardedRequest<'a>,
     target: &RequestTarget,
@@ -124,13 +124,13 @@ pub(crate) fn request<'a>(
     Ok(TaskRequest { method: &head.method, target, headers, body: upload })
 }
 
-/// Takes out of an answer what its task says of its load. What cannot be read is as good as
-/// nothing, for the client waits.
+/// Removes the task's load report from a response. An invalid report is ignored, so that the client
+/// still gets the response.
 pub(crate) fn load(response: &mut Response<ResponseBody>) -> Option<Utilisation> {
     remove_rare(response.headers_mut(), &LOAD)?.to_str().ok()?.parse().ok()
 }
 
-/// Takes the cost of the request out of its answer. Returns the header as the error if it is no
+/// Takes the cost of the request out of its response. Returns the header as the error if it is no
 /// cost.
 pub(crate) fn cost(response: &mut Response<ResponseBody>) -> Option<Result<f64, HeaderValue>> {
     let header = remove_rare(response.headers_mut(), &COST)?;
@@ -138,9 +138,9 @@ pub(crate) fn cost(response: &mut Response<ResponseBody>) -> Option<Result<f64, 
     Some(cost.filter(|cost| (0.0..=COST_MAX_UNITS).contains(cost)).ok_or(header))
 }
 
-/// Finds in an answer that the task took no part in the request, so another try may help: it does
-/// not own the key, hands it off, or has no lease. A server that knows nothing of assignments may
-/// have reasons of its own for a 421 or a 503, and its answer goes to the client.
+/// Detects that the task rejected the request without running it, so a retry may help: the task
+/// does not own the key, hands it off, or has no lease. A 421 or 503 from a server that knows no
+/// assignments is not such a rejection, and goes to the client.
 pub(crate) fn refused(response: &Response<ResponseBody>, is_grpc: bool) -> Option<AttemptError> {
     match response.status() {
         StatusCode::MISDIRECTED_REQUEST | StatusCode::SERVICE_UNAVAILABLE => {}
@@ -148,25 +148,29 @@ pub(crate) fn refused(response: &Response<ResponseBody>, is_grpc: bool) -> Optio
         _ => return None,
     }
     match Rejection::read(response)? {
-        retry::Refusal::NotOwner(told) => Some(AttemptError::Misdirected(told)),
-        retry::Refusal::InTransit(told) => Some(AttemptError::InTransit(told)),
+        retry::Refusal::NotOwner(task_generation) => {
+            Some(AttemptError::Misdirected(task_generation))
+        }
+        retry::Refusal::InTransit(task_generation) => {
+            Some(AttemptError::InTransit(task_generation))
+        }
         retry::Refusal::Unreached => {
-            named(response.headers(), &GENERATION).map(AttemptError::NoLease)
+            parse_header(response.headers(), &GENERATION).map(AttemptError::NoLease)
         }
     }
 }
 
-/// Takes an answer over: what belongs to this hop ends here.
+/// Checks a response, and removes its hop-by-hop headers.
 pub(crate) fn accept(
     mut response: TaskResponse,
     checkout: Box<Checkout>,
     upgrade: Option<&HeaderValue>,
-) -> Result<Answer, AttemptError> {
+) -> Result<UpstreamResponse, AttemptError> {
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
         let garbled = |what| Err(AttemptError::Final(ProxyError::InvalidResponse(what)));
         match upgrade {
             None => return garbled("it switched protocols though nobody had asked"),
-            Some(wish) if !task_accepts(response.headers(), wish) => {
+            Some(protocol) if !task_accepts(response.headers(), protocol) => {
                 return garbled("it switched to another protocol than it was asked to");
             }
             // Behind its head there is another protocol, and no body.
@@ -181,13 +185,13 @@ pub(crate) fn accept(
     Ok((response, checkout))
 }
 
-/// Reads what a task says in a field of its answer. What cannot be read is as good as nothing.
-fn named<T: FromStr>(headers: &HeaderMap, field: &HeaderName) -> Option<T> {
+/// Parses a header. Returns `None` if it is missing or invalid.
+fn parse_header<T: FromStr>(headers: &HeaderMap, field: &HeaderName) -> Option<T> {
     headers.get(field)?.to_str().ok()?.parse().ok()
 }
 
-/// Leaves one reading of where the answer ends: the parser has chosen it by the rules, so what
-/// speaks against it goes.
+/// Makes the response's length unambiguous: removes headers that contradict the framing that the
+/// parser has chosen.
 fn framing(response: &mut Response<ResponseBody>) -> Result<(), AttemptError> {
     let no_body = matches!(response.status(), StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
     let headers = response.headers();
@@ -195,7 +199,7 @@ fn framing(response: &mut Response<ResponseBody>) -> Result<(), AttemptError> {
     let chunked = match (codings.next(), codings.next()) {
         (None, _) => false,
         (Some(coding), None) if coding.as_bytes().eq_ignore_ascii_case(b"chunked") => true,
-        // It says that there is none, in the words of an older HTTP/1.1.
+        // An older version of HTTP/1.1 uses `identity` for no coding.
         (Some(coding), None) if coding.as_bytes().eq_ignore_ascii_case(b"identity") => false,
         _ => {
             return Err(AttemptError::Final(ProxyError::InvalidResponse(
@@ -213,7 +217,7 @@ fn framing(response: &mut Response<ResponseBody>) -> Result<(), AttemptError> {
     Ok(())
 }
 
-/// Finds the length that an answer states, if it has to be stated in a plainer form.
+/// Returns a single value for a `Content-Length` that is repeated or is a list.
 fn one_length(headers: &HeaderMap) -> Result<Option<HeaderValue>, AttemptError> {
     let is_number = |text: &[u8]| !text.is_empty() && text.iter().all(u8::is_ascii_digit);
     let mut lines = headers.get_all(header::CONTENT_LENGTH).iter();

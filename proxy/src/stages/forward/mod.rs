@@ -1,4 +1,4 @@
-//! The stage `forward`: from where a request goes to an answer.
+//! The stage `forward`: sends a request to its task, and gets the response.
 //!
 //! # Tasks that fail
 //!

@@ -1,9 +1,8 @@
-//! From a target to an answer: one try, and others where the first may be repeated. `retry` decides
-//! what follows a try; this does it: it finds out who gets the request next, and what it waits for
-//! before that.
+//! The retry loop. `retry` decides what follows a failed attempt. This module carries that out: it
+//! waits, and finds the next task.
 //!
 //! While a task has the request, the leader may declare that task lost. A request that may be
-//! repeated is then sent to the next owner as well, and the first answer counts.
+//! repeated is then sent to the next owner as well, and the first response counts.
 
 use std::cell::Cell;
 use std::future::{pending, poll_fn};
@@ -23,9 +22,9 @@ use crate::limits::task_queue::TaskTurn;
 use crate::metrics::counters::CounterId;
 use crate::own_responses::proxy_error::ProxyError;
 use crate::stages::forward::attempt::{AttemptContext, attempt, http_version};
-use crate::stages::forward::message::{Answer, ForwardedRequest};
+use crate::stages::forward::message::{ForwardedRequest, UpstreamResponse};
 use crate::stages::forward::response_timeout::deadline;
-use crate::stages::forward::retry::{AttemptError, Next, Retries, Tried};
+use crate::stages::forward::retry::{AttemptError, FailedAttempt, Next, Retries};
 use crate::stages::identify::add_proxy_headers;
 use crate::stages::incoming_request::{Admitted, IncomingRequest, Keyed, values};
 use crate::stages::observe::Exchange;
@@ -33,9 +32,9 @@ use crate::stages::tunnel::ProtocolSwitch;
 use crate::upstreams::target::{NextHop, RequestTarget};
 use crate::workers::ANY_KEY;
 
-/// How long a request waits for news of a task that refuses its key by the newest assignment,
-/// before that task is asked again. Its session may be back by then.
-const ASK_AGAIN: Duration = Duration::from_secs(1);
+/// How long a request waits for a new assignment after a task has rejected its key by the newest
+/// one. Then it tries that task again, whose session may be back.
+const CONSENT_RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The search for a task that answers a request.
 struct OwnerSearch<'a> {
@@ -46,7 +45,7 @@ struct OwnerSearch<'a> {
 
 impl OwnerSearch<'_> {
     /// Finds the next task after one that has not answered. Fails if there is no use in another
-    /// try.
+    /// attempt.
     async fn after_error(
         &mut self,
         target: &RequestTarget,
@@ -58,30 +57,32 @@ impl OwnerSearch<'_> {
         let is_idempotent = request.is_idempotent();
         let owners = &admitted.job.owners;
         let Some(failure) = error.failure() else { return Err(error.refusal(is_idempotent)) };
-        let next = match retries.next(&Tried {
+        let next = match retries.next(&FailedAttempt {
             failure,
             task: target.session(),
             chosen_by: target.generation,
             is_spilled: target.is_spilled,
-            has_body: body.is_whole(),
+            has_body: body.is_replayable(),
             has_broken: request.has_broken.get(),
             is_idempotent,
             has_owner: request.has_owner(),
             is_cut_off: owners.is_cut_off() || matches!(error, AttemptError::NoLease(_)),
         }) {
             Next::GiveUp => return Err(error.refusal(is_idempotent)),
-            Next::Ask { after } => {
+            Next::Retry { after } => {
                 if !after.is_zero() {
                     sleep(after).await;
                 }
                 owners.route_except(*key, &worker.pool, None)
             }
-            Next::AwaitMove(told) => Some(self.settled_owner(told).await?),
-            Next::AwaitNews(told) => {
-                let next = owners.wait_for_newer(*key, &worker.pool, target, told).await;
-                // Only a task that answered may say something else a moment later.
+            Next::AwaitMove(task_generation) => Some(self.settled_owner(task_generation).await?),
+            Next::AwaitAssignment(task_generation) => {
+                let next = owners.wait_for_newer(*key, &worker.pool, target, task_generation).await;
+                // Only a task that responded may respond differently a moment later.
                 let is_same = |next: &RequestTarget| {
-                    told.is_none() && next.session() == target.session() && !next.is_releasing
+                    task_generation.is_none()
+                        && next.session() == target.session()
+                        && !next.is_releasing
                 };
                 if next.as_ref().is_some_and(is_same) {
                     return Err(error.refusal(is_idempotent));
@@ -92,19 +93,21 @@ impl OwnerSearch<'_> {
                 if let Some(second) = self.second_choice(target.session(), retries) {
                     return Ok(second);
                 }
-                let returns = answers_again(request, target);
-                let next = self.other_owner(target.session(), after, returns).await?;
+                let recovery = wait_until_reachable(request, target);
+                let next = self.other_owner(target.session(), after, recovery).await?;
                 next.ok_or_else(|| error.refusal(is_idempotent))?
             }
             Next::AwaitConsent { after } => {
-                let next = self.other_owner(target.session(), after, sleep(ASK_AGAIN)).await?;
+                let next = self
+                    .other_owner(target.session(), after, sleep(CONSENT_RETRY_INTERVAL))
+                    .await?;
                 next.ok_or_else(|| match owners.is_cut_off() {
                     true => ProxyError::NoAssigner,
                     false => error.refusal(is_idempotent),
                 })?
             }
         };
-        let next = self.or_owner_to_come(next).await?;
+        let next = self.or_wait_for_owner(next).await?;
         let from = target.session();
         let to = next.session();
         let chosen_by = target.generation;
@@ -128,15 +131,18 @@ impl OwnerSearch<'_> {
     /// Finds the next task for a request whose task was declared lost.
     async fn after_loss(&mut self, lost: SessionId) -> Result<RequestTarget, ProxyError> {
         let next = self.other_owner(lost, Duration::ZERO, pending()).await?;
-        self.or_owner_to_come(next.flatten()).await
+        self.or_wait_for_owner(next.flatten()).await
     }
 
-    /// Holds the request until its slice has settled by an assignment newer than `told`, and finds
-    /// its owner then.
-    async fn settled_owner(&mut self, told: Generation) -> Result<RequestTarget, ProxyError> {
-        self.held.until_settled(told).await?;
+    /// Holds the request until its slice has settled by an assignment newer than `task_generation`,
+    /// and finds its owner then.
+    async fn settled_owner(
+        &mut self,
+        task_generation: Generation,
+    ) -> Result<RequestTarget, ProxyError> {
+        self.held.until_settled(task_generation).await?;
         self.exchange.resume(self.held.total_wait());
-        self.or_owner_to_come(self.owner()).await
+        self.or_wait_for_owner(self.owner()).await
     }
 
     fn owner(&self) -> Option<RequestTarget> {
@@ -146,7 +152,7 @@ impl OwnerSearch<'_> {
 
     /// Returns the next task. If nobody owns the key any more, it holds the request until somebody
     /// does: its task may be back already, and get its keys in a moment.
-    async fn or_owner_to_come(
+    async fn or_wait_for_owner(
         &mut self,
         next: Option<RequestTarget>,
     ) -> Result<RequestTarget, ProxyError> {
@@ -164,13 +170,13 @@ impl OwnerSearch<'_> {
     }
 
     /// Finds a task other than `lost` that serves the key. While there is none the request is held,
-    /// until there is one or `returns` is ready. Returns `None` if that took too long, and
+    /// until there is one or `recovery` is ready. Returns `None` if that took too long, and
     /// `Some(None)` if no task is expected at all.
     async fn other_owner(
         &mut self,
         lost: SessionId,
         after: Duration,
-        returns: impl Future<Output = ()>,
+        recovery: impl Future<Output = ()>,
     ) -> Result<Option<Option<RequestTarget>>, ProxyError> {
         if !after.is_zero() {
             sleep(after).await;
@@ -183,7 +189,7 @@ impl OwnerSearch<'_> {
         if !admitted.job.owner_queue.expects_owner() {
             return Ok(Some(None));
         }
-        if !self.held.until_owned(Some(lost), returns).await? {
+        if !self.held.until_owned(Some(lost), recovery).await? {
             return Ok(None);
         }
         self.exchange.resume(self.held.total_wait());
@@ -192,12 +198,16 @@ impl OwnerSearch<'_> {
 }
 
 /// Waits until the task accepts connections again.
-async fn answers_again(request: &ForwardedRequest<'_>, target: &RequestTarget) {
+async fn wait_until_reachable(request: &ForwardedRequest<'_>, target: &RequestTarget) {
     match &target.to {
         NextHop::Task(upstream) => {
-            request.worker.pool.reached(upstream, http_version(request, upstream)).await;
+            request
+                .worker
+                .pool
+                .wait_until_reachable(upstream, http_version(request, upstream))
+                .await;
         }
-        // Its gateways are asked one after the other as it is.
+        // Each attempt already tries all gateways of the region.
         NextHop::Region(_) => pending().await,
     }
 }
@@ -210,11 +220,11 @@ pub(crate) async fn forward(
     keyed: &Keyed,
     target: &mut RequestTarget,
     turn: Option<TaskTurn>,
-) -> Result<Answer, ProxyError> {
+) -> Result<UpstreamResponse, ProxyError> {
     add_proxy_headers(request, admitted);
     let is_stream = request.switch.as_ref().is_some_and(ProtocolSwitch::is_stream);
     let is_http2 = request.is_http2;
-    let waits_for_leave = request.waits_for_leave;
+    let expects_continue = request.expects_continue;
     let IncomingRequest { worker, setup, client, head, body, presence, exchange, waits, .. } =
         request;
     let key = keyed.key.unwrap_or(ANY_KEY);
@@ -235,35 +245,35 @@ pub(crate) async fn forward(
         turn: Cell::new(turn),
         has_broken: Cell::new(false),
     };
-    let held = HeldRequest { head, body, presence, totals: waits, waits_for_leave };
+    let held = HeldRequest { head, body, presence, totals: waits, expects_continue };
     let held = OwnerWait::new(&admitted.job.owner_queue, key, held);
     let mut search = OwnerSearch { request, held, exchange };
-    let answer = search.seek(target, Retries::default()).await?;
-    body.settle();
+    let result = search.send_with_retries(target, Retries::default()).await?;
+    body.disable_replay();
     // To the client of a stream any 2xx says that it is a tunnel now (RFC 8441, 5).
-    if is_stream && answer.0.status().is_success() {
+    if is_stream && result.0.status().is_success() {
         return Err(ProxyError::InvalidResponse(
             "it was asked to switch to WebSocket, and neither did nor refused",
         ));
     }
-    Ok(answer)
+    Ok(result)
 }
 
 impl OwnerSearch<'_> {
-    /// Sends a request to one task after the other, until one answers or there is no use in another
-    /// try. What few requests need is boxed, since else each would have room for it.
-    async fn seek(
+    /// Tries one task after the other, until one responds or a retry is useless. Rare paths are
+    /// boxed to keep the future small.
+    async fn send_with_retries(
         &mut self,
         target: &mut RequestTarget,
         mut retries: Retries,
-    ) -> Result<Answer, ProxyError> {
+    ) -> Result<UpstreamResponse, ProxyError> {
         loop {
             if target.is_releasing {
                 *target = Box::pin(self.settled_owner(target.generation)).await?;
                 continue;
             }
-            let error = match self.ask(target, &retries).await {
-                Ok(answer) => return Ok(answer),
+            let error = match self.send_to(target, &retries).await {
+                Ok(result) => return Ok(result),
                 Err(error) => error,
             };
             *target = Box::pin(self.after_error(target, error, &mut retries)).await?;
@@ -272,54 +282,57 @@ impl OwnerSearch<'_> {
 
     /// Sends a request to a task, and to the next owner as well if that task is declared lost
     /// before it answers.
-    async fn ask(
+    async fn send_to(
         &mut self,
         target: &RequestTarget,
         retries: &Retries,
-    ) -> Result<Answer, AttemptError> {
+    ) -> Result<UpstreamResponse, AttemptError> {
         let request = self.request;
         self.exchange.begin_attempt(target);
-        let this = AttemptContext {
+        let attempt_context = AttemptContext {
             since: self.exchange.waits_since,
             trace: self.exchange.trace_context(),
         };
-        let mut attempted = pin!(attempt(request, target, this));
+        let mut attempted = pin!(attempt(request, target, attempt_context));
         let queue = &request.admitted.job.owner_queue;
         let llm = &mut self.exchange.llm;
-        let answer = poll_fn(|context| {
-            let answer = attempted.as_mut().poll(context);
+        let result = poll_fn(|context| {
+            let result = attempted.as_mut().poll(context);
             if let Some(llm) = llm
                 && request.body.poll_end(context).is_ready()
             {
                 llm.record_body_end();
             }
-            answer
+            result
         });
         tokio::select! {
             biased;
-            answered = answer => return self.ended(answered),
+            outcome = result => return self.record_attempt_end(outcome),
             () = queue.task_gone(target.session(), target.generation) => {}
         }
         let retries = retries.after_loss(target.session(), request.is_idempotent());
-        let Some(retries) = retries.filter(|_| request.body.is_whole()) else {
+        let Some(retries) = retries.filter(|_| request.body.is_replayable()) else {
             // In an exclusive job its connection ends soon: see `ConnectionPool::cuts`.
-            let answered = attempted.await;
-            return self.ended(answered);
+            let outcome = attempted.await;
+            return self.record_attempt_end(outcome);
         };
         self.exchange.end_attempt();
         debug!(key = %request.key, lost = %target.session(), "Request also goes to the next owner");
-        let next = Box::pin(self.ask_next(target.session(), retries));
-        let (answer, is_late) = Box::pin(first_answer(attempted, next)).await;
-        if is_late {
+        let next = Box::pin(self.send_to_next_owner(target.session(), retries));
+        let (result, is_from_lost_task) = Box::pin(first_response(attempted, next)).await;
+        if is_from_lost_task {
             self.exchange.set_answering_task(target);
         }
-        answer.map_err(AttemptError::Final)
+        result.map_err(AttemptError::Final)
     }
 
-    /// Records the end of a try.
-    fn ended(&mut self, answered: Result<Answer, AttemptError>) -> Result<Answer, AttemptError> {
+    /// Records the end of an attempt.
+    fn record_attempt_end(
+        &mut self,
+        outcome: Result<UpstreamResponse, AttemptError>,
+    ) -> Result<UpstreamResponse, AttemptError> {
         self.exchange.end_attempt();
-        match (&mut self.exchange.llm, &answered) {
+        match (&mut self.exchange.llm, &outcome) {
             (Some(llm), Ok((response, _))) => {
                 let is_usable = llm.record_head(response.status(), response.headers());
                 if !is_usable {
@@ -331,42 +344,47 @@ impl OwnerSearch<'_> {
             }
             _ => {}
         }
-        if let Ok((response, _)) = &answered
+        if let Ok((response, _)) = &outcome
             && response.status() != StatusCode::SERVICE_UNAVAILABLE
         {
             self.exchange.record.first_try_right = self.exchange.record.tries == 1;
         }
-        answered
+        outcome
     }
 
     /// Sends a request to the next owner, after its task was declared lost.
-    async fn ask_next(&mut self, lost: SessionId, retries: Retries) -> Result<Answer, ProxyError> {
+    async fn send_to_next_owner(
+        &mut self,
+        lost: SessionId,
+        retries: Retries,
+    ) -> Result<UpstreamResponse, ProxyError> {
         let mut next = self.after_loss(lost).await?;
-        // The two would else need each other's size.
-        let rest: Pin<Box<dyn Future<Output = _> + '_>> = Box::pin(self.seek(&mut next, retries));
+        // A trait object, because the two futures are mutually recursive.
+        let rest: Pin<Box<dyn Future<Output = _> + '_>> =
+            Box::pin(self.send_with_retries(&mut next, retries));
         rest.await
     }
 }
 
-/// Gives the first answer of two tasks: one that was declared lost, and the next owner. Says
-/// whether it is the lost one's. If the next owner cannot be asked, the lost one may answer for as
-/// long as it could have before.
-async fn first_answer(
-    mut lost: Pin<&mut impl Future<Output = Result<Answer, AttemptError>>>,
-    mut next: Pin<Box<impl Future<Output = Result<Answer, ProxyError>>>>,
-) -> (Result<Answer, ProxyError>, bool) {
+/// Returns the first response of two tasks: one that was declared lost, and the next owner. The
+/// flag is true if the lost task sent it. If the next owner fails, the lost task keeps its original
+/// timeout.
+async fn first_response(
+    mut lost: Pin<&mut impl Future<Output = Result<UpstreamResponse, AttemptError>>>,
+    mut next: Pin<Box<impl Future<Output = Result<UpstreamResponse, ProxyError>>>>,
+) -> (Result<UpstreamResponse, ProxyError>, bool) {
     let mut has_ended = false;
     let mut refused = None;
     loop {
         tokio::select! {
-            answer = &mut lost, if !has_ended => match (answer, refused.take()) {
-                (Ok(answer), _) => return (Ok(answer), true),
+            result = &mut lost, if !has_ended => match (result, refused.take()) {
+                (Ok(result), _) => return (Ok(result), true),
                 (Err(_), Some(refusal)) => return (Err(refusal), false),
                 (Err(_), None) => has_ended = true,
             },
-            answer = &mut next, if refused.is_none() => match answer {
+            result = &mut next, if refused.is_none() => match result {
                 Err(refusal) if !has_ended && refusal != ProxyError::ClientLeft => refused = Some(refusal),
-                answer => return (answer, false),
+                result => return (result, false),
             },
         }
     }

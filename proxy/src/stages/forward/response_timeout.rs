@@ -18,53 +18,56 @@ use crate::own_responses::proxy_error::ProxyError;
 use crate::stages::forward::message::ForwardedRequest;
 use crate::stages::observe::Exchange;
 
-/// Says when nobody waits for an answer any longer: the client of gRPC, by its own word, or the
-/// route's owner.
+/// Returns the earlier of two deadlines: the client's `grpc-timeout`, and the route's
+/// `total_timeout`.
 pub(crate) fn deadline(
-    observed: &Exchange,
+    exchange: &Exchange,
     options: &RouteOptions,
     grpc: Option<&HeaderMap>,
 ) -> Option<Instant> {
     // After a hold, the header has what is left of the client's time.
-    let patience = grpc.and_then(client_timeout);
-    let patience = patience.and_then(|left| observed.waits_since.checked_add(left));
-    let total =
-        options.total_timeout.and_then(|HumanDuration(most)| observed.began.checked_add(most));
-    [patience, total].into_iter().flatten().min()
+    let client_deadline = grpc.and_then(client_timeout);
+    let client_deadline = client_deadline.and_then(|left| exchange.waits_since.checked_add(left));
+    let total = options
+        .total_timeout
+        .and_then(|HumanDuration(timeout)| exchange.began.checked_add(timeout));
+    [client_deadline, total].into_iter().flatten().min()
 }
 
-/// Waits for an answer as long as the body gets on at the route's rate at least, and for `limit`
-/// after it last did; in no case longer than to the deadline.
-pub(super) async fn within<T>(
+/// Waits for a response until `limit` after the last progress of the request's body, but not past
+/// the deadline. Fails earlier if the body is slower than `limits.body_rate`.
+pub(super) async fn wait_for_response<T>(
     forwarded: &ForwardedRequest<'_>,
-    mut answer: Pin<&mut impl Future<Output = T>>,
+    mut response: Pin<&mut impl Future<Output = T>>,
     limit: Duration,
     since: Instant,
 ) -> Result<T, ProxyError> {
     let ForwardedRequest { worker, setup, body, deadline, .. } = forwarded;
-    // A stream of gRPC may say nothing for as long as both sides like.
+    // A gRPC stream may be idle for any length of time.
     let rate = if forwarded.is_grpc { 0 } else { setup.config.limits.body_rate };
-    let late =
-        || if body.is_waiting() { ProxyError::SlowBody } else { ProxyError::ResponseTimeout };
+    let timeout_error =
+        || if body.waits_for_client() { ProxyError::SlowBody } else { ProxyError::ResponseTimeout };
     let mut until = since + limit;
     let mut timer = worker.deadlines.take(until);
     let mut before = body.pace();
     loop {
         let first = deadline.map_or(until, |deadline| deadline.min(until));
         timer.set(first);
-        let answered = poll_fn(|context| match answer.as_mut().poll(context) {
-            Poll::Ready(answer) => Poll::Ready(Some(answer)),
+        let response_or_timeout = poll_fn(|context| match response.as_mut().poll(context) {
+            Poll::Ready(response) => Poll::Ready(Some(response)),
             Poll::Pending => timer.poll(context).map(|()| None),
         });
-        if let Some(answer) = answered.await {
+        if let Some(response) = response_or_timeout.await {
             worker.deadlines.give_back(timer);
-            return Ok(answer);
+            return Ok(response);
         }
         if Some(first) == *deadline {
-            return Err(late());
+            return Err(timeout_error());
         }
-        let moved = body.moved().map(|moved| moved + limit);
-        until = moved.filter(|moved| *moved > until).ok_or_else(late)?;
+        let last_progress = body.last_progress().map(|last_progress| last_progress + limit);
+        until = last_progress
+            .filter(|last_progress| *last_progress > until)
+            .ok_or_else(timeout_error)?;
         let pace = body.pace();
         if pace.is_below(rate, &before, limit / 2) {
             return Err(ProxyError::SlowBody);

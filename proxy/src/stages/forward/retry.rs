@@ -14,11 +14,11 @@ use mandoline_upstream::dial::ConnectError;
 
 use crate::own_responses::proxy_error::ProxyError;
 
-/// What one try came to, if not an answer to pass on.
+/// The reasons why an attempt has no response for the client.
 pub(crate) enum AttemptError {
     /// The task was not reached, or was not sent the request.
     Unreached(ConnectError),
-    /// A server of a pool has refused to begin the request, because it has enough others.
+    /// A server of a pool has refused to begin the request, because it is at capacity.
     Refused,
     /// The task says that the key is not its own, and by which assignment.
     Misdirected(Generation),
@@ -33,20 +33,22 @@ pub(crate) enum AttemptError {
 }
 
 impl AttemptError {
-    /// Says why there is no answer, unless there is no use in trying again.
+    /// Returns the kind of failure, or `None` if a retry is useless.
     pub(crate) const fn failure(&self) -> Option<Failure> {
         Some(match self {
             Self::Unreached(ConnectError::Tls(..) | ConnectError::NoHttp2(_)) => Failure::Unfit,
             Self::Unreached(_) => Failure::Unreached,
             Self::Refused => Failure::Refused,
-            Self::Misdirected(told) | Self::NoLease(told) => Failure::Misdirected(*told),
-            Self::InTransit(told) => Failure::InTransit(*told),
+            Self::Misdirected(task_generation) | Self::NoLease(task_generation) => {
+                Failure::Misdirected(*task_generation)
+            }
+            Self::InTransit(task_generation) => Failure::InTransit(*task_generation),
             Self::Broken => Failure::Broken,
             Self::Final(_) => return None,
         })
     }
 
-    /// Returns what the client is told, if there is no other try.
+    /// Returns the error for the client, if no retry follows.
     pub(crate) fn refusal(self, is_idempotent: bool) -> ProxyError {
         match self {
             Self::Unreached(_) | Self::Refused => ProxyError::TaskUnreachable,
@@ -59,7 +61,7 @@ impl AttemptError {
     }
 }
 
-/// Why a try brought no answer.
+/// Why an attempt brought no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
     /// The task does not own the key, by this assignment.
@@ -68,18 +70,18 @@ pub(crate) enum Failure {
     InTransit(Generation),
     /// The task was not reached, or was not sent the request.
     Unreached,
-    /// A server of a pool has refused to begin the request, because it has enough others.
+    /// A server of a pool has refused to begin the request, because it is at capacity.
     Refused,
-    /// The task accepts connections, and cannot be spoken to: its certificate does not fit, or it
-    /// lacks HTTP/2. That does not pass.
+    /// The task accepts connections, but its certificate is wrong or it lacks HTTP/2. Waiting does
+    /// not help.
     Unfit,
     /// The task broke off before it answered.
     Broken,
 }
 
-/// One try, as far as the next one depends on it.
+/// The facts about a failed attempt that decide the next step.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Tried {
+pub(crate) struct FailedAttempt {
     pub(crate) failure: Failure,
     pub(crate) task: SessionId,
     /// The assignment by which the task was chosen.
@@ -88,9 +90,9 @@ pub(crate) struct Tried {
     pub(crate) is_spilled: bool,
     /// Whether the body can be sent from its beginning.
     pub(crate) has_body: bool,
-    /// Whether the request has broken a connection, in this try or before.
+    /// Whether the request has broken a connection, in this attempt or before.
     pub(crate) has_broken: bool,
-    /// Whether twice is as good as once.
+    /// Whether the request is idempotent.
     pub(crate) is_idempotent: bool,
     /// Whether each key has an owner. Servers of a pool own none.
     pub(crate) has_owner: bool,
@@ -99,18 +101,18 @@ pub(crate) struct Tried {
     pub(crate) is_cut_off: bool,
 }
 
-/// What to do after a try that brought no answer.
+/// What to do after an attempt that brought no response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Next {
-    /// Tell the client.
+    /// Send the error to the client.
     GiveUp,
     /// Ask the key's owner, after this pause.
-    Ask { after: Duration },
+    Retry { after: Duration },
     /// Wait until the slice has settled by an assignment newer than this one, and ask its owner
     /// then.
     AwaitMove(Generation),
     /// Wait a moment for a newer assignment, or for this one if the task has named one.
-    AwaitNews(Option<Generation>),
+    AwaitAssignment(Option<Generation>),
     /// After this pause, ask another task that serves the key; while there is none, wait for one,
     /// or for the same task to come back.
     AwaitOwner { after: Duration },
@@ -119,37 +121,37 @@ pub(crate) enum Next {
     AwaitConsent { after: Duration },
 }
 
-/// The tries of one request so far.
+/// The attempts of one request so far.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Retries {
     policy: RetryPolicy,
-    tries: usize,
-    // The assignments of the proxy and of a task that lags, at the first pause for it. And the
-    // pauses since then.
-    proxy_knew: Generation,
-    task_knew: Generation,
-    lags: usize,
-    // Whether the last refusal was answered by waiting for news, and for which assignment.
+    attempts: usize,
+    // The generations of the proxy and of a lagging task at the first pause for that task, and the
+    // number of pauses since then.
+    lag_proxy_generation: Generation,
+    lag_task_generation: Generation,
+    lag_pauses: usize,
+    // The generation that the request last waited for, and whether it has waited for an assignment
+    // since the last hand-off.
     awaited: Option<Generation>,
-    is_fresh: bool,
+    has_awaited_assignment: bool,
     unreached: u32,
     refusals: usize,
     contradictions: usize,
 }
 
-/// How long a task that lags behind the proxy is given to hear that it owns the key, before it is
-/// asked again, and again. News reach tasks and proxies at the same moment, so the first pause does
-/// nearly always. The sum is longer than the election after a leader that died when it had told its
-/// last change to proxies alone.
+/// The pauses between attempts at a task that does not know yet that it owns the key. Assignments
+/// reach tasks and proxies at the same moment, so the first pause is nearly always enough. The sum
+/// outlasts an election, in case the leader died after it sent its last change only to proxies.
 const LAG_PAUSES_MS: [u64; 9] = [5, 10, 20, 40, 80, 160, 320, 640, 1280];
 
-/// The pauses before a request goes to a server of a pool again that had enough others. There may
-/// be no other server.
+/// The pauses before a request goes to a server of a pool again that was at capacity. There may be
+/// no other server.
 const REFUSED_PAUSES_MS: [u64; 7] = [5, 10, 20, 40, 80, 160, 320];
 
-/// How often a request is sent in all. A move costs two or three tries, and up to ten if the new
-/// owner lags behind. So this is a slice that moves again and again as the request looks for it.
-const TRIES_MAX: usize = 60;
+/// The limit on all attempts. A move costs two or three, and up to ten if the new owner lags. So a
+/// request reaches the limit only if its slice moves again and again.
+const ATTEMPTS_MAX: usize = 60;
 
 /// How often a request waits for the consent of a task that refuses its key by the newest
 /// assignment. At one second each, the longest wait for an owner ends before. Only replicas that
@@ -167,43 +169,45 @@ const UNREACHED_PAUSE: Duration = Duration::from_millis(5);
 const UNREACHED_PAUSE_MAX: Duration = Duration::from_millis(320);
 
 impl Retries {
-    /// Decides what follows a try that brought no answer.
+    /// Decides what follows an attempt that brought no response.
     ///
     /// An owner, fresh or not, that answers by an older assignment than the proxy's is asked again
     /// after a pause: in a move the old owner, the proxy and the new owner hear of it in any order.
     /// If tasks go on to refuse the key by the newest assignment, the request is held: their lease
     /// or session has ended, and the next assignment is late.
-    pub(crate) fn next(&mut self, tried: &Tried) -> Next {
-        self.tries += 1;
-        let failure = match tried.failure {
-            Failure::Misdirected(told) => AttemptFailure::NotOwner(told),
-            Failure::InTransit(told) => AttemptFailure::InTransit(told),
+    pub(crate) fn next(&mut self, attempt: &FailedAttempt) -> Next {
+        self.attempts += 1;
+        let failure = match attempt.failure {
+            Failure::Misdirected(task_generation) => AttemptFailure::NotOwner(task_generation),
+            Failure::InTransit(task_generation) => AttemptFailure::InTransit(task_generation),
             Failure::Unreached | Failure::Refused | Failure::Unfit => AttemptFailure::Unreached,
             Failure::Broken => {
-                AttemptFailure::Broken { task: tried.task, is_idempotent: tried.is_idempotent }
+                AttemptFailure::Broken { task: attempt.task, is_idempotent: attempt.is_idempotent }
             }
         };
-        let Some(wait) = self.policy.next(failure, tried.chosen_by) else { return Next::GiveUp };
-        if tried.has_broken {
-            self.policy.note_break(tried.task);
+        let Some(wait) = self.policy.next(failure, attempt.chosen_by) else { return Next::GiveUp };
+        if attempt.has_broken {
+            self.policy.note_break(attempt.task);
         }
-        if !tried.has_body || self.tries == TRIES_MAX {
+        if !attempt.has_body || self.attempts == ATTEMPTS_MAX {
             return Next::GiveUp;
         }
-        if tried.is_spilled {
+        if attempt.is_spilled {
             // A task that cannot take what was spilled to it says nothing about the owner.
-            return Next::Ask { after: Duration::ZERO };
+            return Next::Retry { after: Duration::ZERO };
         }
         match wait {
-            RetryWait::Assignment(told) | RetryWait::Agreement(told) => {
-                self.await_news(Some(told), tried)
+            RetryWait::Assignment(task_generation) | RetryWait::Agreement(task_generation) => {
+                self.await_assignment(Some(task_generation), attempt)
             }
-            RetryWait::LaggingTask(told) => self.after_lag(tried.chosen_by, told),
-            RetryWait::HandOff(told) => {
-                self.is_fresh = false;
-                Next::AwaitMove(told)
+            RetryWait::LaggingTask(task_generation) => {
+                self.after_lag(attempt.chosen_by, task_generation)
             }
-            RetryWait::LiveOwner => self.without_answer(tried),
+            RetryWait::HandOff(task_generation) => {
+                self.has_awaited_assignment = false;
+                Next::AwaitMove(task_generation)
+            }
+            RetryWait::LiveOwner => self.after_no_response(attempt),
         }
     }
 
@@ -212,7 +216,7 @@ impl Retries {
         self.policy.may_use_second_choice(owners)
     }
 
-    /// Returns the state for a try at the next owner, while a lost task still has the request.
+    /// Returns the state for an attempt at the next owner, while a lost task still has the request.
     /// Returns `None` if the request must stay with the lost task.
     pub(crate) fn after_loss(mut self, lost: SessionId, is_idempotent: bool) -> Option<Self> {
         self.policy.may_leave_lost(lost, is_idempotent).then_some(self)
@@ -220,39 +224,39 @@ impl Retries {
 
     /// The pauses begin anew if both the proxy and the task name another assignment. The proxy's
     /// alone is not enough: in a drain it changes every few milliseconds, and short pauses would
-    /// use up the tries before the task has its slice.
-    fn after_lag(&mut self, chosen_by: Generation, told: Generation) -> Next {
-        if chosen_by > self.proxy_knew && told != self.task_knew {
-            self.proxy_knew = chosen_by;
-            self.task_knew = told;
-            self.lags = 0;
+    /// use up the attempts before the task has its slice.
+    fn after_lag(&mut self, chosen_by: Generation, task_generation: Generation) -> Next {
+        if chosen_by > self.lag_proxy_generation && task_generation != self.lag_task_generation {
+            self.lag_proxy_generation = chosen_by;
+            self.lag_task_generation = task_generation;
+            self.lag_pauses = 0;
         }
-        let Some(pause) = LAG_PAUSES_MS.get(self.lags) else {
+        let Some(pause) = LAG_PAUSES_MS.get(self.lag_pauses) else {
             return self.await_consent(CONTRADICTIONS_MAX);
         };
-        self.lags += 1;
-        Next::Ask { after: Duration::from_millis(*pause) }
+        self.lag_pauses += 1;
+        Next::Retry { after: Duration::from_millis(*pause) }
     }
 
     fn after_refusal(&mut self) -> Next {
         let Some(pause) = REFUSED_PAUSES_MS.get(self.refusals) else { return Next::GiveUp };
         self.refusals += 1;
-        Next::Ask { after: Duration::from_millis(*pause) }
+        Next::Retry { after: Duration::from_millis(*pause) }
     }
 
-    fn without_answer(&mut self, tried: &Tried) -> Next {
-        if tried.failure == Failure::Refused {
+    fn after_no_response(&mut self, attempt: &FailedAttempt) -> Next {
+        if attempt.failure == Failure::Refused {
             return self.after_refusal();
         }
-        if tried.failure == Failure::Unfit || !tried.has_owner {
-            return self.await_news(None, tried);
+        if attempt.failure == Failure::Unfit || !attempt.has_owner {
+            return self.await_assignment(None, attempt);
         }
         Next::AwaitOwner { after: self.pause_before_next() }
     }
 
-    fn await_consent(&mut self, at_most: usize) -> Next {
+    fn await_consent(&mut self, limit: usize) -> Next {
         self.contradictions += 1;
-        if self.contradictions > at_most {
+        if self.contradictions > limit {
             return Next::GiveUp;
         }
         Next::AwaitConsent { after: self.pause_before_next() }
@@ -266,18 +270,23 @@ impl Retries {
         self.unreached.checked_sub(2).map_or(Duration::ZERO, |pauses| backoff.after(pauses))
     }
 
-    fn await_news(&mut self, told: Option<Generation>, tried: &Tried) -> Next {
-        let in_vain = self.awaited.is_some_and(|awaited| tried.chosen_by < awaited);
-        let has_news = told.is_some_and(|told| told > tried.chosen_by);
-        if in_vain || (self.is_fresh && !has_news) {
-            let Some(told) = told else { return Next::GiveUp };
-            let disagrees = told == tried.chosen_by && !tried.is_cut_off;
-            let at_most = if disagrees { DISAGREEMENTS_MAX } else { CONTRADICTIONS_MAX };
-            return self.await_consent(at_most);
+    fn await_assignment(
+        &mut self,
+        task_generation: Option<Generation>,
+        attempt: &FailedAttempt,
+    ) -> Next {
+        let in_vain = self.awaited.is_some_and(|awaited| attempt.chosen_by < awaited);
+        let task_is_ahead =
+            task_generation.is_some_and(|task_generation| task_generation > attempt.chosen_by);
+        if in_vain || (self.has_awaited_assignment && !task_is_ahead) {
+            let Some(task_generation) = task_generation else { return Next::GiveUp };
+            let disagrees = task_generation == attempt.chosen_by && !attempt.is_cut_off;
+            let limit = if disagrees { DISAGREEMENTS_MAX } else { CONTRADICTIONS_MAX };
+            return self.await_consent(limit);
         }
-        self.is_fresh = true;
-        self.awaited = told;
-        Next::AwaitNews(told)
+        self.has_awaited_assignment = true;
+        self.awaited = task_generation;
+        Next::AwaitAssignment(task_generation)
     }
 }
 
@@ -289,8 +298,8 @@ mod tests {
         Generation { incarnation: 1, number }
     }
 
-    fn tried(failure: Failure, chosen_by: u64) -> Tried {
-        Tried {
+    fn attempt(failure: Failure, chosen_by: u64) -> FailedAttempt {
+        FailedAttempt {
             failure,
             task: SessionId(1),
             chosen_by: generation(chosen_by),
@@ -303,8 +312,8 @@ mod tests {
         }
     }
 
-    fn misdirected(told: u64) -> Failure {
-        Failure::Misdirected(generation(told))
+    fn misdirected(task_generation: u64) -> Failure {
+        Failure::Misdirected(generation(task_generation))
     }
 
     /// Walks through tries, each a failure, by what its task was chosen, and what follows.
@@ -312,12 +321,12 @@ mod tests {
     fn check(steps: &[(Failure, u64, Next)]) {
         let mut retries = Retries::default();
         for (step, (failure, chosen_by, next)) in steps.iter().enumerate() {
-            assert_eq!(retries.next(&tried(*failure, *chosen_by)), *next, "step {step}");
+            assert_eq!(retries.next(&attempt(*failure, *chosen_by)), *next, "step {step}");
         }
     }
 
     const fn ask(after: u64) -> Next {
-        Next::Ask { after: Duration::from_millis(after) }
+        Next::Retry { after: Duration::from_millis(after) }
     }
 
     const fn await_owner(after: u64) -> Next {
@@ -331,9 +340,9 @@ mod tests {
     #[test]
     fn a_break_counts_although_a_new_connection_brought_a_refusal() {
         let mut retries = Retries::default();
-        let refused = Tried { has_broken: true, ..tried(misdirected(2), 1) };
-        assert_eq!(retries.next(&refused), Next::AwaitNews(Some(generation(2))));
-        assert_eq!(retries.next(&tried(Failure::Broken, 2)), Next::GiveUp);
+        let refused = FailedAttempt { has_broken: true, ..attempt(misdirected(2), 1) };
+        assert_eq!(retries.next(&refused), Next::AwaitAssignment(Some(generation(2))));
+        assert_eq!(retries.next(&attempt(Failure::Broken, 2)), Next::GiveUp);
     }
 
     #[test]
@@ -358,20 +367,24 @@ mod tests {
 
     #[test]
     fn a_request_that_tasks_refuse_by_the_newest_assignment_waits_for_their_consent() {
-        let news = |told| Next::AwaitNews(Some(generation(told)));
-        check(&[(misdirected(2), 1, news(2)), (misdirected(2), 2, await_consent(0))]);
-        check(&[(misdirected(2), 1, news(2)), (misdirected(3), 2, news(3))]);
+        let await_assignment =
+            |task_generation| Next::AwaitAssignment(Some(generation(task_generation)));
+        check(&[(misdirected(2), 1, await_assignment(2)), (misdirected(2), 2, await_consent(0))]);
+        check(&[
+            (misdirected(2), 1, await_assignment(2)),
+            (misdirected(3), 2, await_assignment(3)),
+        ]);
         // The assignment that the first one named has not come.
-        check(&[(misdirected(3), 1, news(3)), (misdirected(3), 2, await_consent(0))]);
+        check(&[(misdirected(3), 1, await_assignment(3)), (misdirected(3), 2, await_consent(0))]);
     }
 
     #[test]
     fn replicas_that_all_refuse_end_in_no_loop() {
-        for (is_cut_off, most) in [(true, CONTRADICTIONS_MAX), (false, DISAGREEMENTS_MAX)] {
+        for (is_cut_off, limit) in [(true, CONTRADICTIONS_MAX), (false, DISAGREEMENTS_MAX)] {
             let mut retries = Retries::default();
-            let refused = Tried { is_cut_off, ..tried(misdirected(1), 1) };
-            let tries = (0..TRIES_MAX).map(|_| retries.next(&refused));
-            assert_eq!(tries.take_while(|next| *next != Next::GiveUp).count(), 1 + most);
+            let refused = FailedAttempt { is_cut_off, ..attempt(misdirected(1), 1) };
+            let attempts = (0..ATTEMPTS_MAX).map(|_| retries.next(&refused));
+            assert_eq!(attempts.take_while(|next| *next != Next::GiveUp).count(), 1 + limit);
         }
     }
 
@@ -394,8 +407,8 @@ mod tests {
             let mut waited = Duration::ZERO;
             while waited < Duration::from_secs(2) {
                 let newest = 5 + u64::try_from(waited.as_millis()).unwrap() / assignment_every_ms;
-                match retries.next(&tried(misdirected(1), newest)) {
-                    Next::Ask { after } => waited += after,
+                match retries.next(&attempt(misdirected(1), newest)) {
+                    Next::Retry { after } => waited += after,
                     next => panic!("{next:?} after {waited:?}"),
                 }
             }
@@ -404,35 +417,35 @@ mod tests {
 
     #[test]
     fn a_slice_in_transit_is_waited_for_as_often_as_it_moves() {
-        let transit = |told| Failure::InTransit(generation(told));
+        let transit = |task_generation| Failure::InTransit(generation(task_generation));
         check(&[
             (transit(2), 1, Next::AwaitMove(generation(2))),
             (transit(3), 3, Next::AwaitMove(generation(3))),
-            (misdirected(4), 4, Next::AwaitNews(Some(generation(4)))),
+            (misdirected(4), 4, Next::AwaitAssignment(Some(generation(4)))),
         ]);
     }
 
     #[test]
     fn what_may_have_had_an_effect_or_lacks_its_body_is_not_repeated() {
-        let next = |tried: Tried| Retries::default().next(&tried);
-        let broken = tried(Failure::Broken, 1);
-        assert_eq!(next(Tried { is_idempotent: false, ..broken }), Next::GiveUp);
-        let unreached = tried(Failure::Unreached, 1);
-        assert_eq!(next(Tried { is_idempotent: false, ..unreached }), await_owner(0));
-        assert_eq!(next(Tried { has_body: false, ..unreached }), Next::GiveUp);
+        let next = |attempt: FailedAttempt| Retries::default().next(&attempt);
+        let broken = attempt(Failure::Broken, 1);
+        assert_eq!(next(FailedAttempt { is_idempotent: false, ..broken }), Next::GiveUp);
+        let unreached = attempt(Failure::Unreached, 1);
+        assert_eq!(next(FailedAttempt { is_idempotent: false, ..unreached }), await_owner(0));
+        assert_eq!(next(FailedAttempt { has_body: false, ..unreached }), Next::GiveUp);
     }
 
     #[test]
     fn a_pool_has_another_server_at_once_or_none() {
-        let unreached = Tried { has_owner: false, ..tried(Failure::Unreached, 1) };
+        let unreached = FailedAttempt { has_owner: false, ..attempt(Failure::Unreached, 1) };
         let mut retries = Retries::default();
-        assert_eq!(retries.next(&unreached), Next::AwaitNews(None));
+        assert_eq!(retries.next(&unreached), Next::AwaitAssignment(None));
         assert_eq!(retries.next(&unreached), Next::GiveUp);
     }
 
     #[test]
     fn a_server_that_has_enough_requests_is_asked_again_after_a_pause() {
-        let refused = Tried { has_owner: false, ..tried(Failure::Refused, 1) };
+        let refused = FailedAttempt { has_owner: false, ..attempt(Failure::Refused, 1) };
         let mut retries = Retries::default();
         for pause in REFUSED_PAUSES_MS {
             assert_eq!(retries.next(&refused), ask(pause));
@@ -442,20 +455,23 @@ mod tests {
 
     #[test]
     fn a_task_that_cannot_be_spoken_to_is_not_waited_for() {
-        check(&[(Failure::Unfit, 1, Next::AwaitNews(None)), (Failure::Unfit, 1, Next::GiveUp)]);
+        check(&[
+            (Failure::Unfit, 1, Next::AwaitAssignment(None)),
+            (Failure::Unfit, 1, Next::GiveUp),
+        ]);
     }
 
     #[test]
     fn a_break_after_a_spill_counts_too() {
-        let broken = tried(Failure::Broken, 1);
+        let broken = attempt(Failure::Broken, 1);
         let mut retries = Retries::default();
-        assert_eq!(retries.next(&Tried { is_spilled: true, ..broken }), ask(0));
+        assert_eq!(retries.next(&FailedAttempt { is_spilled: true, ..broken }), ask(0));
         assert_eq!(retries.next(&broken), Next::GiveUp);
     }
 
     #[test]
     fn after_a_spill_the_owner_is_asked() {
-        let spilled = Tried { is_spilled: true, ..tried(misdirected(1), 1) };
+        let spilled = FailedAttempt { is_spilled: true, ..attempt(misdirected(1), 1) };
         assert_eq!(Retries::default().next(&spilled), ask(0));
     }
 }

@@ -42,14 +42,14 @@ pub(crate) struct Http1Connection {
     limits: HeadLimits,
     // Shared with the upload if the task answers before it has the whole body.
     writer: Rc<MessageWriter<Upload, Io>>,
-    // The rest of a request's body, once its answer has begun.
+    // The rest of a request's body, once its response has begun.
     upload: Option<AbortOnDropHandle<Result<(), Http1Error>>>,
     keeps_alive: bool,
     // Whether the task may leave data unread, because the latest request had a long body.
     may_stall: bool,
 }
 
-/// The reasons why a request got no answer, or only a part of one.
+/// The reasons why a request got no response, or only a part of one.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Http1Error {
     /// The connection was closed before anything was written.
@@ -146,7 +146,7 @@ impl Http1Connection {
         Pin::new(&mut *self.io.borrow_mut()).poll_read(&mut context, &mut byte).is_pending()
     }
 
-    /// Returns true if the answer came before the end of the request's body. See [`Self::sent`].
+    /// Returns true if the response came before the end of the request's body. See [`Self::sent`].
     pub(crate) const fn is_sending(&self) -> bool {
         self.upload.is_some()
     }
@@ -191,8 +191,8 @@ impl Http1Connection {
             && head.status != StatusCode::SWITCHING_PROTOCOLS
             && framing::keeps_alive(head.version, &head.headers);
         if !self.writer.is_idle() {
-            // A client may send its whole body before it reads the answer, so neither may wait for
-            // the other.
+            // A client may send its whole body before it reads the response, so neither may wait
+            // for the other.
             let writer = Rc::clone(&self.writer);
             let upload = poll_fn(move |context| writer.poll(context).map_err(Http1Error::from));
             self.upload = Some(AbortOnDropHandle::new(spawn_local(upload)));
@@ -206,7 +206,7 @@ impl Http1Connection {
         interim: &mut impl FnMut(ResponseHead),
     ) -> Poll<Result<ResponseHead, Http1Error>> {
         match self.writer.poll_or_queue(context) {
-            // A task may refuse a long body with an answer and close the connection. That answer
+            // A task may refuse a long body with a response and close the connection. That response
             // can still be read.
             Poll::Ready(Err(SendError::Broken(_))) => self.keeps_alive = false,
             Poll::Ready(Ok(())) | Poll::Pending => {}
@@ -260,8 +260,8 @@ impl Http1Connection {
         Poll::Ready(None)
     }
 
-    /// Fails if the rest of the request's body cannot be used, because its answer then belongs to
-    /// nothing.
+    /// Fails if the rest of the request's body is invalid, because the response would then be for
+    /// an incomplete request.
     fn poll_upload(&mut self, context: &mut Context<'_>) -> Result<(), Http1Error> {
         let Some(upload) = &mut self.upload else { return Ok(()) };
         let Poll::Ready(ended) = Pin::new(upload).poll(context) else { return Ok(()) };
@@ -297,7 +297,7 @@ impl Http1Connection {
         poll_read_buf(Pin::new(&mut *io), context, &mut self.received).map_err(Http1Error::Broken)
     }
 
-    /// Waits until the request's body is written. After an early answer the client may still be
+    /// Waits until the request's body is written. After an early response the client may still be
     /// sending it.
     pub(crate) async fn sent(&mut self) -> Result<(), Http1Error> {
         match self.upload.take() {

@@ -24,7 +24,7 @@ use crate::messages::client_body::source::UploadError;
 use crate::messages::client_body::upload::Upload;
 use crate::messages::http2_bodies::OutgoingBody;
 use crate::messages::http2_streams::{
-    Failure, Inbox, StreamBody, StreamFailure, StreamHandle, Streams, say_goodbye,
+    Failure, Inbox, StreamBody, StreamFailure, StreamHandle, Streams, close_connection,
 };
 use crate::messages::task_request::TaskRequest;
 use crate::upstreams::pool::fate::Fate;
@@ -99,7 +99,7 @@ impl Http2Connection {
     }
 
     /// Returns true if the task allows another request at this moment.
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_capacity(&self) -> bool {
         self.streams.borrow().connection.room() > 0
     }
 
@@ -111,7 +111,7 @@ impl Http2Connection {
     }
 
     /// Waits until the task allows another request.
-    pub(crate) fn poll_room(&self, context: &Context<'_>) -> Poll<Result<(), Http2Error>> {
+    pub(crate) fn poll_capacity(&self, context: &Context<'_>) -> Poll<Result<(), Http2Error>> {
         let streams = &mut *self.streams.borrow_mut();
         if streams.failure.is_some() || streams.connection.is_leaving() {
             return Poll::Ready(Err(Http2Error::Untouched));
@@ -123,7 +123,7 @@ impl Http2Connection {
         Poll::Ready(Ok(()))
     }
 
-    /// Begins to send a request. Call this as soon as there is room.
+    /// Begins to send a request. Call this as soon as there is capacity.
     pub(crate) fn send(&self, mut request: TaskRequest<'_, Upload>) -> Http2Request {
         let is_end = request.body.is_end_stream();
         if let Some(length) = request.body.size_hint().exact().filter(|_| !is_end)
@@ -155,15 +155,15 @@ impl Http2Request {
             sent?;
         }
         let head = ready!(stream.poll_head(context))?;
-        // A client may send its whole body before it reads the answer, so neither may wait for the
-        // other.
+        // A client may send its whole body before it reads the response, so neither may wait for
+        // the other.
         let mut body = StreamBody::new(Rc::clone(stream), &head.headers);
         body.upload = upload.take().map(|mut body| {
             let stream = Rc::clone(stream);
             AbortOnDropHandle::new(spawn_local(async move {
                 let sent = poll_fn(|context| body.poll(context, &stream)).await;
                 if sent.is_err() {
-                    // The response belongs to nothing then.
+                    // The response would be for an incomplete request.
                     stream.fail(StreamError::Body.into());
                 }
             }))
@@ -198,19 +198,19 @@ async fn drive(mut io: Io, streams: Rc<RefCell<Streams>>, is_abandoned: Rc<Cell<
             }
             ready!(streams.poll_read(context, &mut io, &mut received))?;
             while let Some(event) = streams.connection.read(&mut received)? {
-                streams.take_in(event);
+                streams.dispatch(event);
             }
         }
     });
     if let Err(failure) = ended.await {
         debug!(error = %failure, "Connection to a task broke");
-        say_goodbye(&streams, failure, io).await;
+        close_connection(&streams, failure, io).await;
     }
 }
 
-/// What a task may send of one answer before the client has taken any: the protocol's own default.
+/// The bytes of one response that a task may send ahead of the client: the protocol's default.
 const STREAM_WINDOW_BYTES: u32 = 64 << 10;
-/// The same of all answers: a hundred windows, and a little more.
+/// The same of all responses: a hundred windows, and a little more.
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 /// What each connection may use.
 pub(crate) const fn limits(limits: &ProxyLimits) -> ConnectionLimits {
@@ -294,8 +294,8 @@ mod tests {
             // SETTINGS, a larger window and the acknowledgement.
             while frame(&mut server).await.unwrap() != SETTINGS {}
             while frame(&mut server).await.unwrap() != SETTINGS {}
-            let room = ByteBudget::new(0);
-            let body = ClientBody::new(RequestBody::Empty, &Rc::new(room), None, false);
+            let budget = ByteBudget::new(0);
+            let body = ClientBody::new(RequestBody::Empty, &Rc::new(budget), None, false);
             let request = TaskRequest {
                 method: &Method::GET,
                 target: Cow::Owned(Uri::from_static("http://a/")),
@@ -303,7 +303,7 @@ mod tests {
                 body: body.begin_upload().unwrap(),
             };
             let mut sent = connection.send(request);
-            let mut waits = pin!(poll_fn(|context| connection.poll_room(context)));
+            let mut waits = pin!(poll_fn(|context| connection.poll_capacity(context)));
             let is_pending =
                 poll_fn(|context| Poll::Ready(waits.as_mut().poll(context).is_pending()));
             assert!(is_pending.await);

@@ -1,6 +1,6 @@
-//! One worker's connections to tasks, gateways and servers. HTTP/1.1 carries one request at a time
-//! on each, the last used first, so that the rest grow old and are closed: as many as there are
-//! requests in flight, and `idle_per_task` more for each task. HTTP/2 carries many on few.
+//! One worker's connections to tasks, gateways and servers. HTTP/1.1 needs a connection for each
+//! request in flight, and keeps up to `idle_per_task` more for each task. The most recently used
+//! one is taken first, so that the others expire. HTTP/2 shares a few connections.
 
 pub(crate) mod fate;
 mod http2;
@@ -30,7 +30,7 @@ use crate::messages::write_batch::WriteBatch;
 use crate::metrics::counters::{CounterId, Counters, TaskCounters};
 use crate::upstreams::pool::http1::Http1Connection;
 use crate::upstreams::pool::http2::Http2Connection;
-use crate::upstreams::pool::upstream::{AnswerUnderWay, Checkout, ResponseBody, Sender, Upstream};
+use crate::upstreams::pool::upstream::{Checkout, ResponseBody, ResponseGuard, Sender, Upstream};
 
 /// Connections to tasks, by session: a task that comes back is another one, and gets no old
 /// connection.
@@ -47,8 +47,8 @@ pub(crate) struct ConnectionPool {
     // Read buffers. Short responses all reuse one buffer, which stays in the processor's cache.
     buffers: Rc<BufferPool>,
     drivers: TaskTracker,
-    // Each answer under way has a share of this.
-    answers: Rc<()>,
+    // Each response in progress holds a reference, so the reference count is their number.
+    open_responses: Rc<()>,
 }
 
 /// A task that nothing was sent to for so long is forgotten, its counters too. Longer than any
@@ -60,14 +60,15 @@ const FORGET_AFTER: Duration = Duration::from_secs(600);
 /// refusal.
 const READY_WAIT: Duration = Duration::from_secs(1);
 
-/// How long a task has left whose lease is over: an answer that it gave before may be on its way.
-const LAST_ANSWER_WAIT: Duration = Duration::from_secs(1);
+/// How long connections stay open after a task's lease has ended, because an earlier response may
+/// be on its way.
+const LAST_RESPONSE_WAIT: Duration = Duration::from_secs(1);
 
-/// How often a task that was not reached is asked for a connection. A server that restarts is down
-/// for longer; and one that broke off a request may be about to end, which the next look shows.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// The interval between attempts to connect to an unreachable task. A restart takes longer than
+/// this. A server that broke off a request may be about to exit, which the next probe shows.
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What is read of an answer that nobody wants: more costs more than a new connection.
+/// The most bytes to read of an unwanted response. Beyond that, a new connection is cheaper.
 const UNREAD_MAX_BYTES: usize = 16 << 10;
 
 impl ConnectionPool {
@@ -90,27 +91,27 @@ impl ConnectionPool {
             writes,
             buffers: Default::default(),
             drivers,
-            answers: Rc::default(),
+            open_responses: Rc::default(),
         }
     }
 
-    /// Counts an answer as under way, for a stop of this proxy and for the `request` at its task.
-    pub(crate) fn begin_answer(&self, request: Option<RequestUnderWay>) -> AnswerUnderWay {
-        AnswerUnderWay { _worker: Rc::clone(&self.answers), _task: request }
+    /// Counts a response as under way, for a stop of this proxy and for the `request` at its task.
+    pub(crate) fn begin_response(&self, request: Option<RequestUnderWay>) -> ResponseGuard {
+        ResponseGuard { _worker: Rc::clone(&self.open_responses), _task: request }
     }
 
-    /// Returns true if an answer is under way.
-    pub(crate) fn has_answers(&self) -> bool {
-        Rc::strong_count(&self.answers) > 1
+    /// Returns true if a response is under way.
+    pub(crate) fn has_open_responses(&self) -> bool {
+        Rc::strong_count(&self.open_responses) > 1
     }
 
-    /// Goes by other time-outs and limits, for connections that are opened from now on.
+    /// Sets the timeouts and limits for new connections.
     pub(crate) fn set(&self, timeouts: Timeouts, limits: ProxyLimits) {
         self.timeouts.set(timeouts);
         self.limits.set(limits);
     }
 
-    /// Gives a task's counters and connections.
+    /// Returns a task's counters and connections.
     pub(crate) fn upstream(
         &self,
         task: &Arc<Task>,
@@ -119,28 +120,29 @@ impl ConnectionPool {
         let session = task.session;
         let address = &task.info.address;
         let mut upstreams = self.upstreams.borrow_mut();
-        let is_it = |upstream: &&Rc<Upstream>| {
+        let is_same = |upstream: &&Rc<Upstream>| {
             matches!(&upstream.endpoint, Endpoint::Tcp(known) if known == address)
                 && Rc::ptr_eq(&upstream.transport, transport)
         };
-        if let Some(upstream) = upstreams.get(&session).filter(is_it) {
+        if let Some(upstream) = upstreams.get(&session).filter(is_same) {
             return Rc::clone(upstream);
         }
         let counters = self.counters.task(session, address);
-        let upstream = self.fresh(Some(task), address.clone().into(), transport, counters);
+        let upstream = self.new_upstream(Some(task), address.clone().into(), transport, counters);
         upstreams.insert(session, Rc::clone(&upstream));
         upstream
     }
 
-    /// Gives a gateway's connections. What is sent there is counted by `Gateways`.
+    /// Returns a gateway's connections. What is sent there is counted by `Gateways`.
     pub(crate) fn gateway(&self, address: &Address) -> Rc<Upstream> {
         let mut gateways = self.gateways.borrow_mut();
-        let fresh = || self.fresh(None, address.clone().into(), &self.plain, Arc::default());
-        Rc::clone(gateways.entry(address.clone()).or_insert_with(fresh))
+        let new_upstream =
+            || self.new_upstream(None, address.clone().into(), &self.plain, Arc::default());
+        Rc::clone(gateways.entry(address.clone()).or_insert_with(new_upstream))
     }
 
-    /// Makes a place to send requests to, that has no connection yet.
-    pub(crate) fn fresh(
+    /// Creates an upstream without connections.
+    pub(crate) fn new_upstream(
         &self,
         task: Option<&Arc<Task>>,
         endpoint: Endpoint,
@@ -151,23 +153,23 @@ impl ConnectionPool {
         Rc::new(Upstream::new(task, endpoint, transport, limit, counters))
     }
 
-    /// Takes a kept connection that is still good.
-    pub(crate) fn kept(
+    /// Takes a pooled connection that is still good.
+    pub(crate) fn take_pooled(
         &self,
         upstream: &Rc<Upstream>,
         version: HttpVersion,
     ) -> Option<Box<Checkout>> {
-        upstream.kept(version, || self.counters.count(CounterId::Stale))
+        upstream.take_pooled(version, || self.counters.count(CounterId::Stale))
     }
 
-    /// Opens a connection; or waits for one that is being opened and carries many.
+    /// Opens a connection, or waits for an HTTP/2 connection that another request is opening.
     pub(crate) async fn connect(
         &self,
         upstream: &Rc<Upstream>,
         version: HttpVersion,
     ) -> Result<Box<Checkout>, ConnectError> {
         if version == HttpVersion::Http1 {
-            return self.counted(upstream, version).await;
+            return self.open_with_timeout(upstream, version).await;
         }
         let shared = &upstream.shared;
         let failures = shared.failures.get();
@@ -175,31 +177,31 @@ impl ConnectionPool {
         if let Some(slot) = shared.slot() {
             return Ok(upstream.checkout(Sender::Http2(slot), true));
         }
-        // Else each of many that wait would wait for as long as the first, one after the other.
+        // Share the failure. Otherwise the waiting requests would each wait for a timeout in turn.
         if shared.failures.get() != failures {
             return Err(ConnectError::Along(upstream.endpoint.clone()));
         }
-        let opened = self.counted(upstream, version).await;
+        let opened = self.open_with_timeout(upstream, version).await;
         if opened.is_err() {
             shared.failures.set(failures + 1);
         }
         opened
     }
 
-    /// Waits until a task that was not reached accepts connections again. One request looks while
-    /// the others wait for it, however many there are.
-    pub(crate) async fn reached(&self, upstream: &Rc<Upstream>, version: HttpVersion) {
-        sleep(LOOK_EVERY).await;
-        let _turn = upstream.looking.lock().await;
+    /// Waits until an unreachable task accepts connections again. Only one request probes at a
+    /// time.
+    pub(crate) async fn wait_until_reachable(&self, upstream: &Rc<Upstream>, version: HttpVersion) {
+        sleep(PROBE_INTERVAL).await;
+        let _turn = upstream.probe_lock.lock().await;
         loop {
             match self.connect(upstream, version).await {
                 Ok(checkout) => return self.give_back(*checkout),
-                Err(_) => sleep(LOOK_EVERY).await,
+                Err(_) => sleep(PROBE_INTERVAL).await,
             }
         }
     }
 
-    async fn counted(
+    async fn open_with_timeout(
         &self,
         upstream: &Rc<Upstream>,
         version: HttpVersion,
@@ -227,19 +229,19 @@ impl ConnectionPool {
         TaskSocket::of(&io).keep_alive_closely().map_err(refused)?;
         let limits = self.limits.get();
         if is_http2 {
-            upstream.chosen.set(Some(HttpVersion::Http2));
+            upstream.negotiated.set(Some(HttpVersion::Http2));
             let (connection, driver) = Http2Connection::new(io, http2::limits(&limits));
             self.drivers.spawn_local(driver);
             return Ok(upstream.checkout(Sender::Http2(upstream.shared.add(connection)), false));
         }
         if version == HttpVersion::Negotiated {
-            upstream.chosen.set(Some(HttpVersion::Http1));
+            upstream.negotiated.set(Some(HttpVersion::Http1));
         }
         let connection = Box::new(Http1Connection::new(io, &limits, &self.writes, &self.buffers));
         Ok(upstream.checkout(Sender::Http1(connection), false))
     }
 
-    /// Keeps a connection whose answer has been read to the end.
+    /// Keeps a connection whose response has been read to the end.
     pub(crate) fn give_back(&self, checkout: Checkout) {
         let Checkout { sender: Sender::Http1(mut connection), upstream, .. } = checkout else {
             return;
@@ -256,13 +258,13 @@ impl ConnectionPool {
         });
     }
 
-    /// Keeps a connection whose answer nobody reads to the end, once that has come: a task that
-    /// gives slices away refuses many requests, and each with a sentence.
-    pub(crate) fn give_back_unread(&self, mut answer: ResponseBody, mut checkout: Box<Checkout>) {
-        if answer.is_over() {
+    /// Discards the rest of a response, and then pools its connection. This saves connections
+    /// during a move, when a task rejects many requests, each with a short body.
+    pub(crate) fn give_back_unread(&self, mut body: ResponseBody, mut checkout: Box<Checkout>) {
+        if body.is_over() {
             return self.give_back(*checkout);
         }
-        // On one that carries many, the rest of the answer is cut off alone.
+        // In HTTP/2, dropping the body resets only its stream.
         if checkout.is_shared() {
             return;
         }
@@ -270,7 +272,7 @@ impl ConnectionPool {
             let mut left = UNREAD_MAX_BYTES;
             let read = async {
                 while let Some(frame) =
-                    poll_fn(|context| checkout.poll_frame(context, &mut answer)).await
+                    poll_fn(|context| checkout.poll_frame(context, &mut body)).await
                 {
                     let length = frame.ok()?.data_ref().map_or(0, Bytes::len);
                     left = left.checked_sub(length)?;
@@ -286,14 +288,15 @@ impl ConnectionPool {
         });
     }
 
-    /// Gives what ends the connections to a task, with all that they carry, when its lease is over.
+    /// Returns a callback that aborts a task's connections and their requests when its lease has
+    /// ended.
     pub(crate) fn cuts(&self) -> impl Fn(SessionId) + use<> {
         let upstreams = Rc::clone(&self.upstreams);
         let drivers = self.drivers.clone();
         move |session| {
             let Some(upstream) = upstreams.borrow().get(&session).cloned() else { return };
             drivers.spawn_local(async move {
-                sleep(LAST_ANSWER_WAIT).await;
+                sleep(LAST_RESPONSE_WAIT).await;
                 upstream.cut();
             });
         }
@@ -309,7 +312,7 @@ impl ConnectionPool {
         let idle_for = self.timeouts.get().idle;
         self.upstreams.borrow_mut().retain(|session, upstream| {
             let unused_since = upstream.sweep(now, idle_for);
-            let gone = unused_since.is_some_and(|used| used + FORGET_AFTER <= now);
+            let gone = unused_since.is_some_and(|last_used| last_used + FORGET_AFTER <= now);
             if gone {
                 self.counters.forget(*session);
             }

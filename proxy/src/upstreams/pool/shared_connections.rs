@@ -17,13 +17,13 @@ use crate::messages::http2_streams::StreamBody;
 use crate::messages::task_request::TaskRequest;
 use crate::upstreams::pool::http2::{Http2Connection, Http2Error, Http2Request};
 
-/// Requests at a time on one connection: what servers commonly allow, so that none waits for leave
-/// (RFC 9113, 6.5.2).
+/// The concurrent requests on one connection. Servers commonly allow this many, so no request has
+/// to wait for a stream (RFC 9113, 6.5.2).
 pub(crate) const STREAMS_MAX: usize = 100;
 /// Connections to one task: 3,200 requests at a time for each worker, after which they share.
 const CONNECTIONS_MAX: usize = 32;
-/// How long a connection is kept that carries nothing. Longer than one of HTTP/1.1, for its end
-/// never catches a request half way: a server that closes says which requests it has not looked at.
+/// How long an idle connection stays open. Longer than in HTTP/1.1, because a close cannot lose a
+/// request: the server's GOAWAY says which requests it has not processed.
 const IDLE_MAX: Duration = Duration::from_secs(60);
 
 /// One worker's connections to one task.
@@ -31,7 +31,7 @@ const IDLE_MAX: Duration = Duration::from_secs(60);
 pub(crate) struct SharedConnections {
     /// How many requests the latest connection could carry, if that is known. The next one begins
     /// with it, until the task says more.
-    known: Rc<Cell<Option<usize>>>,
+    learned_limit: Rc<Cell<Option<usize>>>,
     all: RefCell<Vec<Rc<SharedConnection>>>,
     /// One request opens a connection, and those that come meanwhile wait for it. Held while it is
     /// opened.
@@ -42,85 +42,90 @@ pub(crate) struct SharedConnections {
 
 struct SharedConnection {
     connection: Http2Connection,
-    known: Rc<Cell<Option<usize>>>,
+    learned_limit: Rc<Cell<Option<usize>>>,
     streams: Cell<usize>,
     /// The most requests to send at a time.
-    most: Cell<usize>,
+    max_streams: Cell<usize>,
     /// True once the task has refused one: then its own limit is not all that counts.
     has_refused: Cell<bool>,
-    used: Cell<Instant>,
+    last_used: Cell<Instant>,
 }
 
-/// A request's place on a connection.
+/// A request's slot on a connection.
 pub(crate) struct StreamSlot {
     shared: Rc<SharedConnection>,
 }
 
 impl SharedConnections {
-    /// Takes a place, if there is one.
+    /// Takes a slot, if one is available.
     pub(crate) fn slot(&self) -> Option<StreamSlot> {
         let all = self.all.borrow();
         let usable = all.iter().filter(|shared| shared.connection.is_open());
-        // With so many connections the rest queues where there is least.
+        // At the connection limit, further requests queue on the least loaded connection.
         let is_full = all.len() >= CONNECTIONS_MAX;
-        let least = || usable.clone().filter(|_| is_full).min_by_key(|shared| shared.streams.get());
-        usable.clone().find(|shared| shared.has_room()).or_else(least).map(StreamSlot::on)
+        let least_loaded =
+            || usable.clone().filter(|_| is_full).min_by_key(|shared| shared.streams.get());
+        usable
+            .clone()
+            .find(|shared| shared.has_capacity())
+            .or_else(least_loaded)
+            .map(StreamSlot::on)
     }
 
-    /// Adds a connection, and takes the first place.
+    /// Adds a connection, and takes its first slot.
     pub(crate) fn add(&self, connection: Http2Connection) -> StreamSlot {
         let shared = Rc::new(SharedConnection {
             connection,
-            known: Rc::clone(&self.known),
+            learned_limit: Rc::clone(&self.learned_limit),
             streams: Cell::new(0),
-            most: Cell::new(self.known.get().unwrap_or(STREAMS_MAX)),
+            max_streams: Cell::new(self.learned_limit.get().unwrap_or(STREAMS_MAX)),
             has_refused: Cell::new(false),
-            used: Cell::new(Instant::now()),
+            last_used: Cell::new(Instant::now()),
         });
         let slot = StreamSlot::on(&shared);
         self.all.borrow_mut().push(shared);
         slot
     }
 
-    /// Lets go of connections that have ended, or were not used for long. Says when one was used
-    /// last, if any is left.
+    /// Drops connections that are closed or idle for too long. Returns the latest use of the
+    /// others, if any remain.
     pub(crate) fn sweep(&self, now: Instant) -> Option<Instant> {
         let mut all = self.all.borrow_mut();
         all.retain(|shared| {
             shared.connection.is_open()
-                && (shared.streams.get() > 0 || now < shared.used.get() + IDLE_MAX)
+                && (shared.streams.get() > 0 || now < shared.last_used.get() + IDLE_MAX)
         });
         all.iter()
-            .map(|shared| if shared.streams.get() > 0 { now } else { shared.used.get() })
+            .map(|shared| if shared.streams.get() > 0 { now } else { shared.last_used.get() })
             .max()
     }
 
-    /// Lets go of all. Those that carry something end with that.
+    /// Drops all connections. A busy one closes after its last request.
     pub(crate) fn clear(&self) {
         self.all.borrow_mut().clear();
     }
 }
 
 impl SharedConnection {
-    fn has_room(&self) -> bool {
-        self.streams.get() < self.most.get() && self.connection.has_room()
+    fn has_capacity(&self) -> bool {
+        self.streams.get() < self.max_streams.get() && self.connection.has_capacity()
     }
 
     /// Notes that the task has answered, and so has said how many requests it allows.
-    fn answered(&self) {
-        // One that is about to end allows none.
+    fn record_response(&self) {
+        // A closing connection allows no streams, so it does not show the task's limit.
         if !self.has_refused.get() && self.connection.is_open() {
-            self.most.set(STREAMS_MAX);
-            self.known.set(Some(self.connection.streams_max().clamp(1, STREAMS_MAX)));
+            self.max_streams.set(STREAMS_MAX);
+            self.learned_limit.set(Some(self.connection.streams_max().clamp(1, STREAMS_MAX)));
         }
     }
 
-    /// Notes that the task has enough on this connection: one less is what it can do.
-    fn refused(&self) {
-        let most = self.streams.get().saturating_sub(1).clamp(1, self.most.get());
+    /// Records a refused stream, and lowers the limit to one below the current number.
+    fn record_refusal(&self) {
+        let max_streams = self.streams.get().saturating_sub(1).clamp(1, self.max_streams.get());
         self.has_refused.set(true);
-        self.most.set(most);
-        self.known.set(Some(most));
+        self.max_streams.set(max_streams);
+        self.learned_limit.set(Some(max_streams));
     }
 }
 
@@ -131,11 +136,11 @@ impl StreamSlot {
     }
 
     /// Waits until the task allows another request.
-    pub(crate) fn poll_room(&self, context: &Context<'_>) -> Poll<Result<(), Http2Error>> {
-        self.shared.connection.poll_room(context)
+    pub(crate) fn poll_capacity(&self, context: &Context<'_>) -> Poll<Result<(), Http2Error>> {
+        self.shared.connection.poll_capacity(context)
     }
 
-    /// Begins to send a request. Call this as soon as there is room.
+    /// Begins to send a request. Call this as soon as there is capacity.
     pub(crate) fn send(&self, request: TaskRequest<'_, Upload>) -> Http2Request {
         self.shared.connection.send(request)
     }
@@ -148,8 +153,8 @@ impl StreamSlot {
     ) -> Poll<Result<Response<StreamBody>, Http2Error>> {
         let response = ready!(sent.poll_response(context));
         match &response {
-            Ok(_) => self.shared.answered(),
-            Err(error) if error.is_refusal() => self.shared.refused(),
+            Ok(_) => self.shared.record_response(),
+            Err(error) if error.is_refusal() => self.shared.record_refusal(),
             Err(_) => {}
         }
         Poll::Ready(response)
@@ -161,7 +166,7 @@ impl Drop for StreamSlot {
         let left = self.shared.streams.get() - 1;
         self.shared.streams.set(left);
         if left == 0 {
-            self.shared.used.set(Instant::now());
+            self.shared.last_used.set(Instant::now());
         }
     }
 }
@@ -193,14 +198,14 @@ mod tests {
         slots.extend((1..7).map(|_| shared.slot().unwrap()));
         // It takes four of seven.
         for _ in 0..3 {
-            slots.pop().unwrap().shared.refused();
+            slots.pop().unwrap().shared.record_refusal();
         }
         assert!(shared.slot().is_none(), "four are under way");
         let (connection, _second) = connect().await;
         let mut others = vec![shared.add(connection)];
         others.extend((1..4).map(|_| shared.slot().unwrap()));
         assert!(shared.slot().is_none(), "the second one takes no more either");
-        others[0].shared.answered();
+        others[0].shared.record_response();
         assert!(shared.slot().is_some(), "it has said what it allows");
     }
 }

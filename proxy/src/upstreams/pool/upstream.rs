@@ -44,17 +44,17 @@ pub(crate) struct Upstream {
     // Oldest first.
     idle: RefCell<Vec<Idle>>,
     pub(crate) shared: SharedConnections,
-    // What it chose by ALPN, once it has.
-    pub(crate) chosen: Cell<Option<HttpVersion>>,
-    // Of the connections that are open, and some that were.
+    // The version negotiated by ALPN, once it is known.
+    pub(crate) negotiated: Cell<Option<HttpVersion>>,
+    // Handles to abort the open connections. Some may belong to closed ones.
     cuts: RefCell<Vec<Weak<Cut>>>,
-    used: Cell<Instant>,
-    // The last `sweep`. What is kept after it counts from there, since the clock costs more than to
-    // keep a connection.
-    swept: Cell<Instant>,
+    last_used: Cell<Instant>,
+    // A connection that is pooled counts as idle since the last `sweep`, because reading the clock
+    // would cost more than pooling it.
+    last_sweep: Cell<Instant>,
     limit: usize,
     /// Held by the request that looks whether the task accepts connections again.
-    pub(crate) looking: Mutex<()>,
+    pub(crate) probe_lock: Mutex<()>,
     pub(crate) counters: Arc<TaskCounters>,
     /// Its requests over all workers, once somebody counts them.
     pub(crate) queue: OnceCell<Arc<TaskQueue>>,
@@ -73,24 +73,24 @@ pub(crate) struct Checkout {
     pub(crate) upstream: Rc<Upstream>,
     /// Whether it has carried a request before: if so, the task may be closing it at this moment.
     pub(crate) reused: bool,
-    /// Whom the end of the answer is to be told, where its head does not say how it went.
-    pub(crate) judge: Option<Call>,
-    /// When nobody waits for the rest of the answer any longer.
+    /// The call that gets its verdict from the trailers, if the head has no status.
+    pub(crate) pending_call: Option<Call>,
+    /// The deadline for the rest of the response.
     pub(crate) until: Option<Instant>,
-    pub(crate) under_way: Option<AnswerUnderWay>,
+    pub(crate) under_way: Option<ResponseGuard>,
 }
 
 /// Makes the stops of this proxy and of the task's agent wait, for as long as it lives.
-pub(crate) struct AnswerUnderWay {
+pub(crate) struct ResponseGuard {
     pub(super) _worker: Rc<()>,
     pub(super) _task: Option<RequestUnderWay>,
 }
 
 /// How a request is sent.
 pub(crate) enum Sender {
-    /// On a connection that is its own for so long.
+    /// On a connection that carries only this request.
     Http1(Box<Http1Connection>),
-    /// Among others.
+    /// On a shared connection.
     Http2(StreamSlot),
 }
 
@@ -158,19 +158,19 @@ impl Upstream {
             transport: Rc::clone(transport),
             idle: RefCell::default(),
             shared: SharedConnections::default(),
-            chosen: Cell::new(None),
+            negotiated: Cell::new(None),
             cuts: RefCell::default(),
-            used: Cell::new(Instant::now()),
-            swept: Cell::new(Instant::now()),
+            last_used: Cell::new(Instant::now()),
+            last_sweep: Cell::new(Instant::now()),
             limit,
-            looking: Mutex::default(),
+            probe_lock: Mutex::default(),
             counters,
             queue: OnceCell::new(),
             requests: OnceCell::new(),
         }
     }
 
-    /// Gives its address, if it is not a socket of this machine.
+    /// Returns its address, if it is not a socket of this machine.
     pub(crate) const fn address(&self) -> Option<&Address> {
         match &self.endpoint {
             Endpoint::Tcp(address) => Some(address),
@@ -183,7 +183,7 @@ impl Upstream {
         self.task.as_ref().is_some_and(|task| is_gate(&task.info))
     }
 
-    /// Says how a request is sent there: `protocol` is what its route says, if it says so.
+    /// Returns the HTTP version for a request. `protocol` is the route's setting, if it has one.
     pub(crate) fn http_version(
         &self,
         protocol: Option<UpstreamProtocol>,
@@ -196,12 +196,12 @@ impl Upstream {
             UpstreamProtocol::Auto if self.transport.tls.is_none() => HttpVersion::Http1,
             // A long body can wait for its key only by `100 Continue`, which HTTP/2 does not show.
             UpstreamProtocol::Auto if self.is_gate() => HttpVersion::Http1,
-            UpstreamProtocol::Auto => self.chosen.get().unwrap_or(HttpVersion::Negotiated),
+            UpstreamProtocol::Auto => self.negotiated.get().unwrap_or(HttpVersion::Negotiated),
         }
     }
 
-    /// Takes a kept connection that is still good. `stale` is told of each that is not.
-    pub(crate) fn kept(
+    /// Takes a pooled connection that is still open. Calls `stale` for each closed one.
+    pub(crate) fn take_pooled(
         self: &Rc<Self>,
         version: HttpVersion,
         stale: impl Fn(),
@@ -226,7 +226,14 @@ impl Upstream {
 
     pub(crate) fn checkout(self: &Rc<Self>, sender: Sender, reused: bool) -> Box<Checkout> {
         let upstream = Rc::clone(self);
-        Box::new(Checkout { sender, upstream, reused, judge: None, until: None, under_way: None })
+        Box::new(Checkout {
+            sender,
+            upstream,
+            reused,
+            pending_call: None,
+            until: None,
+            under_way: None,
+        })
     }
 
     /// Keeps a connection for the next request, or closes it if there can be none.
@@ -235,34 +242,34 @@ impl Upstream {
             return;
         }
         connection.release_buffer();
-        let since = self.swept.get();
-        self.used.set(since);
+        let since = self.last_sweep.get();
+        self.last_used.set(since);
         let mut idle = self.idle.borrow_mut();
         if idle.len() < self.limit {
             idle.push(Idle { connection, since });
         }
     }
 
-    /// Closes connections that were not used for so long, and says since when nothing was sent
-    /// there; nothing if some are left.
+    /// Closes connections that were idle for `idle_for`. If none remain, returns the time of the
+    /// last use.
     pub(crate) fn sweep(&self, now: Instant, idle_for: Duration) -> Option<Instant> {
-        self.swept.set(now);
+        self.last_sweep.set(now);
         let mut idle = self.idle.borrow_mut();
         let old = idle.partition_point(|idle| idle.since + idle_for <= now);
         idle.drain(..old);
         idle.retain(|idle| idle.connection.is_open());
-        if let Some(used) = self.shared.sweep(now) {
-            self.used.set(used);
+        if let Some(last_used) = self.shared.sweep(now) {
+            self.last_used.set(last_used);
             return None;
         }
-        idle.is_empty().then(|| self.used.get())
+        idle.is_empty().then(|| self.last_used.get())
     }
 
     /// Notes a new connection, which `cut` ends.
     pub(crate) fn opened(&self, cut: &Arc<Cut>) {
         let mut cuts = self.cuts.borrow_mut();
         if cuts.len() == cuts.capacity() {
-            // As seldom as there is no room, so that it costs each connection next to nothing.
+            // Prune only when the vector is full, which keeps the amortized cost low.
             cuts.retain(|cut| cut.strong_count() > 0);
         }
         cuts.push(Arc::downgrade(cut));
@@ -282,25 +289,25 @@ impl Upstream {
 }
 
 impl Checkout {
-    /// Says whether it is HTTP/2.
+    /// Returns true if it is HTTP/2.
     pub(crate) const fn is_shared(&self) -> bool {
         matches!(self.sender, Sender::Http2(_))
     }
 
     /// Waits until the connection takes a request. An error says what is known of the request.
-    pub(crate) fn poll_room(
+    pub(crate) fn poll_capacity(
         &self,
         context: &Context<'_>,
     ) -> Poll<Result<(), (Fate, ExchangeError)>> {
         match &self.sender {
             Sender::Http1(_) => Poll::Ready(Ok(())),
             Sender::Http2(slot) => {
-                slot.poll_room(context).map_err(|error| (error.fate(), error.into()))
+                slot.poll_capacity(context).map_err(|error| (error.fate(), error.into()))
             }
         }
     }
 
-    /// Begins to send a request. Call this as soon as there is room.
+    /// Begins to send a request. Call this as soon as there is capacity.
     pub(crate) fn send(&mut self, request: TaskRequest<'_, Upload>) -> SentRequest {
         match &mut self.sender {
             Sender::Http1(connection) => {
@@ -391,24 +398,24 @@ impl Checkout {
         }
     }
 
-    /// Takes in how an answer ended, whose head did not say.
-    pub(crate) fn hears(&mut self, trailers: &HeaderMap) {
-        if let Some(judge) = self.judge.take() {
-            self.judged(judge, verdict::of_trailers(trailers));
+    /// Finishes the pending call with the status in the trailers.
+    pub(crate) fn record_trailers(&mut self, trailers: &HeaderMap) {
+        if let Some(pending_call) = self.pending_call.take() {
+            self.record_verdict(pending_call, verdict::of_trailers(trailers));
         }
     }
 
-    /// The answer broke off, or did not say how it went.
-    pub(crate) fn broke(&mut self) {
-        if let Some(judge) = self.judge.take() {
-            self.judged(judge, Verdict::Failed);
+    /// Finishes the pending call as failed: the response broke off, or had no status.
+    pub(crate) fn record_break(&mut self) {
+        if let Some(pending_call) = self.pending_call.take() {
+            self.record_verdict(pending_call, Verdict::Failed);
         }
     }
 
-    fn judged(&self, judge: Call, verdict: Verdict) {
+    fn record_verdict(&self, pending_call: Call, verdict: Verdict) {
         let has_failed = verdict == Verdict::Failed;
         let what = if has_failed { TaskCounterId::Failed } else { TaskCounterId::Answered };
         self.upstream.counters.count(what);
-        judge.finish(verdict);
+        pending_call.finish(verdict);
     }
 }
