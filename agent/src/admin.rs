@@ -91,7 +91,7 @@ const GATE: [MetricRow<GateCounts>; 4] = [
         |gate| gate.lost_keys.load(Relaxed),
     ),
     MetricRow::counter("mandoline_agent_answers_cut", "Answers that the gate has cut.", |gate| {
-        gate.cut_answers.load(Relaxed)
+        gate.cut_responses.load(Relaxed)
     }),
     MetricRow::counter("mandoline_agent_hook_failures", "Calls of the hook that failed.", |gate| {
         gate.failed_hook_calls.load(Relaxed)

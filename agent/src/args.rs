@@ -246,7 +246,7 @@ pub(crate) mod tests {
         let agent = parse("--job kv --tasks a=b:1,c=d:2 --assigner x:1 --assigner y:2").unwrap();
         assert_eq!(agent.servers.tasks.unwrap().len(), 2);
         assert_eq!(agent.assigners.unwrap().len(), 2);
-        for (line, says) in [
+        for (line, expected_error) in [
             ("--job kv", "--for <URL>"),
             ("--for http://a:1", "--job <JOB>"),
             ("--job kv --for http://a:1 --dns b:1", "cannot be used with"),
@@ -255,7 +255,7 @@ pub(crate) mod tests {
             ("--job kv --for http://a:1 --unhealthy-after 0", "0 is not in"),
         ] {
             let error = parse(line).unwrap_err();
-            assert!(error.contains(says), "{line}: {error}");
+            assert!(error.contains(expected_error), "{line}: {error}");
         }
         for (line, what) in [
             ("--job kv --dns b:1 --name x", "--name"),
@@ -271,7 +271,7 @@ pub(crate) mod tests {
 
     #[test]
     fn a_gate_that_could_not_work_is_refused() {
-        for (line, says) in [
+        for (line, expected_error) in [
             ("--gate 127.0.0.1:1 -- x", "--key <KEY>"),
             ("--gate 127.0.0.1:1 --key path:0", "<COMMAND>"),
             ("--gate 127.0.0.1:1 --key path:0 --dns b:1 -- x", "cannot be used with"),
@@ -298,7 +298,7 @@ pub(crate) mod tests {
             let opened = parse(&format!("--job kv {line}"));
             let opened = opened.and_then(|args| open(args).map_err(|error| error.to_string()));
             let error = opened.err().unwrap();
-            assert!(error.contains(says), "{line}: {error}");
+            assert!(error.contains(expected_error), "{line}: {error}");
         }
     }
 

@@ -23,8 +23,8 @@ use crate::gate::Gate;
 use crate::server_entry::ServerEntry;
 use crate::task_args::{SocketsOnMove, TaskInfoArgs};
 
-/// Timeout for questions to assigners.
-const ASK_WITHIN: Duration = Duration::from_secs(5);
+/// Timeout for calls to assigners.
+const ASSIGNER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The settings and counters that all servers of an agent share.
 pub(crate) struct AgentContext {
@@ -104,10 +104,11 @@ impl AgentContext {
             (PRIVATE_KEY_TEXTS, has_gate),
             (GATE, has_gate),
         ];
-        // The last places are for the task's secret, and for a gate's time to finish its work.
-        let most = LABELS_MAX - 1 - usize::from(has_gate);
+        // The last labels are reserved for the task's secret, and for a gate's time to finish its
+        // work.
+        let max_labels = LABELS_MAX - 1 - usize::from(has_gate);
         for ((label, value), _) in wanted.into_iter().filter(|(_, is_wanted)| *is_wanted) {
-            if labels.len() < most {
+            if labels.len() < max_labels {
                 labels.insert(label, value);
             } else {
                 warn!(task = %entry.name, label, "Task has too many labels, so it lacks one of the agent's");
@@ -123,11 +124,11 @@ impl AgentContext {
         started.map_err(|error| not_registered(entry, &error))
     }
 
-    /// Returns a client for questions to the assigners.
+    /// Returns a client for calls to the assigners.
     pub(crate) fn client(&self) -> AssignerClient {
         let addresses = self.assigners.clone();
         let connector = self.connector.clone();
-        AssignerClient { addresses, connector, timeout: ASK_WITHIN }
+        AssignerClient { addresses, connector, timeout: ASSIGNER_TIMEOUT }
     }
 
     /// Checks that the servers can be tasks, before the agent contacts anyone.

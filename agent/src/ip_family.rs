@@ -15,55 +15,55 @@ use mandoline_upstream::health_check::HealthCheck;
 #[derive(Debug)]
 pub(crate) struct FamilyChooser {
     check: HealthCheck,
-    within: Duration,
+    timeout: Duration,
     /// Whether the family in use is IPv6.
     is_v6: bool,
     /// The latest addresses of that family. Empty until the family is chosen.
     last: Vec<SocketAddr>,
     /// The number of checks in a row that only servers of the other family answered.
-    other_answers: u32,
+    other_family_streak: u32,
 }
 
 impl FamilyChooser {
-    /// Creates a chooser. It probes servers with `check`, and each has the time `within` to answer.
-    pub(crate) const fn new(check: HealthCheck, within: Duration) -> Self {
-        Self { check, within, is_v6: false, last: Vec::new(), other_answers: 0 }
+    /// Creates a chooser. It probes servers with `check`, and each has the time `timeout` to answer.
+    pub(crate) const fn new(check: HealthCheck, timeout: Duration) -> Self {
+        Self { check, timeout, is_v6: false, last: Vec::new(), other_family_streak: 0 }
     }
 
     /// Returns the addresses to use. It probes servers only if the name has addresses of both
     /// families.
     pub(crate) async fn choose(&mut self, known: Vec<SocketAddr>) -> Vec<SocketAddr> {
         let is_chosen = !self.last.is_empty();
-        let (mut own, others): (Vec<_>, Vec<_>) =
+        let (mut current, others): (Vec<_>, Vec<_>) =
             known.into_iter().partition(|address| address.is_ipv6() == self.is_v6);
-        if own.is_empty() {
+        if current.is_empty() {
             // A DNS answer may lack a whole family for a moment.
-            own.clone_from(&self.last);
+            current.clone_from(&self.last);
         }
-        if others.is_empty() || self.has_one_that_answers(&own).await {
-            self.other_answers = 0;
-        } else if own.is_empty() || self.has_one_that_answers(&others).await {
-            self.other_answers += 1;
+        if others.is_empty() || self.any_passes_check(&current).await {
+            self.other_family_streak = 0;
+        } else if current.is_empty() || self.any_passes_check(&others).await {
+            self.other_family_streak += 1;
             // One bad check must not move every task to another address.
-            if !is_chosen || self.other_answers >= SWITCH_AFTER {
+            if !is_chosen || self.other_family_streak >= SWITCH_AFTER {
                 self.is_v6 = !self.is_v6;
-                self.other_answers = 0;
-                own = others;
+                self.other_family_streak = 0;
+                current = others;
             }
         } else if !is_chosen {
-            return own;
+            return current;
         }
-        self.last.clone_from(&own);
-        own
+        self.last.clone_from(&current);
+        current
     }
 
-    async fn has_one_that_answers(&self, servers: &[SocketAddr]) -> bool {
+    async fn any_passes_check(&self, servers: &[SocketAddr]) -> bool {
         let addresses = servers.iter().filter_map(|server| server.to_string().parse().ok());
-        let ask = |address: Address| {
-            Box::pin(async move { self.check.probe(&address, self.within).await })
+        let probe = |address: Address| {
+            Box::pin(async move { self.check.probe(&address, self.timeout).await })
         };
-        let asked: Vec<_> = addresses.map(ask).collect();
-        !asked.is_empty() && select_ok(asked).await.is_ok()
+        let probes: Vec<_> = addresses.map(probe).collect();
+        !probes.is_empty() && select_ok(probes).await.is_ok()
     }
 }
 

@@ -1,5 +1,5 @@
-//! Waits until a model server has ended its answers. Most of them cut their streams when they get
-//! SIGTERM.
+//! Waits until a model server has ended its responses. Most model servers cut their streams when
+//! they get SIGTERM.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
 /// Returns when the server's metrics page shows no request, or cannot be used, or after `within`.
-pub(crate) async fn wait_for_answers(server: &Address, within: Duration) {
+pub(crate) async fn wait_for_responses(server: &Address, within: Duration) {
     match timeout(within, until_idle(server)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => {
@@ -38,11 +38,11 @@ async fn until_idle(server: &Address) -> Result<(), String> {
             Err(error) if failures == RETRIES => return Err(error),
             Err(_) => failures += 1,
         }
-        sleep(ASK_EVERY).await;
+        sleep(POLL_EVERY).await;
     }
 }
 
-/// Short beside the start of a model server, which follows in a rollout.
-const ASK_EVERY: Duration = Duration::from_millis(250);
-/// One lost connection must not cut the answers.
+/// Short compared to the start of a model server, which follows in a rollout.
+const POLL_EVERY: Duration = Duration::from_millis(250);
+/// One lost connection must not cut the responses.
 const RETRIES: u32 = 3;

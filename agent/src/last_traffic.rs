@@ -12,8 +12,8 @@ use mandoline_proto::pb;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{info, warn};
 
-/// Short beside the interval of the proxies' reports.
-const ASK_EVERY: Duration = Duration::from_millis(250);
+/// Short compared to the interval of the proxies' reports.
+const POLL_EVERY: Duration = Duration::from_millis(250);
 /// How long a stop waits for a leader. An election takes far less, and if all machines stop, no
 /// leader comes.
 pub(crate) const LEADER_WAIT: Duration = Duration::from_secs(8);
@@ -27,17 +27,17 @@ pub(crate) async fn wait_for_traffic(
     slicelet: &Slicelet,
     deadline: Instant,
 ) -> u64 {
-    let mut left = pb::TaskStatus::default();
+    let mut remaining = pb::TaskStatus::default();
     let ended = async {
         let mut last_state = slicelet.state();
-        // Proxies hear of the drain and report their requests meanwhile.
+        // Proxies learn of the drain and report their requests meanwhile.
         sleep(LINGER).await;
-        let mut heard = Instant::now();
-        while heard.elapsed() < LEADER_WAIT {
+        let mut last_contact = Instant::now();
+        while last_contact.elapsed() < LEADER_WAIT {
             let Ok(Some(status @ pb::JobStatus { stale: false, .. })) =
                 client.job_status(job).await
             else {
-                sleep(ASK_EVERY).await;
+                sleep(POLL_EVERY).await;
                 continue;
             };
             let state = slicelet.state();
@@ -46,28 +46,29 @@ pub(crate) async fn wait_for_traffic(
                 // A new leader knows of no request before the proxies' next reports.
                 let report_every_ms = status.spec.unwrap_or_default().report_every_ms;
                 sleep(LINGER + Duration::from_millis(report_every_ms)).await;
-                heard = Instant::now();
+                last_contact = Instant::now();
                 continue;
             }
-            heard = Instant::now();
+            last_contact = Instant::now();
             let now = task_named(&status, task.as_str()).cloned().unwrap_or_default();
-            let before = std::mem::replace(&mut left, now);
-            let pb::TaskStatus { last_requests: requests, closing_sockets: sockets, .. } = left;
+            let before = std::mem::replace(&mut remaining, now);
+            let pb::TaskStatus { last_requests: requests, closing_sockets: sockets, .. } =
+                remaining;
             // The keys of a last task do not move, so its sockets stay.
-            if requests == 0 && (sockets == 0 || left.slices > 0) {
+            if requests == 0 && (sockets == 0 || remaining.slices > 0) {
                 return;
             }
             if before.last_requests + before.closing_sockets == 0 {
                 info!(%task, requests, sockets, "Waiting for requests and sockets to end");
             }
-            sleep(ASK_EVERY).await;
+            sleep(POLL_EVERY).await;
         }
-        // Nobody knows whether they have ended.
-        left.last_requests = 0;
+        // Without a leader, the agent cannot know whether the requests have ended.
+        remaining.last_requests = 0;
     };
     drop(timeout_at(deadline, ended).await);
-    if let sockets @ 1.. = left.closing_sockets + left.kept_sockets {
+    if let sockets @ 1.. = remaining.closing_sockets + remaining.kept_sockets {
         warn!(%task, sockets, "Sockets stay open until the server stops");
     }
-    left.last_requests
+    remaining.last_requests
 }

@@ -50,7 +50,7 @@ use crate::child::port::with_port;
 use crate::child::{Child, ServerEnd, find_process};
 use crate::context::{AgentContext, StartedServer};
 use crate::hangup::Hangups;
-use crate::last_answers::wait_for_answers;
+use crate::last_answers::wait_for_responses;
 use crate::managed_servers::{TasksAtEnd, register_all};
 use crate::server_list::ServerSource;
 use crate::signals::signals;
@@ -72,24 +72,24 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
     let is_waiting = model_server.is_some();
     let port = gate.as_ref().map(|it| it.gate.clone());
     let server_end = ServerEnd::default();
-    // Callers may send requests until they hear of the drain.
+    // Callers may send requests until they learn of the drain.
     let last_requests = async {
         tokio::time::sleep(LINGER).await;
         if let Some(gate) = port {
             gate.close_connections().await;
         }
         if let Some((server, HumanDuration(within))) = model_server {
-            server_end.ended.run_until_cancelled(wait_for_answers(&server, within)).await;
+            server_end.ended.run_until_cancelled(wait_for_responses(&server, within)).await;
         }
     };
-    let setup = Arc::new(AgentContext {
+    let agent = Arc::new(AgentContext {
         job: args.job,
         assigners: args.assigners.unwrap_or_else(default_assigners),
         connector: connector(&access),
         advertise: args.advertise,
         info: args.task,
         health: args.health.schedule(is_grpc),
-        healthy_within: args.health.healthy_within.map(|HumanDuration(patience)| patience),
+        healthy_within: args.health.healthy_within.map(|HumanDuration(limit)| limit),
         gate: gate.as_ref().map(|it| it.gate.clone()),
         started: OnceLock::new(),
         is_silent: AtomicBool::default(),
@@ -99,13 +99,13 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
         serving: Mutex::default(),
     });
     if let Some(address) = args.admin {
-        let served = serve_admin(ports::bind(address, "metrics", "--admin")?, Arc::clone(&setup));
+        let served = serve_admin(ports::bind(address, "metrics", "--admin")?, Arc::clone(&agent));
         // It ends with the process.
         drop(tokio::spawn(served.inspect_err(|error| error!(%error, "Port for metrics failed"))));
     }
     let then_stop = args.then_stop.map(find_process).transpose()?;
     let (servers, entries) =
-        ServerSource::open(args.servers, args.kubernetes, args.name, &setup.health)?;
+        ServerSource::open(args.servers, args.kubernetes, args.name, &agent.health)?;
     let every = match servers {
         // It waits for changes itself.
         ServerSource::EndpointSlices(_) => MIN_INTERVAL,
@@ -117,7 +117,7 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
             let stop = stop.clone();
             drop(tokio::spawn(async move { hangups.next().await.inspect(|_| stop.cancel()) }));
         }
-        if register_all(Arc::clone(&setup), servers, entries, every, stop).await?
+        if register_all(Arc::clone(&agent), servers, entries, every, stop).await?
             == TasksAtEnd::Registered
         {
             info!("Agent stopped; the next agent takes the tasks over");
@@ -131,7 +131,7 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
             kill_process(other, Signal::TERM).ok();
         }
         info!("Agent stopped");
-        return Ok(exit_code(&setup, ExitCode::SUCCESS));
+        return Ok(exit_code(&agent, ExitCode::SUCCESS));
     }
     let server = server.expect("a command goes with one server");
     let signals = signals()?;
@@ -141,31 +141,32 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
         return Ok(ExitCode::from(2));
     };
     let tree = child.tree;
-    setup.started.get_or_init(|| StartedServer { tree, has_chosen_port: chosen.is_some() });
+    agent.started.get_or_init(|| StartedServer { tree, has_chosen_port: chosen.is_some() });
     let gate = async {
         let Some(GateSetup { gate, listener, .. }) = gate else { return pending().await };
-        // Each socket takes two. The server has started with the limit that it would have had.
+        // Each proxied socket takes two file descriptors. The limit rises only after the server's
+        // start, so the server does not inherit it.
         descriptors::raise();
-        gate.run(listener, tree, setup.server_end.ended.clone()).await
+        gate.run(listener, tree, agent.server_end.ended.clone()).await
     };
-    let stop = setup.server_end.ended.child_token();
+    let stop = agent.server_end.ended.child_token();
     let registered =
-        register_all(Arc::clone(&setup), servers, entries, every, stop.clone()).map_ok(drop);
+        register_all(Arc::clone(&agent), servers, entries, every, stop.clone()).map_ok(drop);
     let stop_within = args.stop_within.0;
     let finish_answers = args.finish_answers.map_or(Duration::ZERO, |within| within.0);
     let supervisor =
-        Supervisor { agent: &setup, child, server, signals, stop, stop_within, finish_answers };
+        Supervisor { agent: &agent, child, server, signals, stop, stop_within, finish_answers };
     let code = tokio::select! {
         ran = supervisor.run(registered, last_requests) => ran?,
         failure = gate => return Err(failure),
     };
-    Ok(exit_code(&setup, code))
+    Ok(exit_code(&agent, code))
 }
 
 /// Returns the agent's exit code: that of its server, or 1 if the stop has lost work.
-fn exit_code(setup: &AgentContext, of_server: ExitCode) -> ExitCode {
-    let mut losses = setup.cut_requests.load(Ordering::Relaxed);
-    if let Some(gate) = &setup.gate {
+fn exit_code(agent: &AgentContext, of_server: ExitCode) -> ExitCode {
+    let mut losses = agent.cut_requests.load(Ordering::Relaxed);
+    if let Some(gate) = &agent.gate {
         // A second signal skips the last release.
         gate.note_server_end();
         losses += gate.counts().losses_in_stop.load(Ordering::Relaxed);

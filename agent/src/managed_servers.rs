@@ -28,20 +28,20 @@ use crate::server_list::ServerSource;
 /// Kubernetes keep their slices. Begins with `entries`, and reads the list again at the interval
 /// `every`.
 pub(crate) async fn register_all(
-    setup: Arc<AgentContext>,
+    agent: Arc<AgentContext>,
     mut list: ServerSource,
     entries: Vec<ServerEntry>,
     every: Duration,
     stop: CancellationToken,
 ) -> Result<TasksAtEnd, UserError> {
-    setup.check(&entries)?;
+    agent.check(&entries)?;
     tokio::select! {
         () = stop.cancelled() => return Ok(TasksAtEnd::Drained),
-        open = wait_for_job(&setup) => open?,
+        open = wait_for_job(&agent) => open?,
     }
     let (failures, mut failed) = mpsc::channel(1);
     let mut managed = ManagedServers {
-        setup,
+        agent,
         is_list_complete: !matches!(list, ServerSource::Dns(_)),
         failures,
         servers: BTreeMap::new(),
@@ -79,17 +79,17 @@ pub(crate) enum TasksAtEnd {
 }
 
 /// Waits until the job exists, and logs the reason once. Fails if the job needs a gate.
-async fn wait_for_job(setup: &AgentContext) -> Result<(), UserError> {
-    let job = &setup.job;
-    let client = setup.client();
-    let mut said = None;
+async fn wait_for_job(agent: &AgentContext) -> Result<(), UserError> {
+    let job = &agent.job;
+    let client = agent.client();
+    let mut last_problem = None;
     loop {
         let why = match consistency(job, &client).await {
-            Ok(Some(pb::Consistency::Exclusive)) if setup.gate.is_none() => {
+            Ok(Some(pb::Consistency::Exclusive)) if agent.gate.is_none() => {
                 return Err(exclusive_job_error(job));
             }
             Ok(Some(pb::Consistency::Affinity))
-                if setup.gate.as_ref().is_some_and(Gate::has_hook) =>
+                if agent.gate.as_ref().is_some_and(Gate::has_hook) =>
             {
                 warn!(%job, "Job is not exclusive, so a key moves before it is stored, and is lost if the hook fails; set `consistency: exclusive` to prevent that");
                 return Ok(());
@@ -97,18 +97,18 @@ async fn wait_for_job(setup: &AgentContext) -> Result<(), UserError> {
             Ok(Some(_)) => return Ok(()),
             Ok(None) => {
                 let jobs = client.status().await.unwrap_or_default().jobs;
-                let meant = similar_job(job.as_str(), &jobs);
-                let spec = match setup.gate {
+                let suggestion = similar_job(job.as_str(), &jobs);
+                let spec = match agent.gate {
                     Some(_) => format!("{{name: {job}, consistency: exclusive}}"),
                     None => format!("name: {job}"),
                 };
                 format!(
-                    "there is no job {job} yet{meant}; try: echo '{spec}' | mandoline job apply -"
+                    "there is no job {job} yet{suggestion}; try: echo '{spec}' | mandoline job apply -"
                 )
             }
             Err(failure) => failure.line(),
         };
-        if is_new(&mut said, &why) {
+        if is_new(&mut last_problem, &why) {
             warn!(%job, why, "Agent waits for its job");
         }
         tokio::time::sleep(RETRY_EVERY).await;
@@ -126,7 +126,7 @@ async fn consistency(
 
 /// The servers of the list.
 struct ManagedServers {
-    setup: Arc<AgentContext>,
+    agent: Arc<AgentContext>,
     /// True if servers that are missing in the list have to leave. A DNS answer may hold only some
     /// of the addresses.
     is_list_complete: bool,
@@ -150,7 +150,7 @@ impl ManagedServers {
     /// so a typo in a file takes no task down.
     fn update(&mut self, read: Result<Option<Vec<ServerEntry>>, String>) {
         let checked = read.and_then(|entries| {
-            self.setup.check(entries.iter().flatten()).map_err(|failure| failure.line())?;
+            self.agent.check(entries.iter().flatten()).map_err(|failure| failure.line())?;
             Ok(entries)
         });
         match checked {
@@ -174,14 +174,14 @@ impl ManagedServers {
         let mut listed: BTreeMap<TaskName, ServerEntry> =
             entries.into_iter().map(|entry| (entry.name.clone(), entry)).collect();
         if !self.is_list_complete {
-            let serving = self.setup.serving();
+            let serving = self.agent.serving();
             for (name, server) in
                 self.servers.iter().filter(|(name, _)| serving.contains_key(*name))
             {
                 listed.entry(name.clone()).or_insert_with(|| server.entry.clone());
             }
         }
-        self.setup.listed.store(listed.len(), Ordering::Relaxed);
+        self.agent.listed.store(listed.len(), Ordering::Relaxed);
         let gone =
             self.servers.extract_if(.., |name, server| listed.get(name) != Some(&server.entry));
         let mut gone: BTreeMap<TaskName, ManagedServer> = gone.collect();
@@ -192,23 +192,23 @@ impl ManagedServers {
         for (name, entry) in listed {
             if !self.servers.contains_key(&name) {
                 debug!(task = %name, "Server joins the list");
-                let before = gone.remove(&name).map(|server| server.handle);
-                let before = before.or_else(|| self.leaving.remove(&name));
-                let server = self.start(entry, before);
+                let predecessor = gone.remove(&name).map(|server| server.handle);
+                let predecessor = predecessor.or_else(|| self.leaving.remove(&name));
+                let server = self.start(entry, predecessor);
                 self.servers.insert(name, server);
             }
         }
         self.leaving.extend(gone.into_iter().map(|(name, server)| (name, server.handle)));
     }
 
-    fn start(&self, entry: ServerEntry, before: Option<JoinHandle<()>>) -> ManagedServer {
+    fn start(&self, entry: ServerEntry, predecessor: Option<JoinHandle<()>>) -> ManagedServer {
         let stop = CancellationToken::new();
         let failures = self.failures.clone();
-        let registered = keep_registered(Arc::clone(&self.setup), entry.clone(), stop.clone());
+        let registered = keep_registered(Arc::clone(&self.agent), entry.clone(), stop.clone());
         let handle = tokio::spawn(async move {
-            if let Some(before) = before {
+            if let Some(predecessor) = predecessor {
                 // Whether the old task ended or panicked, its name is free.
-                drop(before.await);
+                drop(predecessor.await);
             }
             if let Err(failure) = registered.await {
                 // The first failure ends the agent, so a second one can be dropped.
@@ -244,10 +244,10 @@ mod tests {
             let entries: Vec<ServerEntry> = ["a=10.0.0.1:1", "b=10.0.0.2:1", "c=10.0.0.3:1"]
                 .map(|one| one.parse().unwrap())
                 .into();
-            let setup = context("--job kv --for a:1");
+            let agent = context("--job kv --for a:1");
             let task = || ServingTask { check: LastCheck::Passed, slicelet: Default::default() };
             let serving = entries[..2].iter().map(|entry| (entry.name.clone(), task()));
-            setup.serving().extend(serving);
+            agent.serving().extend(serving);
             // Servers without a registrar.
             let servers = entries.iter().map(|entry| {
                 let stop = CancellationToken::new();
@@ -255,7 +255,7 @@ mod tests {
                 (entry.name.clone(), ManagedServer { entry: entry.clone(), stop, handle })
             });
             let mut managed = ManagedServers {
-                setup: Arc::new(setup),
+                agent: Arc::new(agent),
                 is_list_complete,
                 failures: mpsc::channel(1).0,
                 servers: servers.collect(),
@@ -266,7 +266,7 @@ mod tests {
             let stay: Vec<&str> = managed.servers.keys().map(TaskName::as_str).collect();
             let wanted: &[&str] = if is_list_complete { &["a"] } else { &["a", "b"] };
             assert_eq!(stay, wanted);
-            assert_eq!(managed.setup.listed.load(Ordering::Relaxed), wanted.len());
+            assert_eq!(managed.agent.listed.load(Ordering::Relaxed), wanted.len());
             managed.drain_all().await;
         }
     }

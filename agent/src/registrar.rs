@@ -35,48 +35,48 @@ const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// Keeps a server registered while it is healthy, until `stop` is cancelled. Then it drains the
 /// server.
 pub(crate) async fn keep_registered(
-    setup: Arc<AgentContext>,
+    agent: Arc<AgentContext>,
     entry: ServerEntry,
     stop: CancellationToken,
 ) -> Result<(), UserError> {
-    let mut keeper = Registrar::new(setup, entry);
-    let mut tick = interval(keeper.setup.health.every);
+    let mut registrar = Registrar::new(agent, entry);
+    let mut tick = interval(registrar.agent.health.every);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         let checked = async {
             tick.tick().await;
             let began = Instant::now();
-            keeper.check(began).await.map(|outcome| (began, outcome))
+            registrar.check(began).await.map(|outcome| (began, outcome))
         };
         tokio::select! {
             biased;
             () = stop.cancelled() => break,
             checked = checked => {
                 let (began, outcome) = checked?;
-                keeper.handle_check(began, outcome).await?;
+                registrar.handle_check(began, outcome).await?;
             }
         }
     }
     // A restart would only cut the stop short.
-    keeper.setup.is_silent.store(false, Ordering::Relaxed);
-    if let Some(gate) = &keeper.setup.gate {
+    registrar.agent.is_silent.store(false, Ordering::Relaxed);
+    if let Some(gate) = &registrar.agent.gate {
         gate.begin_stop();
-        if keeper.setup.server_end.ended.is_cancelled() {
+        if registrar.agent.server_end.ended.is_cancelled() {
             gate.note_server_end();
-        } else if keeper.slicelet.is_none() {
+        } else if registrar.slicelet.is_none() {
             // In an affinity job, answers go on after an unhealthy server has left.
-            gate.release_rest(Instant::now() + keeper.setup.info.grace.0.min(GRACE.0)).await;
+            gate.release_rest(Instant::now() + registrar.agent.info.grace.0.min(GRACE.0)).await;
         }
     }
-    match keeper.setup.server_end.is_crash() {
-        true => keeper.report_crash().await,
-        false => keeper.drain(DrainCause::Stopped).await,
+    match registrar.agent.server_end.is_crash() {
+        true => registrar.report_crash().await,
+        false => registrar.drain(DrainCause::Stopped).await,
     }
     Ok(())
 }
 
 struct Registrar {
-    setup: Arc<AgentContext>,
+    agent: Arc<AgentContext>,
     entry: ServerEntry,
     health: HealthTracker,
     /// Represents the server to the assigners while it is registered.
@@ -91,16 +91,16 @@ struct Registrar {
     was_healthy: bool,
     /// Only for the server of `-- COMMAND`, until it first answers.
     port_watch: Option<PortWatch>,
-    /// When a check last got an answer, even a bad one.
-    last_answer: Option<Instant>,
+    /// When a check last got a response, even a bad one.
+    last_response: Option<Instant>,
 }
 
 impl Registrar {
-    fn new(setup: Arc<AgentContext>, entry: ServerEntry) -> Self {
+    fn new(agent: Arc<AgentContext>, entry: ServerEntry) -> Self {
         let watch =
             |it: &StartedServer| PortWatch::new(it.tree, &entry.address, it.has_chosen_port);
         Self {
-            health: HealthTracker::new(setup.health.thresholds),
+            health: HealthTracker::new(agent.health.thresholds),
             slicelet: None,
             failure_log: LogThrottle::default(),
             unhealthy_log: LogThrottle::default(),
@@ -108,9 +108,9 @@ impl Registrar {
             last_session: None,
             began: Instant::now(),
             was_healthy: false,
-            port_watch: setup.started.get().map(watch),
-            last_answer: None,
-            setup,
+            port_watch: agent.started.get().map(watch),
+            last_response: None,
+            agent,
             entry,
         }
     }
@@ -118,12 +118,12 @@ impl Registrar {
     /// Checks the server's health. Before it gets keys, its hook has to work, too. The outer error
     /// ends the agent.
     async fn check(&mut self, began: Instant) -> Result<Result<(), String>, UserError> {
-        let HealthCheckSchedule { check, timeout, .. } = &self.setup.health;
+        let HealthCheckSchedule { check, timeout, .. } = &self.agent.health;
         let timeout = *timeout;
         let outcome = check.probe(&self.entry.address, timeout).await;
-        self.note_answer(!matches!(outcome, Err(CheckFailure::Unanswered(_))));
+        self.note_response(!matches!(outcome, Err(CheckFailure::Unanswered(_))));
         Ok(match outcome {
-            Ok(()) => match &self.setup.gate {
+            Ok(()) => match &self.agent.gate {
                 Some(gate) if self.slicelet.is_none() => gate.try_hook().await,
                 _ => Ok(()),
             },
@@ -137,24 +137,24 @@ impl Registrar {
     }
 
     /// Decides `/livez`. A server that has never answered is starting, which may take any time.
-    fn note_answer(&mut self, has_answered: bool) {
-        if has_answered {
-            self.last_answer = Some(Instant::now());
+    fn note_response(&mut self, has_responded: bool) {
+        if has_responded {
+            self.last_response = Some(Instant::now());
             self.port_watch = None;
         }
-        let last = self.last_answer.max(self.setup.gate.as_ref().and_then(Gate::last_answer));
+        let last = self.last_response.max(self.agent.gate.as_ref().and_then(Gate::last_response));
         let is_silent = last.is_some_and(|last| last.elapsed() >= SILENCE_MAX);
-        self.setup
+        self.agent
             .is_silent
-            .store(is_silent && self.setup.started.get().is_some(), Ordering::Relaxed);
+            .store(is_silent && self.agent.started.get().is_some(), Ordering::Relaxed);
     }
 
     /// Describes a server that listens only at other ports. Fails if it is of no use to wait,
     /// unless `--healthy-within` says how long to wait.
     async fn wrong_port(&mut self) -> Result<Option<String>, UserError> {
         let Some(watch) = &mut self.port_watch else { return Ok(None) };
-        match watch.look().await {
-            Some(WrongPort { error, is_final: true }) if self.setup.healthy_within.is_none() => {
+        match watch.scan().await {
+            Some(WrongPort { error, is_final: true }) if self.agent.healthy_within.is_none() => {
                 Err(error)
             }
             wrong => Ok(wrong.map(|it| it.error.line())),
@@ -169,19 +169,19 @@ impl Registrar {
         let task = self.entry.name.clone();
         let address = self.entry.address.clone();
         let healthy = self.health.record(outcome.is_ok());
-        self.setup.gate.iter().for_each(|gate| gate.note_check(began, outcome.is_ok(), !healthy));
+        self.agent.gate.iter().for_each(|gate| gate.note_check(began, outcome.is_ok(), !healthy));
         if let Err(why) = &outcome {
             self.log_failure(why);
         }
         let has_recovered = self.was_healthy;
         self.was_healthy |= healthy;
         let last = if outcome.is_ok() { LastCheck::Passed } else { LastCheck::Failed };
-        self.setup.serving().entry(task.clone()).and_modify(|task| task.check = last);
+        self.agent.serving().entry(task.clone()).and_modify(|task| task.check = last);
         if healthy && self.slicelet.is_none() {
-            self.setup.gate.iter().try_for_each(Gate::check_exposure)?;
-            let started = self.slicelet.insert(self.setup.start(&self.entry, has_recovered)?);
+            self.agent.gate.iter().try_for_each(Gate::check_exposure)?;
+            let started = self.slicelet.insert(self.agent.start(&self.entry, has_recovered)?);
             let slicelet = Arc::downgrade(started);
-            self.setup.serving().insert(task.clone(), ServingTask { check: last, slicelet });
+            self.agent.serving().insert(task.clone(), ServingTask { check: last, slicelet });
             info!(%task, %address, "Server is healthy; registering it");
         }
         let health = match (healthy, last) {
@@ -218,7 +218,7 @@ impl Registrar {
         let task = &self.entry.name;
         if is_relieved(slicelet) {
             self.drain(DrainCause::Unhealthy).await;
-        } else if slicelet.leader_ignores_health() && self.setup.may_leave() {
+        } else if slicelet.leader_ignores_health() && self.agent.may_leave() {
             if self.unhealthy_log.is_due(Instant::now()) {
                 warn!(%task, "Leader is too old to compare the health of tasks, so this one leaves in any case: update the assigners");
             }
@@ -230,17 +230,17 @@ impl Registrar {
 
     fn check_startup_deadline(&self, outcome: &Result<(), String>) -> Result<(), UserError> {
         if let Err(why) = outcome
-            && let Some(patience) = self.setup.healthy_within
+            && let Some(limit) = self.agent.healthy_within
             && !self.was_healthy
-            && self.began.elapsed() >= patience
+            && self.began.elapsed() >= limit
         {
             let task = &self.entry.name;
-            let patience = HumanDuration(patience);
-            return Err(UserError::new(format!("task {task} was not healthy within {patience}"))
+            let limit = HumanDuration(limit);
+            return Err(UserError::new(format!("task {task} was not healthy within {limit}"))
                 .because(why)
                 .try_this(format!(
                     "check the server and its health check (--health {}), or allow more time with --healthy-within",
-                    self.setup.health.check
+                    self.agent.health.check
                 )));
         }
         Ok(())
@@ -253,8 +253,8 @@ impl Registrar {
             self.last_session = None;
             return Ok(());
         };
-        if self.setup.gate.is_none() && slicelet.assignment().is_exclusive() {
-            return Err(exclusive_job_error(&self.setup.job));
+        if self.agent.gate.is_none() && slicelet.assignment().is_exclusive() {
+            return Err(exclusive_job_error(&self.agent.job));
         }
         let task = &self.entry.name;
         if let Some(status) = session_status(&slicelet.state(), Instant::now())
@@ -276,7 +276,7 @@ impl Registrar {
         } else {
             warn!(%task, "Task is leaving, and reports the crash of its server");
         }
-        if let Some(gate) = &self.setup.gate {
+        if let Some(gate) = &self.agent.gate {
             gate.unregister();
         }
         slicelet.report_crash().await;
@@ -284,7 +284,7 @@ impl Registrar {
 
     async fn drain(&mut self, cause: DrainCause) {
         let Some(slicelet) = self.slicelet.take() else { return };
-        drain_task(&self.setup, &self.entry.name, &slicelet, cause).await;
+        drain_task(&self.agent, &self.entry.name, &slicelet, cause).await;
         self.last_session = None;
     }
 }
@@ -333,12 +333,12 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_server_that_has_answered_and_then_is_silent_for_a_minute_is_not_alive() {
-        let setup = Arc::new(crate::args::tests::context("--job kv --for a:1"));
+        let agent = Arc::new(crate::args::tests::context("--job kv --for a:1"));
         let own = rustix::process::getpid();
         let tree = ProcessTree { reaper: own, main: own };
-        setup.started.get_or_init(|| StartedServer { tree, has_chosen_port: false });
-        let mut registrar = Registrar::new(Arc::clone(&setup), "a=a:1".parse().unwrap());
-        for (after, has_answered, is_silent) in [
+        agent.started.get_or_init(|| StartedServer { tree, has_chosen_port: false });
+        let mut registrar = Registrar::new(Arc::clone(&agent), "a=a:1".parse().unwrap());
+        for (after, has_responded, is_silent) in [
             (600, false, false),
             (1, true, false),
             (59, false, false),
@@ -346,8 +346,8 @@ mod tests {
             (1, true, false),
         ] {
             sleep(Duration::from_secs(after)).await;
-            registrar.note_answer(has_answered);
-            assert_eq!(setup.is_silent.load(Ordering::Relaxed), is_silent, "after {after} s");
+            registrar.note_response(has_responded);
+            assert_eq!(agent.is_silent.load(Ordering::Relaxed), is_silent, "after {after} s");
         }
     }
 

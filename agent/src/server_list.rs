@@ -81,16 +81,16 @@ impl FromStr for ServerUrl {
             "grpc" => true,
             _ => return Err(format!("{scheme:?} is no scheme: give http, https, grpc or tcp")),
         };
-        let place = rest.strip_suffix('/').unwrap_or(rest);
-        if place.contains(['/', '?']) {
+        let authority = rest.strip_suffix('/').unwrap_or(rest);
+        if authority.contains(['/', '?']) {
             return Err("a task's address has no path: give that to --health".to_owned());
         }
-        if !place.is_empty() && (!place.contains(':') || place.ends_with(']')) {
+        if !authority.is_empty() && (!authority.contains(':') || authority.ends_with(']')) {
             return Err(format!(
-                "the address has no port: give one, such as {scheme}://{place}:9000"
+                "the address has no port: give one, such as {scheme}://{authority}:9000"
             ));
         }
-        let address = place.parse().map_err(|error| format!("{error}"))?;
+        let address = authority.parse().map_err(|error| format!("{error}"))?;
         Ok(Self { address, grpc, tls: scheme == "https" })
     }
 }
@@ -241,8 +241,8 @@ pub(crate) struct DnsServers {
 impl DnsServers {
     /// Resolves the name again.
     async fn poll(&mut self) -> Result<Vec<ServerEntry>, String> {
-        let answer = tokio::net::lookup_host(self.name.as_str()).await;
-        let why = match answer.map(Vec::from_iter) {
+        let lookup = tokio::net::lookup_host(self.name.as_str()).await;
+        let why = match lookup.map(Vec::from_iter) {
             Ok(found) if !found.is_empty() => {
                 let known = self.update(&found);
                 return Ok(self.choice.choose(known).await.iter().filter_map(entry_at).collect());
@@ -295,7 +295,7 @@ mod tests {
             let server: ServerUrl = text.parse().unwrap();
             assert_eq!((server.address.as_str(), server.grpc), (address, grpc));
         }
-        for (text, says) in [
+        for (text, expected_error) in [
             ("http://127.0.0.1", "has no port: give one, such as http://127.0.0.1:9000"),
             ("http://[::1]", "has no port: give one, such as http://[::1]:9000"),
             ("kv", "has no port"),
@@ -305,7 +305,7 @@ mod tests {
             ("http://", "\"\" is no address"),
         ] {
             let error = text.parse::<ServerUrl>().unwrap_err();
-            assert!(error.contains(says), "{text}: {error}");
+            assert!(error.contains(expected_error), "{text}: {error}");
         }
     }
 
@@ -322,7 +322,7 @@ mod tests {
 
     #[test]
     fn a_bad_line_is_named_with_what_is_expected() {
-        for (text, says) in [
+        for (text, expected_error) in [
             (
                 "a=b:1\n\nkv-1 10.0.0.7:9000\n",
                 "tasks.txt:3: \"kv-1 10.0.0.7:9000\" is no task: expected NAME=HOST:PORT",
@@ -336,7 +336,7 @@ mod tests {
             ("# none\n", "tasks.txt names no task"),
         ] {
             let failure = parse_file(text, "tasks.txt").unwrap_err().to_string();
-            assert!(failure.contains(says), "{failure}");
+            assert!(failure.contains(expected_error), "{failure}");
             assert!(failure.contains("try: write one task per line"), "{failure}");
         }
     }

@@ -12,7 +12,7 @@ use crate::hangup::{Hangup, Hangups};
 pub(crate) enum AgentSignal {
     /// SIGTERM or SIGINT: drain and stop.
     Stop,
-    /// The terminal has closed: drain and stop. Its shell may say so more than once.
+    /// The terminal has closed: drain and stop. Its shell may send the signal more than once.
     TerminalClosed,
     /// A signal for the server, such as SIGHUP.
     Forward(Signal),
@@ -20,22 +20,22 @@ pub(crate) enum AgentSignal {
 
 /// Listens for signals, for as long as the process lives.
 pub(crate) fn signals() -> Result<mpsc::Receiver<AgentSignal>, UserError> {
-    // More than one place for each kind of signal. If the queue is full, the system merges further
+    // More than one slot for each kind of signal. If the queue is full, the system merges further
     // signals of a kind.
-    let (tell, told) = mpsc::channel(8);
-    let heard = [
+    let (sender, receiver) = mpsc::channel(8);
+    let mappings = [
         (SignalKind::terminate(), AgentSignal::Stop),
         (SignalKind::interrupt(), AgentSignal::Stop),
         (SignalKind::quit(), AgentSignal::Forward(Signal::QUIT)),
         (SignalKind::user_defined1(), AgentSignal::Forward(Signal::USR1)),
         (SignalKind::user_defined2(), AgentSignal::Forward(Signal::USR2)),
     ];
-    for (kind, means) in heard {
+    for (kind, event) in mappings {
         let mut listener = signal(kind)
             .map_err(|error| UserError::new("cannot listen for signals").because(error))?;
-        let tell = tell.clone();
+        let sender = sender.clone();
         drop(tokio::spawn(async move {
-            while listener.recv().await.is_some() && tell.send(means).await.is_ok() {}
+            while listener.recv().await.is_some() && sender.send(event).await.is_ok() {}
         }));
     }
     if let Some(mut hangups) = Hangups::listen()? {
@@ -45,9 +45,9 @@ pub(crate) fn signals() -> Result<mpsc::Receiver<AgentSignal>, UserError> {
                 Hangup::Sent => AgentSignal::Forward(Signal::HUP),
             };
             while let Some(hangup) = hangups.next().await
-                && tell.send(meaning(hangup)).await.is_ok()
+                && sender.send(meaning(hangup)).await.is_ok()
             {}
         }));
     }
-    Ok(told)
+    Ok(receiver)
 }

@@ -25,7 +25,7 @@ pub(crate) struct Supervisor<'a> {
     /// Makes the task leave. The end of the server does that, too.
     pub(crate) stop: CancellationToken,
     pub(crate) stop_within: Duration,
-    /// How long a model server may finish its answers after the drain, before and after SIGTERM.
+    /// How long a model server may finish its responses after the drain, before and after SIGTERM.
     pub(crate) finish_answers: Duration,
 }
 
@@ -42,14 +42,14 @@ impl Supervisor<'_> {
     ) -> Result<ExitCode, UserError> {
         let mut registered = pin!(registered);
         let mut last_requests = pin!(last_requests);
-        let mut is_asked = false;
+        let mut has_stop_signal = false;
         let mut drained_at = None;
         let mut outcome = Ok(());
-        let answers_left = loop {
+        let finish_time = loop {
             let has_ended = self.agent.server_end.status().is_some();
             tokio::select! {
-                ran = &mut registered, if drained_at.is_none() => {
-                    outcome = outcome.and(ran);
+                result = &mut registered, if drained_at.is_none() => {
+                    outcome = outcome.and(result);
                     // A gate outlasts its server. Its own end would break the retries of callers.
                     if outcome.is_err() || (has_ended && self.agent.gate.is_none()) {
                         break Duration::ZERO;
@@ -66,12 +66,12 @@ impl Supervisor<'_> {
                 Some(signal) = self.signals.recv() => match signal {
                     AgentSignal::Forward(signal) => self.child.signal(signal),
                     AgentSignal::TerminalClosed => self.stop.cancel(),
-                    AgentSignal::Stop if is_asked => {
+                    AgentSignal::Stop if has_stop_signal => {
                         info!("Second signal; skipping the drain");
                         break Duration::ZERO;
                     }
                     AgentSignal::Stop => {
-                        is_asked = true;
+                        has_stop_signal = true;
                         self.stop.cancel();
                         if has_ended {
                             info!("Waiting for the drain; send the signal again to skip it");
@@ -80,11 +80,11 @@ impl Supervisor<'_> {
                 }
             }
         };
-        let code = self.stop_server(answers_left).await;
+        let code = self.stop_server(finish_time).await;
         outcome.map(|()| code)
     }
 
-    /// Takes the end of the command's own process. Fails if the server has gone on without it.
+    /// Handles the end of the command's own process. Fails if the server has gone on without it.
     async fn handle_end(&mut self, status: ExitStatus) -> Result<(), UserError> {
         info!(%status, "Server has ended");
         let may_have_detached = status.success() && !self.stop.is_cancelled();
@@ -106,16 +106,16 @@ impl Supervisor<'_> {
             .try_this("keep the command after `--` in the foreground: leave out --daemon, -d or &"))
     }
 
-    async fn stop_server(self, answers_left: Duration) -> ExitCode {
+    async fn stop_server(self, finish_time: Duration) -> ExitCode {
         let Self { child, mut signals, stop_within, .. } = self;
-        let answers = async {
-            let again =
+        let responses_done = async {
+            let second_signal =
                 async { while signals.recv().await.is_some_and(|it| it != AgentSignal::Stop) {} };
             tokio::select! {
-                () = sleep(answers_left) => {}
-                () = again => {}
+                () = sleep(finish_time) => {}
+                () = second_signal => {}
             }
         };
-        child.stop(stop_within, answers).await
+        child.stop(stop_within, responses_done).await
     }
 }

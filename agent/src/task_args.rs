@@ -12,10 +12,10 @@ use mandoline_upstream::health_check::{HealthCheck, HealthCheckSchedule, HealthT
 /// option.
 pub(crate) const MIN_INTERVAL: Duration = Duration::from_millis(10);
 /// The kernel accepts a connection at once, however busy the server is.
-const CONNECT_WITHIN: Duration = Duration::from_secs(1);
-/// A late server is not dead, and the busiest one would lose its keys. SGLang's check always takes
-/// over a second, and vLLM's takes some under load.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
+/// A short timeout would take the keys from the busiest server, although it is alive. SGLang's
+/// check always takes over a second, and vLLM's takes several under load.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What assigners learn of the tasks.
 #[derive(Debug, Args)]
@@ -95,12 +95,13 @@ impl HealthArgs {
     /// Returns the schedule. A gRPC server answers its own health check, if the user names no
     /// other.
     pub(crate) fn schedule(&self, is_grpc: bool) -> HealthCheckSchedule {
-        let usual = match is_grpc {
+        let default_check = match is_grpc {
             true => HealthCheck::Grpc(String::new()),
             false => HealthCheck::Connect,
         };
-        let check = self.health.clone().unwrap_or(usual).with_host(self.host_header.clone());
-        let within = if check == HealthCheck::Connect { CONNECT_WITHIN } else { ANSWER_WITHIN };
+        let check =
+            self.health.clone().unwrap_or(default_check).with_host(self.host_header.clone());
+        let within = if check == HealthCheck::Connect { CONNECT_TIMEOUT } else { RESPONSE_TIMEOUT };
         HealthCheckSchedule {
             check,
             every: self.every.0.max(MIN_INTERVAL),

@@ -32,10 +32,10 @@ use tracing::warn;
 use crate::child::reaper::{KILL_EVERY, reaper_command, send_input};
 use crate::child::tree::ProcessTree;
 
-/// The time between two looks for new orphans during a stop.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// The time between two scans for new orphans during a stop.
+const SCAN_EVERY: Duration = Duration::from_millis(200);
 /// The wait after SIGKILL. A process of another user, or one in a hung system call, outlasts it.
-const KILLED_WITHIN: Duration = Duration::from_secs(5);
+const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Helpers notice the end of their parent within this time.
 const HELPERS_END_WITHIN: Duration = Duration::from_millis(500);
 
@@ -50,7 +50,7 @@ pub(crate) struct Child {
     status: Option<ExitStatus>,
     /// The processes that have got SIGTERM. Many servers take a second one for an order to abort.
     terminated: HashSet<Pid>,
-    _silent_input: Option<PipeWriter>,
+    _idle_stdin: Option<PipeWriter>,
 }
 
 impl Child {
@@ -74,19 +74,19 @@ impl Child {
     }
 
     async fn start(mut reaper: Command, program: String) -> io::Result<Option<Self>> {
-        let (own, other) = UnixStream::pair()?;
+        let (agent_end, reaper_end) = UnixStream::pair()?;
         // A server must not take the keystrokes of a shell. Development servers exit at the end of
         // their input, so this one has no end.
-        let silence = io::stdin().is_terminal().then(io::pipe).transpose()?;
-        match &silence {
-            Some((input, _)) => send_input(&own, input.as_fd())?,
-            None => send_input(&own, io::stdin().as_fd())?,
+        let idle_pipe = io::stdin().is_terminal().then(io::pipe).transpose()?;
+        match &idle_pipe {
+            Some((input, _)) => send_input(&agent_end, input.as_fd())?,
+            None => send_input(&agent_end, io::stdin().as_fd())?,
         }
         reap_children()?;
-        let started = reaper.stdin(OwnedFd::from(other)).spawn()?;
+        let started = reaper.stdin(OwnedFd::from(reaper_end)).spawn()?;
         drop(reaper);
-        own.set_nonblocking(true)?;
-        let mut reports = BufReader::new(tokio::net::UnixStream::from_std(own)?).lines();
+        agent_end.set_nonblocking(true)?;
+        let mut reports = BufReader::new(tokio::net::UnixStream::from_std(agent_end)?).lines();
         let main = reports.next_line().await?.and_then(|line| Pid::from_raw(line.parse().ok()?));
         Ok(main.map(|main| Self {
             tree: ProcessTree { reaper: Pid::from_child(&started), main },
@@ -94,7 +94,7 @@ impl Child {
             reports: Some(reports),
             status: None,
             terminated: HashSet::new(),
-            _silent_input: silence.map(|(_, writer)| writer),
+            _idle_stdin: idle_pipe.map(|(_, writer)| writer),
         }))
     }
 
@@ -127,24 +127,25 @@ impl Child {
         self.terminate(|parent| parent == reaper);
     }
 
-    /// Stops all processes, and returns the agent's exit code. They have `within`, but at least
-    /// until `answers` is ready. An end by this SIGTERM counts as success.
-    pub(crate) async fn stop(mut self, within: Duration, answers: impl Future) -> ExitCode {
+    /// Stops all processes, and returns the agent's exit code. They get the time `within` to exit,
+    /// and are not killed before `responses_done` is ready. An end by this SIGTERM counts as
+    /// success.
+    pub(crate) async fn stop(mut self, within: Duration, responses_done: impl Future) -> ExitCode {
         let was_running = self.status.is_none();
-        let first_half = async { tokio::join!(sleep(within / 2), answers) };
+        let first_half = async { tokio::join!(sleep(within / 2), responses_done) };
         self.terminate_roots();
-        self.repeat_until(first_half, LOOK_EVERY, Self::terminate_deserted).await;
+        self.repeat_until(first_half, SCAN_EVERY, Self::terminate_orphans).await;
         // Some wrappers neither pass the signal on nor end.
-        self.repeat_until(sleep(within / 2), LOOK_EVERY, |it| it.terminate(|_| true)).await;
-        let stubborn = self.remaining();
-        if let Some(processes) = &stubborn {
+        self.repeat_until(sleep(within / 2), SCAN_EVERY, |it| it.terminate(|_| true)).await;
+        let survivors = self.remaining();
+        if let Some(processes) = &survivors {
             warn!(
                 processes,
                 ?within,
                 "Server did not stop within --stop-within; killing it. Let it exit on SIGTERM, or raise --stop-within"
             );
         }
-        self.repeat_until(sleep(KILLED_WITHIN), KILL_EVERY, |it| it.tree.kill()).await;
+        self.repeat_until(sleep(KILL_TIMEOUT), KILL_EVERY, |it| it.tree.kill()).await;
         if let Some(processes) = self.remaining() {
             warn!(
                 processes,
@@ -153,17 +154,17 @@ impl Child {
         }
         match self.status.unwrap_or_else(killed) {
             status if was_running && status.signal() == Some(Signal::TERM.as_raw()) => {
-                stubborn.map_or(ExitCode::SUCCESS, |_| exit_code(killed()))
+                survivors.map_or(ExitCode::SUCCESS, |_| exit_code(killed()))
             }
             status => exit_code(status),
         }
     }
 
-    /// Calls `act` again and again, until no process is left or until `limit`.
-    async fn repeat_until(&mut self, limit: impl Future, every: Duration, act: fn(&mut Self)) {
+    /// Calls `action` again and again, until no process is left or until `limit`.
+    async fn repeat_until(&mut self, limit: impl Future, every: Duration, action: fn(&mut Self)) {
         let mut limit = pin!(limit);
         while self.reports.is_some() {
-            act(self);
+            action(self);
             tokio::select! {
                 _ = timeout(every, self.read_report()) => {}
                 _ = &mut limit => return,
@@ -173,7 +174,7 @@ impl Child {
 
     /// Sends SIGTERM to the orphans of a wrapper that has died of the signal. One that has handled
     /// the signal has most likely passed it on.
-    fn terminate_deserted(&mut self) {
+    fn terminate_orphans(&mut self) {
         if self.status.is_some_and(|status| status.signal().is_some()) {
             self.terminate_roots();
         }
@@ -261,8 +262,9 @@ impl ServerEnd {
         self.status.get().copied()
     }
 
-    /// Returns true if the server has ended with an error. SIGTERM and SIGINT are none: a deploy
-    /// may send them to the whole control group, and must not look like a key that crashes servers.
+    /// Returns true if the server has ended with an error. SIGTERM and SIGINT do not count: a
+    /// deploy may send them to the whole control group, and must not look like a key that crashes
+    /// servers.
     pub(crate) fn is_crash(&self) -> bool {
         // Shells and the JVM turn a signal into an exit code.
         let is_by = |status: ExitStatus, signal: Signal| {

@@ -25,19 +25,19 @@ pub(crate) fn port_of(address: &Address) -> u16 {
     port.expect("an address has a port")
 }
 
-/// Replaces `{port}` in the words of a command. A word with a space or a quote is a script, which
-/// may mean something else by the braces.
+/// Replaces `{port}` in the arguments of a command. An argument with a space or a quote is a
+/// script, which may mean something else by the braces.
 pub(crate) fn with_port(command: &[OsString], server: &Address) -> Vec<OsString> {
     let port = port_of(server).to_string();
-    let is_script = |word: &str| word.contains(|c: char| c.is_whitespace() || "\"'`$".contains(c));
-    let fill = |word: &OsString| match word.to_str() {
-        Some(word) if !is_script(word) => word.replace(PLACEHOLDER, &port).into(),
-        _ => word.clone(),
+    let is_script = |arg: &str| arg.contains(|c: char| c.is_whitespace() || "\"'`$".contains(c));
+    let fill = |arg: &OsString| match arg.to_str() {
+        Some(arg) if !is_script(arg) => arg.replace(PLACEHOLDER, &port).into(),
+        _ => arg.clone(),
     };
     command.iter().map(fill).collect()
 }
 
-/// The watch over a server that has not listened at its port yet.
+/// Watches a server that has not opened its port yet.
 pub(crate) struct PortWatch {
     tree: ProcessTree,
     port: u16,
@@ -50,7 +50,7 @@ pub(crate) struct PortWatch {
 /// A server that listens only at other ports.
 pub(crate) struct WrongPort {
     pub(crate) error: UserError,
-    /// Whether it is of no use to wait.
+    /// Whether further waiting is pointless.
     pub(crate) is_final: bool,
 }
 
@@ -59,8 +59,8 @@ impl PortWatch {
         Self { tree, port: port_of(server), is_chosen, idle_since: None }
     }
 
-    /// Looks at the server's ports.
-    pub(crate) async fn look(&mut self) -> Option<WrongPort> {
+    /// Scans the server's ports. Returns an error to report if it listens only at other ports.
+    pub(crate) async fn scan(&mut self) -> Option<WrongPort> {
         let Self { tree, port, .. } = *self;
         let idle_since = self.idle_since.take();
         let (ports, cpu_time) = spawn_blocking(move || listening(tree)).await.ok()??;
@@ -103,13 +103,13 @@ mod tests {
 
     #[test]
     fn the_port_replaces_its_placeholder_but_not_in_a_script() {
-        for (word, filled) in [
+        for (arg, filled) in [
             ("{port}", "81"),
             ("--bind=127.0.0.1:{port}", "--bind=127.0.0.1:81"),
             ("print(f'{port}')", "print(f'{port}')"),
             ("serve --port ${port}", "serve --port ${port}"),
         ] {
-            assert_eq!(with_port(&[word.into()], &"a:81".parse().unwrap()), [filled]);
+            assert_eq!(with_port(&[arg.into()], &"a:81".parse().unwrap()), [filled]);
         }
     }
 }

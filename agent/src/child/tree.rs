@@ -22,7 +22,7 @@ pub(crate) struct ServerProcess {
     pub(crate) pid: Pid,
     pub(crate) parent: Pid,
     pub(crate) name: String,
-    /// With that of its children that have ended.
+    /// Includes the CPU time of children that have ended.
     pub(crate) cpu_time: Duration,
 }
 
@@ -51,7 +51,8 @@ impl ProcessTree {
         Some(tree)
     }
 
-    /// Kills all processes. One that forks at this moment may leave a child, so callers repeat it.
+    /// Kills all processes. A process that forks at this moment may leave a child, so callers
+    /// repeat it.
     pub(crate) fn kill(self) {
         let processes = self.processes().unwrap_or_default();
         // An error means that they have ended, or belong to a user out of our reach.

@@ -23,8 +23,8 @@ use crate::gate::key_table::NamedKey;
 use crate::gate::release::{KeyUse, LoadedKeys};
 use crate::gate::state::{GateState, Pressure, ServerState};
 
-/// The longest wait for the hook, or for room among the keys. A proxy holds a request as long.
-const ADMIT_WITHIN: Duration = Duration::from_secs(10);
+/// The longest wait for the hook, or for space in the key table. A proxy holds a request as long.
+const ADMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why the gate answers a request itself.
 #[derive(Debug, thiserror::Error)]
@@ -44,11 +44,11 @@ pub(super) enum GateError {
     #[error("the server is still storing this key, or has no room for it: retry in a moment")]
     Unloading,
     #[error("the server accepts no connection: retry in a moment")]
-    Unreached(Generation),
+    Unreachable(Generation),
     #[error("the server broke off before it answered; the request may have had an effect")]
     Broken,
     #[error("the server gave no valid answer; the request may have had an effect")]
-    Garbled,
+    InvalidResponse,
     #[error("the key is moving to another task: call again")]
     SubscriptionEnded,
     #[error("the key had to leave before its server answered; the request may have had an effect")]
@@ -56,15 +56,16 @@ pub(super) enum GateError {
 }
 
 impl GateError {
-    /// Returns the answer. Only a request that the server has not seen gets a refusal, which
+    /// Returns the response. Only a request that the server has not seen gets a refusal, which
     /// callers always repeat. After a break they decide as they would without a gate.
-    pub(super) fn answer(&self, is_grpc: bool) -> Response<Bytes> {
+    pub(super) fn response(&self, is_grpc: bool) -> Response<Bytes> {
         let (status, code) = match self {
             Self::Rejected(rejection) => return rejection.answer(is_grpc),
-            Self::Unreached(generation) => {
+            Self::Unreachable(generation) => {
                 // Callers treat this like a task without a lease: they wait for another owner.
-                let answer = Rejection::NoLease { generation: *generation }.answer(is_grpc);
-                return answer.map(|text| if is_grpc { text } else { format!("{self}\n").into() });
+                let response = Rejection::NoLease { generation: *generation }.answer(is_grpc);
+                return response
+                    .map(|text| if is_grpc { text } else { format!("{self}\n").into() });
             }
             Self::Path | Self::KeyEncoding => (StatusCode::BAD_REQUEST, Code::InvalidArgument),
             Self::HookPath => (StatusCode::NOT_FOUND, Code::Unimplemented),
@@ -73,17 +74,17 @@ impl GateError {
                 (StatusCode::SERVICE_UNAVAILABLE, Code::Unavailable)
             }
             Self::Broken | Self::Cut => (StatusCode::BAD_GATEWAY, Code::Unavailable),
-            Self::Garbled => (StatusCode::BAD_GATEWAY, Code::Internal),
+            Self::InvalidResponse => (StatusCode::BAD_GATEWAY, Code::Internal),
         };
         if is_grpc {
             return Status::new(code, self.to_string()).into_http();
         }
-        let mut answer = Response::builder().status(status);
+        let mut response = Response::builder().status(status);
         if matches!(self, Self::Broken) {
-            answer = answer.header(BROKEN, "1");
+            response = response.header(BROKEN, "1");
         }
-        let answer = answer.header(header::CONTENT_TYPE, "text/plain; charset=utf-8");
-        answer.body(format!("{self}\n").into()).expect("the head is valid")
+        let response = response.header(header::CONTENT_TYPE, "text/plain; charset=utf-8");
+        response.body(format!("{self}\n").into()).expect("the head is valid")
     }
 }
 
@@ -101,7 +102,7 @@ pub(super) struct Admission {
     pub(super) guard: Guard,
     pub(super) slicelet: Arc<Slicelet>,
     pub(super) state: Arc<GateState>,
-    /// In an affinity job two tasks may serve a key, so its answers may leave after a move.
+    /// In an affinity job two tasks may serve a key, so its responses may leave after a move.
     pub(super) is_exclusive: bool,
     key_use: Option<KeyUse>,
     _request: TaskTrackerToken,
@@ -109,7 +110,7 @@ pub(super) struct Admission {
 
 impl Admission {
     /// Returns true if bytes of the server may go to the caller.
-    pub(super) fn may_answer(&self) -> bool {
+    pub(super) fn may_respond(&self) -> bool {
         !self.is_exclusive || self.guard.still_owned()
     }
 
@@ -119,8 +120,8 @@ impl Admission {
         !self.is_exclusive && self.key_use.is_none()
     }
 
-    /// Waits until the request has to end, for one whose client comes back by itself. A move does
-    /// not wait for a request that waits here.
+    /// Waits until the request has to end, because its key leaves. Use this only for requests whose
+    /// client retries by itself. A move does not wait for a request that waits here.
     pub(super) async fn leaving(&self) {
         tokio::select! {
             () = self.guard.leaving() => {}
@@ -128,14 +129,14 @@ impl Admission {
         }
     }
 
-    /// Does the same, but only while the server answers its checks. Otherwise the request may be
-    /// what blocks the server, and would block the next one too.
-    pub(super) async fn leaving_sound_server(&self) {
+    /// Like `leaving`, but returns only while the server answers its checks. Otherwise the request
+    /// may be what blocks the server, and would block the next one too.
+    pub(super) async fn leaving_responsive_server(&self) {
         loop {
-            self.state.until(|it| it.server == ServerState::Answering).await;
+            self.state.until(|it| it.server == ServerState::Responsive).await;
             tokio::select! {
                 biased;
-                () = self.state.until(|it| it.server != ServerState::Answering) => {}
+                () = self.state.until(|it| it.server != ServerState::Responsive) => {}
                 () = self.leaving() => return,
             }
         }
@@ -163,7 +164,7 @@ impl Admission {
     }
 }
 
-/// What the gate admits requests by.
+/// The settings and state by which the gate admits requests.
 pub(super) struct AdmissionRules {
     pub(super) key: KeyFrom,
     pub(super) state: Arc<GateState>,
@@ -179,25 +180,26 @@ impl AdmissionRules {
         caller: Caller<'_>,
     ) -> Result<Admission, GateError> {
         self.check_path(head.uri.path())?;
-        let place = self.key.find(head).map_err(Rejection::NoKey)?;
-        let deadline = Instant::now() + ADMIT_WITHIN;
+        let hash = self.key.find(head).map_err(Rejection::NoKey)?;
+        let deadline = Instant::now() + ADMIT_TIMEOUT;
         let acquire = async || {
-            let acquired = timeout_at(deadline, self.acquire(head, place, caller)).await;
+            let acquired = timeout_at(deadline, self.acquire(head, hash, caller)).await;
             acquired.unwrap_or(Err(GateError::Unloading))
         };
         let Some(keys) = &self.keys else { return acquire().await };
         let text = self.key.bytes(head).map_err(Rejection::NoKey)?;
         let text = str::from_utf8(&text).map_err(|_| GateError::KeyEncoding)?.into();
-        let key = NamedKey { place, text };
+        let key = NamedKey { hash, text };
         loop {
             let changed = keys.changed();
-            // The guard comes first. So a release finds each key that it has waited for.
+            // Take the guard before the table entry, so that a release finds each key that it has
+            // waited for.
             let admission = acquire().await?;
             // If the key was lost in between, the table has missed that.
             if let Some(key_use) = keys.enter(&key).filter(|_| admission.guard.still_owned()) {
                 return Ok(Admission { key_use: Some(key_use), ..admission });
             }
-            debug!(key = %place, "Request waits until the server has unloaded its key");
+            debug!(key = %hash, "Request waits until the server has unloaded its key");
             drop(admission);
             timeout_at(deadline, changed).await.map_err(|_| GateError::Unloading)?;
         }
@@ -235,10 +237,10 @@ impl AdmissionRules {
                 _ => GateError::Forbidden(refusal.message().to_owned()),
             });
         }
-        // The cost is counted with the answer.
+        // The cost is counted with the response.
         let acquired = slicelet.acquire_when_open(key, 0.0).await;
         let guard = acquired.map_err(Rejection::from).inspect_err(|why| {
-            // A caller has no better place for a key without an owner, and it spills on purpose.
+            // A caller has no better task for a key without an owner, and it spills on purpose.
             let is_misrouted = matches!(why, Rejection::NotOwner { owner: Some(_), .. })
                 && !head.headers.contains_key(SPILL);
             if is_misrouted && slicelet.note_misrouted(caller.address) {

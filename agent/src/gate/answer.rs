@@ -1,4 +1,5 @@
-//! Passes on the server's answer while the key is owned: a body, an endless stream or a WebSocket.
+//! Passes on the server's response while the key is owned: a body, an endless stream or a
+//! WebSocket.
 
 use std::io;
 use std::pin::Pin;
@@ -25,10 +26,10 @@ use crate::gate::admission::Admission;
 /// How long the gate reads a body that goes to no caller. The server may still be working.
 const UNREAD_BODY_WAIT: Duration = Duration::from_secs(5);
 /// A WebSocket without any byte for this long has most likely lost its client.
-const SOCKET_SILENCE: Duration = Duration::from_secs(3_600);
+const SOCKET_IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// A body on its way to the caller.
-pub(super) struct AnswerBody {
+pub(super) struct ResponseBody {
     /// `None` marks the end, so a body without that mark was cut.
     frames: mpsc::Receiver<Option<Frame<Bytes>>>,
     end: BodyEnd,
@@ -43,7 +44,7 @@ enum BodyEnd {
     HasStatus,
 }
 
-/// What a request is, as far as a move goes.
+/// The kinds of request that a move treats differently.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum RequestKind {
     /// A GET without a body.
@@ -55,7 +56,7 @@ pub(super) enum RequestKind {
     Other,
 }
 
-/// The writing side of an [`AnswerBody`].
+/// The writing side of an [`ResponseBody`].
 pub(super) struct BodyWriter {
     frames: mpsc::Sender<Option<Frame<Bytes>>>,
     kind: BodyKind,
@@ -63,32 +64,32 @@ pub(super) struct BodyWriter {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum BodyKind {
-    /// Server-sent events for a GET, or a stream of gRPC that is named so. They are endless, and
-    /// their client reconnects at their end.
+    /// Server-sent events for a GET, or a stream of gRPC that is listed in `--subscriptions`. They
+    /// are endless, and their client reconnects at their end.
     Subscription,
     /// Server-sent events for another request. Their server stops its work when the caller leaves.
-    EventAnswer,
+    EventStream,
     Other,
 }
 
-impl AnswerBody {
-    /// Makes the body for an answer with these headers.
+impl ResponseBody {
+    /// Makes the body for a response with these headers.
     pub(super) fn new(headers: &HeaderMap, request: RequestKind) -> (BodyWriter, Self) {
         let kind = match (request, is_event_stream(headers)) {
             (RequestKind::Get, true) | (RequestKind::Subscription, _) => BodyKind::Subscription,
-            (_, true) => BodyKind::EventAnswer,
+            (_, true) => BodyKind::EventStream,
             (_, false) => BodyKind::Other,
         };
         let is_call = matches!(request, RequestKind::Call | RequestKind::Subscription);
         let end =
             if is_call && is_in_trailers(headers) { BodyEnd::OwesStatus } else { BodyEnd::Plain };
-        // A slow caller slows the server down. The second place is for the mark of the end.
+        // A slow caller slows the server down. The second slot is for the end marker.
         let (frames, receiver) = mpsc::channel(2);
         (BodyWriter { frames, kind }, Self { frames: receiver, end })
     }
 }
 
-impl Body for AnswerBody {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = io::Error;
 
@@ -130,16 +131,16 @@ impl BodyWriter {
         let mut body = stream::iter(first).chain(BodyStream::new(body));
         let pass_on = async {
             while let Some(frame) = body.next().await {
-                admission.state.note_answer();
-                let place = frames.reserve().await.ok()?;
-                place.send(Some(frame.ok().filter(|_| admission.may_answer())?));
+                admission.state.note_response();
+                let permit = frames.reserve().await.ok()?;
+                permit.send(Some(frame.ok().filter(|_| admission.may_respond())?));
             }
             // The caller may have gone with the last byte.
             frames.send(None).await.ok().or(Some(()))
         };
         let is_overdue = tokio::select! {
             biased;
-            whole = pass_on => if whole.is_some() { return } else { !admission.may_answer() },
+            whole = pass_on => if whole.is_some() { return } else { !admission.may_respond() },
             () = admission.leaving(), if kind == BodyKind::Subscription => {
                 drop(frames.try_send(None));
                 false
@@ -148,17 +149,17 @@ impl BodyWriter {
             () = admission.overdue() => true,
         };
         if is_overdue && kind != BodyKind::Subscription {
-            admission.state.note_cut_answer(admission.key);
+            admission.state.note_cut_response(admission.key);
         }
         drop(frames);
-        // A lost key has no store that would wait for this.
-        let is_lost = !admission.may_answer();
-        let rest = async { while let Some(Ok(_)) = body.next().await {} };
+        // A lost key will not be stored, so this wait delays no store.
+        let is_lost = !admission.may_respond();
+        let discard_rest = async { while let Some(Ok(_)) = body.next().await {} };
         let has_ended = kind == BodyKind::Other
             && !admission.is_unwatched()
             && tokio::select! {
                 biased;
-                ended = timeout(UNREAD_BODY_WAIT, rest) => ended.is_ok(),
+                ended = timeout(UNREAD_BODY_WAIT, discard_rest) => ended.is_ok(),
                 () = admission.overdue(), if !is_lost => false,
             };
         if !has_ended {
@@ -179,23 +180,26 @@ pub(super) async fn carry_socket(caller: OnUpgrade, server: OnUpgrade, admission
         () = admission.overdue() => return,
     };
     let (read, write) = tokio::io::split(TokioIo::new(server));
-    let mut server = tokio::io::join(WhileOwned(read, admission), write);
+    let mut server = tokio::io::join(WhileOwned { reader: read, admission }, write);
     let socket = admission.slicelet.open_socket(admission.key);
     let count = |TunnelTraffic { up, down, messages }| {
         socket.count_traffic(messages, up + down);
         if down > 0 {
-            admission.state.note_answer();
+            admission.state.note_response();
         }
     };
     let flow = TunnelFlow::new(Bytes::new(), Bytes::new(), true);
     let mut caller = TokioIo::new(caller);
     let end =
-        flow.carry(&mut caller, &mut server, SOCKET_SILENCE, admission.leaving(), count).await;
+        flow.carry(&mut caller, &mut server, SOCKET_IDLE_TIMEOUT, admission.leaving(), count).await;
     debug!(key = %admission.key, %end, "Socket ended");
 }
 
 /// Reads from the server, and fails once its bytes may not go to the caller.
-struct WhileOwned<'a, R>(R, &'a Admission);
+struct WhileOwned<'a, R> {
+    reader: R,
+    admission: &'a Admission,
+}
 
 impl<R: AsyncRead + Unpin> AsyncRead for WhileOwned<'_, R> {
     fn poll_read(
@@ -204,8 +208,8 @@ impl<R: AsyncRead + Unpin> AsyncRead for WhileOwned<'_, R> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let before = buffer.filled().len();
-        ready!(Pin::new(&mut self.0).poll_read(context, buffer))?;
-        if self.1.may_answer() {
+        ready!(Pin::new(&mut self.reader).poll_read(context, buffer))?;
+        if self.admission.may_respond() {
             return Poll::Ready(Ok(()));
         }
         buffer.set_filled(before);

@@ -33,7 +33,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use crate::gate::admission::{Admission, GateError};
-use crate::gate::answer::{AnswerBody, RequestKind, carry_socket};
+use crate::gate::answer::{RequestKind, ResponseBody, carry_socket};
 use crate::gate::options::GateArgs;
 use crate::gate::state::{Conditions, ServerState};
 use crate::gate::upload::Upload;
@@ -48,22 +48,23 @@ static WEBSOCKET: HeaderValue = HeaderValue::from_static("websocket");
 
 /// How long a connection to the server is kept. Some servers close theirs after two seconds, and a
 /// request that meets the close could not be repeated.
-const KEEP_CONNECTION: Duration = Duration::from_secs(1);
-/// How long the gate waits for an answer that goes to no caller. Until then the server may load or
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long the gate waits for a response that goes to no caller. Until then the server may load or
 /// change the key, so the hook has to wait, too.
-const UNHEARD_WAIT: Duration = Duration::from_secs(60);
-/// A GET without an answer for this long is taken for a long poll. Ordinary requests are quicker.
+const ABANDONED_WAIT: Duration = Duration::from_secs(60);
+/// A GET without a response for this long is taken for a long poll. Ordinary requests are quicker.
 const POLL_AFTER: Duration = Duration::from_secs(3);
-/// The most bytes that wait for one stream of HTTP/2. Within a data centre that is no brake.
+/// The most bytes that wait for one stream of HTTP/2. Within a data centre this does not limit
+/// throughput.
 pub(super) const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 /// The largest window. All callers share the connection to the server, so slow ones must not fill
 /// its window.
 const SERVER_WINDOW_BYTES: u32 = u32::MAX >> 1;
 
-/// An answer to a caller.
-pub(super) type Answer = Response<Either<Full<Bytes>, AnswerBody>>;
-/// Takes the head of the answer to the caller, if the caller still waits.
-pub(super) type Reply = oneshot::Sender<Result<Answer, GateError>>;
+/// A response to a caller.
+pub(super) type GateResponse = Response<Either<Full<Bytes>, ResponseBody>>;
+/// Takes the head of the response to the caller, if the caller still waits.
+pub(super) type Reply = oneshot::Sender<Result<GateResponse, GateError>>;
 
 /// The client of the server.
 pub(super) struct ServerClient {
@@ -82,7 +83,7 @@ impl ServerClient {
         connector.set_nodelay(true);
         let client = Client::builder(TokioExecutor::new())
             .pool_timer(TokioTimer::new())
-            .pool_idle_timeout(KEEP_CONNECTION)
+            .pool_idle_timeout(POOL_IDLE_TIMEOUT)
             .http2_only(server.grpc)
             .http2_initial_stream_window_size(STREAM_WINDOW_BYTES)
             .http2_initial_connection_window_size(SERVER_WINDOW_BYTES)
@@ -96,8 +97,8 @@ impl ServerClient {
         }
     }
 
-    /// Carries out a request. If anybody waits for its handler, it goes on after the caller has
-    /// left, because the handler may do so too.
+    /// Carries out a request. If a hook or a next owner waits for its handler, the exchange goes on
+    /// after the caller has left, because the handler may do so too.
     pub(super) async fn exchange(
         &self,
         request: Request<Incoming>,
@@ -116,13 +117,13 @@ impl ServerClient {
         let mut request = Request::from_parts(head, Upload::new(body, cut.clone()));
         let upgrade = is_socket.then(|| hyper::upgrade::on(&mut request));
         let clock = request.body().clock();
-        let answer = self.send(request, kind, cut, &admission, &mut reply).await;
-        note_answer(&admission, kind, answer.as_ref(), clock.elapsed());
-        match answer {
-            Ok(answer) if answer.status() == StatusCode::SWITCHING_PROTOCOLS => {
-                Box::pin(pass_on_socket(answer, upgrade, &admission, reply)).await;
+        let response = self.send(request, kind, cut, &admission, &mut reply).await;
+        report_outcome(&admission, kind, response.as_ref(), clock.elapsed());
+        match response {
+            Ok(response) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
+                Box::pin(pass_on_socket(response, upgrade, &admission, reply)).await;
             }
-            Ok(answer) => pass_on_body(answer, kind, &admission, reply).await,
+            Ok(response) => pass_on_body(response, kind, &admission, reply).await,
             Err(error) => {
                 count(&admission, None);
                 drop(reply.send(Err(error)));
@@ -142,8 +143,8 @@ impl ServerClient {
         }
     }
 
-    /// Waits for the head of the server's answer. If the key is lost meanwhile, the caller gets its
-    /// error at once, and `reply` leads nowhere afterwards. `cut` ends the upload.
+    /// Waits for the head of the server's response. If the key is lost meanwhile, the caller gets
+    /// its error at once, and `reply` is replaced by a closed channel. `cut` ends the upload.
     async fn send(
         &self,
         request: Request<Upload>,
@@ -154,31 +155,31 @@ impl ServerClient {
     ) -> Result<Response<Incoming>, GateError> {
         let may_repeat = kind == RequestKind::Get && self.repeats_gets && admission.is_exclusive;
         let is_subscription = kind == RequestKind::Subscription;
-        let mut sent = self.client.request(hold_body(request));
+        let mut pending_response = self.client.request(hold_body(request));
         let given_up = async {
             sleep(POLL_AFTER).await;
-            admission.leaving_sound_server().await;
+            admission.leaving_responsive_server().await;
         };
-        let unheard = async {
+        let caller_gone = async {
             reply.closed().await;
             if !is_subscription && !admission.is_unwatched() {
-                sleep(UNHEARD_WAIT).await;
+                sleep(ABANDONED_WAIT).await;
             }
         };
         let late = tokio::select! {
             biased;
-            answer = &mut sent => {
-                let answer = answer.map_err(|error| self.failure(&error, kind, admission))?;
-                admission.state.note_answer();
-                if admission.may_answer() {
-                    return Ok(answer);
+            response = &mut pending_response => {
+                let response = response.map_err(|error| self.failure(&error, kind, admission))?;
+                admission.state.note_response();
+                if admission.may_respond() {
+                    return Ok(response);
                 }
-                Some(answer)
+                Some(response)
             }
             () = given_up, if may_repeat => None,
             () = admission.leaving(), if is_subscription => None,
             () = admission.overdue() => None,
-            () = unheard => None,
+            () = caller_gone => None,
         };
         cut.cancel();
         if is_subscription {
@@ -186,19 +187,20 @@ impl ServerClient {
             return Err(GateError::SubscriptionEnded);
         }
         let Conditions { server, has_server_ended, .. } = admission.state.conditions();
-        if may_repeat && server == ServerState::Answering {
+        if may_repeat && server == ServerState::Responsive {
             admission.abandon();
             return Err(admission.refusal().into());
         }
         // The end of a server may show before the break of its connections.
         let error = if has_server_ended { self.broken(kind) } else { GateError::Cut };
         if std::mem::replace(reply, oneshot::channel().0).send(Err(error)).is_ok() {
-            admission.state.note_cut_answer(admission.key);
+            admission.state.note_cut_response(admission.key);
         }
-        // A lost key has no store that would wait for its handler. So the hook can come after it.
+        // A lost key will not be stored, so there is time to let its handler finish before the hook
+        // is called.
         let late = match late {
-            None if !admission.may_answer() => {
-                timeout(UNHEARD_WAIT, sent).await.ok().and_then(Result::ok)
+            None if !admission.may_respond() => {
+                timeout(ABANDONED_WAIT, pending_response).await.ok().and_then(Result::ok)
             }
             late => late,
         };
@@ -227,7 +229,7 @@ impl ServerClient {
         {
             headers.remove(header::EXPECT);
         }
-        while let Some(forged) = headers.keys().find(|name| is_own(name)).cloned() {
+        while let Some(forged) = headers.keys().find(|name| is_gate_header(name)).cloned() {
             headers.remove(forged);
         }
         if let Some(host) = uri.authority() {
@@ -254,8 +256,8 @@ impl ServerClient {
     ) -> GateError {
         debug!(key = %admission.key, error = chain(error), "Server gave no answer");
         match error.source().and_then(|source| source.downcast_ref::<hyper::Error>()) {
-            _ if error.is_connect() => GateError::Unreached(admission.slicelet.generation()),
-            Some(cause) if cause.is_parse() => GateError::Garbled,
+            _ if error.is_connect() => GateError::Unreachable(admission.slicelet.generation()),
+            Some(cause) if cause.is_parse() => GateError::InvalidResponse,
             _ => self.broken(kind),
         }
     }
@@ -263,17 +265,17 @@ impl ServerClient {
     /// Returns the error for a server that broke off. Callers may repeat only a `Broken` request.
     fn broken(&self, kind: RequestKind) -> GateError {
         let is_once = kind == RequestKind::Get && !self.repeats_gets;
-        if is_once { GateError::Garbled } else { GateError::Broken }
+        if is_once { GateError::InvalidResponse } else { GateError::Broken }
     }
 }
 
 async fn pass_on_body(
-    answer: Response<Incoming>,
+    response: Response<Incoming>,
     kind: RequestKind,
     admission: &Admission,
     reply: Reply,
 ) {
-    let (mut head, mut body) = answer.into_parts();
+    let (mut head, mut body) = response.into_parts();
     count(admission, head.headers.get(COST));
     strip_hop_by_hop(&mut head.headers);
     // With these, callers would take the server's error for the gate's, and repeat the request.
@@ -286,49 +288,49 @@ async fn pass_on_body(
     }
     // Most bodies have arrived with their head, and need no channel.
     let first = match body.frame().now_or_never().flatten() {
-        Some(Ok(frame)) if frame.is_data() && body.is_end_stream() && admission.may_answer() => {
+        Some(Ok(frame)) if frame.is_data() && body.is_end_stream() && admission.may_respond() => {
             let whole = Full::new(frame.into_data().unwrap_or_default());
             return drop(reply.send(Ok(Response::from_parts(head, Either::Left(whole)))));
         }
         first => first,
     };
-    let (writer, reader) = AnswerBody::new(&head.headers, kind);
+    let (writer, reader) = ResponseBody::new(&head.headers, kind);
     drop(reply.send(Ok(Response::from_parts(head, Either::Right(reader)))));
     Box::pin(writer.copy(first, body, admission)).await;
 }
 
 async fn pass_on_socket(
-    mut answer: Response<Incoming>,
+    mut response: Response<Incoming>,
     caller: Option<OnUpgrade>,
     admission: &Admission,
     reply: Reply,
 ) {
     // Requests inside another protocol would pass unchecked.
-    let Some(caller) = caller.filter(|_| is_websocket(answer.headers())) else {
-        return drop(reply.send(Err(GateError::Garbled)));
+    let Some(caller) = caller.filter(|_| is_websocket(response.headers())) else {
+        return drop(reply.send(Err(GateError::InvalidResponse)));
     };
-    let server = hyper::upgrade::on(&mut answer);
-    strip_hop_by_hop(answer.headers_mut());
-    set_websocket(answer.headers_mut());
-    if reply.send(Ok(answer.map(|_| Either::Left(Full::default())))).is_ok() {
+    let server = hyper::upgrade::on(&mut response);
+    strip_hop_by_hop(response.headers_mut());
+    set_websocket(response.headers_mut());
+    if reply.send(Ok(response.map(|_| Either::Left(Full::default())))).is_ok() {
         carry_socket(caller, server, admission).await;
     }
 }
 
-/// Records the server's answer for the balancer. The gate's own refusals say nothing about it.
-fn note_answer(
+/// Records the server's response for the balancer. The gate's own refusals say nothing about it.
+fn report_outcome(
     admission: &Admission,
     request: RequestKind,
-    answer: Result<&Response<Incoming>, &GateError>,
-    took: Duration,
+    response: Result<&Response<Incoming>, &GateError>,
+    latency: Duration,
 ) {
     let may_time = request != RequestKind::Subscription;
-    let kind = match answer {
-        Ok(answer) => answer_kind(answer, may_time && !answer.headers().contains_key(COST)),
-        Err(GateError::Broken | GateError::Garbled) => AnswerKind::Failed,
+    let kind = match response {
+        Ok(response) => answer_kind(response, may_time && !response.headers().contains_key(COST)),
+        Err(GateError::Broken | GateError::InvalidResponse) => AnswerKind::Failed,
         Err(_) => return,
     };
-    admission.slicelet.note_answer(admission.key, took, kind);
+    admission.slicelet.note_answer(admission.key, latency, kind);
 }
 
 /// Counts a request as the proxy does, so that the leader finds both in agreement.
@@ -340,9 +342,9 @@ fn count(admission: &Admission, cost: Option<&HeaderValue>) {
     }
 }
 
-/// Returns true if a server might take a header for one of the gate's. Servers in the manner of CGI
-/// do not tell `-` from other signs.
-fn is_own(name: &HeaderName) -> bool {
+/// Returns true if a server might take a header for one of the gate's. CGI-style servers do not
+/// distinguish `-` from other punctuation.
+fn is_gate_header(name: &HeaderName) -> bool {
     let plain = || name.as_str().chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' });
     [FENCING_TOKEN, SINCE].iter().any(|own| plain().eq(own.as_str().chars()))
 }

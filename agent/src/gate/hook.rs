@@ -25,14 +25,14 @@ use crate::server_list::ServerUrl;
 
 /// The longest wait for the hook.
 const HOOK_TIMEOUT: Duration = Duration::from_secs(60);
-/// The most bytes of an answer that are kept. That is enough to name all keys of a call.
-const ANSWER_MAX_BYTES: usize = 128 << 10;
+/// The most bytes of a response that are kept. That is enough to name all keys of a call.
+const RESPONSE_MAX_BYTES: usize = 128 << 10;
 /// A hook counts as failing for this long after a failed call. Most calls are repeated sooner.
 const FAILING_FOR: Duration = Duration::from_secs(30);
 /// What to do about a server that answers 400.
 pub(crate) const HOST_ADVICE: &str = "if it accepts only its own name, give --host-header NAME";
 
-/// The place of the hook.
+/// The address and path of the hook.
 #[derive(Clone, Debug)]
 pub(crate) struct HookTarget {
     /// The address, if it is not the server's.
@@ -66,12 +66,12 @@ pub(super) struct HookError {
     /// The cause, and what to do.
     pub(super) why: String,
     /// Whether the server has answered at all.
-    pub(super) has_answered: bool,
+    pub(super) has_responded: bool,
 }
 
-/// The body of an answer with 409. The server has stored the other keys of the call.
+/// The body of a response with 409. The server has stored the other keys of the call.
 #[derive(Deserialize)]
-struct BusyAnswer {
+struct BusyResponse {
     busy: BTreeSet<String>,
 }
 
@@ -113,7 +113,7 @@ impl Hook {
         failed_at.is_some_and(|at| at.elapsed() < FAILING_FOR)
     }
 
-    /// Calls the hook, and returns the keys that it calls busy.
+    /// Calls the hook, and returns the keys that the server reports as busy.
     pub(super) async fn call(
         &self,
         reason: UnloadReason,
@@ -125,11 +125,11 @@ impl Hook {
         result
     }
 
-    /// Returns true if the server gives any answer to a call without keys. That says nothing about
-    /// its store.
-    pub(super) async fn answers(&self) -> bool {
+    /// Returns true if the server gives any response to a call without keys. That says nothing
+    /// about its store.
+    pub(super) async fn is_responsive(&self) -> bool {
         let result = self.call_unrecorded(UnloadReason::Lost, &[]).await;
-        result.err().is_none_or(|error| error.has_answered)
+        result.err().is_none_or(|error| error.has_responded)
     }
 
     async fn call_unrecorded(
@@ -138,15 +138,15 @@ impl Hook {
         keys: &[NamedKey],
     ) -> Result<Vec<NamedKey>, HookError> {
         let path = &self.path;
-        let failed = |mut why: String, has_answered| {
+        let failed = |mut why: String, has_responded| {
             if self.is_http2 {
                 why +=
                     "; a gRPC server needs another port for it: --hook http://127.0.0.1:PORT/PATH";
             }
-            HookError { why, has_answered }
+            HookError { why, has_responded }
         };
-        let answer = match timeout(HOOK_TIMEOUT, self.exchange(reason, keys)).await {
-            Ok(Ok(answer)) => answer,
+        let response = match timeout(HOOK_TIMEOUT, self.exchange(reason, keys)).await {
+            Ok(Ok(response)) => response,
             Ok(Err(error)) => {
                 return Err(failed(format!("POST {path} got no answer: {error}"), false));
             }
@@ -154,18 +154,18 @@ impl Hook {
                 let why = format!(
                     "POST {path} got no answer within {HOOK_TIMEOUT:?}: give the hook's work a timeout"
                 );
-                return Err(HookError { why, has_answered: false });
+                return Err(HookError { why, has_responded: false });
             }
         };
         // gRPC's errors come with the status 200.
-        if answer.headers().get("grpc-status").is_some_and(|code| code != "0") {
+        if response.headers().get("grpc-status").is_some_and(|code| code != "0") {
             return Err(failed(
                 format!("the server answers POST {path} with an error of gRPC"),
                 true,
             ));
         }
-        let status = answer.status();
-        busy_keys(status, answer.body(), keys).map_err(|advice| {
+        let status = response.status();
+        busy_keys(status, response.body(), keys).map_err(|advice| {
             failed(format!("the server answers POST {path} with {status}: {advice}"), true)
         })
     }
@@ -190,25 +190,25 @@ impl Hook {
             .header(header::CONTENT_TYPE, "application/json")
             .body(json!({"reason": reason, "keys": keys}).to_string().into())
             .expect("the address and the path were checked");
-        let mut answer = client.request(request).await.map_err(|error| chain(&error))?;
+        let mut response = client.request(request).await.map_err(|error| chain(&error))?;
         let mut body = Vec::new();
         // A server may send the head before its work is done.
-        while let Some(frame) = answer.frame().await {
+        while let Some(frame) = response.frame().await {
             let data = frame.map_err(|error| chain(&error))?.into_data().unwrap_or_default();
-            body.extend(data.iter().take(ANSWER_MAX_BYTES - body.len()));
+            body.extend(data.iter().take(RESPONSE_MAX_BYTES - body.len()));
         }
-        Ok(answer.map(|_| body))
+        Ok(response.map(|_| body))
     }
 }
 
-/// Reads the busy keys from an answer. The error says what to do.
+/// Reads the busy keys from a response. The error says what to do.
 ///
 /// A name that was not asked for may be a misspelling of a busy key. So nothing counts as stored
 /// then.
 fn busy_keys(
     status: StatusCode,
     body: &[u8],
-    asked: &[NamedKey],
+    requested: &[NamedKey],
 ) -> Result<Vec<NamedKey>, &'static str> {
     match status {
         _ if status.is_success() => return Ok(Vec::new()),
@@ -220,9 +220,10 @@ fn busy_keys(
         StatusCode::FORBIDDEN => return Err("exempt the hook from logins and checks against CSRF"),
         _ => return Err("read the server's log"),
     }
-    let answer = serde_json::from_slice(body).ok().filter(|it: &BusyAnswer| !it.busy.is_empty());
-    let names = answer.ok_or(r#"name the busy keys in its body, as {"busy": ["KEY"]}"#)?.busy;
-    let busy: Vec<_> = asked.iter().filter(|key| names.contains(&*key.text)).cloned().collect();
+    let response =
+        serde_json::from_slice(body).ok().filter(|it: &BusyResponse| !it.busy.is_empty());
+    let names = response.ok_or(r#"name the busy keys in its body, as {"busy": ["KEY"]}"#)?.busy;
+    let busy: Vec<_> = requested.iter().filter(|key| names.contains(&*key.text)).cloned().collect();
     match busy.len() == names.len() {
         true => Ok(busy),
         false => Err("it names keys that it was not asked for; spell them as the call does"),
@@ -237,16 +238,18 @@ mod tests {
 
     #[test]
     fn only_a_conflict_that_names_keys_of_its_call_says_that_they_are_busy() {
-        let asked = ["ann", "bob"].map(|text| NamedKey { place: SliceKey(0), text: text.into() });
+        let requested =
+            ["ann", "bob"].map(|text| NamedKey { hash: SliceKey(0), text: text.into() });
         for (status, body, expected) in [
-            (200, r#"{"busy": ["ann"]}"#, Ok(&asked[..0])),
-            (409, r#"{"busy": ["bob", "bob"], "why": 1}"#, Ok(&asked[1..])),
+            (200, r#"{"busy": ["ann"]}"#, Ok(&requested[..0])),
+            (409, r#"{"busy": ["bob", "bob"], "why": 1}"#, Ok(&requested[1..])),
             (409, r#"{"busy": ["ann", "Bob"]}"#, Err("not asked for")),
             (409, r#"{"busy": []}"#, Err("name the busy keys")),
             (409, "version conflict", Err("name the busy keys")),
             (500, r#"{"busy": ["ann"]}"#, Err("read the server's log")),
         ] {
-            let read = busy_keys(StatusCode::from_u16(status).unwrap(), body.as_bytes(), &asked);
+            let read =
+                busy_keys(StatusCode::from_u16(status).unwrap(), body.as_bytes(), &requested);
             match expected {
                 Ok(busy) => assert_eq!(read.unwrap(), busy, "{body}"),
                 Err(advice) => assert!(read.unwrap_err().contains(advice), "{body}"),

@@ -1,8 +1,11 @@
-//! The keys that the server may have in its memory, and what its hook has yet to hear of them.
+//! The keys that the server may have in its memory, and the hook calls that are due for them.
 //!
 //! A key's first request loads it. Only a successful call of the hook takes it out again, and its
 //! requests wait until then. A key is in one call at a time. This file decides, and `release` makes
 //! the calls.
+//!
+//! A *user* of a key is a request or socket in progress. A handler is *abandoned* if the gate has
+//! stopped waiting for it, although it may still run in the server.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -30,14 +33,14 @@ const RUNS_ON_FOR: Duration = Duration::from_secs(300);
 /// A key with its text. Keys are ordered by their slice keys.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct NamedKey {
-    pub(super) place: SliceKey,
+    pub(super) hash: SliceKey,
     pub(super) text: Arc<str>,
 }
 
 /// Why the server has to forget a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum UnloadReason {
-    /// It had no request for a while, or the table needs room.
+    /// It had no request for a while, or the table is nearly full.
     Idle,
     /// It is about to leave. If the hook does not store it, it stays loaded.
     Moved,
@@ -81,7 +84,7 @@ struct KeyEntry {
     failures: u32,
     /// The earliest time of its next call.
     not_before: Instant,
-    /// The answers in a row that have called it busy.
+    /// The responses in a row that have called it busy.
     busy_calls: u32,
     /// The time until which an abandoned handler may load the key again.
     runs_on_until: Option<Instant>,
@@ -118,11 +121,11 @@ impl KeyTable {
             entry.users += u32::from(is_loaded);
             return is_loaded;
         }
-        let has_room = self.keys.len() < self.limit;
-        if has_room {
+        let has_capacity = self.keys.len() < self.limit;
+        if has_capacity {
             self.keys.insert(key.clone(), KeyEntry::new(now));
         }
-        has_room
+        has_capacity
     }
 
     /// Removes a user. Returns true if the key can be in a call now.
@@ -152,8 +155,8 @@ impl KeyTable {
     /// Begins to unload the keys of a slice.
     pub(super) fn unload(&mut self, slice: Slice, reason: UnloadReason) {
         use {KeyState::*, UnloadReason::*};
-        let keys = self.keys.range_mut(from(slice));
-        for (key, entry) in keys.take_while(|(key, _)| key.place <= slice.last()) {
+        let keys = self.keys.range_mut(range_from(slice));
+        for (key, entry) in keys.take_while(|(key, _)| key.hash <= slice.last()) {
             entry.is_wanted = false;
             entry.state = match entry.state {
                 Due(Lost) | Calling(Lost) | Stale => continue,
@@ -169,7 +172,7 @@ impl KeyTable {
                     Due(reason)
                 }
             };
-            self.lost.extend((reason == Lost).then_some(key.place));
+            self.lost.extend((reason == Lost).then_some(key.hash));
         }
     }
 
@@ -217,7 +220,7 @@ impl KeyTable {
         for key in &self.due {
             let entry = self.keys.get_mut(key).expect("due keys are in the table");
             let KeyState::Due(reason) = entry.state else { continue };
-            if !reason.holds_by(right(key.place)) {
+            if !reason.applies_with(right(key.hash)) {
                 entry.reload(now);
                 settled.push(key.clone());
                 continue;
@@ -245,7 +248,7 @@ impl KeyTable {
         call
     }
 
-    /// Takes the result of a call: the keys that are busy, or `None` if it has failed.
+    /// Records the result of a call: the keys that are busy, or `None` if it has failed.
     pub(super) fn end_call(&mut self, now: Instant, call: HookCall, busy: Option<&[NamedKey]>) {
         use UnloadReason::*;
         for key in call.keys {
@@ -273,7 +276,7 @@ impl KeyTable {
                     continue;
                 }
                 Left if entry.failures >= LEFT_ATTEMPTS || entry.busy_calls >= LEFT_BUSY_CALLS => {
-                    self.lost.push(key.place);
+                    self.lost.push(key.hash);
                     KeyState::Due(Lost)
                 }
                 Left | Lost => KeyState::Due(reason),
@@ -299,12 +302,12 @@ impl KeyTable {
         self.within(slice).any(|(_, entry)| entry.is_unstored() && entry.state != KeyState::Loaded)
     }
 
-    /// Counts the unstored keys that the task may still store, and those that the hook is at.
+    /// Counts the unstored keys that the task may still store, and those that are in a hook call.
     pub(super) fn storable(&self, right: impl Fn(SliceKey) -> KeyRight) -> usize {
         use {KeyState::*, UnloadReason::Left};
         let is_storable = |(key, entry): &(&NamedKey, &KeyEntry)| match entry.state {
             Due(Left) | Calling(_) => true,
-            _ => entry.is_unstored() && right(key.place) != KeyRight::Gone,
+            _ => entry.is_unstored() && right(key.hash) != KeyRight::Gone,
         };
         self.keys.iter().filter(is_storable).count()
     }
@@ -315,13 +318,13 @@ impl KeyTable {
     }
 
     fn within(&self, slice: Slice) -> impl Iterator<Item = (&NamedKey, &KeyEntry)> {
-        self.keys.range(from(slice)).take_while(move |(key, _)| key.place <= slice.last())
+        self.keys.range(range_from(slice)).take_while(move |(key, _)| key.hash <= slice.last())
     }
 }
 
 impl UnloadReason {
     /// Returns false if the key stays loaded, because the task has this right to it.
-    const fn holds_by(self, right: KeyRight) -> bool {
+    const fn applies_with(self, right: KeyRight) -> bool {
         match (self, right) {
             // The move was called off.
             (Self::Moved, KeyRight::Owned) => false,
@@ -364,8 +367,8 @@ impl KeyEntry {
 }
 
 /// Returns the range of keys from the first of a slice on.
-fn from(slice: Slice) -> (Bound<NamedKey>, Bound<NamedKey>) {
-    (Bound::Included(NamedKey { place: slice.first(), text: Arc::default() }), Bound::Unbounded)
+fn range_from(slice: Slice) -> (Bound<NamedKey>, Bound<NamedKey>) {
+    (Bound::Included(NamedKey { hash: slice.first(), text: Arc::default() }), Bound::Unbounded)
 }
 
 #[cfg(test)]

@@ -1,7 +1,8 @@
-//! Has the server store its keys before the lease runs out.
+//! Makes the server store its keys before the lease runs out.
 //!
-//! Without a lease nothing may be stored. So a gate that does not hear the leader must act while it
-//! still has one: the assigners may have stopped, or another task may be about to get the keys.
+//! Without a lease nothing may be stored. So a gate that has lost contact with the leader must act
+//! while its lease lasts: the assigners may have stopped, or another task may be about to get the
+//! keys.
 
 use std::time::Duration;
 
@@ -15,10 +16,11 @@ use crate::gate::state::{GateState, Pressure};
 /// lease that is after 3.5 s without a renewal, which is longer than an election.
 const CLOSE_AT: f64 = 0.3;
 const CUT_AT: f64 = 0.15;
-/// The time between two looks while a lease runs out, or while the agent stops.
-const LOOK_OFTEN: Duration = Duration::from_millis(50);
-/// The same without a lease. The shortest lease takes longer to come near its end.
-const LOOK_RARELY: Duration = Duration::from_secs(1);
+/// The time between two polls while a lease runs out, or while the agent stops.
+const FAST_POLL: Duration = Duration::from_millis(50);
+/// The time between two polls without a lease. The shortest lease takes longer to come near its
+/// end.
+const SLOW_POLL: Duration = Duration::from_secs(1);
 
 /// Sets the pressure of the lease, for as long as the gate runs.
 pub(super) async fn watch_lease(state: &GateState) {
@@ -34,18 +36,16 @@ pub(super) async fn watch_lease(state: &GateState) {
         }
         state.change(|conditions| conditions.lease = pressure);
         let pause = match lease {
-            _ if before.is_stopping => LOOK_OFTEN,
-            Some(lease) => {
-                lease.left.saturating_sub(lease.length.mul_f64(CLOSE_AT)).max(LOOK_OFTEN)
-            }
-            None => LOOK_RARELY,
+            _ if before.is_stopping => FAST_POLL,
+            Some(lease) => lease.left.saturating_sub(lease.length.mul_f64(CLOSE_AT)).max(FAST_POLL),
+            None => SLOW_POLL,
         };
         let _ = timeout(pause, state.until(|it| it.is_stopping != before.is_stopping)).await;
     }
 }
 
-/// A gate that `is_stranded` stops, and has lost the leader. Its keys are leaving anyway, so it
-/// gives the hook all the time that is left.
+/// A gate `is_stranded` if it is stopping and has lost the leader. Its keys are leaving anyway, so
+/// it gives the hook all the time that is left.
 fn pressure(LeaseTime { left, length }: LeaseTime, is_stranded: bool) -> Pressure {
     match left.div_duration_f64(length) {
         ..CUT_AT => Pressure::Cut,

@@ -27,7 +27,7 @@ use tonic::transport::server::Connected as _;
 use tracing::{debug, warn};
 
 use crate::gate::admission::{AdmissionRules, Caller, GateError};
-use crate::gate::forward::{Answer, STREAM_WINDOW_BYTES, ServerClient};
+use crate::gate::forward::{GateResponse, STREAM_WINDOW_BYTES, ServerClient};
 use crate::gate::tls::GateTls;
 
 /// The most connections that wait for the loop, which takes them at once.
@@ -40,7 +40,7 @@ const STREAMS_MAX: u32 = 10_000;
 /// The most bytes of uploads that wait on such a connection. It takes 64 stalled ones to fill it.
 const CONNECTION_WINDOW_BYTES: u32 = 64 * STREAM_WINDOW_BYTES;
 
-/// What each request needs.
+/// The state that all connections of the port share.
 pub(super) struct GatePort {
     pub(super) rules: AdmissionRules,
     pub(super) tls: Option<GateTls>,
@@ -62,7 +62,7 @@ impl GatePort {
         }
     }
 
-    /// Closes each connection after its last answer. Returns the number that are open after
+    /// Closes each connection after its last response. Returns the number that are open after
     /// `within`.
     pub(super) async fn close(&self, within: Duration) -> usize {
         self.closing.cancel();
@@ -86,7 +86,8 @@ impl GatePort {
     async fn serve_connection(self: Arc<Self>, connection: ClientConnection) {
         let slot = connection.connect_info();
         let is_tls = connection.is_tls();
-        let service = service_fn(|request| Arc::clone(&self).answer(request, slot.clone(), is_tls));
+        let service =
+            service_fn(|request| Arc::clone(&self).respond(request, slot.clone(), is_tls));
         let mut builder = auto::Builder::new(TokioExecutor::new());
         // A proxy keeps idle connections for longer than hyper's timeout for a head. The port
         // closes idle ones when it needs their slots.
@@ -111,19 +112,19 @@ impl GatePort {
         }
     }
 
-    async fn answer(
+    async fn respond(
         self: Arc<Self>,
         request: Request<Incoming>,
         slot: ConnectionSlot,
         is_tls: bool,
-    ) -> Result<Answer, Infallible> {
+    ) -> Result<GateResponse, Infallible> {
         let is_grpc = is_grpc(request.headers());
         let caller = slot.peer();
         Ok(Arc::clone(&self).forward(request, slot, is_tls).await.unwrap_or_else(|why| {
             if matches!(why, GateError::Forbidden(_)) && self.refusal_log.is_due(Instant::now()) {
                 warn!(%caller, %why, "Gate refuses a caller");
             }
-            why.answer(is_grpc).map(Full::new).map(Either::Left)
+            why.response(is_grpc).map(Full::new).map(Either::Left)
         }))
     }
 
@@ -132,7 +133,7 @@ impl GatePort {
         request: Request<Incoming>,
         slot: ConnectionSlot,
         is_tls: bool,
-    ) -> Result<Answer, GateError> {
+    ) -> Result<GateResponse, GateError> {
         let in_progress = slot.begin_request();
         let caller = slot.peer();
         let names =
@@ -145,7 +146,7 @@ impl GatePort {
             .await
             .inspect_err(|why| debug!(%caller, %why, "Request refused"))?;
         let (reply, mut replied) = oneshot::channel();
-        let mut exchange = Undroppable(Some(Box::pin(async move {
+        let mut exchange = SpawnOnDrop(Some(Box::pin(async move {
             self.server.exchange(Request::from_parts(head, body), caller, admission, reply).await;
             drop(in_progress);
         })));
@@ -154,15 +155,15 @@ impl GatePort {
             Pin::new(&mut replied).poll(context)
         })
         .await
-        .unwrap_or(Err(GateError::Garbled))
+        .unwrap_or(Err(GateError::InvalidResponse))
     }
 }
 
-/// An exchange that goes on as a task of its own if it is dropped: its answer streams, or its
+/// An exchange that goes on as a task of its own if it is dropped: its response streams, or its
 /// caller has left. Most exchanges end before that, and so save the cost of a task.
-struct Undroppable(Option<BoxFuture<'static, ()>>);
+struct SpawnOnDrop(Option<BoxFuture<'static, ()>>);
 
-impl Undroppable {
+impl SpawnOnDrop {
     fn advance(&mut self, context: &mut Context<'_>) {
         // Taken out meanwhile, so that it is not spawned after a panic.
         self.0 =
@@ -170,7 +171,7 @@ impl Undroppable {
     }
 }
 
-impl Drop for Undroppable {
+impl Drop for SpawnOnDrop {
     fn drop(&mut self) {
         drop(self.0.take().map(tokio::spawn));
     }

@@ -1,8 +1,8 @@
 //! The gate: callers reach the server through the agent, which holds the lease.
 //!
 //! So a server of any language can own keys exclusively. `admission` lets a request in, `forward`
-//! sends it to the server, and `answer` lets the answer out while the key is owned. `release` takes
-//! keys out of the server's memory.
+//! sends it to the server, and `answer` lets the response out while the key is owned. `release`
+//! takes keys out of the server's memory.
 
 mod key_table;
 pub(crate) mod hook;
@@ -54,13 +54,13 @@ use crate::gate::tls::{GateTls, TlsMode};
 use crate::gate::workers::watch_workers;
 use crate::server_list::ServerUrl;
 
-/// How long the last release waits for a hook that stores no further key, once the time for answers
-/// is over. The agent gives its server as long to stop.
-const LAST_RELEASE: Duration = Duration::from_secs(10);
+/// How long the last release waits for a hook that stores no further key, once the time for
+/// responses is over. The agent gives its server as long to stop.
+const LAST_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time for cut requests to end. Sockets take a second for their close frames.
 const CUT_WAIT: Duration = Duration::from_secs(2);
 /// The time for callers to read what the gate has buffered, which is at most a few hundred KiB.
-const LAST_READS: Duration = Duration::from_secs(5);
+const LAST_READS_TIMEOUT: Duration = Duration::from_secs(5);
 /// The time between two counts of the keys in the last release.
 const COUNT_EVERY: Duration = Duration::from_millis(20);
 
@@ -133,7 +133,7 @@ impl Gate {
         }
     }
 
-    /// Calls the hook without keys. A server whose hook does not work must get none.
+    /// Calls the hook without keys. A server whose hook does not work must get no keys.
     pub(crate) async fn try_hook(&self) -> Result<(), String> {
         let Some(keys) = self.keys() else { return Ok(()) };
         keys.hook.call(UnloadReason::Lost, &[]).await.map(drop).map_err(|error| error.why)
@@ -155,7 +155,7 @@ impl Gate {
         checked
     }
 
-    /// Takes the result of a health check that `began` at this time.
+    /// Records the result of a health check that `began` at this time.
     pub(crate) fn note_check(&self, began: Instant, has_passed: bool, is_unhealthy: bool) {
         self.silence.note_check(self.state(), began, has_passed, is_unhealthy);
     }
@@ -194,7 +194,7 @@ impl Gate {
         self.keys().inspect(|keys| keys.lose_all());
     }
 
-    /// Lets the last answers finish until `cut_at`, and stores the keys that no other task has
+    /// Lets the last responses finish until `cut_at`, and stores the keys that no other task has
     /// taken. Call this after the drain, while the session lasts.
     pub(crate) async fn release_rest(&self, cut_at: Instant) {
         let state = self.state();
@@ -204,12 +204,14 @@ impl Gate {
             drop(timeout(CUT_WAIT, state.requests.wait()).await);
         }
         let Some(keys) = self.keys() else { return };
-        let mut fewest = (usize::MAX, Instant::now());
+        let mut fewest = usize::MAX;
+        let mut progress_at = Instant::now();
         while let left @ 1.. = keys.storable() {
-            if left < fewest.0 {
-                fewest = (left, Instant::now());
-            } else if fewest.1.max(cut_at).elapsed() >= LAST_RELEASE {
-                warn!(waited = ?LAST_RELEASE, "Hook stores no more keys; ending the session anyway");
+            if left < fewest {
+                fewest = left;
+                progress_at = Instant::now();
+            } else if progress_at.max(cut_at).elapsed() >= LAST_RELEASE_TIMEOUT {
+                warn!(waited = ?LAST_RELEASE_TIMEOUT, "Hook stores no more keys; ending the session anyway");
                 break;
             }
             sleep(COUNT_EVERY).await;
@@ -217,10 +219,10 @@ impl Gate {
         keys.lose_all();
     }
 
-    /// Waits until callers have read the last bytes of their answers. Those that have not are cut
+    /// Waits until callers have read the last bytes of their responses. Those that have not are cut
     /// when the process ends.
     pub(crate) async fn close_connections(&self) {
-        let open = self.port.close(LAST_READS).await as u64;
+        let open = self.port.close(LAST_READS_TIMEOUT).await as u64;
         if open > 0 {
             warn!(connections = open, "Callers have not read the end of their answers");
             self.counts().losses_in_stop.fetch_add(open, Ordering::Relaxed);
@@ -241,8 +243,8 @@ impl Gate {
     }
 
     /// Returns when the server last sent the gate something.
-    pub(crate) fn last_answer(&self) -> Option<Instant> {
-        self.silence.last_answer()
+    pub(crate) fn last_response(&self) -> Option<Instant> {
+        self.silence.last_response()
     }
 
     pub(crate) fn counts(&self) -> &GateCounts {

@@ -30,7 +30,7 @@ use crate::problems::is_new;
 /// The interval of the search for idle keys, and for keys whose call is due again.
 const SWEEP_EVERY: Duration = Duration::from_millis(250);
 /// The pause after new calls, in which more keys gather. Sockets close one by one.
-const GATHER: Duration = Duration::from_millis(5);
+const BATCH_DELAY: Duration = Duration::from_millis(5);
 /// The most calls at once. Further keys wait for the next call.
 const CALLS_MAX: usize = 64;
 
@@ -49,19 +49,22 @@ pub(super) struct LoadedKeys {
 }
 
 /// A request or a socket of a loaded key. The hook waits until it is dropped.
-pub(super) struct KeyUse(Arc<LoadedKeys>, NamedKey);
+pub(super) struct KeyUse {
+    keys: Arc<LoadedKeys>,
+    key: NamedKey,
+}
 
 impl KeyUse {
     /// Records that the gate waits no longer for the request's handler, which may still run.
     pub(super) fn abandon(&self) {
-        self.0.table().abandon(Instant::now(), &self.1);
+        self.keys.table().abandon(Instant::now(), &self.key);
     }
 }
 
 impl Drop for KeyUse {
     fn drop(&mut self) {
-        if self.0.table().leave(Instant::now(), &self.1) {
-            self.0.has_work.notify_one();
+        if self.keys.table().leave(Instant::now(), &self.key) {
+            self.keys.has_work.notify_one();
         }
     }
 }
@@ -81,13 +84,15 @@ impl LoadedKeys {
         Self { hook, idle_after, has_public_keys, state, table, has_work, changed: Notify::new() }
     }
 
-    /// Adds a user of a key, unless the key is being unloaded or has no room.
+    /// Adds a user of a key, unless the key is being unloaded or the table is full.
     pub(super) fn enter(self: &Arc<Self>, key: &NamedKey) -> Option<KeyUse> {
         let mut table = self.table();
         if table.wake_stale(key) {
             self.has_work.notify_one();
         }
-        table.enter(Instant::now(), key).then(|| KeyUse(Arc::clone(self), key.clone()))
+        table
+            .enter(Instant::now(), key)
+            .then(|| KeyUse { keys: Arc::clone(self), key: key.clone() })
     }
 
     /// Waits until the table may have changed, and for a quarter of a second at most.
@@ -99,26 +104,26 @@ impl LoadedKeys {
     pub(super) async fn store(&self, ranges: &[Slice]) -> Vec<StayingKey> {
         self.unload(ranges, UnloadReason::Moved);
         let is_gone = || self.state.right_to(ranges[0].first()) == KeyRight::Gone;
-        let is_asking = || ranges.iter().any(|range| self.table().is_storing(*range));
-        self.until(|| !is_asking() || is_gone() || self.is_given_up()).await;
+        let is_storing = || ranges.iter().any(|range| self.table().is_storing(*range));
+        self.until(|| !is_storing() || is_gone() || self.is_given_up()).await;
         if self.is_given_up() {
             self.unload(ranges, UnloadReason::Lost);
         }
         let table = self.table();
-        let kept = ranges.iter().flat_map(|range| table.unstored(*range));
+        let unstored = ranges.iter().flat_map(|range| table.unstored(*range));
         let staying = |(key, reason): (&NamedKey, _)| {
             let text = self.has_public_keys.then(|| KeyText::new(key.text.as_bytes()));
-            StayingKey { key: key.place, text, reason }
+            StayingKey { key: key.hash, text, reason }
         };
-        kept.map(staying).collect()
+        unstored.map(staying).collect()
     }
 
     /// Waits until the server has stored the keys of a slice, or until its release is over.
     pub(super) async fn release(&self, slice: Slice) {
         self.has_work.notify_one();
-        let is_over = || self.state.right_to(slice.first()) != KeyRight::Releasing;
+        let has_ended = || self.state.right_to(slice.first()) != KeyRight::Releasing;
         let is_stored = || self.table().unstored(slice).next().is_none();
-        self.until(|| is_stored() || is_over() || self.is_given_up()).await;
+        self.until(|| is_stored() || has_ended() || self.is_given_up()).await;
     }
 
     /// Returns the number of keys that the server has not stored, and still may.
@@ -129,13 +134,13 @@ impl LoadedKeys {
         }
     }
 
-    /// Takes the slices that the task has lost. A released slice has no keys left.
+    /// Unloads the slices that the task has lost. A released slice has no keys left.
     pub(super) fn remove(&self, slices: &[Slice]) {
         let is_affinity = self.state.slicelet().is_some_and(|it| !it.assignment().is_exclusive());
         self.unload(slices, if is_affinity { UnloadReason::Left } else { UnloadReason::Lost });
     }
 
-    /// Counts all keys that are not stored as lost. The hook hears of that.
+    /// Counts all keys that are not stored as lost. The hook is then called for them.
     pub(super) fn lose_all(&self) {
         self.unload(&[Slice::FULL], UnloadReason::Lost);
     }
@@ -165,7 +170,7 @@ impl LoadedKeys {
                 calls.spawn(async move { (keys.hook.call(call.reason, &call.keys).await, call) });
             }
             self.changed.notify_waiters();
-            sleep(GATHER).await;
+            sleep(BATCH_DELAY).await;
         }
     }
 
@@ -215,8 +220,8 @@ impl LoadedKeys {
                 }
             }
         }
-        if result.as_ref().err().is_none_or(|error| error.has_answered) {
-            self.state.note_answer();
+        if result.as_ref().err().is_none_or(|error| error.has_responded) {
+            self.state.note_response();
         }
         self.table().end_call(Instant::now(), call, result.ok().as_deref());
         self.report_losses();

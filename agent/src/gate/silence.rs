@@ -19,7 +19,7 @@ use crate::gate::hook::Hook;
 use crate::gate::state::{GateState, Pressure, ServerState};
 
 /// The silence after which a server with a hook is given up. With the last probe that is within a
-/// minute. A server without a hook has nothing to store, so one check without an answer is enough.
+/// minute. A server without a hook has nothing to store, so one check without a response is enough.
 const HOOK_SILENCE: Duration = Duration::from_secs(50);
 /// The timeout of a call without keys.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -35,10 +35,10 @@ pub(super) struct SilenceWatch {
 
 #[derive(Default)]
 struct SilenceRecord {
-    /// The start of the first check that got no answer, if nothing has come since.
-    asked: Option<Instant>,
+    /// The start of the first check that got no response, if the server has sent nothing since.
+    silent_since: Option<Instant>,
     /// When the watch last found that the server had sent something.
-    heard: Option<Instant>,
+    last_response: Option<Instant>,
     is_unhealthy: bool,
 }
 
@@ -47,7 +47,7 @@ impl SilenceWatch {
         Self { server, health, record: Mutex::default() }
     }
 
-    /// Takes the result of one of the agent's health checks.
+    /// Records the result of one of the agent's health checks.
     pub(super) fn note_check(
         &self,
         state: &GateState,
@@ -60,23 +60,25 @@ impl SilenceWatch {
             self.note_silence(state, began);
         } else if has_passed && self.health.check != HealthCheck::Connect {
             // The kernel accepts connections even for a frozen server.
-            state.note_answer();
+            state.note_response();
         }
     }
 
     /// Returns when the server last sent something, to the second.
-    pub(super) fn last_answer(&self) -> Option<Instant> {
-        self.record().heard
+    pub(super) fn last_response(&self) -> Option<Instant> {
+        self.record().last_response
     }
 
-    /// Judges the server, for as long as it runs.
+    /// Updates the server's state, for as long as it runs.
     pub(super) async fn run(&self, state: &GateState, hook: Option<&Hook>) {
         let limit = if hook.is_some() { HOOK_SILENCE } else { Duration::ZERO };
         loop {
             let must_leave = self.must_leave(state);
             let server = match self.silent_since(state) {
-                None => ServerState::Answering,
-                Some(asked) if must_leave && asked.elapsed() >= limit => ServerState::GivenUp,
+                None => ServerState::Responsive,
+                Some(silent_since) if must_leave && silent_since.elapsed() >= limit => {
+                    ServerState::GivenUp
+                }
                 Some(_) => ServerState::Late,
             };
             if server == ServerState::GivenUp && state.conditions().server != server {
@@ -84,17 +86,18 @@ impl SilenceWatch {
             }
             state.change(|conditions| conditions.server = server);
             sleep(PROBE_EVERY).await;
-            if must_leave || server != ServerState::Answering {
+            if must_leave || server != ServerState::Responsive {
                 let began = Instant::now();
                 match self.probe(hook).await {
-                    true => state.note_answer(),
+                    true => state.note_response(),
                     false => self.note_silence(state, began),
                 }
             }
         }
     }
 
-    /// Returns true if keys wait for the server that cannot simply stay, as in a move for balance.
+    /// Returns true if keys wait for the server and have to leave. In a move for balance, they
+    /// could stay instead.
     fn must_leave(&self, state: &GateState) -> bool {
         let is_evicted = |slicelet: &Slicelet| {
             slicelet.is_finishing() && (self.record().is_unhealthy || is_draining(slicelet))
@@ -103,29 +106,30 @@ impl SilenceWatch {
             || state.slicelet().is_some_and(|slicelet| is_evicted(&slicelet))
     }
 
-    /// Returns true if the server gives any answer, even an error.
+    /// Returns true if the server gives any response, even an error.
     async fn probe(&self, hook: Option<&Hook>) -> bool {
         let Some(hook) = hook else {
             let began = Instant::now();
             drop(self.health.check.probe(&self.server, self.health.timeout).await);
             return began.elapsed() < self.health.timeout;
         };
-        timeout(PROBE_TIMEOUT, hook.answers()).await.unwrap_or(false)
+        timeout(PROBE_TIMEOUT, hook.is_responsive()).await.unwrap_or(false)
     }
 
     fn note_silence(&self, state: &GateState, began: Instant) {
-        let asked = self.silent_since(state);
+        let silent_since = self.silent_since(state);
         let mut record = self.record();
-        record.asked = asked.or_else(|| Some(began).filter(|began| record.heard <= Some(*began)));
+        record.silent_since = silent_since
+            .or_else(|| Some(began).filter(|began| record.last_response <= Some(*began)));
     }
 
     fn silent_since(&self, state: &GateState) -> Option<Instant> {
         let mut record = self.record();
-        if state.has_answered.swap(false, Ordering::Relaxed) {
-            record.asked = None;
-            record.heard = Some(Instant::now());
+        if state.has_responded.swap(false, Ordering::Relaxed) {
+            record.silent_since = None;
+            record.last_response = Some(Instant::now());
         }
-        record.asked
+        record.silent_since
     }
 
     fn record(&self) -> MutexGuard<'_, SilenceRecord> {

@@ -16,9 +16,9 @@ use crate::gate::key_table::KeyRight;
 pub(super) enum Pressure {
     #[default]
     None,
-    /// It admits no request, ends sockets and polls, and stores each key when its answers end.
+    /// It admits no request, ends sockets and polls, and stores each key when its responses end.
     Close,
-    /// It also cuts the answers.
+    /// It also cuts the responses.
     Cut,
 }
 
@@ -40,8 +40,8 @@ pub(super) struct Conditions {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum ServerState {
     #[default]
-    Answering,
-    /// A check got no answer.
+    Responsive,
+    /// A check got no response.
     Late,
     /// It has been late for too long, or has ended. Its keys move without being stored.
     GivenUp,
@@ -51,7 +51,7 @@ impl Conditions {
     pub(super) fn pressure(&self) -> Pressure {
         match self.server {
             ServerState::GivenUp => Pressure::Cut,
-            ServerState::Answering | ServerState::Late => self.last_release.max(self.lease),
+            ServerState::Responsive | ServerState::Late => self.last_release.max(self.lease),
         }
     }
 }
@@ -65,7 +65,7 @@ pub(super) struct GateState {
     /// The admitted requests. In an affinity job they may outlive their slicelet.
     pub(super) requests: TaskTracker,
     /// Set by each byte of the server, and taken by the watch for its silence.
-    pub(super) has_answered: AtomicBool,
+    pub(super) has_responded: AtomicBool,
     faults: Mutex<ServerFaults>,
     pub(super) counts: GateCounts,
 }
@@ -75,9 +75,9 @@ pub(super) struct GateState {
 pub(crate) struct GateCounts {
     pub(crate) loaded_keys: AtomicU64,
     pub(crate) lost_keys: AtomicU64,
-    pub(crate) cut_answers: AtomicU64,
+    pub(crate) cut_responses: AtomicU64,
     pub(crate) failed_hook_calls: AtomicU64,
-    /// The lost keys and cut answers since the agent began to stop.
+    /// The lost keys and cut responses since the agent began to stop.
     pub(crate) losses_in_stop: AtomicU64,
 }
 
@@ -99,7 +99,7 @@ impl GateState {
         });
     }
 
-    /// Changes what is wrong with the server, and lets the slicelet report it.
+    /// Changes the server's faults, and lets the slicelet report them.
     pub(super) fn change_faults(&self, change: impl FnOnce(&mut ServerFaults)) {
         let mut faults = self.faults.lock().expect("no holder of this lock panics");
         change(&mut faults);
@@ -114,7 +114,7 @@ impl GateState {
     /// Returns the task's right to a key.
     pub(super) fn right_to(&self, key: SliceKey) -> KeyRight {
         let Some(slicelet) = self.slicelet() else { return KeyRight::Gone };
-        // A release may begin or be aborted between two looks, so `Gone` needs three.
+        // A release may begin or be aborted between two reads, so `Gone` needs three reads.
         let is_releasing = || slicelet.is_releasing_at(key);
         let was_releasing = is_releasing();
         match slicelet.owns_at(key) {
@@ -124,8 +124,8 @@ impl GateState {
         }
     }
 
-    pub(super) fn note_answer(&self) {
-        self.has_answered.store(true, Ordering::Relaxed);
+    pub(super) fn note_response(&self) {
+        self.has_responded.store(true, Ordering::Relaxed);
     }
 
     /// Records keys that the server had, and has not stored.
@@ -138,10 +138,10 @@ impl GateState {
         self.slicelet().inspect(|slicelet| slicelet.report_lost_keys(keys));
     }
 
-    /// Records an answer that its caller did not get whole.
-    pub(super) fn note_cut_answer(&self, key: SliceKey) {
+    /// Records a response that its caller did not get whole.
+    pub(super) fn note_cut_response(&self, key: SliceKey) {
         // Thousands may be cut at once.
-        let count = self.count_losses(&self.counts.cut_answers, 1);
+        let count = self.count_losses(&self.counts.cut_responses, 1);
         if count.is_power_of_two() {
             warn!(%key, so_far = count, "Answer was cut, because its key had to leave");
         }

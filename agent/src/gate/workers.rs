@@ -2,8 +2,8 @@
 //! state of its own for the same key.
 //!
 //! Holding the listening socket proves nothing: a forked pool inherits it, and Node's workers lack
-//! it. So the watch opens a connection, and looks which process has accepted it. The workers are
-//! that process and its like.
+//! it. So the watch opens a connection, and checks which process has accepted it. The workers are
+//! that process and its siblings of the same kind.
 
 use std::collections::BTreeSet;
 use std::net::TcpStream;
@@ -18,15 +18,15 @@ use crate::child::port::port_of;
 use crate::child::tree::{ProcessTree, ServerProcess, TcpSocket};
 use crate::gate::state::GateState;
 
-/// The pauses between two looks. They grow while nothing changes, since a look reads all of /proc.
+/// The pauses between two scans. They grow while nothing changes, since a scan reads all of /proc.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// The time for a server to accept the connection. One that serves a request at a time waits as
 /// long.
 const ACCEPT_WITHIN: Duration = Duration::from_millis(50);
-/// So many looks in a row have to find several workers. A server that replaces its one worker has
+/// This many scans in a row have to find several workers. A server that replaces its one worker has
 /// two for a moment.
-const LOOKS: usize = 3;
+const CONFIRMING_SCANS: usize = 3;
 
 /// Counts the workers, for as long as the server runs.
 pub(super) async fn watch_workers(tree: ProcessTree, server: &Address, state: &GateState) {
@@ -38,13 +38,13 @@ pub(super) async fn watch_workers(tree: ProcessTree, server: &Address, state: &G
         match spawn_blocking(move || count_workers(tree, &server)).await.ok().flatten() {
             Some(workers @ 2..) => {
                 streak += 1;
-                if streak == LOOKS {
+                if streak == CONFIRMING_SCANS {
                     warn!(
                         workers,
                         "Server has several workers, so a key can be in the memory of each; start it with one worker, and run one gate for each worker that you need"
                     );
                 }
-                if streak >= LOOKS {
+                if streak >= CONFIRMING_SCANS {
                     state.change_faults(|faults| faults.workers = workers);
                 }
             }
@@ -54,12 +54,16 @@ pub(super) async fn watch_workers(tree: ProcessTree, server: &Address, state: &G
             }
             None => {}
         }
-        pause = if (1..LOOKS).contains(&streak) { PAUSE_MIN } else { (pause * 2).min(PAUSE_MAX) };
+        pause = if (1..CONFIRMING_SCANS).contains(&streak) {
+            PAUSE_MIN
+        } else {
+            (pause * 2).min(PAUSE_MAX)
+        };
         sleep(pause).await;
     }
 }
 
-/// Returns `None` if that cannot be seen now.
+/// Counts the server's workers. Returns `None` if the system does not show them at the moment.
 fn count_workers(tree: ProcessTree, server: &Address) -> Option<u32> {
     let processes = tree.processes()?;
     let parents: BTreeSet<_> = processes.iter().map(|it| it.parent.as_raw_pid()).collect();

@@ -187,7 +187,7 @@ mod tests {
         let good = pod(json!(["10.0.0.7"]), "kv-0");
         assert!(pods(&good, &one, None)[0].is_ok());
         assert!(pods(&good, &two, Some("admin"))[0].is_ok());
-        for (pod, ports, port, says) in [
+        for (pod, ports, port, expected_error) in [
             (&pod(json!([]), "kv-0"), &one, None, "pod kv-0 has no address"),
             (&pod(Value::Null, "kv-0"), &one, None, "pod kv-0 has no address"),
             (&pod(json!(["a b"]), "kv-0"), &one, None, "pod kv-0: \"a b:80\" is no address"),
@@ -212,7 +212,7 @@ mod tests {
             (&good, &Value::Null, None, "it has no TCP port"),
         ] {
             let error = pods(pod, ports, port).remove(0).unwrap_err().why;
-            assert!(error.contains(says), "{error}");
+            assert!(error.contains(expected_error), "{error}");
         }
     }
 }

@@ -170,7 +170,7 @@ impl ServicePods {
         Ok(())
     }
 
-    /// Says why there is no task, unless there is one.
+    /// Returns why the service has no task, or `None` if it has one.
     fn reason_to_wait(&self, is_idle: bool) -> Option<String> {
         let ServiceName { namespace, .. } = &self.service;
         match (self.slices.is_empty(), is_idle) {

@@ -20,11 +20,11 @@ use tower::ServiceExt as _;
 
 use crate::kubernetes::endpoint_slice::EndpointSlice;
 
-/// The way to the EndpointSlices of a service.
+/// The API client for the EndpointSlices of a service.
 #[derive(Debug)]
 pub(crate) struct SliceClient {
     pub(crate) server: Address,
-    /// The folder with the token and the authority. Both are replaced while the agent runs.
+    /// The folder with the token and the CA certificate. Both are replaced while the agent runs.
     pub(crate) account: PathBuf,
     /// The path and query of the list.
     pub(crate) list: String,
@@ -69,8 +69,8 @@ impl SliceClient {
         if let Some(retry_at) = self.retry_at {
             sleep_until(retry_at).await;
         }
-        timeout(OPEN_WITHIN, self.list_and_watch()).await.unwrap_or_else(|_| {
-            Err(UserError::new(format!("{} has not answered within {OPEN_WITHIN:?}", self.server)))
+        timeout(OPEN_TIMEOUT, self.list_and_watch()).await.unwrap_or_else(|_| {
+            Err(UserError::new(format!("{} has not answered within {OPEN_TIMEOUT:?}", self.server)))
         })
     }
 
@@ -144,8 +144,10 @@ impl SliceWatch {
                 let line: Vec<u8> = self.unread.drain(..=end).collect();
                 return parse(&line).map(Some);
             }
-            if self.unread.len() > ANSWER_MAX {
-                return Err(UserError::new(format!("a change has more than {ANSWER_MAX} bytes")));
+            if self.unread.len() > RESPONSE_MAX_BYTES {
+                return Err(UserError::new(format!(
+                    "a change has more than {RESPONSE_MAX_BYTES} bytes"
+                )));
             }
             match self.body.frame().await {
                 Some(Ok(frame)) => self.unread.extend(frame.into_data().into_iter().flatten()),
@@ -163,7 +165,7 @@ fn reason_in(body: &[u8]) -> String {
 }
 
 async fn read_all(body: Body) -> Result<Vec<u8>, UserError> {
-    let body = Limited::new(body, ANSWER_MAX).collect().await;
+    let body = Limited::new(body, RESPONSE_MAX_BYTES).collect().await;
     Ok(body.map_err(|error| broken(&*error))?.to_bytes().into())
 }
 
@@ -182,9 +184,9 @@ const RULE: &str =
     "{apiGroups: [discovery.k8s.io], resources: [endpointslices], verbs: [list, watch]}";
 /// The time for a list and the beginning of a watch. A list of thousands of endpoints takes less
 /// than a second.
-const OPEN_WITHIN: Duration = Duration::from_secs(10);
-/// The most bytes of an answer. 100,000 endpoints have about 50 MB.
-const ANSWER_MAX: usize = 64 << 20;
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The most bytes of a response. 100,000 endpoints have about 50 MB.
+const RESPONSE_MAX_BYTES: usize = 64 << 20;
 /// The longest pause that a server can ask for. Meanwhile no new pod becomes a task.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(300);
 /// The bytes of a reason that fit into a line of the log.

@@ -19,7 +19,7 @@ use super::*;
 
 /// The answer to a request.
 #[derive(Clone, Debug)]
-enum Answer {
+enum MockResponse {
     Close(u16, String),
     /// The connection stays open after these lines.
     KeepOpen(Vec<Value>),
@@ -32,17 +32,17 @@ fn tls(file: &str) -> Vec<u8> {
 
 /// Starts a server that gives these answers, one to each request. An agent asks for a list and a
 /// watch in turn.
-async fn follow(answers: impl IntoIterator<Item = Answer>) -> (ServicePods, TempDir) {
-    let answers = Arc::new(Mutex::new(VecDeque::from_iter(answers)));
-    let answer = move |request: Request| {
+async fn follow(responses: impl IntoIterator<Item = MockResponse>) -> (ServicePods, TempDir) {
+    let responses = Arc::new(Mutex::new(VecDeque::from_iter(responses)));
+    let mock = move |request: Request| {
         let is_watch = request.uri().query().unwrap().contains("&watch=1&resourceVersion=7");
         assert_eq!(request.headers()["authorization"], "Bearer sesame");
         assert!(request.headers()["user-agent"].as_bytes().starts_with(b"mandoline-agent/"));
-        let answer = answers.lock().unwrap().pop_front();
+        let mock = responses.lock().unwrap().pop_front();
         async move {
-            let (status, body) = match answer {
-                Some(Answer::Close(status, text)) => (status, Body::from(text)),
-                Some(Answer::KeepOpen(lines)) => {
+            let (status, body) = match mock {
+                Some(MockResponse::Close(status, text)) => (status, Body::from(text)),
+                Some(MockResponse::KeepOpen(lines)) => {
                     assert!(is_watch);
                     let lines =
                         lines.into_iter().map(|line| Ok::<_, Infallible>(format!("{line}\n")));
@@ -60,7 +60,7 @@ async fn follow(answers: impl IntoIterator<Item = Answer>) -> (ServicePods, Temp
     let serve = Server::builder()
         .tls_config(ServerTlsConfig::new().identity(identity))
         .unwrap()
-        .add_routes(Routes::from(axum::Router::new().fallback(answer)))
+        .add_routes(Routes::from(axum::Router::new().fallback(mock)))
         .serve_with_incoming(TcpListenerStream::new(listener));
     drop(tokio::spawn(serve));
     let account = tempfile::tempdir().unwrap();
@@ -82,8 +82,11 @@ fn pod(number: usize) -> Value {
     json!({"addresses": [address], "targetRef": {"name": format!("kv-{number}")}})
 }
 
-fn list(slices: &[Value]) -> Answer {
-    Answer::Close(200, json!({"metadata": {"resourceVersion": "7"}, "items": slices}).to_string())
+fn list(slices: &[Value]) -> MockResponse {
+    MockResponse::Close(
+        200,
+        json!({"metadata": {"resourceVersion": "7"}, "items": slices}).to_string(),
+    )
 }
 
 fn names(tasks: &[ServerEntry]) -> Vec<&str> {
@@ -96,7 +99,7 @@ async fn changes_arrive_as_the_server_reports_them() {
     terminating["conditions"] = json!({"ready": false, "serving": true, "terminating": true});
     let (mut pods, _account) = follow([
         list(&[slice("x", &json!([pod(0)]))]),
-        Answer::KeepOpen(vec![
+        MockResponse::KeepOpen(vec![
             json!({"type": "ADDED", "object": slice("y", &json!([pod(1)]))}),
             json!({"type": "MODIFIED", "object": slice("x", &json!([terminating]))}),
             json!({"type": "MODIFIED", "object": slice("y", &json!([pod(1), {"addresses": null}]))}),
@@ -115,50 +118,57 @@ async fn changes_arrive_as_the_server_reports_them() {
 #[tokio::test]
 async fn a_server_that_misbehaves_takes_no_task_down() {
     let status = json!({"kind": "Status", "code": 410, "message": "too old resource version"});
-    let event = |line: Value| Answer::KeepOpen(vec![line]);
+    let event = |line: Value| MockResponse::KeepOpen(vec![line]);
     let cases = [
-        (Answer::Close(410, status.to_string()), "answers 410 Gone: too old resource version"),
+        (
+            MockResponse::Close(410, status.to_string()),
+            "answers 410 Gone: too old resource version",
+        ),
         (
             event(json!({"type": "ERROR", "object": status})),
             "ended the watch: 410 too old resource version",
         ),
         (event(json!({"type": "?"})), "an unknown form"),
-        (Answer::Close(200, String::new()), "the API server has closed the watch"),
+        (MockResponse::Close(200, String::new()), "the API server has closed the watch"),
         (
-            Answer::Close(403, String::new()),
+            MockResponse::Close(403, String::new()),
             "{apiGroups: [discovery.k8s.io], resources: [endpointslices]",
         ),
         (
-            Answer::Close(401, "<html>".to_owned()),
+            MockResponse::Close(401, "<html>".to_owned()),
             "401 Unauthorized: <html>; write a valid token to",
         ),
     ];
-    let check = async |(bad, says): (Answer, &str)| {
+    let check = async |(bad, expected_error): (MockResponse, &str)| {
         let one = slice("x", &json!([pod(0)]));
         let two = slice("x", &json!([pod(0), pod(1)]));
         let (mut pods, _account) =
-            follow([list(&[one]), bad, list(&[two]), Answer::KeepOpen(Vec::new())]).await;
+            follow([list(&[one]), bad, list(&[two]), MockResponse::KeepOpen(Vec::new())]).await;
         let mut tasks = pods.poll().await;
         while tasks.len() < 2 {
             assert_eq!(names(&tasks), ["kv-0"]);
             tasks = pods.poll().await;
         }
-        let said = pods.retries.last_problem.take().unwrap();
-        assert!(said.starts_with("service default/kv: ") && said.contains(says), "{said}");
+        let problem = pods.retries.last_problem.take().unwrap();
+        assert!(
+            problem.starts_with("service default/kv: ") && problem.contains(expected_error),
+            "{problem}"
+        );
     };
     futures_util::future::join_all(cases.map(check)).await;
 }
 
 #[tokio::test]
 async fn a_server_that_asks_for_a_pause_gets_it() {
-    let (mut pods, _account) = follow([Answer::Close(429, "Too many requests\n".to_owned())]).await;
-    let asked = Instant::now();
+    let (mut pods, _account) =
+        follow([MockResponse::Close(429, "Too many requests\n".to_owned())]).await;
+    let started_at = Instant::now();
     let refusal = pods.client.open().await.err().unwrap().line();
     assert!(refusal.ends_with("429 Too Many Requests: Too many requests"), "{refusal}");
     tokio::time::pause();
     // The server has no further answer, so this ends with the timeout of 10 s.
     assert!(pods.client.open().await.is_err());
-    assert!(asked.elapsed() >= Duration::from_secs(20));
+    assert!(started_at.elapsed() >= Duration::from_secs(20));
 }
 
 #[tokio::test]
@@ -166,11 +176,14 @@ async fn a_service_may_have_no_slice_or_a_thousand_pods() {
     let all: Vec<Value> = (0..1_000).map(pod).collect();
     let slices = all.chunks(100).enumerate().map(|(n, pods)| slice(&n.to_string(), &json!(pods)));
     let slices: Vec<Value> = slices.collect();
-    let (mut pods, _account) =
-        follow([Answer::Close(200, "{}".to_owned()), list(&slices), Answer::KeepOpen(Vec::new())])
-            .await;
+    let (mut pods, _account) = follow([
+        MockResponse::Close(200, "{}".to_owned()),
+        list(&slices),
+        MockResponse::KeepOpen(Vec::new()),
+    ])
+    .await;
     assert_eq!(pods.poll().await.len(), 1_000);
-    let (mut pods, _account) = follow([list(&[]), Answer::KeepOpen(Vec::new())]).await;
+    let (mut pods, _account) = follow([list(&[]), MockResponse::KeepOpen(Vec::new())]).await;
     assert!(pods.poll().await.is_empty());
     assert!(pods.last_notice.unwrap().starts_with("it does not exist"));
 }

@@ -24,19 +24,19 @@ pub(super) enum DrainCause {
 
 /// Drains a task, and logs the result.
 pub(super) async fn drain_task(
-    setup: &AgentContext,
+    agent: &AgentContext,
     task: &TaskName,
     slicelet: &Slicelet,
     cause: DrainCause,
 ) {
-    setup.serving().remove(task);
+    agent.serving().remove(task);
     info!(%task, ?cause, "Task is leaving; moving its slices to other tasks");
     if cause == DrainCause::Unhealthy {
         slicelet.hurry_drain();
     }
-    let deadline = Instant::now() + setup.info.grace.0;
+    let deadline = Instant::now() + agent.info.grace.0;
     let cut_at = Instant::now() + slicelet.work_grace();
-    let last = async {
+    let finish_requests = async {
         let has_leader = match slicelet.state() {
             State::Alone { since, .. } => {
                 since.elapsed() < LEADER_WAIT && slicelet.generation() > Generation::ZERO
@@ -44,19 +44,19 @@ pub(super) async fn drain_task(
             State::Attached { .. } => true,
             State::Stopped => false,
         };
-        match (&setup.gate, cause) {
+        match (&agent.gate, cause) {
             (Some(gate), DrainCause::Stopped) => gate.release_rest(cut_at).await,
             (Some(gate), DrainCause::Unhealthy) if slicelet.owned() > 0 => {
                 gate.release_rest(Instant::now()).await;
             }
             (None, DrainCause::Stopped) if has_leader => {
-                let client = setup.client();
-                let ended = wait_for_traffic(&client, &setup.job, task, slicelet, deadline);
+                let client = agent.client();
+                let ended = wait_for_traffic(&client, &agent.job, task, slicelet, deadline);
                 if let Some(requests @ 1..) =
-                    setup.server_end.ended.run_until_cancelled(ended).await
+                    agent.server_end.ended.run_until_cancelled(ended).await
                 {
                     warn!(%task, requests, "Requests are still under way; raise --grace to wait longer");
-                    setup.cut_requests.fetch_add(requests, Ordering::Relaxed);
+                    agent.cut_requests.fetch_add(requests, Ordering::Relaxed);
                     slicelet.report_cut_answers(requests, &[]);
                 }
             }
@@ -65,23 +65,23 @@ pub(super) async fn drain_task(
     };
     let mut shutdown = Box::pin(async {
         tokio::select! {
-            shutdown = slicelet.shutdown_with(last) => shutdown,
+            shutdown = slicelet.shutdown_with(finish_requests) => shutdown,
             never = watch_drain(slicelet, task) => match never {},
         }
     });
-    let shutdown = match setup.server_end.ended.run_until_cancelled(&mut shutdown).await {
+    let shutdown = match agent.server_end.ended.run_until_cancelled(&mut shutdown).await {
         Some(shutdown) => shutdown,
         None => {
             slicelet.hurry_drain();
             shutdown.await
         }
     };
-    if let Some(gate) = &setup.gate {
+    if let Some(gate) = &agent.gate {
         gate.unregister();
     }
     match shutdown {
         Shutdown::Drained => info!(%task, "Task is drained"),
-        Shutdown::GraceOver { slices } if has_local_disks(setup).await => {
+        Shutdown::GraceOver { slices } if has_local_disks(agent).await => {
             info!(%task, slices, "Task has stopped; its slices wait for its return");
         }
         Shutdown::GraceOver { slices } => warn!(
@@ -93,10 +93,10 @@ pub(super) async fn drain_task(
 }
 
 /// The wait for a job's spec at the end of a drain. It only decides the words of the log.
-const SPEC_WITHIN: Duration = Duration::from_millis(200);
+const SPEC_TIMEOUT: Duration = Duration::from_millis(200);
 
 async fn has_local_disks(agent: &AgentContext) -> bool {
-    let status = timeout(SPEC_WITHIN, agent.client().job_status(&agent.job)).await;
+    let status = timeout(SPEC_TIMEOUT, agent.client().job_status(&agent.job)).await;
     status.ok().and_then(|status| status.ok()??.spec?.local_disks).is_some()
 }
 

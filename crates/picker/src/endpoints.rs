@@ -53,7 +53,8 @@ impl Endpoints {
     /// A clerk is live once it has connected, and the updates that it has missed arrive after that.
     /// So a stale assignment stays stale a moment longer.
     fn is_stale(&self) -> bool {
-        let is_too_old = self.max_staleness.is_some_and(|most| self.clerk.check_age(most).is_err());
+        let is_too_old =
+            self.max_staleness.is_some_and(|limit| self.clerk.check_age(limit).is_err());
         let has_caught_up =
             || matches!(self.clerk.state(), State::Live { lasting } if lasting >= CATCH_UP);
         let is_stale = is_too_old || self.was_stale.load(Relaxed) && !has_caught_up();
@@ -77,7 +78,7 @@ impl Endpoints {
         request.record_outcome(ReportedOutcome::Failed);
         let choice = request.choose(self.is_alone, |task| usable(task).is_some());
         let choice = choice.ok_or_else(|| why_no_endpoint(&assignment))?;
-        if self.max_queue_tokens.is_some_and(|most| choice.load > most) {
+        if self.max_queue_tokens.is_some_and(|limit| choice.load > limit) {
             return Err(Refusal::QueueFull);
         }
         request.send(choice.task.session);

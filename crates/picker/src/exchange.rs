@@ -13,7 +13,7 @@ use mandoline_proto::external::envoy_ext_proc::{
 };
 
 use crate::held_request::{HeldRequest, RequestRules};
-use crate::messages::{self, answer, echo};
+use crate::messages::{self, echo, reply};
 use crate::refusal::Refusal;
 
 /// The state of one stream.
@@ -77,7 +77,7 @@ impl Exchange {
                 echo(Response::ResponseBody, piece)
             }
             Some(Request::ResponseTrailers(_)) => {
-                vec![answer(Response::ResponseTrailers(TrailersResponse {}))]
+                vec![reply(Response::ResponseTrailers(TrailersResponse {}))]
             }
             Some(Request::ResponseBody(_)) | None => Vec::new(),
             Some(part) => return self.handle_request(part, candidates, rules),
@@ -139,30 +139,30 @@ impl Exchange {
         token: Option<Bytes>,
     ) -> Vec<ProcessingResponse> {
         self.token = token;
-        let mut answers = vec![messages::route(endpoints, request.changes)];
+        let mut replies = vec![messages::route(endpoints, request.changes)];
         // The pieces share the body, so it counts against the budget until the last one is sent.
         let body = Bytes::from_owner(request.body);
         match last {
             LastPart::Head { is_end: true } => {}
             LastPart::Head { is_end: false } => self.request = RequestStage::Passing,
             LastPart::Body => {
-                answers.extend(echo(Response::RequestBody, HttpBody { body, end_of_stream: true }));
+                replies.extend(echo(Response::RequestBody, HttpBody { body, end_of_stream: true }));
             }
             LastPart::Trailers => {
                 if !body.is_empty() {
-                    answers.extend(echo(
+                    replies.extend(echo(
                         Response::RequestBody,
                         HttpBody { body, end_of_stream: false },
                     ));
                 }
-                answers.push(REQUEST_TRAILERS);
+                replies.push(REQUEST_TRAILERS);
             }
         }
-        answers
+        replies
     }
 }
 
-const REQUEST_TRAILERS: ProcessingResponse = answer(Response::RequestTrailers(TrailersResponse {}));
+const REQUEST_TRAILERS: ProcessingResponse = reply(Response::RequestTrailers(TrailersResponse {}));
 
 #[cfg(test)]
 mod tests {
@@ -209,8 +209,8 @@ mod tests {
         let rules = rules();
         for (request, wanted) in rows {
             let message = ProcessingRequest { request: Some(request), ..Default::default() };
-            let answers = match exchange.handle(message, &rules) {
-                Step::Send(answers) => answers,
+            let replies = match exchange.handle(message, &rules) {
+                Step::Send(replies) => replies,
                 Step::Pick(mut request, last) => match request.prepare(&rules) {
                     Ok(session) => exchange.route(*request, last, &[], session.token),
                     Err(refusal) => vec![refusal.response(&request.head)],
@@ -218,12 +218,12 @@ mod tests {
                 Step::Refuse(head, refusal) => vec![refusal.response(&head)],
                 Step::WrongMode => unreachable!("the messages name no mode"),
             };
-            assert_eq!(answers.into_iter().map(describe).collect::<Vec<_>>().join(", "), wanted);
+            assert_eq!(replies.into_iter().map(describe).collect::<Vec<_>>().join(", "), wanted);
         }
         assert_eq!(rules.budget.used_bytes(), 0);
     }
 
-    fn describe(answer: ProcessingResponse) -> String {
+    fn describe(reply: ProcessingResponse) -> String {
         let head = |name: &str, head: HeadersResponse| {
             let changes = head.response.unwrap().header_mutation.unwrap_or_default();
             let removed = changes.remove_headers.iter().map(|name| format!(" -{name}"));
@@ -240,10 +240,10 @@ mod tests {
                 bytes => format!("{bytes} bytes{end}"),
             }
         };
-        match answer.response.unwrap() {
-            Response::RequestHeaders(answer) => head("route", answer),
-            Response::ResponseHeaders(answer) => head("response", answer),
-            Response::RequestBody(answer) | Response::ResponseBody(answer) => body(answer),
+        match reply.response.unwrap() {
+            Response::RequestHeaders(reply) => head("route", reply),
+            Response::ResponseHeaders(reply) => head("response", reply),
+            Response::RequestBody(reply) | Response::ResponseBody(reply) => body(reply),
             Response::RequestTrailers(_) | Response::ResponseTrailers(_) => "trailers".to_owned(),
             Response::ImmediateResponse(it) => {
                 format!("{} {}", it.status.unwrap().code, it.details)

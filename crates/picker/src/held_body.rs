@@ -15,16 +15,16 @@ use crate::refusal::Refusal;
 /// The limits on held bodies.
 #[derive(Debug)]
 pub(crate) struct BodyBudget {
-    one: ByteSize,
-    all: ByteSize,
+    per_body: ByteSize,
+    total: ByteSize,
     used_bytes: AtomicU64,
     /// A decompressed body is not counted, so there is one at a time.
     decoding: Mutex<()>,
 }
 
 impl BodyBudget {
-    pub(crate) fn new(one: ByteSize, all: ByteSize) -> Arc<Self> {
-        Arc::new(Self { one, all, used_bytes: AtomicU64::new(0), decoding: Mutex::new(()) })
+    pub(crate) fn new(per_body: ByteSize, total: ByteSize) -> Arc<Self> {
+        Arc::new(Self { per_body, total, used_bytes: AtomicU64::new(0), decoding: Mutex::new(()) })
     }
 
     pub(crate) fn used_bytes(&self) -> u64 {
@@ -48,10 +48,10 @@ impl HeldBody {
     pub(crate) fn push(&mut self, piece: &[u8]) -> Result<(), Refusal> {
         let budget = &self.budget;
         let more = piece.len() as u64;
-        if self.counted_bytes + more > budget.one.0 {
-            return Err(Refusal::BodyTooLarge(budget.one));
+        if self.counted_bytes + more > budget.per_body.0 {
+            return Err(Refusal::BodyTooLarge(budget.per_body));
         }
-        let take = |used: u64| Some(used + more).filter(|used| *used <= budget.all.0);
+        let take = |used: u64| Some(used + more).filter(|used| *used <= budget.total.0);
         let taken = budget.used_bytes.fetch_update(Relaxed, Relaxed, take);
         taken.map_err(|_| Refusal::BodyMemoryFull)?;
         self.counted_bytes += more;
@@ -59,17 +59,21 @@ impl HeldBody {
         Ok(())
     }
 
-    /// Calls `look` with the content, decompressed if that is possible.
+    /// Calls `inspect` with the content, decompressed if that is possible.
     ///
     /// The server gets a compressed body as it came.
-    pub(crate) fn with_content<T>(&self, headers: &HeaderMap, look: impl FnOnce(&[u8]) -> T) -> T {
+    pub(crate) fn with_content<T>(
+        &self,
+        headers: &HeaderMap,
+        inspect: impl FnOnce(&[u8]) -> T,
+    ) -> T {
         if !headers.contains_key(CONTENT_ENCODING) {
-            return look(&self.bytes);
+            return inspect(&self.bytes);
         }
-        let _turn = self.budget.decoding.lock().unwrap_or_else(PoisonError::into_inner);
-        let most = usize::try_from(self.budget.one.0).unwrap_or(usize::MAX);
-        let decoded = decode(headers, &self.bytes, most).ok().flatten();
-        look(decoded.as_deref().unwrap_or(&self.bytes))
+        let _guard = self.budget.decoding.lock().unwrap_or_else(PoisonError::into_inner);
+        let max_bytes = usize::try_from(self.budget.per_body.0).unwrap_or(usize::MAX);
+        let decoded = decode(headers, &self.bytes, max_bytes).ok().flatten();
+        inspect(decoded.as_deref().unwrap_or(&self.bytes))
     }
 
     /// Replaces the value of the field `model`. All other bytes stay, since the order of fields can

@@ -212,7 +212,7 @@ fn start_picker(args: &PickerArgs, clerk: Clerk) -> Picker {
         clerk,
         job,
         counters,
-        max_staleness: args.max_staleness.map(|most| most.0),
+        max_staleness: args.max_staleness.map(|limit| limit.0),
         was_stale: false.into(),
         max_queue_tokens: args.max_queue,
         is_alone: args.llm_alone,

@@ -81,7 +81,7 @@ pub(crate) fn response_head(token: Option<Bytes>) -> ProcessingResponse {
         remove_headers: Vec::new(),
     });
     let response = Some(CommonResponse { header_mutation, ..CommonResponse::default() });
-    answer(Response::ResponseHeaders(HeadersResponse { response }))
+    reply(Response::ResponseHeaders(HeadersResponse { response }))
 }
 
 /// Returns a body to the gateway, which has kept no copy. `direction` says whose body it is.
@@ -89,20 +89,20 @@ pub(crate) fn echo(
     direction: fn(BodyResponse) -> Response,
     HttpBody { mut body, end_of_stream }: HttpBody,
 ) -> Vec<ProcessingResponse> {
-    let mut answers = Vec::new();
+    let mut replies = Vec::new();
     loop {
         let piece = body.split_to(body.len().min(PIECE_BYTES));
         let piece = HttpBody { body: piece, end_of_stream: end_of_stream && body.is_empty() };
         let body_mutation = Some(BodyMutation { streamed_response: Some(piece) });
         let response = Some(CommonResponse { body_mutation, ..CommonResponse::default() });
-        answers.push(answer(direction(BodyResponse { response })));
+        replies.push(reply(direction(BodyResponse { response })));
         if body.is_empty() {
-            return answers;
+            return replies;
         }
     }
 }
 
-pub(crate) const fn answer(response: Response) -> ProcessingResponse {
+pub(crate) const fn reply(response: Response) -> ProcessingResponse {
     ProcessingResponse { response: Some(response), dynamic_metadata: None }
 }
 

@@ -14,7 +14,7 @@ use ring::rand::{SystemRandom, generate};
 use serde_json::json;
 use tonic::Code;
 
-use crate::messages::{answer, set_header};
+use crate::messages::{reply, set_header};
 
 /// Why a request gets no endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -70,7 +70,7 @@ impl Refusal {
         if status >= 429 {
             set_headers.push(set_header("retry-after", RETRY_AFTER_SECONDS));
         }
-        answer(Response::ImmediateResponse(ImmediateResponse {
+        reply(Response::ImmediateResponse(ImmediateResponse {
             status: Some(HttpStatus { code: status }),
             headers: Some(HeaderMutation { set_headers, remove_headers: Vec::new() }),
             body: body.to_string().into(),

@@ -48,14 +48,14 @@ impl ExternalProcessor for PickerService {
         let _open = self.0.streams.token();
         let mut stream =
             GatewayStream { picker, exchange: Exchange::default(), routed: None, _open };
-        let answers = request.into_inner().flat_map(move |message| {
-            let (answers, error) = match message.and_then(|message| stream.handle(message)) {
-                Ok(answers) => (answers, None),
+        let replies = request.into_inner().flat_map(move |message| {
+            let (replies, error) = match message.and_then(|message| stream.handle(message)) {
+                Ok(replies) => (replies, None),
                 Err(error) => (Vec::new(), Some(Err(error))),
             };
-            stream::iter(answers.into_iter().map(Ok).chain(error))
+            stream::iter(replies.into_iter().map(Ok).chain(error))
         });
-        Ok(Response::new(answers.boxed()))
+        Ok(Response::new(replies.boxed()))
     }
 }
 
@@ -72,7 +72,7 @@ impl GatewayStream {
             self.picker.endpoints.record(routed, &message);
         }
         match self.exchange.handle(message, &self.picker.rules) {
-            Step::Send(answers) => Ok(answers),
+            Step::Send(replies) => Ok(replies),
             Step::Pick(request, last) => Ok(self.pick(*request, last)),
             Step::Refuse(head, refusal) => Ok(self.refuse(&head, refusal)),
             Step::WrongMode => Err(Status::failed_precondition(

@@ -1,8 +1,7 @@
-//! Ends a connection to a task from outside, wherever it is by then: with a request, in hyper, or
-//! in a tunnel.
+//! Aborts a connection to a task, whether a request, hyper or a tunnel holds it.
 //!
 //! The owner of an exclusive slice may hang and come back after its lease, when another task owns
-//! the slice. What it has begun to answer ends with its lease.
+//! the slice. So its unfinished responses have to end with its lease.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -18,14 +17,14 @@ pub struct Cut {
 }
 
 impl Cut {
-    /// Ends the connection as soon as there is nothing to read on it: what has come is passed on.
+    /// Ends the connection as soon as a read would block. Bytes that have arrived are still
+    /// delivered.
     pub fn cut(&self) {
         self.is_cut.store(true, Ordering::Release);
         self.reader.wake();
     }
 
-    /// Is ready with an error when the connection is to end. To be asked when there is nothing to
-    /// read.
+    /// Returns an error once the connection is cut. Call this when a read would block.
     pub fn poll(&self, context: &Context<'_>) -> Poll<io::Error> {
         self.reader.register(context.waker());
         if !self.is_cut.load(Ordering::Acquire) {

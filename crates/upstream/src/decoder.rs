@@ -37,7 +37,7 @@ const BROTLI_BUFFER_BYTES: usize = 4 << 10;
 pub fn decode(
     headers: &HeaderMap,
     body: &[u8],
-    most: usize,
+    max_bytes: usize,
 ) -> Result<Option<Vec<u8>>, DecodeError> {
     let lines = headers.get_all(CONTENT_ENCODING).iter().map(|line| line.as_bytes());
     let codings = lines.flat_map(|line| line.split(|byte| *byte == b','));
@@ -53,32 +53,32 @@ pub fn decode(
     let mut decoded: Option<Vec<u8>> = None;
     // The last coding was applied last.
     for coding in codings.iter().rev().filter(|coding| *coding != "identity") {
-        decoded = Some(undo(coding, decoded.as_deref().unwrap_or(body), most)?);
+        decoded = Some(decode_one(coding, decoded.as_deref().unwrap_or(body), max_bytes)?);
     }
     Ok(decoded)
 }
 
-fn undo(coding: &str, body: &[u8], most: usize) -> Result<Vec<u8>, DecodeError> {
+fn decode_one(coding: &str, body: &[u8], max_bytes: usize) -> Result<Vec<u8>, DecodeError> {
     match coding {
-        "gzip" | "x-gzip" => read(flate2::read::MultiGzDecoder::new(body), most),
-        "deflate" => read(flate2::read::ZlibDecoder::new(body), most),
-        "br" => read(brotli::Decompressor::new(body, BROTLI_BUFFER_BYTES), most),
+        "gzip" | "x-gzip" => read(flate2::read::MultiGzDecoder::new(body), max_bytes),
+        "deflate" => read(flate2::read::ZlibDecoder::new(body), max_bytes),
+        "br" => read(brotli::Decompressor::new(body, BROTLI_BUFFER_BYTES), max_bytes),
         "zstd" => {
             let decoder = zstd::stream::read::Decoder::with_buffer(body).and_then(|mut decoder| {
                 decoder.window_log_max(ZSTD_WINDOW_LOG)?;
                 Ok(decoder)
             });
-            read(decoder.map_err(|_| DecodeError::Damaged)?, most)
+            read(decoder.map_err(|_| DecodeError::Damaged)?, max_bytes)
         }
         other => Err(DecodeError::UnknownCoding(other.to_owned())),
     }
 }
 
-fn read(decoder: impl Read, most: usize) -> Result<Vec<u8>, DecodeError> {
+fn read(decoder: impl Read, max_bytes: usize) -> Result<Vec<u8>, DecodeError> {
     let mut decoded = Vec::new();
-    let all: io::Result<usize> = decoder.take(most as u64 + 1).read_to_end(&mut decoded);
+    let all: io::Result<usize> = decoder.take(max_bytes as u64 + 1).read_to_end(&mut decoded);
     match all {
-        Ok(length) if length > most => Err(DecodeError::TooLong(most)),
+        Ok(length) if length > max_bytes => Err(DecodeError::TooLong(max_bytes)),
         Ok(_) => Ok(decoded),
         Err(_) => Err(DecodeError::Damaged),
     }
@@ -111,7 +111,7 @@ mod tests {
         for coding in ["gzip", "br", "zstd"] {
             let body = encoded(coding, &text);
             assert!(body.len() < 2_000, "{coding}: {}", body.len());
-            let decode = |most| decode(&headers(coding), &body, most);
+            let decode = |max_bytes| decode(&headers(coding), &body, max_bytes);
             assert_eq!(decode(text.len()), Ok(Some(text.clone())), "{coding}");
             assert_eq!(decode(text.len() - 1), Err(DecodeError::TooLong(text.len() - 1)));
             let cut = &body[..body.len() / 2];

@@ -1,5 +1,4 @@
-//! Getting through to a task, a gateway or a server: a socket, and TLS on it where that is asked
-//! for.
+//! Connects to a task, a gateway or a server, with TLS if that is configured.
 
 use std::io;
 use std::pin::Pin;
@@ -51,13 +50,13 @@ pub enum HttpVersion {
     Negotiated,
 }
 
-/// A socket of either kind.
+/// A TCP or Unix socket.
 pub type Socket = Either<TcpStream, UnixStream>;
 
 /// A connection, with or without TLS.
 pub type Io = Either<TaskSocket, Box<TlsStream<TaskSocket>>>;
 
-/// A socket, and what ends it from outside.
+/// A socket, with the handle that aborts it.
 pub struct TaskSocket {
     socket: Socket,
     /// Ends the connection from outside.
@@ -70,7 +69,7 @@ impl From<Socket> for TaskSocket {
     }
 }
 
-/// Connects, and says whether HTTP/2 is spoken.
+/// Opens a connection. The flag is true if the connection uses HTTP/2.
 pub async fn dial(
     endpoint: &Endpoint,
     tls: Option<&UpstreamTls>,
@@ -86,7 +85,7 @@ pub async fn dial(
         Endpoint::Unix(path) => Either::Right(UnixStream::connect(path).await.map_err(refused)?),
     });
     let Some(tls) = tls else { return Ok((Io::Left(socket), version == HttpVersion::Http2)) };
-    complain_of_own(tls, endpoint);
+    warn_of_invalid_certificate(tls, endpoint);
     let failed = |error| ConnectError::Tls(endpoint.clone(), error);
     let name = match &tls.name {
         Some(name) => name.clone(),
@@ -106,19 +105,22 @@ pub async fn dial(
     Ok((Io::Right(Box::new(stream)), is_http2))
 }
 
-/// Says in the log that the proxy's own certificate is of a time that is over or to come. The other
-/// side may not ask for it, so the connection is tried all the same; and if it does, this tells
-/// whoever runs the proxy what the other side's word does not.
-fn complain_of_own(tls: &UpstreamTls, endpoint: &Endpoint) {
+/// Warns if the proxy's own certificate has expired or is not valid yet. The proxy still connects,
+/// because the peer may not require a certificate. If the peer does, this warning tells the
+/// operator more than the peer's error.
+fn warn_of_invalid_certificate(tls: &UpstreamTls, endpoint: &Endpoint) {
     let Some((chain, _)) = &tls.files().identity else { return };
-    let Some(why) = tls.own.as_ref().and_then(|own| own_fault(own, now())) else { return };
-    if tls.complaints.is_due(Instant::now()) {
+    let Some(why) = tls.own_certificate.as_ref().and_then(|own| validity_problem(own, now()))
+    else {
+        return;
+    };
+    if tls.warning_log.is_due(Instant::now()) {
         let file = chain.display();
-        warn!(%file, to = %endpoint, "The proxy's own certificate {why}: whoever asks for it turns the proxy away");
+        warn!(%file, to = %endpoint, "The proxy's own certificate {why}: servers that require it will refuse the proxy");
     }
 }
 
-fn own_fault(own: &CertificateDer<'_>, now: i64) -> Option<&'static str> {
+fn validity_problem(own: &CertificateDer<'_>, now: i64) -> Option<&'static str> {
     let own = certificate::parse(own)?;
     match (own.not_before > now, own.not_after < now) {
         (_, true) => Some("has expired"),
@@ -127,14 +129,14 @@ fn own_fault(own: &CertificateDer<'_>, now: i64) -> Option<&'static str> {
     }
 }
 
-/// The name that whoever listens there must have.
+/// Returns the name that the endpoint's certificate must have.
 pub fn name_of(endpoint: &Endpoint) -> io::Result<ServerName<'static>> {
     let host = match endpoint {
         Endpoint::Tcp(address) => {
             let host = address.as_str().rsplit_once(':').map_or("", |(host, _)| host);
             host.trim_start_matches('[').trim_end_matches(']').to_owned()
         }
-        // A path is no name; whoever speaks TLS there has one, and the configuration must say it.
+        // A Unix socket has no host name, so the configuration has to give one.
         Endpoint::Unix(_) => String::new(),
     };
     ServerName::try_from(host).map_err(io::Error::other)
@@ -149,20 +151,20 @@ impl TaskSocket {
         }
     }
 
-    /// Has the kernel notice an other side that has vanished: one that does not answer its probes,
-    /// or takes nothing for `stall`. Zero sets no such limit.
+    /// Enables TCP keepalive. The kernel closes the connection if the peer ignores its probes, or
+    /// accepts no data for `stall`. A `stall` of zero sets no limit.
     pub fn keep_alive(&self, stall: Duration) -> io::Result<()> {
-        self.probe(&TcpKeepalive::new().with_time(KEEPALIVE), stall)
+        self.set_keepalive(&TcpKeepalive::new().with_time(KEEPALIVE), stall)
     }
 
-    /// The same with short times, for an other side that reads at all times.
+    /// Enables TCP keepalive with short timeouts, for a peer that never stops reading.
     pub fn keep_alive_closely(&self) -> io::Result<()> {
         let keepalive =
-            TcpKeepalive::new().with_time(KEEPALIVE_CLOSE).with_interval(KEEPALIVE_CLOSE / 2);
-        self.probe(&keepalive, STALL_CLOSE)
+            TcpKeepalive::new().with_time(KEEPALIVE_SHORT).with_interval(KEEPALIVE_SHORT / 2);
+        self.set_keepalive(&keepalive, STALL_SHORT)
     }
 
-    fn probe(&self, keepalive: &TcpKeepalive, stall: Duration) -> io::Result<()> {
+    fn set_keepalive(&self, keepalive: &TcpKeepalive, stall: Duration) -> io::Result<()> {
         let Either::Left(stream) = &self.socket else { return Ok(()) };
         let socket = SockRef::from(stream);
         #[cfg(target_os = "linux")]
@@ -173,13 +175,13 @@ impl TaskSocket {
     }
 }
 
-/// How long a connection is silent before the kernel asks whether the other side is still there.
+/// The idle time before the first keepalive probe.
 const KEEPALIVE: Duration = Duration::from_secs(60);
-/// The same for one that is watched closely.
-const KEEPALIVE_CLOSE: Duration = Duration::from_secs(10);
-/// How long such a connection's other side may answer no probe and acknowledge nothing. Without a
-/// limit, the kernel would double its pauses for a quarter of an hour.
-const STALL_CLOSE: Duration = Duration::from_secs(20);
+/// The idle time before the first probe, for `keep_alive_closely`.
+const KEEPALIVE_SHORT: Duration = Duration::from_secs(10);
+/// How long the peer of such a connection may answer no probe and acknowledge nothing. Without a
+/// limit, the kernel would double its retransmission timeout for a quarter of an hour.
+const STALL_SHORT: Duration = Duration::from_secs(20);
 
 impl AsyncRead for TaskSocket {
     fn poll_read(
@@ -241,7 +243,7 @@ mod tests {
         let fault = |name: &str, now| {
             let path =
                 format!("{}/../../proxy/src/tests/pem/{name}.pem", env!("CARGO_MANIFEST_DIR"));
-            own_fault(&CertificateDer::from_pem_file(path).unwrap(), now)
+            validity_problem(&CertificateDer::from_pem_file(path).unwrap(), now)
         };
         assert_eq!(fault("client", now()), None);
         assert_eq!(fault("expired", now()), Some("has expired"));

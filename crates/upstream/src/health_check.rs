@@ -1,7 +1,7 @@
-//! Asking a server whether it is healthy: by a connection, by HTTP or by gRPC's own health service.
+//! Health checks of a server: by a TCP connection, by HTTP, or by `grpc.health.v1`.
 //!
-//! Each check opens a connection of its own: one that is kept would not notice that nobody is
-//! accepted any more.
+//! Each check opens a new connection. A reused one would not show that the server has stopped
+//! accepting connections.
 
 use std::error::Error as _;
 use std::fmt;
@@ -30,13 +30,12 @@ use crate::dial::{HttpVersion, Io, dial};
 use crate::http_client::connect;
 use crate::tls::UpstreamTls;
 
-/// How a server is asked.
+/// The kind of a health check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HealthCheck {
-    /// It accepts a connection.
+    /// The server has to accept a connection.
     Connect,
-    /// It answers a GET of this path with a status of 200 to 299: at its own address, or at this
-    /// one.
+    /// The server has to answer a GET with a status of 200 to 299.
     Http {
         /// The address to ask, if it is not the server's own.
         at: Option<Address>,
@@ -45,7 +44,8 @@ pub enum HealthCheck {
         /// The header `Host`, if it is not the address.
         host: Option<Authority>,
     },
-    /// It says SERVING of this service, or of itself where there is no name: `grpc.health.v1`.
+    /// `grpc.health.v1` has to return SERVING for this service. An empty name means the whole
+    /// server.
     Grpc(String),
 }
 
@@ -122,20 +122,20 @@ impl HealthCheck {
         }
     }
 
-    /// Asks once; says what is wrong, if something is.
+    /// Runs the check once, without TLS.
     pub async fn probe(&self, server: &Address, within: Duration) -> Result<(), CheckFailure> {
         self.probe_with_tls(server, None, within).await
     }
 
-    /// Asks once, by TLS where the server has it. An address of the check's own is asked in the
-    /// clear.
+    /// Runs the check once, with TLS if it is given. A check with an address of its own never uses
+    /// TLS.
     pub async fn probe_with_tls(
         &self,
         server: &Address,
         tls: Option<&Arc<UpstreamTls>>,
         within: Duration,
     ) -> Result<(), CheckFailure> {
-        let asked = async {
+        let checking = async {
             match self {
                 Self::Connect => {
                     open(server, tls, HttpVersion::Http1).await.map(drop).map_err(Unanswered)
@@ -145,7 +145,7 @@ impl HealthCheck {
                 Self::Grpc(service) => serving(server, tls, service).await,
             }
         };
-        timeout(within, asked)
+        timeout(within, checking)
             .await
             .unwrap_or_else(|_| Err(Unanswered(format!("{server}: no answer within {within:?}"))))
     }
@@ -175,10 +175,10 @@ async fn get(
         .header("connection", "close")
         .body(Empty::new())
         .map_err(|error| Unanswered(format!("{address}: {error}")))?;
-    let answer = connection.send_request(request).await;
-    let answer = answer.map_err(|error| Unanswered(format!("{address}: {}", chain(&error))))?;
-    let why = || format!("{address} answers GET {path} with {}", answer.status());
-    match answer.status() {
+    let response = connection.send_request(request).await;
+    let response = response.map_err(|error| Unanswered(format!("{address}: {}", chain(&error))))?;
+    let why = || format!("{address} answers GET {path} with {}", response.status());
+    match response.status() {
         status if status.is_success() => Ok(()),
         StatusCode::BAD_REQUEST => Err(BadRequest(format!("{} for the host {host}", why()))),
         _ => Err(Unhealthy(why())),
@@ -190,9 +190,9 @@ async fn serving(
     tls: Option<&Arc<UpstreamTls>>,
     service: &str,
 ) -> Result<(), CheckFailure> {
-    let broke =
+    let transport_error =
         |error: tonic::transport::Error| Unanswered(format!("{address}: {}", chain(&error)));
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(broke)?;
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(transport_error)?;
     let server = address.clone();
     let tls = tls.cloned();
     let connector = service_fn(move |_: http::Uri| {
@@ -200,7 +200,7 @@ async fn serving(
         let tls = tls.clone();
         async move { open(&server, tls.as_ref(), HttpVersion::Http2).await.map(TokioIo::new) }
     });
-    let channel = endpoint.connect_with_connector(connector).await.map_err(broke)?;
+    let channel = endpoint.connect_with_connector(connector).await.map_err(transport_error)?;
     let request = HealthCheckRequest { service: service.to_owned() };
     Err(match HealthClient::new(channel).check(request).await {
         Ok(reply) if reply.get_ref().status() == ServingStatus::Serving => return Ok(()),
@@ -222,59 +222,63 @@ async fn serving(
     })
 }
 
-/// How and how often a server is asked whether it is healthy.
+/// The settings of a periodic health check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthCheckSchedule {
-    /// How it is asked.
+    /// The kind of check.
     pub check: HealthCheck,
-    /// How often.
+    /// The time between two checks.
     pub every: Duration,
-    /// How long it may take to answer.
+    /// The timeout of one check.
     pub timeout: Duration,
-    /// How many answers in a row decide.
+    /// When the results change the server's health.
     pub thresholds: HealthThresholds,
 }
 
-/// How many checks in a row it takes.
+/// The numbers of consecutive results that change a server's health.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct HealthThresholds {
-    /// Good ones to begin.
+    /// The passed checks that make a server healthy.
     pub healthy_after: u32,
-    /// Bad ones to end.
+    /// The failed checks that make a server unhealthy.
     pub unhealthy_after: u32,
 }
 
-/// Judges a server by its checks: one good check may begin it, one bad check must not end it. It is
-/// not healthy before it has shown that it is.
+/// Derives a server's health from its checks. The thresholds are separate, because one passed check
+/// may be enough to use a server, but one failed check should not remove it.
 #[derive(Clone, Debug)]
 pub struct HealthTracker {
-    limits: HealthThresholds,
+    thresholds: HealthThresholds,
     healthy: bool,
-    /// How many checks in a row spoke against what it counts as.
+    /// The number of consecutive results that contradict `healthy`.
     streak: u32,
 }
 
 impl HealthTracker {
-    /// Begins to judge.
-    pub const fn new(limits: HealthThresholds) -> Self {
-        Self { limits, healthy: false, streak: 0 }
+    /// Tracks a server that counts as unhealthy until it passes its checks.
+    pub const fn new(thresholds: HealthThresholds) -> Self {
+        Self { thresholds, healthy: false, streak: 0 }
     }
 
-    /// Begins to judge a server that counts as healthy until it has shown that it is not.
-    pub const fn assume_healthy(limits: HealthThresholds) -> Self {
-        Self { healthy: true, ..Self::new(limits) }
+    /// Tracks a server that counts as healthy until it fails its checks.
+    pub const fn assume_healthy(thresholds: HealthThresholds) -> Self {
+        Self { healthy: true, ..Self::new(thresholds) }
     }
 
-    /// Hears how a check went, and says whether the server counts as healthy.
-    pub fn record(&mut self, good: bool) -> bool {
-        if good == self.healthy {
+    /// Records the result of a check. Returns true if the server counts as healthy.
+    pub fn record(&mut self, has_passed: bool) -> bool {
+        if has_passed == self.healthy {
             self.streak = 0;
             return self.healthy;
         }
         self.streak += 1;
-        let enough = if good { self.limits.healthy_after } else { self.limits.unhealthy_after };
-        if self.streak >= enough {
-            self.healthy = good;
+        let threshold = if has_passed {
+            self.thresholds.healthy_after
+        } else {
+            self.thresholds.unhealthy_after
+        };
+        if self.streak >= threshold {
+            self.healthy = has_passed;
             self.streak = 0;
         }
         self.healthy
@@ -302,15 +306,15 @@ mod tests {
             ("https://a:1/livez", "checks go by plain HTTP"),
             ("/a b", "its path: "),
         ];
-        for (text, says) in slips {
+        for (text, expected_error) in slips {
             let error = text.parse::<HealthCheck>().unwrap_err().to_string();
             assert!(error.contains(&format!("{text:?} is no health check")), "{error}");
-            assert!(error.contains(says), "{error}");
+            assert!(error.contains(expected_error), "{error}");
         }
     }
 
     /// A server that gives everyone this answer, or none.
-    async fn server(answer: Option<&'static str>) -> Address {
+    async fn server(response: Option<&'static str>) -> Address {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string().parse().unwrap();
         drop(tokio::spawn(async move {
@@ -319,8 +323,8 @@ mod tests {
                 drop(tokio::spawn(async move {
                     let mut request = [0; 4_096];
                     let _bytes = stream.read(&mut request).await.unwrap();
-                    match answer {
-                        Some(answer) => stream.write_all(answer.as_bytes()).await.unwrap(),
+                    match response {
+                        Some(response) => stream.write_all(response.as_bytes()).await.unwrap(),
                         None => std::future::pending().await,
                     }
                 }));
@@ -348,7 +352,7 @@ mod tests {
         let elsewhere = format!("http://{good}/livez");
         assert_eq!(check(&elsewhere, &gone, SOON).await, Ok(()), "asked at an address of its own");
         let short = Duration::from_millis(100);
-        for (text, server, within, says) in [
+        for (text, server, within, expected_error) in [
             ("/livez", &bad, SOON, "answers GET /livez with 503"),
             ("/livez", &odd, SOON, "invalid HTTP"),
             ("/livez", &mute, short, "no answer within 100ms"),
@@ -358,19 +362,19 @@ mod tests {
             let failure = check(text, server, within).await.unwrap_err();
             assert_eq!(matches!(failure, Unanswered(_)), *server != bad, "{text}: {failure}");
             let why = failure.to_string();
-            assert!(why.contains(says) && why.contains(server.as_str()), "{text}: {why}");
+            assert!(why.contains(expected_error) && why.contains(server.as_str()), "{text}: {why}");
         }
     }
 
     /// A gRPC server whose every call answers with this message, or with this status.
     async fn grpc(message: &'static [u8], status: &'static str) -> Address {
-        let answer = axum::routing::post(async move || {
+        let response = axum::routing::post(async move || {
             let mut frame = vec![0, 0, 0, 0, u8::try_from(message.len()).unwrap()];
             frame.extend_from_slice(message);
             let body = if status == "0" { frame } else { Vec::new() };
             ([("content-type", "application/grpc"), ("grpc-status", status)], body)
         });
-        let router = axum::Router::new().route("/grpc.health.v1.Health/Check", answer);
+        let router = axum::Router::new().route("/grpc.health.v1.Health/Check", response);
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string().parse().unwrap();
         let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
@@ -386,28 +390,28 @@ mod tests {
         let check: HealthCheck = "grpc:kv.v1.Kv".parse().unwrap();
         let serving = grpc(&[8, 1], "0").await;
         assert_eq!(check.probe(&serving, SOON).await, Ok(()));
-        for (message, status, says) in [
+        for (message, status, expected_error) in [
             (&[8, 2][..], "0", "does not serve (grpc.health.v1 status 2)"),
             (&[], "0", "does not serve (grpc.health.v1 status 0)"),
             (&[], "12", "has no grpc.health.v1: add that service, or give --health tcp"),
             (&[], "5", "knows no service \"kv.v1.Kv\""),
         ] {
             let why = check.probe(&grpc(message, status).await, SOON).await.unwrap_err();
-            assert!(matches!(&why, Unhealthy(why) if why.contains(says)), "{why}");
+            assert!(matches!(&why, Unhealthy(why) if why.contains(expected_error)), "{why}");
         }
     }
 
-    /// What a judge says after each of these checks: `+` good, `-` bad.
-    fn check(limits: HealthThresholds, checks: &str) -> String {
-        let mut judge = HealthTracker::new(limits);
+    /// The tracker's result after each of these checks: `+` good, `-` bad.
+    fn check(thresholds: HealthThresholds, checks: &str) -> String {
+        let mut judge = HealthTracker::new(thresholds);
         checks.chars().map(|c| if judge.record(c == '+') { '+' } else { '-' }).collect()
     }
 
     #[test]
     fn it_takes_so_many_checks_in_a_row() {
-        let limits = HealthThresholds { healthy_after: 1, unhealthy_after: 3 };
-        assert_eq!(check(limits, "-+--+---+"), "-++++++-+");
-        let limits = HealthThresholds { healthy_after: 2, unhealthy_after: 1 };
-        assert_eq!(check(limits, "+-++-++"), "---+--+");
+        let thresholds = HealthThresholds { healthy_after: 1, unhealthy_after: 3 };
+        assert_eq!(check(thresholds, "-+--+---+"), "-++++++-+");
+        let thresholds = HealthThresholds { healthy_after: 2, unhealthy_after: 1 };
+        assert_eq!(check(thresholds, "+-++-++"), "---+--+");
     }
 }

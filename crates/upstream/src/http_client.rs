@@ -74,21 +74,21 @@ pub async fn connect(
     tls: Option<&UpstreamTls>,
 ) -> Result<HttpConnection, ConnectError> {
     let (io, _) = dial(endpoint, tls, HttpVersion::Http1).await?;
-    let made = http1::handshake(TokioIo::new(io)).await;
-    let (sender, connection) = made.map_err(|_| ConnectError::Closed(endpoint.clone()))?;
+    let handshake = http1::handshake(TokioIo::new(io)).await;
+    let (sender, connection) = handshake.map_err(|_| ConnectError::Closed(endpoint.clone()))?;
     tokio::spawn(async move {
         // The request reports the error.
-        let _broke = connection.await;
+        let _result = connection.await;
     });
     Ok(sender)
 }
 
-/// Fetches a file of up to `most` bytes. Redirects are not followed.
+/// Fetches a file of up to `max_bytes` bytes. Redirects are not followed.
 pub async fn http_get(
     url: &ServiceUrl,
     tls: Option<&UpstreamTls>,
     accept: &'static str,
-    most: usize,
+    max_bytes: usize,
 ) -> Result<Bytes, String> {
     let mut connection = connect(&url.endpoint, tls).await.map_err(|error| chain(&error))?;
     let request = Request::get(url.target.clone())
@@ -103,7 +103,7 @@ pub async fn http_get(
     if response.status() != StatusCode::OK {
         return Err(format!("it answers {}", response.status()));
     }
-    let body = Limited::new(response.into_body(), most).collect().await;
+    let body = Limited::new(response.into_body(), max_bytes).collect().await;
     Ok(body.map_err(|error| format!("its answer cannot be read: {error}"))?.to_bytes())
 }
 

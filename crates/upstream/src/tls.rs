@@ -43,8 +43,8 @@ pub struct UpstreamTls {
     /// The name that the server's certificate must have, if it is not its host.
     pub name: Option<ServerName<'static>>,
     /// The proxy's own certificate. The throttle limits log lines about an invalid one.
-    pub(crate) own: Option<CertificateDer<'static>>,
-    pub(crate) complaints: LogThrottle,
+    pub(crate) own_certificate: Option<CertificateDer<'static>>,
+    pub(crate) warning_log: LogThrottle,
 }
 
 impl UpstreamTls {
@@ -57,13 +57,13 @@ impl UpstreamTls {
             .with_safe_default_protocol_versions()
             .map_err(|error| unusable(&files.authorities, &error))?
             .with_root_certificates(roots);
-        let (config, own) = match &files.identity {
+        let (config, own_certificate) = match &files.identity {
             None => (builder.with_no_client_auth(), None),
             Some((path, key)) => {
                 let chain = certificates(path)?;
-                let own = chain.first().cloned();
+                let own_certificate = chain.first().cloned();
                 let config = builder.with_client_auth_cert(chain, private_key(key)?);
-                (config.map_err(|error| unusable(path, &error))?, own)
+                (config.map_err(|error| unusable(path, &error))?, own_certificate)
             }
         };
         let name = files.name.as_ref().map(|name| {
@@ -82,8 +82,17 @@ impl UpstreamTls {
         let http1 = with(&[b"http/1.1"]);
         let http2 = with(&[b"h2"]);
         let either = with(&[b"h2", b"http/1.1"]);
-        let complaints = LogThrottle::default();
-        Ok(Self { http1, http2, either, files, fingerprint: print, name, own, complaints })
+        let warning_log = LogThrottle::default();
+        Ok(Self {
+            http1,
+            http2,
+            either,
+            files,
+            fingerprint: print,
+            name,
+            own_certificate,
+            warning_log,
+        })
     }
 
     /// Returns the paths of the files.

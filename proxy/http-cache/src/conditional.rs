@@ -36,10 +36,10 @@ pub fn add_conditions(request: &mut HeaderMap, stored: &HeaderMap) {
 /// Returns true if the client has the stored response already (RFC 9110, 13.2.2).
 pub fn is_not_modified(request: &HeaderMap, stored: &HeaderMap) -> bool {
     if request.contains_key(IF_NONE_MATCH) {
-        let asked = request.get_all(IF_NONE_MATCH).iter();
-        let mut asked = asked.flat_map(|line| Items(line.as_bytes()));
+        let candidates = request.get_all(IF_NONE_MATCH).iter();
+        let mut candidates = candidates.flat_map(|line| Items(line.as_bytes()));
         let tag = stored.get(ETAG).map(|tag| weak(tag.as_bytes()));
-        return asked.any(|asked| asked == b"*" || Some(weak(asked)) == tag);
+        return candidates.any(|candidate| candidate == b"*" || Some(weak(candidate)) == tag);
     }
     let date = |value: Option<&HeaderValue>| http_date(value?.as_bytes());
     let since = date(request.get(IF_MODIFIED_SINCE));

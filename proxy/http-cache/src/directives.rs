@@ -1,4 +1,4 @@
-//! What a response says to caches: `Cache-Control`, or the header for shared caches alone (RFC
+//! The cache directives of a response: `Cache-Control`, or the header for shared caches alone (RFC
 //! 9213).
 //!
 //! Browsers ignore `CDN-Cache-Control`, but subtract the response's `Age` from the time in
@@ -95,7 +95,7 @@ impl Directives {
             Some(at) => (&item[..at], Some(&item[at + 1..])),
             None => (item, None),
         };
-        let is = |other: &str| name.trim_ascii().eq_ignore_ascii_case(other.as_bytes());
+        let is_named = |other: &str| name.trim_ascii().eq_ignore_ascii_case(other.as_bytes());
         for (flag, name) in [
             (&mut self.no_store, "no-store"),
             // With a list of fields, the whole response is validated.
@@ -105,10 +105,10 @@ impl Directives {
             (&mut self.must_revalidate, "must-revalidate"),
             (&mut self.proxy_revalidate, "proxy-revalidate"),
         ] {
-            *flag |= is(name);
+            *flag |= is_named(name);
         }
         let mut times = self.times().into_iter();
-        if let (Some((_, time)), Some(value)) = (times.find(|(name, _)| is(name)), value) {
+        if let (Some((_, time)), Some(value)) = (times.find(|(name, _)| is_named(name)), value) {
             // An invalid time counts as zero, so that the response is not used for too long.
             let seconds = seconds(value).unwrap_or_default();
             // Of two values the shorter one counts.

@@ -18,7 +18,7 @@ pub struct Freshness {
     if_error: Duration,
 }
 
-/// What a stored response is good for.
+/// How a stored response may be used.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Usability {
     /// It answers requests.
@@ -70,7 +70,7 @@ impl Freshness {
         self.initial_age + since
     }
 
-    /// Returns what the response is good for, `since` it arrived.
+    /// Returns how the response may be used. `since` is the time since its arrival.
     pub fn usability(&self, since: Duration) -> Usability {
         let Some(staleness) = self.age(since).checked_sub(self.lifetime) else {
             return Usability::Fresh;

@@ -54,14 +54,14 @@ impl StoredHead {
         let is_for_all =
             directives.public || directives.must_revalidate || directives.s_maxage.is_some();
         let is_partial = matches!(status, StatusCode::PARTIAL_CONTENT | StatusCode::NOT_MODIFIED);
-        let must_not = directives.no_store
+        let is_uncacheable = directives.no_store
             || directives.private
             || is_partial
             || status.is_informational()
             // A cookie is for one client.
             || response.contains_key(SET_COOKIE)
             || (has_credentials && !is_for_all);
-        if must_not {
+        if is_uncacheable {
             return None;
         }
         let freshness = Freshness::of(response, arrival.wall, arrival.delay)?;
@@ -93,7 +93,7 @@ impl StoredHead {
         groups(&self.headers, &CACHE_GROUPS)
     }
 
-    /// Returns what the response is good for `now`, on the steady clock.
+    /// Returns how the response may be used `now`, on the steady clock.
     pub fn usability(&self, now: Duration) -> Usability {
         self.freshness.usability(now.saturating_sub(self.arrived))
     }
@@ -112,10 +112,10 @@ impl StoredHead {
     pub fn confirmed(&self, confirmation: &HeaderMap, arrival: Arrival) -> Option<Self> {
         let mut headers = self.headers.clone();
         let new = storable(confirmation);
-        for name in new.keys().filter(|name| !stays(name)) {
+        for name in new.keys().filter(|name| !survives_revalidation(name)) {
             headers.remove(name);
         }
-        for (name, value) in new.iter().filter(|(name, _)| !stays(name)) {
+        for (name, value) in new.iter().filter(|(name, _)| !survives_revalidation(name)) {
             headers.append(name, value.clone());
         }
         if let Some(date) =
@@ -142,7 +142,7 @@ impl StoredHead {
 
 /// Returns true for headers that a 304 does not change: those of the body (RFC 9111, 3.2), and a
 /// cookie, which is for one client.
-fn stays(name: &HeaderName) -> bool {
+fn survives_revalidation(name: &HeaderName) -> bool {
     [CONTENT_ENCODING, CONTENT_LENGTH, CONTENT_RANGE, header::CONTENT_TYPE, SET_COOKIE]
         .contains(name)
 }

@@ -17,17 +17,17 @@ pub struct CookieNames(Vec<Box<[u8]>>);
 
 /// The request headers that chose a response, with their values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Selection(Vec<(HeaderName, Chosen)>);
+pub struct Selection(Vec<(HeaderName, VaryValue)>);
 
-/// What a request had under a name.
+/// The value that the original request had for one header in `Vary`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Chosen {
+enum VaryValue {
     Lines(Vec<HeaderValue>),
-    Cookies(Vec<ChosenCookie>),
+    Cookies(Vec<VaryCookie>),
 }
 
 /// The name of a cookie, and its values in the request.
-type ChosenCookie = (Box<[u8]>, Vec<Box<[u8]>>);
+type VaryCookie = (Box<[u8]>, Vec<Box<[u8]>>);
 
 impl CookieNames {
     /// Takes the extension out of a response. It is for this cache, and not for clients.
@@ -94,16 +94,16 @@ impl Selection {
     ) -> Option<Self> {
         let mut selection = Vec::new();
         for name in response.get_all(VARY).iter().flat_map(|line| Items(line.as_bytes())) {
-            // `*` is not a name, and neither is nonsense.
+            // With `*` or an invalid name, the response matches no other request.
             let name = HeaderName::from_bytes(name).ok().filter(|name| name.as_str() != "*")?;
             if name != COOKIE || cookies.is_none() {
                 let values = request.get_all(&name).iter().map(copy).collect();
-                selection.push((name, Chosen::Lines(values)));
+                selection.push((name, VaryValue::Lines(values)));
             }
         }
         if let Some(CookieNames(names)) = cookies {
             let chosen = names.iter().map(|name| (name.clone(), cookie(request, name)));
-            selection.push((COOKIE, Chosen::Cookies(chosen.collect())));
+            selection.push((COOKIE, VaryValue::Cookies(chosen.collect())));
         }
         Some(Self(selection))
     }
@@ -116,8 +116,8 @@ impl Selection {
     /// Returns true if the response answers a request with these headers.
     pub fn matches(&self, request: &HeaderMap) -> bool {
         self.0.iter().all(|(name, chosen)| match chosen {
-            Chosen::Lines(lines) => lines.iter().eq(request.get_all(name)),
-            Chosen::Cookies(cookies) => {
+            VaryValue::Lines(lines) => lines.iter().eq(request.get_all(name)),
+            VaryValue::Cookies(cookies) => {
                 cookies.iter().all(|(name, values)| *values == cookie(request, name))
             }
         })

@@ -25,33 +25,33 @@ pub enum BodyError {
 /// Takes a body off the front of a buffer.
 #[derive(Clone, Debug)]
 pub struct BodyReader {
-    place: Place,
+    state: ReadState,
     // Bytes of chunk extensions that may still come.
     extensions_left: usize,
 }
 
-/// The place of the next byte.
+/// The part of the body to which the next byte belongs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Place {
+enum ReadState {
     /// Within a body of known length, with the bytes left.
     Exact(u64),
     /// Within a body that ends with the connection.
     UntilClose,
-    /// In the size of a chunk, after so many digits.
+    /// In the size of a chunk, after this many digits.
     Size { size: u64, digits: u8 },
-    /// In white space behind this size.
+    /// In white space after this size.
     Padding(u64),
-    /// In an extension behind this size.
+    /// In an extension after this size.
     Extension(u64),
-    /// At the line feed behind this size.
+    /// At the line feed after this size.
     SizeEnd(u64),
     /// Within a chunk, with the bytes left.
     Chunk(u64),
-    /// At the carriage return or the line feed behind a chunk.
+    /// At the carriage return or the line feed after a chunk.
     ChunkEnd(u8),
-    /// In the trailers, of which so many bytes were searched for their end.
+    /// In the trailers, of which this many bytes were searched for their end.
     Trailers { searched: usize },
-    /// Behind the body.
+    /// After the body.
     End,
 }
 
@@ -64,25 +64,25 @@ const TRAILERS_MAX: usize = 64;
 impl BodyReader {
     /// Begins a body of this length.
     pub const fn new(length: BodyLength) -> Self {
-        let place = match length {
-            BodyLength::Exact(0) => Place::End,
-            BodyLength::Exact(length) => Place::Exact(length),
-            BodyLength::Chunked => Place::Size { size: 0, digits: 0 },
-            BodyLength::UntilClose => Place::UntilClose,
+        let state = match length {
+            BodyLength::Exact(0) => ReadState::End,
+            BodyLength::Exact(length) => ReadState::Exact(length),
+            BodyLength::Chunked => ReadState::Size { size: 0, digits: 0 },
+            BodyLength::UntilClose => ReadState::UntilClose,
         };
-        Self { place, extensions_left: EXTENSIONS_MAX }
+        Self { state, extensions_left: EXTENSIONS_MAX }
     }
 
     /// Returns true once the whole body was read.
     pub const fn is_over(&self) -> bool {
-        matches!(self.place, Place::End)
+        matches!(self.state, ReadState::End)
     }
 
-    /// Returns the number of bytes left, if the head told the length.
+    /// Returns the number of bytes left, if the head stated the length.
     pub const fn left(&self) -> Option<u64> {
-        match self.place {
-            Place::Exact(left) => Some(left),
-            Place::End => Some(0),
+        match self.state {
+            ReadState::Exact(left) => Some(left),
+            ReadState::End => Some(0),
             _ => None,
         }
     }
@@ -97,24 +97,24 @@ impl BodyReader {
     /// or the body is over.
     pub fn read(&mut self, buffer: &mut BytesMut) -> Result<Option<Frame<Bytes>>, BodyError> {
         while !buffer.is_empty() {
-            match self.place {
-                Place::End => break,
-                Place::UntilClose => return Ok(Some(Frame::data(buffer.split().freeze()))),
-                Place::Exact(left) => {
+            match self.state {
+                ReadState::End => break,
+                ReadState::UntilClose => return Ok(Some(Frame::data(buffer.split().freeze()))),
+                ReadState::Exact(left) => {
                     let (data, left) = take(buffer, left);
-                    self.place = if left == 0 { Place::End } else { Place::Exact(left) };
+                    self.state = if left == 0 { ReadState::End } else { ReadState::Exact(left) };
                     return Ok(Some(Frame::data(data)));
                 }
-                Place::Chunk(left) => {
+                ReadState::Chunk(left) => {
                     let (data, left) = take(buffer, left);
-                    self.place =
-                        if left == 0 { Place::ChunkEnd(b'\r') } else { Place::Chunk(left) };
+                    self.state =
+                        if left == 0 { ReadState::ChunkEnd(b'\r') } else { ReadState::Chunk(left) };
                     return Ok(Some(Frame::data(data)));
                 }
-                Place::Trailers { searched } => return self.read_trailers(buffer, searched),
-                place => {
-                    self.place = place.after(buffer[0]).ok_or(BodyError::Chunk)?;
-                    if matches!(self.place, Place::Padding(_) | Place::Extension(_)) {
+                ReadState::Trailers { searched } => return self.read_trailers(buffer, searched),
+                state => {
+                    self.state = state.after(buffer[0]).ok_or(BodyError::Chunk)?;
+                    if matches!(self.state, ReadState::Padding(_) | ReadState::Extension(_)) {
                         let left = self.extensions_left.checked_sub(1);
                         self.extensions_left = left.ok_or(BodyError::Chunk)?;
                     }
@@ -137,7 +137,7 @@ impl BodyReader {
         (!reader.is_over()).then_some(data)
     }
 
-    /// Takes the trailers and the empty line behind them, once they are here.
+    /// Takes the trailers and the empty line after them, once they are here.
     fn read_trailers(
         &mut self,
         buffer: &mut BytesMut,
@@ -145,28 +145,29 @@ impl BodyReader {
     ) -> Result<Option<Frame<Bytes>>, BodyError> {
         if buffer.starts_with(b"\r\n") {
             buffer.advance(2);
-            self.place = Place::End;
+            self.state = ReadState::End;
             return Ok(None);
         }
         let end = buffer[searched..].windows(4).position(|end| end == b"\r\n\r\n");
         let Some(end) = end else {
-            self.place = Place::Trailers { searched: buffer.len().saturating_sub(3) };
+            self.state = ReadState::Trailers { searched: buffer.len().saturating_sub(3) };
             let is_long = buffer.len() > TRAILERS_MAX_BYTES;
             return if is_long { Err(BodyError::Trailers) } else { Ok(None) };
         };
         let length = searched + end + 4;
-        // Malformed ones stay, so that nobody takes what follows for a request.
+        // Malformed trailers stay in the buffer, so that the bytes after them are never parsed as a
+        // request.
         let trailers = trailers(&buffer[..length])?;
         buffer.advance(length);
-        self.place = Place::End;
+        self.state = ReadState::End;
         Ok(Some(Frame::trailers(trailers)))
     }
 
-    /// Takes in that the connection has ended.
+    /// Records the end of the connection. Fails if the body is incomplete.
     pub const fn ended(&mut self) -> Result<(), BodyError> {
-        match self.place {
-            Place::UntilClose | Place::End => {
-                self.place = Place::End;
+        match self.state {
+            ReadState::UntilClose | ReadState::End => {
+                self.state = ReadState::End;
                 Ok(())
             }
             _ => Err(BodyError::Short),
@@ -174,8 +175,8 @@ impl BodyReader {
     }
 }
 
-impl Place {
-    /// Returns the place behind a byte that frames the chunks.
+impl ReadState {
+    /// Returns the state after a byte that frames the chunks.
     fn after(self, byte: u8) -> Option<Self> {
         Some(match (self, byte) {
             (Self::Size { size, digits }, b'0'..=b'9' | b'a'..=b'f' | b'A'..=b'F')
@@ -201,11 +202,11 @@ impl Place {
     }
 }
 
-/// The least to read, since the next head may follow, and the most.
+/// The bounds of one read. There is a minimum because the next head may follow.
 const READ_MIN_BYTES: usize = 4 << 10;
 const READ_MAX_BYTES: usize = 64 << 10;
 
-/// As many digits fit 64 bits.
+/// This many hexadecimal digits fit in 64 bits.
 const SIZE_DIGITS_MAX: u8 = 16;
 
 /// Takes up to `left` bytes, and returns how many are left then.
@@ -219,7 +220,7 @@ fn trailers(lines: &[u8]) -> Result<HeaderMap, BodyError> {
     let read = httparse::parse_headers(lines, &mut parsed);
     let Ok(Status::Complete((_, parsed))) = read else { return Err(BodyError::Trailers) };
     // httparse also takes a bare line feed for the end of a line.
-    if memchr_iter(b'\n', lines).any(|place| !lines[..place].ends_with(b"\r")) {
+    if memchr_iter(b'\n', lines).any(|offset| !lines[..offset].ends_with(b"\r")) {
         return Err(BodyError::Trailers);
     }
     let mut trailers = HeaderMap::with_capacity(parsed.len());

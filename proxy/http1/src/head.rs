@@ -111,7 +111,7 @@ impl HeadReader {
         limits: &HeadLimits,
     ) -> Result<Option<Box<RequestHead>>, HeadError> {
         let Some(head) = self.next(buffer, limits)? else {
-            // Another protocol, such as TLS, may never send what ends a head.
+            // Another protocol, such as TLS, may never send the empty line that ends a head.
             let is_text = |first: &u8| first.is_ascii_graphic() || b"\r\n".contains(first);
             return if buffer.first().is_none_or(is_text) {
                 Ok(None)
@@ -158,9 +158,9 @@ impl HeadReader {
 
 /// Returns the length of a head with its empty line.
 fn head_length(buffer: &[u8]) -> Option<usize> {
-    let length = HEAD_END.find(buffer).map(|place| place + 3);
+    let length = HEAD_END.find(buffer).map(|offset| offset + 3);
     let head = &buffer[..length.unwrap_or(buffer.len())];
-    BARE_HEAD_END.find(head).map(|place| place + 2).or(length)
+    BARE_HEAD_END.find(head).map(|offset| offset + 2).or(length)
 }
 
 /// The end of a line, and an empty line.
@@ -185,7 +185,7 @@ fn request(head: &Bytes, limits: &HeadLimits) -> Result<Box<RequestHead>, HeadEr
         if target.len() > TARGET_MAX_BYTES {
             return Err(HeadError::TooLarge);
         }
-        // What belongs encoded is encoded first, and then parsed again.
+        // The caller percent-encodes a target that is not ASCII, and parses the head again.
         let target = Some(target).filter(|target| target.is_ascii()).ok_or(HeadError::Malformed)?;
         let version = version(parsed.version);
         let Framing { length, keeps_alive, has_two_lengths } = framing(version, parsed.headers)?;
@@ -220,7 +220,7 @@ fn has_bare_line_feed(head: &[u8], lines: &[Header<'_>]) -> bool {
 /// The longest target that `Uri` takes.
 const TARGET_MAX_BYTES: usize = u16::MAX as usize - 1;
 
-/// Percent-encodes the characters of a target that belong encoded, though browsers and people send
+/// Percent-encodes the characters of a target that must be encoded, though browsers and people send
 /// them as they are. Returns `None` if there are none.
 fn encode_target(head: &[u8]) -> Option<Bytes> {
     let begin = memchr(b' ', head)? + 1;
@@ -251,20 +251,22 @@ struct Framing {
 /// Reads the framing from the lines, since they are few and most names differ in length (RFC 9112,
 /// 6.3).
 fn framing(version: Version, lines: &[Header<'_>]) -> Result<Framing, HeadError> {
-    let is_old = version == Version::HTTP_10;
+    let is_http10 = version == Version::HTTP_10;
     let mut length = None;
     let mut is_chunked = None;
     let mut closes = false;
-    let mut stays = !is_old;
+    let mut is_persistent = !is_http10;
     for line in lines {
-        let is = |name: &str| line.name.eq_ignore_ascii_case(name);
+        let is_named = |name: &str| line.name.eq_ignore_ascii_case(name);
         match line.name.len() {
-            17 if is("transfer-encoding") => is_chunked = Some(framing::ends_chunked(line.value)),
-            10 if is("connection") => {
-                closes |= framing::lists(line.value, b"close");
-                stays |= is_old && framing::lists(line.value, b"keep-alive");
+            17 if is_named("transfer-encoding") => {
+                is_chunked = Some(framing::ends_chunked(line.value));
             }
-            14 if is("content-length") => {
+            10 if is_named("connection") => {
+                closes |= framing::lists(line.value, b"close");
+                is_persistent |= is_http10 && framing::lists(line.value, b"keep-alive");
+            }
+            14 if is_named("content-length") => {
                 // `Some(None)` if it is no number, or several differ.
                 let is_same = |stated: &u64| length.is_none_or(|before| before == Some(*stated));
                 length = Some(framing::number(line.value).filter(is_same));
@@ -276,27 +278,30 @@ fn framing(version: Version, lines: &[Header<'_>]) -> Result<Framing, HeadError>
     let length = match (is_chunked, length) {
         (None, None) => BodyLength::Exact(0),
         (None, Some(Some(length))) => BodyLength::Exact(length),
-        (Some(true), _) if !is_old => BodyLength::Chunked,
-        // Nobody knows where such a body ends.
+        (Some(true), _) if !is_http10 => BodyLength::Chunked,
+        // The end of such a body cannot be determined.
         _ => return Err(HeadError::Malformed),
     };
-    Ok(Framing { length, keeps_alive: stays && !closes, has_two_lengths })
+    Ok(Framing { length, keeps_alive: is_persistent && !closes, has_two_lengths })
 }
 
-/// Calls `parse` with room for so many header lines.
-fn with_lines<'a, T>(most: usize, parse: impl FnOnce(&mut [MaybeUninit<Header<'a>>]) -> T) -> T {
-    if most <= USUAL_HEADERS {
-        return parse(&mut [const { MaybeUninit::uninit() }; USUAL_HEADERS][..most]);
+/// Calls `parse` with space for `max_headers` header lines.
+fn with_lines<'a, T>(
+    max_headers: usize,
+    parse: impl FnOnce(&mut [MaybeUninit<Header<'a>>]) -> T,
+) -> T {
+    if max_headers <= STACK_HEADERS {
+        return parse(&mut [const { MaybeUninit::uninit() }; STACK_HEADERS][..max_headers]);
     }
     let mut lines = Vec::new();
-    lines.resize_with(most, MaybeUninit::uninit);
+    lines.resize_with(max_headers, MaybeUninit::uninit);
     parse(&mut lines)
 }
 
 /// The most headers that a proxy commonly adds.
 const ADDED_HEADERS: usize = 8;
-/// As many lines fit the stack.
-const USUAL_HEADERS: usize = 100;
+/// Up to this many header lines are parsed on the stack.
+const STACK_HEADERS: usize = 100;
 
 /// Checks that a head was parsed to its end.
 fn check(read: httparse::Result<usize>) -> Result<(), HeadError> {
@@ -314,7 +319,7 @@ fn version(minor: Option<u8>) -> Version {
 /// Makes headers that share the memory of the head.
 fn headers(head: &Bytes, lines: &[Header<'_>]) -> Result<HeaderMap, HeadError> {
     let mut headers = spare_headers();
-    // A proxy adds some, which must not move all the others.
+    // The proxy adds headers, and that should not reallocate the map.
     headers.reserve(lines.len() + ADDED_HEADERS);
     for line in lines {
         let name = HeaderName::from_bytes(line.name.as_bytes());
@@ -325,7 +330,7 @@ fn headers(head: &Bytes, lines: &[Header<'_>]) -> Result<HeaderMap, HeadError> {
     Ok(headers)
 }
 
-/// Returns an empty map that has room for the headers of most messages.
+/// Returns an empty map that has capacity for the headers of most messages.
 pub fn spare_headers() -> HeaderMap {
     let spare = SPARE_MAPS.with_borrow_mut(Vec::pop);
     spare.unwrap_or_else(|| HeaderMap::with_capacity(SPARE_HEADERS_MIN))
@@ -352,7 +357,7 @@ thread_local! {
 const SPARE_MAPS_MAX: usize = 256;
 /// More headers than most messages have.
 const SPARE_HEADERS_MIN: usize = 24;
-/// The most headers that a spare map has room for. It takes 30 kB then.
+/// The most headers that a spare map has capacity for. It takes 30 kB then.
 const SPARE_HEADERS_MAX: usize = 256;
 
 #[cfg(test)]

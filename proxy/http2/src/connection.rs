@@ -1,4 +1,7 @@
 //! One side of a connection: the frames that it reads. `sending` has those that it writes.
+//!
+//! The *peer* is the other side. The *caller* owns the socket. A *head* is the header block that
+//! begins a request or response.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -7,18 +10,18 @@ use bytes::{Buf, Bytes, BytesMut};
 use crate::event::{ConnectionError, Event, StreamError};
 use crate::flow::{ReceiveWindow, SendWindow, WINDOW_BYTES, WINDOW_MAX};
 use crate::frame::{self, ErrorCode, FrameHead, HEAD_BYTES, PAYLOAD_BYTES, PREFACE};
-use crate::head::Block;
+use crate::head::PartialBlock;
 use crate::hpack::{Decoder, Encoder};
 use crate::stream::Stream;
 
-/// What one side allows the other.
+/// The limits that this side sets for its peer.
 #[derive(Clone, Copy, Debug)]
 pub struct ConnectionLimits {
     /// The size of a message's headers.
     pub header_bytes: usize,
-    /// What may come of one body before anybody has taken any of it.
+    /// The bytes of one body that may arrive before the caller consumes any.
     pub stream_window: u32,
-    /// The same of all bodies.
+    /// That limit for all bodies together.
     pub connection_window: u32,
     /// The number of requests at a time. Only a server states it.
     pub streams: u32,
@@ -33,7 +36,7 @@ pub(crate) enum Side {
 
 /// One side of a connection.
 ///
-/// A stream has the caller's token, which comes back with all that happens to it.
+/// The caller gives each stream a token, and each event of the stream carries that token.
 #[derive(Debug)]
 pub struct Connection {
     pub(crate) side: Side,
@@ -45,30 +48,35 @@ pub struct Connection {
     pub(crate) decoder: Decoder,
     pub(crate) streams: BTreeMap<u32, Stream>,
     // The newest stream that the client has opened.
-    pub(crate) newest: u32,
-    // Those that have not ended for both sides.
-    pub(crate) open: usize,
-    // What the other side allows.
-    pub(crate) most: usize,
-    pub(crate) window: u32,
+    pub(crate) last_stream_id: u32,
+    // The number of streams that are open in at least one direction.
+    pub(crate) open_streams: usize,
+    pub(crate) peer: PeerSettings,
     pub(crate) send: SendWindow,
     pub(crate) receive: ReceiveWindow,
-    pub(crate) block: Option<Block>,
+    pub(crate) block: Option<PartialBlock>,
     pub(crate) events: VecDeque<Event>,
     pub(crate) is_leaving: bool,
-    // What each side has to send first.
+    // The handshake: a client sends the preface first, and each side sends its settings.
     owes_preface: bool,
     has_settings: bool,
-    // Streams that this side has reset. What was on its way to them is no mistake.
-    pub(crate) reset: VecDeque<u32>,
-    pub(crate) flood: Flood,
+    // Streams that this side has reset. Frames that were already in flight for them are not errors.
+    pub(crate) recent_resets: VecDeque<u32>,
+    pub(crate) flood: FloodCounters,
 }
 
-/// Counts what costs the other side next to nothing.
+/// The limits from the peer's `SETTINGS`.
+#[derive(Debug)]
+pub(crate) struct PeerSettings {
+    pub(crate) max_streams: usize,
+    pub(crate) initial_window: u32,
+}
+
+/// Counts frames that are cheap to send, to detect floods.
 #[derive(Debug, Default)]
-pub(crate) struct Flood {
-    // Written since nothing waited to be written.
-    answers: usize,
+pub(crate) struct FloodCounters {
+    // The acknowledgements since the output buffer was last empty.
+    queued_acks: usize,
     pub(crate) heads: u32,
     resets: u32,
     empty: u32,
@@ -79,29 +87,30 @@ pub(crate) const SIZE: ConnectionError = ConnectionError(ErrorCode::FRAME_SIZE_E
 const FLOW: ConnectionError = ConnectionError(ErrorCode::FLOW_CONTROL_ERROR);
 pub(crate) const CALM: ConnectionError = ConnectionError(ErrorCode::ENHANCE_YOUR_CALM);
 
-/// Who asks for so many answers, and reads none, wants more memory than an answer.
-const ANSWERS_MAX: usize = 10_000;
-/// Resets that are forgiven beside one for each two requests: who leaves a page resets all that it
-/// had asked for.
+/// A peer that causes this many acknowledgements and reads none is trying to exhaust memory.
+const QUEUED_ACKS_MAX: usize = 10_000;
+/// The resets that are allowed in addition to one for every two requests. A browser that leaves a
+/// page resets all its requests.
 const RESETS_MAX: u32 = 200;
-/// What to assume before the server's settings (RFC 9113, 6.5.2 recommends at least this).
-const STREAMS: usize = 100;
-/// The `PING` whose answer says that a client has heard of the end.
-pub(crate) const LAST_PING: &[u8; 8] = b"goodbye!";
+/// The stream limit to assume before the server's settings (RFC 9113, 6.5.2 recommends at least
+/// this).
+const DEFAULT_MAX_STREAMS: usize = 100;
+/// The payload of the `PING` whose acknowledgement shows that the client has received the `GOAWAY`.
+pub(crate) const SHUTDOWN_PING: &[u8; 8] = b"goodbye!";
 
 impl Connection {
     /// Begins a client's side. `scheme` is that of its requests.
     pub fn client(scheme: &'static str, limits: ConnectionLimits) -> Self {
         let mut this = Self::new(Side::Client, scheme, limits);
         this.output.extend_from_slice(PREFACE);
-        this.introduce(&[(frame::ENABLE_PUSH, 0)]);
+        this.send_settings(&[(frame::ENABLE_PUSH, 0)]);
         this
     }
 
     /// Begins a server's side.
     pub fn server(limits: ConnectionLimits) -> Self {
         let mut this = Self::new(Side::Server, "", limits);
-        this.introduce(&[
+        this.send_settings(&[
             (frame::MAX_CONCURRENT_STREAMS, limits.streams),
             (frame::ENABLE_CONNECT_PROTOCOL, 1),
         ]);
@@ -116,12 +125,12 @@ impl Connection {
             encoder: Encoder::default(),
             decoder: Decoder::default(),
             streams: BTreeMap::new(),
-            newest: 0,
-            open: 0,
-            most: STREAMS,
-            window: WINDOW_BYTES,
+            last_stream_id: 0,
+            open_streams: 0,
+            peer: PeerSettings { max_streams: DEFAULT_MAX_STREAMS, initial_window: WINDOW_BYTES },
             send: SendWindow::new(WINDOW_BYTES),
-            // What nobody takes of the other streams must not keep back what was taken of this one.
+            // A small threshold, so that unconsumed data of other streams cannot delay the window
+            // update for one stream.
             receive: ReceiveWindow::new(
                 limits.connection_window.max(WINDOW_BYTES),
                 limits.stream_window.min(WINDOW_BYTES) / 2,
@@ -131,14 +140,14 @@ impl Connection {
             is_leaving: false,
             owes_preface: side == Side::Server,
             has_settings: false,
-            reset: VecDeque::new(),
-            flood: Flood::default(),
+            recent_resets: VecDeque::new(),
+            flood: FloodCounters::default(),
             limits,
         }
     }
 
     /// Sends the settings.
-    fn introduce(&mut self, own: &[(u16, u32)]) {
+    fn send_settings(&mut self, own: &[(u16, u32)]) {
         let header_bytes = u32::try_from(self.limits.header_bytes).unwrap_or(u32::MAX);
         let common = [
             (frame::INITIAL_WINDOW_SIZE, self.limits.stream_window),
@@ -151,8 +160,8 @@ impl Connection {
         }
     }
 
-    /// Returns true if the other side owes the rest of a head, or its settings. `buffer` has what
-    /// was not read yet.
+    /// Returns true if the other side owes the rest of a head, or its settings. `buffer` holds the
+    /// unparsed input.
     pub fn is_in_head(&self, buffer: &[u8]) -> bool {
         let is_cut = FrameHead::read(buffer)
             .is_some_and(|head| matches!(head.kind, frame::HEADERS | frame::CONTINUATION));
@@ -169,13 +178,13 @@ impl Connection {
         self.flood.resets
     }
 
-    /// Counts frames that carried nothing. The caller sets it back, by its clock.
+    /// Returns the counter of frames without content. The caller resets it periodically.
     pub const fn empty_frames(&mut self) -> &mut u32 {
         &mut self.flood.empty
     }
 
-    /// Takes frames off the front of a buffer, up to the first that means something to the caller.
-    /// Returns `None` if more has to be read.
+    /// Takes frames off the front of a buffer, up to the first that causes an event. Returns `None`
+    /// if more has to be read.
     pub fn read(&mut self, buffer: &mut BytesMut) -> Result<Option<Event>, ConnectionError> {
         loop {
             if let Some(event) = self.events.pop_front() {
@@ -235,18 +244,18 @@ impl Connection {
             frame::PING if head.length != 8 => Err(SIZE),
             frame::PING if head.stream != 0 => Err(PROTOCOL),
             frame::PING if head.has(frame::ACK) => {
-                if payload[..] == LAST_PING[..] {
+                if payload[..] == SHUTDOWN_PING[..] {
                     self.leave(ErrorCode::NO_ERROR);
                 }
                 Ok(())
             }
-            frame::PING => self.answer(frame::PING, &payload),
+            frame::PING => self.acknowledge(frame::PING, &payload),
             frame::GOAWAY if head.stream != 0 => Err(PROTOCOL),
             frame::GOAWAY => self.goaway(payload),
             frame::WINDOW_UPDATE => self.window_update(head, payload),
-            // No side of ours allows the other to push, and a continuation has to follow its block.
+            // Push is never enabled, and a continuation has to follow its block.
             frame::PUSH_PROMISE | frame::CONTINUATION => Err(PROTOCOL),
-            // Types that nobody knows yet (RFC 9113, 4.1).
+            // Unknown frame types are ignored (RFC 9113, 4.1).
             _ => {
                 self.flood.empty += 1;
                 Ok(())
@@ -256,8 +265,8 @@ impl Connection {
 
     /// Returns true if a stream was never opened.
     pub(crate) const fn is_idle(&self, id: u32) -> bool {
-        // A server that has said goodbye looks at no new stream.
-        id.is_multiple_of(2) || (id > self.newest && !self.has_said_goodbye())
+        // A server ignores new streams after its `GOAWAY`.
+        id.is_multiple_of(2) || (id > self.last_stream_id && !self.has_sent_goaway())
     }
 
     /// Ends a stream early.
@@ -269,27 +278,27 @@ impl Connection {
             }
             return;
         };
-        let is_over = stream.is_sent && stream.is_received;
+        let was_closed = stream.is_send_closed && stream.is_receive_closed;
         let token = stream.token;
-        stream.is_sent = true;
-        stream.is_received = true;
+        stream.is_send_closed = true;
+        stream.is_receive_closed = true;
         if let Some(reason) = reason {
             self.write_reset(id, reason);
         }
-        if !is_over {
-            self.open -= 1;
+        if !was_closed {
+            self.open_streams -= 1;
             self.events.push_back(Event::Ended { token, error });
         }
     }
 
-    /// Counts a request that the client has reset. Most requests have to be meant.
+    /// Counts a request that the client has reset. Fails if the client resets most of its requests.
     const fn count_reset(&mut self) -> Result<(), ConnectionError> {
-        let Flood { heads, resets, .. } = &mut self.flood;
+        let FloodCounters { heads, resets, .. } = &mut self.flood;
         *resets = resets.saturating_add(1);
         if matches!(self.side, Side::Server) && *resets > RESETS_MAX + *heads / 2 {
             return Err(CALM);
         }
-        // Both are let shrink, so that a connection's youth is forgotten in the end.
+        // Halve both counters, so that old traffic loses its weight.
         if *heads > 8 * RESETS_MAX {
             *heads /= 2;
             *resets /= 2;
@@ -297,14 +306,14 @@ impl Connection {
         Ok(())
     }
 
-    /// Returns true if frames for a stream that is gone were on their way when it ended.
+    /// Returns true if frames for a stream that is gone may have been in flight when it ended.
     pub(crate) fn may_come_late(&self, id: u32) -> bool {
         self.side == Side::Client
-            || self.reset.contains(&id)
-            || (self.has_said_goodbye() && id > self.newest)
+            || self.recent_resets.contains(&id)
+            || (self.has_sent_goaway() && id > self.last_stream_id)
     }
 
-    const fn has_said_goodbye(&self) -> bool {
+    const fn has_sent_goaway(&self) -> bool {
         matches!(self.side, Side::Server) && self.is_leaving
     }
 
@@ -327,7 +336,7 @@ impl Connection {
                 Err(ConnectionError(ErrorCode::STREAM_CLOSED))
             };
         };
-        let error = if stream.is_received {
+        let error = if stream.is_receive_closed {
             Some(StreamError::Closed)
         } else if !stream.receive.receive(length) {
             Some(StreamError::Window)
@@ -348,8 +357,8 @@ impl Connection {
             stream.receive.take(padding, head.stream, &mut self.output);
         }
         if is_end {
-            stream.is_received = true;
-            self.open -= usize::from(stream.is_sent);
+            stream.is_receive_closed = true;
+            self.open_streams -= usize::from(stream.is_send_closed);
         }
         self.events.push_back(Event::Data { token, data, is_end });
         Ok(())
@@ -371,17 +380,18 @@ impl Connection {
             let setting = payload.get_u16();
             let value = payload.get_u32();
             match setting {
-                frame::MAX_CONCURRENT_STREAMS => self.most = value as usize,
+                frame::MAX_CONCURRENT_STREAMS => self.peer.max_streams = value as usize,
                 frame::INITIAL_WINDOW_SIZE => {
-                    let by = i64::from(value) - i64::from(self.window);
-                    self.window = value;
-                    let fits = self.streams.values_mut().all(|stream| stream.send.grow(by));
+                    let increment = i64::from(value) - i64::from(self.peer.initial_window);
+                    self.peer.initial_window = value;
+                    let fits = self.streams.values_mut().all(|stream| stream.send.grow(increment));
                     if value > WINDOW_MAX || !fits {
                         return Err(FLOW);
                     }
                 }
                 frame::ENABLE_PUSH if value > 1 => return Err(PROTOCOL),
-                // Longer frames than each side takes would keep other streams waiting.
+                // The value is checked but not used, because frames above the default size would
+                // delay other streams.
                 frame::MAX_FRAME_SIZE if !(16_384..1 << 24).contains(&value) => {
                     return Err(PROTOCOL);
                 }
@@ -389,19 +399,20 @@ impl Connection {
             }
         }
         self.events.push_back(Event::Room);
-        self.answer(frame::SETTINGS, b"")
+        self.acknowledge(frame::SETTINGS, b"")
     }
 
-    fn answer(&mut self, kind: u8, payload: &[u8]) -> Result<(), ConnectionError> {
+    fn acknowledge(&mut self, kind: u8, payload: &[u8]) -> Result<(), ConnectionError> {
         self.flood.empty += 1;
-        self.flood.answers = if self.output.is_empty() { 1 } else { self.flood.answers + 1 };
+        self.flood.queued_acks =
+            if self.output.is_empty() { 1 } else { self.flood.queued_acks + 1 };
         frame::frame(kind, frame::ACK, 0, payload, &mut self.output);
-        if self.flood.answers > ANSWERS_MAX { Err(CALM) } else { Ok(()) }
+        if self.flood.queued_acks > QUEUED_ACKS_MAX { Err(CALM) } else { Ok(()) }
     }
 
     fn goaway(&mut self, mut payload: Bytes) -> Result<(), ConnectionError> {
         let last = payload.try_get_u32().map_err(|_| SIZE)? & WINDOW_MAX;
-        // A client that says goodbye still waits for its answers.
+        // A client that sends `GOAWAY` still waits for its responses.
         if self.side == Side::Client {
             self.is_leaving = true;
             let untouched = self.streams.keys().copied().filter(|id| *id > last);
@@ -420,20 +431,20 @@ impl Connection {
         if head.length != 4 {
             return Err(SIZE);
         }
-        let by = i64::from(payload.get_u32() & WINDOW_MAX);
+        let increment = i64::from(payload.get_u32() & WINDOW_MAX);
         if head.stream == 0 {
-            if by == 0 {
+            if increment == 0 {
                 return Err(PROTOCOL);
             }
-            if !self.send.grow(by) {
+            if !self.send.grow(increment) {
                 return Err(FLOW);
             }
         } else if self.is_idle(head.stream) {
             return Err(PROTOCOL);
         } else if let Some(stream) = self.streams.get_mut(&head.stream) {
-            if by == 0 {
+            if increment == 0 {
                 self.fail(head.stream, StreamError::Rule);
-            } else if !stream.send.grow(by) {
+            } else if !stream.send.grow(increment) {
                 self.fail(head.stream, StreamError::Window);
             }
         }

@@ -1,4 +1,4 @@
-//! What the other side sends, and how streams and connections end.
+//! The events of a connection, and the errors that end streams and connections.
 
 use bytes::Bytes;
 use http::header::HeaderMap;
@@ -6,14 +6,14 @@ use http::header::HeaderMap;
 use crate::frame::ErrorCode;
 use crate::head::{Http2HeadError, Http2RequestHead, Http2ResponseHead};
 
-/// What the other side has sent.
+/// An event that the peer's frames have caused.
 #[derive(Debug)]
 pub enum Event {
     /// A request. The caller has to [accept](crate::connection::Connection::accept) it.
     Request {
         /// Its stream.
         id: u32,
-        /// The head; nothing if it is too large.
+        /// The head, or `None` if it is too large.
         head: Option<Box<Http2RequestHead>>,
         /// True if there is no body.
         is_end: bool,
@@ -43,7 +43,7 @@ pub enum Event {
         /// The trailers.
         trailers: HeaderMap,
     },
-    /// The stream ended early, or the other side wants no more of what is sent.
+    /// The stream ended early, or the other side wants no more of the body.
     Ended {
         /// The stream's token.
         token: usize,
@@ -60,7 +60,7 @@ pub enum StreamError {
     /// The other side ended it.
     #[error("the other side reset the stream with code {}", .0.0)]
     Reset(ErrorCode),
-    /// The server closes the connection, and has not looked at the request.
+    /// The server closes the connection, and has not processed the request.
     #[error("the server closes the connection and has not looked at the request")]
     Untouched,
     /// The head cannot be used.
@@ -69,19 +69,19 @@ pub enum StreamError {
     /// The body is shorter or longer than `Content-Length`, or stands before the head.
     #[error("the body does not fit the head")]
     Body,
-    /// More came than the window allows.
+    /// The peer sent more data than the window allows.
     #[error("more came than the window allows")]
     Window,
-    /// Something came behind the end.
+    /// A frame arrived after the end of the stream.
     #[error("something came behind the end of the stream")]
     Closed,
-    /// A frame says what it must not say.
+    /// A frame has an invalid value.
     #[error("a frame broke a rule of HTTP/2")]
     Rule,
 }
 
 impl StreamError {
-    /// Returns what the other side has to hear.
+    /// Returns the code for `RST_STREAM`, or `None` if no reset is needed.
     pub(crate) const fn reason(self) -> Option<ErrorCode> {
         match self {
             Self::Reset(_) | Self::Untouched => None,

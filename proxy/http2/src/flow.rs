@@ -9,23 +9,23 @@ pub const WINDOW_BYTES: u32 = 65_535;
 /// No window may be larger.
 pub const WINDOW_MAX: u32 = (1 << 31) - 1;
 
-/// What the other side may still send.
+/// The bytes that the peer may still send.
 #[derive(Clone, Copy, Debug)]
 pub struct ReceiveWindow {
-    step: u32,
+    update_threshold: u32,
     left: u32,
-    // Taken by the reader, and not yet given back to the sender.
-    taken: u32,
+    // Consumed by the reader, but not yet announced in a `WINDOW_UPDATE`.
+    consumed: u32,
 }
 
 impl ReceiveWindow {
-    /// A window that the other side knows of. `step` bytes are given back at once, so that few
-    /// frames do.
-    pub const fn new(size: u32, step: u32) -> Self {
-        Self { step, left: size, taken: 0 }
+    /// Creates a window whose size the peer knows. Updates wait for `update_threshold` bytes, to
+    /// save frames.
+    pub const fn new(size: u32, update_threshold: u32) -> Self {
+        Self { update_threshold, left: size, consumed: 0 }
     }
 
-    /// Counts what came. Returns false if it was more than the window allows.
+    /// Counts received bytes. Returns false if they exceed the window.
     #[must_use]
     pub fn receive(&mut self, bytes: u32) -> bool {
         let left = self.left.checked_sub(bytes);
@@ -33,18 +33,18 @@ impl ReceiveWindow {
         left.is_some()
     }
 
-    /// Counts what the reader took, and gives it back once there is enough.
+    /// Counts consumed bytes, and writes a `WINDOW_UPDATE` once they reach the threshold.
     pub fn take(&mut self, bytes: u32, stream: u32, to: &mut BytesMut) {
-        self.taken += bytes;
-        if self.taken >= self.step.max(1) {
-            frame(WINDOW_UPDATE, 0, stream, &self.taken.to_be_bytes(), to);
-            self.left += self.taken;
-            self.taken = 0;
+        self.consumed += bytes;
+        if self.consumed >= self.update_threshold.max(1) {
+            frame(WINDOW_UPDATE, 0, stream, &self.consumed.to_be_bytes(), to);
+            self.left += self.consumed;
+            self.consumed = 0;
         }
     }
 }
 
-/// What this side may still send. A setting can make it negative.
+/// The bytes that this side may still send. A setting can make it negative.
 #[derive(Clone, Copy, Debug)]
 pub struct SendWindow(i64);
 
@@ -59,7 +59,7 @@ impl SendWindow {
         usize::try_from(self.0).unwrap_or(0)
     }
 
-    /// Counts what is sent.
+    /// Counts sent bytes.
     pub const fn send(&mut self, bytes: usize) {
         self.0 -= bytes as i64;
     }

@@ -22,25 +22,25 @@ pub struct FrameHead {
     pub stream: u32,
 }
 
-/// Types of frames.
+/// The frame type that carries a part of a body.
 pub const DATA: u8 = 0;
-/// See [`DATA`].
+/// The frame type that begins a header block.
 pub const HEADERS: u8 = 1;
-/// See [`DATA`]. Nobody uses its priorities any more (RFC 9113, 5.3.2).
+/// The frame type that sets a priority. It is deprecated (RFC 9113, 5.3.2).
 pub const PRIORITY_FRAME: u8 = 2;
-/// See [`DATA`].
+/// The frame type that ends a stream early.
 pub const RST_STREAM: u8 = 3;
-/// See [`DATA`].
+/// The frame type that states or acknowledges one side's settings.
 pub const SETTINGS: u8 = 4;
-/// See [`DATA`].
+/// The frame type that announces a server push.
 pub const PUSH_PROMISE: u8 = 5;
-/// See [`DATA`].
+/// The frame type that checks that the peer is alive.
 pub const PING: u8 = 6;
-/// See [`DATA`].
+/// The frame type that begins the shutdown of a connection.
 pub const GOAWAY: u8 = 7;
-/// See [`DATA`].
+/// The frame type that enlarges a flow-control window.
 pub const WINDOW_UPDATE: u8 = 8;
-/// See [`DATA`].
+/// The frame type that continues a header block.
 pub const CONTINUATION: u8 = 9;
 
 /// Flags: the last frame that its sender has for the stream.
@@ -86,13 +86,13 @@ impl ErrorCode {
     pub const STREAM_CLOSED: Self = Self(5);
     /// A frame has a length that its type does not allow.
     pub const FRAME_SIZE_ERROR: Self = Self(6);
-    /// The request was not looked at.
+    /// The request was not processed.
     pub const REFUSED_STREAM: Self = Self(7);
-    /// Nobody wants the stream any more.
+    /// The stream is not needed any more.
     pub const CANCEL: Self = Self(8);
     /// A header block cannot be decoded.
     pub const COMPRESSION_ERROR: Self = Self(9);
-    /// The other side makes too much work.
+    /// The other side causes excessive load.
     pub const ENHANCE_YOUR_CALM: Self = Self(11);
 }
 

@@ -24,13 +24,13 @@ pub struct Http2RequestHead {
     pub method: Method,
     /// The target, with scheme and host if the client names a host.
     pub target: Uri,
-    /// What the stream is to become, if the client asks for a tunnel (RFC 8441).
+    /// The protocol inside the stream, if the client asks for a tunnel (RFC 8441).
     pub protocol: Option<HeaderValue>,
     /// The headers.
     pub headers: HeaderMap,
 }
 
-/// A message that breaks a rule. It ends its own stream alone.
+/// A message that breaks a rule. It ends only its own stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Http2HeadError {
     /// A field or their order is not what HTTP allows.
@@ -43,39 +43,39 @@ pub enum Http2HeadError {
 
 /// A header block that goes on in the next frame.
 #[derive(Debug)]
-pub(crate) struct Block {
+pub(crate) struct PartialBlock {
     pub(crate) stream: u32,
     pub(crate) is_end: bool,
     pub(crate) bytes: BytesMut,
     pub(crate) frames: usize,
 }
 
-/// The fields of one block. It takes fields to the end, whatever they are, since later blocks refer
-/// to them.
+/// Collects the fields of one header block. Decoding continues after an invalid field, because
+/// later blocks may refer to the remaining ones.
 #[derive(Debug)]
 pub(crate) struct Fields {
     // By the order of `Pseudo`.
     pseudo: [Option<HeaderValue>; 6],
     headers: HeaderMap,
-    room: usize,
+    bytes_left: usize,
     fault: Option<Http2HeadError>,
 }
 
 impl Fields {
-    /// Has room for so many bytes.
-    pub(crate) fn new(room: usize) -> Self {
-        Self { pseudo: Default::default(), headers: spare_headers(), room, fault: None }
+    /// Accepts fields up to a total size of `bytes_left`.
+    pub(crate) fn new(bytes_left: usize) -> Self {
+        Self { pseudo: Default::default(), headers: spare_headers(), bytes_left, fault: None }
     }
 
     pub(crate) fn add(&mut self, field: &Field) {
         if self.fault.is_some() {
             return;
         }
-        let Some(room) = self.room.checked_sub(field.size) else {
+        let Some(bytes_left) = self.bytes_left.checked_sub(field.size) else {
             self.fault = Some(Http2HeadError::TooLarge);
             return;
         };
-        self.room = room;
+        self.bytes_left = bytes_left;
         self.fault = self.try_add(field).is_none().then_some(Http2HeadError::Malformed);
     }
 
@@ -93,8 +93,8 @@ impl Fields {
             }
             // Pseudo-headers stand first, and each once.
             Http2FieldName::Pseudo(name) if self.headers.is_empty() => {
-                let place = &mut self.pseudo[*name as usize];
-                place.replace(value.clone()).is_none().then_some(())
+                let slot = &mut self.pseudo[*name as usize];
+                slot.replace(value.clone()).is_none().then_some(())
             }
             _ => None,
         }
@@ -105,7 +105,7 @@ impl Fields {
     }
 
     /// Returns the headers, if no pseudo-header is left.
-    fn rest(self) -> Result<HeaderMap, Http2HeadError> {
+    fn into_headers(self) -> Result<HeaderMap, Http2HeadError> {
         match self.fault {
             Some(fault) => Err(fault),
             None if self.pseudo.iter().any(Option::is_some) => Err(Http2HeadError::Malformed),
@@ -116,7 +116,7 @@ impl Fields {
     /// Returns the head of a response.
     pub(crate) fn into_response(mut self) -> Result<Http2ResponseHead, Http2HeadError> {
         let status = self.take(Pseudo::Status);
-        let headers = self.rest()?;
+        let headers = self.into_headers()?;
         let status = status.and_then(|status| StatusCode::from_bytes(status.as_bytes()).ok());
         // Connections of HTTP/2 do not switch to another protocol (RFC 9113, 8.6).
         let status = status.filter(|status| *status != StatusCode::SWITCHING_PROTOCOLS);
@@ -128,7 +128,7 @@ impl Fields {
         let names = [Pseudo::Method, Pseudo::Scheme, Pseudo::Authority, Pseudo::Path];
         let [method, scheme, authority, path] = names.map(|name| self.take(name));
         let protocol = self.take(Pseudo::Protocol);
-        let headers = self.rest()?;
+        let headers = self.into_headers()?;
         let method = method.and_then(|method| Method::from_bytes(method.as_bytes()).ok());
         let method = method.ok_or(Http2HeadError::Malformed)?;
         // Of a list of codings, only trailers make sense here (RFC 9113, 8.2.2).
@@ -158,7 +158,7 @@ impl Fields {
     }
 
     pub(crate) fn into_trailers(self) -> Result<HeaderMap, Http2HeadError> {
-        self.rest()
+        self.into_headers()
     }
 }
 

@@ -1,4 +1,5 @@
-//! The heads of messages that one side of a connection reads.
+//! Reads header blocks: joins `HEADERS` and `CONTINUATION` frames, and turns each block into an
+//! event.
 
 use bytes::{Buf, Bytes, BytesMut};
 
@@ -6,12 +7,12 @@ use crate::connection::{CALM, Connection, PROTOCOL, SIZE, Side, unpadded};
 use crate::event::{ConnectionError, Event, StreamError};
 use crate::flow::WINDOW_MAX;
 use crate::frame::{self, ErrorCode, FrameHead};
-use crate::head::{Block, Fields, Http2HeadError};
+use crate::head::{Fields, Http2HeadError, PartialBlock};
 use crate::stream::Stream;
 
 /// Compressed blocks are rarely larger than their fields.
-const BLOCK_BYTES: usize = 64 << 10;
-const BLOCK_FRAMES: usize = 128;
+const BLOCK_MAX_BYTES: usize = 64 << 10;
+const BLOCK_MAX_FRAMES: usize = 128;
 impl Connection {
     pub(crate) fn begin_block(
         &mut self,
@@ -22,9 +23,9 @@ impl Connection {
         let mut block = unpadded(head, &mut payload)?;
         let is_end = head.has(frame::END_STREAM);
         if head.has(frame::PRIORITY) {
-            let on = block.try_get_u32().map_err(|_| SIZE)? & WINDOW_MAX;
+            let dependency = block.try_get_u32().map_err(|_| SIZE)? & WINDOW_MAX;
             block.try_get_u8().map_err(|_| SIZE)?;
-            if on == head.stream {
+            if dependency == head.stream {
                 return Err(PROTOCOL);
             }
         }
@@ -32,13 +33,13 @@ impl Connection {
             return self.headers(head.stream, block, is_end);
         }
         let bytes = BytesMut::from(&block[..]);
-        self.block = Some(Block { stream: head.stream, is_end, bytes, frames: 0 });
+        self.block = Some(PartialBlock { stream: head.stream, is_end, bytes, frames: 0 });
         Ok(())
     }
 
     pub(crate) fn continuation(
         &mut self,
-        mut block: Block,
+        mut block: PartialBlock,
         head: FrameHead,
         payload: &[u8],
     ) -> Result<(), ConnectionError> {
@@ -47,8 +48,8 @@ impl Connection {
         }
         block.bytes.extend_from_slice(payload);
         block.frames += 1;
-        let most = BLOCK_BYTES.max(2 * self.limits.header_bytes);
-        if block.bytes.len() > most || block.frames > BLOCK_FRAMES {
+        let max_bytes = BLOCK_MAX_BYTES.max(2 * self.limits.header_bytes);
+        if block.bytes.len() > max_bytes || block.frames > BLOCK_MAX_FRAMES {
             return Err(CALM);
         }
         if head.has(frame::END_HEADERS) {
@@ -74,7 +75,7 @@ impl Connection {
         let Some(stream) = self.streams.get_mut(&id) else {
             return if late { Ok(()) } else { Err(ConnectionError(ErrorCode::STREAM_CLOSED)) };
         };
-        if stream.is_received {
+        if stream.is_receive_closed {
             if !late {
                 self.fail(id, StreamError::Closed);
             }
@@ -83,8 +84,8 @@ impl Connection {
         match stream.message(fields, is_end) {
             Ok(event) => {
                 if is_end {
-                    stream.is_received = true;
-                    self.open -= usize::from(stream.is_sent);
+                    stream.is_receive_closed = true;
+                    self.open_streams -= usize::from(stream.is_send_closed);
                 }
                 self.events.push_back(event);
             }
@@ -95,11 +96,11 @@ impl Connection {
 
     /// Opens a stream for a request.
     fn request(&mut self, id: u32, fields: Fields, is_end: bool) {
-        self.newest = id;
-        if self.open >= self.limits.streams as usize {
+        self.last_stream_id = id;
+        if self.open_streams >= self.limits.streams as usize {
             return self.write_reset(id, ErrorCode::REFUSED_STREAM);
         }
-        let mut stream = Stream::new(0, self.window, self.limits.stream_window);
+        let mut stream = Stream::new(0, self.peer.initial_window, self.limits.stream_window);
         let head = fields.into_request().and_then(|head| {
             stream.begin_body(&head.headers, is_end)?;
             Ok(head)
@@ -107,8 +108,8 @@ impl Connection {
         if matches!(head, Err(Http2HeadError::Malformed)) {
             return self.write_reset(id, ErrorCode::PROTOCOL_ERROR);
         }
-        stream.is_received = is_end;
-        self.open += 1;
+        stream.is_receive_closed = is_end;
+        self.open_streams += 1;
         self.streams.insert(id, stream);
         self.events.push_back(Event::Request { id, head: head.ok().map(Box::new), is_end });
     }

@@ -4,33 +4,33 @@ use bytes::{Buf, Bytes, BytesMut};
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{Method, StatusCode, Uri};
 
-use crate::connection::{Connection, LAST_PING, Side};
+use crate::connection::{Connection, SHUTDOWN_PING, Side};
 use crate::flow::WINDOW_MAX;
 use crate::frame::{self, ErrorCode, PAYLOAD_BYTES};
 use crate::head::path;
 use crate::stream::Stream;
 
-/// As many streams are remembered after this side has reset them.
-const RESET_MAX: usize = 1024;
+/// This many streams are remembered after this side has reset them.
+const RECENT_RESETS_MAX: usize = 1024;
 
 impl Connection {
-    /// What has to be written to the other side. The caller takes off what it has written.
+    /// Returns the bytes to write to the peer. The caller removes those that it has written.
     pub const fn output(&mut self) -> &mut BytesMut {
         &mut self.output
     }
 
     /// Returns true if no more streams can be opened.
     pub const fn is_leaving(&self) -> bool {
-        self.is_leaving || self.newest >= WINDOW_MAX - 2
+        self.is_leaving || self.last_stream_id >= WINDOW_MAX - 2
     }
 
     /// Returns the number of streams that may still be opened at this moment.
     pub const fn room(&self) -> usize {
-        if self.is_leaving() { 0 } else { self.most.saturating_sub(self.open) }
+        if self.is_leaving() { 0 } else { self.peer.max_streams.saturating_sub(self.open_streams) }
     }
 
-    /// Sends the head of a request, and returns its stream. There must be [room](Self::room) for
-    /// it. If the target is a path, `Host` names the host (RFC 9113, 8.3.1).
+    /// Sends the head of a request, and returns its stream. [`Self::room`] must be above zero. If
+    /// the target is a path, `Host` names the host (RFC 9113, 8.3.1).
     pub fn open(
         &mut self,
         token: usize,
@@ -39,12 +39,12 @@ impl Connection {
         headers: &HeaderMap,
         is_end: bool,
     ) -> u32 {
-        let id = if self.newest == 0 { 1 } else { self.newest + 2 };
-        self.newest = id;
-        self.open += 1;
-        let mut stream = Stream::new(token, self.window, self.limits.stream_window);
-        stream.is_sent = is_end;
-        stream.is_head = *method == Method::HEAD;
+        let id = if self.last_stream_id == 0 { 1 } else { self.last_stream_id + 2 };
+        self.last_stream_id = id;
+        self.open_streams += 1;
+        let mut stream = Stream::new(token, self.peer.initial_window, self.limits.stream_window);
+        stream.is_send_closed = is_end;
+        stream.is_head_request = *method == Method::HEAD;
         self.streams.insert(id, stream);
         let encoder = &mut self.encoder;
         encoder.begin();
@@ -61,7 +61,7 @@ impl Connection {
         id
     }
 
-    /// Names the token of a request's stream. Until then the connection must not read on.
+    /// Sets the token of a request's stream. Call this before the next read.
     pub fn accept(&mut self, id: u32, token: usize) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.token = token;
@@ -70,11 +70,11 @@ impl Connection {
 
     /// Sends the head of a response, which may be an interim one.
     pub fn respond(&mut self, id: u32, status: StatusCode, headers: &HeaderMap, is_end: bool) {
-        let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.is_sent) else {
+        let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.is_send_closed) else {
             return;
         };
-        stream.is_sent = is_end;
-        self.open -= usize::from(is_end && stream.is_received);
+        stream.is_send_closed = is_end;
+        self.open_streams -= usize::from(is_end && stream.is_receive_closed);
         self.encoder.begin();
         self.encoder.pseudo(":status", status.as_str().as_bytes());
         self.encoder.headers(headers);
@@ -101,15 +101,15 @@ impl Connection {
 
     /// Returns the number of bytes that the other side lets a stream send at this moment.
     pub fn send_window(&self, id: u32) -> usize {
-        // To a stream that is gone, all is sent at once.
+        // Data for a closed stream is discarded, so the stream sets no limit.
         let window = self.streams.get(&id).map_or(usize::MAX, |stream| stream.send.left());
         window.min(self.send.left())
     }
 
-    /// Sends as much of a piece of a body as the other side allows, and takes that off. `is_end` is
-    /// true for the last piece.
+    /// Sends as much of a piece of a body as the other side allows, and removes those bytes from
+    /// `data`. `is_end` is true for the last piece.
     pub fn send(&mut self, id: u32, data: &mut Bytes, is_end: bool) {
-        let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.is_sent) else {
+        let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.is_send_closed) else {
             // The other side wants no more of it.
             return data.clear();
         };
@@ -128,8 +128,8 @@ impl Connection {
             self.send.send(length);
             data.advance(length);
             if is_last {
-                stream.is_sent = true;
-                self.open -= usize::from(stream.is_received);
+                stream.is_send_closed = true;
+                self.open_streams -= usize::from(stream.is_receive_closed);
             }
             if data.is_empty() {
                 return;
@@ -139,57 +139,57 @@ impl Connection {
 
     /// Sends trailers, which end a body.
     pub fn send_trailers(&mut self, id: u32, trailers: &HeaderMap) {
-        let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.is_sent) else {
+        let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.is_send_closed) else {
             return;
         };
-        stream.is_sent = true;
-        self.open -= usize::from(stream.is_received);
+        stream.is_send_closed = true;
+        self.open_streams -= usize::from(stream.is_receive_closed);
         self.encoder.begin();
         self.encoder.headers(trailers);
         self.write_block(id, true);
     }
 
-    /// Lets the other side send more, after the reader of a body took so many bytes.
+    /// Lets the other side send more, after the reader of a body has consumed `bytes`.
     pub fn take(&mut self, id: u32, bytes: usize) {
         let bytes = u32::try_from(bytes).expect("a frame is short");
         self.receive.take(bytes, 0, &mut self.output);
-        if let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.is_received) {
+        if let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.is_receive_closed) {
             stream.receive.take(bytes, id, &mut self.output);
         }
     }
 
-    /// Forgets a stream. If it is not over, the other side hears `reason`, or else that nobody
-    /// wants the rest. `untaken` bytes of its body were not taken.
+    /// Removes a stream. If it is still open, resets it with `reason`, or by default with `CANCEL`
+    /// or `NO_ERROR`. `untaken` is the number of received bytes that the caller has not consumed.
     pub fn close(&mut self, id: u32, untaken: usize, reason: Option<ErrorCode>) {
         self.receive.take(u32::try_from(untaken).unwrap_or(u32::MAX), 0, &mut self.output);
         let Some(stream) = self.streams.remove(&id) else { return };
-        if !(stream.is_sent && stream.is_received) {
-            self.open -= 1;
+        if !(stream.is_send_closed && stream.is_receive_closed) {
+            self.open_streams -= 1;
             // After a whole response, a client need not send the rest of its body (RFC 9113, 8.1).
-            let is_answered = self.side == Side::Server && stream.is_sent;
-            let usual = if is_answered { ErrorCode::NO_ERROR } else { ErrorCode::CANCEL };
+            let has_responded = self.side == Side::Server && stream.is_send_closed;
+            let usual = if has_responded { ErrorCode::NO_ERROR } else { ErrorCode::CANCEL };
             self.write_reset(id, reason.unwrap_or(usual));
         }
     }
 
-    /// Asks a silent side whether it is still there.
+    /// Sends a `PING` to check that the peer is alive.
     pub fn ping(&mut self) {
         frame::frame(frame::PING, 0, 0, b"are you?", &mut self.output);
     }
 
-    /// Asks a client to open no more streams. Those on their way still count, until it has heard of
-    /// it.
+    /// Begins a graceful shutdown: asks the client to open no more streams. New streams are
+    /// accepted until the client acknowledges that.
     pub fn leave_gently(&mut self) {
         if !self.is_leaving {
             self.write_goaway(WINDOW_MAX, ErrorCode::NO_ERROR);
-            frame::frame(frame::PING, 0, 0, LAST_PING, &mut self.output);
+            frame::frame(frame::PING, 0, 0, SHUTDOWN_PING, &mut self.output);
         }
     }
 
-    /// Says goodbye. The caller closes the socket when the open streams have ended.
+    /// Sends `GOAWAY`. The caller closes the socket when the open streams have ended.
     pub fn leave(&mut self, reason: ErrorCode) {
         self.is_leaving = true;
-        self.write_goaway(if self.side == Side::Server { self.newest } else { 0 }, reason);
+        self.write_goaway(if self.side == Side::Server { self.last_stream_id } else { 0 }, reason);
     }
 
     fn write_goaway(&mut self, last: u32, reason: ErrorCode) {
@@ -197,14 +197,14 @@ impl Connection {
         frame::frame(frame::GOAWAY, 0, 0, &payload.to_be_bytes(), &mut self.output);
     }
 
-    /// Resets a stream that is over for both sides then.
+    /// Sends `RST_STREAM`, which closes a stream in both directions.
     pub(crate) fn write_reset(&mut self, id: u32, reason: ErrorCode) {
         frame::reset(id, reason, &mut self.output);
         if self.side == Side::Server {
-            if self.reset.len() == RESET_MAX {
-                self.reset.pop_front();
+            if self.recent_resets.len() == RECENT_RESETS_MAX {
+                self.recent_resets.pop_front();
             }
-            self.reset.push_back(id);
+            self.recent_resets.push_back(id);
         }
     }
 }

@@ -13,13 +13,13 @@ pub(crate) struct Stream {
     pub(crate) token: usize,
     pub(crate) send: SendWindow,
     pub(crate) receive: ReceiveWindow,
-    pub(crate) is_sent: bool,
-    pub(crate) is_received: bool,
+    pub(crate) is_send_closed: bool,
+    pub(crate) is_receive_closed: bool,
     pub(crate) has_head: bool,
-    // A response to HEAD has the headers of a body, and none.
-    pub(crate) is_head: bool,
-    // What is left of the body, if its length was stated.
-    pub(crate) left: Option<u64>,
+    // A response to HEAD has the headers of a body, but no body.
+    pub(crate) is_head_request: bool,
+    // The bytes of the body that have not arrived, if its length was stated.
+    pub(crate) body_bytes_left: Option<u64>,
 }
 
 impl Stream {
@@ -28,22 +28,24 @@ impl Stream {
             token,
             send: SendWindow::new(send_window),
             receive: ReceiveWindow::new(receive_window, receive_window / 2),
-            is_sent: false,
-            is_received: false,
+            is_send_closed: false,
+            is_receive_closed: false,
             has_head: false,
-            is_head: false,
-            left: None,
+            is_head_request: false,
+            body_bytes_left: None,
         }
     }
 
     /// Counts a piece of the body. Returns false if it does not fit the head.
     #[must_use]
     pub(crate) fn receive_data(&mut self, length: usize, is_end: bool) -> bool {
-        if let Some(left) = self.left {
-            let Some(left) = left.checked_sub(length as u64) else { return false };
-            self.left = Some(left);
+        if let Some(left) = self.body_bytes_left {
+            let Some(left) = left.checked_sub(length as u64) else {
+                return false;
+            };
+            self.body_bytes_left = Some(left);
         }
-        self.has_head && !(is_end && self.left.is_some_and(|left| left > 0))
+        self.has_head && !(is_end && self.body_bytes_left.is_some_and(|left| left > 0))
     }
 
     /// Reads a header block: an interim response, the head of the response, or its trailers.
@@ -51,7 +53,7 @@ impl Stream {
         let token = self.token;
         if self.has_head {
             let trailers = fields.into_trailers()?;
-            if !is_end || self.left.is_some_and(|left| left > 0) {
+            if !is_end || self.body_bytes_left.is_some_and(|left| left > 0) {
                 return Err(StreamError::Body);
             }
             return Ok(Event::Trailers { token, trailers });
@@ -64,7 +66,7 @@ impl Stream {
                 Ok(Event::Head { token, head, is_end })
             };
         }
-        let has_body = !self.is_head
+        let has_body = !self.is_head_request
             && !matches!(head.status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
         if has_body {
             self.begin_body(&head.headers, is_end)?;
@@ -80,8 +82,8 @@ impl Stream {
         is_end: bool,
     ) -> Result<(), Http2HeadError> {
         self.has_head = true;
-        self.left = length(headers)?;
-        let is_cut = is_end && self.left.is_some_and(|left| left > 0);
+        self.body_bytes_left = length(headers)?;
+        let is_cut = is_end && self.body_bytes_left.is_some_and(|left| left > 0);
         if is_cut { Err(Http2HeadError::Malformed) } else { Ok(()) }
     }
 }

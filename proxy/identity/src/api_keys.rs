@@ -1,4 +1,4 @@
-//! API keys. The file has only their digests, so who reads it cannot use them.
+//! API keys. The file has only their digests, so reading the file reveals no key.
 
 use std::collections::HashMap;
 
@@ -42,7 +42,8 @@ impl ApiKeys {
         Ok(Self(keys))
     }
 
-    /// Returns the holder of a key. Comparing digests tells nobody how much of a guess was right.
+    /// Returns the holder of a key. The lookup compares digests, so its timing does not reveal how
+    /// much of a guess was right.
     pub fn holder(&self, key: &[u8]) -> Option<&str> {
         let digest = digest(&SHA256, key);
         self.0.get(digest.as_ref()).map(|name| &**name)

@@ -21,7 +21,7 @@ pub struct KeySet {
 pub enum KeySetOrigin {
     /// A file of the operator. It may have shared secrets.
     File,
-    /// An address that others can read, too. A shared secret there is none, so it does not count.
+    /// An address that others can read, too. A shared secret there is public, so it is ignored.
     Url,
 }
 
@@ -87,8 +87,8 @@ impl KeySet {
     pub fn parse(text: &[u8], origin: KeySetOrigin) -> Result<Self, KeySetError> {
         let set: Value = serde_json::from_slice(text).map_err(|_| KeySetError::NotASet)?;
         let Some(keys) = set.get("keys").and_then(Value::as_array) else {
-            let place = set.get("jwks_uri").and_then(Value::as_str);
-            return Err(place.map_or(KeySetError::NotASet, |url| {
+            let jwks_uri = set.get("jwks_uri").and_then(Value::as_str);
+            return Err(jwks_uri.map_or(KeySetError::NotASet, |url| {
                 KeySetError::Discovery(url.escape_debug().take(URL_MAX).collect())
             }));
         };
@@ -131,7 +131,7 @@ impl KeySet {
 
 impl TokenKey {
     /// Returns true if it is the only key that can have signed a token with this id.
-    pub(crate) fn is(&self, id: Option<&str>) -> bool {
+    pub(crate) fn has_id(&self, id: Option<&str>) -> bool {
         id.is_some() && id == self.id.as_deref()
     }
 

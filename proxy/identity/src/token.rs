@@ -20,13 +20,12 @@ use crate::key_set::KeySet;
 /// The claims of a token: what its issuer says of the caller.
 pub type Claims = Map<String, Value>;
 
-/// What a token must say to be accepted.
+/// The conditions that a token must meet.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TokenRules {
     /// The issuers. Empty for any that has one of the keys.
     pub issuers: Vec<String>,
-    /// The names of the service. If this is empty, a token must be for nobody in particular (RFC
-    /// 7519, 4.1.3).
+    /// The names of the service. If this is empty, a token must have no audience (RFC 7519, 4.1.3).
     pub audiences: Vec<String>,
     /// The claim that names the caller, in place of `sub`. Tokens of machines often have no `sub`.
     pub subject: Option<String>,
@@ -87,7 +86,7 @@ impl TokenRules {
             if has_signed(&key.key, algorithm, message, &decoded(signature)?) {
                 return self.accept(object(payload)?);
             }
-            is_key_known |= key.is(id);
+            is_key_known |= key.has_id(id);
         }
         Err(if is_key_known { TokenError::Signature } else { TokenError::UnknownKey })
     }
@@ -102,11 +101,11 @@ impl TokenRules {
         if time(&claims, "nbf")?.is_some_and(|begins| begins > (now + LEEWAY).as_secs_f64()) {
             return Err(TokenError::Early);
         }
-        if !self.issuers.is_empty() && !names_one(&claims, "iss", &self.issuers)? {
+        if !self.issuers.is_empty() && !contains_any(&claims, "iss", &self.issuers)? {
             return Err(TokenError::Issuer);
         }
         let is_for_all = self.audiences.is_empty() && claim(&claims, "aud").is_none();
-        if !is_for_all && !names_one(&claims, "aud", &self.audiences)? {
+        if !is_for_all && !contains_any(&claims, "aud", &self.audiences)? {
             return Err(TokenError::Audience);
         }
         let name = self.subject.as_deref().unwrap_or("sub");
@@ -135,7 +134,7 @@ fn signed_by(header: &Claims) -> Result<Algorithm, TokenError> {
     if header.contains_key("crit") || header.get("b64").is_some_and(|b64| *b64 != true) {
         return Err(TokenError::Extension);
     }
-    // The client chooses the text, and it goes into a header of the answer.
+    // The client chooses the text, and it goes into a header of the response.
     let is_shown = |c: &char| c.is_ascii_alphanumeric() || *c == '-';
     let shown = || name.chars().filter(is_shown).take(NAME_MAX).collect();
     algorithm(name).ok_or_else(|| TokenError::Algorithm(shown()))
@@ -156,7 +155,7 @@ fn time(claims: &Claims, name: &str) -> Result<Option<f64>, TokenError> {
 }
 
 /// Returns true if a claim, which is a text or a list of them, has one of these names.
-fn names_one(claims: &Claims, name: &str, accepted: &[String]) -> Result<bool, TokenError> {
+fn contains_any(claims: &Claims, name: &str, accepted: &[String]) -> Result<bool, TokenError> {
     let malformed = || TokenError::Claim(name.to_owned());
     let named = match claim(claims, name).ok_or_else(malformed)? {
         Value::Array(all) => all.as_slice(),

@@ -42,7 +42,7 @@ pub enum OverBudget {
     Time(Duration),
 }
 
-/// What the current call has left.
+/// The remaining budget of the current call.
 #[derive(Debug, Default)]
 pub(crate) struct Budget {
     /// The limit of each call.
@@ -64,7 +64,7 @@ enum CallClock {
     Cpu(Duration),
 }
 
-/// What a suspended call has left.
+/// The instructions that a suspended call has left.
 #[derive(Debug)]
 pub(crate) struct Remaining(u32);
 
@@ -111,9 +111,9 @@ impl Budget {
     /// Uses the instructions that the work of a library function is worth.
     pub(crate) fn spend_on_work(&self, instructions: u64) -> Result<(), OverBudget> {
         let is_too_much = instructions >= u64::from(self.limit.get());
-        self.spend(instructions).map_err(|over| match over {
+        self.spend(instructions).map_err(|exceeded| match exceeded {
             OverBudget::Instructions(limit) if is_too_much => OverBudget::Work(limit),
-            over => over,
+            exceeded => exceeded,
         })
     }
 

@@ -21,8 +21,8 @@ impl ScriptError {
         if text.starts_with(&format!("{script}:")) {
             return Self(text.to_owned());
         }
-        match (place(script, error), function) {
-            (Some(place), _) => Self(format!("{place}: {text}")),
+        match (location(script, error), function) {
+            (Some(location), _) => Self(format!("{location}: {text}")),
             (None, Some(line)) => Self(format!("{script}:{line}: in this function: {text}")),
             (None, None) => Self(format!("{script}: {text}")),
         }
@@ -45,7 +45,7 @@ fn message(error: &Error) -> String {
 
 /// Finds the innermost line of the script among the calls that led to an error, such as
 /// `carts.lua:3`.
-fn place(script: &str, error: &Error) -> Option<String> {
+fn location(script: &str, error: &Error) -> Option<String> {
     let Error::CallbackError { traceback, cause } = error else { return None };
     let here = || {
         traceback.lines().find_map(|line| {
@@ -54,5 +54,5 @@ fn place(script: &str, error: &Error) -> Option<String> {
             (digits > 0).then(|| format!("{script}:{}", &number[..digits]))
         })
     };
-    place(script, cause).or_else(here)
+    location(script, cause).or_else(here)
 }

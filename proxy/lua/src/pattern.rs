@@ -26,13 +26,17 @@ enum Item {
     /// `()`
     Position(usize),
     /// `%1` to `%9`: the same text as this capture.
-    Repeated(usize),
+    BackReference(usize),
     /// A byte of a set.
     One(ByteSet),
-    /// As many bytes of a set as possible, between these numbers: `*`, `+` and `?`.
-    Most(ByteSet, usize, usize),
+    /// As many bytes of a set as possible, from `min` to `max`: `*`, `+` and `?`.
+    Greedy {
+        set: ByteSet,
+        min: usize,
+        max: usize,
+    },
     /// As few bytes of a set as possible: `-`.
-    Fewest(ByteSet),
+    Lazy(ByteSet),
     /// `%bxy`: from an `x` to the `y` that balances it.
     Balanced(u8, u8),
     /// `%f[set]`: the beginning of bytes from a set.
@@ -46,7 +50,7 @@ enum Item {
 /// A match of a pattern.
 #[derive(Debug)]
 pub struct PatternMatch {
-    /// Its place in the text.
+    /// Its position in the text.
     pub range: Range<usize>,
     /// Its captures, in the order of their opening brackets.
     pub captures: Vec<Capture>,
@@ -124,13 +128,13 @@ impl Pattern {
         Ok(match text {
             [b'(', ..] if self.captures == CAPTURES_MAX => return Err("too many captures"),
             [b'(', rest @ ..] => {
-                let place = self.captures;
+                let index = self.captures;
                 self.captures += 1;
                 if let [b')', rest @ ..] = rest {
-                    return Ok((Item::Position(place), rest));
+                    return Ok((Item::Position(index), rest));
                 }
-                open.push(place);
-                (Item::Open(place), rest)
+                open.push(index);
+                (Item::Open(index), rest)
             }
             [b')', rest @ ..] => (Item::Close(open.pop().ok_or("a ) without its (")?), rest),
             [b'$'] => (Item::End, &[]),
@@ -142,17 +146,17 @@ impl Pattern {
             }
             [b'%', b'f', ..] => return Err("missing '[' after '%f'"),
             [b'%', digit @ b'0'..=b'9', rest @ ..] => {
-                let place = usize::from(*digit).checked_sub(usize::from(b'1'));
-                let place = place.filter(|place| *place < self.captures && !open.contains(place));
-                (Item::Repeated(place.ok_or("invalid capture index")?), rest)
+                let index = usize::from(*digit).checked_sub(usize::from(b'1'));
+                let index = index.filter(|index| *index < self.captures && !open.contains(index));
+                (Item::BackReference(index.ok_or("invalid capture index")?), rest)
             }
             _ => {
                 let (set, rest) = ByteSet::parse(text)?;
                 match rest {
-                    [b'*', rest @ ..] => (Item::Most(set, 0, usize::MAX), rest),
-                    [b'+', rest @ ..] => (Item::Most(set, 1, usize::MAX), rest),
-                    [b'?', rest @ ..] => (Item::Most(set, 0, 1), rest),
-                    [b'-', rest @ ..] => (Item::Fewest(set), rest),
+                    [b'*', rest @ ..] => (Item::Greedy { set, min: 0, max: usize::MAX }, rest),
+                    [b'+', rest @ ..] => (Item::Greedy { set, min: 1, max: usize::MAX }, rest),
+                    [b'?', rest @ ..] => (Item::Greedy { set, min: 0, max: 1 }, rest),
+                    [b'-', rest @ ..] => (Item::Lazy(set), rest),
                     rest => (Item::One(set), rest),
                 }
             }
@@ -195,74 +199,78 @@ struct Search<'a> {
 }
 
 impl Search<'_> {
-    /// Matches items with the text from its byte `t` on, and returns the end of the match.
-    fn run(&mut self, t: usize, items: &[Item]) -> Result<Option<usize>, SearchError> {
+    /// Matches items with the text from its byte `offset` on, and returns the end of the match.
+    fn run(&mut self, offset: usize, items: &[Item]) -> Result<Option<usize>, SearchError> {
         if self.depth == DEPTH_MAX {
             return Err(SearchError::Malformed("too complex"));
         }
         self.depth += 1;
-        let end = self.sequence(t, items);
+        let end = self.sequence(offset, items);
         self.depth -= 1;
         end
     }
 
-    fn sequence(&mut self, mut t: usize, items: &[Item]) -> Result<Option<usize>, SearchError> {
+    fn sequence(
+        &mut self,
+        mut offset: usize,
+        items: &[Item],
+    ) -> Result<Option<usize>, SearchError> {
         let mut items = items.iter();
         loop {
             self.step()?;
-            let Some(item) = items.next() else { return Ok(Some(t)) };
+            let Some(item) = items.next() else { return Ok(Some(offset)) };
             let end = match item {
-                Item::Position(place) => {
-                    self.captures[*place] = Capture::Position(t);
-                    Some(t)
+                Item::Position(index) => {
+                    self.captures[*index] = Capture::Position(offset);
+                    Some(offset)
                 }
-                Item::Open(place) => {
-                    self.captures[*place] = Capture::Text { from: t, to: t };
-                    Some(t)
+                Item::Open(index) => {
+                    self.captures[*index] = Capture::Text { from: offset, to: offset };
+                    Some(offset)
                 }
-                Item::Close(place) => {
-                    if let Capture::Text { to, .. } = &mut self.captures[*place] {
-                        *to = t;
+                Item::Close(index) => {
+                    if let Capture::Text { to, .. } = &mut self.captures[*index] {
+                        *to = offset;
                     }
-                    Some(t)
+                    Some(offset)
                 }
-                Item::Repeated(place) => self.repeated(t, *place),
-                Item::One(set) => self.fits(t, set).then_some(t + 1),
-                Item::Most(set, least, most) => {
+                Item::BackReference(index) => self.back_reference(offset, *index),
+                Item::One(set) => self.fits(offset, set).then_some(offset + 1),
+                Item::Greedy { set, min, max } => {
                     let mut times = 0;
-                    while times < *most && self.fits(t + times, set) {
+                    while times < *max && self.fits(offset + times, set) {
                         self.step()?;
                         times += 1;
                     }
-                    while times > *least {
-                        if let Some(end) = self.run(t + times, items.as_slice())? {
+                    while times > *min {
+                        if let Some(end) = self.run(offset + times, items.as_slice())? {
                             return Ok(Some(end));
                         }
                         times -= 1;
                     }
-                    (times == *least).then_some(t + times)
+                    (times == *min).then_some(offset + times)
                 }
-                Item::Fewest(set) => loop {
-                    if let Some(end) = self.run(t, items.as_slice())? {
+                Item::Lazy(set) => loop {
+                    if let Some(end) = self.run(offset, items.as_slice())? {
                         return Ok(Some(end));
                     }
-                    if !self.fits(t, set) {
+                    if !self.fits(offset, set) {
                         return Ok(None);
                     }
-                    t += 1;
+                    offset += 1;
                 },
-                Item::Balanced(opens, closes) => self.balanced(t, *opens, *closes)?,
+                Item::Balanced(opens, closes) => self.balanced(offset, *opens, *closes)?,
                 Item::Frontier(set) => {
                     // The text has a zero byte before it and after it.
-                    let before = t.checked_sub(1).map_or(0, |before| self.text[before]);
-                    let here = self.text.get(t).copied().unwrap_or(0);
-                    (!set.contains(before) && set.contains(here)).then_some(t)
+                    let before = offset.checked_sub(1).map_or(0, |before| self.text[before]);
+                    let here = self.text.get(offset).copied().unwrap_or(0);
+                    (!set.contains(before) && set.contains(here)).then_some(offset)
                 }
-                Item::End => (t == self.text.len()).then_some(t),
+                Item::End => (offset == self.text.len()).then_some(offset),
                 Item::Malformed(why) => return Err(SearchError::Malformed(why)),
             };
             match end {
-                Some(end) => t = end,
+                Some(end) => offset = end,
                 None => return Ok(None),
             }
         }
@@ -273,22 +281,27 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// Returns true if the text has a byte of the set at `t`.
-    fn fits(&self, t: usize, set: &ByteSet) -> bool {
-        self.text.get(t).is_some_and(|byte| set.contains(*byte))
+    /// Returns true if the text has a byte of the set at `offset`.
+    fn fits(&self, offset: usize, set: &ByteSet) -> bool {
+        self.text.get(offset).is_some_and(|byte| set.contains(*byte))
     }
 
-    fn balanced(&mut self, t: usize, opens: u8, closes: u8) -> Result<Option<usize>, SearchError> {
-        if self.text.get(t) != Some(&opens) {
+    fn balanced(
+        &mut self,
+        offset: usize,
+        opens: u8,
+        closes: u8,
+    ) -> Result<Option<usize>, SearchError> {
+        if self.text.get(offset) != Some(&opens) {
             return Ok(None);
         }
         let mut depth = 1_usize;
-        for (place, &byte) in self.text.iter().enumerate().skip(t + 1) {
+        for (index, &byte) in self.text.iter().enumerate().skip(offset + 1) {
             self.step()?;
             if byte == closes {
                 depth -= 1;
                 if depth == 0 {
-                    return Ok(Some(place + 1));
+                    return Ok(Some(index + 1));
                 }
             } else if byte == opens {
                 depth += 1;
@@ -297,12 +310,12 @@ impl Search<'_> {
         Ok(None)
     }
 
-    fn repeated(&mut self, t: usize, place: usize) -> Option<usize> {
+    fn back_reference(&mut self, offset: usize, index: usize) -> Option<usize> {
         // A position has no text.
-        let Capture::Text { from, to } = self.captures[place] else { return None };
+        let Capture::Text { from, to } = self.captures[index] else { return None };
         let same = &self.text[from..to];
         *self.steps = self.steps.saturating_sub(same.len() as u64);
-        self.text[t..].starts_with(same).then_some(t + same.len())
+        self.text[offset..].starts_with(same).then_some(offset + same.len())
     }
 }
 
@@ -338,12 +351,12 @@ mod tests {
     fn by_us(text: &[u8], pattern: &[u8]) -> Result<String, SearchError> {
         let found = Pattern::parse(pattern).find(text, 0, None, &mut (1 << 20))?;
         let Some(PatternMatch { range, captures }) = found else { return Ok("nil".to_owned()) };
-        let mut said = vec![(range.start + 1).to_string(), range.end.to_string()];
-        said.extend(captures.iter().map(|capture| match *capture {
+        let mut results = vec![(range.start + 1).to_string(), range.end.to_string()];
+        results.extend(captures.iter().map(|capture| match *capture {
             Capture::Text { from, to } => String::from_utf8_lossy(&text[from..to]).into_owned(),
             Capture::Position(at) => (at + 1).to_string(),
         }));
-        Ok(said.join("|"))
+        Ok(results.join("|"))
     }
 
     #[test]
@@ -391,8 +404,8 @@ mod tests {
         let mut found = 0;
         let mut failed = 0;
         for _ in 0..20_000 {
-            let some = |prng: &mut SplitMix64, most: u64, of: &[&[u8]]| {
-                let many = prng.next_u64() % most;
+            let some = |prng: &mut SplitMix64, max: u64, of: &[&[u8]]| {
+                let many = prng.next_u64() % max;
                 let next = |_| of[usize::try_from(prng.next_u64() % of.len() as u64).unwrap()];
                 (0..many).map(next).collect::<Vec<_>>().concat()
             };

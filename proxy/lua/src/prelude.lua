@@ -68,15 +68,15 @@ local lengths, known = {}, 0
 for name, quick in pairs(quick) do
   local counted = string[name]
   string[name] = function(text, pattern, ...)
-    local most = lengths[pattern or 0]
-    if not most then
-      most = quick_length(pattern)
+    local max_length = lengths[pattern or 0]
+    if not max_length then
+      max_length = quick_length(pattern)
       if known == 1000 then
         lengths, known = {}, 0
       end
-      lengths[pattern], known = most, known + 1
+      lengths[pattern], known = max_length, known + 1
     end
-    if type(text) == "string" and #text <= most then
+    if type(text) == "string" and #text <= max_length then
       return quick(text, pattern, ...)
     end
     return counted(text, pattern, ...)

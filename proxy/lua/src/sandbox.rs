@@ -58,7 +58,7 @@ pub enum Progress {
 /// MiB, that takes 10 ms.
 const TICK: u32 = 100;
 
-/// What loading a script may cost more than a call: it may build tables.
+/// Loading a script gets this many times the budget of a call, because it may build tables.
 const LOAD_FACTOR: u32 = 100;
 
 /// The most idle coroutines. Each takes about a kilobyte.
@@ -69,19 +69,19 @@ const IDLE_MAX: usize = 64;
 const STATE_BYTES: usize = 64 << 20;
 
 impl Sandbox {
-    /// Loads a script. `name` appears in errors. Functions named in `waits` suspend the script when
-    /// it calls them, and `add` may add others to its globals.
+    /// Loads a script. `name` appears in errors. Functions named in `suspending` suspend the script
+    /// when it calls them, and `add` may add others to its globals.
     pub fn load(
         name: &str,
         text: &str,
         limits: CallLimits,
-        waits: &[&str],
+        suspending: &[&str],
         add: impl FnOnce(&Lua, &Table) -> mlua::Result<()>,
     ) -> Result<Self, ScriptError> {
         let budget = Rc::new(Budget::default());
-        let made = Self::state(&budget, limits.bytes, waits, add)
+        let loaded = Self::state(&budget, limits.bytes, suspending, add)
             .and_then(|lua| Ok((run(&lua, name, text, &budget, limits)?, lua)));
-        let (defined, lua) = made.map_err(|error| ScriptError::of(name, None, &error))?;
+        let (defined, lua) = loaded.map_err(|error| ScriptError::of(name, None, &error))?;
         budget.set_limit(limits.instructions, 1);
         Ok(Self { lua, name: name.into(), defined, budget, limits, idle: RefCell::default() })
     }
@@ -89,7 +89,7 @@ impl Sandbox {
     fn state(
         budget: &Rc<Budget>,
         bytes: usize,
-        waits: &[&str],
+        suspending: &[&str],
         add: impl FnOnce(&Lua, &Table) -> mlua::Result<()>,
     ) -> mlua::Result<Lua> {
         let libraries = StdLib::COROUTINE | StdLib::STRING | StdLib::TABLE | StdLib::MATH;
@@ -108,25 +108,25 @@ impl Sandbox {
         let check = move |_: &Lua, ()| own.check().map_err(mlua::Error::external);
         globals.set("check", lua.create_function(check)?)?;
         let own = Rc::clone(budget);
-        let spend = move |_: &Lua, many: f64| {
+        let spend = move |_: &Lua, instructions: f64| {
             // The conversion has bounds, and a negative number has no cost.
-            own.spend_on_work(many as u64).map_err(mlua::Error::external)
+            own.spend_on_work(instructions as u64).map_err(mlua::Error::external)
         };
         globals.set("spend", lua.create_function(spend)?)?;
         let prelude = lua.load(include_str!("prelude.lua")).set_name("=mandoline");
         let suspends: Function = prelude.call(quick)?;
-        for name in waits {
+        for name in suspending {
             globals.set(*name, suspends.call::<Function>(*name)?)?;
         }
         add(&lua, &globals)?;
         let own = Rc::clone(budget);
         lua.set_global_hook(HookTriggers::new().every_nth_instruction(TICK), move |_, at| {
-            own.tick(TICK.into()).map(|()| VmState::Continue).map_err(|over| {
+            own.tick(TICK.into()).map(|()| VmState::Continue).map_err(|exceeded| {
                 let file = at.source().short_src;
                 let line = at.current_line();
                 let file = file.unwrap_or_default();
                 let line = line.map_or_else(String::new, |line| format!(":{line}"));
-                mlua::Error::runtime(format!("{file}{line}: {over}"))
+                mlua::Error::runtime(format!("{file}{line}: {exceeded}"))
             })
         })?;
         Ok(lua)
@@ -241,10 +241,10 @@ impl ScriptCall {
         if self.thread.status() == ThreadStatus::Finished {
             return Ok(Progress::Returned(values));
         }
-        let Some(Value::String(asked)) = values.pop_front() else {
+        let Some(Value::String(host_call)) = values.pop_front() else {
             unreachable!("only host functions can suspend a script");
         };
-        Ok(Progress::Suspended(asked.to_string_lossy(), values))
+        Ok(Progress::Suspended(host_call.to_string_lossy(), values))
     }
 
     fn error(&self, error: &mlua::Error) -> ScriptError {
@@ -430,7 +430,7 @@ mod tests {
         let sandbox = load("function f(n) return ask('a', n) + ask('b', n) end").unwrap();
         let f = sandbox.function("f").unwrap();
         let mut calls: Vec<_> = (0..3).map(|_| sandbox.call(&f).unwrap()).collect();
-        let asked = |progress| match progress {
+        let host_call = |progress| match progress {
             Progress::Suspended(name, arguments) => {
                 let texts = arguments.iter().map(|value| value.to_string().unwrap());
                 format!("{name} {}", texts.collect::<Vec<_>>().join(" "))
@@ -438,14 +438,14 @@ mod tests {
             Progress::Returned(values) => format!("{values:?}"),
         };
         for (n, call) in calls.iter_mut().enumerate() {
-            assert_eq!(asked(call.begin(n).unwrap()), format!("ask a {n}"));
+            assert_eq!(host_call(call.begin(n).unwrap()), format!("ask a {n}"));
         }
         for (n, call) in calls.iter_mut().enumerate() {
-            assert_eq!(asked(call.resume(n * 10).unwrap()), format!("ask b {n}"));
+            assert_eq!(host_call(call.resume(n * 10).unwrap()), format!("ask b {n}"));
         }
         for (n, call) in calls.iter_mut().enumerate() {
             assert_eq!(
-                asked(call.resume(n).unwrap()),
+                host_call(call.resume(n).unwrap()),
                 format!("{:?}", MultiValue::from_iter([Value::Integer(11 * n as i64)]))
             );
         }
@@ -454,7 +454,7 @@ mod tests {
         let mut early = sandbox.call(&f).unwrap();
         early.begin(1).unwrap();
         drop(early);
-        assert_eq!(asked(sandbox.call(&f).unwrap().begin(7).unwrap()), "ask a 7");
+        assert_eq!(host_call(sandbox.call(&f).unwrap().begin(7).unwrap()), "ask a 7");
     }
 
     #[test]

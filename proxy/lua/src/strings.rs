@@ -55,9 +55,17 @@ pub(crate) fn install(lua: &Lua, budget: &Rc<Budget>, bytes: usize) -> Result<()
         })
     };
     strings.set("gmatch", lua.create_function(gmatch)?)?;
-    let gsub = move |lua: &Lua, (text, pattern, by, most): GsubArguments| {
-        let by = Replacement::of(lua, by)?;
-        replace(lua, &matcher, bytes, &text.as_bytes(), &matcher.pattern(&pattern), &by, most)
+    let gsub = move |lua: &Lua, (text, pattern, replacement, max_count): GsubArguments| {
+        let replacement = Replacement::of(lua, replacement)?;
+        replace(
+            lua,
+            &matcher,
+            bytes,
+            &text.as_bytes(),
+            &matcher.pattern(&pattern),
+            &replacement,
+            max_count,
+        )
     };
     strings.set("gsub", lua.create_function(gsub)?)
 }
@@ -226,12 +234,12 @@ impl Replacement {
         found: &PatternMatch,
         out: &mut Vec<u8>,
     ) -> Result<()> {
-        let by = match self {
+        let replacement = match self {
             Self::Text(template) => return fill(lua, text, found, &template.as_bytes(), out),
             Self::Table(table) => table.get(first(lua, text, found)?)?,
             Self::Function(function) => function.call(captures(lua, text, found)?)?,
         };
-        match by {
+        match replacement {
             Value::Nil | Value::Boolean(false) => {
                 out.extend_from_slice(&text[found.range.clone()]);
             }
@@ -266,10 +274,10 @@ fn fill(
             Some(b'%') => out.push(b'%'),
             Some(b'0') => out.extend_from_slice(&text[found.range.clone()]),
             Some(&digit @ b'1'..=b'9') => {
-                let place = usize::from(digit - b'1');
-                let captured = match found.captures.get(place) {
+                let index = usize::from(digit - b'1');
+                let captured = match found.captures.get(index) {
                     Some(capture) => value(lua, text, *capture)?,
-                    None if place == 0 => first(lua, text, found)?,
+                    None if index == 0 => first(lua, text, found)?,
                     None => {
                         return Err(Error::runtime(format!(
                             "invalid capture index %{} in replacement string",
@@ -292,18 +300,19 @@ fn replace(
     bytes: usize,
     text: &[u8],
     pattern: &Pattern,
-    by: &Replacement,
-    most: Option<i64>,
+    replacement: &Replacement,
+    max_count: Option<i64>,
 ) -> Result<(LuaString, usize)> {
-    let most = most.map_or(usize::MAX, |most| usize::try_from(most).unwrap_or(0));
+    let max_count =
+        max_count.map_or(usize::MAX, |max_count| usize::try_from(max_count).unwrap_or(0));
     let mut out = Vec::with_capacity(text.len());
     let mut count = 0;
     let mut at = 0;
     let mut last = None;
-    while count < most && !(pattern.is_anchored && count > 0) {
+    while count < max_count && !(pattern.is_anchored && count > 0) {
         let Some(found) = matcher.search(text, pattern, at, last)? else { break };
         out.extend_from_slice(&text[at..found.range.start]);
-        by.append(lua, text, &found, &mut out)?;
+        replacement.append(lua, text, &found, &mut out)?;
         count += 1;
         at = found.range.end;
         last = Some(found.range.end);

@@ -1,4 +1,4 @@
-//! How many requests a task gets at a time, found out from how quickly it answers.
+//! A task's concurrency limit, derived from its latency.
 //!
 //! A task that has too much to do answers slowly, since requests wait inside it. But it may also
 //! answer slowly for other reasons, and then fewer requests would only harm. To tell these apart,
@@ -6,11 +6,11 @@
 //! as many as it answers quickly. That is how BBR finds the capacity of a network
 //! (draft-ietf-ccwg-bbr, 5.3.4).
 //!
-//! All proxies try this at the same time, by the clock. One alone would see the requests of the
-//! others wait.
+//! All proxies run this probe in the same *tick*, a tenth of a second on the wall clock. A proxy
+//! that probed alone would still measure the queue that the others cause.
 //!
-//! Before that, a task gets several times as many requests as it has had at a time. So a flood
-//! cannot fill it for long.
+//! While a task is not overloaded, its limit is several times its observed concurrency. So a flood
+//! cannot fill the task for long.
 
 use std::time::Duration;
 
@@ -20,19 +20,20 @@ pub struct AdaptiveLimit {
     phase: Phase,
     limit: u32,
     /// The latency without a queue, as far as it is known.
-    usual: Duration,
-    /// How often the task was as slow with few requests, one time after the other.
+    base_latency: Duration,
+    /// Counts consecutive probes in which fewer requests did not lower the latency.
     false_alarms: u32,
     window: Window,
 }
 
-/// What is going on.
+/// The phase of the algorithm.
 #[derive(Clone, Copy, Debug)]
 enum Phase {
-    /// The task answers well, or slowly since this tick. The limit is far away.
+    /// The limit is well above the load. If the task is slow, `slow` has the tick in which that
+    /// began.
     Open { slow: Option<(u64, SlowTask)> },
-    /// The task gets few requests since this tick, to see how quickly it answers them. Before that
-    /// it answers others, until this time at the latest.
+    /// A probe with a low limit, which began in the tick `since`. The measurement starts when the
+    /// earlier requests have ended, or at `until`.
     Draining { since: u64, before: Option<SlowTask>, until: Option<Duration> },
     /// The limit follows the latency. It was last reached at this time, and last checked in this
     /// tick.
@@ -43,37 +44,37 @@ enum Phase {
 #[derive(Clone, Copy, Debug)]
 struct SlowTask {
     latency: Duration,
-    /// Its answers in a second, which is all that it can do if it is overloaded.
+    /// Its responses in a second, which is all that it can do if it is overloaded.
     rate: f64,
 }
 
-/// The latest answers.
+/// The latest responses.
 #[derive(Debug, Default)]
 struct Window {
     since: Duration,
-    /// All answers.
-    answers: u32,
-    /// The answers to requests that were sent since the window began.
+    /// All responses.
+    responses: u32,
+    /// The responses to requests that were sent since the window began.
     latencies: Vec<Duration>,
     /// Whether a request found the limit reached, in this window and in the one before.
     is_full: bool,
     was_full: bool,
 }
 
-/// An answer of the task.
+/// A response of the task.
 #[derive(Clone, Copy, Debug)]
 pub struct TaskAnswer {
     /// The time at which the request was sent.
     pub sent: Duration,
-    /// The time of the answer, on the same clock.
+    /// The time of the response, on the same clock.
     pub now: Duration,
     /// The requests that the task still has.
     pub in_flight: u32,
-    /// The number of tenths of a second since 1970. Proxies have the same.
+    /// The number of tenths of a second since 1970. All proxies agree on it.
     pub tick: u64,
 }
 
-/// The answers that tell something of the latency.
+/// The samples that an estimate of the latency needs.
 const SAMPLES: usize = 12;
 /// The most latencies to remember.
 const SAMPLES_MAX: usize = 128;
@@ -85,17 +86,17 @@ const SLACK: Duration = Duration::from_millis(5);
 const DRAIN_MAX: Duration = Duration::from_secs(1);
 /// The fewest requests at a time. With one, the task would wait for the network after each.
 const LIMIT_MIN: u32 = 2;
-/// The limit goes when it was not reached for so long.
+/// The limit is lifted if no request has reached it for this long.
 const REACHED_WITHIN: Duration = Duration::from_secs(10);
 /// How often the usual latency is measured again while there is a limit, in ticks.
 const CHECK_EVERY: u64 = 100;
-/// The limit of a task that answers well: so many times what it has at a time, and at least this.
-const SPARE_FACTOR: f64 = 4.0;
-const SPARE_MIN: u32 = 16;
-/// The least grows by one for each of these. A task that takes seconds usually works on many
-/// requests at a time.
-const SPARE_STEP: Duration = Duration::from_millis(4);
-/// A task is slow for other reasons if few requests hardly help, so many times.
+/// The limit of a healthy task is its concurrency times this factor, and at least `HEADROOM_MIN`.
+const HEADROOM_FACTOR: f64 = 4.0;
+const HEADROOM_MIN: u32 = 16;
+/// The minimum grows by one for each such step of the base latency. A task that takes seconds
+/// usually works on many requests at a time.
+const HEADROOM_STEP: Duration = Duration::from_millis(4);
+/// After this many probes that hardly lower the latency, overload is ruled out as the cause.
 const FALSE_ALARMS: u32 = 3;
 
 impl Default for AdaptiveLimit {
@@ -103,7 +104,7 @@ impl Default for AdaptiveLimit {
         Self {
             phase: Phase::Open { slow: None },
             limit: u32::MAX,
-            usual: Duration::MAX,
+            base_latency: Duration::MAX,
             false_alarms: 0,
             window: Window::default(),
         }
@@ -118,7 +119,7 @@ impl AdaptiveLimit {
 
     /// Returns the latency without a queue, once it is known.
     pub fn usual_latency(&self) -> Option<Duration> {
-        Some(self.usual).filter(|usual| *usual < Duration::MAX)
+        Some(self.base_latency).filter(|base_latency| *base_latency < Duration::MAX)
     }
 
     /// Notes that a request found the limit reached.
@@ -126,20 +127,20 @@ impl AdaptiveLimit {
         self.window.is_full = true;
     }
 
-    /// Learns from an answer.
-    pub fn answered(&mut self, answer: &TaskAnswer) {
-        let TaskAnswer { sent, now, in_flight, tick } = *answer;
-        self.window.answers += 1;
+    /// Learns from a response.
+    pub fn answered(&mut self, response: &TaskAnswer) {
+        let TaskAnswer { sent, now, in_flight, tick } = *response;
+        self.window.responses += 1;
         if sent >= self.window.since {
             self.window.add(now.saturating_sub(sent));
         }
-        let is_whole = self.window.latencies.len() >= SAMPLES
+        let is_complete = self.window.latencies.len() >= SAMPLES
             && now.saturating_sub(self.window.since) >= WINDOW;
         match self.phase {
-            // All proxies do this now.
+            // A new tick has begun, so all proxies start their probes.
             Phase::Open { slow: Some((since, slow)) } if since != tick => {
-                let busy = slow.rate * self.usual.as_secs_f64();
-                self.drain(now, tick, Some(slow), busy);
+                let concurrency = slow.rate * self.base_latency.as_secs_f64();
+                self.drain(now, tick, Some(slow), concurrency);
             }
             Phase::Limited { checked, .. } if tick / CHECK_EVERY != checked / CHECK_EVERY => {
                 self.drain(now, tick, None, f64::from(self.limit));
@@ -148,34 +149,38 @@ impl AdaptiveLimit {
                 if in_flight > self.limit && now < until {
                     return;
                 }
-                // Only from now on a request meets few others.
+                // The earlier requests are gone, so the measurement starts here.
                 self.phase = Phase::Draining { since, before, until: None };
             }
-            Phase::Draining { since, before, .. } if is_whole && since != tick => {
+            Phase::Draining { since, before, .. } if is_complete && since != tick => {
                 self.conclude(now, tick, before);
             }
-            Phase::Open { .. } if is_whole => self.watch(now, tick),
-            Phase::Limited { reached, checked } if is_whole => self.adapt(now, reached, checked),
+            Phase::Open { .. } if is_complete => self.watch(now, tick),
+            Phase::Limited { reached, checked } if is_complete => self.adapt(now, reached, checked),
             _ => return,
         }
         self.window.restart(now);
     }
 
-    /// Looks whether a task without a limit is slow.
+    /// Checks whether a task without a limit is slow.
     fn watch(&mut self, now: Duration, tick: u64) {
         let latency = self.window.latency();
         let rate = self.window.rate(now);
-        // It follows slow changes.
-        self.usual = match latency.checked_sub(self.usual) {
-            Some(more) if more <= self.usual.max(SLACK) => self.usual + more / 64,
-            Some(_) => self.usual,
-            // Some quick answers, such as errors, are no reason to expect more.
-            None if self.usual < Duration::MAX => (self.usual * 7 + latency) / 8,
+        // The base latency follows gradual changes.
+        self.base_latency = match latency.checked_sub(self.base_latency) {
+            Some(more) if more <= self.base_latency.max(SLACK) => self.base_latency + more / 64,
+            Some(_) => self.base_latency,
+            // Some quick responses, such as errors, are no reason to expect more.
+            None if self.base_latency < Duration::MAX => (self.base_latency * 7 + latency) / 8,
             None => latency,
         };
         // A task whose limit is reached has no reason to be slower.
-        let most = if self.window.is_short() { self.usual * 5 / 4 } else { self.usual * 2 };
-        if latency <= most.max(self.usual + SLACK) {
+        let max_latency = if self.window.is_saturated() {
+            self.base_latency * 5 / 4
+        } else {
+            self.base_latency * 2
+        };
+        if latency <= max_latency.max(self.base_latency + SLACK) {
             self.false_alarms = 0;
             self.open(rate * latency.as_secs_f64());
             return;
@@ -186,19 +191,21 @@ impl AdaptiveLimit {
     }
 
     /// Lets a task have several times as many requests as it has.
-    fn open(&mut self, busy: f64) {
+    fn open(&mut self, concurrency: f64) {
         self.phase = Phase::Open { slow: None };
-        let least = SPARE_MIN + whole(self.usual.as_secs_f64() / SPARE_STEP.as_secs_f64());
-        let spare = whole(busy * SPARE_FACTOR).max(least);
+        let min_limit = HEADROOM_MIN
+            + round_limit(self.base_latency.as_secs_f64() / HEADROOM_STEP.as_secs_f64());
+        let headroom = round_limit(concurrency * HEADROOM_FACTOR).max(min_limit);
         let double = self.limit.saturating_mul(2);
-        self.limit = if self.window.is_short() { double } else { spare.min(double).max(least) };
+        self.limit =
+            if self.window.is_saturated() { double } else { headroom.min(double).max(min_limit) };
     }
 
     /// Gives the task half of the requests that it would need to be busy.
-    fn drain(&mut self, now: Duration, since: u64, before: Option<SlowTask>, busy: f64) {
-        let until = Some(now + DRAIN_MAX.max(self.usual * 16));
+    fn drain(&mut self, now: Duration, since: u64, before: Option<SlowTask>, concurrency: f64) {
+        let until = Some(now + DRAIN_MAX.max(self.base_latency * 16));
         self.phase = Phase::Draining { since, before, until };
-        self.limit = whole(busy / 2.0);
+        self.limit = round_limit(concurrency / 2.0);
     }
 
     /// Compares the latency with few requests to that before.
@@ -207,25 +214,25 @@ impl AdaptiveLimit {
         let limited = Phase::Limited { reached: now, checked: tick };
         match before {
             Some(before) if latency * 10 > before.latency * 6 => {
-                // With some relief, other proxies may have been late, and it tries once more.
+                // If the latency fell a little, other proxies may have been late. So probe again.
                 let is_certain = latency * 10 > before.latency * 9;
                 self.false_alarms += if is_certain { FALSE_ALARMS } else { 1 };
                 let slow = if self.false_alarms >= FALSE_ALARMS {
-                    // It is as slow with few requests, so it is not for their number.
-                    self.usual = latency;
+                    // The task is equally slow with few requests, so concurrency is not the cause.
+                    self.base_latency = latency;
                     None
                 } else {
                     Some((tick, before))
                 };
                 self.phase = Phase::Open { slow };
-                self.limit = whole(before.rate * before.latency.as_secs_f64());
+                self.limit = round_limit(before.rate * before.latency.as_secs_f64());
                 return;
             }
-            Some(before) => self.limit = whole(before.rate * latency.as_secs_f64() * 1.25),
+            Some(before) => self.limit = round_limit(before.rate * latency.as_secs_f64() * 1.25),
             None => self.limit = self.limit.saturating_mul(2),
         }
         self.phase = limited;
-        self.usual = latency;
+        self.base_latency = latency;
         self.false_alarms = 0;
     }
 
@@ -239,10 +246,10 @@ impl AdaptiveLimit {
         let reached = if self.window.is_full { now } else { reached };
         self.phase = Phase::Limited { reached, checked };
         // An eighth of the time may pass in a queue, so that the task does not run dry.
-        let allowed = self.usual * 9 / 8 + SLACK / 10;
+        let allowed = self.base_latency * 9 / 8 + SLACK / 10;
         if latency > allowed {
             let share = allowed.as_secs_f64() / latency.as_secs_f64();
-            self.limit = whole(f64::from(self.limit) * share.max(0.5));
+            self.limit = round_limit(f64::from(self.limit) * share.max(0.5));
         } else if self.window.is_full {
             // Less than in proportion, so that proxies with a low limit catch up with others.
             self.limit += self.limit.isqrt();
@@ -250,22 +257,22 @@ impl AdaptiveLimit {
     }
 }
 
-/// Returns a whole limit.
-fn whole(limit: f64) -> u32 {
+/// Rounds a limit up, and keeps it within bounds.
+fn round_limit(limit: f64) -> u32 {
     (limit.min(1e6).ceil() as u32).max(LIMIT_MIN)
 }
 
 impl Window {
     fn restart(&mut self, now: Duration) {
         self.since = now;
-        self.answers = 0;
+        self.responses = 0;
         self.was_full = self.is_full;
         self.is_full = false;
         self.latencies.clear();
     }
 
-    /// Returns true if the limit was reached for some time.
-    const fn is_short(&self) -> bool {
+    /// Returns true if the limit was reached in this window and the one before.
+    const fn is_saturated(&self) -> bool {
         self.is_full && self.was_full
     }
 
@@ -279,14 +286,14 @@ impl Window {
     /// take long say nothing of a queue.
     fn latency(&mut self) -> Duration {
         let count = self.latencies.len();
-        let most = *self.latencies.select_nth_unstable(count / 2).1 * 2;
-        let sum: Duration = self.latencies.iter().map(|latency| *latency.min(&most)).sum();
+        let max_latency = *self.latencies.select_nth_unstable(count / 2).1 * 2;
+        let sum: Duration = self.latencies.iter().map(|latency| *latency.min(&max_latency)).sum();
         sum / u32::try_from(count).expect("there are at most 128")
     }
 
-    /// Returns the answers in a second.
+    /// Returns the responses in a second.
     fn rate(&self, now: Duration) -> f64 {
-        f64::from(self.answers) / now.saturating_sub(self.since).as_secs_f64().max(1e-6)
+        f64::from(self.responses) / now.saturating_sub(self.since).as_secs_f64().max(1e-6)
     }
 }
 

@@ -40,7 +40,7 @@ pub enum PassKeysError {
 
 /// The shortest key. In hex that is the length of the signature, as RFC 2104 advises.
 const KEY_MIN_BYTES: usize = 32;
-/// The most keys. A forged pass costs a try with each of them.
+/// The most keys. A forged pass costs one verification with each of them.
 const KEYS_MAX: usize = 8;
 
 /// The reasons to reject a proof of work.
@@ -57,7 +57,7 @@ pub enum ProofError {
     Wrong,
 }
 
-/// The number of answers that a challenge needs. With many small ones nobody is unlucky: one client
+/// The number of answers that a challenge needs. Many easy ones keep the variance low: one client
 /// in a thousand computes more than twice the average.
 pub const ANSWERS: u32 = 16;
 
@@ -137,20 +137,20 @@ impl Challenge {
 
 /// Returns true if a stamp was made at most `lifetime` seconds ago.
 const fn is_current(stamp: u64, now: u64, lifetime: u64) -> bool {
-    let made = stamp >> 32;
-    made <= now + CLOCK_TOLERANCE && now < made + lifetime
+    let issued_at = stamp >> 32;
+    issued_at <= now + CLOCK_TOLERANCE && now < issued_at + lifetime
 }
 
 impl PassKeys {
     /// Reads keys: one on each line, the newest first. `#` begins a comment.
     pub fn parse(text: &str) -> Result<Self, PassKeysError> {
         let mut keys = Vec::new();
-        for (place, line) in text.lines().map(str::trim).enumerate() {
+        for (index, line) in text.lines().map(str::trim).enumerate() {
             if line.is_empty() || line.starts_with('#') {
                 continue;
             }
             if line.len() < KEY_MIN_BYTES {
-                return Err(PassKeysError::Short(place + 1));
+                return Err(PassKeysError::Short(index + 1));
             }
             keys.push(hmac::Key::new(hmac::HMAC_SHA256, line.as_bytes()));
         }
@@ -271,15 +271,15 @@ mod tests {
         // Always the same one, since a wrong answer may be right by chance.
         let text = challenge.keys.sign(Purpose::Challenge, NOW << 32, b"me");
         let proof = solve(&challenge, &text);
-        let (most, last) = proof.rsplit_once('.').unwrap();
+        let (prefix, last) = proof.rsplit_once('.').unwrap();
         let first = proof.split('.').nth(1).unwrap();
         for wrong in [
-            most.to_owned(),
-            format!("{most}.{first}"),
+            prefix.to_owned(),
+            format!("{prefix}.{first}"),
             format!("{proof}.{last}"),
-            format!("{most}."),
-            format!("{most}.+{last}"),
-            format!("{most}.{}", u64::MAX),
+            format!("{prefix}."),
+            format!("{prefix}.+{last}"),
+            format!("{prefix}.{}", u64::MAX),
             text.clone(),
             format!("{text}{}", ".0".repeat(16)),
         ] {

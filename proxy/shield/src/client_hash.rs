@@ -1,10 +1,10 @@
-//! A number for each client of a limit.
+//! Hashes the attributes by which a limit identifies a client.
 
 use std::net::IpAddr;
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-/// Takes what a limit counts by, part by part.
+/// Receives the attributes that identify a client, one by one.
 pub trait ClientParts {
     /// Adds text.
     fn add(&mut self, text: &[u8]);
@@ -12,7 +12,7 @@ pub trait ClientParts {
     /// Adds a number.
     fn add_number(&mut self, number: u64);
 
-    /// Adds the network of a client: so many bits of its address.
+    /// Adds the network of a client: the first `v4` or `v6` bits of its address.
     #[inline]
     fn add_network(&mut self, client: IpAddr, v4: u8, v6: u8) {
         match client.to_canonical() {
@@ -39,8 +39,8 @@ impl ClientParts for Vec<u8> {
     }
 }
 
-/// Makes a number of what a limit counts by. Without the secret, nobody can find values that give
-/// another client's number.
+/// A keyed hash of a client's attributes. Without the secret, a client cannot find values that
+/// collide with another client's.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientHash(u64);
 
@@ -66,7 +66,7 @@ impl ClientParts for ClientHash {
 
     #[inline]
     fn add_number(&mut self, number: u64) {
-        // The finalizer of SplitMix64. Two numbers never give the same.
+        // The finalizer of SplitMix64. It is a bijection, so it adds no collisions.
         let mixed = self.0 ^ number;
         let mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

@@ -1,10 +1,10 @@
-//! A queue in which nobody can take the others' share, however much it asks for.
+//! A queue in which no client or key can take the share of others, however many requests it sends.
 //!
-//! Each request belongs to flows: its client and its key. The request of the flows that have had
-//! least goes first. This is start-time fair queueing (Goyal, Vin and Cheng, SIGCOMM '96): a
-//! request gets a number, and the lowest one is next. Each request of a flow raises the number of
-//! its next one. A flow that has had little begins below the number that is served at this moment,
-//! so others with a long queue cannot delay it.
+//! Each request belongs to two *flows*: its client and its key. The least served flows go first.
+//! This is start-time fair queueing (Goyal, Vin and Cheng, SIGCOMM '96): each request gets a *start
+//! tag*, and the lowest tag is next. Each request raises the next tag of its flows. A quiet flow
+//! begins below the *virtual time*, the tag that is being served, so flows with long queues cannot
+//! delay it.
 
 use std::collections::BTreeMap;
 
@@ -13,18 +13,18 @@ use crate::hashed_map::HashedMap;
 /// Requests that wait for their turn.
 #[derive(Debug)]
 pub struct FairQueue<T> {
-    /// By number, and then in order of arrival.
+    /// By start tag, and then in order of arrival.
     waiting: BTreeMap<Place, Waiting<T>>,
-    /// The number of the next request of each flow that has had more than others.
+    /// The start tag of the next request of each flow that has had more than others.
     next: HashedMap<u64>,
-    /// The number that is served.
-    served: u64,
-    /// The requests that went since it last changed.
-    early: usize,
+    /// The start tag that is being served.
+    virtual_time: u64,
+    /// The requests that were served since the virtual time last advanced.
+    served_since_advance: usize,
     arrivals: u64,
 }
 
-/// The place of a request: its number, and how many requests came before it.
+/// The position of a request in the queue: its start tag, and its arrival number.
 pub type Place = (u64, u64);
 
 #[derive(Debug)]
@@ -33,28 +33,28 @@ struct Waiting<T> {
     request: T,
 }
 
-/// Hashes of what a request belongs to: its client and its key. The same twice is the same as once.
+/// The hashes of a request's client and key. Two equal hashes count as one flow.
 pub type Flows = [u64; 2];
 
 /// The most requests that wait. More would wait for too long.
 const WAITING_MAX: usize = 1024;
-/// How many requests a flow is ahead if it has had little. So it waits for none of those that have
-/// a long queue.
+/// How far below the virtual time a quiet flow begins, so that it does not wait for flows with long
+/// queues.
 const LEAD: u64 = 2;
-/// The same for a flow with a session. That is enough for a page with its images.
+/// The lead of a flow with a session. That is enough for a page with its images.
 const SESSION_LEAD: u64 = 16;
 /// The most flows to remember. Beyond it, all begin anew.
 const FLOWS_MAX: usize = 65_536;
 
 impl<T> Default for FairQueue<T> {
     fn default() -> Self {
-        // Sessions begin below the first number.
-        let served = SESSION_LEAD;
+        // Sessions begin below the initial virtual time.
+        let virtual_time = SESSION_LEAD;
         Self {
             waiting: Default::default(),
             next: Default::default(),
-            served,
-            early: Default::default(),
+            virtual_time,
+            served_since_advance: Default::default(),
             arrivals: Default::default(),
         }
     }
@@ -74,34 +74,34 @@ impl<T> FairQueue<T> {
     /// Adds a request. If the queue is full, the request of the flow that has had most leaves it,
     /// which may be the new one: it is dropped.
     pub fn join(&mut self, flows: Flows, has_session: bool, request: T) -> Place {
-        let begin = self.served - if has_session { SESSION_LEAD } else { LEAD };
+        let begin = self.virtual_time - if has_session { SESSION_LEAD } else { LEAD };
         if self.next.len() >= FLOWS_MAX {
             self.next.clear();
         }
-        let mut number = begin;
+        let mut start_tag = begin;
         for flow in distinct(flows) {
-            // Each flow counts for itself. A key does not get the number of a busy client that asks
+            // Each flow counts for itself. A key does not get the tag of a busy client that asks
             // for it once.
             let next = self.next.entry(flow).or_default();
             let own = begin.max(*next);
             *next = own + 1;
-            number = number.max(own);
+            start_tag = start_tag.max(own);
         }
         self.arrivals += 1;
-        let place = (number, self.arrivals);
-        self.waiting.insert(place, Waiting { flows, request });
+        let position = (start_tag, self.arrivals);
+        self.waiting.insert(position, Waiting { flows, request });
         if self.waiting.len() > WAITING_MAX
-            && let Some((place, _)) = self.waiting.last_key_value()
+            && let Some((position, _)) = self.waiting.last_key_value()
         {
-            let place = *place;
-            self.leave(place);
+            let position = *position;
+            self.leave(position);
         }
-        place
+        position
     }
 
     /// Removes a request that does not wait any longer.
-    pub fn leave(&mut self, place: Place) -> Option<T> {
-        let Waiting { flows, request } = self.waiting.remove(&place)?;
+    pub fn leave(&mut self, position: Place) -> Option<T> {
+        let Waiting { flows, request } = self.waiting.remove(&position)?;
         for flow in distinct(flows) {
             if let Some(next) = self.next.get_mut(&flow) {
                 *next -= 1;
@@ -113,19 +113,19 @@ impl<T> FairQueue<T> {
 
     /// Removes the next request.
     pub fn take_next(&mut self) -> Option<T> {
-        let ((number, _), Waiting { request, .. }) = self.waiting.pop_first()?;
-        self.early += 1;
-        if number > self.served || self.early > self.waiting.len() {
-            // Also after a round of requests with low numbers. Otherwise new clients could keep
-            // known ones out for ever.
-            self.served = number.max(self.served + 1);
-            self.early = 0;
+        let ((start_tag, _), Waiting { request, .. }) = self.waiting.pop_first()?;
+        self.served_since_advance += 1;
+        if start_tag > self.virtual_time || self.served_since_advance > self.waiting.len() {
+            // The virtual time also advances after a round of requests with low tags. Otherwise new
+            // clients could keep known ones out for ever.
+            self.virtual_time = start_tag.max(self.virtual_time + 1);
+            self.served_since_advance = 0;
         }
         self.forget();
         Some(request)
     }
 
-    /// Makes all flows equal once nobody waits.
+    /// Makes all flows equal once the queue is empty.
     fn forget(&mut self) {
         if self.waiting.is_empty() {
             self.next.clear();
@@ -186,9 +186,10 @@ mod tests {
     #[test]
     fn a_full_queue_drops_who_has_most() {
         let mut queue = FairQueue::default();
-        let places: Vec<Place> = (0..WAITING_MAX).map(|_| queue.join([1, 1], false, "a")).collect();
+        let positions: Vec<Place> =
+            (0..WAITING_MAX).map(|_| queue.join([1, 1], false, "a")).collect();
         let light = queue.join([2, 2], false, "b");
-        assert_eq!((queue.len(), queue.leave(places[WAITING_MAX - 1])), (WAITING_MAX, None));
+        assert_eq!((queue.len(), queue.leave(positions[WAITING_MAX - 1])), (WAITING_MAX, None));
         // One more of the first client has no place.
         let late = queue.join([1, 1], false, "a");
         assert_eq!(queue.leave(late), None);
@@ -227,8 +228,8 @@ mod tests {
         let mut queue = FairQueue::default();
         queue.join([1, 1], false, "a1");
         for _ in 0..100 {
-            let place = queue.join([2, 2], false, "gone");
-            assert_eq!(queue.leave(place), Some("gone"));
+            let position = queue.join([2, 2], false, "gone");
+            assert_eq!(queue.leave(position), Some("gone"));
         }
         queue.join([1, 1], false, "a2");
         queue.join([2, 2], false, "b1");

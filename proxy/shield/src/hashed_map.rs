@@ -18,8 +18,8 @@ impl<V> SharedMap<V> {
     /// Locks the part that has this key.
     pub(crate) fn part(&self, key: u64) -> MutexGuard<'_, HashedMap<V>> {
         // A map uses the lowest and the highest bits.
-        let place = usize::try_from((key >> 32) % PARTS as u64).expect("there are few parts");
-        self.0[place].lock().unwrap_or_else(PoisonError::into_inner)
+        let index = usize::try_from((key >> 32) % PARTS as u64).expect("there are few parts");
+        self.0[index].lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks all parts, one after the other.

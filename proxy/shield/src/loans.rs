@@ -1,5 +1,5 @@
-//! The requests that a proxy may let pass without a question, because the owner of the client's
-//! limit has lent them.
+//! Loans of a rate limit that several proxies share. A *loan* is a number of requests that a proxy
+//! may admit without asking the limit's owner.
 //!
 //! Each client of a limit has an owner among the proxies. It lends the others as many requests at a
 //! time as they need for a few milliseconds, and one at a time if the limit is low. If the owner
@@ -8,14 +8,14 @@
 use crate::hashed_map::{HashedMap, SharedMap};
 use crate::rate::{RateExceeded, RateLeft, RateLimit, RateTaken};
 
-/// The loans of a proxy, by the number of the client mixed with that of the limit.
+/// The loans of a proxy, by a hash of the limit and the client.
 #[derive(Debug, Default)]
 pub struct LoanTable(SharedMap<Loan>);
 
 /// The most clients in a part. Each takes 60 bytes. Beyond it, those without a loan are forgotten.
 const CLIENTS_MAX: usize = 16_384;
 
-/// What the owner has said about a client. Times are nanoseconds on the proxy's clock.
+/// The state of one client's loan. Times are nanoseconds on the proxy's clock.
 #[derive(Clone, Copy, Debug, Default)]
 struct Loan {
     /// The requests that may still pass.
@@ -23,12 +23,12 @@ struct Loan {
     /// The number to ask for next.
     wanted: u32,
     /// The time of the last answer.
-    since: u64,
-    /// Until then nothing is left of the limit.
+    answered_at: u64,
+    /// The limit is exhausted until this time.
     refused_until: u64,
-    /// When nothing of the limit is used.
+    /// When the limit is fully refilled.
     full_at: u64,
-    /// When nothing of the proxy's fair share is used.
+    /// When the proxy's fair share is fully refilled.
     share_full_at: u64,
 }
 
@@ -45,8 +45,8 @@ pub struct LoanQuestion {
     pub wanted: u32,
     /// The requests of the last loan that did not pass.
     pub returned: u32,
-    /// The time until nothing of the limit is used, as far as the proxy knows. A new owner
-    /// continues from it.
+    /// The time until the limit is fully refilled, as far as the proxy knows. A new owner continues
+    /// from it.
     pub full_in: u64,
 }
 
@@ -57,15 +57,15 @@ pub struct LoanAnswer {
     pub lent: u32,
     /// The time until another question makes sense, if nothing was lent.
     pub retry_in: u64,
-    /// The time until nothing of the limit is used.
+    /// The time until the limit is fully refilled.
     pub full_in: u64,
 }
 
-/// The time for which a loan should last. What a client has not used by the end is lost to the
-/// others.
-const LASTS: u64 = 50_000_000;
+/// The time for which a loan should last. Other proxies cannot use the requests that remain at its
+/// end.
+const TARGET_DURATION: u64 = 50_000_000;
 /// A loan ends this long after the answer.
-const ENDS: u64 = 250_000_000;
+const LOAN_LIFETIME: u64 = 250_000_000;
 
 impl LoanTable {
     /// Takes a request from the loan for a client. Returns a question if only the owner knows
@@ -85,20 +85,20 @@ impl LoanTable {
         if refused_until > now && loan.refused_until == refused_until {
             return Ok(Err(RateExceeded { retry_in: refused_until - now }));
         }
-        if loan.left > 0 && now < loan.since + ENDS {
+        if loan.left > 0 && now < loan.answered_at + LOAN_LIFETIME {
             loan.left -= 1;
             return Ok(Ok(limit.peek(loan.full_at, now)));
         }
-        // The loan should last for a while, but not for long.
-        let lasted = now.saturating_sub(loan.since);
+        // Size the next loan so that it lasts about `TARGET_DURATION`.
+        let lasted = now.saturating_sub(loan.answered_at);
         let wanted = match loan.wanted {
-            wanted if lasted < LASTS / 2 => wanted.saturating_mul(2),
-            wanted if lasted > LASTS * 2 => wanted / 2,
+            wanted if lasted < TARGET_DURATION / 2 => wanted.saturating_mul(2),
+            wanted if lasted > TARGET_DURATION * 2 => wanted / 2,
             wanted => wanted,
         };
-        let most = limit.within(LASTS).min(limit.burst() / 8);
-        loan.wanted = wanted.clamp(1, most.max(1));
-        // Others that come before the answer ask for themselves.
+        let max_requests = limit.within(TARGET_DURATION).min(limit.burst() / 8);
+        loan.wanted = wanted.clamp(1, max_requests.max(1));
+        // Requests that arrive before the answer send their own questions.
         let wanted = std::mem::replace(&mut loan.wanted, 1);
         let returned = std::mem::take(&mut loan.left);
         Err(LoanQuestion { wanted, returned, full_in: loan.full_at.saturating_sub(now) })
@@ -114,7 +114,7 @@ impl LoanTable {
         now: u64,
     ) -> RateTaken {
         let mut part = self.0.part(client);
-        make_room(&mut part, client, now);
+        evict_if_full(&mut part, client, now);
         let loan = part.entry(client).or_default();
         loan.full_at = loan.full_at.max(now + answer.full_in);
         let Some(others) = answer.lent.checked_sub(1) else {
@@ -123,15 +123,16 @@ impl LoanTable {
         };
         loan.left += others;
         loan.wanted = loan.wanted.max(question.wanted);
-        loan.since = now;
+        loan.answered_at = now;
         Ok(limit.peek(loan.full_at, now))
     }
 
     /// Takes a request from the proxy's fair share of a limit, since the owner does not answer.
-    /// `proxies` is the number of all proxies. What was used before the owner was lost counts.
+    /// `proxies` is the number of all proxies. Usage from before the loss of the owner still
+    /// counts.
     pub fn take_share(&self, limit: &RateLimit, client: u64, proxies: u32, now: u64) -> RateTaken {
         let mut part = self.0.part(client);
-        make_room(&mut part, client, now);
+        evict_if_full(&mut part, client, now);
         let loan = part.entry(client).or_default();
         loan.share_full_at = loan.share_full_at.max(loan.full_at);
         let left = limit.share(proxies).take(&mut loan.share_full_at, now)?;
@@ -153,9 +154,9 @@ impl LoanTable {
     }
 }
 
-/// Forgets clients that have used nothing lately, if there is no room for a new one. If that is not
-/// enough, it forgets the half that has used least.
-fn make_room(part: &mut HashedMap<Loan>, client: u64, now: u64) {
+/// Forgets clients that have used nothing lately, if there is no space for a new one. If that is
+/// not enough, it forgets the half that has used least.
+fn evict_if_full(part: &mut HashedMap<Loan>, client: u64, now: u64) {
     if part.len() < CLIENTS_MAX || part.contains_key(&client) {
         return;
     }
@@ -183,7 +184,7 @@ mod tests {
         owner: RateTable,
         /// The questions under way: when the answer comes, and for which proxy.
         questions: Vec<(u64, usize, LoanQuestion)>,
-        asked: usize,
+        question_count: usize,
         passed: usize,
     }
 
@@ -194,7 +195,7 @@ mod tests {
                 tables: (0..count).map(|_| LoanTable::default()).collect(),
                 owner: RateTable::new(1 << 12),
                 questions: Vec::new(),
-                asked: 0,
+                question_count: 0,
                 passed: 0,
             }
         }
@@ -205,7 +206,7 @@ mod tests {
                 Ok(Ok(_)) => self.passed += 1,
                 Ok(Err(_)) => {}
                 Err(question) => {
-                    self.asked += 1;
+                    self.question_count += 1;
                     self.questions.push((now + MS / 2, proxy, question));
                 }
             }
@@ -248,11 +249,14 @@ mod tests {
             proxies.run(per_second, 0..60, true);
             let rate: RequestRate = rate.parse().unwrap();
             let each_minute = f64::from(rate.requests()) * 60.0 / rate.period().as_secs_f64();
-            let most = each_minute + f64::from(burst);
-            let most = most.min(per_second as f64 * 60.0);
+            let max_requests = each_minute + f64::from(burst);
+            let max_requests = max_requests.min(per_second as f64 * 60.0);
             // The last request may come after the minute.
             let passed = proxies.passed as f64;
-            assert!(passed <= most && passed + 1.0 >= most * 0.98, "{rate} {passed} {most}");
+            assert!(
+                passed <= max_requests && passed + 1.0 >= max_requests * 0.98,
+                "{rate} {passed} {max_requests}"
+            );
         }
     }
 
@@ -261,7 +265,7 @@ mod tests {
         let mut proxies = Proxies::new("10000/s", 10_000, 2);
         proxies.run(5_000, 0..10, true);
         assert_eq!(proxies.passed, 50_000 - proxies.questions.len());
-        assert!(proxies.asked < 2_000, "{}", proxies.asked);
+        assert!(proxies.question_count < 2_000, "{}", proxies.question_count);
     }
 
     #[test]

@@ -10,7 +10,7 @@ pub struct NetworkSet {
     v6: Box<[(u128, u128)]>,
 }
 
-/// A list of networks has a line that is none.
+/// The reasons to reject a list of networks.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NetworkListError {
     /// The text that begins like this is not a network. It is in this line, from 1.

@@ -166,7 +166,7 @@ impl TextPattern {
     }
 
     fn matches(&self, text: &[u8], case: LetterCase) -> bool {
-        let is = |range: Range<usize>, piece: &[u8]| {
+        let matches_at = |range: Range<usize>, piece: &[u8]| {
             text.get(range).is_some_and(|part| match case {
                 LetterCase::Ignored => part.eq_ignore_ascii_case(piece),
                 LetterCase::Matters => part == piece,
@@ -174,12 +174,12 @@ impl TextPattern {
         };
         let (first, rest) = self.0.split_first().expect("splitting gives at least one piece");
         let Some((last, middle)) = rest.split_last() else {
-            return text.len() == first.len() && is(0..first.len(), first);
+            return text.len() == first.len() && matches_at(0..first.len(), first);
         };
         let Some(end) = text.len().checked_sub(last.len()).filter(|end| *end >= first.len()) else {
             return false;
         };
-        if !is(0..first.len(), first) || !is(end..text.len(), last) {
+        if !matches_at(0..first.len(), first) || !matches_at(end..text.len(), last) {
             return false;
         }
         let mut between = &text[first.len()..end];

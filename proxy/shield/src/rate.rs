@@ -1,5 +1,5 @@
 //! Limits on a rate, by the generic cell rate algorithm (GCRA, ITU-T I.371). It needs one number
-//! for each client: the time at which nothing of the limit is used.
+//! for each client: the time at which the limit is fully refilled.
 
 use std::fmt;
 use std::str::FromStr;
@@ -93,7 +93,7 @@ pub struct RateLimit {
 /// What is left of a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RateLeft {
-    /// The time until all of the limit is there again.
+    /// The time until the limit is fully refilled.
     pub full_in: u64,
 }
 
@@ -117,8 +117,8 @@ impl RateLimit {
     /// Makes a limit from the nanoseconds between two requests. Returns `None` if they are out of
     /// range.
     pub fn of_interval(interval: u64, burst: u32) -> Option<Self> {
-        let most = PERIOD_MAX.as_nanos();
-        let is_good = interval >= INTERVAL_MIN && u128::from(interval) <= most;
+        let max_interval = PERIOD_MAX.as_nanos();
+        let is_good = interval >= INTERVAL_MIN && u128::from(interval) <= max_interval;
         is_good.then_some(Self { interval, burst: burst.max(1) })
     }
 
@@ -133,15 +133,15 @@ impl RateLimit {
         self.burst
     }
 
-    /// Takes a request from the limit. `full_at` is the time at which nothing of it is used; 0 for
-    /// a new client.
+    /// Takes a request from the limit. `full_at` is the time at which it is fully refilled; 0 for a
+    /// new client.
     #[inline]
     pub fn take(&self, full_at: &mut u64, now: u64) -> RateTaken {
-        let most = self.most();
-        // More may be used of a limit that was lower before.
-        let used = full_at.saturating_sub(now).min(most) + self.interval;
-        if used > most {
-            return Err(RateExceeded { retry_in: used - most });
+        let refill_time = self.refill_time();
+        // If the limit was lower before, the recorded usage may exceed the refill time.
+        let used = full_at.saturating_sub(now).min(refill_time) + self.interval;
+        if used > refill_time {
+            return Err(RateExceeded { retry_in: used - refill_time });
         }
         *full_at = now + used;
         Ok(RateLeft { full_in: used })
@@ -155,8 +155,8 @@ impl RateLimit {
         Ok(more + 1)
     }
 
-    /// Returns the limit of one proxy, if this one is for so many. Both are full again at the same
-    /// time.
+    /// Returns the limit of one proxy, if `proxies` share this limit. Both are full again at the
+    /// same time.
     #[must_use]
     pub fn share(&self, proxies: u32) -> Self {
         let proxies = proxies.max(1);
@@ -176,19 +176,20 @@ impl RateLimit {
 
     /// Returns the number of further requests that may come now.
     pub fn requests(&self, left: RateLeft) -> u32 {
-        let requests = self.most().saturating_sub(left.full_in) / self.interval;
+        let requests = self.refill_time().saturating_sub(left.full_in) / self.interval;
         u32::try_from(requests).unwrap_or(u32::MAX)
     }
 
     /// Returns true if no more than half of the requests are left.
     #[inline]
     pub const fn is_half_used(&self, left: RateLeft) -> bool {
-        self.most().saturating_sub(left.full_in) < self.interval * (self.burst as u64 / 2 + 1)
+        self.refill_time().saturating_sub(left.full_in)
+            < self.interval * (self.burst as u64 / 2 + 1)
     }
 
     /// Returns the time until another request may come.
     pub const fn retry_in(&self, left: RateLeft) -> u64 {
-        left.full_in.saturating_sub(self.most() - self.interval)
+        left.full_in.saturating_sub(self.refill_time() - self.interval)
     }
 
     /// Gives a request back, because something else has refused it.
@@ -196,8 +197,8 @@ impl RateLimit {
         *full_at = full_at.saturating_sub(self.interval);
     }
 
-    /// Returns the time until all of the limit is there again, once nothing is left of it.
-    pub(crate) const fn most(&self) -> u64 {
+    /// Returns the time in which an exhausted limit refills completely.
+    pub(crate) const fn refill_time(&self) -> u64 {
         self.interval.saturating_mul(self.burst as u64)
     }
 }
@@ -286,12 +287,12 @@ mod tests {
 
     #[test]
     fn a_minute_has_the_burst_and_the_rate() {
-        for (rate, burst, most) in [("100/s", 1, 6_001), ("10/m", 10, 20), ("7/30s", 2, 16)] {
+        for (rate, burst, expected) in [("100/s", 1, 6_001), ("10/m", 10, 20), ("7/30s", 2, 16)] {
             let limit = limit(rate, burst);
             let mut full_at = 0;
             let passed =
                 (0..=60_000).filter(|ms| limit.take(&mut full_at, SECOND + ms * 1_000_000).is_ok());
-            assert_eq!(passed.count(), most, "{rate}");
+            assert_eq!(passed.count(), expected, "{rate}");
         }
     }
 

@@ -1,4 +1,4 @@
-//! What clients have used of limits on a rate, in a limited amount of memory.
+//! Each client's usage of rate limits, in bounded memory.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use crate::loans::{LoanAnswer, LoanQuestion};
 use crate::rate::{RateExceeded, RateLeft, RateLimit, RateTaken};
 
-/// What clients have used of limits, by the number of the client mixed with that of the limit.
+/// The usage of rate limits, by a hash of the limit and the client.
 ///
 /// A client that has used nothing lately needs no entry. The table grows with the number of the
 /// others, so that it stays in the processor's cache as long as they are few. Once it has its full
@@ -34,19 +34,20 @@ struct Group(Mutex<GroupEntries>);
 #[derive(Debug, Default)]
 struct GroupEntries {
     entries: [UsedLimit; 3],
-    /// True once the entries have come that were in another group before the table grew.
+    /// True once this group has taken over its entries from the group that held them before the
+    /// table grew.
     is_filled: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 struct UsedLimit {
     id: u64,
-    /// When nothing of the limit is used.
+    /// When the limit is fully refilled.
     full_at: u64,
 }
 
-/// What a question says is older than its way here. Without this, each would add that time to what
-/// is used.
+/// Allows for the transit time of a question. Otherwise each question would add that time to the
+/// usage.
 const SLACK: u64 = 20_000_000;
 
 impl RateTable {
@@ -63,17 +64,17 @@ impl RateTable {
     /// Takes a request from a client's limit.
     #[inline]
     pub fn take(&self, limit: &RateLimit, id: u64, now: u64) -> RateTaken {
-        let (mut group, nth) = self.entry(id, now);
-        limit.take(&mut group.entries[nth].full_at, now)
+        let (mut group, slot) = self.entry(id, now);
+        limit.take(&mut group.entries[slot].full_at, now)
     }
 
     /// Lends requests to another proxy. If the client is new here, its limit may have had another
-    /// owner: then this one goes on from what the question says.
+    /// owner: then this one continues from the usage in the question.
     pub fn lend(&self, limit: &RateLimit, id: u64, question: LoanQuestion, now: u64) -> LoanAnswer {
-        let (mut group, nth) = self.entry(id, now);
-        let full_at = &mut group.entries[nth].full_at;
-        let told = question.full_in.min(limit.most()).saturating_sub(SLACK);
-        *full_at = (*full_at).max(now + told);
+        let (mut group, slot) = self.entry(id, now);
+        let full_at = &mut group.entries[slot].full_at;
+        let reported = question.full_in.min(limit.refill_time()).saturating_sub(SLACK);
+        *full_at = (*full_at).max(now + reported);
         *full_at =
             full_at.saturating_sub(limit.interval().saturating_mul(question.returned.into()));
         let lent = limit.take_many(full_at, question.wanted, now);
@@ -99,29 +100,30 @@ impl RateTable {
         }
     }
 
-    /// Returns the place of an entry, which may be new.
+    /// Finds or creates an entry. Returns its locked group, and its slot in that group.
     #[inline]
     fn entry(&self, id: u64, now: u64) -> (MutexGuard<'_, GroupEntries>, usize) {
         loop {
             let (mut group, groups) = self.group_of(id);
-            if let Some(nth) = group.entries.iter().position(|known| known.id == id) {
-                return (group, nth);
+            if let Some(slot) = group.entries.iter().position(|known| known.id == id) {
+                return (group, slot);
             }
-            let places = group.entries.iter().enumerate();
-            let (nth, least) = places.min_by_key(|(_, known)| known.full_at).expect("it has some");
+            let candidates = group.entries.iter().enumerate();
+            let (slot, least) =
+                candidates.min_by_key(|(_, known)| known.full_at).expect("it has some");
             let is_full = least.full_at > now;
-            // Some may belong to a group that nobody has wanted since the table grew.
-            let here = place_among(id, groups);
-            let places = group.entries.map(|known| place_among(known.id, groups));
-            match places.into_iter().find(|place| *place != here) {
+            // Some entries may belong to a new group that has not been filled since the table grew.
+            let here = group_index(id, groups);
+            let candidates = group.entries.map(|known| group_index(known.id, groups));
+            match candidates.into_iter().find(|index| *index != here) {
                 Some(other) if is_full => {
                     drop(group);
                     self.fill(other);
                 }
                 _ if is_full && self.grow(groups) => {}
                 _ => {
-                    group.entries[nth] = UsedLimit { id, full_at: 0 };
-                    return (group, nth);
+                    group.entries[slot] = UsedLimit { id, full_at: 0 };
+                    return (group, slot);
                 }
             }
         }
@@ -132,11 +134,11 @@ impl RateTable {
     fn group_of(&self, id: u64) -> (MutexGuard<'_, GroupEntries>, usize) {
         loop {
             let groups = self.groups.load(Ordering::Relaxed);
-            let place = place_among(id, groups);
-            let group = self.lock(place);
-            if !group.is_filled && place >= FIRST_GROUPS {
+            let index = group_index(id, groups);
+            let group = self.lock(index);
+            if !group.is_filled && index >= FIRST_GROUPS {
                 drop(group);
-                self.fill(place);
+                self.fill(index);
             } else if self.groups.load(Ordering::Relaxed) == groups {
                 // While this waited for the lock, the table may have grown, and the entry may have
                 // moved.
@@ -146,20 +148,20 @@ impl RateTable {
     }
 
     /// Moves entries into a new group from the one that had them before the table grew.
-    fn fill(&self, place: usize) {
-        let half = 1 << place.ilog2();
-        let origin = place - half;
+    fn fill(&self, index: usize) {
+        let half = 1 << index.ilog2();
+        let origin = index - half;
         if origin >= FIRST_GROUPS && !self.lock(origin).is_filled {
             self.fill(origin);
         }
-        // All who want two groups lock the lower one first.
+        // Always lock the lower group first, to avoid deadlocks.
         let mut old = self.lock(origin);
-        let mut new = self.lock(place);
+        let mut new = self.lock(index);
         if std::mem::replace(&mut new.is_filled, true) {
             return;
         }
         for (old, new) in old.entries.iter_mut().zip(&mut new.entries) {
-            if place_among(old.id, half * 2) == place {
+            if group_index(old.id, half * 2) == index {
                 *new = std::mem::take(old);
             }
         }
@@ -176,19 +178,19 @@ impl RateTable {
     }
 
     #[inline]
-    fn lock(&self, place: usize) -> MutexGuard<'_, GroupEntries> {
-        let (part, first, len) = match (place / FIRST_GROUPS).checked_ilog2() {
+    fn lock(&self, index: usize) -> MutexGuard<'_, GroupEntries> {
+        let (part, first, len) = match (index / FIRST_GROUPS).checked_ilog2() {
             None => (0, 0, FIRST_GROUPS),
             Some(bit) => (bit as usize + 1, FIRST_GROUPS << bit, FIRST_GROUPS << bit),
         };
         let part = self.parts[part].get_or_init(|| (0..len).map(|_| Group::default()).collect());
-        part[place - first].0.lock().unwrap_or_else(PoisonError::into_inner)
+        part[index - first].0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Returns the place of an entry among so many groups, a power of two.
+/// Returns the index of an entry's group. `groups` is a power of two.
 #[inline]
-const fn place_among(id: u64, groups: usize) -> usize {
+const fn group_index(id: u64, groups: usize) -> usize {
     // The number of groups has fewer bits than the number of an entry.
     id as usize & (groups - 1)
 }

@@ -8,8 +8,8 @@ use crate::hashed_map::SharedMap;
 #[derive(Debug, Default)]
 pub struct SlotLeases(pub(crate) SharedMap<Vec<Lease>>);
 
-/// The most clients in a part. For those beyond it, each proxy counts for itself. It does not
-/// remember those whose owner has to hear that they need no slot.
+/// The most clients in a part. For those beyond it, each proxy counts for itself. A proxy then also
+/// forgets idle clients before their owner has confirmed the return of their slots.
 pub(crate) const CLIENTS_MAX: usize = 16_384;
 
 /// A lease ends after 15 seconds, unless the proxy renews it. So the slots of a proxy that was
@@ -17,7 +17,7 @@ pub(crate) const CLIENTS_MAX: usize = 16_384;
 pub(crate) const LEASE: u64 = 15_000_000_000;
 
 /// After a change of owners, leases end after 7 seconds.
-const SOON: u64 = 7_000_000_000;
+const LEASE_AFTER_OWNER_CHANGE: u64 = 7_000_000_000;
 
 /// The slots that one proxy has for a client.
 #[derive(Clone, Copy, Debug)]
@@ -29,25 +29,25 @@ pub(crate) struct Lease {
     until: u64,
 }
 
-/// What a proxy says and asks about a client.
+/// A proxy's report of the slots that it uses and wants for a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SlotQuestion {
-    /// Higher than in each earlier question of the proxy about the client. The owner ignores what
-    /// comes late.
+    /// Higher than in each earlier question of the proxy about the client. The owner ignores
+    /// questions that arrive out of order.
     pub number: u64,
     /// The requests in flight.
     pub used: u32,
-    /// The slots that the proxy wants in all. What it had beyond them is free again.
+    /// The slots that the proxy wants in all. Any further slots that it had become free.
     pub wanted: u32,
 }
 
 impl SlotLeases {
-    /// Returns the slots that a proxy has from now on, in answer to its question. `most` is the
+    /// Returns the slots that a proxy has from now on, in answer to its question. `limit` is the
     /// limit of the client.
     pub fn lend(
         &self,
         client: u64,
-        most: u32,
+        limit: u32,
         (proxy, question): (u64, SlotQuestion),
         now: u64,
     ) -> u32 {
@@ -58,14 +58,14 @@ impl SlotLeases {
         let leases = part.entry(client).or_default();
         leases.retain(|lease| lease.until > now);
         let known = leases.iter().position(|lease| lease.proxy == proxy);
-        let known = known.map(|place| leases.swap_remove(place));
+        let known = known.map(|index| leases.swap_remove(index));
         if let Some(lease) = known.filter(|lease| lease.number > question.number) {
             leases.push(lease);
             return lease.slots;
         }
         let others = leases.iter().fold(0_u32, |sum, lease| sum.saturating_add(lease.slots));
-        // Nobody can take a slot from a request in flight.
-        let slots = question.wanted.min(most.saturating_sub(others)).max(question.used);
+        // A request in flight always keeps its slot.
+        let slots = question.wanted.min(limit.saturating_sub(others)).max(question.used);
         if slots > 0 {
             leases.push(Lease { proxy, slots, number: question.number, until: now + LEASE });
         } else if leases.is_empty() {
@@ -81,7 +81,9 @@ impl SlotLeases {
         for mut part in self.0.parts() {
             part.retain(|_, leases| {
                 if is_changed {
-                    leases.iter_mut().for_each(|lease| lease.until = lease.until.min(now + SOON));
+                    leases.iter_mut().for_each(|lease| {
+                        lease.until = lease.until.min(now + LEASE_AFTER_OWNER_CHANGE);
+                    });
                 }
                 leases.iter().any(|lease| lease.until > now)
             });

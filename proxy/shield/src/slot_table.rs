@@ -1,12 +1,12 @@
 //! The requests that clients have in flight, for limits on concurrency.
 //!
-//! A proxy alone counts them. With others, each client has an owner among the proxies, which lends
-//! them slots for a while. A low limit has no slots to spare: then a proxy asks for each request,
-//! and gives the slot back after it. If the owner does not answer, a proxy goes on with its fair
-//! share.
+//! A *slot* allows one request in flight. A single proxy just counts its requests. With several
+//! proxies, each client has an owner among the proxies, which lends them slots for a while. A low
+//! limit has no slots to spare: then a proxy asks for each request, and gives the slot back after
+//! it. If the owner does not answer, a proxy goes on with its fair share.
 //!
-//! Each question says all that the proxy uses and wants. So a later question makes up for one that
-//! was lost.
+//! Each *question* to the owner states all slots that the proxy uses and wants. So a later question
+//! makes up for one that was lost.
 
 use std::collections::hash_map::Entry;
 
@@ -27,31 +27,31 @@ struct ClientSlots {
     used: u32,
     /// The requests that need a slot from the owner, also between two questions.
     pending: u32,
-    /// The questions of these without an answer.
-    asking: u32,
+    /// The unanswered questions of the pending requests.
+    open_questions: u32,
     /// The slots that the owner has lent, with those in use.
     lent: u32,
-    /// What the latest question wants, or what the owner has said to it.
+    /// The slots that the latest question asked for. After its answer, the slots that were granted.
     claimed: u32,
     /// The number of the latest question, which is also its time.
-    asked: u64,
+    last_question: u64,
     /// The number of the latest question that wanted less than the one before. Older answers lend
     /// nothing any more.
-    reduced: u64,
+    last_reduction: u64,
     /// The number of the latest question that the owner has answered.
-    answered: u64,
+    last_answered: u64,
     /// The time at which the latest request ended.
-    ended: u64,
+    last_request_end: u64,
     /// Until then few requests ask, since the owner had no slot.
     refused_until: u64,
-    /// What the owner knows the client by, once it was asked.
+    /// The client's identity at the owner. Set by the first question.
     shared: Option<SharedClient>,
 }
 
 /// A client whose limit holds over several proxies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SharedClient {
-    /// What all proxies call the client.
+    /// The client's id, which is the same at all proxies.
     pub digest: [u8; 16],
     /// The limit.
     pub most: u32,
@@ -72,7 +72,7 @@ impl SharedClient {
     }
 }
 
-/// What a proxy knows about one more request.
+/// Whether a new request has a slot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SlotState {
     /// The request counts, and may pass.
@@ -95,34 +95,34 @@ pub struct SlotAsk {
 
 /// After the owner has refused a request, only a few ask for this long, and others are refused at
 /// once.
-const REFUSED: u64 = 20_000_000;
+const REFUSAL_BACKOFF: u64 = 20_000_000;
 const PENDING_MAX: u32 = 8;
 /// A proxy tells the owner this often which slots it still uses.
-const RENEWED: u64 = 5_000_000_000;
+const RENEW_EVERY: u64 = 5_000_000_000;
 
 impl ClientSlots {
     /// Returns the slots of a lease that has not ended.
     fn lent(&self, now: u64) -> u32 {
-        if now < self.answered.saturating_add(LEASE) { self.lent } else { 0 }
+        if now < self.last_answered.saturating_add(LEASE) { self.lent } else { 0 }
     }
 
     /// Returns the slots in use and those that requests ask for, with some more.
     fn needed(&self, more: u32) -> u32 {
-        self.used.saturating_add(self.asking).saturating_add(more)
+        self.used.saturating_add(self.open_questions).saturating_add(more)
     }
 
     fn question(&mut self, client: &SharedClient, spare: u32, now: u64) -> SlotQuestion {
         let wanted = self.needed(spare).min(client.most).max(self.used);
-        self.asked = now.max(self.asked + 1);
+        self.last_question = now.max(self.last_question + 1);
         if wanted < self.claimed {
-            self.reduced = self.asked;
+            self.last_reduction = self.last_question;
         }
         self.claimed = wanted;
         self.lent = self.lent.min(wanted);
-        SlotQuestion { number: self.asked, used: self.used, wanted }
+        SlotQuestion { number: self.last_question, used: self.used, wanted }
     }
 
-    /// Returns what to tell the owner if the client has more slots than it needs.
+    /// Returns an update for the owner if the client has more slots than it needs.
     fn surplus(&mut self, now: u64) -> Option<(SharedClient, SlotQuestion)> {
         let client = self.shared?;
         let spare = client.spare();
@@ -137,38 +137,38 @@ impl ClientSlots {
 
     /// Returns true if there is nothing to remember.
     const fn is_settled(&self, now: u64) -> bool {
-        let is_known = self.claimed == 0 && self.answered == self.asked;
+        let is_known = self.claimed == 0 && self.last_answered == self.last_question;
         self.is_idle() && is_known && self.refused_until <= now
     }
 }
 
 impl SlotTable {
     /// Counts a request, unless the client has this many in flight.
-    pub fn take(&self, id: u64, most: u32) -> bool {
-        if most == 0 {
+    pub fn take(&self, id: u64, limit: u32) -> bool {
+        if limit == 0 {
             return false;
         }
         let mut part = self.0.part(id);
         let slots = part.entry(id).or_default();
-        let is_free = slots.used < most;
+        let is_free = slots.used < limit;
         slots.used += u32::from(is_free);
         is_free
     }
 
     /// Counts a request if the owner has lent a slot for it.
-    pub fn take_lent(&self, id: u64, most: u32, now: u64) -> SlotState {
-        if most == 0 {
+    pub fn take_lent(&self, id: u64, limit: u32, now: u64) -> SlotState {
+        if limit == 0 {
             return SlotState::Refused;
         }
         let mut part = self.0.part(id);
         let Some(slots) = part.get_mut(&id) else { return SlotState::Unknown };
-        if slots.used < slots.lent(now).min(most) {
+        if slots.used < slots.lent(now).min(limit) {
             slots.used += 1;
             return SlotState::Taken;
         }
         // The owner has no more than the limit. It may not know of requests from before it was
         // asked.
-        let is_full = slots.used.saturating_add(slots.pending) >= most && slots.shared.is_some();
+        let is_full = slots.used.saturating_add(slots.pending) >= limit && slots.shared.is_some();
         if is_full || (now < slots.refused_until && slots.pending >= PENDING_MAX) {
             SlotState::Refused
         } else {
@@ -189,7 +189,7 @@ impl SlotTable {
     pub fn question(&self, ask: &mut SlotAsk, now: u64) -> SlotQuestion {
         let mut part = self.0.part(ask.id);
         let slots = part.entry(ask.id).or_default();
-        slots.asking += u32::from(!std::mem::replace(&mut ask.is_asking, true));
+        slots.open_questions += u32::from(!std::mem::replace(&mut ask.is_asking, true));
         slots.question(&ask.client, ask.client.spare(), now)
     }
 
@@ -198,7 +198,7 @@ impl SlotTable {
     pub fn take_asked(&self, ask: &mut SlotAsk, is_answered: bool, now: u64) -> bool {
         let mut part = self.0.part(ask.id);
         let slots = part.entry(ask.id).or_default();
-        slots.asking -= u32::from(std::mem::take(&mut ask.is_asking));
+        slots.open_questions -= u32::from(std::mem::take(&mut ask.is_asking));
         let share = if is_answered { 0 } else { ask.client.share() };
         let is_free = slots.used < slots.lent(now).max(share);
         slots.used += u32::from(is_free);
@@ -206,20 +206,20 @@ impl SlotTable {
         is_free
     }
 
-    /// Ends the question, also if the client has left. Returns what to tell the owner, if a slot is
-    /// free for other proxies.
+    /// Ends the question, also if the client has left. Returns an update for the owner, if a slot
+    /// is free for other proxies.
     pub fn end_ask(&self, ask: &SlotAsk, now: u64) -> Option<(SharedClient, SlotQuestion)> {
         self.end(ask.id, now, |slots| {
-            slots.asking -= u32::from(ask.is_asking);
+            slots.open_questions -= u32::from(ask.is_asking);
             slots.pending -= 1;
             if ask.is_refused {
-                slots.refused_until = now + REFUSED;
+                slots.refused_until = now + REFUSAL_BACKOFF;
             }
         })
     }
 
-    /// Notes what the owner has answered: the slots that the proxy has. Returns what to tell it
-    /// next, if these are too many.
+    /// Records the number of slots that the owner has lent. Returns an update for the owner if they
+    /// are too many.
     pub fn note(
         &self,
         id: u64,
@@ -230,22 +230,22 @@ impl SlotTable {
     ) -> Option<(SharedClient, SlotQuestion)> {
         let mut part = self.0.part(id);
         let slots = part.entry(id).or_default();
-        if question.number > slots.answered {
-            slots.answered = question.number;
-            if question.number >= slots.asked {
-                slots.asked = question.number;
+        if question.number > slots.last_answered {
+            slots.last_answered = question.number;
+            if question.number >= slots.last_question {
+                slots.last_question = question.number;
                 slots.claimed = lent;
             }
-            if question.number >= slots.reduced {
+            if question.number >= slots.last_reduction {
                 slots.lent = lent;
             }
             slots.shared.get_or_insert(client);
         }
-        let told = slots.surplus(now);
+        let update = slots.surplus(now);
         if slots.is_settled(now) {
             part.remove(&id);
         }
-        told
+        update
     }
 
     /// Returns the number of requests in flight at this proxy.
@@ -253,7 +253,7 @@ impl SlotTable {
         self.0.part(id).get(&id).map_or(0, |slots| slots.used)
     }
 
-    /// Ends a request. Returns what to tell the owner, if a slot is free for other proxies.
+    /// Ends a request. Returns an update for the owner, if a slot is free for other proxies.
     pub fn give_back(&self, id: u64, now: u64) -> Option<(SharedClient, SlotQuestion)> {
         self.end(id, now, |slots| slots.used = slots.used.saturating_sub(1))
     }
@@ -269,30 +269,30 @@ impl SlotTable {
         let Entry::Occupied(mut entry) = part.entry(id) else { return None };
         let slots = entry.get_mut();
         change(slots);
-        slots.ended = now;
-        let told = slots.surplus(now);
+        slots.last_request_end = now;
+        let update = slots.surplus(now);
         if slots.is_settled(now) || (slots.is_idle() && is_crowded) {
             entry.remove();
         }
-        told
+        update
     }
 
-    /// Returns the clients whose owners should hear which slots are still in use. `is_all` is true
+    /// Returns the clients whose owners should learn which slots are still in use. `is_all` is true
     /// if some may have new owners, which know nothing.
     pub fn due(&self, now: u64, is_all: bool) -> Vec<u64> {
         let mut due = Vec::new();
         for mut part in self.0.parts() {
             part.retain(|id, slots| {
                 if slots.is_settled(now)
-                    || (slots.is_idle() && now >= slots.ended.saturating_add(LEASE))
+                    || (slots.is_idle() && now >= slots.last_request_end.saturating_add(LEASE))
                 {
                     return false;
                 }
-                // Without an answer, the owner may not have heard the latest.
+                // Without an answer, the owner may not have received the latest question.
                 let is_due = is_all
                     || slots.is_idle()
-                    || slots.answered < slots.asked
-                    || now >= slots.asked.saturating_add(RENEWED);
+                    || slots.last_answered < slots.last_question
+                    || now >= slots.last_question.saturating_add(RENEW_EVERY);
                 if is_due && slots.shared.is_some() {
                     due.push(*id);
                 }
@@ -302,7 +302,7 @@ impl SlotTable {
         due
     }
 
-    /// Returns what to tell the owner of such a client.
+    /// Returns an update for the owner of such a client.
     pub fn renew(&self, id: u64, now: u64) -> Option<(SharedClient, SlotQuestion)> {
         let mut part = self.0.part(id);
         let slots = part.get_mut(&id)?;

@@ -1,4 +1,5 @@
-//! The requests that a task has, and those that wait for their turn.
+//! The requests in flight at a task, and those that wait in the proxy. A *turn* is a request's
+//! permission to go to the task, under its concurrency limit.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,14 +14,14 @@ pub struct TaskTurns<T> {
     /// Set by the operator; otherwise the limit follows the latency.
     fixed: Option<u32>,
     adaptive: AdaptiveLimit,
-    /// The requests that count.
+    /// The requests that count against the limit.
     in_flight: u32,
     /// When each of them was sent, in order; `None` for those that have ended. The first one has
     /// the number `first`.
     sent: VecDeque<Option<Duration>>,
     first: TurnNumber,
     /// When the task is done with requests whose clients have left.
-    left: VecDeque<Duration>,
+    abandoned_until: VecDeque<Duration>,
     queue: FairQueue<T>,
 }
 
@@ -38,7 +39,7 @@ pub enum TurnEnd {
     ClientLeft,
 }
 
-/// What a task has to do.
+/// A task's limit and current requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TurnCounts {
     /// The most requests at a time, if that is limited.
@@ -49,7 +50,7 @@ pub struct TurnCounts {
     pub waiting: usize,
 }
 
-/// A request that lasts longer than so many times the usual latency counts no longer, unless the
+/// A request that lasts longer than this many times the usual latency counts no longer, unless the
 /// limit is fixed. Long polls and exports would keep all others out.
 const LONG_FACTOR: u32 = 8;
 const LONG_MIN: Duration = Duration::from_secs(1);
@@ -63,7 +64,7 @@ impl<T> TaskTurns<T> {
             in_flight: Default::default(),
             sent: Default::default(),
             first: Default::default(),
-            left: Default::default(),
+            abandoned_until: Default::default(),
             queue: Default::default(),
         }
     }
@@ -94,33 +95,33 @@ impl<T> TaskTurns<T> {
         self.first + self.sent.len() as u64 - 1
     }
 
-    /// Adds a request to the queue. `T` is dropped if there is no place for it.
+    /// Adds a request to the queue. `T` is dropped if the queue overflows.
     pub fn wait(&mut self, flows: Flows, has_session: bool, request: T) -> Place {
         self.queue.join(flows, has_session, request)
     }
 
     /// Removes a request that has waited for too long.
-    pub fn leave(&mut self, place: Place) {
-        self.queue.leave(place);
+    pub fn leave(&mut self, position: Place) {
+        self.queue.leave(position);
     }
 
-    /// Returns how long a request may wait, if the operator has not said so. A slow task needs
+    /// Returns how long a request may wait, if the operator has set no timeout. A slow task needs
     /// longer for each.
-    pub fn patience(&self, least: Duration) -> Duration {
-        self.adaptive.usual_latency().map_or(least, |usual| least.max(usual * 2))
+    pub fn patience(&self, min_timeout: Duration) -> Duration {
+        self.adaptive.usual_latency().map_or(min_timeout, |usual| min_timeout.max(usual * 2))
     }
 
     /// Ends a turn.
     pub fn end(&mut self, turn: TurnNumber, now: Duration, end: TurnEnd) {
-        let place = turn.checked_sub(self.first).and_then(|place| usize::try_from(place).ok());
-        let Some(sent) = place.and_then(|place| self.sent.get_mut(place)).and_then(Option::take)
+        let index = turn.checked_sub(self.first).and_then(|index| usize::try_from(index).ok());
+        let Some(sent) = index.and_then(|index| self.sent.get_mut(index)).and_then(Option::take)
         else {
-            // It counted no longer.
+            // The turn has expired already.
             return;
         };
         if let TurnEnd::ClientLeft = end {
             let usual = self.adaptive.usual_latency().unwrap_or_default();
-            self.left.push_back(now + usual);
+            self.abandoned_until.push_back(now + usual);
             return;
         }
         self.in_flight -= 1;
@@ -129,15 +130,15 @@ impl<T> TaskTurns<T> {
         }
     }
 
-    /// Calls `go` for each request whose turn has come, with its number. It returns false if that
+    /// Calls `wake` for each request whose turn has come, with its number. It returns false if that
     /// request has gone.
-    pub fn release(&mut self, now: Duration, mut go: impl FnMut(T, TurnNumber) -> bool) {
+    pub fn release(&mut self, now: Duration, mut wake: impl FnMut(T, TurnNumber) -> bool) {
         self.expire(now);
         while self.in_flight < self.limit()
             && let Some(next) = self.queue.take_next()
         {
             let turn = self.send(now);
-            if !go(next, turn) {
+            if !wake(next, turn) {
                 self.end(turn, now, TurnEnd::Failed);
             }
         }
@@ -145,8 +146,8 @@ impl<T> TaskTurns<T> {
 
     /// Forgets requests that do not count any longer.
     fn expire(&mut self, now: Duration) {
-        while self.left.front().is_some_and(|done| *done <= now) {
-            self.left.pop_front();
+        while self.abandoned_until.front().is_some_and(|done| *done <= now) {
+            self.abandoned_until.pop_front();
             self.in_flight -= 1;
         }
         let usual = self.adaptive.usual_latency().unwrap_or_default();
@@ -162,7 +163,7 @@ impl<T> TaskTurns<T> {
         }
     }
 
-    /// Returns what the task has to do.
+    /// Returns the task's limit and current requests.
     pub fn counts(&self) -> TurnCounts {
         let limit = Some(self.limit()).filter(|limit| *limit < u32::MAX);
         TurnCounts { limit, in_flight: self.in_flight, waiting: self.queue.len() }
@@ -189,13 +190,13 @@ mod tests {
         turns.wait([3, 3], false, "third");
         assert_eq!(turns.counts(), TurnCounts { limit: Some(2), in_flight: 2, waiting: 3 });
         turns.leave(first);
-        let mut told = Vec::new();
+        let mut released = Vec::new();
         turns.end(1, START, TurnEnd::Failed);
         turns.release(START, |request, turn| {
-            told.push((request, turn));
+            released.push((request, turn));
             request != "gone"
         });
-        assert_eq!(told, [("gone", 2), ("third", 3)]);
+        assert_eq!(released, [("gone", 2), ("third", 3)]);
         assert_eq!(turns.counts(), TurnCounts { limit: Some(2), in_flight: 2, waiting: 0 });
         for turn in [0, 3, 3, 2] {
             turns.end(turn, START, TurnEnd::Failed);

@@ -10,7 +10,7 @@ fn run(limit: usize, steps: &str) -> String {
     let mut calls = Vec::<HookCall>::new();
     let mut seen = Vec::new();
     let key =
-        |name: &str| NamedKey { place: SliceKey(name.as_bytes()[0].into()), text: name.into() };
+        |name: &str| NamedKey { hash: SliceKey(name.as_bytes()[0].into()), text: name.into() };
     for step in steps.split(", ") {
         now += Duration::from_secs(1);
         match step.split_once(' ').unwrap_or((step, "")) {

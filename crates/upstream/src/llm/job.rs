@@ -50,8 +50,9 @@ impl LlmJob {
     }
 
     async fn read_page(&self, task: &Task, page: &mut MetricsPage) -> Result<(), String> {
-        let asked = timeout(READ_WITHIN, page.read(&task.info.address, self.tls.as_deref()));
-        let load = asked.await.map_err(|_| format!("it takes longer than {READ_WITHIN:?}"))??;
+        let reading = timeout(READ_TIMEOUT, page.read(&task.info.address, self.tls.as_deref()));
+        let load =
+            reading.await.map_err(|_| format!("it takes longer than {READ_TIMEOUT:?}"))??;
         self.router().report(self.now(), task.session, load);
         Ok(())
     }
@@ -119,6 +120,6 @@ impl LlmJobs {
 /// A page costs vLLM some milliseconds, and each router asks.
 const READ_EVERY: Duration = Duration::from_secs(1);
 /// With a server that hangs, the reports of the others are still renewed before they end.
-const READ_WITHIN: Duration = Duration::from_secs(2);
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
 /// A server without a page logs each request for it.
 const BACKOFF: Duration = Duration::from_secs(30);

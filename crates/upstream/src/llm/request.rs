@@ -1,4 +1,4 @@
-//! One request to a model, from its key to the end of its answer.
+//! One request to a model, from its key to the end of its response.
 
 use std::mem;
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use mandoline_llm::server_choice::{
 };
 use tracing::debug;
 
-use crate::llm::first_token::{AnswerStart, FirstToken};
+use crate::llm::first_token::{FirstToken, ResponseStart};
 use crate::llm::job::LlmJob;
 use crate::llm::server_load;
 use crate::llm::usage::UsageReader;
@@ -31,11 +31,11 @@ pub struct LlmRequest {
     prompt: Prompt,
     body: BodyStage,
     attempt: AttemptStage,
-    answer: UsageReader,
+    usage_reader: UsageReader,
     first_token: FirstToken,
-    /// Whether a 4xx tells of the server. A GET, or a request for what is stored, may ask for what
-    /// does not exist.
-    is_work: bool,
+    /// Whether a 4xx counts against the server. It does not for a GET or a request for stored data,
+    /// which may name something that does not exist.
+    counts_client_errors: bool,
     outcome: ReportedOutcome,
 }
 
@@ -82,9 +82,9 @@ impl LlmRequest {
             prompt: Prompt { key, tokens, affinity },
             body: BodyStage::Arriving,
             attempt: AttemptStage::Unsent,
-            answer: UsageReader::default(),
+            usage_reader: UsageReader::default(),
             first_token: FirstToken::default(),
-            is_work: head.method == Method::POST && affinity != Affinity::Storage,
+            counts_client_errors: head.method == Method::POST && affinity != Affinity::Storage,
             outcome: ReportedOutcome::Served,
         }
     }
@@ -138,7 +138,7 @@ impl LlmRequest {
         self.record_error(LlmRouter::failed);
     }
 
-    /// Records the head of the answer. Returns false if it has a load report that cannot be used.
+    /// Records the head of the response. Returns false if it has a load report that cannot be used.
     ///
     /// A 5xx or a 429 always counts against the server. Another 4xx counts only for a POST outside
     /// of the Responses API: 401, 403 and 404 at once, and the others after several in a row.
@@ -149,8 +149,8 @@ impl LlmRequest {
             502..=504 => self.record_no_answer(),
             429 | 500.. => self.record_error(LlmRouter::refused),
             // The server may lack the model, or have another API key.
-            401 | 403 | 404 if self.is_work => self.record_error(LlmRouter::refused),
-            400.. if self.is_work => self.record_error(LlmRouter::rejected),
+            401 | 403 | 404 if self.counts_client_errors => self.record_error(LlmRouter::refused),
+            400.. if self.counts_client_errors => self.record_error(LlmRouter::rejected),
             _ => {}
         }
         let Some(report) = headers.get("endpoint-load-metrics") else { return true };
@@ -163,19 +163,19 @@ impl LlmRequest {
         load.map(|load| self.job.router().report(self.job.now(), server, load)).is_ok()
     }
 
-    /// Records a piece of the answer's body. With the first token, the request has left the
+    /// Records a piece of the response's body. With the first token, the request has left the
     /// server's queue.
     pub fn record_piece(&mut self, piece: &[u8]) {
         if let AttemptStage::Counted(call) = &mut self.attempt
             && call.is_queued()
         {
             match self.first_token.read(piece) {
-                Some(AnswerStart::Token) => self.job.router().answered(call),
-                Some(AnswerStart::Error) => self.record_error(LlmRouter::refused),
+                Some(ResponseStart::Token) => self.job.router().answered(call),
+                Some(ResponseStart::Error) => self.record_error(LlmRouter::refused),
                 None => {}
             }
         }
-        self.answer.read(piece);
+        self.usage_reader.read(piece);
     }
 
     /// Records how the request has ended, as far as is known. The last record counts.
@@ -183,9 +183,9 @@ impl LlmRequest {
         self.outcome = outcome;
     }
 
-    /// Returns the tokens of the request, if the answer has named them so far.
+    /// Returns the tokens of the request, if the response has named them so far.
     pub fn usage(&self) -> Option<TokenUsage> {
-        self.answer.usage()
+        self.usage_reader.usage()
     }
 
     /// Returns true if the server stores the request's session, so no other server may answer.
@@ -242,7 +242,7 @@ impl Drop for LlmRequest {
     }
 }
 
-/// Returns true if a request only asks a model for an answer, so that sending it twice does no
+/// Returns true if a request only asks a model for a response, so that sending it twice does no
 /// harm.
 pub fn is_inference(head: &Parts) -> bool {
     let last = head.uri.path().rsplit('/').next().unwrap_or_default();
@@ -251,7 +251,7 @@ pub fn is_inference(head: &Parts) -> bool {
 
 /// Returns what ties a request to a server.
 ///
-/// A turn of the Responses API may name an earlier answer, which only one server has stored. No
+/// A turn of the Responses API may name an earlier response, which only one server has stored. No
 /// router knows whether a later turn will do so, and most bodies pass unread. So the path decides.
 fn affinity(head: &Parts, key: SliceKey) -> Affinity {
     if head.uri.path().split('/').any(|segment| STORING_PATHS.contains(&segment)) {

@@ -214,13 +214,13 @@ vllm:cache_config_info{model=",block_size=\"2\"\\",mamba_block_size="4",block_si
 
     #[test]
     fn an_absurd_page_is_refused() {
-        for (page, says) in [
+        for (page, expected_error) in [
             ("vllm:num_requests_waiting NaN", "it says NaN for waiting requests"),
             ("vllm:num_requests_running -1", "it says -1 for running requests"),
             ("vllm:num_requests_running +Inf", "it says inf for running requests"),
             ("<html>", "it has no metrics of vLLM, SGLang, TensorRT-LLM or llama.cpp"),
         ] {
-            assert_eq!(from_page(page), Err(says.to_owned()));
+            assert_eq!(from_page(page), Err(expected_error.to_owned()));
         }
     }
 }

@@ -1,18 +1,18 @@
-//! Finds the numbers of tokens in the answer of a model server, while the answer passes.
+//! Finds the numbers of tokens in the response of a model server, while the response passes.
 //!
-//! Most answers have them at their end. But Anthropic's streams name the prompt at their beginning,
-//! and SGLang repeats the tools and the instructions of a request after them. So the whole answer
-//! is searched. The last `usage` with numbers counts, since a model's call of a tool may have one
-//! too.
+//! Most responses have them at their end. But Anthropic's streams name the prompt at their
+//! beginning, and SGLang repeats the tools and the instructions of a request after them. So the
+//! whole response is searched. The last `usage` with numbers counts, since a model's call of a tool
+//! may have one too.
 
 use mandoline_llm::server_choice::TokenUsage;
 use memchr::memmem;
 use serde::Deserialize;
 
-/// The numbers of an answer so far.
+/// The numbers of a response so far.
 #[derive(Debug, Default)]
 pub struct UsageReader {
-    /// The end of the answer, which may be the beginning of a field.
+    /// The end of the response, which may be the beginning of a field.
     unread: Vec<u8>,
     /// The tokens of the prompt, and of its cached part.
     prompt: Option<(u64, Option<u64>)>,
@@ -22,7 +22,7 @@ pub struct UsageReader {
 }
 
 impl UsageReader {
-    /// Reads the next piece of the answer.
+    /// Reads the next piece of the response.
     pub fn read(&mut self, piece: &[u8]) {
         let mut text = std::mem::take(&mut self.unread);
         text.extend_from_slice(piece);
@@ -47,7 +47,7 @@ impl UsageReader {
         self.unread = text.split_off(read);
     }
 
-    /// Returns the tokens, if the answer has named them.
+    /// Returns the tokens, if the response has named them.
     pub fn usage(&self) -> Option<TokenUsage> {
         let named = self.prompt.map(|(prompt, cached)| TokenUsage {
             prompt,
@@ -162,10 +162,10 @@ mod tests {
                 Some((100, None, 7)),
             ),
         ] {
-            let answer = format!("{begins}{text}{ends}");
-            for piece_bytes in [1, 7, 5_000, answer.len()] {
+            let response = format!("{begins}{text}{ends}");
+            for piece_bytes in [1, 7, 5_000, response.len()] {
                 let mut reader = UsageReader::default();
-                answer.as_bytes().chunks(piece_bytes).for_each(|piece| reader.read(piece));
+                response.as_bytes().chunks(piece_bytes).for_each(|piece| reader.read(piece));
                 let found = reader.usage().map(|usage| (usage.prompt, usage.cached, usage.output));
                 assert_eq!(found, wanted, "{ends} in pieces of {piece_bytes}");
                 assert!(reader.unread.len() <= FIELD_MAX_BYTES);

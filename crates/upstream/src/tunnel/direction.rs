@@ -16,12 +16,12 @@ use crate::tunnel::frames::FrameCursor;
 /// One direction of a tunnel.
 pub(super) struct FlowDirection {
     /// Bytes read but not yet written.
-    left: Bytes,
+    unwritten: Bytes,
     state: FlowState,
     /// The position after all bytes that were read, if they are WebSocket frames.
     frames: Option<FrameCursor>,
     /// Set once the key has moved: the last bytes for the receiver.
-    goodbye: Option<&'static [u8]>,
+    close_frame: Option<&'static [u8]>,
     /// The bytes written since the last `take_traffic`.
     written: u64,
 }
@@ -33,13 +33,13 @@ enum FlowState {
     Unflushed,
     /// The sender has closed its side.
     Ending,
-    /// The goodbye is on its way.
+    /// The close frame is being written.
     Closing,
     /// The receiver's side is closed, and the sender's bytes are dropped. Closing a socket with
     /// unread bytes would reset it, and its peer might lose its own close frame.
     Discarding,
     /// The receiver's side is closed too, or it accepts nothing more.
-    Over,
+    Done,
 }
 
 /// The side that failed.
@@ -49,25 +49,26 @@ enum CopyError {
 }
 
 /// The size of the shared buffer.
-const PIECE_BYTES: usize = 16 << 10;
+const BUFFER_BYTES: usize = 16 << 10;
 
 impl FlowDirection {
     /// Begins with the bytes that came right after the head.
     pub(super) fn new(ahead: Bytes, is_websocket: bool) -> Self {
         let frames = is_websocket.then(FrameCursor::default);
         let state = FlowState::Unflushed;
-        let mut direction = Self { left: Bytes::new(), state, frames, goodbye: None, written: 0 };
+        let mut direction =
+            Self { unwritten: Bytes::new(), state, frames, close_frame: None, written: 0 };
         direction.scan(&ahead);
-        Self { left: ahead, ..direction }
+        Self { unwritten: ahead, ..direction }
     }
 
     /// Ends the direction after the current frame, with this close frame.
     pub(super) const fn close(&mut self, frame: &'static [u8]) {
-        self.goodbye = Some(frame);
+        self.close_frame = Some(frame);
     }
 
-    pub(super) const fn is_over(&self) -> bool {
-        matches!(self.state, FlowState::Over)
+    pub(super) const fn is_done(&self) -> bool {
+        matches!(self.state, FlowState::Done)
     }
 
     /// Returns the bytes and the messages since the last call.
@@ -84,34 +85,34 @@ impl FlowDirection {
         from: &mut (impl AsyncRead + Unpin),
         to: &mut (impl AsyncWrite + Unpin),
     ) -> Poll<io::Result<()>> {
-        match ready!(self.poll_on(context, from, to)) {
+        match ready!(self.poll_copy(context, from, to)) {
             // After a move, the other side still needs its close frame.
-            Err(CopyError::Read(error)) if self.goodbye.is_none() => Poll::Ready(Err(error)),
+            Err(CopyError::Read(error)) if self.close_frame.is_none() => Poll::Ready(Err(error)),
             Ok(()) | Err(_) => {
-                self.state = FlowState::Over;
-                self.left = Bytes::new();
+                self.state = FlowState::Done;
+                self.unwritten = Bytes::new();
                 Poll::Ready(Ok(()))
             }
         }
     }
 
-    fn poll_on(
+    fn poll_copy(
         &mut self,
         context: &mut Context<'_>,
         from: &mut (impl AsyncRead + Unpin),
         to: &mut (impl AsyncWrite + Unpin),
     ) -> Poll<Result<(), CopyError>> {
-        let mut room = [const { MaybeUninit::uninit() }; PIECE_BYTES];
+        let mut buffer = [const { MaybeUninit::uninit() }; BUFFER_BYTES];
         loop {
-            while !self.left.is_empty() {
-                let taken = ready!(write(context, to, &self.left))?;
+            while !self.unwritten.is_empty() {
+                let taken = ready!(write(context, to, &self.unwritten))?;
                 self.written += taken as u64;
-                self.left.advance(taken);
+                self.unwritten.advance(taken);
             }
             // An empty slice may still keep the parser's whole buffer in memory.
-            self.left = Bytes::new();
+            self.unwritten = Bytes::new();
             match self.state {
-                FlowState::Over => return Poll::Ready(Ok(())),
+                FlowState::Done => return Poll::Ready(Ok(())),
                 FlowState::Ending => {
                     return Pin::new(to).poll_shutdown(context).map_err(|_| CopyError::Write);
                 }
@@ -121,15 +122,15 @@ impl FlowDirection {
                     self.state = FlowState::Discarding;
                 }
                 FlowState::Flowing | FlowState::Unflushed => {
-                    if let Some(goodbye) = self.due_goodbye() {
+                    if let Some(close_frame) = self.due_close_frame() {
                         self.state = FlowState::Closing;
-                        self.left = Bytes::from_static(goodbye);
+                        self.unwritten = Bytes::from_static(close_frame);
                         continue;
                     }
                 }
                 FlowState::Discarding => {}
             }
-            let mut piece = ReadBuf::uninit(&mut room);
+            let mut piece = ReadBuf::uninit(&mut buffer);
             let read = Pin::new(&mut *from).poll_read(context, &mut piece);
             match (read.map_err(CopyError::Read)?, self.state) {
                 (Poll::Ready(()), FlowState::Discarding) if piece.filled().is_empty() => {
@@ -144,7 +145,7 @@ impl FlowDirection {
                         self.written += taken as u64;
                         rest = &rest[taken..];
                     }
-                    self.left = Bytes::copy_from_slice(rest);
+                    self.unwritten = Bytes::copy_from_slice(rest);
                 }
                 (Poll::Pending, FlowState::Unflushed) => {
                     ready!(Pin::new(&mut *to).poll_flush(context)).map_err(|_| CopyError::Write)?;
@@ -161,15 +162,15 @@ impl FlowDirection {
     fn scan<'a>(&mut self, bytes: &'a [u8]) -> &'a [u8] {
         let Some(frames) = &mut self.frames else { return bytes };
         let mut passed = frames.pass_frame(bytes);
-        while passed < bytes.len() && self.goodbye.is_none() {
+        while passed < bytes.len() && self.close_frame.is_none() {
             passed += frames.pass_frame(&bytes[passed..]);
         }
         &bytes[..passed]
     }
 
     /// Returns the last bytes for the receiver, if the key has moved and they may be written now.
-    fn due_goodbye(&self) -> Option<&'static [u8]> {
-        let frame = self.goodbye?;
+    fn due_close_frame(&self) -> Option<&'static [u8]> {
+        let frame = self.close_frame?;
         match &self.frames {
             Some(frames) if !frames.is_between_frames() => None,
             Some(frames) if !frames.has_closed() => Some(frame),

@@ -37,7 +37,7 @@ pub enum TunnelEnd {
     Stopped,
 }
 
-/// What has passed a tunnel.
+/// The traffic through a tunnel.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TunnelTraffic {
     /// The bytes to the task.
@@ -50,9 +50,9 @@ pub struct TunnelTraffic {
 
 /// The longest idle time after one side has closed. The other side has nothing to wait for, and has
 /// most likely gone.
-pub(super) const HALF_WAIT: Duration = Duration::from_secs(30);
-/// The time after a move in which frames may end and both sides may close. The room is split
-/// meanwhile.
+pub(super) const HALF_CLOSED_TIMEOUT: Duration = Duration::from_secs(30);
+/// The time after a move in which frames may end and both sides may close. Meanwhile the key has
+/// sockets at two tasks.
 pub(super) const MOVE_WAIT: Duration = Duration::from_secs(1);
 
 /// The two directions of a tunnel: up to the task, and down to the client.
@@ -68,8 +68,8 @@ impl TunnelFlow {
         Self { up: direction(up), down: direction(down) }
     }
 
-    /// Copies bytes until the tunnel ends or is idle for `limit`. Calls `took` with what has
-    /// passed.
+    /// Copies bytes until the tunnel ends or is idle for `idle_timeout`. Calls `on_traffic` with
+    /// each increment of traffic.
     ///
     /// When `moved` returns, each side of a WebSocket gets a close frame after its current frame.
     /// Other protocols just end. The caller then drops both sides, which cuts what has not ended.
@@ -77,14 +77,14 @@ impl TunnelFlow {
         mut self,
         client: &mut (impl AsyncRead + AsyncWrite + Unpin),
         task: &mut (impl AsyncRead + AsyncWrite + Unpin),
-        limit: Duration,
+        idle_timeout: Duration,
         moved: impl Future<Output = ()>,
-        mut took: impl FnMut(TunnelTraffic),
+        mut on_traffic: impl FnMut(TunnelTraffic),
     ) -> TunnelEnd {
         let mut moved = pin!(moved);
         let mut has_moved = false;
-        let mut active = Instant::now();
-        let mut timer = pin!(sleep_until(active + limit));
+        let mut last_active = Instant::now();
+        let mut timer = pin!(sleep_until(last_active + idle_timeout));
         poll_fn(|context| {
             if !has_moved && moved.as_mut().poll(context).is_ready() {
                 has_moved = true;
@@ -95,29 +95,30 @@ impl TunnelFlow {
             let polled = self.poll(context, client, task);
             let traffic = self.take_traffic();
             if traffic != TunnelTraffic::default() {
-                active = Instant::now();
-                took(traffic);
+                last_active = Instant::now();
+                on_traffic(traffic);
             }
             if has_moved {
-                let is_over = polled.is_ready() || timer.as_mut().poll(context).is_ready();
-                return if is_over { Poll::Ready(TunnelEnd::Moved) } else { Poll::Pending };
+                let is_done = polled.is_ready() || timer.as_mut().poll(context).is_ready();
+                return if is_done { Poll::Ready(TunnelEnd::Moved) } else { Poll::Pending };
             }
             if polled.is_ready() {
                 return polled;
             }
-            let is_half = self.up.is_over() || self.down.is_over();
-            let limit = if is_half { limit.min(HALF_WAIT) } else { limit };
-            if active + limit < timer.deadline() {
-                timer.as_mut().reset(active + limit);
+            let is_half_closed = self.up.is_done() || self.down.is_done();
+            let idle_timeout =
+                if is_half_closed { idle_timeout.min(HALF_CLOSED_TIMEOUT) } else { idle_timeout };
+            if last_active + idle_timeout < timer.deadline() {
+                timer.as_mut().reset(last_active + idle_timeout);
             }
-            // The timer is set again only when it expires, so each piece costs no more than a look
-            // at the clock.
+            // The timer is set again only when it expires, so each piece costs no more than a read
+            // of the clock.
             loop {
                 ready!(timer.as_mut().poll(context));
-                if active + limit <= Instant::now() {
-                    return Poll::Ready(TunnelEnd::Silent(limit));
+                if last_active + idle_timeout <= Instant::now() {
+                    return Poll::Ready(TunnelEnd::Silent(idle_timeout));
                 }
-                timer.as_mut().reset(active + limit);
+                timer.as_mut().reset(last_active + idle_timeout);
             }
         })
         .await

@@ -13,7 +13,7 @@ use tokio_tungstenite::tungstenite::protocol::frame::coding::{Control, Data, OpC
 use tokio_tungstenite::tungstenite::protocol::frame::{Frame, FrameHeader};
 use tokio_util::sync::CancellationToken;
 
-use crate::tunnel::flow::{HALF_WAIT, MOVE_WAIT, TunnelEnd, TunnelFlow};
+use crate::tunnel::flow::{HALF_CLOSED_TIMEOUT, MOVE_WAIT, TunnelEnd, TunnelFlow};
 use crate::tunnel::frames::{CLOSE_FOR_CLIENT, CLOSE_FOR_SERVER, FrameCursor};
 
 const LIMIT: Duration = Duration::from_secs(300);
@@ -72,7 +72,7 @@ async fn silence_ends_it_and_sooner_when_one_side_has_ended() {
     let (client, mut task, carrying) = tunnel();
     task.shutdown().await.unwrap();
     let began = Instant::now();
-    assert!(matches!(carrying.await.unwrap(), (TunnelEnd::Silent(HALF_WAIT), 6, 0)));
+    assert!(matches!(carrying.await.unwrap(), (TunnelEnd::Silent(HALF_CLOSED_TIMEOUT), 6, 0)));
     assert!(began.elapsed() < LIMIT);
     drop((client, task));
 }

@@ -14,9 +14,9 @@ pub struct Decoder {
     // The newest first.
     table: VecDeque<Field>,
     table_bytes: usize,
-    // What the other side has chosen, and what it was allowed.
-    most: usize,
-    limit: usize,
+    // The table size that the peer has chosen, and the largest that it may choose.
+    capacity: usize,
+    max_capacity: usize,
 }
 
 /// A block that cannot be decoded. Since the tables of both sides may differ from here on, the
@@ -30,7 +30,12 @@ const TABLE_BYTES: usize = 4096;
 
 impl Default for Decoder {
     fn default() -> Self {
-        Self { table: VecDeque::new(), table_bytes: 0, most: TABLE_BYTES, limit: TABLE_BYTES }
+        Self {
+            table: VecDeque::new(),
+            table_bytes: 0,
+            capacity: TABLE_BYTES,
+            max_capacity: TABLE_BYTES,
+        }
     }
 }
 
@@ -61,7 +66,7 @@ impl Decoder {
                 _ => {
                     let mut field = self.literal(&mut rest, 4, |value| block.slice_ref(value))?;
                     if let Some(value) = &mut field.value {
-                        // No table on the way may hold this one (RFC 7541, 6.2.3).
+                        // No intermediary may index a sensitive value (RFC 7541, 6.2.3).
                         value.set_sensitive(first & 0x10 != 0);
                     }
                     each(&field);
@@ -73,14 +78,15 @@ impl Decoder {
     }
 
     fn field(&self, index: usize) -> Result<&Field, BlockError> {
-        let place = index.checked_sub(1).ok_or(BlockError)?;
-        match place.checked_sub(FIELDS.len()) {
-            None => Ok(&FIELDS[place]),
-            Some(place) => self.table.get(place).ok_or(BlockError),
+        let offset = index.checked_sub(1).ok_or(BlockError)?;
+        match offset.checked_sub(FIELDS.len()) {
+            None => Ok(&FIELDS[offset]),
+            Some(offset) => self.table.get(offset).ok_or(BlockError),
         }
     }
 
-    /// Takes a field off the block. `keep` keeps a value that lies there as it is.
+    /// Takes a field off the block. `keep` converts a value that is not Huffman-coded, and so is
+    /// borrowed from the block.
     fn literal(
         &self,
         block: &mut &[u8],
@@ -104,11 +110,11 @@ impl Decoder {
         Ok(Field::new(name, name_bytes, value))
     }
 
-    fn resize(&mut self, most: usize) -> Result<(), BlockError> {
-        if most > self.limit {
+    fn resize(&mut self, capacity: usize) -> Result<(), BlockError> {
+        if capacity > self.max_capacity {
             return Err(BlockError);
         }
-        self.most = most;
+        self.capacity = capacity;
         self.evict(0);
         Ok(())
     }
@@ -116,15 +122,15 @@ impl Decoder {
     /// Adds a field to the table. One that is larger than the table empties it.
     fn add(&mut self, field: Field) {
         self.evict(field.size);
-        if field.size <= self.most {
+        if field.size <= self.capacity {
             self.table_bytes += field.size;
             self.table.push_front(field);
         }
     }
 
-    /// Drops the oldest fields until so many bytes have room.
-    fn evict(&mut self, room: usize) {
-        while self.table_bytes + room > self.most
+    /// Drops the oldest fields until `needed_bytes` fit.
+    fn evict(&mut self, needed_bytes: usize) {
+        while self.table_bytes + needed_bytes > self.capacity
             && let Some(oldest) = self.table.pop_back()
         {
             self.table_bytes -= oldest.size;
@@ -132,12 +138,12 @@ impl Decoder {
     }
 }
 
-/// Takes an integer off the block, whose first byte has so many bits of it (RFC 7541, 5.1).
+/// Takes an integer off the block, whose first byte has `prefix` bits of it (RFC 7541, 5.1).
 fn integer(block: &mut &[u8], prefix: u32) -> Result<usize, BlockError> {
     let mut next = || block.split_off_first().copied().ok_or(BlockError);
-    let most = (1_usize << prefix) - 1;
-    let mut number = usize::from(next()?) & most;
-    if number < most {
+    let prefix_max = (1_usize << prefix) - 1;
+    let mut number = usize::from(next()?) & prefix_max;
+    if number < prefix_max {
         return Ok(number);
     }
     // Four bytes suffice for all that a block can hold.

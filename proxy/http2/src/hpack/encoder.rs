@@ -19,8 +19,8 @@ impl Encoder {
     pub fn begin(&mut self) {
         self.block.clear();
         if !std::mem::replace(&mut self.has_begun, true) {
-            // The other side need not keep a table. This also answers whatever size it asks for
-            // later (RFC 7541, 4.2).
+            // The other side need not keep a table. A size of zero also satisfies any limit that
+            // the peer sets later (RFC 7541, 4.2).
             self.block.push(0x20);
         }
     }
@@ -34,7 +34,7 @@ impl Encoder {
     pub fn pseudo(&mut self, name: &'static str, value: &[u8]) {
         let is_known = |known: &(&str, &str)| known.0 == name && known.1.as_bytes() == value;
         match LINES[..PSEUDO_LINES].iter().position(is_known) {
-            Some(place) => integer(0x80, 7, place + 1, &mut self.block),
+            Some(offset) => integer(0x80, 7, offset + 1, &mut self.block),
             None => field(0, name, value, &mut self.block),
         }
     }
@@ -72,12 +72,12 @@ fn string(text: &[u8], to: &mut Vec<u8>) {
 
 /// Writes an integer behind the bits of `kind` (RFC 7541, 5.1).
 fn integer(kind: u8, prefix: u32, number: usize, to: &mut Vec<u8>) {
-    let most = (1_usize << prefix) - 1;
-    if number < most {
+    let prefix_max = (1_usize << prefix) - 1;
+    if number < prefix_max {
         return to.push(kind | number as u8);
     }
-    to.push(kind | most as u8);
-    let mut rest = number - most;
+    to.push(kind | prefix_max as u8);
+    let mut rest = number - prefix_max;
     while rest >= 0x80 {
         to.push(rest as u8 | 0x80);
         rest >>= 7;

@@ -1,5 +1,5 @@
 //! The Huffman code of strings (RFC 7541, appendix B). It is canonical: codes of one length follow
-//! each other in the order of their symbols, so the lengths say it all.
+//! each other in the order of their symbols, so the lengths determine the codes.
 
 /// The length of each symbol's code. The last one ends a string and never occurs in one.
 #[rustfmt::skip]
@@ -24,8 +24,8 @@ const LONGEST: usize = 30;
 struct Codes {
     first: u32,
     count: u32,
-    /// The place of the first one's symbol in `Code::symbols`.
-    place: usize,
+    /// The index of the first code's symbol in `Code::symbols`.
+    offset: usize,
 }
 
 struct Code {
@@ -42,20 +42,20 @@ static CODE: Code = build();
 const fn build() -> Code {
     let mut code = Code {
         symbols: [0; 257],
-        by_length: [Codes { first: 0, count: 0, place: 0 }; LONGEST + 1],
+        by_length: [Codes { first: 0, count: 0, offset: 0 }; LONGEST + 1],
         short: [(0, 0); 256],
     };
     let mut next = 0_u32;
-    let mut place = 0;
+    let mut offset = 0;
     let mut length = 1;
     while length <= LONGEST {
         next <<= 1;
         code.by_length[length].first = next;
-        code.by_length[length].place = place;
+        code.by_length[length].offset = offset;
         let mut symbol = 0;
         while symbol < LENGTHS.len() {
             if LENGTHS[symbol] as usize == length {
-                code.symbols[place] = symbol as u16;
+                code.symbols[offset] = symbol as u16;
                 if length <= 8 {
                     let from = (next as usize) << (8 - length);
                     let mut beginning = from;
@@ -65,7 +65,7 @@ const fn build() -> Code {
                     }
                 }
                 next += 1;
-                place += 1;
+                offset += 1;
                 code.by_length[length].count += 1;
             }
             symbol += 1;
@@ -85,7 +85,7 @@ pub(super) fn decode(encoded: &[u8]) -> Option<Vec<u8>> {
     for byte in encoded {
         bits |= u64::from(*byte) << (56 - left);
         left += 8;
-        // Whatever code comes next is whole.
+        // The buffered bits hold at least one complete code.
         while left >= LONGEST {
             let (symbol, length) = first(bits)?;
             text.push(u8::try_from(symbol).ok()?);
@@ -94,7 +94,7 @@ pub(super) fn decode(encoded: &[u8]) -> Option<Vec<u8>> {
         }
     }
     loop {
-        // Behind the end stand ones, as in the padding.
+        // Fill the bits after the end with ones, like the padding.
         let padded = bits | (u64::MAX.checked_shr(left as u32).unwrap_or(0));
         let (symbol, length) = first(padded)?;
         if length > left {
@@ -120,10 +120,10 @@ fn first(bits: u64) -> Option<(u16, usize)> {
 fn long(bits: u64) -> Option<(u16, usize)> {
     for (length, codes) in CODE.by_length.iter().enumerate().skip(9) {
         let code = (bits >> (64 - length)) as u32;
-        if let Some(place) = code.checked_sub(codes.first)
-            && place < codes.count
+        if let Some(offset) = code.checked_sub(codes.first)
+            && offset < codes.count
         {
-            return Some((CODE.symbols[codes.place + place as usize], length));
+            return Some((CODE.symbols[codes.offset + offset as usize], length));
         }
     }
     None
@@ -139,9 +139,9 @@ mod tests {
         for byte in text {
             let length = usize::from(LENGTHS[usize::from(*byte)]);
             let codes = CODE.by_length[length];
-            let same = &CODE.symbols[codes.place..][..codes.count as usize];
-            let place = same.iter().position(|symbol| *symbol == u16::from(*byte)).unwrap();
-            let code = codes.first + place as u32;
+            let same = &CODE.symbols[codes.offset..][..codes.count as usize];
+            let offset = same.iter().position(|symbol| *symbol == u16::from(*byte)).unwrap();
+            let code = codes.first + offset as u32;
             bits.extend((0..length).rev().map(|bit| code >> bit & 1 == 1));
         }
         bits.resize(bits.len().next_multiple_of(8), true);

@@ -17,38 +17,44 @@ pub(super) static FIELDS: LazyLock<Vec<Field>> = LazyLock::new(|| {
 
 /// Returns the index of the first field with this name.
 pub(super) fn index_of(name: &str) -> Option<usize> {
-    let places = BY_LENGTH.0.get(name.len())?;
-    let of_length = &BY_LENGTH.1[places.0..places.1];
-    of_length.iter().find(|place| LINES[**place].0 == name).map(|place| place + 1)
+    let &(start, end) = BY_LENGTH.bounds.get(name.len())?;
+    let of_length = &BY_LENGTH.offsets[start..end];
+    of_length.iter().find(|offset| LINES[**offset].0 == name).map(|offset| offset + 1)
 }
 
-/// The place of each line, by the length of its name, and where each length begins and ends. Few
-/// names share a length.
-static BY_LENGTH: ([(usize, usize); LONGEST_NAME + 1], [usize; LINES.len()]) = {
-    let mut lengths = [(0, 0); LONGEST_NAME + 1];
-    let mut places = [0; LINES.len()];
+/// Finds entries by the length of their name. Few names share a length.
+struct LengthIndex {
+    /// For each length, the start and the end of its part of `offsets`.
+    bounds: [(usize, usize); LONGEST_NAME + 1],
+    /// Offsets into `LINES`, sorted by the length of the name.
+    offsets: [usize; LINES.len()],
+}
+
+static BY_LENGTH: LengthIndex = {
+    let mut bounds = [(0, 0); LONGEST_NAME + 1];
+    let mut offsets = [0; LINES.len()];
     let mut length = 0;
     let mut next = 0;
     while length <= LONGEST_NAME {
-        lengths[length].0 = next;
-        let mut place = 0;
-        while place < LINES.len() {
-            if LINES[place].0.len() == length {
-                places[next] = place;
+        bounds[length].0 = next;
+        let mut offset = 0;
+        while offset < LINES.len() {
+            if LINES[offset].0.len() == length {
+                offsets[next] = offset;
                 next += 1;
             }
-            place += 1;
+            offset += 1;
         }
-        lengths[length].1 = next;
+        bounds[length].1 = next;
         length += 1;
     }
-    (lengths, places)
+    LengthIndex { bounds, offsets }
 };
 
 /// The length of `access-control-allow-origin`.
 const LONGEST_NAME: usize = 27;
 
-/// So many of the lines are pseudo-headers. They stand first.
+/// The number of pseudo-headers at the start of `LINES`.
 pub(super) const PSEUDO_LINES: usize = 14;
 
 pub(super) const LINES: [(&str, &str); 61] = [

@@ -230,8 +230,8 @@ fn a_key_set_is_what_can_check_signatures() {
         assert_eq!(parse(text, KeySetOrigin::Url), Err(KeySetError::NotASet), "{text}");
     }
     let issuer = r#"{"issuer": "https://a.org", "jwks_uri": "https://a.org/keys"}"#;
-    let place = KeySetError::Discovery("https://a.org/keys".to_owned());
-    assert_eq!(parse(issuer, KeySetOrigin::Url), Err(place));
+    let discovery = KeySetError::Discovery("https://a.org/keys".to_owned());
+    assert_eq!(parse(issuer, KeySetOrigin::Url), Err(discovery));
     let short =
         r#"{"keys": [{"kty": "RSA", "n": "AQAB", "e": "AQAB"}, {"kty": "oct", "k": "AQAB"}]}"#;
     assert_eq!(parse(short, KeySetOrigin::Url), Err(KeySetError::NoKey(2)));

@@ -31,7 +31,7 @@ struct SimulatedProxy {
 /// What happened in some time.
 #[derive(Debug, Default)]
 struct Report {
-    answers: u32,
+    responses: u32,
     /// The mean latency at the task, in milliseconds.
     latency: f64,
     /// The share of requests that found the limit reached.
@@ -76,26 +76,26 @@ impl Simulation {
             if let Some(at) = ended.filter(|at| *at <= next) {
                 self.now = at;
                 let Some(Reverse((_, proxy, sent))) = self.working.pop() else { unreachable!() };
-                report.answers += 1;
+                report.responses += 1;
                 latencies += (at - sent).as_secs_f64() * 1e3;
-                self.answer(proxy, sent);
+                self.respond(proxy, sent);
                 continue;
             }
             self.now = next;
             next = self.next_arrival();
             arrivals += 1;
             self.arrivals += 1;
-            let place = self.arrivals as usize % self.proxies.len();
-            let proxy = &mut self.proxies[place];
+            let index = self.arrivals as usize % self.proxies.len();
+            let proxy = &mut self.proxies[index];
             if proxy.in_flight >= proxy.limit.limit() {
                 held += 1;
                 proxy.limit.reached();
                 proxy.queue = (proxy.queue + 1).min(QUEUE_MAX);
             } else {
-                self.send(place);
+                self.send(index);
             }
         }
-        report.latency = latencies / f64::from(report.answers);
+        report.latency = latencies / f64::from(report.responses);
         report.held = f64::from(held) / f64::from(arrivals);
         report
     }
@@ -104,9 +104,9 @@ impl Simulation {
         self.now + Duration::from_secs_f64(-(1.0 - self.random()).ln() / self.demand)
     }
 
-    fn answer(&mut self, place: usize, sent: Duration) {
+    fn respond(&mut self, index: usize, sent: Duration) {
         let now = self.now;
-        let proxy = &mut self.proxies[place];
+        let proxy = &mut self.proxies[index];
         proxy.in_flight -= 1;
         let in_flight = proxy.in_flight;
         proxy.limit.answered(&TaskAnswer {
@@ -115,18 +115,18 @@ impl Simulation {
             in_flight,
             tick: now.as_millis() as u64 / 100,
         });
-        while self.proxies[place].queue > 0
-            && self.proxies[place].in_flight < self.proxies[place].limit.limit()
+        while self.proxies[index].queue > 0
+            && self.proxies[index].in_flight < self.proxies[index].limit.limit()
         {
-            self.proxies[place].queue -= 1;
-            self.send(place);
+            self.proxies[index].queue -= 1;
+            self.send(index);
         }
         self.work();
     }
 
-    fn send(&mut self, place: usize) {
-        self.proxies[place].in_flight += 1;
-        self.waiting.push_back((place, self.now));
+    fn send(&mut self, index: usize) {
+        self.proxies[index].in_flight += 1;
+        self.waiting.push_back((index, self.now));
         self.work();
     }
 
@@ -161,7 +161,7 @@ fn an_overloaded_task_gets_what_it_can_do() {
         task.run(1.0);
         let report = task.run(60.0);
         assert!(report.latency < 20.0, "{proxies}: {report:?}");
-        assert!(report.answers > 60 * 1_500, "{proxies}: {report:?}");
+        assert!(report.responses > 60 * 1_500, "{proxies}: {report:?}");
         // When the flood is over, the limit goes.
         task.demand = 400.0;
         task.run(30.0);
@@ -193,8 +193,8 @@ fn the_limit_follows_the_capacity() {
         task.service = Duration::from_millis(service);
         task.run(20.0);
         let report = task.run(30.0);
-        let most = slots as f64 * 1e3 / service as f64;
+        let max_rate = slots as f64 * 1e3 / service as f64;
         assert!(report.latency < service as f64 * 2.2, "{slots}: {report:?}");
-        assert!(f64::from(report.answers) > 30.0 * most * 0.85, "{slots}: {report:?}");
+        assert!(f64::from(report.responses) > 30.0 * max_rate * 0.85, "{slots}: {report:?}");
     }
 }

@@ -11,7 +11,7 @@ struct Proxies {
     owner: Option<SlotLeases>,
     client: SharedClient,
     /// The longest way to the owner. Proxies are at different distances.
-    way: u64,
+    delay: u64,
     now: u64,
     messages: Vec<Message>,
     /// The requests in flight: the proxy, and the end.
@@ -36,12 +36,12 @@ enum Step {
 }
 
 impl Proxies {
-    fn new(count: u32, most: u32, way: u64) -> Self {
+    fn new(count: u32, most: u32, delay: u64) -> Self {
         Self {
             tables: (0..count).map(|_| SlotTable::default()).collect(),
             owner: Some(SlotLeases::default()),
             client: SharedClient { digest: [0; 16], most, proxies: count },
-            way,
+            delay,
             now: MS,
             messages: Vec::new(),
             requests: Vec::new(),
@@ -64,40 +64,40 @@ impl Proxies {
         self.requests.len() > before
     }
 
-    fn tell(&mut self, proxy: usize, question: SlotQuestion) {
-        let at = self.now + self.way(proxy);
+    fn send_update(&mut self, proxy: usize, question: SlotQuestion) {
+        let at = self.now + self.delay(proxy);
         let step = Step::Lend(question);
         self.messages.push(Message { at, proxy, ask: None, step, tries: 0 });
     }
 
-    fn way(&self, proxy: usize) -> u64 {
-        self.way * MS * proxy as u64 / self.tables.len() as u64
+    fn delay(&self, proxy: usize) -> u64 {
+        self.delay * MS * proxy as u64 / self.tables.len() as u64
     }
 
     fn deliver(&mut self) {
         while let Some(next) = self.messages.iter().position(|message| message.at <= self.now) {
             let mut message = self.messages.remove(next);
             let proxy = message.proxy;
-            let way = self.way(message.proxy);
+            let delay = self.delay(message.proxy);
             let table = &self.tables[proxy];
             let now = self.now;
             (message.step, message.at) = match (message.step, &mut message.ask) {
                 (Step::Ask, Some((ask, _))) => {
                     message.tries += 1;
-                    (Step::Lend(table.question(ask, now)), now + way)
+                    (Step::Lend(table.question(ask, now)), now + delay)
                 }
                 (Step::Lend(question), _) => {
                     self.questions += 1;
-                    let asked = (proxy as u64, question);
+                    let request = (proxy as u64, question);
                     let most = self.client.most;
-                    let lent = self.owner.as_ref().map(|owner| owner.lend(ID, most, asked, now));
-                    (Step::Answer(question, lent), now + way)
+                    let lent = self.owner.as_ref().map(|owner| owner.lend(ID, most, request, now));
+                    (Step::Answer(question, lent), now + delay)
                 }
                 (Step::Answer(question, lent), ask) => {
-                    let told =
+                    let update =
                         lent.and_then(|lent| table.note(ID, self.client, question, lent, now));
                     let Some((mut ask, lasts)) = ask.take() else {
-                        told.into_iter().for_each(|(_, told)| self.tell(proxy, told));
+                        update.into_iter().for_each(|(_, update)| self.send_update(proxy, update));
                         continue;
                     };
                     let passes = table.take_asked(&mut ask, lent.is_some(), now);
@@ -105,12 +105,12 @@ impl Proxies {
                         message.ask = Some((ask, lasts));
                         (Step::Ask, now + 10 * MS)
                     } else {
-                        let told = told.into_iter().chain(table.end_ask(&ask, now));
-                        let told: Vec<_> = told.collect();
+                        let update = update.into_iter().chain(table.end_ask(&ask, now));
+                        let update: Vec<_> = update.collect();
                         if passes {
                             self.requests.push((proxy, now + lasts * MS));
                         }
-                        told.into_iter().for_each(|(_, told)| self.tell(proxy, told));
+                        update.into_iter().for_each(|(_, update)| self.send_update(proxy, update));
                         continue;
                     }
                 }
@@ -128,15 +128,15 @@ impl Proxies {
             for (proxy, _) in
                 self.requests.extract_if(.., |(_, end)| *end <= now).collect::<Vec<_>>()
             {
-                if let Some((_, told)) = self.tables[proxy].give_back(ID, now) {
-                    self.tell(proxy, told);
+                if let Some((_, update)) = self.tables[proxy].give_back(ID, now) {
+                    self.send_update(proxy, update);
                 }
             }
             if now.is_multiple_of(1_000 * MS) {
                 for proxy in 0..self.tables.len() {
                     for id in self.tables[proxy].due(now, false) {
-                        let told = self.tables[proxy].renew(id, now);
-                        told.into_iter().for_each(|(_, told)| self.tell(proxy, told));
+                        let update = self.tables[proxy].renew(id, now);
+                        update.into_iter().for_each(|(_, update)| self.send_update(proxy, update));
                     }
                 }
             }
@@ -167,8 +167,8 @@ fn a_client_has_at_most_so_many_at_a_time() {
 fn a_limit_holds_over_all_proxies() {
     const STEPS: u64 = 1_000;
     for (most, count) in [(1, 3), (7, 10), (100_u32, 2), (500, 4)] {
-        for (way, least) in [(0, 0.94), (3, 0.85)] {
-            let mut proxies = Proxies::new(count, most, way);
+        for (delay, least) in [(0, 0.94), (3, 0.85)] {
+            let mut proxies = Proxies::new(count, most, delay);
             let mut sum = 0;
             for step in 0..STEPS {
                 // Far more than may pass.
@@ -177,12 +177,12 @@ fn a_limit_holds_over_all_proxies() {
                     proxies.request(usize::try_from(proxy).unwrap(), 20 + step % 50);
                 }
                 let now = proxies.requests.len();
-                assert!(now <= most as usize, "{now} of {most} at {step}, {way} ms away");
+                assert!(now <= most as usize, "{now} of {most} at {step}, {delay} ms away");
                 sum += now;
                 proxies.run(1);
             }
             let mean = sum as f64 / STEPS as f64 / f64::from(most);
-            assert!(mean > least, "{most}: {mean}, {way} ms away");
+            assert!(mean > least, "{most}: {mean}, {delay} ms away");
             proxies.run(2_000);
             assert!(proxies.is_empty());
         }
@@ -248,8 +248,8 @@ fn a_slot_whose_request_never_came_to_use_it_is_given_back() {
     // The client leaves before the answer.
     let left = proxies.messages.iter_mut().find_map(|message| message.ask.take()).unwrap().0;
     assert!(!proxies.request(0, 100));
-    let told = proxies.tables[1].end_ask(&left, proxies.now);
-    told.into_iter().for_each(|(_, told)| proxies.tell(1, told));
+    let update = proxies.tables[1].end_ask(&left, proxies.now);
+    update.into_iter().for_each(|(_, update)| proxies.send_update(1, update));
     proxies.run(10);
     assert_eq!(proxies.requests.len(), 1);
     proxies.run(2_000);

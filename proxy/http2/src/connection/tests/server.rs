@@ -174,8 +174,8 @@ fn whatever_a_client_sends_is_read_or_refused() {
     for _ in 0..20_000 {
         let mut buffer = whole.clone();
         for _ in 0..prng.random_range(1..4) {
-            let place = prng.random_range(PREFACE.len()..buffer.len());
-            buffer[place] = prng.next_u32() as u8;
+            let offset = prng.random_range(PREFACE.len()..buffer.len());
+            buffer[offset] = prng.next_u32() as u8;
         }
         match read(&mut Connection::server(LIMITS), &mut buffer) {
             Ok(_) => read_whole += 1,
