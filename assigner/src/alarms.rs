@@ -67,7 +67,7 @@ named_enum! {
         KeysQuarantined = "keys_quarantined",
         /// A drain would lose the state of tasks.
         StateLostByDrain = "state_lost_by_drain",
-        /// A task has lost the state of keys, or has cut answers.
+        /// A task has lost the state of keys, or has cut responses short.
         WorkLost = "work_lost",
         /// Keys cannot move, because their task cannot store them.
         StoreFailing = "store_failing",
@@ -75,13 +75,13 @@ named_enum! {
         SeveralWorkers = "several_workers",
         /// Callers can reach a server around its gate.
         ServerExposed = "server_exposed",
-        /// A slice is on its way for long.
+        /// The move of a slice takes too long.
         MoveStuck = "move_stuck",
         /// Callers do not read the newest assignment.
         CallersLag = "callers_lag",
         /// Callers keep sending keys to tasks that do not own them.
         CallersMisroute = "callers_misroute",
-        /// Tasks have no secret, so other processes can speak for them.
+        /// Tasks have no secret, so other processes can impersonate them.
         TasksWithoutSecret = "tasks_without_secret",
         /// The access file of a node cannot be used.
         AccessFileInvalid = "access_file_invalid",
@@ -89,7 +89,7 @@ named_enum! {
         AccessFilesDiffer = "access_files_differ",
         /// The token of a caller ends soon.
         TokenExpires = "token_expires",
-        /// Callers show the token that all share, although there are names.
+        /// Callers use the shared token, although the access file has named callers.
         SharedTokenUsed = "shared_token_used",
         /// Proxies cannot use the newest version of a document.
         DocumentsRejected = "documents_rejected",
@@ -99,7 +99,7 @@ named_enum! {
 impl AlarmKind {
     /// Returns how long a condition lasts before it is an alarm. Elections, restarts and moves take
     /// a moment.
-    const fn after(self) -> Duration {
+    const fn min_duration(self) -> Duration {
         Duration::from_secs(match self {
             Self::NoLeader | Self::MemberUnreachable | Self::ClocksDiffer => 5,
             Self::SlicesUnserved
@@ -171,7 +171,7 @@ impl AlarmWatch {
             let key = (kind, about.clone(), detail);
             let since = before.get(&key).copied().unwrap_or(now);
             self.0.insert(key, since);
-            if now.duration_since(since) < kind.after() {
+            if now.duration_since(since) < kind.min_duration() {
                 continue;
             }
             let alarm = Alarm { kind, about: about.clone(), what, advice, since };
@@ -179,13 +179,13 @@ impl AlarmWatch {
             first.since = first.since.min(since);
             *count += 1;
         }
-        let one = |(mut alarm, count): (Alarm, usize)| {
+        let with_count = |(mut alarm, count): (Alarm, usize)| {
             if count > 1 {
                 alarm.what += &format!(" (and {} more)", count - 1);
             }
             alarm
         };
-        alarms.into_values().map(one).collect()
+        alarms.into_values().map(with_count).collect()
     }
 }
 

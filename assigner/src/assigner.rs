@@ -84,7 +84,7 @@ pub enum AssignerStartError {
     /// The certificate or its key is wrong.
     #[error(transparent)]
     Tls(#[from] CertificateError),
-    /// The disk cannot be used, or the node has no place in the cluster.
+    /// The disk cannot be used, or the node cannot become a member.
     #[error(transparent)]
     Raft(#[from] raft::bootstrap::RaftStartError),
 }
@@ -132,15 +132,15 @@ impl Assigner {
         }
         let client = listeners.client.local_addr()?;
         let peer = listeners.peer.local_addr()?;
-        let seat = config.advertise.clone().unwrap_or_else(|| node_address(client, peer));
-        let names = [seat.client.as_str(), seat.peer.as_str()];
-        let mut entrance = PortSecurity::new(&config.access, &names)?;
+        let advertised = config.advertise.clone().unwrap_or_else(|| node_address(client, peer));
+        let names = [advertised.client.as_str(), advertised.peer.as_str()];
+        let mut security = PortSecurity::new(&config.access, &names)?;
         if let Some(token) = &config.operator_token {
-            entrance.protect_changes(token.clone(), is_change);
+            security.protect_changes(token.clone(), is_change);
         }
         let hub = Hub::new();
         let changes = UnseenChanges::default();
-        let consensus = start_consensus(&config, &seat, hub.clone(), changes.clone()).await?;
+        let consensus = start_consensus(&config, &advertised, hub.clone(), changes.clone()).await?;
 
         let access = config.access;
         let operators = config.operator_token;
@@ -154,7 +154,7 @@ impl Assigner {
             hub.clone(),
             node.clone(),
             sessions.clone(),
-            entrance.guard(),
+            security.guard(),
             streams.clone(),
             closing.clone(),
         );
@@ -165,12 +165,12 @@ impl Assigner {
             leader: node.clone(),
             hub: hub.clone(),
             sessions: sessions.clone(),
-            tls: entrance.tls.clone(),
+            tls: security.tls.clone(),
             data: config.data.clone(),
             rejected_documents: rejected_documents.clone(),
             broken_links: tasks.broken_links.clone(),
             has_operator_token: operators.is_some(),
-            guard: entrance.guard(),
+            guard: security.guard(),
         };
         streams.spawn(closing.clone().run_until_cancelled_owned(collector.run(alarms.clone())));
         let contact = report_leader_contact(consensus.clone(), hub.leader_contact().feed());
@@ -181,7 +181,7 @@ impl Assigner {
         let connector = connector(&access).with_node_proof(operators);
         let relay = LoadRelay::default();
         // This node tells the relay who leads.
-        let relaying = relay.clone().run(hub.clone(), vec![seat.client], connector.clone());
+        let relaying = relay.clone().run(hub.clone(), vec![advertised.client], connector.clone());
         streams.spawn(closing.clone().run_until_cancelled_owned(relaying));
         let counted = metrics.clone();
         let admin = AdminService::new(
@@ -191,7 +191,7 @@ impl Assigner {
             counted,
             alarms.clone(),
             heat,
-            entrance.guard().counts(),
+            security.guard().counts(),
         );
         let watch = WatchService::new(hub.clone(), closing.clone());
         let flags = FlagsService::new(hub.clone(), closing.clone());
@@ -205,7 +205,7 @@ impl Assigner {
             knows_leader && follower.state().cluster.is_some()
         };
         let source = HubSource::Node(Arc::new(follows_leader));
-        let jobs = JobAccess { source, hub: hub.clone(), guard: entrance.guard() };
+        let jobs = JobAccess { source, hub: hub.clone(), guard: security.guard() };
         let feed = job_routes(&jobs, &relay, closing.clone());
         let autosharding =
             Autosharding::server(config.autosharding.then_some(jobs), closing.clone());
@@ -214,8 +214,8 @@ impl Assigner {
             hub: hub.clone(),
             node,
             sessions,
-            tls: entrance.tls.clone(),
-            guard: entrance.guard(),
+            tls: security.tls.clone(),
+            guard: security.guard(),
             metrics,
             alarms,
             database: config.data.join(raft::disk::FILE),
@@ -229,18 +229,18 @@ impl Assigner {
             .add_service(autosharding);
         let page = web_page::routes(WebPage {
             admin: admin.clone(),
-            guard: entrance.guard(),
+            guard: security.guard(),
             consensus: consensus.clone(),
-            has_tls: entrance.tls.is_some(),
+            has_tls: security.tls.is_some(),
             stop: closing.clone(),
         });
-        let api = restart_check::routes(admin, entrance.guard()).merge(feed).merge(page);
+        let api = restart_check::routes(admin, security.guard()).merge(feed).merge(page);
         let for_clients = PortRoutes { calls, api, pages: status_pages::routes(pages) };
         let calls = Routes::new(consensus.service())
             .add_service(tasks.server(PortKind::Peers))
             .add_service(relayed_proxies);
         let for_peers = PortRoutes { calls, api: axum::Router::new(), pages: axum::Router::new() };
-        let servers = serve_ports(listeners, for_clients, for_peers, &entrance, &closing);
+        let servers = serve_ports(listeners, for_clients, for_peers, &security, &closing);
         info!(address = %client, peers = %peer, data = %config.data.display(), "Assigner listens");
         let leader = tokio::spawn(leader.run(closing.clone()));
         Ok(Self { client, peer, consensus, hub, stop, closing, servers, leader, streams })
@@ -271,7 +271,7 @@ impl Assigner {
     pub async fn finished(self) -> Result<(), RunError> {
         let Self { consensus, stop, closing, servers, mut leader, streams, .. } = self;
         let [mut callers, mut peers] = servers;
-        let early = tokio::select! {
+        let error = tokio::select! {
             () = stop.cancelled() => None,
             failure = consensus.failed() => Some(RunError::Raft(failure)),
             ended = &mut callers => Some(run_error(ended)),
@@ -302,7 +302,7 @@ impl Assigner {
             warn!("Some calls did not finish in time and were aborted");
         }
         info!("Stopped");
-        early.map_or(Ok(()), Err)
+        error.map_or(Ok(()), Err)
     }
 }
 
@@ -310,20 +310,20 @@ impl Assigner {
 /// `Consensus::stop`, so leadership is transferred before anything else ends.
 async fn start_consensus(
     config: &AssignerConfig,
-    seat: &NodeAddress,
+    advertised: &NodeAddress,
     hub: Hub,
     changes: UnseenChanges,
 ) -> Result<Consensus, raft::bootstrap::RaftStartError> {
-    let config = raft_config(config, seat);
+    let config = raft_config(config, advertised);
     Consensus::start(config, apply_listener(hub, changes), CancellationToken::new()).await
 }
 
-/// Tells the hub whether this node hears a leader. Never returns.
+/// Tells the hub whether this node has contact with a leader. Never returns.
 async fn report_leader_contact(consensus: Consensus, feed: HubFeed) {
     let started = Instant::now();
     loop {
-        let since = || consensus.leader_heard_at().unwrap_or(started);
-        feed.set_leaderless((!consensus.hears_leader()).then(since));
+        let since = || consensus.last_leader_contact().unwrap_or(started);
+        feed.set_leaderless((!consensus.has_leader_contact()).then(since));
         sleep(CONTACT_CHECK_EVERY).await;
     }
 }
@@ -359,21 +359,21 @@ fn node_address(client: SocketAddr, peer: SocketAddr) -> NodeAddress {
     NodeAddress { client: address(client), peer: address(peer) }
 }
 
-fn raft_config(config: &AssignerConfig, seat: &NodeAddress) -> RaftConfig {
-    let member = |seat: &NodeAddress| ClusterMember {
-        client: seat.client.as_str().to_owned(),
-        peer: seat.peer.as_str().to_owned(),
+fn raft_config(config: &AssignerConfig, advertised: &NodeAddress) -> RaftConfig {
+    let member = |node: &NodeAddress| ClusterMember {
+        client: node.client.as_str().to_owned(),
+        peer: node.peer.as_str().to_owned(),
     };
-    let first = match &config.start {
+    let bootstrap = match &config.start {
         StartMode::Init => Bootstrap::Alone,
-        StartMode::Peers(seats) => Bootstrap::Together(seats.iter().map(member).collect()),
+        StartMode::Peers(founders) => Bootstrap::Together(founders.iter().map(member).collect()),
         StartMode::Join(address) => Bootstrap::Join(vec![address.as_str().to_owned()]),
         StartMode::ExistingMember => Bootstrap::Refuse,
     };
     RaftConfig {
         storage: Storage::Dir(config.data.clone()),
-        member: member(seat),
-        bootstrap: first,
+        member: member(advertised),
+        bootstrap,
         timings: Timings::default(),
         snapshots: SnapshotSchedule::default(),
         transport: peer_transport(&config.access, config.operator_token.clone()),

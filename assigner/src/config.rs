@@ -76,11 +76,11 @@ impl AssignerConfig {
                 return Err(AssignerConfigError::Wildcard(address));
             }
         }
-        let StartMode::Peers(seats) = &self.start else { return Ok(()) };
-        if seats.is_empty() || seats.len() > PEERS_MAX {
-            return Err(AssignerConfigError::Count(seats.len()));
+        let StartMode::Peers(founders) = &self.start else { return Ok(()) };
+        if founders.is_empty() || founders.len() > PEERS_MAX {
+            return Err(AssignerConfigError::Count(founders.len()));
         }
-        let mut peers: Vec<&Address> = seats.iter().map(|seat| &seat.peer).collect();
+        let mut peers: Vec<&Address> = founders.iter().map(|founder| &founder.peer).collect();
         peers.sort();
         match peers.windows(2).find(|pair| pair[0] == pair[1]) {
             Some(pair) => Err(AssignerConfigError::Twice(pair[0].clone())),
@@ -128,9 +128,9 @@ mod tests {
     #[test]
     fn a_list_of_peers_names_each_once() {
         let with = |texts: &[&str]| {
-            let seats = texts.iter().map(|text| text.parse().unwrap()).collect();
+            let founders = texts.iter().map(|text| text.parse().unwrap()).collect();
             AssignerConfig {
-                start: StartMode::Peers(seats),
+                start: StartMode::Peers(founders),
                 ..config("127.0.0.1:7400", AccessConfig::default())
             }
         };

@@ -1,7 +1,7 @@
 //! Records the load of each job over keys and time while this node leads. A new leader begins anew.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mandoline_core::heat_map::{HeatColumn, HeatMaps};
@@ -18,8 +18,8 @@ use crate::leader_loop::{LeaderHandle, TaskMeasurement};
 use crate::raft::Consensus;
 use crate::wall_clock::wall_time;
 
-/// Each minute has a column. A look more often finds the start of each minute within seconds.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+/// Each minute has a column. Frequent checks find the start of each minute within seconds.
+const CHECK_EVERY: Duration = Duration::from_secs(5);
 
 /// The maps of all jobs. Clones share them.
 #[derive(Clone, Debug, Default)]
@@ -28,59 +28,64 @@ pub struct HeatRecorder(Arc<Mutex<HeatMaps>>);
 impl HeatRecorder {
     /// Records until the end of the node.
     pub async fn run(self, consensus: Consensus, leader: LeaderHandle) {
-        let mut tick = interval(LOOK_EVERY);
-        let mut last = 0;
+        let mut tick = interval(CHECK_EVERY);
+        let mut last_minute = 0;
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tick.tick().await;
             if consensus.role().borrow().leader_term().is_none() {
-                // What another node leads meanwhile is a gap.
-                *self.0.lock().unwrap_or_else(PoisonError::into_inner) = HeatMaps::default();
-                last = 0;
+                // The maps would have a gap for the time in which another node leads.
+                *self.lock() = HeatMaps::default();
+                last_minute = 0;
                 continue;
             }
             let minute = wall_time().as_millis() / 60_000;
-            if minute + 1 < last {
+            if minute + 1 < last_minute {
                 // The clock was ahead and was corrected.
-                *self.0.lock().unwrap_or_else(PoisonError::into_inner) = HeatMaps::default();
-            } else if minute <= last {
+                *self.lock() = HeatMaps::default();
+            } else if minute <= last_minute {
                 continue;
             }
-            last = minute;
+            last_minute = minute;
             let state = consensus.state();
             for (name, job) in &state.jobs {
                 let next = leader.next_round(name.clone()).await;
                 let slices = slice_loads(job, next.as_deref());
                 let busiest = busiest(job, &leader.measurements(name.clone()).await);
-                let mut maps = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut maps = self.lock();
                 maps.record(name, minute, &slices, busiest);
             }
-            let mut maps = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut maps = self.lock();
             maps.retain(|job| state.jobs.contains_key(job));
         }
     }
 
     /// Returns the columns of a job after a minute, oldest first.
     pub fn columns_after(&self, job: &JobName, minute: u64) -> Vec<HeatColumn> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).columns_after(job, minute)
+        self.lock().columns_after(job, minute)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, HeatMaps> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Returns the load of the busiest task over the mean, both relative to capacity. Too few requests
-/// give none.
+/// Returns the load of the busiest task over the mean, both relative to capacity. Returns `None` if
+/// there are too few requests.
 pub fn busiest(job: &Job, measured: &BTreeMap<SessionId, TaskMeasurement>) -> Option<Ratio> {
     let mut load = 0.0;
     let mut capacity = 0.0;
-    let mut most = 0.0_f64;
+    let mut max_relative_load = 0.0_f64;
     for (session, task) in &job.assignment.tasks {
         let own = measured.get(session).map_or(0.0, |it| it.load.units());
         let size = f64::from(task.info.capacity.thousandths());
         load += own;
         capacity += size;
-        most = most.max(own / size);
+        max_relative_load = max_relative_load.max(own / size);
     }
-    let is_telling = load > 0.0 && measured.values().any(|task| !task.too_few_requests);
-    is_telling.then(|| Ratio::from_millionths((most * capacity / load * 1e6) as u32))
+    let is_significant = load > 0.0 && measured.values().any(|task| !task.too_few_requests);
+    is_significant
+        .then(|| Ratio::from_millionths((max_relative_load * capacity / load * 1e6) as u32))
 }
 
 /// Returns the load of each slice, as the leader forecasts it. Without a forecast, returns the

@@ -50,7 +50,7 @@ impl IncidentKind {
     }
 }
 
-/// A session that has ended against the will of its task.
+/// A session that has ended although its task did not leave.
 #[derive(Clone, Debug)]
 pub(crate) struct Incident {
     pub(crate) kind: IncidentKind,
@@ -139,8 +139,8 @@ impl IncidentLog {
             Some(IncidentKind::LeaseEnded) => counts.leases_ended += 1,
             None => {}
         }
-        let kept = recent.partition_point(|older| older.age(end.at) < SHOWN_FOR);
-        recent.truncate(kept.min(INCIDENTS_MAX - 1));
+        let unexpired = recent.partition_point(|older| older.age(end.at) < SHOWN_FOR);
+        recent.truncate(unexpired.min(INCIDENTS_MAX - 1));
         recent.push_front(end);
     }
 
@@ -165,10 +165,10 @@ impl IncidentLog {
     }
 
     /// Returns the newest ends of a job's sessions, whatever their cause.
-    pub(crate) fn ends(&self, job: &JobName, most: usize, now: WallTime) -> Vec<SessionEnd> {
+    pub(crate) fn ends(&self, job: &JobName, limit: usize, now: WallTime) -> Vec<SessionEnd> {
         let jobs = self.lock();
         let all = jobs.get(job).into_iter().flat_map(|job| &job.recent);
-        all.filter(|end| end.age(now) < SHOWN_FOR).take(most).cloned().collect()
+        all.filter(|end| end.age(now) < SHOWN_FOR).take(limit).cloned().collect()
     }
 
     /// Describes the recent incidents of a job, kind by kind.

@@ -94,8 +94,8 @@ impl LeaderLoop {
         for request in requests {
             match request {
                 LeaderRequest::Event(event) => events.push(*event),
-                LeaderRequest::Ask(question) => {
-                    question(self);
+                LeaderRequest::Query(query) => {
+                    query(self);
                     self.forget_deadline();
                 }
                 LeaderRequest::CallerReport(receive) => receive(self),
@@ -165,7 +165,7 @@ impl LeaderLoop {
     /// Hands events to the leader together: after each read of the state, Raft may have to copy it
     /// for the next command.
     fn handle_events(&mut self, events: impl IntoIterator<Item = LeaderEvent>) {
-        // An event may arrive before the news that this node leads.
+        // An event may arrive before the notification that this node leads.
         self.follow_role();
         let events: Vec<LeaderEvent> = events.into_iter().collect();
         for event in &events {

@@ -44,7 +44,7 @@ impl StatusPages for NodePages {
         };
         let leader = match &status.role {
             RaftRole::Leader { term } => Ok(format!("this node leads, term {term}")),
-            RaftRole::Follower { leader: Some(leader) } if self.consensus.hears_leader() => {
+            RaftRole::Follower { leader: Some(leader) } if self.consensus.has_leader_contact() => {
                 Ok(format!("follows {leader}"))
             }
             RaftRole::Follower { leader: Some(leader) } => {
@@ -61,9 +61,9 @@ impl StatusPages for NodePages {
                 status.last_log.unwrap_or_default(),
             ),
         };
-        let good = leader.is_ok();
+        let has_leader = leader.is_ok();
         let detail = leader.unwrap_or_else(|why| why);
-        vec![member, ReadinessCheck { name: "leader", passed: good, detail }, applied]
+        vec![member, ReadinessCheck { name: "leader", passed: has_leader, detail }, applied]
     }
 
     fn cluster(&self) -> Option<ClusterId> {

@@ -28,7 +28,7 @@ pub struct ConnectionSignals {
     /// changed, or it has a new grant.
     pub refresh: Notify,
     /// The newest grant that the task has not been sent yet.
-    granted: Mutex<Option<Grant>>,
+    pending_grant: Mutex<Option<Grant>>,
 }
 
 /// The leader's answer to an owner's renewal.
@@ -76,7 +76,7 @@ impl Sessions {
     /// one.
     pub fn grant(&self, job: &JobName, session: SessionId, grant: Grant) {
         if let Some(signals) = self.lock().get(&(job.clone(), session)) {
-            *signals.granted.lock().unwrap_or_else(PoisonError::into_inner) = Some(grant);
+            *signals.pending_grant.lock().unwrap_or_else(PoisonError::into_inner) = Some(grant);
             signals.refresh.notify_one();
         }
     }
@@ -109,7 +109,7 @@ impl Sessions {
 impl ConnectionSignals {
     /// Takes the newest grant, unless it was taken before.
     pub fn take_grant(&self) -> Option<Grant> {
-        self.granted.lock().unwrap_or_else(PoisonError::into_inner).take()
+        self.pending_grant.lock().unwrap_or_else(PoisonError::into_inner).take()
     }
 }
 
@@ -149,8 +149,8 @@ mod tests {
         assert!(first.signals.replaced.is_cancelled() && !second.signals.replaced.is_cancelled());
         first.detach(|| panic!("the session is the second's"));
         assert_eq!(sessions.count(), 1);
-        let mut told = false;
-        second.detach(|| told = true);
-        assert_eq!((sessions.count(), told), (0, true));
+        let mut was_called = false;
+        second.detach(|| was_called = true);
+        assert_eq!((sessions.count(), was_called), (0, true));
     }
 }

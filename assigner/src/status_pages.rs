@@ -41,8 +41,8 @@ pub(crate) fn routes<P: StatusPages>(pages: Arc<P>) -> Router {
 
 async fn ready<P: StatusPages>(State(pages): State<Arc<P>>, RawQuery(query): RawQuery) -> Response {
     let checks = pages.checks();
-    let good = checks.iter().all(|check| check.passed);
-    let status = if good { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
+    let is_ready = checks.iter().all(|check| check.passed);
+    let status = if is_ready { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE };
     let verbose =
         query.is_some_and(|query| query.split('&').any(|part| part.starts_with("verbose")));
     let line = |check: &ReadinessCheck| {
@@ -52,8 +52,9 @@ async fn ready<P: StatusPages>(State(pages): State<Arc<P>>, RawQuery(query): Raw
     // Failed checks are always listed: a reader of a page that says no needs the reason.
     let shown = checks.iter().filter(|check| verbose || !check.passed);
     let mut text: String = shown.map(line).collect();
-    text.push_str(if good { "ok\n" } else { "not ready\n" });
-    let cluster = pages.cluster().filter(|_| good).map(|cluster| [(CLUSTER, cluster.to_string())]);
+    text.push_str(if is_ready { "ok\n" } else { "not ready\n" });
+    let cluster =
+        pages.cluster().filter(|_| is_ready).map(|cluster| [(CLUSTER, cluster.to_string())]);
     (status, cluster, text).into_response()
 }
 
@@ -69,7 +70,8 @@ mod tests {
 
     impl StatusPages for Sample {
         fn checks(&self) -> Vec<ReadinessCheck> {
-            let check = |name, good| ReadinessCheck { name, passed: good, detail: "n1".to_owned() };
+            let check =
+                |name, is_ready| ReadinessCheck { name, passed: is_ready, detail: "n1".to_owned() };
             vec![check("log", true), check("leader", self.0)]
         }
 
@@ -82,9 +84,9 @@ mod tests {
         }
     }
 
-    async fn page(good: bool, query: Option<&str>) -> (StatusCode, String) {
+    async fn page(is_ready: bool, query: Option<&str>) -> (StatusCode, String) {
         let query = RawQuery(query.map(str::to_owned));
-        let response = ready(State(Arc::new(Sample(good))), query).await;
+        let response = ready(State(Arc::new(Sample(is_ready))), query).await;
         let status = response.status();
         let bytes = axum::body::to_bytes(response.into_body(), 1 << 20).await.unwrap();
         (status, String::from_utf8(bytes.to_vec()).unwrap())

@@ -26,7 +26,7 @@ const CURRENT_FOR: Duration = Duration::from_secs(20);
 /// A few for each task of the largest job. Beyond that, new processes wait for old ones to expire.
 const PROCESSES_MAX: usize = 4 * TASKS_MAX;
 /// A caller is forgotten after this many of its windows without a report.
-const WINDOWS_KEPT: u32 = 3;
+const REPORT_LIFETIME_WINDOWS: u32 = 3;
 
 /// The reports of all jobs. Clones share them.
 #[derive(Clone, Debug, Default)]
@@ -56,7 +56,7 @@ struct ProcessWork {
 pub struct LossCounts {
     /// Keys whose state was not stored.
     pub keys: u64,
-    /// Answers that were cut.
+    /// Responses that were cut short.
     pub answers: u64,
 }
 
@@ -114,8 +114,8 @@ impl WorkBoard {
         callers.remove(&offer.caller);
         if !offer.counts.is_empty() && callers.len() < CALLERS_MAX {
             // A report may be as late as a short window is long.
-            let kept = (offer.window * WINDOWS_KEPT).max(Duration::from_secs(3));
-            callers.insert(offer.caller, (offer.counts, Instant::now() + kept));
+            let lifetime = (offer.window * REPORT_LIFETIME_WINDOWS).max(Duration::from_secs(3));
+            callers.insert(offer.caller, (offer.counts, Instant::now() + lifetime));
         }
     }
 
@@ -317,7 +317,7 @@ mod tests {
         board.record(&kv(), task, report(0, &[], 0));
         assert!(board.losses(&kv(), &log, at(100)).is_empty());
         board.record(&kv(), task, report(9, &[], 0));
-        let said = board.losses(&kv(), &log, at(100))[0].describe();
-        assert_eq!(said, "a went away, and may have lost the state of 9 keys");
+        let description = board.losses(&kv(), &log, at(100))[0].describe();
+        assert_eq!(description, "a went away, and may have lost the state of 9 keys");
     }
 }

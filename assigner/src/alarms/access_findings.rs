@@ -10,7 +10,7 @@ use crate::alarms::{AlarmKind, AlarmSubject, Finding};
 use crate::raft::RaftStatus;
 
 /// How long a use of the shared token counts after the end of its call.
-const SHARED_TOKEN_COUNTS: Duration = Duration::from_secs(3_600);
+const SHARED_TOKEN_ALARM_FOR: Duration = Duration::from_secs(3_600);
 
 /// Returns the findings about the access file of this node, if it has one.
 pub(super) fn access_findings(
@@ -54,7 +54,7 @@ pub(super) fn access_findings(
         add(AlarmKind::TokenExpires, me, what, advice);
     }
     if let Some((at, client)) = guard.counts().latest_shared_token()
-        && at.elapsed() < SHARED_TOKEN_COUNTS
+        && at.elapsed() < SHARED_TOKEN_ALARM_FOR
     {
         let client =
             client.map_or_else(String::new, |client| format!(", the latest from {client}"));
@@ -107,15 +107,15 @@ mod tests {
         assert!(is_used(), "a task shows its token only when it connects");
         drop(call);
         assert!(is_used());
-        tokio::time::advance(SHARED_TOKEN_COUNTS).await;
+        tokio::time::advance(SHARED_TOKEN_ALARM_FOR).await;
         assert!(!is_used());
     }
 
     #[test]
     fn a_token_that_ends_soon_is_found_unless_there_is_a_next_one() {
         let caller = |name: &str, untils: &[&str]| {
-            let token = |(place, until): (usize, &&str)| {
-                let digest = TokenDigest::of(format!("{name} {place}").as_bytes());
+            let token = |(index, until): (usize, &&str)| {
+                let digest = TokenDigest::of(format!("{name} {index}").as_bytes());
                 format!("{digest}{until}").parse().unwrap()
             };
             NamedCaller {

@@ -1,4 +1,4 @@
-//! Collects what a node knows, every other second.
+//! Collects a node's findings every two seconds, and publishes its alarms.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::alarms::failing_tasks::{BrokenLinks, failing_tasks};
 use crate::alarms::job_findings::{
     caller_findings, job_findings, relay_findings, server_findings, unstable_tasks, work_findings,
 };
-use crate::alarms::node_findings::{NodeFacts, node_findings};
+use crate::alarms::node_findings::{DescriptorUsage, DiskSpace, NodeFacts, node_findings};
 use crate::alarms::rejected_documents::RejectedDocuments;
 use crate::alarms::{AlarmBoard, AlarmWatch, Finding};
 use crate::leader_loop::LeaderHandle;
@@ -25,8 +25,8 @@ use crate::raft::{Consensus, RaftRole};
 use crate::sessions::Sessions;
 use crate::wall_clock::wall_time;
 
-/// A hundred thousand slices take a millisecond or two.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// A pass over 100,000 slices takes a millisecond or two.
+const COLLECT_EVERY: Duration = Duration::from_secs(2);
 
 /// The sources of a node's alarms.
 pub struct AlarmCollector {
@@ -48,7 +48,7 @@ pub struct AlarmCollector {
     pub(crate) broken_links: BrokenLinks,
     /// Whether the node has an operators' token.
     pub has_operator_token: bool,
-    /// What is known about callers.
+    /// The access file, and the counts of calls.
     pub guard: AccessGuard,
 }
 
@@ -56,7 +56,7 @@ impl AlarmCollector {
     /// Publishes the alarms on a board. Never returns.
     pub async fn run(self, board: AlarmBoard) {
         let mut watch = AlarmWatch::default();
-        let mut tick = interval(LOOK_EVERY);
+        let mut tick = interval(COLLECT_EVERY);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tick.tick().await;
@@ -80,7 +80,7 @@ impl AlarmCollector {
         let exclusive = state.jobs.values().filter(|job| job.assignment.is_exclusive());
         findings.extend(node_findings(&NodeFacts {
             status,
-            hears_leader: self.consensus.hears_leader(),
+            has_leader_contact: self.consensus.has_leader_contact(),
             features: Feature::ALL.iter().map(|feature| feature.number()).collect(),
             has_operator_token: self.has_operator_token,
             certificate_days: self.tls.as_ref().and_then(|tls| tls.days_left()),
@@ -124,23 +124,26 @@ impl AlarmCollector {
                 continue;
             }
             let measured = self.leader.measurements(name.clone()).await;
-            let is_heard = |session: &_| {
+            let sends_heartbeats = |session: &_| {
                 measured.get(session).is_some_and(|task| task.connected)
                     && brakes.get(name).is_none_or(|it| !it.hold.missing.contains_key(session))
             };
-            findings.extend(failing_tasks(&job.assignment, &unreached, &avoided, is_heard));
+            findings.extend(failing_tasks(&job.assignment, &unreached, &avoided, sends_heartbeats));
         }
         findings
     }
 }
 
 /// Returns the free and the total bytes of a directory's disk.
-fn disk_space(dir: &std::path::Path) -> Option<(u64, u64)> {
+fn disk_space(dir: &std::path::Path) -> Option<DiskSpace> {
     let disk = rustix::fs::statvfs(dir).ok()?;
-    Some((disk.f_bavail.saturating_mul(disk.f_frsize), disk.f_blocks.saturating_mul(disk.f_frsize)))
+    Some(DiskSpace {
+        free: disk.f_bavail.saturating_mul(disk.f_frsize),
+        total: disk.f_blocks.saturating_mul(disk.f_frsize),
+    })
 }
 
 /// Returns the used and the allowed file descriptors of this process.
-fn descriptors() -> Option<(u64, u64)> {
-    Some((open_files()?, getrlimit(Resource::Nofile).current?))
+fn descriptors() -> Option<DescriptorUsage> {
+    Some(DescriptorUsage { used: open_files()?, allowed: getrlimit(Resource::Nofile).current? })
 }

@@ -1,7 +1,7 @@
-//! Tasks that the leader hears, but whose callers fail.
+//! Tasks whose heartbeats reach the leader, but whose callers' requests fail.
 //!
-//! No advice here is a drain. To a caller, a broken task looks like one that is full or has lost
-//! its database. A drain of those takes capacity away, or loses state.
+//! These alarms never advise a drain. To a caller, a broken task looks like one that is full or has
+//! lost its database. A drain of those takes capacity away, or loses state.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -62,7 +62,9 @@ impl BrokenLinks {
     /// Returns the unreached tasks of each job, and forgets silent callers.
     pub(super) fn by_job(&self) -> BTreeMap<JobName, UnreachedTasks> {
         let mut reports = self.lock();
-        reports.retain(|_, report| report.received.elapsed() / WINDOWS_KEPT < report.window);
+        reports.retain(|_, report| {
+            report.received.elapsed() / REPORT_LIFETIME_WINDOWS < report.window
+        });
         let mut jobs: BTreeMap<JobName, UnreachedTasks> = BTreeMap::new();
         for ((job, _), report) in &*reports {
             let tasks = jobs.entry(job.clone()).or_default();
@@ -78,17 +80,17 @@ impl BrokenLinks {
     }
 }
 
-/// Returns a finding for each task that the leader hears, if callers cannot connect to the task or
-/// avoid it. Broken links come first, because an alarm shows only its first finding.
+/// Returns a finding for each task with heartbeats, if callers cannot connect to the task or avoid
+/// it. Broken links come first, because an alarm shows only its first finding.
 pub(super) fn failing_tasks(
     assignment: &Assignment,
     unreached: &UnreachedTasks,
     avoided: &BTreeMap<SessionId, usize>,
-    is_heard: impl Fn(&SessionId) -> bool,
+    sends_heartbeats: impl Fn(&SessionId) -> bool,
 ) -> Vec<Finding> {
     let only_avoided = avoided.keys().filter(|session| !unreached.contains_key(session));
     let finding = |session: &SessionId| {
-        let task = &assignment.tasks.get(session).filter(|_| is_heard(session))?.info;
+        let task = &assignment.tasks.get(session).filter(|_| sends_heartbeats(session))?.info;
         let (what, advice) = match unreached.get(session) {
             Some(callers) => describe_link(task, callers),
             None => describe_errors(task, avoided[session]),
@@ -131,7 +133,7 @@ const TASKS_MAX: usize = 16;
 /// The most reports of all jobs, some megabytes. Further callers are not named.
 const REPORTS_MAX: usize = 20_000;
 /// A report counts for this many of its windows, like the load in it.
-const WINDOWS_KEPT: u32 = 3;
+const REPORT_LIFETIME_WINDOWS: u32 = 3;
 
 #[cfg(test)]
 mod tests {
@@ -150,10 +152,10 @@ mod tests {
                 pb::Offer { caller, caller_address, unreached, window_ms: 1_000, ..<_>::default() };
             links.record(kv(), LinkReport::from(&offer));
         };
-        let found = |is_heard: bool| {
+        let found = |sends_heartbeats: bool| {
             let unreached = links.by_job().remove(&kv()).unwrap_or_default();
             let avoided = [(SessionId(1), 2)].into();
-            failing_tasks(&state.jobs[&kv()].assignment, &unreached, &avoided, |_| is_heard)
+            failing_tasks(&state.jobs[&kv()].assignment, &unreached, &avoided, |_| sends_heartbeats)
         };
         let check = |what: &str, advice: &str| {
             let [found] = &found(true)[..] else { panic!("not one finding for {what}") };

@@ -144,7 +144,7 @@ pub(super) fn unstable_tasks(job: &JobName, log: &IncidentLog, now: WallTime) ->
     for incident in log.within(job, UNSTABLE_WITHIN, now) {
         tasks.entry(incident.task).or_default().push(incident.kind);
     }
-    let one = |(task, kinds): (TaskName, Vec<IncidentKind>)| {
+    let finding = |(task, kinds): (TaskName, Vec<IncidentKind>)| {
         let times = kinds.len();
         let minutes = UNSTABLE_WITHIN.as_secs() / 60;
         let latest = kinds[0].predicate();
@@ -155,7 +155,7 @@ pub(super) fn unstable_tasks(job: &JobName, log: &IncidentLog, now: WallTime) ->
         let advice = kinds[0].advice().to_owned();
         Finding { kind: AlarmKind::TasksUnstable, about, detail: task.to_string(), what, advice }
     };
-    tasks.into_iter().filter(|(_, kinds)| kinds.len() >= UNSTABLE_FROM).map(one).collect()
+    tasks.into_iter().filter(|(_, kinds)| kinds.len() >= UNSTABLE_FROM).map(finding).collect()
 }
 
 /// Returns a finding for each task that has just lost work, and for each that cannot store keys.
@@ -221,7 +221,7 @@ fn homes_without_task(job: &Job) -> Vec<Finding> {
     let homes: BTreeSet<&String> = job.spec.homes.iter().map(|home| &home.region).collect();
     let empty =
         homes.into_iter().filter(|home| !regions.is_empty() && !regions.contains(&Some(home)));
-    let one = |region: &String| Finding {
+    let finding = |region: &String| Finding {
         kind: AlarmKind::HomeWithoutTask,
         about: AlarmSubject::Job(job.spec.name.clone()),
         detail: region.clone(),
@@ -230,7 +230,7 @@ fn homes_without_task(job: &Job) -> Vec<Finding> {
             "start tasks with the label {REGION}={region}, or change `homes` in the job's spec"
         ),
     };
-    empty.map(one).collect()
+    empty.map(finding).collect()
 }
 
 /// Returns the finding about the tasks of a job without a secret.
@@ -261,7 +261,7 @@ pub(super) fn relay_findings(
 ) -> Vec<Finding> {
     let me = status.members.iter().find(|member| Some(member.node) == status.node);
     let Some(MemberStatus { node: leader, member, .. }) = me else { return Vec::new() };
-    let one = |(job, session, relay)| {
+    let finding = |(job, session, relay)| {
         let task = &state.job(&job).ok()?.assignment.tasks.get(&session)?.info;
         let name = &task.name;
         let address = &task.address;
@@ -276,12 +276,12 @@ pub(super) fn relay_findings(
             ),
         })
     };
-    relayed.into_iter().filter_map(one).collect()
+    relayed.into_iter().filter_map(finding).collect()
 }
 
 /// Returns a finding for each caller without the newest assignment.
 pub(super) fn caller_findings(lagging: Vec<LaggingWatcher>) -> Vec<Finding> {
-    let one = |LaggingWatcher { job, number, name, has, newest, rejection }: LaggingWatcher| {
+    let finding = |LaggingWatcher { job, number, name, has, newest, rejection }: LaggingWatcher| {
         if let Some(why) = rejection {
             return Finding {
                 kind: AlarmKind::CallersLag,
@@ -296,7 +296,8 @@ pub(super) fn caller_findings(lagging: Vec<LaggingWatcher>) -> Vec<Finding> {
         Finding {
             kind: AlarmKind::CallersLag,
             about: AlarmSubject::Job(job),
-            // A caller that takes steps is slow, but not stuck.
+            // A new generation restarts the finding's time, because a caller that makes progress is
+            // slow but not stuck.
             detail: format!("{number} {known}"),
             what: format!("{name} does not read changes: it has {known} of {newest}"),
             advice:
@@ -304,7 +305,7 @@ pub(super) fn caller_findings(lagging: Vec<LaggingWatcher>) -> Vec<Finding> {
                     .to_owned(),
         }
     };
-    lagging.into_iter().map(one).collect()
+    lagging.into_iter().map(finding).collect()
 }
 
 #[cfg(test)]

@@ -11,14 +11,14 @@ use crate::raft::{MemberStatus, RaftRole, RaftStatus};
 
 /// Certificates are usually renewed a month before they expire.
 const CERTIFICATE_DAYS: i64 = 14;
-/// The log and the snapshots of a node need some hundred megabytes. A larger rest is enough,
+/// The log and the snapshots of a node need some hundred megabytes. This much free space is enough,
 /// however large the disk is.
 const DISK_FREE_BYTES: u64 = 1 << 30;
 /// Leases need clocks of the same speed, not of the same time. But logs and moves of nodes are
 /// compared by time.
 const CLOCK_DIFFERENCE_MS: u64 = 1_000;
 /// A node without a leader asks for votes every few seconds.
-const FOREIGN_CALL_COUNTS_FOR: Duration = Duration::from_secs(30);
+const FOREIGN_CALL_ALARM_FOR: Duration = Duration::from_secs(30);
 
 /// An exclusive job needs a lease of this many writes to disk. While a node writes, it answers
 /// after up to two writes. The leader has to ask a majority before it grants a lease, and a task
@@ -28,17 +28,29 @@ const WRITES_PER_LEASE: u32 = 6;
 /// What a node knows about itself.
 pub(super) struct NodeFacts {
     pub(super) status: RaftStatus,
-    pub(super) hears_leader: bool,
+    pub(super) has_leader_contact: bool,
     /// The numbers of the log features that this node supports.
     pub(super) features: Vec<u32>,
     pub(super) has_operator_token: bool,
     pub(super) certificate_days: Option<i64>,
-    /// The free and the total bytes of the data directory's disk.
-    pub(super) disk: Option<(u64, u64)>,
-    /// The used and the allowed file descriptors.
-    pub(super) descriptors: Option<(u64, u64)>,
+    pub(super) disk: Option<DiskSpace>,
+    pub(super) descriptors: Option<DescriptorUsage>,
     /// The shortest lease of all exclusive jobs.
     pub(super) shortest_lease: Option<Duration>,
+}
+
+/// The space on the data directory's disk, in bytes.
+#[derive(Clone, Copy)]
+pub(super) struct DiskSpace {
+    pub(super) free: u64,
+    pub(super) total: u64,
+}
+
+/// The file descriptors of this process.
+#[derive(Clone, Copy)]
+pub(super) struct DescriptorUsage {
+    pub(super) used: u64,
+    pub(super) allowed: u64,
 }
 
 /// Returns the findings of a node.
@@ -49,7 +61,7 @@ pub(super) fn node_findings(facts: &NodeFacts) -> Vec<Finding> {
         let advice = advice.to_owned();
         findings.push(Finding { kind, about, detail: String::new(), what, advice });
     };
-    if facts.status.role == (RaftRole::Follower { leader: None }) || !facts.hears_leader {
+    if facts.status.role == (RaftRole::Follower { leader: None }) || !facts.has_leader_contact {
         add(
             AlarmKind::NoLeader,
             AlarmSubject::Cluster,
@@ -94,7 +106,7 @@ pub(super) fn node_findings(facts: &NodeFacts) -> Vec<Finding> {
             "replace the files of --tls-cert and --tls-key: the node reads them again by itself";
         add(AlarmKind::CertificateExpires, AlarmSubject::Node(me), what, advice);
     }
-    if let Some((free, total)) = facts.disk
+    if let Some(DiskSpace { free, total }) = facts.disk
         && free < DISK_FREE_BYTES
         && free < total / 10
     {
@@ -120,7 +132,7 @@ pub(super) fn node_findings(facts: &NodeFacts) -> Vec<Finding> {
         }
         add(AlarmKind::DiskSlow, AlarmSubject::Node(me), what, &advice);
     }
-    if let Some((used, allowed)) = facts.descriptors
+    if let Some(DescriptorUsage { used, allowed }) = facts.descriptors
         && used > allowed / 5 * 4
     {
         let what = format!("{me} uses {used} of {allowed} file descriptors");
@@ -139,7 +151,7 @@ pub(super) fn node_findings(facts: &NodeFacts) -> Vec<Finding> {
 /// Returns the finding about a node of another cluster that has called lately.
 fn foreign_cluster(me: NodeId, status: &RaftStatus) -> Option<Finding> {
     let call =
-        status.foreign_call.as_ref().filter(|it| it.at.elapsed() < FOREIGN_CALL_COUNTS_FOR)?;
+        status.foreign_call.as_ref().filter(|it| it.at.elapsed() < FOREIGN_CALL_ALARM_FOR)?;
     let from = call.from.map_or_else(String::new, |from| format!(" at {from}"));
     Some(Finding {
         kind: AlarmKind::ForeignCluster,
@@ -160,12 +172,14 @@ fn clocks_that_differ(leader: NodeId, members: &[MemberStatus]) -> Vec<Finding> 
     // The leader comes first, so it wins if several times have as many nodes.
     let clocks: Vec<(NodeId, i64)> = std::iter::once((leader, 0)).chain(others).collect();
     let differs = |a: i64, b: i64| a.abs_diff(b) > CLOCK_DIFFERENCE_MS;
-    let unlike = |time: i64| clocks.iter().filter(|(_, other)| differs(time, *other)).count();
-    let right = clocks.iter().map(|(_, time)| *time).min_by_key(|time| unlike(*time)).unwrap_or(0);
-    let than = if right == 0 { "the leader's" } else { "those of most nodes" };
+    let count_differing =
+        |time: i64| clocks.iter().filter(|(_, other)| differs(time, *other)).count();
+    let reference =
+        clocks.iter().map(|(_, time)| *time).min_by_key(|time| count_differing(*time)).unwrap_or(0);
+    let than = if reference == 0 { "the leader's" } else { "those of most nodes" };
     let finding = |(node, time): &(NodeId, i64)| {
-        let side = if *time > right { "ahead of" } else { "behind" };
-        let seconds = time.abs_diff(right) as f64 / 1e3;
+        let side = if *time > reference { "ahead of" } else { "behind" };
+        let seconds = time.abs_diff(reference) as f64 / 1e3;
         Finding {
             kind: AlarmKind::ClocksDiffer,
             about: AlarmSubject::Node(*node),
@@ -174,20 +188,20 @@ fn clocks_that_differ(leader: NodeId, members: &[MemberStatus]) -> Vec<Finding> 
             advice: format!("check the time service (NTP) of {node}"),
         }
     };
-    clocks.iter().filter(|(_, time)| differs(*time, right)).map(finding).collect()
+    clocks.iter().filter(|(_, time)| differs(*time, reference)).map(finding).collect()
 }
 
 /// Returns the finding about a member that lacks entries. It is an alarm only if the member
 /// receives none for a while.
 fn member_behind(member: &MemberStatus, status: &RaftStatus) -> Option<Finding> {
-    let has = member.matched.unwrap_or(0);
+    let matched = member.matched.unwrap_or(0);
     let newest = status.last_log?;
     let node = member.node;
-    (member.reachable && has < newest).then(|| Finding {
+    (member.reachable && matched < newest).then(|| Finding {
         kind: AlarmKind::MemberBehind,
         about: AlarmSubject::Node(node),
-        detail: has.to_string(),
-        what: format!("{node} has {has} of {newest} log entries, and receives no others"),
+        detail: matched.to_string(),
+        what: format!("{node} has {matched} of {newest} log entries, and receives no others"),
         advice: format!("read the log of {node}, and restart it"),
     })
 }
@@ -245,24 +259,24 @@ pub(super) mod tests {
         };
         NodeFacts {
             status,
-            hears_leader: true,
+            has_leader_contact: true,
             features: vec![2, 3],
             has_operator_token: false,
             certificate_days: Some(14),
-            disk: Some((2 << 30, 1 << 40)),
-            descriptors: Some((800, 1_024)),
+            disk: Some(DiskSpace { free: 2 << 30, total: 1 << 40 }),
+            descriptors: Some(DescriptorUsage { used: 800, allowed: 1_024 }),
             shortest_lease: None,
         }
     }
 
     #[test]
     fn a_slow_disk_asks_for_a_longer_lease_only_if_a_job_has_a_shorter_one() {
-        for (lease, is_asked) in [(None, false), (Some(12), false), (Some(11), true)] {
+        for (lease, advises_lease) in [(None, false), (Some(12), false), (Some(11), true)] {
             let mut facts =
                 NodeFacts { shortest_lease: lease.map(Duration::from_secs), ..healthy() };
             facts.status.write_time = Duration::from_secs(2);
             let slow = node_findings(&facts).into_iter().find(|it| it.kind == AlarmKind::DiskSlow);
-            assert_eq!(slow.unwrap().advice.contains("a lease of at least 12 s"), is_asked);
+            assert_eq!(slow.unwrap().advice.contains("a lease of at least 12 s"), advises_lease);
         }
     }
 
@@ -295,13 +309,19 @@ pub(super) mod tests {
         let cases: [(Spoil, &str); 14] = [
             (|_| {}, ""),
             (|it| it.status.role = RaftRole::Follower { leader: None }, "n1 hears no leader"),
-            (|it| it.hears_leader = false, "n1 hears no leader"),
+            (|it| it.has_leader_contact = false, "n1 hears no leader"),
             (|it| it.status.members[1].reachable = false, "n2 at n2:2 does not answer"),
             (|it| it.certificate_days = Some(13), "expires in 13 days"),
             (|it| it.certificate_days = Some(-1), "has expired"),
-            (|it| it.disk = Some((1 << 20, 16 << 20)), "has 1 of 16 MiB free"),
-            (|it| it.disk = Some((1 << 29, 1 << 30)), ""),
-            (|it| it.descriptors = Some((900, 1_024)), "uses 900 of 1024"),
+            (
+                |it| it.disk = Some(DiskSpace { free: 1 << 20, total: 16 << 20 }),
+                "has 1 of 16 MiB free",
+            ),
+            (|it| it.disk = Some(DiskSpace { free: 1 << 29, total: 1 << 30 }), ""),
+            (
+                |it| it.descriptors = Some(DescriptorUsage { used: 900, allowed: 1_024 }),
+                "uses 900 of 1024",
+            ),
             (|it| it.descriptors = None, ""),
             (|it| it.status.write_hung_for = Duration::from_secs(9), "finished a write for 9 s"),
             (

@@ -28,27 +28,27 @@ const TEXT_MAX_CHARS: usize = 400;
 impl RejectedDocuments {
     /// Takes the report of a proxy in place of its last one.
     pub(crate) fn record(&self, report: &pb::Standing) {
-        let mut known = self.known();
+        let mut reports = self.reports();
         if report.rejected.is_empty() || report.leaves {
-            known.remove(&report.proxy);
+            reports.remove(&report.proxy);
             return;
         }
-        let short = |text: &str| text.chars().take(TEXT_MAX_CHARS).collect::<String>();
+        let truncate = |text: &str| text.chars().take(TEXT_MAX_CHARS).collect::<String>();
         let rejected = report.rejected.iter().take(DOCUMENTS_MAX).map(|one| pb::RejectedDocument {
-            document: short(&one.document),
-            why: short(&one.why),
+            document: truncate(&one.document),
+            why: truncate(&one.why),
         });
         let at = Instant::now();
-        let proxy = short(&report.name);
+        let proxy = truncate(&report.name);
         let rejected = rejected.collect();
-        known.insert(report.proxy, DocumentReport { at, proxy, rejected });
+        reports.insert(report.proxy, DocumentReport { at, proxy, rejected });
     }
 
     /// Returns a finding for each document of each proxy.
     pub(super) fn findings(&self) -> Vec<Finding> {
-        let mut known = self.known();
-        known.retain(|_, report| report.at.elapsed() < PROXY_TIMEOUT);
-        let all = known.values().flat_map(|report| {
+        let mut reports = self.reports();
+        reports.retain(|_, report| report.at.elapsed() < PROXY_TIMEOUT);
+        let all = reports.values().flat_map(|report| {
             report.rejected.iter().map(|pb::RejectedDocument { document, why }| Finding {
                 kind: AlarmKind::DocumentsRejected,
                 about: AlarmSubject::Document(document.clone()),
@@ -65,7 +65,7 @@ impl RejectedDocuments {
         all.collect()
     }
 
-    fn known(&self) -> MutexGuard<'_, BTreeMap<u64, DocumentReport>> {
+    fn reports(&self) -> MutexGuard<'_, BTreeMap<u64, DocumentReport>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

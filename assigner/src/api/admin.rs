@@ -104,14 +104,14 @@ impl AdminService {
     }
 
     /// Counts a reply before it is sent.
-    fn counted<T>(
+    fn count_reply<T>(
         &self,
         call: &'static str,
-        answer: Result<T, Status>,
+        result: Result<T, Status>,
     ) -> Result<Response<T>, Status> {
-        let code = answer.as_ref().map_or_else(Status::code, |_| Code::Ok);
+        let code = result.as_ref().map_or_else(Status::code, |_| Code::Ok);
         self.inner.metrics.admin_call(call, code);
-        answer.map(Response::new)
+        result.map(Response::new)
     }
 }
 
@@ -125,17 +125,17 @@ fn parts<T: Send + 'static>(parts: impl Iterator<Item = T> + Send + 'static) -> 
 /// no operators' token.
 macro_rules! admin_calls {
     (
-        free { $($free:ident: $free_call:ident($free_request:ident) -> $free_reply:ident = $free_answer:path,)* }
-        protected { $($name:ident: $call:ident($request:ident) -> $reply:ident = $answer:path,)* }
+        free { $($free:ident: $free_call:ident($free_request:ident) -> $free_reply:ident = $free_handler:path,)* }
+        protected { $($name:ident: $call:ident($request:ident) -> $reply:ident = $handler:path,)* }
     ) => {
         const FREE: &[&str] = &["GetAssignment", "SaveSnapshot", $(stringify!($free)),*];
 
         admin_calls! {
-            $($free: $free_call($free_request) -> $free_reply = $free_answer,)*
-            $($name: $call($request) -> $reply = $answer,)*
+            $($free: $free_call($free_request) -> $free_reply = $free_handler,)*
+            $($name: $call($request) -> $reply = $handler,)*
         }
     };
-    ($($name:ident: $call:ident($request:ident) -> $reply:ident = $answer:path,)*) => {
+    ($($name:ident: $call:ident($request:ident) -> $reply:ident = $handler:path,)*) => {
         #[tonic::async_trait]
         impl Admin for AdminService {
             type GetAssignmentStream = PartStream<pb::Part>;
@@ -145,31 +145,31 @@ macro_rules! admin_calls {
                 &self,
                 request: Request<pb::GetAssignmentRequest>,
             ) -> Result<Response<Self::GetAssignmentStream>, Status> {
-                let answer = self.admit("GetAssignment", &request).await
+                let result = self.admit("GetAssignment", &request).await
                     .and_then(|()| jobs::assignment(&self.inner, request.get_ref()));
-                self.counted("GetAssignment", answer.map(|all| parts(all.into_iter())))
+                self.count_reply("GetAssignment", result.map(|all| parts(all.into_iter())))
             }
 
             async fn save_snapshot(
                 &self,
                 request: Request<pb::SaveSnapshotRequest>,
             ) -> Result<Response<Self::SaveSnapshotStream>, Status> {
-                let answer = match self.admit("SaveSnapshot", &request).await {
+                let result = match self.admit("SaveSnapshot", &request).await {
                     Ok(()) => snapshots::save(&self.inner, request).await,
                     Err(status) => Err(status),
                 };
-                self.counted("SaveSnapshot", answer.map(parts))
+                self.count_reply("SaveSnapshot", result.map(parts))
             }
 
             $(async fn $call(
                 &self,
                 request: Request<pb::$request>,
             ) -> Result<Response<pb::$reply>, Status> {
-                let answer = match self.admit(stringify!($name), &request).await {
-                    Ok(()) => $answer(&self.inner, request).await,
+                let result = match self.admit(stringify!($name), &request).await {
+                    Ok(()) => $handler(&self.inner, request).await,
                     Err(status) => Err(status),
                 };
-                self.counted(stringify!($name), answer)
+                self.count_reply(stringify!($name), result)
             })*
         }
     };

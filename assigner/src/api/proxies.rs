@@ -23,7 +23,7 @@ use crate::raft::Consensus;
 /// Receives the reports of proxies while this node leads. Otherwise names the leader.
 pub struct ProxyService {
     consensus: Consensus,
-    node: LeaderHandle,
+    leader_handle: LeaderHandle,
     documents: RejectedDocuments,
     port: PortKind,
 }
@@ -32,14 +32,14 @@ impl ProxyService {
     /// Returns the gRPC service for a port. The peers' port gets the calls that other nodes relay.
     pub(crate) fn new(
         consensus: Consensus,
-        node: LeaderHandle,
+        leader_handle: LeaderHandle,
         documents: RejectedDocuments,
         port: PortKind,
     ) -> ProxiesServer<Self> {
-        ProxiesServer::new(Self { consensus, node, documents, port })
+        ProxiesServer::new(Self { consensus, leader_handle, documents, port })
     }
 
-    fn elsewhere(&self) -> Reply {
+    fn redirect(&self) -> Reply {
         Reply::Redirect(leader_of(&self.consensus.role().borrow()))
     }
 }
@@ -57,14 +57,14 @@ impl Proxies for ProxyService {
             let stand =
                 |leader, report| async move { ProxiesClient::new(leader).stand(report).await };
             let reply = relay.call(message, stand).await?;
-            let elsewhere = || pb::StandingReply { reply: Some(self.elsewhere()) };
-            return Ok(Response::new(reply.unwrap_or_else(elsewhere)));
+            let redirect = || pb::StandingReply { reply: Some(self.redirect()) };
+            return Ok(Response::new(reply.unwrap_or_else(redirect)));
         }
         let (proxy, standing) = pause_report(message.clone())?;
         let leads = self.consensus.role().borrow().leader_term().is_some();
         let reply = match leads {
-            false => self.elsewhere(),
-            true => match self.node.submit_pause_report(proxy, standing).await {
+            false => self.redirect(),
+            true => match self.leader_handle.submit_pause_report(proxy, standing).await {
                 Some(Ok(())) => {
                     self.documents.record(&message);
                     Reply::Heard(pb::Heard {
@@ -78,7 +78,7 @@ impl Proxies for ProxyService {
                 }
                 Some(Err(error)) => return Err(Status::invalid_argument(error.to_string())),
                 // This node has lost its leadership, or does not lead yet.
-                None => self.elsewhere(),
+                None => self.redirect(),
             },
         };
         Ok(Response::new(pb::StandingReply { reply: Some(reply) }))

@@ -23,7 +23,7 @@ use tonic::metadata::MetadataValue;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status, Streaming};
 
-use crate::raft::{Consensus, LeaderLine, RaftRole};
+use crate::raft::{Consensus, LeaderLink, RaftRole};
 
 /// The queue of a task's messages for the leader. When it is full, the relay stops reading from the
 /// task.
@@ -31,7 +31,7 @@ const REQUESTS_IN_FLIGHT_MAX: usize = 2;
 
 type ReplySender = mpsc::Sender<Result<pb::SessionReply, Status>>;
 
-/// The way of a call for the leader.
+/// The route of a call that needs the leader.
 pub(crate) enum CallRoute {
     /// This node answers if it leads, and otherwise names the leader. `relay` has brought the call.
     Here { relay: Option<NodeId> },
@@ -42,7 +42,7 @@ pub(crate) enum CallRoute {
 }
 
 impl CallRoute {
-    /// Finds the way of a call that came to a port.
+    /// Chooses the route of a call that came to a port.
     pub(crate) fn of<T>(
         consensus: &Consensus,
         port: PortKind,
@@ -65,14 +65,14 @@ impl CallRoute {
         };
         let caller = Caller::of(request.extensions());
         Ok(consensus
-            .line_to(leader)
-            .map_or(Self::Nowhere, |line| Self::Relay(Relay { line, caller })))
+            .link_to(leader)
+            .map_or(Self::Nowhere, |link| Self::Relay(Relay { link, caller })))
     }
 }
 
 /// The relay of one call.
 pub(crate) struct Relay {
-    line: LeaderLine,
+    link: LeaderLink,
     caller: Caller,
 }
 
@@ -87,20 +87,20 @@ impl Relay {
     where
         F: Future<Output = Result<Response<A>, Status>>,
     {
-        let mut request = self.line.request(message);
+        let mut request = self.link.request(message);
         let name = MetadataValue::try_from(self.caller.name().unwrap_or_default());
         let name = name.map_err(|_| Status::internal("the caller's name fits no header"))?;
         request.metadata_mut().insert(RELAYED_FOR, name);
-        let answer = tokio::select! {
-            answer = call(self.line.channel.clone(), request) => answer,
-            () = self.line.until_lost() => return Ok(None),
+        let response = tokio::select! {
+            response = call(self.link.channel.clone(), request) => response,
+            () = self.link.until_lost() => return Ok(None),
         };
-        match answer {
-            Ok(answer) => Ok(Some(answer.into_inner())),
-            Err(status) if is_answer(&status) => Err(status),
+        match response {
+            Ok(response) => Ok(Some(response.into_inner())),
+            Err(status) if is_leader_verdict(&status) => Err(status),
             Err(status) => {
                 tracing::debug!(%status, "Could not relay a call to the leader");
-                self.line.note_failure(&status);
+                self.link.note_failure(&status);
                 Ok(None)
             }
         }
@@ -116,15 +116,15 @@ impl Relay {
         let open = |leader, request| async move { TasksClient::new(leader).session(request).await };
         let from_leader = self.call(ReceiverStream::new(requests), open).await?;
         Ok(from_leader.map(|from_leader| RelayedSession {
-            line: self.line,
+            link: self.link,
             to_leader,
             from_leader,
         }))
     }
 }
 
-/// Returns true if a status is the leader's verdict on a call, and no failure of the line.
-fn is_answer(status: &Status) -> bool {
+/// Returns true if a status is the leader's verdict on a call, and not a failure of the connection.
+fn is_leader_verdict(status: &Status) -> bool {
     let is_verdict =
         matches!(status.code(), Code::InvalidArgument | Code::NotFound | Code::ResourceExhausted);
     is_verdict || is_access_refusal(status)
@@ -132,7 +132,7 @@ fn is_answer(status: &Status) -> bool {
 
 /// The stream of a session between this node and the leader.
 pub(crate) struct RelayedSession {
-    line: LeaderLine,
+    link: LeaderLink,
     to_leader: mpsc::Sender<pb::SessionRequest>,
     from_leader: Streaming<pb::SessionReply>,
 }
@@ -147,15 +147,15 @@ impl RelayedSession {
         read_timeout: Duration,
         stop: CancellationToken,
     ) {
-        let Self { line, to_leader, from_leader } = self;
+        let Self { link, to_leader, from_leader } = self;
         let ended = tokio::select! {
             ended = pass_replies(from_leader, &to_task, read_timeout) => ended,
             never = pass_requests(from_task, &to_leader, &to_task) => never,
-            () = line.until_lost() => Err(Status::unavailable("this node has lost the leader")),
+            () = link.until_lost() => Err(Status::unavailable("this node has lost the leader")),
             () = stop.cancelled() => Err(Status::unavailable("this node is stopping")),
         };
         if let Err(status) = ended {
-            // If there is no room for the reason, the end of the stream has to be enough.
+            // If the queue is full, the end of the stream has to be enough.
             drop(to_task.try_send(Err(status)));
         }
     }

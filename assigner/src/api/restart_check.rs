@@ -1,4 +1,4 @@
-//! The restart gate over plain HTTP, because a Kubernetes preStop hook has curl at best. Any node
+//! The restart check over plain HTTP, because a Kubernetes preStop hook has curl at best. Any node
 //! answers; the leader decides.
 //!
 //! A granted restart counts the task as leaving, so the request is a `POST`. Deployed hooks ask
@@ -22,45 +22,45 @@ use tonic::{Code, Status};
 use crate::api::admin::AdminService;
 
 #[derive(Clone)]
-struct RestartGate {
+struct RestartCheck {
     admin: AdminService,
     guard: AccessGuard,
 }
 
-/// Returns the route of the gate. It asks for the same proof as every call.
+/// Returns the route of the check. It needs the same credentials as every call.
 pub(crate) fn routes(admin: AdminService, guard: AccessGuard) -> Router {
     Router::new()
         .route("/api/jobs/{job}/tasks/{task}/may-restart", get(by_get).post(by_post))
-        .with_state(RestartGate { admin, guard })
+        .with_state(RestartCheck { admin, guard })
 }
 
 async fn by_get(
-    gate: State<RestartGate>,
+    check: State<RestartCheck>,
     names: Path<(String, String)>,
     request: Parts,
 ) -> Response {
-    let asked = match is_browser(&request.headers) {
+    let allowed = match is_browser(&request.headers) {
         true => Err(Status::permission_denied(
             "a granted restart counts the task as leaving, so browsers may not ask with GET: use `curl -X POST` or \
              `mandoline task may-restart`",
         )),
         false => Ok(()),
     };
-    may_restart(gate, names, request, asked).await
+    may_restart(check, names, request, allowed).await
 }
 
 async fn by_post(
-    gate: State<RestartGate>,
+    check: State<RestartCheck>,
     names: Path<(String, String)>,
     request: Parts,
 ) -> Response {
-    let asked = match may_change(&request.headers) {
+    let allowed = match may_change(&request.headers) {
         true => Ok(()),
         false => Err(Status::permission_denied(
             "send no body, or set the content type to application/json",
         )),
     };
-    may_restart(gate, names, request, asked).await
+    may_restart(check, names, request, allowed).await
 }
 
 /// Every browser sends one of these headers. Scripts do not, unless their authors add them.
@@ -70,25 +70,25 @@ fn is_browser(headers: &HeaderMap) -> bool {
 }
 
 async fn may_restart(
-    State(gate): State<RestartGate>,
+    State(check): State<RestartCheck>,
     Path((job, task)): Path<(String, String)>,
     request: Parts,
-    asked: Result<(), Status>,
+    allowed: Result<(), Status>,
 ) -> Response {
-    let answer = match asked {
-        Ok(()) => gate.ask(&job, &task, &request).await,
+    let reply = match allowed {
+        Ok(()) => check.ask(&job, &task, &request).await,
         Err(status) => Err(status),
     };
-    let (status, yes, reason) = match answer {
+    let (status, yes, reason) = match reply {
         Ok(pb::MayRestartReply { yes: true, .. }) => (StatusCode::OK, true, None),
         Ok(pb::MayRestartReply { reason, .. }) => (StatusCode::CONFLICT, false, Some(reason)),
-        Err(status) => (code(status.code()), false, Some(status.message().to_owned())),
+        Err(status) => (http_status(status.code()), false, Some(status.message().to_owned())),
     };
     let page = json!({ "job": job, "task": task, "may_restart": yes, "reason": reason });
     (status, [(CONTENT_TYPE, "application/json")], format!("{page}\n")).into_response()
 }
 
-impl RestartGate {
+impl RestartCheck {
     async fn ask(
         self,
         job: &str,
@@ -96,13 +96,13 @@ impl RestartGate {
         request: &Parts,
     ) -> Result<pb::MayRestartReply, Status> {
         let caller = self.guard.admit(&request.headers, &request.extensions)?;
-        let question = pb::MayRestartRequest { job: job.to_owned(), task: task.to_owned() };
-        Ok(self.admin.may_restart(caller.request(question)).await?.into_inner())
+        let message = pb::MayRestartRequest { job: job.to_owned(), task: task.to_owned() };
+        Ok(self.admin.may_restart(caller.request(message)).await?.into_inner())
     }
 }
 
 /// Returns the HTTP status for a gRPC code.
-const fn code(code: Code) -> StatusCode {
+const fn http_status(code: Code) -> StatusCode {
     match code {
         Code::NotFound => StatusCode::NOT_FOUND,
         Code::InvalidArgument => StatusCode::BAD_REQUEST,

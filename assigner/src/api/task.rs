@@ -163,8 +163,8 @@ impl Tasks for TaskService {
         let caller = Caller::of(request.extensions());
         let SessionContext { consensus, read_timeout, stop, .. } = &*self.context;
         let route = CallRoute::of(consensus, self.port, &request)?;
-        let mut asked = request.into_inner();
-        let first = timeout(OPENING_TIMEOUT, asked.message()).await.map_err(|_| {
+        let mut requests = request.into_inner();
+        let first = timeout(OPENING_TIMEOUT, requests.message()).await.map_err(|_| {
             Status::deadline_exceeded(format!(
                 "no `register` or `attach` message within {OPENING_TIMEOUT:?}"
             ))
@@ -178,7 +178,7 @@ impl Tasks for TaskService {
                 let takes_callers = received.takes_callers;
                 let session = self.open(received, &caller, relay).await;
                 session.map(|session| {
-                    self.streams.spawn(session.run(takes_callers, asked, replies.clone()))
+                    self.streams.spawn(session.run(takes_callers, requests, replies.clone()))
                 })
             }
             CallRoute::Relay(relay) => {
@@ -186,7 +186,7 @@ impl Tasks for TaskService {
                 let session = session.ok_or_else(|| redirect(&consensus.role().borrow()));
                 session.map(|session| {
                     self.streams.spawn(session.run(
-                        asked,
+                        requests,
                         replies.clone(),
                         *read_timeout,
                         stop.clone(),
@@ -195,8 +195,8 @@ impl Tasks for TaskService {
             }
             CallRoute::Nowhere => Err(Reply::Redirect(pb::Redirect::default())),
         };
-        if let Err(turned_away) = running {
-            let reply = pb::SessionReply { reply: Some(turned_away) };
+        if let Err(final_reply) = running {
+            let reply = pb::SessionReply { reply: Some(final_reply) };
             replies.try_send(Ok(reply)).expect("a new queue has room");
         }
         let mut response = Response::new(stream::empty());

@@ -17,7 +17,7 @@ use axum::routing::get;
 use axum::{Extension, Router};
 use futures_util::stream;
 use mandoline_access::caller::Caller;
-use mandoline_control_port::admission::answer;
+use mandoline_control_port::admission::error_response;
 use mandoline_control_port::guard::AccessGuard;
 use mandoline_control_port::sse_watch::event_stream;
 use mandoline_proto::pb;
@@ -31,8 +31,8 @@ use crate::api::admin::AdminService;
 use crate::raft::Consensus;
 use crate::wall_clock::wall_time;
 
-/// How often a page gets news.
-const NEWS_EVERY: Duration = Duration::from_secs(2);
+/// How often a page gets an update.
+const UPDATE_EVERY: Duration = Duration::from_secs(2);
 /// The most open pages of a node.
 const PAGES_MAX: usize = 200;
 
@@ -64,12 +64,12 @@ pub(crate) struct WebPage {
 #[derive(Clone)]
 struct PageService {
     page: WebPage,
-    places: Arc<Semaphore>,
+    page_permits: Arc<Semaphore>,
 }
 
 /// Returns the routes of the page.
 pub(crate) fn routes(page: WebPage) -> Router {
-    let places = Arc::new(Semaphore::new(PAGES_MAX));
+    let page_permits = Arc::new(Semaphore::new(PAGES_MAX));
     Router::new()
         .route("/", get(async || Redirect::temporary("/ui/")))
         .route("/ui", get(async || Redirect::permanent("/ui/")))
@@ -77,7 +77,7 @@ pub(crate) fn routes(page: WebPage) -> Router {
         .route("/ui/{file}", get(file))
         .route("/ui/api/events", get(events))
         .route("/ui/api/explain", get(explain))
-        .with_state(PageService { page, places })
+        .with_state(PageService { page, page_permits })
 }
 
 async fn index(service: State<PageService>) -> Response {
@@ -125,16 +125,16 @@ fn refusal(status: &Status) -> Response {
         Code::Unauthenticated | Code::PermissionDenied => StatusCode::UNAUTHORIZED,
         _ => StatusCode::SERVICE_UNAVAILABLE,
     };
-    answer(code, status.message())
+    error_response(code, status.message())
 }
 
 async fn explain(
     State(service): State<PageService>,
     RawQuery(query): RawQuery,
-    asked_by: Parts,
+    head: Parts,
 ) -> Response {
-    let asked = async {
-        let caller = service.page.guard.admit(&asked_by.headers, &asked_by.extensions)?;
+    let explanation = async {
+        let caller = service.page.guard.admit(&head.headers, &head.extensions)?;
         let request = pb::ExplainKeyRequest {
             job: parameter(query.as_deref(), "job").unwrap_or_default(),
             key: parameter(query.as_deref(), "key").unwrap_or_default().into(),
@@ -143,21 +143,21 @@ async fn explain(
         let reply = service.page.admin.explain_key(caller.request(request)).await?.into_inner();
         Ok::<_, Status>(crate::api::admin::explanation_json(&reply))
     };
-    match asked.await {
+    match explanation.await {
         Ok(json) => ([(CONTENT_TYPE, "application/json")], json.to_string()).into_response(),
         Err(status) => refusal(&status),
     }
 }
 
 /// The stream of a page.
-struct NewsStream {
+struct UpdateStream {
     page: WebPage,
     caller: Caller,
     job: String,
     heat_after: u64,
     tick: Interval,
     last: Bytes,
-    _place: OwnedSemaphorePermit,
+    _permit: OwnedSemaphorePermit,
 }
 
 async fn events(
@@ -169,37 +169,37 @@ async fn events(
         Ok(caller) => caller,
         Err(status) => return refusal(&status),
     };
-    let Ok(place) = Arc::clone(&service.places).try_acquire_owned() else {
+    let Ok(permit) = Arc::clone(&service.page_permits).try_acquire_owned() else {
         let why = format!("this node has reached its limit of {PAGES_MAX} open pages: use another");
         return refusal(&Status::resource_exhausted(why));
     };
-    let mut tick = interval(NEWS_EVERY);
+    let mut tick = interval(UPDATE_EVERY);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut news = NewsStream {
+    let mut updates = UpdateStream {
         job: parameter(query.as_deref(), "job").unwrap_or_default(),
         heat_after: 0,
         tick,
         last: Bytes::new(),
         page: service.page,
         caller: caller.clone(),
-        _place: place,
+        _permit: permit,
     };
     // An unknown job is refused before the stream begins.
-    let first = match news.next().await {
+    let first = match updates.next().await {
         Ok(first) => first,
         Err(status) => return refusal(&status),
     };
-    let stop = news.page.stop.clone();
-    let rest = stream::unfold(news, async |mut news| {
-        let next = news.next().await.ok()?;
-        Some((next, news))
+    let stop = updates.page.stop.clone();
+    let rest = stream::unfold(updates, async |mut updates| {
+        let next = updates.next().await.ok()?;
+        Some((next, updates))
     });
     let rest = futures_util::StreamExt::take_until(rest, stop.cancelled_owned());
     let events = futures_util::StreamExt::chain(stream::once(async { first }), rest);
     (Extension(caller), event_stream(events)).into_response()
 }
 
-impl NewsStream {
+impl UpdateStream {
     /// Returns the next event. If nothing has changed, it is a comment, so the page knows that the
     /// node is there.
     async fn next(&mut self) -> Result<Bytes, Status> {

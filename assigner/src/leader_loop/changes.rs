@@ -17,8 +17,8 @@ pub struct UnseenChanges(Arc<UnseenChangesInner>);
 
 #[derive(Debug, Default)]
 struct UnseenChangesInner {
-    touched: Mutex<ChangeSet>,
-    news: Notify,
+    pending: Mutex<ChangeSet>,
+    notify: Notify,
 }
 
 /// Changed jobs, and whether the flags changed.
@@ -31,30 +31,30 @@ pub(super) struct ChangeSet {
 impl UnseenChanges {
     /// Notes that a job has changed.
     pub fn note_job(&self, job: JobName) {
-        self.update(|touched| {
-            touched.jobs.insert(job);
+        self.update(|pending| {
+            pending.jobs.insert(job);
         });
     }
 
     /// Notes that the flags have changed.
     pub fn note_flags(&self) {
-        self.update(|touched| touched.flags = true);
+        self.update(|pending| pending.flags = true);
     }
 
-    fn update(&self, touch: impl FnOnce(&mut ChangeSet)) {
-        touch(&mut self.0.touched.lock().unwrap_or_else(PoisonError::into_inner));
-        self.0.news.notify_one();
+    fn update(&self, change: impl FnOnce(&mut ChangeSet)) {
+        change(&mut self.0.pending.lock().unwrap_or_else(PoisonError::into_inner));
+        self.0.notify.notify_one();
     }
 
     /// Waits for a change. Safe to cancel.
     pub(super) async fn next(&self) -> ChangeSet {
         loop {
-            let touched =
-                std::mem::take(&mut *self.0.touched.lock().unwrap_or_else(PoisonError::into_inner));
-            if touched != ChangeSet::default() {
-                return touched;
+            let pending =
+                std::mem::take(&mut *self.0.pending.lock().unwrap_or_else(PoisonError::into_inner));
+            if pending != ChangeSet::default() {
+                return pending;
             }
-            self.0.news.notified().await;
+            self.0.notify.notified().await;
         }
     }
 }

@@ -37,9 +37,9 @@ const REQUESTS_MAX: usize = 1_024;
 /// A request to the loop.
 pub(super) enum LeaderRequest {
     Event(Box<LeaderEvent>),
-    /// Runs a question between two events.
-    Ask(Box<dyn FnOnce(&mut LeaderLoop) + Send>),
-    /// Runs like `Ask`, but changes no deadline of the leader. Thousands of callers send these.
+    /// Runs a query between two events.
+    Query(Box<dyn FnOnce(&mut LeaderLoop) + Send>),
+    /// Runs like `Query`, but changes no deadline of the leader. Thousands of callers send these.
     CallerReport(Box<dyn FnOnce(&mut LeaderLoop) + Send>),
 }
 
@@ -75,7 +75,7 @@ pub struct TaskMeasurement {
     pub metrics: MetricValues,
     /// Its open sockets as of the newest reports.
     pub sockets: TaskSockets,
-    /// How it has answered lately.
+    /// Its recent latency and failure rate.
     pub performance: TaskPerformance,
 }
 
@@ -112,35 +112,35 @@ impl LeaderHandle {
     }
 
     /// Sends an event to the loop, and waits while its queue is full.
-    pub async fn tell(&self, event: LeaderEvent) {
+    pub async fn send_event(&self, event: LeaderEvent) {
         // A loop that has ended leads nothing.
         drop(self.requests.send(LeaderRequest::Event(Box::new(event))).await);
     }
 
-    /// Reserves room for one event. Returns `None` if the loop has ended.
+    /// Reserves queue capacity for one event. Returns `None` if the loop has ended.
     pub async fn reserve(&self) -> Option<EventPermit<'_>> {
         self.requests.reserve().await.ok().map(EventPermit)
     }
 
-    /// Has the loop answer a question. Returns `None` if the loop has ended.
+    /// Has the loop answer a query. Returns `None` if the loop has ended.
     async fn ask<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&mut LeaderLoop) -> T + Send + 'static,
+        query: impl FnOnce(&mut LeaderLoop) -> T + Send + 'static,
     ) -> Option<T> {
-        let (answer, answered) = oneshot::channel();
-        // If the asker has gone, the answer is dropped.
-        let ask = Box::new(move |it: &mut LeaderLoop| drop(answer.send(question(it))));
-        self.requests.send(LeaderRequest::Ask(ask)).await.ok()?;
-        answered.await.ok()
+        let (sender, receiver) = oneshot::channel();
+        // If the caller has gone, the result is dropped.
+        let ask = Box::new(move |it: &mut LeaderLoop| drop(sender.send(query(it))));
+        self.requests.send(LeaderRequest::Query(ask)).await.ok()?;
+        receiver.await.ok()
     }
 
-    /// Has the leader answer a question. Returns `None` if this node is not the leader.
+    /// Has the leader answer a query. Returns `None` if this node is not the leader.
     async fn ask_leader<T: Send + 'static>(
         &self,
-        question: impl FnOnce(&mut Leader, Time, &Consensus) -> T + Send + 'static,
+        query: impl FnOnce(&mut Leader, Time, &Consensus) -> T + Send + 'static,
     ) -> Option<T> {
         self.ask(|LeaderLoop { leading, clock, consensus, .. }| {
-            Some(question(&mut leading.as_mut()?.leader, clock.now(), consensus))
+            Some(query(&mut leading.as_mut()?.leader, clock.now(), consensus))
         })
         .await?
     }
@@ -151,16 +151,16 @@ impl LeaderHandle {
         job: JobName,
         report: CheckedCallerReport,
     ) -> CallerReportResult {
-        let (answer, answered) = oneshot::channel();
+        let (sender, receiver) = oneshot::channel();
         let receive = move |LeaderLoop { leading, clock, .. }: &mut LeaderLoop| {
             if let Some(leading) = leading {
                 // If the caller has gone, the answer is dropped.
                 let _ =
-                    answer.send(leading.leader.receive_caller_report(clock.now(), &job, report));
+                    sender.send(leading.leader.receive_caller_report(clock.now(), &job, report));
             }
         };
         self.requests.send(LeaderRequest::CallerReport(Box::new(receive))).await.ok()?;
-        answered.await.ok()?
+        receiver.await.ok()?
     }
 
     /// Asks the leader whether a task may restart.
@@ -171,8 +171,8 @@ impl LeaderHandle {
         .await
     }
 
-    /// Asks the leader for the session that a registration replaces. `stopped` is the task's own
-    /// answer, and holds if there is no leader.
+    /// Asks the leader for the session that a registration replaces. `stopped` is the session that
+    /// the task names itself, and is the result if there is no leader.
     pub async fn replaced_session(
         &self,
         job: JobName,
@@ -200,8 +200,8 @@ impl LeaderHandle {
 
     /// Asks the leader for the hottest ranges of a job and for the job's total load. Returns `None`
     /// if this node is not the leader.
-    pub async fn hottest(&self, job: JobName, most: usize) -> Option<(Vec<HotRange>, Load)> {
-        self.ask_leader(move |leader, _, consensus| leader.hottest(&consensus.state(), &job, most))
+    pub async fn hottest(&self, job: JobName, limit: usize) -> Option<(Vec<HotRange>, Load)> {
+        self.ask_leader(move |leader, _, consensus| leader.hottest(&consensus.state(), &job, limit))
             .await
     }
 
@@ -281,13 +281,13 @@ impl LeaderHandle {
     }
 }
 
-/// Room for one event.
+/// Queue capacity for one event.
 #[derive(Debug)]
 pub struct EventPermit<'a>(mpsc::Permit<'a, LeaderRequest>);
 
 impl EventPermit<'_> {
     /// Sends the event to the loop, without waiting.
-    pub fn tell(self, event: LeaderEvent) {
+    pub fn send_event(self, event: LeaderEvent) {
         self.0.send(LeaderRequest::Event(Box::new(event)));
     }
 }

@@ -96,10 +96,10 @@ impl JobStats {
 
     /// Takes over the callers' totals, and logs new suspects and avoided tasks.
     pub(super) fn publish_caller_totals(&self, leader: &Leader) {
-        let mut shown = self.caller_totals.lock().unwrap_or_else(PoisonError::into_inner);
-        shown.retain(|job, _| leader.caller_totals(job).is_some());
+        let mut published = self.caller_totals.lock().unwrap_or_else(PoisonError::into_inner);
+        published.retain(|job, _| leader.caller_totals(job).is_some());
         for (job, totals) in leader.all_caller_totals() {
-            let before = shown.get(job);
+            let before = published.get(job);
             if before == Some(totals) {
                 continue;
             }
@@ -111,15 +111,15 @@ impl JobStats {
             for (session, callers) in totals.outliers.iter().filter(|(s, _)| !avoided(s)) {
                 tracing::warn!(%job, %session, callers, "Callers avoid a task because their requests to it fail, though it sends heartbeats. `mandoline check` says what to do");
             }
-            shown.insert(job.clone(), totals.clone());
+            published.insert(job.clone(), totals.clone());
         }
     }
 
     /// Takes over the brakes that hold, and logs the start and the end of each.
     pub(super) fn publish_brakes(&self, leader: &Leader, now: Time) {
-        let mut shown = self.brakes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut published = self.brakes.lock().unwrap_or_else(PoisonError::into_inner);
         let seen_at = Instant::now();
-        shown.retain(|job, _| {
+        published.retain(|job, _| {
             let holds = leader.brake_hold(job).is_some();
             if !holds {
                 tracing::info!(%job, "Brake released: reassignment resumes");
@@ -127,12 +127,12 @@ impl JobStats {
             holds
         });
         for (job, hold) in leader.brake_holds() {
-            if !shown.contains_key(job) {
+            if !published.contains_key(job) {
                 let missing = hold.missing.len();
                 let tasks = hold.tasks;
                 tracing::warn!(%job, missing, tasks, "Too many tasks are missing at once, so nothing is reassigned. This ends when they return, when their callers' requests fail, or when `mandoline task believe-lost` declares them lost");
             }
-            shown.insert(job.clone(), ActiveBrake { hold: hold.clone(), now, seen_at });
+            published.insert(job.clone(), ActiveBrake { hold: hold.clone(), now, seen_at });
         }
     }
 }

@@ -51,8 +51,8 @@ impl LeadershipTerm {
         Self { term, leader, actions, deadline: None, queue, proposals, plans, confirmations }
     }
 
-    /// Returns when to call `tick` next. The leader looks at every session for that, so the answer
-    /// is kept.
+    /// Returns when to call `tick` next. The leader looks at every session for that, so the result
+    /// is cached.
     pub(super) fn deadline(&mut self) -> Option<Time> {
         self.deadline = self.deadline.or_else(|| self.leader.deadline());
         self.deadline
@@ -74,7 +74,7 @@ impl LeadershipTerm {
         }
     }
 
-    /// Starts queued proposals while there is room.
+    /// Starts queued proposals until `PROPOSALS_MAX` are in flight.
     pub(super) fn start_proposals(&mut self, consensus: &Consensus) {
         while self.proposals.len() < PROPOSALS_MAX
             && let Some(command) = self.queue.pop_front()
@@ -151,7 +151,7 @@ fn plan(round: &Round) -> LeaderEvent {
     LeaderEvent::Planned { job, plan }
 }
 
-/// Says what a round moves and why, or what has kept it from evening out the load.
+/// Logs what a round moves and why, or what has kept it from evening out the load.
 fn log_plan(round: &Round, plan: &Plan) {
     let job = &round.assignment.job;
     tracing::debug!(

@@ -4,7 +4,7 @@
 //! openraft accepts writes only while its last answered heartbeat is younger than an election
 //! timeout, and a candidate starts again after that time. So the timeout must be longer than a
 //! round trip. A node answers only once its earlier entries are on disk, so a slow disk delays
-//! answers as a long way does. Delays that come and go need no other timings: see `stalls`.
+//! answers as distance does. Delays that come and go need no other timings: see `stalls`.
 //!
 //! | round trip | heartbeat every | a follower misses the leader after | a new leader, at the latest, after |
 //! |--:|--:|--:|--:|
@@ -47,8 +47,8 @@ pub(crate) struct AdaptiveTimings {
 }
 
 impl AdaptiveTimings {
-    pub(crate) const fn new(usual: Timings) -> Self {
-        Self { configured: usual, round_trip: Duration::ZERO }
+    pub(crate) const fn new(configured: Timings) -> Self {
+        Self { configured, round_trip: Duration::ZERO }
     }
 
     pub(crate) fn timings(self) -> Timings {
@@ -69,7 +69,11 @@ impl AdaptiveTimings {
     /// costs its lead, and an election takes long on slow disks or a busy machine. So a leader
     /// keeps its timings as long as peers answer before the next heartbeat, or before slow disks
     /// have written, and until shorter ones would do on all disks.
-    pub(crate) fn hinder_leader(self, round_trip: Duration, slow_write: Duration) -> bool {
+    pub(crate) fn must_change_under_leader(
+        self,
+        round_trip: Duration,
+        slow_write: Duration,
+    ) -> bool {
         let heartbeat = self.timings().heartbeat;
         let next = self.adapted_to(round_trip).filter(|_| slow_write.is_zero());
         round_trip >= heartbeat.max(slow_write)
@@ -97,7 +101,7 @@ impl RoundTrips {
 
     /// Returns the round trip to the farthest peer. It shrinks only after minutes.
     pub(crate) fn farthest(&self) -> Duration {
-        let round_trip = |peer: &PeerDistance| peer.round_trip.max(peer.lasting.longest());
+        let round_trip = |peer: &PeerDistance| peer.round_trip.max(peer.peak.longest());
         self.peers().values().map(round_trip).max().unwrap_or_default()
     }
 
@@ -106,37 +110,37 @@ impl RoundTrips {
     }
 }
 
-/// The round trip to a peer: the shortest of its latest answers.
+/// The round trip to a peer: the shortest of its latest response times.
 #[derive(Debug, Default)]
 struct PeerDistance {
-    answers: RecentTimes,
-    last_prompt_answer: Option<Instant>,
+    samples: RecentTimes,
+    last_fast_reply: Option<Instant>,
     round_trip: Duration,
-    /// The round trips that were measured with enough answers.
-    lasting: RecentPeak,
+    /// The round trips that were measured with enough samples.
+    peak: RecentPeak,
 }
 
 impl PeerDistance {
     fn note(&mut self, took: Duration) {
-        self.answers.note(took);
-        if took < PROMPT {
-            self.last_prompt_answer = Some(Instant::now());
+        self.samples.note(took);
+        if took < FAST_REPLY {
+            self.last_fast_reply = Some(Instant::now());
         }
-        let shortest = self.answers.shortest().unwrap_or(took);
-        if !self.answers.is_full() {
+        let shortest = self.samples.shortest().unwrap_or(took);
+        if !self.samples.is_full() {
             self.round_trip = shortest;
             return;
         }
-        let only_stalls = self.last_prompt_answer.is_some_and(|at| at.elapsed() < PROMPT_EVERY);
+        let only_stalls = self.last_fast_reply.is_some_and(|at| at.elapsed() < FAST_REPLY_EVERY);
         self.round_trip = if only_stalls { shortest.min(self.round_trip) } else { shortest };
-        self.lasting.note(self.round_trip);
+        self.peak.note(self.round_trip);
     }
 }
 
 /// The default timings work up to this round trip.
-const PROMPT: Duration = Duration::from_millis(250);
-/// Even a process that mostly stands still gives a prompt answer within this time.
-const PROMPT_EVERY: Duration = Duration::from_secs(30);
+const FAST_REPLY: Duration = Duration::from_millis(250);
+/// Even a process that stalls most of the time sends one fast reply within this time.
+const FAST_REPLY_EVERY: Duration = Duration::from_secs(30);
 
 #[cfg(test)]
 mod tests {
@@ -149,10 +153,10 @@ mod tests {
 
     #[test]
     fn near_nodes_have_the_usual_timings_and_far_ones_time_for_an_answer() {
-        let usual = Timings::default();
-        assert_eq!(AdaptiveTimings::new(usual).adapted_to(ms(50)), None);
+        let configured = Timings::default();
+        assert_eq!(AdaptiveTimings::new(configured).adapted_to(ms(50)), None);
         for round_trip in [61, 100, 200, 300, 600] {
-            let pace = AdaptiveTimings::new(usual).adapted_to(ms(round_trip)).unwrap();
+            let pace = AdaptiveTimings::new(configured).adapted_to(ms(round_trip)).unwrap();
             let timings = pace.timings();
             assert!(timings.heartbeat >= ms(round_trip) * 3 / 2, "{timings:?}");
             assert!(timings.election_min > timings.heartbeat, "{timings:?}");
@@ -175,12 +179,12 @@ mod tests {
     #[test]
     fn a_leader_loses_its_lead_only_to_timings_that_it_needs() {
         let near = AdaptiveTimings::new(Timings::default());
-        assert!(!near.hinder_leader(ms(70), ms(0)), "heartbeats are answered in time");
-        assert!(near.hinder_leader(ms(110), ms(0)));
-        assert!(!near.hinder_leader(ms(110), ms(600)), "the disks take longer");
+        assert!(!near.must_change_under_leader(ms(70), ms(0)), "heartbeats are answered in time");
+        assert!(near.must_change_under_leader(ms(110), ms(0)));
+        assert!(!near.must_change_under_leader(ms(110), ms(600)), "the disks take longer");
         let slow = near.adapted_to(ms(600)).unwrap();
-        assert!(!slow.hinder_leader(ms(1), ms(600)), "the disks are still slow");
-        assert!(slow.hinder_leader(ms(1), ms(0)));
+        assert!(!slow.must_change_under_leader(ms(1), ms(600)), "the disks are still slow");
+        assert!(slow.must_change_under_leader(ms(1), ms(0)));
     }
 
     #[tokio::test(start_paused = true)]
@@ -201,7 +205,7 @@ mod tests {
             peers.note("peer", ms(took));
         }
         assert_eq!(peers.farthest(), ms(2));
-        tokio::time::advance(PROMPT_EVERY).await;
+        tokio::time::advance(FAST_REPLY_EVERY).await;
         peers.note("peer", ms(600));
         assert_eq!(peers.farthest(), ms(600));
     }

@@ -25,44 +25,44 @@ struct PeerAddresses {
 impl AddressBook {
     /// Starts with the node's own list of peers, if there is one. A node's id is its position in
     /// the list, counted from one.
-    pub(crate) fn new(first: &Bootstrap) -> Self {
-        let Bootstrap::Together(list) = first else {
+    pub(crate) fn new(bootstrap: &Bootstrap) -> Self {
+        let Bootstrap::Together(list) = bootstrap else {
             return Self::default();
         };
-        let page = |peer: &String| PeerAddresses {
+        let entry = |peer: &String| PeerAddresses {
             listed: Some(peer.clone()),
             ..PeerAddresses::default()
         };
-        Self(Mutex::new((1..).zip(list.iter().map(|member| page(&member.peer))).collect()))
+        Self(Mutex::new((1..).zip(list.iter().map(|member| entry(&member.peer))).collect()))
     }
 
     /// Stores the members' addresses from the log.
     pub(crate) fn learn<'a>(&self, members: impl Iterator<Item = (u64, &'a str)>) {
-        let mut pages = self.pages();
+        let mut entries = self.entries();
         for (id, peer) in members {
-            let page = pages.entry(id).or_default();
-            if page.logged.as_deref() != Some(peer) {
-                page.logged = Some(peer.to_owned());
-                page.prefers_listed = false;
+            let entry = entries.entry(id).or_default();
+            if entry.logged.as_deref() != Some(peer) {
+                entry.logged = Some(peer.to_owned());
+                entry.prefers_listed = false;
             }
         }
     }
 
-    /// Returns the address to try first, or `given` if the book has none.
-    pub(crate) fn address(&self, id: u64, given: &str) -> String {
-        self.pages().get(&id).and_then(PeerAddresses::current).unwrap_or(given).to_owned()
+    /// Returns the address to try first, or `fallback` if the book has none.
+    pub(crate) fn address(&self, id: u64, fallback: &str) -> String {
+        self.entries().get(&id).and_then(PeerAddresses::current).unwrap_or(fallback).to_owned()
     }
 
     /// Notes that an address has failed. The next attempt uses the other address, if there is one.
     pub(crate) fn failed(&self, id: u64, address: &str) {
-        if let Some(page) = self.pages().get_mut(&id)
-            && page.current() == Some(address)
+        if let Some(entry) = self.entries().get_mut(&id)
+            && entry.current() == Some(address)
         {
-            page.prefers_listed = !page.prefers_listed;
+            entry.prefers_listed = !entry.prefers_listed;
         }
     }
 
-    fn pages(&self) -> MutexGuard<'_, BTreeMap<u64, PeerAddresses>> {
+    fn entries(&self) -> MutexGuard<'_, BTreeMap<u64, PeerAddresses>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

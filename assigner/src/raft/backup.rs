@@ -93,7 +93,7 @@ impl Backup {
                 DiskRecordError::Newer { .. } => BackupError::Newer(error.to_string()),
                 DiskRecordError::Damaged(problem) => BackupError::Damaged(problem),
             })?;
-        // The checksum has matched, so whatever is odd in it comes from another version.
+        // The checksum has matched, so an invalid state must come from another version.
         let state = need(wire.state, "state").and_then(ClusterState::try_from);
         Ok(Self {
             saved_at: WallTime::from_millis(wire.saved_at_ms),
@@ -127,10 +127,10 @@ pub fn write(file: &Path, content: &[u8]) -> io::Result<()> {
         Some(dir) if !dir.as_os_str().is_empty() => dir,
         _ => Path::new("."),
     };
-    let mut beside = NamedTempFile::new_in(dir)?;
-    beside.write_all(content)?;
-    beside.as_file().sync_all()?;
-    beside.persist(file)?;
+    let mut temporary = NamedTempFile::new_in(dir)?;
+    temporary.write_all(content)?;
+    temporary.as_file().sync_all()?;
+    temporary.persist(file)?;
     File::open(dir)?.sync_all()
 }
 

@@ -161,15 +161,15 @@ impl From<IdentityError> for RaftStartError {
 /// Checks the list of peers. Returns the node's position in it, for a node that founds a cluster
 /// with others.
 pub(crate) fn founder_index(
-    first: &Bootstrap,
+    bootstrap: &Bootstrap,
     member: &ClusterMember,
 ) -> Result<Option<usize>, RaftStartError> {
-    let Bootstrap::Together(list) = first else {
+    let Bootstrap::Together(list) = bootstrap else {
         return Ok(None);
     };
     let joined = || list.iter().map(|member| member.peer.as_str()).collect::<Vec<_>>().join(",");
-    let mut places = list.iter().enumerate().filter(|(_, other)| other.peer == member.peer);
-    let Some((place, _)) = places.next() else {
+    let mut matches = list.iter().enumerate().filter(|(_, other)| other.peer == member.peer);
+    let Some((index, _)) = matches.next() else {
         return Err(RaftStartError::NotListed { peer: member.peer.clone(), list: joined() });
     };
     let distinct: std::collections::BTreeSet<_> = list.iter().map(|member| &member.peer).collect();
@@ -179,7 +179,7 @@ pub(crate) fn founder_index(
             joined()
         )));
     }
-    Ok(Some(place))
+    Ok(Some(index))
 }
 
 /// Makes the node a member, however long that takes. Returns once the node is a member or cannot
@@ -215,15 +215,17 @@ async fn first_start(node: &RaftNode) -> Result<(), RaftStartError> {
 /// Logs the reason for a wait: at once when it changes, and now and then while it stays the same.
 #[derive(Debug, Default)]
 struct WaitReporter {
-    said: Option<(String, Instant)>,
+    last_message: Option<(String, Instant)>,
 }
 
 impl WaitReporter {
-    fn say(&mut self, text: &str) {
-        let known = self.said.as_ref();
-        if known.is_none_or(|(said, at)| said != text || at.elapsed() >= REMIND_EVERY) {
+    fn report(&mut self, text: &str) {
+        let known = self.last_message.as_ref();
+        if known
+            .is_none_or(|(last_message, at)| last_message != text || at.elapsed() >= REMIND_EVERY)
+        {
             tracing::info!("{text}");
-            self.said = Some((text.to_owned(), Instant::now()));
+            self.last_message = Some((text.to_owned(), Instant::now()));
         }
     }
 }

@@ -11,20 +11,20 @@ pub(crate) fn make(dir: &Path) -> io::Result<()> {
         let what = "the data directory is a file";
         return Err(io::Error::new(io::ErrorKind::NotADirectory, what));
     }
-    let changed = holders(dir)?;
+    let changed = changed_parents(dir)?;
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     changed.iter().try_for_each(|dir| sync(dir))
 }
 
 /// Returns the directories that get a new entry when `dir` is created, the outermost first. An
 /// entry is on disk only once its own directory is synced.
-fn holders(dir: &Path) -> io::Result<Vec<PathBuf>> {
-    let mut holders = Vec::new();
+fn changed_parents(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut changed_parents = Vec::new();
     let mut missing = std::path::absolute(dir)?;
     while !missing.try_exists()? && missing.pop() {
-        holders.insert(0, missing.clone());
+        changed_parents.insert(0, missing.clone());
     }
-    Ok(holders)
+    Ok(changed_parents)
 }
 
 /// Syncs the entries of a directory to disk.
@@ -33,7 +33,7 @@ pub(crate) fn sync(dir: &Path) -> io::Result<()> {
 }
 
 /// Makes a file readable for this user only.
-pub(crate) fn close_to_others(file: &Path) -> io::Result<()> {
+pub(crate) fn make_private(file: &Path) -> io::Result<()> {
     std::fs::set_permissions(file, Permissions::from_mode(0o600))
 }
 
@@ -46,9 +46,12 @@ mod tests {
         let root = tempfile::tempdir().unwrap();
         let root = root.path();
         let dir = root.join("a/b/c");
-        assert_eq!(holders(&dir).unwrap(), [root.to_owned(), root.join("a"), root.join("a/b")]);
+        assert_eq!(
+            changed_parents(&dir).unwrap(),
+            [root.to_owned(), root.join("a"), root.join("a/b")]
+        );
         make(&dir).unwrap();
-        assert!(holders(&dir).unwrap().is_empty());
+        assert!(changed_parents(&dir).unwrap().is_empty());
         let mode = |dir: &Path| dir.metadata().unwrap().permissions().mode() & 0o777;
         assert_eq!((mode(&dir), mode(&root.join("a"))), (0o700, 0o700));
         make(&dir).unwrap();

@@ -4,8 +4,8 @@
 //! redb knows for certain which of its two roots is whole. A damaged file is therefore an error,
 //! and never a silent step back to the previous commit. The price is a second fsync, a tenth of a
 //! millisecond. On opening, redb checks every page. Then each record is read, its checksum is
-//! compared, and the log is checked for holes. Any problem is a [`DiskError`] with the file and the
-//! place. No repair ever leaves data out.
+//! compared, and the log is checked for holes. Any problem is a [`DiskError`] that names the file
+//! and the affected part. No repair ever leaves data out.
 
 mod error;
 mod decode;
@@ -20,7 +20,9 @@ use mandoline_proto::pb;
 use redb::{Builder, Database, DatabaseError, ReadableDatabase, TableDefinition};
 
 use crate::raft::data_dir;
-use crate::raft::disk::decode::{read_entry, read_head, read_identity, read_log, read_vote, show};
+use crate::raft::disk::decode::{
+    format_log_id, read_entry, read_head, read_identity, read_log, read_vote,
+};
 use crate::raft::disk::error::{DiskProblem, problem_in};
 use crate::raft::record::{self, RecordKind};
 use crate::raft::types::{LogId, RaftEntry, Vote};
@@ -55,7 +57,7 @@ const COMMITTED_KEY: &str = "committed";
 const PURGED_KEY: &str = "purged";
 const SNAPSHOT_KEY: &str = "snapshot";
 
-/// The place of a node's file.
+/// The location of a node's file.
 pub enum Storage {
     /// In a directory. It is created if it is missing.
     Dir(PathBuf),
@@ -290,8 +292,8 @@ impl RaftDisk {
             if committed.map(|id| id.index) > known.map(|id| id.index) {
                 let problem = format!(
                     "it ends at {}, but entries up to {} were committed",
-                    show(known),
-                    show(committed)
+                    format_log_id(known),
+                    format_log_id(committed)
                 );
                 return Err(DiskProblem::Damaged("the log".to_owned(), problem));
             }
@@ -354,18 +356,18 @@ fn open_in(dir: &Path) -> Result<(String, Database), DiskError> {
     // damaged one. If two nodes start in one new directory, one of them gets an error, because redb
     // locks the file.
     let unfinished = dir.join(UNFINISHED);
-    let made = match builder().create(&unfinished).map_err(DiskProblem::from) {
+    let created = match builder().create(&unfinished).map_err(DiskProblem::from) {
         Err(DiskProblem::Damaged(..)) => {
             std::fs::remove_file(&unfinished).map_err(failed)?;
             builder().create(&unfinished).map_err(DiskProblem::from)
         }
-        made => made,
+        created => created,
     };
-    let db = made.map_err(trouble)?;
+    let db = created.map_err(trouble)?;
     if path.try_exists().map_err(failed)? {
         return Err(DiskError::InUse { file });
     }
-    data_dir::close_to_others(&unfinished).map_err(failed)?;
+    data_dir::make_private(&unfinished).map_err(failed)?;
     std::fs::rename(&unfinished, &path).map_err(failed)?;
     data_dir::sync(dir).map_err(failed)?;
     Ok((file, db))

@@ -22,15 +22,17 @@ use crate::raft::recent_times::RecentTimes;
 /// The most requests in the queue. When the queue is full, callers wait for the disk. That slows
 /// down clients and nothing else, because the writer itself never waits for them.
 const QUEUE_MAX: usize = 1_024;
-/// From here on a disk is slow. With the default timeouts, a leader gets its answers in time up to
-/// here.
+/// A disk is slow if a write takes this long. With faster disks, the default timeouts are enough
+/// for a leader.
 pub(crate) const SLOW_DISK: Duration = Duration::from_millis(130);
-/// From here on a single write counts, before it ends. A busy disk may stall for a second or two.
+/// A write that is in progress for this long counts as hung. A busy disk may stall for a second or
+/// two.
 const HUNG_WRITE: Duration = Duration::from_secs(3);
 /// The delay of the committed mark, which does not deserve a sync of its own. If the mark is lost,
 /// the node only has to learn it again from the leader.
 const COMMITTED_DELAY: Duration = Duration::from_millis(100);
-/// A slow disk has the mark after this many times its last write. So marks take little of its time.
+/// On a slow disk, the mark is delayed by this multiple of the last write's duration. So marks use
+/// little of the disk's time.
 const COMMITTED_DELAY_WRITES: u32 = 10;
 
 type WriteCallback = Box<dyn FnOnce(io::Result<()>) + Send>;
@@ -59,12 +61,12 @@ pub(crate) struct DiskWriter {
 impl DiskWriter {
     /// Starts the thread.
     pub(crate) fn start(disk: Arc<RaftDisk>) -> io::Result<(Self, JoinHandle<()>)> {
-        let (queue, jobs) = sync_channel(QUEUE_MAX);
+        let (queue, requests) = sync_channel(QUEUE_MAX);
         let (failure, failed) = watch::channel(None);
         let times = Arc::new(Mutex::new(WriteTimes::default()));
         let measured = times.clone();
         let thread = std::thread::Builder::new().name("raft-writer".to_owned());
-        let thread = thread.spawn(move || run(&disk, &jobs, &measured, &failure))?;
+        let thread = thread.spawn(move || run(&disk, &requests, &measured, &failure))?;
         Ok((Self { queue, times, failed }, thread))
     }
 
@@ -79,9 +81,9 @@ impl DiskWriter {
 
     /// Writes a change, and returns once it is on disk.
     pub(crate) async fn write_durably(&self, change: DiskWrite) -> io::Result<()> {
-        let (tell, told) = oneshot::channel();
-        self.write(change, move |result| drop(tell.send(result)));
-        told.await.unwrap_or_else(|_| Err(closed()))
+        let (sender, receiver) = oneshot::channel();
+        self.write(change, move |result| drop(sender.send(result)));
+        receiver.await.unwrap_or_else(|_| Err(closed()))
     }
 
     /// Writes the committed mark together with the next change.
@@ -118,11 +120,13 @@ impl DiskWriter {
         self.failed.clone()
     }
 
-    fn send(&self, job: WriterRequest) {
-        let refused = match self.queue.try_send(job) {
+    fn send(&self, request: WriterRequest) {
+        let refused = match self.queue.try_send(request) {
             Ok(()) => None,
-            Err(TrySendError::Full(job)) => self.queue.send(job).err().map(|refused| refused.0),
-            Err(TrySendError::Disconnected(job)) => Some(job),
+            Err(TrySendError::Full(request)) => {
+                self.queue.send(request).err().map(|refused| refused.0)
+            }
+            Err(TrySendError::Disconnected(request)) => Some(request),
         };
         if let Some(WriterRequest::Write(_, done)) = refused {
             done(Err(closed()));
@@ -136,7 +140,7 @@ fn closed() -> io::Error {
 
 fn run(
     disk: &RaftDisk,
-    jobs: &Receiver<WriterRequest>,
+    requests: &Receiver<WriterRequest>,
     times: &Mutex<WriteTimes>,
     failure: &watch::Sender<Option<Arc<DiskError>>>,
 ) {
@@ -144,30 +148,30 @@ fn run(
     let mut mark_delay = COMMITTED_DELAY;
     loop {
         let next = match &mark {
-            None => jobs.recv().map_err(|_| RecvTimeoutError::Disconnected),
-            Some(_) => jobs.recv_timeout(mark_delay),
+            None => requests.recv().map_err(|_| RecvTimeoutError::Disconnected),
+            Some(_) => requests.recv_timeout(mark_delay),
         };
         let mut changes = Vec::new();
         let mut done = Vec::new();
-        let mut last = false;
+        let mut is_closing = false;
         let first = match next {
-            Ok(job) => Some(job),
+            Ok(request) => Some(request),
             Err(RecvTimeoutError::Timeout) => None,
             // All senders are gone. A killed process would not have written the mark either.
             Err(RecvTimeoutError::Disconnected) => return,
         };
         let idle = first.is_none();
-        for job in first.into_iter().chain(jobs.try_iter().take(QUEUE_MAX)) {
-            match job {
-                WriterRequest::Write(change, then) => {
+        for request in first.into_iter().chain(requests.try_iter().take(QUEUE_MAX)) {
+            match request {
+                WriterRequest::Write(change, callback) => {
                     changes.push(change);
-                    done.push(then);
+                    done.push(callback);
                 }
                 WriterRequest::Committed(record) => mark = Some(record),
-                WriterRequest::Close => last = true,
+                WriterRequest::Close => is_closing = true,
             }
         }
-        if idle || last || !changes.is_empty() {
+        if idle || is_closing || !changes.is_empty() {
             changes.extend(mark.take().map(DiskWrite::Committed));
         }
         let times = || times.lock().unwrap_or_else(PoisonError::into_inner);
@@ -180,10 +184,10 @@ fn run(
             times().ended.note(took);
             mark_delay = COMMITTED_DELAY.max(took * COMMITTED_DELAY_WRITES);
         }
-        for then in done {
-            then(result.clone().map_err(|error| io::Error::new(kind(&error), error)));
+        for callback in done {
+            callback(result.clone().map_err(|error| io::Error::new(kind(&error), error)));
         }
-        if last {
+        if is_closing {
             disk.close();
             return;
         }

@@ -26,7 +26,7 @@ const FOUNDED: &str = "founded-alone";
 
 /// How a node begins.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Beginning {
+pub(crate) enum StartKind {
     /// It founds a cluster alone and without a snapshot.
     FoundsAlone,
     /// It has an empty disk, and joins, restores or founds with others.
@@ -53,7 +53,7 @@ pub struct ForeignCall {
 pub(crate) struct ForeignCalls {
     latest: watch::Sender<Option<ForeignCall>>,
     /// Until when a call may show that the founding was a mistake.
-    doubted_until: Option<Instant>,
+    fatal_until: Option<Instant>,
     dir: Option<PathBuf>,
 }
 
@@ -71,24 +71,24 @@ pub struct SecondCluster {
 
 impl ForeignCalls {
     /// Starts without calls.
-    pub(crate) fn new(beginning: Beginning, dir: Option<PathBuf>) -> Self {
+    pub(crate) fn new(start_kind: StartKind, dir: Option<PathBuf>) -> Self {
         // Without the file, only a restart within the first minute goes unnoticed.
         let file = dir.as_ref().map(|dir| dir.join(FOUNDED));
-        let age = match beginning {
-            Beginning::FoundsAlone => {
+        let age = match start_kind {
+            StartKind::FoundsAlone => {
                 drop(file.map(File::create));
                 Some(Duration::ZERO)
             }
-            Beginning::Empty => {
+            StartKind::Empty => {
                 drop(file.map(std::fs::remove_file));
                 None
             }
-            Beginning::Restart => {
+            StartKind::Restart => {
                 file.and_then(|file| file.metadata().ok()?.modified().ok()?.elapsed().ok())
             }
         };
-        let doubted_until = age.map(|age| Instant::now() + MISTAKE_WITHIN.saturating_sub(age));
-        Self { latest: watch::Sender::new(None), doubted_until, dir }
+        let fatal_until = age.map(|age| Instant::now() + MISTAKE_WITHIN.saturating_sub(age));
+        Self { latest: watch::Sender::new(None), fatal_until, dir }
     }
 
     /// Records a call.
@@ -105,7 +105,7 @@ impl ForeignCalls {
     /// Usually waits forever.
     pub(crate) async fn until_second_cluster(&self, is_alone: impl Fn() -> bool) -> SecondCluster {
         let is_fatal = |call: &ForeignCall| {
-            call.claims_member && self.doubted_until.is_some_and(|end| call.at < end) && is_alone()
+            call.claims_member && self.fatal_until.is_some_and(|end| call.at < end) && is_alone()
         };
         let mut latest = self.latest.subscribe();
         let call = latest.wait_for(|call| call.as_ref().is_some_and(is_fatal)).await;
@@ -139,7 +139,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_young_and_lone_founder_stops_for_a_leader_that_claims_it() {
-        use Beginning::{Empty, FoundsAlone, Restart};
+        use StartKind::{Empty, FoundsAlone, Restart};
         for (runs, seconds, is_alone, claims_member, stops) in [
             (&[FoundsAlone][..], 59, true, true, true),
             (&[FoundsAlone, Restart], 1, true, true, true),
@@ -151,8 +151,9 @@ mod tests {
             (&[FoundsAlone], 1, true, false, false),
         ] {
             let dir = tempfile::tempdir().unwrap();
-            let run =
-                |beginning: &Beginning| ForeignCalls::new(*beginning, Some(dir.path().to_owned()));
+            let run = |start_kind: &StartKind| {
+                ForeignCalls::new(*start_kind, Some(dir.path().to_owned()))
+            };
             let calls = runs.iter().map(run).collect::<Vec<_>>().pop().unwrap();
             let at = Instant::now() + Duration::from_secs(seconds);
             calls.note(ForeignCall { cluster: "c0ffee".to_owned(), from: None, at, claims_member });

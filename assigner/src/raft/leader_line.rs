@@ -1,4 +1,4 @@
-//! A follower's line to the leader's peer port, for the calls that it relays.
+//! A follower's connection to the leader's peer port, for the calls that it relays.
 
 use mandoline_core::command::NodeId;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -11,9 +11,9 @@ use crate::raft::Consensus;
 use crate::raft::peer::{PeerRejection, calling_node};
 use crate::raft::role::RaftRole;
 
-/// A line to a leader that this node hears.
+/// A link to a leader that has contacted this node recently.
 #[derive(Debug)]
-pub struct LeaderLine {
+pub struct LeaderLink {
     consensus: Consensus,
     leader: NodeId,
     address: String,
@@ -22,8 +22,8 @@ pub struct LeaderLine {
 }
 
 impl Consensus {
-    /// Returns a line to a node, if this node follows it and hears it.
-    pub fn line_to(&self, leader: NodeId) -> Option<LeaderLine> {
+    /// Returns a link to a node, if this node follows it and has had recent contact.
+    pub fn link_to(&self, leader: NodeId) -> Option<LeaderLink> {
         if !self.follows(leader, 1) {
             return None;
         }
@@ -31,7 +31,7 @@ impl Consensus {
         let listed = metrics.borrow_watched().membership_config.get_node(&leader.0)?.peer.clone();
         let address = self.node.dialer.address_book().address(leader.0, &listed);
         let channel = self.node.relay_dialer.channel(&address).ok()?;
-        Some(LeaderLine { consensus: self.clone(), leader, address, channel })
+        Some(LeaderLink { consensus: self.clone(), leader, address, channel })
     }
 
     /// Admits a call that a member of this cluster relays to this node, and returns that member.
@@ -46,11 +46,11 @@ impl Consensus {
     fn follows(&self, leader: NodeId, timeouts: u32) -> bool {
         let within = self.node.raft.silence_limit(timeouts);
         matches!(&*self.role.borrow(), RaftRole::Follower { leader: Some(it) } if it.node == leader)
-            && self.leader_heard_at().is_some_and(|at| at.elapsed() < within)
+            && self.last_leader_contact().is_some_and(|at| at.elapsed() < within)
     }
 }
 
-impl LeaderLine {
+impl LeaderLink {
     /// Returns a request of this node for the leader.
     pub fn request<T>(&self, message: T) -> Request<T> {
         self.consensus.node.relay_dialer.request(Some(self.leader), message)

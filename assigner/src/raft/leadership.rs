@@ -22,30 +22,32 @@ pub(crate) async fn step_down(raft: &Raft) {
     let deadline = Instant::now() + LEADER_TRANSFER_TIMEOUT;
     let metrics = raft.metrics().borrow_watched().clone();
     let known = metrics.replication.unwrap_or_default();
-    let mut heirs: Vec<(Option<LogId>, u64)> = metrics
+    let mut successors: Vec<(Option<LogId>, u64)> = metrics
         .membership_config
         .voter_ids()
         .filter(|voter| *voter != metrics.id)
         .map(|voter| (known.get(&voter).copied().flatten(), voter))
         .collect();
-    heirs.sort_unstable();
-    while let Some((_, heir)) = heirs.pop() {
+    successors.sort_unstable();
+    while let Some((_, successor)) = successors.pop() {
         let left = deadline.saturating_duration_since(Instant::now());
         if !raft.is_leader() {
-            // The election of the previous heir is under way.
+            // The election of the previous candidate is under way.
             await_other_leader(raft, left).await;
             return;
         }
-        if left.is_zero() || transfer_leadership(raft, heir, left / (heirs.len() as u32 + 1)).await
+        if left.is_zero()
+            || transfer_leadership(raft, successor, left / (successors.len() as u32 + 1)).await
         {
             return;
         }
     }
 }
 
-/// Transfers the leadership to `heir`. Returns true if `heir` took it in time.
-pub(crate) async fn transfer_leadership(raft: &Raft, heir: u64, within: Duration) -> bool {
-    raft.trigger().transfer_leader(heir).await.is_ok() && await_other_leader(raft, within).await
+/// Transfers the leadership to `successor`. Returns true if `successor` took it in time.
+pub(crate) async fn transfer_leadership(raft: &Raft, successor: u64, within: Duration) -> bool {
+    raft.trigger().transfer_leader(successor).await.is_ok()
+        && await_other_leader(raft, within).await
 }
 
 /// Returns true if another node leads within this time.

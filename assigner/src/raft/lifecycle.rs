@@ -17,7 +17,7 @@ use crate::raft::config::{Bootstrap, RaftConfig};
 use crate::raft::disk::{self, RaftDisk, Storage};
 use crate::raft::disk_writer::DiskWriter;
 use crate::raft::failure::{FailureReporter, NodeFailure};
-use crate::raft::foreign_calls::{Beginning, ForeignCalls, check_unmarked};
+use crate::raft::foreign_calls::{ForeignCalls, StartKind, check_unmarked};
 use crate::raft::leadership::{LEADER_TRANSFER_TIMEOUT, NEXT_LEADER_TIMEOUT, step_down};
 use crate::raft::log::RaftLog;
 use crate::raft::log_compaction::compact_log;
@@ -160,10 +160,10 @@ async fn open_node(
     if let Some(file) = &backup {
         check_restore(file, &bootstrap, founder)?;
     }
-    let beginning = match (&loaded.identity, &bootstrap, &backup) {
-        (Some(_), ..) => Beginning::Restart,
-        (None, Bootstrap::Alone, None) => Beginning::FoundsAlone,
-        (None, ..) => Beginning::Empty,
+    let start_kind = match (&loaded.identity, &bootstrap, &backup) {
+        (Some(_), ..) => StartKind::Restart,
+        (None, Bootstrap::Alone, None) => StartKind::FoundsAlone,
+        (None, ..) => StartKind::Empty,
     };
     let disk = Arc::new(disk);
     let (writer, thread) = DiskWriter::start(disk.clone())?;
@@ -199,12 +199,12 @@ async fn open_node(
         dialer,
         relay_dialer,
         peer_reports,
-        foreign_calls: ForeignCalls::new(beginning, dir),
+        foreign_calls: ForeignCalls::new(start_kind, dir),
         state,
         writer,
         log,
         log_verified: SetOnce::new(),
-        leader_heard: watch::Sender::new(None),
+        leader_contact: watch::Sender::new(None),
         raft,
         membership_lock: AsyncMutex::new(()),
     });

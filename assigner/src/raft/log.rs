@@ -48,18 +48,18 @@ pub(crate) struct RaftLog {
 #[derive(Clone, Debug)]
 pub(crate) struct SnapshotTrigger {
     max_bytes: u64,
-    news: Arc<Notify>,
+    notify: Arc<Notify>,
     bytes: Arc<AtomicU64>,
 }
 
 impl SnapshotTrigger {
     fn new(max_bytes: u64) -> Self {
-        Self { max_bytes, news: Arc::default(), bytes: Arc::default() }
+        Self { max_bytes, notify: Arc::default(), bytes: Arc::default() }
     }
 
     /// Waits until a snapshot is due.
     pub(crate) async fn wait(&self) {
-        self.news.notified().await;
+        self.notify.notified().await;
     }
 
     /// Counts new records. The log of a small state is due early, since its snapshot is cheap.
@@ -68,7 +68,7 @@ impl SnapshotTrigger {
         let bytes = records.iter().map(|(_, record)| disk::space_for(record)).sum();
         if self.bytes.fetch_add(bytes, Ordering::Relaxed) + bytes >= limit {
             self.bytes.store(0, Ordering::Relaxed);
-            self.news.notify_one();
+            self.notify.notify_one();
         }
     }
 }
@@ -93,12 +93,12 @@ struct LogTail {
 
 impl RaftLog {
     /// Continues with the loaded log. The snapshot trigger fires at the latest when the log has
-    /// grown by `grown_bytes`.
+    /// grown by `max_growth_bytes`.
     pub(crate) fn new(
         disk: Arc<RaftDisk>,
         writer: DiskWriter,
         loaded: &DiskContents,
-        grown_bytes: u64,
+        max_growth_bytes: u64,
     ) -> Self {
         let tail = LogTail {
             vote: loaded.vote,
@@ -112,7 +112,7 @@ impl RaftLog {
             disk,
             writer,
             tail: Arc::new(Mutex::new(tail)),
-            snapshot_trigger: SnapshotTrigger::new(grown_bytes),
+            snapshot_trigger: SnapshotTrigger::new(max_growth_bytes),
         }
     }
 
@@ -152,11 +152,11 @@ impl RaftLog {
                 return Ok(entries);
             }
         }
-        for (entry, weight) in newer {
-            if !entries.is_empty() && budget < weight {
+        for (entry, record_bytes) in newer {
+            if !entries.is_empty() && budget < record_bytes {
                 break;
             }
-            budget = budget.saturating_sub(weight);
+            budget = budget.saturating_sub(record_bytes);
             entries.push(entry);
         }
         Ok(entries)
@@ -177,15 +177,15 @@ impl LogTail {
             .take_while(move |(entry, _)| entry.log_id.index < range.end)
     }
 
-    fn push(&mut self, entry: RaftEntry, weight: usize) {
+    fn push(&mut self, entry: RaftEntry, record_bytes: usize) {
         self.last = Some(entry.log_id);
-        self.bytes += weight;
-        self.entries.push_back((entry, weight));
+        self.bytes += record_bytes;
+        self.entries.push_back((entry, record_bytes));
     }
 
     fn drop_first(&mut self) {
-        if let Some((_, weight)) = self.entries.pop_front() {
-            self.bytes -= weight;
+        if let Some((_, record_bytes)) = self.entries.pop_front() {
+            self.bytes -= record_bytes;
         }
     }
 
@@ -203,8 +203,8 @@ impl LogTail {
             return;
         }
         while self.entries.back().is_some_and(|(entry, _)| entry.log_id.index >= next(last)) {
-            let (_, weight) = self.entries.pop_back().expect("the log has a last entry");
-            self.bytes -= weight;
+            let (_, record_bytes) = self.entries.pop_back().expect("the log has a last entry");
+            self.bytes -= record_bytes;
         }
         self.last = last;
         self.flushed = self.flushed.min(next(last));
@@ -297,11 +297,11 @@ impl RaftLogStorage<Types> for RaftLog {
         let entries: Vec<(Bytes, RaftEntry)> = entries.into_iter().map(sealed).collect();
         let records: Vec<(u64, Bytes)> =
             entries.iter().map(|(record, entry)| (entry.log_id.index, record.clone())).collect();
-        let cuts = {
+        let truncations = {
             let mut tail = self.tail();
             for (record, entry) in entries {
-                let due = tail.last.map_or(entry.log_id.index, |last| last.index + 1);
-                assert_eq!(entry.log_id.index, due, "Raft appends without a hole");
+                let expected = tail.last.map_or(entry.log_id.index, |last| last.index + 1);
+                assert_eq!(entry.log_id.index, expected, "Raft appends without a hole");
                 tail.push(entry, record.len());
             }
             tail.truncations
@@ -312,7 +312,7 @@ impl RaftLogStorage<Types> for RaftLog {
         self.writer.write(DiskWrite::Append(records), move |result| {
             if result.is_ok() {
                 let mut tail = tail.lock().unwrap_or_else(PoisonError::into_inner);
-                if tail.truncations == cuts {
+                if tail.truncations == truncations {
                     tail.flushed = tail.flushed.max(end);
                 }
                 tail.trim();

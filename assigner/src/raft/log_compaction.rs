@@ -13,18 +13,19 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Makes a snapshot and purges the covered log, whenever the log has grown by too many bytes.
 pub(crate) async fn compact_log(node: Arc<RaftNode>) {
-    let grown = node.log.snapshot_trigger();
+    let trigger = node.log.snapshot_trigger();
     loop {
-        grown.wait().await;
+        trigger.wait().await;
         let raft = node.raft.running().await;
         let applied = raft.metrics().borrow_watched().last_applied;
-        let made = async {
+        let compaction = async {
             raft.trigger().snapshot().await.ok()?;
             let wait = raft.wait(Some(SNAPSHOT_TIMEOUT));
-            let metrics = wait.metrics(|now| now.snapshot >= applied, "a snapshot").await.ok()?;
+            let metrics =
+                wait.metrics(|latest| latest.snapshot >= applied, "a snapshot").await.ok()?;
             raft.trigger().purge_log(metrics.snapshot?.index).await.ok()
         };
-        if made.await.is_none() {
+        if compaction.await.is_none() {
             tracing::warn!("The log has grown, but no snapshot was finished in time");
         }
     }

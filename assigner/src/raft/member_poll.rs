@@ -29,7 +29,7 @@ use crate::raft::disk_writer::SLOW_DISK;
 use crate::raft::leadership::{LEADER_TRANSFER_TIMEOUT, transfer_leadership};
 use crate::raft::membership_change::lock_membership;
 use crate::raft::node::RaftNode;
-use crate::raft::peer::ANSWER_TIMEOUT;
+use crate::raft::peer::REPLY_TIMEOUT;
 use crate::raft::peer_reports::PeerReport;
 use crate::raft::runner::Raft;
 use crate::raft::wire;
@@ -42,7 +42,7 @@ const POLL_EVERY: Duration = Duration::from_secs(1);
 const VERIFY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Another disk must be this many times as fast. So the leadership does not go to and fro between
 /// equal disks.
-const WORTH_A_TRANSFER: u32 = 4;
+const TRANSFER_MIN_SPEEDUP: u32 = 4;
 
 /// Polls the members until this node fails.
 pub(crate) async fn run(node: Arc<RaftNode>) -> Result<Infallible, RaftStartError> {
@@ -50,26 +50,27 @@ pub(crate) async fn run(node: Arc<RaftNode>) -> Result<Infallible, RaftStartErro
     loop {
         let raft = node.raft.running().await;
         let others = others(&node, &raft);
-        let ask_all = join_all(others.iter().map(|(id, address)| ask(&node, *id, address)));
-        let mut answers = pin!(ask_all);
-        let answers = match timeout(VERIFY_TIMEOUT, answers.as_mut()).await {
-            Ok(answers) => answers,
+        let poll_all =
+            join_all(others.iter().map(|(id, address)| poll_member(&node, *id, address)));
+        let mut replies = pin!(poll_all);
+        let replies = match timeout(VERIFY_TIMEOUT, replies.as_mut()).await {
+            Ok(replies) => replies,
             Err(_) => {
                 // Silent members do not hold up the start.
                 node.log_verified.set(()).ok();
-                answers.await
+                replies.await
             }
         };
-        let answers = answers.into_iter().collect::<Result<Vec<_>, RaftStartError>>()?;
+        let replies = replies.into_iter().collect::<Result<Vec<_>, RaftStartError>>()?;
         node.log_verified.set(()).ok();
-        let silent = others.iter().zip(&answers).filter(|(_, answer)| answer.is_none());
+        let silent = others.iter().zip(&replies).filter(|(_, reply)| reply.is_none());
         let silent: BTreeSet<NodeId> = silent.map(|((id, _), _)| NodeId(*id)).collect();
         leave_slow_disk(&node, &raft, |voter| !silent.contains(&voter)).await;
         if let Some(missing) = missing.changed(silent) {
             report_unreachable(&node, others.len() + 1, &missing);
         }
         // The founding of the cluster enables features itself.
-        if let Some(known) = answers.into_iter().collect::<Option<Vec<_>>>()
+        if let Some(known) = replies.into_iter().collect::<Option<Vec<_>>>()
             && node.state.get().cluster.is_some()
         {
             enable(&node, &raft, &others, &known).await;
@@ -95,23 +96,23 @@ pub(crate) async fn run(node: Arc<RaftNode>) -> Result<Infallible, RaftStartErro
 }
 
 /// Transfers the leadership to the voter with the fastest disk, if this node leads and its own disk
-/// is slow. `answers` tells which members answer.
-async fn leave_slow_disk(node: &RaftNode, raft: &Raft, answers: impl Fn(NodeId) -> bool) {
+/// is slow. `is_reachable` tells which members answer.
+async fn leave_slow_disk(node: &RaftNode, raft: &Raft, is_reachable: impl Fn(NodeId) -> bool) {
     let own = node.writer.write_time().max(node.writer.hung_for());
     if own < SLOW_DISK || !raft.is_leader() {
         return;
     }
-    let heirs = raft.voter_ids().map(NodeId).filter(|voter| answers(*voter));
-    // All disks may have become slow at once, so the slowest of an heir's latest writes counts.
-    let heirs = heirs.filter_map(|heir| {
-        let report = node.peer_reports.get(heir)?;
-        report.write_time.is_some().then_some((report.longest_write, heir))
+    let successors = raft.voter_ids().map(NodeId).filter(|voter| is_reachable(*voter));
+    // All disks may have become slow at once, so the slowest of a successor's latest writes counts.
+    let successors = successors.filter_map(|successor| {
+        let report = node.peer_reports.get(successor)?;
+        report.write_time.is_some().then_some((report.longest_write, successor))
     });
-    if let Some((faster, heir)) = heirs.min()
-        && faster * WORTH_A_TRANSFER < own
+    if let Some((faster, successor)) = successors.min()
+        && faster * TRANSFER_MIN_SPEEDUP < own
     {
-        tracing::info!(write_time = ?own, %heir, "Transferring the leadership: this node's disk is slow");
-        transfer_leadership(raft, heir.0, LEADER_TRANSFER_TIMEOUT).await;
+        tracing::info!(write_time = ?own, heir = %successor, "Transferring the leadership: this node's disk is slow");
+        transfer_leadership(raft, successor.0, LEADER_TRANSFER_TIMEOUT).await;
     }
 }
 
@@ -127,7 +128,7 @@ fn others(node: &RaftNode, raft: &Raft) -> Vec<(u64, String)> {
 
 /// Asks a member for its features. Returns `None` if it does not answer. Fails if this node has
 /// lost entries that it had acknowledged to that member.
-async fn ask(
+async fn poll_member(
     node: &RaftNode,
     id: u64,
     peer: &str,
@@ -159,9 +160,9 @@ impl UnreachableMembers {
     fn changed(&mut self, silent: BTreeSet<NodeId>) -> Option<BTreeSet<NodeId>> {
         let missing: BTreeSet<NodeId> = silent.intersection(&self.last).copied().collect();
         self.last = silent;
-        let is_news = missing != self.reported;
+        let has_changed = missing != self.reported;
         self.reported.clone_from(&missing);
-        is_news.then_some(missing)
+        has_changed.then_some(missing)
     }
 }
 
@@ -184,9 +185,9 @@ fn report_unreachable(node: &RaftNode, members: usize, missing: &BTreeSet<NodeId
 /// founder does not answer in time, the next polls enable them.
 pub(crate) async fn enable_at_founding(node: &RaftNode, raft: &Raft) {
     let others = others(node, raft);
-    let ask_all = join_all(others.iter().map(|(id, address)| ask(node, *id, address)));
-    let Ok(answers) = timeout(VERIFY_TIMEOUT, ask_all).await else { return };
-    let known: Option<Vec<_>> = answers.into_iter().map(|answer| answer.ok().flatten()).collect();
+    let poll_all = join_all(others.iter().map(|(id, address)| poll_member(node, *id, address)));
+    let Ok(replies) = timeout(VERIFY_TIMEOUT, poll_all).await else { return };
+    let known: Option<Vec<_>> = replies.into_iter().map(|reply| reply.ok().flatten()).collect();
     if let Some(known) = known {
         enable(node, raft, &others, &known).await;
     }
@@ -196,7 +197,7 @@ pub(crate) async fn enable_at_founding(node: &RaftNode, raft: &Raft) {
 async fn enable(
     node: &RaftNode,
     raft: &Raft,
-    asked: &[(u64, String)],
+    polled_members: &[(u64, String)],
     known: &[BTreeSet<Feature>],
 ) {
     let state = node.state.get();
@@ -206,12 +207,12 @@ async fn enable(
     }
     // With this lock, no node can join between the check of the members and the log entry.
     let _changing = lock_membership(node).await;
-    if others(node, raft).iter().map(|(id, _)| id).ne(asked.iter().map(|(id, _)| id)) {
+    if others(node, raft).iter().map(|(id, _)| id).ne(polled_members.iter().map(|(id, _)| id)) {
         return;
     }
     for feature in due {
         let write = raft.client_write(Arc::new(Command::EnableFeature { feature }.into()));
-        match timeout(ANSWER_TIMEOUT, write).await {
+        match timeout(REPLY_TIMEOUT, write).await {
             Ok(Ok(_)) => tracing::info!(?feature, "Feature enabled: every member supports it"),
             Ok(Err(error)) => {
                 tracing::debug!(?feature, %error, "Feature not enabled: the next leader tries again");
@@ -223,12 +224,12 @@ async fn enable(
 
 /// Returns the features that this node and all others support, and that are not enabled yet.
 fn features_to_enable(
-    on: &BTreeSet<Feature>,
+    enabled: &BTreeSet<Feature>,
     own: &BTreeSet<Feature>,
     others: &[BTreeSet<Feature>],
 ) -> BTreeSet<Feature> {
-    let rests = own.difference(on).copied();
-    rests.filter(|feature| others.iter().all(|known| known.contains(feature))).collect()
+    let disabled = own.difference(enabled).copied();
+    disabled.filter(|feature| others.iter().all(|known| known.contains(feature))).collect()
 }
 
 #[cfg(test)]

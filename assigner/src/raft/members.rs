@@ -209,19 +209,20 @@ impl Consensus {
     /// heartbeat.
     async fn check_majority_without(&self, node: NodeId) -> Result<(), MemberError> {
         let raft = self.running()?;
-        let asked = Instant::now();
-        let deadline = asked + self.node.raft.timings().election_max;
+        let started = Instant::now();
+        let deadline = started + self.node.raft.timings().election_max;
         loop {
             let now = raft.metrics().borrow_watched().clone();
             // Without heartbeats, another node leads and knows better.
-            let Some(heard) = &now.heartbeat else { return Ok(()) };
+            let Some(acks) = &now.heartbeat else { return Ok(()) };
             let answered = |id: &u64| {
-                let at = heard.get(id).copied().flatten();
-                *id == now.id || at.is_some_and(|at| RaftInstant::elapsed(&*at) <= asked.elapsed())
+                let at = acks.get(id).copied().flatten();
+                *id == now.id
+                    || at.is_some_and(|at| RaftInstant::elapsed(&*at) <= started.elapsed())
             };
             let left = now.membership_config.voter_ids().filter(|voter| *voter != node.0);
-            let (heard, silent): (Vec<u64>, Vec<u64>) = left.partition(answered);
-            if heard.len() > silent.len() {
+            let (reachable, silent): (Vec<u64>, Vec<u64>) = left.partition(answered);
+            if reachable.len() > silent.len() {
                 return Ok(());
             }
             if Instant::now() >= deadline {
@@ -274,8 +275,8 @@ impl Consensus {
         F: Future<Output = Result<T, RaftError<Types, ClientWriteError<Types>>>>,
     {
         let deadline = Instant::now() + self.node.raft.timings().proposal_timeout;
-        let turn = tokio::time::timeout_at(deadline, lock_membership(&self.node));
-        let Ok(_turn) = turn.await else { return Err(MemberError::InProgress) };
+        let lock = tokio::time::timeout_at(deadline, lock_membership(&self.node));
+        let Ok(_guard) = lock.await else { return Err(MemberError::InProgress) };
         loop {
             let Ok(result) = tokio::time::timeout_at(deadline, change()).await else {
                 return Err(MemberError::Unknown);

@@ -54,11 +54,11 @@ pub(crate) fn transition_of(membership: &Membership, node: u64) -> Option<Member
 
 /// Waits for the end of any other membership change, and finishes an interrupted one.
 pub(crate) async fn lock_membership(node: &RaftNode) -> MutexGuard<'_, ()> {
-    let turn = node.membership_lock.lock().await;
+    let guard = node.membership_lock.lock().await;
     if let Some(raft) = node.raft.current() {
         finish_change(&raft).await;
     }
-    turn
+    guard
 }
 
 /// Finishes interrupted changes, whenever this node leads.
@@ -92,11 +92,11 @@ async fn finish_change(raft: &Raft) {
 
 /// Returns true on a leader whose voters have committed the first step of a change and not the
 /// second.
-fn is_half_way(now: &RaftMetrics<Types>) -> bool {
-    let newest = &now.membership_config;
-    let agreed = &now.committed_membership_config;
+fn is_half_way(metrics: &RaftMetrics<Types>) -> bool {
+    let newest = &metrics.membership_config;
+    let committed = &metrics.committed_membership_config;
     let joint = newest.membership().get_joint_config().len() > 1;
-    joint && newest.log_id() == agreed.log_id() && now.state.is_leader()
+    joint && newest.log_id() == committed.log_id() && metrics.state.is_leader()
 }
 
 /// Waits until a member has the log up to `index` on disk. Returns false after a timeout, or if
@@ -107,7 +107,7 @@ fn is_half_way(now: &RaftMetrics<Types>) -> bool {
 pub(crate) async fn caught_up(raft: &Raft, node: u64, index: u64, within: Duration) -> bool {
     let wait = raft.wait(Some(within));
     let waited = wait.metrics(
-        |now| match &now.replication {
+        |metrics| match &metrics.replication {
             None => true,
             Some(known) => {
                 let matched = known.get(&node).copied().flatten();
@@ -116,5 +116,5 @@ pub(crate) async fn caught_up(raft: &Raft, node: u64, index: u64, within: Durati
         },
         "a learner to catch up",
     );
-    node == *raft.node_id() || waited.await.is_ok_and(|now| now.replication.is_some())
+    node == *raft.node_id() || waited.await.is_ok_and(|metrics| metrics.replication.is_some())
 }

@@ -65,7 +65,7 @@ use tokio_util::task::TaskTracker;
 use crate::incidents::IncidentLog;
 pub use crate::raft::failure::NodeFailure;
 pub use crate::raft::foreign_calls::{ForeignCall, SecondCluster};
-pub use crate::raft::leader_line::LeaderLine;
+pub use crate::raft::leader_line::LeaderLink;
 pub use crate::raft::members::{ADD_MEMBER_TIMEOUT, MemberError};
 pub use crate::raft::membership_change::MemberTransition;
 use crate::raft::node::RaftNode;

@@ -130,7 +130,7 @@ impl PeerLink {
     }
 
     fn reply_timeout(&self, option: &RPCOption) -> Duration {
-        option.soft_ttl().max(REPLY_TIMEOUT_MIN).max(self.stalls.patience())
+        option.soft_ttl().max(REPLY_TIMEOUT_MIN).max(self.stalls.tolerance())
     }
 
     /// Makes one call, within its timeout.
@@ -152,8 +152,8 @@ impl PeerLink {
         self.dialer.address_book().failed(self.target.0, &address);
         self.dialer.renew_after(&address, status);
         if let Some(kind) = rejection_kind(status) {
-            // A leader calls ten times a second. The first rejection is news, and the others only a
-            // reminder.
+            // A leader calls ten times a second. So the log gets the first rejection, and then an
+            // occasional reminder.
             if self.refusals.fetch_add(1, Ordering::Relaxed).is_multiple_of(REFUSALS_PER_WARNING) {
                 let peer = self.target;
                 let error = status.message();
@@ -214,14 +214,15 @@ impl PeerLink {
         let writes = 2 * self.peer_reports.longest_write(self.target);
         let within = self.reply_timeout(&option) + writes;
         let first: Bytes = wire::pb_append(&first).encode_to_vec().into();
-        // The response headers may come only after the first request, if that fills the line.
+        // The response headers may come only after the first request, if that saturates the
+        // connection.
         let head_within = within + extra_timeout(first.len());
         let unanswered = PendingReplies::default();
         let noted = unanswered.clone();
-        let (later, requests) = mpsc::channel::<Bytes>(1);
+        let (sender, requests) = mpsc::channel::<Bytes>(1);
         let forwarding = AbortOnDropHandle::new(tokio::spawn(async move {
             while let Some(request) = input.next().await {
-                if later.send(wire::pb_append(&request).encode_to_vec().into()).await.is_err() {
+                if sender.send(wire::pb_append(&request).encode_to_vec().into()).await.is_err() {
                     return;
                 }
             }
@@ -426,8 +427,8 @@ mod tests {
         let held = Arc::new(());
         let position = held.clone();
         let requests = stream::once(ready((heartbeat, position))).chain(stream::pending());
-        let requests = requests.scan(None, |kept, (request, position)| {
-            *kept = Some(position);
+        let requests = requests.scan(None, |last_position, (request, position)| {
+            *last_position = Some(position);
             ready(Some(request))
         });
         let accept = async { silent.accept().await.unwrap() };

@@ -53,8 +53,8 @@ pub(crate) struct RaftNode {
     /// Set once this node's log has all entries that it acknowledged, according to the other
     /// members.
     pub(crate) log_verified: SetOnce<()>,
-    /// When this node last led, or took something from a leader that has a quorum.
-    pub(crate) leader_heard: watch::Sender<Option<Instant>>,
+    /// When this node last led, or accepted a request from a leader that has a quorum.
+    pub(crate) leader_contact: watch::Sender<Option<Instant>>,
     /// Its lock is also the lock for a change of the identity.
     pub(crate) raft: RaftRunner,
     /// Held during a membership change, and while a feature is enabled. So there is one change at a

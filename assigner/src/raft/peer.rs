@@ -44,7 +44,7 @@ const RENEW_AFTER: Duration = Duration::from_secs(5);
 /// would stall all others.
 const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 /// The timeout for a short question to a peer.
-pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A reason why a node rejects a call.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -290,16 +290,16 @@ impl PeerDialer {
         let mut client = self.client(address)?;
         let mut ask = async || {
             let request = self.request(None, pb::RaftHello {});
-            with_timeout(ANSWER_TIMEOUT, client.hello(request)).await
+            with_timeout(REPLY_TIMEOUT, client.hello(request)).await
         };
         let renew = |failure: &Status| self.renew_after(address, failure);
         if !self.round_trips.knows(address) {
             // This answer has to wait for the connection.
             ask().await.inspect_err(renew)?;
         }
-        let asked = Instant::now();
+        let sent_at = Instant::now();
         let reply = ask().await.inspect_err(renew)?;
-        self.round_trips.note(address, asked.elapsed());
+        self.round_trips.note(address, sent_at.elapsed());
         Ok(reply.into_inner())
     }
 

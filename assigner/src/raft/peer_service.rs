@@ -19,6 +19,7 @@ use mandoline_core::origin::{EntryOrigin, Operator};
 use mandoline_core::state::CommandReply;
 use mandoline_proto::command::cluster_bytes;
 use mandoline_proto::error::{decode, need};
+use mandoline_proto::flags::millis;
 use mandoline_proto::pb;
 use mandoline_proto::pb::peer_server::Peer;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -32,8 +33,8 @@ use crate::raft::config::Bootstrap;
 use crate::raft::foreign_calls::ForeignCall;
 use crate::raft::membership_change::{caught_up, lock_membership};
 use crate::raft::node::{IdentityError, RaftNode};
-use crate::raft::peer::{self, ANSWER_TIMEOUT, PeerRejection, check_protocol};
-use crate::raft::pre_vote::stands_by_leader;
+use crate::raft::peer::{self, PeerRejection, REPLY_TIMEOUT, check_protocol};
+use crate::raft::pre_vote::refuses_pre_vote;
 use crate::raft::runner::Raft;
 use crate::raft::state_machine::check_received_snapshot;
 use crate::raft::types::{RaftSnapshot, Types};
@@ -94,7 +95,7 @@ impl PeerService {
         if self.0.state.get().has(Feature::Origins) {
             entry.origin = Some(EntryOrigin { at: wall_time(), by: Some(by) });
             // The change itself has succeeded, and the log file names it in any case.
-            drop(tokio::time::timeout(ANSWER_TIMEOUT, raft.client_write(Arc::new(entry))).await);
+            drop(tokio::time::timeout(REPLY_TIMEOUT, raft.client_write(Arc::new(entry))).await);
         }
     }
 
@@ -154,10 +155,6 @@ impl PeerService {
             )),
         }
     }
-}
-
-fn millis(time: Duration) -> u64 {
-    u64::try_from(time.as_millis()).unwrap_or(u64::MAX)
 }
 
 fn stopped(error: impl std::fmt::Display) -> Status {
@@ -379,9 +376,9 @@ impl Peer for PeerService {
                 return Err(PeerRejection::Removed(NodeId(node)).into());
             }
         }
-        let votes = known.is_some() && raft.voter_ids().any(|voter| voter == node);
+        let is_voter = known.is_some() && raft.voter_ids().any(|voter| voter == node);
         let moved = known.as_ref().is_some_and(|known| *known != member);
-        if votes && !moved && raft.is_leader() {
+        if is_voter && !moved && raft.is_leader() {
             return Ok(Response::new(pb::RaftAdmitReply {}));
         }
         let admitted = async {
@@ -428,7 +425,7 @@ impl Peer for PeerService {
         let replies = results.map(move |result| match result {
             Ok(result) => {
                 if result.is_ok() && !leader.is_some_and(|it| node.peer_reports.lacks_quorum(it)) {
-                    node.leader_heard.send_replace(Some(Instant::now()));
+                    node.leader_contact.send_replace(Some(Instant::now()));
                     if let Some(leader) = leader {
                         node.raft.stalls.note_contact(leader, node.raft.timings().heartbeat);
                     }
@@ -457,7 +454,7 @@ impl Peer for PeerService {
         let request = wire::vote_request(request, own.vote)?;
         let reply = if !pre {
             raft.vote(request).await
-        } else if stands_by_leader(&self.0, &own).await {
+        } else if refuses_pre_vote(&self.0, &own).await {
             Ok(VoteResponse::new(own.vote, None, false))
         } else {
             raft.pre_vote(request).await
@@ -476,11 +473,11 @@ impl Peer for PeerService {
         let mut head = need(head, "head")?;
         let vote = need(head.vote.take(), "head.vote").map(wire::vote)?;
         let head = wire::head(head)?;
-        let examined = tokio::task::spawn_blocking(move || {
+        let checked = tokio::task::spawn_blocking(move || {
             check_received_snapshot(&head, &snapshot)
                 .map(|()| RaftSnapshot { meta: head.meta, snapshot })
         });
-        let snapshot = examined.await.map_err(stopped)?;
+        let snapshot = checked.await.map_err(stopped)?;
         let snapshot = snapshot
             .map_err(|problem| Status::data_loss(format!("the snapshot is invalid: {problem}")))?;
         let reply = raft.install_full_snapshot(vote, snapshot).await.map_err(stopped)?;

@@ -1,7 +1,8 @@
 //! Refuses to support an election while the leader may only be stalling.
 //!
 //! openraft's timers are fixed, so a follower asks for pre-votes after each longer silence. That
-//! changes nothing unless a majority agrees. So patience is needed only here, at the voters.
+//! changes nothing unless a majority agrees. So only the voters need to apply the tolerance for
+//! stalls (see `stalls`).
 
 use mandoline_core::command::NodeId;
 use openraft::RaftMetrics;
@@ -12,13 +13,13 @@ use crate::raft::role::role_of;
 use crate::raft::types::Types;
 
 /// Returns true if this node refuses a pre-vote that openraft might grant.
-pub(crate) async fn stands_by_leader(node: &RaftNode, metrics: &RaftMetrics<Types>) -> bool {
+pub(crate) async fn refuses_pre_vote(node: &RaftNode, metrics: &RaftMetrics<Types>) -> bool {
     let Some(leader) = metrics.current_leader else { return false };
     if leader == metrics.id {
         return role_of(metrics, node.raft.step_down_timeout()).leader_term().is_some();
     }
     let Some(member) = metrics.membership_config.get_node(&leader) else { return false };
-    node.raft.stalls.excuse(NodeId(leader)) && !is_gone(node, leader, &member.peer).await
+    node.raft.stalls.explain_silence(NodeId(leader)) && !is_gone(node, leader, &member.peer).await
 }
 
 /// Returns true if the leader's process has ended, or does not lead any more. A process that stalls

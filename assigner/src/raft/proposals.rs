@@ -83,7 +83,7 @@ impl Consensus {
         let timings = self.node.raft.timings();
         let deadline = Instant::now() + timings.proposal_timeout;
         // After this time, a leader is found or certainly missing.
-        let patience = (Instant::now() + self.node.raft.step_down_timeout()).min(deadline);
+        let search_deadline = (Instant::now() + self.node.raft.step_down_timeout()).min(deadline);
         loop {
             let raft = self.node.raft.current().filter(|raft| !self.is_unnamed(raft));
             let forward = match raft {
@@ -107,7 +107,7 @@ impl Consensus {
                 return Err(ProposeError::Stopped);
             }
             let leader = self.other_leader(&forward);
-            if leader.is_some() || Instant::now() >= patience {
+            if leader.is_some() || Instant::now() >= search_deadline {
                 return Err(ProposeError::NotLeader { leader });
             }
             tokio::time::sleep(LEADER_RETRY_EVERY).await;
@@ -126,12 +126,12 @@ impl Consensus {
         self.add_origin(&mut entry, None);
         let raft = self.node.raft.current().ok_or(ProposeError::NotLeader { leader: None })?;
         let leader = LeaderId::new(term, raft.metrics().borrow_watched().id);
-        let (responder, answered) = ProgressResponder::complete_only();
+        let (responder, receiver) = ProgressResponder::complete_only();
         let write = raft.write(entry).with_leader(leader).responder(responder);
         if write.await.is_err() {
             return Err(self.interruption());
         }
-        match timeout(self.node.raft.timings().proposal_timeout, answered).await {
+        match timeout(self.node.raft.timings().proposal_timeout, receiver).await {
             Err(_) => Err(ProposeError::Unknown),
             Ok(Err(_)) => Err(self.interruption()),
             Ok(Ok(Err(ClientWriteError::ForwardToLeader(forward)))) => {
@@ -146,7 +146,7 @@ impl Consensus {
     /// callers usually wait.
     pub fn confirms_slowly(&self) -> bool {
         let raft = &self.node.raft;
-        !raft.slow_write_time().is_zero() || raft.stalls.patience() > SLOW_CONFIRMATION
+        !raft.slow_write_time().is_zero() || raft.stalls.tolerance() > SLOW_CONFIRMATION
     }
 
     /// Confirms with a quorum that this node leads, as of this call. The state is then no older

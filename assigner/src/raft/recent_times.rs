@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// The durations that count. A busy machine is slow now and then, but not five times in a row.
-const KEPT: usize = 5;
-/// A single slow one counts for this time.
+/// The size of the window. A busy machine is slow now and then, but not five times in a row.
+const SAMPLES_MAX: usize = 5;
+/// A single long duration counts for this time.
 const OUTLIER_COUNTS_FOR: Duration = Duration::from_secs(10);
-/// Trouble comes in waves, so timeouts that have grown shrink only after this time.
+/// Delays come in bursts, so timeouts that have grown shrink only after this time.
 pub(crate) const PEAK_COUNTS_FOR: Duration = Duration::from_secs(120);
 
 /// The latest durations, each with its end.
@@ -20,7 +20,7 @@ impl RecentTimes {
     /// Adds a duration that has just ended.
     pub(crate) fn note(&mut self, took: Duration) {
         self.0.push_back((Instant::now(), took));
-        if self.0.len() > KEPT {
+        if self.0.len() > SAMPLES_MAX {
             self.0.pop_front();
         }
     }
@@ -32,7 +32,7 @@ impl RecentTimes {
 
     /// Returns true if there are enough durations to tell a lasting delay from a single one.
     pub(crate) fn is_full(&self) -> bool {
-        self.0.len() == KEPT
+        self.0.len() == SAMPLES_MAX
     }
 
     /// Returns the longest duration of the last seconds. If there was none, returns the shortest
@@ -73,7 +73,7 @@ mod tests {
         assert_eq!((times.shortest(), times.longest()), (Some(ms(4)), Some(ms(900))));
         tokio::time::advance(OUTLIER_COUNTS_FOR).await;
         assert_eq!(times.longest(), Some(ms(4)));
-        [800; KEPT].into_iter().for_each(|took| times.note(ms(took)));
+        [800; SAMPLES_MAX].into_iter().for_each(|took| times.note(ms(took)));
         tokio::time::advance(OUTLIER_COUNTS_FOR).await;
         assert_eq!(times.longest(), Some(ms(800)));
     }

@@ -1,7 +1,7 @@
 //! The role of a node in its cluster: for the leader's loop, and for calls that need the leader.
 //!
-//! A leader without a quorum does not lead. It is silent then, now and then. Otherwise followers
-//! that still hear it would never elect another.
+//! A leader without a quorum does not lead. It also pauses its heartbeats periodically. Otherwise
+//! followers that still hear it would never elect another.
 
 use std::fmt;
 use std::sync::Arc;
@@ -129,9 +129,9 @@ pub(crate) async fn publish_role(
 async fn follow(node: &RaftNode, raft: &Raft, role: &watch::Sender<RaftRole>) -> String {
     let heartbeat = node.raft.timings().heartbeat;
     let mut metrics = raft.metrics();
-    let mut learned = None;
+    let mut known_membership = None;
     let mut led_since = None;
-    let mut last_answer = None;
+    let mut last_ack = None;
     let mut sends_heartbeats = true;
     loop {
         node.raft.stalls.note_awake(heartbeat);
@@ -139,15 +139,15 @@ async fn follow(node: &RaftNode, raft: &Raft, role: &watch::Sender<RaftRole>) ->
         if let Err(fatal) = &now.running_state {
             return fatal.to_string();
         }
-        if learned != *now.membership_config.log_id() {
-            learned = *now.membership_config.log_id();
+        if known_membership != *now.membership_config.log_id() {
+            known_membership = *now.membership_config.log_id();
             let members = now.membership_config.nodes();
             node.dialer
                 .address_book()
                 .learn(members.map(|(id, member)| (*id, member.peer.as_str())));
         }
-        if now.last_quorum_acked.is_some() && now.last_quorum_acked != last_answer {
-            last_answer = now.last_quorum_acked;
+        if now.last_quorum_acked.is_some() && now.last_quorum_acked != last_ack {
+            last_ack = now.last_quorum_acked;
             node.raft.stalls.note_contact(NodeId(now.id), heartbeat);
         }
         let step_down_timeout = node.raft.step_down_timeout();
@@ -164,18 +164,18 @@ async fn follow(node: &RaftNode, raft: &Raft, role: &watch::Sender<RaftRole>) ->
         } else {
             led_since = None;
         }
-        let is = role_of(&now, step_down_timeout);
-        if is.leader_term().is_some() {
-            node.leader_heard.send_replace(Some(Instant::now()));
+        let current = role_of(&now, step_down_timeout);
+        if current.leader_term().is_some() {
+            node.leader_contact.send_replace(Some(Instant::now()));
         }
-        role.send_if_modified(|was| {
-            let changed = *was != is;
-            *was = is;
+        role.send_if_modified(|previous| {
+            let changed = *previous != current;
+            *previous = current;
             changed
         });
-        // Also without a change: a leader without answers receives no news.
+        // The timer is needed because the metrics do not change while a leader gets no replies.
         tokio::select! {
-            news = metrics.changed() => if news.is_err() { return "it has ended".to_owned() },
+            update = metrics.changed() => if update.is_err() { return "it has ended".to_owned() },
             () = tokio::time::sleep(heartbeat) => {}
         }
     }
@@ -199,7 +199,7 @@ mod tests {
     #[test]
     fn a_leader_without_a_quorum_is_silent_now_and_then() {
         let timeout = Duration::from_millis(100);
-        let heard =
+        let sends_heartbeats =
             |ms| may_send_heartbeats(Duration::from_millis(ms).checked_sub(timeout), timeout);
         let expected = [
             (0, true),
@@ -211,7 +211,7 @@ mod tests {
             (700, false),
         ];
         for (ms, expected) in expected {
-            assert_eq!(heard(ms), expected, "{ms} ms without an answer");
+            assert_eq!(sends_heartbeats(ms), expected, "{ms} ms without an answer");
         }
     }
 }

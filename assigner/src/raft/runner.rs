@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use mandoline_core::command::NodeId;
+use mandoline_proto::flags::millis;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Config as OpenraftConfig, RaftMetrics, SnapshotPolicy};
 use tokio::sync::{Mutex as AsyncMutex, MutexGuard, watch};
@@ -29,7 +30,7 @@ pub(crate) struct RaftRunner {
     /// Raft, once the node has an identity. `None` also for a moment while another Raft replaces
     /// it.
     current: watch::Sender<Option<Raft>>,
-    /// What the Raft before knew when it ended.
+    /// The last metrics of the previous Raft.
     last_metrics: Mutex<Option<RaftMetrics<Types>>>,
     timings: Mutex<AdaptiveTimings>,
     pub(crate) stalls: Arc<Stalls>,
@@ -82,7 +83,7 @@ impl RaftRunner {
     ) -> Result<(), RunnerError> {
         let timings = {
             let mut timings = self.timings.lock().unwrap_or_else(PoisonError::into_inner);
-            *timings = timings.adapted_to(self.answer_time()).unwrap_or(*timings);
+            *timings = timings.adapted_to(self.majority_reply_time()).unwrap_or(*timings);
             timings.timings()
         };
         let config = Arc::new(openraft_config(timings, self.snapshots).map_err(RunnerError)?);
@@ -142,9 +143,9 @@ impl RaftRunner {
         self.timings.lock().unwrap_or_else(PoisonError::into_inner).timings()
     }
 
-    /// Returns the time after which a majority usually has answered: the way to the farthest peer,
-    /// and a slow disk.
-    fn answer_time(&self) -> Duration {
+    /// Returns the time after which a majority usually has answered: the round trip to the farthest
+    /// peer, and a slow disk.
+    fn majority_reply_time(&self) -> Duration {
         let own = self.log.writer().write_time();
         let write = self.peer_reports.majority(own, |report| report.write_time.unwrap_or_default());
         self.dialer.round_trips().farthest() + if_slow(write)
@@ -155,11 +156,11 @@ impl RaftRunner {
         self.silence_limit(1)
     }
 
-    /// Returns the time of this many missed contacts. Patience covers several stalls already, so it
-    /// counts only once.
+    /// Returns the time of this many missed contacts. The tolerance covers several stalls already,
+    /// so it counts only once.
     pub(crate) fn silence_limit(&self, timeouts: u32) -> Duration {
         let steady = self.timings().for_round_trip(self.slow_write_time()).election_max;
-        (timeouts * steady).max(self.stalls.patience())
+        (timeouts * steady).max(self.stalls.tolerance())
     }
 
     /// Returns the time without answers from a majority after which a leader does not lead any
@@ -182,9 +183,9 @@ impl RaftRunner {
         let raft = self.current();
         if raft.is_some_and(|raft| raft.metrics().borrow_watched().current_leader.is_some()) {
             let round_trip = self.dialer.round_trips().farthest();
-            return timings.hinder_leader(round_trip, self.slow_write_time());
+            return timings.must_change_under_leader(round_trip, self.slow_write_time());
         }
-        timings.adapted_to(self.answer_time()).is_some()
+        timings.adapted_to(self.majority_reply_time()).is_some()
     }
 }
 
@@ -198,14 +199,13 @@ pub(crate) fn openraft_config(
     timings: Timings,
     snapshots: SnapshotSchedule,
 ) -> Result<OpenraftConfig, String> {
-    let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let config = OpenraftConfig {
         cluster_name: "mandoline".to_owned(),
         heartbeat_interval: millis(timings.heartbeat),
         election_timeout_min: millis(timings.election_min),
         election_timeout_max: millis(timings.election_max),
-        // openraft would silence a leader as soon as slow disks delay answers: `role` does it with
-        // more patience.
+        // openraft would silence a leader as soon as slow disks delay answers: `role` does it after
+        // a longer timeout.
         quorum_loss_probe_interval: None,
         // For a snapshot of a hundred megabytes over a slow line. The connection itself detects a
         // lost peer.

@@ -1,18 +1,18 @@
 //! Measures short stalls, so that a node can wait them out.
 //!
-//! On a crowded machine a process stands still again and again. An election cures nothing then: the
-//! next leader stalls too, and all tasks must find it before their leases end. So a node remembers
-//! how late its own timer was, and how late its contacts were. A *contact* is a message from the
+//! On an overloaded machine a process stalls repeatedly. An election does not help then: the next
+//! leader stalls too, and all tasks must find it before their leases end. So a node remembers how
+//! late its own timer was, and how late its contacts were. A *contact* is a message from the
 //! leader, or at the leader an answer from a quorum.
 //!
-//! The result is the node's *patience*, which is zero on a calm machine. It applies at once,
-//! without a restart of Raft:
+//! The result is the node's *tolerance*: the longest silence that it attributes to a stall. It is
+//! zero on a machine without stalls. It applies at once, without a restart of Raft:
 //!
 //! * A leader keeps its role and its sessions for that much longer (`role`).
 //! * A voter supports no election for that long after a contact (`pre_vote`).
 //! * Calls to peers wait that long for an answer (`network`).
 //!
-//! Safety does not depend on patience, because each lease needs a fresh answer from a quorum.
+//! Safety does not depend on the tolerance, because each lease needs a fresh answer from a quorum.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -54,23 +54,25 @@ impl Stalls {
     }
 
     /// Returns how long a silence may last and still be a stall.
-    pub(crate) fn patience(&self) -> Duration {
+    pub(crate) fn tolerance(&self) -> Duration {
         let seen = self.observations();
         // After a stall, a call may ask before the timer has run.
         let overdue = seen.wake_due.map(|due| due.elapsed()).filter(|delay| is_stall(*delay));
         let longest = seen.delays.longest().max(overdue.unwrap_or_default());
-        (longest * STALLS_IN_A_ROW).min(PATIENCE_MAX)
+        (longest * STALLS_IN_A_ROW).min(TOLERANCE_MAX)
     }
 
     /// Returns true if stalls can explain why a leader is silent.
-    pub(crate) fn excuse(&self, leader: NodeId) -> bool {
+    pub(crate) fn explain_silence(&self, leader: NodeId) -> bool {
         let contact = self.observations().contact;
-        contact.is_some_and(|(heard, at)| heard == leader && at.elapsed() < self.patience())
+        contact.is_some_and(|(last_leader, at)| {
+            last_leader == leader && at.elapsed() < self.tolerance()
+        })
     }
 
     /// Records a stall that has not happened.
     #[cfg(test)]
-    pub(crate) fn pretend(&self, stall: Duration) {
+    pub(crate) fn inject(&self, stall: Duration) {
         self.observations().note_delay(stall);
     }
 
@@ -87,9 +89,9 @@ impl Observations {
     }
 }
 
-/// A delay that no patience covers is an outage. It must not slow the next election down.
+/// A delay beyond the largest tolerance is an outage. It must not slow the next election down.
 fn is_stall(delay: Duration) -> bool {
-    (STALL_MIN..PATIENCE_MAX).contains(&delay)
+    (STALL_MIN..TOLERANCE_MAX).contains(&delay)
 }
 
 /// The usual timeouts cover shorter delays, even several in a row.
@@ -97,7 +99,7 @@ const STALL_MIN: Duration = Duration::from_millis(150);
 /// A heartbeat can wait at both of its ends, and the next stall may be longer than the last one.
 const STALLS_IN_A_ROW: u32 = 3;
 /// Half of the default lease. If the leader's host is dead, the rest is needed for an election.
-const PATIENCE_MAX: Duration = Duration::from_millis(2_500);
+const TOLERANCE_MAX: Duration = Duration::from_millis(2_500);
 
 #[cfg(test)]
 mod tests {
@@ -125,7 +127,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn patience_follows_the_slowest_contact() {
-        for (what, gaps, patience) in [
+        for (what, gaps, tolerance) in [
             ("calm", [100, 200, 100], 0),
             ("stalls", [500, 100, 300], 1_200),
             ("long stalls", [100, 2_000, 100], 2_500),
@@ -133,15 +135,15 @@ mod tests {
             ("a distance", [400, 400, 400], 900),
         ] {
             let stalls = after(&gaps).await;
-            assert_eq!(stalls.patience(), ms(patience), "{what}");
+            assert_eq!(stalls.tolerance(), ms(tolerance), "{what}");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn patience_shrinks_only_after_minutes() {
         let stalls = after(&[800, 60_000, 300]).await;
-        for patience in [2_100, 600, 0] {
-            assert_eq!(stalls.patience(), ms(patience));
+        for tolerance in [2_100, 600, 0] {
+            assert_eq!(stalls.tolerance(), ms(tolerance));
             advance(PEAK_COUNTS_FOR / 2).await;
         }
     }
@@ -150,9 +152,9 @@ mod tests {
     async fn an_election_is_no_stall() {
         let stalls = after(&[100]).await;
         advance(ms(1_000)).await;
-        assert!(!stalls.excuse(LEADER));
+        assert!(!stalls.explain_silence(LEADER));
         stalls.note_contact(NodeId(2), HEARTBEAT);
-        assert_eq!(stalls.patience(), Duration::ZERO);
+        assert_eq!(stalls.tolerance(), Duration::ZERO);
     }
 
     #[tokio::test(start_paused = true)]
@@ -160,10 +162,10 @@ mod tests {
         let stalls = after(&[100]).await;
         stalls.note_awake(HEARTBEAT);
         advance(ms(800)).await;
-        assert!(stalls.excuse(LEADER) && !stalls.excuse(NodeId(2)));
+        assert!(stalls.explain_silence(LEADER) && !stalls.explain_silence(NodeId(2)));
         for waited in (800..3_000).step_by(100) {
             stalls.note_awake(HEARTBEAT);
-            assert_eq!(stalls.excuse(LEADER), waited < 2_100);
+            assert_eq!(stalls.explain_silence(LEADER), waited < 2_100);
             advance(HEARTBEAT).await;
         }
     }

@@ -80,8 +80,8 @@ pub enum ApplyEvent {
 /// wait.
 pub type ApplyListener = Box<dyn FnMut(ApplyEvent) + Send>;
 
-/// The state as of the newest entry that this node has applied, and the place of that entry in the
-/// log. Clones are cheap, and share the state with the state machine.
+/// The state as of the newest entry that this node has applied, and the position of that entry in
+/// the log. Clones are cheap, and share the state with the state machine.
 #[derive(Clone, Debug)]
 pub(crate) struct AppliedState {
     state: Arc<Mutex<Arc<ClusterState>>>,
@@ -249,7 +249,7 @@ impl RaftStateMachine<Types> for BorrowedStateMachine {
     {
         while let Some(next) = entries.next().await {
             let (entry, responder) = next?;
-            let answer = match entry.payload {
+            let response = match entry.payload {
                 Payload::Blank => None,
                 Payload::Normal(command) => Some(self.apply_command(entry.log_id.index, command)),
                 Payload::Membership(membership) => {
@@ -260,7 +260,7 @@ impl RaftStateMachine<Types> for BorrowedStateMachine {
             self.applied = Some(entry.log_id);
             self.progress.send_replace(self.applied);
             if let Some(responder) = responder {
-                responder.send(answer);
+                responder.send(response);
             }
         }
         Ok(())

@@ -67,14 +67,15 @@ pub struct MemberStatus {
 impl Consensus {
     /// Returns true if this node leads, or has heard from a leader lately. A node that the leader
     /// cannot reach still learns from the others who leads.
-    pub fn hears_leader(&self) -> bool {
+    pub fn has_leader_contact(&self) -> bool {
         let is_recent = |at: Instant| at.elapsed() < self.node.raft.silence_limit(4);
-        self.role.borrow().leader_term().is_some() || self.leader_heard_at().is_some_and(is_recent)
+        self.role.borrow().leader_term().is_some()
+            || self.last_leader_contact().is_some_and(is_recent)
     }
 
     /// Returns when this node last led, or heard from a leader that has a quorum.
-    pub fn leader_heard_at(&self) -> Option<Instant> {
-        *self.node.leader_heard.borrow()
+    pub fn last_leader_contact(&self) -> Option<Instant> {
+        *self.node.leader_contact.borrow()
     }
 
     /// Returns the status of the node and its cluster.
@@ -106,7 +107,7 @@ impl Consensus {
             // old.
             let raft = &self.node.raft;
             raft.timings().election_max
-                + raft.stalls.patience()
+                + raft.stalls.tolerance()
                 + 3 * self.node.peer_reports.longest_write(member)
         });
         for member in &mut status.members {
@@ -120,13 +121,13 @@ impl Consensus {
 /// its time.
 fn member_statuses(
     metrics: &RaftMetrics<Types>,
-    answer_within: impl Fn(NodeId) -> Duration,
+    reply_timeout: impl Fn(NodeId) -> Duration,
 ) -> Vec<MemberStatus> {
     let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
     let matched = |id: &u64| metrics.replication.as_ref()?.get(id).copied().flatten();
     let answered = |id: &u64| {
         let known = metrics.heartbeat.as_ref().and_then(|known| known.get(id).copied().flatten());
-        known.is_some_and(|at| openraft::Instant::elapsed(&*at) <= answer_within(NodeId(*id)))
+        known.is_some_and(|at| openraft::Instant::elapsed(&*at) <= reply_timeout(NodeId(*id)))
     };
     let member = |(id, member): (&u64, &ClusterMember)| MemberStatus {
         node: NodeId(*id),

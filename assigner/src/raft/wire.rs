@@ -197,10 +197,10 @@ pub(crate) fn append(wire: pb::RaftAppend) -> Result<AppendEntriesRequest<Types>
     let entries = wire.entries.into_iter().enumerate().map(named).collect::<Result<Vec<_>, _>>()?;
     let first = wire.previous.as_ref().map_or(0, |previous| previous.index + 1);
     // Raft checks the last id alone, so a hole would go unnoticed.
-    if let Some((due, odd)) =
-        (first..).zip(&entries).find(|(due, entry)| entry.log_id.index != *due)
+    if let Some((expected, odd)) =
+        (first..).zip(&entries).find(|(expected, entry)| entry.log_id.index != *expected)
     {
-        let problem = format!("index {} instead of {due}", odd.log_id.index);
+        let problem = format!("index {} instead of {expected}", odd.log_id.index);
         return Err(WireError::new("entries", problem));
     }
     Ok(AppendEntriesRequest {
@@ -295,20 +295,20 @@ pub(crate) fn pb_transfer_reply(response: &TransferLeaderResponse<Types>) -> pb:
     pb::RaftTransferReply { refused }
 }
 
-/// Decodes the answer to `asked`. An error also needs the expected values from `asked`.
+/// Decodes the answer to `request`. An error also needs the expected values from `request`.
 pub(crate) fn transfer_reply(
     wire: pb::RaftTransferReply,
-    asked: &TransferLeaderRequest<Types>,
+    request: &TransferLeaderRequest<Types>,
 ) -> TransferLeaderResponse<Types> {
     use pb::raft_transfer_reply::Refused;
     match wire.refused {
         None => Ok(()),
         Some(Refused::Vote(actual)) => Err(TransferLeaderError::VoteChanged {
-            expected: *asked.from_leader(),
+            expected: *request.from_leader(),
             actual: vote(actual),
         }),
         Some(Refused::Flushed(flushed)) => Err(TransferLeaderError::LogNotFlushed {
-            expected: asked.last_log_id().copied(),
+            expected: request.last_log_id().copied(),
             actual: flushed.log_id.map(log_id),
         }),
     }

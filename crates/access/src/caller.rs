@@ -1,4 +1,6 @@
-//! The caller of a request: a port finds it out, and the services ask what it may do.
+//! The caller of a request: a port identifies it, and the services check its rights. A *named*
+//! caller is listed in the access file. The *shared token* is the cluster's token, which proves no
+//! name.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -17,7 +19,7 @@ use crate::rights::Need;
 /// The caller of a request, in the request's extensions.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    /// `None`: the port has no names for its callers, or this one showed the token that all share.
+    /// `None`: the port has no names for its callers, or this one showed the shared token.
     named: Option<Arc<NamedCaller>>,
     is_node: bool,
     counts: Arc<CallCounts>,
@@ -37,7 +39,7 @@ impl Caller {
         Self { named: None, is_node, counts, _shared_token: None }
     }
 
-    /// Notes that the caller showed the token that all share, although there are names.
+    /// Notes that the caller showed the shared token, although the port has named callers.
     #[must_use]
     pub fn by_shared_token(self, client: Option<IpAddr>) -> Self {
         let call = SharedTokenUse::begin(&self.counts, client);
@@ -118,7 +120,7 @@ impl Caller {
     }
 }
 
-/// Counts what callers did that the record of changes leaves out, by caller and kind.
+/// Counts the refusals and purges, which the record of changes omits, by caller and kind.
 #[derive(Debug, Default)]
 pub struct CallCounts {
     refused: AtomicU64,
@@ -127,7 +129,7 @@ pub struct CallCounts {
     logged: Mutex<Option<LoggedRefusals>>,
 }
 
-/// The uses of the token that all share, although there are names.
+/// The uses of the shared token, although the port has named callers.
 #[derive(Debug, Default)]
 struct SharedTokenUses {
     latest: Option<(Instant, Option<IpAddr>)>,
@@ -136,7 +138,7 @@ struct SharedTokenUses {
     open: BTreeMap<Option<IpAddr>, usize>,
 }
 
-/// A call in progress that was admitted by the token that all share.
+/// A call in progress that was admitted by the shared token.
 #[derive(Debug)]
 struct SharedTokenUse {
     counts: Arc<CallCounts>,
@@ -210,8 +212,8 @@ impl CallCounts {
         self.kinds.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Returns the latest time of a call by the token that all share, and the address of its
-    /// client. A call in progress counts as one of this moment.
+    /// Returns the latest time of a call by the shared token, and the address of its client. A call
+    /// in progress counts as one of this moment.
     pub fn latest_shared_token(&self) -> Option<(Instant, Option<IpAddr>)> {
         let uses = self.shared_token.lock().unwrap_or_else(PoisonError::into_inner);
         let latest = uses.latest.filter(|(_, client)| uses.open.contains_key(client));

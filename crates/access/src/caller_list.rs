@@ -1,7 +1,7 @@
 //! The callers of a cluster by name, and what each of them may do.
 //!
 //! A caller proves its name by a token or by a certificate. Without an access file there are no
-//! names: whoever has the cluster's token may do what it allows.
+//! names: every caller with the cluster's token has the rights of that token.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -175,8 +175,8 @@ impl CallerList {
 
     /// Returns a number that is the same for the same callers, to compare the files of nodes.
     pub fn fingerprint(&self) -> u64 {
-        // Nodes of different versions compare it, so it takes the words of the file, and not those
-        // of `Debug`.
+        // Nodes of different versions compare it, so it hashes the syntax of the file, and not the
+        // `Debug` output.
         let lines = self.all().flat_map(|caller| {
             let tokens = caller.tokens.iter().map(|token| format!("token {token}"));
             let certificates = caller.certificates.iter().map(|name| format!("certificate {name}"));

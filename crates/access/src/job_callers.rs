@@ -1,4 +1,4 @@
-//! The callers that may follow one job. The leader tells them to the tasks of the job, which have
+//! The callers that may follow one job. The leader sends them to the tasks of the job, which have
 //! no access file.
 
 use std::collections::BTreeSet;
@@ -23,9 +23,9 @@ pub fn job_callers_message(
     shared: BTreeSet<TokenDigest>,
     job: &JobName,
 ) -> pb::JobCallers {
-    let (able, others): (Vec<_>, Vec<_>) =
+    let (allowed, others): (Vec<_>, Vec<_>) =
         callers.all().partition(|caller| caller.allows(Need::Call(job.as_str())));
-    let names = able.iter().flat_map(|caller| &caller.certificates);
+    let names = allowed.iter().flat_map(|caller| &caller.certificates);
     let domains: BTreeSet<_> =
         names.filter_map(|name| Some(name.strip_prefix("*.")?.to_ascii_lowercase())).collect();
     let is_covered = |name: &&String| {
@@ -40,7 +40,7 @@ pub fn job_callers_message(
         certificates: vec![],
         may_call: true,
     });
-    let able = able.into_iter().map(|caller| pb::JobCaller {
+    let allowed = allowed.into_iter().map(|caller| pb::JobCaller {
         name: caller.name.clone(),
         tokens: caller.tokens.iter().map(ToString::to_string).collect(),
         certificates: caller.certificates.clone(),
@@ -53,7 +53,7 @@ pub fn job_callers_message(
         may_call: false,
     });
     let others = others.filter(|caller| !caller.certificates.is_empty());
-    pb::JobCallers { are_named: true, callers: shared.chain(able).chain(others).collect() }
+    pb::JobCallers { are_named: true, callers: shared.chain(allowed).chain(others).collect() }
 }
 
 /// Reads the callers that may follow a job. Returns `None` if the assigners have no access file.
@@ -108,8 +108,8 @@ mod tests {
         // A caller of the file may have a shared token as its own.
         let shared = ["shared", "i"].map(|token| TokenDigest::of(token.as_bytes())).into();
         let message = job_callers_message(&all, shared, &job);
-        let told = job_callers(message.clone(), &job).unwrap();
-        let names: Vec<_> = told.all().map(|caller| &*caller.name).collect();
+        let received = job_callers(message.clone(), &job).unwrap();
+        let names: Vec<_> = received.all().map(|caller| &*caller.name).collect();
         assert_eq!(names, ["carts", "intern", "nodes", "old", "shared-token"]);
         let admits = |callers: &CallerList, token: &str, host: &str| {
             let names = [CertificateName::Dns(host.to_owned())];
@@ -129,9 +129,9 @@ mod tests {
             ("", "sessions.example.org", false),
         ] {
             assert_eq!(admits(&all, token, host), admitted, "{token} {host}");
-            assert_eq!(admits(&told, token, host), admitted, "{token} {host} at a task");
+            assert_eq!(admits(&received, token, host), admitted, "{token} {host} at a task");
         }
-        assert!(admits(&told, "shared", ""));
+        assert!(admits(&received, "shared", ""));
         assert_eq!(job_callers(pb::JobCallers::default(), &job), None);
         // A later version may write tokens in another form. The others still count.
         let mut later = message;

@@ -72,8 +72,7 @@ const TOKENS_MAX: usize = 2;
 /// The largest file: far more than two tokens need in any encoding.
 const FILE_MAX_BYTES: usize = 64 << 10;
 
-/// Reads a file of tokens, without its byte order mark. Of a wrong file it reads only the
-/// beginning.
+/// Reads a file of tokens, without its byte order mark. It stops early if the file is too large.
 pub fn read_token_file(path: &Path) -> io::Result<Vec<u8>> {
     let mut content = Vec::new();
     File::open(path)?.take(FILE_MAX_BYTES as u64 + 1).read_to_end(&mut content)?;

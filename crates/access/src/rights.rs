@@ -85,7 +85,7 @@ pub struct Right {
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Scope {
     Name(String),
-    /// All names that begin so.
+    /// All names with this prefix.
     Beginning(String),
 }
 

@@ -1,8 +1,8 @@
 //! Says in plain words why a certificate or a key cannot work, and what to make instead.
 //!
 //! rustls names most of these faults only by the `Debug` form of an inner error, often inside an
-//! I/O error. So they are found by their text. The tests of `server::certificate_check` do that
-//! with real certificates.
+//! I/O error. So they are found by their text. The tests of the control port's `certificate_check`
+//! do that with real certificates.
 
 use mandoline_core::user_error::chain;
 

@@ -71,12 +71,12 @@ impl ClusterTls {
     /// Returns the authority from its file. Returns the one from the start if the file is missing
     /// or incomplete.
     pub fn current_authority(&self) -> Vec<u8> {
-        let is_whole = |pem: &Vec<u8>| {
+        let is_complete = |pem: &Vec<u8>| {
             let mut all = CertificateDer::pem_slice_iter(pem).peekable();
             all.peek().is_some() && all.all(|certificate| certificate.is_ok())
         };
         let read = self.read(|files| &files.authority);
-        read.filter(is_whole).unwrap_or_else(|| self.authority.clone())
+        read.filter(is_complete).unwrap_or_else(|| self.authority.clone())
     }
 
     /// Returns the certificate of this process and its key, to show them as a client. Returns
@@ -97,7 +97,7 @@ impl ClusterTls {
     }
 }
 
-/// Reads the lists of revoked certificates from a file. A part of them would admit revoked callers,
+/// Reads the lists of revoked certificates from a file. A partial list would admit revoked callers,
 /// so an error says what is wrong with the file.
 pub fn read_revocation_lists(path: &Path) -> Result<Vec<u8>, String> {
     let pem = std::fs::read(path).map(strip_byte_order_mark).map_err(|error| error.to_string())?;
@@ -136,7 +136,7 @@ impl AccessConfig {
         }
     }
 
-    /// Returns true if each caller has to prove something.
+    /// Returns true if each caller has to authenticate.
     pub const fn has_callers(&self) -> bool {
         self.token.is_some() || self.callers.is_some()
     }
@@ -177,8 +177,8 @@ pub fn server_tls(tls: &ClusterTls) -> ServerTlsConfig {
 }
 
 /// Returns the authority for the certificates of a task's clients. Returns `None` if the task's own
-/// certificate is only for servers. Those of other tasks are so, too, and a server of tonic ends
-/// the handshake of such a client.
+/// certificate is only for servers. Other tasks then have such certificates too, and a tonic server
+/// ends the handshake of such a client.
 pub fn client_authority(tls: &ClusterTls) -> Option<Certificate> {
     let chain: Vec<_> = CertificateDer::pem_slice_iter(&tls.certificate).flatten().collect();
     let clients = ClientCertificates::new(&tls.authority, &tls.revoked).ok()?;

@@ -60,7 +60,7 @@ impl AccessFile {
         self.active().callers.fingerprint()
     }
 
-    /// Returns why the file cannot be used now. The callers from before stay in force.
+    /// Returns why the file cannot be used now. The last valid file stays in use.
     pub fn problem(&self) -> Option<String> {
         self.0.problem.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }

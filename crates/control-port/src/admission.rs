@@ -62,7 +62,7 @@ async fn check_call(
     next: Next,
 ) -> Response {
     if !is_call(request.headers()) {
-        return refuse(request, no_call);
+        return refuse(request, not_a_call);
     }
     match guard.admit_call(request.uri().path(), request.headers(), request.extensions()) {
         Ok(caller) => {
@@ -93,13 +93,13 @@ pub fn may_change(headers: &HeaderMap) -> bool {
     !headers.contains_key(CONTENT_TYPE) || is_call(headers)
 }
 
-fn no_call(uri: &Uri) -> Response {
+fn not_a_call(uri: &Uri) -> Response {
     if uri.path().starts_with("/mandoline.") {
         let why = "calls need the content type application/grpc or application/json";
-        answer(StatusCode::UNSUPPORTED_MEDIA_TYPE, why)
+        error_response(StatusCode::UNSUPPORTED_MEDIA_TYPE, why)
     } else {
         let why = "there is no such page: try /livez, /readyz or /metrics, and /ui/ on an assigner";
-        answer(StatusCode::NOT_FOUND, why)
+        error_response(StatusCode::NOT_FOUND, why)
     }
 }
 
@@ -134,7 +134,7 @@ fn refuse_foreign(request: Request, foreign: &CrossSiteError) -> Response {
     let speaks_grpc = is_grpc(request.headers());
     refuse(request, |_| match speaks_grpc {
         true => Status::permission_denied(foreign.to_string()).into_http(),
-        false => answer(StatusCode::FORBIDDEN, &foreign.to_string()),
+        false => error_response(StatusCode::FORBIDDEN, &foreign.to_string()),
     })
 }
 
@@ -143,15 +143,15 @@ fn is_grpc(headers: &HeaderMap) -> bool {
 }
 
 /// Answers a request of plain HTTP that is rejected.
-pub fn answer(status: StatusCode, why: &str) -> Response {
+pub fn error_response(status: StatusCode, why: &str) -> Response {
     let page = json!({ "error": why });
     (status, [(CONTENT_TYPE, "application/json")], format!("{page}\n")).into_response()
 }
 
 /// Answers a rejected request, and still reads its body. Otherwise an HTTP/2 client may see a
 /// broken stream and never the reason.
-fn refuse(request: Request, answer: impl FnOnce(&Uri) -> Response) -> Response {
-    let answer = answer(request.uri());
+fn refuse(request: Request, respond: impl FnOnce(&Uri) -> Response) -> Response {
+    let response = respond(request.uri());
     let mut body = request.into_body();
     if !body.is_end_stream() {
         tokio::spawn(tokio::time::timeout(REFUSED_BODY_TIMEOUT, async move {
@@ -163,7 +163,7 @@ fn refuse(request: Request, answer: impl FnOnce(&Uri) -> Response) -> Response {
             }
         }));
     }
-    answer
+    response
 }
 
 /// The limits for the body of a rejected request: the largest message, and a short time.
@@ -176,13 +176,14 @@ pub const SEC_FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site")
 /// Marks the connection as busy until the response is complete. Ends the response early if its
 /// caller has lost rights.
 async fn track_request(State(guard): State<AccessGuard>, request: Request, next: Next) -> Response {
-    let under_way = request.extensions().get::<ConnectionSlot>().map(ConnectionSlot::begin_request);
+    let in_progress =
+        request.extensions().get::<ConnectionSlot>().map(ConnectionSlot::begin_request);
     let admission = guard.admission(request.headers(), request.extensions());
     let response = next.run(request).await;
     let caller = response.extensions().get::<Caller>().cloned();
     let access =
         admission.zip(caller).map(|(admission, caller)| CurrentAccess::new(admission, caller));
-    response.map(|body| Body::new(TrackedBody { body, access, _under_way: under_way }))
+    response.map(|body| Body::new(TrackedBody { body, access, _in_progress: in_progress }))
 }
 
 /// The access of a caller during a response that may last for months.
@@ -219,7 +220,7 @@ impl CurrentAccess {
 struct TrackedBody {
     body: Body,
     access: Option<CurrentAccess>,
-    _under_way: Option<RequestInProgress>,
+    _in_progress: Option<RequestInProgress>,
 }
 
 impl http_body::Body for TrackedBody {
@@ -278,13 +279,14 @@ mod tests {
         let known = access.token.is_none().then(|| KnownHosts::new(["n1.example.com"]));
         let mut routes = services.guarded(AccessGuard::new(access), known);
         let mut words = request.split_whitespace();
-        let mut asked = Request::builder().method(words.next().unwrap()).uri(words.next().unwrap());
+        let mut builder =
+            Request::builder().method(words.next().unwrap()).uri(words.next().unwrap());
         for (name, value) in words.map(|word| word.split_once('=').unwrap()) {
-            asked = asked.header(name, value);
+            builder = builder.header(name, value);
         }
         let router = std::mem::take(routes.axum_router_mut());
-        let answer = router.oneshot(asked.body(Body::empty()).unwrap()).await.unwrap();
-        (answer.status().as_u16(), Status::from_header_map(answer.headers()).map(|s| s.code()))
+        let response = router.oneshot(builder.body(Body::empty()).unwrap()).await.unwrap();
+        (response.status().as_u16(), Status::from_header_map(response.headers()).map(|s| s.code()))
     }
 
     #[tokio::test]
@@ -295,7 +297,7 @@ mod tests {
         let call = "POST /mandoline.v1.Assignments/Watch";
         let grpc = "content-type=application/grpc te=trailers";
         let bad_request = Some(Code::InvalidArgument);
-        for (access, request, answer) in [
+        for (access, request, response) in [
             // The request has no body, so an admitted caller gets an error for that.
             (&open, format!("{call} {grpc} host=any.example.org"), (200, bad_request)),
             (
@@ -331,7 +333,7 @@ mod tests {
             (&open, "GET /livez host=n1 origin=null".to_owned(), (403, None)),
             (&open, "GET /nothing host=n1".to_owned(), (404, None)),
         ] {
-            assert_eq!(ask(access, &request).await, answer, "{request}");
+            assert_eq!(ask(access, &request).await, response, "{request}");
         }
     }
 }

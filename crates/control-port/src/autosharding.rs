@@ -128,10 +128,9 @@ impl AutoshardingService for Autosharding {
             job,
             name,
             messages: Some(messages),
-            had: config.latest_generation,
-            first_sent: None,
+            initial_generation: config.latest_generation,
             sent: None,
-            complaint: String::new(),
+            last_error: String::new(),
         };
         let assignments = stream::unfold(Some(client), async |client| {
             let mut client = client?;
@@ -154,13 +153,18 @@ struct ClientStream {
     /// `None` once the client has closed its side.
     messages: Option<Streaming<ClientMessage>>,
     /// The generation that the client had when it came.
-    had: i64,
-    /// The generation of the first assignment that was sent.
-    first_sent: Option<i64>,
-    /// The last assignment that was sent, with its generation.
-    sent: Option<(i64, Arc<Encoding>)>,
+    initial_generation: i64,
+    /// `None` before the first assignment.
+    sent: Option<SentAssignments>,
     /// The client's last error text. The log has each only once in a row.
-    complaint: String,
+    last_error: String,
+}
+
+/// The assignments that a stream has sent.
+struct SentAssignments {
+    first_generation: i64,
+    last_generation: i64,
+    last_encoding: Arc<Encoding>,
 }
 
 impl ClientStream {
@@ -172,7 +176,7 @@ impl ClientStream {
                 () = self.service.stop.cancelled() => return Err(stopping()),
                 Some(message) = message => self.read(message?)?,
                 _ = self.subscription.tell() => {
-                    if let Some(messages) = self.news().await? {
+                    if let Some(messages) = self.next_assignment().await? {
                         return Ok(messages);
                     }
                 }
@@ -182,7 +186,7 @@ impl ClientStream {
 
     /// Returns the messages of the newest assignment, unless the client has its slices already.
     /// Many generations differ only in loads and hand-offs, which the protocol does not have.
-    async fn news(&mut self) -> Result<Option<Vec<ServerMessage>>, Status> {
+    async fn next_assignment(&mut self) -> Result<Option<Vec<ServerMessage>>, Status> {
         let assignment = affinity_assignment(&self.jobs, &self.job)?;
         let generation = packed_generation(assignment.generation).ok_or_else(|| {
             Status::out_of_range(format!(
@@ -190,22 +194,28 @@ impl ClientStream {
                 assignment.generation
             ))
         })?;
-        if generation <= self.sent.as_ref().map_or(self.had, |(sent, _)| *sent) {
+        if generation
+            <= self.sent.as_ref().map_or(self.initial_generation, |sent| sent.last_generation)
+        {
             return Ok(None);
         }
         let encoding = self.service.encoding(assignment);
         let chunks = encoding.chunks().await?;
-        if let Some((_, before)) = &mut self.sent
-            && before.chunks.get() == Some(chunks)
+        if let Some(sent) = &mut self.sent
+            && sent.last_encoding.chunks.get() == Some(chunks)
         {
-            *before = encoding;
+            sent.last_encoding = encoding;
             return Ok(None);
         }
         let chunk = |chunk: &Bytes| ServerMessage { chunk: Some(chunk.clone()), metadata: None };
         let end = ServerMessage { chunk: None, metadata: Some(AssignmentMetadata { generation }) };
         let messages = chunks.iter().map(chunk).chain([end]).collect();
-        self.first_sent.get_or_insert(generation);
-        self.sent = Some((generation, encoding));
+        let first_generation = self.sent.as_ref().map_or(generation, |sent| sent.first_generation);
+        self.sent = Some(SentAssignments {
+            first_generation,
+            last_generation: generation,
+            last_encoding: encoding,
+        });
         Ok(Some(messages))
     }
 
@@ -215,17 +225,17 @@ impl ClientStream {
             Some(ClientMessage { initial_client_config: Some(_), .. }) => {
                 return Err(Status::invalid_argument("send initial_client_config only once"));
             }
-            Some(ClientMessage { assignment_ack: Some(ack), .. }) => self.acknowledged(&ack)?,
+            Some(ClientMessage { assignment_ack: Some(ack), .. }) => self.handle_ack(&ack)?,
             // A load report, or something newer.
             Some(_) => {}
         }
         Ok(())
     }
 
-    fn acknowledged(&mut self, ack: &AssignmentAck) -> Result<(), Status> {
+    fn handle_ack(&mut self, ack: &AssignmentAck) -> Result<(), Status> {
         let AssignmentAck { generation, accepted, error_message } = ack;
-        let sent = self.first_sent.zip(self.sent.as_ref());
-        if !sent.is_some_and(|(first, (newest, _))| (first..=*newest).contains(generation)) {
+        let sent = self.sent.as_ref().map(|sent| sent.first_generation..=sent.last_generation);
+        if !sent.is_some_and(|sent| sent.contains(generation)) {
             return Err(Status::invalid_argument(format!(
                 "assignment_ack names generation {generation}, which this stream has not sent"
             )));
@@ -234,11 +244,11 @@ impl ClientStream {
             why if why.is_empty() && !accepted => "it gives no reason".to_owned(),
             why => why,
         };
-        if !why.is_empty() && why != self.complaint {
+        if !why.is_empty() && why != self.last_error {
             warn!(job = %self.job, client = self.name, accepted, why, "A client found a fault in the assignment");
         }
         self.subscription.note_rejection((!accepted).then_some(&why));
-        self.complaint = why;
+        self.last_error = why;
         Ok(())
     }
 }
@@ -247,7 +257,7 @@ impl ClientStream {
 fn affinity_assignment(jobs: &JobAccess, job: &JobName) -> Result<Arc<Assignment>, Status> {
     let assignment = jobs.assignment(job).map_err(|why| match why {
         UnknownJob::NotReady(_) => Status::unavailable(why.to_string()),
-        UnknownJob::NoSuchJob(_) | UnknownJob::NotHeard(_) => Status::not_found(why.to_string()),
+        UnknownJob::NoSuchJob(_) | UnknownJob::NotReceived(_) => Status::not_found(why.to_string()),
     })?;
     if assignment.is_exclusive() {
         return Err(Status::failed_precondition(format!(

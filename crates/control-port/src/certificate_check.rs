@@ -71,14 +71,14 @@ mod tests {
 
     #[test]
     fn a_certificate_that_others_will_refuse_is_named_with_what_to_make() {
-        for (certificate, authority, says) in [
+        for (certificate, authority, expected) in [
             ("authority.pem", "authority.pem", "basicConstraints=CA:FALSE"),
             ("unusable/by-p521.pem", "unusable/p521-authority.pem", "use an authority with RSA"),
             ("unusable/version-1.pem", "authority.pem", "it has version 1"),
             ("node.pem", "node.key", "--tls-ca has no certificate"),
         ] {
             let fault = fault_of_files(&tls(certificate, "node.key", authority)).unwrap();
-            assert!(fault.contains(says), "{certificate}: {fault}");
+            assert!(fault.contains(expected), "{certificate}: {fault}");
         }
         for authority in ["authority.pem", "callers.pem"] {
             assert_eq!(fault_of_files(&tls("node.pem", "node.key", authority)), None);
@@ -87,14 +87,14 @@ mod tests {
 
     #[test]
     fn files_that_no_port_can_use_are_named_with_what_to_make() {
-        for (certificate, key, says) in [
+        for (certificate, key, expected) in [
             ("node.pem", "unusable/p521.key", "make one with RSA of 2048"),
             ("node.pem", "unusable/password.key", "has a password"),
             ("unusable/version-1.pem", "node.key", "it has version 1"),
         ] {
             let error =
                 ServerTls::new(&tls(certificate, key, "authority.pem"), false).err().unwrap();
-            assert!(error.to_string().contains(says), "{certificate}, {key}: {error}");
+            assert!(error.to_string().contains(expected), "{certificate}, {key}: {error}");
         }
     }
 

@@ -74,9 +74,15 @@ struct ActiveCertificate {
 struct PemFiles {
     certificate: Vec<u8>,
     key: Vec<u8>,
-    /// The authorities of clients, and the certificates that they revoked. `None`: the port asks
-    /// for no certificates.
-    clients: Option<[Vec<u8>; 2]>,
+    /// `None`: the port asks clients for no certificates.
+    clients: Option<ClientTrust>,
+}
+
+/// The CAs of clients and their revocation lists, in PEM format.
+#[derive(PartialEq, Eq)]
+struct ClientTrust {
+    authorities: Vec<u8>,
+    revoked: Vec<u8>,
 }
 
 impl ServerTls {
@@ -86,14 +92,17 @@ impl ServerTls {
         let pem = PemFiles {
             certificate: tls.certificate.clone(),
             key: tls.key.clone(),
-            clients: asks_clients.then(|| [tls.authority.clone(), tls.revoked.clone()]),
+            clients: asks_clients.then(|| ClientTrust {
+                authorities: tls.authority.clone(),
+                revoked: tls.revoked.clone(),
+            }),
         };
-        let shown = ArcSwap::from_pointee(ActiveCertificate::new(&pem)?);
+        let active = ArcSwap::from_pointee(ActiveCertificate::new(&pem)?);
         let last_read = Mutex::new(pem);
         let warned_at = AtomicI64::new(i64::MIN);
         let tls = tls.clone();
         let revocation_problem = Mutex::default();
-        Ok(Arc::new(Self { tls, active: shown, last_read, warned_at, revocation_problem }))
+        Ok(Arc::new(Self { tls, active, last_read, warned_at, revocation_problem }))
     }
 
     /// Returns the acceptor for the next handshake.
@@ -137,8 +146,8 @@ impl ServerTls {
 
     /// Returns the days until the certificate expires.
     pub fn days_left(&self) -> Option<i64> {
-        let shown = self.active.load();
-        shown.certificate.as_ref().map(|certificate| certificate.days_left(now()))
+        let active = self.active.load();
+        active.certificate.as_ref().map(|certificate| certificate.days_left(now()))
     }
 
     /// Reads the files again. A valid new certificate replaces the active one; otherwise nothing
@@ -155,7 +164,7 @@ impl ServerTls {
                     clients: asks_clients.then(|| {
                         let authorities = self.tls.current_authority();
                         let revoked = self.current_revoked(&authorities);
-                        [authorities, revoked]
+                        ClientTrust { authorities, revoked }
                     }),
                 });
             }
@@ -163,7 +172,7 @@ impl ServerTls {
         self.warn_before_expiry(now());
     }
 
-    /// Returns why the revocation lists cannot be used now. Those from before stay in force.
+    /// Returns why the revocation lists cannot be used now. The last valid lists stay in use.
     pub fn revocation_problem(&self) -> Option<String> {
         self.revocation_problem.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -171,7 +180,7 @@ impl ServerTls {
     /// Returns the revocation lists from their file, or those from before if the file is broken.
     fn current_revoked(&self, authorities: &[u8]) -> Vec<u8> {
         let last = self.last_read.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = last.clients.as_ref().map(|[_, revoked]| revoked.clone()).unwrap_or_default();
+        let before = last.clients.as_ref().map(|trust| trust.revoked.clone()).unwrap_or_default();
         drop(last);
         let file = self.tls.files.as_ref().map(|files| &files.revoked);
         let Some(file) = file.filter(|file| !file.as_os_str().is_empty()) else { return before };
@@ -196,8 +205,8 @@ impl ServerTls {
             return;
         }
         match ActiveCertificate::new(&pem) {
-            Ok(shown) => {
-                self.active.swap(Arc::new(shown)).replaced.cancel();
+            Ok(active) => {
+                self.active.swap(Arc::new(active)).replaced.cancel();
                 self.warned_at.store(i64::MIN, Ordering::Relaxed);
                 info!(days_left = self.days_left(), "Using the renewed certificate");
             }
@@ -210,8 +219,8 @@ impl ServerTls {
     }
 
     fn warn_before_expiry(&self, now: i64) {
-        let shown = self.active.load();
-        let Some(certificate) = &shown.certificate else { return };
+        let active = self.active.load();
+        let Some(certificate) = &active.certificate else { return };
         let warned_at = self.warned_at.load(Ordering::Relaxed);
         if certificate.is_running_out(now) && now.saturating_sub(warned_at) >= WARN_EVERY_SECONDS {
             self.warned_at.store(now, Ordering::Relaxed);
@@ -248,7 +257,9 @@ impl ActiveCertificate {
         let config = config.with_safe_default_protocol_versions()?;
         let clients = clients.as_ref();
         let clients = clients
-            .map(|[authorities, revoked]| ClientCertificates::new(authorities, revoked))
+            .map(|ClientTrust { authorities, revoked }| {
+                ClientCertificates::new(authorities, revoked)
+            })
             .transpose()?;
         let config = match &clients {
             Some(clients) => config.with_client_cert_verifier(clients.for_handshakes()),

@@ -1,8 +1,8 @@
 //! The certificates of clients. A port with an access file asks for one, and demands none.
 //!
-//! A certificate that does not count never ends a handshake. Its client could only say that TLS
-//! failed. So the port checks the certificate after the handshake, and a refused call hears what is
-//! wrong with it.
+//! An invalid certificate never aborts a handshake, because the client would learn only that TLS
+//! failed. So the port checks the certificate after the handshake, and gives the reason when it
+//! refuses a call.
 //!
 //! A connection ends when its certificate expires or is revoked, and the caller connects again with
 //! the certificate in its files. Only connections between assigners outlast an expired certificate.
@@ -167,8 +167,8 @@ mod tests {
             ("foreign", today, Some("is from another authority")),
         ] {
             let chain = [CertificateDer::from_pem_slice(&file(&format!("caller-{name}.pem")))];
-            let now_is = UnixTime::since_unix_epoch(Duration::from_secs(now));
-            let names = known.names_at(&chain.map(Result::unwrap), now_is).unwrap();
+            let time = UnixTime::since_unix_epoch(Duration::from_secs(now));
+            let names = known.names_at(&chain.map(Result::unwrap), time).unwrap();
             let why = names.err().unwrap_or_default();
             assert!(why.contains(expected.unwrap_or_default()), "{name} at {now}: {why}");
             assert_eq!(why.is_empty(), expected.is_none(), "{name} at {now}: {why}");

@@ -7,9 +7,9 @@ use std::collections::BTreeMap;
 /// connection.
 #[derive(Debug)]
 pub struct ConnectionSlots<T> {
-    most: usize,
+    capacity: usize,
     // Counts events, to order idle connections by the start of their idleness.
-    last: u64,
+    sequence: u64,
     taken: BTreeMap<SlotId, Occupant<T>>,
     idle: BTreeMap<u64, SlotId>,
 }
@@ -32,23 +32,28 @@ pub struct AllConnectionsBusy(pub usize);
 
 impl<T> ConnectionSlots<T> {
     /// Creates this many slots, and at least one.
-    pub fn new(most: usize) -> Self {
-        Self { most: most.max(1), last: 0, taken: BTreeMap::new(), idle: BTreeMap::new() }
+    pub fn new(capacity: usize) -> Self {
+        Self {
+            capacity: capacity.max(1),
+            sequence: 0,
+            taken: BTreeMap::new(),
+            idle: BTreeMap::new(),
+        }
     }
 
     /// Gives a new connection a slot. If none is free, also returns the evicted idle connection,
     /// which the server must close.
     pub fn take(&mut self, connection: T) -> Result<(SlotId, Option<T>), AllConnectionsBusy> {
-        let gone = if self.taken.len() < self.most {
+        let evicted = if self.taken.len() < self.capacity {
             None
         } else {
-            Some(self.evict_idle().ok_or(AllConnectionsBusy(self.most))?)
+            Some(self.evict_idle().ok_or(AllConnectionsBusy(self.capacity))?)
         };
         let now = self.next();
         let id = SlotId(now);
         self.taken.insert(id, Occupant { connection, requests: 0, idle_since: now });
         self.idle.insert(now, id);
-        Ok((id, gone))
+        Ok((id, evicted))
     }
 
     /// Evicts the connection that has been idle longest, and returns it.
@@ -83,8 +88,8 @@ impl<T> ConnectionSlots<T> {
     }
 
     fn next(&mut self) -> u64 {
-        self.last += 1;
-        self.last
+        self.sequence += 1;
+        self.sequence
     }
 }
 
@@ -94,30 +99,30 @@ mod tests {
 
     #[test]
     fn whoever_has_been_idle_longest_makes_room() {
-        let mut places = ConnectionSlots::new(3);
-        let [a, b, _] = ["a", "b", "c"].map(|name| places.take(name).unwrap().0);
-        places.begin(a);
-        places.begin(b);
-        places.end(b);
-        let (d, gone) = places.take("d").unwrap();
-        assert_eq!(gone, Some("c"), "b was idle later, and a is at work");
-        places.begin(d);
-        assert_eq!(places.take("e").unwrap().1, Some("b"));
+        let mut slots = ConnectionSlots::new(3);
+        let [a, b, _] = ["a", "b", "c"].map(|name| slots.take(name).unwrap().0);
+        slots.begin(a);
+        slots.begin(b);
+        slots.end(b);
+        let (d, evicted) = slots.take("d").unwrap();
+        assert_eq!(evicted, Some("c"), "b was idle later, and a is at work");
+        slots.begin(d);
+        assert_eq!(slots.take("e").unwrap().1, Some("b"));
         // Events of an evicted connection are ignored.
-        places.end(b);
-        places.leave(b);
-        assert_eq!(places.take("f").unwrap().1, Some("e"));
+        slots.end(b);
+        slots.leave(b);
+        assert_eq!(slots.take("f").unwrap().1, Some("e"));
     }
 
     #[test]
     fn who_is_at_work_stays() {
-        let mut places = ConnectionSlots::new(1);
-        let (a, _) = places.take("a").unwrap();
-        places.begin(a);
-        places.begin(a);
-        places.end(a);
-        assert_eq!(places.take("b"), Err(AllConnectionsBusy(1)));
-        places.leave(a);
-        assert_eq!(places.take("b").unwrap().1, None);
+        let mut slots = ConnectionSlots::new(1);
+        let (a, _) = slots.take("a").unwrap();
+        slots.begin(a);
+        slots.begin(a);
+        slots.end(a);
+        assert_eq!(slots.take("b"), Err(AllConnectionsBusy(1)));
+        slots.leave(a);
+        assert_eq!(slots.take("b").unwrap().1, None);
     }
 }

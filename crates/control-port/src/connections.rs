@@ -1,7 +1,7 @@
 //! The connections of a port: their number, the timeout for silent ones, and TLS.
 //!
 //! A silent connection costs a descriptor, so silence has a timeout. If all slots are taken, a new
-//! connection replaces the one with the longest idle time (`core::connection_slots`).
+//! connection replaces the one with the longest idle time (`connection_slots`).
 
 mod slot;
 mod stream;
@@ -28,7 +28,7 @@ use crate::connections::stream::handshake;
 pub use crate::connections::slot::{ConnectionSlot, PortConnections, RequestInProgress};
 pub use crate::connections::stream::ClientConnection;
 
-/// The timeout for a client that does not read an answer. The kernel then closes the connection.
+/// The timeout for a client that does not read a response. The kernel then closes the connection.
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The most connections that wait for `accept`. Beyond it, the kernel drops them, and their clients
 /// retry after a second. After an outage all callers connect at once, so this asks for the system's
@@ -86,17 +86,17 @@ pub async fn accept(
     let slots = PortConnections::new(port.connections_max(descriptors()));
     let mut handshakes = JoinSet::new();
     let rejections = LogThrottle::default();
-    let make_room = |error: &io::Error| {
+    let free_descriptor = |error: &io::Error| {
         if matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE)) {
             slots.evict_idle();
         }
     };
-    let mut look = interval(CERTIFICATE_RELOAD_EVERY);
-    look.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut reload_tick = interval(CERTIFICATE_RELOAD_EVERY);
+    reload_tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         tokio::select! {
             () = arrivals.closed() => return Ok(()),
-            _ = look.tick() => {
+            _ = reload_tick.tick() => {
                 if let Some(tls) = &tls {
                     tls.reload().await;
                 }
@@ -105,7 +105,7 @@ pub async fn accept(
                 }
             }
             Some(_) = handshakes.join_next() => {}
-            (stream, client) = listener.accept_with(make_room) => match slots.acquire(client.ip()) {
+            (stream, client) = listener.accept_with(free_descriptor) => match slots.acquire(client.ip()) {
                 Ok(slot) => {
                     #[cfg(target_os = "linux")]
                     limit_stalls(&stream);
@@ -139,14 +139,14 @@ fn limit_stalls(stream: &TcpStream) {
 
 /// Rejects a client when all slots are busy. Only clients without TLS get the reason, because there
 /// was no handshake.
-fn reject(stream: &TcpStream, in_clear: bool) {
+fn reject(stream: &TcpStream, is_plain_text: bool) {
     let text = "this port has reached its limit of connections: use another node, or retry later\n";
-    let answer = format!(
+    let response = format!(
         "HTTP/1.1 503 Service Unavailable\r\nretry-after: 1\r\ncontent-type: text/plain\r\ncontent-length: {}\r\nconnection: close\r\n\r\n{text}",
         text.len()
     );
-    if in_clear {
-        drop(stream.try_write(answer.as_bytes()));
+    if is_plain_text {
+        drop(stream.try_write(response.as_bytes()));
     }
 }
 
@@ -279,6 +279,6 @@ mod tests {
         let error = connection.read_u8().await.unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::ConnectionAborted);
         drop(connection);
-        assert!(!second.0.gone.is_cancelled());
+        assert!(!second.0.eviction.is_cancelled());
     }
 }

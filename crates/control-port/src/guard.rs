@@ -1,7 +1,7 @@
 //! Finds out who calls, and admits or rejects the call.
 //!
-//! A caller proves its name in the access file by its token or its certificate. The tokens that all
-//! callers share count beside the names, until they are taken away.
+//! A caller proves its name in the access file by its token or its certificate. Shared tokens are
+//! accepted too, until the operator removes them.
 
 use std::sync::Arc;
 
@@ -191,8 +191,8 @@ impl AccessGuard {
         Status::unauthenticated(problem.to_string())
     }
 
-    /// Keeps what a request shows. Returns `None` without an access file, since nothing else
-    /// changes.
+    /// Saves the credentials of a request for later checks. Returns `None` without an access file,
+    /// since only that file changes rights.
     pub(crate) fn admission(
         &self,
         shown: &HeaderMap,
@@ -244,7 +244,7 @@ impl AccessGuard {
     }
 }
 
-/// What a request has shown, to admit it again when the access file has changed.
+/// The credentials of a request, to admit it again when the access file has changed.
 pub(crate) struct Admission {
     guard: AccessGuard,
     file: AccessFile,

@@ -1,5 +1,5 @@
-//! What all requests about one job begin with: who calls, whether it may, and whether the job is
-//! known here.
+//! The first checks of each request about a job: the caller's identity, its rights, and whether
+//! this process knows the job.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use mandoline_core::assignment::Assignment;
 use mandoline_core::name::{JobName, NameError};
 use mandoline_distributor::hub::Hub;
 
-use crate::admission::answer;
+use crate::admission::error_response;
 use crate::guard::AccessGuard;
 
 /// The source of the hub. It decides the answer for an unknown job.
@@ -46,7 +46,7 @@ pub(crate) enum UnknownJob {
     )]
     NotReady(JobName),
     #[error("nothing was heard of a job {0} here, or not yet: ask another, such as an assigner")]
-    NotHeard(JobName),
+    NotReceived(JobName),
 }
 
 /// A rejected request of plain HTTP: the status, and what the caller should do.
@@ -69,7 +69,7 @@ impl JobAccess {
         self.hub.get(job).ok_or_else(|| match &self.source {
             HubSource::Node(follows) if follows() => UnknownJob::NoSuchJob(job.clone()),
             HubSource::Node(_) => UnknownJob::NotReady(job.clone()),
-            HubSource::Follower => UnknownJob::NotHeard(job.clone()),
+            HubSource::Follower => UnknownJob::NotReceived(job.clone()),
         })
     }
 }
@@ -96,13 +96,13 @@ impl From<UnknownJob> for JobRequestError {
     fn from(error: UnknownJob) -> Self {
         match error {
             UnknownJob::NoSuchJob(_) => Self(StatusCode::NOT_FOUND, error.to_string()),
-            UnknownJob::NotReady(_) | UnknownJob::NotHeard(_) => Self::unavailable(error),
+            UnknownJob::NotReady(_) | UnknownJob::NotReceived(_) => Self::unavailable(error),
         }
     }
 }
 
 impl IntoResponse for JobRequestError {
     fn into_response(self) -> Response {
-        answer(self.0, &self.1)
+        error_response(self.0, &self.1)
     }
 }

@@ -76,7 +76,7 @@ fn read(body: &[u8], assignment: &Assignment) -> Result<CallerReport, String> {
     let slice_keys = table(&mut fields, "slice_keys")?;
     if let Some(unknown) = fields.keys().next() {
         let known = "caller, seconds, keys and slice_keys";
-        return Err(format!("unknown field \"{}\": there are {known}", short(unknown)));
+        return Err(format!("unknown field \"{}\": there are {known}", truncate(unknown)));
     }
     let entries = keys.len() + slice_keys.len();
     if entries > KEYS_MAX {
@@ -87,10 +87,10 @@ fn read(body: &[u8], assignment: &Assignment) -> Result<CallerReport, String> {
         counts.add(assignment, SliceKey::of(key.as_bytes()), amount(key, load)?);
     }
     for (key, load) in &slice_keys {
-        let place = key.parse().map_err(|_| {
-            format!("slice_keys: \"{}\" is no slice key: give 16 hex digits", short(key))
+        let slice_key = key.parse().map_err(|_| {
+            format!("slice_keys: \"{}\" is no slice key: give 16 hex digits", truncate(key))
         })?;
-        counts.add(assignment, place, amount(key, load)?);
+        counts.add(assignment, slice_key, amount(key, load)?);
     }
     let caller = CallerId(SliceKey::of(caller.as_bytes()).0);
     let report = counts.report(caller, Duration::from_secs_f64(seconds), assignment);
@@ -113,12 +113,12 @@ fn table(fields: &mut Map<String, Value>, field: &str) -> Result<Map<String, Val
 fn amount(key: &str, load: &Value) -> Result<Load, String> {
     let amount = load.as_f64().and_then(|units| Load::from_units(units).ok());
     amount.ok_or_else(|| {
-        format!("the load of \"{}\": give a number from 0 to {LOAD_MAX_UNITS:e}", short(key))
+        format!("the load of \"{}\": give a number from 0 to {LOAD_MAX_UNITS:e}", truncate(key))
     })
 }
 
 /// Returns the beginning of a caller's text, for an error.
-fn short(text: &str) -> String {
+fn truncate(text: &str) -> String {
     text.chars().take(100).collect()
 }
 

@@ -61,7 +61,7 @@ impl LoadRelay {
         let mut waiting = lock(&self.0.waiting);
         let is_same = |(of, it): &(JobName, CallerReport)| it.caller == report.caller && *of == job;
         match waiting.iter().position(is_same) {
-            Some(place) => waiting[place].1 = report,
+            Some(index) => waiting[index].1 = report,
             None if waiting.len() == WAITING_MAX => return Err(RelayFull),
             None => waiting.push_back((job, report)),
         }

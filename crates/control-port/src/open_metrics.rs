@@ -76,8 +76,8 @@ impl OpenMetricsRecorder {
         self.lock().insert(name.into(), Family { series: series.collect(), ..family });
     }
 
-    /// Returns a recorder that begins with the series of this one and counts on with it. Series
-    /// that come later belong only to the recorder that gets them.
+    /// Returns a recorder that shares the existing series of this one. Series that come later
+    /// belong only to the recorder that gets them.
     pub fn fork(&self) -> Self {
         Self { families: Arc::new(Mutex::new(self.lock().clone())) }
     }

@@ -25,7 +25,7 @@ use crate::load_relay::LoadRelay;
 pub fn routes(jobs: JobAccess, relay: LoadRelay) -> Router {
     let key = Argument::named("key");
     let count = Argument::named("count");
-    let service = OwnerService { jobs, relay, key, count, turn: AtomicUsize::new(0) };
+    let service = OwnerService { jobs, relay, key, count, next_replica: AtomicUsize::new(0) };
     Router::new()
         .route("/api/v1/jobs/{job}/owner", any(owner))
         .route("/api/v1/jobs/{job}/owner/", any(owner_by_headers))
@@ -39,22 +39,22 @@ struct OwnerService {
     key: Argument,
     count: Argument,
     /// Chooses among the replicas of a slice.
-    turn: AtomicUsize,
+    next_replica: AtomicUsize,
 }
 
-type Answer = Result<Response, JobRequestError>;
+type OwnerResult = Result<Response, JobRequestError>;
 
-async fn owner(State(service): State<Arc<OwnerService>>, request: Parts) -> Answer {
-    service.answer(&request, request.uri.query())
+async fn owner(State(service): State<Arc<OwnerService>>, request: Parts) -> OwnerResult {
+    service.respond(&request, request.uri.query())
 }
 
 /// The query is that of the proxy's client, so it must not choose the key.
-async fn owner_by_headers(State(service): State<Arc<OwnerService>>, request: Parts) -> Answer {
-    service.answer(&request, None)
+async fn owner_by_headers(State(service): State<Arc<OwnerService>>, request: Parts) -> OwnerResult {
+    service.respond(&request, None)
 }
 
 impl OwnerService {
-    fn answer(&self, request: &Parts, query: Option<&str>) -> Answer {
+    fn respond(&self, request: &Parts, query: Option<&str>) -> OwnerResult {
         let (_, job) = self.jobs.admit(request)?;
         let headers = RequestHeaders(&request.headers);
         let parts = RequestParts { path: "", query, host: None, headers: &headers };
@@ -79,7 +79,7 @@ impl OwnerService {
         let replica = match assignment.get(key).1.replicas.as_slice() {
             [] => return None,
             [only] => only,
-            several => &several[self.turn.fetch_add(1, Ordering::Relaxed) % several.len()],
+            several => &several[self.next_replica.fetch_add(1, Ordering::Relaxed) % several.len()],
         };
         Some(&assignment.tasks.get(&replica.session)?.info)
     }

@@ -93,21 +93,21 @@ pub fn serve(
     listener: TcpListener,
     port: PortKind,
     services: PortRoutes,
-    entrance: PortSecurity,
+    security: PortSecurity,
     stop: CancellationToken,
 ) -> BoxFuture<'static, Result<(), ServeError>> {
-    Box::pin(run_server(listener, port, services, entrance, stop))
+    Box::pin(run_server(listener, port, services, security, stop))
 }
 
 async fn run_server(
     listener: TcpListener,
     port: PortKind,
     services: PortRoutes,
-    entrance: PortSecurity,
+    security: PortSecurity,
     stop: CancellationToken,
 ) -> Result<(), ServeError> {
     listener.set_nonblocking(true)?;
-    let PortSecurity { guard, known_hosts: known, tls } = entrance;
+    let PortSecurity { guard, known_hosts: known, tls } = security;
     let (arrivals, incoming) = mpsc::channel(ARRIVALS_MAX);
     let mut server = Server::builder()
         .accept_http1(true)
@@ -168,8 +168,8 @@ impl FollowerPort {
         stop: CancellationToken,
     ) -> Result<(), ServeError> {
         let Self { hub, assigners, calls, pages, autosharding } = self;
-        let entrance = PortSecurity::new(access, &[])?;
-        let guard = entrance.guard();
+        let security = PortSecurity::new(access, &[])?;
+        let guard = security.guard();
         let jobs = JobAccess { source: HubSource::Follower, hub: hub.clone(), guard };
         let relay = LoadRelay::default();
         let api = job_routes(&jobs, &relay, stop.clone());
@@ -180,7 +180,7 @@ impl FollowerPort {
             .add_service(Autosharding::server(autosharding.then_some(jobs), stop.clone()));
         let _relay =
             AbortOnDropHandle::new(tokio::spawn(relay.run(hub, assigners, connector(access))));
-        serve(listener, PortKind::Clients, PortRoutes { calls, api, pages }, entrance, stop).await
+        serve(listener, PortKind::Clients, PortRoutes { calls, api, pages }, security, stop).await
     }
 }
 
@@ -253,9 +253,12 @@ mod tests {
             .write_all(b"GET /livez HTTP/1.1\r\nhost: n\r\nconnection: close\r\n\r\n")
             .await
             .unwrap();
-        let mut answer = String::new();
-        stream.read_to_string(&mut answer).await.unwrap();
-        assert!(answer.starts_with("HTTP/1.1 200 OK\r\n") && answer.ends_with("ok\n"), "{answer}");
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await.unwrap();
+        assert!(
+            response.starts_with("HTTP/1.1 200 OK\r\n") && response.ends_with("ok\n"),
+            "{response}"
+        );
     }
 
     #[tokio::test]
@@ -268,8 +271,8 @@ mod tests {
             .header("content-type", "application/grpc")
             .body(body)
             .unwrap();
-        let answer = channel.oneshot(request).await.unwrap();
-        let status = Status::from_header_map(answer.headers()).unwrap();
+        let response = channel.oneshot(request).await.unwrap();
+        let status = Status::from_header_map(response.headers()).unwrap();
         assert_eq!(status.code(), Code::Unauthenticated);
         assert!(status.message().contains("requires a token"), "{status}");
     }

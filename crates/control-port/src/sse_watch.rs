@@ -69,10 +69,10 @@ async fn watch(
         has_ended: false,
         stop: source.stop,
     };
-    let told = stream::unfold(feed, SseStream::next);
+    let updates = stream::unfold(feed, SseStream::next);
     let events = futures_util::StreamExt::chain(
         stream::once(async { Bytes::from_static(RETRY.as_bytes()) }),
-        told,
+        updates,
     );
     let timeout = [(SILENCE_TIMEOUT, (PING_AFTER + PING_TIMEOUT).as_millis().to_string())];
     Ok((Extension(caller), timeout, event_stream(events)).into_response())
@@ -93,7 +93,7 @@ pub fn event_stream(events: impl Stream<Item = Bytes> + Send + 'static) -> Respo
 /// Returns the generation that the watcher has: from its last event if it reconnects by itself,
 /// else from the query.
 fn known(query: Option<&str>, headers: &HeaderMap) -> Result<Option<Generation>, String> {
-    let mut asked = None;
+    let mut from_query = None;
     for pair in query.unwrap_or_default().split('&').filter(|pair| !pair.is_empty()) {
         let Some(value) = pair.strip_prefix("known=") else {
             let pair: String = pair.chars().take(100).collect();
@@ -101,11 +101,11 @@ fn known(query: Option<&str>, headers: &HeaderMap) -> Result<Option<Generation>,
                 "unknown parameter {pair:?}: the only one is known=INCARNATION.NUMBER"
             ));
         };
-        if asked.replace(generation("known", value)?).is_some() {
+        if from_query.replace(generation("known", value)?).is_some() {
             return Err("known: is given twice".to_owned());
         }
     }
-    let Some(last) = headers.get(LAST_EVENT_ID) else { return Ok(asked) };
+    let Some(last) = headers.get(LAST_EVENT_ID) else { return Ok(from_query) };
     let last = String::from_utf8_lossy(last.as_bytes());
     generation(LAST_EVENT_ID, &last).map(Some)
 }

@@ -39,7 +39,7 @@ async fn own_status(context: &AdminContext, caller: &Caller) -> pb::StatusReply 
     let leader = match &status.role {
         RaftRole::Leader { .. } => me,
         // Raft names the last leader until another one is elected.
-        RaftRole::Follower { .. } if !context.consensus.hears_leader() => 0,
+        RaftRole::Follower { .. } if !context.consensus.has_leader_contact() => 0,
         RaftRole::Follower { leader } => leader.as_ref().map_or(0, |leader| leader.node.0),
     };
     let leads = leader == me && me != 0;
@@ -57,7 +57,7 @@ async fn own_status(context: &AdminContext, caller: &Caller) -> pb::StatusReply 
     let flags = Arc::clone(&context.consensus.state().flags);
     let pauses = flags.pauses.values().filter(|pause| sees_pause(caller, pause));
     let pauses = pauses.map(|pause| pause.id.0).collect();
-    let leader_heard = context.consensus.leader_heard_at().filter(|_| !leads);
+    let leader_contact = context.consensus.last_leader_contact().filter(|_| !leads);
     pb::StatusReply {
         cluster: status.cluster.map_or_else(String::new, |cluster| cluster.to_string()),
         node: me,
@@ -69,7 +69,7 @@ async fn own_status(context: &AdminContext, caller: &Caller) -> pb::StatusReply 
         jobs: jobs::statuses(context, caller).await,
         pauses,
         stale: !leads,
-        leader_heard_ms: leader_heard.map(|at| millis(at.elapsed())),
+        leader_heard_ms: leader_contact.map(|at| millis(at.elapsed())),
     }
 }
 

@@ -41,7 +41,7 @@ pub(super) struct AdminContext {
     pub(super) plans: StoredPlans,
     pub(super) alarms: AlarmBoard,
     pub(super) heat: HeatRecorder,
-    /// What callers did at this node that is in no record of changes.
+    /// Counts the refused calls and the purges at this node, which the record of changes omits.
     pub(super) calls: Arc<CallCounts>,
     /// The latest data for open web pages.
     pub(super) pages: PageCache,
@@ -60,7 +60,7 @@ impl AdminContext {
         Ok(applied.reply)
     }
 
-    /// Records a change of an operator that is no command.
+    /// Records a change of an operator that has no command of its own in the log.
     pub(super) async fn note_change(&self, by: &Operator, what: String) {
         let note = Command::NoteChange { what: what.as_str().into() };
         // The change itself has succeeded. The log file names it in any case.

@@ -40,8 +40,8 @@ pub(super) async fn explain(
     let pb::ExplainKeyRequest { key, slice_key, .. } = request.get_ref();
     let key = slice_key.map_or_else(|| SliceKey::of(key), SliceKey);
     let shows_keys = sees_private_keys(&Caller::of(request.extensions()), name.as_str());
-    let asked = ask_leader!(context, LEADER_STATUS_TIMEOUT, request, explain_key);
-    if let Some(reply) = asked.await? {
+    let leader_reply = ask_leader!(context, LEADER_STATUS_TIMEOUT, request, explain_key);
+    if let Some(reply) = leader_reply.await? {
         return Ok(reply);
     }
     let next = context.leader.next_round(name.clone()).await;
@@ -120,7 +120,7 @@ fn reply(job: &Job, key: SliceKey, next: Option<&NextRound>) -> pb::ExplainKeyRe
 /// Returns each metric of the spec for the slice of a key.
 fn slice_metrics(round: &Round, key: SliceKey) -> Vec<pb::SliceMetric> {
     let slice = round.assignment.slices.index_of(key);
-    let one = |Metric { name, .. }: &Metric| {
+    let metric = |Metric { name, .. }: &Metric| {
         let reported = round.metrics.iter().find(|reported| reported.name == *name);
         pb::SliceMetric {
             name: name.clone(),
@@ -128,7 +128,7 @@ fn slice_metrics(round: &Round, key: SliceKey) -> Vec<pb::SliceMetric> {
             total: reported.map_or(0, |it| it.loads.iter().copied().sum::<Load>().milli()),
         }
     };
-    round.policy.spec.metrics.iter().map(one).collect()
+    round.policy.spec.metrics.iter().map(metric).collect()
 }
 
 /// Returns an explanation for the web page.

@@ -51,7 +51,7 @@ pub(super) fn describe(
     let before = before.as_ref().or(planned.as_ref());
     let of_mean = |session: SessionId| {
         let task = before.and_then(|before| before.task(session));
-        task.map_or(0.0, |task| times(task.of_mean))
+        task.map_or(0.0, |task| ratio_as_f64(task.of_mean))
     };
     let mut order: Vec<(f64, SessionId)> = tasks.keys().map(|it| (of_mean(*it), *it)).collect();
     order.sort_by(|a, b| b.0.total_cmp(&a.0));
@@ -60,7 +60,7 @@ pub(super) fn describe(
     let point = |index: usize| round(order[index * (order.len() - 1) / (points - 1).max(1)].0);
     let task = |(ratio, session): &(f64, SessionId)| {
         let task = &tasks[session];
-        let known = measured.get(session);
+        let measurement = measured.get(session);
         json!({
             "name": task.info.name.as_str(),
             "address": task.info.address.as_str(),
@@ -69,12 +69,12 @@ pub(super) fn describe(
             "began": job.began.get(session).map(|began| began.as_millis()),
             "slices": counts.get(session).copied().unwrap_or_default(),
             "keys": round(key_shares[session]),
-            "load": known.map(|known| round(known.load.units())),
+            "load": measurement.map(|measurement| round(measurement.load.units())),
             "of_mean": planned.as_ref().map(|_| round(*ratio)),
             "draining": task.phase == TaskPhase::Draining,
-            "connected": known.is_none_or(|known| known.connected),
-            "avoided_by": known.map_or(0, |known| known.avoided_by),
-            "limited": known.and_then(|known| Some(known.performance.limit?.to_string())),
+            "connected": measurement.is_none_or(|measurement| measurement.connected),
+            "avoided_by": measurement.map_or(0, |measurement| measurement.avoided_by),
+            "limited": measurement.and_then(|measurement| Some(measurement.performance.limit?.to_string())),
         })
     };
     let total: Load = slices.iter().map(|(_, load)| *load).sum();
@@ -90,7 +90,7 @@ pub(super) fn describe(
         "hold": next.and_then(|next| next.hold).map(|hold| hold.to_string()),
         "next_moves": planned.as_ref().map(|_| moves),
         "next_reasons": planned.as_ref().zip(before).map(|(planned, before)| next_reasons(job, planned, before)),
-        "ceiling": planned.as_ref().map(|planned| times(planned.ceiling)),
+        "ceiling": planned.as_ref().map(|planned| ratio_as_f64(planned.ceiling)),
         "curve": (0..points).map(point).collect::<Value>(),
         "busiest": order.iter().take(TASKS_SHOWN).map(task).collect::<Value>(),
         "idlest": order.iter().rfind(|(_, it)| tasks[it].phase == TaskPhase::Serving).map(task),
@@ -210,7 +210,7 @@ fn move_marks(job: &Job) -> Value {
     marks.into_iter().map(|((minute, reason), count)| json!([minute, reason, count])).collect()
 }
 
-pub(super) fn times(ratio: Ratio) -> f64 {
+pub(super) fn ratio_as_f64(ratio: Ratio) -> f64 {
     f64::from(ratio.millionths()) / 1e6
 }
 

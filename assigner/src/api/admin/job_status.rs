@@ -39,19 +39,19 @@ pub(super) fn job_status(
     let last_requests = leader.work.last_requests(name);
     let losses = leader.work.losses(name, consensus.incidents(), wall_time());
     let shows_keys = sees_private_keys(caller, name.as_str());
-    let mut carried: BTreeMap<SessionId, (u64, Load)> = BTreeMap::new();
+    let mut task_totals: BTreeMap<SessionId, (u64, Load)> = BTreeMap::new();
     let mut unserved = 0;
     for (_, assigned) in job.assignment.slices.iter() {
         let replicas = assigned.replicas.as_slice();
         unserved += u64::from(replicas.is_empty());
         for replica in replicas {
-            let (slices, load) = carried.entry(replica.session).or_default();
+            let (slices, load) = task_totals.entry(replica.session).or_default();
             *slices += 1;
             *load += assigned.load.share(1, replicas.len() as u128);
         }
     }
     let task = |((session, task), key_share): ((&SessionId, &Arc<Task>), f64)| {
-        let (slices, stored) = carried.get(session).copied().unwrap_or_default();
+        let (slices, stored) = task_totals.get(session).copied().unwrap_or_default();
         let measure = measured.get(session);
         let metrics =
             measure.iter().flat_map(|measure| measure.metrics).take(job.spec.metrics.len());
@@ -99,7 +99,7 @@ pub(super) fn job_status(
         callers: offered.callers as u64,
         offered: offered.load.milli(),
         offered_failed: offered.failed.milli(),
-        brake: brake.map(|held| brake_status(job, held)),
+        brake: brake.map(|brake_state| brake_status(job, brake_state)),
         confined: job.quarantines.iter().map(pb::Confined::from).collect(),
     }
 }
@@ -113,9 +113,9 @@ pub(super) fn incidents(context: &AdminContext, job: &JobName) -> Vec<pb::Incide
 }
 
 /// Returns the missing tasks of a job, with the reports of their callers.
-fn brake_status(job: &Job, held: &ActiveBrake) -> pb::Brake {
-    let missing = |(session, heard): (&SessionId, &Option<(CallerVerdict, Time)>)| {
-        let word = match heard {
+fn brake_status(job: &Job, brake_state: &ActiveBrake) -> pb::Brake {
+    let missing = |(session, report): (&SessionId, &Option<(CallerVerdict, Time)>)| {
+        let verdict = match report {
             None => pb::Word::Unspecified,
             Some((CallerVerdict::Served, _)) => pb::Word::Served,
             Some((CallerVerdict::Failing, _)) => pb::Word::Failing,
@@ -124,13 +124,13 @@ fn brake_status(job: &Job, held: &ActiveBrake) -> pb::Brake {
         pb::Missing {
             task: task.map_or_else(String::new, |task| task.info.name.to_string()),
             session: session.0,
-            word: word.into(),
-            word_ms: heard.map_or(0, |(_, since)| millis(held.elapsed_since(since))),
+            word: verdict.into(),
+            word_ms: report.map_or(0, |(_, since)| millis(brake_state.elapsed_since(since))),
         }
     };
     pb::Brake {
-        held_ms: millis(held.held_for()),
-        tasks: held.hold.tasks as u64,
-        missing: held.hold.missing.iter().map(missing).collect(),
+        held_ms: millis(brake_state.held_for()),
+        tasks: brake_state.hold.tasks as u64,
+        missing: brake_state.hold.missing.iter().map(missing).collect(),
     }
 }

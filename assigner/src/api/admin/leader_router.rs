@@ -1,4 +1,4 @@
-//! The way of a call to the leader.
+//! Routes an admin call to the leader: this node runs the call, or forwards it.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
@@ -121,15 +121,15 @@ impl LeaderRouter {
         let caller = CallerIdentity::of(&request);
         let message = request.into_inner();
         loop {
-            let answer = match search.next().await? {
+            let reply = match search.next().await? {
                 LeaderLocation::Here => here().await,
                 LeaderLocation::There(leader) => {
-                    let answer = there(*leader, self.forwarded(message.clone(), &caller)).await;
-                    answer.map(Response::into_inner).map_err(LeaderCallError::from)
+                    let reply = there(*leader, self.forwarded(message.clone(), &caller)).await;
+                    reply.map(Response::into_inner).map_err(LeaderCallError::from)
                 }
             };
-            match answer {
-                Ok(answer) => return Ok(answer),
+            match reply {
+                Ok(reply) => return Ok(reply),
                 Err(LeaderCallError::NotLeader(why)) => search.missed(why),
                 Err(LeaderCallError::Final(status)) => return Err(status),
             }
@@ -137,8 +137,8 @@ impl LeaderRouter {
     }
 
     /// Asks another leader for its own data. Returns `None` if no other node leads, if the leader
-    /// does not answer in time, or if another node has forwarded the request. An error: the leader
-    /// does not know what was asked for.
+    /// does not answer in time, or if another node has forwarded the request. Fails only if the
+    /// leader replies `NOT_FOUND`.
     pub(super) async fn ask_other<Q, A, There>(
         &self,
         within: Duration,
@@ -154,19 +154,19 @@ impl LeaderRouter {
             return Ok(None);
         }
         let caller = CallerIdentity::of(&request);
-        let asked = async {
+        let call = async {
             let client = self.client(self.channel(&leader.client)?);
             there(client, self.forwarded(request.into_inner(), &caller)).await
         };
-        match timeout(within, asked).await {
-            Ok(Ok(answer)) => Ok(Some(answer.into_inner())),
+        match timeout(within, call).await {
+            Ok(Ok(reply)) => Ok(Some(reply.into_inner())),
             Ok(Err(status)) if status.code() == Code::NotFound => Err(status),
             Ok(Err(_)) | Err(_) => Ok(None),
         }
     }
 
     /// Marks a message, so that no node forwards it again. The leader checks the token of the
-    /// caller, or believes this node if the caller has a proven name.
+    /// caller, or trusts this node if the caller has a proven name.
     fn forwarded<R>(&self, message: R, caller: &CallerIdentity) -> Request<R> {
         let mut request = Request::new(message);
         for (header, value) in [(AUTHORIZATION, &caller.token), (CALLER, &caller.name)] {
@@ -193,11 +193,11 @@ impl LeaderRouter {
         {
             return Ok(channel.clone());
         }
-        let cannot = |error: &dyn std::error::Error| {
+        let call_error = |error: &dyn std::error::Error| {
             Status::internal(format!("cannot call {node}: {error}"))
         };
-        let address: Address = node.parse().map_err(|error| cannot(&error))?;
-        let endpoint = self.connector.endpoint(&address).map_err(|error| cannot(&error))?;
+        let address: Address = node.parse().map_err(|error| call_error(&error))?;
+        let endpoint = self.connector.endpoint(&address).map_err(|error| call_error(&error))?;
         let channel = endpoint.connect_lazy();
         channels.insert(node.to_owned(), (channel.clone(), Instant::now()));
         Ok(channel)
@@ -229,7 +229,7 @@ impl CallerIdentity {
     }
 }
 
-/// The place where a call is carried out.
+/// The node that carries out a call.
 enum LeaderLocation {
     /// This node leads.
     Here,
@@ -263,8 +263,9 @@ impl<'a> LeaderSearch<'a> {
                 // Waits for a change of the leader, or for a moment: a new leader may have to learn
                 // first that it leads.
                 let until = self.deadline.min(Instant::now() + self.backoff.pause());
-                let gone = matches!(timeout_at(until, self.role.changed()).await, Ok(Err(_)));
-                if gone || Instant::now() >= self.deadline {
+                let has_stopped =
+                    matches!(timeout_at(until, self.role.changed()).await, Ok(Err(_)));
+                if has_stopped || Instant::now() >= self.deadline {
                     return Err(no_leader(LEADER_SEARCH_TIMEOUT, &why));
                 }
             }

@@ -57,14 +57,14 @@ pub(super) async fn transfer(
     let wanted = request.get_ref().node;
     let by = operator_of(&request);
     at_leader!(context, request, transfer, async {
-        let heir = match wanted {
+        let successor = match wanted {
             0 => transfer_target(context)?,
             node => NodeId(node),
         };
         // Afterwards this node can write nothing.
-        context.note_change(&by, format!("transfer the leadership to {heir}")).await;
-        context.consensus.transfer_leader(heir).await?;
-        Ok(pb::TransferReply { leader: heir.0 })
+        context.note_change(&by, format!("transfer the leadership to {successor}")).await;
+        context.consensus.transfer_leader(successor).await?;
+        Ok(pb::TransferReply { leader: successor.0 })
     })
     .await
 }

@@ -11,8 +11,8 @@ use tonic::Request;
 /// caller could claim that. So its own name has no brackets, and is cut off before it pushes out
 /// the address.
 pub(super) fn operator_of<R>(request: &Request<R>) -> Operator {
-    let given = request.metadata().get_bin(OPERATOR).and_then(|name| name.to_bytes().ok());
-    let name = given.map(|name| String::from_utf8_lossy(&name).into_owned());
+    let claimed_name = request.metadata().get_bin(OPERATOR).and_then(|name| name.to_bytes().ok());
+    let name = claimed_name.map(|name| String::from_utf8_lossy(&name).into_owned());
     let name = name.filter(|name| !name.trim().is_empty()).unwrap_or_else(|| "unknown".to_owned());
     let caller = Caller::of(request.extensions());
     if caller.is_node() && request.metadata().contains_key(FORWARDED) {
@@ -22,7 +22,7 @@ pub(super) fn operator_of<R>(request: &Request<R>) -> Operator {
     let slot = request.extensions().get::<ConnectionSlot>();
     let address = slot.map_or_else(String::new, |slot| format!(" from {}", slot.peer()));
     let name = name.trim().replace('[', "(").replace(']', ")");
-    let room = OPERATOR_MAX_BYTES.saturating_sub(proven.len() + address.len());
-    let name = &name[..name.floor_char_boundary(room)];
+    let max_bytes = OPERATOR_MAX_BYTES.saturating_sub(proven.len() + address.len());
+    let name = &name[..name.floor_char_boundary(max_bytes)];
     Operator::new(&format!("{proven}{name}{address}"))
 }

@@ -24,10 +24,10 @@ use tonic::{Request, Status};
 
 use crate::api::admin::cluster_status::own_alarms;
 use crate::api::admin::context::AdminContext;
-use crate::api::admin::job_page::{describe, hot_keys, round, times, unserved};
+use crate::api::admin::job_page::{describe, hot_keys, ratio_as_f64, round, unserved};
 use crate::api::admin::job_status::incidents;
 use crate::api::admin::leader_router::{AUTHORIZATION, ask_leader};
-use crate::api::admin::page_cache::PageAnswer;
+use crate::api::admin::page_cache::RenderedPage;
 use crate::api::admin::rights::{reads, sees, sees_private_keys};
 use crate::api::admin::statuses::refused;
 use crate::heat_recorder::{busiest, slice_loads};
@@ -40,7 +40,7 @@ use crate::wall_clock::wall_time;
 const GONE_SHOWN: usize = 20;
 /// The timeout for the leader. A job with 300,000 slices takes it a tenth of a second.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
-/// The timeout for another node to say what is wrong with it.
+/// The timeout for another node to return its alarms.
 const NODE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The rows of the table of hot keys.
 const HOT_SHOWN: usize = 10;
@@ -51,35 +51,36 @@ pub(super) async fn page_data(
 ) -> Result<pb::PageDataReply, Status> {
     let caller = Caller::of(request.extensions());
     let mut request = request;
-    // Pages share their answers. So this node asks for everything, and leaves out what this caller
-    // may not read.
+    // All callers share the cached pages. So this node asks for everything, and leaves out what
+    // this caller may not read.
     if caller.name().is_some() {
         request.extensions_mut().remove::<Caller>();
         request.metadata_mut().remove(AUTHORIZATION);
     }
     let job = request.get_ref().job.clone();
     let key = (job.clone(), request.get_ref().heat_after);
-    // The answer is made even if this caller gives up: the next one can use it.
+    // The page is rendered even if this caller gives up: the next one can use it.
     let context = Arc::clone(context);
-    let made = tokio::spawn(async move {
-        let make = async {
+    let rendered = tokio::spawn(async move {
+        let render = async {
             match ask_leader!(context, LEADER_TIMEOUT, request, page_data).await? {
                 Some(pb::PageDataReply { json, by_leader }) => {
-                    Ok(PageAnswer { json, by_leader, cost: Duration::ZERO })
+                    Ok(RenderedPage { json, by_leader, cost: Duration::ZERO })
                 }
                 None => own_data(&context, &key.0, key.1).await,
             }
         };
-        context.pages.get_or(key.clone(), make).await
+        context.pages.get_or(key.clone(), render).await
     });
-    let made = made.await.map_err(|_| Status::internal("the page's data could not be made"))?;
-    let PageAnswer { json, by_leader, .. } = made?;
+    let rendered =
+        rendered.await.map_err(|_| Status::internal("the page's data could not be made"))?;
+    let RenderedPage { json, by_leader, .. } = rendered?;
     let json = if caller.name().is_some() { readable_by(&caller, &job, &json) } else { json };
     Ok(pb::PageDataReply { json, by_leader })
 }
 
-/// Returns a page without what is about the jobs and documents of others, and without the
-/// texts of keys that the caller may not read.
+/// Returns a page without the rows about the jobs and documents of others, and without the texts of
+/// keys that the caller may not read.
 fn readable_by(caller: &Caller, job: &str, json: &[u8]) -> Bytes {
     let mut page: Value = serde_json::from_slice(json).unwrap_or_default();
     for (list, job) in [("jobs", "name"), ("alarms", "job"), ("pauses", "job")] {
@@ -105,10 +106,10 @@ async fn own_data(
     context: &AdminContext,
     job: &str,
     heat_after: u64,
-) -> Result<PageAnswer, Status> {
+) -> Result<RenderedPage, Status> {
     let state = context.consensus.state();
     let mut page = cluster(context, &state).await;
-    // The time in which other nodes answer costs nothing.
+    // The wait for other nodes uses no CPU time, so it is not part of the cost.
     let began = Instant::now();
     page["jobs"] = job_lines(context, &state).await;
     if !job.is_empty() {
@@ -127,7 +128,7 @@ async fn own_data(
         let heat: Value = columns
             .iter()
             .map(|column| {
-                json!([column.minute, cells(&mut column.loads()), column.busiest.map(times)])
+                json!([column.minute, cells(&mut column.loads()), column.busiest.map(ratio_as_f64)])
             })
             .collect();
         // Planning and sorting may take milliseconds, and heartbeats run beside this.
@@ -137,7 +138,7 @@ async fn own_data(
             let loads = by_range(&slices, HEAT_RANGES);
             let mut page = describe(job, next.as_deref(), &measured, &slices);
             page["now"] = loads.into_iter().map(|load| round(load.units())).collect();
-            page["busiest_now"] = busiest(job, &measured).map(times).into();
+            page["busiest_now"] = busiest(job, &measured).map(ratio_as_f64).into();
             page["hot"] = hot_keys(job, &hottest);
             page["hints"] = hints.iter().map(hint).collect();
             Ok::<_, CommandError>(page)
@@ -151,7 +152,7 @@ async fn own_data(
     }
     let cost = began.elapsed();
     let by_leader = context.consensus.role().borrow().leader_term().is_some();
-    Ok(PageAnswer { json: page.to_string().into(), by_leader, cost })
+    Ok(RenderedPage { json: page.to_string().into(), by_leader, cost })
 }
 
 /// Describes the cluster: nodes, pauses, and the alarms of all nodes.
@@ -159,7 +160,8 @@ async fn cluster(context: &AdminContext, state: &Arc<ClusterState>) -> Value {
     let status = context.consensus.status();
     let me = status.node;
     let leads = matches!(status.role, RaftRole::Leader { .. });
-    let leader = status.members.iter().find(|it| it.leader && context.consensus.hears_leader());
+    let leader =
+        status.members.iter().find(|it| it.leader && context.consensus.has_leader_contact());
     let leader = leader.map(|member| member.node.0);
     let node = |member: &MemberStatus| {
         json!({
@@ -169,15 +171,15 @@ async fn cluster(context: &AdminContext, state: &Arc<ClusterState>) -> Value {
             "answers": Some(member.node) == me || (leads && member.reachable),
         })
     };
-    // The leader knows who would not answer.
+    // The leader skips the members that it knows to be unreachable.
     let may_answer = |member: &&MemberStatus| member.reachable || !leads;
     let others = status.members.iter().filter(|member| Some(member.node) != me).filter(may_answer);
-    let asked = others.map(async |member| {
-        let asked = context.router.ask_node(&member.member.client);
-        timeout(NODE_TIMEOUT, asked).await.ok()?.ok()
+    let check_call = others.map(async |member| {
+        let check_call = context.router.ask_node(&member.member.client);
+        timeout(NODE_TIMEOUT, check_call).await.ok()?.ok()
     });
     let mut alarms = BTreeMap::new();
-    for reply in join_all(asked).await.into_iter().flatten().chain([own_alarms(context)]) {
+    for reply in join_all(check_call).await.into_iter().flatten().chain([own_alarms(context)]) {
         for alarm in reply.alarms {
             let about = (alarm.job.clone(), alarm.node, alarm.document.clone());
             alarms.insert((alarm.name.clone(), about), alarm);

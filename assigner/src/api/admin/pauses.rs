@@ -73,8 +73,8 @@ pub(super) async fn list(
 ) -> Result<pb::ListPausesReply, Status> {
     let wanted = request.get_ref().id;
     let caller = Caller::of(request.extensions());
-    let asked = ask_leader!(context, LEADER_STATUS_TIMEOUT, request, list_pauses);
-    if let Some(known) = asked.await? {
+    let leader_reply = ask_leader!(context, LEADER_STATUS_TIMEOUT, request, list_pauses);
+    if let Some(known) = leader_reply.await? {
         return Ok(known);
     }
     let progress = progress_here(context).await;

@@ -117,7 +117,7 @@ pub(super) async fn apply(
                 notes: state
                     .jobs
                     .get(plan.job())
-                    .and_then(|job| elsewhere(job, &left_out))
+                    .and_then(|job| moved_slices_note(job, &left_out))
                     .into_iter()
                     .collect(),
             });
@@ -128,23 +128,23 @@ pub(super) async fn apply(
 }
 
 /// Returns a note that names slices which the balancer has moved to other tasks.
-fn elsewhere(job: &Job, left_out: &[Move]) -> Option<String> {
-    let place = |step: &Move| {
+fn moved_slices_note(job: &Job, left_out: &[Move]) -> Option<String> {
+    let location = |step: &Move| {
         let (_, assigned) = job.assignment.get(step.slice.first());
         let tasks = assigned.replicas.as_slice().iter().filter_map(|replica| {
             Some(job.assignment.tasks.get(&replica.session)?.info.name.as_str())
         });
         format!("{} on {}", step.slice, tasks.collect::<Vec<_>>().join(" and "))
     };
-    let places: Vec<String> = left_out.iter().take(SLICES_NAMED).map(place).collect();
+    let locations: Vec<String> = left_out.iter().take(SLICES_NAMED).map(location).collect();
     let more = match left_out.len().saturating_sub(SLICES_NAMED) {
         0 => String::new(),
         more => format!(", and {more} more"),
     };
-    (!places.is_empty()).then(|| {
+    (!locations.is_empty()).then(|| {
         format!(
             "the balancer has moved these slices since, so they stay: {}{more}",
-            places.join(", ")
+            locations.join(", ")
         )
     })
 }
@@ -289,11 +289,11 @@ fn overloaded(job: &Job, tasks: &[TaskPreview]) -> Option<String> {
     let limit = |task: &Task| {
         Load::from_milli(hint.milli() * u64::from(task.info.capacity.thousandths()) / 1_000)
     };
-    let over = tasks.iter().filter(|task| {
+    let overloaded_tasks = tasks.iter().filter(|task| {
         let known = job.assignment.tasks.get(&task.session);
         known.is_some_and(|known| task.after > limit(known))
     });
-    let count = over.count();
+    let count = overloaded_tasks.count();
     (count > 0).then(|| {
         format!(
             "{count} tasks would have more load than they can take (`max_load_hint`, {:.0} a second): add tasks",

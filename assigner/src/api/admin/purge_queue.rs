@@ -1,5 +1,5 @@
-//! Purges on their way into the document that brings them to all proxies. Each change of it goes to
-//! all nodes and proxies, so purges that come within a short time are one change.
+//! Batches cache purges into the document that carries them to all proxies. Each change of the
+//! document goes to all nodes and proxies, so purges that come within a short time are one change.
 
 use std::time::Duration;
 
@@ -20,12 +20,12 @@ use crate::wall_clock::wall_time;
 /// The shortest time between two changes. Purges that come meanwhile wait for the next one, and
 /// share it.
 const CHANGE_EVERY: Duration = Duration::from_millis(100);
-/// The most callers in one change. When as many wait, further ones wait for a place in the queue.
+/// The most callers in one change. It also bounds the queue: if that is full, further callers wait.
 const CALLERS_MAX: usize = 1_024;
 
 /// The most bytes of several callers in one change. The document keeps or drops the purges of a
-/// change together, and a proxy that misses some forgets all responses. So there is room for those
-/// of the last few changes.
+/// change together, and a proxy that misses some forgets all responses. So the document must hold
+/// the purges of the last few changes.
 const CHANGE_MAX_BYTES: usize = PURGES_MAX_BYTES / 4;
 
 /// The purges that wait for the next change of the document.
@@ -37,7 +37,7 @@ pub(super) struct PurgeQueue {
 /// The purges of one caller.
 struct WaitingPurges {
     purges: Vec<Purge>,
-    answer: oneshot::Sender<StoredPurges>,
+    result_sender: oneshot::Sender<StoredPurges>,
 }
 
 /// The version of the document that has the purges. The outer error: they do not fit into it.
@@ -52,10 +52,10 @@ impl PurgeQueue {
 
     /// Stores purges, and returns the version of the document that has them.
     pub(super) async fn store(&self, purges: Vec<Purge>) -> Result<u64, LeaderCallError> {
-        let (answer, answered) = oneshot::channel();
-        // If the writer has ended, it drops the answer.
-        drop(self.waiting.send(WaitingPurges { purges, answer }).await);
-        let stored = answered.await.unwrap_or(Ok(Err(ProposeError::Stopped)));
+        let (result_sender, result_receiver) = oneshot::channel();
+        // If the writer has ended, it drops the sender.
+        drop(self.waiting.send(WaitingPurges { purges, result_sender }).await);
+        let stored = result_receiver.await.unwrap_or(Ok(Err(ProposeError::Stopped)));
         Ok(stored.map_err(|error| Status::invalid_argument(error.to_string()))??)
     }
 }
@@ -65,24 +65,24 @@ async fn run(consensus: Consensus, mut queue: mpsc::Receiver<WaitingPurges>) {
     let mut waiting = Vec::new();
     while !waiting.is_empty() || queue.recv_many(&mut waiting, CALLERS_MAX).await > 0 {
         let next = Instant::now() + CHANGE_EVERY;
-        let together = count_together(&waiting);
-        let purges = waiting[..together].iter().flat_map(|caller| &caller.purges);
+        let batch_len = next_batch_len(&waiting);
+        let purges = waiting[..batch_len].iter().flat_map(|caller| &caller.purges);
         let stored = store(&consensus, &purges.cloned().collect::<Vec<_>>()).await;
-        for caller in waiting.drain(..together) {
+        for caller in waiting.drain(..batch_len) {
             // If the caller has gone, the purges hold all the same.
-            drop(caller.answer.send(stored.clone()));
+            drop(caller.result_sender.send(stored.clone()));
         }
         sleep_until(next).await;
     }
 }
 
 /// Returns how many callers share the next change.
-fn count_together(waiting: &[WaitingPurges]) -> usize {
-    let mut room = CHANGE_MAX_BYTES;
+fn next_batch_len(waiting: &[WaitingPurges]) -> usize {
+    let mut budget_bytes = CHANGE_MAX_BYTES;
     let fits = |caller: &&WaitingPurges| {
         let length: usize = caller.purges.iter().map(|purge| purge.to_string().len()).sum();
-        room = room.saturating_sub(length);
-        room > 0
+        budget_bytes = budget_bytes.saturating_sub(length);
+        budget_bytes > 0
     };
     waiting.iter().take_while(fits).count().max(1)
 }
@@ -137,15 +137,15 @@ mod tests {
 
     use super::*;
     use crate::raft::config::SnapshotSchedule;
-    use crate::raft::tests::kit::{Cluster, until};
+    use crate::raft::tests::kit::{RaftTestCluster, until};
 
     fn purge(group: &str) -> Purge {
         Purge::new(None, PurgedResponses::Group(group.into())).unwrap()
     }
 
     /// Starts nodes that know documents, and a queue on each of them.
-    async fn start(nodes: usize) -> (Cluster, Vec<Arc<PurgeQueue>>) {
-        let mut cluster = Cluster::prepare(nodes, SnapshotSchedule::default());
+    async fn start(nodes: usize) -> (RaftTestCluster, Vec<Arc<PurgeQueue>>) {
+        let mut cluster = RaftTestCluster::prepare(nodes, SnapshotSchedule::default());
         cluster.features = Feature::ALL;
         cluster.keep_disks_in_memory();
         cluster.all_up().await;
@@ -209,17 +209,20 @@ mod tests {
     #[tokio::test]
     async fn answered_purges_survive_changes_of_the_leader() {
         let (mut cluster, queues) = start(3).await;
-        let answered = Arc::new(Mutex::new(Vec::new()));
+        let result_receiver = Arc::new(Mutex::new(Vec::new()));
         let mut callers = JoinSet::new();
         for caller in 0..8 {
             let queues = queues.clone();
-            let answered = Arc::clone(&answered);
+            let result_receiver = Arc::clone(&result_receiver);
             callers.spawn(async move {
                 // All of them fit into the document.
                 for group in (0..200).map(|number| format!("c{caller}-{number}")) {
                     for queue in queues.iter().cycle() {
                         if let Ok(version) = queue.store(vec![purge(&group)]).await {
-                            answered.lock().unwrap().push((version, format!("* group {group}")));
+                            result_receiver
+                                .lock()
+                                .unwrap()
+                                .push((version, format!("* group {group}")));
                             break;
                         }
                     }
@@ -227,15 +230,15 @@ mod tests {
             });
         }
         let more_answers = async || {
-            let known = answered.lock().unwrap().len();
-            until("more answers", || answered.lock().unwrap().len() > known + 10).await;
+            let known = result_receiver.lock().unwrap().len();
+            until("more answers", || result_receiver.lock().unwrap().len() > known + 10).await;
         };
         for _ in 0..3 {
             more_answers().await;
             let leader = cluster.leader().await;
             let consensus = cluster.node(leader).consensus.clone();
-            let heir = NodeId((leader as u64 + 1) % 3 + 1);
-            let transfer = async move { consensus.transfer_leader(heir).await };
+            let successor = NodeId((leader as u64 + 1) % 3 + 1);
+            let transfer = async move { consensus.transfer_leader(successor).await };
             drop(cluster.node(leader).spawn(transfer).await);
         }
         more_answers().await;
@@ -246,7 +249,7 @@ mod tests {
         let consensus = leader.consensus.clone();
         leader.spawn(async move { consensus.confirm_leadership().await }).await.unwrap();
         let stored = stored(&leader.consensus);
-        for purge in &*answered.lock().unwrap() {
+        for purge in &*result_receiver.lock().unwrap() {
             assert!(stored.contains(purge), "{purge:?} was answered and is lost");
         }
     }

@@ -1,4 +1,4 @@
-//! What callers with names of their own need for each call of operators.
+//! The right that a named caller needs for each admin call.
 
 use mandoline_access::caller::Caller;
 use mandoline_access::rights::Need;
@@ -96,7 +96,8 @@ pub(super) fn of_pause(scope: Option<&pb::Scope>) -> Need<'_> {
     }
 }
 
-/// Returns true if the caller may read what is about a job. What is about no job is for all.
+/// Returns true if the caller may read data about a job. All callers may read data with an empty
+/// job name.
 pub(super) fn sees(caller: &Caller, job: &str) -> bool {
     job.is_empty() || caller.may(Need::Call(job))
 }
@@ -111,8 +112,8 @@ pub(super) fn sees_pause(caller: &Caller, pause: &Pause) -> bool {
     sees(caller, pause.order.scope.job.as_ref().map_or("", JobName::as_str))
 }
 
-/// Returns true if the caller may read what is about a document. What is about no document is for
-/// all.
+/// Returns true if the caller may read data about a document. All callers may read data with an
+/// empty document name.
 pub(super) fn reads(caller: &Caller, document: &str) -> bool {
     document.is_empty() || caller.may(Need::Read(document))
 }

@@ -58,9 +58,9 @@ pub(super) async fn list_hot(
     request: Request<pb::ListHotRequest>,
 ) -> Result<pb::ListHotReply, Status> {
     let job = job_name(&request.get_ref().job)?;
-    let most = match request.get_ref().most {
+    let limit = match request.get_ref().most {
         0 => HOT_SHOWN,
-        most => (most as usize).min(HOT_SHOWN_MAX),
+        limit => (limit as usize).min(HOT_SHOWN_MAX),
     };
     let sees_all = sees_private_keys(&Caller::of(request.extensions()), job.as_str());
     let readable = |text: KeyText| {
@@ -69,7 +69,7 @@ pub(super) async fn list_hot(
     at_leader!(context, request, list_hot, async {
         let state = context.consensus.state();
         let tasks = &state.job(&job)?.assignment.tasks;
-        let found = context.leader.hottest(job.clone(), most).await;
+        let found = context.leader.hottest(job.clone(), limit).await;
         let (hot, total) = found.ok_or_else(LeaderCallError::lost_leadership)?;
         let name = |session| Some(tasks.get(&session)?.info.name.to_string());
         let hot = hot.into_iter().map(|hot| pb::Hot {

@@ -11,11 +11,18 @@ use tokio::time::Instant;
 /// The most plans to keep. The oldest goes first.
 const PLANS_MAX: usize = 16;
 /// How long a plan is kept. The load has usually changed by then.
-const KEPT_FOR: Duration = Duration::from_secs(3_600);
+const PLAN_LIFETIME: Duration = Duration::from_secs(3_600);
 
 /// The newest plans, each with its id.
 #[derive(Debug, Default)]
-pub(super) struct StoredPlans(Mutex<VecDeque<(String, Instant, SavedPlan)>>);
+pub(super) struct StoredPlans(Mutex<VecDeque<StoredPlan>>);
+
+#[derive(Debug)]
+struct StoredPlan {
+    id: String,
+    stored_at: Instant,
+    plan: SavedPlan,
+}
 
 impl StoredPlans {
     /// Stores a plan, and returns its id.
@@ -25,19 +32,19 @@ impl StoredPlans {
         if plans.len() == PLANS_MAX {
             plans.pop_front();
         }
-        plans.push_back((id.clone(), Instant::now(), plan));
+        plans.push_back(StoredPlan { id: id.clone(), stored_at: Instant::now(), plan });
         id
     }
 
     /// Returns a plan and its age.
     pub(super) fn get(&self, id: &str) -> Option<(SavedPlan, Duration)> {
         let mut plans = self.lock();
-        plans.retain(|(_, at, _)| at.elapsed() < KEPT_FOR);
-        let (_, at, plan) = plans.iter().find(|(known, ..)| known == id)?;
-        Some((plan.clone(), at.elapsed()))
+        plans.retain(|entry| entry.stored_at.elapsed() < PLAN_LIFETIME);
+        let entry = plans.iter().find(|entry| entry.id == id)?;
+        Some((entry.plan.clone(), entry.stored_at.elapsed()))
     }
 
-    fn lock(&self) -> MutexGuard<'_, VecDeque<(String, Instant, SavedPlan)>> {
+    fn lock(&self) -> MutexGuard<'_, VecDeque<StoredPlan>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

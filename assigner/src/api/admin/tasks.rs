@@ -47,8 +47,8 @@ fn drain_command(known: &Job, task: &TaskName, undrain: bool) -> Result<Command,
     match (present.map(|it| it.session), absent) {
         (Some(session), _) if undrain => Ok(Command::Undrain { job, session }),
         (Some(session), _) => Ok(Command::Drain { job, session }),
-        (None, Some(kept)) if !undrain => {
-            Ok(Command::ReleaseReserved { job, task: task.clone(), session: kept.session })
+        (None, Some(reservation)) if !undrain => {
+            Ok(Command::ReleaseReserved { job, task: task.clone(), session: reservation.session })
         }
         (None, _) => {
             let text =
@@ -66,12 +66,12 @@ pub(super) async fn may_restart(
     let job = job_name(&request.get_ref().job)?;
     let task = task_name(&request.get_ref().task)?;
     at_leader!(context, request, may_restart, async {
-        let gate = context.leader.may_restart(job.clone(), task.clone()).await;
+        let decision = context.leader.may_restart(job.clone(), task.clone()).await;
         // The answer counts only if this node was still the leader. Otherwise two leaders could
         // grant two restarts.
         context.consensus.confirm_leadership().await?;
-        let gate = gate.ok_or_else(LeaderCallError::lost_leadership)?;
-        match gate? {
+        let decision = decision.ok_or_else(LeaderCallError::lost_leadership)?;
+        match decision? {
             Ok(()) => {
                 info!(%job, %task, "Restart granted");
                 Ok(pb::MayRestartReply { yes: true, reason: String::new() })
@@ -95,11 +95,11 @@ pub(super) async fn declare_lost(
     at_leader!(context, request, believe_lost, async {
         let state = context.consensus.state();
         let known = state.job(&job)?;
-        let Some(held) = context.leader.brakes().remove(&job) else {
+        let Some(brake) = context.leader.brakes().remove(&job) else {
             let text = format!("job {job} has no missing tasks to declare lost: its brake is off");
             return Err(LeaderCallError::Final(Status::failed_precondition(text)));
         };
-        let sessions: Vec<SessionId> = held.hold.missing.keys().copied().collect();
+        let sessions: Vec<SessionId> = brake.hold.missing.keys().copied().collect();
         let name =
             |session| known.assignment.tasks.get(session).map(|task| task.info.name.to_string());
         let mut tasks: Vec<String> = sessions.iter().filter_map(name).collect();

@@ -85,7 +85,7 @@ impl SessionConnection {
         Ok(Self {
             attachment: context.sessions.attach(session.job(), session.id(), session.relay()),
             read_deadline: Instant::now() + context.read_timeout,
-            unchecked_heartbeats: looks_like_agent(&context.consensus.state(), &session)
+            unchecked_heartbeats: has_agent_label(&context.consensus.state(), &session)
                 .then_some(0),
             context,
             term,
@@ -111,12 +111,12 @@ impl SessionConnection {
         tracing::info!(job = %self.session.job(), session = %self.session.id(), relay, "Session attached");
         self.drive(AttachedSession::begin).await;
         if takes_callers {
-            self.tell_callers();
+            self.send_callers();
         }
         // A token of its own: all sessions would contend for the lock of the shared one.
         let stop = self.context.stop.child_token();
         let end = loop {
-            // Most replies find room at once, and need no turn of the `select!`.
+            // The channel usually has capacity, so most replies need no turn of the `select!`.
             while !self.reply_queue.is_empty()
                 && let Ok(permit) = replies.try_reserve()
             {
@@ -125,24 +125,24 @@ impl SessionConnection {
             if let Some(end) = self.ending.take_if(|_| self.reply_queue.is_empty()) {
                 break end;
             }
-            let goes_on = self.ending.is_none();
+            let is_open = self.ending.is_none();
             tokio::select! {
-                () = stop.cancelled(), if goes_on => self.redirect_to_leader().await,
-                changed = self.role.changed(), if goes_on => self.role_changed(changed.is_ok()).await,
-                () = self.attachment.signals.replaced.cancelled(), if goes_on => self.ending = Some(DisconnectReason::Closed),
+                () = stop.cancelled(), if is_open => self.redirect_to_leader().await,
+                changed = self.role.changed(), if is_open => self.role_changed(changed.is_ok()).await,
+                () = self.attachment.signals.replaced.cancelled(), if is_open => self.ending = Some(DisconnectReason::Closed),
                 permit = replies.reserve(), if !self.reply_queue.is_empty() => match permit {
                     Ok(permit) => self.send_reply(permit),
                     Err(_) => break DisconnectReason::Broken,
                 },
                 () = async { sleep_until(self.read_deadline).await }, if !self.reply_queue.is_empty() => break DisconnectReason::ReadTimeout,
                 Some(drained) = OptionFuture::from(self.draining.as_mut()) => self.drain_settled(drained).await,
-                () = self.attachment.signals.refresh.notified(), if goes_on => self.refresh().await,
-                () = self.callers_replaced.cancelled(), if goes_on => self.tell_callers(),
-                message = requests.message(), if goes_on => match message {
+                () = self.attachment.signals.refresh.notified(), if is_open => self.refresh().await,
+                () = self.callers_replaced.cancelled(), if is_open => self.send_callers(),
+                message = requests.message(), if is_open => match message {
                     Ok(Some(message)) => self.handle_request(message).await,
                     Ok(None) | Err(_) => break DisconnectReason::Broken,
                 },
-                frame = self.subscription.next(), if goes_on && self.reply_queue.is_empty() => {
+                frame = self.subscription.next(), if is_open && self.reply_queue.is_empty() => {
                     self.queue_reply(Reply::Update(frame.message()));
                     self.drive(|session, state, out| session.end_if_over(state, out)).await;
                 }
@@ -247,7 +247,7 @@ impl SessionConnection {
                         Err(error) => self.warn(&error),
                     }
                 }
-                AttachedAction::Tell(event) => self.tell_leader(event).await,
+                AttachedAction::Tell(event) => self.send_to_leader(event).await,
                 AttachedAction::Drain(drain) => {
                     // This replaces an earlier drain that is still in flight. Two drains have the
                     // effect of one.
@@ -262,8 +262,8 @@ impl SessionConnection {
         }
     }
 
-    async fn tell_leader(&mut self, event: LeaderEvent) {
-        // If the quorum takes long to confirm a renewal, a grant of nothing tells the task that the
+    async fn send_to_leader(&mut self, event: LeaderEvent) {
+        // If the quorum takes long to confirm a renewal, an empty grant tells the task that the
         // leader works on it.
         if let LeaderEvent::RenewalRequested { request, .. } = event
             && self.reply_queue.is_empty()
@@ -271,7 +271,7 @@ impl SessionConnection {
         {
             self.grant(request, None);
         }
-        self.context.leader.tell(event).await;
+        self.context.leader.send_event(event).await;
     }
 
     /// Names the new leader to the task. A transfer of leadership takes a moment, and is worth the
@@ -300,14 +300,14 @@ impl SessionConnection {
             DisconnectReason::ReadTimeout => {
                 let message =
                     format!("the task has not read from its stream for {:?}", context.read_timeout);
-                // If there is no room for this reply, the end of the stream has to be enough.
+                // If the channel is full, the end of the stream has to be enough.
                 drop(replies.try_send(Err(Status::resource_exhausted(message))));
             }
             DisconnectReason::Broken | DisconnectReason::Closed => {}
         }
         tracing::info!(job = %session.job(), session = %session.id(), "Session detached");
-        if let Some(room) = context.leader.reserve().await {
-            attachment.detach(|| room.tell(ended));
+        if let Some(permit) = context.leader.reserve().await {
+            attachment.detach(|| permit.send_event(ended));
         }
     }
 
@@ -319,7 +319,7 @@ impl SessionConnection {
         self.queue_reply(LeaderMessage::Grant { request, generation }.into());
     }
 
-    fn tell_callers(&mut self) {
+    fn send_callers(&mut self) {
         let SessionContext { guard, .. } = &*self.context;
         // Read before the callers, so that no change is missed.
         if let Some(file) = guard.file() {
@@ -363,7 +363,7 @@ impl SessionConnection {
 }
 
 /// Returns true if the task has the label that agents of all versions set by default.
-fn looks_like_agent(state: &ClusterState, session: &AttachedSession) -> bool {
+fn has_agent_label(state: &ClusterState, session: &AttachedSession) -> bool {
     let job = state.jobs.get(session.job());
     job.and_then(|job| job.assignment.tasks.get(&session.id()))
         .is_some_and(|task| asks_to_close(task))

@@ -56,7 +56,7 @@ impl SessionContext {
         loop {
             let step = admission.next_step(&self.consensus.state());
             match step {
-                AdmissionStep::Tell(event) => self.leader.tell(event).await,
+                AdmissionStep::Tell(event) => self.leader.send_event(event).await,
                 AdmissionStep::CheckAddress(address) => {
                     self.check_address(&job, &address, caller)?;
                 }

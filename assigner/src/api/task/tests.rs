@@ -210,13 +210,13 @@ async fn a_task_learns_who_may_follow_its_job() {
     for able in ["ann", "bob"] {
         *content.lock().unwrap() = callers(able);
         file.reload();
-        let told = loop {
-            if let Reply::Callers(told) = next(&mut replies).await {
-                break told;
+        let job_callers = loop {
+            if let Reply::Callers(job_callers) = next(&mut replies).await {
+                break job_callers;
             }
         };
-        let names: Vec<_> = told.callers.iter().map(|caller| &*caller.name).collect();
-        assert_eq!((told.are_named, &*names), (true, &[able, "nodes"][..]));
+        let names: Vec<_> = job_callers.callers.iter().map(|caller| &*caller.name).collect();
+        assert_eq!((job_callers.are_named, &*names), (true, &[able, "nodes"][..]));
     }
     drop((requests, replies));
 
@@ -230,7 +230,7 @@ async fn a_task_learns_who_may_follow_its_job() {
         .unwrap();
     loop {
         match next(&mut replies).await {
-            Reply::Callers(told) => panic!("{told:?}"),
+            Reply::Callers(job_callers) => panic!("{job_callers:?}"),
             Reply::Grant(_) => break,
             _ => {}
         }

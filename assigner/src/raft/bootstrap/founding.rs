@@ -12,7 +12,7 @@ use openraft::errors::{InitializeError, RaftError};
 use crate::raft::bootstrap::restoring::restore_cluster;
 use crate::raft::bootstrap::{RETRY_EVERY, RaftStartError, WaitReporter, founder_index, reason};
 use crate::raft::node::RaftNode;
-use crate::raft::peer::{self, ANSWER_TIMEOUT, PLEDGE, with_timeout};
+use crate::raft::peer::{self, PLEDGE, REPLY_TIMEOUT, with_timeout};
 use crate::raft::types::ClusterMember;
 use crate::raft::wire::{self, NodeIdentity};
 
@@ -22,9 +22,9 @@ pub(super) async fn found_together(
     node: &RaftNode,
     list: &[ClusterMember],
 ) -> Result<(), RaftStartError> {
-    let place = founder_index(&node.bootstrap, &node.member)?
+    let index = founder_index(&node.bootstrap, &node.member)?
         .expect("a list of peers has an index for its node");
-    let me = NodeId(place as u64 + 1);
+    let me = NodeId(index as u64 + 1);
     let mut log = WaitReporter::default();
     loop {
         if node.identity.get().is_some() {
@@ -32,8 +32,8 @@ pub(super) async fn found_together(
         }
         let missing = ask_founders(node, me, list).await?;
         if !missing.is_empty() {
-            log.say(&format!("Waiting for {}", missing.join(", ")));
-        } else if place == 0 {
+            log.report(&format!("Waiting for {}", missing.join(", ")));
+        } else if index == 0 {
             return found(node, me, list.to_vec()).await;
         }
         tokio::time::sleep(RETRY_EVERY).await;
@@ -119,7 +119,7 @@ async fn pledge(
         let pledged = async {
             let mut client = node.dialer.client(peer)?;
             let message = pb::RaftPledge { identity: Some(wire::pb_identity(identity)) };
-            with_timeout(ANSWER_TIMEOUT, client.pledge(node.dialer.request(None, message))).await
+            with_timeout(REPLY_TIMEOUT, client.pledge(node.dialer.request(None, message))).await
         };
         match pledged.await {
             Ok(_) => return Ok(()),
@@ -127,7 +127,11 @@ async fn pledge(
                 return Err(RaftStartError::refused(peer.to_owned(), &status));
             }
             Err(status) => {
-                log.say(&format!("Waiting for {} at {peer}: {}", identity.node, reason(&status)));
+                log.report(&format!(
+                    "Waiting for {} at {peer}: {}",
+                    identity.node,
+                    reason(&status)
+                ));
                 tokio::time::sleep(RETRY_EVERY).await;
             }
         }

@@ -1,4 +1,4 @@
-//! The way into a cluster that is there already, and a member's new address.
+//! Joins an existing cluster, and reports a member's new address to the leader.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 use crate::raft::bootstrap::{RETRY_EVERY, RaftStartError, WaitReporter, reason};
 use crate::raft::node::RaftNode;
 use crate::raft::peer::{
-    self, ANSWER_TIMEOUT, FOREIGN, NO_OPERATOR_TOKEN, REMOVED, TOO_OLD, with_timeout,
+    self, FOREIGN, NO_OPERATOR_TOKEN, REMOVED, REPLY_TIMEOUT, TOO_OLD, with_timeout,
 };
 use crate::raft::runner::Raft;
 use crate::raft::wire::{self, NodeIdentity};
@@ -29,14 +29,14 @@ pub(super) async fn join(node: &RaftNode, via: &[String]) -> Result<(), RaftStar
 
 /// Asks the cluster for a new id, however long that takes.
 async fn ask_for_id(node: &RaftNode, via: &[String]) -> Result<NodeIdentity, RaftStartError> {
-    let mut asked = PeerRotation::new(via);
+    let mut peers = PeerRotation::new(via);
     loop {
-        let Some(peer) = asked.next() else { std::future::pending().await };
+        let Some(peer) = peers.next() else { std::future::pending().await };
         let reply = async {
             let mut client = node.dialer.client(&peer)?;
             let message = pb::RaftJoin { features: node.feature_numbers() };
             let reply =
-                with_timeout(ANSWER_TIMEOUT, client.join(node.dialer.request(None, message)))
+                with_timeout(REPLY_TIMEOUT, client.join(node.dialer.request(None, message)))
                     .await?;
             let pb::RaftJoinReply { cluster, node } = reply.into_inner();
             let cluster =
@@ -50,12 +50,12 @@ async fn ask_for_id(node: &RaftNode, via: &[String]) -> Result<NodeIdentity, Raf
             {
                 return Err(RaftStartError::refused(peer, &status));
             }
-            Err(status) => asked.refused(&peer, &status).await,
+            Err(status) => peers.refused(&peer, &status).await,
         }
     }
 }
 
-/// Asks for a place in the cluster until the log has this node as a voter.
+/// Requests admission until the log has this node as a voter.
 ///
 /// A node whose own log already has it as a voter still asks each peer once. If it was removed, its
 /// own log may not know that.
@@ -63,14 +63,14 @@ pub(super) async fn request_admission(
     node: &RaftNode,
     via: &[String],
 ) -> Result<(), RaftStartError> {
-    let mut asked = PeerRotation::new(via);
-    let mut sure = false;
+    let mut peers = PeerRotation::new(via);
+    let mut is_confirmed = false;
     loop {
         let raft = node.raft.running().await;
-        if votes(&raft) && (sure || asked.has_asked_all()) {
+        if is_voter(&raft) && (is_confirmed || peers.has_asked_all()) {
             return Ok(());
         }
-        let (Some(peer), Some(id)) = (asked.next(), node.id()) else {
+        let (Some(peer), Some(id)) = (peers.next(), node.id()) else {
             return Ok(());
         };
         let admitted = async {
@@ -83,14 +83,14 @@ pub(super) async fn request_admission(
         };
         match admitted.await {
             Ok(_) => {
-                sure = true;
-                // The log tells this node too, a moment later.
-                let wait = raft.wait(Some(ANSWER_TIMEOUT));
-                let told = wait.metrics(
+                is_confirmed = true;
+                // The new membership reaches this node's log a moment later.
+                let wait = raft.wait(Some(REPLY_TIMEOUT));
+                let became_voter = wait.metrics(
                     |m| m.membership_config.voter_ids().any(|voter| voter == id.0),
                     "admission",
                 );
-                drop(told.await);
+                drop(became_voter.await);
             }
             Err(status) if peer::rejection_kind(&status) == Some(REMOVED) => {
                 return Err(RaftStartError::Removed { node: id, peer });
@@ -104,9 +104,9 @@ pub(super) async fn request_admission(
                     error = status.message(),
                     "Cannot join: the peer belongs to another cluster"
                 );
-                tokio::time::sleep(ANSWER_TIMEOUT).await;
+                tokio::time::sleep(REPLY_TIMEOUT).await;
             }
-            Err(status) => asked.refused(&peer, &status).await,
+            Err(status) => peers.refused(&peer, &status).await,
         }
     }
 }
@@ -118,33 +118,36 @@ pub(super) async fn update_address(node: &RaftNode) -> Result<(), RaftStartError
         let raft = node.raft.running().await;
         let me = *raft.node_id();
         // Once there is a leader, this node soon knows the newest members.
-        let led = raft.wait(None).metrics(|now| now.current_leader.is_some(), "a leader").await;
-        let Ok(now) = led else {
+        let with_leader =
+            raft.wait(None).metrics(|metrics| metrics.current_leader.is_some(), "a leader").await;
+        let Ok(metrics) = with_leader else {
             // Another Raft replaces this one, or the node ends and this task with it.
             tokio::time::sleep(RETRY_EVERY).await;
             continue;
         };
-        let (Some(leader), Some(known)) = (now.current_leader, now.membership_config.get_node(&me))
+        let (Some(leader), Some(known)) =
+            (metrics.current_leader, metrics.membership_config.get_node(&me))
         else {
             return Ok(());
         };
         if *known == node.member {
             return Ok(());
         }
-        let given = now.membership_config.get_node(&leader).map_or("", |member| &member.peer);
+        let listed_address =
+            metrics.membership_config.get_node(&leader).map_or("", |member| &member.peer);
         let peer = if leader == me {
             node.member.peer.clone()
         } else {
-            node.dialer.address_book().address(leader, given)
+            node.dialer.address_book().address(leader, listed_address)
         };
-        let told = async {
+        let update = async {
             let mut client = node.dialer.client(&peer)?;
             let member = Some(wire::pb_member(&node.member));
             let features = node.feature_numbers();
             let message = pb::RaftAdmit { node: me, member, fresh: false, features };
-            with_timeout(ANSWER_TIMEOUT, client.admit(node.dialer.request(None, message))).await
+            with_timeout(REPLY_TIMEOUT, client.admit(node.dialer.request(None, message))).await
         };
-        match told.await {
+        match update.await {
             Ok(_) => {
                 tracing::info!(peer = %node.member.peer, "The cluster has this node's new address");
             }
@@ -154,14 +157,14 @@ pub(super) async fn update_address(node: &RaftNode) -> Result<(), RaftStartError
             Err(status) if peer::rejection_kind(&status) == Some(TOO_OLD) => {
                 return Err(RaftStartError::refused(peer, &status));
             }
-            Err(status) => log.say(&format!("Waiting for {peer}: {}", reason(&status))),
+            Err(status) => log.report(&format!("Waiting for {peer}: {}", reason(&status))),
         }
         tokio::time::sleep(RETRY_EVERY).await;
     }
 }
 
 /// Returns true if this node votes, according to its own log.
-fn votes(raft: &Raft) -> bool {
+fn is_voter(raft: &Raft) -> bool {
     let metrics = raft.metrics();
     let metrics = metrics.borrow_watched();
     metrics.membership_config.voter_ids().any(|voter| voter == metrics.id)
@@ -201,11 +204,11 @@ impl<'a> PeerRotation<'a> {
         }
         let next = (status.code() == Code::Unimplemented).then(|| port_after(peer)).flatten();
         if let Some(next) = next.filter(|_| self.via.iter().any(|via| via == peer)) {
-            self.log.say(&format!("{peer} is a client port, not a peer port: trying {next}"));
+            self.log.report(&format!("{peer} is a client port, not a peer port: trying {next}"));
             self.leader = Some(next);
             return;
         }
-        self.log.say(&format!("Waiting for {peer}: {}", reason(status)));
+        self.log.report(&format!("Waiting for {peer}: {}", reason(status)));
         tokio::time::sleep(RETRY_EVERY).await;
     }
 }

@@ -20,7 +20,7 @@ use crate::raft::types::{
 use crate::raft::wire::{self, NodeIdentity};
 use crate::wall_clock::wall_time;
 
-/// The place of the state in the log: before all entries.
+/// The position of the state in the log: before all entries.
 const FIRST: LogId = LogId { leader_id: LeaderId { term: 0, node_id: 0 }, index: 1 };
 
 /// Checks that this node founds a cluster and can read the backup. `index` is its position among

@@ -20,14 +20,14 @@ pub(super) fn read_log(
     for row in log.iter()? {
         let (index, record) = row?;
         let index = index.value();
-        let due = last.map_or(index, |last| last.index + 1);
+        let expected = last.map_or(index, |last| last.index + 1);
         let entry = read_entry(index, record.value())?;
-        if index != due {
-            let problem = format!("entry {due} is missing: the next one is {index}");
+        if index != expected {
+            let problem = format!("entry {expected} is missing: the next one is {index}");
             return Err(DiskProblem::Damaged("the log".to_owned(), problem));
         }
         if last.is_some_and(|last| entry.log_id <= last) {
-            let problem = format!("{} comes after {}", entry.log_id, show(last));
+            let problem = format!("{} comes after {}", entry.log_id, format_log_id(last));
             return Err(DiskProblem::Damaged(format!("log entry {index}"), problem));
         }
         last = Some(entry.log_id);
@@ -74,6 +74,6 @@ pub(super) fn read_head(record: &[u8]) -> Result<SnapshotHeader, DiskProblem> {
     Ok(head)
 }
 
-pub(super) fn show(id: Option<LogId>) -> String {
+pub(super) fn format_log_id(id: Option<LogId>) -> String {
     id.map_or_else(|| "nothing".to_owned(), |id| id.to_string())
 }

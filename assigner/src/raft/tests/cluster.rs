@@ -17,7 +17,8 @@ use tokio::task::{JoinHandle, JoinSet};
 
 use super::faulty_disk::{DiskFaults, FaultyDisk};
 use super::kit::{
-    Cluster, Options, Place, Running, apply, job, start, until, until_found, version,
+    NodeOptions, RaftTestCluster, RunningNode, TestHost, apply, job, start, until, until_found,
+    version,
 };
 use crate::raft::config::{Bootstrap, SnapshotSchedule};
 use crate::raft::disk::FILE;
@@ -26,7 +27,7 @@ use crate::raft::{NodeFailure, ProposeError};
 
 #[tokio::test]
 async fn three_nodes_agree_and_go_on_without_the_one_that_led() {
-    let mut cluster = Cluster::start(3, SnapshotSchedule::default()).await;
+    let mut cluster = RaftTestCluster::start(3, SnapshotSchedule::default()).await;
     cluster.propose(apply("a")).await;
     cluster.all_have("a", 1).await;
     let led = cluster.leader().await;
@@ -44,14 +45,16 @@ async fn three_nodes_agree_and_go_on_without_the_one_that_led() {
 
 #[tokio::test]
 async fn a_follower_says_who_leads_and_a_leader_without_a_quorum_does_not_lead() {
-    let mut cluster = Cluster::start(3, SnapshotSchedule::default()).await;
+    let mut cluster = RaftTestCluster::start(3, SnapshotSchedule::default()).await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
     let consensus = cluster.node(follower).consensus.clone();
-    let told = consensus.propose(apply("a")).await;
-    let Err(ProposeError::NotLeader { leader: Some(told) }) = told else { panic!("{told:?}") };
-    assert_eq!(told.client, cluster.places[leader].member.client);
-    assert_eq!(told.node.0, leader as u64 + 1);
+    let redirect = consensus.propose(apply("a")).await;
+    let Err(ProposeError::NotLeader { leader: Some(redirect) }) = redirect else {
+        panic!("{redirect:?}")
+    };
+    assert_eq!(redirect.client, cluster.hosts[leader].member.client);
+    assert_eq!(redirect.node.0, leader as u64 + 1);
     let confirmed = consensus.confirm_leadership().await;
     assert!(matches!(confirmed, Err(ProposeError::NotLeader { .. })), "{confirmed:?}");
     cluster.node(leader).consensus.confirm_leadership().await.unwrap();
@@ -76,9 +79,11 @@ async fn a_follower_says_who_leads_and_a_leader_without_a_quorum_does_not_lead()
 
 #[tokio::test]
 async fn a_node_that_was_away_catches_up_by_the_log_and_after_long_by_a_snapshot() {
-    let mut cluster =
-        Cluster::start(3, SnapshotSchedule { every: 40, keep: 10, ..SnapshotSchedule::default() })
-            .await;
+    let mut cluster = RaftTestCluster::start(
+        3,
+        SnapshotSchedule { every: 40, keep: 10, ..SnapshotSchedule::default() },
+    )
+    .await;
     let away = (cluster.leader().await + 1) % 3;
     for (count, by_snapshot) in [(5, false), (200, true)] {
         cluster.kill(away);
@@ -104,11 +109,11 @@ async fn a_node_that_was_away_catches_up_by_the_log_and_after_long_by_a_snapshot
 
 #[tokio::test]
 async fn every_node_tells_of_every_change_in_order() {
-    let cluster = Cluster::start(3, SnapshotSchedule::default()).await;
+    let cluster = RaftTestCluster::start(3, SnapshotSchedule::default()).await;
     for _ in 0..20 {
         cluster.propose(apply("a")).await;
     }
-    let told = |node: &Running| -> Vec<u64> {
+    let applied_indexes = |node: &RunningNode| -> Vec<u64> {
         let events = node.events.lock().unwrap();
         let applied = events.iter().filter_map(|event| match event {
             ApplyEvent::JobChanged { index, assignment, .. } => {
@@ -119,8 +124,8 @@ async fn every_node_tells_of_every_change_in_order() {
         applied.collect()
     };
     for (_, node) in cluster.running() {
-        until("every change to be told of", || told(node).len() >= 20).await;
-        let indexes = told(node);
+        until("every change to be told of", || applied_indexes(node).len() >= 20).await;
+        let indexes = applied_indexes(node);
         assert_eq!(indexes.len(), 20);
         assert!(indexes.is_sorted());
     }
@@ -128,9 +133,11 @@ async fn every_node_tells_of_every_change_in_order() {
 
 #[tokio::test]
 async fn all_nodes_killed_at_once_find_everything_again() {
-    let mut cluster =
-        Cluster::start(3, SnapshotSchedule { every: 30, keep: 5, ..SnapshotSchedule::default() })
-            .await;
+    let mut cluster = RaftTestCluster::start(
+        3,
+        SnapshotSchedule { every: 30, keep: 5, ..SnapshotSchedule::default() },
+    )
+    .await;
     let mut acknowledged = 0;
     for round in 0..5 {
         for _ in 0..20 {
@@ -150,7 +157,7 @@ async fn all_nodes_killed_at_once_find_everything_again() {
 
 #[tokio::test]
 async fn a_leader_that_is_told_to_stop_hands_over_without_an_election_timeout() {
-    let mut cluster = Cluster::start_without_elections(3).await;
+    let mut cluster = RaftTestCluster::start_without_elections(3).await;
     cluster.propose(apply("a")).await;
     cluster.all_have("a", 1).await;
     let leader = cluster.leader().await;
@@ -160,12 +167,12 @@ async fn a_leader_that_is_told_to_stop_hands_over_without_an_election_timeout() 
 
 #[tokio::test]
 async fn the_lead_goes_where_it_is_sent() {
-    let cluster = Cluster::start_without_elections(3).await;
+    let cluster = RaftTestCluster::start_without_elections(3).await;
     let leader = cluster.leader().await;
-    let heir = (leader + 1) % 3;
-    let to = cluster.node(heir).consensus.status().node.unwrap();
+    let successor = (leader + 1) % 3;
+    let to = cluster.node(successor).consensus.status().node.unwrap();
     cluster.node(leader).consensus.transfer_leader(to).await.unwrap();
-    until("the heir to lead", || cluster.node(heir).leads()).await;
+    until("the heir to lead", || cluster.node(successor).leads()).await;
     assert!(cluster.node(leader).consensus.transfer_leader(to).await.is_err());
 }
 
@@ -181,7 +188,7 @@ fn heavy(job: &str, n: u64) -> Command {
 #[tokio::test]
 async fn a_large_snapshot_travels_in_parts() {
     let snapshots = SnapshotSchedule { every: 20, keep: 5, ..SnapshotSchedule::default() };
-    let mut cluster = Cluster::start(3, snapshots).await;
+    let mut cluster = RaftTestCluster::start(3, snapshots).await;
     let away = (cluster.leader().await + 1) % 3;
     cluster.kill(away);
     cluster.propose(apply("big")).await;
@@ -240,7 +247,7 @@ async fn slow_line(to: String) -> SlowLine {
 
 #[tokio::test]
 async fn a_command_of_several_megabytes_reaches_a_node_behind_a_slow_line() {
-    let cluster = Cluster::start(1, SnapshotSchedule::default()).await;
+    let cluster = RaftTestCluster::start(1, SnapshotSchedule::default()).await;
     // The command is rejected, because there is no such job. But every node rejects it, once it has
     // the command.
     let loads = vec![Load::from_milli(u64::MAX); 400_000];
@@ -253,11 +260,11 @@ async fn a_command_of_several_megabytes_reaches_a_node_behind_a_slow_line() {
     );
     cluster.propose(apply("a")).await;
 
-    let mut place = Place::new(cluster.dir.path(), "n2");
-    let SlowLine { address, carried, line } = slow_line(place.member.peer.clone()).await;
-    place.member.peer = address;
-    let join = Bootstrap::Join(vec![cluster.places[0].member.peer.clone()]);
-    let node = start(&mut place, Options::new(join)).await.unwrap();
+    let mut host = TestHost::new(cluster.dir.path(), "n2");
+    let SlowLine { address, carried, line } = slow_line(host.member.peer.clone()).await;
+    host.member.peer = address;
+    let join = Bootstrap::Join(vec![cluster.hosts[0].member.peer.clone()]);
+    let node = start(&mut host, NodeOptions::new(join)).await.unwrap();
     until("all commands to arrive", || node.consensus.state().jobs.contains_key(&job("a"))).await;
     let carried = carried.load(Ordering::Relaxed);
     assert!(carried > 4_000_000, "the large command took another way: {carried} bytes");
@@ -267,7 +274,7 @@ async fn a_command_of_several_megabytes_reaches_a_node_behind_a_slow_line() {
 #[tokio::test]
 async fn a_log_of_few_but_large_entries_is_kept_small_too() {
     let snapshots = SnapshotSchedule { every: 1_000_000, keep: 0, bytes: 100_000 };
-    let cluster = Cluster::start(1, snapshots).await;
+    let cluster = RaftTestCluster::start(1, snapshots).await;
     cluster.propose(apply("big")).await;
     for n in 0..30 {
         cluster.propose(heavy("big", n)).await;
@@ -279,17 +286,17 @@ async fn a_log_of_few_but_large_entries_is_kept_small_too() {
 
 #[tokio::test]
 async fn a_node_whose_disk_fails_stops_and_the_others_go_on() {
-    let mut cluster = Cluster::start(3, SnapshotSchedule::default()).await;
+    let mut cluster = RaftTestCluster::start(3, SnapshotSchedule::default()).await;
     cluster.propose(apply("a")).await;
     let sick = cluster.leader().await;
     // A faulty disk replaces the node's disk. Its content is copied, which no operator should do.
     cluster.nodes[sick].take().unwrap().stop().await;
     let media = FaultyDisk::default();
-    media.overwrite(std::fs::read(cluster.places[sick].dir.join(FILE)).unwrap());
+    media.overwrite(std::fs::read(cluster.hosts[sick].dir.join(FILE)).unwrap());
     let plug = |faults| Some(media.storage(faults));
     let storage = plug(DiskFaults { fail_at: Some(40), ..DiskFaults::default() });
-    let options = Options { storage, ..Options::new(cluster.list()) };
-    let node = start(&mut cluster.places[sick], options).await.unwrap();
+    let options = NodeOptions { storage, ..NodeOptions::new(cluster.list()) };
+    let node = start(&mut cluster.hosts[sick], options).await.unwrap();
     let failed = node.consensus.clone();
     let failed = tokio::spawn(async move { failed.failed().await });
     cluster.nodes[sick] = Some(node);
@@ -311,8 +318,9 @@ async fn a_node_whose_disk_fails_stops_and_the_others_go_on() {
     let next = version(&cluster.propose(apply("a")).await);
     assert_eq!(next, acknowledged + 1);
     // With a working disk, the node continues from there.
-    let options = Options { storage: plug(DiskFaults::default()), ..Options::new(cluster.list()) };
-    cluster.nodes[sick] = Some(start(&mut cluster.places[sick], options).await.unwrap());
+    let options =
+        NodeOptions { storage: plug(DiskFaults::default()), ..NodeOptions::new(cluster.list()) };
+    cluster.nodes[sick] = Some(start(&mut cluster.hosts[sick], options).await.unwrap());
     cluster.all_have("a", next).await;
 }
 
@@ -321,17 +329,17 @@ async fn three_nodes_that_lose_power_at_once_lose_nothing_acknowledged() {
     let seed = 99;
     let mut prng = SplitMix64::seed_from_u64(seed);
     let dir = tempfile::tempdir().unwrap();
-    let mut places: Vec<_> = (1..=3).map(|n| Place::new(dir.path(), &format!("n{n}"))).collect();
+    let mut hosts: Vec<_> = (1..=3).map(|n| TestHost::new(dir.path(), &format!("n{n}"))).collect();
     let media: Vec<_> = (0..3).map(|_| FaultyDisk::default()).collect();
-    let first = Bootstrap::Together(places.iter().map(|place| place.member.clone()).collect());
+    let bootstrap = Bootstrap::Together(hosts.iter().map(|host| host.member.clone()).collect());
     let mut acknowledged = 0;
     for cut in 0..8 {
         let mut nodes = Vec::new();
-        for (place, media) in places.iter_mut().zip(&media) {
+        for (host, media) in hosts.iter_mut().zip(&media) {
             let storage = Some(media.storage(DiskFaults::default()));
             let snapshots = SnapshotSchedule { every: 20, keep: 5, ..SnapshotSchedule::default() };
-            let options = Options { storage, snapshots, ..Options::new(first.clone()) };
-            nodes.push(start(place, options).await.unwrap());
+            let options = NodeOptions { storage, snapshots, ..NodeOptions::new(bootstrap.clone()) };
+            nodes.push(start(host, options).await.unwrap());
         }
         let leader = until_found("a leader", || nodes.iter().find(|node| node.leads())).await;
         let found = leader.consensus.state().jobs.get(&job("a")).map_or(0, |job| job.version);

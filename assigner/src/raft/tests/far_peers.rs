@@ -5,19 +5,19 @@ use std::time::Duration;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::timeout;
 
-use super::kit::{Cluster, TEST_TIMEOUT, apply, until};
+use super::kit::{RaftTestCluster, TEST_TIMEOUT, apply, until};
 use super::relay::Network;
 use crate::raft::config::{SnapshotSchedule, Timings};
 
-pub(super) async fn apart(count: usize, delay: Duration) -> Cluster {
+pub(super) async fn apart(count: usize, delay: Duration) -> RaftTestCluster {
     apart_with(count, delay, Timings::default()).await
 }
 
-async fn apart_with(count: usize, delay: Duration, timings: Timings) -> Cluster {
-    let mut cluster = Cluster::prepare(count, SnapshotSchedule::default());
+async fn apart_with(count: usize, delay: Duration, timings: Timings) -> RaftTestCluster {
+    let mut cluster = RaftTestCluster::prepare(count, SnapshotSchedule::default());
     cluster.timings = timings;
     cluster.keep_disks_in_memory();
-    cluster.network = Some(Network::new(&cluster.places, delay));
+    cluster.network = Some(Network::new(&cluster.hosts, delay));
     for at in 0..count {
         cluster.up(at).await;
     }
@@ -46,7 +46,7 @@ async fn led_at(delay: Duration) {
 
 /// Waits for a leader that stays for two election timeouts, without commands between its
 /// heartbeats. If the timeouts did not fit the distance, no leader would.
-async fn has_a_leader_that_stays(cluster: &Cluster, round_trip: Duration) {
+async fn has_a_leader_that_stays(cluster: &RaftTestCluster, round_trip: Duration) {
     let long = 2 * Timings::default().for_round_trip(round_trip).election_max;
     let stays = async {
         loop {
@@ -98,13 +98,13 @@ async fn a_command_takes_one_round_trip() {
     let before = last_entry(led);
     // Data passes only to the followers at first, and then only back.
     for follower in followers {
-        network.set_open(&cluster.places, follower, led, false);
+        network.set_open(&cluster.hosts, follower, led, false);
     }
     let turn_round = async {
         until("the entry to arrive", || followers.iter().all(|at| last_entry(*at) > before)).await;
         for follower in followers {
-            network.set_open(&cluster.places, led, follower, false);
-            network.set_open(&cluster.places, follower, led, true);
+            network.set_open(&cluster.hosts, led, follower, false);
+            network.set_open(&cluster.hosts, follower, led, true);
         }
     };
     let (applied, ()) = tokio::join!(cluster.node(led).propose(apply("a")), turn_round);
@@ -121,7 +121,7 @@ async fn a_leader_that_reaches_one_of_four_gives_way_to_that_one() {
     let network = cluster.network.as_ref().unwrap();
     for one in (0..5).filter(|one| *one != middle) {
         for other in (one + 1..5).filter(|other| *other != middle) {
-            network.cut(&cluster.places, one, other);
+            network.cut(&cluster.hosts, one, other);
         }
     }
     until("the node to lead that reaches all", || cluster.node(middle).leads()).await;
@@ -134,9 +134,9 @@ async fn a_node_notices_that_the_leader_does_not_reach_it() {
     let cluster = apart(3, Duration::ZERO).await;
     let led = cluster.leader().await;
     let cut_off = (led + 1) % 3;
-    let hears = || cluster.node(cut_off).consensus.hears_leader();
+    let hears = || cluster.node(cut_off).consensus.has_leader_contact();
     until("it to hear the leader", hears).await;
-    cluster.network.as_ref().unwrap().cut(&cluster.places, led, cut_off);
+    cluster.network.as_ref().unwrap().cut(&cluster.hosts, led, cut_off);
     until("it to miss the leader", || !hears()).await;
-    assert!(cluster.node(led).consensus.hears_leader(), "the leader hears itself");
+    assert!(cluster.node(led).consensus.has_leader_contact(), "the leader hears itself");
 }

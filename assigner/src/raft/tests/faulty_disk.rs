@@ -235,8 +235,8 @@ impl StorageBackend for FaultyBackend {
         if platter.faults.capacity.is_some_and(|capacity| end as u64 > capacity) {
             return Err(io::Error::from(io::ErrorKind::StorageFull));
         }
-        let place = platter.cached.get_mut(offset..end);
-        place.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))?.copy_from_slice(data);
+        let target = platter.cached.get_mut(offset..end);
+        target.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))?.copy_from_slice(data);
         platter.pending.push(PendingWrite::Write(offset, data.to_vec()));
         Ok(())
     }

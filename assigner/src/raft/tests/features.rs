@@ -9,7 +9,7 @@ use mandoline_core::state::ClusterState;
 use mandoline_proto::pb;
 use prost::Message;
 
-use super::kit::{Cluster, Options, Place, apply, job, start, until};
+use super::kit::{NodeOptions, RaftTestCluster, TestHost, apply, job, start, until};
 use super::storage::snapshot_meta;
 use crate::raft::bootstrap::RaftStartError;
 use crate::raft::config::{Bootstrap, SnapshotSchedule};
@@ -17,7 +17,7 @@ use crate::raft::{MemberError, NodeFailure, state_machine};
 
 #[tokio::test]
 async fn a_feature_is_on_once_the_last_node_was_updated_and_older_ones_are_kept_out_from_then() {
-    let mut cluster = Cluster::start(3, SnapshotSchedule::default()).await;
+    let mut cluster = RaftTestCluster::start(3, SnapshotSchedule::default()).await;
     cluster.propose(apply("a")).await;
     cluster.features = &[Feature::Trial];
     for at in 0..3 {
@@ -30,9 +30,9 @@ async fn a_feature_is_on_once_the_last_node_was_updated_and_older_ones_are_kept_
         until("the feature to be on", || node.consensus.supports(Feature::Trial)).await;
     }
 
-    let via = Bootstrap::Join(vec![cluster.places[0].member.peer.clone()]);
-    let mut place = Place::new(cluster.dir.path(), "old");
-    let older = start(&mut place, Options::new(via.clone())).await.unwrap();
+    let via = Bootstrap::Join(vec![cluster.hosts[0].member.peer.clone()]);
+    let mut host = TestHost::new(cluster.dir.path(), "old");
+    let older = start(&mut host, NodeOptions::new(via.clone())).await.unwrap();
     let NodeFailure::Start(error) = older.consensus.failed().await else { panic!("it started") };
     assert!(matches!(&*error, RaftStartError::Refused { .. }), "{error}");
     assert!(error.to_string().contains("install the version of the other nodes"), "{error}");
@@ -40,22 +40,22 @@ async fn a_feature_is_on_once_the_last_node_was_updated_and_older_ones_are_kept_
     // An operator cannot add the node either.
     cluster.propose(Command::MintNode).await;
     let leader = cluster.node(cluster.leader().await).consensus.clone();
-    let added = leader.add_learner(NodeId(4), place.member.clone()).await;
+    let added = leader.add_learner(NodeId(4), host.member.clone()).await;
     assert!(matches!(added, Err(MemberError::TooOld(_))), "{added:?}");
     older.stop().await;
 
-    let mut place = Place::new(cluster.dir.path(), "new");
-    let options = Options { features: &[Feature::Trial], ..Options::new(via) };
-    let node = start(&mut place, options).await.unwrap();
+    let mut host = TestHost::new(cluster.dir.path(), "new");
+    let options = NodeOptions { features: &[Feature::Trial], ..NodeOptions::new(via) };
+    let node = start(&mut host, options).await.unwrap();
     until("the new node to have the feature", || node.consensus.supports(Feature::Trial)).await;
 }
 
 #[tokio::test]
 async fn the_first_change_of_a_new_cluster_is_recorded() {
     let dir = tempfile::tempdir().unwrap();
-    let mut place = Place::new(dir.path(), "n1");
-    let options = Options { features: Feature::ALL, ..Options::new(Bootstrap::Alone) };
-    let node = start(&mut place, options).await.unwrap();
+    let mut host = TestHost::new(dir.path(), "n1");
+    let options = NodeOptions { features: Feature::ALL, ..NodeOptions::new(Bootstrap::Alone) };
+    let node = start(&mut host, options).await.unwrap();
     // At once, so the cluster may have neither an identity nor features yet.
     let consensus = node.consensus.clone();
     let ann = Operator::new("ann");

@@ -57,30 +57,30 @@ fn same(name: &str, record: &[u8]) -> Vec<u8> {
         std::fs::create_dir_all(path.parent().unwrap()).unwrap();
         std::fs::write(&path, hex(record)).unwrap();
     }
-    let kept = std::fs::read_to_string(&path)
+    let stored = std::fs::read_to_string(&path)
         .unwrap_or_else(|error| panic!("{}: {error}", path.display()));
-    assert_eq!(kept, hex(record), "{name}: the format on disk has changed");
-    unhex(&kept)
+    assert_eq!(stored, hex(record), "{name}: the format on disk has changed");
+    unhex(&stored)
 }
 
 #[test]
 fn log_records_are_written_and_read_as_ever() {
     for (index, name) in [(0, "entry-membership"), (1, "entry-blank"), (2, "entry-command")] {
-        let kept = same(name, &seal_entry(&entry(index)));
-        let wire: pb::RaftEntry = record::open_as(RecordKind::Entry, index, &kept).unwrap();
+        let stored = same(name, &seal_entry(&entry(index)));
+        let wire: pb::RaftEntry = record::open_as(RecordKind::Entry, index, &stored).unwrap();
         assert_eq!(wire::entry(wire).unwrap(), entry(index), "{name}");
     }
     let vote = Vote::new_committed(3, 1);
-    let kept = same("vote", &record::seal(RecordKind::Vote, 0, &wire::pb_vote(&vote)));
-    assert_eq!(wire::vote(record::open_as(RecordKind::Vote, 0, &kept).unwrap()), vote);
+    let stored = same("vote", &record::seal(RecordKind::Vote, 0, &wire::pb_vote(&vote)));
+    assert_eq!(wire::vote(record::open_as(RecordKind::Vote, 0, &stored).unwrap()), vote);
     for (kind, name) in [(RecordKind::Committed, "committed"), (RecordKind::Purged, "purged")] {
-        let kept = same(name, &record::seal(kind, 0, &wire::pb_log_id(&at(3, 1_000_000))));
-        assert_eq!(wire::log_id(record::open_as(kind, 0, &kept).unwrap()), at(3, 1_000_000));
+        let stored = same(name, &record::seal(kind, 0, &wire::pb_log_id(&at(3, 1_000_000))));
+        assert_eq!(wire::log_id(record::open_as(kind, 0, &stored).unwrap()), at(3, 1_000_000));
     }
-    let kept =
+    let stored =
         same("identity", &record::seal(RecordKind::Identity, 0, &wire::pb_identity(&identity())));
     assert_eq!(
-        wire::identity(record::open_as(RecordKind::Identity, 0, &kept).unwrap()).unwrap(),
+        wire::identity(record::open_as(RecordKind::Identity, 0, &stored).unwrap()).unwrap(),
         identity()
     );
 }
@@ -90,7 +90,7 @@ fn what_an_operator_asked_by_hand_is_written_and_read_as_ever() {
     let task = |name: &str| name.parse().unwrap();
     let slice: Slice = "00..ff".parse().unwrap();
     let commands = [
-        Command::ApplyJob { spec: asked(), if_version: Some(1) },
+        Command::ApplyJob { spec: custom_spec(), if_version: Some(1) },
         Command::Freeze { job: job("a") },
         Command::Unfreeze { job: job("a") },
         Command::Pin { job: job("a"), slice, task: task("t") },
@@ -113,17 +113,24 @@ fn what_an_operator_asked_by_hand_is_written_and_read_as_ever() {
     let info = TaskInfo::new(task("t"), 1, "h:1".parse().unwrap());
     let register = Command::Register { job: job("a"), info, stopped: None };
     let [_, freeze, _, pin, _] = commands;
-    for command in
-        [apply("a"), Command::ApplyJob { spec: asked(), if_version: None }, register, freeze, pin]
-    {
+    for command in [
+        apply("a"),
+        Command::ApplyJob { spec: custom_spec(), if_version: None },
+        register,
+        freeze,
+        pin,
+    ] {
         state.apply(command).unwrap();
     }
-    let kept = same("state-by-hand", &pb::State::from(&state).encode_to_vec());
-    assert_eq!(ClusterState::try_from(pb::State::decode(kept.as_slice()).unwrap()).unwrap(), state);
+    let stored = same("state-by-hand", &pb::State::from(&state).encode_to_vec());
+    assert_eq!(
+        ClusterState::try_from(pb::State::decode(stored.as_slice()).unwrap()).unwrap(),
+        state
+    );
 }
 
 /// A spec with a value in every field.
-fn asked() -> JobSpec {
+fn custom_spec() -> JobSpec {
     JobSpec {
         band: Band::Fixed { ratio: Ratio::percent(2), of: BandOf::Hint },
         churn_budget: Ratio::percent(5),
@@ -250,11 +257,11 @@ fn check_snapshot(state: &ClusterState, name: &str) {
     else {
         unreachable!()
     };
-    let kept = same(&format!("{name}-head"), &sealed);
-    let read = wire::head(record::open_as(RecordKind::SnapshotHead, 0, &kept).unwrap()).unwrap();
+    let stored = same(&format!("{name}-head"), &sealed);
+    let read = wire::head(record::open_as(RecordKind::SnapshotHead, 0, &stored).unwrap()).unwrap();
     assert_eq!(read, head);
-    let kept = same(&format!("{name}-part"), &parts[0]);
-    let part = record::open(RecordKind::SnapshotPart, 0, &kept).unwrap();
+    let stored = same(&format!("{name}-part"), &parts[0]);
+    let part = record::open(RecordKind::SnapshotPart, 0, &stored).unwrap();
     state_machine::check_received_snapshot(&read, part).unwrap();
     let decoded = ClusterState::try_from(pb::State::decode(part).unwrap()).unwrap();
     assert_eq!(decoded, *state);

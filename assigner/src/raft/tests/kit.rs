@@ -46,12 +46,12 @@ const NO_ELECTIONS: Timings = Timings {
     ..TIMINGS
 };
 
-/// Waits until `so` returns true. After a timeout, fails with the text `what`.
-pub(crate) async fn until(what: &str, mut so: impl FnMut() -> bool) {
-    until_found(what, || so().then_some(())).await;
+/// Waits until `condition` returns true. After a timeout, fails with the text `what`.
+pub(crate) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
+    until_found(what, || condition().then_some(())).await;
 }
 
-/// Waits until `find` gives something, and returns that. A second look might not find it again.
+/// Waits until `find` gives something, and returns that. A second call might not find it again.
 pub(crate) async fn until_found<T>(what: &str, mut find: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + TEST_TIMEOUT;
     loop {
@@ -85,15 +85,15 @@ pub(crate) fn version(applied: &ApplyResult) -> u64 {
     }
 }
 
-/// A place for a node: its address and its directory outlive the node.
-pub(crate) struct Place {
+/// The address and the directory of a node. They outlive the node, so that it can restart.
+pub(crate) struct TestHost {
     pub(crate) member: ClusterMember,
     pub(crate) dir: PathBuf,
     /// Held until the node takes it, so that no other process gets the port.
     listener: Option<std::net::TcpListener>,
 }
 
-impl Place {
+impl TestHost {
     pub(crate) fn new(dir: &Path, name: &str) -> Self {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let peer = listener.local_addr().unwrap().to_string();
@@ -103,14 +103,14 @@ impl Place {
 }
 
 /// A running node.
-pub(crate) struct Running {
+pub(crate) struct RunningNode {
     pub(crate) consensus: Consensus,
     pub(crate) events: Arc<Mutex<Vec<ApplyEvent>>>,
     runtime: Option<Runtime>,
 }
 
-pub(crate) struct Options {
-    pub(crate) first: Bootstrap,
+pub(crate) struct NodeOptions {
+    pub(crate) bootstrap: Bootstrap,
     pub(crate) storage: Option<Storage>,
     pub(crate) snapshots: SnapshotSchedule,
     pub(crate) transport: PeerTransport,
@@ -119,10 +119,10 @@ pub(crate) struct Options {
     pub(crate) timings: Timings,
 }
 
-impl Options {
-    pub(crate) fn new(first: Bootstrap) -> Self {
+impl NodeOptions {
+    pub(crate) fn new(bootstrap: Bootstrap) -> Self {
         Self {
-            first,
+            bootstrap,
             storage: None,
             snapshots: SnapshotSchedule::default(),
             transport: PeerTransport::plain(),
@@ -132,23 +132,26 @@ impl Options {
     }
 }
 
-/// Starts a node at its place, on a runtime of its own.
-pub(crate) async fn start(place: &mut Place, options: Options) -> Result<Running, RaftStartError> {
+/// Starts a node on its host, on a runtime of its own.
+pub(crate) async fn start(
+    host: &mut TestHost,
+    options: NodeOptions,
+) -> Result<RunningNode, RaftStartError> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
         .thread_name("node")
         .enable_all()
         .build()
         .unwrap();
-    let address: SocketAddr = place.member.peer.parse().unwrap();
-    let listener = place.listener.take();
+    let address: SocketAddr = host.member.peer.parse().unwrap();
+    let listener = host.listener.take();
     let events: Arc<Mutex<Vec<ApplyEvent>>> = Arc::default();
-    let heard = events.clone();
-    let Options { first, storage, snapshots, transport, features, timings } = options;
+    let recorded = events.clone();
+    let NodeOptions { bootstrap, storage, snapshots, transport, features, timings } = options;
     let config = |storage| RaftConfig {
         storage,
-        member: place.member.clone(),
-        bootstrap: first.clone(),
+        member: host.member.clone(),
+        bootstrap: bootstrap.clone(),
         timings,
         snapshots,
         transport: transport.clone(),
@@ -158,9 +161,9 @@ pub(crate) async fn start(place: &mut Place, options: Options) -> Result<Running
     let deadline = Instant::now() + TEST_TIMEOUT;
     let mut storage = storage;
     let consensus = loop {
-        let config = config(storage.take().unwrap_or_else(|| Storage::Dir(place.dir.clone())));
-        let heard = heard.clone();
-        let listener = Box::new(move |event| heard.lock().unwrap().push(event));
+        let config = config(storage.take().unwrap_or_else(|| Storage::Dir(host.dir.clone())));
+        let recorded = recorded.clone();
+        let listener = Box::new(move |event| recorded.lock().unwrap().push(event));
         let started = runtime
             .spawn(Consensus::start(config, listener, CancellationToken::new()))
             .await
@@ -195,10 +198,10 @@ pub(crate) async fn start(place: &mut Place, options: Options) -> Result<Running
         let server = tonic::transport::Server::builder().add_service(service);
         server.serve_with_incoming(TcpListenerStream::new(listener)).await.unwrap();
     });
-    Ok(Running { consensus, events, runtime: Some(runtime) })
+    Ok(RunningNode { consensus, events, runtime: Some(runtime) })
 }
 
-impl Running {
+impl RunningNode {
     pub(crate) fn leads(&self) -> bool {
         matches!(*self.consensus.role().borrow(), RaftRole::Leader { .. })
     }
@@ -229,7 +232,7 @@ impl Running {
     }
 }
 
-impl Drop for Running {
+impl Drop for RunningNode {
     fn drop(&mut self) {
         if let Some(runtime) = self.runtime.take() {
             runtime.shutdown_background();
@@ -237,10 +240,11 @@ impl Drop for Running {
     }
 }
 
-/// Several nodes, by place. `None` is a node that is down.
-pub(crate) struct Cluster {
-    pub(crate) places: Vec<Place>,
-    pub(crate) nodes: Vec<Option<Running>>,
+/// A cluster of Raft nodes in this process, without the rest of the assigner. A node has the index
+/// of its host. `None` is a node that is down.
+pub(crate) struct RaftTestCluster {
+    pub(crate) hosts: Vec<TestHost>,
+    pub(crate) nodes: Vec<Option<RunningNode>>,
     pub(crate) snapshots: SnapshotSchedule,
     pub(crate) features: &'static [Feature],
     pub(crate) timings: Timings,
@@ -251,7 +255,7 @@ pub(crate) struct Cluster {
     pub(crate) dir: tempfile::TempDir,
 }
 
-impl Cluster {
+impl RaftTestCluster {
     /// Starts this number of nodes for the first time, with the same list of peers.
     pub(crate) async fn start(count: usize, snapshots: SnapshotSchedule) -> Self {
         let mut cluster = Self::prepare(count, snapshots);
@@ -269,9 +273,9 @@ impl Cluster {
         cluster
     }
 
-    /// Gives each place a disk in memory. So no node has to wait for the syncs of other programs.
+    /// Gives each host a disk in memory. So no node has to wait for the syncs of other programs.
     pub(crate) fn keep_disks_in_memory(&mut self) {
-        self.disks = Some(self.places.iter().map(|_| FaultyDisk::default()).collect());
+        self.disks = Some(self.hosts.iter().map(|_| FaultyDisk::default()).collect());
     }
 
     /// Makes each sync of a disk in memory take this much longer.
@@ -280,20 +284,20 @@ impl Cluster {
     }
 
     pub(crate) async fn all_up(&mut self) {
-        for at in 0..self.places.len() {
+        for at in 0..self.hosts.len() {
             self.up(at).await;
         }
         self.leader().await;
     }
 
-    /// Creates places for this number of nodes, without starting them.
+    /// Creates hosts for this number of nodes, without starting them.
     pub(crate) fn prepare(count: usize, snapshots: SnapshotSchedule) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let places: Vec<_> =
-            (1..=count).map(|n| Place::new(dir.path(), &format!("n{n}"))).collect();
+        let hosts: Vec<_> =
+            (1..=count).map(|n| TestHost::new(dir.path(), &format!("n{n}"))).collect();
         let nodes = (0..count).map(|_| None).collect();
         Self {
-            places,
+            hosts,
             nodes,
             snapshots,
             features: &[],
@@ -305,40 +309,40 @@ impl Cluster {
     }
 
     pub(crate) fn list(&self) -> Bootstrap {
-        Bootstrap::Together(self.places.iter().map(|place| place.member.clone()).collect())
+        Bootstrap::Together(self.hosts.iter().map(|host| host.member.clone()).collect())
     }
 
-    /// Starts the node at a place.
+    /// Starts the node on a host.
     pub(crate) async fn up(&mut self, at: usize) {
         let transport = self
             .network
             .as_ref()
             .map_or_else(PeerTransport::plain, |network| network.transport(at));
         let storage = self.disks.as_ref().map(|disks| disks[at].storage(DiskFaults::default()));
-        let options = Options {
+        let options = NodeOptions {
             storage,
             snapshots: self.snapshots,
             features: self.features,
             timings: self.timings,
             transport,
-            ..Options::new(self.list())
+            ..NodeOptions::new(self.list())
         };
-        self.nodes[at] = Some(start(&mut self.places[at], options).await.unwrap());
+        self.nodes[at] = Some(start(&mut self.hosts[at], options).await.unwrap());
     }
 
     pub(crate) fn kill(&mut self, at: usize) {
         self.nodes[at].take().expect("it is up").kill();
     }
 
-    pub(crate) fn running(&self) -> impl Iterator<Item = (usize, &Running)> {
+    pub(crate) fn running(&self) -> impl Iterator<Item = (usize, &RunningNode)> {
         self.nodes.iter().enumerate().filter_map(|(at, node)| Some((at, node.as_ref()?)))
     }
 
-    pub(crate) fn node(&self, at: usize) -> &Running {
+    pub(crate) fn node(&self, at: usize) -> &RunningNode {
         self.nodes[at].as_ref().expect("it is up")
     }
 
-    /// Waits for a leader that may propose, and returns its place.
+    /// Waits for a leader that may propose, and returns its index.
     pub(crate) async fn leader(&self) -> usize {
         until_found("a leader", || self.running().find(|(_, node)| node.leads())).await.0
     }

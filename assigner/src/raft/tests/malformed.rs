@@ -9,7 +9,7 @@ use prost::Message;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-use super::kit::{Cluster, apply, version};
+use super::kit::{RaftTestCluster, apply, version};
 use super::storage::{at, entry, snapshot_meta};
 use crate::raft::address_book::AddressBook;
 use crate::raft::config::{PeerTransport, SnapshotSchedule};
@@ -24,12 +24,12 @@ struct Peer {
 }
 
 impl Peer {
-    fn new(cluster: &Cluster) -> Self {
+    fn new(cluster: &RaftTestCluster) -> Self {
         let known = OwnIdentity::default();
         let id = cluster.node(0).consensus.status().cluster.unwrap();
         known.set(NodeIdentity { cluster: id, node: NodeId(7), founders: vec![] });
         let dialer = PeerDialer::new(PeerTransport::plain(), known, AddressBook::default());
-        let client = dialer.client(&cluster.places[0].member.peer).unwrap();
+        let client = dialer.client(&cluster.hosts[0].member.peer).unwrap();
         Self { dialer, client }
     }
 
@@ -55,7 +55,7 @@ fn part(data: impl Into<Bytes>, last: bool) -> pb::RaftPart {
 
 #[tokio::test]
 async fn malformed_messages_are_refused_and_the_node_goes_on() {
-    let cluster = Cluster::start(1, SnapshotSchedule::default()).await;
+    let cluster = RaftTestCluster::start(1, SnapshotSchedule::default()).await;
     cluster.propose(apply("a")).await;
     let mut peer = Peer::new(&cluster);
     let vote = pb::RaftVote { term: 1_000, node: 7, committed: true };

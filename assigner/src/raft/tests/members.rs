@@ -11,7 +11,9 @@ use mandoline_proto::pb;
 use openraft::ChangeMembers;
 use tonic::Status;
 
-use super::kit::{Cluster, Options, Place, Running, apply, start, until, version};
+use super::kit::{
+    NodeOptions, RaftTestCluster, RunningNode, TestHost, apply, start, until, version,
+};
 use crate::raft::address_book::AddressBook;
 use crate::raft::bootstrap::RaftStartError;
 use crate::raft::config::{Bootstrap, PeerTransport, SnapshotSchedule};
@@ -21,7 +23,7 @@ use crate::raft::{MemberError, MemberTransition, NodeFailure, ProposeError};
 
 /// Removes a member. On a busy machine, the leader may change meanwhile, and members may answer
 /// late.
-async fn remove(cluster: &Cluster, node: NodeId) {
+async fn remove(cluster: &RaftTestCluster, node: NodeId) {
     loop {
         let leader = cluster.leader().await;
         match cluster.node(leader).consensus.remove_member(node).await {
@@ -33,9 +35,11 @@ async fn remove(cluster: &Cluster, node: NodeId) {
 
 #[tokio::test]
 async fn a_node_that_lost_its_disk_is_refused_under_its_id_and_joins_under_a_fresh_one() {
-    let mut cluster =
-        Cluster::start(3, SnapshotSchedule { every: 50, keep: 10, ..SnapshotSchedule::default() })
-            .await;
+    let mut cluster = RaftTestCluster::start(
+        3,
+        SnapshotSchedule { every: 50, keep: 10, ..SnapshotSchedule::default() },
+    )
+    .await;
     for _ in 0..100 {
         cluster.propose(apply("a")).await;
     }
@@ -43,10 +47,10 @@ async fn a_node_that_lost_its_disk_is_refused_under_its_id_and_joins_under_a_fre
     let lost = (cluster.leader().await + 1) % 3;
     cluster.kill(lost);
     let old = NodeId(lost as u64 + 1);
-    cluster.places[lost].dir = cluster.dir.path().join("a new disk");
+    cluster.hosts[lost].dir = cluster.dir.path().join("a new disk");
 
-    let first = cluster.list();
-    let node = start(&mut cluster.places[lost], Options::new(first)).await.unwrap();
+    let bootstrap = cluster.list();
+    let node = start(&mut cluster.hosts[lost], NodeOptions::new(bootstrap)).await.unwrap();
     let NodeFailure::Start(error) = node.consensus.failed().await else {
         panic!("it did not start")
     };
@@ -56,10 +60,10 @@ async fn a_node_that_lost_its_disk_is_refused_under_its_id_and_joins_under_a_fre
     assert!(error.to_string().contains(&format!("mandoline cluster remove {old}")), "{error}");
     node.stop().await;
 
-    let options = Options::new(Bootstrap::Join(vec![peer.clone()]));
+    let options = NodeOptions::new(Bootstrap::Join(vec![peer.clone()]));
     // At another address, the old member stays in the list.
-    let mut place = Place::new(cluster.dir.path(), "n4");
-    let node = start(&mut place, options).await.unwrap();
+    let mut host = TestHost::new(cluster.dir.path(), "n4");
+    let node = start(&mut host, options).await.unwrap();
     until("the new node to vote", || {
         node.consensus.status().members.iter().any(|m| m.node == NodeId(4) && m.voter)
     })
@@ -80,66 +84,68 @@ async fn a_node_that_lost_its_disk_is_refused_under_its_id_and_joins_under_a_fre
 
 #[tokio::test]
 async fn a_node_that_joins_a_cluster_in_its_first_moment_gets_an_id_of_its_own() {
-    let mut cluster = Cluster::prepare(1, SnapshotSchedule::default());
+    let mut cluster = RaftTestCluster::prepare(1, SnapshotSchedule::default());
     cluster.features = Feature::ALL;
     cluster.keep_disks_in_memory();
     // So the founder leads for a while before its first entries are on disk.
     cluster.slow_down_disk(0, Duration::from_millis(100));
     cluster.up(0).await;
-    let join = Bootstrap::Join(vec![cluster.places[0].member.peer.clone()]);
-    let options = Options { features: Feature::ALL, ..Options::new(join) };
-    let node = start(&mut Place::new(cluster.dir.path(), "n2"), options).await.unwrap();
+    let join = Bootstrap::Join(vec![cluster.hosts[0].member.peer.clone()]);
+    let options = NodeOptions { features: Feature::ALL, ..NodeOptions::new(join) };
+    let node = start(&mut TestHost::new(cluster.dir.path(), "n2"), options).await.unwrap();
     until("the new node to have an id", || node.consensus.status().node.is_some()).await;
     assert_eq!(node.consensus.status().node, Some(NodeId(2)));
 }
 
 #[tokio::test]
 async fn a_learner_listens_before_it_votes_and_the_last_voter_stays() {
-    let mut cluster = Cluster::start_without_elections(1).await;
+    let mut cluster = RaftTestCluster::start_without_elections(1).await;
     let consensus = cluster.node(0).consensus.clone();
     cluster.propose(apply("a")).await;
-    let place = Place::new(cluster.dir.path(), "n2");
-    let never_minted = consensus.add_learner(NodeId(2), place.member.clone()).await;
+    let host = TestHost::new(cluster.dir.path(), "n2");
+    let never_minted = consensus.add_learner(NodeId(2), host.member.clone()).await;
     assert_eq!(never_minted, Err(MemberError::NotMinted(NodeId(2))));
     assert_eq!(consensus.remove_member(NodeId(1)).await, Err(MemberError::LastVoter(NodeId(1))));
     assert_eq!(consensus.promote(NodeId(2)).await, Err(MemberError::NoSuchMember(NodeId(2))));
 
-    let join = Bootstrap::Join(vec![cluster.places[0].member.peer.clone()]);
-    cluster.places.push(place);
-    let options = Options { timings: cluster.timings, ..Options::new(join) };
-    let node = start(&mut cluster.places[1], options).await.unwrap();
+    let join = Bootstrap::Join(vec![cluster.hosts[0].member.peer.clone()]);
+    cluster.hosts.push(host);
+    let options = NodeOptions { timings: cluster.timings, ..NodeOptions::new(join) };
+    let node = start(&mut cluster.hosts[1], options).await.unwrap();
     until("two voters", || consensus.status().members.iter().filter(|m| m.voter).count() == 2)
         .await;
     cluster.nodes.push(Some(node));
     cluster.all_have("a", 1).await;
     // A leader that is to be removed first transfers its leadership, and the new leader removes it.
-    let (gone, told) = loop {
+    let (gone, new_leader) = loop {
         let leader = NodeId(cluster.leader().await as u64 + 1);
         match cluster.node(leader.0 as usize - 1).consensus.remove_member(leader).await {
-            Err(MemberError::NotLeader { leader: Some(told) }) => break (leader, told.node),
+            Err(MemberError::NotLeader { leader: Some(new_leader) }) => {
+                break (leader, new_leader.node);
+            }
             // On a busy machine, the other one may take over only after the answer.
             Err(MemberError::NotLeader { leader: None }) => {}
             removed => panic!("{removed:?}"),
         }
     };
-    assert_eq!(told.0, 3 - gone.0);
-    let other = cluster.node(told.0 as usize - 1);
+    assert_eq!(new_leader.0, 3 - gone.0);
+    let other = cluster.node(new_leader.0 as usize - 1);
     until("the other one to lead", || other.leads()).await;
     other.consensus.remove_member(gone).await.unwrap();
     let members = || other.consensus.status().members;
     until("one member to be left", || members().len() == 1).await;
-    assert_eq!(members()[0].node, told);
+    assert_eq!(members()[0].node, new_leader);
     other.propose(apply("a")).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_node_that_is_not_there_is_not_added_and_costs_no_quorum() {
-    let cluster = Cluster::start(1, SnapshotSchedule::default()).await;
+    let cluster = RaftTestCluster::start(1, SnapshotSchedule::default()).await;
     let named = || cluster.node(0).consensus.state().cluster.is_some();
     until("a cluster with a name", named).await;
     cluster.propose(Command::MintNode).await;
     // No node serves there.
-    let dead = Place::new(cluster.dir.path(), "n2").member;
+    let dead = TestHost::new(cluster.dir.path(), "n2").member;
     let consensus = cluster.node(0).consensus.clone();
     let within = Duration::from_secs(1);
     let adder = consensus.clone();
@@ -152,7 +158,7 @@ async fn a_node_that_is_not_there_is_not_added_and_costs_no_quorum() {
     until("one member to be left", || consensus.status().members.len() == 1).await;
     assert_eq!(version(&cluster.propose(apply("a")).await), 1);
     // A voter may be added again, at no risk.
-    let me = cluster.places[0].member.clone();
+    let me = cluster.hosts[0].member.clone();
     assert_eq!(consensus.add_member(NodeId(1), me, within).await, Ok(()));
 }
 
@@ -160,22 +166,22 @@ async fn a_node_that_is_not_there_is_not_added_and_costs_no_quorum() {
 async fn a_node_that_was_removed_is_refused_when_it_comes_back_with_its_old_disk() {
     // Without elections, the first node leads all the time. The returning node asks only once, and
     // needs a leader then.
-    let mut cluster = Cluster::start_without_elections(1).await;
+    let mut cluster = RaftTestCluster::start_without_elections(1).await;
     let consensus = cluster.node(0).consensus.clone();
-    let via = cluster.places[0].member.peer.clone();
+    let via = cluster.hosts[0].member.peer.clone();
     let timings = cluster.timings;
-    let join = || Options { timings, ..Options::new(Bootstrap::Join(vec![via.clone()])) };
+    let join = || NodeOptions { timings, ..NodeOptions::new(Bootstrap::Join(vec![via.clone()])) };
     for n in [2, 3] {
-        let mut place = Place::new(cluster.dir.path(), &format!("n{n}"));
-        cluster.nodes.push(Some(start(&mut place, join()).await.unwrap()));
-        cluster.places.push(place);
+        let mut host = TestHost::new(cluster.dir.path(), &format!("n{n}"));
+        cluster.nodes.push(Some(start(&mut host, join()).await.unwrap()));
+        cluster.hosts.push(host);
         let votes = || consensus.status().members.iter().any(|m| m.node.0 == n && m.voter);
         until("the new node to vote", votes).await;
     }
     cluster.kill(2);
     consensus.remove_member(NodeId(3)).await.unwrap();
     // Its own log has it as a voter.
-    let again = start(&mut cluster.places[2], join()).await.unwrap();
+    let again = start(&mut cluster.hosts[2], join()).await.unwrap();
     let NodeFailure::Start(error) = again.consensus.failed().await else { panic!("it started") };
     assert!(matches!(&*error, RaftStartError::Removed { node: NodeId(3), .. }), "{error}");
     assert!(error.to_string().contains("empty its data directory"), "{error}");
@@ -183,26 +189,26 @@ async fn a_node_that_was_removed_is_refused_when_it_comes_back_with_its_old_disk
     let members = consensus.status().members;
     assert!(members.iter().all(|member| member.node.0 != 3), "{members:?}");
     // The node follows the advice of the error.
-    cluster.places[2].dir = cluster.dir.path().join("emptied");
-    cluster.nodes[2] = Some(start(&mut cluster.places[2], join()).await.unwrap());
+    cluster.hosts[2].dir = cluster.dir.path().join("emptied");
+    cluster.nodes[2] = Some(start(&mut cluster.hosts[2], join()).await.unwrap());
     until("it to vote as n4", || {
         consensus.status().members.iter().any(|m| m.node == NodeId(4) && m.voter)
     })
     .await;
     // A node that was not removed returns as usual.
     cluster.kill(1);
-    cluster.nodes[1] = Some(start(&mut cluster.places[1], join()).await.unwrap());
+    cluster.nodes[1] = Some(start(&mut cluster.hosts[1], join()).await.unwrap());
     cluster.propose(apply("a")).await;
     cluster.all_have("a", 1).await;
 }
 
 #[tokio::test]
 async fn a_call_from_another_cluster_or_to_another_node_or_in_another_protocol_is_refused() {
-    let cluster = Cluster::start(1, SnapshotSchedule::default()).await;
+    let cluster = RaftTestCluster::start(1, SnapshotSchedule::default()).await;
     let node = cluster.node(0);
     let ours = node.consensus.status().cluster.unwrap();
     let term = node.consensus.status().term;
-    let peer = cluster.places[0].member.peer.clone();
+    let peer = cluster.hosts[0].member.peer.clone();
     let vote = |cluster, to, transport: PeerTransport| {
         let peer = peer.clone();
         async move {
@@ -237,15 +243,15 @@ async fn a_call_from_another_cluster_or_to_another_node_or_in_another_protocol_i
 #[tokio::test]
 async fn nodes_that_were_given_different_lists_do_not_found_a_cluster() {
     let dir = tempfile::tempdir().unwrap();
-    let mut places: Vec<_> = (1..=3).map(|n| Place::new(dir.path(), &format!("n{n}"))).collect();
-    let list: Vec<_> = places.iter().map(|place| place.member.clone()).collect();
+    let mut hosts: Vec<_> = (1..=3).map(|n| TestHost::new(dir.path(), &format!("n{n}"))).collect();
+    let list: Vec<_> = hosts.iter().map(|host| host.member.clone()).collect();
     let mut other = list.clone();
     other.swap(1, 2);
     let mut nodes = Vec::new();
-    for (at, place) in places.iter_mut().enumerate() {
+    for (at, host) in hosts.iter_mut().enumerate() {
         let list = if at == 2 { &other } else { &list };
-        let options = Options::new(Bootstrap::Together(list.clone()));
-        nodes.push(start(place, options).await.unwrap());
+        let options = NodeOptions::new(Bootstrap::Together(list.clone()));
+        nodes.push(start(host, options).await.unwrap());
     }
     let NodeFailure::Start(error) = nodes[0].consensus.failed().await else { panic!("it started") };
     assert!(matches!(&*error, RaftStartError::Refused { .. }), "{error}");
@@ -255,59 +261,60 @@ async fn nodes_that_were_given_different_lists_do_not_found_a_cluster() {
 #[tokio::test]
 async fn a_node_that_is_not_in_its_own_list_or_was_told_nothing_does_not_start() {
     let dir = tempfile::tempdir().unwrap();
-    let mut place = Place::new(dir.path(), "n1");
-    let other = Place::new(dir.path(), "n2").member;
-    let error = start(&mut place, Options::new(Bootstrap::Together(vec![other]))).await.map(drop);
+    let mut host = TestHost::new(dir.path(), "n1");
+    let other = TestHost::new(dir.path(), "n2").member;
+    let error =
+        start(&mut host, NodeOptions::new(Bootstrap::Together(vec![other]))).await.map(drop);
     assert!(matches!(error, Err(RaftStartError::NotListed { .. })), "{error:?}");
-    let twice = Bootstrap::Together(vec![place.member.clone(), place.member.clone()]);
-    let error = start(&mut place, Options::new(twice)).await.map(drop);
+    let twice = Bootstrap::Together(vec![host.member.clone(), host.member.clone()]);
+    let error = start(&mut host, NodeOptions::new(twice)).await.map(drop);
     assert!(matches!(error, Err(RaftStartError::Config(_))), "{error:?}");
-    let error = start(&mut place, Options::new(Bootstrap::Refuse)).await.map(drop);
+    let error = start(&mut host, NodeOptions::new(Bootstrap::Refuse)).await.map(drop);
     assert!(matches!(error, Err(RaftStartError::Empty)), "{error:?}");
 }
 
 #[tokio::test]
 async fn nodes_that_all_have_moved_find_each_other_by_the_list_and_the_log_learns_of_it() {
-    let mut cluster = Cluster::start(3, SnapshotSchedule::default()).await;
+    let mut cluster = RaftTestCluster::start(3, SnapshotSchedule::default()).await;
     cluster.propose(apply("a")).await;
     cluster.all_have("a", 1).await;
     for at in 0..3 {
         cluster.kill(at);
     }
-    for (at, place) in cluster.places.iter_mut().enumerate() {
+    for (at, host) in cluster.hosts.iter_mut().enumerate() {
         // The same directory by its name, and another port.
-        *place = Place::new(cluster.dir.path(), &format!("n{}", at + 1));
+        *host = TestHost::new(cluster.dir.path(), &format!("n{}", at + 1));
     }
     for at in 0..3 {
         cluster.up(at).await;
     }
     cluster.propose(apply("a")).await;
     cluster.all_have("a", 2).await;
-    let places: Vec<_> = cluster.places.iter().map(|place| place.member.clone()).collect();
+    let hosts: Vec<_> = cluster.hosts.iter().map(|host| host.member.clone()).collect();
     for (_, node) in cluster.running() {
         let known =
             || node.consensus.status().members.into_iter().map(|m| m.member).collect::<Vec<_>>();
-        until("every node to know where the others are", || known() == places).await;
+        until("every node to know where the others are", || known() == hosts).await;
     }
 }
 
 #[tokio::test]
 async fn two_of_three_found_nothing_until_the_third_is_there() {
     let dir = tempfile::tempdir().unwrap();
-    let mut places: Vec<_> = (1..=3).map(|n| Place::new(dir.path(), &format!("n{n}"))).collect();
-    let list = Bootstrap::Together(places.iter().map(|place| place.member.clone()).collect());
+    let mut hosts: Vec<_> = (1..=3).map(|n| TestHost::new(dir.path(), &format!("n{n}"))).collect();
+    let list = Bootstrap::Together(hosts.iter().map(|host| host.member.clone()).collect());
     let mut nodes = Vec::new();
-    for place in places.iter_mut().take(2) {
-        nodes.push(start(place, Options::new(list.clone())).await.unwrap());
+    for host in hosts.iter_mut().take(2) {
+        nodes.push(start(host, NodeOptions::new(list.clone())).await.unwrap());
     }
     let early = nodes[0].consensus.propose(apply("a")).await;
     assert!(matches!(early, Err(ProposeError::NotLeader { leader: None })), "{early:?}");
     assert_eq!(nodes[0].consensus.status().cluster, None);
     // The founder may be killed while it waits, and continue as another process.
     nodes.remove(0).kill();
-    nodes.push(start(&mut places[0], Options::new(list.clone())).await.unwrap());
-    nodes.push(start(&mut places[2], Options::new(list)).await.unwrap());
-    until("a leader", || nodes.iter().any(Running::leads)).await;
+    nodes.push(start(&mut hosts[0], NodeOptions::new(list.clone())).await.unwrap());
+    nodes.push(start(&mut hosts[2], NodeOptions::new(list)).await.unwrap());
+    until("a leader", || nodes.iter().any(RunningNode::leads)).await;
     let named = || nodes.iter().all(|node| node.consensus.state().cluster.is_some());
     until("a cluster with a name", named).await;
     let ids: BTreeSet<_> = nodes.iter().map(|node| node.consensus.state().cluster).collect();
@@ -316,7 +323,7 @@ async fn two_of_three_found_nothing_until_the_third_is_there() {
 
 #[tokio::test]
 async fn a_change_that_was_broken_off_half_way_is_finished() {
-    let mut cluster = Cluster::start_without_elections(7).await;
+    let mut cluster = RaftTestCluster::start_without_elections(7).await;
     let leader = cluster.leader().await;
     let gone = (leader + 1) % 7;
     let raft = cluster.node(leader).consensus.node.raft.current().unwrap();
@@ -349,7 +356,7 @@ async fn a_change_that_was_broken_off_half_way_is_finished() {
 
 #[tokio::test]
 async fn a_node_is_not_removed_if_the_others_could_not_agree_without_it() {
-    let mut cluster = Cluster::start(3, SnapshotSchedule::default()).await;
+    let mut cluster = RaftTestCluster::start(3, SnapshotSchedule::default()).await;
     let leader = cluster.leader().await;
     let down = (leader + 1) % 3;
     let up = (leader + 2) % 3;

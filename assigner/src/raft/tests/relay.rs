@@ -13,12 +13,12 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep_until};
 use tonic::transport::Endpoint;
 
-use super::kit::Place;
+use super::kit::TestHost;
 use crate::raft::config::PeerTransport;
 
 /// All relays between some nodes.
 pub(crate) struct Network {
-    /// By the place of the caller and the peer address of the target.
+    /// By the index of the caller and the peer address of the target.
     ways: BTreeMap<(usize, String), Way>,
     /// A runtime of its own, so that busy nodes do not add to the delay.
     runtime: Option<Runtime>,
@@ -33,9 +33,9 @@ struct Way {
 }
 
 impl Network {
-    /// Creates a relay from each place to each other one. Data arrives after `delay`, in both
+    /// Creates a relay from each host to each other one. Data arrives after `delay`, in both
     /// directions.
-    pub(crate) fn new(places: &[Place], delay: Duration) -> Self {
+    pub(crate) fn new(hosts: &[TestHost], delay: Duration) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("relay")
@@ -43,8 +43,8 @@ impl Network {
             .build()
             .unwrap();
         let mut ways = BTreeMap::new();
-        for from in 0..places.len() {
-            for to in places.iter().map(|place| place.member.peer.clone()) {
+        for from in 0..hosts.len() {
+            for to in hosts.iter().map(|host| host.member.peer.clone()) {
                 let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
                 listener.set_nonblocking(true).unwrap();
                 let relay = listener.local_addr().unwrap().to_string();
@@ -57,7 +57,7 @@ impl Network {
         Self { ways, runtime: Some(runtime) }
     }
 
-    /// Returns the transport of the node at a place, through its relays.
+    /// Returns the transport of the node on a host, through its relays.
     pub(crate) fn transport(&self, from: usize) -> PeerTransport {
         let own = self.ways.iter().filter(|((caller, _), _)| *caller == from);
         let relays: BTreeMap<String, String> =
@@ -69,15 +69,15 @@ impl Network {
         PeerTransport { endpoint: Arc::new(endpoint), ..PeerTransport::plain() }
     }
 
-    /// Stops all data between two places. It waits, as if it was lost and sent again.
-    pub(crate) fn cut(&self, places: &[Place], one: usize, other: usize) {
-        self.set_open(places, one, other, false);
-        self.set_open(places, other, one, false);
+    /// Stops all data between two hosts. It waits, as if it was lost and sent again.
+    pub(crate) fn cut(&self, hosts: &[TestHost], one: usize, other: usize) {
+        self.set_open(hosts, one, other, false);
+        self.set_open(hosts, other, one, false);
     }
 
-    /// Stops or resumes the data from one place to another. The opposite direction stays as it is.
-    pub(crate) fn set_open(&self, places: &[Place], from: usize, to: usize, is_open: bool) {
-        let way = |caller, target: usize| &self.ways[&(caller, places[target].member.peer.clone())];
+    /// Stops or resumes the data from one host to another. The opposite direction stays as it is.
+    pub(crate) fn set_open(&self, hosts: &[TestHost], from: usize, to: usize, is_open: bool) {
+        let way = |caller, target: usize| &self.ways[&(caller, hosts[target].member.peer.clone())];
         way(from, to).calls.send_replace(is_open);
         way(to, from).replies.send_replace(is_open);
     }

@@ -19,7 +19,8 @@ use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
 use super::kit::{
-    Options, Place, Running, TEST_TIMEOUT, apply, job, start, until, until_found, version,
+    NodeOptions, RunningNode, TEST_TIMEOUT, TestHost, apply, job, start, until, until_found,
+    version,
 };
 use crate::raft::config::{Bootstrap, PeerTransport};
 use crate::raft::{ProposeError, RaftRole};
@@ -77,8 +78,8 @@ async fn carry(
 /// Three nodes, and the lines between them.
 struct Net {
     _dir: tempfile::TempDir,
-    places: Vec<Place>,
-    nodes: Vec<Option<Running>>,
+    hosts: Vec<TestHost>,
+    nodes: Vec<Option<RunningNode>>,
     lines: BTreeMap<(usize, usize), Line>,
     /// The nodes that were leaders, by term.
     led: Arc<Mutex<BTreeMap<u64, BTreeSet<usize>>>>,
@@ -88,18 +89,18 @@ struct Net {
 impl Net {
     async fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let places: Vec<Place> =
-            (1..=NODES).map(|n| Place::new(dir.path(), &format!("n{n}"))).collect();
+        let hosts: Vec<TestHost> =
+            (1..=NODES).map(|n| TestHost::new(dir.path(), &format!("n{n}"))).collect();
         let mut lines = BTreeMap::new();
         for from in 0..NODES {
             for to in (0..NODES).filter(|to| *to != from) {
-                lines.insert((from, to), Line::new(places[to].member.peer.clone()).await);
+                lines.insert((from, to), Line::new(hosts[to].member.peer.clone()).await);
             }
         }
         let led = Arc::default();
         let watching = JoinSet::new();
         let nodes = (0..NODES).map(|_| None).collect();
-        let mut net = Self { _dir: dir, places, nodes, lines, led, watching };
+        let mut net = Self { _dir: dir, hosts, nodes, lines, led, watching };
         for at in 0..NODES {
             net.up(at).await;
         }
@@ -107,20 +108,18 @@ impl Net {
     }
 
     async fn up(&mut self, at: usize) {
-        let list = self.places.iter().map(|place| place.member.clone()).collect();
-        let peers = self.places.iter().enumerate().filter(|(to, _)| *to != at);
+        let list = self.hosts.iter().map(|host| host.member.clone()).collect();
+        let peers = self.hosts.iter().enumerate().filter(|(to, _)| *to != at);
         let by_peer: BTreeMap<String, String> = peers
-            .map(|(to, place)| {
-                (place.member.peer.clone(), self.lines[&(at, to)].address.to_string())
-            })
+            .map(|(to, host)| (host.member.peer.clone(), self.lines[&(at, to)].address.to_string()))
             .collect();
         let endpoint = move |peer: &str| {
             let line = by_peer.get(peer).map_or(peer, String::as_str);
             Endpoint::from_shared(format!("http://{line}"))
         };
         let transport = PeerTransport { endpoint: Arc::new(endpoint), ..PeerTransport::plain() };
-        let options = Options { transport, ..Options::new(Bootstrap::Together(list)) };
-        let node = start(&mut self.places[at], options).await.unwrap();
+        let options = NodeOptions { transport, ..NodeOptions::new(Bootstrap::Together(list)) };
+        let node = start(&mut self.hosts[at], options).await.unwrap();
         let mut role = node.consensus.role();
         let led = Arc::clone(&self.led);
         self.watching.spawn(async move {
@@ -136,7 +135,7 @@ impl Net {
         self.nodes[at] = Some(node);
     }
 
-    fn node(&self, at: usize) -> &Running {
+    fn node(&self, at: usize) -> &RunningNode {
         self.nodes[at].as_ref().expect("it is up")
     }
 
@@ -153,14 +152,14 @@ impl Net {
         }
     }
 
-    /// Waits for a leader among these nodes, and returns its place.
+    /// Waits for a leader among these nodes, and returns its index.
     async fn leader(&self, among: impl Fn(usize) -> bool) -> usize {
         let leads = || (0..NODES).find(|at| among(*at) && self.node(*at).leads());
         until_found("a leader", leads).await
     }
 
     /// Proposes at a leader among these nodes until a command is applied. Returns the new version,
-    /// and the place of the leader.
+    /// and the index of the leader.
     async fn write(&self, among: impl Fn(usize) -> bool + Copy) -> (u64, usize) {
         let write = async {
             loop {

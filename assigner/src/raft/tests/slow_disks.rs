@@ -4,13 +4,13 @@ use std::time::Duration;
 
 use tokio::time::timeout;
 
-use super::kit::{Cluster, TEST_TIMEOUT, apply, until};
+use super::kit::{RaftTestCluster, TEST_TIMEOUT, apply, until};
 use crate::raft::config::{SnapshotSchedule, Timings};
 
 const SLOW: Duration = Duration::from_millis(300);
 
-async fn three_nodes() -> Cluster {
-    let mut cluster = Cluster::prepare(3, SnapshotSchedule::default());
+async fn three_nodes() -> RaftTestCluster {
+    let mut cluster = RaftTestCluster::prepare(3, SnapshotSchedule::default());
     cluster.timings = Timings::default();
     cluster.keep_disks_in_memory();
     cluster.all_up().await;

@@ -7,18 +7,18 @@ use mandoline_core::command::NodeId;
 use tokio::time::timeout;
 
 use super::far_peers::apart;
-use super::kit::{Cluster, TEST_TIMEOUT, apply, until, version};
+use super::kit::{RaftTestCluster, TEST_TIMEOUT, apply, until, version};
 use crate::raft::config::Timings;
-use crate::raft::pre_vote::stands_by_leader;
+use crate::raft::pre_vote::refuses_pre_vote;
 
 /// Returns three nodes that have seen a stall of a second, and their leader.
-async fn after_a_stall() -> (Cluster, usize) {
+async fn after_a_stall() -> (RaftTestCluster, usize) {
     let cluster = apart(3, Duration::ZERO).await;
     for (at, running) in cluster.running() {
         let node = &running.consensus.node;
-        node.raft.stalls.pretend(Duration::from_secs(1));
+        node.raft.stalls.inject(Duration::from_secs(1));
         let knows = |step: usize| {
-            node.dialer.round_trips().knows(&cluster.places[(at + step) % 3].member.peer)
+            node.dialer.round_trips().knows(&cluster.hosts[(at + step) % 3].member.peer)
         };
         // The first answers may be slow, and other timings cost the lead.
         let is_near = || node.dialer.round_trips().farthest() < Timings::default().heartbeat;
@@ -31,11 +31,11 @@ async fn after_a_stall() -> (Cluster, usize) {
     (cluster, led)
 }
 
-fn set_reachable(cluster: &Cluster, node: usize, is_reachable: bool) {
+fn set_reachable(cluster: &RaftTestCluster, node: usize, is_reachable: bool) {
     let network = cluster.network.as_ref().unwrap();
     for other in [(node + 1) % 3, (node + 2) % 3] {
-        network.set_open(&cluster.places, node, other, is_reachable);
-        network.set_open(&cluster.places, other, node, is_reachable);
+        network.set_open(&cluster.hosts, node, other, is_reachable);
+        network.set_open(&cluster.hosts, other, node, is_reachable);
     }
 }
 
@@ -65,7 +65,7 @@ async fn a_leader_that_stays_silent_is_replaced() {
 
 #[tokio::test]
 async fn voters_do_not_wait_for_a_leader_whose_process_has_ended() {
-    let mut cluster = Cluster::start_without_elections(3).await;
+    let mut cluster = RaftTestCluster::start_without_elections(3).await;
     let led = cluster.leader().await;
     let newest = version(&cluster.propose(apply("a")).await);
     cluster.all_have("a", newest).await;
@@ -73,9 +73,9 @@ async fn voters_do_not_wait_for_a_leader_whose_process_has_ended() {
     let metrics = voter.raft.metrics().unwrap();
     let leader = NodeId(metrics.current_leader.unwrap());
     let stands_by = async || {
-        voter.raft.stalls.pretend(Duration::from_secs(1));
+        voter.raft.stalls.inject(Duration::from_secs(1));
         voter.raft.stalls.note_contact(leader, Timings::default().heartbeat);
-        stands_by_leader(&voter, &metrics).await
+        refuses_pre_vote(&voter, &metrics).await
     };
     assert!(stands_by().await);
     cluster.kill(led);

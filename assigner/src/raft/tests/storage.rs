@@ -198,10 +198,12 @@ fn a_damaged_record_is_refused_by_its_file_and_its_place() {
         ("the snapshot", DiskWrite::Snapshot { head: sealed.clone(), parts: vec![] }),
         ("the snapshot", DiskWrite::Snapshot { head: shorter, parts: parts.clone() }),
     ];
-    for (place, change) in cases {
+    for (expected_part, change) in cases {
         let error = spoiled(change.clone());
-        let DiskError::Damaged { file, what, .. } = &error else { panic!("{place}: {error}") };
-        assert_eq!((file.as_str(), what.as_str()), ("media", place), "{error}");
+        let DiskError::Damaged { file, what, .. } = &error else {
+            panic!("{expected_part}: {error}")
+        };
+        assert_eq!((file.as_str(), what.as_str()), ("media", expected_part), "{error}");
         assert!(
             error.to_string().contains("mandoline assigner --join"),
             "it says what to do: {error}"
@@ -226,12 +228,12 @@ fn a_record_of_a_newer_format_is_refused_as_such() {
         ),
         ("the snapshot", state_machine::snapshot_write(&head, &snapshot)),
     ];
-    for (place, change) in cases {
+    for (expected_part, change) in cases {
         let error = spoiled(change);
         let DiskError::Newer { what, found, known, .. } = &error else {
-            panic!("{place}: {error}")
+            panic!("{expected_part}: {error}")
         };
-        assert_eq!((what.as_str(), *found), (place, known + 1));
+        assert_eq!((what.as_str(), *found), (expected_part, known + 1));
         assert!(error.to_string().contains("start the version that wrote it"), "{error}");
     }
 }
@@ -258,8 +260,8 @@ fn a_file_that_was_cut_short_or_changed_anywhere_is_refused_or_reads_the_same() 
             let used = |at: &usize| whole[*at] != 0;
             let mut anywhere =
                 std::iter::repeat_with(|| prng.random_range(0..whole.len() as u64) as usize);
-            let place = anywhere.find(used).expect("something was written");
-            bytes[place] ^= 1 << (case % 8);
+            let offset = anywhere.find(used).expect("something was written");
+            bytes[offset] ^= 1 << (case % 8);
         }
         let media = FaultyDisk::default();
         let empty = bytes.is_empty();
@@ -337,8 +339,8 @@ async fn the_log_reads_the_same_from_memory_and_from_disk() {
     log.blocking_append((2_000..2_010).map(other)).await.unwrap();
     log.purge(at(1, 1_800)).await.unwrap();
     log.save_committed(Some(at(1, 1_900))).await.unwrap();
-    let kept: Vec<_> = (1_801..2_000).map(entry).chain((2_000..2_010).map(other)).collect();
-    assert_eq!(log.try_get_log_entries(..).await.unwrap(), kept);
+    let remaining: Vec<_> = (1_801..2_000).map(entry).chain((2_000..2_010).map(other)).collect();
+    assert_eq!(log.try_get_log_entries(..).await.unwrap(), remaining);
     writer.write_durably(DiskWrite::Truncate(9_999)).await.unwrap();
     writer.close();
     drop((log, writer));
@@ -349,7 +351,7 @@ async fn the_log_reads_the_same_from_memory_and_from_disk() {
             opened => break opened.unwrap(),
         }
     };
-    assert_eq!(log.try_get_log_entries(..).await.unwrap(), kept);
+    assert_eq!(log.try_get_log_entries(..).await.unwrap(), remaining);
     assert_eq!(log.read_committed().await.unwrap(), Some(at(1, 1_900)));
     let state = log.get_log_state().await.unwrap();
     assert_eq!(

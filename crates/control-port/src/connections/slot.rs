@@ -17,18 +17,18 @@ pub struct PortConnections(Arc<Mutex<ConnectionSlots<CancellationToken>>>);
 
 impl PortConnections {
     /// Allows this many connections at a time.
-    pub fn new(most: usize) -> Self {
-        Self(Arc::new(Mutex::new(ConnectionSlots::new(most))))
+    pub fn new(capacity: usize) -> Self {
+        Self(Arc::new(Mutex::new(ConnectionSlots::new(capacity))))
     }
 
     /// Takes a slot for a connection from `peer`, if need be that of the connection with the
     /// longest idle time.
     pub fn acquire(&self, peer: IpAddr) -> Result<ConnectionSlot, AllConnectionsBusy> {
-        let gone = CancellationToken::new();
-        let (id, displaced) = self.lock().take(gone.clone())?;
+        let eviction = CancellationToken::new();
+        let (id, displaced) = self.lock().take(eviction.clone())?;
         displaced.inspect(CancellationToken::cancel);
         let client_names = OnceLock::new();
-        let slot = ConnectionSlotInner { slots: self.clone(), id, gone, peer, client_names };
+        let slot = ConnectionSlotInner { slots: self.clone(), id, eviction, peer, client_names };
         Ok(ConnectionSlot(Arc::new(slot)))
     }
 
@@ -49,7 +49,7 @@ pub struct ConnectionSlot(pub(super) Arc<ConnectionSlotInner>);
 pub(super) struct ConnectionSlotInner {
     slots: PortConnections,
     id: SlotId,
-    pub(super) gone: CancellationToken,
+    pub(super) eviction: CancellationToken,
     peer: IpAddr,
     pub(super) client_names: OnceLock<ClientNames>,
 }
@@ -67,7 +67,7 @@ impl ConnectionSlot {
 
     /// Waits until another connection needs the slot.
     pub async fn displaced(&self) {
-        self.0.gone.cancelled().await;
+        self.0.eviction.cancelled().await;
     }
 
     /// Protects the connection from eviction until the result is dropped.

@@ -24,7 +24,8 @@ use crate::connections::slot::ConnectionSlot;
 
 /// The timeout for a client's TLS handshake, and again for its first request or HTTP/2 preface.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The length of the HTTP/2 preface. Once a connection has sent that much, pings watch over it.
+/// The length of the HTTP/2 preface. Once a connection has sent that much, pings detect a dead
+/// client.
 const HTTP2_PREFACE_BYTES: usize = 24;
 
 /// A client's connection, with TLS or without.
@@ -42,9 +43,8 @@ pub struct ClientConnection {
 
 impl ClientConnection {
     fn new(stream: Either<TcpStream, Box<TlsStream<TcpStream>>>, slot: ConnectionSlot) -> Self {
-        let displaced = Box::pin(slot.0.gone.clone().cancelled_owned());
-        let patience = Some(Box::pin(sleep(HANDSHAKE_TIMEOUT)));
-        let first_request_timeout = patience;
+        let displaced = Box::pin(slot.0.eviction.clone().cancelled_owned());
+        let first_request_timeout = Some(Box::pin(sleep(HANDSHAKE_TIMEOUT)));
         let certificate_ends = None;
         let received_bytes = 0;
         Self { stream, slot, displaced, certificate_ends, first_request_timeout, received_bytes }
@@ -74,7 +74,7 @@ impl AsyncRead for ClientConnection {
             && ends.as_mut().poll(context).is_ready()
         {
             self.certificate_ends = None;
-            self.slot.0.gone.cancel();
+            self.slot.0.eviction.cancel();
             let why = "the certificate of the client is no longer valid";
             return Poll::Ready(Err(io::Error::new(io::ErrorKind::PermissionDenied, why)));
         }
@@ -90,8 +90,8 @@ impl AsyncRead for ClientConnection {
             self.first_request_timeout = None;
         }
         if read.is_pending()
-            && let Some(patience) = &mut self.first_request_timeout
-            && patience.as_mut().poll(context).is_ready()
+            && let Some(timer) = &mut self.first_request_timeout
+            && timer.as_mut().poll(context).is_ready()
         {
             return Poll::Ready(Err(silence_error()));
         }
@@ -158,7 +158,7 @@ pub(super) async fn handshake(
                 }
                 Either::Right(Box::new(stream))
             }
-            () = slot.0.gone.cancelled() => return Err(displaced_error()),
+            () = slot.0.eviction.cancelled() => return Err(displaced_error()),
         },
     };
     Ok(ClientConnection { certificate_ends, ..ClientConnection::new(stream, slot) })
@@ -168,7 +168,7 @@ pub(super) async fn handshake(
 async fn begins_with_tls(stream: &TcpStream, slot: &ConnectionSlot) -> io::Result<bool> {
     let mut first = [0];
     let peeked =
-        slot.0.gone.run_until_cancelled(timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first)));
+        slot.0.eviction.run_until_cancelled(timeout(HANDSHAKE_TIMEOUT, stream.peek(&mut first)));
     peeked.await.ok_or_else(displaced_error)?.map_err(|_| silence_error())??;
     Ok(first[0] == u8::from(rustls::ContentType::Handshake))
 }
