@@ -13,7 +13,7 @@ use mandoline_core::purges::PURGES_DOCUMENT;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
 
-use super::harness::{Backend, Body, Owners, Setup, Stage, talk, text, within};
+use super::harness::{Backend, Body, Owners, Setup, SetupChange, Stage, talk, text, within};
 use crate::config::headers::HeaderKey;
 use crate::config::script::ScriptConfig;
 use crate::response_cache::{CacheLimits, ResponseCache};
@@ -39,6 +39,14 @@ impl Scene {
         headers: &'static str,
         gate: Option<Arc<Semaphore>>,
         change: impl FnOnce(&mut Setup),
+    ) -> Self {
+        Self::with_boxed(headers, gate, Box::new(change)).await
+    }
+
+    async fn with_boxed(
+        headers: &'static str,
+        gate: Option<Arc<Semaphore>>,
+        change: SetupChange<'_>,
     ) -> Self {
         let asked = Arc::new(AtomicUsize::new(0));
         let fails = Arc::new(AtomicBool::new(false));

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-use super::harness::{Owners, Setup, Stage, until, within};
+use super::harness::{Owners, Setup, SetupChange, Stage, until, within};
 use crate::config::timeouts::{TIMEOUT_MAX, Timeouts};
 use crate::request_record::RequestObserver;
 
@@ -29,6 +29,10 @@ pub(super) struct Clock {
 impl Clock {
     /// Starts a proxy and stops its clock. Only the timeouts that `change` sets can fire.
     pub(super) async fn stage(owners: Owners, change: impl FnOnce(&mut Setup)) -> (Stage, Self) {
+        Self::stage_boxed(owners, Box::new(change)).await
+    }
+
+    async fn stage_boxed(owners: Owners, change: SetupChange<'_>) -> (Stage, Self) {
         let (tell, told) = oneshot::channel();
         let stage = Stage::with(owners, |config| {
             config.timeouts = NO_TIMEOUTS;

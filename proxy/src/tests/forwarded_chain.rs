@@ -1,7 +1,7 @@
 //! The client's address: headers from untrusted clients are removed, and those of trusted proxies
 //! reach keys, logs and tasks.
 
-use super::harness::{Backend, Owners, Setup, Stage, key_at};
+use super::harness::{Backend, Owners, Setup, SetupChange, Stage, key_at};
 use crate::config::headers::HeaderRules;
 use crate::config::trusted_proxies::TrustedProxies;
 use crate::explain::explain_request::ExplainRequest;
@@ -10,6 +10,14 @@ async fn stage(
     trusted: &[&str],
     headers: &[&str],
     change: impl FnOnce(&mut Setup),
+) -> (Backend, Stage) {
+    stage_boxed(trusted, headers, Box::new(change)).await
+}
+
+async fn stage_boxed(
+    trusted: &[&str],
+    headers: &[&str],
+    change: SetupChange<'_>,
 ) -> (Backend, Stage) {
     let backend = Backend::echo("task").await;
     let stage = Stage::with(Owners::all(backend.address).await, |config| {

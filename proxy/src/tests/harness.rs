@@ -1,19 +1,25 @@
 //! Tasks, clients and assignments for the tests. Each wait has a deadline and names its purpose.
+//!
+//! A generic function is compiled again for each test's closure. To keep the build short, such
+//! functions only box or call the closure, and leave the work to a function that all tests share.
 
 use std::convert::Infallible;
 use std::future::Future;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::num::NonZeroUsize;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use http::header::HeaderName;
-use http::{Request, Response};
+use http::{Request, Response, Version};
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
+use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use mandoline::{Clerk, Hub};
@@ -47,7 +53,15 @@ use crate::proxy::{Proxy, ProxyStartError};
 pub(super) const DEADLINE: Duration = Duration::from_secs(120);
 
 /// Waits for a future until the deadline.
-pub(super) async fn within<T>(what: &str, future: impl Future<Output = T>) -> T {
+pub(super) fn within<'a, T>(
+    what: &'a str,
+    future: impl Future<Output = T> + Send + 'a,
+) -> impl Future<Output = T> {
+    let future: BoxFuture<'a, T> = Box::pin(future);
+    within_boxed(what, future)
+}
+
+async fn within_boxed<T>(what: &str, future: BoxFuture<'_, T>) -> T {
     match tokio::time::timeout(DEADLINE, future).await {
         Ok(done) => done,
         Err(_) => panic!("waited {DEADLINE:?} for {what}"),
@@ -55,10 +69,20 @@ pub(super) async fn within<T>(what: &str, future: impl Future<Output = T>) -> T 
 }
 
 /// Polls until a condition is true.
-pub(super) async fn until(what: &str, mut so: impl FnMut() -> bool) {
+pub(super) fn until<'a>(
+    what: &'a str,
+    condition: impl FnMut() -> bool + Send + 'a,
+) -> impl Future<Output = ()> {
+    let condition: Condition<'a> = Box::new(condition);
+    until_boxed(what, condition)
+}
+
+type Condition<'a> = Box<dyn FnMut() -> bool + Send + 'a>;
+
+async fn until_boxed(what: &str, mut condition: Condition<'_>) {
     let mut again = tokio::time::interval(Duration::from_millis(1));
     within(what, async {
-        while !so() {
+        while !condition() {
             again.tick().await;
         }
     })
@@ -252,7 +276,13 @@ impl Stage {
     }
 
     pub(super) fn with(owners: Owners, change: impl FnOnce(&mut Setup)) -> Self {
-        let proxy = config(&owners, change).start().unwrap();
+        let mut setup = default_config(&owners);
+        change(&mut setup);
+        Self::start(owners, setup)
+    }
+
+    fn start(owners: Owners, setup: Setup) -> Self {
+        let proxy = setup.start().unwrap();
         Self { proxy, owners }
     }
 
@@ -327,7 +357,16 @@ impl DerefMut for Setup {
     }
 }
 
+/// A test's change to the default configuration.
+pub(super) type SetupChange<'a> = Box<dyn FnOnce(&mut Setup) + 'a>;
+
 pub(super) fn config(owners: &Owners, change: impl FnOnce(&mut Setup)) -> Setup {
+    let mut setup = default_config(owners);
+    change(&mut setup);
+    setup
+}
+
+fn default_config(owners: &Owners) -> Setup {
     let listen = "127.0.0.1:0".parse().unwrap();
     let key = "path:1".parse().unwrap();
     let router = owners.router();
@@ -338,7 +377,6 @@ pub(super) fn config(owners: &Owners, change: impl FnOnce(&mut Setup)) -> Setup 
     // These defaults are so short that a stall of the machine could reach them.
     config.timeouts.connect = TIMEOUT_MAX;
     config.timeouts.idle = TIMEOUT_MAX;
-    change(&mut config);
     config
 }
 
@@ -438,47 +476,31 @@ pub(super) struct Backend {
 }
 
 impl Backend {
-    pub(super) async fn serve<F>(
-        answer: impl Fn(Request<Incoming>) -> F + Clone + Send + 'static,
-    ) -> Self
+    /// A task that serves HTTP/1.1.
+    pub(super) fn serve<F>(
+        handler: impl Fn(Request<Incoming>) -> F + Clone + Send + 'static,
+    ) -> impl Future<Output = Self>
     where
         F: Future<Output = Response<Body>> + Send + 'static,
     {
-        Self::raw(move |stream| {
-            let answer = answer.clone();
-            async move {
-                let service = service_fn(move |request| {
-                    let answer = answer(request);
-                    async move { Ok::<_, Infallible>(answer.await) }
-                });
-                let serving = hyper::server::conn::http1::Builder::new()
-                    .serve_connection(TokioIo::new(stream), service);
-                // The proxy may close the connection at any time.
-                drop(serving.await);
-            }
-        })
-        .await
+        Self::serve_boxed(Version::HTTP_11, handler_factory(handler))
     }
 
     /// Does the same with HTTP/2 without TLS.
-    pub(super) async fn serve_http2<F>(
-        answer: impl Fn(Request<Incoming>) -> F + Clone + Send + 'static,
-    ) -> Self
+    pub(super) fn serve_http2<F>(
+        handler: impl Fn(Request<Incoming>) -> F + Clone + Send + 'static,
+    ) -> impl Future<Output = Self>
     where
         F: Future<Output = Response<Body>> + Send + 'static,
     {
-        Self::raw(move |stream| {
-            let answer = answer.clone();
-            async move {
-                let service = service_fn(move |request| {
-                    let answer = answer(request);
-                    async move { Ok::<_, Infallible>(answer.await) }
-                });
-                let serving = hyper::server::conn::http2::Builder::new(TokioExecutor::new())
-                    .serve_connection(TokioIo::new(stream), service);
-                drop(serving.await);
-            }
-        })
+        Self::serve_boxed(Version::HTTP_2, handler_factory(handler))
+    }
+
+    async fn serve_boxed(version: Version, new_handler: HandlerFactory) -> Self {
+        Self::listen(
+            ANY_PORT,
+            Box::new(move |stream| serve_connection(version, stream, new_handler())),
+        )
         .await
     }
 
@@ -489,21 +511,27 @@ impl Backend {
     }
 
     /// A task that handles its raw connections.
-    pub(super) async fn raw<F>(handle: impl Fn(TcpStream) -> F + Send + 'static) -> Self
+    pub(super) fn raw<F>(
+        handle: impl Fn(TcpStream) -> F + Send + 'static,
+    ) -> impl Future<Output = Self>
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        Self::at(SocketAddr::from(([127, 0, 0, 1], 0)), handle).await
+        Self::at(ANY_PORT, handle)
     }
 
     /// Does the same at a given address.
-    pub(super) async fn at<F>(
+    pub(super) fn at<F>(
         address: SocketAddr,
         handle: impl Fn(TcpStream) -> F + Send + 'static,
-    ) -> Self
+    ) -> impl Future<Output = Self>
     where
         F: Future<Output = ()> + Send + 'static,
     {
+        Self::listen(address, Box::new(move |stream| Box::pin(handle(stream))))
+    }
+
+    async fn listen(address: SocketAddr, handle: ConnectionHandler) -> Self {
         let listener = TcpListener::bind(address).await.unwrap();
         let address = listener.local_addr().unwrap();
         let mut tasks = JoinSet::new();
@@ -544,6 +572,40 @@ impl Backend {
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         // While the socket lives, the system gives its port to nobody who asks for any port.
         Box::leak(Box::new(socket)).local_addr().unwrap()
+    }
+}
+
+const ANY_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+
+type ConnectionHandler = Box<dyn Fn(TcpStream) -> BoxFuture<'static, ()> + Send>;
+type RequestHandler = Box<dyn Fn(Request<Incoming>) -> BoxFuture<'static, Response<Body>> + Send>;
+/// Clones a test's handler for each connection, so the handler need not be `Sync`.
+type HandlerFactory = Box<dyn Fn() -> RequestHandler + Send>;
+
+fn handler_factory<F>(
+    handler: impl Fn(Request<Incoming>) -> F + Clone + Send + 'static,
+) -> HandlerFactory
+where
+    F: Future<Output = Response<Body>> + Send + 'static,
+{
+    Box::new(move || -> RequestHandler {
+        let handler = handler.clone();
+        Box::new(move |request| Box::pin(handler(request)))
+    })
+}
+
+/// Serves a connection. Errors are ignored, because the proxy may close it at any time.
+fn serve_connection(
+    version: Version,
+    stream: TcpStream,
+    handler: RequestHandler,
+) -> BoxFuture<'static, ()> {
+    let io = TokioIo::new(stream);
+    let service = service_fn(move |request| handler(request).map(Ok::<_, Infallible>));
+    if version == Version::HTTP_2 {
+        Box::pin(http2::Builder::new(TokioExecutor::new()).serve_connection(io, service).map(drop))
+    } else {
+        Box::pin(http1::Builder::new().serve_connection(io, service).map(drop))
     }
 }
 

@@ -24,6 +24,10 @@ pub(super) fn owner(key: &[u8]) -> &'static str {
 /// Sends the request from `request` for several keys. Each must reach the owner of the key from
 /// `key`.
 async fn check(from: &str, request: impl Fn(&str) -> String, key: impl Fn(&str) -> Vec<u8>) {
+    check_dyn(from, &request, &key).await;
+}
+
+async fn check_dyn(from: &str, request: &dyn Fn(&str) -> String, key: &dyn Fn(&str) -> Vec<u8>) {
     let (owners, _tasks) = halves().await;
     let stage = Stage::with(owners, |config| key_at(config, from));
     for name in ["ann", "ben", "cho", "dee", "eve", "fay", "gus", "hal"] {

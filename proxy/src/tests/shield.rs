@@ -10,7 +10,7 @@ use mandoline_shield::networks::NetworkSet;
 use mandoline_shield::patterns::{LetterCase, TextPatterns};
 use tokio::sync::Semaphore;
 
-use super::harness::{Backend, Owners, Setup, Stage, text, until};
+use super::harness::{Backend, Owners, Setup, SetupChange, Stage, text, until};
 use crate::config::auth::CredentialSource;
 use crate::config::conditions::{HeaderCondition, RequestConditions};
 use crate::config::shield::{LimitAmount, RuleAction, ShieldConfig, ShieldLimit, ShieldRule};
@@ -43,6 +43,14 @@ pub(super) async fn start(
     rules: Vec<ShieldRule>,
     limits: Vec<ShieldLimit>,
     change: impl FnOnce(&mut Setup),
+) -> (Backend, Stage) {
+    start_boxed(rules, limits, Box::new(change)).await
+}
+
+async fn start_boxed(
+    rules: Vec<ShieldRule>,
+    limits: Vec<ShieldLimit>,
+    change: SetupChange<'_>,
 ) -> (Backend, Stage) {
     let task = Backend::echo("task").await;
     let stage = Stage::with(Owners::all(task.address).await, |config| {

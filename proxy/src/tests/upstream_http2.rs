@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, BytesMut};
-use futures_util::future::join_all;
+use futures_util::future::{BoxFuture, join_all};
 use http::{HeaderMap, HeaderValue, Response};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
@@ -89,7 +89,14 @@ async fn by_hand<F>(
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    let serve = Arc::new(serve);
+    by_hand_boxed(Arc::new(move |n, connection| Box::pin(serve(n, connection)))).await
+}
+
+type ConnectionHandler = Arc<
+    dyn Fn(usize, h2::server::Connection<TcpStream, Bytes>) -> BoxFuture<'static, ()> + Send + Sync,
+>;
+
+async fn by_hand_boxed(serve: ConnectionHandler) -> Backend {
     let count = Arc::new(AtomicUsize::new(0));
     Backend::raw(move |stream| {
         let serve = Arc::clone(&serve);

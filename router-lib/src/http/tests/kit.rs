@@ -11,9 +11,11 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt};
+use futures_util::{FutureExt, Stream, StreamExt};
 use http::{Request, Response};
 use http_body::Body;
+use http_body_util::BodyExt;
+use http_body_util::combinators::UnsyncBoxBody;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
@@ -28,6 +30,7 @@ use tokio::net::TcpListener;
 use tokio::task::{JoinHandle, JoinSet};
 use tonic::{Status, Streaming};
 use tonic_prost::ProstCodec;
+use tower::util::{BoxCloneService, MapResult};
 use tower::{Service, service_fn};
 
 use crate::clerk::Clerk;
@@ -66,10 +69,16 @@ impl Member {
     where
         S: Service<Request<Incoming>, Response = Response<B>> + Clone + Send + 'static,
         S::Future: Send,
-        S::Error: Into<BoxError> + Send,
+        S::Error: Send,
+        BoxError: From<S::Error>,
         B: Body<Data = Bytes> + Send + 'static,
         B::Error: Into<BoxError>,
     {
+        let service = MapResult::new(service, box_result::<B, S::Error>);
+        self.serve_boxed(BoxCloneService::new(service));
+    }
+
+    fn serve_boxed(&mut self, service: BoxedService) {
         let listener = self.listener.take().expect("it serves once");
         self.server = Some(tokio::spawn(accept(listener, service)));
     }
@@ -92,24 +101,33 @@ impl Drop for Member {
     }
 }
 
-async fn accept<S, B>(listener: TcpListener, service: S)
+/// One type for the services of all tests, so that hyper's server is compiled only once.
+type BoxedService = BoxCloneService<Request<Incoming>, BoxedResponse, BoxError>;
+type BoxedResponse = Response<UnsyncBoxBody<Bytes, BoxError>>;
+
+fn box_result<B, E>(result: Result<Response<B>, E>) -> Result<BoxedResponse, BoxError>
 where
-    S: Service<Request<Incoming>, Response = Response<B>> + Clone + Send + 'static,
-    S::Future: Send,
-    S::Error: Into<BoxError> + Send,
     B: Body<Data = Bytes> + Send + 'static,
     B::Error: Into<BoxError>,
+    E: Into<BoxError>,
 {
+    match result {
+        Ok(response) => {
+            Ok(response.map(|body| UnsyncBoxBody::new(body.map_err(Into::<BoxError>::into))))
+        }
+        Err(error) => Err(error.into()),
+    }
+}
+
+async fn accept(listener: TcpListener, service: BoxedService) {
     // Dropped together with its connections.
     let mut connections = JoinSet::new();
     while let Ok((stream, _)) = listener.accept().await {
         let service = TowerToHyperService::new(service.clone());
-        connections.spawn(async move {
-            let builder = auto::Builder::new(TokioExecutor::new());
-            // Connection errors are the client's business.
-            let _result =
-                builder.serve_connection_with_upgrades(TokioIo::new(stream), service).await;
-        });
+        let builder = auto::Builder::new(TokioExecutor::new());
+        let connection = builder.serve_connection_with_upgrades(TokioIo::new(stream), service);
+        // Connection errors are ignored here, because the client sees them.
+        connections.spawn(connection.into_owned().map(drop));
     }
 }
 
