@@ -10,7 +10,7 @@ use clap::{Args, Subcommand};
 use mandoline_access::caller_list::{CallerList, NamedCaller};
 use mandoline_access::caller_token::TokenDigest;
 use mandoline_cli_support::access_file::{check_callers, read_access_file};
-use mandoline_cli_support::status_output::OutputArgs;
+use mandoline_cli_support::output::OutputArgs;
 use mandoline_cli_support::text_table::TextTable;
 use mandoline_config_values::text::Text;
 use mandoline_core::name::JobName;

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use clap::{Args, Subcommand};
 use mandoline::documents::DocumentName;
 use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient};
-use mandoline_cli_support::status_output::print_text;
+use mandoline_cli_support::output::print_text;
 use mandoline_cli_support::text_table::TextTable;
 use mandoline_config_values::text::ChangeReason;
 use mandoline_core::user_error::UserError;

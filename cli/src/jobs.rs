@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient};
+use mandoline_cli_support::output::print_text;
 use mandoline_cli_support::text_table::TextTable;
 use mandoline_cli_support::{job_file, job_text, status_output};
 use mandoline_core::name::JobName;
@@ -148,9 +149,9 @@ pub(crate) async fn job(command: JobCommand) -> Result<ExitCode, UserError> {
         }
         JobCommand::Validate { file } => {
             let (spec, name) = read_spec(&file)?;
-            status_output::print_text(&format!("{name}: the spec of job {} is valid\n", spec.name));
+            print_text(&format!("{name}: the spec of job {} is valid\n", spec.name));
         }
-        JobCommand::Schema => status_output::print_text(&format!("{:#}\n", job_file::schema())),
+        JobCommand::Schema => print_text(&format!("{:#}\n", job_file::schema())),
         JobCommand::Get { name, ask } => {
             let Some((_, job)) = ask.find_job(&name).await? else { return Ok(ExitCode::from(1)) };
             ask.output.print(&status_output::job_json(&job), status_output::job_page(&job));

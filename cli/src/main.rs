@@ -6,6 +6,8 @@ mod key_selector;
 mod logging;
 mod drain;
 mod admin_commands;
+mod task_commands;
+mod cluster_commands;
 mod pause;
 mod proxy;
 mod config_commands;
@@ -75,7 +77,7 @@ enum CliCommand {
     #[command(subcommand)]
     Job(jobs::JobCommand),
     #[command(subcommand)]
-    Task(admin_commands::TaskCommand),
+    Task(task_commands::TaskCommand),
     #[command(subcommand)]
     Assignment(assignment::AssignmentCommand),
     Moves(moves::MovesArgs),
@@ -90,7 +92,7 @@ enum CliCommand {
     #[command(subcommand)]
     Shield(proxy::shield_command::ShieldCommand),
     #[command(subcommand)]
-    Cluster(admin_commands::ClusterCommand),
+    Cluster(cluster_commands::ClusterCommand),
     Audit(moves::AuditArgs),
     #[command(subcommand)]
     Access(access_commands::AccessCommand),
@@ -238,9 +240,9 @@ fn start(cli: Cli) -> Result<ExitCode, UserError> {
         // These futures are large, and the stack of `main` is limited, so they are boxed.
         match cli.command {
             CliCommand::Dev(args) => mandoline_lab::dev::run(*args).await,
-            CliCommand::Status(args) => Box::pin(admin_commands::status(args)).await,
+            CliCommand::Status(args) => Box::pin(cluster_commands::status(args)).await,
             CliCommand::Job(command) => Box::pin(jobs::job(command)).await,
-            CliCommand::Task(command) => Box::pin(admin_commands::task(command)).await,
+            CliCommand::Task(command) => Box::pin(task_commands::task(command)).await,
             CliCommand::Assignment(command) => Box::pin(assignment::assignment(command)).await,
             CliCommand::Moves(args) => Box::pin(moves::moves(args)).await,
             CliCommand::Explain(args) => Box::pin(explain::run(args)).await,
@@ -256,7 +258,7 @@ fn start(cli: Cli) -> Result<ExitCode, UserError> {
             CliCommand::Config(command) => Box::pin(config_commands::run(command)).await,
             CliCommand::Purge(args) => Box::pin(purge::run(args)).await,
             CliCommand::Shield(command) => proxy::shield_command::run(command),
-            CliCommand::Cluster(command) => Box::pin(admin_commands::cluster(command)).await,
+            CliCommand::Cluster(command) => Box::pin(cluster_commands::cluster(command)).await,
             CliCommand::Assigner(args) => Box::pin(assigner_node::run(*args)).await,
             CliCommand::Proxy(args) => Box::pin(proxy::run(*args)).await,
             CliCommand::Reaper(_) => unreachable!("it has run without a runtime"),

@@ -6,7 +6,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use clap_complete::Shell;
-use mandoline_cli_support::status_output::print_text;
+use mandoline_cli_support::output::print_text;
 use mandoline_core::user_error::UserError;
 
 /// Prints the file by which a shell completes commands and options

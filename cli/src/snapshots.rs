@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use clap::Subcommand;
 use mandoline_assigner::raft::backup::{self, Backup, BackupError};
 use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient};
-use mandoline_cli_support::status_output::OutputArgs;
+use mandoline_cli_support::output::OutputArgs;
 use mandoline_cli_support::text_table::TextTable;
 use mandoline_core::user_error::UserError;
 use mandoline_proto::pb;

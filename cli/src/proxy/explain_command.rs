@@ -12,7 +12,7 @@ use clap::Args;
 use http_body_util::{BodyExt, Empty};
 use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
-use mandoline_cli_support::status_output::OutputArgs;
+use mandoline_cli_support::output::OutputArgs;
 use mandoline_config_values::text::Text;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::{UserError, chain};

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use mandoline_cli_support::output::{OutputArgs, print_text};
 use mandoline_cli_support::progress::ProgressLine;
-use mandoline_cli_support::status_output::{OutputArgs, print_text};
 use mandoline_cli_support::text_table::TextTable;
 use mandoline_config_values::text::Text;
 use mandoline_core::user_error::UserError;

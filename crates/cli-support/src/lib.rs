@@ -1,6 +1,7 @@
 //! Code that the commands of `mandoline` share: common options, job files, tables, ports, and the
 //! client for the admin API of assigners.
 
+pub mod output;
 pub mod text_table;
 pub mod progress;
 pub mod job_file;

@@ -1,0 +1,184 @@
+//! The status as tables of nodes, jobs and tasks, for people.
+
+use mandoline_proto::pb;
+
+use crate::job_text;
+use crate::status_output::notices::{alarms, hints, incidents, paused, stale_warning};
+use crate::status_output::values::{
+    generation, has_too_few_requests, idlest, imbalance, job_name, metrics, parts, total, units,
+};
+use crate::text_table::TextTable;
+
+/// Returns the status of the cluster as tables.
+pub fn status_table(status: &pb::StatusReply) -> String {
+    let leader = match status.leader {
+        0 => "no leader".to_owned(),
+        node => format!("leader n{node}"),
+    };
+    let cluster = if status.cluster.is_empty() { "not founded" } else { &status.cluster };
+    format!(
+        "cluster {cluster}  {leader}  term {}  applied {} of {}\n\n{}{}\n{}\n{}{}",
+        status.term,
+        status.applied,
+        status.last_log,
+        stale_warning(status) + &paused(&status.pauses) + &alarms(&status.jobs),
+        node_table(status),
+        job_table(&status.jobs),
+        task_table(&status.jobs),
+        incidents(&status.jobs) + &hints(&status.jobs),
+    )
+}
+
+/// Returns a job's spec as YAML, and its status as comments.
+pub fn job_page(job: &pb::JobStatus) -> String {
+    let by_hand = match (job.frozen, job.pins.len()) {
+        (false, 0) => String::new(),
+        (true, 0) => "frozen by an operator\n\n".to_owned(),
+        (false, pins) => format!("pins: {pins}\n\n"),
+        (true, pins) => format!("frozen by an operator; pins: {pins}\n\n"),
+    };
+    let status = format!(
+        "{}{by_hand}{}\n{}{}",
+        alarms(std::slice::from_ref(job)),
+        job_table(std::slice::from_ref(job)),
+        task_table([job]),
+        incidents(std::slice::from_ref(job)) + &hints(std::slice::from_ref(job)),
+    );
+    // The status is in comments, so the output can be saved, edited and applied.
+    let status = status.lines().map(|line| format!("# {line}").trim_end().to_owned() + "\n");
+    format!("{}\n{}", job_text::yaml(job.spec.as_ref()), status.collect::<String>())
+}
+
+/// Returns the table of nodes.
+pub fn node_table(status: &pb::StatusReply) -> TextTable {
+    let nodes = &status.nodes;
+    let newest = nodes.iter().map(|node| node.matched).max().unwrap_or_default();
+    let mut table = TextTable::new(&["NODE", "CLIENTS", "PEERS", "ROLE", "REACHABLE", "LOG"]);
+    for node in nodes {
+        let role = match (node.leader, node.voter) {
+            (true, _) => "leader",
+            (false, true) => "follower",
+            (false, false) => "learner",
+        };
+        let role = match node.change.as_str() {
+            "" => role.to_owned(),
+            change => format!("{role}, {change}"),
+        };
+        let log = match node.matched {
+            matched if matched == newest => matched.to_string(),
+            behind => format!("{behind} of {newest}"),
+        };
+        let is_stale = status.stale && node.node != status.node;
+        table.row([
+            format!("n{}", node.node),
+            node.client_address.clone(),
+            node.peer_address.clone(),
+            unless_stale(is_stale, role),
+            unless_stale(is_stale, yes(node.reachable)),
+            unless_stale(is_stale, log),
+        ]);
+    }
+    table
+}
+
+const JOB_COLUMNS: [&str; 11] = [
+    "JOB",
+    "VERSION",
+    "GENERATION",
+    "TASKS",
+    "SLICES",
+    "UNSERVED",
+    "LOAD",
+    "MAX/MEAN",
+    "MOVES",
+    "MIN/MEAN",
+    "IDLEST",
+];
+
+/// Returns the table of jobs.
+pub fn job_table(jobs: &[pb::JobStatus]) -> TextTable {
+    let mut table = TextTable::new(&JOB_COLUMNS);
+    for job in jobs {
+        let idlest = idlest(job).filter(|_| !has_too_few_requests(job));
+        table.row([
+            job_name(job).to_owned(),
+            job.version.to_string(),
+            generation(job.generation),
+            job.tasks.len().to_string(),
+            job.slices.to_string(),
+            unless_stale(job.stale, job.unserved.to_string()),
+            format!("{:.1}", units(total(job))),
+            match imbalance(job) {
+                None => String::new(),
+                Some(_) if has_too_few_requests(job) => "too few requests to judge".to_owned(),
+                Some(ratio) => format!("{ratio:.2}"),
+            },
+            job.churn.unwrap_or_default().moves.to_string(),
+            idlest.map_or_else(String::new, |(_, ratio)| format!("{ratio:.2}")),
+            idlest.map_or_else(String::new, |(task, _)| parts(task).1.name),
+        ]);
+    }
+    table
+}
+
+/// Returns the table of tasks. It has columns for metrics and answers if any task has some.
+pub fn task_table<'a>(jobs: impl IntoIterator<Item = &'a pb::JobStatus>) -> TextTable {
+    let tasks: Vec<_> =
+        jobs.into_iter().flat_map(|job| job.tasks.iter().map(move |task| (job, task))).collect();
+    let has_metrics = tasks.iter().any(|(_, task)| !task.metrics.is_empty());
+    let mut heading =
+        vec!["TASK", "JOB", "SESSION", "ADDRESS", "PHASE", "CONNECTED", "SLICES", "LOAD", "KEYS%"];
+    heading.extend(has_metrics.then_some("METRICS"));
+    let has_answers = tasks.iter().any(|(_, task)| task.failure_share.is_some());
+    heading.extend(has_answers.then_some(["LATENCY", "FAILED%"]).into_iter().flatten());
+    let mut table = TextTable::new(&heading);
+    for (job, task) in tasks {
+        let (session, info, phase) = parts(task);
+        let metrics: Vec<String> =
+            metrics(job, task).map(|(name, value)| format!("{name}={value:.1}")).collect();
+        let cells = [
+            info.name,
+            job_name(job).to_owned(),
+            format!("s{session}"),
+            info.address,
+            unless_stale(job.stale, phase_and_problems(phase, task)),
+            unless_stale(job.stale, yes(task.connected)),
+            task.slices.to_string(),
+            format!("{:.1}", units(task.load)),
+            task.key_share.map_or_else(String::new, |share| format!("{:.1}", share * 100.0)),
+        ];
+        let answers = [
+            task.latency_seconds.map_or_else(String::new, |it| format!("{:.1}ms", it * 1_000.0)),
+            task.failure_share.map_or_else(String::new, |share| format!("{:.0}", share * 100.0)),
+        ];
+        let cells = cells.into_iter().chain(has_metrics.then(|| metrics.join(",")));
+        table.row(cells.chain(answers.into_iter().filter(|_| has_answers)));
+    }
+    table
+}
+
+/// Returns a task's phase and its problems.
+fn phase_and_problems(phase: &str, task: &pb::TaskStatus) -> String {
+    let mut standing = phase.to_owned();
+    if task.suspect {
+        standing += ", suspect";
+    }
+    if !task.waits_for.is_empty() {
+        standing += &format!(", waits for {}", task.waits_for);
+    }
+    match task.avoided_by {
+        0 => {}
+        1 => standing += ", fails: avoided by 1 caller",
+        callers => standing += &format!(", fails: avoided by {callers} callers"),
+    }
+    standing
+}
+
+/// Returns a cell that only the leader can fill.
+fn unless_stale(is_stale: bool, cell: String) -> String {
+    if is_stale { "unknown".to_owned() } else { cell }
+}
+
+fn yes(value: bool) -> String {
+    if value { "yes" } else { "no" }.to_owned()
+}

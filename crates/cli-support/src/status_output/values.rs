@@ -1,0 +1,123 @@
+//! Reads, derives and formats the single values of a status that both tables and JSON show.
+
+use mandoline_core::closest::{closest, suggestion};
+use mandoline_core::load::Load;
+use mandoline_core::pause_flags::PauseId;
+use mandoline_core::slice::Slice;
+use mandoline_proto::pb;
+
+/// Returns the name of a job.
+pub fn job_name(job: &pb::JobStatus) -> &str {
+    job.spec.as_ref().map_or("", |spec| &spec.name)
+}
+
+/// Returns the end of a message about an unknown job: the name that was probably meant.
+pub fn similar_job(job: &str, jobs: &[pb::JobStatus]) -> String {
+    suggestion(closest(job, &jobs.iter().map(job_name).collect::<Vec<_>>()))
+}
+
+/// Finds a task of a job by its name.
+pub fn task_named<'a>(job: &'a pb::JobStatus, name: &str) -> Option<&'a pb::TaskStatus> {
+    job.tasks.iter().find(|status| {
+        status.task.as_ref().and_then(|task| task.info.as_ref()).is_some_and(|it| it.name == name)
+    })
+}
+
+pub(super) fn parts(task: &pb::TaskStatus) -> (u64, pb::TaskInfo, &'static str) {
+    let task = task.task.clone().unwrap_or_default();
+    let phase = match task.phase() {
+        pb::Phase::Serving => "serving",
+        pb::Phase::Draining => "draining",
+        pb::Phase::Unspecified => "unknown",
+    };
+    (task.session, task.info.unwrap_or_default(), phase)
+}
+
+/// Returns the metrics of a task, each after its name.
+pub(super) fn metrics<'a>(
+    job: &'a pb::JobStatus,
+    task: &'a pb::TaskStatus,
+) -> impl Iterator<Item = (&'a str, f64)> {
+    let names = job.spec.iter().flat_map(|spec| &spec.metrics).map(|metric| metric.name.as_str());
+    names.zip(task.metrics.iter().copied().map(units))
+}
+
+/// Returns true if an owner has state to move but no port for other tasks to fetch it.
+pub(super) fn loses_by_drain(task: &pb::TaskStatus) -> bool {
+    let owns = task.task.as_ref().is_some_and(|task| task.lease_ms > 0);
+    let (_, info, _) = parts(task);
+    owns && info.prepares && info.watch.is_empty()
+}
+
+/// Returns the verdict of callers about a missing task.
+pub(super) fn caller_verdict(missing: &pb::Missing) -> Option<&'static str> {
+    match missing.word() {
+        pb::Word::Unspecified => None,
+        pb::Word::Served => Some("served"),
+        pb::Word::Failing => Some("failing"),
+    }
+}
+
+/// Returns the highest load of a task divided by the mean, both relative to capacity. `None` while
+/// there is no load.
+pub fn imbalance(job: &pb::JobStatus) -> Option<f64> {
+    loads_of_mean(job).map(|(_, ratio)| ratio).max_by(f64::total_cmp)
+}
+
+/// Returns the serving task with the lowest load, and that load divided by the mean. `None` while
+/// there is no load.
+pub(super) fn idlest(job: &pb::JobStatus) -> Option<(&pb::TaskStatus, f64)> {
+    let serving = loads_of_mean(job).filter(|(task, _)| parts(task).2 == "serving");
+    serving.min_by(|(_, one), (_, other)| one.total_cmp(other))
+}
+
+/// Returns each task with its load divided by the mean, both relative to capacity. Empty while
+/// there is no load.
+fn loads_of_mean(job: &pb::JobStatus) -> impl Iterator<Item = (&pb::TaskStatus, f64)> {
+    let weight = |task: &pb::TaskStatus| {
+        let (_, info, _) = parts(task);
+        f64::from(if info.capacity == 0 { 1_000 } else { info.capacity })
+    };
+    let mean = total(job) as f64 / job.tasks.iter().map(weight).sum::<f64>();
+    let tasks = job.tasks.iter().filter(move |_| mean > 0.0);
+    tasks.map(move |task| (task, task.load as f64 / weight(task) / mean))
+}
+
+/// Returns true if the load of all tasks may be chance.
+pub fn has_too_few_requests(job: &pb::JobStatus) -> bool {
+    job.tasks.iter().all(|task| task.too_few_requests)
+}
+
+pub(super) fn total(job: &pb::JobStatus) -> u64 {
+    job.tasks.iter().map(|task| task.load).sum()
+}
+
+/// Returns a load in units per second.
+pub fn units(milli: u64) -> f64 {
+    Load::from_milli(milli).units()
+}
+
+/// Returns a share of one.
+pub fn millionths(share: u64) -> f64 {
+    share as f64 / 1e6
+}
+
+/// Writes a slice.
+pub fn slice(slice: Option<pb::Slice>) -> String {
+    let slice = slice.and_then(|slice| Slice::try_from(slice).ok());
+    slice.map_or_else(String::new, |slice| slice.to_string())
+}
+
+/// Writes a generation.
+pub fn generation(generation: Option<pb::Generation>) -> String {
+    let pb::Generation { incarnation, number } = generation.unwrap_or_default();
+    format!("{incarnation}.{number}")
+}
+
+pub(super) fn seconds(millis: u64) -> String {
+    format!("{:.1}s", millis as f64 / 1e3)
+}
+
+pub(super) fn pause_ids(pauses: &[u64]) -> Vec<String> {
+    pauses.iter().map(|id| PauseId(*id).to_string()).collect()
+}
