@@ -1,4 +1,4 @@
-//! Callers that prove who they are, and those that pretend.
+//! Authentication of callers, with valid and forged credentials.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +17,7 @@ use prost::Message;
 use serde_json::json;
 
 use super::clock::Clock;
-use super::harness::{Backend, Body, Owners, Setup, Stage, show, status, text, until};
+use super::harness::{Backend, Body, Fixture, Owners, Setup, show, status, text, until};
 use super::keys::{halves, owner};
 use crate::config::auth::CredentialSource;
 use crate::config::timeouts::TIMEOUT_MAX;
@@ -81,7 +81,7 @@ fn get(headers: &str) -> String {
 #[tokio::test]
 async fn a_task_learns_who_calls_and_can_check_it() {
     let task = Backend::echo("t1").await;
-    let stage = Stage::with(Owners::all(task.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(task.address).await, |config| {
         require(config, [by_token(TokenKeys::fixed(keys_of(&signer(0)))), by_api_key()]);
     });
     let bearer = format!("authorization: bearer {}\r\n", token(&signer(0)));
@@ -94,18 +94,18 @@ async fn a_task_learns_who_calls_and_can_check_it() {
         ),
         ("x-api-key: secret\r\n", "partners", "acme", &[]),
     ] {
-        // The second one is known already.
+        // The second time, the proxy has the token cached.
         for _ in 0..2 {
-            let answer = stage.talk(&get(sent)).await;
-            assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-            assert!(answer.contains(&format!("\nmandoline-subject: {subject}\n")), "{answer}");
-            assert!(answer.contains(&format!("\nmandoline-auth: {method}\n")), "{answer}");
+            let response = fixture.talk(&get(sent)).await;
+            assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+            assert!(response.contains(&format!("\nmandoline-subject: {subject}\n")), "{response}");
+            assert!(response.contains(&format!("\nmandoline-auth: {method}\n")), "{response}");
             assert!(
-                claims.iter().all(|claim| answer.contains(&format!("\n{claim}\n"))),
-                "{answer}"
+                claims.iter().all(|claim| response.contains(&format!("\n{claim}\n"))),
+                "{response}"
             );
-            assert_eq!(answer.matches("\nx-user-").count(), claims.len(), "{answer}");
-            let assertion = answer.split("\nmandoline-assertion: ").nth(1).unwrap();
+            assert_eq!(response.matches("\nx-user-").count(), claims.len(), "{response}");
+            let assertion = response.split("\nmandoline-assertion: ").nth(1).unwrap();
             let issuers = vec!["mandoline".into()];
             let audiences = vec!["kv".into()];
             let rules = TokenRules { issuers, audiences, subject: None };
@@ -119,7 +119,7 @@ async fn a_task_learns_who_calls_and_can_check_it() {
 #[tokio::test]
 async fn nobody_passes_without_a_proof() {
     let task = Backend::echo("t1").await;
-    let stage = Stage::with(Owners::all(task.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(task.address).await, |config| {
         require(config, [by_token(TokenKeys::fixed(keys_of(&signer(0)))), by_api_key()]);
     });
     let good = token(&signer(0));
@@ -148,13 +148,13 @@ async fn nobody_passes_without_a_proof() {
             "more than one proof",
         ),
     ] {
-        let answer = stage.talk(&get(&sent)).await;
-        assert!(answer.starts_with("HTTP/1.1 401") && answer.contains(why), "{answer}");
-        assert!(answer.contains(&format!("\r\nwww-authenticate: {challenge}")), "{answer}");
-        assert!(answer.contains("error=http_request_denied"), "{answer}");
+        let response = fixture.talk(&get(&sent)).await;
+        assert!(response.starts_with("HTTP/1.1 401") && response.contains(why), "{response}");
+        assert!(response.contains(&format!("\r\nwww-authenticate: {challenge}")), "{response}");
+        assert!(response.contains("error=http_request_denied"), "{response}");
     }
-    assert_eq!(stage.stats().unauthenticated, 6);
-    let grpc = stage.talk(&get("content-type: application/grpc\r\n")).await;
+    assert_eq!(fixture.stats().unauthenticated, 6);
+    let grpc = fixture.talk(&get("content-type: application/grpc\r\n")).await;
     assert!(grpc.contains("\r\ngrpc-status: 16\r\n"), "{grpc}");
 }
 
@@ -164,7 +164,7 @@ async fn nobody_passes_without_a_proof() {
 async fn a_verified_header_cannot_be_forged() {
     let task = Backend::echo("t1").await;
     for allows_anonymous in [None, Some(true), Some(false)] {
-        let stage = Stage::with(Owners::all(task.address).await, |config| {
+        let fixture = Fixture::with(Owners::all(task.address).await, |config| {
             require(config, [by_api_key()]);
             match allows_anonymous {
                 Some(anyone) => config.accept([by_api_key()], anyone),
@@ -184,38 +184,41 @@ async fn a_verified_header_cannot_be_forged() {
                 lines += &format!("{name}: evil\r\n{name}: evil, too\r\n");
             }
         }
-        let answers = [
-            stage.talk(&get(&format!("{proof}{lines}"))).await,
-            stage
+        let responses = [
+            fixture.talk(&get(&format!("{proof}{lines}"))).await,
+            fixture
                 .talk(&format!(
                     "POST /k/a HTTP/1.1\r\nhost: a.org\r\nconnection: close\r\ntrailer: x-sum, {}\r\ntransfer-encoding: chunked\r\n{proof}{lines}\r\n1\r\na\r\n0\r\nx-sum: 1\r\n{lines}\r\n",
                     names.join(", "),
                 ))
                 .await,
         ];
-        for answer in answers {
-            assert!(answer.starts_with("HTTP/1.1 200") && !answer.contains("evil"), "{answer}");
+        for response in responses {
+            assert!(
+                response.starts_with("HTTP/1.1 200") && !response.contains("evil"),
+                "{response}"
+            );
             let subjects = usize::from(allows_anonymous == Some(false));
-            assert_eq!(answer.matches("\nmandoline-subject: ").count(), subjects, "{answer}");
+            assert_eq!(response.matches("\nmandoline-subject: ").count(), subjects, "{response}");
         }
-        assert_eq!(stage.stats().forged_headers, 2);
-        // A client could have the proxy's own header removed as one for a single hop.
+        assert_eq!(fixture.stats().forged_headers, 2);
+        // A client might declare the proxy's own header hop-by-hop, to have it removed.
         let connection = get(proof).replace("close", "close, Mandoline-Subject");
-        let answer = stage.talk(&connection).await;
-        let is_refused = answer.starts_with("HTTP/1.1 400");
-        assert_eq!(is_refused, allows_anonymous == Some(false), "{answer}");
+        let response = fixture.talk(&connection).await;
+        let is_refused = response.starts_with("HTTP/1.1 400");
+        assert_eq!(is_refused, allows_anonymous == Some(false), "{response}");
     }
 }
 
 #[tokio::test]
 async fn the_callers_name_can_be_the_key() {
     let (owners, _tasks) = halves().await;
-    let stage = Stage::with(owners, |config| {
+    let fixture = Fixture::with(owners, |config| {
         require(config, [by_api_key()]);
         super::harness::key_at(config, "header:mandoline-subject");
     });
-    let answer = stage.talk(&get("x-api-key: secret\r\nmandoline-subject: evil\r\n")).await;
-    assert!(answer.contains(&format!("\r\n\r\n{} ", owner(b"acme"))), "{answer}");
+    let response = fixture.talk(&get("x-api-key: secret\r\nmandoline-subject: evil\r\n")).await;
+    assert!(response.contains(&format!("\r\n\r\n{} ", owner(b"acme"))), "{response}");
 }
 
 #[tokio::test]
@@ -223,14 +226,14 @@ async fn a_new_key_of_the_issuer_counts_at_once() {
     let task = Backend::echo("t1").await;
     let (keys, fetcher) = TokenKeys::fetched(Duration::ZERO);
     let other = by_token(TokenKeys::fixed(keys_of(&signer(2))));
-    let (stage, clock) = Clock::stage(Owners::all(task.address).await, |config| {
+    let (fixture, clock) = Clock::fixture(Owners::all(task.address).await, |config| {
         // Another issuer, in front, does not know the key either.
         require(config, [AuthMethod { name: "other".into(), ..other }, by_token(keys.clone())]);
     })
     .await;
     let ask = async |nth| {
         let token = token(&signer(nth));
-        stage.talk(&get(&format!("authorization: Bearer {token}\r\n"))).await
+        fixture.talk(&get(&format!("authorization: Bearer {token}\r\n"))).await
     };
     // The first request needs the first keys, and the second one the next.
     for nth in [0, 1] {
@@ -238,8 +241,8 @@ async fn a_new_key_of_the_issuer_counts_at_once() {
             assert!(fetcher.wait_until_due().await);
             fetcher.publish(Some(keys_of(&signer(nth))));
         };
-        let (answer, ()) = tokio::join!(ask(nth), fetching);
-        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+        let (response, ()) = tokio::join!(ask(nth), fetching);
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
     }
     // The old key is withdrawn, and no newer keys come.
     let refused = clock.run_until(ask(0)).await;
@@ -247,7 +250,7 @@ async fn a_new_key_of_the_issuer_counts_at_once() {
     // A failure leaves the keys in force.
     fetcher.publish(None);
     assert!(ask(1).await.starts_with("HTTP/1.1 200"));
-    assert_eq!(stage.stats().key_fetch_failures.values().sum::<u64>(), 1);
+    assert_eq!(fixture.stats().key_fetch_failures.values().sum::<u64>(), 1);
 }
 
 #[tokio::test]
@@ -273,16 +276,19 @@ async fn an_issuer_that_is_down_or_sends_nonsense_stops_nobody_else() {
     for issuer in &issuers {
         let url = format!("http://{}/keys", issuer.address).parse().unwrap();
         let keys = key_set_client::start(url, None);
-        let stage = Stage::with(Owners::all(task.address).await, |config| {
+        let fixture = Fixture::with(Owners::all(task.address).await, |config| {
             require(config, [by_token(keys), by_api_key()]);
         });
         let bearer = get(&format!("authorization: Bearer {}\r\n", token(&signer(0))));
-        let answer = stage.talk(&bearer).await;
-        assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("keys of login"), "{answer}");
-        assert_eq!(stage.stats().auth_unavailable, 1);
-        until("a failed fetch", || stage.stats().key_fetch_failures["login"] >= 1).await;
-        let answer = stage.talk(&get("x-api-key: secret\r\n")).await;
-        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+        let response = fixture.talk(&bearer).await;
+        assert!(
+            response.starts_with("HTTP/1.1 503") && response.contains("keys of login"),
+            "{response}"
+        );
+        assert_eq!(fixture.stats().auth_unavailable, 1);
+        until("a failed fetch", || fixture.stats().key_fetch_failures["login"] >= 1).await;
+        let response = fixture.talk(&get("x-api-key: secret\r\n")).await;
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
     }
 }
 
@@ -298,13 +304,13 @@ async fn keys_come_from_the_issuers_address() {
     let url = format!("http://{}/keys", issuer.address).parse().unwrap();
     let keys = key_set_client::start(url, None);
     // A request waits only a moment for the keys, so the clock stands still.
-    let (stage, _clock) = Clock::stage(Owners::all(task.address).await, |config| {
+    let (fixture, _clock) = Clock::fixture(Owners::all(task.address).await, |config| {
         require(config, [by_token(keys)]);
     })
     .await;
     let bearer = get(&format!("authorization: Bearer {}\r\n", token(&signer(0))));
-    let answer = stage.talk(&bearer).await;
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    let response = fixture.talk(&bearer).await;
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 }
 
 /// Returns the method of an auth service, which names the caller in `x-user`.
@@ -342,28 +348,31 @@ async fn a_service_can_decide_about_each_request() {
     .await;
     let task = Backend::echo("t1").await;
     let url = format!("http://{}/check?a=b", service.address);
-    let stage = Stage::with(Owners::all(task.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(task.address).await, |config| {
         require(config, [by_api_key(), by_service(&url, TIMEOUT_MAX)]);
     });
     let forged =
         "mandoline-subject: evil\r\nx-user-email: evil\r\nx_original_url: http://evil/\r\n";
-    let answer = stage.talk(&get(&format!("cookie: session=1\r\n{forged}"))).await;
+    let response = fixture.talk(&get(&format!("cookie: session=1\r\n{forged}"))).await;
     for line in ["mandoline-subject: zo%C3%AB", "mandoline-auth: sso", "x-user-email: zoe@a.org"] {
-        assert!(answer.contains(&format!("\n{line}\n")), "{answer}");
+        assert!(response.contains(&format!("\n{line}\n")), "{response}");
     }
-    assert!(answer.contains("\r\nset-cookie: session=2\r\n"), "{answer}");
-    // Another proof spares the question.
-    let answer = stage.talk(&get("x-api-key: secret\r\n")).await;
-    assert!(answer.contains("\nmandoline-subject: acme\n"), "{answer}");
-    let answer = stage.talk(&get("")).await;
+    assert!(response.contains("\r\nset-cookie: session=2\r\n"), "{response}");
+    // With other valid credentials, the auth service is not called.
+    let response = fixture.talk(&get("x-api-key: secret\r\n")).await;
+    assert!(response.contains("\nmandoline-subject: acme\n"), "{response}");
+    let response = fixture.talk(&get("")).await;
     assert!(
-        answer.starts_with("HTTP/1.1 302") && answer.contains("\r\nset-cookie: next="),
-        "{answer}"
+        response.starts_with("HTTP/1.1 302") && response.contains("\r\nset-cookie: next="),
+        "{response}"
     );
-    assert!(answer.contains("\r\nlocation: https://login.a.org/\r\n"), "{answer}");
-    let answer = stage.talk(&get("cookie: fail\r\n")).await;
-    assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("sso cannot decide"), "{answer}");
-    let stats = stage.stats();
+    assert!(response.contains("\r\nlocation: https://login.a.org/\r\n"), "{response}");
+    let response = fixture.talk(&get("cookie: fail\r\n")).await;
+    assert!(
+        response.starts_with("HTTP/1.1 503") && response.contains("sso cannot decide"),
+        "{response}"
+    );
+    let stats = fixture.stats();
     assert_eq!((stats.unauthenticated, stats.auth_unavailable), (1, 1));
 }
 
@@ -372,12 +381,15 @@ async fn a_service_that_does_not_answer_is_given_up() {
     let service = Backend::serve(|_| std::future::pending()).await;
     let task = Backend::echo("t1").await;
     let url = format!("http://{}/check", service.address);
-    let stage = Stage::with(Owners::all(task.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(task.address).await, |config| {
         require(config, [by_service(&url, Duration::from_millis(50))]);
     });
-    let answer = stage.talk(&get("")).await;
-    assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("sso cannot decide"), "{answer}");
-    assert_eq!(stage.stats().auth_unavailable, 1);
+    let response = fixture.talk(&get("")).await;
+    assert!(
+        response.starts_with("HTTP/1.1 503") && response.contains("sso cannot decide"),
+        "{response}"
+    );
+    assert_eq!(fixture.stats().auth_unavailable, 1);
 }
 
 /// The parts of Envoy's messages that the test reads and writes, with the numbers of its `.proto`
@@ -462,13 +474,13 @@ mod envoy {
     }
 }
 
-/// Accepts the cookie `session=1`, and sends others away with 401.
+/// Accepts the cookie `session=1`, and rejects other requests with 401.
 async fn check(request: Request<Incoming>) -> http::Response<Body> {
     assert_eq!(request.uri().path(), "/envoy.service.auth.v3.Authorization/Check");
     let mut body = request.into_body().collect().await.unwrap().to_bytes();
     body.advance(5);
-    let asked = envoy::CheckRequest::decode(body).unwrap();
-    let http = asked.attributes.unwrap().request.unwrap().http.unwrap();
+    let check_request = envoy::CheckRequest::decode(body).unwrap();
+    let http = check_request.attributes.unwrap().request.unwrap().http.unwrap();
     assert_eq!((&*http.method, &*http.path, &*http.host), ("GET", "/k/a", "a.org"));
     for (name, value) in [
         (":method", "GET"),
@@ -511,13 +523,16 @@ async fn a_service_can_speak_envoys_protocol() {
     let service = Backend::serve_http2(check).await;
     let task = Backend::echo("t1").await;
     let url = format!("grpc://{}", service.address);
-    let stage = Stage::with(Owners::all(task.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(task.address).await, |config| {
         require(config, [by_service(&url, TIMEOUT_MAX)]);
     });
-    let answer = stage.talk(&get("cookie: session=1\r\n")).await;
-    assert!(answer.contains("\nmandoline-subject: zoe\n"), "{answer}");
-    let answer = stage.talk(&get("")).await;
-    assert!(answer.starts_with("HTTP/1.1 401") && answer.ends_with("Log in first."), "{answer}");
+    let response = fixture.talk(&get("cookie: session=1\r\n")).await;
+    assert!(response.contains("\nmandoline-subject: zoe\n"), "{response}");
+    let response = fixture.talk(&get("")).await;
+    assert!(
+        response.starts_with("HTTP/1.1 401") && response.ends_with("Log in first."),
+        "{response}"
+    );
 }
 
 #[tokio::test]
@@ -525,13 +540,16 @@ async fn a_task_does_not_get_the_headers_that_the_service_removes() {
     let service = Backend::serve_http2(check).await;
     let task = Backend::echo("t1").await;
     let url = format!("grpc://{}", service.address);
-    let stage = Stage::with(Owners::all(task.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(task.address).await, |config| {
         require(config, [by_service(&url, TIMEOUT_MAX)]);
     });
     let secrets = "authorization: Basic YTpi\r\nX-Secret: 1\r\nx-secret: 2\r\nx-other: 3\r\n";
-    let answer = stage.talk(&get(&format!("cookie: session=1\r\n{secrets}"))).await;
-    assert!(!answer.contains("\nauthorization:") && !answer.contains("\nx-secret:"), "{answer}");
-    for kept in ["x-other: 3", "host: a.org", "mandoline-subject: zoe"] {
-        assert!(answer.contains(&format!("\n{kept}\n")), "{answer}");
+    let response = fixture.talk(&get(&format!("cookie: session=1\r\n{secrets}"))).await;
+    assert!(
+        !response.contains("\nauthorization:") && !response.contains("\nx-secret:"),
+        "{response}"
+    );
+    for header_line in ["x-other: 3", "host: a.org", "mandoline-subject: zoe"] {
+        assert!(response.contains(&format!("\n{header_line}\n")), "{response}");
     }
 }

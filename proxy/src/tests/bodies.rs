@@ -14,7 +14,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 
 use super::clock::{Clock, LIMIT};
-use super::harness::{Backend, Body, Owners, Stage, Wire, until, within};
+use super::harness::{Backend, Body, Fixture, Owners, RawConnection, until, within};
 use crate::request_record::RequestOutcome;
 
 /// Returns a response whose body the test writes piece by piece.
@@ -29,27 +29,27 @@ fn piecewise() -> (mpsc::Sender<Bytes>, Response<Body>) {
 #[tokio::test]
 async fn each_piece_goes_through_before_the_next_is_sent() {
     let backend = Backend::serve(|request| async {
-        let (pieces, answer) = piecewise();
+        let (pieces, response) = piecewise();
         let mut body = request.into_body();
         tokio::spawn(async move {
             while let Some(Ok(frame)) = body.frame().await {
                 pieces.send(frame.into_data().unwrap()).await.unwrap();
             }
         });
-        answer
+        response
     })
     .await;
-    let stage = Stage::new(Owners::all(backend.address).await);
-    let mut wire = stage.connect().await;
-    wire.send("POST /kv/a HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n").await;
-    assert!(wire.head().await.contains("\r\ntransfer-encoding: chunked\r\n"));
+    let fixture = Fixture::new(Owners::all(backend.address).await);
+    let mut connection = fixture.connect().await;
+    connection.send("POST /kv/a HTTP/1.1\r\nhost: a\r\ntransfer-encoding: chunked\r\n\r\n").await;
+    assert!(connection.head().await.contains("\r\ntransfer-encoding: chunked\r\n"));
     for n in 0..100 {
-        wire.send(format!("3\r\n{n:03}\r\n")).await;
-        assert_eq!(wire.read_to(&format!("{n:03}\r\n")).await, format!("3\r\n{n:03}\r\n"));
+        connection.send(format!("3\r\n{n:03}\r\n")).await;
+        assert_eq!(connection.read_to(&format!("{n:03}\r\n")).await, format!("3\r\n{n:03}\r\n"));
     }
-    wire.send("0\r\n\r\n").await;
-    assert_eq!(wire.read_to("\r\n\r\n").await, "0\r\n\r\n");
-    until("the request to be counted", || stage.stats().answered == 1).await;
+    connection.send("0\r\n\r\n").await;
+    assert_eq!(connection.read_to("\r\n\r\n").await, "0\r\n\r\n");
+    until("the request to be counted", || fixture.stats().answered == 1).await;
 }
 
 #[tokio::test]
@@ -57,23 +57,23 @@ async fn a_long_body_goes_through_whole_in_both_directions() {
     let backend = Backend::serve(|request| async {
         let length = request.headers()["content-length"].clone();
         let body = request.into_body().collect().await.unwrap();
-        let mut answer = Response::new(body.map_err(|never| match never {}).boxed_unsync());
-        answer.headers_mut().insert("content-length", length);
-        answer
+        let mut response = Response::new(body.map_err(|never| match never {}).boxed_unsync());
+        response.headers_mut().insert("content-length", length);
+        response
     })
     .await;
-    let stage = Stage::new(Owners::all(backend.address).await);
+    let fixture = Fixture::new(Owners::all(backend.address).await);
     let sent: Vec<u8> = (0..8_000_000_u32).map(|n| (n % 251) as u8).collect();
-    let mut wire = stage.connect().await;
+    let mut connection = fixture.connect().await;
     let head = format!("PUT /kv/a HTTP/1.1\r\nhost: a\r\ncontent-length: {}\r\n\r\n", sent.len());
-    wire.send(head).await;
-    wire.send(&sent).await;
-    let head = wire.head().await;
+    connection.send(head).await;
+    connection.send(&sent).await;
+    let head = connection.head().await;
     assert!(head.starts_with("HTTP/1.1 200") && head.contains("content-length: 8000000"), "{head}");
-    let mut got = wire.unread();
+    let mut got = connection.unread();
     let from = got.len();
     got.resize(sent.len(), 0);
-    within("the whole answer", wire.stream.read_exact(&mut got[from..])).await.unwrap();
+    within("the whole answer", connection.stream.read_exact(&mut got[from..])).await.unwrap();
     assert!(got == sent);
 }
 
@@ -89,15 +89,15 @@ async fn a_task_that_does_not_read_holds_the_client_back() {
         }
     })
     .await;
-    let stage = Stage::with(Owners::all(backend.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(backend.address).await, |config| {
         config.limits.body_bytes = u64::MAX;
     });
-    let mut wire = stage.connect().await;
-    wire.send("PUT /kv/a HTTP/1.1\r\nhost: a\r\ncontent-length: 1000000000\r\n\r\n").await;
+    let mut connection = fixture.connect().await;
+    connection.send("PUT /kv/a HTTP/1.1\r\nhost: a\r\ncontent-length: 1000000000\r\n\r\n").await;
     // The kernel's buffers hold a few megabytes. The proxy itself holds far less.
     let chunk = vec![0; 1 << 20];
     let mut taken = 0;
-    while tokio::time::timeout(Duration::from_millis(300), wire.stream.write_all(&chunk))
+    while tokio::time::timeout(Duration::from_millis(300), connection.stream.write_all(&chunk))
         .await
         .is_ok()
     {
@@ -108,23 +108,23 @@ async fn a_task_that_does_not_read_holds_the_client_back() {
 
 #[tokio::test]
 async fn a_client_that_does_not_read_holds_the_task_back() {
-    let (told, mut sent) = mpsc::unbounded_channel();
+    let (sender, mut sent) = mpsc::unbounded_channel();
     let backend = Backend::serve(move |_| {
-        let told = told.clone();
+        let sender = sender.clone();
         async move {
-            let (pieces, answer) = piecewise();
+            let (pieces, response) = piecewise();
             tokio::spawn(async move {
                 while pieces.send(Bytes::from_static(&[0; 1 << 16])).await.is_ok() {
-                    told.send(1 << 16).unwrap();
+                    sender.send(1 << 16).unwrap();
                 }
             });
-            answer
+            response
         }
     })
     .await;
-    let stage = Stage::new(Owners::all(backend.address).await);
-    let mut wire = stage.connect().await;
-    wire.send("GET /kv/a HTTP/1.1\r\nhost: a\r\n\r\n").await;
+    let fixture = Fixture::new(Owners::all(backend.address).await);
+    let mut connection = fixture.connect().await;
+    connection.send("GET /kv/a HTTP/1.1\r\nhost: a\r\n\r\n").await;
     let mut total = 0_usize;
     while let Ok(Some(bytes)) = tokio::time::timeout(Duration::from_millis(300), sent.recv()).await
     {
@@ -159,32 +159,32 @@ async fn a_client_that_leaves_takes_its_request_with_it() {
         }
     })
     .await;
-    let stage = Stage::new(Owners::all(backend.address).await);
-    let mut wire = stage.connect().await;
-    wire.send("GET /kv/a HTTP/1.1\r\nhost: a\r\n\r\n").await;
+    let fixture = Fixture::new(Owners::all(backend.address).await);
+    let mut connection = fixture.connect().await;
+    connection.send("GET /kv/a HTTP/1.1\r\nhost: a\r\n\r\n").await;
     within("the task to begin", began.notified()).await;
-    drop(wire);
+    drop(connection);
     within("the task to see that the client left", left.notified()).await;
-    until("the request to be counted", || stage.stats().abandoned == 1).await;
-    assert_eq!(stage.stats().failed, 0);
+    until("the request to be counted", || fixture.stats().abandoned == 1).await;
+    assert_eq!(fixture.stats().failed, 0);
 }
 
 #[cfg(target_os = "linux")]
 #[tokio::test]
 async fn a_request_reaches_its_task_though_the_client_does_not_wait() {
-    let (tell, mut heads) = mpsc::unbounded_channel();
+    let (head_sender, mut heads) = mpsc::unbounded_channel();
     let backend = Backend::raw(move |stream| {
-        let tell = tell.clone();
-        let mut wire = Wire::of(stream);
+        let head_sender = head_sender.clone();
+        let mut connection = RawConnection::new(stream);
         async move {
-            wire.head().await;
-            wire.send("HTTP/1.1 204 No Content\r\n\r\n").await;
-            tell.send(wire.head().await).unwrap();
+            connection.head().await;
+            connection.send("HTTP/1.1 204 No Content\r\n\r\n").await;
+            head_sender.send(connection.head().await).unwrap();
         }
     })
     .await;
-    let stage = Stage::new(Owners::all(backend.address).await);
-    let mut client = stage.connect().await;
+    let fixture = Fixture::new(Owners::all(backend.address).await);
+    let mut client = fixture.connect().await;
     client.send("GET /k/a HTTP/1.1\r\nhost: a\r\n\r\n").await;
     client.head().await;
     // The request and the end of the connection arrive in one segment.
@@ -197,21 +197,21 @@ async fn a_request_reaches_its_task_though_the_client_does_not_wait() {
 
 #[tokio::test]
 async fn a_client_that_leaves_in_the_middle_of_an_answer_ends_it() {
-    let (pieces, answer) = piecewise();
-    let answer = Arc::new(std::sync::Mutex::new(Some(answer)));
+    let (pieces, response) = piecewise();
+    let response = Arc::new(std::sync::Mutex::new(Some(response)));
     let backend = Backend::serve(move |_| {
-        let answer = answer.lock().unwrap().take().unwrap();
-        async move { answer }
+        let response = response.lock().unwrap().take().unwrap();
+        async move { response }
     })
     .await;
-    let stage = Stage::new(Owners::all(backend.address).await);
-    let mut wire = stage.connect().await;
-    wire.send("GET /kv/a HTTP/1.1\r\nhost: a\r\n\r\n").await;
+    let fixture = Fixture::new(Owners::all(backend.address).await);
+    let mut connection = fixture.connect().await;
+    connection.send("GET /kv/a HTTP/1.1\r\nhost: a\r\n\r\n").await;
     within("room", pieces.send(Bytes::from_static(b"hi"))).await.unwrap();
-    wire.read_to("hi\r\n").await;
-    drop(wire);
+    connection.read_to("hi\r\n").await;
+    drop(connection);
     within("the task to see that the client left", pieces.closed()).await;
-    until("the request to be counted", || stage.stats().abandoned == 1).await;
+    until("the request to be counted", || fixture.stats().abandoned == 1).await;
 }
 
 #[tokio::test]
@@ -223,24 +223,24 @@ async fn an_answer_that_breaks_off_does_not_seem_whole() {
     ];
     for script in cases {
         let backend = Backend::script(script).await;
-        let (told, mut records) = mpsc::unbounded_channel();
-        let stage = Stage::with(Owners::all(backend.address).await, |config| {
+        let (sender, mut records) = mpsc::unbounded_channel();
+        let fixture = Fixture::with(Owners::all(backend.address).await, |config| {
             config.services.observer =
                 Some(crate::request_record::RequestObserver::new(move |record| {
-                    told.send(record.clone()).unwrap();
+                    sender.send(record.clone()).unwrap();
                 }));
         });
-        let answer = stage.talk("GET /kv/a HTTP/1.1\r\nhost: a\r\n\r\n").await;
-        assert!(answer.starts_with("HTTP/1.1 200"), "{script}: {answer}");
-        assert!(!answer.ends_with("0\r\n\r\n"), "{script}: {answer}");
-        assert!(answer.ends_with("hi") || answer.ends_with("hi\r\n"), "{script}: {answer}");
+        let response = fixture.talk("GET /kv/a HTTP/1.1\r\nhost: a\r\n\r\n").await;
+        assert!(response.starts_with("HTTP/1.1 200"), "{script}: {response}");
+        assert!(!response.ends_with("0\r\n\r\n"), "{script}: {response}");
+        assert!(response.ends_with("hi") || response.ends_with("hi\r\n"), "{script}: {response}");
         let record = within("the record", records.recv()).await.unwrap();
         assert_eq!(
             (record.outcome, record.status),
             (RequestOutcome::Failed, Some(200)),
             "{script}"
         );
-        assert_eq!(stage.stats().failed, 1, "{script}");
+        assert_eq!(fixture.stats().failed, 1, "{script}");
     }
 }
 
@@ -248,60 +248,60 @@ async fn an_answer_that_breaks_off_does_not_seem_whole() {
 async fn an_answer_that_breaks_off_does_not_seem_whole_to_http_1_0_either() {
     let backend =
         Backend::script("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nhi\r\n").await;
-    let stage = Stage::new(Owners::all(backend.address).await);
-    let mut wire = stage.connect().await;
-    wire.send("GET /kv/a HTTP/1.0\r\n\r\n").await;
-    let end = within("the end", wire.stream.read_to_end(&mut Vec::new())).await;
+    let fixture = Fixture::new(Owners::all(backend.address).await);
+    let mut connection = fixture.connect().await;
+    connection.send("GET /kv/a HTTP/1.0\r\n\r\n").await;
+    let end = within("the end", connection.stream.read_to_end(&mut Vec::new())).await;
     assert_eq!(end.unwrap_err().kind(), std::io::ErrorKind::ConnectionReset);
 }
 
 #[tokio::test]
 async fn a_task_that_answers_before_the_body_is_there_is_heard() {
     let backend = Backend::raw(|stream| async {
-        let mut wire = Wire::of(stream);
-        wire.head().await;
-        wire.send(
+        let mut connection = RawConnection::new(stream);
+        connection.head().await;
+        connection.send(
             "HTTP/1.1 413 Content Too Large\r\ncontent-length: 4\r\nconnection: close\r\n\r\nlong",
         )
         .await;
-        wire.rest().await;
+        connection.rest().await;
     })
     .await;
-    let stage = Stage::new(Owners::all(backend.address).await);
-    let mut wire = stage.connect().await;
-    wire.send("PUT /kv/a HTTP/1.1\r\nhost: a\r\ncontent-length: 1000\r\n\r\nabc").await;
-    assert!(wire.head().await.starts_with("HTTP/1.1 413"));
-    assert_eq!(wire.read_to("long").await, "long");
+    let fixture = Fixture::new(Owners::all(backend.address).await);
+    let mut connection = fixture.connect().await;
+    connection.send("PUT /kv/a HTTP/1.1\r\nhost: a\r\ncontent-length: 1000\r\n\r\nabc").await;
+    assert!(connection.head().await.starts_with("HTTP/1.1 413"));
+    assert_eq!(connection.read_to("long").await, "long");
 }
 
 #[tokio::test]
 async fn a_task_that_has_answered_does_not_hold_its_client_back_for_ever() {
     let backend = Backend::raw(|stream| async move {
-        let mut wire = Wire::of(stream);
-        wire.head().await;
-        wire.send("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi").await;
+        let mut connection = RawConnection::new(stream);
+        connection.head().await;
+        connection.send("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi").await;
         // It reads nothing more and keeps the connection.
         pending::<()>().await;
     })
     .await;
     let owners = Owners::all(backend.address).await;
-    let (stage, clock) = Clock::stage(owners, |config| config.timeouts.stall = LIMIT).await;
-    let mut wire = stage.connect().await;
-    wire.send("PUT /kv/a HTTP/1.1\r\nhost: a\r\ncontent-length: 50000000\r\n\r\n").await;
-    wire.read_to("hi").await;
+    let (fixture, clock) = Clock::fixture(owners, |config| config.timeouts.stall = LIMIT).await;
+    let mut connection = fixture.connect().await;
+    connection.send("PUT /kv/a HTTP/1.1\r\nhost: a\r\ncontent-length: 50000000\r\n\r\n").await;
+    connection.read_to("hi").await;
     let body = vec![b'x'; 50_000_000];
-    let sent = clock.run_until(within("the end", wire.stream.write_all(&body))).await;
+    let sent = clock.run_until(within("the end", connection.stream.write_all(&body))).await;
     assert!(sent.is_err());
 }
 
 #[tokio::test]
 async fn a_refusal_reaches_a_client_that_is_still_sending() {
-    let stage = Stage::new(Owners::none());
+    let fixture = Fixture::new(Owners::none());
     let body = "x".repeat(900_000);
     let head = format!(
         "PUT /kv/a HTTP/1.1\r\nhost: a\r\nconnection: close\r\ncontent-length: {}\r\n\r\n",
         body.len()
     );
-    let answer = stage.talk(&format!("{head}{body}")).await;
-    assert!(answer.starts_with("HTTP/1.1 503"), "{answer}");
+    let response = fixture.talk(&format!("{head}{body}")).await;
+    assert!(response.starts_with("HTTP/1.1 503"), "{response}");
 }

@@ -1,5 +1,4 @@
-//! The cache of responses: what it answers, what reaches the task, and what is for one client
-//! alone.
+//! The cache of responses: hits, misses, and responses that are private to one client.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
@@ -13,7 +12,7 @@ use mandoline_core::purges::PURGES_DOCUMENT;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
 
-use super::harness::{Backend, Body, Owners, Setup, SetupChange, Stage, talk, text, within};
+use super::harness::{Backend, Body, Fixture, Owners, Setup, SetupChange, talk, text, within};
 use crate::config::headers::HeaderKey;
 use crate::config::script::ScriptConfig;
 use crate::response_cache::{CacheLimits, ResponseCache};
@@ -21,48 +20,50 @@ use crate::response_cache::{CacheLimits, ResponseCache};
 /// A task that counts its requests. It answers with the headers that the path names, and with the
 /// count.
 struct Scene {
-    stage: Stage,
-    asked: Arc<AtomicUsize>,
+    fixture: Fixture,
+    request_count: Arc<AtomicUsize>,
     fails: Arc<AtomicBool>,
-    /// With a gate, lets the task answer a POST.
+    /// If the task waits for permits, lets the task answer a POST.
     changes: Arc<Notify>,
     cache: ResponseCache,
     _task: Backend,
 }
 
 impl Scene {
-    async fn start(headers: &'static str, gate: Option<Arc<Semaphore>>) -> Self {
-        Self::with(headers, gate, |_| ()).await
+    async fn start(headers: &'static str, permits: Option<Arc<Semaphore>>) -> Self {
+        Self::with(headers, permits, |_| ()).await
     }
 
     async fn with(
         headers: &'static str,
-        gate: Option<Arc<Semaphore>>,
+        permits: Option<Arc<Semaphore>>,
         change: impl FnOnce(&mut Setup),
     ) -> Self {
-        Self::with_boxed(headers, gate, Box::new(change)).await
+        Self::with_boxed(headers, permits, Box::new(change)).await
     }
 
     async fn with_boxed(
         headers: &'static str,
-        gate: Option<Arc<Semaphore>>,
+        permits: Option<Arc<Semaphore>>,
         change: SetupChange<'_>,
     ) -> Self {
-        let asked = Arc::new(AtomicUsize::new(0));
+        let request_count = Arc::new(AtomicUsize::new(0));
         let fails = Arc::new(AtomicBool::new(false));
-        let count = Arc::clone(&asked);
+        let count = Arc::clone(&request_count);
         let failing = Arc::clone(&fails);
         let changes = Arc::new(Notify::new());
-        let told = Arc::clone(&changes);
+        let post_allowed = Arc::clone(&changes);
         let task = Backend::serve(move |request| {
             let number = count.fetch_add(1, Relaxed) + 1;
-            let gate = gate.clone();
+            let permits = permits.clone();
             let is_failing = failing.load(Relaxed);
-            let told = Arc::clone(&told);
+            let post_allowed = Arc::clone(&post_allowed);
             async move {
-                match gate {
-                    Some(_) if request.method() == http::Method::POST => told.notified().await,
-                    Some(gate) => gate.acquire().await.unwrap().forget(),
+                match permits {
+                    Some(_) if request.method() == http::Method::POST => {
+                        post_allowed.notified().await
+                    }
+                    Some(permits) => permits.acquire().await.unwrap().forget(),
                     None => {}
                 }
                 respond(headers, number, request.headers(), is_failing)
@@ -70,12 +71,12 @@ impl Scene {
         })
         .await;
         let cache = ResponseCache::new(CacheLimits { bytes: 1 << 20, response_bytes: 1 << 10 });
-        let stage = Stage::with(Owners::all(task.address).await, |config| {
+        let fixture = Fixture::with(Owners::all(task.address).await, |config| {
             config.routes[0].options.cache = true;
             config.services.cache = Some(cache.clone());
             change(config);
         });
-        Self { stage, asked, fails, changes, cache, _task: task }
+        Self { fixture, request_count, fails, changes, cache, _task: task }
     }
 
     /// Sends a request, and returns the status with the last word of the body.
@@ -86,12 +87,13 @@ impl Scene {
             .filter(|line| !line.is_empty())
             .map(|line| format!("{line}\r\n"))
             .collect();
-        let mut wire = self.stage.connect().await;
-        wire.send(&format!("{line} HTTP/1.1\r\nhost: a.org\r\nconnection: close\r\n{headers}\r\n"))
+        let mut connection = self.fixture.connect().await;
+        connection
+            .send(&format!("{line} HTTP/1.1\r\nhost: a.org\r\nconnection: close\r\n{headers}\r\n"))
             .await;
-        let answer = within("an answer", wire.rest()).await;
-        let status = answer.split(' ').nth(1).unwrap_or_default();
-        format!("{status} {}", answer.rsplit("\r\n\r\n").next().unwrap_or_default())
+        let response = within("an answer", connection.rest()).await;
+        let status = response.split(' ').nth(1).unwrap_or_default();
+        format!("{status} {}", response.rsplit("\r\n\r\n").next().unwrap_or_default())
     }
 
     /// Gives the cache a version of the document with purges.
@@ -102,29 +104,29 @@ impl Scene {
         self.cache.follow_purges(&Documents { version: revision, by_name }).await;
     }
 
-    fn asked(&self) -> usize {
-        self.asked.load(Relaxed)
+    fn request_count(&self) -> usize {
+        self.request_count.load(Relaxed)
     }
 }
 
 fn respond(lines: &str, number: usize, request: &HeaderMap, fails: bool) -> Response<Body> {
     let tag = "\"v\"";
-    let mut answer = text(number.to_string());
+    let mut response = text(number.to_string());
     if fails {
-        *answer.status_mut() = http::StatusCode::BAD_GATEWAY;
-        return answer;
+        *response.status_mut() = http::StatusCode::BAD_GATEWAY;
+        return response;
     }
     if request.get("if-none-match").is_some_and(|known| known == tag) {
-        answer = text("");
-        *answer.status_mut() = http::StatusCode::NOT_MODIFIED;
+        response = text("");
+        *response.status_mut() = http::StatusCode::NOT_MODIFIED;
     }
     for line in lines.split('|') {
         let (name, value) = line.split_once(": ").unwrap();
-        answer
+        response
             .headers_mut()
             .append(http::HeaderName::try_from(name).unwrap(), value.parse().unwrap());
     }
-    answer
+    response
 }
 
 #[tokio::test]
@@ -152,18 +154,19 @@ async fn a_fresh_response_is_fetched_once() {
 
 #[tokio::test]
 async fn one_request_of_many_reaches_the_task() {
-    let gate = Arc::new(Semaphore::new(0));
-    let scene = Arc::new(Scene::start("cache-control: max-age=60", Some(Arc::clone(&gate))).await);
+    let permits = Arc::new(Semaphore::new(0));
+    let scene =
+        Arc::new(Scene::start("cache-control: max-age=60", Some(Arc::clone(&permits))).await);
     let mut clients = JoinSet::new();
     for _ in 0..100 {
         let scene = Arc::clone(&scene);
         clients.spawn(async move { scene.ask("GET /k/a").await });
     }
-    gate.add_permits(100);
-    while let Some(answer) = clients.join_next().await {
-        assert_eq!(answer.unwrap(), "200 1");
+    permits.add_permits(100);
+    while let Some(response) = clients.join_next().await {
+        assert_eq!(response.unwrap(), "200 1");
     }
-    assert_eq!(scene.asked(), 1);
+    assert_eq!(scene.request_count(), 1);
 }
 
 #[tokio::test]
@@ -187,7 +190,7 @@ async fn a_task_confirms_or_renews_a_stale_response() {
     assert_eq!(scene.ask("GET /k/a").await, "200 1");
     assert_eq!(scene.ask("GET /k/a").await, "200 1", "the task has confirmed it");
     assert_eq!(scene.ask("GET /k/a|if-none-match: \"v\"").await, "304 ");
-    assert_eq!(scene.asked(), 3);
+    assert_eq!(scene.request_count(), 3);
 
     // The client has the stale response at once, and the proxy renews it by itself.
     let scene = Scene::start("cache-control: max-age=0, stale-while-revalidate=60", None).await;
@@ -217,21 +220,22 @@ async fn headers_beside_the_key_do_not_reach_the_task() {
         let headers = request.headers();
         let shown = ["x-original-url", "x-http-method-override", "x-forwarded-scheme", "x-user"]
             .map(|name| headers.contains_key(name).to_string());
-        let mut answer = text(shown.join(" "));
-        answer.headers_mut().insert("cache-control", "max-age=60".parse().unwrap());
-        answer
+        let mut response = text(shown.join(" "));
+        response.headers_mut().insert("cache-control", "max-age=60".parse().unwrap());
+        response
     })
     .await;
-    let stage = Stage::with(Owners::all(task.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(task.address).await, |config| {
         config.routes[0].options.cache = true;
         config.services.cache = Some(ResponseCache::new(CacheLimits::default()));
     });
-    let mut wire = stage.connect().await;
+    let mut connection = fixture.connect().await;
     let headers = "X-Original-URL: /admin\r\nx-http-method-override: PUT\r\nx-forwarded-scheme: http\r\nx-user: a\r\n";
-    wire.send(&format!("GET /k/a HTTP/1.1\r\nhost: a.org\r\nconnection: close\r\n{headers}\r\n"))
+    connection
+        .send(&format!("GET /k/a HTTP/1.1\r\nhost: a.org\r\nconnection: close\r\n{headers}\r\n"))
         .await;
-    let answer = within("an answer", wire.rest()).await;
-    assert!(answer.ends_with("false false false true"), "{answer}");
+    let response = within("an answer", connection.rest()).await;
+    assert!(response.ends_with("false false false true"), "{response}");
 }
 
 #[tokio::test]
@@ -242,7 +246,7 @@ async fn routes_have_responses_of_their_own() {
         async move { respond("cache-control: max-age=60", number, &HeaderMap::new(), false) }
     })
     .await;
-    let stage = Stage::with(Owners::all(task.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(task.address).await, |config| {
         config.routes[0].options.cache = true;
         config.services.cache = Some(ResponseCache::new(CacheLimits::default()));
         let mut canary = config.routes[0].clone();
@@ -256,23 +260,23 @@ async fn routes_have_responses_of_their_own() {
     {
         let request =
             format!("GET /k/a HTTP/1.1\r\nhost: a.org\r\nconnection: close\r\n{header}\r\n\r\n");
-        let answer = talk(stage.proxy.local_addr(), request.as_bytes()).await;
-        assert!(answer.ends_with(&format!("\r\n\r\n{expected}")), "{header}: {answer}");
+        let response = talk(fixture.proxy.local_addr(), request.as_bytes()).await;
+        assert!(response.ends_with(&format!("\r\n\r\n{expected}")), "{header}: {response}");
     }
 }
 
 #[tokio::test]
 async fn a_stored_response_is_compressed_once_for_all() {
-    let words: String = (0..20_000).map(|n| format!("line {n}\n")).collect();
-    let length = words.len();
+    let long_text: String = (0..20_000).map(|n| format!("line {n}\n")).collect();
+    let length = long_text.len();
     let task = Backend::serve(move |_| {
-        let mut answer = text(words.clone());
-        answer.headers_mut().insert("cache-control", "max-age=60".parse().unwrap());
-        answer.headers_mut().insert("content-type", "text/plain".parse().unwrap());
-        async move { answer }
+        let mut response = text(long_text.clone());
+        response.headers_mut().insert("cache-control", "max-age=60".parse().unwrap());
+        response.headers_mut().insert("content-type", "text/plain".parse().unwrap());
+        async move { response }
     })
     .await;
-    let stage = Stage::with(Owners::all(task.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(task.address).await, |config| {
         config.routes[0].options.cache = true;
         config.routes[0].options.compress = vec!["gzip".parse().unwrap()];
         config.services.cache = Some(ResponseCache::new(CacheLimits::default()));
@@ -281,10 +285,10 @@ async fn a_stored_response_is_compressed_once_for_all() {
         b"GET /k/a HTTP/1.1\r\nhost: a.org\r\nconnection: close\r\naccept-encoding: gzip\r\n\r\n";
     within("a compressed response from memory", async {
         loop {
-            let answer = talk(stage.proxy.local_addr(), request).await;
-            assert!(answer.contains("vary: accept-encoding\r\n"), "{answer}");
-            if answer.contains("age: ") && answer.contains("content-encoding: gzip") {
-                assert!(answer.len() < length / 2);
+            let response = talk(fixture.proxy.local_addr(), request).await;
+            assert!(response.contains("vary: accept-encoding\r\n"), "{response}");
+            if response.contains("age: ") && response.contains("content-encoding: gzip") {
+                assert!(response.len() < length / 2);
                 break;
             }
         }
@@ -294,15 +298,16 @@ async fn a_stored_response_is_compressed_once_for_all() {
 
 #[tokio::test]
 async fn a_response_from_before_a_change_is_not_stored() {
-    let gate = Arc::new(Semaphore::new(0));
-    let scene = Arc::new(Scene::start("cache-control: max-age=60", Some(Arc::clone(&gate))).await);
+    let permits = Arc::new(Semaphore::new(0));
+    let scene =
+        Arc::new(Scene::start("cache-control: max-age=60", Some(Arc::clone(&permits))).await);
     let ask = |request: &'static str| {
         let scene = Arc::clone(&scene);
         tokio::spawn(async move { scene.ask(request).await })
     };
     let reach_the_task = async |count| {
         within("a request at the task", async {
-            while scene.asked() < count {
+            while scene.request_count() < count {
                 tokio::task::yield_now().await;
             }
         })
@@ -315,7 +320,7 @@ async fn a_response_from_before_a_change_is_not_stored() {
     // The task first answers the change, and then with what it read before.
     scene.changes.notify_one();
     assert_eq!(change.await.unwrap(), "200 2");
-    gate.add_permits(100);
+    permits.add_permits(100);
     assert_eq!(before.await.unwrap(), "200 1");
     assert_eq!(scene.ask("GET /k/a").await, "200 3");
 }
@@ -325,31 +330,31 @@ async fn purged_responses_are_fetched_again() {
     let headers =
         "cache-control: max-age=60|cache-groups: \"shop\"|cache-group-invalidation: \"shop\"";
     let scene = Scene::start(headers, None).await;
-    let answers = async |expected: [&str; 3]| {
+    let responses = async |expected: [&str; 3]| {
         for (path, expected) in ["/k/a", "/k/a?b", "/k/b"].into_iter().zip(expected) {
-            let answer = scene.ask(&format!("GET {path}")).await;
-            assert_eq!(answer, format!("200 {expected}"), "{path}");
+            let response = scene.ask(&format!("GET {path}")).await;
+            assert_eq!(response, format!("200 {expected}"), "{path}");
         }
     };
-    answers(["1", "2", "3"]).await;
+    responses(["1", "2", "3"]).await;
     scene.purge(1, "1 * path /k/a\n").await;
-    answers(["4", "5", "3"]).await;
+    responses(["4", "5", "3"]).await;
     scene.purge(2, "1 * path /k/a\n2 b.org group shop\n2 * group shops\n").await;
-    answers(["4", "5", "3"]).await;
+    responses(["4", "5", "3"]).await;
     let log = "1 * path /k/a\n2 * group shops\n3 a.org group shop\n";
     scene.purge(3, log).await;
-    answers(["6", "7", "8"]).await;
+    responses(["6", "7", "8"]).await;
     scene.purge(3, log).await;
-    answers(["6", "7", "8"]).await;
+    responses(["6", "7", "8"]).await;
     // The purges of version 4 are missing, and then the document is no log of purges.
     scene.purge(5, "5 * path /x\n").await;
-    answers(["9", "10", "11"]).await;
+    responses(["9", "10", "11"]).await;
     scene.purge(6, "nonsense").await;
-    answers(["12", "13", "14"]).await;
+    responses(["12", "13", "14"]).await;
     // A change of something else makes the group invalid, and other proxies learn of it.
     let mut own = scene.cache.own_purges();
     assert_eq!(scene.ask("POST /k/c|content-length: 0").await, "200 15");
-    answers(["16", "17", "18"]).await;
+    responses(["16", "17", "18"]).await;
     assert_eq!(own.recv().await.unwrap().to_string(), "a.org group shop");
     assert!(own.try_recv().is_err(), "a GET makes nothing invalid");
 }
@@ -399,22 +404,22 @@ async fn a_purge_outlives_the_client_that_asked_for_it() {
 
 #[tokio::test]
 async fn a_response_from_before_a_purge_is_not_stored() {
-    let gate = Arc::new(Semaphore::new(0));
+    let permits = Arc::new(Semaphore::new(0));
     let headers = "cache-control: max-age=60|cache-groups: \"shop\"";
-    let scene = Arc::new(Scene::start(headers, Some(Arc::clone(&gate))).await);
+    let scene = Arc::new(Scene::start(headers, Some(Arc::clone(&permits))).await);
     for (version, purge) in [(1, "1 * group shop"), (2, "2 * path /k/*"), (3, "")] {
         let asking = Arc::clone(&scene);
         let before = tokio::spawn(async move { asking.ask("GET /k/a").await });
         within("a request at the task", async {
-            while scene.asked() < 2 * version - 1 {
+            while scene.request_count() < 2 * version - 1 {
                 tokio::task::yield_now().await;
             }
         })
         .await;
         scene.purge(version as u64, purge).await;
-        gate.add_permits(1);
+        permits.add_permits(1);
         assert_eq!(before.await.unwrap(), format!("200 {}", 2 * version - 1));
-        gate.add_permits(1);
+        permits.add_permits(1);
         assert_eq!(scene.ask("GET /k/a").await, format!("200 {}", 2 * version), "{purge}");
         scene.cache.remove(b"pa.org  /k/a");
     }
@@ -428,8 +433,8 @@ async fn a_response_depends_on_the_cookies_that_it_names() {
     assert_eq!(scene.ask("GET /k/a|cookie: id=2; lang=de").await, "200 1");
     assert_eq!(scene.ask("GET /k/a|cookie: id=2; lang=fr").await, "200 2");
     let raw = "GET /k/a HTTP/1.1\r\nhost: a.org\r\nconnection: close\r\n\r\n";
-    let answer = scene.stage.talk(raw).await;
-    assert!(answer.contains("cache-control: max-age=60\r\n"), "{answer}");
+    let response = scene.fixture.talk(raw).await;
+    assert!(response.contains("cache-control: max-age=60\r\n"), "{response}");
 }
 
 #[tokio::test]
@@ -459,5 +464,5 @@ async fn a_script_chooses_the_key_and_what_is_stored() {
     scene.purge(1, "1 * path /k/a phone").await;
     assert_eq!(scene.ask("GET /k/a").await, "200 1");
     assert_eq!(scene.ask("GET /k/a|x-device: phone").await, "200 3");
-    assert_eq!(scene.stage.stats().script_faults, 0);
+    assert_eq!(scene.fixture.stats().script_faults, 0);
 }

@@ -15,7 +15,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 
 use super::client_http2::Client;
-use super::harness::{Backend, Owners, Setup, Stage, config, until, within};
+use super::harness::{Backend, Fixture, Owners, Setup, config, until, within};
 use super::pauses::{Operator, held, in_force, order};
 use super::tunnels;
 use crate::config::headers::HeaderRules;
@@ -40,7 +40,7 @@ fn with_tls(config: &mut Setup, certificates: Vec<CertificateFiles>) {
 
 /// Connects as a client that trusts the tests' authority, with an optional certificate.
 async fn dial(
-    stage: &Stage,
+    fixture: &Fixture,
     name: &str,
     alpn: &[&str],
     shows: Option<&str>,
@@ -60,7 +60,7 @@ async fn dial(
         }
     };
     config.alpn_protocols = alpn.iter().map(|name| name.as_bytes().to_vec()).collect();
-    let stream = TcpStream::connect(stage.proxy.local_addr()).await.unwrap();
+    let stream = TcpStream::connect(fixture.proxy.local_addr()).await.unwrap();
     let connecting = TlsConnector::from(Arc::new(config))
         .connect(ServerName::try_from(name.to_owned()).unwrap(), stream);
     within("a handshake", connecting).await
@@ -69,9 +69,9 @@ async fn dial(
 async fn ask(mut stream: TlsStream<TcpStream>) -> std::io::Result<String> {
     let request = b"GET /k/a HTTP/1.1\r\nhost: shop.example\r\nconnection: close\r\n\r\n";
     stream.write_all(request).await?;
-    let mut answer = String::new();
-    within("an answer", stream.read_to_string(&mut answer)).await?;
-    Ok(answer)
+    let mut response = String::new();
+    within("an answer", stream.read_to_string(&mut response)).await?;
+    Ok(response)
 }
 
 fn shown(stream: &TlsStream<TcpStream>) -> CertificateDer<'static> {
@@ -81,32 +81,35 @@ fn shown(stream: &TlsStream<TcpStream>) -> CertificateDer<'static> {
 #[tokio::test]
 async fn tls_ends_here_and_the_task_is_told_so() {
     let backend = Backend::echo("task").await;
-    let stage = Stage::with(Owners::all(backend.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(backend.address).await, |config| {
         with_tls(config, vec![files("first")]);
     });
-    let answer = ask(dial(&stage, "first.example", &[], None).await.unwrap()).await.unwrap();
-    assert!(answer.contains("forwarded: for=127.0.0.1;proto=https;host=shop.example"), "{answer}");
-    let stream = dial(&stage, "first.example", &["h2", "http/1.1"], None).await.unwrap();
+    let response = ask(dial(&fixture, "first.example", &[], None).await.unwrap()).await.unwrap();
+    assert!(
+        response.contains("forwarded: for=127.0.0.1;proto=https;host=shop.example"),
+        "{response}"
+    );
+    let stream = dial(&fixture, "first.example", &["h2", "http/1.1"], None).await.unwrap();
     assert_eq!(stream.get_ref().1.alpn_protocol(), Some(&b"h2"[..]));
-    let seen = Client::over(stream).await.get("/k/a").await;
+    let seen = Client::from_io(stream).await.get("/k/a").await;
     assert!(seen.contains("via: 2 mandoline-p1"), "{seen}");
-    assert_eq!(stage.stats().http2_connections, 1);
+    assert_eq!(fixture.stats().http2_connections, 1);
 }
 
 #[tokio::test]
 async fn the_certificate_is_chosen_by_the_name_that_is_asked_for() {
-    let stage = Stage::with(Owners::none(), |config| {
+    let fixture = Fixture::with(Owners::none(), |config| {
         with_tls(config, vec![files("first"), files("second")]);
     });
     for (name, wanted) in
         [("first.example", "first"), ("SECOND.example", "second"), ("a.wild.example", "second")]
     {
-        let stream = dial(&stage, name, &[], None).await.unwrap();
+        let stream = dial(&fixture, name, &[], None).await.unwrap();
         assert_eq!(shown(&stream), certificate(wanted), "{name}");
     }
     // All other names get the first certificate, and the client sees that it does not match.
     for other in ["a.b.wild.example", "other.example"] {
-        let error = dial(&stage, other, &[], None).await.unwrap_err().to_string();
+        let error = dial(&fixture, other, &[], None).await.unwrap_err().to_string();
         assert!(error.contains("not valid for name"), "{error}");
     }
 }
@@ -145,8 +148,8 @@ async fn files_that_cannot_work_are_named_at_the_start() {
             with_tls(config, vec![CertificateFiles { chain, key }]);
         });
         let error = config.start().err().unwrap();
-        let said = std::error::Error::source(&error).unwrap().to_string();
-        assert!(said.contains(wanted), "{said}");
+        let message = std::error::Error::source(&error).unwrap().to_string();
+        assert!(message.contains(wanted), "{message}");
     }
     let none = config(&Owners::none(), |config| with_tls(config, Vec::new()));
     let error = none.start().err().unwrap();
@@ -163,18 +166,18 @@ async fn changed_files_come_into_force_if_they_work() {
         std::fs::copy(pem(&format!("{name}.key")), &key).unwrap();
     };
     put("first");
-    let stage = Stage::with(Owners::none(), |config| {
+    let fixture = Fixture::with(Owners::none(), |config| {
         let chain = chain.clone();
         let key = key.clone();
         with_tls(config, vec![CertificateFiles { chain, key }]);
     });
-    let state = || stage.stats().tls[0].clone();
+    let state = || fixture.stats().tls[0].clone();
     let refused_after = async |change: &dyn Fn()| {
         let before = state().reloads.refused;
         change();
         until("the files to be refused", || state().reloads.refused > before).await;
         assert!(state().reloads.last_refused);
-        let stream = dial(&stage, "first.example", &[], None).await.unwrap();
+        let stream = dial(&fixture, "first.example", &[], None).await.unwrap();
         assert_eq!(shown(&stream), certificate("first"), "the one before stays in force");
     };
     refused_after(&|| put("expired")).await;
@@ -190,7 +193,7 @@ async fn changed_files_come_into_force_if_they_work() {
         state().reloads.taken == 1 && !state().reloads.last_refused
     })
     .await;
-    let stream = dial(&stage, "second.example", &[], None).await.unwrap();
+    let stream = dial(&fixture, "second.example", &[], None).await.unwrap();
     assert_eq!(shown(&stream), certificate("second"));
     assert_eq!(state().valid_until, [(chain.clone(), 4_733_510_400)]);
 }
@@ -203,7 +206,7 @@ async fn clients_show_certificates_where_they_are_asked_to() {
         (ClientCertificates::Required(authorities.clone()), false),
         (ClientCertificates::Optional(authorities), true),
     ] {
-        let stage = Stage::with(Owners::all(backend.address).await, |config| {
+        let fixture = Fixture::with(Owners::all(backend.address).await, |config| {
             with_tls(config, vec![files("first")]);
             config.listeners[0].tls.as_mut().unwrap().clients = clients.clone();
             let set = [("x-who", "{client_subject}"), ("x-names", "{client_names}")];
@@ -213,11 +216,11 @@ async fn clients_show_certificates_where_they_are_asked_to() {
         });
         // With TLS 1.3 the client learns only from the first response whether its certificate was
         // accepted.
-        let answer = async |shows| match dial(&stage, "first.example", &[], shows).await {
+        let response = async |shows| match dial(&fixture, "first.example", &[], shows).await {
             Ok(stream) => ask(stream).await.ok(),
             Err(_) => None,
         };
-        let known = answer(Some("client")).await.unwrap();
+        let known = response(Some("client")).await.unwrap();
         assert!(
             known.contains("x-who: CN=client, O=Mandoline tests\n")
                 || known.contains("x-who: O=Mandoline tests, CN=client\n"),
@@ -227,50 +230,50 @@ async fn clients_show_certificates_where_they_are_asked_to() {
             known.contains("x-names: URI:spiffe://example.org/shop, DNS:shop.example\n"),
             "{known}"
         );
-        assert_eq!(answer(Some("impostor")).await, None);
-        let nobody = answer(None).await;
-        assert_eq!(nobody.is_some(), without, "{nobody:?}");
-        if let Some(nobody) = nobody {
-            assert!(nobody.contains("x-who: \n"), "{nobody}");
+        assert_eq!(response(Some("impostor")).await, None);
+        let anonymous = response(None).await;
+        assert_eq!(anonymous.is_some(), without, "{anonymous:?}");
+        if let Some(anonymous) = anonymous {
+            assert!(anonymous.contains("x-who: \n"), "{anonymous}");
         }
-        until("failures to count", || stage.stats().tls_failures == 2 - u64::from(without)).await;
+        until("failures to count", || fixture.stats().tls_failures == 2 - u64::from(without)).await;
     }
 }
 
 #[tokio::test]
 async fn a_client_that_does_not_shake_hands_is_let_go() {
-    let stage = Stage::with(Owners::none(), |config| {
+    let fixture = Fixture::with(Owners::none(), |config| {
         with_tls(config, vec![files("first")]);
         config.timeouts.header = Duration::from_millis(100);
     });
-    stage.connect().await.rest().await;
-    until("it to count", || stage.stats().tls_failures == 1).await;
-    let answer = stage.talk("GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
-    assert!(!answer.contains("HTTP"), "{answer}");
-    until("it to count", || stage.stats().tls_failures == 2).await;
+    fixture.connect().await.rest().await;
+    until("it to count", || fixture.stats().tls_failures == 1).await;
+    let response = fixture.talk("GET / HTTP/1.1\r\nhost: a\r\n\r\n").await;
+    assert!(!response.contains("HTTP"), "{response}");
+    until("it to count", || fixture.stats().tls_failures == 2).await;
 }
 
 #[tokio::test]
 async fn one_handshake_too_many_is_closed_at_once_and_disturbs_nobody() {
     let backend = Backend::echo("task").await;
-    let stage = Stage::with(Owners::all(backend.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(backend.address).await, |config| {
         with_tls(config, vec![files("first")]);
         config.listeners[0].handshakes = 2;
         config.timeouts.header = Duration::from_secs(600);
     });
-    let inside = dial(&stage, "first.example", &[], None).await.unwrap();
-    let slow = [stage.connect().await, stage.connect().await];
+    let inside = dial(&fixture, "first.example", &[], None).await.unwrap();
+    let slow = [fixture.connect().await, fixture.connect().await];
     // Only the proxy knows whether it has already accepted the two connections.
     within("the third to be closed", async {
-        while dial(&stage, "first.example", &[], None).await.is_ok() {}
+        while dial(&fixture, "first.example", &[], None).await.is_ok() {}
     })
     .await;
-    until("it to count", || stage.stats().tls_failures >= 1).await;
+    until("it to count", || fixture.stats().tls_failures >= 1).await;
     // Accepted connections are served, and so is the next one once there is space.
     assert!(ask(inside).await.unwrap().starts_with("HTTP/1.1 200 "));
     drop(slow);
     within("room for another", async {
-        while dial(&stage, "first.example", &[], None).await.is_err() {}
+        while dial(&fixture, "first.example", &[], None).await.is_err() {}
     })
     .await;
 }
@@ -278,10 +281,10 @@ async fn one_handshake_too_many_is_closed_at_once_and_disturbs_nobody() {
 #[tokio::test]
 async fn a_tunnel_is_encrypted_as_its_connection_is() {
     let backend = tunnels::echo().await;
-    let stage = Stage::with(Owners::all(backend.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(backend.address).await, |config| {
         with_tls(config, vec![files("first")]);
     });
-    let mut stream = dial(&stage, "first.example", &[], None).await.unwrap();
+    let mut stream = dial(&fixture, "first.example", &[], None).await.unwrap();
     stream.write_all(format!("{}early", tunnels::ASK).as_bytes()).await.unwrap();
     let mut read = Vec::new();
     while !read.ends_with(b"early") {
@@ -301,11 +304,11 @@ async fn a_tunnel_is_encrypted_as_its_connection_is() {
 async fn a_task_that_speaks_both_versions_by_tls_is_asked_for_a_tunnel_in_the_older() {
     let backend = tunnels::echo().await;
     // A proxy in front of the task can use HTTP/2 as well.
-    let far = Stage::with(Owners::all(backend.address).await, |config| {
+    let far = Fixture::with(Owners::all(backend.address).await, |config| {
         config.id = "far".parse().unwrap();
         with_tls(config, vec![files("first")]);
     });
-    let stage = Stage::with(Owners::all(far.proxy.local_addr()).await, |config| {
+    let fixture = Fixture::with(Owners::all(far.proxy.local_addr()).await, |config| {
         let name = Some("first.example".to_owned());
         let files = UpstreamTlsFiles { authorities: pem("authority.pem"), identity: None, name };
         let tls = Some(Arc::new(TaskTls::load(files).unwrap()));
@@ -314,46 +317,49 @@ async fn a_task_that_speaks_both_versions_by_tls_is_asked_for_a_tunnel_in_the_ol
             UpstreamTransport { tls, ..UpstreamTransport::default() },
         );
     });
-    let mut tunnel = tunnels::open(&stage).await;
-    tunnels::says(&mut tunnel, "hello").await;
-    assert_eq!((stage.stats().tunnels, far.stats().tunnels), (1, 1));
+    let mut tunnel = tunnels::open(&fixture).await;
+    tunnels::assert_echo(&mut tunnel, "hello").await;
+    assert_eq!((fixture.stats().tunnels, far.stats().tunnels), (1, 1));
     assert_eq!(far.stats().http2_connections, 0);
 }
 
 #[tokio::test]
 async fn a_client_that_leaves_while_it_is_held_is_forgotten_by_tls_too() {
     let backend = Backend::echo("task").await;
-    let (operator, told) = Operator::new();
-    let stage = Stage::with(Owners::all(backend.address).await, |config| {
+    let (operator, flags) = Operator::new();
+    let fixture = Fixture::with(Owners::all(backend.address).await, |config| {
         with_tls(config, vec![files("first")]);
-        config.services.flags = told;
+        config.services.flags = flags;
     });
     operator.add(1, order("job=kv", Duration::from_secs(600)));
-    in_force(&stage, 1).await;
-    let left = || stage.stats().pauses[0].left;
+    in_force(&fixture, 1).await;
+    let left = || fixture.stats().pauses[0].left;
     for (n, length) in (1..).zip([0, 300_000]) {
-        let mut stream = dial(&stage, "first.example", &[], None).await.unwrap();
+        let mut stream = dial(&fixture, "first.example", &[], None).await.unwrap();
         let head = format!("POST /k/a HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n");
         stream.write_all(head.as_bytes()).await.unwrap();
         stream.write_all(&vec![b'x'; length]).await.unwrap();
-        held(&stage, 1).await;
+        held(&fixture, 1).await;
         drop(stream);
         until("it to be forgotten", || left() == n).await;
     }
     // An HTTP/2 request can end alone or with its connection.
-    let stream = dial(&stage, "first.example", &["h2"], None).await.unwrap();
-    let mut client = Client::over(stream).await;
+    let stream = dial(&fixture, "first.example", &["h2"], None).await.unwrap();
+    let mut client = Client::from_io(stream).await;
     for n in 3..5 {
         tokio::select! {
             _ = client.get("/k/a") => panic!("it is held"),
-            () = held(&stage, 1) => {}
+            () = held(&fixture, 1) => {}
         }
         until("it to be forgotten", || left() == n).await;
     }
     tokio::select! {
         _ = client.get("/k/a") => panic!("it is held"),
-        () = held(&stage, 1) => client.connection.abort(),
+        () = held(&fixture, 1) => client.connection.abort(),
     }
-    until("it to be forgotten", || left() == 5 && stage.stats().connections == 0).await;
-    assert_eq!((stage.stats().held, stage.stats().held_bytes, stage.stats().in_flight), (0, 0, 0));
+    until("it to be forgotten", || left() == 5 && fixture.stats().connections == 0).await;
+    assert_eq!(
+        (fixture.stats().held, fixture.stats().held_bytes, fixture.stats().in_flight),
+        (0, 0, 0)
+    );
 }

@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::oneshot;
 
-use super::harness::{Owners, Setup, SetupChange, Stage, until, within};
+use super::harness::{Fixture, Owners, Setup, SetupChange, until, within};
 use crate::config::timeouts::{TIMEOUT_MAX, Timeouts};
 use crate::request_record::RequestObserver;
 
@@ -28,23 +28,26 @@ pub(super) struct Clock {
 
 impl Clock {
     /// Starts a proxy and stops its clock. Only the timeouts that `change` sets can fire.
-    pub(super) async fn stage(owners: Owners, change: impl FnOnce(&mut Setup)) -> (Stage, Self) {
-        Self::stage_boxed(owners, Box::new(change)).await
+    pub(super) async fn fixture(
+        owners: Owners,
+        change: impl FnOnce(&mut Setup),
+    ) -> (Fixture, Self) {
+        Self::fixture_boxed(owners, Box::new(change)).await
     }
 
-    async fn stage_boxed(owners: Owners, change: SetupChange<'_>) -> (Stage, Self) {
-        let (tell, told) = oneshot::channel();
-        let stage = Stage::with(owners, |config| {
+    async fn fixture_boxed(owners: Owners, change: SetupChange<'_>) -> (Fixture, Self) {
+        let (sender, receiver) = oneshot::channel();
+        let fixture = Fixture::with(owners, |config| {
             config.timeouts = NO_TIMEOUTS;
             change(config);
-            reveal_runtime(config, tell);
+            reveal_runtime(config, sender);
         });
         // This request has no key, so it reaches no task.
-        stage.talk("GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n").await;
-        let worker = within("the worker's runtime", told).await.unwrap();
-        until("the first connection to end", || stage.stats().connections == 0).await;
+        fixture.talk("GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n").await;
+        let worker = within("the worker's runtime", receiver).await.unwrap();
+        until("the first connection to end", || fixture.stats().connections == 0).await;
         within("the clock to stop", worker.spawn(async { stop_clock() })).await.unwrap();
-        (stage, Self { worker })
+        (fixture, Self { worker })
     }
 
     /// Lets this much time pass.
@@ -79,12 +82,12 @@ impl Clock {
 
 /// Sends the worker's runtime when the first request ends, since an observer runs on the worker's
 /// thread. The test's own observer gets all later requests.
-fn reveal_runtime(config: &mut Setup, tell: oneshot::Sender<Handle>) {
-    let tell = Mutex::new(Some(tell));
+fn reveal_runtime(config: &mut Setup, sender: oneshot::Sender<Handle>) {
+    let sender = Mutex::new(Some(sender));
     let own = config.services.observer.take();
     config.services.observer = Some(RequestObserver::new(move |record| {
-        if let Some(tell) = tell.lock().unwrap().take() {
-            tell.send(Handle::current()).unwrap();
+        if let Some(sender) = sender.lock().unwrap().take() {
+            sender.send(Handle::current()).unwrap();
         } else if let Some(own) = &own {
             own.observe(record);
         }

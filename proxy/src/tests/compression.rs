@@ -9,10 +9,10 @@ use http_body::Frame;
 use http_body_util::{BodyExt as _, StreamBody};
 use tokio::io::AsyncReadExt as _;
 
-use super::harness::{Backend, Owners, Stage, status, text, within};
+use super::harness::{Backend, Fixture, Owners, status, text, within};
 
 /// Some text, long enough to be compressed.
-fn words() -> String {
+fn long_text() -> String {
     (0..2000).map(|n| format!("line {n} of {}\n", n * n)).collect()
 }
 
@@ -20,22 +20,22 @@ fn words() -> String {
 async fn compressing(
     codings: &[&str],
     lines: &'static [(&'static str, &'static str)],
-) -> (Stage, Backend) {
+) -> (Fixture, Backend) {
     let task = Backend::serve(move |request| async move {
         let code = request.uri().path().rsplit('/').next().unwrap_or_default().parse();
-        let mut answer = text(words());
-        *answer.status_mut() = code.unwrap_or_default();
+        let mut response = text(long_text());
+        *response.status_mut() = code.unwrap_or_default();
         for (name, value) in lines {
-            answer.headers_mut().append(*name, value.parse().unwrap());
+            response.headers_mut().append(*name, value.parse().unwrap());
         }
-        answer
+        response
     })
     .await;
     let codings = codings.iter().map(|coding| coding.parse().unwrap()).collect();
-    let stage = Stage::with(Owners::all(task.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(task.address).await, |config| {
         config.routes[0].options.compress = codings;
     });
-    (stage, task)
+    (fixture, task)
 }
 
 fn get(path: &str, headers: &str) -> String {
@@ -43,12 +43,12 @@ fn get(path: &str, headers: &str) -> String {
 }
 
 /// Sends a request, and returns the head and the bytes of the body.
-async fn ask(stage: &Stage, request: &str) -> (String, Vec<u8>) {
-    let mut wire = stage.connect().await;
-    wire.send(request).await;
-    let head = wire.head().await;
-    let mut body = wire.unread();
-    within("the end", wire.stream.read_to_end(&mut body)).await.unwrap();
+async fn ask(fixture: &Fixture, request: &str) -> (String, Vec<u8>) {
+    let mut connection = fixture.connect().await;
+    connection.send(request).await;
+    let head = connection.head().await;
+    let mut body = connection.unread();
+    within("the end", connection.stream.read_to_end(&mut body)).await.unwrap();
     let is_chunked = head.contains("transfer-encoding: chunked");
     (head, if is_chunked { joined(&body) } else { body })
 }
@@ -90,27 +90,27 @@ const PLAIN: &[(&str, &str)] = &[
 
 #[tokio::test]
 async fn a_client_gets_what_it_accepts() {
-    let (stage, _task) = compressing(&["zstd", "br:5", "gzip"], PLAIN).await;
+    let (fixture, _task) = compressing(&["zstd", "br:5", "gzip"], PLAIN).await;
     for (accepted, coding) in [("gzip, br, zstd", "zstd"), ("gzip, br", "br"), ("gzip", "gzip")] {
-        let asked = format!("accept-encoding: {accepted}\r\n");
-        let (head, body) = ask(&stage, &get("/k/200", &asked)).await;
+        let request = format!("accept-encoding: {accepted}\r\n");
+        let (head, body) = ask(&fixture, &get("/k/200", &request)).await;
         assert!(head.contains(&format!("content-encoding: {coding}\r\n")), "{head}");
         assert!(head.contains("vary: accept-encoding\r\n") && head.contains("etag: W/\"7\"\r\n"));
         for gone in ["content-length", "accept-ranges", "content-digest"] {
             assert!(!head.contains(gone), "{head}");
         }
-        assert!(body.len() < words().len() / 3, "{} bytes", body.len());
-        assert_eq!(decoded(coding, &body), words());
+        assert!(body.len() < long_text().len() / 3, "{} bytes", body.len());
+        assert_eq!(decoded(coding, &body), long_text());
     }
-    let (head, body) = ask(&stage, &get("/k/200", "accept-encoding: identity\r\n")).await;
+    let (head, body) = ask(&fixture, &get("/k/200", "accept-encoding: identity\r\n")).await;
     assert!(
         head.contains("vary: accept-encoding\r\n") && head.contains("etag: \"7\"\r\n"),
         "{head}"
     );
-    assert!(!head.contains("content-encoding") && body == words().as_bytes(), "{head}");
-    // A head alone is that of the whole response.
-    let asked = get("/k/200", "accept-encoding: gzip\r\n").replace("GET", "HEAD");
-    let (head, body) = ask(&stage, &asked).await;
+    assert!(!head.contains("content-encoding") && body == long_text().as_bytes(), "{head}");
+    // The response to HEAD has the same head as the response to GET.
+    let request = get("/k/200", "accept-encoding: gzip\r\n").replace("GET", "HEAD");
+    let (head, body) = ask(&fixture, &request).await;
     assert!(head.contains("content-encoding: gzip") && !head.contains("content-length"), "{head}");
     assert!(body.is_empty());
 }
@@ -127,26 +127,26 @@ async fn some_responses_stay_as_they_are() {
         ("200", &[]),
     ];
     for (code, lines) in CASES {
-        let (stage, _task) = compressing(&["gzip"], lines).await;
-        let asked = get(&format!("/k/{code}"), "accept-encoding: gzip\r\n");
-        let (head, body) = ask(&stage, &asked).await;
-        assert!(!head.contains("gzip") && body == words().as_bytes(), "{lines:?}: {head}");
+        let (fixture, _task) = compressing(&["gzip"], lines).await;
+        let request = get(&format!("/k/{code}"), "accept-encoding: gzip\r\n");
+        let (head, body) = ask(&fixture, &request).await;
+        assert!(!head.contains("gzip") && body == long_text().as_bytes(), "{lines:?}: {head}");
     }
-    let (stage, _task) = compressing(&["gzip"], PLAIN).await;
+    let (fixture, _task) = compressing(&["gzip"], PLAIN).await;
     let fixed = "accept-encoding: gzip\r\ncache-control: no-transform\r\n";
-    assert_eq!(ask(&stage, &get("/k/200", fixed)).await.1, words().as_bytes());
+    assert_eq!(ask(&fixture, &get("/k/200", fixed)).await.1, long_text().as_bytes());
 }
 
 #[tokio::test]
 async fn a_client_gets_its_own_entity_tag_back() {
     let task =
         Backend::serve(|_| async { status(304, &[("etag", "\"7\""), ("vary", "cookie")]) }).await;
-    let stage = Stage::with(Owners::all(task.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(task.address).await, |config| {
         config.routes[0].options.compress = vec!["gzip".parse().unwrap()];
     });
-    let asked = |tag: &str| get("/k/a", &format!("if-none-match: {tag}\r\n"));
-    assert!(ask(&stage, &asked("\"6\", W/\"7\"")).await.0.contains("etag: W/\"7\"\r\n"));
-    assert!(ask(&stage, &asked("\"7\"")).await.0.contains("etag: \"7\"\r\n"));
+    let request = |tag: &str| get("/k/a", &format!("if-none-match: {tag}\r\n"));
+    assert!(ask(&fixture, &request("\"6\", W/\"7\"")).await.0.contains("etag: W/\"7\"\r\n"));
+    assert!(ask(&fixture, &request("\"7\"")).await.0.contains("etag: \"7\"\r\n"));
 }
 
 #[tokio::test]
@@ -158,15 +158,15 @@ async fn what_has_come_of_a_stream_can_be_read_at_once() {
     })
     .await;
     for coding in ["zstd", "br", "gzip"] {
-        let stage = Stage::with(Owners::all(task.address).await, |config| {
+        let fixture = Fixture::with(Owners::all(task.address).await, |config| {
             config.routes[0].options.compress = vec![coding.parse().unwrap()];
         });
-        let mut wire = stage.connect().await;
-        wire.send(get("/k/a", &format!("accept-encoding: {coding}\r\n"))).await;
-        assert!(wire.head().await.contains(coding));
-        let mut body = wire.unread();
+        let mut connection = fixture.connect().await;
+        connection.send(get("/k/a", &format!("accept-encoding: {coding}\r\n"))).await;
+        assert!(connection.head().await.contains(coding));
+        let mut body = connection.unread();
         while decoded(coding, &joined(&body)) != "as far as it goes" {
-            within("more", wire.stream.read_buf(&mut body)).await.unwrap();
+            within("more", connection.stream.read_buf(&mut body)).await.unwrap();
         }
     }
 }

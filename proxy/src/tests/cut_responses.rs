@@ -13,7 +13,7 @@ use mandoline_upstream::transport::{UpstreamProtocol, UpstreamTransport};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
-use super::harness::{Backend, Owners, Stage, Wire, until, within};
+use super::harness::{Backend, Fixture, Owners, RawConnection, until, within};
 use crate::response_cache::{CacheLimits, ResponseCache};
 
 /// How a task breaks off.
@@ -33,7 +33,7 @@ const CUTS: [Cut; 4] = [
 
 /// A proxy that caches and compresses, and a task that sends half of each response.
 struct Scene {
-    stage: Stage,
+    fixture: Fixture,
     cut_now: Arc<Notify>,
     _task: Backend,
 }
@@ -44,7 +44,7 @@ impl Scene {
         let signal = Arc::clone(&cut_now);
         let task =
             Backend::raw(move |stream| send_half(stream, cut, kind, Arc::clone(&signal))).await;
-        let stage = Stage::with(Owners::all(task.address).await, |config| {
+        let fixture = Fixture::with(Owners::all(task.address).await, |config| {
             let protocol = match cut {
                 Cut::CloseHttp1 => UpstreamProtocol::Http1,
                 Cut::CloseHttp2 | Cut::Reset(_) => UpstreamProtocol::Http2,
@@ -55,12 +55,12 @@ impl Scene {
             config.routes[0].options.cache = true;
             config.routes[0].options.compress = ["gzip".parse().unwrap()].into();
         });
-        Self { stage, cut_now, _task: task }
+        Self { fixture, cut_now, _task: task }
     }
 
     /// Sends a request, and returns the rest of the body after the cut.
     async fn ask_http1(&self, request: Request<()>) -> Incoming {
-        let io = TokioIo::new(self.stage.connect().await.stream);
+        let io = TokioIo::new(self.fixture.connect().await.stream);
         let (mut client, connection) = http1::handshake(io).await.unwrap();
         drop(tokio::spawn(connection));
         let response = client.send_request(request.map(|()| Empty::<Bytes>::new()));
@@ -72,7 +72,7 @@ impl Scene {
 
     /// Does the same in HTTP/2, and returns the trailers or the error.
     async fn ask_http2(&self, request: Request<()>) -> Result<Option<http::HeaderMap>, h2::Error> {
-        let io = self.stage.connect().await.stream;
+        let io = self.fixture.connect().await.stream;
         let (mut client, connection) = h2::client::handshake(io).await.unwrap();
         drop(tokio::spawn(connection));
         let (response, _) = client.send_request(request, true).unwrap();
@@ -86,11 +86,11 @@ impl Scene {
 
 async fn send_half(stream: TcpStream, cut: Cut, kind: &'static str, cut_now: Arc<Notify>) {
     if let Cut::CloseHttp1 = cut {
-        let mut wire = Wire::of(stream);
-        wire.head().await;
-        wire.send(format!("HTTP/1.1 200 OK\r\ncontent-type: {kind}\r\n")).await;
-        wire.send("cache-control: max-age=600\r\ntransfer-encoding: chunked\r\n\r\n").await;
-        wire.send("4\r\nhalf\r\n").await;
+        let mut upstream = RawConnection::new(stream);
+        upstream.head().await;
+        upstream.send(format!("HTTP/1.1 200 OK\r\ncontent-type: {kind}\r\n")).await;
+        upstream.send("cache-control: max-age=600\r\ntransfer-encoding: chunked\r\n\r\n").await;
+        upstream.send("4\r\nhalf\r\n").await;
         return cut_now.notified().await;
     }
     let mut connection = h2::server::handshake(stream).await.unwrap();
@@ -120,7 +120,7 @@ async fn half_a_response_fails_at_the_client_and_is_not_cached() {
             let rest = scene.ask_http1(get("/kv/a").header("host", "a").body(()).unwrap()).await;
             assert!(within("the end", rest.collect()).await.is_err(), "{cut:?}, {coding}");
         }
-        until("all requests to fail at the task", || scene.stage.stats().failed == 4).await;
+        until("all requests to fail at the task", || scene.fixture.stats().failed == 4).await;
     }
 }
 
@@ -131,6 +131,6 @@ async fn half_a_grpc_call_ends_as_unavailable() {
         let call = Request::post("http://a/kv/a").header("content-type", "application/grpc");
         let trailers = scene.ask_http2(call.body(()).unwrap()).await.unwrap().unwrap();
         assert_eq!(trailers["grpc-status"], "14", "{cut:?}");
-        until("the call to count", || scene.stage.stats().failed == 1).await;
+        until("the call to count", || scene.fixture.stats().failed == 1).await;
     }
 }

@@ -5,91 +5,93 @@ use std::sync::Arc;
 
 use tokio::sync::Notify;
 
-use super::harness::{Backend, Owners, Stage, Wire, show, status, text};
+use super::harness::{Backend, Fixture, Owners, RawConnection, show, status, text};
 
 #[tokio::test]
 async fn a_head_with_two_readings_is_refused_later_on_a_connection_too() {
     let backend = Backend::echo("task").await;
-    let stage = Stage::new(Owners::all(backend.address).await);
-    let mut wire = stage.connect().await;
+    let fixture = Fixture::new(Owners::all(backend.address).await);
+    let mut connection = fixture.connect().await;
     for body in ["", "a\n\nb", "content-length: 1\r\n\r\n"] {
         let length = body.len();
-        wire.send(format!(
-            "PUT /kv/a HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n{body}"
-        ))
-        .await;
-        wire.read_to(&format!("[{body}]")).await;
-        wire.send("GET /kv/a HTTP/1.1\r\nhost: a\r\n\r\n").await;
-        wire.read_to("[]").await;
+        connection
+            .send(format!(
+                "PUT /kv/a HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n{body}"
+            ))
+            .await;
+        connection.read_to(&format!("[{body}]")).await;
+        connection.send("GET /kv/a HTTP/1.1\r\nhost: a\r\n\r\n").await;
+        connection.read_to("[]").await;
     }
-    wire.send("POST /kv/a HTTP/1.1\r\nhost: a\r\ncontent-length: 5\r\ntransfer-encoding: chunked\r\n\r\n0\r\n\r\n").await;
-    let answer = wire.rest().await;
+    connection.send("POST /kv/a HTTP/1.1\r\nhost: a\r\ncontent-length: 5\r\ntransfer-encoding: chunked\r\n\r\n0\r\n\r\n").await;
+    let response = connection.rest().await;
     assert!(
-        answer.starts_with("HTTP/1.1 400")
-            && answer.contains("both Content-Length and Transfer-Encoding"),
-        "{answer}"
+        response.starts_with("HTTP/1.1 400")
+            && response.contains("both Content-Length and Transfer-Encoding"),
+        "{response}"
     );
 }
 
 #[tokio::test]
 async fn a_connection_goes_on_after_a_wish_for_http_2() {
     let backend = Backend::echo("task").await;
-    let stage = Stage::new(Owners::all(backend.address).await);
-    let mut wire = stage.connect().await;
+    let fixture = Fixture::new(Owners::all(backend.address).await);
+    let mut connection = fixture.connect().await;
     for _ in 0..3 {
-        wire.send("GET /kv/a HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: h2c\r\n\r\n")
+        connection
+            .send("GET /kv/a HTTP/1.1\r\nhost: a\r\nconnection: upgrade\r\nupgrade: h2c\r\n\r\n")
             .await;
-        wire.read_to("[]").await;
+        connection.read_to("[]").await;
     }
 }
 
 #[tokio::test]
 async fn trailers_go_through_both_ways() {
     let backend = Backend::echo("task").await;
-    let stage = Stage::new(Owners::all(backend.address).await);
+    let fixture = Fixture::new(Owners::all(backend.address).await);
     let request = "POST /kv/a HTTP/1.1\r\nhost: a\r\nconnection: close\r\ntrailer: x-sum\r\ntransfer-encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\nx-sum: 7\r\n\r\n";
-    let answer = stage.talk(request).await;
-    assert!(answer.contains("\ntrailer x-sum: 7\n"), "{answer}");
+    let response = fixture.talk(request).await;
+    assert!(response.contains("\ntrailer x-sum: 7\n"), "{response}");
 
     let sums = "HTTP/1.1 200 OK\r\ntrailer: x-sum\r\ntransfer-encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\nx-sum: 7\r\n\r\n";
     let backend = Backend::script(sums).await;
-    let stage = Stage::new(Owners::all(backend.address).await);
-    let answer = stage
+    let fixture = Fixture::new(Owners::all(backend.address).await);
+    let response = fixture
         .talk("GET /kv/a HTTP/1.1\r\nhost: a\r\nte: trailers\r\nconnection: te, close\r\n\r\n")
         .await;
-    assert!(answer.ends_with("2\r\nhi\r\n0\r\nx-sum: 7\r\n\r\n"), "{answer}");
+    assert!(response.ends_with("2\r\nhi\r\n0\r\nx-sum: 7\r\n\r\n"), "{response}");
 }
 
 #[tokio::test]
 async fn a_client_of_http_1_0_gets_what_it_understands() {
     let chunked = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nhi\r\n0\r\n\r\n";
     let backend = Backend::script(chunked).await;
-    let stage = Stage::new(Owners::all(backend.address).await);
-    let answer = stage.talk("GET /kv/a HTTP/1.0\r\n\r\n").await;
+    let fixture = Fixture::new(Owners::all(backend.address).await);
+    let response = fixture.talk("GET /kv/a HTTP/1.0\r\n\r\n").await;
     assert!(
-        answer.starts_with("HTTP/1.0 200 OK\r\n") && answer.ends_with("\r\n\r\nhi"),
-        "{answer}"
+        response.starts_with("HTTP/1.0 200 OK\r\n") && response.ends_with("\r\n\r\nhi"),
+        "{response}"
     );
 
     let backend = Backend::echo("task").await;
-    let stage = Stage::new(Owners::all(backend.address).await);
-    let answer = stage.talk("GET /kv/a HTTP/1.0\r\nhost: old\r\n\r\n").await;
+    let fixture = Fixture::new(Owners::all(backend.address).await);
+    let response = fixture.talk("GET /kv/a HTTP/1.0\r\nhost: old\r\n\r\n").await;
     assert!(
-        answer.contains("GET /kv/a HTTP/1.1\n") && answer.contains("\nvia: 1.0 mandoline-p1\n"),
-        "{answer}"
+        response.contains("GET /kv/a HTTP/1.1\n") && response.contains("\nvia: 1.0 mandoline-p1\n"),
+        "{response}"
     );
 }
 
 #[tokio::test]
 async fn a_client_of_http_1_0_may_keep_its_connection() {
     let backend = Backend::echo("task").await;
-    let stage = Stage::new(Owners::all(backend.address).await);
-    let mut wire = stage.connect().await;
+    let fixture = Fixture::new(Owners::all(backend.address).await);
+    let mut connection = fixture.connect().await;
     for _ in 0..2 {
-        wire.send("GET /kv/a HTTP/1.0\r\nconnection: keep-alive\r\n\r\n").await;
-        let head = wire.head().await;
+        connection.send("GET /kv/a HTTP/1.0\r\nconnection: keep-alive\r\n\r\n").await;
+        let head = connection.head().await;
         assert!(head.contains("\r\nconnection: keep-alive\r\n"), "{head}");
-        wire.read_to("[]").await;
+        connection.read_to("[]").await;
     }
 }
 
@@ -113,13 +115,16 @@ async fn answers_without_a_body_end_where_they_should() {
     ];
     for (method, script, wanted, length) in cases {
         let backend = Backend::script(script).await;
-        let stage = Stage::new(Owners::all(backend.address).await);
-        let answer = stage
+        let fixture = Fixture::new(Owners::all(backend.address).await);
+        let response = fixture
             .talk(&format!("{method} /kv/a HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n"))
             .await;
-        assert!(answer.starts_with(wanted) && answer.ends_with("\r\n\r\n"), "{script}: {answer}");
-        assert_eq!(answer.contains("content-length: 5\r\n"), length, "{script}: {answer}");
-        assert_eq!(stage.stats().answered, 1, "{script}");
+        assert!(
+            response.starts_with(wanted) && response.ends_with("\r\n\r\n"),
+            "{script}: {response}"
+        );
+        assert_eq!(response.contains("content-length: 5\r\n"), length, "{script}: {response}");
+        assert_eq!(fixture.stats().answered, 1, "{script}");
     }
 }
 
@@ -127,50 +132,55 @@ async fn answers_without_a_body_end_where_they_should() {
 async fn lengths_and_codings_that_older_programs_write_are_understood() {
     let script = "HTTP/1.1 200 OK\r\ntransfer-encoding: identity\r\ncontent-length: 2\r\n\r\nhi";
     let backend = Backend::script(script).await;
-    let stage = Stage::new(Owners::all(backend.address).await);
-    let answer = stage.talk("GET /kv/a HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n").await;
+    let fixture = Fixture::new(Owners::all(backend.address).await);
+    let response = fixture.talk("GET /kv/a HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n").await;
     assert!(
-        answer.starts_with("HTTP/1.1 200 OK\r\n") && answer.ends_with("\r\n\r\nhi"),
-        "{answer}"
+        response.starts_with("HTTP/1.1 200 OK\r\n") && response.ends_with("\r\n\r\nhi"),
+        "{response}"
     );
 
     let backend = Backend::echo("task").await;
-    let stage = Stage::new(Owners::all(backend.address).await);
+    let fixture = Fixture::new(Owners::all(backend.address).await);
     let padded =
         "PUT /kv/a HTTP/1.1\r\nhost: a\r\ncontent-length: 003\r\nconnection: close\r\n\r\nabc";
-    let answer = stage.talk(padded).await;
-    assert!(answer.starts_with("HTTP/1.1 200 OK\r\n") && answer.ends_with("[abc]"), "{answer}");
+    let response = fixture.talk(padded).await;
+    assert!(
+        response.starts_with("HTTP/1.1 200 OK\r\n") && response.ends_with("[abc]"),
+        "{response}"
+    );
 }
 
 #[tokio::test]
 async fn the_proxy_asks_for_a_body_that_waits_for_leave() {
     let backend = Backend::serve(|request| async { text(show(request).await) }).await;
-    let stage = Stage::new(Owners::all(backend.address).await);
-    let mut wire: Wire = stage.connect().await;
-    wire.send("PUT /kv/a HTTP/1.1\r\nhost: a\r\nexpect: 100-continue\r\ncontent-length: 2\r\n\r\n")
+    let fixture = Fixture::new(Owners::all(backend.address).await);
+    let mut connection: RawConnection = fixture.connect().await;
+    connection
+        .send("PUT /kv/a HTTP/1.1\r\nhost: a\r\nexpect: 100-continue\r\ncontent-length: 2\r\n\r\n")
         .await;
-    assert_eq!(wire.head().await, "HTTP/1.1 100 Continue\r\n\r\n");
-    wire.send("hi").await;
-    let head = wire.head().await;
+    assert_eq!(connection.head().await, "HTTP/1.1 100 Continue\r\n\r\n");
+    connection.send("hi").await;
+    let head = connection.head().await;
     assert!(head.starts_with("HTTP/1.1 200 OK"), "{head}");
-    let seen = wire.read_to("[hi]").await;
+    let seen = connection.read_to("[hi]").await;
     assert!(seen.contains("expect: 100-continue"), "{seen}");
 }
 
 #[tokio::test]
 async fn a_body_that_nobody_will_take_is_not_asked_for() {
     let backend = Backend::serve(|_| async { status(200, &[]) }).await;
-    let stage = Stage::new(Owners::all(backend.address).await);
-    let mut wire = stage.connect().await;
-    wire.send("PUT /kv HTTP/1.1\r\nhost: a\r\nexpect: 100-continue\r\ncontent-length: 2\r\n\r\n")
+    let fixture = Fixture::new(Owners::all(backend.address).await);
+    let mut connection = fixture.connect().await;
+    connection
+        .send("PUT /kv HTTP/1.1\r\nhost: a\r\nexpect: 100-continue\r\ncontent-length: 2\r\n\r\n")
         .await;
-    assert!(wire.head().await.starts_with("HTTP/1.1 400"));
+    assert!(connection.head().await.starts_with("HTTP/1.1 400"));
 }
 
 #[tokio::test]
 async fn heads_that_cannot_be_read_are_refused_with_a_reason() {
     let backend = Backend::echo("task").await;
-    let stage = Stage::new(Owners::all(backend.address).await);
+    let fixture = Fixture::new(Owners::all(backend.address).await);
     let folded = "GET /kv/a HTTP/1.1\r\nhost: a\r\nx: 1\r\n 2\r\n\r\n".to_owned();
     let many = format!("GET /kv/a HTTP/1.1\r\nhost: a\r\n{}\r\n", "x: y\r\n".repeat(200));
     for (request, status, why) in [
@@ -179,14 +189,14 @@ async fn heads_that_cannot_be_read_are_refused_with_a_reason() {
     ] {
         // On a new connection, and after a response.
         for before in ["", "GET /kv/a HTTP/1.1\r\nhost: a\r\n\r\n"] {
-            let heard = stage.talk(&format!("{before}{request}")).await;
-            let refusal = heard.split_at(heard.rfind("HTTP/1.1 4").unwrap()).1;
+            let received = fixture.talk(&format!("{before}{request}")).await;
+            let refusal = received.split_at(received.rfind("HTTP/1.1 4").unwrap()).1;
             let (head, text) = refusal.split_once("\r\n\r\n").unwrap();
-            assert!(head.starts_with(&format!("HTTP/1.1 {status}\r\n")), "{heard}");
-            assert!(head.contains("\r\ndate: "), "{heard}");
-            assert!(head.contains("\r\nproxy-status: mandoline; error="), "{heard}");
-            assert!(head.contains(&format!("\r\ncontent-length: {}", text.len())), "{heard}");
-            assert!(text.starts_with("mandoline: ") && text.contains(why), "{heard}");
+            assert!(head.starts_with(&format!("HTTP/1.1 {status}\r\n")), "{received}");
+            assert!(head.contains("\r\ndate: "), "{received}");
+            assert!(head.contains("\r\nproxy-status: mandoline; error="), "{received}");
+            assert!(head.contains(&format!("\r\ncontent-length: {}", text.len())), "{received}");
+            assert!(text.starts_with("mandoline: ") && text.contains(why), "{received}");
         }
     }
 }
@@ -195,19 +205,19 @@ async fn heads_that_cannot_be_read_are_refused_with_a_reason() {
 async fn a_body_that_reads_like_a_refusal_stays_as_it_is() {
     let refusal = "HTTP/1.1 400 Bad Request\r\nconnection: close\r\ncontent-length: 0\r\ndate: Thu, 01 Jan 1970 00:00:00 GMT\r\n\r\n";
     let backend = Backend::serve(move |_| async move { text(refusal) }).await;
-    let stage = Stage::new(Owners::all(backend.address).await);
-    let mut wire = stage.connect().await;
+    let fixture = Fixture::new(Owners::all(backend.address).await);
+    let mut connection = fixture.connect().await;
     for _ in 0..3 {
-        wire.send("GET /kv/a HTTP/1.1\r\nhost: a\r\n\r\n").await;
-        wire.head().await;
-        assert_eq!(wire.head().await, refusal);
+        connection.send("GET /kv/a HTTP/1.1\r\nhost: a\r\n\r\n").await;
+        connection.head().await;
+        assert_eq!(connection.head().await, refusal);
     }
 }
 
 #[tokio::test]
 async fn a_request_for_options_goes_as_far_as_it_says() {
     let backend = Backend::echo("task").await;
-    let stage = Stage::new(Owners::all(backend.address).await);
+    let fixture = Fixture::new(Owners::all(backend.address).await);
     for (method, left, wanted) in [
         ("OPTIONS", "2", "max-forwards: 1\n"),
         ("OPTIONS", "0", "mandoline: "),
@@ -217,8 +227,8 @@ async fn a_request_for_options_goes_as_far_as_it_says() {
         let request = format!(
             "{method} /kv/a HTTP/1.1\r\nhost: a\r\nconnection: close\r\nmax-forwards: {left}\r\n\r\n"
         );
-        let heard = stage.talk(&request).await;
-        assert!(heard.starts_with("HTTP/1.1 200 ") && heard.contains(wanted), "{heard}");
+        let received = fixture.talk(&request).await;
+        assert!(received.starts_with("HTTP/1.1 200 ") && received.contains(wanted), "{received}");
     }
 }
 
@@ -229,19 +239,21 @@ async fn half_a_head_survives_the_responses_of_other_connections() {
     let backend = Backend::raw(move |stream| {
         let go_on = Arc::clone(&waits);
         async move {
-            let mut wire = Wire::of(stream);
-            while !wire.head().await.contains("/slow") {
-                wire.send("HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nquick").await;
+            let mut connection = RawConnection::new(stream);
+            while !connection.head().await.contains("/slow") {
+                connection.send("HTTP/1.1 200 OK\r\ncontent-length: 5\r\n\r\nquick").await;
             }
-            wire.send("HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 201 Created\r\nx-half: on").await;
+            connection
+                .send("HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 201 Created\r\nx-half: on")
+                .await;
             go_on.notified().await;
-            wire.send("ly\r\ncontent-length: 4\r\n\r\nslow").await;
+            connection.send("ly\r\ncontent-length: 4\r\n\r\nslow").await;
         }
     })
     .await;
-    let stage = Stage::new(Owners::all(backend.address).await);
-    let mut slow = stage.connect().await;
-    let mut quick = stage.connect().await;
+    let fixture = Fixture::new(Owners::all(backend.address).await);
+    let mut slow = fixture.connect().await;
+    let mut quick = fixture.connect().await;
     slow.send("GET /kv/slow HTTP/1.1\r\nhost: a\r\n\r\n").await;
     assert!(slow.head().await.starts_with("HTTP/1.1 103"));
     for _ in 0..3 {
@@ -249,6 +261,6 @@ async fn half_a_head_survives_the_responses_of_other_connections() {
         assert!(quick.read_to("quick").await.starts_with("HTTP/1.1 200"));
     }
     go_on.notify_one();
-    let answer = slow.read_to("slow").await;
-    assert!(answer.starts_with("HTTP/1.1 201 Created\r\nx-half: only\r\n"), "{answer}");
+    let response = slow.read_to("slow").await;
+    assert!(response.starts_with("HTTP/1.1 201 Created\r\nx-half: only\r\n"), "{response}");
 }

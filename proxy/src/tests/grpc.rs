@@ -16,24 +16,24 @@ use mandoline_upstream::transport::{UpstreamProtocol, UpstreamTransport};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc};
 
-use super::harness::{Backend, Body, Owners, Stage, status, until, within};
+use super::harness::{Backend, Body, Fixture, Owners, status, until, within};
 use super::pauses::{Operator, held, in_force, order};
 
 /// Encodes a gRPC message: a flag for compression, the length, and the text.
-fn message(says: &'static str) -> Bytes {
-    let mut message = vec![0, 0, 0, 0, u8::try_from(says.len()).unwrap()];
-    message.extend_from_slice(says.as_bytes());
+fn message(payload: &'static str) -> Bytes {
+    let mut message = vec![0, 0, 0, 0, u8::try_from(payload.len()).unwrap()];
+    message.extend_from_slice(payload.as_bytes());
     message.into()
 }
 
 /// Returns a body that stays open until its sender is dropped, and then ends normally.
 fn stream() -> (mpsc::Sender<Frame<Bytes>>, Body) {
-    let (hand, frames) = mpsc::channel(8);
+    let (sender, frames) = mpsc::channel(8);
     let frames = futures_util::stream::unfold(frames, |mut frames| async {
         let frame = frames.recv().await?;
         Some((Ok::<_, Infallible>(frame), frames))
     });
-    (hand, StreamBody::new(frames).boxed_unsync())
+    (sender, StreamBody::new(frames).boxed_unsync())
 }
 
 fn trailers(code: &'static str) -> Frame<Bytes> {
@@ -42,21 +42,21 @@ fn trailers(code: &'static str) -> Frame<Bytes> {
     Frame::trailers(trailers)
 }
 
-fn answer(body: Body) -> Response<Body> {
-    let mut answer = Response::new(body);
-    answer.headers_mut().insert("content-type", HeaderValue::from_static("application/grpc"));
-    answer
+fn response(body: Body) -> Response<Body> {
+    let mut response = Response::new(body);
+    response.headers_mut().insert("content-type", HeaderValue::from_static("application/grpc"));
+    response
 }
 
-async fn before(task: &Backend) -> Stage {
-    Stage::with(Owners::all(task.address).await, |config| {
+async fn before(task: &Backend) -> Fixture {
+    Fixture::with(Owners::all(task.address).await, |config| {
         let transport = UpstreamTransport { protocol: UpstreamProtocol::Http2, tls: None };
         config.jobs.insert("kv".parse().unwrap(), transport);
     })
 }
 
-async fn client(stage: &Stage) -> SendRequest<Body> {
-    let io = TokioIo::new(TcpStream::connect(stage.proxy.local_addr()).await.unwrap());
+async fn client(fixture: &Fixture) -> SendRequest<Body> {
+    let io = TokioIo::new(TcpStream::connect(fixture.proxy.local_addr()).await.unwrap());
     let (client, connection) = handshake(TokioExecutor::new(), io).await.unwrap();
     drop(tokio::spawn(connection));
     client
@@ -79,26 +79,26 @@ async fn next(body: &mut Incoming) -> Option<Result<Frame<Bytes>, hyper::Error>>
 /// A task that echoes each message at once, and reports calls that broke off.
 async fn echo() -> (Backend, Arc<Notify>) {
     let broke = Arc::new(Notify::new());
-    let told = Arc::clone(&broke);
+    let notifier = Arc::clone(&broke);
     let task = Backend::serve_http2(move |request| {
-        let broke = Arc::clone(&told);
+        let broke = Arc::clone(&notifier);
         async move {
-            let (hand, body) = stream();
-            let mut asked = request.into_body();
+            let (sender, body) = stream();
+            let mut request_body = request.into_body();
             tokio::spawn(async move {
                 loop {
                     let frame = tokio::select! {
-                        frame = asked.frame() => frame,
-                        () = hand.closed() => Some(Ok(trailers("1"))),
+                        frame = request_body.frame() => frame,
+                        () = sender.closed() => Some(Ok(trailers("1"))),
                     };
                     match frame {
-                        Some(Ok(frame)) if frame.is_data() => drop(hand.send(frame).await),
-                        None => return drop(hand.send(trailers("0")).await),
+                        Some(Ok(frame)) if frame.is_data() => drop(sender.send(frame).await),
+                        None => return drop(sender.send(trailers("0")).await),
                         Some(_) => return broke.notify_one(),
                     }
                 }
             });
-            answer(body)
+            response(body)
         }
     })
     .await;
@@ -108,21 +108,21 @@ async fn echo() -> (Backend, Arc<Notify>) {
 #[tokio::test]
 async fn both_sides_of_a_call_stream_at_the_same_time() {
     let (task, _) = echo().await;
-    let stage = before(&task).await;
-    let (hand, body) = stream();
-    let asking = client(&stage).await.send_request(call(None, body)).into_future();
-    let answer = within("an answer before the call has said anything", asking).await.unwrap();
-    let mut heard = answer.into_body();
-    for says in ["one", "two", "three"] {
-        hand.send(Frame::data(message(says))).await.unwrap();
-        let frame = next(&mut heard).await.unwrap().unwrap();
-        assert_eq!(frame.into_data().unwrap(), message(says));
+    let fixture = before(&task).await;
+    let (sender, body) = stream();
+    let pending = client(&fixture).await.send_request(call(None, body)).into_future();
+    let response = within("an answer before the call has said anything", pending).await.unwrap();
+    let mut response_body = response.into_body();
+    for payload in ["one", "two", "three"] {
+        sender.send(Frame::data(message(payload))).await.unwrap();
+        let frame = next(&mut response_body).await.unwrap().unwrap();
+        assert_eq!(frame.into_data().unwrap(), message(payload));
     }
-    drop(hand);
-    let end = next(&mut heard).await.unwrap().unwrap();
+    drop(sender);
+    let end = next(&mut response_body).await.unwrap().unwrap();
     assert_eq!(end.into_trailers().unwrap()["grpc-status"], "0");
-    assert!(next(&mut heard).await.is_none());
-    until("the call to count", || stage.stats().answered == 1).await;
+    assert!(next(&mut response_body).await.is_none());
+    until("the call to count", || fixture.stats().answered == 1).await;
 }
 
 #[tokio::test]
@@ -132,55 +132,58 @@ async fn an_error_that_is_nothing_but_trailers_is_passed_on() {
         status(200, &[&lines[..], &[("grpc-message", "no such cart")]].concat())
     })
     .await;
-    let stage = before(&task).await;
-    let (hand, body) = stream();
-    drop(hand);
-    let answer = client(&stage).await.send_request(call(None, body)).await.unwrap();
-    assert_eq!(answer.headers()["grpc-status"], "5");
-    assert_eq!(answer.headers()["grpc-message"], "no such cart");
-    assert!(next(&mut answer.into_body()).await.is_none());
+    let fixture = before(&task).await;
+    let (sender, body) = stream();
+    drop(sender);
+    let response = client(&fixture).await.send_request(call(None, body)).await.unwrap();
+    assert_eq!(response.headers()["grpc-status"], "5");
+    assert_eq!(response.headers()["grpc-message"], "no such cart");
+    assert!(next(&mut response.into_body()).await.is_none());
     // The error is the task's answer, so the proxy counts the request as answered.
-    until("the call to count", || stage.stats().answered == 1).await;
+    until("the call to count", || fixture.stats().answered == 1).await;
 }
 
 #[tokio::test]
 async fn a_client_that_cancels_a_call_ends_it_at_the_task_and_no_other() {
     let (task, broke) = echo().await;
-    let stage = before(&task).await;
-    let mut client = client(&stage).await;
+    let fixture = before(&task).await;
+    let mut client = client(&fixture).await;
     let mut calls = Vec::new();
     for _ in 0..2 {
-        let (hand, body) = stream();
-        let mut heard = client.send_request(call(None, body)).await.unwrap().into_body();
-        hand.send(Frame::data(message("one"))).await.unwrap();
-        next(&mut heard).await.unwrap().unwrap();
-        calls.push((hand, heard));
+        let (sender, body) = stream();
+        let mut response_body = client.send_request(call(None, body)).await.unwrap().into_body();
+        sender.send(Frame::data(message("one"))).await.unwrap();
+        next(&mut response_body).await.unwrap().unwrap();
+        calls.push((sender, response_body));
     }
     drop(calls.remove(0));
     within("the task to hear", broke.notified()).await;
-    until("the call to count", || stage.stats().in_flight == 1).await;
-    assert_eq!(stage.stats().abandoned, 1);
-    let (hand, mut heard) = calls.remove(0);
-    hand.send(Frame::data(message("two"))).await.unwrap();
-    assert_eq!(next(&mut heard).await.unwrap().unwrap().into_data().unwrap(), message("two"));
+    until("the call to count", || fixture.stats().in_flight == 1).await;
+    assert_eq!(fixture.stats().abandoned, 1);
+    let (sender, mut response_body) = calls.remove(0);
+    sender.send(Frame::data(message("two"))).await.unwrap();
+    assert_eq!(
+        next(&mut response_body).await.unwrap().unwrap().into_data().unwrap(),
+        message("two")
+    );
 }
 
 #[tokio::test]
 async fn a_call_whose_time_is_over_in_the_middle_ends_for_both() {
     let (task, broke) = echo().await;
-    let stage = before(&task).await;
-    let mut client = client(&stage).await;
-    let (hand, body) = stream();
-    let asking = client.send_request(call(Some("3S"), body));
-    let mut heard = within("an answer", asking).await.unwrap().into_body();
+    let fixture = before(&task).await;
+    let mut client = client(&fixture).await;
+    let (sender, body) = stream();
+    let pending = client.send_request(call(Some("3S"), body));
+    let mut response_body = within("an answer", pending).await.unwrap().into_body();
     // A call without a timeout continues in parallel.
     let (other, body) = stream();
     let mut others = client.send_request(call(None, body)).await.unwrap().into_body();
-    hand.send(Frame::data(message("one"))).await.unwrap();
-    next(&mut heard).await.unwrap().unwrap();
-    assert!(next(&mut heard).await.unwrap().is_err(), "half a stream must not seem whole");
+    sender.send(Frame::data(message("one"))).await.unwrap();
+    next(&mut response_body).await.unwrap().unwrap();
+    assert!(next(&mut response_body).await.unwrap().is_err(), "half a stream must not seem whole");
     within("the task to hear", broke.notified()).await;
-    until("the call to count", || stage.stats().failed == 1).await;
+    until("the call to count", || fixture.stats().failed == 1).await;
     other.send(Frame::data(message("two"))).await.unwrap();
     assert_eq!(next(&mut others).await.unwrap().unwrap().into_data().unwrap(), message("two"));
 }
@@ -188,28 +191,31 @@ async fn a_call_whose_time_is_over_in_the_middle_ends_for_both() {
 #[tokio::test]
 async fn a_call_that_a_pause_holds_goes_on_with_its_stream_or_leaves() {
     let (task, _) = echo().await;
-    let (operator, told) = Operator::new();
-    let stage = Stage::with(Owners::all(task.address).await, |config| {
+    let (operator, flags) = Operator::new();
+    let fixture = Fixture::with(Owners::all(task.address).await, |config| {
         let transport = UpstreamTransport { protocol: UpstreamProtocol::Http2, tls: None };
         config.jobs.insert("kv".parse().unwrap(), transport);
-        config.services.flags = told;
+        config.services.flags = flags;
     });
     operator.add(1, order("job=kv", Duration::from_secs(600)));
-    in_force(&stage, 1).await;
-    let mut client = client(&stage).await;
+    in_force(&fixture, 1).await;
+    let mut client = client(&fixture).await;
     let [(leaves, first), (stays, second)] = [stream(), stream()];
     let leaving = tokio::spawn(client.send_request(call(None, first)));
     let staying = tokio::spawn(client.send_request(call(None, second)));
     leaves.send(Frame::data(message("one"))).await.unwrap();
     stays.send(Frame::data(message("two"))).await.unwrap();
-    held(&stage, 2).await;
+    held(&fixture, 2).await;
     leaving.abort();
-    held(&stage, 1).await;
-    assert_eq!(stage.stats().pauses[0].left, 1);
+    held(&fixture, 1).await;
+    assert_eq!(fixture.stats().pauses[0].left, 1);
     operator.end(1, Duration::ZERO);
-    let mut heard = within("an answer", staying).await.unwrap().unwrap().into_body();
-    assert_eq!(next(&mut heard).await.unwrap().unwrap().into_data().unwrap(), message("two"));
+    let mut response_body = within("an answer", staying).await.unwrap().unwrap().into_body();
+    assert_eq!(
+        next(&mut response_body).await.unwrap().unwrap().into_data().unwrap(),
+        message("two")
+    );
     drop(stays);
-    let end = next(&mut heard).await.unwrap().unwrap();
+    let end = next(&mut response_body).await.unwrap().unwrap();
     assert_eq!(end.into_trailers().unwrap()["grpc-status"], "0");
 }

@@ -1,6 +1,6 @@
 //! Header rules of a route.
 
-use super::harness::{Backend, Owners, Stage, generation};
+use super::harness::{Backend, Fixture, Owners, generation};
 use crate::config::headers::HeaderRules;
 
 fn rules(remove: &[&str], set: &[(&str, &str)]) -> HeaderRules {
@@ -11,7 +11,7 @@ fn rules(remove: &[&str], set: &[(&str, &str)]) -> HeaderRules {
 #[tokio::test]
 async fn heads_are_changed_both_ways_and_nobody_can_forge_what_is_set() {
     let backend = Backend::echo("task").await;
-    let stage = Stage::with(Owners::all(backend.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(backend.address).await, |config| {
         let options = &mut config.routes[0].options;
         options.request = Some(rules(
             &["x-internal"],
@@ -28,7 +28,7 @@ async fn heads_are_changed_both_ways_and_nobody_can_forge_what_is_set() {
     });
     let head =
         "GET /kv/a HTTP/1.1\r\nhost: h\r\nx-internal: 1\r\nx-client: forged\r\nx-client: twice\r\n";
-    let answer = stage.talk(&format!("{head}connection: close\r\n\r\n")).await;
+    let response = fixture.talk(&format!("{head}connection: close\r\n\r\n")).await;
     let key = mandoline_core::key_hash::SliceKey::of(b"a");
     for line in [
         "\nx-client: 127.0.0.1\n".to_owned(),
@@ -37,25 +37,26 @@ async fn heads_are_changed_both_ways_and_nobody_can_forge_what_is_set() {
         format!("\nx-all: {{h}} {}\n", generation(1)),
         "\r\nx-served-by: t1\r\n".to_owned(),
     ] {
-        assert!(answer.contains(&line), "{line} in {answer}");
+        assert!(response.contains(&line), "{line} in {response}");
     }
     for gone in ["x-internal", "forged", "twice", "content-type"] {
-        assert!(!answer.contains(gone), "{gone} in {answer}");
+        assert!(!response.contains(gone), "{gone} in {response}");
     }
-    let id = |answer: &str, field: &str| {
-        let line = answer.lines().find_map(|line| line.strip_prefix(field)).unwrap();
+    let id = |response: &str, field: &str| {
+        let line = response.lines().find_map(|line| line.strip_prefix(field)).unwrap();
         line.trim().to_owned()
     };
-    let sent = id(&answer, "x-request-id:");
-    let told = id(&answer, "x-id:");
-    assert_eq!(sent, told);
+    let sent = id(&response, "x-request-id:");
+    let request_id = id(&response, "x-id:");
+    assert_eq!(sent, request_id);
     assert!(sent.len() == 32 && sent.bytes().all(|b| b.is_ascii_hexdigit()), "{sent}");
-    let next = stage.talk(&format!("{head}connection: close\r\n\r\n")).await;
-    assert_ne!(id(&next, "x-id:"), told);
+    let next = fixture.talk(&format!("{head}connection: close\r\n\r\n")).await;
+    assert_ne!(id(&next, "x-id:"), request_id);
 
     // The client's own ID is kept if it is safe to forward.
-    let own = stage.talk(&format!("{head}x-request-id: abc-1\r\nconnection: close\r\n\r\n")).await;
+    let own =
+        fixture.talk(&format!("{head}x-request-id: abc-1\r\nconnection: close\r\n\r\n")).await;
     assert_eq!(id(&own, "x-id:"), "abc-1");
-    let odd = stage.talk(&format!("{head}x-request-id: a b\r\nconnection: close\r\n\r\n")).await;
+    let odd = fixture.talk(&format!("{head}x-request-id: a b\r\nconnection: close\r\n\r\n")).await;
     assert_eq!(id(&odd, "x-id:").len(), 32);
 }

@@ -16,8 +16,8 @@ use tokio::task::JoinSet;
 
 use super::clock::{Clock, LIMIT};
 use super::harness::{
-    Backend, Body, Owners, Stage, Wire, config, generation, port_closed, show, status, talk, text,
-    until, within,
+    Backend, Body, Fixture, Owners, RawConnection, config, generation, port_closed, show, status,
+    talk, text, until, within,
 };
 
 const GET: &str = "GET /kv/a HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
@@ -39,8 +39,8 @@ fn in_transit(number: u64) -> Response<Body> {
 
 /// A task that is releasing all its slices, and the number of its requests.
 async fn releasing(number: u64) -> (Backend, Arc<AtomicUsize>) {
-    let asked = Arc::new(AtomicUsize::new(0));
-    let count = Arc::clone(&asked);
+    let request_count = Arc::new(AtomicUsize::new(0));
+    let count = Arc::clone(&request_count);
     let backend = Backend::serve(move |request| {
         let count = Arc::clone(&count);
         async move {
@@ -50,12 +50,12 @@ async fn releasing(number: u64) -> (Backend, Arc<AtomicUsize>) {
         }
     })
     .await;
-    (backend, asked)
+    (backend, request_count)
 }
 
 /// Waits until this many requests are held.
-async fn held(stage: &Stage, number: u64) {
-    until("requests to be held", || stage.stats().held == number).await;
+async fn held(fixture: &Fixture, number: u64) {
+    until("requests to be held", || fixture.stats().held == number).await;
 }
 
 #[tokio::test]
@@ -64,22 +64,22 @@ async fn a_request_that_meets_a_slice_in_transit_goes_to_the_new_owner_once_it_i
         .replace("content-length: 5", "transfer-encoding: chunked")
         .replace("hello", "2\r\nhe\r\n3\r\nllo\r\n0\r\n\r\n");
     for request in [GET.to_owned(), post("hello"), chunked] {
-        let (old, asked) = releasing(2).await;
+        let (old, request_count) = releasing(2).await;
         let new = Backend::echo("new").await;
-        let stage = Stage::new(Owners::all(old.address).await);
+        let fixture = Fixture::new(Owners::all(old.address).await);
         let moves = async {
-            held(&stage, 1).await;
+            held(&fixture, 1).await;
             // The release alone changes nothing, because the old owner still has the slice.
-            stage.owners.give(2, &[(0, 1, old.address)]).await;
-            assert_eq!(stage.stats().held, 1);
-            stage.owners.give(3, &[(0, 2, new.address)]).await;
+            fixture.owners.assign(2, &[(0, 1, old.address)]).await;
+            assert_eq!(fixture.stats().held, 1);
+            fixture.owners.assign(3, &[(0, 2, new.address)]).await;
         };
-        let (answer, ()) = tokio::join!(stage.talk(&request), moves);
-        assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("new "), "{answer}");
-        assert_eq!(answer.contains("[hello]"), request.starts_with("POST"), "{answer}");
-        assert!(!answer.contains("mandoline-transit"), "{answer}");
-        assert_eq!(asked.load(SeqCst), 1);
-        let stats = stage.stats();
+        let (response, ()) = tokio::join!(fixture.talk(&request), moves);
+        assert!(response.starts_with("HTTP/1.1 200") && response.contains("new "), "{response}");
+        assert_eq!(response.contains("[hello]"), request.starts_with("POST"), "{response}");
+        assert!(!response.contains("mandoline-transit"), "{response}");
+        assert_eq!(request_count.load(SeqCst), 1);
+        let stats = fixture.stats();
         assert_eq!((stats.holds, stats.holds_released, stats.held), (1, 1, 0));
         assert_eq!((stats.answered, stats.failed, stats.retried, stats.held_bytes), (1, 0, 1, 0));
         let task = &stats.tasks[&SessionId(1)];
@@ -100,39 +100,39 @@ async fn a_request_that_meets_one_after_a_reload_is_held_by_what_it_began_with()
         }
     })
     .await;
-    let stage = Stage::new(Owners::all(old.address).await);
-    let mut wire = stage.connect().await;
-    wire.send(GET).await;
-    until("the request to be under way", || stage.stats().in_flight == 1).await;
+    let fixture = Fixture::new(Owners::all(old.address).await);
+    let mut connection = fixture.connect().await;
+    connection.send(GET).await;
+    until("the request to be under way", || fixture.stats().in_flight == 1).await;
     // By then the job has another clerk, and no request is waiting.
-    let config = config(&stage.owners, |_| {});
-    stage.proxy.reloader().reload(config.active()).await;
+    let config = config(&fixture.owners, |_| {});
+    fixture.proxy.reloader().reload(config.active()).await;
     go.notify_one();
-    held(&stage, 1).await;
-    stage.owners.give(3, &[(0, 2, new.address)]).await;
-    let answer = wire.rest().await;
-    assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("new "), "{answer}");
+    held(&fixture, 1).await;
+    fixture.owners.assign(3, &[(0, 2, new.address)]).await;
+    let response = connection.rest().await;
+    assert!(response.starts_with("HTTP/1.1 200") && response.contains("new "), "{response}");
 }
 
 #[tokio::test]
 async fn where_the_assignment_says_so_the_old_owner_is_not_asked() {
-    let (old, asked) = releasing(2).await;
+    let (old, request_count) = releasing(2).await;
     let new = Backend::echo("new").await;
-    let stage = Stage::new(Owners::all(old.address).await);
+    let fixture = Fixture::new(Owners::all(old.address).await);
     let from = (1, old.address);
     let to = (2, new.address);
-    stage.owners.hand_over(2, HandOffPhase::Releasing, from, to).await;
+    fixture.owners.hand_over(2, HandOffPhase::Releasing, from, to).await;
     let moves = async {
-        held(&stage, 1).await;
-        stage.owners.hand_over(3, HandOffPhase::Releasing, from, to).await;
-        assert_eq!(stage.stats().holds_released, 0);
-        stage.owners.give(4, &[(0, 2, new.address)]).await;
+        held(&fixture, 1).await;
+        fixture.owners.hand_over(3, HandOffPhase::Releasing, from, to).await;
+        assert_eq!(fixture.stats().holds_released, 0);
+        fixture.owners.assign(4, &[(0, 2, new.address)]).await;
     };
     let request = post(&"x".repeat(100_000));
-    let (answer, ()) = tokio::join!(stage.talk(&request), moves);
-    assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("new "), "{answer}");
-    assert_eq!(asked.load(SeqCst), 0);
-    let stats = stage.stats();
+    let (response, ()) = tokio::join!(fixture.talk(&request), moves);
+    assert!(response.starts_with("HTTP/1.1 200") && response.contains("new "), "{response}");
+    assert_eq!(request_count.load(SeqCst), 0);
+    let stats = fixture.stats();
     assert_eq!((stats.holds, stats.retried, stats.first_try_right), (1, 0, 1));
 }
 
@@ -140,31 +140,31 @@ async fn where_the_assignment_says_so_the_old_owner_is_not_asked() {
 async fn while_the_next_owner_prepares_the_old_one_serves() {
     let old = Backend::echo("old").await;
     let new = Backend::echo("new").await;
-    let stage = Stage::new(Owners::all(old.address).await);
-    stage.owners.hand_over(2, HandOffPhase::Preparing, (1, old.address), (2, new.address)).await;
-    assert!(stage.talk(GET).await.contains("old "));
-    assert_eq!(stage.stats().holds, 0);
+    let fixture = Fixture::new(Owners::all(old.address).await);
+    fixture.owners.hand_over(2, HandOffPhase::Preparing, (1, old.address), (2, new.address)).await;
+    assert!(fixture.talk(GET).await.contains("old "));
+    assert_eq!(fixture.stats().holds, 0);
 }
 
 #[tokio::test]
 async fn an_owner_that_stops_while_it_lets_go_leaves_its_requests_held() {
     let old = Backend::raw(|_| async {}).await;
     let new = Backend::echo("new").await;
-    let stage = Stage::new(Owners::all(old.address).await);
-    stage.owners.hand_over(2, HandOffPhase::Preparing, (1, old.address), (2, new.address)).await;
+    let fixture = Fixture::new(Owners::all(old.address).await);
+    fixture.owners.hand_over(2, HandOffPhase::Preparing, (1, old.address), (2, new.address)).await;
     let moves = async {
         let failures =
-            || stage.stats().tasks.get(&SessionId(1)).is_some_and(|task| task.failed > 0);
+            || fixture.stats().tasks.get(&SessionId(1)).is_some_and(|task| task.failed > 0);
         until("the old owner to break off", failures).await;
-        stage
+        fixture
             .owners
             .hand_over(3, HandOffPhase::Releasing, (1, old.address), (2, new.address))
             .await;
-        held(&stage, 1).await;
-        stage.owners.give(4, &[(0, 2, new.address)]).await;
+        held(&fixture, 1).await;
+        fixture.owners.assign(4, &[(0, 2, new.address)]).await;
     };
-    let (answer, ()) = tokio::join!(stage.talk(GET), moves);
-    assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("new "), "{answer}");
+    let (response, ()) = tokio::join!(fixture.talk(GET), moves);
+    assert!(response.starts_with("HTTP/1.1 200") && response.contains("new "), "{response}");
 }
 
 #[tokio::test]
@@ -174,57 +174,57 @@ async fn a_slice_that_has_settled_meanwhile_holds_nobody_up() {
     // The old owner answers by generation 1.2, although everyone else knows 1.3.
     let go = Arc::new(Notify::new());
     let wait = Arc::new(Notify::new());
-    let tell = Arc::clone(&go);
+    let notifier = Arc::clone(&go);
     let met = Arc::clone(&wait);
     let slow = Backend::serve(move |_| {
-        let tell = Arc::clone(&tell);
+        let notifier = Arc::clone(&notifier);
         let met = Arc::clone(&met);
         async move {
-            tell.notify_one();
+            notifier.notify_one();
             met.notified().await;
             in_transit(2)
         }
     })
     .await;
     drop(old);
-    let stage = Stage::new(Owners::all(slow.address).await);
+    let fixture = Fixture::new(Owners::all(slow.address).await);
     let moves = async {
         within("the old owner to be asked", go.notified()).await;
-        stage.owners.give(3, &[(0, 2, new.address)]).await;
+        fixture.owners.assign(3, &[(0, 2, new.address)]).await;
         wait.notify_one();
     };
-    let (answer, ()) = tokio::join!(stage.talk(GET), moves);
-    assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("new "), "{answer}");
+    let (response, ()) = tokio::join!(fixture.talk(GET), moves);
+    assert!(response.starts_with("HTTP/1.1 200") && response.contains("new "), "{response}");
 }
 
 #[tokio::test]
 async fn a_hand_off_that_is_called_off_leaves_requests_with_the_old_owner() {
-    let asked = Arc::new(AtomicUsize::new(0));
-    let count = Arc::clone(&asked);
+    let request_count = Arc::new(AtomicUsize::new(0));
+    let count = Arc::clone(&request_count);
     let backend = Backend::serve(move |_| {
         // The task learns of the end a moment after the proxy.
-        let answer = match count.fetch_add(1, SeqCst) {
+        let response = match count.fetch_add(1, SeqCst) {
             0..3 => in_transit(2),
             _ => text("mine again"),
         };
-        async move { answer }
+        async move { response }
     })
     .await;
-    let stage = Stage::new(Owners::all(backend.address).await);
+    let fixture = Fixture::new(Owners::all(backend.address).await);
     let aborts = async {
-        held(&stage, 1).await;
-        stage.owners.give(3, &[(0, 1, backend.address)]).await;
+        held(&fixture, 1).await;
+        fixture.owners.assign(3, &[(0, 1, backend.address)]).await;
     };
-    let (answer, ()) = tokio::join!(stage.talk(GET), aborts);
-    assert!(answer.ends_with("mine again"), "{answer}");
-    assert_eq!((asked.load(SeqCst), stage.stats().holds), (4, 1));
+    let (response, ()) = tokio::join!(fixture.talk(GET), aborts);
+    assert!(response.ends_with("mine again"), "{response}");
+    assert_eq!((request_count.load(SeqCst), fixture.stats().holds), (4, 1));
 }
 
 #[tokio::test]
 async fn a_new_owner_that_has_not_heard_yet_is_asked_again() {
     let (old, _) = releasing(2).await;
-    let asked = Arc::new(AtomicUsize::new(0));
-    let count = Arc::clone(&asked);
+    let request_count = Arc::new(AtomicUsize::new(0));
+    let count = Arc::clone(&request_count);
     let new = Backend::serve(move |_| {
         let lags = count.fetch_add(1, SeqCst) < 4;
         async move {
@@ -232,14 +232,14 @@ async fn a_new_owner_that_has_not_heard_yet_is_asked_again() {
         }
     })
     .await;
-    let stage = Stage::new(Owners::all(old.address).await);
+    let fixture = Fixture::new(Owners::all(old.address).await);
     let moves = async {
-        held(&stage, 1).await;
-        stage.owners.give(3, &[(0, 2, new.address)]).await;
+        held(&fixture, 1).await;
+        fixture.owners.assign(3, &[(0, 2, new.address)]).await;
     };
-    let (answer, ()) = tokio::join!(stage.talk(GET), moves);
-    assert!(answer.ends_with("mine now"), "{answer}");
-    assert_eq!((asked.load(SeqCst), stage.stats().failed), (5, 0));
+    let (response, ()) = tokio::join!(fixture.talk(GET), moves);
+    assert!(response.ends_with("mine now"), "{response}");
+    assert_eq!((request_count.load(SeqCst), fixture.stats().failed), (5, 0));
 }
 
 #[tokio::test]
@@ -253,49 +253,51 @@ async fn a_new_owner_that_lags_is_waited_for_while_a_hundred_assignments_come() 
         }
     })
     .await;
-    let (stage, clock) = Clock::stage(Owners::all(new.address).await, |_| {}).await;
-    stage.owners.give(2, &[(0, 1, new.address)]).await;
-    let mut wire = stage.connect().await;
-    wire.send(GET).await;
+    let (fixture, clock) = Clock::fixture(Owners::all(new.address).await, |_| {}).await;
+    fixture.owners.assign(2, &[(0, 1, new.address)]).await;
+    let mut connection = fixture.connect().await;
+    connection.send(GET).await;
     for number in 3..=102 {
         clock.advance(Duration::from_millis(10)).await;
-        stage.owners.give(number, &[(0, 1, new.address)]).await;
+        fixture.owners.assign(number, &[(0, 1, new.address)]).await;
     }
     is_ready.store(true, SeqCst);
-    let answer = clock.run_until(wire.rest()).await;
-    assert!(answer.ends_with("mine now"), "{answer}");
+    let response = clock.run_until(connection.rest()).await;
+    assert!(response.ends_with("mine now"), "{response}");
 }
 
 #[tokio::test]
 async fn requests_go_on_in_the_order_in_which_they_came() {
     const CLIENTS: u64 = 100;
-    let (old, asked) = releasing(2).await;
+    let (old, request_count) = releasing(2).await;
     // Connections are accepted in the order in which they were opened, and each has one request.
-    let (tell, mut arrived) = mpsc::unbounded_channel();
+    let (sender, mut arrived) = mpsc::unbounded_channel();
     let nth = AtomicUsize::new(0);
     let new = Backend::raw(move |stream| {
-        let tell = tell.clone();
+        let sender = sender.clone();
         let nth = nth.fetch_add(1, SeqCst);
         async move {
-            let mut wire = Wire::of(stream);
-            tell.send((nth, wire.head().await)).unwrap();
-            wire.send("HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n").await;
+            let mut connection = RawConnection::new(stream);
+            sender.send((nth, connection.head().await)).unwrap();
+            connection
+                .send("HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n")
+                .await;
         }
     })
     .await;
-    let stage = Stage::new(Owners::all(old.address).await);
+    let fixture = Fixture::new(Owners::all(old.address).await);
     let mut clients = JoinSet::new();
     for n in 0..CLIENTS {
         let request = GET.replace("\r\n\r\n", &format!("\r\nx-nth: {n}.\r\n\r\n"));
-        let address = stage.proxy.local_addr();
+        let address = fixture.proxy.local_addr();
         clients.spawn(async move { talk(address, request.as_bytes()).await });
-        held(&stage, n + 1).await;
+        held(&fixture, n + 1).await;
     }
     // Later requests wait behind the first one without asking the task.
-    assert_eq!(asked.load(SeqCst), 1);
-    stage.owners.give(3, &[(0, 2, new.address)]).await;
-    while let Some(answer) = clients.join_next().await {
-        assert!(answer.unwrap().starts_with("HTTP/1.1 200"));
+    assert_eq!(request_count.load(SeqCst), 1);
+    fixture.owners.assign(3, &[(0, 2, new.address)]).await;
+    while let Some(response) = clients.join_next().await {
+        assert!(response.unwrap().starts_with("HTTP/1.1 200"));
     }
     for _ in 0..CLIENTS {
         let (nth, head) = within("a request", arrived.recv()).await.unwrap();
@@ -308,26 +310,26 @@ async fn other_keys_are_not_held_up() {
     let (old, _) = releasing(2).await;
     let other = Backend::echo("other").await;
     let key = SliceKey::of(b"a").0;
-    let stage = Stage::new(Owners::none());
+    let fixture = Fixture::new(Owners::none());
     let runs = [(0, 2, other.address), (key, 1, old.address), (key + 1, 2, other.address)];
-    stage.owners.give(1, &runs).await;
-    let mut wire = stage.connect().await;
-    wire.send(GET).await;
-    held(&stage, 1).await;
-    assert!(stage.talk(&GET.replace("/a ", "/b ")).await.contains("other "));
-    // News of other slices does not release it either.
-    stage.owners.give(2, &runs).await;
-    assert!(stage.talk(&GET.replace("/a ", "/c ")).await.contains("other "));
-    assert_eq!(stage.stats().held, 1);
+    fixture.owners.assign(1, &runs).await;
+    let mut connection = fixture.connect().await;
+    connection.send(GET).await;
+    held(&fixture, 1).await;
+    assert!(fixture.talk(&GET.replace("/a ", "/b ")).await.contains("other "));
+    // An update of other slices does not release it either.
+    fixture.owners.assign(2, &runs).await;
+    assert!(fixture.talk(&GET.replace("/a ", "/c ")).await.contains("other "));
+    assert_eq!(fixture.stats().held, 1);
 }
 
 #[tokio::test]
 async fn a_client_that_leaves_is_forgotten() {
     let (old, _) = releasing(2).await;
-    let stage = Stage::new(Owners::all(old.address).await);
-    let mut first = stage.connect().await;
+    let fixture = Fixture::new(Owners::all(old.address).await);
+    let mut first = fixture.connect().await;
     first.send(GET).await;
-    held(&stage, 1).await;
+    held(&fixture, 1).await;
     let began = "POST /kv/a HTTP/1.1\r\nhost: a\r\ncontent-length: 10000000\r\n\r\n";
     let requests = [
         ("without a body", GET.to_owned()),
@@ -337,27 +339,27 @@ async fn a_client_that_leaves_is_forgotten() {
         ("with a body of which some is unread", format!("{began}{}", "x".repeat(1000))),
     ];
     for (n, (what, request)) in requests.iter().enumerate() {
-        let mut wire = stage.connect().await;
-        wire.send(request).await;
-        held(&stage, 2).await;
-        drop(wire);
-        until(what, || stage.stats().holds_left == n as u64 + 1).await;
-        assert_eq!(stage.stats().held, 1);
+        let mut connection = fixture.connect().await;
+        connection.send(request).await;
+        held(&fixture, 2).await;
+        drop(connection);
+        until(what, || fixture.stats().holds_left == n as u64 + 1).await;
+        assert_eq!(fixture.stats().held, 1);
     }
     // This client's unread body fills the socket. A normal close would wait behind it in the
     // client's kernel.
-    let mut wire = stage.connect().await;
-    wire.send(began).await;
-    held(&stage, 2).await;
-    let full = async { while wire.stream.write_all(&[b'x'; 1 << 16]).await.is_ok() {} };
+    let mut connection = fixture.connect().await;
+    connection.send(began).await;
+    held(&fixture, 2).await;
+    let full = async { while connection.stream.write_all(&[b'x'; 1 << 16]).await.is_ok() {} };
     assert!(tokio::time::timeout(SHORT, full).await.is_err());
-    SockRef::from(&wire.stream).set_linger(Some(Duration::ZERO)).unwrap();
-    drop(wire);
-    until("the last to be forgotten", || stage.stats().held == 1).await;
+    SockRef::from(&connection.stream).set_linger(Some(Duration::ZERO)).unwrap();
+    drop(connection);
+    until("the last to be forgotten", || fixture.stats().held == 1).await;
 
     drop(first);
-    until("all to be forgotten", || stage.stats().connections == 0).await;
-    let stats = stage.stats();
+    until("all to be forgotten", || fixture.stats().connections == 0).await;
+    let stats = fixture.stats();
     assert_eq!((stats.held, stats.held_bytes, stats.in_flight), (0, 0, 0));
     assert_eq!((stats.failed, stats.abandoned), (0, stats.requests));
 }
@@ -366,77 +368,84 @@ async fn a_client_that_leaves_is_forgotten() {
 async fn past_its_number_a_queue_takes_nobody_more() {
     let (old, _) = releasing(2).await;
     let new = Backend::echo("new").await;
-    let stage = Stage::with(Owners::all(old.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(old.address).await, |config| {
         config.limits.held_requests = 2;
     });
-    let mut one = stage.connect().await;
-    let mut two = stage.connect().await;
+    let mut one = fixture.connect().await;
+    let mut two = fixture.connect().await;
     one.send(GET).await;
-    held(&stage, 1).await;
+    held(&fixture, 1).await;
     two.send(GET).await;
-    held(&stage, 2).await;
-    let answer = stage.talk(GET).await;
-    assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("retry-after: 1"), "{answer}");
-    assert!(answer.contains("error=destination_unavailable"), "{answer}");
-    assert!(answer.contains("the queue for moving keys is full"), "{answer}");
-    assert_eq!((stage.stats().holds_refused, stage.stats().held), (1, 2));
+    held(&fixture, 2).await;
+    let response = fixture.talk(GET).await;
+    assert!(
+        response.starts_with("HTTP/1.1 503") && response.contains("retry-after: 1"),
+        "{response}"
+    );
+    assert!(response.contains("error=destination_unavailable"), "{response}");
+    assert!(response.contains("the queue for moving keys is full"), "{response}");
+    assert_eq!((fixture.stats().holds_refused, fixture.stats().held), (1, 2));
     // A client that disconnects makes space for another.
     drop(two);
-    held(&stage, 1).await;
-    let mut three = stage.connect().await;
+    held(&fixture, 1).await;
+    let mut three = fixture.connect().await;
     three.send(GET).await;
-    held(&stage, 2).await;
-    stage.owners.give(3, &[(0, 2, new.address)]).await;
-    for wire in [one, three] {
-        assert!(wire.rest().await.starts_with("HTTP/1.1 200"));
+    held(&fixture, 2).await;
+    fixture.owners.assign(3, &[(0, 2, new.address)]).await;
+    for connection in [one, three] {
+        assert!(connection.rest().await.starts_with("HTTP/1.1 200"));
     }
 }
 
 #[tokio::test]
 async fn with_no_room_at_all_nobody_is_held() {
     let (old, _) = releasing(2).await;
-    let stage = Stage::with(Owners::all(old.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(old.address).await, |config| {
         config.limits.held_requests = 0;
     });
-    assert!(stage.talk(GET).await.starts_with("HTTP/1.1 503"));
-    assert_eq!((stage.stats().holds, stage.stats().holds_refused), (0, 1));
+    assert!(fixture.talk(GET).await.starts_with("HTTP/1.1 503"));
+    assert_eq!((fixture.stats().holds, fixture.stats().holds_refused), (0, 1));
 }
 
 #[tokio::test]
 async fn past_its_bytes_a_queue_takes_nobody_more() {
     let (old, _) = releasing(2).await;
     let new = Backend::echo("new").await;
-    let stage = Stage::with(Owners::all(old.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(old.address).await, |config| {
         config.limits.held_bytes = 20_000;
     });
-    let mut one = stage.connect().await;
+    let mut one = fixture.connect().await;
     one.send(post(&"x".repeat(12_000))).await;
-    held(&stage, 1).await;
-    assert!((12_000..13_000).contains(&stage.stats().held_bytes), "{:?}", stage.stats());
+    held(&fixture, 1).await;
+    assert!((12_000..13_000).contains(&fixture.stats().held_bytes), "{:?}", fixture.stats());
     let long = GET.replace("host: a", &format!("host: a\r\nx-long: {}", "x".repeat(9_000)));
-    assert!(stage.talk(&long).await.starts_with("HTTP/1.1 503"));
-    let mut two = stage.connect().await;
+    assert!(fixture.talk(&long).await.starts_with("HTTP/1.1 503"));
+    let mut two = fixture.connect().await;
     two.send(GET).await;
-    held(&stage, 2).await;
-    stage.owners.give(3, &[(0, 2, new.address)]).await;
-    for wire in [one, two] {
-        assert!(wire.rest().await.starts_with("HTTP/1.1 200"));
+    held(&fixture, 2).await;
+    fixture.owners.assign(3, &[(0, 2, new.address)]).await;
+    for connection in [one, two] {
+        assert!(connection.rest().await.starts_with("HTTP/1.1 200"));
     }
-    assert_eq!(stage.stats().held_bytes, 0);
+    assert_eq!(fixture.stats().held_bytes, 0);
 }
 
 #[tokio::test]
 async fn holding_a_request_has_an_end() {
-    let (old, asked) = releasing(2).await;
-    let stage = Stage::with(Owners::all(old.address).await, |config| config.timeouts.hold = SHORT);
+    let (old, request_count) = releasing(2).await;
+    let fixture =
+        Fixture::with(Owners::all(old.address).await, |config| config.timeouts.hold = SHORT);
     let before = tokio::time::Instant::now();
-    let answer = stage.talk(GET).await;
-    assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("retry-after: 1"), "{answer}");
-    assert!(answer.contains("for too long"), "{answer}");
+    let response = fixture.talk(GET).await;
+    assert!(
+        response.starts_with("HTTP/1.1 503") && response.contains("retry-after: 1"),
+        "{response}"
+    );
+    assert!(response.contains("for too long"), "{response}");
     assert!(before.elapsed() >= SHORT, "{:?}", before.elapsed());
-    let stats = stage.stats();
+    let stats = fixture.stats();
     assert_eq!((stats.holds_late, stats.failed, stats.held), (1, 1, 0));
-    assert_eq!(asked.load(SeqCst), 1);
+    assert_eq!(request_count.load(SeqCst), 1);
 }
 
 #[tokio::test]
@@ -444,82 +453,85 @@ async fn the_time_in_which_a_request_is_held_is_not_the_tasks() {
     let (old, _) = releasing(2).await;
     let new = Backend::echo("new").await;
     let owners = Owners::all(old.address).await;
-    let (stage, clock) = Clock::stage(owners, |config| config.timeouts.response = LIMIT).await;
-    let mut wire = stage.connect().await;
-    wire.send(GET).await;
-    held(&stage, 1).await;
+    let (fixture, clock) = Clock::fixture(owners, |config| config.timeouts.response = LIMIT).await;
+    let mut connection = fixture.connect().await;
+    connection.send(GET).await;
+    held(&fixture, 1).await;
     clock.advance(2 * LIMIT).await;
-    stage.owners.give(3, &[(0, 2, new.address)]).await;
-    let answer = clock.run_until(wire.rest()).await;
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    fixture.owners.assign(3, &[(0, 2, new.address)]).await;
+    let response = clock.run_until(connection.rest()).await;
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 }
 
 #[tokio::test]
 async fn a_body_that_cannot_be_sent_again_is_not_held() {
-    let (old, asked) = releasing(2).await;
-    let stage = Stage::new(Owners::all(old.address).await);
-    let answer = stage.talk(&post(&"x".repeat(100_000))).await;
-    assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("retry-after: 1"), "{answer}");
-    assert_eq!((asked.load(SeqCst), stage.stats().holds), (1, 0));
+    let (old, request_count) = releasing(2).await;
+    let fixture = Fixture::new(Owners::all(old.address).await);
+    let response = fixture.talk(&post(&"x".repeat(100_000))).await;
+    assert!(
+        response.starts_with("HTTP/1.1 503") && response.contains("retry-after: 1"),
+        "{response}"
+    );
+    assert_eq!((request_count.load(SeqCst), fixture.stats().holds), (1, 0));
 }
 
 #[tokio::test]
 async fn a_body_that_has_not_been_sent_yet_is_held_however_long() {
     let (old, _) = releasing(2).await;
     let new = Backend::echo("new").await;
-    let stage = Stage::new(Owners::all(old.address).await);
-    let mut one = stage.connect().await;
-    let mut two = stage.connect().await;
+    let fixture = Fixture::new(Owners::all(old.address).await);
+    let mut one = fixture.connect().await;
+    let mut two = fixture.connect().await;
     one.send(GET).await;
-    held(&stage, 1).await;
+    held(&fixture, 1).await;
     let body = "x".repeat(1_000_000);
     let sends = async {
         two.send(post(&body)).await;
         two.rest().await
     };
     let moves = async {
-        held(&stage, 2).await;
+        held(&fixture, 2).await;
         // The body is read while the request is held, so that a disconnect is noticed.
-        assert!(stage.stats().held_bytes <= 1_010_000, "{:?}", stage.stats());
-        stage.owners.give(3, &[(0, 2, new.address)]).await;
+        assert!(fixture.stats().held_bytes <= 1_010_000, "{:?}", fixture.stats());
+        fixture.owners.assign(3, &[(0, 2, new.address)]).await;
     };
-    let (answer, ()) = tokio::join!(sends, moves);
-    assert!(answer.starts_with("HTTP/1.1 200") && answer.contains(&body), "{}", answer.len());
+    let (response, ()) = tokio::join!(sends, moves);
+    assert!(response.starts_with("HTTP/1.1 200") && response.contains(&body), "{}", response.len());
     assert!(one.rest().await.starts_with("HTTP/1.1 200"));
 }
 
 #[tokio::test]
 async fn tasks_that_give_a_slice_away_for_ever_do_not_keep_a_request_for_ever() {
     let now = Arc::new(Mutex::new(2));
-    let asked = Arc::new(AtomicUsize::new(0));
-    let told = Arc::clone(&now);
-    let count = Arc::clone(&asked);
+    let request_count = Arc::new(AtomicUsize::new(0));
+    let shared_now = Arc::clone(&now);
+    let count = Arc::clone(&request_count);
     let backend = Backend::serve(move |_| {
         count.fetch_add(1, SeqCst);
-        let number = *told.lock().unwrap();
+        let number = *shared_now.lock().unwrap();
         async move { in_transit(number) }
     })
     .await;
-    let stage = Stage::new(Owners::all(backend.address).await);
+    let fixture = Fixture::new(Owners::all(backend.address).await);
     let moves = async {
         for round in 1_u64.. {
             until("the request to be held again", || {
-                let stats = stage.stats();
+                let stats = fixture.stats();
                 stats.holds == round || stats.failed == 1
             })
             .await;
-            if stage.stats().failed == 1 {
+            if fixture.stats().failed == 1 {
                 return;
             }
             let number = 2 + round;
             *now.lock().unwrap() = number;
-            stage.owners.give(number, &[(0, 1 + round % 2, backend.address)]).await;
+            fixture.owners.assign(number, &[(0, 1 + round % 2, backend.address)]).await;
         }
     };
-    let (answer, ()) = tokio::join!(stage.talk(GET), moves);
-    assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("moving"), "{answer}");
+    let (response, ()) = tokio::join!(fixture.talk(GET), moves);
+    assert!(response.starts_with("HTTP/1.1 503") && response.contains("moving"), "{response}");
     // Each attempt except the last was followed by another hold.
-    assert_eq!((asked.load(SeqCst), stage.stats().holds), (60, 59));
+    assert_eq!((request_count.load(SeqCst), fixture.stats().holds), (60, 59));
 }
 
 #[tokio::test]
@@ -529,10 +541,13 @@ async fn a_503_that_names_no_hand_off_is_passed_on() {
             status(503, &[("mandoline-transit", line), ("x-own", "1")])
         })
         .await;
-        let stage = Stage::new(Owners::all(backend.address).await);
-        let answer = stage.talk(GET).await;
-        assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("x-own: 1"), "{answer}");
-        assert_eq!((stage.stats().holds, stage.stats().retried), (0, 0));
+        let fixture = Fixture::new(Owners::all(backend.address).await);
+        let response = fixture.talk(GET).await;
+        assert!(
+            response.starts_with("HTTP/1.1 503") && response.contains("x-own: 1"),
+            "{response}"
+        );
+        assert_eq!((fixture.stats().holds, fixture.stats().retried), (0, 0));
     }
 }
 
@@ -540,16 +555,16 @@ async fn a_503_that_names_no_hand_off_is_passed_on() {
 async fn a_proxy_that_stops_lets_those_it_holds_go_on() {
     let (old, _) = releasing(2).await;
     let new = Backend::echo("new").await;
-    let Stage { proxy, owners } = Stage::new(Owners::all(old.address).await);
-    let mut wire = Wire::connect(proxy.local_addr()).await;
-    wire.send(GET).await;
+    let Fixture { proxy, owners } = Fixture::new(Owners::all(old.address).await);
+    let mut connection = RawConnection::connect(proxy.local_addr()).await;
+    connection.send(GET).await;
     let tally = proxy.totals();
     until("the request to be held", || tally.stats().held == 1).await;
     let moves = async {
-        port_closed(wire.stream.peer_addr().unwrap()).await;
-        owners.give(3, &[(0, 2, new.address)]).await;
-        wire.rest().await
+        port_closed(connection.stream.peer_addr().unwrap()).await;
+        owners.assign(3, &[(0, 2, new.address)]).await;
+        connection.rest().await
     };
-    let ((), answer) = tokio::join!(proxy.stop(), moves);
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    let ((), response) = tokio::join!(proxy.stop(), moves);
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 }

@@ -1,5 +1,5 @@
-//! What the proxy takes for requests, hyper reads as the same ones: in the client's words, and in
-//! those for the task.
+//! hyper must parse the same requests as the proxy, both from the client's bytes and from the bytes
+//! that the proxy forwards.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -56,15 +56,15 @@ const BODIES: [&str; 7] = [
     "\r\n",
 ];
 
-/// Pieces that go anywhere.
+/// Fragments to insert at any position.
 const PIECES: [&str; 18] = [
     " ", "/", "?", "%2f", "#", "*", "\u{e9}", "<", "\"", "1.0", "\r\n", "\r", "\n", "\t", ":", "0",
     ";", "\0",
 ];
 
-/// Makes requests that are nearly right.
+/// Generates requests that are nearly valid.
 fn requests(prng: &mut SplitMix64) -> Vec<u8> {
-    let mut below = |most: usize| prng.next_u64() as usize % most;
+    let mut below = |bound: usize| prng.next_u64() as usize % bound;
     let mut text = String::new();
     for _ in 0..=below(3) {
         let method = ["GET", "POST"][below(2)];
@@ -87,7 +87,7 @@ fn requests(prng: &mut SplitMix64) -> Vec<u8> {
     text
 }
 
-/// What a parser reads as a request.
+/// A parsed request.
 #[derive(Debug, PartialEq)]
 struct Reading {
     method: Method,
@@ -99,7 +99,7 @@ struct Reading {
     trailers: Option<HeaderMap>,
 }
 
-/// Returns the requests that the proxy reads, with each in the words for a task, and whether an
+/// Returns the requests that the proxy reads, each with its encoding for a task, and whether an
 /// ambiguous one follows.
 fn read_here(text: &[u8]) -> (Vec<(Reading, BytesMut)>, bool) {
     let mut heads = HeadReader::default();
@@ -161,7 +161,7 @@ async fn read_by_hyper(text: &[u8]) -> Vec<Reading> {
     });
     let mut server = Builder::new();
     server.half_close(true).max_headers(LIMITS.headers);
-    // What follows the last request may be anything.
+    // The bytes after the last request may be invalid.
     drop(server.serve_connection(TokioIo::new(far), service).await);
     requests.into_inner()
 }

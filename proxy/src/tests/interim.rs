@@ -6,10 +6,10 @@ use std::fmt::Write as _;
 use mandoline_http2::hpack::Decoder;
 use tokio::io::AsyncReadExt;
 
-use super::harness::{Backend, Owners, Stage, Wire, show, text, within};
+use super::harness::{Backend, Fixture, Owners, RawConnection, show, text, within};
 
 /// An HTTP/2 client that sees each frame.
-struct Client(Wire);
+struct Client(RawConnection);
 
 #[derive(Debug, PartialEq, Eq)]
 struct Frame {
@@ -41,11 +41,12 @@ fn fields(method: &str, more: &[(&str, &str)]) -> Vec<u8> {
 }
 
 impl Client {
-    async fn connect(stage: &Stage) -> Self {
-        let mut wire = stage.connect().await;
-        wire.send([b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".as_slice(), &frame(4, 0, 0, &[])].concat())
+    async fn connect(fixture: &Fixture) -> Self {
+        let mut connection = fixture.connect().await;
+        connection
+            .send([b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".as_slice(), &frame(4, 0, 0, &[])].concat())
             .await;
-        Self(wire)
+        Self(connection)
     }
 
     async fn sends(&mut self, kind: u8, flags: u8, stream: u32, payload: &[u8]) {
@@ -69,7 +70,7 @@ impl Client {
     }
 
     /// Reads frames until a stream ends, and returns its head.
-    async fn answer(&mut self) -> Frame {
+    async fn response(&mut self) -> Frame {
         let head = self.next().await;
         assert_eq!(head.kind, HEADERS, "{head:?}");
         let mut flags = head.flags;
@@ -96,8 +97,8 @@ fn shown(frame: &Frame) -> String {
 
 #[tokio::test]
 async fn a_call_of_grpc_that_the_proxy_refuses_gets_one_frame_that_ends_its_stream() {
-    let stage = Stage::new(Owners::none());
-    let mut client = Client::connect(&stage).await;
+    let fixture = Fixture::new(Owners::none());
+    let mut client = Client::connect(&fixture).await;
     let call = fields("POST", &[("content-type", "application/grpc"), ("te", "trailers")]);
     client.sends(HEADERS, END_HEADERS, 1, &call).await;
     client.sends(DATA, END_STREAM, 1, &[0; 5]).await;
@@ -108,12 +109,12 @@ async fn a_call_of_grpc_that_the_proxy_refuses_gets_one_frame_that_ends_its_stre
 #[tokio::test]
 async fn a_client_of_http_2_is_asked_for_the_body_that_it_holds_back() {
     let backend = Backend::serve(|request| async { text(show(request).await) }).await;
-    let stage = Stage::new(Owners::all(backend.address).await);
-    let mut client = Client::connect(&stage).await;
+    let fixture = Fixture::new(Owners::all(backend.address).await);
+    let mut client = Client::connect(&fixture).await;
     let put = fields("PUT", &[("expect", "100-continue")]);
     // Other requests run in parallel, and one is rejected before it becomes a request.
     client.sends(HEADERS, END_HEADERS | END_STREAM, 1, &fields("GET", &[])).await;
-    client.answer().await;
+    client.response().await;
     let malformed = fields("GET", &[("connection", "close")]);
     let both = [
         frame(HEADERS, END_HEADERS | END_STREAM, 3, &malformed),
@@ -124,29 +125,32 @@ async fn a_client_of_http_2_is_asked_for_the_body_that_it_holds_back() {
     assert_eq!((reset.kind, reset.stream), (RST_STREAM, 3));
     assert_eq!(shown(&client.next().await), "stream 5: 100");
     client.sends(DATA, END_STREAM, 5, b"hi").await;
-    assert_eq!(client.answer().await.stream, 5);
+    assert_eq!(client.response().await.stream, 5);
 }
 
 #[tokio::test]
 async fn a_task_that_refuses_a_head_is_sent_no_body_and_its_client_asked_for_none() {
-    let answer = "HTTP/1.1 413 Payload Too Large\r\ncontent-length: 2\r\n\r\nno";
+    let response = "HTTP/1.1 413 Payload Too Large\r\ncontent-length: 2\r\n\r\nno";
     let backend = Backend::raw(move |stream| async move {
-        let mut wire = Wire::of(stream);
-        let head = wire.head().await;
+        let mut connection = RawConnection::new(stream);
+        let head = connection.head().await;
         assert!(head.contains("\r\nexpect: 100-continue\r\n"), "{head}");
-        wire.send(answer).await;
-        assert_eq!(wire.rest().await, "", "nobody has asked for the body");
+        connection.send(response).await;
+        assert_eq!(connection.rest().await, "", "nobody has asked for the body");
     })
     .await;
-    let stage = Stage::new(Owners::all(backend.address).await);
+    let fixture = Fixture::new(Owners::all(backend.address).await);
     let put = "PUT /kv/a HTTP/1.1\r\nhost: a\r\nexpect: 100-continue\r\ncontent-length: 9\r\n\r\n";
-    let heard = stage.talk(put).await;
-    assert!(heard.starts_with("HTTP/1.1 413 ") && heard.ends_with("\r\n\r\nno"), "{heard}");
+    let received = fixture.talk(put).await;
+    assert!(
+        received.starts_with("HTTP/1.1 413 ") && received.ends_with("\r\n\r\nno"),
+        "{received}"
+    );
 
-    let mut client = Client::connect(&stage).await;
+    let mut client = Client::connect(&fixture).await;
     let put = fields("PUT", &[("expect", "100-continue")]);
     client.sends(HEADERS, END_HEADERS, 1, &put).await;
-    let head = client.answer().await;
+    let head = client.response().await;
     assert!(shown(&head).starts_with("stream 1: 413 "), "{head:?}");
     let reset = client.next().await;
     assert_eq!((reset.kind, reset.payload), (RST_STREAM, vec![0; 4]));
@@ -155,58 +159,59 @@ async fn a_task_that_refuses_a_head_is_sent_no_body_and_its_client_asked_for_non
 #[tokio::test]
 async fn a_task_that_never_asks_for_the_body_gets_it_all_the_same() {
     let backend = Backend::raw(|stream| async move {
-        let mut wire = Wire::of(stream);
-        wire.head().await;
-        wire.read_to("hi").await;
-        wire.send("HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await;
+        let mut connection = RawConnection::new(stream);
+        connection.head().await;
+        connection.read_to("hi").await;
+        connection.send("HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await;
     })
     .await;
-    let stage = Stage::new(Owners::all(backend.address).await);
-    let mut wire = stage.connect().await;
-    wire.send("PUT /kv/a HTTP/1.1\r\nhost: a\r\nexpect: 100-continue\r\ncontent-length: 2\r\n\r\n")
+    let fixture = Fixture::new(Owners::all(backend.address).await);
+    let mut connection = fixture.connect().await;
+    connection
+        .send("PUT /kv/a HTTP/1.1\r\nhost: a\r\nexpect: 100-continue\r\ncontent-length: 2\r\n\r\n")
         .await;
-    assert_eq!(wire.head().await, "HTTP/1.1 100 Continue\r\n\r\n");
-    wire.send("hi").await;
-    assert!(wire.head().await.starts_with("HTTP/1.1 200 "));
+    assert_eq!(connection.head().await, "HTTP/1.1 100 Continue\r\n\r\n");
+    connection.send("hi").await;
+    assert!(connection.head().await.starts_with("HTTP/1.1 200 "));
 }
 
 #[tokio::test]
 async fn early_hints_come_before_the_answer() {
-    let said = "HTTP/1.1 103 Early Hints\r\nlink: x\r\nconnection: x-hop\r\nx-hop: 1\r\n\r\n\
+    let script = "HTTP/1.1 103 Early Hints\r\nlink: x\r\nconnection: x-hop\r\nx-hop: 1\r\n\r\n\
                 HTTP/1.1 103 Early Hints\r\nlink: y\r\n\r\nHTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi";
-    let backend = Backend::script(said).await;
-    let stage = Stage::new(Owners::all(backend.address).await);
-    let heard = stage.talk("GET /kv/a HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n").await;
+    let backend = Backend::script(script).await;
+    let fixture = Fixture::new(Owners::all(backend.address).await);
+    let received = fixture.talk("GET /kv/a HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n").await;
     let hint =
         |link| format!("HTTP/1.1 103 Early Hints\r\nlink: {link}\r\nvia: 1.1 mandoline-p1\r\n\r\n");
-    let rest = heard.strip_prefix(&*(hint("x") + &hint("y")));
-    assert!(rest.is_some_and(|rest| rest.starts_with("HTTP/1.1 200 ")), "{heard}");
+    let rest = received.strip_prefix(&*(hint("x") + &hint("y")));
+    assert!(rest.is_some_and(|rest| rest.starts_with("HTTP/1.1 200 ")), "{received}");
     // HTTP/1.0 clients do not know interim responses.
-    let heard = stage.talk("GET /kv/a HTTP/1.0\r\nhost: a\r\n\r\n").await;
-    assert!(heard.starts_with("HTTP/1.0 200 "), "{heard}");
+    let received = fixture.talk("GET /kv/a HTTP/1.0\r\nhost: a\r\n\r\n").await;
+    assert!(received.starts_with("HTTP/1.0 200 "), "{received}");
 
-    let mut client = Client::connect(&stage).await;
+    let mut client = Client::connect(&fixture).await;
     client.sends(HEADERS, END_HEADERS | END_STREAM, 1, &fields("GET", &[])).await;
     for link in ["x", "y"] {
         let hint = format!("stream 1: 103 {link} 1.1 mandoline-p1");
         assert_eq!(shown(&client.next().await), hint);
     }
-    assert_eq!(client.answer().await.stream, 1);
+    assert_eq!(client.response().await.stream, 1);
 }
 
 #[tokio::test]
 async fn an_upload_that_nobody_reads_is_ended_once_its_answer_is_whole() {
     let backend = Backend::raw(|stream| async move {
-        let mut wire = Wire::of(stream);
-        wire.head().await;
-        wire.send("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi").await;
+        let mut connection = RawConnection::new(stream);
+        connection.head().await;
+        connection.send("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi").await;
         std::future::pending::<()>().await;
     })
     .await;
-    let stage = Stage::new(Owners::all(backend.address).await);
-    let mut client = Client::connect(&stage).await;
+    let fixture = Fixture::new(Owners::all(backend.address).await);
+    let mut client = Client::connect(&fixture).await;
     client.sends(HEADERS, END_HEADERS, 1, &fields("PUT", &[])).await;
-    client.answer().await;
+    client.response().await;
     // Fill the flow-control windows, which exceed the buffer of the task's socket.
     for _ in 0..3 {
         client.sends(DATA, 0, 1, &[b'x'; 16_000]).await;

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use mandoline_core::key_hash::SliceKey;
 
 use super::clock::{Clock, LIMIT};
-use super::harness::{Backend, Owners, Stage, key_at, talk};
+use super::harness::{Backend, Fixture, Owners, key_at, talk};
 use crate::stages::compression::Encoder;
 
 /// Creates two tasks. The first owns the lower half of the key space.
@@ -13,7 +13,7 @@ pub(super) async fn halves() -> (Owners, [Backend; 2]) {
     let tasks = [Backend::echo("low").await, Backend::echo("high").await];
     let [low, high]: [SocketAddr; 2] = tasks.each_ref().map(|task| task.address);
     let owners = Owners::none();
-    owners.give(1, &[(0, 1, low), (1 << 63, 2, high)]).await;
+    owners.assign(1, &[(0, 1, low), (1 << 63, 2, high)]).await;
     (owners, tasks)
 }
 
@@ -29,12 +29,12 @@ async fn check(from: &str, request: impl Fn(&str) -> String, key: impl Fn(&str) 
 
 async fn check_dyn(from: &str, request: &dyn Fn(&str) -> String, key: &dyn Fn(&str) -> Vec<u8>) {
     let (owners, _tasks) = halves().await;
-    let stage = Stage::with(owners, |config| key_at(config, from));
+    let fixture = Fixture::with(owners, |config| key_at(config, from));
     for name in ["ann", "ben", "cho", "dee", "eve", "fay", "gus", "hal"] {
-        let answer = stage.talk(&request(name)).await;
-        assert!(answer.starts_with("HTTP/1.1 200 "), "{from}: {answer}");
-        let served_by = answer.split("\r\n\r\n").nth(1).unwrap();
-        assert!(served_by.starts_with(owner(&key(name))), "{from} of {name}: {answer}");
+        let response = fixture.talk(&request(name)).await;
+        assert!(response.starts_with("HTTP/1.1 200 "), "{from}: {response}");
+        let served_by = response.split("\r\n\r\n").nth(1).unwrap();
+        assert!(served_by.starts_with(owner(&key(name))), "{from} of {name}: {response}");
     }
 }
 
@@ -92,15 +92,15 @@ async fn a_request_is_sharded_by_a_field_of_its_body_which_the_task_gets_whole()
     check("json(/user/id)", |name| post("/", &body(name)), plain).await;
 
     let (owners, _tasks) = halves().await;
-    let stage = Stage::with(owners, |config| key_at(config, "json(/user/id)"));
-    let answer = stage.talk(&post("/x", &body("ann"))).await;
-    assert!(answer.ends_with(&format!("[{}]", body("ann"))), "{answer}");
+    let fixture = Fixture::with(owners, |config| key_at(config, "json(/user/id)"));
+    let response = fixture.talk(&post("/x", &body("ann"))).await;
+    assert!(response.ends_with(&format!("[{}]", body("ann"))), "{response}");
     // A chunked body whose pieces end at arbitrary positions.
     let chunked =
         "POST / HTTP/1.1\r\nhost: h\r\ntransfer-encoding: chunked\r\nconnection: close\r\n\r\n";
     let pieces = "9\r\n{\"user\": \r\nd\r\n{\"id\": \"ann\"}\r\n1\r\n}\r\n0\r\n\r\n";
-    let answer = stage.talk(&format!("{chunked}{pieces}")).await;
-    assert!(answer.ends_with("[{\"user\": {\"id\": \"ann\"}}]"), "{answer}");
+    let response = fixture.talk(&format!("{chunked}{pieces}")).await;
+    assert!(response.ends_with("[{\"user\": {\"id\": \"ann\"}}]"), "{response}");
 
     let long = format!("{{\"pad\": \"{}\", \"user\": {{\"id\": \"x\"}}}}", "x".repeat(1 << 20));
     for (body, why) in [
@@ -110,26 +110,26 @@ async fn a_request_is_sharded_by_a_field_of_its_body_which_the_task_gets_whole()
         ("{\"user\": {\"id\": \"a\"}", "cannot be read"),
         (&long, "a body of more than 1048576 bytes"),
     ] {
-        let answer = stage.talk(&post("/", body)).await;
-        assert!(answer.starts_with("HTTP/1.1 400 "), "{answer}");
-        assert!(answer.contains(why), "{why}: {answer}");
+        let response = fixture.talk(&post("/", body)).await;
+        assert!(response.starts_with("HTTP/1.1 400 "), "{response}");
+        assert!(response.contains(why), "{why}: {response}");
     }
-    let answer = stage.talk(&format!("{chunked}zz\r\n")).await;
-    assert!(answer.starts_with("HTTP/1.1 400 "), "{answer}");
+    let response = fixture.talk(&format!("{chunked}zz\r\n")).await;
+    assert!(response.starts_with("HTTP/1.1 400 "), "{response}");
 }
 
 #[tokio::test]
 async fn a_body_that_does_not_come_is_not_waited_for_for_ever() {
     let (owners, _tasks) = halves().await;
-    let (stage, clock) = Clock::stage(owners, |config| {
+    let (fixture, clock) = Clock::fixture(owners, |config| {
         key_at(config, "json(/id)");
         config.timeouts.header = LIMIT;
     })
     .await;
-    let mut wire = stage.connect().await;
-    wire.send("POST / HTTP/1.1\r\nhost: h\r\ncontent-length: 9\r\n\r\n{\"id\"").await;
-    let answer = clock.run_until(wire.rest()).await;
-    assert!(answer.starts_with("HTTP/1.1 408 "), "{answer}");
+    let mut connection = fixture.connect().await;
+    connection.send("POST / HTTP/1.1\r\nhost: h\r\ncontent-length: 9\r\n\r\n{\"id\"").await;
+    let response = clock.run_until(connection.rest()).await;
+    assert!(response.starts_with("HTTP/1.1 408 "), "{response}");
 }
 
 #[tokio::test]
@@ -166,16 +166,16 @@ async fn a_shard_is_looked_up_in_a_database() {
     let table = LookupTable::Sqlite(SqliteTable { file: path, query });
     let lookup = table.start("shops", LookupLimits::default()).unwrap();
     let (owners, _tasks) = halves().await;
-    let stage = Stage::with(owners, |config| {
+    let fixture = Fixture::with(owners, |config| {
         key_at(config, "host");
         config.translate(lookup);
     });
     let ask = |host: &str| get("/", "").replace("host: h", &format!("host: {host}"));
     for n in 0..20 {
-        let answer = stage.talk(&ask(&format!("{n}.org"))).await;
-        assert!(answer.starts_with("HTTP/1.1 200 "), "{n}: {answer}");
-        let served_by = answer.split("\r\n\r\n").nth(1).unwrap();
-        assert!(served_by.starts_with(owner((n % 4).to_string().as_bytes())), "{n}: {answer}");
+        let response = fixture.talk(&ask(&format!("{n}.org"))).await;
+        assert!(response.starts_with("HTTP/1.1 200 "), "{n}: {response}");
+        let served_by = response.split("\r\n\r\n").nth(1).unwrap();
+        assert!(served_by.starts_with(owner((n % 4).to_string().as_bytes())), "{n}: {response}");
     }
     // A change of the row changes the shard.
     for n in 0..20 {
@@ -184,7 +184,7 @@ async fn a_shard_is_looked_up_in_a_database() {
             .unwrap();
         let moved = owner(shard.to_string().as_bytes());
         within("requests to go to the other shard", async {
-            while !stage
+            while !fixture
                 .talk(&ask(&format!("{n}.org")))
                 .await
                 .split("\r\n\r\n")
@@ -196,8 +196,8 @@ async fn a_shard_is_looked_up_in_a_database() {
         .await;
     }
     for (host, status) in [("none.org", "404"), ("two.org", "502"), ("e.org", "502")] {
-        let answer = stage.talk(&ask(host)).await;
-        assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{host}: {answer}");
+        let response = fixture.talk(&ask(host)).await;
+        assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{host}: {response}");
     }
     // A broken database affects only the requests without a cached answer.
     let file = folder.path().join("none.db");
@@ -205,15 +205,15 @@ async fn a_shard_is_looked_up_in_a_database() {
     let table = LookupTable::Sqlite(SqliteTable { file, query });
     let lookup = table.start("shops", LookupLimits::default()).unwrap();
     let (owners, _tasks) = halves().await;
-    let stage = Stage::with(owners, |config| config.translate(lookup));
-    let answer = stage.talk(&get("/kv/a", "")).await;
-    assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
+    let fixture = Fixture::with(owners, |config| config.translate(lookup));
+    let response = fixture.talk(&get("/kv/a", "")).await;
+    assert!(response.starts_with("HTTP/1.1 503 "), "{response}");
 }
 
 #[tokio::test]
 async fn a_compressed_body_has_its_key() {
     let (owners, _tasks) = halves().await;
-    let stage = Stage::with(owners, |config| {
+    let fixture = Fixture::with(owners, |config| {
         key_at(config, "first(header:x-user, json(/id))");
         config.limits.key_body_bytes = 10_000;
     });
@@ -223,24 +223,24 @@ async fn a_compressed_body_has_its_key() {
             "POST / HTTP/1.1\r\nhost: a.org\r\nconnection: close\r\ncontent-encoding: {coding}\r\n{more}content-length: {}\r\n\r\n",
             body.len()
         );
-        talk(stage.proxy.local_addr(), &[head.as_bytes(), &body].concat()).await
+        talk(fixture.proxy.local_addr(), &[head.as_bytes(), &body].concat()).await
     };
     for name in ["ann", "ben", "cho", "dee"] {
-        let answer = ask("gzip", "", &format!("{{\"id\": \"{name}\"}}")).await;
-        assert!(answer.contains(&format!("\r\n\r\n{}", owner(name.as_bytes()))), "{answer}");
+        let response = ask("gzip", "", &format!("{{\"id\": \"{name}\"}}")).await;
+        assert!(response.contains(&format!("\r\n\r\n{}", owner(name.as_bytes()))), "{response}");
     }
-    assert_eq!(stage.stats().encoded_bodies, 0);
+    assert_eq!(fixture.stats().encoded_bodies, 0);
     let bomb = format!("{{\"id\": \"ann\", \"x\": \"{}\"}}", "a".repeat(1 << 20));
     for (coding, text, expected) in [
         ("gzip", &*bomb, "more than 10000 bytes after decompression"),
         ("br", "{}", "cannot be decompressed"),
         ("compress", "{}", "encoded with \"compress\""),
     ] {
-        let answer = ask(coding, "", text).await;
-        assert!(answer.starts_with("HTTP/1.1 400 ") && answer.contains(expected), "{answer}");
+        let response = ask(coding, "", text).await;
+        assert!(response.starts_with("HTTP/1.1 400 ") && response.contains(expected), "{response}");
         // The key is elsewhere, so the body does not matter.
-        let answer = ask(coding, "x-user: ann\r\n", text).await;
-        assert!(answer.contains(&format!("\r\n\r\n{}", owner(b"ann"))), "{answer}");
+        let response = ask(coding, "x-user: ann\r\n", text).await;
+        assert!(response.contains(&format!("\r\n\r\n{}", owner(b"ann"))), "{response}");
     }
-    assert_eq!(stage.stats().encoded_bodies, 6);
+    assert_eq!(fixture.stats().encoded_bodies, 6);
 }

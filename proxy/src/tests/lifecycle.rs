@@ -8,7 +8,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 
 use super::clock::{Clock, LIMIT, STEP};
-use super::harness::{Backend, Owners, Stage, Wire, config, talk, text, until, within};
+use super::harness::{Backend, Fixture, Owners, RawConnection, config, talk, text, until, within};
 use crate::listeners::sockets::SocketsError;
 use crate::proxy::ProxyStartError;
 
@@ -16,21 +16,21 @@ const GET: &str = "GET /kv/a HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
 
 /// A task that answers when the test tells it to.
 async fn waiting() -> (Backend, Arc<Notify>, Arc<Notify>) {
-    let asked = Arc::new(Notify::new());
+    let request_arrived = Arc::new(Notify::new());
     let go = Arc::new(Notify::new());
-    let tell = Arc::clone(&asked);
+    let notifier = Arc::clone(&request_arrived);
     let wait = Arc::clone(&go);
     let backend = Backend::serve(move |_| {
-        let tell = Arc::clone(&tell);
+        let notifier = Arc::clone(&notifier);
         let wait = Arc::clone(&wait);
         async move {
-            tell.notify_one();
+            notifier.notify_one();
             wait.notified().await;
             text("done")
         }
     })
     .await;
-    (backend, asked, go)
+    (backend, request_arrived, go)
 }
 
 #[tokio::test]
@@ -72,13 +72,13 @@ async fn a_configuration_that_cannot_work_is_refused() {
 #[tokio::test]
 async fn every_worker_serves_and_all_are_added_up() {
     let backend = Backend::echo("task").await;
-    let stage = Stage::with(Owners::all(backend.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(backend.address).await, |config| {
         config.workers = NonZeroUsize::new(4).unwrap();
     });
     for _ in 0..64 {
-        assert!(stage.talk(GET).await.starts_with("HTTP/1.1 200"));
+        assert!(fixture.talk(GET).await.starts_with("HTTP/1.1 200"));
     }
-    let stats = stage.stats();
+    let stats = fixture.stats();
     assert_eq!((stats.requests, stats.answered), (64, 64));
     // The kernel distributes clients by their ports, so it is practically impossible that one of
     // four workers gets them all.
@@ -87,21 +87,21 @@ async fn every_worker_serves_and_all_are_added_up() {
 
 #[tokio::test]
 async fn a_proxy_that_stops_finishes_what_it_has_begun() {
-    let (backend, asked, go) = waiting().await;
-    let Stage { proxy, owners: _owners } = Stage::new(Owners::all(backend.address).await);
+    let (backend, request_arrived, go) = waiting().await;
+    let Fixture { proxy, owners: _owners } = Fixture::new(Owners::all(backend.address).await);
     let address = proxy.local_addr();
     let idle = within("a connection", TcpStream::connect(address)).await.unwrap();
     let request = tokio::spawn(talk(address, b"GET /kv/a HTTP/1.1\r\nhost: a\r\n\r\n".as_slice()));
-    within("the request to reach the task", asked.notified()).await;
+    within("the request to reach the task", request_arrived.notified()).await;
     let tally = proxy.totals();
     let stopping = tokio::spawn(proxy.stop());
     until("the idle connection to be closed", || tally.stats().connections == 1).await;
     within("the port to be closed", async { while TcpStream::connect(address).await.is_ok() {} })
         .await;
     go.notify_one();
-    let answer = within("the answer", request).await.unwrap();
-    assert!(answer.starts_with("HTTP/1.1 200") && answer.ends_with("done"), "{answer}");
-    assert!(answer.contains("connection: close"), "{answer}");
+    let response = within("the answer", request).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 200") && response.ends_with("done"), "{response}");
+    assert!(response.contains("connection: close"), "{response}");
     within("the proxy to stop", stopping).await.unwrap();
     assert_eq!(tally.stats().answered, 1);
     drop(idle);
@@ -110,36 +110,40 @@ async fn a_proxy_that_stops_finishes_what_it_has_begun() {
 #[tokio::test]
 async fn a_proxy_that_stops_answers_once_more_on_a_connection_that_is_kept() {
     let backend = Backend::echo("task").await;
-    let Stage { proxy, owners: _owners } = Stage::new(Owners::all(backend.address).await);
+    let Fixture { proxy, owners: _owners } = Fixture::new(Owners::all(backend.address).await);
     let address = proxy.local_addr();
-    let mut wire = Wire::connect(address).await;
+    let mut connection = RawConnection::connect(address).await;
     for body in ["", "hello"] {
         let length = body.len();
-        wire.send(format!(
-            "PUT /kv/a HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n{body}"
-        ))
-        .await;
-        wire.read_to(&format!("[{body}]")).await;
+        connection
+            .send(format!(
+                "PUT /kv/a HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n{body}"
+            ))
+            .await;
+        connection.read_to(&format!("[{body}]")).await;
     }
     let stopping = tokio::spawn(proxy.stop());
     within("the port to be closed", async { while TcpStream::connect(address).await.is_ok() {} })
         .await;
-    wire.send("GET /kv/a HTTP/1.1\r\nhost: a\r\n\r\n").await;
-    let answer = wire.rest().await;
-    assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("connection: close"), "{answer}");
+    connection.send("GET /kv/a HTTP/1.1\r\nhost: a\r\n\r\n").await;
+    let response = connection.rest().await;
+    assert!(
+        response.starts_with("HTTP/1.1 200") && response.contains("connection: close"),
+        "{response}"
+    );
     within("the proxy to stop", stopping).await.unwrap();
 }
 
 #[tokio::test]
 async fn a_proxy_that_stops_cuts_off_what_takes_too_long() {
-    let (backend, asked, _go) = waiting().await;
-    let Stage { proxy, owners: _owners } =
-        Stage::with(Owners::all(backend.address).await, |config| {
+    let (backend, request_arrived, _go) = waiting().await;
+    let Fixture { proxy, owners: _owners } =
+        Fixture::with(Owners::all(backend.address).await, |config| {
             config.timeouts.grace = Duration::from_millis(100);
         });
     let address = proxy.local_addr();
     let request = tokio::spawn(talk(address, GET.as_bytes()));
-    within("the request to reach the task", asked.notified()).await;
+    within("the request to reach the task", request_arrived.notified()).await;
     within("the proxy to stop", proxy.stop()).await;
     assert_eq!(within("the client to see it", request).await.unwrap(), "");
 }
@@ -148,21 +152,23 @@ async fn a_proxy_that_stops_cuts_off_what_takes_too_long() {
 async fn operators_see_whether_it_lives_is_ready_and_what_it_does() {
     let backend = Backend::echo("task").await;
     let owners = Owners::none();
-    let stage = Stage::with(owners, |config| config.admin = Some("127.0.0.1:0".parse().unwrap()));
-    let admin = stage.proxy.admin_addr().unwrap();
+    let fixture =
+        Fixture::with(owners, |config| config.admin = Some("127.0.0.1:0".parse().unwrap()));
+    let admin = fixture.proxy.admin_addr().unwrap();
     let ask = |path: &str| {
         let request = format!("GET {path} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n");
         async move { talk(admin, request.as_bytes()).await }
     };
     assert!(ask("/livez").await.starts_with("HTTP/1.1 200"));
-    let answer = ask("/readyz").await;
+    let response = ask("/readyz").await;
     assert!(
-        answer.starts_with("HTTP/1.1 503") && answer.contains("waiting for the first assignment"),
-        "{answer}"
+        response.starts_with("HTTP/1.1 503")
+            && response.contains("waiting for the first assignment"),
+        "{response}"
     );
-    stage.owners.give(7, &[(0, 3, backend.address)]).await;
+    fixture.owners.assign(7, &[(0, 3, backend.address)]).await;
     assert!(ask("/readyz").await.starts_with("HTTP/1.1 200"));
-    assert!(stage.talk(GET).await.starts_with("HTTP/1.1 200"));
+    assert!(fixture.talk(GET).await.starts_with("HTTP/1.1 200"));
     let metrics = ask("/metrics").await;
     assert!(metrics.contains("content-type: application/openmetrics-text"), "{metrics}");
     let address = backend.address;
@@ -180,7 +186,7 @@ async fn operators_see_whether_it_lives_is_ready_and_what_it_does() {
     assert!(talk(admin, post.as_bytes()).await.starts_with("HTTP/1.1 405"));
     // Clients cannot reach the admin address.
     assert!(
-        stage
+        fixture
             .talk("GET /metrics HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n")
             .await
             .starts_with("HTTP/1.1 400")
@@ -189,25 +195,26 @@ async fn operators_see_whether_it_lives_is_ready_and_what_it_does() {
 
 #[tokio::test]
 async fn a_proxy_that_was_told_nothing_yet_says_so() {
-    let stage = Stage::new(Owners::none());
-    let answer = stage.talk("GET /kv/a HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n").await;
-    assert!(answer.starts_with("HTTP/1.1 503"), "{answer}");
-    assert!(answer.contains("no assigner has answered this proxy yet"), "{answer}");
-    assert_eq!(stage.stats().unserved, 1);
+    let fixture = Fixture::new(Owners::none());
+    let response = fixture.talk("GET /kv/a HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n").await;
+    assert!(response.starts_with("HTTP/1.1 503"), "{response}");
+    assert!(response.contains("no assigner has answered this proxy yet"), "{response}");
+    assert_eq!(fixture.stats().unserved, 1);
 }
 
 #[tokio::test]
 async fn a_client_is_served_again_after_a_quiet_while_and_closed_when_it_stays_quiet() {
     let backend = Backend::echo("task").await;
     let owners = Owners::all(backend.address).await;
-    let (stage, clock) = Clock::stage(owners, |config| config.timeouts.client_idle = LIMIT).await;
-    let mut wire = stage.connect().await;
+    let (fixture, clock) =
+        Clock::fixture(owners, |config| config.timeouts.client_idle = LIMIT).await;
+    let mut connection = fixture.connect().await;
     for _ in 0..3 {
-        wire.send("GET /kv/a HTTP/1.1\r\nhost: a\r\n\r\n").await;
-        wire.read_to("[]").await;
-        // By then the connection has given back what it needs for a request.
+        connection.send("GET /kv/a HTTP/1.1\r\nhost: a\r\n\r\n").await;
+        connection.read_to("[]").await;
+        // By then the connection has released its resources for requests.
         clock.advance(LIMIT - STEP).await;
-        assert_eq!(stage.stats().connections, 1);
+        assert_eq!(fixture.stats().connections, 1);
     }
-    assert_eq!(clock.run_until(wire.rest()).await, "");
+    assert_eq!(clock.run_until(connection.rest()).await, "");
 }

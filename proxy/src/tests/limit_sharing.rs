@@ -17,7 +17,7 @@ use tokio_stream::wrappers::TcpListenerStream;
 use tonic::transport::Server;
 use tonic::{Request, Response, Status};
 
-use super::harness::{Backend, made, until};
+use super::harness::{Backend, build_assignment, until};
 use crate::limits::tables::{Borrowed, LimitTables, OwnerQuestion, Wanted};
 use crate::services::limit_exchange::{LimitLender, share};
 
@@ -29,8 +29,8 @@ fn beside(owner: SocketAddr) -> Arc<LimitTables> {
 }
 
 fn as_task(session: u64, owner: SocketAddr) -> Arc<LimitTables> {
-    let mut assignment = made(1, &[(0, 2, owner)]);
-    assignment.tasks.extend(made(1, &[(0, 1, owner)]).tasks);
+    let mut assignment = build_assignment(1, &[(0, 2, owner)]);
+    assignment.tasks.extend(build_assignment(1, &[(0, 1, owner)]).tasks);
     let tables = Arc::new(LimitTables::default());
     let slicelet = Slicelet::frozen(SessionId(session), Arc::new(assignment));
     share(&tables, slicelet, Connector::default());
@@ -48,7 +48,7 @@ async fn serve(lender: impl Limits) -> SocketAddr {
 
 /// Starts two proxies. The second one owns all clients.
 async fn two_proxies() -> [Arc<LimitTables>; 2] {
-    let listener = Backend::nobody().await;
+    let listener = Backend::unused_address().await;
     let owner = as_task(2, listener);
     let address = serve(LimitLender(Arc::clone(&owner))).await;
     [beside(address), owner]
@@ -87,7 +87,7 @@ async fn a_client_that_leaves_while_its_proxy_asks_keeps_no_slot() {
     let [near, owner] = two_proxies().await;
     {
         let mut asking = pin!(pass(&near, 1));
-        // The question is on its way.
+        // The request to the other proxy is in flight.
         assert!(timeout(Duration::ZERO, &mut asking).await.is_err());
     }
     assert!(pass(&owner, 1).await);
@@ -121,7 +121,7 @@ async fn beside_a_proxy_of_an_earlier_version_each_counts_for_itself() {
 
 #[tokio::test]
 async fn without_the_owner_a_proxy_has_its_fair_share() {
-    let proxy = beside(Backend::nobody().await);
+    let proxy = beside(Backend::unused_address().await);
     assert!(pass(&proxy, 4).await && pass(&proxy, 4).await);
     assert!(!pass(&proxy, 4).await);
     proxy.give_back_slot(ID);

@@ -9,7 +9,9 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use super::clock::{Clock, LIMIT, REFUSED_AT_START};
-use super::harness::{Backend, DEADLINE, Owners, Stage, Wire, key_at, talk, text, until, within};
+use super::harness::{
+    Backend, DEADLINE, Fixture, Owners, RawConnection, key_at, talk, text, until, within,
+};
 
 const GET: &str = "GET /kv/a HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
 const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n";
@@ -46,40 +48,41 @@ async fn a_head_that_is_too_large_is_refused() {
         ),
     ];
     for (what, request, wanted) in cases {
-        let stage = Stage::new(Owners::all(backend.address).await);
-        let answer = stage.talk(&request).await;
+        let fixture = Fixture::new(Owners::all(backend.address).await);
+        let response = fixture.talk(&request).await;
         // The proxy does not read the rest of a far too large head, so the reset may destroy the
         // response.
-        let fine = answer.starts_with(&format!("HTTP/1.1 {wanted} "));
-        assert!(fine || (what.starts_with("far") && answer.is_empty()), "{what}: {answer}");
-        assert_eq!(stage.stats().connects, 0, "{what}");
+        let fine = response.starts_with(&format!("HTTP/1.1 {wanted} "));
+        assert!(fine || (what.starts_with("far") && response.is_empty()), "{what}: {response}");
+        assert_eq!(fixture.stats().connects, 0, "{what}");
     }
-    let stage = Stage::new(Owners::all(backend.address).await);
-    let most = format!(
+    let fixture = Fixture::new(Owners::all(backend.address).await);
+    let largest = format!(
         "GET /kv/a HTTP/1.1\r\nhost: a\r\nx: {}\r\nconnection: close\r\n\r\n",
         "x".repeat(30 << 10)
     );
-    assert!(stage.talk(&most).await.starts_with("HTTP/1.1 200"));
+    assert!(fixture.talk(&largest).await.starts_with("HTTP/1.1 200"));
 }
 
 #[tokio::test]
 async fn an_answer_whose_head_is_too_large_is_refused() {
     let backend = Backend::raw(|stream| async {
-        let mut wire = Wire::of(stream);
-        wire.head().await;
-        wire.send(format!(
-            "HTTP/1.1 200 OK\r\nx: {}\r\ncontent-length: 0\r\n\r\n",
-            "x".repeat(40 << 10)
-        ))
-        .await;
-        wire.rest().await;
+        let mut connection = RawConnection::new(stream);
+        connection.head().await;
+        connection
+            .send(format!(
+                "HTTP/1.1 200 OK\r\nx: {}\r\ncontent-length: 0\r\n\r\n",
+                "x".repeat(40 << 10)
+            ))
+            .await;
+        connection.rest().await;
     })
     .await;
-    let stage = Stage::new(Owners::all(backend.address).await);
-    let answer = stage.talk(GET).await;
+    let fixture = Fixture::new(Owners::all(backend.address).await);
+    let response = fixture.talk(GET).await;
     assert!(
-        answer.starts_with("HTTP/1.1 502") && answer.contains("error=http_protocol_error"),
-        "{answer}"
+        response.starts_with("HTTP/1.1 502") && response.contains("error=http_protocol_error"),
+        "{response}"
     );
 }
 
@@ -87,78 +90,80 @@ async fn an_answer_whose_head_is_too_large_is_refused() {
 async fn a_slow_head_ends_the_connection() {
     let backend = Backend::echo("task").await;
     let owners = Owners::all(backend.address).await;
-    let (stage, clock) = Clock::stage(owners, |config| config.timeouts.header = LIMIT).await;
+    let (fixture, clock) = Clock::fixture(owners, |config| config.timeouts.header = LIMIT).await;
     for begun in ["", "GET /kv/a HT", "GET /kv/a HTTP/1.1\r\nhost: a\r\n"] {
-        let mut wire = stage.connect().await;
-        wire.send(begun).await;
-        assert_eq!(clock.run_until(wire.rest()).await, "", "{begun}");
+        let mut connection = fixture.connect().await;
+        connection.send(begun).await;
+        assert_eq!(clock.run_until(connection.rest()).await, "", "{begun}");
     }
-    until("the connections to be counted", || stage.stats().connections == 0).await;
+    until("the connections to be counted", || fixture.stats().connections == 0).await;
     // A connection without any bytes does not count as a malformed head.
-    assert_eq!((stage.stats().requests, stage.stats().malformed), (REFUSED_AT_START, 2));
+    assert_eq!((fixture.stats().requests, fixture.stats().malformed), (REFUSED_AT_START, 2));
 }
 
 #[tokio::test]
 async fn a_connection_that_is_kept_may_be_idle_for_longer_than_a_head_may_take() {
     let backend = Backend::echo("task").await;
     let owners = Owners::all(backend.address).await;
-    let (stage, clock) = Clock::stage(owners, |config| config.timeouts.header = LIMIT).await;
-    let mut wire = stage.connect().await;
+    let (fixture, clock) = Clock::fixture(owners, |config| config.timeouts.header = LIMIT).await;
+    let mut connection = fixture.connect().await;
     for body in ["", "hello"] {
         let length = body.len();
-        wire.send(format!(
-            "PUT /kv/a HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n{body}"
-        ))
-        .await;
-        wire.read_to(&format!("[{body}]")).await;
+        connection
+            .send(format!(
+                "PUT /kv/a HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n{body}"
+            ))
+            .await;
+        connection.read_to(&format!("[{body}]")).await;
         clock.advance(2 * LIMIT).await;
     }
     // An incomplete head still has the shorter timeout.
-    wire.send("GET").await;
-    assert_eq!(clock.run_until(wire.rest()).await, "");
+    connection.send("GET").await;
+    assert_eq!(clock.run_until(connection.rest()).await, "");
 }
 
 #[tokio::test]
 async fn a_connection_that_is_kept_ends_after_its_idle_timeout() {
     let backend = Backend::echo("task").await;
-    let stage = Stage::with(Owners::all(backend.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(backend.address).await, |config| {
         config.timeouts.header = 10 * DEADLINE;
         config.timeouts.client_idle = 4 * SHORT;
     });
-    let mut wire = stage.connect().await;
+    let mut connection = fixture.connect().await;
     let before = Instant::now();
-    wire.send("GET /kv/a HTTP/1.1\r\nhost: a\r\n\r\n").await;
-    wire.read_to("[]").await;
-    assert_eq!(wire.rest().await, "");
+    connection.send("GET /kv/a HTTP/1.1\r\nhost: a\r\n\r\n").await;
+    connection.read_to("[]").await;
+    assert_eq!(connection.rest().await, "");
     assert!(before.elapsed() >= 3 * SHORT, "{:?}", before.elapsed());
 }
 
 #[tokio::test]
 async fn a_task_that_accepts_and_never_answers_gets_a_504() {
     let backend = Backend::raw(|stream| async {
-        Wire::of(stream).rest().await;
+        RawConnection::new(stream).rest().await;
     })
     .await;
-    let stage =
-        Stage::with(Owners::all(backend.address).await, |config| config.timeouts.response = SHORT);
+    let fixture = Fixture::with(Owners::all(backend.address).await, |config| {
+        config.timeouts.response = SHORT
+    });
     for method in ["GET", "POST"] {
-        let answer = stage.talk(&GET.replace("GET", method)).await;
-        assert!(answer.starts_with("HTTP/1.1 504 Gateway Timeout\r\n"), "{answer}");
+        let response = fixture.talk(&GET.replace("GET", method)).await;
+        assert!(response.starts_with("HTTP/1.1 504 Gateway Timeout\r\n"), "{response}");
         assert!(
-            answer.contains("proxy-status: mandoline; error=http_response_timeout"),
-            "{answer}"
+            response.contains("proxy-status: mandoline; error=http_response_timeout"),
+            "{response}"
         );
     }
-    let stats = stage.stats();
+    let stats = fixture.stats();
     assert_eq!((stats.failed, stats.retried, stats.in_flight), (2, 0, 0));
 }
 
 #[tokio::test]
 async fn an_answer_that_stops_coming_breaks_off() {
-    let (backend, mut accept) = Backend::played().await;
+    let (backend, mut accept) = Backend::manual().await;
     let owners = Owners::all(backend.address).await;
-    let (stage, clock) = Clock::stage(owners, |config| config.timeouts.stall = LIMIT).await;
-    let mut client = stage.connect().await;
+    let (fixture, clock) = Clock::fixture(owners, |config| config.timeouts.stall = LIMIT).await;
+    let mut client = fixture.connect().await;
     client.send(GET).await;
     let mut task = accept().await;
     task.head().await;
@@ -171,7 +176,7 @@ async fn an_answer_that_stops_coming_breaks_off() {
         client.read_to("x\r\n").await;
     }
     assert_eq!(clock.run_until(client.rest()).await, "", "the last chunk must not come");
-    assert_eq!((stage.stats().failed, stage.stats().answered), (1, 0));
+    assert_eq!((fixture.stats().failed, fixture.stats().answered), (1, 0));
 }
 
 #[tokio::test]
@@ -179,20 +184,21 @@ async fn a_client_that_takes_nothing_is_given_up() {
     let backend = Backend::serve(|_| async { text(vec![0; 64 << 20]) }).await;
     let owners = Owners::all(backend.address).await;
     // The kernel times the client. The same timeout must not fire for the task.
-    let (stage, _clock) = Clock::stage(owners, |config| config.timeouts.stall = 2 * SHORT).await;
-    let mut wire = stage.connect().await;
-    wire.send(GET).await;
-    until("the client to be given up", || stage.stats().abandoned == 1).await;
+    let (fixture, _clock) =
+        Clock::fixture(owners, |config| config.timeouts.stall = 2 * SHORT).await;
+    let mut connection = fixture.connect().await;
+    connection.send(GET).await;
+    until("the client to be given up", || fixture.stats().abandoned == 1).await;
 }
 
 #[tokio::test]
 async fn a_body_that_keeps_coming_is_not_late() {
-    let (backend, mut accept) = Backend::played().await;
+    let (backend, mut accept) = Backend::manual().await;
     let owners = Owners::all(backend.address).await;
-    let (stage, clock) = Clock::stage(owners, |config| config.timeouts.response = LIMIT).await;
+    let (fixture, clock) = Clock::fixture(owners, |config| config.timeouts.response = LIMIT).await;
     // One piece in a quarter of the limit is twice the lowest rate.
     let piece = "x".repeat(7999) + "\n";
-    let mut client = stage.connect().await;
+    let mut client = fixture.connect().await;
     client.send(format!("{PUT}content-length: {}\r\n\r\n{piece}", 10 * piece.len())).await;
     let mut task = accept().await;
     task.head().await;
@@ -203,39 +209,39 @@ async fn a_body_that_keeps_coming_is_not_late() {
         assert_eq!(task.read_to("\n").await, piece);
     }
     task.send(OK).await;
-    let answer = client.rest().await;
-    assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+    let response = client.rest().await;
+    assert!(response.starts_with("HTTP/1.1 200"), "{response}");
 }
 
 #[tokio::test]
 async fn a_body_that_stops_coming_gets_a_408() {
-    let (backend, mut accept) = Backend::played().await;
+    let (backend, mut accept) = Backend::manual().await;
     for rate in [256, 0] {
-        let (stage, clock) = Clock::stage(Owners::all(backend.address).await, |config| {
+        let (fixture, clock) = Clock::fixture(Owners::all(backend.address).await, |config| {
             config.timeouts.response = LIMIT;
             config.limits.body_rate = rate;
         })
         .await;
-        let mut wire = stage.connect().await;
-        wire.send("PUT /kv/a HTTP/1.1\r\nhost: a\r\ncontent-length: 10\r\n\r\nabc").await;
+        let mut connection = fixture.connect().await;
+        connection.send("PUT /kv/a HTTP/1.1\r\nhost: a\r\ncontent-length: 10\r\n\r\nabc").await;
         let mut task = accept().await;
         task.read_to("abc").await;
-        let answer = clock.run_until(wire.rest()).await;
-        assert!(answer.starts_with("HTTP/1.1 408 Request Timeout\r\n"), "{rate}: {answer}");
-        assert_eq!((stage.stats().refused, stage.stats().failed), (REFUSED_AT_START + 1, 0));
-        assert_eq!(stage.stats().slow_bodies, 1);
+        let response = clock.run_until(connection.rest()).await;
+        assert!(response.starts_with("HTTP/1.1 408 Request Timeout\r\n"), "{rate}: {response}");
+        assert_eq!((fixture.stats().refused, fixture.stats().failed), (REFUSED_AT_START + 1, 0));
+        assert_eq!(fixture.stats().slow_bodies, 1);
     }
 }
 
 #[tokio::test]
 async fn a_body_that_trickles_gets_a_408_and_a_call_of_grpc_does_not() {
-    let (backend, mut accept) = Backend::played().await;
+    let (backend, mut accept) = Backend::manual().await;
     let owners = Owners::all(backend.address).await;
-    let (stage, clock) = Clock::stage(owners, |config| config.timeouts.response = LIMIT).await;
+    let (fixture, clock) = Clock::fixture(owners, |config| config.timeouts.response = LIMIT).await;
     // The body takes longer than two limits, and is never idle for a whole one.
     let bytes = 12;
     for (kind, status) in [("text/plain", "408"), ("application/grpc", "200")] {
-        let mut client = stage.connect().await;
+        let mut client = fixture.connect().await;
         client.send(format!("{PUT}content-type: {kind}\r\ncontent-length: {bytes}\r\n\r\n!")).await;
         let mut task = accept().await;
         task.read_to("\r\n\r\n!").await;
@@ -252,10 +258,10 @@ async fn a_body_that_trickles_gets_a_408_and_a_call_of_grpc_does_not() {
         if arrived == bytes {
             task.send(OK).await;
         }
-        let answer = client.rest().await;
-        assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{kind}: {answer}");
+        let response = client.rest().await;
+        assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{kind}: {response}");
     }
-    assert_eq!((stage.stats().slow_bodies, stage.stats().refused), (1, REFUSED_AT_START + 1));
+    assert_eq!((fixture.stats().slow_bodies, fixture.stats().refused), (1, REFUSED_AT_START + 1));
 }
 
 #[tokio::test]
@@ -269,53 +275,56 @@ async fn a_task_that_does_not_accept_is_given_up() {
     while let Ok(Ok(stream)) = tokio::time::timeout(SHORT, TcpStream::connect(address)).await {
         fill.push(stream);
     }
-    let stage = Stage::with(Owners::all(address).await, |config| {
+    let fixture = Fixture::with(Owners::all(address).await, |config| {
         config.timeouts.connect = SHORT;
         config.timeouts.hold = SHORT;
     });
-    let answer = stage.talk(GET).await;
-    assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("cannot be reached"), "{answer}");
+    let response = fixture.talk(GET).await;
+    assert!(
+        response.starts_with("HTTP/1.1 503") && response.contains("cannot be reached"),
+        "{response}"
+    );
 }
 
 #[tokio::test]
 async fn one_connection_too_many_is_told_so() {
     let backend = Backend::echo("task").await;
-    let stage =
-        Stage::with(Owners::all(backend.address).await, |config| config.limits.connections = 2);
-    let mut one = stage.connect().await;
-    let two = stage.connect().await;
-    until("both to be accepted", || stage.stats().connections == 2).await;
-    let answer = talk(stage.proxy.local_addr(), b"").await;
+    let fixture =
+        Fixture::with(Owners::all(backend.address).await, |config| config.limits.connections = 2);
+    let mut one = fixture.connect().await;
+    let two = fixture.connect().await;
+    until("both to be accepted", || fixture.stats().connections == 2).await;
+    let response = talk(fixture.proxy.local_addr(), b"").await;
     assert!(
-        answer.starts_with("HTTP/1.1 503") && answer.contains("error=connection_limit_reached"),
-        "{answer}"
+        response.starts_with("HTTP/1.1 503") && response.contains("error=connection_limit_reached"),
+        "{response}"
     );
-    assert!(answer.contains("retry-after: 1\r\n"), "{answer}");
+    assert!(response.contains("retry-after: 1\r\n"), "{response}");
     one.send(GET).await;
     assert!(one.rest().await.starts_with("HTTP/1.1 200"));
-    until("a place", || stage.stats().connections == 1).await;
-    assert!(stage.talk(GET).await.starts_with("HTTP/1.1 200"));
+    until("a place", || fixture.stats().connections == 1).await;
+    assert!(fixture.talk(GET).await.starts_with("HTTP/1.1 200"));
     drop(two);
-    until("no connection to be left", || stage.stats().connections == 0).await;
+    until("no connection to be left", || fixture.stats().connections == 0).await;
 }
 
 #[tokio::test]
 async fn a_connection_to_a_task_that_has_nothing_to_do_is_closed() {
-    let (tell, mut closed) = tokio::sync::mpsc::unbounded_channel();
+    let (sender, mut closed) = tokio::sync::mpsc::unbounded_channel();
     let backend = Backend::raw(move |stream| {
-        let tell = tell.clone();
+        let sender = sender.clone();
         async move {
-            let mut wire = Wire::of(stream);
-            wire.head().await;
-            wire.send("HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await;
+            let mut connection = RawConnection::new(stream);
+            connection.head().await;
+            connection.send("HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await;
             let mut nothing = [0];
-            tell.send(wire.stream.read(&mut nothing).await.unwrap()).unwrap();
+            sender.send(connection.stream.read(&mut nothing).await.unwrap()).unwrap();
         }
     })
     .await;
-    let stage =
-        Stage::with(Owners::all(backend.address).await, |config| config.timeouts.idle = SHORT);
-    assert!(stage.talk(GET).await.starts_with("HTTP/1.1 200"));
+    let fixture =
+        Fixture::with(Owners::all(backend.address).await, |config| config.timeouts.idle = SHORT);
+    assert!(fixture.talk(GET).await.starts_with("HTTP/1.1 200"));
     assert_eq!(within("the connection to be closed", closed.recv()).await, Some(0));
 }
 
@@ -330,45 +339,51 @@ fn chunked(bytes: usize) -> String {
 #[tokio::test]
 async fn a_body_that_says_that_it_is_too_long_is_refused_before_it_is_asked_for() {
     let backend = Backend::echo("task").await;
-    let stage =
-        Stage::with(Owners::all(backend.address).await, |config| config.limits.body_bytes = 10);
+    let fixture =
+        Fixture::with(Owners::all(backend.address).await, |config| config.limits.body_bytes = 10);
     let put = |length: usize, more: &str, body: &str| {
         format!("{PUT}content-length: {length}\r\n{more}\r\n{body}")
     };
     let refused = [put(11, "", "0123456789x"), put(1 << 40, "expect: 100-continue\r\n", "")];
     for (n, request) in refused.into_iter().enumerate() {
-        let answer = stage.talk(&request).await;
-        assert!(answer.starts_with("HTTP/1.1 413 ") && answer.contains("10 bytes"), "{answer}");
-        assert!(answer.contains("\r\nconnection: close\r\n"), "{answer}");
-        assert_eq!((stage.stats().connects, stage.stats().long_bodies), (0, n as u64 + 1));
+        let response = fixture.talk(&request).await;
+        assert!(
+            response.starts_with("HTTP/1.1 413 ") && response.contains("10 bytes"),
+            "{response}"
+        );
+        assert!(response.contains("\r\nconnection: close\r\n"), "{response}");
+        assert_eq!((fixture.stats().connects, fixture.stats().long_bodies), (0, n as u64 + 1));
     }
-    let answer = stage.talk(&put(10, "", "0123456789")).await;
-    assert!(answer.starts_with("HTTP/1.1 200 ") && answer.ends_with("[0123456789]"), "{answer}");
-    let stats = stage.stats();
+    let response = fixture.talk(&put(10, "", "0123456789")).await;
+    assert!(
+        response.starts_with("HTTP/1.1 200 ") && response.ends_with("[0123456789]"),
+        "{response}"
+    );
+    let stats = fixture.stats();
     assert_eq!((stats.long_bodies, stats.refused, stats.answered), (2, 2, 1));
 }
 
 #[tokio::test]
 async fn a_body_that_turns_out_too_long_is_cut_off_and_its_task_sees_that() {
-    let (tell, mut seen) = tokio::sync::mpsc::unbounded_channel();
+    let (sender, mut seen) = tokio::sync::mpsc::unbounded_channel();
     let backend = Backend::raw(move |stream| {
-        let tell = tell.clone();
+        let sender = sender.clone();
         async move {
-            let mut wire = Wire::of(stream);
-            wire.head().await;
-            tell.send(wire.rest().await).unwrap();
+            let mut connection = RawConnection::new(stream);
+            connection.head().await;
+            sender.send(connection.rest().await).unwrap();
         }
     })
     .await;
-    let stage = Stage::with(Owners::all(backend.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(backend.address).await, |config| {
         config.limits.body_bytes = 128 << 10;
     });
-    let answer = stage.talk(&chunked(256 << 10)).await;
-    assert!(answer.starts_with("HTTP/1.1 413 "), "{answer}");
+    let response = fixture.talk(&chunked(256 << 10)).await;
+    assert!(response.starts_with("HTTP/1.1 413 "), "{response}");
     let body = within("the task to see the end", seen.recv()).await.unwrap();
     assert!(!body.ends_with("0\r\n\r\n"), "the task takes it for whole");
     assert!(body.matches('x').count() <= 128 << 10);
-    assert_eq!((stage.stats().long_bodies, stage.stats().refused), (1, 1));
+    assert_eq!((fixture.stats().long_bodies, fixture.stats().refused), (1, 1));
 }
 
 #[tokio::test]
@@ -381,36 +396,36 @@ async fn a_body_as_long_as_may_be_is_passed_on_and_a_route_may_take_more_or_less
         (64 << 10, Some(1024), 2048, 413),
         (64 << 10, Some(0), 1024, 413),
     ] {
-        let stage = Stage::with(Owners::all(backend.address).await, |config| {
+        let fixture = Fixture::with(Owners::all(backend.address).await, |config| {
             config.limits.body_bytes = usual;
             config.routes[0].options.body_bytes = own.map(ByteSize);
         });
-        let answer = stage.talk(&chunked(bytes)).await;
-        let case = format!("{usual} {own:?} {bytes}: {answer:.200}");
-        assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{case}");
+        let response = fixture.talk(&chunked(bytes)).await;
+        let case = format!("{usual} {own:?} {bytes}: {response:.200}");
+        assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{case}");
     }
 }
 
 #[tokio::test]
 async fn an_answer_that_has_begun_breaks_off_where_its_request_is_too_long() {
     let backend = Backend::raw(|stream| async move {
-        let mut wire = Wire::of(stream);
-        wire.head().await;
-        wire.send("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nhi\r\n").await;
-        wire.rest().await;
+        let mut connection = RawConnection::new(stream);
+        connection.head().await;
+        connection.send("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nhi\r\n").await;
+        connection.rest().await;
     })
     .await;
-    let stage =
-        Stage::with(Owners::all(backend.address).await, |config| config.limits.body_bytes = 2048);
-    let mut wire = stage.connect().await;
+    let fixture =
+        Fixture::with(Owners::all(backend.address).await, |config| config.limits.body_bytes = 2048);
+    let mut connection = fixture.connect().await;
     let request = chunked(4096);
-    wire.send(&request[..1200]).await;
-    wire.read_to("hi\r\n").await;
-    wire.send(&request[1200..]).await;
-    let rest = wire.rest().await;
+    connection.send(&request[..1200]).await;
+    connection.read_to("hi\r\n").await;
+    connection.send(&request[1200..]).await;
+    let rest = connection.rest().await;
     assert!(!rest.ends_with("0\r\n\r\n"), "{rest}");
-    until("the request to end", || stage.stats().in_flight == 0).await;
-    let stats = stage.stats();
+    until("the request to end", || fixture.stats().in_flight == 0).await;
+    let stats = fixture.stats();
     assert_eq!((stats.failed, stats.long_bodies), (1, 1));
 }
 
@@ -418,15 +433,15 @@ async fn an_answer_that_has_begun_breaks_off_where_its_request_is_too_long() {
 async fn streams_of_grpc_are_as_long_as_they_like_unless_their_route_says_so() {
     let backend = Backend::echo("task").await;
     for (own, status) in [(None, None), (Some(1024), Some("grpc-status: 8"))] {
-        let stage = Stage::with(Owners::all(backend.address).await, |config| {
+        let fixture = Fixture::with(Owners::all(backend.address).await, |config| {
             config.limits.body_bytes = 1024;
             config.routes[0].options.body_bytes = own.map(ByteSize);
         });
         let request = chunked(4096).replace("host: a", "host: a\r\ncontent-type: application/grpc");
-        let answer = stage.talk(&request).await;
+        let response = fixture.talk(&request).await;
         match status {
-            None => assert!(answer.contains("task PUT"), "{answer}"),
-            Some(status) => assert!(answer.contains(status), "{answer}"),
+            None => assert!(response.contains("task PUT"), "{response}"),
+            Some(status) => assert!(response.contains(status), "{response}"),
         }
     }
 }
@@ -434,25 +449,26 @@ async fn streams_of_grpc_are_as_long_as_they_like_unless_their_route_says_so() {
 #[tokio::test]
 async fn a_body_that_holds_the_key_or_waits_is_bounded_too() {
     let backend = Backend::echo("task").await;
-    let stage = Stage::with(Owners::all(backend.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(backend.address).await, |config| {
         config.limits.body_bytes = 1024;
         key_at(config, "json(/user)");
     });
-    let answer = stage.talk(&chunked(2048)).await;
-    assert!(answer.starts_with("HTTP/1.1 413 "), "{answer}");
+    let response = fixture.talk(&chunked(2048)).await;
+    assert!(response.starts_with("HTTP/1.1 413 "), "{response}");
     let short = "{\"user\": \"bob\"}";
-    let answer = stage.talk(&format!("{PUT}content-length: {}\r\n\r\n{short}", short.len())).await;
-    assert!(answer.contains(short), "{answer}");
+    let response =
+        fixture.talk(&format!("{PUT}content-length: {}\r\n\r\n{short}", short.len())).await;
+    assert!(response.contains(short), "{response}");
 
     // No task serves the key yet, so the request waits.
     let other = Backend::echo("other").await;
     let owners = Owners::none();
     let step = mandoline_core::hand_off::HandOffPhase::Releasing;
     owners.hand_over(1, step, (1, backend.address), (2, other.address)).await;
-    let stage = Stage::with(owners, |config| config.limits.body_bytes = 1024);
-    let answer = stage.talk(&chunked(2048)).await;
-    assert!(answer.starts_with("HTTP/1.1 413 "), "{answer}");
-    assert_eq!((stage.stats().connects, stage.stats().long_bodies), (0, 1));
+    let fixture = Fixture::with(owners, |config| config.limits.body_bytes = 1024);
+    let response = fixture.talk(&chunked(2048)).await;
+    assert!(response.starts_with("HTTP/1.1 413 "), "{response}");
+    assert_eq!((fixture.stats().connects, fixture.stats().long_bodies), (0, 1));
 }
 
 fn holds_key(body: &str) -> String {
@@ -469,17 +485,17 @@ fn json_of(length: usize) -> String {
 #[tokio::test]
 async fn a_body_that_holds_the_key_has_a_room_of_its_own() {
     let backend = Backend::echo("task").await;
-    let stage = Stage::with(Owners::all(backend.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(backend.address).await, |config| {
         key_at(config, "json(/user)");
         config.limits.replay_bytes = 0;
         config.limits.key_body_bytes = 64 << 10;
     });
     for length in [24, 60_000] {
         let body = json_of(length);
-        let answer = stage.talk(&holds_key(&body)).await;
-        assert!(answer.contains(&body), "{answer}");
+        let response = fixture.talk(&holds_key(&body)).await;
+        assert!(response.contains(&body), "{response}");
     }
-    let long = stage.talk(&holds_key(&json_of(65_537))).await;
+    let long = fixture.talk(&holds_key(&json_of(65_537))).await;
     assert!(long.starts_with("HTTP/1.1 400 ") && long.contains("65536"), "{long}");
 }
 
@@ -487,15 +503,16 @@ async fn a_body_that_holds_the_key_has_a_room_of_its_own() {
 async fn a_long_prompt_may_hold_the_key_or_begin_with_it() {
     let backend = Backend::echo("task").await;
     for key in ["json(/user)", "prefix(json(/x), 2KiB)"] {
-        let stage = Stage::with(Owners::all(backend.address).await, |config| key_at(config, key));
+        let fixture =
+            Fixture::with(Owners::all(backend.address).await, |config| key_at(config, key));
         for (length, status) in [(100_000, "200"), (1 << 20, "200"), ((1 << 20) + 1, "400")] {
             let body = json_of(length);
             let chunked =
                 format!("{PUT}transfer-encoding: chunked\r\n\r\n{length:x}\r\n{body}\r\n0\r\n\r\n");
             for request in [holds_key(&body), chunked] {
-                let answer = stage.talk(&request).await;
-                assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{key} {length}");
-                assert_eq!(answer.contains(&body), status == "200", "{key} {length}");
+                let response = fixture.talk(&request).await;
+                assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{key} {length}");
+                assert_eq!(response.contains(&body), status == "200", "{key} {length}");
             }
         }
     }
@@ -504,48 +521,48 @@ async fn a_long_prompt_may_hold_the_key_or_begin_with_it() {
 #[tokio::test]
 async fn a_body_that_holds_the_key_may_come_in_single_bytes() {
     let backend = Backend::echo("task").await;
-    let stage = Stage::with(Owners::all(backend.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(backend.address).await, |config| {
         key_at(config, "json(/user)");
         config.limits.key_body_bytes = 64 << 10;
     });
     for (length, status) in [(5000, "200"), (65_536, "200"), (65_537, "400")] {
         let chunks: String = json_of(length).chars().map(|c| format!("1\r\n{c}\r\n")).collect();
         let request = format!("{PUT}transfer-encoding: chunked\r\n\r\n{chunks}0\r\n\r\n");
-        let answer = stage.talk(&request).await;
-        assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{length}: {answer}");
-        assert_eq!(answer.contains(&json_of(length)), status == "200");
+        let response = fixture.talk(&request).await;
+        assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{length}: {response}");
+        assert_eq!(response.contains(&json_of(length)), status == "200");
     }
 }
 
 #[tokio::test]
 async fn without_room_for_a_body_that_holds_the_key_there_is_a_503() {
     let backend = Backend::echo("task").await;
-    let stage = Stage::with(Owners::all(backend.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(backend.address).await, |config| {
         key_at(config, "json(/user)");
         config.limits.key_bytes = 64 << 10;
     });
-    let mut first = stage.connect().await;
+    let mut first = fixture.connect().await;
     let body = json_of(60_000);
     let request = holds_key(&body);
     let (begin, end) = request.split_at(request.len() - 10);
     first.send(begin).await;
-    until("its bytes to be kept", || stage.stats().requests == 1).await;
-    let ask = || async { stage.talk(&holds_key(&json_of(60_000))).await };
-    let mut answer = ask().await;
-    while answer.starts_with("HTTP/1.1 200 ") {
+    until("its bytes to be kept", || fixture.stats().requests == 1).await;
+    let ask = || async { fixture.talk(&holds_key(&json_of(60_000))).await };
+    let mut response = ask().await;
+    while response.starts_with("HTTP/1.1 200 ") {
         // The first request's body is not read yet.
-        answer = ask().await;
+        response = ask().await;
     }
     assert!(
-        answer.starts_with("HTTP/1.1 503 ") && answer.contains("\r\nretry-after: 1\r\n"),
-        "{answer}"
+        response.starts_with("HTTP/1.1 503 ") && response.contains("\r\nretry-after: 1\r\n"),
+        "{response}"
     );
-    let stats = stage.stats();
+    let stats = fixture.stats();
     assert_eq!((stats.key_bodies_refused, stats.failed), (1, 1));
     // A short body still fits, and accepted requests succeed.
-    assert!(stage.talk(&holds_key(&json_of(30))).await.starts_with("HTTP/1.1 200 "));
+    assert!(fixture.talk(&holds_key(&json_of(30))).await.starts_with("HTTP/1.1 200 "));
     first.send(end).await;
     assert!(first.rest().await.contains(&body));
-    until("the room to be free again", || stage.stats().answered >= 2).await;
+    until("the room to be free again", || fixture.stats().answered >= 2).await;
     assert!(ask().await.starts_with("HTTP/1.1 200 "));
 }

@@ -7,7 +7,7 @@ use mandoline_core::task::SessionId;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 
-use super::harness::{Backend, Owners, Stage, Wire, debug, until, within};
+use super::harness::{Backend, Fixture, Owners, RawConnection, debug, until, within};
 
 const GET: &str = "GET /kv/a HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
 const POST: &str =
@@ -18,34 +18,35 @@ const PUT: &str =
 /// A task that accepts requests, and answers with its name when the test tells it to.
 struct Hanging {
     backend: Backend,
-    asked: Arc<Notify>,
-    answer: Arc<Notify>,
+    request_arrived: Arc<Notify>,
+    release: Arc<Notify>,
 }
 
 impl Hanging {
-    async fn new(answer: &'static str) -> Self {
-        let [asked, go] = [(); 2].map(|()| Arc::new(Notify::new()));
-        let tell = Arc::clone(&asked);
+    async fn new(response: &'static str) -> Self {
+        let [request_arrived, go] = [(); 2].map(|()| Arc::new(Notify::new()));
+        let notifier = Arc::clone(&request_arrived);
         let wait = Arc::clone(&go);
         let backend = Backend::raw(move |stream| {
-            let tell = Arc::clone(&tell);
+            let notifier = Arc::clone(&notifier);
             let wait = Arc::clone(&wait);
             async move {
-                let mut wire = Wire::of(stream);
-                wire.head().await;
-                tell.notify_one();
+                let mut connection = RawConnection::new(stream);
+                connection.head().await;
+                notifier.notify_one();
                 wait.notified().await;
-                let length = answer.len();
-                wire.send(format!("HTTP/1.1 200 OK\r\ncontent-length: {length}\r\n\r\n{answer}"))
+                let length = response.len();
+                connection
+                    .send(format!("HTTP/1.1 200 OK\r\ncontent-length: {length}\r\n\r\n{response}"))
                     .await;
             }
         })
         .await;
-        Self { backend, asked, answer: go }
+        Self { backend, request_arrived, release: go }
     }
 
     async fn is_asked(&self) {
-        within("the task to be asked", self.asked.notified()).await;
+        within("the task to be asked", self.request_arrived.notified()).await;
     }
 }
 
@@ -54,14 +55,14 @@ async fn a_repeatable_request_without_an_answer_also_goes_to_the_next_owner() {
     for request in [GET, PUT] {
         let old = Hanging::new("old").await;
         let new = Backend::echo("new").await;
-        let stage = Stage::new(Owners::all(old.backend.address).await);
+        let fixture = Fixture::new(Owners::all(old.backend.address).await);
         let loss = async {
             old.is_asked().await;
-            stage.owners.give(2, &[(0, 2, new.address)]).await;
+            fixture.owners.assign(2, &[(0, 2, new.address)]).await;
         };
-        let (answer, ()) = tokio::join!(stage.talk(request), loss);
-        assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("new "), "{answer}");
-        assert_eq!(answer.contains("[hi]"), request == PUT, "{answer}");
+        let (response, ()) = tokio::join!(fixture.talk(request), loss);
+        assert!(response.starts_with("HTTP/1.1 200") && response.contains("new "), "{response}");
+        assert_eq!(response.contains("[hi]"), request == PUT, "{response}");
     }
 }
 
@@ -70,102 +71,102 @@ async fn the_first_answer_counts_also_if_it_is_the_lost_owners() {
     let old = Hanging::new("old").await;
     let new = Hanging::new("new").await;
     let owners = Owners::all(old.backend.address).await;
-    let stage = Stage::with(owners, |config| config.debug = debug("127.0.0.0/8"));
+    let fixture = Fixture::with(owners, |config| config.debug = debug("127.0.0.0/8"));
     let loss = async {
         old.is_asked().await;
-        stage.owners.give(2, &[(0, 2, new.backend.address)]).await;
+        fixture.owners.assign(2, &[(0, 2, new.backend.address)]).await;
         new.is_asked().await;
-        old.answer.notify_one();
+        old.release.notify_one();
     };
     let request = GET.replace("host: a\r\n", "host: a\r\nmandoline-explain: 1\r\n");
-    let (answer, ()) = tokio::join!(stage.talk(&request), loss);
-    assert!(answer.ends_with("old") && answer.contains("owner=s1; "), "{answer}");
+    let (response, ()) = tokio::join!(fixture.talk(&request), loss);
+    assert!(response.ends_with("old") && response.contains("owner=s1; "), "{response}");
 }
 
 #[tokio::test]
 async fn a_lost_task_without_a_successor_may_still_answer() {
     let old = Hanging::new("old").await;
-    let stage = Stage::new(Owners::all(old.backend.address).await);
+    let fixture = Fixture::new(Owners::all(old.backend.address).await);
     let loss = async {
         old.is_asked().await;
-        stage.owners.give(2, &[]).await;
-        old.answer.notify_one();
+        fixture.owners.assign(2, &[]).await;
+        old.release.notify_one();
     };
-    let (answer, ()) = tokio::join!(stage.talk(GET), loss);
-    assert!(answer.ends_with("old"), "{answer}");
+    let (response, ()) = tokio::join!(fixture.talk(GET), loss);
+    assert!(response.ends_with("old"), "{response}");
 }
 
 #[tokio::test]
 async fn a_request_that_may_have_had_an_effect_stays_with_its_task() {
     let old = Hanging::new("old").await;
     let new = Backend::echo("new").await;
-    let stage = Stage::new(Owners::all(old.backend.address).await);
+    let fixture = Fixture::new(Owners::all(old.backend.address).await);
     let loss = async {
         old.is_asked().await;
-        stage.owners.give(2, &[(0, 2, new.address)]).await;
+        fixture.owners.assign(2, &[(0, 2, new.address)]).await;
         // The next owner already serves the slice.
-        assert!(stage.talk(GET).await.contains("new "));
-        old.answer.notify_one();
+        assert!(fixture.talk(GET).await.contains("new "));
+        old.release.notify_one();
     };
-    let (answer, ()) = tokio::join!(stage.talk(POST), loss);
-    assert!(answer.ends_with("old"), "{answer}");
+    let (response, ()) = tokio::join!(fixture.talk(POST), loss);
+    assert!(response.ends_with("old"), "{response}");
 }
 
 #[tokio::test]
 async fn in_an_exclusive_job_such_a_request_ends_with_its_owners_lease() {
     let old = Hanging::new("old").await;
     let new = Backend::echo("new").await;
-    let stage = Stage::new(Owners::none());
-    stage.owners.give_exclusively(1, 1, old.backend.address).await;
+    let fixture = Fixture::new(Owners::none());
+    fixture.owners.assign_exclusively(1, 1, old.backend.address).await;
     let loss = async {
         old.is_asked().await;
-        stage.owners.give_exclusively(2, 2, new.address).await;
+        fixture.owners.assign_exclusively(2, 2, new.address).await;
     };
-    let (answer, ()) = tokio::join!(stage.talk(POST), loss);
-    assert!(answer.starts_with("HTTP/1.1 502"), "{answer}");
-    assert!(answer.contains("may have been carried out or not"), "{answer}");
+    let (response, ()) = tokio::join!(fixture.talk(POST), loss);
+    assert!(response.starts_with("HTTP/1.1 502"), "{response}");
+    assert!(response.contains("may have been carried out or not"), "{response}");
 }
 
 #[tokio::test]
 async fn in_an_exclusive_job_a_begun_answer_ends_with_its_owners_lease() {
     let old = Backend::raw(|stream| async {
-        let mut wire = Wire::of(stream);
-        wire.head().await;
-        wire.send("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n4\r\npart\r\n").await;
+        let mut connection = RawConnection::new(stream);
+        connection.head().await;
+        connection.send("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n4\r\npart\r\n").await;
         // The task hangs until the proxy has closed the connection.
-        wire.rest().await;
+        connection.rest().await;
     })
     .await;
-    let stage = Stage::new(Owners::none());
+    let fixture = Fixture::new(Owners::none());
     let new = Backend::echo("new").await;
-    stage.owners.give_exclusively(1, 1, old.address).await;
-    let mut wire = stage.connect().await;
-    wire.send(GET).await;
-    wire.read_to("part").await;
-    stage.owners.give_exclusively(2, 2, new.address).await;
+    fixture.owners.assign_exclusively(1, 1, old.address).await;
+    let mut connection = fixture.connect().await;
+    connection.send(GET).await;
+    connection.read_to("part").await;
+    fixture.owners.assign_exclusively(2, 2, new.address).await;
     // The end of the connection must not look like the end of the response.
-    assert!(!wire.rest().await.contains("0\r\n\r\n"));
-    until("the request to fail", || stage.stats().failed == 1).await;
+    assert!(!connection.rest().await.contains("0\r\n\r\n"));
+    until("the request to fail", || fixture.stats().failed == 1).await;
 }
 
 #[tokio::test]
 async fn requests_for_a_task_that_is_gone_wait_for_the_next_owner() {
-    let gone = Backend::nobody().await;
+    let gone = Backend::unused_address().await;
     let new = Backend::echo("new").await;
     for request in [GET, POST] {
-        let stage = Stage::new(Owners::all(gone).await);
+        let fixture = Fixture::new(Owners::all(gone).await);
         let loss = async {
-            until("the request to be held", || stage.stats().held == 1).await;
+            until("the request to be held", || fixture.stats().held == 1).await;
             // Another slice has moved, and this one still has the same owner.
-            stage.owners.give(2, &[(0, 1, gone)]).await;
+            fixture.owners.assign(2, &[(0, 1, gone)]).await;
             // The leader ends the session, and then assigns the slice to another task.
-            stage.owners.give_nobody(3, 2, new.address).await;
-            assert_eq!(stage.stats().held, 1);
-            stage.owners.give(4, &[(0, 2, new.address)]).await;
+            fixture.owners.assign_nothing(3, 2, new.address).await;
+            assert_eq!(fixture.stats().held, 1);
+            fixture.owners.assign(4, &[(0, 2, new.address)]).await;
         };
-        let (answer, ()) = tokio::join!(stage.talk(request), loss);
-        assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("new "), "{answer}");
-        let stats = stage.stats();
+        let (response, ()) = tokio::join!(fixture.talk(request), loss);
+        assert!(response.starts_with("HTTP/1.1 200") && response.contains("new "), "{response}");
+        let stats = fixture.stats();
         assert_eq!((stats.holds, stats.holds_released, stats.failed), (1, 1, 0));
     }
 }
@@ -173,86 +174,86 @@ async fn requests_for_a_task_that_is_gone_wait_for_the_next_owner() {
 #[tokio::test]
 async fn requests_for_a_key_without_an_owner_wait_for_one_while_there_are_tasks() {
     let new = Backend::echo("new").await;
-    let stage = Stage::new(Owners::none());
-    stage.owners.give_nobody(1, 2, new.address).await;
+    let fixture = Fixture::new(Owners::none());
+    fixture.owners.assign_nothing(1, 2, new.address).await;
     let found = async {
-        until("the request to be held", || stage.stats().held == 1).await;
-        stage.owners.give(2, &[(0, 2, new.address)]).await;
+        until("the request to be held", || fixture.stats().held == 1).await;
+        fixture.owners.assign(2, &[(0, 2, new.address)]).await;
     };
-    let (answer, ()) = tokio::join!(stage.talk(POST), found);
-    assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("new "), "{answer}");
+    let (response, ()) = tokio::join!(fixture.talk(POST), found);
+    assert!(response.starts_with("HTTP/1.1 200") && response.contains("new "), "{response}");
 }
 
 #[tokio::test]
 async fn a_server_that_restarts_in_its_place_gets_the_requests_that_wait_for_it() {
-    let address = Backend::nobody().await;
-    let stage = Stage::new(Owners::all(address).await);
+    let address = Backend::unused_address().await;
+    let fixture = Fixture::new(Owners::all(address).await);
     let restart = async {
-        until("the requests to be held", || stage.stats().held == 2).await;
+        until("the requests to be held", || fixture.stats().held == 2).await;
         Backend::at(address, |stream| async {
-            let mut wire = Wire::of(stream);
+            let mut connection = RawConnection::new(stream);
             loop {
-                wire.head().await;
-                wire.send("HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nback").await;
+                connection.head().await;
+                connection.send("HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nback").await;
             }
         })
         .await
     };
-    let (one, two, _backend) = tokio::join!(stage.talk(GET), stage.talk(GET), restart);
+    let (one, two, _backend) = tokio::join!(fixture.talk(GET), fixture.talk(GET), restart);
     assert!(one.ends_with("back") && two.ends_with("back"), "{one}\n{two}");
-    assert_eq!(stage.stats().tasks[&SessionId(1)].answered, 2);
+    assert_eq!(fixture.stats().tasks[&SessionId(1)].answered, 2);
 }
 
 #[tokio::test]
 async fn a_request_that_crashes_a_task_on_a_kept_connection_gets_one_new_connection() {
-    let stage = Stage::new(Owners::none());
+    let fixture = Fixture::new(Owners::none());
     let mut runs = Vec::new();
-    let mut kept = Vec::new();
+    let mut open_sockets = Vec::new();
     for session in 1..=2 {
-        let address = Backend::nobody().await;
+        let address = Backend::unused_address().await;
         let listener = TcpListener::bind(address).await.unwrap();
         runs.push((session - 1, session, address));
-        stage.owners.give(session, &runs).await;
+        fixture.owners.assign(session, &runs).await;
         let serve = async {
             let (stream, _) = within("a connection", listener.accept()).await.unwrap();
-            let mut wire = Wire::of(stream);
-            wire.head().await;
-            wire.send("HTTP/1.1 204 No Content\r\n\r\n").await;
-            wire
+            let mut connection = RawConnection::new(stream);
+            connection.head().await;
+            connection.send("HTTP/1.1 204 No Content\r\n\r\n").await;
+            connection
         };
-        let (_, wire) = tokio::join!(stage.talk(GET), serve);
-        kept.push((listener, wire));
+        let (_, connection) = tokio::join!(fixture.talk(GET), serve);
+        open_sockets.push((listener, connection));
     }
     let third = Backend::echo("third").await;
     let crashes = async {
         // The last run has the key.
-        let (listener, mut wire) = kept.pop().unwrap();
+        let (listener, mut connection) = open_sockets.pop().unwrap();
         drop(listener);
-        wire.head().await;
-        drop(wire);
-        until("the request to be held", || stage.stats().held == 1).await;
-        stage.owners.give(3, &runs[..1]).await;
-        let (stream, _) = within("a new connection", kept[0].0.accept()).await.unwrap();
-        Wire::of(stream).head().await;
-        stage.owners.give(4, &[runs[0], (1, 3, third.address)]).await;
+        connection.head().await;
+        drop(connection);
+        until("the request to be held", || fixture.stats().held == 1).await;
+        fixture.owners.assign(3, &runs[..1]).await;
+        let (stream, _) = within("a new connection", open_sockets[0].0.accept()).await.unwrap();
+        RawConnection::new(stream).head().await;
+        fixture.owners.assign(4, &[runs[0], (1, 3, third.address)]).await;
     };
-    let (answer, ()) = tokio::join!(stage.talk(GET), crashes);
-    assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("terminated"), "{answer}");
+    let (response, ()) = tokio::join!(fixture.talk(GET), crashes);
+    assert!(response.starts_with("HTTP/1.1 503") && response.contains("terminated"), "{response}");
 }
 
 #[tokio::test]
 async fn a_lost_task_counts_as_one_that_broke_off() {
-    let (first, mut at_first) = Backend::played().await;
-    let (second, mut at_second) = Backend::played().await;
+    let (first, mut at_first) = Backend::manual().await;
+    let (second, mut at_second) = Backend::manual().await;
     let third = Backend::echo("third").await;
-    let stage = Stage::new(Owners::all(first.address).await);
+    let fixture = Fixture::new(Owners::all(first.address).await);
     let losses = async {
         let mut hanging = at_first().await;
         hanging.head().await;
-        stage.owners.give(2, &[(0, 2, second.address)]).await;
+        fixture.owners.assign(2, &[(0, 2, second.address)]).await;
         at_second().await.head().await;
-        stage.owners.give(3, &[(0, 3, third.address)]).await;
+        fixture.owners.assign(3, &[(0, 3, third.address)]).await;
     };
-    let (answer, ()) = tokio::join!(stage.talk(GET), losses);
-    assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("terminated"), "{answer}");
+    let (response, ()) = tokio::join!(fixture.talk(GET), losses);
+    assert!(response.starts_with("HTTP/1.1 503") && response.contains("terminated"), "{response}");
 }

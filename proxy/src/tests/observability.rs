@@ -13,7 +13,7 @@ use mandoline_core::pause_flags::{
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use super::harness::{Backend, Owners, Setup, Stage, debug, status, talk, until, within};
+use super::harness::{Backend, Fixture, Owners, Setup, debug, status, talk, until, within};
 use crate::access_log::AccessLog;
 use crate::access_log::format::LogLineFormat;
 use crate::access_log::writer::{LogOutput, LogWriter};
@@ -31,13 +31,13 @@ async fn each_route_counts_what_became_of_its_requests() {
         status(code, &[])
     })
     .await;
-    let stage = Stage::new(Owners::all(task.address).await);
+    let fixture = Fixture::new(Owners::all(task.address).await);
     for code in [200, 404, 500] {
-        stage.talk(&get(&format!("/kv/{code}"), "")).await;
+        fixture.talk(&get(&format!("/kv/{code}"), "")).await;
     }
     // This request has no key.
-    stage.talk(&get("/kv", "")).await;
-    let stats = stage.stats();
+    fixture.talk(&get("/kv", "")).await;
+    let stats = fixture.stats();
     let route = &stats.routes["kv"];
     let ended: Vec<_> = route.ended.iter().map(|(ended, count)| (*ended, *count)).collect();
     let expected = [
@@ -61,16 +61,17 @@ async fn the_access_log_tells_of_each_request_and_nobody_can_forge_a_line() {
     let format: LogLineFormat = format.parse().unwrap();
     let task = Backend::echo("a").await;
     let owners = Owners::all(task.address).await;
-    let stage = Stage::with(owners, |config| {
+    let fixture = Fixture::with(owners, |config| {
         config.access_log = Some(AccessLog::new(format));
         config.services.log = Some(writer.clone());
     });
-    let answer = stage.talk(&get("/kv/a?secret=1", "x-a: \"\\\t1\r\nauthorization: x\r\n")).await;
-    let length = answer.split("\r\n\r\n").nth(1).unwrap().len();
-    stage.talk(&get("/kv", "")).await;
-    stage.talk("GET /kv/b HTTP/1.1\r\nhost: a\r\nhost: b\r\n\r\n").await;
+    let response =
+        fixture.talk(&get("/kv/a?secret=1", "x-a: \"\\\t1\r\nauthorization: x\r\n")).await;
+    let length = response.split("\r\n\r\n").nth(1).unwrap().len();
+    fixture.talk(&get("/kv", "")).await;
+    fixture.talk("GET /kv/b HTTP/1.1\r\nhost: a\r\nhost: b\r\n\r\n").await;
     // The client does not wait, so hyper drops its request.
-    until("the requests to end", || stage.stats().in_flight == 0).await;
+    until("the requests to end", || fixture.stats().in_flight == 0).await;
     writer.flush(Duration::from_secs(10));
     let text = std::fs::read_to_string(&path).unwrap();
     let lines: Vec<&str> = text.lines().collect();
@@ -90,39 +91,39 @@ async fn a_trusted_client_is_told_what_became_of_its_request() {
         let address = task.address;
         async move {
             let owners = Owners::all(address).await;
-            Stage::with(owners, |config| config.debug = debug(network))
+            Fixture::with(owners, |config| config.debug = debug(network))
         }
     };
-    let stage = trusts("127.0.0.0/8").await;
-    let answer = stage.talk(&asks).await;
+    let fixture = trusts("127.0.0.0/8").await;
+    let response = fixture.talk(&asks).await;
     let key = mandoline_core::key_hash::SliceKey::of(b"a").0;
-    let told = format!(
+    let explanation = format!(
         "mandoline-explain: route=\"kv\"; key={key:016x}; owner=s1; generation=1.1; tries=1; held=0.000000; upstream_time=0."
     );
-    let (head, seen) = answer.split_once("\r\n\r\n").unwrap();
-    assert!(head.contains(&told), "{answer}");
+    let (head, seen) = response.split_once("\r\n\r\n").unwrap();
+    assert!(head.contains(&explanation), "{response}");
     // The task does not receive the header.
     assert!(!seen.contains("mandoline-explain"), "{seen}");
     // Errors of the proxy have the header, too.
-    let answer = stage.talk(&get("/kv", "mandoline-explain: 1\r\n")).await;
-    assert!(answer.contains("mandoline-explain: route=\"kv\"; tries=0; held="), "{answer}");
+    let response = fixture.talk(&get("/kv", "mandoline-explain: 1\r\n")).await;
+    assert!(response.contains("mandoline-explain: route=\"kv\"; tries=0; held="), "{response}");
     // Clients get the header only on request.
-    assert!(!stage.talk(&get("/kv/a", "")).await.contains("mandoline-explain"));
+    assert!(!fixture.talk(&get("/kv/a", "")).await.contains("mandoline-explain"));
     // Untrusted clients do not get the header.
-    let stage = trusts("10.0.0.0/8").await;
-    assert!(!stage.talk(&asks).await.contains("mandoline-explain"));
+    let fixture = trusts("10.0.0.0/8").await;
+    assert!(!fixture.talk(&asks).await.contains("mandoline-explain"));
 }
 
 /// Sends a request to the admin address.
-async fn admin(stage: &Stage, target: &str) -> String {
-    let address = stage.proxy.admin_addr().unwrap();
+async fn admin(fixture: &Fixture, target: &str) -> String {
+    let address = fixture.proxy.admin_addr().unwrap();
     let request = format!("GET {target} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n");
     talk(address, request.as_bytes()).await
 }
 
-async fn explained(stage: &Stage, target: &str) -> Value {
-    let answer = admin(stage, &format!("/explain?{target}")).await;
-    serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).unwrap()
+async fn explained(fixture: &Fixture, target: &str) -> Value {
+    let response = admin(fixture, &format!("/explain?{target}")).await;
+    serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap()
 }
 
 fn with_admin(config: &mut Setup) {
@@ -134,8 +135,8 @@ async fn an_explanation_says_what_then_happens() {
     let low = Backend::echo("low").await;
     let high = Backend::echo("high").await;
     let owners = Owners::none();
-    owners.give(1, &[(0, 1, low.address), (1 << 63, 2, high.address)]).await;
-    let stage = Stage::with(owners, |config| {
+    owners.assign(1, &[(0, 1, low.address), (1 << 63, 2, high.address)]).await;
+    let fixture = Fixture::with(owners, |config| {
         with_admin(config);
         let mut other = config.routes[0].clone();
         other.name = "posts".into();
@@ -150,39 +151,43 @@ async fn an_explanation_says_what_then_happens() {
         "/kv/a", "/kv/b", "/kv/c", "/kv/d", "/kv", "/kv/", "/kv/../a", "/other", "/posts/1",
         "/kv/%61",
     ] {
-        let told =
-            explained(&stage, &ExplainRequest::query([("url", &*format!("http://a{target}"))]))
+        let explanation =
+            explained(&fixture, &ExplainRequest::query([("url", &*format!("http://a{target}"))]))
                 .await;
-        let answer = stage.talk(&get(target, "")).await;
-        let happened: u64 = answer.split(' ').nth(1).unwrap().parse().unwrap();
-        match told["end"]["sent_to"]["session"].as_str() {
+        let response = fixture.talk(&get(target, "")).await;
+        let happened: u64 = response.split(' ').nth(1).unwrap().parse().unwrap();
+        match explanation["end"]["sent_to"]["session"].as_str() {
             Some(session) => {
                 let task = if session == "s1" { "low" } else { "high" };
                 assert!(
-                    answer.contains(&format!("\r\n\r\n{task} GET ")),
-                    "{target}: {told} {answer}"
+                    response.contains(&format!("\r\n\r\n{task} GET ")),
+                    "{target}: {explanation} {response}"
                 );
             }
             None => {
-                let answers = &told["end"]["answers"];
-                assert_eq!(answers["status"], happened, "{target}: {told}");
-                let text = answers["text"].as_str().unwrap();
+                let responses = &explanation["end"]["answers"];
+                assert_eq!(responses["status"], happened, "{target}: {explanation}");
+                let text = responses["text"].as_str().unwrap();
                 assert!(
-                    answer.ends_with(&format!("mandoline: {text}\n")),
-                    "{target}: {told} {answer}"
+                    response.ends_with(&format!("mandoline: {text}\n")),
+                    "{target}: {explanation} {response}"
                 );
             }
         }
     }
-    let told = explained(&stage, "url=http://a/posts/1").await;
-    assert_eq!(told["stages"][1]["others"][0]["why"], "it takes POST");
-    let told = explained(&stage, "url=http://a/posts/1&method=POST").await;
-    assert_eq!(told["stages"][1]["route"], "posts");
-    let timeouts = &told["stages"][5]["timeouts"];
-    assert_eq!((&timeouts["response"], &timeouts["total"]), (&json!(7.0), &json!(9.0)), "{told}");
+    let explanation = explained(&fixture, "url=http://a/posts/1").await;
+    assert_eq!(explanation["stages"][1]["others"][0]["why"], "it takes POST");
+    let explanation = explained(&fixture, "url=http://a/posts/1&method=POST").await;
+    assert_eq!(explanation["stages"][1]["route"], "posts");
+    let timeouts = &explanation["stages"][5]["timeouts"];
+    assert_eq!(
+        (&timeouts["response"], &timeouts["total"]),
+        (&json!(7.0), &json!(9.0)),
+        "{explanation}"
+    );
     // The admin requests do not count.
-    assert_eq!(stage.stats().requests, 10);
-    let bad = admin(&stage, "/explain?url=here").await;
+    assert_eq!(fixture.stats().requests, 10);
+    let bad = admin(&fixture, "/explain?url=here").await;
     assert!(
         bad.starts_with("HTTP/1.1 400 ") && bad.contains("\"here\" is not an HTTP URL"),
         "{bad}"
@@ -191,16 +196,16 @@ async fn an_explanation_says_what_then_happens() {
 
 #[tokio::test]
 async fn whoever_asks_for_a_reload_that_others_wait_for_is_told_so_at_once() {
-    let stage = Stage::with(Owners::none(), with_admin);
-    let address = stage.proxy.admin_addr().unwrap();
+    let fixture = Fixture::with(Owners::none(), with_admin);
+    let address = fixture.proxy.admin_addr().unwrap();
     let ask = || talk(address, b"POST /reload HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n");
     assert!(ask().await.starts_with("HTTP/1.1 501 "));
-    let mut asked = stage.proxy.reloader().reload_requests();
+    let mut reloads = fixture.proxy.reloader().reload_requests();
     // Nobody reads the first response, so the second does not fit.
     let both = select(Box::pin(ask()), Box::pin(ask()));
     let (refused, other) = within("a refusal", both).await.factor_first();
     assert!(refused.starts_with("HTTP/1.1 503 "), "{refused}");
-    within("a question", asked.recv()).await.unwrap().answer(Ok(()));
+    within("a question", reloads.recv()).await.unwrap().answer(Ok(()));
     assert!(other.await.starts_with("HTTP/1.1 200 "));
 }
 
@@ -209,7 +214,7 @@ async fn an_explanation_names_the_pause_that_holds() {
     let task = Backend::echo("a").await;
     let owners = Owners::all(task.address).await;
     let flags = watch::Sender::new(Arc::new(Flags::default()));
-    let stage = Stage::with(owners, |config| {
+    let fixture = Fixture::with(owners, |config| {
         with_admin(config);
         config.services.flags = flags.subscribe();
     });
@@ -226,28 +231,31 @@ async fn an_explanation_names_the_pause_that_holds() {
         let id = PauseId(1);
         flags.pauses.insert(id, Pause { id, order, phase: PausePhase::Holding });
     });
-    until("the pause to be in force", || stage.stats().pauses.iter().any(|pause| pause.in_force))
+    until("the pause to be in force", || fixture.stats().pauses.iter().any(|pause| pause.in_force))
         .await;
-    let told = explained(&stage, "url=http://a/kv/a").await;
-    let pause = &told["stages"][3]["pauses"][0];
-    assert_eq!(pause["pause"], "p1", "{told}");
-    assert!(told["stages"][3]["says"][0].as_str().unwrap().starts_with("the pause p1 ("), "{told}");
+    let explanation = explained(&fixture, "url=http://a/kv/a").await;
+    let pause = &explanation["stages"][3]["pauses"][0];
+    assert_eq!(pause["pause"], "p1", "{explanation}");
+    assert!(
+        explanation["stages"][3]["says"][0].as_str().unwrap().starts_with("the pause p1 ("),
+        "{explanation}"
+    );
 }
 
 #[tokio::test]
 async fn the_page_shows_how_things_are() {
     let task = Backend::echo("a").await;
-    let stage = Stage::with(Owners::all(task.address).await, with_admin);
-    stage.talk(&get("/kv/a", "")).await;
-    until("the request to end", || stage.stats().answered == 1).await;
-    let answer = admin(&stage, "/api/state").await;
-    let state: Value = serde_json::from_str(answer.split_once("\r\n\r\n").unwrap().1).unwrap();
+    let fixture = Fixture::with(Owners::all(task.address).await, with_admin);
+    fixture.talk(&get("/kv/a", "")).await;
+    until("the request to end", || fixture.stats().answered == 1).await;
+    let response = admin(&fixture, "/api/state").await;
+    let state: Value = serde_json::from_str(response.split_once("\r\n\r\n").unwrap().1).unwrap();
     assert_eq!(state["routes"][0]["route"], "kv");
     assert_eq!(state["routes"][0]["answered"], 1);
     assert_eq!(state["jobs"][0]["generation"], "1.1");
     assert_eq!(state["tasks"][0]["requests"], 1);
     assert_eq!(state["configuration"]["last_refused"], false);
-    let page = admin(&stage, "/").await;
+    let page = admin(&fixture, "/").await;
     assert!(page.contains("content-type: text/html"), "{page}");
     for part in ["<h2>routes</h2>", "<td>kv</td>", "<td>1.1</td>", env!("CARGO_PKG_VERSION")] {
         assert!(page.contains(part), "{part} in {page}");

@@ -1,4 +1,4 @@
-//! Tasks with too many requests, and who has to wait for them.
+//! Tasks with too many requests, and which clients have to wait.
 
 use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex};
@@ -10,38 +10,38 @@ use tokio::sync::Semaphore;
 use tokio::task::yield_now;
 
 use super::clock::{Clock, LIMIT};
-use super::harness::{Backend, Owners, Stage, Wire, text, until, within};
+use super::harness::{Backend, Fixture, Owners, RawConnection, text, until, within};
 use super::shield::{challenge, decisions};
 use crate::config::shield::{OverloadConfig, ShieldConfig};
 use crate::config::trusted_proxies::TrustedProxies;
 use crate::explain::explain_request::ExplainRequest;
 
-/// A task that answers when it may, behind a proxy that sends it one request at a time.
+/// A task that responds once it has a permit, behind a proxy that sends it one request at a time.
 struct BusyTask {
     _task: Backend,
-    stage: Stage,
+    fixture: Fixture,
     clock: Clock,
-    gate: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     /// The paths of the requests that the task has got.
     seen: Arc<Mutex<Vec<String>>>,
 }
 
 impl BusyTask {
     async fn start(overload: OverloadConfig) -> Self {
-        let gate = Arc::new(Semaphore::new(0));
+        let permits = Arc::new(Semaphore::new(0));
         let seen = Arc::new(Mutex::new(Vec::new()));
-        let opened = Arc::clone(&gate);
+        let opened = Arc::clone(&permits);
         let log = Arc::clone(&seen);
         let task = Backend::serve(move |request| {
-            let gate = Arc::clone(&opened);
+            let permits = Arc::clone(&opened);
             log.lock().unwrap().push(request.uri().path().to_owned());
             async move {
-                gate.acquire().await.unwrap().forget();
+                permits.acquire().await.unwrap().forget();
                 text("done")
             }
         })
         .await;
-        let (stage, clock) = Clock::stage(Owners::all(task.address).await, |config| {
+        let (fixture, clock) = Clock::fixture(Owners::all(task.address).await, |config| {
             let mut shield = ShieldConfig::new(vec![], vec![], challenge());
             shield.overload = Some(overload);
             config.shield = Some(Arc::new(shield));
@@ -51,13 +51,13 @@ impl BusyTask {
             };
         })
         .await;
-        Self { _task: task, stage, clock, gate, seen }
+        Self { _task: task, fixture, clock, permits, seen }
     }
 
     /// Sends a request of a client, and waits until the proxy has so many in its queue.
-    async fn send(&self, client: u8, path: &str, headers: &str, waiting: u64) -> Wire {
-        let mut wire = self.stage.connect().await;
-        wire.send(format!(
+    async fn send(&self, client: u8, path: &str, headers: &str, waiting: u64) -> RawConnection {
+        let mut connection = self.fixture.connect().await;
+        connection.send(format!(
             "GET {path} HTTP/1.1\r\nhost: a.org\r\nx-forwarded-for: 192.0.2.{client}\r\n{headers}connection: close\r\n\r\n"
         ))
         .await;
@@ -67,16 +67,16 @@ impl BusyTask {
             }
         };
         within("the request to wait", is_there).await;
-        wire
+        connection
     }
 
     /// Returns the requests that the task has, and those that wait.
     async fn counts(&self) -> (u64, u64) {
-        let asked = ExplainRequest::of(&ExplainRequest::query([("url", "http://a.org/k/a")]));
-        let asked = asked.unwrap();
-        let explained = self.stage.proxy.reloader().explain(asked.head, asked.client).await;
+        let request = ExplainRequest::of(&ExplainRequest::query([("url", "http://a.org/k/a")]));
+        let request = request.unwrap();
+        let explained = self.fixture.proxy.reloader().explain(request.head, request.client).await;
         let stages = explained.unwrap().0["stages"].take();
-        let is_it = |stage: &&Value| stage["stage"] == "overload";
+        let is_it = |step: &&Value| step["stage"] == "overload";
         let overload = stages.as_array().unwrap().iter().find(is_it).unwrap().clone();
         let count = |name: &str| overload[name].as_u64().unwrap_or_default();
         (count("in_flight"), count("waiting"))
@@ -90,20 +90,20 @@ fn one_at_a_time() -> OverloadConfig {
 #[tokio::test]
 async fn a_busy_client_does_not_delay_others() {
     let busy = BusyTask::start(one_at_a_time()).await;
-    let mut wires = vec![
+    let mut connections = vec![
         busy.send(1, "/k/a1", "", 0).await,
         busy.send(1, "/k/a2", "", 1).await,
         busy.send(1, "/k/a3", "", 2).await,
         busy.send(2, "/k/b1", "", 3).await,
-        // Somebody who is logged in goes before new clients.
+        // An authenticated client goes before new clients.
         busy.send(3, "/k/c1", "cookie: session=1\r\n", 4).await,
     ];
-    busy.gate.add_permits(5);
-    for wire in wires.drain(..) {
-        assert!(wire.rest().await.ends_with("done"));
+    busy.permits.add_permits(5);
+    for connection in connections.drain(..) {
+        assert!(connection.rest().await.ends_with("done"));
     }
     assert_eq!(*busy.seen.lock().unwrap(), ["/k/a1", "/k/c1", "/k/a2", "/k/b1", "/k/a3"]);
-    until("all have ended", || busy.stage.stats().in_flight == 0).await;
+    until("all have ended", || busy.fixture.stats().in_flight == 0).await;
     assert_eq!(busy.counts().await, (0, 0));
 }
 
@@ -117,8 +117,8 @@ async fn a_request_whose_turn_does_not_come_is_refused() {
     let refused = busy.clock.run_until(second.rest()).await;
     assert!(refused.starts_with("HTTP/1.1 503 "), "{refused}");
     assert!(refused.contains("retry-after: 5\r\n") && refused.contains("overloaded"), "{refused}");
-    assert_eq!(decisions(&busy.stage), ["rule=overload,decision=limited 1"]);
-    busy.gate.add_permits(1);
+    assert_eq!(decisions(&busy.fixture), ["rule=overload,decision=limited 1"]);
+    busy.permits.add_permits(1);
     assert!(first.rest().await.ends_with("done"));
     assert_eq!(*busy.seen.lock().unwrap(), ["/k/a"]);
 }
@@ -129,11 +129,11 @@ async fn a_client_that_leaves_gives_its_place_away() {
     let first = busy.send(1, "/k/a", "", 0).await;
     drop(busy.send(2, "/k/gone", "", 1).await);
     let third = busy.send(3, "/k/c", "", 1).await;
-    busy.gate.add_permits(2);
+    busy.permits.add_permits(2);
     assert!(first.rest().await.ends_with("done"));
     assert!(third.rest().await.ends_with("done"));
     assert_eq!(*busy.seen.lock().unwrap(), ["/k/a", "/k/c"]);
-    until("all have ended", || busy.stage.stats().in_flight == 0).await;
+    until("all have ended", || busy.fixture.stats().in_flight == 0).await;
     assert_eq!(busy.counts().await, (0, 0));
 }
 
@@ -145,7 +145,7 @@ async fn a_wait_leaves_a_call_the_rest_of_its_time() {
     let call = busy.send(2, "/k/b", grpc, 1).await;
     // More than half of its time.
     busy.clock.advance(Duration::from_millis(1_100)).await;
-    busy.gate.add_permits(2);
+    busy.permits.add_permits(2);
     assert!(first.rest().await.ends_with("done"));
     assert!(call.rest().await.ends_with("done"));
 }
@@ -153,16 +153,16 @@ async fn a_wait_leaves_a_call_the_rest_of_its_time() {
 #[tokio::test]
 async fn a_dry_run_lets_all_pass() {
     let busy = BusyTask::start(OverloadConfig { is_dry_run: true, ..one_at_a_time() }).await;
-    busy.gate.add_permits(1);
+    busy.permits.add_permits(1);
     let head = "GET /k/a HTTP/1.1\r\nhost: a.org\r\nconnection: close\r\n\r\n";
-    assert!(busy.stage.talk(head).await.ends_with("done"));
-    assert_eq!(decisions(&busy.stage), Vec::<String>::new());
-    let mut first = busy.stage.connect().await;
-    let mut second = busy.stage.connect().await;
+    assert!(busy.fixture.talk(head).await.ends_with("done"));
+    assert_eq!(decisions(&busy.fixture), Vec::<String>::new());
+    let mut first = busy.fixture.connect().await;
+    let mut second = busy.fixture.connect().await;
     first.send(head).await;
     second.send(head).await;
     until("both are there", || busy.seen.lock().unwrap().len() == 3).await;
-    busy.gate.add_permits(2);
+    busy.permits.add_permits(2);
     assert!(first.rest().await.ends_with("done") && second.rest().await.ends_with("done"));
-    assert_eq!(decisions(&busy.stage), ["rule=overload,decision=would-limit 1"]);
+    assert_eq!(decisions(&busy.fixture), ["rule=overload,decision=would-limit 1"]);
 }

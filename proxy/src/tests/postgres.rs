@@ -15,7 +15,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Mutex, MutexGuard};
 
 use super::client_tls::pem;
-use super::harness::{Backend, Stage, key_at, within};
+use super::harness::{Backend, Fixture, key_at, within};
 use super::keys::{halves, owner};
 use crate::lookup::{Lookup, LookupError, LookupLimits};
 use crate::tables::LookupTable;
@@ -61,7 +61,7 @@ impl Server {
         let password = server.keep("password", b"open sesame");
         server.keep("chain", &fs::read(pem("first.pem")).unwrap());
         server.keep("key", &fs::read(pem("first.key")).unwrap());
-        let made = server
+        let output = server
             .program("initdb")
             .args(["--no-sync", "--no-locale", "--encoding=UTF8", "--username=proxy"])
             .args(["--auth=scram-sha-256", "--pwfile"])
@@ -69,7 +69,7 @@ impl Server {
             .arg(server.data())
             .output()
             .unwrap();
-        assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+        assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
         server.serve().await;
         server.run(
             "create table shops (domain text, shard text); \
@@ -207,7 +207,7 @@ fn start(table: PostgresTable, limits: LookupLimits) -> Lookup {
     LookupTable::Postgres(Box::new(table)).start("shops", limits).unwrap()
 }
 
-fn patient() -> LookupLimits {
+fn generous_limits() -> LookupLimits {
     LookupLimits {
         within: Duration::from_secs(10),
         ttl: LONG,
@@ -232,7 +232,7 @@ async fn becomes(lookup: &Lookup, key: &str, answer: Result<&str, LookupError>) 
 #[ignore = "needs PostgreSQL"]
 async fn rows_of_a_real_server_are_found_and_it_says_what_changes() {
     let mut server = Server::start().await;
-    let lookup = start(server.shops(), patient());
+    let lookup = start(server.shops(), generous_limits());
     for (key, wanted) in [
         (&b"a.org"[..], Ok(&b"7"[..])),
         (b"b.org", Ok(b"eu-1")),
@@ -292,7 +292,7 @@ async fn a_query_that_hangs_ends_there_too_and_keeps_nobody_waiting() {
     let server = Server::start().await;
     let query =
         "select case when $1 = 'hang' then (select 'x' from pg_sleep(600)) else 'at once' end";
-    let limits = LookupLimits { within: Duration::from_millis(500), ..patient() };
+    let limits = LookupLimits { within: Duration::from_millis(500), ..generous_limits() };
     let lookup = start(server.table(query), limits);
     // The first connection takes a while on a busy machine.
     becomes(&lookup, "a", Ok("at once")).await;
@@ -332,15 +332,16 @@ async fn a_login_or_a_query_that_cannot_work_says_why() {
         ),
         (PostgresTable { endpoint: "127.0.0.1:1".parse().unwrap(), ..shops }, "127.0.0.1:1"),
     ] {
-        let Err(LookupError::Unavailable(said)) = start(table, patient()).find(b"a.org").await
+        let Err(LookupError::Unavailable(message)) =
+            start(table, generous_limits()).find(b"a.org").await
         else {
             panic!("{why}: it was answered");
         };
-        assert!(said.contains(why), "{why}: {said}");
+        assert!(message.contains(why), "{why}: {message}");
     }
     // A numeric column has no row for a key that is not a number.
     let numbers = server.table("select shard from numbers where number = $1");
-    let lookup = start(numbers, patient());
+    let lookup = start(numbers, generous_limits());
     assert_eq!(lookup.find(b"2").await.as_deref(), Ok(&b"20"[..]));
     for none in [&b"3"[..], b"two", b"99999999999999999999"] {
         assert_eq!(lookup.find(none).await, Err(LookupError::NotFound));
@@ -351,7 +352,7 @@ async fn a_login_or_a_query_that_cannot_work_says_why() {
 #[ignore = "needs PostgreSQL"]
 async fn a_key_that_changes_its_name_and_a_table_that_is_emptied_are_heard_of() {
     let server = Server::start().await;
-    let lookup = start(server.shops(), patient());
+    let lookup = start(server.shops(), generous_limits());
     within("the server to be listened to", async {
         while lookup.stats().flushes == 0 {
             lookup.find(b"a.org").await.unwrap();
@@ -373,7 +374,8 @@ async fn a_key_that_changes_its_name_and_a_table_that_is_emptied_are_heard_of() 
 async fn a_table_may_change_its_types_while_it_is_asked() {
     let server = Server::start().await;
     // Nothing is cached, so each lookup reaches the server.
-    let limits = LookupLimits { ttl: Duration::ZERO, negative_ttl: Duration::ZERO, ..patient() };
+    let limits =
+        LookupLimits { ttl: Duration::ZERO, negative_ttl: Duration::ZERO, ..generous_limits() };
     let lookup = start(server.table("select shard from numbers where number = $1"), limits);
     let asks = async |key: &[u8], wanted: &[u8]| {
         assert_eq!(lookup.find(key).await.as_deref(), Ok(wanted));
@@ -412,7 +414,7 @@ async fn a_password_is_shown_as_the_server_has_prepared_it() {
         password: Some(Secret(password.to_owned())),
         ..server.shops()
     };
-    assert_eq!(start(table, patient()).find(b"a.org").await.as_deref(), Ok(&b"7"[..]));
+    assert_eq!(start(table, generous_limits()).find(b"a.org").await.as_deref(), Ok(&b"7"[..]));
 }
 
 #[tokio::test]
@@ -420,14 +422,14 @@ async fn a_password_is_shown_as_the_server_has_prepared_it() {
 async fn a_shard_is_looked_up_in_postgresql() {
     let server = Server::start().await;
     let (owners, _tasks) = halves().await;
-    let lookup = start(server.shops(), patient());
-    let stage = Stage::with(owners, |config| {
+    let lookup = start(server.shops(), generous_limits());
+    let fixture = Fixture::with(owners, |config| {
         key_at(config, "host");
         config.translate(lookup);
     });
     let ask = "GET / HTTP/1.1\r\nhost: a.org\r\nconnection: close\r\n\r\n";
     let served_by = async || {
-        let answer = stage.talk(ask).await;
+        let answer = fixture.talk(ask).await;
         assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
         answer.split("\r\n\r\n").nth(1).unwrap().split(' ').next().unwrap().to_owned()
     };
@@ -453,14 +455,14 @@ async fn impostor(after: usize) -> Endpoint {
     let lets_in = [message(b'R', &[0; 4]), message(b'Z', b"I")].concat();
     drop(tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
-        hear(&mut stream).await;
+        read_message(&mut stream).await;
         stream.write_all(&asks).await.unwrap();
-        let said = hear(&mut stream).await;
+        let client_first = read_message(&mut stream).await;
         if after == 2 {
-            let nonce = said.split_once("r=").unwrap().1;
+            let nonce = client_first.split_once("r=").unwrap().1;
             let challenge = format!("\0\0\0\x0br={nonce}more,s=QSXCR+Q6sek8bf92,i=1");
             stream.write_all(&message(b'R', challenge.as_bytes())).await.unwrap();
-            hear(&mut stream).await;
+            read_message(&mut stream).await;
         }
         stream.write_all(&lets_in).await.unwrap();
         // Wait until the client disconnects.
@@ -470,10 +472,10 @@ async fn impostor(after: usize) -> Endpoint {
 }
 
 /// Reads the next message, which is short enough to arrive in one piece.
-async fn hear(stream: &mut TcpStream) -> String {
-    let mut said = [0; 1 << 12];
-    let length = stream.read(&mut said).await.unwrap();
-    String::from_utf8_lossy(&said[..length]).into_owned()
+async fn read_message(stream: &mut TcpStream) -> String {
+    let mut buffer = [0; 1 << 12];
+    let length = stream.read(&mut buffer).await.unwrap();
+    String::from_utf8_lossy(&buffer[..length]).into_owned()
 }
 
 #[tokio::test]
@@ -488,11 +490,12 @@ async fn a_server_that_does_not_show_that_it_knows_the_password_is_not_believed(
             query: "select $1".to_owned(),
             listen: None,
         };
-        let Err(LookupError::Unavailable(said)) = start(table, patient()).find(b"a.org").await
+        let Err(LookupError::Unavailable(message)) =
+            start(table, generous_limits()).find(b"a.org").await
         else {
             panic!("it was believed after {after}");
         };
-        assert!(said.contains("unexpected message from server"), "{said}");
+        assert!(message.contains("unexpected message from server"), "{message}");
     }
 }
 
@@ -508,28 +511,29 @@ fn tls(name: &str, authority: &str) -> Option<Arc<UpstreamTls>> {
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
 async fn a_server_is_spoken_to_by_tls_if_it_can_and_is_the_right_one() {
-    let address = Backend::nobody().await;
+    let address = Backend::unused_address().await;
     let settings =
         ["ssl=on", "ssl_cert_file=../chain", "ssl_key_file=../key", "listen_addresses=127.0.0.1"];
     let server = Server::start_with(address.port(), &settings).await;
     let query = "select version from pg_stat_ssl where pid = pg_backend_pid() and $1 <> ''";
     let by = |tls| {
         let endpoint = address.to_string().parse().unwrap();
-        start(PostgresTable { endpoint, tls, ..server.table(query) }, patient())
+        start(PostgresTable { endpoint, tls, ..server.table(query) }, generous_limits())
     };
     let lookup = by(tls("first.example", "authority.pem"));
     assert_eq!(lookup.find(b"x").await.as_deref(), Ok(&b"TLSv1.3"[..]));
     assert_eq!(by(None).find(b"x").await, Err(LookupError::NotFound));
     for bad in [tls("second.example", "authority.pem"), tls("first.example", "impostor.pem")] {
-        let Err(LookupError::Unavailable(said)) = by(bad).find(b"x").await else {
+        let Err(LookupError::Unavailable(message)) = by(bad).find(b"x").await else {
             panic!("it was believed")
         };
-        assert!(said.contains("TLS handshake"), "{said}");
+        assert!(message.contains("TLS handshake"), "{message}");
     }
     // The server offers no TLS on its Unix socket, so the connection must fail.
     let plain = PostgresTable { tls: tls("first.example", "authority.pem"), ..server.table(query) };
-    let Err(LookupError::Unavailable(said)) = start(plain, patient()).find(b"x").await else {
+    let Err(LookupError::Unavailable(message)) = start(plain, generous_limits()).find(b"x").await
+    else {
         panic!("it was answered in clear text");
     };
-    assert!(said.contains("server does not support TLS"), "{said}");
+    assert!(message.contains("server does not support TLS"), "{message}");
 }

@@ -32,12 +32,12 @@ fn offered(folder: &Path) -> (PathBuf, HandoverOffer, CancellationToken) {
 }
 
 /// Creates an offer that sends no sockets, but these bytes before it closes the connection.
-fn says(path: &Path, words: &'static [u8]) -> ReceivedSockets {
+fn offer_bytes(path: &Path, bytes: &'static [u8]) -> ReceivedSockets {
     let listener = UnixListener::bind(path).unwrap();
     let talks = thread::spawn(move || {
         let (mut stream, _) = listener.accept().unwrap();
         stream.write_all(&[0; 128]).unwrap();
-        stream.write_all(words).unwrap();
+        stream.write_all(bytes).unwrap();
     });
     let taken = request_sockets(path).unwrap().expect("somebody offers");
     talks.join().unwrap();
@@ -98,8 +98,8 @@ fn one_that_takes_nothing_leaves_all_as_it_was() {
 #[test]
 fn where_the_old_process_has_ended_the_new_one_serves_and_where_it_goes_on_not() {
     let folder = tempfile::tempdir().unwrap();
-    says(&folder.path().join("ended"), b"").confirm_serving().unwrap();
-    let error = says(&folder.path().join("late"), b"l").confirm_serving().unwrap_err();
+    offer_bytes(&folder.path().join("ended"), b"").confirm_serving().unwrap();
+    let error = offer_bytes(&folder.path().join("late"), b"l").confirm_serving().unwrap_err();
     assert_eq!(error.kind(), io::ErrorKind::TimedOut);
 }
 

@@ -8,7 +8,7 @@ use mandoline_core::key_hash::SliceKey;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
-use super::harness::{Backend, Owners, Setup, Stage, key_at};
+use super::harness::{Backend, Fixture, Owners, Setup, key_at};
 use super::tunnels;
 
 /// Returns a request for a key in the lower or upper half of the key space.
@@ -24,27 +24,27 @@ fn gateways(home: &str, beyond: &[(&str, SocketAddr)]) -> Option<Gateways> {
 }
 
 /// Creates a proxy whose lower half of the keys is in `eu` and whose upper half is in `us`.
-async fn stage(
+async fn fixture(
     number: u64,
     (eu, us): (SocketAddr, SocketAddr),
     change: impl FnOnce(&mut Setup),
-) -> Stage {
-    let stage = Stage::with(Owners::none(), change);
-    stage.owners.give_in(number, &[(0, 1, eu, "eu"), (1 << 63, 2, us, "us")]).await;
-    stage
+) -> Fixture {
+    let fixture = Fixture::with(Owners::none(), change);
+    fixture.owners.assign_in_regions(number, &[(0, 1, eu, "eu"), (1 << 63, 2, us, "us")]).await;
+    fixture
 }
 
 #[tokio::test]
 async fn what_lives_beyond_goes_by_its_gateway_and_from_there_to_its_task() {
     let eu = Backend::echo("eu").await;
     let us = Backend::echo("us").await;
-    let far = stage(1, (eu.address, us.address), |config| {
+    let far = fixture(1, (eu.address, us.address), |config| {
         config.id = "us".parse().unwrap();
         config.services.gateways = gateways("us", &[("eu", "127.0.0.1:1".parse().unwrap())]);
     })
     .await;
     let at = far.proxy.local_addr();
-    let near = stage(1, (eu.address, us.address), |config| {
+    let near = fixture(1, (eu.address, us.address), |config| {
         config.id = "eu".parse().unwrap();
         config.services.gateways = gateways("eu", &[("us", at)]);
     })
@@ -73,23 +73,23 @@ async fn what_lives_beyond_goes_by_its_gateway_and_from_there_to_its_task() {
 async fn a_region_without_a_gateway_is_reached_straight() {
     let eu = Backend::echo("eu").await;
     let us = Backend::echo("us").await;
-    let stage = stage(1, (eu.address, us.address), |config| {
+    let fixture = fixture(1, (eu.address, us.address), |config| {
         config.services.gateways = gateways("eu", &[("ap", "127.0.0.1:1".parse().unwrap())]);
     })
     .await;
-    assert!(stage.talk(&get(true, "")).await.contains("\r\n\r\nus GET "));
+    assert!(fixture.talk(&get(true, "")).await.contains("\r\n\r\nus GET "));
     // An unused hop count is not forwarded to the task.
-    let answer = stage.talk(&get(true, "mandoline-hops: 1\r\n")).await;
-    assert!(answer.contains("mandoline-hops: 0"), "{answer}");
+    let response = fixture.talk(&get(true, "mandoline-hops: 1\r\n")).await;
+    assert!(response.contains("mandoline-hops: 0"), "{response}");
 }
 
 #[tokio::test]
 async fn of_several_gateways_one_that_answers_is_found() {
     let eu = Backend::echo("eu").await;
     let us = Backend::echo("us").await;
-    let nobody = Backend::nobody().await;
-    let stage = stage(1, (eu.address, us.address), |config| {
-        config.services.gateways = gateways("eu", &[("us", nobody), ("us", us.address)]);
+    let unused_address = Backend::unused_address().await;
+    let fixture = fixture(1, (eu.address, us.address), |config| {
+        config.services.gateways = gateways("eu", &[("us", unused_address), ("us", us.address)]);
     })
     .await;
     for _ in 0..10 {
@@ -97,11 +97,14 @@ async fn of_several_gateways_one_that_answers_is_found() {
             let request = get(true, "").replace("/kv/", &format!("/kv/{number}"));
             let upper =
                 SliceKey::of(request.split(['/', ' ']).nth(3).unwrap().as_bytes()).0 >= 1 << 63;
-            let answer = stage.talk(&request).await;
-            assert!(answer.contains(if upper { "\r\n\r\nus " } else { "\r\n\r\neu " }), "{answer}");
+            let response = fixture.talk(&request).await;
+            assert!(
+                response.contains(if upper { "\r\n\r\nus " } else { "\r\n\r\neu " }),
+                "{response}"
+            );
         }
     }
-    let stats = stage.stats();
+    let stats = fixture.stats();
     assert_eq!((stats.failed, stats.gateways.lost), (0, 0));
     let failed: Vec<u64> = stats.gateways.gateways.iter().map(|(_, link)| link.failed).collect();
     let sent: Vec<u64> = stats.gateways.gateways.iter().map(|(_, link)| link.sent).collect();
@@ -112,30 +115,30 @@ async fn of_several_gateways_one_that_answers_is_found() {
 #[tokio::test]
 async fn a_lost_link_takes_only_the_keys_beyond_it() {
     let eu = Backend::echo("eu").await;
-    let nobody = Backend::nobody().await;
-    for unreachable in [nobody.to_string(), "gateway.invalid:80".to_owned()] {
+    let unused_address = Backend::unused_address().await;
+    for unreachable in [unused_address.to_string(), "gateway.invalid:80".to_owned()] {
         let gateway = format!("us={unreachable}").parse().unwrap();
         // The task in the other region would answer, but it must not be asked.
-        let stage = stage(1, (eu.address, eu.address), |config| {
+        let fixture = fixture(1, (eu.address, eu.address), |config| {
             config.services.gateways =
                 Some(Gateways::new("eu".parse().unwrap(), [gateway]).unwrap());
         })
         .await;
         for _ in 0..3 {
-            let answer = stage.talk(&get(true, "")).await;
-            assert!(answer.starts_with("HTTP/1.1 503 Service Unavailable\r\n"), "{answer}");
+            let response = fixture.talk(&get(true, "")).await;
+            assert!(response.starts_with("HTTP/1.1 503 Service Unavailable\r\n"), "{response}");
             let status = "\r\nproxy-status: mandoline; error=destination_unavailable; details=\"region us\"\r\n";
             assert!(
-                answer.contains(status) && answer.contains("\r\nretry-after: 1\r\n"),
-                "{answer}"
+                response.contains(status) && response.contains("\r\nretry-after: 1\r\n"),
+                "{response}"
             );
             assert!(
-                answer.contains("mandoline: region us, where this key lives, cannot be"),
-                "{answer}"
+                response.contains("mandoline: region us, where this key lives, cannot be"),
+                "{response}"
             );
-            assert!(stage.talk(&get(false, "")).await.starts_with("HTTP/1.1 200"));
+            assert!(fixture.talk(&get(false, "")).await.starts_with("HTTP/1.1 200"));
         }
-        let stats = stage.stats();
+        let stats = fixture.stats();
         assert_eq!((stats.gateways.lost, stats.answered, stats.failed), (3, 3, 3));
     }
 }
@@ -154,43 +157,46 @@ async fn where_packets_vanish_one_request_finds_out_and_the_others_are_told() {
     while let Ok(stream) = timeout(SOON, TcpStream::connect(at)).await {
         queue.push(stream.unwrap());
     }
-    let stage = stage(1, (eu.address, eu.address), |config| {
+    let fixture = fixture(1, (eu.address, eu.address), |config| {
         config.services.gateways = gateways("eu", &[("us", at)]);
         config.timeouts.connect = SOON;
     })
     .await;
     let request = get(true, "");
-    let all = (0..20).map(|_| stage.talk(&request));
-    for answer in futures_util::future::join_all(all).await {
-        assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("region us"), "{answer}");
+    let all = (0..20).map(|_| fixture.talk(&request));
+    for response in futures_util::future::join_all(all).await {
+        assert!(
+            response.starts_with("HTTP/1.1 503") && response.contains("region us"),
+            "{response}"
+        );
     }
     // Requests from before the first failure have not waited longer than the first one.
     for _ in 0..20 {
-        assert!(stage.talk(&request).await.starts_with("HTTP/1.1 503"));
+        assert!(fixture.talk(&request).await.starts_with("HTTP/1.1 503"));
     }
-    let stats = stage.stats();
+    let stats = fixture.stats();
     assert_eq!(stats.gateways.lost, 40);
     assert!(stats.gateways.gateways[0].1.sent < 40, "some were told at once: {stats:?}");
-    assert!(stage.talk(&get(false, "")).await.starts_with("HTTP/1.1 200"));
+    assert!(fixture.talk(&get(false, "")).await.starts_with("HTTP/1.1 200"));
 }
 
 #[tokio::test]
 async fn of_several_replicas_one_at_home_serves_and_one_far_away_if_that_is_gone() {
     let eu = Backend::echo("eu").await;
     let us = Backend::echo("us").await;
-    let stage = Stage::with(Owners::none(), |config| {
+    let fixture = Fixture::with(Owners::none(), |config| {
         config.services.gateways = gateways("eu", &[("us", us.address)]);
     });
-    stage.owners.give_all(1, &[(1, us.address, "us"), (2, eu.address, "eu")]).await;
+    fixture.owners.replicate_on(1, &[(1, us.address, "us"), (2, eu.address, "eu")]).await;
     for _ in 0..10 {
-        assert!(stage.talk(&get(true, "")).await.contains("\r\n\r\neu GET "));
+        assert!(fixture.talk(&get(true, "")).await.contains("\r\n\r\neu GET "));
     }
-    let nobody = Backend::nobody().await;
-    stage.owners.give_all(2, &[(1, us.address, "us"), (3, nobody, "eu")]).await;
+    let unused_address = Backend::unused_address().await;
+    fixture.owners.replicate_on(2, &[(1, us.address, "us"), (3, unused_address, "eu")]).await;
     for _ in 0..10 {
-        assert!(stage.talk(&get(true, "")).await.contains("\r\n\r\nus GET "));
+        assert!(fixture.talk(&get(true, "")).await.contains("\r\n\r\nus GET "));
     }
-    let stats = stage.stats();
+    let stats = fixture.stats();
     assert_eq!((stats.failed, stats.gateways.gateways[0].1.sent), (0, 10));
 }
 
@@ -198,17 +204,17 @@ async fn of_several_replicas_one_at_home_serves_and_one_far_away_if_that_is_gone
 async fn what_crossed_once_is_not_sent_across_again() {
     let eu = Backend::echo("eu").await;
     let us = Backend::echo("us").await;
-    let stage = stage(7, (eu.address, us.address), |config| {
+    let fixture = fixture(7, (eu.address, us.address), |config| {
         config.services.gateways = gateways("eu", &[("us", us.address)]);
     })
     .await;
     for hops in ["1", "0", "many"] {
-        let answer = stage.talk(&get(true, &format!("mandoline-hops: {hops}\r\n"))).await;
-        assert!(answer.starts_with("HTTP/1.1 421 Misdirected Request\r\n"), "{hops}: {answer}");
-        assert!(answer.contains("\r\nmandoline-generation: 1.7\r\n"), "{hops}: {answer}");
+        let response = fixture.talk(&get(true, &format!("mandoline-hops: {hops}\r\n"))).await;
+        assert!(response.starts_with("HTTP/1.1 421 Misdirected Request\r\n"), "{hops}: {response}");
+        assert!(response.contains("\r\nmandoline-generation: 1.7\r\n"), "{hops}: {response}");
     }
-    assert!(stage.talk(&get(true, "mandoline-hops: 2\r\n")).await.starts_with("HTTP/1.1 200"));
-    assert!(stage.talk(&get(false, "mandoline-hops: 1\r\n")).await.starts_with("HTTP/1.1 200"));
+    assert!(fixture.talk(&get(true, "mandoline-hops: 2\r\n")).await.starts_with("HTTP/1.1 200"));
+    assert!(fixture.talk(&get(false, "mandoline-hops: 1\r\n")).await.starts_with("HTTP/1.1 200"));
 }
 
 #[tokio::test]
@@ -217,32 +223,32 @@ async fn a_gateway_that_leads_back_is_named() {
     let us = Backend::echo("us").await;
     // The gateway is another proxy of the same region, which would use a gateway too.
     let tasks = (eu.address, us.address);
-    let other = stage(1, tasks, |config| {
+    let other = fixture(1, tasks, |config| {
         config.id = "other".parse().unwrap();
         config.services.gateways = gateways("eu", &[("us", us.address)]);
     })
     .await;
     let at = other.proxy.local_addr();
     let near =
-        stage(1, tasks, |config| config.services.gateways = gateways("eu", &[("us", at)])).await;
-    let answer = near.talk(&get(true, "")).await;
-    assert!(answer.starts_with("HTTP/1.1 502 Bad Gateway\r\n"), "{answer}");
+        fixture(1, tasks, |config| config.services.gateways = gateways("eu", &[("us", at)])).await;
+    let response = near.talk(&get(true, "")).await;
+    assert!(response.starts_with("HTTP/1.1 502 Bad Gateway\r\n"), "{response}");
     assert!(
-        answer.contains("\r\nproxy-status: mandoline; error=proxy_loop_detected\r\n"),
-        "{answer}"
+        response.contains("\r\nproxy-status: mandoline; error=proxy_loop_detected\r\n"),
+        "{response}"
     );
     // Internal addresses are for operators, not for clients.
-    assert!(answer.contains("the proxy's log says why"), "{answer}");
-    assert!(!answer.contains(&at.to_string()), "{answer}");
+    assert!(response.contains("the proxy's log says why"), "{response}");
+    assert!(!response.contains(&at.to_string()), "{response}");
     // The gateway's address leads to the proxy itself.
-    let free = Backend::nobody().await;
-    let own = stage(1, tasks, |config| {
+    let free = Backend::unused_address().await;
+    let own = fixture(1, tasks, |config| {
         config.listeners = vec![free.into()];
         config.services.gateways = gateways("eu", &[("us", free)]);
     })
     .await;
-    let answer = own.talk(&get(true, "")).await;
-    assert!(answer.starts_with("HTTP/1.1 508 Loop Detected\r\n"), "{answer}");
+    let response = own.talk(&get(true, "")).await;
+    assert!(response.starts_with("HTTP/1.1 508 Loop Detected\r\n"), "{response}");
 }
 
 #[tokio::test]
@@ -250,43 +256,43 @@ async fn who_lags_or_is_ahead_is_asked_again_once_both_know_the_same() {
     let eu = Backend::echo("eu").await;
     let us = Backend::echo("us").await;
     let tasks = (eu.address, us.address);
-    let far = stage(1, tasks, |config| {
+    let far = fixture(1, tasks, |config| {
         config.services.gateways = gateways("us", &[("eu", "127.0.0.1:1".parse().unwrap())]);
     })
     .await;
     let at = far.proxy.local_addr();
-    let near = stage(2, tasks, |config| {
+    let near = fixture(2, tasks, |config| {
         config.id = "near".parse().unwrap();
         config.services.gateways = gateways("eu", &[("us", at)]);
     })
     .await;
     // All keys have moved to the other region, which does not know it yet.
-    near.owners.give_in(3, &[(0, 2, us.address, "us")]).await;
+    near.owners.assign_in_regions(3, &[(0, 2, us.address, "us")]).await;
     let request = get(false, "");
-    let (answer, ()) = tokio::join!(near.talk(&request), async {
-        far.owners.give_in(3, &[(0, 2, us.address, "us")]).await;
+    let (response, ()) = tokio::join!(near.talk(&request), async {
+        far.owners.assign_in_regions(3, &[(0, 2, us.address, "us")]).await;
     });
-    assert!(answer.contains("\r\n\r\nus GET "), "{answer}");
+    assert!(response.contains("\r\n\r\nus GET "), "{response}");
     // The keys have moved back, which the near proxy does not know yet.
-    far.owners.give_in(4, &[(0, 1, eu.address, "eu")]).await;
-    let (answer, ()) = tokio::join!(near.talk(&request), async {
-        near.owners.give_in(4, &[(0, 1, eu.address, "eu")]).await;
+    far.owners.assign_in_regions(4, &[(0, 1, eu.address, "eu")]).await;
+    let (response, ()) = tokio::join!(near.talk(&request), async {
+        near.owners.assign_in_regions(4, &[(0, 1, eu.address, "eu")]).await;
     });
-    assert!(answer.contains("\r\n\r\neu GET "), "{answer}");
+    assert!(response.contains("\r\n\r\neu GET "), "{response}");
 }
 
 #[tokio::test]
 async fn a_group_of_keys_lies_together() {
     let low = Backend::echo("low").await;
     let high = Backend::echo("high").await;
-    let stage = Stage::with(Owners::none(), |config| key_at(config, "path:0/path:1"));
+    let fixture = Fixture::with(Owners::none(), |config| key_at(config, "path:0/path:1"));
     let group = SliceKey::grouped(b"eu", b"").0 & !0xFFFF_FFFF;
     let runs = [(0, 1, low.address), (group, 2, high.address), (group + (1 << 32), 1, low.address)];
-    stage.owners.give(1, &runs).await;
+    fixture.owners.assign(1, &runs).await;
     for (path, task) in [("/eu/ann", "high"), ("/eu/bob", "high"), ("/us/ann", "low")] {
         let request = format!("GET {path} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n");
-        let answer = stage.talk(&request).await;
-        assert!(answer.contains(&format!("\r\n\r\n{task} GET ")), "{path}: {answer}");
+        let response = fixture.talk(&request).await;
+        assert!(response.contains(&format!("\r\n\r\n{task} GET ")), "{path}: {response}");
     }
 }
 
@@ -294,39 +300,39 @@ async fn a_group_of_keys_lies_together() {
 async fn a_tunnel_goes_by_a_gateway_and_the_client_is_known_beyond() {
     let eu = Backend::echo("eu").await;
     let us = tunnels::echo().await;
-    let far = stage(1, (eu.address, us.address), |config| {
+    let far = fixture(1, (eu.address, us.address), |config| {
         config.id = "us".parse().unwrap();
         config.services.gateways = gateways("us", &[("eu", "127.0.0.1:1".parse().unwrap())]);
     })
     .await;
     let at = far.proxy.local_addr();
-    let near = stage(1, (eu.address, us.address), |config| {
+    let near = fixture(1, (eu.address, us.address), |config| {
         config.id = "eu".parse().unwrap();
         config.services.gateways = gateways("eu", &[("us", at)]);
     })
     .await;
-    let mut wire = near.connect().await;
+    let mut connection = near.connect().await;
     let (line, _) =
         get(true, "").split_once('\n').map(|(a, b)| (a.to_owned(), b.to_owned())).unwrap();
-    wire.send(tunnels::ASK.replace("GET /kv/a HTTP/1.1\r", &line)).await;
-    assert!(wire.head().await.starts_with("HTTP/1.1 101 "));
-    tunnels::says(&mut wire, "from far away").await;
+    connection.send(tunnels::ASK.replace("GET /kv/a HTTP/1.1\r", &line)).await;
+    assert!(connection.head().await.starts_with("HTTP/1.1 101 "));
+    tunnels::assert_echo(&mut connection, "from far away").await;
     assert_eq!((near.stats().tunnels, far.stats().tunnels), (1, 1));
 
     let seen = Backend::echo("us").await;
-    let far = stage(1, (eu.address, seen.address), |config| {
+    let far = fixture(1, (eu.address, seen.address), |config| {
         config.id = "us".parse().unwrap();
         config.services.gateways = gateways("us", &[("eu", "127.0.0.1:1".parse().unwrap())]);
         config.forwarded.trusted = vec!["127.0.0.0/8".parse().unwrap()];
     })
     .await;
     let at = far.proxy.local_addr();
-    let near = stage(1, (eu.address, seen.address), |config| {
+    let near = fixture(1, (eu.address, seen.address), |config| {
         config.id = "eu".parse().unwrap();
         config.services.gateways = gateways("eu", &[("us", at)]);
         config.forwarded.trusted = vec!["127.0.0.0/8".parse().unwrap()];
     })
     .await;
-    let answer = near.talk(&get(true, "x-forwarded-for: 192.0.2.1\r\n")).await;
-    assert!(answer.contains("x-forwarded-for: 192.0.2.1, 127.0.0.1, 127.0.0.1\n"), "{answer}");
+    let response = near.talk(&get(true, "x-forwarded-for: 192.0.2.1\r\n")).await;
+    assert!(response.contains("x-forwarded-for: 192.0.2.1, 127.0.0.1, 127.0.0.1\n"), "{response}");
 }

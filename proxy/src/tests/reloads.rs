@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use tokio::task::JoinSet;
 
-use super::harness::{Backend, Owners, Setup, Stage, Wire, config, talk, until, within};
+use super::harness::{Backend, Fixture, Owners, RawConnection, Setup, config, talk, until, within};
 use crate::config::route::{RouteConfig, RouteDestination};
 use crate::config::route_table::Match;
 
@@ -26,33 +26,36 @@ async fn requests_go_by_host_path_method_and_header_to_the_jobs_of_their_routes(
     let two = Backend::echo("two").await;
     let first = Owners::all(one.address).await;
     let second = Owners::none_of("carts");
-    second.give(1, &[(0, 2, two.address)]).await;
-    let stage = Stage::with(first, |config| with_route(config, "shop.org", &second));
-    let answer = stage.talk(GET).await;
-    assert!(answer.contains("one GET /kv/a"), "{answer}");
-    let answer = stage.talk(&GET.replace("host: h", "host: Shop.org:80")).await;
-    assert!(answer.contains("two GET /kv/a"), "{answer}");
+    second.assign(1, &[(0, 2, two.address)]).await;
+    let fixture = Fixture::with(first, |config| with_route(config, "shop.org", &second));
+    let response = fixture.talk(GET).await;
+    assert!(response.contains("one GET /kv/a"), "{response}");
+    let response = fixture.talk(&GET.replace("host: h", "host: Shop.org:80")).await;
+    assert!(response.contains("two GET /kv/a"), "{response}");
 }
 
 #[tokio::test]
 async fn a_request_that_no_route_takes_is_told_so() {
     let one = Backend::echo("one").await;
-    let stage = Stage::with(Owners::all(one.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(one.address).await, |config| {
         config.routes[0].matches = Match {
             path: Some("/kv/*".parse().unwrap()),
             methods: vec![http::Method::GET],
             ..Match::default()
         };
     });
-    let answer = stage.talk(&GET.replace("/kv/a", "/other")).await;
-    assert!(answer.starts_with("HTTP/1.1 404 "), "{answer}");
-    assert!(answer.contains("proxy-status: mandoline; error=destination_not_found"), "{answer}");
-    let answer = stage.talk(&GET.replace("GET", "PUT")).await;
-    assert!(answer.starts_with("HTTP/1.1 405 "), "{answer}");
-    assert!(answer.contains("allow: GET\r\n"), "{answer}");
-    let answer = stage.talk(&GET.replace("/kv/a", "/kv/%2e%2e/admin")).await;
-    assert!(answer.starts_with("HTTP/1.1 400 "), "{answer}");
-    assert_eq!(stage.stats().refused, 3);
+    let response = fixture.talk(&GET.replace("/kv/a", "/other")).await;
+    assert!(response.starts_with("HTTP/1.1 404 "), "{response}");
+    assert!(
+        response.contains("proxy-status: mandoline; error=destination_not_found"),
+        "{response}"
+    );
+    let response = fixture.talk(&GET.replace("GET", "PUT")).await;
+    assert!(response.starts_with("HTTP/1.1 405 "), "{response}");
+    assert!(response.contains("allow: GET\r\n"), "{response}");
+    let response = fixture.talk(&GET.replace("/kv/a", "/kv/%2e%2e/admin")).await;
+    assert!(response.starts_with("HTTP/1.1 400 "), "{response}");
+    assert_eq!(fixture.stats().refused, 3);
 }
 
 #[tokio::test]
@@ -61,9 +64,9 @@ async fn a_hundred_reloads_under_load_cost_no_request() {
     let two = Backend::echo("two").await;
     let first = Owners::all(one.address).await;
     let second = Owners::none_of("carts");
-    second.give(1, &[(0, 2, two.address)]).await;
-    let stage = Stage::new(first);
-    let plain = config(&stage.owners, |_| {});
+    second.assign(1, &[(0, 2, two.address)]).await;
+    let fixture = Fixture::new(first);
+    let plain = config(&fixture.owners, |_| {});
     let mut other = plain.clone();
     other.add_job(&second);
     let RouteDestination::Job { job, .. } = &mut other.routes[0].to else { unreachable!() };
@@ -73,69 +76,69 @@ async fn a_hundred_reloads_under_load_cost_no_request() {
     let served = Arc::new(AtomicU64::new(0));
     let mut clients = JoinSet::new();
     for _ in 0..8 {
-        let mut wire = stage.connect().await;
+        let mut connection = fixture.connect().await;
         let done = Arc::clone(&done);
         let served = Arc::clone(&served);
         clients.spawn(async move {
             while !done.load(Relaxed) {
-                wire.send("GET /kv/a HTTP/1.1\r\nhost: h\r\n\r\n").await;
-                let head = wire.head().await;
+                connection.send("GET /kv/a HTTP/1.1\r\nhost: h\r\n\r\n").await;
+                let head = connection.head().await;
                 assert!(head.starts_with("HTTP/1.1 200 "), "{head}");
-                wire.read_to("[]").await;
+                connection.read_to("[]").await;
                 served.fetch_add(1, Relaxed);
             }
         });
     }
-    let reloader = stage.proxy.reloader();
+    let reloader = fixture.proxy.reloader();
     for n in 0..100 {
         let before = served.load(Relaxed);
         let next = if n % 2 == 0 { other.clone() } else { plain.clone() };
         reloader.reload(next.active()).await;
         let expected = if n % 2 == 0 { "two GET" } else { "one GET" };
-        let answer = stage.talk(GET).await;
-        assert!(answer.contains(expected), "{n}: {answer}");
+        let response = fixture.talk(GET).await;
+        assert!(response.contains(expected), "{n}: {response}");
         until("a request after the reload", || served.load(Relaxed) > before).await;
     }
     done.store(true, Relaxed);
     while let Some(client) = within("the clients", clients.join_next()).await {
         client.unwrap();
     }
-    let stats = stage.stats();
+    let stats = fixture.stats();
     assert_eq!((stats.failed, stats.refused, stats.abandoned), (0, 0, 0));
 }
 
 #[tokio::test]
 async fn a_request_under_way_ends_by_what_it_began_with() {
     let task = Backend::raw(|stream| async move {
-        let mut wire = Wire::of(stream);
-        wire.head().await;
-        wire.send("HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nab").await;
-        wire.head().await;
+        let mut connection = RawConnection::new(stream);
+        connection.head().await;
+        connection.send("HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\nab").await;
+        connection.head().await;
     })
     .await;
-    let stage = Stage::new(Owners::all(task.address).await);
-    let mut wire = stage.connect().await;
-    wire.send("GET /kv/a HTTP/1.1\r\nhost: h\r\n\r\n").await;
-    wire.read_to("ab").await;
+    let fixture = Fixture::new(Owners::all(task.address).await);
+    let mut connection = fixture.connect().await;
+    connection.send("GET /kv/a HTTP/1.1\r\nhost: h\r\n\r\n").await;
+    connection.read_to("ab").await;
     let next = Owners::none_of("carts");
-    let mut other = config(&stage.owners, |_| {});
+    let mut other = config(&fixture.owners, |_| {});
     other.add_job(&next);
     other.routes.clear();
-    stage.proxy.reloader().reload(other.active()).await;
-    assert_eq!(stage.stats().in_flight, 1);
-    let answer = stage.talk(GET).await;
-    assert!(answer.starts_with("HTTP/1.1 404 "), "{answer}");
+    fixture.proxy.reloader().reload(other.active()).await;
+    assert_eq!(fixture.stats().in_flight, 1);
+    let response = fixture.talk(GET).await;
+    assert!(response.starts_with("HTTP/1.1 404 "), "{response}");
 }
 
 #[tokio::test]
 async fn a_bad_configuration_leaves_the_old_one_in_force() {
     let one = Backend::echo("one").await;
-    let stage = Stage::with(Owners::all(one.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(one.address).await, |config| {
         config.admin = Some("127.0.0.1:0".parse().unwrap());
     });
-    let reloader = stage.proxy.reloader();
+    let reloader = fixture.proxy.reloader();
     let changed = |change: fn(&mut Setup)| {
-        let mut config = config(&stage.owners, change);
+        let mut config = config(&fixture.owners, change);
         config.admin = Some("127.0.0.1:0".parse().unwrap());
         config
     };
@@ -153,9 +156,9 @@ async fn a_bad_configuration_leaves_the_old_one_in_force() {
         assert!(error.contains(why), "{error}");
     }
     reloader.count_refused();
-    let answer = stage.talk(GET).await;
-    assert!(answer.contains("one GET /kv/a"), "{answer}");
-    let admin = stage.proxy.admin_addr().unwrap();
+    let response = fixture.talk(GET).await;
+    assert!(response.contains("one GET /kv/a"), "{response}");
+    let admin = fixture.proxy.admin_addr().unwrap();
     let metrics = async || {
         let ask = b"GET /metrics HTTP/1.1\r\nhost: h\r\nconnection: close\r\n\r\n";
         talk(admin, ask).await

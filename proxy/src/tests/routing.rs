@@ -2,7 +2,7 @@
 
 use mandoline_core::key_hash::SliceKey;
 
-use super::harness::{Backend, Owners, Stage, key_at, status};
+use super::harness::{Backend, Fixture, Owners, key_at, status};
 
 const GET: &str = "GET /kv/a HTTP/1.1\r\nhost: shop.example\r\nconnection: close\r\n\r\n";
 
@@ -11,16 +11,19 @@ async fn each_key_goes_to_its_owner() {
     let low = Backend::echo("low").await;
     let high = Backend::echo("high").await;
     let owners = Owners::none();
-    owners.give(1, &[(0, 1, low.address), (1 << 63, 2, high.address)]).await;
-    let stage = Stage::new(owners);
+    owners.assign(1, &[(0, 1, low.address), (1 << 63, 2, high.address)]).await;
+    let fixture = Fixture::new(owners);
     for n in 0..50 {
         let request = format!("GET /kv/key%20{n} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n");
-        let answer = stage.talk(&request).await;
+        let response = fixture.talk(&request).await;
         let owner =
             if SliceKey::of(format!("key {n}").as_bytes()).0 < 1 << 63 { "low" } else { "high" };
-        assert!(answer.contains(&format!("\r\n\r\n{owner} GET /kv/key%20{n} ")), "{n}: {answer}");
+        assert!(
+            response.contains(&format!("\r\n\r\n{owner} GET /kv/key%20{n} ")),
+            "{n}: {response}"
+        );
     }
-    let stats = stage.stats();
+    let stats = fixture.stats();
     assert_eq!(
         (stats.requests, stats.first_try_right, stats.answered, stats.failed),
         (50, 50, 50, 0)
@@ -32,15 +35,15 @@ async fn each_key_goes_to_its_owner() {
 #[tokio::test]
 async fn a_task_sees_who_asked_and_nothing_that_was_meant_for_the_proxy() {
     let backend = Backend::echo("task").await;
-    let stage = Stage::new(Owners::all(backend.address).await);
-    let answer = stage
+    let fixture = Fixture::new(Owners::all(backend.address).await);
+    let response = fixture
         .talk(
             "GET /kv/a?b=%20c HTTP/1.1\r\nHost: shop.example:81\r\nVia: 1.0 edge\r\nForwarded: for=192.0.2.1\r\n\
              Connection: close, x-hop\r\nX-Hop: 1\r\nKeep-Alive: timeout=5\r\nTE: trailers, gzip\r\n\
              Proxy-Authorization: x\r\nX-Keep: 1\r\nCookie: a=1\r\nCookie: b=2\r\n\r\n",
         )
         .await;
-    let (_, seen) = answer.split_once("\r\n\r\n").unwrap();
+    let (_, seen) = response.split_once("\r\n\r\n").unwrap();
     let mut lines: Vec<&str> = seen.lines().collect();
     lines[1..].sort_unstable();
     let wanted = [
@@ -78,9 +81,10 @@ async fn a_client_sees_nothing_that_was_meant_for_the_proxy() {
         status(201, &lines)
     })
     .await;
-    let stage = Stage::new(Owners::all(backend.address).await);
-    let answer = stage.talk(GET).await;
-    let mut lines: Vec<&str> = answer.lines().filter(|line| !line.starts_with("date: ")).collect();
+    let fixture = Fixture::new(Owners::all(backend.address).await);
+    let response = fixture.talk(GET).await;
+    let mut lines: Vec<&str> =
+        response.lines().filter(|line| !line.starts_with("date: ")).collect();
     lines[1..].sort_unstable();
     let wanted = [
         "HTTP/1.1 201 Created",
@@ -98,34 +102,34 @@ async fn a_client_sees_nothing_that_was_meant_for_the_proxy() {
 
 #[tokio::test]
 async fn a_request_that_comes_back_is_refused() {
-    let stage = Stage::new(Owners::none());
+    let fixture = Fixture::new(Owners::none());
     // The address of the task leads to the proxy itself.
-    stage.owners.give(1, &[(0, 1, stage.proxy.local_addr())]).await;
-    let answer = stage.talk(GET).await;
-    assert!(answer.starts_with("HTTP/1.1 508 Loop Detected\r\n"), "{answer}");
+    fixture.owners.assign(1, &[(0, 1, fixture.proxy.local_addr())]).await;
+    let response = fixture.talk(GET).await;
+    assert!(response.starts_with("HTTP/1.1 508 Loop Detected\r\n"), "{response}");
     assert!(
-        answer.contains("\r\nproxy-status: mandoline; error=proxy_loop_detected\r\n"),
-        "{answer}"
+        response.contains("\r\nproxy-status: mandoline; error=proxy_loop_detected\r\n"),
+        "{response}"
     );
-    assert_eq!(stage.stats().requests, 2);
+    assert_eq!(fixture.stats().requests, 2);
 }
 
 #[tokio::test]
 async fn another_proxys_name_in_via_is_no_loop() {
     let backend = Backend::echo("task").await;
-    let stage = Stage::new(Owners::all(backend.address).await);
+    let fixture = Fixture::new(Owners::all(backend.address).await);
     for via in ["1.1 mandoline-p2", "1.1 mandoline-p11 (mandoline-p1)", "mandoline-p1 x"] {
         let request = GET.replace("connection", &format!("via: {via}\r\nconnection"));
-        assert!(stage.talk(&request).await.starts_with("HTTP/1.1 200"), "{via}");
+        assert!(fixture.talk(&request).await.starts_with("HTTP/1.1 200"), "{via}");
     }
     let request = GET.replace("connection", "via: 1.0 a, HTTP/1.1  mandoline-p1 (x)\r\nconnection");
-    assert!(stage.talk(&request).await.starts_with("HTTP/1.1 508"));
+    assert!(fixture.talk(&request).await.starts_with("HTTP/1.1 508"));
 }
 
 #[tokio::test]
 async fn an_absolute_target_outweighs_host() {
     let backend = Backend::echo("task").await;
-    let stage = Stage::with(Owners::all(backend.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(backend.address).await, |config| {
         key_at(config, "host");
     });
     let cases = [
@@ -135,11 +139,11 @@ async fn an_absolute_target_outweighs_host() {
     ];
     for (target, line, host) in cases {
         let request = format!("GET {target} HTTP/1.1\r\nhost: other\r\nconnection: close\r\n\r\n");
-        let answer = stage.talk(&request).await;
-        assert!(answer.contains(&format!("task {line}\n")), "{target}: {answer}");
+        let response = fixture.talk(&request).await;
+        assert!(response.contains(&format!("task {line}\n")), "{target}: {response}");
         assert!(
-            answer.contains(&format!("\n{host}\n")) && !answer.contains("other"),
-            "{target}: {answer}"
+            response.contains(&format!("\n{host}\n")) && !response.contains("other"),
+            "{target}: {response}"
         );
     }
 }
@@ -155,16 +159,16 @@ async fn the_key_is_taken_from_where_the_configuration_says() {
         ("header:x-tenant/query:user", "x-tenant: 1"),
     ];
     for (key, line) in cases {
-        let stage = Stage::with(Owners::all(backend.address).await, |config| {
+        let fixture = Fixture::with(Owners::all(backend.address).await, |config| {
             key_at(config, key);
         });
         let good =
             format!("GET /?user=7 HTTP/1.1\r\nhost: 7\r\n{line}\r\nconnection: close\r\n\r\n");
-        assert!(stage.talk(&good).await.starts_with("HTTP/1.1 200"), "{key}");
+        assert!(fixture.talk(&good).await.starts_with("HTTP/1.1 200"), "{key}");
         let bad = "GET /?other=7 HTTP/1.0\r\n\r\n";
-        let answer = stage.talk(bad).await;
-        assert!(answer.starts_with("HTTP/1.0 400"), "{key}: {answer}");
-        assert!(answer.contains("the request has no key; the key is the "), "{key}: {answer}");
+        let response = fixture.talk(bad).await;
+        assert!(response.starts_with("HTTP/1.0 400"), "{key}: {response}");
+        assert!(response.contains("the request has no key; the key is the "), "{key}: {response}");
     }
 }
 
@@ -194,40 +198,40 @@ async fn a_request_without_one_usable_key_is_told_what_was_expected() {
         ("header:k", "GET / HTTP/1.1", "k: 1\r\nk: 1\r\n", "the request has more than one key; "),
     ];
     for (key, line, extra, wanted) in cases {
-        let stage = Stage::with(Owners::all(backend.address).await, |config| {
+        let fixture = Fixture::with(Owners::all(backend.address).await, |config| {
             key_at(config, key);
         });
-        let answer =
-            stage.talk(&format!("{line}\r\nhost: a\r\n{extra}connection: close\r\n\r\n")).await;
-        assert!(answer.starts_with("HTTP/1.1 400 Bad Request\r\n"), "{line}: {answer}");
+        let response =
+            fixture.talk(&format!("{line}\r\nhost: a\r\n{extra}connection: close\r\n\r\n")).await;
+        assert!(response.starts_with("HTTP/1.1 400 Bad Request\r\n"), "{line}: {response}");
         assert!(
-            answer.contains("\r\nproxy-status: mandoline; error=http_request_error\r\n"),
-            "{line}: {answer}"
+            response.contains("\r\nproxy-status: mandoline; error=http_request_error\r\n"),
+            "{line}: {response}"
         );
-        assert!(answer.contains(wanted), "{line}: {answer}");
-        let stats = stage.stats();
+        assert!(response.contains(wanted), "{line}: {response}");
+        let stats = fixture.stats();
         assert_eq!((stats.refused, stats.failed, stats.connects), (1, 0, 0), "{line}");
     }
-    let stage = Stage::new(Owners::all(backend.address).await);
+    let fixture = Fixture::new(Owners::all(backend.address).await);
     let long =
         format!("GET /kv/{} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n", "x".repeat(8193));
     assert!(
-        stage.talk(&long).await.contains("the key is 8193 bytes long: at most 8192 are allowed")
+        fixture.talk(&long).await.contains("the key is 8193 bytes long: at most 8192 are allowed")
     );
 }
 
 #[tokio::test]
 async fn a_key_that_nobody_serves_gets_a_503_at_once() {
-    let stage = Stage::new(Owners::none());
-    let answer = stage.talk(GET).await;
+    let fixture = Fixture::new(Owners::none());
+    let response = fixture.talk(GET).await;
     // The proxy does not wait for an owner. The client decides about that.
-    assert_eq!(stage.stats().holds, 0);
-    assert!(answer.starts_with("HTTP/1.1 503 Service Unavailable\r\n"), "{answer}");
-    assert!(answer.contains("\r\nretry-after: 1\r\n"), "{answer}");
+    assert_eq!(fixture.stats().holds, 0);
+    assert!(response.starts_with("HTTP/1.1 503 Service Unavailable\r\n"), "{response}");
+    assert!(response.contains("\r\nretry-after: 1\r\n"), "{response}");
     assert!(
-        answer.contains("\r\nproxy-status: mandoline; error=destination_unavailable\r\n"),
-        "{answer}"
+        response.contains("\r\nproxy-status: mandoline; error=destination_unavailable\r\n"),
+        "{response}"
     );
-    let stats = stage.stats();
+    let stats = fixture.stats();
     assert_eq!((stats.failed, stats.unserved, stats.first_try_right), (1, 1, 0));
 }

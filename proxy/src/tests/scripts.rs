@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::harness::{Backend, Owners, Setup, Stage, show, talk, text, until};
+use super::harness::{Backend, Fixture, Owners, Setup, show, talk, text, until};
 use super::keys::{halves, owner};
 use crate::config::script::ScriptConfig;
 
@@ -13,10 +13,10 @@ fn script(config: &mut Setup, text: &str) {
 }
 
 /// Starts a proxy with a script, in front of a task that returns the requests.
-async fn scripted(text: &str) -> (Stage, Backend) {
+async fn scripted(text: &str) -> (Fixture, Backend) {
     let task = Backend::echo("task").await;
     let owners = Owners::all(task.address).await;
-    (Stage::with(owners, |config| script(config, text)), task)
+    (Fixture::with(owners, |config| script(config, text)), task)
 }
 
 fn get(path: &str, headers: &str) -> String {
@@ -26,7 +26,7 @@ fn get(path: &str, headers: &str) -> String {
 #[tokio::test]
 async fn a_script_changes_headers_and_finds_the_key() {
     let (owners, _tasks) = halves().await;
-    let stage = Stage::with(owners, |config| {
+    let fixture = Fixture::with(owners, |config| {
         script(
             config,
             "function admit(request)
@@ -38,19 +38,25 @@ async fn a_script_changes_headers_and_finds_the_key() {
     });
     for user in ["ann", "bob", "eve", "joe", "kim"] {
         let headers = format!("x-user: {user}\r\nx-secret: 7\r\nx-plan: forged\r\n");
-        let answer = stage.talk(&get("/", &headers)).await;
-        assert!(answer.contains(&format!("\r\n\r\n{} ", owner(user.as_bytes()))), "{answer}");
-        assert!(answer.contains("x-plan: GET a.org") && !answer.contains("forged"), "{answer}");
-        assert!(!answer.contains("x-secret"), "{answer}");
+        let response = fixture.talk(&get("/", &headers)).await;
+        assert!(response.contains(&format!("\r\n\r\n{} ", owner(user.as_bytes()))), "{response}");
+        assert!(
+            response.contains("x-plan: GET a.org") && !response.contains("forged"),
+            "{response}"
+        );
+        assert!(!response.contains("x-secret"), "{response}");
     }
-    let answer = stage.talk(&get("/", "")).await;
-    assert!(answer.starts_with("HTTP/1.1 400 ") && answer.contains("found no key"), "{answer}");
-    assert_eq!(stage.stats().script_faults, 0);
+    let response = fixture.talk(&get("/", "")).await;
+    assert!(
+        response.starts_with("HTTP/1.1 400 ") && response.contains("found no key"),
+        "{response}"
+    );
+    assert_eq!(fixture.stats().script_faults, 0);
 }
 
 #[tokio::test]
 async fn a_script_answers_and_redirects() {
-    let (stage, _task) = scripted(
+    let (fixture, _task) = scripted(
         "function admit(request)
             if request.path == '/no' then answer(403, 'not you\\n', {['x-why'] = 'list'}) end
             if request.path == '/old' then redirect('https://b.org/n\\u{e9}w\\r\\nx: y', 308) end
@@ -58,33 +64,35 @@ async fn a_script_answers_and_redirects() {
         end",
     )
     .await;
-    let answer = stage.talk(&get("/no", "")).await;
+    let response = fixture.talk(&get("/no", "")).await;
     assert!(
-        answer.starts_with("HTTP/1.1 403 ") && answer.ends_with("\r\n\r\nnot you\n"),
-        "{answer}"
+        response.starts_with("HTTP/1.1 403 ") && response.ends_with("\r\n\r\nnot you\n"),
+        "{response}"
     );
-    assert!(answer.contains("x-why: list\r\n") && answer.contains("proxy-status: mandoline\r\n"));
-    let answer = stage.talk(&get("/old", "")).await;
-    assert!(answer.starts_with("HTTP/1.1 308 "), "{answer}");
-    assert!(answer.contains("location: https://b.org/n%C3%A9w%0D%0Ax:%20y\r\n"), "{answer}");
-    let answer = stage.talk(&get("/empty", "")).await;
-    assert!(answer.starts_with("HTTP/1.1 204 ") && answer.ends_with("\r\n\r\n"), "{answer}");
-    let answer = stage.talk(&get("/k/other", "")).await;
-    assert!(answer.starts_with("HTTP/1.1 200 "), "{answer}");
+    assert!(
+        response.contains("x-why: list\r\n") && response.contains("proxy-status: mandoline\r\n")
+    );
+    let response = fixture.talk(&get("/old", "")).await;
+    assert!(response.starts_with("HTTP/1.1 308 "), "{response}");
+    assert!(response.contains("location: https://b.org/n%C3%A9w%0D%0Ax:%20y\r\n"), "{response}");
+    let response = fixture.talk(&get("/empty", "")).await;
+    assert!(response.starts_with("HTTP/1.1 204 ") && response.ends_with("\r\n\r\n"), "{response}");
+    let response = fixture.talk(&get("/k/other", "")).await;
+    assert!(response.starts_with("HTTP/1.1 200 "), "{response}");
 }
 
 #[tokio::test]
 async fn a_script_changes_the_response() {
     let task = Backend::serve(|request| async move {
         let seen = show(request).await;
-        let mut answer = text(seen);
-        answer.headers_mut().insert("server", "task/1".parse().unwrap());
-        answer.headers_mut().append("set-cookie", "a=1".parse().unwrap());
-        answer.headers_mut().append("set-cookie", "b=2".parse().unwrap());
-        answer
+        let mut response = text(seen);
+        response.headers_mut().insert("server", "task/1".parse().unwrap());
+        response.headers_mut().append("set-cookie", "a=1".parse().unwrap());
+        response.headers_mut().append("set-cookie", "b=2".parse().unwrap());
+        response
     })
     .await;
-    let stage = Stage::with(Owners::all(task.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(task.address).await, |config| {
         script(
             config,
             "function respond(request, response)
@@ -101,31 +109,37 @@ async fn a_script_changes_the_response() {
             end",
         );
     });
-    let answer = stage.talk(&get("/k/a", "")).await;
-    assert!(answer.starts_with("HTTP/1.1 203 "), "{answer}");
-    assert!(answer.contains("x-was: 200 /k/a\r\n") && !answer.contains("server: "), "{answer}");
-    assert!(answer.contains("set-cookie: a=1; Secure\r\n"), "{answer}");
-    assert!(answer.contains("set-cookie: b=2; Secure\r\n"), "{answer}");
-    let answer = stage.talk(&get("/k/replaced", "")).await;
-    assert!(answer.starts_with("HTTP/1.1 500 ") && answer.ends_with("\r\n\r\nanother"), "{answer}");
-    let answer = stage.talk(&get("/k/bodiless", "")).await;
-    assert!(answer.starts_with("HTTP/1.1 500 ") && answer.contains("script"), "{answer}");
+    let response = fixture.talk(&get("/k/a", "")).await;
+    assert!(response.starts_with("HTTP/1.1 203 "), "{response}");
+    assert!(
+        response.contains("x-was: 200 /k/a\r\n") && !response.contains("server: "),
+        "{response}"
+    );
+    assert!(response.contains("set-cookie: a=1; Secure\r\n"), "{response}");
+    assert!(response.contains("set-cookie: b=2; Secure\r\n"), "{response}");
+    let response = fixture.talk(&get("/k/replaced", "")).await;
+    assert!(
+        response.starts_with("HTTP/1.1 500 ") && response.ends_with("\r\n\r\nanother"),
+        "{response}"
+    );
+    let response = fixture.talk(&get("/k/bodiless", "")).await;
+    assert!(response.starts_with("HTTP/1.1 500 ") && response.contains("script"), "{response}");
 }
 
 /// Returns the answer to a request for a path whose script changes the cookies of the response.
 async fn cookies_after(script_text: &str, cookies: &'static [&'static str]) -> String {
     let task = Backend::serve(move |_| async move {
-        let mut answer = text("ok");
+        let mut response = text("ok");
         for cookie in cookies {
-            answer.headers_mut().append("set-cookie", cookie.parse().unwrap());
+            response.headers_mut().append("set-cookie", cookie.parse().unwrap());
         }
-        answer
+        response
     })
     .await;
-    let stage = Stage::with(Owners::all(task.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(task.address).await, |config| {
         script(config, &format!("function respond(request, response) {script_text} end"));
     });
-    stage.talk(&get("/k/a", "")).await
+    fixture.talk(&get("/k/a", "")).await
 }
 
 #[tokio::test]
@@ -135,7 +149,7 @@ async fn a_script_cannot_lose_a_cookie_by_joining_them() {
     assert!(one.contains("set-cookie: a=1; Expires=Wed, 21 Oct 2099 07:28:00 GMT; Secure\r\n"));
     let two = cookies_after(secure, &["a=1; Path=/", "b=2; Path=/"]).await;
     assert!(two.starts_with("HTTP/1.1 500 "), "{two}");
-    // A look at them does no harm, and a new one may take their place.
+    // A script may read the cookies, or replace them with a new one.
     let replaced =
         "if response.headers['set-cookie'] then response.headers['set-cookie'] = 'c=3' end";
     let new = cookies_after(replaced, &["a=1", "b=2"]).await;
@@ -144,31 +158,31 @@ async fn a_script_cannot_lose_a_cookie_by_joining_them() {
 
 #[tokio::test]
 async fn a_script_reads_several_cookie_lines_as_one() {
-    let (stage, _task) = scripted(
+    let (fixture, _task) = scripted(
         "function admit(request)
             request.headers['x-all'] = request.headers['Cookie']
             request.headers.cookie = request.headers.cookie
         end",
     )
     .await;
-    let answer = stage.talk(&get("/k/a", "cookie: a=1\r\ncookie: b=2\r\n")).await;
-    assert!(answer.contains("\nx-all: a=1; b=2\n"), "{answer}");
-    assert!(answer.contains("\ncookie: a=1; b=2\n"), "{answer}");
+    let response = fixture.talk(&get("/k/a", "cookie: a=1\r\ncookie: b=2\r\n")).await;
+    assert!(response.contains("\nx-all: a=1; b=2\n"), "{response}");
+    assert!(response.contains("\ncookie: a=1; b=2\n"), "{response}");
 }
 
 #[tokio::test]
 async fn a_script_knows_the_time() {
-    let (stage, _task) =
+    let (fixture, _task) =
         scripted("function admit(request) request.headers['x-now'] = now() end").await;
-    let answer = stage.talk(&get("/k/a", "")).await;
-    let now = answer.split("\nx-now: ").nth(1).unwrap().lines().next().unwrap();
+    let response = fixture.talk(&get("/k/a", "")).await;
+    let now = response.split("\nx-now: ").nth(1).unwrap().lines().next().unwrap();
     let since = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
     assert!(now.parse::<u64>().unwrap().abs_diff(since) < 60, "{now}");
 }
 
 #[tokio::test]
 async fn a_fault_ends_only_its_own_request() {
-    let (stage, _task) = scripted(
+    let (fixture, _task) = scripted(
         "function admit(request)
             local what = request.path:sub(4)
             if what == 'loop' then while true do end end
@@ -206,20 +220,22 @@ async fn a_fault_ends_only_its_own_request() {
         "long",
     ];
     for (count, what) in (1..).zip(faults) {
-        let answer = stage.talk(&get(&format!("/k/{what}"), "")).await;
-        assert!(answer.starts_with("HTTP/1.1 500 "), "{what}: {answer}");
+        let response = fixture.talk(&get(&format!("/k/{what}"), "")).await;
+        assert!(response.starts_with("HTTP/1.1 500 "), "{what}: {response}");
         // The client learns nothing about the script.
-        assert!(answer.contains("the proxy's log says in which line") && !answer.contains("lua"));
-        assert_eq!(stage.stats().script_faults, count, "{what}");
-        let answer = stage.talk(&get("/k/fine", "")).await;
-        assert!(answer.starts_with("HTTP/1.1 200 "), "{what}: {answer}");
+        assert!(
+            response.contains("the proxy's log says in which line") && !response.contains("lua")
+        );
+        assert_eq!(fixture.stats().script_faults, count, "{what}");
+        let response = fixture.talk(&get("/k/fine", "")).await;
+        assert!(response.starts_with("HTTP/1.1 200 "), "{what}: {response}");
     }
 }
 
 #[tokio::test]
 async fn workers_count_together() {
     let task = Backend::echo("task").await;
-    let stage = Stage::with(Owners::all(task.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(task.address).await, |config| {
         config.workers = 4.try_into().unwrap();
         config.admin = Some("127.0.0.1:0".parse().unwrap());
         script(
@@ -230,16 +246,16 @@ async fn workers_count_together() {
             end",
         );
     });
-    let admin = stage.proxy.admin_addr().unwrap();
+    let admin = fixture.proxy.admin_addr().unwrap();
     for n in 1..=20 {
-        // An explanation says what the next request would get, and changes no number.
+        // An explanation says what the next request would get, and changes no counter.
         let explained = get("/explain?url=http://a.org/k/a", "").replace("a.org\r", "localhost\r");
         let explained = talk(admin, explained.as_bytes()).await;
         assert!(explained.contains(&format!("x-count: {n}\"")), "{n}: {explained}");
-        let answer = stage.talk(&get("/k/a", "")).await;
-        assert!(answer.contains(&format!("x-count: {n}\n")), "{n}: {answer}");
+        let response = fixture.talk(&get("/k/a", "")).await;
+        assert!(response.contains(&format!("x-count: {n}\n")), "{n}: {response}");
     }
-    stage.talk(&get("/k/tagged", "")).await;
+    fixture.talk(&get("/k/tagged", "")).await;
     let page = talk(admin, get("/metrics", "").as_bytes()).await;
     assert!(page.contains("mandoline_proxy_tagged_requests_total{tag=\"others\"} 20"), "{page}");
     // A tag may come from a client, and cannot control the terminal that shows this page.
@@ -249,7 +265,7 @@ async fn workers_count_together() {
 
 #[tokio::test]
 async fn a_script_holds_a_request() {
-    let (stage, _task) = scripted(
+    let (fixture, _task) = scripted(
         "function admit(request)
             local before = request.headers['x-a']
             pause(request.path == '/k/long' and 60 or 0.05)
@@ -257,34 +273,37 @@ async fn a_script_holds_a_request() {
         end",
     )
     .await;
-    let answer = stage.talk(&get("/k/a", "x-a: 1\r\n")).await;
-    assert!(answer.starts_with("HTTP/1.1 200 ") && answer.contains("x-b: 11\n"), "{answer}");
-    assert_eq!((stage.stats().holds_released, stage.stats().held), (1, 0));
+    let response = fixture.talk(&get("/k/a", "x-a: 1\r\n")).await;
+    assert!(response.starts_with("HTTP/1.1 200 ") && response.contains("x-b: 11\n"), "{response}");
+    assert_eq!((fixture.stats().holds_released, fixture.stats().held), (1, 0));
     // A client that leaves ends its pause.
-    let mut client = stage.connect().await;
+    let mut client = fixture.connect().await;
     client.send(get("/k/long", "x-a: 1\r\n")).await;
-    until("a held request", || stage.stats().held == 1).await;
+    until("a held request", || fixture.stats().held == 1).await;
     drop(client);
-    until("the end of the pause", || stage.stats().held == 0).await;
+    until("the end of the pause", || fixture.stats().held == 0).await;
 }
 
 #[tokio::test]
 async fn a_full_queue_rejects_further_pauses() {
     let task = Backend::echo("task").await;
-    let stage = Stage::with(Owners::all(task.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(task.address).await, |config| {
         config.limits.held_requests = 1;
         script(config, "function admit() pause(60) end");
     });
-    let mut client = stage.connect().await;
+    let mut client = fixture.connect().await;
     client.send(get("/k/a", "")).await;
-    until("a held request", || stage.stats().held == 1).await;
-    let answer = stage.talk(&get("/k/a", "")).await;
-    assert!(answer.starts_with("HTTP/1.1 503 ") && answer.contains("retry-after: 1"), "{answer}");
+    until("a held request", || fixture.stats().held == 1).await;
+    let response = fixture.talk(&get("/k/a", "")).await;
+    assert!(
+        response.starts_with("HTTP/1.1 503 ") && response.contains("retry-after: 1"),
+        "{response}"
+    );
 }
 
 #[tokio::test]
 async fn a_script_reads_the_body_and_the_task_gets_it_whole() {
-    let (stage, _task) = scripted(
+    let (fixture, _task) = scripted(
         "function key(request)
             local size = #body()
             request.headers['x-size'] = size
@@ -298,27 +317,30 @@ async fn a_script_reads_the_body_and_the_task_gets_it_whole() {
             "POST / HTTP/1.1\r\nhost: a\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n{body}"
         )
     };
-    let answer = stage.talk(&post("{\"id\": 7}")).await;
-    assert!(answer.starts_with("HTTP/1.1 200 ") && answer.ends_with("[{\"id\": 7}]"), "{answer}");
-    assert!(answer.contains("x-size: 9\n"), "{answer}");
-    let answer = stage.talk(&post("{}")).await;
-    assert!(answer.starts_with("HTTP/1.1 400 "), "{answer}");
+    let response = fixture.talk(&post("{\"id\": 7}")).await;
+    assert!(
+        response.starts_with("HTTP/1.1 200 ") && response.ends_with("[{\"id\": 7}]"),
+        "{response}"
+    );
+    assert!(response.contains("x-size: 9\n"), "{response}");
+    let response = fixture.talk(&post("{}")).await;
+    assert!(response.starts_with("HTTP/1.1 400 "), "{response}");
 }
 
 #[tokio::test]
 async fn requests_do_not_wait_for_a_loop() {
-    let (stage, _task) = scripted(
+    let (fixture, _task) = scripted(
         "function admit(request) if request.path == '/k/loop' then while true do end end end",
     )
     .await;
     let loops = async {
         for _ in 0..20 {
-            assert!(stage.talk(&get("/k/loop", "")).await.starts_with("HTTP/1.1 500 "));
+            assert!(fixture.talk(&get("/k/loop", "")).await.starts_with("HTTP/1.1 500 "));
         }
     };
     let others = async {
         for _ in 0..20 {
-            assert!(stage.talk(&get("/k/a", "")).await.starts_with("HTTP/1.1 200 "));
+            assert!(fixture.talk(&get("/k/a", "")).await.starts_with("HTTP/1.1 200 "));
         }
     };
     let both = async { tokio::join!(loops, others) };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::harness::{Backend, Owners, Stage, key_at, show, status};
+use super::harness::{Backend, Fixture, Owners, key_at, show, status};
 use super::keys::{halves, owner};
 
 fn get(headers: &str) -> String {
@@ -10,20 +10,20 @@ fn get(headers: &str) -> String {
 }
 
 /// Returns the session that a response begins.
-fn begun(answer: &str) -> Option<&str> {
-    answer.split("set-cookie: cart=").nth(1)?.split(';').next()
+fn begun(response: &str) -> Option<&str> {
+    response.split("set-cookie: cart=").nth(1)?.split(';').next()
 }
 
 #[tokio::test]
 async fn the_second_request_of_a_session_reaches_the_task_of_the_first() {
     let (owners, _tasks) = halves().await;
-    let stage = Stage::with(owners, |config| {
+    let fixture = Fixture::with(owners, |config| {
         config.routes[0].options.session_cookie = Some("cart; Max-Age=60".parse().unwrap());
         key_at(config, "cookie:cart");
     });
     let mut seen = BTreeSet::new();
     for _ in 0..32 {
-        let first = stage.talk(&get("cookie: theme=dark; cart=\r\n")).await;
+        let first = fixture.talk(&get("cookie: theme=dark; cart=\r\n")).await;
         let session = begun(&first).expect("a first request begins a session");
         assert!(seen.insert(session.to_owned()) && session.len() == 32, "{first}");
         let rest = "; Path=/; Max-Age=60; HttpOnly; SameSite=Lax\r\n";
@@ -33,7 +33,7 @@ async fn the_second_request_of_a_session_reaches_the_task_of_the_first() {
         let task = owner(session.as_bytes());
         assert!(first.contains(&format!("\r\n\r\n{task} ")), "{first}");
         assert!(first.contains(&format!("cookie: cart={session}; theme=dark; cart=")), "{first}");
-        let second = stage.talk(&get(&format!("cookie: cart={session}\r\n"))).await;
+        let second = fixture.talk(&get(&format!("cookie: cart={session}\r\n"))).await;
         assert!(second.contains(&format!("\r\n\r\n{task} ")), "{second}");
         assert!(begun(&second).is_none() && !second.contains("cache-control"), "{second}");
     }
@@ -47,12 +47,15 @@ async fn a_task_that_sets_the_cookie_itself_is_left_alone() {
         status(200, if seen.contains("/k/a") { &lines[..] } else { &lines[1..] })
     })
     .await;
-    let stage = Stage::with(Owners::all(task.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(task.address).await, |config| {
         config.routes[0].options.session_cookie = Some("cart".parse().unwrap());
     });
-    let answer = stage.talk(&get("")).await;
-    assert_eq!(answer.matches("set-cookie").count(), 2, "{answer}");
-    assert!(answer.contains("cart=of-the-task") && !answer.contains("cache-control"), "{answer}");
-    let answer = stage.talk(&get("").replace("/k/a", "/k/b")).await;
-    assert_eq!(answer.matches("set-cookie").count(), 2, "{answer}");
+    let response = fixture.talk(&get("")).await;
+    assert_eq!(response.matches("set-cookie").count(), 2, "{response}");
+    assert!(
+        response.contains("cart=of-the-task") && !response.contains("cache-control"),
+        "{response}"
+    );
+    let response = fixture.talk(&get("").replace("/k/a", "/k/b")).await;
+    assert_eq!(response.matches("set-cookie").count(), 2, "{response}");
 }

@@ -14,7 +14,9 @@ use rand_xoshiro::SplitMix64;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::harness::{Backend, Owners, Stage, Wire, generation, show, status, text, until};
+use super::harness::{
+    Backend, Fixture, Owners, RawConnection, generation, show, status, text, until,
+};
 
 const TASKS: usize = 3;
 const CLIENTS: usize = 8;
@@ -24,13 +26,13 @@ const REQUESTS_BETWEEN_MOVES: u64 = 60;
 const REQUESTS_BETWEEN_NEWS: u64 = 4;
 
 /// A task's knowledge: the generation, and its parts of the key space by their first key.
-type Belief = (Generation, BTreeMap<u64, bool>);
+type View = (Generation, BTreeMap<u64, bool>);
 
 /// A task that serves its own parts by its current knowledge, and counts the requests it carried
 /// out.
-async fn task(belief: watch::Receiver<Belief>, done: Arc<AtomicU64>) -> Backend {
+async fn task(view: watch::Receiver<View>, done: Arc<AtomicU64>) -> Backend {
     Backend::serve(move |request| {
-        let belief = belief.clone();
+        let view = view.clone();
         let done = Arc::clone(&done);
         async move {
             let headers: &[(&str, &str)] = &[];
@@ -39,7 +41,7 @@ async fn task(belief: watch::Receiver<Belief>, done: Arc<AtomicU64>) -> Backend 
                 .key(&RequestParts { path: &path, query: None, host: None, headers })
                 .unwrap();
             let key = SliceKey::of(&key).0;
-            let (generation, own) = belief.borrow().clone();
+            let (generation, own) = view.borrow().clone();
             if !own.range(..=key).next_back().unwrap().1 {
                 return status(421, &[("mandoline-generation", &generation.to_string())]);
             }
@@ -52,18 +54,18 @@ async fn task(belief: watch::Receiver<Belief>, done: Arc<AtomicU64>) -> Backend 
 
 #[tokio::test]
 async fn keys_that_move_under_load_fail_no_request() {
-    let mut beliefs = Vec::new();
+    let mut views = Vec::new();
     let mut tasks = Vec::new();
     let done = Arc::new(AtomicU64::new(0));
     for _ in 0..TASKS {
-        let (tell, belief) = watch::channel((Generation::ZERO, BTreeMap::new()));
-        beliefs.push(tell);
-        tasks.push(task(belief, Arc::clone(&done)).await);
+        let (sender, view) = watch::channel((Generation::ZERO, BTreeMap::new()));
+        views.push(sender);
+        tasks.push(task(view, Arc::clone(&done)).await);
     }
     // Each eighth of the key space has its own owner.
     let mut owners = [0, 1, 2, 0, 1, 2, 0, 1];
     let first = |eighth: usize| (eighth as u64) << 61;
-    let belief = |number: u64, owners: &[usize; 8], task: usize| {
+    let view = |number: u64, owners: &[usize; 8], task: usize| {
         (generation(number), (0..8).map(|eighth| (first(eighth), owners[eighth] == task)).collect())
     };
     let runs = |owners: &[usize; 8]| -> Vec<_> {
@@ -71,18 +73,18 @@ async fn keys_that_move_under_load_fail_no_request() {
             .map(|eighth| (first(eighth), owners[eighth] as u64, tasks[owners[eighth]].address))
             .collect()
     };
-    for (task, tell) in beliefs.iter().enumerate() {
-        tell.send_replace(belief(1, &owners, task));
+    for (task, sender) in views.iter().enumerate() {
+        sender.send_replace(view(1, &owners, task));
     }
-    let stage = Stage::new(Owners::none());
-    stage.owners.give(1, &runs(&owners)).await;
+    let fixture = Fixture::new(Owners::none());
+    fixture.owners.assign(1, &runs(&owners)).await;
 
     let stop = Arc::new(AtomicBool::new(false));
     let mut clients = JoinSet::new();
     for client in 0..CLIENTS {
-        let mut wire = stage.connect().await;
+        let mut connection = fixture.connect().await;
         let stop = Arc::clone(&stop);
-        clients.spawn(async move { requests(client, &mut wire, &stop).await });
+        clients.spawn(async move { requests(client, &mut connection, &stop).await });
     }
     let mut prng = SplitMix64::seed_from_u64(17);
     for number in 2..2 + MOVES {
@@ -94,10 +96,10 @@ async fn keys_that_move_under_load_fail_no_request() {
         for last in (1..order.len()).rev() {
             order.swap(last, prng.random_range(0..last as u64 + 1) as usize);
         }
-        for hears in order {
-            match beliefs.get(hears) {
-                Some(tell) => drop(tell.send_replace(belief(number, &owners, hears))),
-                None => stage.owners.give(number, &runs(&owners)).await,
+        for party in order {
+            match views.get(party) {
+                Some(sender) => drop(sender.send_replace(view(number, &owners, party))),
+                None => fixture.owners.assign(number, &runs(&owners)).await,
             }
             // Continue anyway if all clients are waiting for this move.
             let some = go_on(&done, REQUESTS_BETWEEN_NEWS);
@@ -110,7 +112,7 @@ async fn keys_that_move_under_load_fail_no_request() {
     while let Some(count) = clients.join_next().await {
         sent += count.unwrap();
     }
-    let stats = stage.stats();
+    let stats = fixture.stats();
     assert_eq!((stats.requests, stats.answered, stats.failed, stats.abandoned), (sent, sent, 0, 0));
     // Each request was carried out exactly once, so no retry followed a successful attempt.
     assert_eq!(done.load(SeqCst), sent);
@@ -125,7 +127,7 @@ async fn go_on(done: &AtomicU64, more: u64) {
 
 /// Sends requests with and without a body, one after another, until the test stops it. Returns
 /// their number.
-async fn requests(client: usize, wire: &mut Wire, stop: &AtomicBool) -> u64 {
+async fn requests(client: usize, connection: &mut RawConnection, stop: &AtomicBool) -> u64 {
     let mut count = 0;
     while !stop.load(SeqCst) {
         let body = format!("{client}-{count}").repeat(count as usize % 3 * 100);
@@ -135,10 +137,10 @@ async fn requests(client: usize, wire: &mut Wire, stop: &AtomicBool) -> u64 {
             "{method} /kv/{client}-{count} HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n"
         );
         let began = tokio::time::Instant::now();
-        wire.send(format!("{head}{body}")).await;
-        let answer = wire.head().await;
-        assert!(answer.starts_with("HTTP/1.1 200"), "{answer} after {:?}", began.elapsed());
-        wire.read_to(&format!("[{body}]")).await;
+        connection.send(format!("{head}{body}")).await;
+        let response = connection.head().await;
+        assert!(response.starts_with("HTTP/1.1 200"), "{response} after {:?}", began.elapsed());
+        connection.read_to(&format!("[{body}]")).await;
         count += 1;
     }
     count

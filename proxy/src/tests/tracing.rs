@@ -6,19 +6,19 @@ use mandoline_core::spec::Ratio;
 use mandoline_proto::external::otlp_traces::any_value::Value;
 use tokio::sync::mpsc;
 
-use super::harness::{Backend, Owners, Stage, within};
+use super::harness::{Backend, Fixture, Owners, within};
 use crate::trace::{ExportMessage, SpanKind, SpanQueue, TraceConfig, TraceSpan};
 
 const TRACE: &str = "4bf92f3577b34da6a3ce929d0e0e4736";
 const PARENT: &str = "00f067aa0ba902b7";
 
-async fn traced(share: u32) -> (Stage, Backend, mpsc::Receiver<ExportMessage>) {
+async fn traced(share: u32) -> (Fixture, Backend, mpsc::Receiver<ExportMessage>) {
     let task = Backend::echo("a").await;
     let (sink, handed) = SpanQueue::new();
-    let stage = Stage::with(Owners::all(task.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(task.address).await, |config| {
         config.services.traces = Some(TraceConfig { share: Ratio::percent(share), sink });
     });
-    (stage, task, handed)
+    (fixture, task, handed)
 }
 
 fn get(more: &str) -> String {
@@ -26,8 +26,8 @@ fn get(more: &str) -> String {
 }
 
 /// Returns the value of a header that the task received.
-fn seen<'a>(answer: &'a str, field: &str) -> Option<&'a str> {
-    answer.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(": "))
+fn seen<'a>(response: &'a str, field: &str) -> Option<&'a str> {
+    response.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(": "))
 }
 
 async fn spans(handed: &mut mpsc::Receiver<ExportMessage>) -> Vec<TraceSpan> {
@@ -39,9 +39,9 @@ async fn spans(handed: &mut mpsc::Receiver<ExportMessage>) -> Vec<TraceSpan> {
 
 #[tokio::test]
 async fn a_callers_trace_goes_on_at_the_task_with_a_span_of_ours_between() {
-    let (stage, _task, mut handed) = traced(0).await;
+    let (fixture, _task, mut handed) = traced(0).await;
     let header = format!("traceparent: 00-{TRACE}-{PARENT}-01\r\ntracestate: x=y\r\n");
-    let answer = stage.talk(&get(&header)).await;
+    let response = fixture.talk(&get(&header)).await;
     let spans = spans(&mut handed).await;
     let [tried, request] = &spans[..] else { panic!("{spans:?}") };
     assert_eq!(format!("{:032x}", request.context.trace), TRACE);
@@ -50,50 +50,50 @@ async fn a_callers_trace_goes_on_at_the_task_with_a_span_of_ours_between() {
     assert_eq!((&*tried.name, tried.kind), ("try", SpanKind::Client));
     assert_eq!(tried.parent, Some(request.context.span));
     assert!(tried.began >= request.began && tried.lasted <= request.lasted);
-    let said =
+    let attribute =
         |name| request.attributes.iter().find(|(known, _)| *known == name).unwrap().1.clone();
-    assert_eq!(said("http.response.status_code"), Value::IntValue(200));
-    assert_eq!(said("url.path"), Value::StringValue("/kv/a".to_owned()));
+    assert_eq!(attribute("http.response.status_code"), Value::IntValue(200));
+    assert_eq!(attribute("url.path"), Value::StringValue("/kv/a".to_owned()));
     // The span of the attempt is the parent of the task's span.
-    assert_eq!(seen(&answer, "traceparent"), Some(&*tried.context.to_string()));
-    assert_eq!(seen(&answer, "tracestate"), Some("x=y"));
+    assert_eq!(seen(&response, "traceparent"), Some(&*tried.context.to_string()));
+    assert_eq!(seen(&response, "tracestate"), Some("x=y"));
 }
 
 #[tokio::test]
 async fn a_request_that_is_not_recorded_keeps_its_context_and_one_without_gets_one() {
-    let (stage, _task, mut handed) = traced(0).await;
+    let (fixture, _task, mut handed) = traced(0).await;
     let header = format!("traceparent: 00-{TRACE}-{PARENT}-00\r\n");
-    let answer = stage.talk(&get(&header)).await;
-    assert_eq!(seen(&answer, "traceparent"), Some(&*format!("00-{TRACE}-{PARENT}-00")));
-    let answer = stage.talk(&get("")).await;
-    assert!(seen(&answer, "traceparent").unwrap().ends_with("-00"), "{answer}");
+    let response = fixture.talk(&get(&header)).await;
+    assert_eq!(seen(&response, "traceparent"), Some(&*format!("00-{TRACE}-{PARENT}-00")));
+    let response = fixture.talk(&get("")).await;
+    assert!(seen(&response, "traceparent").unwrap().ends_with("-00"), "{response}");
     // Neither request is recorded.
     assert!(handed.try_recv().is_err());
-    let (stage, _task, mut handed) = traced(100).await;
-    let answer = stage.talk(&get("traceparent: 00-nonsense\r\ntracestate: x=y\r\n")).await;
+    let (fixture, _task, mut handed) = traced(100).await;
+    let response = fixture.talk(&get("traceparent: 00-nonsense\r\ntracestate: x=y\r\n")).await;
     let spans = spans(&mut handed).await;
-    assert_eq!(seen(&answer, "traceparent"), Some(&*spans[0].context.to_string()));
-    assert_eq!(seen(&answer, "tracestate"), None);
+    assert_eq!(seen(&response, "traceparent"), Some(&*spans[0].context.to_string()));
+    assert_eq!(seen(&response, "tracestate"), None);
     assert_eq!(spans[1].parent, None);
 }
 
 #[tokio::test]
 async fn each_try_is_a_span_and_a_refusal_ends_the_trace() {
-    let nobody = Backend::nobody().await;
+    let unused_address = Backend::unused_address().await;
     let (sink, mut handed) = SpanQueue::new();
-    let stage = Stage::with(Owners::all(nobody).await, |config| {
+    let fixture = Fixture::with(Owners::all(unused_address).await, |config| {
         config.services.traces = Some(TraceConfig { share: Ratio::percent(100), sink });
         config.timeouts.hold = Duration::from_millis(20);
     });
-    let answer = stage.talk(&get("")).await;
-    assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
+    let response = fixture.talk(&get("")).await;
+    assert!(response.starts_with("HTTP/1.1 503 "), "{response}");
     let spans = spans(&mut handed).await;
     let request = spans.last().unwrap();
     assert!(request.failed, "{spans:?}");
-    let tries = spans.iter().filter(|span| span.kind == SpanKind::Client).count();
+    let attempts = spans.iter().filter(|span| span.kind == SpanKind::Client).count();
     // The request was held between its only attempt and the end.
-    assert_eq!((tries, spans.len()), (1, 3));
+    assert_eq!((attempts, spans.len()), (1, 3));
     // Nobody handles the flush, but the proxy stops anyway.
     drop(handed);
-    tokio::time::timeout(Duration::from_secs(10), stage.proxy.stop()).await.unwrap();
+    tokio::time::timeout(Duration::from_secs(10), fixture.proxy.stop()).await.unwrap();
 }

@@ -16,7 +16,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
-use crate::tests::harness::{Backend, Body, Owners, Setup, Stage, show, status, text, within};
+use crate::tests::harness::{Backend, Body, Fixture, Owners, Setup, show, status, text, within};
 
 const GET: &str = "GET /0/k HTTP/1.1\r\nhost: a.example\r\nconnection: close\r\n\r\n";
 
@@ -25,35 +25,35 @@ fn by_http2(config: &mut Setup) {
     config.jobs.insert("kv".parse().unwrap(), transport);
 }
 
-async fn before(task: &Backend) -> Stage {
-    Stage::with(Owners::all(task.address).await, by_http2)
+async fn before(task: &Backend) -> Fixture {
+    Fixture::with(Owners::all(task.address).await, by_http2)
 }
 
 #[tokio::test]
 async fn a_request_of_http_1_is_said_in_http_2() {
     let task = Backend::serve_http2(|request| async move { text(show(request).await) }).await;
-    let stage = before(&task).await;
-    let answer = stage
+    let fixture = before(&task).await;
+    let response = fixture
         .talk(
             "POST /0/k/x?y=1 HTTP/1.1\r\nhost: a.example:81\r\nte: trailers\r\nconnection: close, te, x-hop\r\nx-hop: 1\r\n\
              cookie: a=1; b=2\r\ntransfer-encoding: chunked\r\ntrailer: x-end\r\n\r\n3\r\nabc\r\n0\r\nx-end: 7\r\n\r\n",
         )
         .await;
-    assert!(answer.starts_with("HTTP/1.1 200 OK"), "{answer}");
-    assert!(answer.contains("via: 2 mandoline-p1"), "{answer}");
-    assert!(answer.contains("POST http://a.example:81/0/k/x?y=1 HTTP/2.0"), "{answer}");
+    assert!(response.starts_with("HTTP/1.1 200 OK"), "{response}");
+    assert!(response.contains("via: 2 mandoline-p1"), "{response}");
+    assert!(response.contains("POST http://a.example:81/0/k/x?y=1 HTTP/2.0"), "{response}");
     for line in ["te: trailers", "cookie: a=1; b=2", "trailer x-end: 7", "[abc]"] {
-        assert!(answer.contains(line), "{line} in {answer}");
+        assert!(response.contains(line), "{line} in {response}");
     }
-    let (_, seen) = answer.split_once("HTTP/2.0").unwrap();
+    let (_, seen) = response.split_once("HTTP/2.0").unwrap();
     for gone in ["host:", "connection:", "transfer-encoding:", "x-hop"] {
         assert!(!seen.to_lowercase().contains(&format!("\n{gone}")), "{gone} in {seen}");
     }
     // The declared length is forwarded.
-    let answer = stage
+    let response = fixture
         .talk("POST /0/k HTTP/1.1\r\nhost: a\r\nconnection: close\r\ncontent-length: 2\r\n\r\nhi")
         .await;
-    assert!(answer.contains("content-length: 2") && answer.contains("[hi]"), "{answer}");
+    assert!(response.contains("content-length: 2") && response.contains("[hi]"), "{response}");
 }
 
 #[tokio::test]
@@ -76,27 +76,27 @@ async fn many_requests_at_a_time_share_a_connection() {
         }
     })
     .await;
-    let stage = before(&task).await;
-    let answers = join_all((0..50).map(|_| stage.talk(GET))).await;
-    assert!(answers.iter().all(|answer| answer.ends_with("ok")), "{answers:?}");
-    assert_eq!(stage.stats().connects, 1, "one connection carried fifty");
+    let fixture = before(&task).await;
+    let responses = join_all((0..50).map(|_| fixture.talk(GET))).await;
+    assert!(responses.iter().all(|response| response.ends_with("ok")), "{responses:?}");
+    assert_eq!(fixture.stats().connects, 1, "one connection carried fifty");
 }
 
 /// A task whose connections the test serves itself.
-async fn by_hand<F>(
+async fn manual_backend<F>(
     serve: impl Fn(usize, h2::server::Connection<TcpStream, Bytes>) -> F + Send + Sync + 'static,
 ) -> Backend
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    by_hand_boxed(Arc::new(move |n, connection| Box::pin(serve(n, connection)))).await
+    manual_backend_boxed(Arc::new(move |n, connection| Box::pin(serve(n, connection)))).await
 }
 
 type ConnectionHandler = Arc<
     dyn Fn(usize, h2::server::Connection<TcpStream, Bytes>) -> BoxFuture<'static, ()> + Send + Sync,
 >;
 
-async fn by_hand_boxed(serve: ConnectionHandler) -> Backend {
+async fn manual_backend_boxed(serve: ConnectionHandler) -> Backend {
     let count = Arc::new(AtomicUsize::new(0));
     Backend::raw(move |stream| {
         let serve = Arc::clone(&serve);
@@ -115,7 +115,7 @@ fn ok() -> Response<()> {
 
 #[tokio::test]
 async fn a_stream_that_was_refused_is_tried_again() {
-    let task = by_hand(|_, mut connection| async move {
+    let task = manual_backend(|_, mut connection| async move {
         let mut refused = false;
         while let Some(Ok((_, mut respond))) = connection.accept().await {
             if std::mem::replace(&mut refused, true) {
@@ -127,19 +127,19 @@ async fn a_stream_that_was_refused_is_tried_again() {
         }
     })
     .await;
-    let stage = before(&task).await;
+    let fixture = before(&task).await;
     // The request may be repeated although POST is not idempotent, because the task has not
     // processed it.
     let post = GET.replace("GET", "POST");
-    let first = stage.talk(&post).await;
-    let second = stage.talk(&post).await;
+    let first = fixture.talk(&post).await;
+    let second = fixture.talk(&post).await;
     assert!(first.starts_with("HTTP/1.1 503") || first.starts_with("HTTP/1.1 200"), "{first}");
     assert!(second.starts_with("HTTP/1.1 200"), "{second}");
 }
 
 #[tokio::test]
 async fn a_connection_that_goes_away_is_left_and_nothing_is_lost() {
-    let task = by_hand(|_, mut connection| async move {
+    let task = manual_backend(|_, mut connection| async move {
         let mut served = 0;
         while let Some(Ok((_, mut respond))) = connection.accept().await {
             respond.send_response(ok(), true).unwrap();
@@ -150,31 +150,34 @@ async fn a_connection_that_goes_away_is_left_and_nothing_is_lost() {
         }
     })
     .await;
-    let stage = before(&task).await;
+    let fixture = before(&task).await;
     for n in 0..20 {
-        let answer = stage.talk(&GET.replace("GET", "POST")).await;
-        assert!(answer.starts_with("HTTP/1.1 200"), "{n}: {answer}");
+        let response = fixture.talk(&GET.replace("GET", "POST")).await;
+        assert!(response.starts_with("HTTP/1.1 200"), "{n}: {response}");
     }
-    assert!((6..=7).contains(&stage.stats().connects), "{}", stage.stats().connects);
-    assert_eq!(stage.stats().failed, 0);
+    assert!((6..=7).contains(&fixture.stats().connects), "{}", fixture.stats().connects);
+    assert_eq!(fixture.stats().failed, 0);
 }
 
 #[tokio::test]
 async fn a_stream_that_is_reset_is_not_repeated_unless_that_does_no_harm() {
-    let task = by_hand(|_, mut connection| async move {
+    let task = manual_backend(|_, mut connection| async move {
         while let Some(Ok((_, mut respond))) = connection.accept().await {
             respond.send_reset(h2::Reason::INTERNAL_ERROR);
         }
     })
     .await;
-    let stage = before(&task).await;
-    let answer = stage.talk(&GET.replace("GET", "POST")).await;
+    let fixture = before(&task).await;
+    let response = fixture.talk(&GET.replace("GET", "POST")).await;
     assert!(
-        answer.starts_with("HTTP/1.1 502") && answer.contains("carried out or not"),
-        "{answer}"
+        response.starts_with("HTTP/1.1 502") && response.contains("carried out or not"),
+        "{response}"
     );
-    let answer = stage.talk(GET).await;
-    assert!(answer.starts_with("HTTP/1.1 503") && answer.contains("retry in a second"), "{answer}");
+    let response = fixture.talk(GET).await;
+    assert!(
+        response.starts_with("HTTP/1.1 503") && response.contains("retry in a second"),
+        "{response}"
+    );
 }
 
 /// A server that answers its second request with a malformed head, and then the first one.
@@ -182,8 +185,8 @@ async fn answer_badly(mut stream: TcpStream) {
     stream.read_exact(&mut [0; frame::PREFACE.len()]).await.unwrap();
     let mut received = BytesMut::new();
     let mut requests = 0;
-    let mut answers = BytesMut::new();
-    frame::settings(&[], &mut answers);
+    let mut responses = BytesMut::new();
+    frame::settings(&[], &mut responses);
     loop {
         while let Some(head) = FrameHead::read(&received)
             && received.len() >= HEAD_BYTES + head.length
@@ -193,11 +196,11 @@ async fn answer_badly(mut stream: TcpStream) {
             if requests == 2 && head.kind == frame::HEADERS {
                 let flags = frame::END_HEADERS | frame::END_STREAM;
                 // `:status: 200`, and a header in capitals that is kept for later.
-                frame::frame(frame::HEADERS, flags, 3, b"\x88\x40\x01X\x01y", &mut answers);
-                frame::frame(frame::HEADERS, flags, 1, b"\x88\x40\x01x\x01y", &mut answers);
+                frame::frame(frame::HEADERS, flags, 3, b"\x88\x40\x01X\x01y", &mut responses);
+                frame::frame(frame::HEADERS, flags, 1, b"\x88\x40\x01x\x01y", &mut responses);
             }
         }
-        stream.write_all_buf(&mut answers).await.unwrap();
+        stream.write_all_buf(&mut responses).await.unwrap();
         if stream.read_buf(&mut received).await.unwrap_or(0) == 0 {
             return;
         }
@@ -207,17 +210,17 @@ async fn answer_badly(mut stream: TcpStream) {
 #[tokio::test]
 async fn a_malformed_answer_fails_alone() {
     let task = Backend::raw(answer_badly).await;
-    let stage = before(&task).await;
-    let mut first = stage.connect().await;
+    let fixture = before(&task).await;
+    let mut first = fixture.connect().await;
     first.send("POST /0/k HTTP/1.1\r\nhost: a\r\ncontent-length: 0\r\n\r\n").await;
-    while stage.stats().connects == 0 {
+    while fixture.stats().connects == 0 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    let answer = stage.talk(GET).await;
-    assert!(answer.starts_with("HTTP/1.1 502"), "{answer}");
-    let answer = within("an answer beside it", first.head()).await;
-    assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("x: y"), "{answer}");
-    assert_eq!(stage.stats().connects, 1);
+    let response = fixture.talk(GET).await;
+    assert!(response.starts_with("HTTP/1.1 502"), "{response}");
+    let response = within("an answer beside it", first.head()).await;
+    assert!(response.starts_with("HTTP/1.1 200") && response.contains("x: y"), "{response}");
+    assert_eq!(fixture.stats().connects, 1);
 }
 
 #[tokio::test]
@@ -227,26 +230,26 @@ async fn a_client_that_takes_nothing_holds_up_nobody_else() {
         text(vec![b'x'; bytes])
     })
     .await;
-    let stage = before(&task).await;
+    let fixture = before(&task).await;
     // One less than the limit of a shared connection. These clients read only the head.
     let mut slow = Vec::new();
     for _ in 0..99 {
-        let mut wire = stage.connect().await;
-        wire.send("GET /0/large HTTP/1.1\r\nhost: a\r\n\r\n").await;
-        wire.head().await;
-        slow.push(wire);
+        let mut connection = fixture.connect().await;
+        connection.send("GET /0/large HTTP/1.1\r\nhost: a\r\n\r\n").await;
+        connection.head().await;
+        slow.push(connection);
     }
-    let answer = within("an answer beside them", stage.talk(GET)).await;
-    assert!(answer.ends_with("xxx"), "{answer}");
-    assert_eq!(stage.stats().connects, 1);
+    let response = within("an answer beside them", fixture.talk(GET)).await;
+    assert!(response.ends_with("xxx"), "{response}");
+    assert_eq!(fixture.stats().connects, 1);
 }
 
 #[tokio::test]
 async fn a_task_that_speaks_http_1_alone_is_no_task_of_http_2() {
     let task = Backend::script("HTTP/1.1 400 Bad Request\r\ncontent-length: 0\r\n\r\n").await;
-    let stage = before(&task).await;
-    let answer = within("an end", stage.talk(GET)).await;
-    assert!(answer.starts_with("HTTP/1.1 50"), "{answer}");
+    let fixture = before(&task).await;
+    let response = within("an end", fixture.talk(GET)).await;
+    assert!(response.starts_with("HTTP/1.1 50"), "{response}");
 }
 
 fn grpc(extra: &str) -> String {
@@ -277,35 +280,41 @@ async fn the_end_of_a_call_says_how_it_went() {
         ended(code)
     })
     .await;
-    let stage = before(&task).await;
-    let answer = stage.talk(&grpc("")).await;
-    assert!(answer.contains("grpc-status: 0"), "trailers: {answer}");
-    let answer = stage.talk(&grpc("x-fail: 1\r\n")).await;
-    assert!(answer.contains("grpc-status: 13"), "trailers: {answer}");
-    let stats = stage.stats();
+    let fixture = before(&task).await;
+    let response = fixture.talk(&grpc("")).await;
+    assert!(response.contains("grpc-status: 0"), "trailers: {response}");
+    let response = fixture.talk(&grpc("x-fail: 1\r\n")).await;
+    assert!(response.contains("grpc-status: 13"), "trailers: {response}");
+    let stats = fixture.stats();
     let task = stats.tasks.values().next().unwrap();
     assert_eq!((task.tried, task.answered, task.failed), (2, 1, 1));
 }
 
 #[tokio::test]
 async fn what_the_proxy_says_to_a_client_of_grpc_is_a_status_of_grpc() {
-    let stage = Stage::with(Owners::all(Backend::nobody().await).await, |config| {
+    let fixture = Fixture::with(Owners::all(Backend::unused_address().await).await, |config| {
         by_http2(config);
         config.timeouts.hold = Duration::from_millis(20);
     });
-    let answer = stage.talk(&grpc("")).await;
-    assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("grpc-status: 14"), "{answer}");
-    assert!(answer.contains("grpc-message: mandoline: the server for this request"), "{answer}");
-    assert!(answer.contains("content-type: application/grpc"), "{answer}");
-    assert_eq!(stage.stats().failed, 1);
+    let response = fixture.talk(&grpc("")).await;
+    assert!(
+        response.starts_with("HTTP/1.1 200") && response.contains("grpc-status: 14"),
+        "{response}"
+    );
+    assert!(
+        response.contains("grpc-message: mandoline: the server for this request"),
+        "{response}"
+    );
+    assert!(response.contains("content-type: application/grpc"), "{response}");
+    assert_eq!(fixture.stats().failed, 1);
 }
 
 #[tokio::test]
 async fn a_call_that_waits_too_long_ends_when_its_client_says() {
     let task = Backend::serve_http2(|_| std::future::pending()).await;
-    let stage = before(&task).await;
-    let answer = stage.talk(&grpc("grpc-timeout: 50m\r\n")).await;
-    assert!(answer.contains("grpc-status: 4"), "{answer}");
+    let fixture = before(&task).await;
+    let response = fixture.talk(&grpc("grpc-timeout: 50m\r\n")).await;
+    assert!(response.contains("grpc-status: 4"), "{response}");
 }
 
 #[tokio::test]
@@ -323,12 +332,12 @@ async fn a_refusal_in_words_of_grpc_leads_to_the_owner() {
     .await;
     let new = Backend::serve_http2(|_| async { ended("0") }).await;
     let owners = Owners::none();
-    owners.give(1, &[(0, 1, old.address)]).await;
-    let stage = Stage::with(owners, by_http2);
+    owners.assign(1, &[(0, 1, old.address)]).await;
+    let fixture = Fixture::with(owners, by_http2);
     let call = grpc("");
-    let (answer, ()) = tokio::join!(stage.talk(&call), async {
-        stage.owners.give(2, &[(0, 2, new.address)]).await;
+    let (response, ()) = tokio::join!(fixture.talk(&call), async {
+        fixture.owners.assign(2, &[(0, 2, new.address)]).await;
     });
-    assert!(answer.contains("grpc-status: 0"), "{answer}");
-    assert_eq!(stage.stats().answered, 1);
+    assert!(response.contains("grpc-status: 0"), "{response}");
+    assert_eq!(fixture.stats().answered, 1);
 }

@@ -16,7 +16,7 @@ use rustls::server::WebPkiClientVerifier;
 use rustls::{RootCertStore, ServerConfig};
 use tokio_rustls::TlsAcceptor;
 
-use crate::tests::harness::{Backend, Owners, Setup, Stage, show, text};
+use crate::tests::harness::{Backend, Fixture, Owners, Setup, show, text};
 use crate::tests::reloads::with_route;
 
 const GET: &str = "GET /0/k HTTP/1.1\r\nhost: a.example\r\nconnection: close\r\n\r\n";
@@ -84,12 +84,12 @@ fn tls(name: &str, shows: Option<&str>) -> UpstreamTls {
     UpstreamTls::load(files).unwrap()
 }
 
-async fn before(task: &Backend, protocol: UpstreamProtocol, tls: UpstreamTls) -> Stage {
+async fn before(task: &Backend, protocol: UpstreamProtocol, tls: UpstreamTls) -> Fixture {
     let by_tls = |config: &mut Setup| {
         let transport = UpstreamTransport { protocol, tls: Some(Arc::new(tls)) };
         config.jobs.insert("kv".parse().unwrap(), transport);
     };
-    Stage::with(Owners::all(task.address).await, by_tls)
+    Fixture::with(Owners::all(task.address).await, by_tls)
 }
 
 #[tokio::test]
@@ -102,30 +102,30 @@ async fn a_task_is_spoken_to_by_tls_in_the_version_that_both_choose() {
         (UpstreamProtocol::Http2, &["h2", "http/1.1"], "HTTP/2.0"),
     ] {
         let task = task("first", alpn, false).await;
-        let stage = before(&task, protocol, tls("first.example", None)).await;
+        let fixture = before(&task, protocol, tls("first.example", None)).await;
         for _ in 0..2 {
-            let answer = stage.talk(GET).await;
-            assert!(answer.starts_with("HTTP/1.1 200"), "{protocol:?} {alpn:?}: {answer}");
-            assert!(answer.contains(version), "{protocol:?} {alpn:?}: {answer}");
+            let response = fixture.talk(GET).await;
+            assert!(response.starts_with("HTTP/1.1 200"), "{protocol:?} {alpn:?}: {response}");
+            assert!(response.contains(version), "{protocol:?} {alpn:?}: {response}");
         }
         // Both requests shared one handshake.
-        assert_eq!(stage.stats().connects, 1, "{protocol:?} {alpn:?}");
+        assert_eq!(fixture.stats().connects, 1, "{protocol:?} {alpn:?}");
     }
 }
 
 #[tokio::test]
 async fn a_task_that_asks_who_calls_is_told_and_turns_strangers_away() {
     let task = task("first", &["http/1.1"], true).await;
-    let stage = before(&task, UpstreamProtocol::Auto, tls("first.example", Some("client"))).await;
-    let answer = stage.talk(GET).await;
-    assert!(answer.contains("certificate: true"), "{answer}");
+    let fixture = before(&task, UpstreamProtocol::Auto, tls("first.example", Some("client"))).await;
+    let response = fixture.talk(GET).await;
+    assert!(response.contains("certificate: true"), "{response}");
     for shows in [None, Some("impostor")] {
-        let stage = before(&task, UpstreamProtocol::Auto, tls("first.example", shows)).await;
-        let answer = stage.talk(GET).await;
+        let fixture = before(&task, UpstreamProtocol::Auto, tls("first.example", shows)).await;
+        let response = fixture.talk(GET).await;
         // With TLS 1.3 the proxy's handshake is complete before the task rejects its certificate.
-        let is_told = answer.starts_with("HTTP/1.1 503") || answer.starts_with("HTTP/1.1 502");
-        assert!(is_told, "{shows:?}: {answer}");
-        assert_eq!(stage.stats().answered, 0, "{shows:?}");
+        let is_told = response.starts_with("HTTP/1.1 503") || response.starts_with("HTTP/1.1 502");
+        assert!(is_told, "{shows:?}: {response}");
+        assert_eq!(fixture.stats().answered, 0, "{shows:?}");
     }
 }
 
@@ -135,30 +135,30 @@ async fn an_own_certificate_that_has_expired_costs_only_those_who_ask_for_it() {
     let other = Backend::echo("other").await;
     let silent = task("first", &["http/1.1"], false).await;
     let carts = Owners::none_of("carts");
-    carts.give(1, &[(0, 2, other.address)]).await;
+    carts.assign(1, &[(0, 2, other.address)]).await;
     let before = async |task: &Backend| {
         let owners = Owners::all(task.address).await;
-        Stage::with(owners, |config| {
+        Fixture::with(owners, |config| {
             with_route(config, "other.example", &carts);
             let tls = Some(Arc::new(tls("first.example", Some("expired"))));
             let transport = UpstreamTransport { tls, ..UpstreamTransport::default() };
             config.jobs.insert("kv".parse().unwrap(), transport);
         })
     };
-    let stage = before(&asks).await;
+    let fixture = before(&asks).await;
     for _ in 0..3 {
-        let answer = stage.talk(GET).await;
-        let is_told = answer.starts_with("HTTP/1.1 503") || answer.starts_with("HTTP/1.1 502");
-        assert!(is_told, "{answer}");
+        let response = fixture.talk(GET).await;
+        let is_told = response.starts_with("HTTP/1.1 503") || response.starts_with("HTTP/1.1 502");
+        assert!(is_told, "{response}");
         // The other job has other settings.
-        let answer = stage.talk(&GET.replace("a.example", "other.example")).await;
-        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
+        let response = fixture.talk(&GET.replace("a.example", "other.example")).await;
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
     }
-    let stats = stage.stats();
+    let stats = fixture.stats();
     assert_eq!((stats.failed, stats.answered), (3, 3), "{stats:?}");
     // A task that does not ask for a certificate accepts the connection.
-    let answer = before(&silent).await.talk(GET).await;
-    assert!(answer.contains("certificate: false"), "{answer}");
+    let response = before(&silent).await.talk(GET).await;
+    assert!(response.contains("certificate: false"), "{response}");
 }
 
 #[tokio::test]
@@ -171,11 +171,11 @@ async fn a_task_whose_certificate_does_not_fit_is_sent_nothing() {
     ] {
         let task = task(shows, &["h2", "http/1.1"], false).await;
         for protocol in [UpstreamProtocol::Auto, UpstreamProtocol::Http1, UpstreamProtocol::Http2] {
-            let stage = before(&task, protocol, tls(name, None)).await;
-            let answer = stage.talk(GET).await;
-            assert!(answer.starts_with("HTTP/1.1 503"), "{why}, {protocol:?}: {answer}");
-            assert!(answer.contains("proxy-status: "), "{why}: {answer}");
-            let stats = stage.stats();
+            let fixture = before(&task, protocol, tls(name, None)).await;
+            let response = fixture.talk(GET).await;
+            assert!(response.starts_with("HTTP/1.1 503"), "{why}, {protocol:?}: {response}");
+            assert!(response.contains("proxy-status: "), "{why}: {response}");
+            let stats = fixture.stats();
             assert_eq!((stats.connects, stats.answered), (0, 0), "{why}, {protocol:?}");
             assert!(stats.connect_failures >= 1, "{why}, {protocol:?}");
         }
@@ -185,17 +185,17 @@ async fn a_task_whose_certificate_does_not_fit_is_sent_nothing() {
 #[tokio::test]
 async fn a_task_that_will_not_speak_http_2_by_tls_is_none_where_that_is_asked_for() {
     let task = task("first", &["http/1.1"], false).await;
-    let stage = before(&task, UpstreamProtocol::Http2, tls("first.example", None)).await;
-    let answer = stage.talk(GET).await;
-    assert!(answer.starts_with("HTTP/1.1 503"), "{answer}");
+    let fixture = before(&task, UpstreamProtocol::Http2, tls("first.example", None)).await;
+    let response = fixture.talk(GET).await;
+    assert!(response.starts_with("HTTP/1.1 503"), "{response}");
 }
 
 #[tokio::test]
 async fn a_task_in_the_clear_is_not_taken_for_one_with_tls() {
     let task = Backend::echo("plain").await;
-    let stage = before(&task, UpstreamProtocol::Auto, tls("first.example", None)).await;
-    let answer = stage.talk(GET).await;
-    assert!(answer.starts_with("HTTP/1.1 503"), "{answer}");
+    let fixture = before(&task, UpstreamProtocol::Auto, tls("first.example", None)).await;
+    let response = fixture.talk(GET).await;
+    assert!(response.starts_with("HTTP/1.1 503"), "{response}");
 }
 
 #[test]
@@ -211,7 +211,7 @@ fn files_that_are_of_no_use_are_named() {
     };
     let good = pem("authority.pem");
     let key = pem("first.key");
-    for (files, says) in [
+    for (files, message) in [
         (files(folder.path().join("none.pem"), None), "cannot be read"),
         (files(half.clone(), None), "half.pem"),
         (files(key.clone(), None), "contains no certificate"),
@@ -221,6 +221,6 @@ fn files_that_are_of_no_use_are_named() {
         (files(good, Some((pem("first.pem"), pem("first.pem")))), "contains no private key"),
     ] {
         let error = UpstreamTls::load(files.clone()).unwrap_err().to_string();
-        assert!(error.contains(says), "{files:?}: {error}");
+        assert!(error.contains(message), "{files:?}: {error}");
     }
 }

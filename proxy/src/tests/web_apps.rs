@@ -1,8 +1,7 @@
-//! What web apps expect of a proxy: pages of other origins, other paths for tasks, and own texts
-//! for errors.
+//! What web apps expect of a proxy: CORS, path rewrites and custom error pages.
 
 use super::auth::{by_api_key, require};
-use super::harness::{Backend, Owners, Setup, Stage, text};
+use super::harness::{Backend, Fixture, Owners, Setup, text};
 
 /// Sets the options of the only route, as a file has them.
 fn options(config: &mut Setup, yaml: &str) {
@@ -32,7 +31,7 @@ const ASKS: &str =
 #[tokio::test]
 async fn pages_of_named_origins_read_responses_and_errors() {
     let task = task().await;
-    let stage = Stage::with(Owners::all(task.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(task.address).await, |config| {
         options(
             config,
             "cors: {origins: https://app.example, credentials: true, expose: x-id, max_age: 10m}",
@@ -41,7 +40,7 @@ async fn pages_of_named_origins_read_responses_and_errors() {
         require(config, [by_api_key()]);
     });
     let app = "https://app.example";
-    let leave = stage.talk(&from_page("OPTIONS", app, ASKS)).await;
+    let leave = fixture.talk(&from_page("OPTIONS", app, ASKS)).await;
     assert!(leave.starts_with("HTTP/1.1 204"), "{leave}");
     for line in [
         "access-control-allow-methods: PUT",
@@ -50,32 +49,32 @@ async fn pages_of_named_origins_read_responses_and_errors() {
     ] {
         assert!(leave.contains(&format!("\r\n{line}\r\n")), "{line} in {leave}");
     }
-    let stranger = stage.talk(&from_page("OPTIONS", "https://evil.example", ASKS)).await;
+    let stranger = fixture.talk(&from_page("OPTIONS", "https://evil.example", ASKS)).await;
     assert!(!stranger.contains("allow-origin") && stranger.contains("vary: origin"), "{stranger}");
-    // No request comes to a task without a proof, and the page sees why.
-    let refused = stage.talk(&from_page("PUT", app, "")).await;
-    let answered = stage.talk(&from_page("PUT", app, "x-api-key: secret\r\n")).await;
+    // No request reaches a task without credentials, and the page sees why.
+    let refused = fixture.talk(&from_page("PUT", app, "")).await;
+    let answered = fixture.talk(&from_page("PUT", app, "x-api-key: secret\r\n")).await;
     assert!(refused.starts_with("HTTP/1.1 401") && answered.ends_with("PUT /k/a"), "{refused}");
-    for answer in [leave, refused, answered] {
+    for response in [leave, refused, answered] {
         for line in ["origin: https://app.example", "credentials: true"] {
-            assert!(answer.contains(&format!("access-control-allow-{line}\r\n")), "{answer}");
+            assert!(response.contains(&format!("access-control-allow-{line}\r\n")), "{response}");
         }
-        assert!(answer.contains("access-control-expose-headers: x-id\r\n"), "{answer}");
+        assert!(response.contains("access-control-expose-headers: x-id\r\n"), "{response}");
     }
 }
 
 #[tokio::test]
 async fn a_route_without_rules_for_origins_leaves_them_to_its_task() {
     let task = task().await;
-    let stage = Stage::new(Owners::all(task.address).await);
-    let answer = stage.talk(&from_page("OPTIONS", "https://app.example", ASKS)).await;
-    assert!(answer.ends_with("OPTIONS /k/a"), "{answer}");
-    assert!(answer.contains("access-control-allow-origin: *\r\n"), "{answer}");
+    let fixture = Fixture::new(Owners::all(task.address).await);
+    let response = fixture.talk(&from_page("OPTIONS", "https://app.example", ASKS)).await;
+    assert!(response.ends_with("OPTIONS /k/a"), "{response}");
+    assert!(response.contains("access-control-allow-origin: *\r\n"), "{response}");
 }
 
 #[tokio::test]
 async fn answers_of_the_proxy_have_the_headers_of_the_route() {
-    let stage = Stage::with(Owners::none(), |config| {
+    let fixture = Fixture::with(Owners::none(), |config| {
         options(
             config,
             "cors: {origins: '*'}\n\
@@ -88,13 +87,13 @@ async fn answers_of_the_proxy_have_the_headers_of_the_route() {
         [("OPTIONS", ASKS, 204), ("GET", "", 401), ("GET", "x-api-key: secret\r\n", 503)]
     {
         let lines = format!("x-request-id: r7\r\n{lines}");
-        let answer = stage.talk(&from_page(method, "https://app.example", &lines)).await;
-        assert!(answer.starts_with(&format!("HTTP/1.1 {status}")), "{answer}");
-        assert!(answer.contains("\r\nx-id: r7 at a.org\r\n"), "{answer}");
-        assert!(!answer.contains("3600") && !answer.contains("image/png"), "{answer}");
+        let response = fixture.talk(&from_page(method, "https://app.example", &lines)).await;
+        assert!(response.starts_with(&format!("HTTP/1.1 {status}")), "{response}");
+        assert!(response.contains("\r\nx-id: r7 at a.org\r\n"), "{response}");
+        assert!(!response.contains("3600") && !response.contains("image/png"), "{response}");
         if status == 401 {
-            assert!(answer.contains("www-authenticate: "), "{answer}");
-            assert!(!answer.contains("proxy-status: none"), "{answer}");
+            assert!(response.contains("www-authenticate: "), "{response}");
+            assert!(!response.contains("proxy-status: none"), "{response}");
         }
     }
 }
@@ -102,30 +101,31 @@ async fn answers_of_the_proxy_have_the_headers_of_the_route() {
 #[tokio::test]
 async fn a_task_gets_another_path_than_the_proxy() {
     let task = task().await;
-    let stage = Stage::with(Owners::all(task.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(task.address).await, |config| {
         options(config, "rewrite: {strip: /k, add: /v1}");
     });
-    let answer = stage.talk("GET /k/a?b=/k HTTP/1.0\r\nhost: a\r\n\r\n").await;
-    assert!(answer.ends_with("GET /v1/a?b=/k"), "{answer}");
+    let response = fixture.talk("GET /k/a?b=/k HTTP/1.0\r\nhost: a\r\n\r\n").await;
+    assert!(response.ends_with("GET /v1/a?b=/k"), "{response}");
 }
 
 #[tokio::test]
 async fn a_second_slash_does_not_lead_to_the_path_of_another_route() {
     let task = task().await;
-    let stage = Stage::with(Owners::all(task.address).await, |config| {
+    let fixture = Fixture::with(Owners::all(task.address).await, |config| {
         options(config, "rewrite: {strip: /k/a}");
     });
-    let answer = stage.talk("GET /k/a//admin HTTP/1.0\r\nhost: a\r\n\r\n").await;
-    assert!(answer.contains(" 400 ") && answer.contains("two slashes in a row"), "{answer}");
+    let response = fixture.talk("GET /k/a//admin HTTP/1.0\r\nhost: a\r\n\r\n").await;
+    assert!(response.contains(" 400 ") && response.contains("two slashes in a row"), "{response}");
 }
 
 #[tokio::test]
 async fn errors_have_the_texts_of_the_route_in_the_form_that_clients_accept() {
-    let stage = Stage::with(Owners::none(), |config| {
+    let fixture = Fixture::with(Owners::none(), |config| {
         options(config, "errors: {503: <h1>Back soon</h1>, 4xx: No}");
     });
-    let ask =
-        async |line: &str| stage.talk(&format!("GET /k/a HTTP/1.0\r\nhost: a\r\n{line}\r\n")).await;
+    let ask = async |line: &str| {
+        fixture.talk(&format!("GET /k/a HTTP/1.0\r\nhost: a\r\n{line}\r\n")).await
+    };
     let page = ask("").await;
     assert!(page.contains(" 503 ") && page.ends_with("<h1>Back soon</h1>"), "{page}");
     assert!(page.contains("content-type: text/html; charset=utf-8\r\n"), "{page}");
@@ -137,6 +137,7 @@ async fn errors_have_the_texts_of_the_route_in_the_form_that_clients_accept() {
     assert!(!problem["detail"].as_str().unwrap().contains("<h1>"), "{problem}");
     let no_json = ask("accept: text/html, application/json;q=0\r\n").await;
     assert!(no_json.ends_with("<h1>Back soon</h1>"), "{no_json}");
-    let no_key = stage.talk("GET / HTTP/1.0\r\nhost: a\r\naccept: Application/JSON\r\n\r\n").await;
+    let no_key =
+        fixture.talk("GET / HTTP/1.0\r\nhost: a\r\naccept: Application/JSON\r\n\r\n").await;
     assert!(no_key.contains(r#""detail":"No""#), "{no_key}");
 }

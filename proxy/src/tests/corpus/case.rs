@@ -310,11 +310,11 @@ impl Forwarded {
             "without" => self.without.push(rest.to_owned()),
             "at" => {
                 let (peer, rest) = rest.split_once(' ')?;
-                let made = match rest.strip_prefix("as ") {
+                let reaction = match rest.strip_prefix("as ") {
                     Some(line) => AtPeer::Rewrites(line.to_owned()),
                     None => AtPeer::Answers(rest.parse().ok()?),
                 };
-                self.at.push((peer.to_owned(), made));
+                self.at.push((peer.to_owned(), reaction));
             }
             _ => return None,
         }

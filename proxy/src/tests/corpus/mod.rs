@@ -25,7 +25,7 @@ use crate::tests::corpus::frames::Frames;
 use crate::tests::corpus::peers::Peer;
 use crate::tests::corpus::recorder::Recorder;
 use crate::tests::corpus::strict::{Fault, Message, Strict};
-use crate::tests::harness::{DEADLINE, Owners, Stage, within};
+use crate::tests::harness::{DEADLINE, Fixture, Owners, within};
 
 #[tokio::test]
 async fn each_case_ends_as_it_says() {
@@ -71,8 +71,8 @@ async fn check(recorder: Recorder, peer: Option<Peer>, first: &'static [u8]) {
         cases.retain(|case| case.name.contains(&part));
     }
     let task = peer.as_ref().map_or_else(|| recorder.address(), |peer| peer.address);
-    let stage = Stage::new(Owners::all(task).await);
-    let mut bench = Bench { stage, recorder, peer, first, logged: 0, broken: Vec::new() };
+    let fixture = Fixture::new(Owners::all(task).await);
+    let mut bench = Bench { fixture, recorder, peer, first, logged: 0, broken: Vec::new() };
     let mut failures = Vec::new();
     for case in &cases {
         if let Err(why) = bench.run(case).await {
@@ -89,7 +89,7 @@ async fn check(recorder: Recorder, peer: Option<Peer>, first: &'static [u8]) {
 
 /// The servers that the cases use.
 struct Bench {
-    stage: Stage,
+    fixture: Fixture,
     recorder: Recorder,
     peer: Option<Peer>,
     first: &'static [u8],
@@ -103,7 +103,7 @@ struct Bench {
 const EMPTY_LINE: &[u8] = b"\r\n";
 
 /// The client's request in cases about the response.
-const ASKED: &str = " /kv/a";
+const DEFAULT_TARGET: &str = " /kv/a";
 
 /// The requests after a case, on its connection and on another one.
 const LAST: &str = "GET /kv/last HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
@@ -111,7 +111,7 @@ const AFTER: &str = "GET /kv/after HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\
 
 impl Bench {
     async fn run(&mut self, case: &Case) -> Result<(), String> {
-        let before = self.stage.stats();
+        let before = self.fixture.stats();
         self.recorder.next_answer(case.script.clone());
         let run = timeout(DEADLINE, self.client(case));
         run.await.map_err(|_| format!("took longer than {DEADLINE:?}"))??;
@@ -158,7 +158,7 @@ impl Bench {
                 .write_all(LAST.as_bytes())
                 .await
                 .map_err(|error| format!("closed: {error}"))?;
-            own_answer(&mut client, "GET /kv/last").await?;
+            own_response(&mut client, "GET /kv/last").await?;
         }
         match client.rest().await {
             rest if rest.is_empty() => Ok(()),
@@ -174,7 +174,7 @@ impl Bench {
             stream += 2;
             let Some(reply) = reply else {
                 let may_end = case.closed && matches!(outcome, Outcome::Reset | Outcome::Broken(_));
-                demand(may_end, || format!("closed, and not {outcome:?}"))?;
+                ensure(may_end, || format!("closed, and not {outcome:?}"))?;
                 continue;
             };
             let is_so = match outcome {
@@ -192,7 +192,7 @@ impl Bench {
                 Outcome::Passed { status, body } => reply.status == *status && reply.body == *body,
                 Outcome::Cut(status) => reply.status == *status && reply.is_reset,
             };
-            demand(is_so, || format!("not {outcome:?}, but {reply:?}"))?;
+            ensure(is_so, || format!("not {outcome:?}, but {reply:?}"))?;
         }
         if case.closed {
             frames.closed().await;
@@ -202,11 +202,11 @@ impl Bench {
         frames.ask(last, "/kv/last").await;
         let reply = frames.reply(last).await;
         let is_served = reply.as_ref().is_some_and(|reply| reply.status == 200);
-        demand(is_served, || format!("the next stream got {reply:?}"))
+        ensure(is_served, || format!("the next stream got {reply:?}"))
     }
 
     async fn connect(&self) -> Strict {
-        let connecting = TcpStream::connect(self.stage.proxy.local_addr());
+        let connecting = TcpStream::connect(self.fixture.proxy.local_addr());
         Strict::new(within("a connection", connecting).await.unwrap())
     }
 
@@ -220,52 +220,52 @@ impl Bench {
             Outcome::Forwarded(forwarded) => forwarded.line.starts_with("HEAD "),
             _ => matches!(&case.steps[0], Step::Send(sent) if sent.starts_with(b"HEAD ")),
         };
-        let answer = client.answer(to_head).await;
-        match (outcome, &answer) {
-            (Outcome::Forwarded(forwarded), Ok(answer)) => self.forwarded(forwarded, answer),
-            (Outcome::Refused { status, .. }, Ok(answer)) => {
-                demand(answer.status() == Ok(*status), || {
-                    format!("not refused with {status}: {answer:?}")
+        let response = client.response(to_head).await;
+        match (outcome, &response) {
+            (Outcome::Forwarded(forwarded), Ok(response)) => self.forwarded(forwarded, response),
+            (Outcome::Refused { status, .. }, Ok(response)) => {
+                ensure(response.status() == Ok(*status), || {
+                    format!("not refused with {status}: {response:?}")
                 })
             }
             (Outcome::Refused { or_dropped: true, .. }, Err(Fault::Nothing)) => Ok(()),
             (Outcome::Broken(_), Err(Fault::Nothing)) => Ok(()),
-            (Outcome::Broken(_), Ok(answer)) => {
-                let status = answer.status();
-                demand(status.is_ok_and(|status| status >= 400), || {
-                    format!("went through: {answer:?}")
+            (Outcome::Broken(_), Ok(response)) => {
+                let status = response.status();
+                ensure(status.is_ok_and(|status| status >= 400), || {
+                    format!("went through: {response:?}")
                 })
             }
-            (Outcome::Passed { status, body }, Ok(answer)) => {
-                let same = answer.status() == Ok(*status) && answer.body == *body;
-                demand(same, || format!("another answer: {answer:?}"))
+            (Outcome::Passed { status, body }, Ok(response)) => {
+                let same = response.status() == Ok(*status) && response.body == *body;
+                ensure(same, || format!("another answer: {response:?}"))
             }
             (Outcome::Cut(status), Err(Fault::Cut(start))) => {
                 let same = start.split(' ').nth(1) == Some(&status.to_string());
-                demand(same, || format!("another answer: {start}"))
+                ensure(same, || format!("another answer: {start}"))
             }
-            (outcome, answer) => Err(format!("not {outcome:?}, but {answer:?}")),
+            (outcome, response) => Err(format!("not {outcome:?}, but {response:?}")),
         }
     }
 
-    fn forwarded(&self, forwarded: &Forwarded, answer: &Message) -> Result<(), String> {
+    fn forwarded(&self, forwarded: &Forwarded, response: &Message) -> Result<(), String> {
         let line = match self.at_peer(forwarded) {
             Some(AtPeer::Answers(status)) => {
-                let same = answer.status() == Ok(*status);
-                return demand(same, || format!("not {status}: {answer:?}"));
+                let same = response.status() == Ok(*status);
+                return ensure(same, || format!("not {status}: {response:?}"));
             }
             Some(AtPeer::Rewrites(line)) => line,
             None => &forwarded.line,
         };
-        let own = answer.status() == Ok(200) && answer.first("x-echo") == Some(line);
-        let own = own && (answer.body == forwarded.body || forwarded.line.starts_with("HEAD "));
-        demand(own, || format!("not the answer to {}: {answer:?}", forwarded.line))
+        let own = response.status() == Ok(200) && response.first("x-echo") == Some(line);
+        let own = own && (response.body == forwarded.body || forwarded.line.starts_with("HEAD "));
+        ensure(own, || format!("not the answer to {}: {response:?}", forwarded.line))
     }
 
     /// Returns the peer's reaction to a request, if it does not forward it unchanged.
     fn at_peer<'a>(&self, forwarded: &'a Forwarded) -> Option<&'a AtPeer> {
         let peer = self.peer.as_ref()?;
-        forwarded.at.iter().find(|(name, _)| name == peer.name).map(|(_, made)| made)
+        forwarded.at.iter().find(|(name, _)| name == peer.name).map(|(_, reaction)| reaction)
     }
 
     /// Sends a request as another client, over the connection to the task that the case has used.
@@ -274,7 +274,7 @@ impl Bench {
         within("the next client's request to be taken", client.stream.write_all(AFTER.as_bytes()))
             .await
             .unwrap();
-        let answered = own_answer(&mut client, "GET /kv/after");
+        let answered = own_response(&mut client, "GET /kv/after");
         within("the next client's answer", answered)
             .await
             .map_err(|why| format!("the next client: {why}"))
@@ -297,7 +297,7 @@ impl Bench {
         }
         if case.script.is_some() {
             // The number of attempts does not matter here.
-            seen.retain(|message| !message.line().ends_with(ASKED));
+            seen.retain(|message| !message.line().ends_with(DEFAULT_TARGET));
         }
         let mut wanted = self.wanted(case);
         wanted.retain_mut(|(line, forwarded)| {
@@ -310,20 +310,20 @@ impl Bench {
         });
         let lines: Vec<_> = seen.iter().map(Message::line).collect();
         let wanted_lines: Vec<_> = wanted.iter().map(|(line, _)| *line).collect();
-        demand(lines == wanted_lines, || format!("the task saw {lines:?}, not {wanted_lines:?}"))?;
+        ensure(lines == wanted_lines, || format!("the task saw {lines:?}, not {wanted_lines:?}"))?;
         for (message, (_, forwarded)) in seen.iter().zip(&wanted) {
             let Some(forwarded) = forwarded else { continue };
-            demand(message.body == forwarded.body, || format!("another body: {message:?}"))?;
+            ensure(message.body == forwarded.body, || format!("another body: {message:?}"))?;
             for (name, value) in &forwarded.with {
                 // A peer rewrites the other headers.
                 if self.peer.is_some() && name != "host" {
                     continue;
                 }
                 let has = message.all(name).any(|found| found == value);
-                demand(has, || format!("no {name}: {value}: {message:?}"))?;
+                ensure(has, || format!("no {name}: {value}: {message:?}"))?;
             }
             for name in forwarded.without.iter().filter(|_| self.peer.is_none()) {
-                demand(message.first(name).is_none(), || format!("{name}: {message:?}"))?;
+                ensure(message.first(name).is_none(), || format!("{name}: {message:?}"))?;
             }
         }
         Ok(())
@@ -341,7 +341,7 @@ impl Bench {
         });
         let wanted: Vec<(String, String)> = wanted.collect();
         let mut again = interval(Duration::from_millis(2));
-        let look = async {
+        let polling = async {
             loop {
                 let log = peer.log();
                 let mut lines = log[self.logged..].to_vec();
@@ -360,7 +360,7 @@ impl Bench {
             }
         };
         let late = |_| format!("{} has not logged {wanted:?}", peer.name);
-        self.logged = timeout(DEADLINE, look).await.map_err(late)??;
+        self.logged = timeout(DEADLINE, polling).await.map_err(late)??;
         Ok(())
     }
 
@@ -387,13 +387,14 @@ impl Bench {
             false => stats.failed,
         };
         let mut again = interval(Duration::from_millis(2));
-        let look = async {
-            while count(&self.stage.stats()) - count(before) != wanted {
+        let polling = async {
+            while count(&self.fixture.stats()) - count(before) != wanted {
                 again.tick().await;
             }
         };
-        let late = |_| format!("{wanted} were to be counted: {before:?} {:?}", self.stage.stats());
-        timeout(Duration::from_secs(1), look).await.map_err(late)
+        let late =
+            |_| format!("{wanted} were to be counted: {before:?} {:?}", self.fixture.stats());
+        timeout(Duration::from_secs(1), polling).await.map_err(late)
     }
 
     /// Returns the requests that the task should receive, by method and target, including those
@@ -415,12 +416,12 @@ impl Bench {
     }
 }
 
-async fn own_answer(client: &mut Strict, line: &str) -> Result<(), String> {
-    let answer = client.answer(false).await.map_err(|fault| format!("{line}: {fault:?}"))?;
-    let own = answer.status() == Ok(200) && answer.first("x-echo") == Some(line);
-    demand(own, || format!("not the answer to {line}: {answer:?}"))
+async fn own_response(client: &mut Strict, line: &str) -> Result<(), String> {
+    let response = client.response(false).await.map_err(|fault| format!("{line}: {fault:?}"))?;
+    let own = response.status() == Ok(200) && response.first("x-echo") == Some(line);
+    ensure(own, || format!("not the answer to {line}: {response:?}"))
 }
 
-fn demand(so: bool, why: impl FnOnce() -> String) -> Result<(), String> {
-    if so { Ok(()) } else { Err(why()) }
+fn ensure(condition: bool, why: impl FnOnce() -> String) -> Result<(), String> {
+    if condition { Ok(()) } else { Err(why()) }
 }

@@ -96,7 +96,7 @@ impl Peer {
     }
 
     async fn start(name: &'static str, command: impl FnOnce(SocketAddr, &Path) -> Command) -> Self {
-        let address = Backend::nobody().await;
+        let address = Backend::unused_address().await;
         let own = format!("mandoline-corpus-{name}-{}", std::process::id());
         let folder = std::env::temp_dir().join(own);
         fs::create_dir_all(&folder).unwrap();

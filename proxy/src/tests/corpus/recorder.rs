@@ -65,7 +65,7 @@ async fn serve(stream: TcpStream, notes: Arc<Mutex<Notes>>) {
             }
             read = strict.request_body(head).await;
         }
-        let answer = match &read {
+        let response = match &read {
             Ok(message) => echo(message),
             Err(Fault::Nothing) => return,
             Err(_) => {
@@ -77,7 +77,7 @@ async fn serve(stream: TcpStream, notes: Arc<Mutex<Notes>>) {
         let bytes = match &script {
             Some(script) if script.is_early => &[],
             Some(script) => &script.bytes[..],
-            None => &answer,
+            None => &response,
         };
         let sent = strict.stream.write_all(bytes).await;
         if sent.is_err() || script.is_some_and(|script| script.closes) {

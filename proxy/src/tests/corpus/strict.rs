@@ -85,7 +85,7 @@ impl Strict {
     }
 
     /// Reads the final response, and skips interim ones.
-    pub(super) async fn answer(&mut self, to_head: bool) -> Result<Message, Fault> {
+    pub(super) async fn response(&mut self, to_head: bool) -> Result<Message, Fault> {
         loop {
             let mut message = self.head().await?;
             let status = message.status()?;

@@ -42,78 +42,82 @@ impl Owners {
 
     pub(crate) async fn all(address: SocketAddr) -> Self {
         let owners = Self::none();
-        owners.give(1, &[(0, 1, address)]).await;
+        owners.assign(1, &[(0, 1, address)]).await;
         owners
     }
 
     /// Assigns everything to one task, at an address that need not be a socket's.
     pub(crate) async fn all_at(address: &str) -> Self {
         let owners = Self::none();
-        let mut assignment = made(1, &[(0, 1, SocketAddr::from(([127, 0, 0, 1], 1)))]);
+        let mut assignment = build_assignment(1, &[(0, 1, SocketAddr::from(([127, 0, 0, 1], 1)))]);
         let info = TaskInfo::new("t1".parse().unwrap(), 1, address.parse().unwrap());
         assignment.tasks.insert(SessionId(1), Arc::new(Task::new(SessionId(1), info)));
-        owners.tell(assignment).await;
+        owners.publish(assignment).await;
         owners
     }
 
     /// Assigns the keys from each position up to the next one to a session with an address.
-    pub(crate) async fn give(&self, number: u64, runs: &[(u64, u64, SocketAddr)]) {
-        self.publish(number, runs, None).await;
+    pub(crate) async fn assign(&self, number: u64, runs: &[(u64, u64, SocketAddr)]) {
+        self.publish_runs(number, runs, None).await;
     }
 
     /// Does the same for a job with spill.
-    pub(crate) async fn give_with_spill(&self, number: u64, runs: &[(u64, u64, SocketAddr)]) {
-        self.publish(number, runs, Some(Ratio::percent(115))).await;
+    pub(crate) async fn assign_with_spill(&self, number: u64, runs: &[(u64, u64, SocketAddr)]) {
+        self.publish_runs(number, runs, Some(Ratio::percent(115))).await;
     }
 
     /// Does the same, with a region for each session.
-    pub(crate) async fn give_in(&self, number: u64, runs: &[(u64, u64, SocketAddr, &str)]) {
-        self.tell(made_in(number, runs)).await;
+    pub(crate) async fn assign_in_regions(
+        &self,
+        number: u64,
+        runs: &[(u64, u64, SocketAddr, &str)],
+    ) {
+        self.publish(build_in_regions(number, runs)).await;
     }
 
     /// Assigns every key to all of these sessions, each in a region.
-    pub(crate) async fn give_all<'a>(&self, number: u64, tasks: &[(u64, SocketAddr, &'a str)]) {
-        let place = |(at, (id, address, region)): (usize, &(u64, SocketAddr, &'a str))| {
-            (at as u64, *id, *address, *region)
+    pub(crate) async fn replicate_on<'a>(&self, number: u64, tasks: &[(u64, SocketAddr, &'a str)]) {
+        let run = |(index, (id, address, region)): (usize, &(u64, SocketAddr, &'a str))| {
+            (index as u64, *id, *address, *region)
         };
-        let runs: Vec<_> = tasks.iter().enumerate().map(place).collect();
-        let mut assignment = made_in(number, &runs);
+        let runs: Vec<_> = tasks.iter().enumerate().map(run).collect();
+        let mut assignment = build_in_regions(number, &runs);
         let since = assignment.generation;
         let replica =
             |(id, ..): &(u64, SocketAddr, &'a str)| Replica { session: SessionId(*id), since };
         let replicas: Replicas = tasks.iter().map(replica).collect();
         assignment.slices =
             SliceMap::uniform(SliceAssignment { replicas, ..SliceAssignment::default() });
-        self.tell(assignment).await;
+        self.publish(assignment).await;
     }
 
     /// Assigns everything to one session. Another one has no slices.
-    pub(crate) async fn give_all_to(
+    pub(crate) async fn assign_all_to(
         &self,
         number: u64,
         (session, address): (u64, SocketAddr),
-        (idle, there): (u64, SocketAddr),
+        (idle, idle_address): (u64, SocketAddr),
     ) {
-        let mut assignment = made(number, &[(0, session, address)]);
-        assignment.tasks.extend(made(number, &[(0, idle, there)]).tasks);
-        self.tell(assignment).await;
+        let mut assignment = build_assignment(number, &[(0, session, address)]);
+        assignment.tasks.extend(build_assignment(number, &[(0, idle, idle_address)]).tasks);
+        self.publish(assignment).await;
     }
 
     /// Assigns every key of an exclusive job to one session.
-    pub(crate) async fn give_exclusively(&self, number: u64, session: u64, address: SocketAddr) {
-        let mut assignment = made(number, &[(0, session, address)]);
+    pub(crate) async fn assign_exclusively(&self, number: u64, session: u64, address: SocketAddr) {
+        let mut assignment = build_assignment(number, &[(0, session, address)]);
         let owner = Replica { session: SessionId(session), since: assignment.generation };
         let replicas = Replicas::Owner(Some(owner));
         assignment.slices =
             SliceMap::uniform(SliceAssignment { replicas, ..SliceAssignment::default() });
-        self.tell(assignment).await;
+        self.publish(assignment).await;
     }
 
     /// Publishes a task without any slices.
-    pub(crate) async fn give_nobody(&self, number: u64, session: u64, address: SocketAddr) {
-        let mut assignment = made(number, &[(0, session, address)]);
+    pub(crate) async fn assign_nothing(&self, number: u64, session: u64, address: SocketAddr) {
+        let mut assignment = build_assignment(number, &[(0, session, address)]);
         assignment.slices = SliceMap::uniform(SliceAssignment::default());
-        self.tell(assignment).await;
+        self.publish(assignment).await;
     }
 
     /// Begins to move all slices of one session to another.
@@ -121,12 +125,13 @@ impl Owners {
         &self,
         number: u64,
         step: HandOffPhase,
-        (from, at): (u64, SocketAddr),
-        (to, there): (u64, SocketAddr),
+        (from, old_address): (u64, SocketAddr),
+        (to, new_address): (u64, SocketAddr),
     ) {
-        let mut assignment = made(number, &[(0, to, there)]);
+        let mut assignment = build_assignment(number, &[(0, to, new_address)]);
         let [from, to] = [from, to].map(SessionId);
-        let task = TaskInfo::new("old".parse().unwrap(), 1, at.to_string().parse().unwrap());
+        let task =
+            TaskInfo::new("old".parse().unwrap(), 1, old_address.to_string().parse().unwrap());
         assignment.tasks.insert(from, Arc::new(Task::new(from, task)));
         let id = HandOffId { began: generation(number), first: SliceKey(0) };
         let since = assignment.generation;
@@ -135,14 +140,19 @@ impl Owners {
             transit: Some(Arc::new(Transit { id, from: Some(from), to, step })),
             ..SliceAssignment::default()
         });
-        self.tell(assignment).await;
+        self.publish(assignment).await;
     }
 
-    async fn publish(&self, number: u64, runs: &[(u64, u64, SocketAddr)], spill: Option<Ratio>) {
-        self.tell(Assignment { spill, ..made(number, runs) }).await;
+    async fn publish_runs(
+        &self,
+        number: u64,
+        runs: &[(u64, u64, SocketAddr)],
+        spill: Option<Ratio>,
+    ) {
+        self.publish(Assignment { spill, ..build_assignment(number, runs) }).await;
     }
 
-    pub(crate) async fn tell(&self, mut assignment: Assignment) {
+    pub(crate) async fn publish(&self, mut assignment: Assignment) {
         assignment.job = self.clerk.job().clone();
         let generation = assignment.generation;
         self.hub.publish(Arc::new(assignment), None);
@@ -154,7 +164,7 @@ impl Owners {
     }
 }
 
-pub(crate) fn made(number: u64, runs: &[(u64, u64, SocketAddr)]) -> Assignment {
+pub(crate) fn build_assignment(number: u64, runs: &[(u64, u64, SocketAddr)]) -> Assignment {
     let mut assignment = Assignment::new(job(), generation(number));
     let mut slices = Vec::new();
     for &(first, session, address) in runs {
@@ -172,9 +182,10 @@ pub(crate) fn made(number: u64, runs: &[(u64, u64, SocketAddr)]) -> Assignment {
     assignment
 }
 
-fn made_in(number: u64, runs: &[(u64, u64, SocketAddr, &str)]) -> Assignment {
-    let plain: Vec<_> = runs.iter().map(|(first, id, at, _)| (*first, *id, *at)).collect();
-    let mut assignment = made(number, &plain);
+fn build_in_regions(number: u64, runs: &[(u64, u64, SocketAddr, &str)]) -> Assignment {
+    let plain: Vec<_> =
+        runs.iter().map(|(first, id, address, _)| (*first, *id, *address)).collect();
+    let mut assignment = build_assignment(number, &plain);
     for (_, session, _, region) in runs {
         let task = assignment.tasks.get_mut(&SessionId(*session)).unwrap();
         let labels = &mut Arc::make_mut(task).info.labels;

@@ -18,7 +18,7 @@ use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
-use crate::tests::harness::client::Wire;
+use crate::tests::harness::client::RawConnection;
 use crate::tests::harness::waits::within;
 
 pub(crate) type Body = UnsyncBoxBody<Bytes, Infallible>;
@@ -111,33 +111,34 @@ impl Backend {
         Self { address, _tasks: tasks }
     }
 
-    /// A task that the test plays itself, and a function that returns its next connection.
-    pub(crate) async fn played() -> (Self, impl AsyncFnMut() -> Wire) {
-        let (hand, mut handed) = mpsc::unbounded_channel();
+    /// A task whose connections the test serves itself, and a function that returns its next
+    /// connection.
+    pub(crate) async fn manual() -> (Self, impl AsyncFnMut() -> RawConnection) {
+        let (sender, mut receiver) = mpsc::unbounded_channel();
         let backend = Self::raw(move |stream| {
             // The test may have ended.
-            drop(hand.send(Wire::of(stream)));
+            drop(sender.send(RawConnection::new(stream)));
             async {}
         });
-        (backend.await, async move || within("a connection", handed.recv()).await.unwrap())
+        (backend.await, async move || within("a connection", receiver.recv()).await.unwrap())
     }
 
     /// A task that reads the head of a request, sends these bytes and closes the connection.
     pub(crate) async fn script(bytes: &'static str) -> Self {
         Self::raw(move |stream| async move {
-            let mut wire = Wire::of(stream);
-            wire.head().await;
-            wire.send(bytes).await;
+            let mut connection = RawConnection::new(stream);
+            connection.head().await;
+            connection.send(bytes).await;
         })
         .await
     }
 
-    /// Returns an address without a listener. Only who binds it by name gets it.
-    pub(crate) async fn nobody() -> SocketAddr {
+    /// Returns an address without a listener. Only an explicit bind can take its port.
+    pub(crate) async fn unused_address() -> SocketAddr {
         let socket = TcpSocket::new_v4().unwrap();
         socket.set_reuseaddr(true).unwrap();
         socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
-        // While the socket lives, the system gives its port to nobody who asks for any port.
+        // While the socket lives, a bind to port 0 never gets its port.
         Box::leak(Box::new(socket)).local_addr().unwrap()
     }
 }

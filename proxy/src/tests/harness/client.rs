@@ -8,24 +8,24 @@ use tokio::net::TcpStream;
 use crate::tests::harness::waits::within;
 
 pub(crate) async fn talk(address: SocketAddr, request: &[u8]) -> String {
-    let mut wire = Wire::connect(address).await;
-    wire.send(request).await;
-    wire.rest().await
+    let mut connection = RawConnection::connect(address).await;
+    connection.send(request).await;
+    connection.rest().await
 }
 
 /// A client that sends and reads raw bytes.
-pub(crate) struct Wire {
+pub(crate) struct RawConnection {
     pub(crate) stream: TcpStream,
     read: Vec<u8>,
 }
 
-impl Wire {
+impl RawConnection {
     pub(crate) async fn connect(address: SocketAddr) -> Self {
         let stream = within("a connection", TcpStream::connect(address)).await.unwrap();
         Self { stream, read: Vec::new() }
     }
 
-    pub(crate) fn of(stream: TcpStream) -> Self {
+    pub(crate) fn new(stream: TcpStream) -> Self {
         Self { stream, read: Vec::new() }
     }
 

@@ -9,8 +9,8 @@ mod client;
 mod backend;
 mod proxy;
 
-pub(super) use assignments::{Owners, generation, made};
+pub(super) use assignments::{Owners, build_assignment, generation};
 pub(super) use backend::{Backend, Body, show, status, text};
-pub(super) use client::{Wire, talk};
-pub(super) use proxy::{Setup, SetupChange, Stage, config, debug, key_at};
+pub(super) use client::{RawConnection, talk};
+pub(super) use proxy::{Fixture, Setup, SetupChange, config, debug, key_at};
 pub(super) use waits::{DEADLINE, port_closed, until, within};

@@ -19,15 +19,15 @@ use crate::lookup::Lookup;
 use crate::metrics::stats::ProxyStats;
 use crate::proxy::{Proxy, ProxyStartError};
 use crate::tests::harness::assignments::Owners;
-use crate::tests::harness::client::{Wire, talk};
+use crate::tests::harness::client::{RawConnection, talk};
 
 /// A proxy with its assignment.
-pub(crate) struct Stage {
+pub(crate) struct Fixture {
     pub(crate) proxy: Proxy,
     pub(crate) owners: Owners,
 }
 
-impl Stage {
+impl Fixture {
     pub(crate) fn new(owners: Owners) -> Self {
         Self::with(owners, |_| {})
     }
@@ -52,12 +52,12 @@ impl Stage {
         talk(self.proxy.local_addr(), request.as_bytes()).await
     }
 
-    pub(crate) async fn connect(&self) -> Wire {
-        Wire::connect(self.proxy.local_addr()).await
+    pub(crate) async fn connect(&self) -> RawConnection {
+        RawConnection::connect(self.proxy.local_addr()).await
     }
 }
 
-/// A configuration, and what a test runs for it.
+/// A configuration, and the services that a test runs for it.
 #[derive(Clone)]
 pub(crate) struct Setup {
     config: ProxyConfig,
@@ -137,13 +137,13 @@ fn default_config(owners: &Owners) -> Setup {
     config
 }
 
-/// Changes the place of the key in the only route.
-pub(crate) fn key_at(config: &mut Setup, place: &str) {
+/// Sets where the only route finds its key.
+pub(crate) fn key_at(config: &mut Setup, source: &str) {
     let RouteDestination::Job { key, .. } = &mut config.routes[0].to else { unreachable!() };
-    *key = place.parse().unwrap();
+    *key = source.parse().unwrap();
 }
 
-/// Lets clients of a network ask what became of their requests.
+/// Lets clients of a network request the debug header.
 pub(crate) fn debug(network: &str) -> Option<DebugHeader> {
     let header = HeaderName::from_static("mandoline-explain");
     Some(DebugHeader { networks: vec![network.parse().unwrap()], header })

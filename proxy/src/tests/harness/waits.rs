@@ -20,7 +20,7 @@ pub(crate) fn within<'a, T>(
 
 async fn within_boxed<T>(what: &str, future: BoxFuture<'_, T>) -> T {
     match tokio::time::timeout(DEADLINE, future).await {
-        Ok(done) => done,
+        Ok(output) => output,
         Err(_) => panic!("waited {DEADLINE:?} for {what}"),
     }
 }
@@ -37,10 +37,10 @@ pub(crate) fn until<'a>(
 type Condition<'a> = Box<dyn FnMut() -> bool + Send + 'a>;
 
 async fn until_boxed(what: &str, mut condition: Condition<'_>) {
-    let mut again = tokio::time::interval(Duration::from_millis(1));
+    let mut interval = tokio::time::interval(Duration::from_millis(1));
     within(what, async {
         while !condition() {
-            again.tick().await;
+            interval.tick().await;
         }
     })
     .await;

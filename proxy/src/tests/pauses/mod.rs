@@ -19,7 +19,7 @@ use tokio::time::Instant;
 
 use crate::metrics::stats::PauseStats;
 use crate::tests::clock::Clock;
-use crate::tests::harness::{Backend, Owners, Setup, Stage, Wire, text, until};
+use crate::tests::harness::{Backend, Fixture, Owners, RawConnection, Setup, text, until};
 
 const GET: &str = "GET /kv/a HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
 const OK: &str = "HTTP/1.1 200 OK\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
@@ -57,8 +57,8 @@ pub(super) struct Operator {
 
 impl Operator {
     pub(super) fn new() -> (Self, watch::Receiver<Arc<Flags>>) {
-        let (flags, told) = watch::channel(Arc::default());
-        (Self { flags }, told)
+        let (flags, receiver) = watch::channel(Arc::default());
+        (Self { flags }, receiver)
     }
 
     fn change(&self, change: impl FnOnce(&mut Flags)) {
@@ -87,49 +87,49 @@ impl Operator {
 }
 
 /// Creates a proxy with a source of pauses.
-async fn paused_stage(owners: Owners, change: impl FnOnce(&mut Setup)) -> (Stage, Operator) {
-    let (operator, told) = Operator::new();
-    let stage = Stage::with(owners, |config| {
-        config.services.flags = told;
+async fn paused_fixture(owners: Owners, change: impl FnOnce(&mut Setup)) -> (Fixture, Operator) {
+    let (operator, receiver) = Operator::new();
+    let fixture = Fixture::with(owners, |config| {
+        config.services.flags = receiver;
         change(config);
     });
-    (stage, operator)
+    (fixture, operator)
 }
 
 /// Does the same with a clock that the test moves.
-async fn clocked_stage(
+async fn clocked_fixture(
     owners: Owners,
     change: impl FnOnce(&mut Setup),
-) -> (Stage, Operator, Clock) {
-    let (operator, told) = Operator::new();
-    let (stage, clock) = Clock::stage(owners, |config| {
-        config.services.flags = told;
+) -> (Fixture, Operator, Clock) {
+    let (operator, receiver) = Operator::new();
+    let (fixture, clock) = Clock::fixture(owners, |config| {
+        config.services.flags = receiver;
         change(config);
     })
     .await;
-    (stage, operator, clock)
+    (fixture, operator, clock)
 }
 
 /// Sends a request, and waits until it is the only one held.
-async fn send_held(stage: &Stage) -> Wire {
-    let mut wire = stage.connect().await;
-    wire.send(GET).await;
-    held(stage, 1).await;
-    wire
+async fn send_held(fixture: &Fixture) -> RawConnection {
+    let mut connection = fixture.connect().await;
+    connection.send(GET).await;
+    held(fixture, 1).await;
+    connection
 }
 
-fn stats(stage: &Stage, id: u64) -> Option<PauseStats> {
-    stage.stats().pauses.into_iter().find(|pause| pause.id == PauseId(id))
+fn stats(fixture: &Fixture, id: u64) -> Option<PauseStats> {
+    fixture.stats().pauses.into_iter().find(|pause| pause.id == PauseId(id))
 }
 
 /// Waits until every worker applies a pause.
-pub(super) async fn in_force(stage: &Stage, id: u64) {
-    until("the pause to be in force", || stats(stage, id).is_some_and(|pause| pause.in_force))
+pub(super) async fn in_force(fixture: &Fixture, id: u64) {
+    until("the pause to be in force", || stats(fixture, id).is_some_and(|pause| pause.in_force))
         .await;
 }
 
-pub(super) async fn held(stage: &Stage, number: u64) {
-    until("requests to be held", || stage.stats().held == number).await;
+pub(super) async fn held(fixture: &Fixture, number: u64) {
+    until("requests to be held", || fixture.stats().held == number).await;
 }
 
 fn get(target: &str) -> String {
@@ -138,15 +138,15 @@ fn get(target: &str) -> String {
 
 /// A task that records the times of its requests.
 async fn recorder() -> (Backend, Arc<Mutex<Vec<Instant>>>) {
-    let asked = Arc::new(Mutex::new(Vec::new()));
-    let notes = Arc::clone(&asked);
+    let arrivals = Arc::new(Mutex::new(Vec::new()));
+    let shared_arrivals = Arc::clone(&arrivals);
     let backend = Backend::serve(move |_| {
-        let notes = Arc::clone(&notes);
+        let shared_arrivals = Arc::clone(&shared_arrivals);
         async move {
-            notes.lock().unwrap().push(Instant::now());
+            shared_arrivals.lock().unwrap().push(Instant::now());
             text("ok")
         }
     })
     .await;
-    (backend, asked)
+    (backend, arrivals)
 }

@@ -9,13 +9,13 @@ use tokio::sync::{Notify, watch};
 
 use crate::config::PauseExemptions;
 use crate::tests::harness::{Backend, Owners, Setup, text, until, within};
-use crate::tests::pauses::{GET, LONG, get, held, in_force, order, paused_stage, stats};
+use crate::tests::pauses::{GET, LONG, get, held, in_force, order, paused_fixture, stats};
 use crate::tests::tunnels;
 
 #[tokio::test]
 async fn a_pause_holds_what_is_in_its_scope_and_nothing_else() {
     let backend = Backend::echo("task").await;
-    let (stage, operator) = paused_stage(Owners::all(backend.address).await, |_| {}).await;
+    let (fixture, operator) = paused_fixture(Owners::all(backend.address).await, |_| {}).await;
     let b = SliceKey::of(b"b");
     let slice = format!("slice={b}..{b}");
     let cases = [
@@ -30,41 +30,41 @@ async fn a_pause_holds_what_is_in_its_scope_and_nothing_else() {
     ];
     for (id, (scope, inside, outside)) in (1..).zip(cases) {
         operator.add(id, order(scope, LONG));
-        in_force(&stage, id).await;
-        let mut wire = stage.connect().await;
-        wire.send(&inside).await;
-        held(&stage, 1).await;
-        let answer = stage.talk(&outside).await;
-        assert!(answer.starts_with("HTTP/1.1 200"), "{scope}: {answer}");
+        in_force(&fixture, id).await;
+        let mut connection = fixture.connect().await;
+        connection.send(&inside).await;
+        held(&fixture, 1).await;
+        let response = fixture.talk(&outside).await;
+        assert!(response.starts_with("HTTP/1.1 200"), "{scope}: {response}");
         operator.end(id, Duration::ZERO);
-        let answer = wire.rest().await;
-        assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("task "), "{scope}");
-        until("the pause to be over", || !stats(&stage, id).unwrap().in_force).await;
+        let response = connection.rest().await;
+        assert!(response.starts_with("HTTP/1.1 200") && response.contains("task "), "{scope}");
+        until("the pause to be over", || !stats(&fixture, id).unwrap().in_force).await;
     }
     operator.add(99, order("job=other", LONG));
-    in_force(&stage, 99).await;
-    assert!(stage.talk(GET).await.starts_with("HTTP/1.1 200"));
-    let stats = stage.stats();
+    in_force(&fixture, 99).await;
+    assert!(fixture.talk(GET).await.starts_with("HTTP/1.1 200"));
+    let stats = fixture.stats();
     assert_eq!((stats.holds, stats.holds_released, stats.failed), (8, 8, 0));
 }
 
 #[tokio::test]
 async fn a_request_that_two_pauses_hold_waits_for_both() {
     let backend = Backend::echo("task").await;
-    let (stage, operator) = paused_stage(Owners::all(backend.address).await, |_| {}).await;
+    let (fixture, operator) = paused_fixture(Owners::all(backend.address).await, |_| {}).await;
     operator.add(1, order("job=kv", LONG));
     operator.add(2, order("path=/kv/a", LONG));
-    in_force(&stage, 2).await;
-    let mut wire = stage.connect().await;
-    wire.send(GET).await;
-    held(&stage, 1).await;
-    assert_eq!(stats(&stage, 1).unwrap().held, 1);
+    in_force(&fixture, 2).await;
+    let mut connection = fixture.connect().await;
+    connection.send(GET).await;
+    held(&fixture, 1).await;
+    assert_eq!(stats(&fixture, 1).unwrap().held, 1);
     operator.end(1, Duration::ZERO);
-    until("the other to hold it", || stats(&stage, 2).unwrap().held == 1).await;
-    assert!(stage.talk(&get("/kv/b")).await.starts_with("HTTP/1.1 200"));
+    until("the other to hold it", || stats(&fixture, 2).unwrap().held == 1).await;
+    assert!(fixture.talk(&get("/kv/b")).await.starts_with("HTTP/1.1 200"));
     operator.end(2, Duration::ZERO);
-    assert!(wire.rest().await.starts_with("HTTP/1.1 200"));
-    assert_eq!((stage.stats().holds, stage.stats().holds_released), (2, 2));
+    assert!(connection.rest().await.starts_with("HTTP/1.1 200"));
+    assert_eq!((fixture.stats().holds, fixture.stats().holds_released), (2, 2));
 }
 
 #[tokio::test]
@@ -75,26 +75,26 @@ async fn probes_and_those_who_show_a_secret_are_not_held() {
         let paths = vec!["/kv/health".into()];
         config.exempt = PauseExemptions { paths, header: Some(header) };
     };
-    let (stage, operator) = paused_stage(Owners::all(backend.address).await, exempt).await;
+    let (fixture, operator) = paused_fixture(Owners::all(backend.address).await, exempt).await;
     operator.add(1, order("job=kv", LONG));
-    in_force(&stage, 1).await;
+    in_force(&fixture, 1).await;
     let shows = |secret: &str| GET.replace("host: a", &format!("host: a\r\nx-pass: {secret}"));
     for request in [get("/kv/health"), get("/kv/health?deep"), shows("secret")] {
-        let answer = stage.talk(&request).await;
-        assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
-        assert!(!answer.contains("x-pass"), "{answer}");
+        let response = fixture.talk(&request).await;
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        assert!(!response.contains("x-pass"), "{response}");
     }
-    let mut wires = Vec::new();
+    let mut connections = Vec::new();
     for (n, request) in (1..).zip([get("/kv/health/x"), shows("secre"), shows("secrets")]) {
-        let mut wire = stage.connect().await;
-        wire.send(&request).await;
-        wires.push(wire);
-        held(&stage, n).await;
+        let mut connection = fixture.connect().await;
+        connection.send(&request).await;
+        connections.push(connection);
+        held(&fixture, n).await;
     }
     operator.end(1, Duration::ZERO);
-    for wire in wires {
-        let answer = wire.rest().await;
-        assert!(answer.starts_with("HTTP/1.1 200") && !answer.contains("x-pass"), "{answer}");
+    for connection in connections {
+        let response = connection.rest().await;
+        assert!(response.starts_with("HTTP/1.1 200") && !response.contains("x-pass"), "{response}");
     }
 }
 
@@ -112,34 +112,34 @@ async fn a_pause_knows_what_began_before_it_and_has_not_ended() {
         }
     })
     .await;
-    let (stage, operator) = paused_stage(Owners::all(backend.address).await, |_| {}).await;
-    let mut wires = Vec::new();
+    let (fixture, operator) = paused_fixture(Owners::all(backend.address).await, |_| {}).await;
+    let mut connections = Vec::new();
     for (n, target) in (1..).zip(["/kv/a", "/kv/b", "/kv/a"]) {
-        let mut wire = stage.connect().await;
-        wire.send(get(target)).await;
-        wires.push(wire);
+        let mut connection = fixture.connect().await;
+        connection.send(get(target)).await;
+        connections.push(connection);
         until("the task to be asked", || {
-            stage.stats().tasks.values().map(|task| task.tried).sum::<u64>() == n
+            fixture.stats().tasks.values().map(|task| task.tried).sum::<u64>() == n
         })
         .await;
     }
-    assert!(stage.talk(&get("/kv/quick")).await.starts_with("HTTP/1.1 200"));
+    assert!(fixture.talk(&get("/kv/quick")).await.starts_with("HTTP/1.1 200"));
     operator.add(1, order("path=/kv/a", LONG));
-    in_force(&stage, 1).await;
-    assert_eq!(stats(&stage, 1).unwrap().in_flight, 2);
+    in_force(&fixture, 1).await;
+    assert_eq!(stats(&fixture, 1).unwrap().in_flight, 2);
     // Held requests do not count as in flight.
-    let mut wire = stage.connect().await;
-    wire.send(GET).await;
-    held(&stage, 1).await;
-    assert_eq!(stats(&stage, 1).unwrap().in_flight, 2);
+    let mut connection = fixture.connect().await;
+    connection.send(GET).await;
+    held(&fixture, 1).await;
+    assert_eq!(stats(&fixture, 1).unwrap().in_flight, 2);
     // One request ends because its client disconnects, the other with its response.
-    drop(wires.remove(0));
-    until("the one to be gone", || stats(&stage, 1).unwrap().in_flight == 1).await;
+    drop(connections.remove(0));
+    until("the one to be gone", || stats(&fixture, 1).unwrap().in_flight == 1).await;
     go.notify_waiters();
-    for wire in wires {
-        assert!(wire.rest().await.starts_with("HTTP/1.1 200"));
+    for connection in connections {
+        assert!(connection.rest().await.starts_with("HTTP/1.1 200"));
     }
-    let mut pauses = stage.proxy.pauses();
+    let mut pauses = fixture.proxy.pauses();
     within("all to be gone", async {
         while pauses.stats()[0].in_flight > 0 {
             pauses.changed().await;
@@ -147,31 +147,35 @@ async fn a_pause_knows_what_began_before_it_and_has_not_ended() {
     })
     .await;
     assert_eq!(pauses.version().number, 1);
-    let (tell, mut told) = watch::channel(PauseReport::default());
-    let telling = tokio::spawn(pauses.report_to(tell));
-    let known = within("what is told", told.wait_for(|told| told.version.number == 1)).await;
-    assert_eq!(known.unwrap().counts, [(PauseId(1), PauseCounts { in_flight: 0, held: 1 })].into());
-    telling.abort();
+    let (sender, mut reports) = watch::channel(PauseReport::default());
+    let reporter = tokio::spawn(pauses.report_to(sender));
+    let report =
+        within("what is told", reports.wait_for(|report| report.version.number == 1)).await;
+    assert_eq!(
+        report.unwrap().counts,
+        [(PauseId(1), PauseCounts { in_flight: 0, held: 1 })].into()
+    );
+    reporter.abort();
     operator.end(1, Duration::ZERO);
-    until("the last to go on", || stats(&stage, 1).unwrap().released == 1).await;
+    until("the last to go on", || stats(&fixture, 1).unwrap().released == 1).await;
     go.notify_one();
-    assert!(wire.rest().await.starts_with("HTTP/1.1 200"));
+    assert!(connection.rest().await.starts_with("HTTP/1.1 200"));
 }
 
 #[tokio::test]
 async fn a_pause_holds_those_who_want_a_tunnel_and_leaves_alone_those_who_have_one() {
     let backend = tunnels::echo().await;
-    let (stage, operator) = paused_stage(Owners::all(backend.address).await, |_| {}).await;
-    let mut open = tunnels::open(&stage).await;
+    let (fixture, operator) = paused_fixture(Owners::all(backend.address).await, |_| {}).await;
+    let mut open = tunnels::open(&fixture).await;
     operator.add(7, order("job=kv", LONG));
-    in_force(&stage, 7).await;
-    assert_eq!(stats(&stage, 7).unwrap().in_flight, 0);
-    let mut waits = stage.connect().await;
-    waits.send(tunnels::ASK).await;
-    held(&stage, 1).await;
-    tunnels::says(&mut open, "still here").await;
+    in_force(&fixture, 7).await;
+    assert_eq!(stats(&fixture, 7).unwrap().in_flight, 0);
+    let mut waiting = fixture.connect().await;
+    waiting.send(tunnels::ASK).await;
+    held(&fixture, 1).await;
+    tunnels::assert_echo(&mut open, "still here").await;
     operator.end(7, Duration::ZERO);
-    assert!(waits.head().await.starts_with("HTTP/1.1 101 "));
-    tunnels::says(&mut waits, "here at last").await;
-    assert_eq!((stage.stats().tunnels, stage.stats().in_flight), (2, 2));
+    assert!(waiting.head().await.starts_with("HTTP/1.1 101 "));
+    tunnels::assert_echo(&mut waiting, "here at last").await;
+    assert_eq!((fixture.stats().tunnels, fixture.stats().in_flight), (2, 2));
 }

@@ -64,7 +64,7 @@ impl Member {
         format!("t{}", self.session.0)
     }
 
-    /// Serves this from now on.
+    /// Starts the task's server with this service.
     pub(super) fn serve<S, B>(&mut self, service: S)
     where
         S: Service<Request<Incoming>, Response = Response<B>> + Clone + Send + 'static,
@@ -225,9 +225,9 @@ pub(super) fn key_in(upper: bool) -> String {
 }
 
 /// Waits until a condition holds.
-pub(super) async fn until(what: &str, mut so: impl FnMut() -> bool) {
+pub(super) async fn until(what: &str, mut condition: impl FnMut() -> bool) {
     let wait = async {
-        while !so() {
+        while !condition() {
             tokio::task::yield_now().await;
         }
     };
