@@ -2,6 +2,7 @@
 //! drivers, benches and the simulator's commands. The binary mounts them as `demo`, `dev`, `bench`
 //! and `sim`.
 
+mod cpu_clock;
 mod demo;
 mod drive;
 pub mod demo_task;

@@ -21,9 +21,10 @@ use mandoline_sim::scenario::Scenario;
 use mandoline_sim::timed_request::TimedRequest;
 use serde::Serialize;
 
+use crate::cpu_clock;
 use crate::sim::balance::{self, PolicyJson};
 use crate::sim::recorded_load::{self, RecordedLoadFile};
-use crate::sim::{self, cpu_clock, failure};
+use crate::sim::{self, failure};
 
 /// Reads your access log, and shows the effect of sharding it by a key
 ///

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 use std::str::FromStr;
 
 use clap::{Args, ValueEnum};
+use mandoline_cli_support::progress::ProgressLine;
 use mandoline_cli_support::text_table::TextTable;
 use mandoline_config_values::units::HumanDuration;
 use mandoline_core::user_error::UserError;
@@ -16,9 +17,9 @@ use mandoline_sim::registry::{self, PolicyName};
 use mandoline_sim::scenario::{Scenario, ScenarioError, ScenarioSpec};
 use serde::Serialize;
 
+use crate::cpu_clock;
 use crate::sim::recorded_load::{self, RecordedLoadFile};
-use crate::sim::{self, cpu_clock, failure, plot};
-use mandoline_cli_support::progress::ProgressLine;
+use crate::sim::{self, failure, plot};
 
 /// Compares balancing policies on the same load
 ///

@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use clap::Args;
+use mandoline_cli_support::progress::ProgressLine;
 use mandoline_core::user_error::UserError;
 use mandoline_sim::cluster::fault_scenario::{FaultKind, FaultScenario, FaultScenarioError};
 use mandoline_sim::cluster::flaw::Flaw;
@@ -17,7 +18,6 @@ use mandoline_sim::cluster::sweep::{self, FailedSeed, SeedSweep, SweepReport};
 use serde::Serialize;
 
 use crate::sim::{self, failure};
-use mandoline_cli_support::progress::ProgressLine;
 
 /// Length of the trace before a violation.
 const LINES: usize = 60;

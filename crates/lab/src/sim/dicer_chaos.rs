@@ -4,14 +4,15 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::Args;
+use mandoline_cli_support::progress::ProgressLine;
 use mandoline_cli_support::text_table::TextTable;
 use mandoline_core::user_error::UserError;
 use mandoline_sim::chaos::{self, ChaosReport, PlannerSummary};
 use mandoline_sim::percentile::Percentiles;
 use serde::Serialize;
 
-use crate::sim::{self, cpu_clock};
-use mandoline_cli_support::progress::ProgressLine;
+use crate::cpu_clock;
+use crate::sim;
 
 /// Compares our planner with Dicer on the recorded rounds of Dicer's chaos test
 ///

@@ -4,7 +4,6 @@
 //! The simulator only computes, so it runs on a blocking thread. Ctrl-C can end it at any point,
 //! because there is nothing to clean up.
 
-mod cpu_clock;
 mod recorded_load;
 mod plot;
 mod balance;

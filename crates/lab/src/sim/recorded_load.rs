@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::path::Path;
 use std::time::Duration;
 
+use mandoline_cli_support::progress::ProgressLine;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::user_error::UserError;
 use mandoline_sim::access_log::{AccessLogFormat, KeyPart};
@@ -14,7 +15,6 @@ use mandoline_sim::replay::LoadReplay;
 use mandoline_sim::timed_request::TimedRequest;
 
 use crate::sim::failure;
-use mandoline_cli_support::progress::ProgressLine;
 
 /// A file with a recorded load, and how to read it.
 #[derive(Clone, Copy, Debug)]

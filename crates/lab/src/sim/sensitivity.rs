@@ -4,11 +4,12 @@
 use std::process::ExitCode;
 
 use clap::Args;
+use mandoline_cli_support::progress::ProgressLine;
 use mandoline_core::user_error::UserError;
 use mandoline_sim::sensitivity::Study;
 
-use crate::sim::{self, cpu_clock, failure};
-use mandoline_cli_support::progress::ProgressLine;
+use crate::cpu_clock;
+use crate::sim::{self, failure};
 
 /// Studies how much the constants of Slicer's algorithm and of ours matter
 ///

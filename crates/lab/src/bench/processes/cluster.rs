@@ -1,202 +1,22 @@
-//! A cluster of real processes on loopback: assigner nodes, tasks of the sample service, and
-//! proxies. Each can be killed or stopped, and restarted with its data on disk. Dropping a handle
-//! kills its process.
-//!
-//! The benches and the tests with processes share it.
+//! Starts assigner nodes, tasks and proxies as processes, and waits for states of their cluster.
 
-use std::collections::VecDeque;
-use std::fs::{self, File};
-use std::net::{SocketAddr, UdpSocket};
-use std::ops::Range;
+use std::fs::{self};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::Mutex;
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
 use mandoline_core::task::Address;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
-use rustix::process::{Pid, Signal, kill_process};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::metadata::{Ascii, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
-/// The paths of Debian's packages, since /usr/sbin is not on every user's PATH.
-pub const NGINX: &str = "/usr/sbin/nginx";
-pub const HAPROXY: &str = "/usr/sbin/haproxy";
-
-/// A process of the binary under test. Dropping it kills it.
-#[derive(Debug)]
-pub struct Process {
-    name: String,
-    child: Child,
-    log: PathBuf,
-}
-
-impl Process {
-    /// Starts `program` with `args`, and appends its log to `DIR/NAME.log`.
-    pub fn start(program: &Path, name: &str, args: &[String], dir: &Path) -> anyhow::Result<Self> {
-        let mut command = Command::new(program);
-        command.args(args);
-        Self::spawn(command, name, dir)
-    }
-
-    /// Starts a command, without the environment variables that would configure it.
-    pub fn spawn(mut command: Command, name: &str, dir: &Path) -> anyhow::Result<Self> {
-        let log = dir.join(format!("{name}.log"));
-        let file = File::options()
-            .create(true)
-            .append(true)
-            .open(&log)
-            .with_context(|| format!("cannot write {}", log.display()))?;
-        for (variable, _) in std::env::vars_os() {
-            // The user may set the log level.
-            let ours = variable.to_string_lossy().starts_with("MANDOLINE_");
-            if ours && variable != "MANDOLINE_LOG" {
-                command.env_remove(variable);
-            }
-        }
-        let child = command
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(file)
-            .spawn()
-            .with_context(|| format!("cannot start {:?} as {name}", command.get_program()))?;
-        Ok(Self { name: name.to_owned(), child, log })
-    }
-
-    /// Kills the process as a power failure would, and returns at once.
-    pub fn kill(&mut self) {
-        // Fails only if the process has ended already.
-        drop(self.child.kill());
-    }
-
-    /// Asks the process to shut down (SIGTERM).
-    pub fn terminate(&self) -> anyhow::Result<()> {
-        self.signal(Signal::TERM)
-    }
-
-    /// Sends a signal.
-    pub fn signal(&self, signal: Signal) -> anyhow::Result<()> {
-        let pid = i32::try_from(self.child.id()).ok().and_then(Pid::from_raw);
-        let pid = pid.with_context(|| format!("{} has no process id", self.name))?;
-        kill_process(pid, signal).with_context(|| format!("cannot signal {}", self.name))
-    }
-
-    /// Returns the process id.
-    pub fn id(&self) -> u32 {
-        self.child.id()
-    }
-
-    /// Returns the exit status if the process has ended.
-    pub fn ended(&mut self) -> Option<ExitStatus> {
-        self.child.try_wait().ok().flatten()
-    }
-
-    /// Waits until the process has ended.
-    pub async fn wait_ended(&mut self, within: Duration) -> anyhow::Result<ExitStatus> {
-        let end = Instant::now() + within;
-        loop {
-            if let Some(status) = self.ended() {
-                return Ok(status);
-            }
-            if Instant::now() >= end {
-                bail!("{} is still running after {within:?}:\n{}", self.name, self.log_tail());
-            }
-            sleep(POLL_EVERY).await;
-        }
-    }
-
-    /// Returns the log, with that of earlier processes of this name.
-    pub fn log(&self) -> String {
-        String::from_utf8_lossy(&fs::read(&self.log).unwrap_or_default()).into_owned()
-    }
-
-    /// Returns the last lines of the log.
-    pub fn log_tail(&self) -> String {
-        let text = self.log();
-        let lines: Vec<&str> = text.lines().collect();
-        lines[lines.len().saturating_sub(LOG_LINES)..].join("\n")
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        self.kill();
-        // The killed process ends at once; this removes the zombie.
-        drop(self.child.wait());
-    }
-}
-
-/// One assigner node. It keeps its addresses and its data while it is down.
-#[derive(Debug)]
-pub struct NodeProcess {
-    pub client: SocketAddr,
-    pub peer: SocketAddr,
-    pub data: PathBuf,
-    pub process: Option<Process>,
-    admin: AdminClient<Channel>,
-}
-
-/// A task of the sample service.
-#[derive(Debug)]
-pub struct TaskProcess {
-    pub name: String,
-    pub address: SocketAddr,
-    /// The address for watches.
-    pub watch: SocketAddr,
-    pub process: Process,
-}
-
-/// A task that forwards requests for keys of other tasks.
-#[derive(Debug)]
-pub struct EchoProcess {
-    pub name: String,
-    pub address: SocketAddr,
-    pub process: Process,
-}
-
-/// A proxy.
-#[derive(Debug)]
-pub struct ProxyProcess {
-    pub address: SocketAddr,
-    pub admin: SocketAddr,
-    /// The address for watches.
-    pub watch: SocketAddr,
-    pub process: Process,
-}
-
-/// Additional sources of assignments for a proxy.
-#[derive(Debug, Default)]
-pub struct ProxyOptions {
-    pub peers: Vec<SocketAddr>,
-    pub cache: Option<PathBuf>,
-    /// Further flags.
-    pub flags: Vec<String>,
-}
-
-/// The leader.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LeadingNode {
-    /// Index among the nodes.
-    pub index: usize,
-    pub term: u64,
-}
-
-/// What the processes of a cluster show each other. The default is nothing.
-#[derive(Debug, Default)]
-pub struct ClusterAccess {
-    /// Flags of the next assigners.
-    pub node_flags: Vec<String>,
-    /// Flags of the next tasks.
-    pub task_flags: Vec<String>,
-    /// The header `authorization` of own calls.
-    pub authorization: Option<MetadataValue<Ascii>>,
-}
+use crate::bench::processes::pages::{CALL_WITHIN, is_ready, page};
+use crate::bench::processes::ports::free_port;
+use crate::bench::processes::process::{POLL_EVERY, Process};
 
 /// The assigner nodes. Starts tasks and proxies for them, too. `MANDOLINE_KEEP=1` keeps their logs
 /// and data.
@@ -528,23 +348,70 @@ impl Cluster {
     }
 }
 
-/// Returns true if `/readyz` answers 200.
-pub async fn is_ready(admin: SocketAddr) -> bool {
-    page(admin, "/readyz").await.is_some_and(|page| page.starts_with("HTTP/1.1 200"))
+/// One assigner node. It keeps its addresses and its data while it is down.
+#[derive(Debug)]
+pub struct NodeProcess {
+    pub client: SocketAddr,
+    pub peer: SocketAddr,
+    pub data: PathBuf,
+    pub process: Option<Process>,
+    admin: AdminClient<Channel>,
 }
 
-/// Fetches a page, and returns the answer with its head.
-pub async fn page(address: SocketAddr, path: &str) -> Option<String> {
-    let asked = async {
-        let mut stream = TcpStream::connect(address).await.ok()?;
-        let request =
-            format!("GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).await.ok()?;
-        let mut answer = vec![];
-        stream.read_to_end(&mut answer).await.ok()?;
-        String::from_utf8(answer).ok()
-    };
-    timeout(CALL_WITHIN, asked).await.ok().flatten()
+/// A task of the sample service.
+#[derive(Debug)]
+pub struct TaskProcess {
+    pub name: String,
+    pub address: SocketAddr,
+    /// The address for watches.
+    pub watch: SocketAddr,
+    pub process: Process,
+}
+
+/// A task that forwards requests for keys of other tasks.
+#[derive(Debug)]
+pub struct EchoProcess {
+    pub name: String,
+    pub address: SocketAddr,
+    pub process: Process,
+}
+
+/// A proxy.
+#[derive(Debug)]
+pub struct ProxyProcess {
+    pub address: SocketAddr,
+    pub admin: SocketAddr,
+    /// The address for watches.
+    pub watch: SocketAddr,
+    pub process: Process,
+}
+
+/// Additional sources of assignments for a proxy.
+#[derive(Debug, Default)]
+pub struct ProxyOptions {
+    pub peers: Vec<SocketAddr>,
+    pub cache: Option<PathBuf>,
+    /// Further flags.
+    pub flags: Vec<String>,
+}
+
+/// The leader.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LeadingNode {
+    /// Index among the nodes.
+    pub index: usize,
+    pub term: u64,
+}
+
+/// What the processes of a cluster show each other. The default is nothing.
+#[derive(Debug, Default)]
+pub struct ClusterAccess {
+    /// Flags of the next assigners.
+    pub node_flags: Vec<String>,
+    /// Flags of the next tasks.
+    pub task_flags: Vec<String>,
+    /// The header `authorization` of own calls.
+    pub authorization: Option<MetadataValue<Ascii>>,
 }
 
 /// Converts a socket address.
@@ -552,93 +419,12 @@ pub fn address(socket: SocketAddr) -> Address {
     socket.to_string().parse().expect("a socket's address is an address")
 }
 
-/// Returns a figure from `/proc/PID/status`, such as `VmRSS:`.
-pub fn memory_kib(process: u32, line: &str) -> anyhow::Result<u64> {
-    let status = fs::read_to_string(format!("/proc/{process}/status"))
-        .context("cannot read the memory of a process: this needs Linux")?;
-    let found = status.lines().find_map(|said| said.strip_prefix(line));
-    let found = found.with_context(|| format!("process {process} has ended"))?;
-    Ok(found.trim().trim_end_matches(" kB").parse()?)
-}
-
 fn words(text: &str) -> Vec<String> {
     text.split(' ').map(str::to_owned).collect()
 }
 
-/// Finds a free port of loopback.
-pub fn free_port() -> anyhow::Result<SocketAddr> {
-    free_ports_in_a_row(1).map(loopback)
-}
-
-/// Returns the first of `count` free ports in a row. Other benches and test runs leave them alone,
-/// even while nothing listens there.
-pub fn free_ports_in_a_row(count: u16) -> anyhow::Result<u16> {
-    static BLOCKS: Mutex<VecDeque<PortBlock>> = Mutex::new(VecDeque::new());
-    let mut blocks = BLOCKS.lock().expect("nothing panics with this lock");
-    // Each process begins elsewhere, so it seldom gets the ports of one that has just ended.
-    let firsts = PORTS.step_by(BLOCK_PORTS.into());
-    let total = firsts.len();
-    let mut firsts = firsts.cycle().skip(std::process::id() as usize % total).take(total);
-    loop {
-        if let Some(first) = blocks.back_mut().and_then(|block| block.take(count)) {
-            return Ok(first);
-        }
-        let block = firsts.find_map(PortBlock::claim);
-        blocks.push_back(block.with_context(|| format!("the ports {PORTS:?} are all taken"))?);
-        if blocks.len() > BLOCKS_MAX {
-            blocks.pop_front();
-        }
-    }
-}
-
-/// TCP ports that only this process hands out.
-struct PortBlock {
-    unused: Range<u16>,
-    /// The UDP port with the block's first number is a lock that ends with the process.
-    _lock: UdpSocket,
-}
-
-impl PortBlock {
-    fn claim(first: u16) -> Option<Self> {
-        let lock = UdpSocket::bind(loopback(first)).ok()?;
-        Some(Self { unused: first..first + BLOCK_PORTS, _lock: lock })
-    }
-
-    fn take(&mut self, count: u16) -> Option<u16> {
-        let mut firsts = self.unused.start..=self.unused.end - count;
-        let first = firsts.find(|first| (*first..first + count).all(is_free))?;
-        self.unused.start = first + count;
-        Some(first)
-    }
-}
-
-/// Binds without listening. A child that another thread is starting shares the socket for a moment,
-/// and would keep a listener alive.
-fn is_free(port: u16) -> bool {
-    TcpSocket::new_v4().is_ok_and(|socket| {
-        socket.set_reuseaddr(true).is_ok() && socket.bind(loopback(port)).is_ok()
-    })
-}
-
-fn loopback(port: u16) -> SocketAddr {
-    SocketAddr::from(([127, 0, 0, 1], port))
-}
-
-/// Linux uses the ports from 32,768 for outgoing connections. Such a connection could take a port
-/// while its process restarts.
-const PORTS: Range<u16> = 18_432..32_768;
-/// More than the longest row, which `mandoline dev` needs.
-const BLOCK_PORTS: u16 = 64;
-/// A long bench gives its oldest blocks back, so that three of them fit on one machine.
-const BLOCKS_MAX: usize = 64;
 /// A start takes a second or two, and several times as long on a busy machine. After this time
 /// something is wrong, and more waiting does not help.
 pub const START_WITHIN: Duration = Duration::from_secs(120);
-/// Timeout of a status call. A busy machine may stall for some seconds.
-const CALL_WITHIN: Duration = Duration::from_secs(10);
-/// Interval of polling.
-const POLL_EVERY: Duration = Duration::from_millis(5);
 /// Pause between two attempts of a change: short against an election, long against a call.
 const RETRY_EVERY: Duration = Duration::from_millis(2);
-/// How much of a log an error shows.
-const LOG_LINES: usize = 12;

@@ -1,0 +1,186 @@
+//! The clients of `bench moving`, and the outcomes of their requests.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use anyhow::anyhow;
+use mandoline::clerk::Clerk;
+use mandoline::retry::Attempts;
+use mandoline_core::key_hash::SliceKey;
+use rand::{RngExt, SeedableRng};
+use rand_xoshiro::SplitMix64;
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep_until, timeout};
+
+use crate::bench::raw_client::{RawAnswer, RawClient};
+use crate::drive::histogram::Histogram;
+
+/// Outcomes of the requests.
+#[derive(Debug, Default)]
+pub(super) struct RequestCounts {
+    pub(super) requests: u64,
+    /// Served by the first task.
+    pub(super) at_first: u64,
+    /// Answered within `SOON` of the due time.
+    pub(super) soon: u64,
+    /// Either of the two.
+    pub(super) good: u64,
+    pub(super) failed: u64,
+    pub(super) latency: Histogram,
+    /// Latency of the requests that needed another attempt.
+    pub(super) again: Histogram,
+    /// How late requests were sent, because the machine or the driver was busy.
+    pub(super) late: Histogram,
+    pub(super) errors: BTreeMap<String, u64>,
+}
+
+impl RequestCounts {
+    pub(super) fn add(&mut self, more: &Self) {
+        self.requests += more.requests;
+        self.at_first += more.at_first;
+        self.soon += more.soon;
+        self.good += more.good;
+        self.failed += more.failed;
+        self.latency.add(&more.latency);
+        self.again.add(&more.again);
+        self.late.add(&more.late);
+        for (error, times) in &more.errors {
+            *self.errors.entry(error.clone()).or_default() += times;
+        }
+    }
+}
+
+pub(super) fn take(tally: &Mutex<RequestCounts>) -> RequestCounts {
+    std::mem::take(&mut *tally.lock().unwrap_or_else(PoisonError::into_inner))
+}
+
+/// The running clients. Dropping them ends them.
+pub(super) struct BenchClients(pub(super) JoinSet<()>);
+
+impl BenchClients {
+    pub(super) fn start(clerks: &[Clerk], rate: u32, tally: &Arc<Mutex<RequestCounts>>) -> Self {
+        let each = Duration::from_secs_f64(clerks.len() as f64 / f64::from(rate));
+        let mut all = JoinSet::new();
+        for (nth, clerk) in clerks.iter().enumerate() {
+            let client = Arc::new(BenchClient {
+                clerk: clerk.clone(),
+                idle: Mutex::default(),
+                tally: Arc::clone(tally),
+            });
+            // Spreads the clients over the interval.
+            let first = Instant::now() + each.mul_f64(nth as f64 / clerks.len() as f64);
+            all.spawn(client.ask_on(first, each, SplitMix64::seed_from_u64(nth as u64)));
+        }
+        Self(all)
+    }
+}
+
+struct BenchClient {
+    clerk: Clerk,
+    // At most as many as were in use at once.
+    idle: Mutex<BTreeMap<SocketAddr, Vec<RawClient>>>,
+    tally: Arc<Mutex<RequestCounts>>,
+}
+
+impl BenchClient {
+    async fn ask_on(self: Arc<Self>, first: Instant, each: Duration, mut prng: SplitMix64) {
+        let mut asking = JoinSet::new();
+        let room = Arc::new(Semaphore::new(IN_FLIGHT));
+        let mut due = first;
+        loop {
+            sleep_until(due).await;
+            let permit = Arc::clone(&room).acquire_owned().await.expect("it is never closed");
+            let client = Arc::clone(&self);
+            let key = prng.random_range(0..KEYS);
+            let was_due = due;
+            asking.spawn(async move {
+                client.ask(key, was_due).await;
+                drop(permit);
+            });
+            while asking.try_join_next().is_some() {}
+            due += each;
+        }
+    }
+
+    /// Asks until a task answers, as the library does, and records the outcome.
+    async fn ask(&self, key: u64, due: Instant) {
+        let key = format!("key-{key}");
+        let late = due.elapsed();
+        let mut tried = 0;
+        let mut error = None;
+        let mut tries = Attempts::new(&self.clerk, SliceKey::of(key.as_bytes()), PATIENCE);
+        loop {
+            let target = match tries.next().await {
+                Ok(target) => target,
+                Err(gave_up) => {
+                    error = Some(gave_up.to_string().replace(&key, "KEY"));
+                    break;
+                }
+            };
+            tried += 1;
+            let address: Result<SocketAddr, _> = target.address().as_str().parse();
+            drop(target);
+            let Ok(address) = address else {
+                error = Some("a task's address is not IP:PORT".to_owned());
+                break;
+            };
+            match self.send(address, &key).await {
+                Err(_) => tries.unreached(),
+                Ok(answer) if answer.is_served() => break,
+                Ok(answer) => match answer.refusal() {
+                    Some(refusal) => tries.refused(refusal),
+                    None => {
+                        error = Some(format!("status {}", answer.status));
+                        break;
+                    }
+                },
+            }
+        }
+        let took = due.elapsed();
+        let mut tally = self.tally.lock().unwrap_or_else(PoisonError::into_inner);
+        tally.requests += 1;
+        tally.late.record(late);
+        match error {
+            Some(error) => {
+                tally.failed += 1;
+                *tally.errors.entry(error).or_default() += 1;
+            }
+            None => {
+                let at_first = tried == 1;
+                let soon = took <= SOON;
+                tally.at_first += u64::from(at_first);
+                tally.soon += u64::from(soon);
+                tally.good += u64::from(at_first || soon);
+                tally.latency.record(took);
+                if !at_first {
+                    tally.again.record(took);
+                }
+            }
+        }
+    }
+
+    async fn send(&self, address: SocketAddr, key: &str) -> anyhow::Result<RawAnswer> {
+        let idle = self.lock().get_mut(&address).and_then(Vec::pop);
+        let mut caller = idle.unwrap_or_else(|| RawClient::new(address));
+        let answer = timeout(PATIENCE, caller.ask("GET", key, &[])).await;
+        let answer = answer.map_err(|_| anyhow!("no answer within {PATIENCE:?}"))??;
+        self.lock().entry(address).or_default().push(caller);
+        Ok(answer)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, Vec<RawClient>>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Number of keys: many in each slice.
+const KEYS: u64 = 1_000_000;
+/// The paper's limit for a satisfied request.
+const SOON: Duration = Duration::from_millis(50);
+/// Requests of one client at the same time. Above this limit it waits, and sends late.
+const IN_FLIGHT: usize = 1_000;
+/// Timeout of a request.
+pub(super) const PATIENCE: Duration = Duration::from_secs(5);
