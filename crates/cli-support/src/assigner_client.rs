@@ -1,8 +1,8 @@
-//! The client for assigners. It first sends a short request, and then makes the call at the first
-//! assigner that answers.
+//! The client for the admin API of assigners.
 //!
-//! So it skips hanging assigners. If a change went to such an assigner, its result would be
-//! unknown.
+//! It sends a *probe*, a short request without effect, and makes the real call at the first
+//! assigner that responds. So it skips hanging assigners. If a change went to such an assigner, its
+//! result would be unknown.
 
 use std::time::Duration;
 
@@ -20,7 +20,7 @@ use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
-use tonic::metadata::MetadataValue;
+use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::service::interceptor::InterceptedService;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
@@ -85,7 +85,7 @@ impl AssignerClient {
         let page = tokio::time::timeout(self.timeout, read_page(&channel, path, PAGE_MAX_BYTES));
         match page.await {
             Ok(page) => page.map_err(|error| failed(error.to_string())),
-            Err(_) => Err(failed(format!("no answer within {}", HumanDuration(self.timeout)))),
+            Err(_) => Err(failed(self.timeout_message())),
         }
     }
 
@@ -99,11 +99,12 @@ impl AssignerClient {
         let mut replies = FuturesUnordered::new();
         for address in &self.addresses {
             let one = self.only(address.clone());
-            let asked = async move { one.ask(pb::StatusRequest {}, AdminStub::status).await };
-            replies.push(tokio::time::timeout(CURRENT_STATUS_TIMEOUT, asked));
+            let call = async move { one.ask(pb::StatusRequest {}, AdminStub::status).await };
+            replies.push(tokio::time::timeout(CURRENT_STATUS_TIMEOUT, call));
         }
         while let Some(reply) = replies.next().await {
-            // An older node never calls its reply stale, but only a leader knows who is reachable.
+            // An older node never marks its reply as stale. So check for a reachable leader,
+            // because only a leader knows which nodes are reachable.
             if let Ok(Ok(reply)) = reply
                 && reply.cluster == first.cluster
                 && reply.nodes.iter().any(|node| node.leader && node.reachable)
@@ -132,106 +133,43 @@ impl AssignerClient {
         request: R,
         call: impl AsyncFn(&mut AdminStub, Request<R>) -> Result<Response<T>, Status>,
     ) -> Result<T, UserError> {
-        self.first_answer(request, None, call).await
+        self.call_with_failover(request, None, call).await
     }
 
     /// Sends a change. It tries the next assigner only if the last one certainly did nothing, so a
-    /// change never happens twice. `look` is the command that shows whether the change took effect.
+    /// change never happens twice. `check_command` shows whether the change took effect.
     pub async fn change<R: Clone, T>(
         &self,
         request: R,
-        look: &str,
+        check_command: &str,
         call: impl AsyncFn(&mut AdminStub, Request<R>) -> Result<Response<T>, Status>,
     ) -> Result<T, UserError> {
-        self.first_answer(request, Some(look), call).await
+        self.call_with_failover(request, Some(check_command), call).await
     }
 
-    async fn first_answer<R: Clone, T>(
+    /// Each call site compiles a copy of this function, so the bulk of the work is in [`Failover`].
+    async fn call_with_failover<R: Clone, T>(
         &self,
         request: R,
-        look: Option<&str>,
+        check_command: Option<&str>,
         call: impl AsyncFn(&mut AdminStub, Request<R>) -> Result<Response<T>, Status>,
     ) -> Result<T, UserError> {
-        let mut silent: Vec<String> = vec![];
-        // True if an assigner was reached but could not answer.
-        let mut met = false;
-        let mut left: Vec<&Address> = self.addresses.iter().collect();
-        while let Some((address, channel)) = self.first_to_answer(&mut left, &mut silent).await? {
-            let mut client = AdminClient::with_interceptor(channel, self.connector.authorize())
-                .max_decoding_message_size(MESSAGE_MAX_BYTES);
+        let mut failover = Failover::new(self, check_command);
+        loop {
+            let (address, mut stub) = failover.next_assigner().await?;
             let mut request = Request::new(request.clone());
             request.set_timeout(self.timeout);
-            let name = MetadataValue::from_bytes(operator().as_bytes());
-            request.metadata_mut().insert_bin(OPERATOR, name);
-            let answer = tokio::time::timeout(self.timeout, call(&mut client, request)).await;
-            let (why, nothing_done) = match answer {
+            add_operator(request.metadata_mut());
+            let outcome = tokio::time::timeout(self.timeout, call(&mut stub, request)).await;
+            match outcome {
                 Ok(Ok(response)) => return Ok(response.into_inner()),
-                Ok(Err(status)) if status.metadata().contains_key("proxy-status") => {
-                    return Err(wrong_port(address, "a proxy answers there"));
-                }
-                Ok(Err(status)) if is_unanswered(&status) => {
-                    // A status without a source came from the server.
-                    met |= std::error::Error::source(&status).is_none();
-                    (status_text(&status), status.metadata().contains_key(NOT_LEADER))
-                }
-                Ok(Err(status)) => return Err(explain_refusal(address, &status)),
-                Err(_) => (format!("no answer within {}", HumanDuration(self.timeout)), false),
-            };
-            let why = format!("{address}: {why}");
-            if let Some(look) = look.filter(|_| !nothing_done) {
-                return Err(UserError::new(
-                    "the change may have been carried out, or may still be",
-                )
-                .because(why)
-                .try_this(format!("check with `{look}` before you try again")));
-            }
-            silent.push(why);
-        }
-        let failure = UserError::new("no assigner could answer").because(silent.join("; "));
-        Err(failure.try_this(if met {
-            "check that more than half of the assigners run and can reach each other (`mandoline cluster status`, or \
-             /readyz?verbose of each)"
-        } else if silent.iter().any(|why| is_about_certificate(why)) {
-            "give the assigner a certificate that is valid for this address, and its authority by --tls-ca"
-        } else {
-            "start one (`mandoline dev`), or set the address of one with --assigners HOST:PORT (7400 is the default port); if it uses TLS, add \
-             --tls-ca FILE"
-        }))
-    }
-
-    /// Finds the first assigner that answers a short request. Removes it from `left`, and also
-    /// those that failed, and adds their errors to `silent`. Each assigner gets a head start before
-    /// the next one is asked too.
-    async fn first_to_answer<'a>(
-        &self,
-        left: &mut Vec<&'a Address>,
-        silent: &mut Vec<String>,
-    ) -> Result<Option<(&'a Address, Channel)>, UserError> {
-        let mut waiting = left.clone().into_iter();
-        let mut asked = FuturesUnordered::new();
-        loop {
-            if asked.is_empty() {
-                let Some(next) = waiting.next() else { return Ok(None) };
-                asked.push(self.connect(next));
-            }
-            tokio::select! {
-                Some((address, found)) = asked.next() => {
-                    let found = found?;
-                    left.retain(|other| *other != address);
-                    match found {
-                        Ok(channel) => return Ok(Some((address, channel))),
-                        Err(why) => silent.push(format!("{address}: {why}")),
-                    }
-                    asked.extend(waiting.next().map(|next| self.connect(next)));
-                }
-                () = tokio::time::sleep(HEAD_START), if waiting.len() > 0 => {
-                    asked.extend(waiting.next().map(|next| self.connect(next)));
-                }
+                Ok(Err(status)) => failover.on_error(address, &status)?,
+                Err(_) => failover.on_unknown_outcome(address, &self.timeout_message())?,
             }
         }
     }
 
-    /// Connects, and waits for the answer to a short request. Returns the reason if there is none.
+    /// Connects, and waits for the response to a probe. Returns the reason if there is none.
     async fn connect<'a>(&self, address: &'a Address) -> (&'a Address, ConnectOutcome) {
         let endpoint = match self.connector.endpoint(address) {
             Ok(endpoint) => endpoint,
@@ -246,13 +184,116 @@ impl AssignerClient {
         };
         let reached = match tokio::time::timeout(self.timeout, reached).await {
             Ok(reached) => reached.map_err(|error| describe(&error)),
-            Err(_) => Err(format!("no answer within {}", HumanDuration(self.timeout))),
+            Err(_) => Err(self.timeout_message()),
         };
         if reached.is_err() && speaks_only_http1(address).await {
             let why = "the port answers HTTP/1.1 but not gRPC, like a proxy's admin port";
             return (address, Ok(Err(why.to_owned())));
         }
         (address, Ok(reached))
+    }
+
+    fn timeout_message(&self) -> String {
+        format!("no answer within {}", HumanDuration(self.timeout))
+    }
+}
+
+/// The state of one call while it tries the assigners in turn. An error of any method ends the
+/// call.
+struct Failover<'a> {
+    client: &'a AssignerClient,
+    /// The command that shows whether a change took effect. `None` for a read.
+    check_command: Option<&'a str>,
+    /// The assigners that have neither failed a probe nor received the call.
+    candidates: Vec<&'a Address>,
+    /// The address and the error of each assigner that has failed.
+    errors: Vec<String>,
+    /// True if an assigner was reached but could not serve the call.
+    has_reached_assigner: bool,
+}
+
+impl<'a> Failover<'a> {
+    fn new(client: &'a AssignerClient, check_command: Option<&'a str>) -> Self {
+        let candidates = client.addresses.iter().collect();
+        Self { client, check_command, candidates, errors: vec![], has_reached_assigner: false }
+    }
+
+    /// Returns the first candidate that responds to a probe. Each candidate gets a head start
+    /// before the next one is probed too.
+    async fn next_assigner(&mut self) -> Result<(&'a Address, AdminStub), UserError> {
+        let client = self.client;
+        let mut unprobed = self.candidates.clone().into_iter();
+        let mut probes = FuturesUnordered::new();
+        loop {
+            if probes.is_empty() {
+                let Some(next) = unprobed.next() else { return Err(self.exhausted_error()) };
+                probes.push(client.connect(next));
+            }
+            tokio::select! {
+                Some((address, outcome)) = probes.next() => {
+                    let outcome = outcome?;
+                    self.candidates.retain(|other| *other != address);
+                    match outcome {
+                        Ok(channel) => return Ok((address, self.stub(channel))),
+                        Err(why) => self.errors.push(format!("{address}: {why}")),
+                    }
+                    probes.extend(unprobed.next().map(|next| client.connect(next)));
+                }
+                () = tokio::time::sleep(HEAD_START), if unprobed.len() > 0 => {
+                    probes.extend(unprobed.next().map(|next| client.connect(next)));
+                }
+            }
+        }
+    }
+
+    fn stub(&self, channel: Channel) -> AdminStub {
+        AdminClient::with_interceptor(channel, self.client.connector.authorize())
+            .max_decoding_message_size(MESSAGE_MAX_BYTES)
+    }
+
+    /// Handles a failed attempt. Returns `Ok` if the next assigner may get the call.
+    fn on_error(&mut self, address: &Address, status: &Status) -> Result<(), UserError> {
+        if status.metadata().contains_key("proxy-status") {
+            return Err(wrong_port(address, "a proxy answers there"));
+        }
+        if !is_unanswered(status) {
+            return Err(explain_refusal(address, status));
+        }
+        // A status without a source came from the server.
+        self.has_reached_assigner |= std::error::Error::source(status).is_none();
+        let why = status_text(status);
+        if status.metadata().contains_key(NOT_LEADER) {
+            // The assigner did nothing, so even a change can go to the next one.
+            self.errors.push(format!("{address}: {why}"));
+            return Ok(());
+        }
+        self.on_unknown_outcome(address, &why)
+    }
+
+    /// Handles an attempt that the assigner may have carried out. Only a read can be repeated.
+    fn on_unknown_outcome(&mut self, address: &Address, why: &str) -> Result<(), UserError> {
+        let why = format!("{address}: {why}");
+        if let Some(check_command) = self.check_command {
+            return Err(UserError::new("the change may have been carried out, or may still be")
+                .because(why)
+                .try_this(format!("check with `{check_command}` before you try again")));
+        }
+        self.errors.push(why);
+        Ok(())
+    }
+
+    /// Returns the error for a call that has no candidate left.
+    fn exhausted_error(&self) -> UserError {
+        let failure = UserError::new("no assigner could answer").because(self.errors.join("; "));
+        failure.try_this(if self.has_reached_assigner {
+            "check that more than half of the assigners run and can reach each other (`mandoline cluster status`, or \
+             /readyz?verbose of each)"
+        } else if self.errors.iter().any(|why| is_about_certificate(why)) {
+            "give the assigner a certificate that is valid for this address, and its authority by --tls-ca"
+        } else {
+            "start one (`mandoline dev`), or set the address of one with --assigners HOST:PORT (7400 is the default port); if it uses TLS, add \
+             --tls-ca FILE"
+        })
     }
 }
 
@@ -275,14 +316,18 @@ const HEAD_START: Duration = Duration::from_millis(300);
 /// many connections also sends it.
 async fn speaks_only_http1(address: &Address) -> bool {
     let request = format!("GET /livez HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
-    let asked = async {
+    let probe = async {
         let mut stream = TcpStream::connect(address.as_str()).await?;
         stream.write_all(request.as_bytes()).await?;
         let mut status = [0; 12];
         stream.read_exact(&mut status).await?;
         std::io::Result::Ok(status.starts_with(b"HTTP/1.") && !status.ends_with(b" 503"))
     };
-    matches!(tokio::time::timeout(HEAD_START, asked).await, Ok(Ok(true)))
+    matches!(tokio::time::timeout(HEAD_START, probe).await, Ok(Ok(true)))
+}
+
+fn add_operator(metadata: &mut MetadataMap) {
+    metadata.insert_bin(OPERATOR, MetadataValue::from_bytes(operator().as_bytes()));
 }
 
 /// Returns the name of the person at this terminal, for the record of changes: `ann@laptop`.
@@ -348,7 +393,7 @@ mod tests {
 
     use super::*;
 
-    /// Starts a node. It answers only the short request.
+    /// Starts a node. It answers only the probe.
     async fn half_alive() -> Address {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string().parse().unwrap();
@@ -365,8 +410,8 @@ mod tests {
 
     async fn transfer(addresses: Vec<Address>, timeout: Duration) -> String {
         let client = AssignerClient { addresses, connector: Connector::default(), timeout };
-        let asked = client.change(pb::TransferRequest { node: 0 }, "look", AdminStub::transfer);
-        asked.await.unwrap_err().to_string()
+        let call = client.change(pb::TransferRequest { node: 0 }, "look", AdminStub::transfer);
+        call.await.unwrap_err().to_string()
     }
 
     #[test]
@@ -394,7 +439,7 @@ mod tests {
         let failure = transfer(vec![first.clone(), second.clone()], Duration::from_secs(1)).await;
         assert!(failure.contains("may have been carried out"), "{failure}");
         let both = [first, second].map(|address| failure.contains(address.as_str()));
-        assert_eq!(both.iter().filter(|asked| **asked).count(), 1, "{failure}");
+        assert_eq!(both.iter().filter(|is_named| **is_named).count(), 1, "{failure}");
     }
 
     #[tokio::test]
