@@ -1,5 +1,5 @@
-//! What people write, in files and at the command line: YAML with positions and likely corrections,
-//! durations, sizes and other values of text.
+//! Parsers for configuration files and flags: YAML with positions and likely corrections,
+//! durations, sizes and other values that are written as text.
 
 pub mod number;
 #[macro_use]

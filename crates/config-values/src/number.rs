@@ -20,8 +20,8 @@ pub fn parse_float(text: &str) -> Option<f64> {
     let (is_negative, digits) = split_sign(text);
     let number: f64 = without_separators(digits)?.parse().ok()?;
     // Rust also parses words such as `infinity`.
-    let is_one = number.is_finite() && digits.contains(|c: char| c.is_ascii_digit());
-    is_one.then_some(if is_negative { -number } else { number })
+    let is_number = number.is_finite() && digits.contains(|c: char| c.is_ascii_digit());
+    is_number.then_some(if is_negative { -number } else { number })
 }
 
 /// Splits off the sign. Returns true for a minus, and the rest.
@@ -35,13 +35,13 @@ fn split_sign(text: &str) -> (bool, &str) {
 
 /// Removes `_` between digits. Returns `None` if one is in another place.
 fn without_separators(digits: &str) -> Option<Cow<'_, str>> {
-    let good =
+    let is_valid =
         !digits.starts_with(['_', '+', '-']) && !digits.ends_with('_') && !digits.contains("__");
     let plain = || match digits.contains('_') {
         true => Cow::Owned(digits.replace('_', "")),
         false => Cow::Borrowed(digits),
     };
-    good.then(plain)
+    is_valid.then(plain)
 }
 
 /// Reads a boolean in any notation of YAML 1.1 and 1.2.

@@ -45,9 +45,9 @@ pub(crate) fn parse_text<'de, D: Deserializer<'de>, T: FromStr<Err: fmt::Display
     from: D,
     expected: &'static str,
 ) -> Result<T, D::Error> {
-    struct Form<T>(&'static str, PhantomData<T>);
+    struct TextVisitor<T>(&'static str, PhantomData<T>);
 
-    impl<T: FromStr<Err: fmt::Display>> Visitor<'_> for Form<T> {
+    impl<T: FromStr<Err: fmt::Display>> Visitor<'_> for TextVisitor<T> {
         type Value = T;
 
         fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -59,7 +59,7 @@ pub(crate) fn parse_text<'de, D: Deserializer<'de>, T: FromStr<Err: fmt::Display
         }
     }
 
-    from.deserialize_str(Form(expected, PhantomData))
+    from.deserialize_str(TextVisitor(expected, PhantomData))
 }
 
 /// Lets types that are written as text read themselves from files. Each needs a
@@ -95,9 +95,9 @@ pub enum TextOr<T, F> {
 
 impl<'de, T: FromStr<Err: fmt::Display>, F: Deserialize<'de>> Deserialize<'de> for TextOr<T, F> {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        struct Form<T, F>(PhantomData<(T, F)>);
+        struct TextVisitor<T, F>(PhantomData<(T, F)>);
 
-        impl<'de, T: FromStr<Err: fmt::Display>, F: Deserialize<'de>> Visitor<'de> for Form<T, F> {
+        impl<'de, T: FromStr<Err: fmt::Display>, F: Deserialize<'de>> Visitor<'de> for TextVisitor<T, F> {
             type Value = TextOr<T, F>;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -125,7 +125,7 @@ impl<'de, T: FromStr<Err: fmt::Display>, F: Deserialize<'de>> Deserialize<'de> f
             }
         }
 
-        from.deserialize_any(Form(PhantomData))
+        from.deserialize_any(TextVisitor(PhantomData))
     }
 }
 
@@ -142,11 +142,11 @@ pub fn printable(text: &str) -> Cow<'_, str> {
 
 /// Returns a key or another text of users on one line, with control characters escaped.
 pub fn one_line(text: &str) -> String {
-    let shown = |c: char| match c {
+    let render = |c: char| match c {
         '"' | '\'' => c.to_string(),
         _ => c.escape_debug().to_string(),
     };
-    text.chars().map(shown).collect()
+    text.chars().map(render).collect()
 }
 
 /// A reason that an operator gives for a change. It is one line: control characters become spaces.
@@ -159,29 +159,29 @@ impl From<&str> for ChangeReason {
     }
 }
 
-/// Escapes the marks for the direction of writing alone, in a text with colours.
+/// Escapes only the marks for the direction of writing, so that colour codes still work.
 pub fn without_marks(text: &str) -> Cow<'_, str> {
-    escaped(text, turns_text, |c| c.escape_unicode().to_string())
+    escaped(text, is_direction_mark, |c| c.escape_unicode().to_string())
 }
 
-/// Escapes the same characters in JSON, without changing its value.
+/// Escapes the same characters as [`printable`] in JSON, without changing its value.
 pub fn printable_json(text: &str) -> Cow<'_, str> {
     escaped(text, is_terminal_control, |c| format!("\\u{:04x}", u32::from(c)))
 }
 
-fn escaped(text: &str, is_bad: fn(char) -> bool, escape: fn(char) -> String) -> Cow<'_, str> {
-    if !text.contains(is_bad) {
+fn escaped(text: &str, needs_escape: fn(char) -> bool, escape: fn(char) -> String) -> Cow<'_, str> {
+    if !text.contains(needs_escape) {
         return Cow::Borrowed(text);
     }
-    let shown = |c: char| if is_bad(c) { escape(c) } else { c.to_string() };
-    Cow::Owned(text.chars().map(shown).collect())
+    let render = |c: char| if needs_escape(c) { escape(c) } else { c.to_string() };
+    Cow::Owned(text.chars().map(render).collect())
 }
 
 fn is_terminal_control(c: char) -> bool {
-    turns_text(c) || (c.is_control() && !matches!(c, '\n' | '\t'))
+    is_direction_mark(c) || (c.is_control() && !matches!(c, '\n' | '\t'))
 }
 
-fn turns_text(c: char) -> bool {
+fn is_direction_mark(c: char) -> bool {
     matches!(c, '\u{61c}' | '\u{200b}'..='\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
 }
 
@@ -218,18 +218,18 @@ mod tests {
 
     #[test]
     fn a_terminal_is_shown_nothing_that_it_obeys() {
-        for (text, shown) in [
+        for (text, render) in [
             ("plain: café, 東京\n\tx", "plain: café, 東京\n\tx"),
             ("a\u{202e}b", "a\\u{202e}b"),
             ("\u{1b}[2J\rx\u{9b}", "\\u{1b}[2J\\u{d}x\\u{9b}"),
         ] {
-            assert_eq!(printable(text), shown);
+            assert_eq!(printable(text), render);
         }
         let json = serde_json::json!("a\u{202e}\u{9b}\nb");
-        let shown = json.to_string();
-        let shown = printable_json(&shown);
-        assert_eq!(shown, r#""a\u202e\u009b\nb""#);
-        assert_eq!(serde_json::from_str::<serde_json::Value>(&shown).unwrap(), json);
+        let render = json.to_string();
+        let render = printable_json(&render);
+        assert_eq!(render, r#""a\u202e\u009b\nb""#);
+        assert_eq!(serde_json::from_str::<serde_json::Value>(&render).unwrap(), json);
     }
 
     #[test]

@@ -14,9 +14,9 @@ pub trait TextForm {
     const NAME: Option<&str> = None;
     /// The description of a form that has a name.
     const ABOUT: &str = "";
-    /// A regular expression that every good text matches. The parser may demand more.
+    /// A regular expression that every valid text matches. The parser may demand more.
     const PATTERN: Option<&str> = None;
-    /// A regular expression that no good text matches.
+    /// A regular expression that no valid text matches.
     const FORBIDDEN: Option<&str> = None;
 }
 

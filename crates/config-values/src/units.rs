@@ -79,20 +79,20 @@ with_unit!(
 );
 
 fn read_duration(text: &str) -> Option<HumanDuration> {
-    let seconds = measure(text, DURATION_UNITS)?;
+    let seconds = parse_with_unit(text, DURATION_UNITS)?;
     // 3.2e9 s are a century. A longer duration is a typo.
     (seconds <= 3.2e9).then(|| HumanDuration(Duration::from_secs_f64(seconds)))
 }
 
 fn read_percentage(text: &str) -> Option<Percentage> {
-    ratio(measure(text, PERCENT)?).map(Percentage)
+    ratio(parse_with_unit(text, PERCENT)?).map(Percentage)
 }
 
 fn read_factor(text: &str) -> Option<Factor> {
     let is_bare = text.bytes().all(|b| b.is_ascii_digit() || b == b'.');
     let millionths = match is_bare {
         true => number::parse_float(text)? * 1_000_000.0,
-        false => measure(text, PERCENT)?,
+        false => parse_with_unit(text, PERCENT)?,
     };
     ratio(millionths).map(Factor)
 }
@@ -102,7 +102,7 @@ fn read_size(text: &str) -> Option<ByteSize> {
     if text == "0" {
         return Some(ByteSize(0));
     }
-    let bytes = measure(text, SIZE_UNITS)?.round();
+    let bytes = parse_with_unit(text, SIZE_UNITS)?.round();
     // Up to 2^53 bytes a float is exact, and no machine has more.
     (bytes <= 9.0e15).then_some(ByteSize(bytes as u64))
 }
@@ -114,7 +114,7 @@ fn ratio(millionths: f64) -> Option<Ratio> {
 }
 
 /// Splits `1.5s` into its number and unit, and returns the product.
-fn measure(text: &str, units: &[(&str, f64)]) -> Option<f64> {
+fn parse_with_unit(text: &str, units: &[(&str, f64)]) -> Option<f64> {
     let end = text.find(|c: char| !(c.is_ascii_digit() || matches!(c, '.' | '_')))?;
     let (number, unit) = text.split_at(end);
     let number = number::parse_float(number)?;

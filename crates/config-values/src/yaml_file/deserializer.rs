@@ -29,26 +29,26 @@ pub struct Spanned<T> {
     /// The value.
     pub value: T,
     /// File, line and column of its first character.
-    place: Box<str>,
+    position: Box<str>,
 }
 
 impl<T> Spanned<T> {
     /// Returns file, line and column, for messages.
     pub fn place(&self) -> &str {
-        &self.place
+        &self.position
     }
 
     /// Returns the name of the file.
     pub fn file(&self) -> &str {
-        self.place.rsplitn(3, ':').last().unwrap_or_default()
+        self.position.rsplitn(3, ':').last().unwrap_or_default()
     }
 
-    /// Makes something of the value. An error names the position.
+    /// Converts the value. An error names the position.
     pub fn build<'a, U>(
         &'a self,
         make: impl FnOnce(&'a T) -> Result<U, UserError>,
     ) -> Result<U, UserError> {
-        make(&self.value).map_err(|failure| failure.at(&self.place))
+        make(&self.value).map_err(|failure| failure.at(&self.position))
     }
 }
 
@@ -57,9 +57,9 @@ const SPANNED: &str = "mandoline placed";
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for Spanned<T> {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        struct Form<T>(PhantomData<T>);
+        struct SpannedVisitor<T>(PhantomData<T>);
 
-        impl<'de, T: Deserialize<'de>> Visitor<'de> for Form<T> {
+        impl<'de, T: Deserialize<'de>> Visitor<'de> for SpannedVisitor<T> {
             type Value = Spanned<T>;
 
             fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -68,12 +68,12 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for Spanned<T> {
 
             fn visit_map<A: MapAccess<'de>>(self, mut entry: A) -> Result<Spanned<T>, A::Error> {
                 let absent = || A::Error::custom("only files have positions");
-                let (place, value) = entry.next_entry()?.ok_or_else(absent)?;
-                Ok(Spanned { value, place })
+                let (position, value) = entry.next_entry()?.ok_or_else(absent)?;
+                Ok(Spanned { value, position })
             }
         }
 
-        from.deserialize_newtype_struct(SPANNED, Form(PhantomData))
+        from.deserialize_newtype_struct(SPANNED, SpannedVisitor(PhantomData))
     }
 }
 
@@ -88,23 +88,27 @@ const OTHERS: &str = "..";
 
 /// The count of values and the warnings of one read.
 #[derive(Debug)]
-pub(super) struct ReadNotes {
+pub(super) struct ReadContext {
     /// The name of the file.
     pub(super) file: String,
     /// How many more values the file may have.
-    left: Cell<usize>,
+    values_left: Cell<usize>,
     /// Likely mistakes that do not stop the read.
     pub(super) warnings: RefCell<Vec<FileProblem>>,
 }
 
-impl ReadNotes {
+impl ReadContext {
     pub(super) fn of_file(name: &str) -> Self {
-        Self { file: name.to_owned(), left: Cell::new(VALUES_MAX), warnings: RefCell::default() }
+        Self {
+            file: name.to_owned(),
+            values_left: Cell::new(VALUES_MAX),
+            warnings: RefCell::default(),
+        }
     }
 }
 
 /// Sections without a warning if they are empty, because all their fields may be commented out.
-const SECTIONS: &[&str] = &[
+const MAY_BE_EMPTY: &[&str] = &[
     "access",
     "forwarded",
     "jobs",
@@ -120,60 +124,104 @@ const SECTIONS: &[&str] = &[
 
 /// Fields that restrict access. Without a value they allow everything. So even an explicit `null`
 /// gets a warning, because a program may have written it for a missing value.
-const GUARDS: &[&str] =
+const RESTRICTING_FIELDS: &[&str] =
     &["clients", "headers", "host", "methods", "networks", "path", "query", "tls"];
 
 /// Lists that some sections require. Without a value they are empty, and not absent.
-const LISTS: &[&str] = &["networks", "rules", "tests"];
+const REQUIRED_LISTS: &[&str] = &["networks", "rules", "tests"];
 
 /// Reads one value.
+///
+/// Generic methods are compiled once for each type that a file can have. To keep builds short, they
+/// leave as much as they can to methods that are not generic.
 #[derive(Clone, Copy)]
 pub(super) struct NodeDeserializer<'a> {
     node: &'a YamlNode,
     // The name of the value's field.
     field: Option<&'a str>,
-    // The fields of the struct around this one, if the value has those that it leaves.
-    beside: &'static [&'static str],
-    notes: &'a ReadNotes,
+    // If this is the value of `OTHERS`, the field names of the enclosing struct. Otherwise empty.
+    outer_fields: &'static [&'static str],
+    context: &'a ReadContext,
 }
 
 impl<'a> NodeDeserializer<'a> {
-    pub(super) const fn new(node: &'a YamlNode, notes: &'a ReadNotes) -> Self {
-        Self { node, field: None, beside: &[], notes }
+    pub(super) const fn new(node: &'a YamlNode, context: &'a ReadContext) -> Self {
+        Self { node, field: None, outer_fields: &[], context }
     }
 
     /// Reads the value. Errors get its position and field.
     fn read<'de, T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, FileProblem> {
-        let left = self.notes.left.get().checked_sub(1);
-        self.notes.left.set(left.ok_or_else(|| too_many_values().at(self.node.at))?);
-        seed.deserialize(self).map_err(|problem| self.placed(problem))
+        self.count_value()?;
+        seed.deserialize(self).map_err(|problem| self.locate(problem))
     }
 
-    fn placed(self, problem: FileProblem) -> FileProblem {
+    /// Counts this value against the file's limit.
+    fn count_value(self) -> Result<(), FileProblem> {
+        let values_left = self.context.values_left.get().checked_sub(1);
+        self.context
+            .values_left
+            .set(values_left.ok_or_else(|| too_many_values().at(self.node.at))?);
+        Ok(())
+    }
+
+    /// Adds this value's position and field to an error, and shortens the value in its message.
+    fn locate(self, problem: FileProblem) -> FileProblem {
         let value = self.node.text().unwrap_or_default();
-        let problem = problem.with_short(value);
+        let problem = problem.shorten_value(value);
         self.field.into_iter().fold(problem, FileProblem::within).at(self.node.at)
     }
 
     /// Warns of a field without a value, unless that is common.
     fn warn_of_absence(self) {
         let is_one_of = |known: &[&str]| self.field.is_some_and(|field| known.contains(&field));
-        if is_one_of(GUARDS) || (self.node.is_empty() && !is_one_of(SECTIONS)) {
+        if is_one_of(RESTRICTING_FIELDS) || (self.node.is_empty() && !is_one_of(MAY_BE_EMPTY)) {
             self.warn(empty_field());
         }
     }
 
     fn warn(self, problem: FileProblem) {
-        self.notes.warnings.borrow_mut().push(self.placed(problem));
+        self.context.warnings.borrow_mut().push(self.locate(problem));
     }
 
     /// Returns the fields. Without a value there are none.
     fn fields(self, expected: &dyn Expected) -> Result<&'a [YamlField], FileProblem> {
         match &self.node.value {
             YamlValue::Fields(fields) => Ok(fields),
-            _ if self.node.is_nothing() => Ok(&[]),
+            _ if self.node.is_null() => Ok(&[]),
             _ => Err(FileProblem::invalid_type(self.found(), expected)),
         }
+    }
+
+    /// Returns the fields for a struct with the `known` names. If the struct has the field
+    /// [`OTHERS`], all unknown fields become its value.
+    fn struct_fields(
+        self,
+        known: &'static [&'static str],
+        expected: &dyn Expected,
+    ) -> Result<Cow<'a, [YamlField]>, FileProblem> {
+        let fields = self.fields(expected)?;
+        let is_known = |field: &YamlField| {
+            field.name.text().is_some_and(|name| name != OTHERS && known.contains(&name))
+        };
+        if known.contains(&OTHERS) {
+            let (mut own, others): (Vec<YamlField>, Vec<YamlField>) =
+                fields.iter().cloned().partition(is_known);
+            let node = |value| Rc::new(YamlNode { at: self.node.at, value });
+            let name = node(YamlValue::Text { text: OTHERS.to_owned(), is_quoted: true });
+            own.push(YamlField { name, value: node(YamlValue::Fields(others)) });
+            // The file does not have this field, so its name and its value do not count.
+            self.context.values_left.set(self.context.values_left.get() + 2);
+            return Ok(Cow::Owned(own));
+        }
+        if !self.outer_fields.is_empty()
+            && let Some(unknown) = fields.iter().find(|field| !is_known(field))
+        {
+            let outer_fields = self.outer_fields.iter().filter(|name| **name != OTHERS);
+            let all: Vec<&str> = outer_fields.chain(known).copied().collect();
+            let problem = unknown_field(unknown.name.text().unwrap_or_default(), &all);
+            return Err(problem.at(unknown.name.at));
+        }
+        Ok(Cow::Borrowed(fields))
     }
 
     /// Reads fields. For a struct, `known` has the names of its fields.
@@ -183,13 +231,14 @@ impl<'a> NodeDeserializer<'a> {
         known: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, FileProblem> {
-        let fields = FieldAccess { left: fields.iter(), value: None, known, notes: self.notes };
+        let fields =
+            FieldAccess { remaining: fields.iter(), value: None, known, context: self.context };
         visitor.visit_map(fields).map_err(|problem| problem.at(self.node.at))
     }
 
     fn found(self) -> Unexpected<'a> {
         match &self.node.value {
-            _ if self.node.is_nothing() => Unexpected::Unit,
+            _ if self.node.is_null() => Unexpected::Unit,
             YamlValue::Text { text, .. } => Unexpected::Str(text),
             YamlValue::List(_) => Unexpected::Seq,
             YamlValue::Fields(_) => Unexpected::Map,
@@ -199,28 +248,23 @@ impl<'a> NodeDeserializer<'a> {
     /// Returns the text. Fails if the value is empty, a list or fields.
     fn text(self, expected: &dyn Expected) -> Result<&'a str, FileProblem> {
         match self.node.text() {
-            Some(text) if !self.node.is_nothing() => Ok(text),
+            Some(text) if !self.node.is_null() => Ok(text),
             _ => Err(FileProblem::invalid_type(self.found(), expected)),
         }
     }
 
-    /// Returns a whole number from `least` to `most`.
-    fn integer(
-        self,
-        least: i128,
-        most: i128,
-        expected: &dyn Expected,
-    ) -> Result<i128, FileProblem> {
+    /// Returns a whole number from `min` to `max`.
+    fn integer(self, min: i128, max: i128, expected: &dyn Expected) -> Result<i128, FileProblem> {
         let text = self.text(expected)?;
         let Some(number) = number::parse_integer(text) else {
             return Err(FileProblem::new(format!("{text:?} is no whole number")));
         };
-        if (least..=most).contains(&number) {
+        if (min..=max).contains(&number) {
             return Ok(number);
         }
-        let range = match most {
-            most if most >= i128::from(i64::MAX) => format!("a number from {least}"),
-            most => format!("{least} to {most}"),
+        let range = match max {
+            max if max >= i128::from(i64::MAX) => format!("a number from {min}"),
+            max => format!("{min} to {max}"),
         };
         Err(FileProblem::new(format!("{number} is not allowed: give {range}")))
     }
@@ -276,7 +320,7 @@ impl<'de> Deserializer<'de> for NodeDeserializer<'_> {
         };
         match text.as_str() {
             text if *is_quoted => visitor.visit_str(text),
-            _ if self.node.is_nothing() => visitor.visit_unit(),
+            _ if self.node.is_null() => visitor.visit_unit(),
             "true" | "True" | "TRUE" => visitor.visit_bool(true),
             "false" | "False" | "FALSE" => visitor.visit_bool(false),
             text => match (number::parse_integer(text), number::parse_float(text)) {
@@ -321,7 +365,7 @@ impl<'de> Deserializer<'de> for NodeDeserializer<'_> {
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, FileProblem> {
-        match self.node.is_nothing() {
+        match self.node.is_null() {
             true => {
                 self.warn_of_absence();
                 visitor.visit_none()
@@ -339,8 +383,8 @@ impl<'de> Deserializer<'de> for NodeDeserializer<'_> {
             return visitor.visit_newtype_struct(self);
         }
         let FilePosition { line, column } = self.node.at;
-        let place = format!("{}:{line}:{column}", self.notes.file);
-        visitor.visit_map(MapDeserializer::new(iter::once((place, self))))
+        let position = format!("{}:{line}:{column}", self.context.file);
+        visitor.visit_map(MapDeserializer::new(iter::once((position, self))))
     }
 
     fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, FileProblem> {
@@ -355,7 +399,7 @@ impl<'de> Deserializer<'de> for NodeDeserializer<'_> {
         if self.node.is_empty() {
             self.warn(empty_field());
         }
-        let names = text.split(',').map(str::trim).filter(|_| !self.node.is_nothing());
+        let names = text.split(',').map(str::trim).filter(|_| !self.node.is_null());
         let nodes = names.map(|name| YamlNode {
             at: self.node.at,
             value: YamlValue::Text { text: name.to_owned(), is_quoted: true },
@@ -374,29 +418,8 @@ impl<'de> Deserializer<'de> for NodeDeserializer<'_> {
         known: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, FileProblem> {
-        let fields = self.fields(&visitor)?;
-        let is_known = |field: &YamlField| {
-            field.name.text().is_some_and(|name| name != OTHERS && known.contains(&name))
-        };
-        if known.contains(&OTHERS) {
-            let (mut own, others): (Vec<YamlField>, Vec<YamlField>) =
-                fields.iter().cloned().partition(is_known);
-            let node = |value| Rc::new(YamlNode { at: self.node.at, value });
-            let name = node(YamlValue::Text { text: OTHERS.to_owned(), is_quoted: true });
-            own.push(YamlField { name, value: node(YamlValue::Fields(others)) });
-            // The file does not have this field, so its name and its value do not count.
-            self.notes.left.set(self.notes.left.get() + 2);
-            return self.visit_fields(&own, known, visitor);
-        }
-        if !self.beside.is_empty()
-            && let Some(unknown) = fields.iter().find(|field| !is_known(field))
-        {
-            let beside = self.beside.iter().filter(|name| **name != OTHERS);
-            let all: Vec<&str> = beside.chain(known).copied().collect();
-            let problem = unknown_field(unknown.name.text().unwrap_or_default(), &all);
-            return Err(problem.at(unknown.name.at));
-        }
-        self.visit_fields(fields, known, visitor)
+        let fields = self.struct_fields(known, &visitor)?;
+        self.visit_fields(&fields, known, visitor)
     }
 
     fn deserialize_enum<V: Visitor<'de>>(
@@ -443,11 +466,35 @@ impl<'de, 'a, I: Iterator<Item = NodeDeserializer<'a>>> SeqAccess<'de> for ListA
 
 /// The fields of a group.
 struct FieldAccess<'a> {
-    left: slice::Iter<'a, YamlField>,
+    remaining: slice::Iter<'a, YamlField>,
     value: Option<NodeDeserializer<'a>>,
-    // The fields of the struct that reads them. One without a value is as good as absent.
+    // The field names of the target struct. Such a field counts as absent if it has no value.
     known: &'static [&'static str],
-    notes: &'a ReadNotes,
+    context: &'a ReadContext,
+}
+
+impl<'a> FieldAccess<'a> {
+    /// Advances to the next field that is not absent, and returns the reader of its name.
+    fn next_name(&mut self) -> Option<NodeDeserializer<'a>> {
+        let context = self.context;
+        let is_absent = |YamlField { name, value }: &&YamlField| {
+            let is_optional =
+                |name: &&str| self.known.contains(name) && !REQUIRED_LISTS.contains(name);
+            let field = name.text().filter(is_optional);
+            let is_absent = field.is_some() && value.is_null();
+            if is_absent {
+                NodeDeserializer { node: value, field, outer_fields: &[], context }
+                    .warn_of_absence();
+            }
+            is_absent
+        };
+        let YamlField { name, value } = self.remaining.find(|field| !is_absent(field))?;
+        let field = name.text().filter(|name| *name != OTHERS);
+        let outer_fields = if name.text() == Some(OTHERS) { self.known } else { &[] };
+        self.value =
+            Some(NodeDeserializer { node: value, field, outer_fields, context: self.context });
+        Some(NodeDeserializer::new(name, self.context))
+    }
 }
 
 impl<'de> MapAccess<'de> for FieldAccess<'_> {
@@ -457,23 +504,8 @@ impl<'de> MapAccess<'de> for FieldAccess<'_> {
         &mut self,
         seed: K,
     ) -> Result<Option<K::Value>, FileProblem> {
-        let notes = self.notes;
-        let is_absent = |YamlField { name, value }: &&YamlField| {
-            let is_optional = |name: &&str| self.known.contains(name) && !LISTS.contains(name);
-            let field = name.text().filter(is_optional);
-            let is_absent = field.is_some() && value.is_nothing();
-            if is_absent {
-                NodeDeserializer { node: value, field, beside: &[], notes }.warn_of_absence();
-            }
-            is_absent
-        };
-        let Some(YamlField { name, value }) = self.left.find(|field| !is_absent(field)) else {
-            return Ok(None);
-        };
-        let field = name.text().filter(|name| *name != OTHERS);
-        let beside = if name.text() == Some(OTHERS) { self.known } else { &[] };
-        self.value = Some(NodeDeserializer { node: value, field, beside, notes: self.notes });
-        NodeDeserializer::new(name, self.notes).read(seed).map(Some)
+        let Some(name) = self.next_name() else { return Ok(None) };
+        name.read(seed).map(Some)
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(

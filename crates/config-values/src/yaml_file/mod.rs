@@ -18,7 +18,7 @@ use mandoline_core::user_error::UserError;
 use serde::de::DeserializeOwned;
 use tracing::warn;
 
-use crate::yaml_file::deserializer::{NodeDeserializer, ReadNotes};
+use crate::yaml_file::deserializer::{NodeDeserializer, ReadContext};
 
 pub use crate::yaml_file::text_encoding::{decode_text, read_start, read_text};
 pub use mandoline_core::closest::closest;
@@ -51,13 +51,13 @@ pub fn parse_with_warnings<T: DeserializeOwned>(
     text: &str,
     name: &str,
 ) -> Result<ParsedFile<T>, UserError> {
-    let notes = ReadNotes::of_file(name);
+    let context = ReadContext::of_file(name);
     let tree = yaml_tree::parse_tree(text).map_err(|problem| problem.of(name))?;
-    let value = T::deserialize(NodeDeserializer::new(&tree, &notes));
+    let value = T::deserialize(NodeDeserializer::new(&tree, &context));
     let value = value.map_err(|problem| problem.at(tree.at).of(name))?;
-    let warnings = notes.warnings.into_inner().into_iter();
+    let warnings = context.warnings.into_inner().into_iter();
     let warnings = warnings.map(|warning| warning.of(name)).collect();
-    Ok(ParsedFile { value, warnings, is_empty: tree.is_nothing() })
+    Ok(ParsedFile { value, warnings, is_empty: tree.is_null() })
 }
 
 /// Logs a warning about a likely mistake.
@@ -183,18 +183,18 @@ mod tests {
 
     #[test]
     fn a_field_with_nothing_after_it_is_a_slip_unless_it_holds_others() {
-        let said = forms("count: 3\nhost:\ntimeouts:\n  # min: 3\n");
-        assert_eq!((said.value.host, said.value.timeouts), (None, None));
-        let slips: Vec<String> = said.warnings.iter().map(UserError::line).collect();
-        assert_eq!(slips.len(), 1, "{slips:?}");
-        assert!(slips[0].starts_with("a.yaml:2:5: host: there is no value"), "{slips:?}");
+        let parsed = forms("count: 3\nhost:\ntimeouts:\n  # min: 3\n");
+        assert_eq!((parsed.value.host, parsed.value.timeouts), (None, None));
+        let warnings: Vec<String> = parsed.warnings.iter().map(UserError::line).collect();
+        assert_eq!(warnings.len(), 1, "{warnings:?}");
+        assert!(warnings[0].starts_with("a.yaml:2:5: host: there is no value"), "{warnings:?}");
         assert!(forms("count: null\n").warnings.is_empty(), "it says so itself");
         assert_eq!(forms("host: ~\n").warnings.len(), 1, "and lets everything in");
     }
 
     #[test]
     fn what_is_wrong_is_said_in_the_words_of_the_file() {
-        for (text, says, hint) in [
+        for (text, expected, hint) in [
             ("host: *\n", "\"*\" means something else", "put the value in quotes: '*'"),
             ("host: a: b\n", "\"a: b\" means something else", "put the value in quotes: 'a: b'"),
             ("host: @a\n", "a.yaml:1:7: ", "put the value in quotes: '@a'"),
@@ -222,7 +222,7 @@ mod tests {
             ("host: 'a\n", "a.yaml:", "close it"),
         ] {
             let failure = parse_with_warnings::<Forms>(text, "a.yaml").unwrap_err().to_string();
-            assert!(failure.contains(says) && failure.contains(hint), "{text}\n{failure}");
+            assert!(failure.contains(expected) && failure.contains(hint), "{text}\n{failure}");
         }
     }
 
@@ -235,7 +235,7 @@ mod tests {
             let later: Vec<String> = (1..=levels).map(level).collect();
             format!("a0: &a0 {first}\n{}\n{field}: *a{levels}", later.join("\n"))
         };
-        for (text, says) in [
+        for (text, expected) in [
             (file("x", 6, 8, "b"), "has more than 250000 values"),
             (file("x", 12, 9, "b"), "the aliases repeat more than 64 MiB"),
             (file("[]", 12, 9, "<<"), "the aliases repeat more than 64 MiB"),
@@ -243,7 +243,7 @@ mod tests {
             (file("[]", 40_000, 1, "<<"), "this alias stands for more than 255 levels"),
         ] {
             let failure = parse::<serde_json::Value>(&text, "a.yaml").unwrap_err().to_string();
-            assert!(failure.contains(says), "{failure}");
+            assert!(failure.contains(expected), "{failure}");
         }
         let deep = "[".repeat(100_000);
         assert!(parse::<serde_json::Value>(&deep, "a.yaml").is_err());

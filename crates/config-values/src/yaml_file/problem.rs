@@ -23,7 +23,7 @@ pub struct FileProblem {
     what: String,
     why: Option<String>,
     try_this: Option<String>,
-    place: Option<FilePosition>,
+    position: Option<FilePosition>,
     // The innermost field around the error. `None` means not set yet. An empty name means that the
     // message needs no field.
     field: Option<String>,
@@ -31,7 +31,7 @@ pub struct FileProblem {
 
 impl FileProblem {
     pub(super) fn new(what: impl fmt::Display) -> Self {
-        Self { what: what.to_string(), why: None, try_this: None, place: None, field: None }
+        Self { what: what.to_string(), why: None, try_this: None, position: None, field: None }
     }
 
     pub(super) fn because(mut self, why: impl fmt::Display) -> Self {
@@ -45,8 +45,8 @@ impl FileProblem {
     }
 
     /// Sets the position, unless a more exact one is set.
-    pub(super) fn at(mut self, place: FilePosition) -> Self {
-        self.place.get_or_insert(place);
+    pub(super) fn at(mut self, position: FilePosition) -> Self {
+        self.position.get_or_insert(position);
         self
     }
 
@@ -57,7 +57,7 @@ impl FileProblem {
     }
 
     /// Shortens a long value of the file, wherever the error repeats it.
-    pub(super) fn with_short(mut self, value: &str) -> Self {
+    pub(super) fn shorten_value(mut self, value: &str) -> Self {
         let Some((end, _)) = value.char_indices().nth(VALUE_SHOWN_CHARS) else { return self };
         let short = &value[..end];
         let forms =
@@ -73,19 +73,20 @@ impl FileProblem {
 
     /// Returns the error of the file `name`.
     pub(super) fn of(self, name: &str) -> UserError {
-        let Self { what, why, try_this, place, field } = self;
+        let Self { what, why, try_this, position, field } = self;
         let what = match field.filter(|field| !field.is_empty()) {
             Some(field) => format!("{field}: {what}"),
             None => what,
         };
-        let place =
-            place.map_or_else(|| name.to_owned(), |at| format!("{name}:{}:{}", at.line, at.column));
-        let failure = UserError::new(what).at(place);
+        let position = position
+            .map_or_else(|| name.to_owned(), |at| format!("{name}:{}:{}", at.line, at.column));
+        let failure = UserError::new(what).at(position);
         let failure = why.into_iter().fold(failure, UserError::because);
         try_this.into_iter().fold(failure, UserError::try_this)
     }
 
-    fn itself(mut self) -> Self {
+    /// Keeps the name of the enclosing field out of the message.
+    fn without_field(mut self) -> Self {
         self.field = Some(String::new());
         self
     }
@@ -102,8 +103,9 @@ impl std::error::Error for FileProblem {}
 /// How much of a value an error shows. A value may be a whole file, such as a certificate.
 const VALUE_SHOWN_CHARS: usize = 100;
 
-/// Fields that users expect next to another one, with a hint to their real place.
-const ELSEWHERE: &[(&str, &str, &str)] = &[
+/// Fields that users try in the wrong section. Each entry has the unknown field, a known field that
+/// identifies the section, and a hint that names the right setting.
+const MISPLACED_FIELDS: &[(&str, &str, &str)] = &[
     ("pause", "stall", "to set how long a pause may hold a request, use wait under pauses"),
     (
         "hold",
@@ -128,7 +130,7 @@ impl de::Error for FileProblem {
     }
 
     fn missing_field(field: &'static str) -> Self {
-        Self::new(format!("the field {field:?} is missing")).itself()
+        Self::new(format!("the field {field:?} is missing")).without_field()
     }
 
     fn unknown_variant(found: &str, known: &'static [&'static str]) -> Self {
@@ -136,28 +138,33 @@ impl de::Error for FileProblem {
     }
 
     fn invalid_type(found: Unexpected<'_>, expected: &dyn Expected) -> Self {
-        Self::new(format!("found {}: give {}", named(found), wanted(expected)))
+        Self::new(format!("found {}: give {}", describe_found(found), describe_expected(expected)))
     }
 
     fn invalid_value(found: Unexpected<'_>, expected: &dyn Expected) -> Self {
-        Self::new(format!("{} is not allowed: give {}", named(found), wanted(expected)))
+        Self::new(format!(
+            "{} is not allowed: give {}",
+            describe_found(found),
+            describe_expected(expected)
+        ))
     }
 }
 
 /// Returns the error for a field that is none of the known ones.
 pub(super) fn unknown_field(field: &str, known: &[&str]) -> FileProblem {
     if let Some((_, problem)) = foreign_syntax_in(field) {
-        return problem.itself();
+        return problem.without_field();
     }
     let problem = FileProblem::new(format!("unknown field {field:?}"))
         .because(format!("known fields: {}", known.join(", ")))
-        .itself()
-        .with_short(field);
-    let elsewhere =
-        ELSEWHERE.iter().find(|(name, beside, _)| *name == field && known.contains(beside));
-    match (elsewhere, closest(field, known)) {
-        (Some((.., place)), _) => problem.try_this(place),
-        (None, Some(meant)) => problem.try_this(format!("did you mean {meant:?}?")),
+        .without_field()
+        .shorten_value(field);
+    let misplaced = MISPLACED_FIELDS
+        .iter()
+        .find(|(name, sibling, _)| *name == field && known.contains(sibling));
+    match (misplaced, closest(field, known)) {
+        (Some((.., hint)), _) => problem.try_this(hint),
+        (None, Some(similar)) => problem.try_this(format!("did you mean {similar:?}?")),
         (None, None) => problem,
     }
 }
@@ -200,7 +207,7 @@ pub(super) fn foreign_syntax_in(line: &str) -> Option<(usize, FileProblem)> {
 }
 
 /// Describes a found value in the user's terms.
-fn named(found: Unexpected<'_>) -> String {
+fn describe_found(found: Unexpected<'_>) -> String {
     match found {
         Unexpected::Unit | Unexpected::Option => "nothing".to_owned(),
         Unexpected::Seq => "a list".to_owned(),
@@ -214,7 +221,7 @@ fn named(found: Unexpected<'_>) -> String {
 }
 
 /// Describes an expected value in the user's terms.
-fn wanted(expected: &dyn Expected) -> String {
+fn describe_expected(expected: &dyn Expected) -> String {
     let expected = expected.to_string();
     match expected.as_str() {
         "a string" | "path string" | "socket address" | "IP address" => "a text".to_owned(),

@@ -25,19 +25,19 @@ pub fn read_text(path: &Path) -> Result<String, UserError> {
     decode_text(&bytes).map_err(|failure| failure.at(shown))
 }
 
-/// Reads the first `most` bytes of a file. If the file is a named pipe, it says so, because the
-/// read waits until another program writes.
-pub fn read_start(path: &Path, most: u64) -> io::Result<Vec<u8>> {
+/// Reads at most `max_bytes` from the start of a file. For a named pipe it prints a note, because
+/// the read waits until another program writes.
+pub fn read_start(path: &Path, max_bytes: u64) -> io::Result<Vec<u8>> {
     if is_named_pipe(path) {
         eprintln!("waiting for a program that writes to the named pipe {}", path.display());
     }
     let mut bytes = Vec::new();
-    File::open(path)?.take(most).read_to_end(&mut bytes)?;
+    File::open(path)?.take(max_bytes).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
 /// Returns true for a pipe with a file of its own. The pipes behind `/dev/stdin` and `<(..)` have
-/// none, and their writers are there.
+/// none, and their writers are already running.
 fn is_named_pipe(path: &Path) -> bool {
     let file = fs::canonicalize(path).and_then(fs::symlink_metadata);
     file.is_ok_and(|file| file.file_type().is_fifo())
@@ -99,13 +99,13 @@ mod tests {
 
     #[test]
     fn what_is_no_text_is_named_with_its_line() {
-        for (bytes, says) in [
+        for (bytes, expected) in [
             (&b"a: b\nname: caf\xe9\n"[..], "line 2 is not valid UTF-8"),
             (b"\x1f\x8b\x08\x00\x00\x00", "this is not a text file"),
             (b"\xff\xfea", "UTF-16"),
         ] {
             let failure = decode_text(bytes).unwrap_err().to_string();
-            assert!(failure.contains(says) && failure.contains("UTF-8"), "{failure}");
+            assert!(failure.contains(expected) && failure.contains("UTF-8"), "{failure}");
         }
     }
 

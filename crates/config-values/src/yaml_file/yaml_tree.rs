@@ -32,13 +32,13 @@ pub(super) struct YamlField {
 /// The limit on values in a file, including those that its aliases repeat. It is far above any
 /// configuration.
 pub(super) const VALUES_MAX: usize = 250_000;
-/// The limit on what aliases repeat, since a short file can stand for any amount of text. It is
+/// The limit on the bytes that aliases repeat, since a short file can expand to any size. It is
 /// 64 times the largest file.
 const REPEATED_MAX_BYTES: usize = 64 << 20;
-/// What a repeated value counts beside its text: about its size in memory.
+/// The cost of a repeated value in addition to its text: about its size in memory.
 const VALUE_BYTES: usize = 32;
 /// The limit on the nesting of a repeated value, which keeps readers within their stack. The parser
-/// has the same limit for what is written out.
+/// has the same limit for values without aliases.
 const DEPTH_MAX: usize = 255;
 
 impl FilePosition {
@@ -57,7 +57,7 @@ impl YamlNode {
     }
 
     /// Returns true if the value is empty or `null`.
-    pub(super) fn is_nothing(&self) -> bool {
+    pub(super) fn is_null(&self) -> bool {
         let YamlValue::Text { text, is_quoted: false } = &self.value else { return false };
         matches!(text.as_str(), "" | "~" | "null" | "Null" | "NULL")
     }
@@ -74,19 +74,19 @@ pub(super) fn parse_tree(text: &str) -> Result<Rc<YamlNode>, FileProblem> {
     // file defines this anchor.
     let options = options! { emit_unresolved_aliases: true, emit_comments: false };
     let events = Parser::new_from_str_with_options(text, options);
-    let mut grower =
-        TreeBuilder { text, events, anchors: HashMap::new(), merged: 0, repeated_bytes: 0 };
-    let mut whole = None;
+    let mut builder =
+        TreeBuilder { text, events, anchors: HashMap::new(), merged_fields: 0, repeated_bytes: 0 };
+    let mut root = None;
     loop {
-        let (event, at) = grower.next()?;
+        let (event, at) = builder.next()?;
         match event {
             Event::StreamEnd => break,
             Event::StreamStart | Event::DocumentStart(..) | Event::DocumentEnd => {}
             event => {
-                let node = grower.node(event, at)?;
-                if whole.is_none() {
-                    whole = Some(node);
-                } else if !node.is_nothing() {
+                let node = builder.node(event, at)?;
+                if root.is_none() {
+                    root = Some(node);
+                } else if !node.is_null() {
                     return Err(FileProblem::new(
                         "a second document begins here, but a file can have only one",
                     )
@@ -100,7 +100,7 @@ pub(super) fn parse_tree(text: &str) -> Result<Rc<YamlNode>, FileProblem> {
         at: FilePosition { line: 1, column: 1 },
         value: YamlValue::Text { text: String::new(), is_quoted: false },
     };
-    Ok(whole.unwrap_or_else(|| Rc::new(nothing())))
+    Ok(root.unwrap_or_else(|| Rc::new(nothing())))
 }
 
 /// The parser's events, and the anchors so far.
@@ -108,7 +108,7 @@ struct TreeBuilder<'a> {
     text: &'a str,
     events: Parser<'a, StrInput<'a>>,
     anchors: HashMap<usize, Rc<YamlNode>>,
-    merged: usize,
+    merged_fields: usize,
     repeated_bytes: usize,
 }
 
@@ -139,11 +139,11 @@ impl<'a> TreeBuilder<'a> {
                 (YamlValue::Text { text: format!("*{name}"), is_quoted: true }, 0)
             }
             Event::Alias(anchor) => {
-                let meant = self.anchors.get(&anchor).cloned();
-                let meant =
-                    meant.ok_or_else(|| FileProblem::new("this alias refers to itself").at(at))?;
-                self.count_repeated(&meant, 0).map_err(|problem| problem.at(at))?;
-                return Ok(meant);
+                let target = self.anchors.get(&anchor).cloned();
+                let target =
+                    target.ok_or_else(|| FileProblem::new("this alias refers to itself").at(at))?;
+                self.count_repeated(&target, 0).map_err(|problem| problem.at(at))?;
+                return Ok(target);
             }
             Event::SequenceStart(_, anchor, _) => (self.list()?, anchor),
             Event::MappingStart(_, anchor, _) => (self.fields()?, anchor),
@@ -232,8 +232,8 @@ impl<'a> TreeBuilder<'a> {
                 Err(FileProblem::new("<< needs an alias of fields").at(from.at))
             }
             YamlValue::Fields(more) => {
-                self.merged += more.len() + 1;
-                if self.merged > VALUES_MAX {
+                self.merged_fields += more.len() + 1;
+                if self.merged_fields > VALUES_MAX {
                     return Err(too_many_values().at(from.at));
                 }
                 let is_new = |YamlField { name, .. }: &&YamlField| {
@@ -286,10 +286,10 @@ fn explain(text: &str, error: &ScanError) -> FileProblem {
         kind => FileProblem::new(format!("this is not valid YAML: {kind}"))
             .try_this("write one field per line, with a colon and a space after its name"),
     };
-    problem.with_short(&quotable).with_short(value).at(at)
+    problem.shorten_value(&quotable).shorten_value(value).at(at)
 }
 
-/// Finds what pasted text brings along from other formats. The parser takes such a line for the
+/// Finds syntax of other formats, as in pasted text. The parser takes such a line for the
 /// start of a value, so it may fail only at the next line with content.
 fn foreign_syntax(text: &str, failed_line: usize) -> Option<FileProblem> {
     let lines: Vec<(usize, &str)> = (1..=failed_line).zip(text.lines()).collect();
