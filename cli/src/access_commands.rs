@@ -147,7 +147,7 @@ callers:
 fn write_token(file: &Path) -> Result<TokenDigest, UserError> {
     let mut secret = [0; 32];
     SystemRandom::new().fill(&mut secret).expect("the system has random numbers");
-    // A digest is as long and as random as the secret itself, and prints itself.
+    // A digest is as long and as random as the secret itself, and is displayed as hex.
     let token = TokenDigest::of(&secret).to_string();
     create(file, 0o600, &format!("{token}\n"))?;
     Ok(TokenDigest::of(token.as_bytes()))

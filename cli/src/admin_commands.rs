@@ -30,7 +30,7 @@ impl AdminArgs {
         AssignerClient::new(&self.client)
     }
 
-    /// Returns the status of a job, and a client for more questions. If the job does not exist,
+    /// Returns the status of a job, and a client for further calls. If the job does not exist,
     /// prints that and returns `None`.
     pub(crate) async fn find_job(
         &self,
@@ -66,12 +66,12 @@ impl JobArg {
 /// Prints that the job does not exist, and returns the exit code.
 pub(crate) async fn no_such_job(client: &AssignerClient, job: &JobName) -> ExitCode {
     let jobs = client.status().await.unwrap_or_default().jobs;
-    let meant = similar_job(job.as_str(), &jobs);
-    eprintln!("there is no job {job}: `mandoline job list` shows all jobs{meant}");
+    let suggestion = similar_job(job.as_str(), &jobs);
+    eprintln!("there is no job {job}: `mandoline job list` shows all jobs{suggestion}");
     ExitCode::from(1)
 }
 
-/// Writes a time in milliseconds since 1970. Zero is unknown.
+/// Formats milliseconds since 1970 as a timestamp. Zero means unknown, and gives `None`.
 pub(crate) fn time(at_ms: u64) -> Option<String> {
     (at_ms != 0).then(|| timestamp(UNIX_EPOCH + Duration::from_millis(at_ms)))
 }

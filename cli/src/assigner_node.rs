@@ -135,7 +135,7 @@ impl AssignerArgs {
         }
         let start = match (self.peers, self.init == Some(true), self.join) {
             (Some(peers), false, None) => {
-                StartMode::Peers(peers.into_iter().map(|Text(seat)| seat).collect())
+                StartMode::Peers(peers.into_iter().map(|Text(address)| address).collect())
             }
             (None, true, None) => StartMode::Init,
             (None, false, Some(Text(address))) => StartMode::Join(address),
@@ -146,9 +146,9 @@ impl AssignerArgs {
                     .try_this("set only one"));
             }
         };
-        let is_named = self.data_dir.as_ref().is_some_and(|dir| !dir.as_os_str().is_empty());
+        let has_data_dir = self.data_dir.as_ref().is_some_and(|dir| !dir.as_os_str().is_empty());
         let data = self.data_dir.unwrap_or_else(|| PathBuf::from("mandoline-data"));
-        if let Some(file) = self.config.filter(|_| !is_named) {
+        if let Some(file) = self.config.filter(|_| !has_data_dir) {
             let folder = std::env::current_dir().unwrap_or_default().join(&data);
             let warning = UserError::new("data_dir is empty or missing")
                 .because(format!("so the node keeps its data in {}", folder.display()))
@@ -161,7 +161,7 @@ impl AssignerArgs {
         Ok(AssignerConfig {
             listen: local(self.listen, CLIENT_PORT),
             peer_listen: local(self.peer_listen, PEER_PORT),
-            advertise: self.advertise.map(|Text(seat)| seat),
+            advertise: self.advertise.map(|Text(address)| address),
             data,
             start,
             operator_token: self.operator_token_file.as_deref().map(read_token).transpose()?,
@@ -183,9 +183,9 @@ pub(crate) async fn run(args: AssignerArgs) -> Result<ExitCode, UserError> {
             .try_this("--data-dir mandoline-data"));
     }
     if config.start == StartMode::Init
-        && let Some(doubt) = doubtful_place(&config.data)
+        && let Some(warning) = data_dir_warning(&config.data)
     {
-        eprintln!("warning: --init founds a new cluster in {}, {doubt}", config.data.display());
+        eprintln!("warning: --init founds a new cluster in {}, {warning}", config.data.display());
     }
     if config.access.insecure && !config.access.has_callers() {
         eprintln!(
@@ -216,8 +216,8 @@ pub(crate) async fn run(args: AssignerArgs) -> Result<ExitCode, UserError> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns what speaks against a new cluster in this directory, if anything does.
-fn doubtful_place(data: &Path) -> Option<String> {
+/// Returns a warning if this looks like the wrong directory for a new cluster.
+fn data_dir_warning(data: &Path) -> Option<String> {
     let has_node = |dir: &PathBuf| backup::has_node(dir);
     let entries = |dir: &Path| -> Vec<PathBuf> {
         let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
@@ -249,14 +249,14 @@ mod tests {
         let old = dir.path().join("old");
         let new = dir.path().join("new");
         std::fs::create_dir_all(&old).unwrap();
-        assert_eq!(doubtful_place(&new), None);
+        assert_eq!(data_dir_warning(&new), None);
         std::fs::write(old.join("notes.txt"), "").unwrap();
-        assert!(doubtful_place(&old).unwrap().contains("notes.txt: check --data-dir"));
+        assert!(data_dir_warning(&old).unwrap().contains("notes.txt: check --data-dir"));
         std::fs::write(old.join("raft.redb"), "").unwrap();
-        assert_eq!(doubtful_place(&old), None, "its node goes on");
-        for place in [new, old.join("mandoline-data")] {
-            let doubt = doubtful_place(&place).unwrap();
-            assert!(doubt.ends_with(&format!("give --data-dir {}", old.display())), "{doubt}");
+        assert_eq!(data_dir_warning(&old), None, "its node goes on");
+        for data_dir in [new, old.join("mandoline-data")] {
+            let warning = data_dir_warning(&data_dir).unwrap();
+            assert!(warning.ends_with(&format!("give --data-dir {}", old.display())), "{warning}");
         }
     }
 

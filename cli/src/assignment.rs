@@ -210,9 +210,10 @@ async fn fetch(client: &AssignerClient, job: &JobName) -> Result<Assignment, Use
         let mut assembler = Assembler::default();
         while let Some(part) = parts.message().await? {
             let update = Some(pb::update::Update::Full(part));
-            let whole = assembler.take(pb::Update { update });
-            let whole = whole.map_err(|error| tonic::Status::internal(error.to_string()))?;
-            if let Some(Update::Full(assignment)) = whole {
+            let assembled = assembler.take(pb::Update { update });
+            let assembled =
+                assembled.map_err(|error| tonic::Status::internal(error.to_string()))?;
+            if let Some(Update::Full(assignment)) = assembled {
                 return Ok(tonic::Response::new(assignment));
             }
         }
@@ -238,11 +239,11 @@ struct AssignmentPage {
 
 impl AssignmentPage {
     fn slices(&self) -> Vec<(Slice, &SliceAssignment)> {
-        let wanted = |(slice, assigned): &(Slice, &SliceAssignment)| {
+        let is_selected = |(slice, assigned): &(Slice, &SliceAssignment)| {
             self.key.is_none_or(|key| slice.contains(key))
                 && self.session.is_none_or(|session| assigned.replicas.of(session).is_some())
         };
-        let mut slices: Vec<_> = self.assignment.slices.iter().filter(wanted).collect();
+        let mut slices: Vec<_> = self.assignment.slices.iter().filter(is_selected).collect();
         if self.sort == Sort::Load {
             slices.sort_by_key(|(_, assigned)| Reverse(assigned.load));
         }
@@ -265,8 +266,9 @@ impl AssignmentPage {
     /// Returns the tasks that have pinned keys in a slice.
     fn pinned(&self, slice: Slice) -> Vec<&str> {
         let start = self.pins.partition_point(|(pin, _)| pin.last() < slice.first());
-        let here = self.pins[start..].iter().take_while(|(pin, _)| pin.first() <= slice.last());
-        here.map(|(_, task)| task.as_str()).collect()
+        let overlapping =
+            self.pins[start..].iter().take_while(|(pin, _)| pin.first() <= slice.last());
+        overlapping.map(|(_, task)| task.as_str()).collect()
     }
 
     fn json(&self) -> Value {

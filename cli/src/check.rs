@@ -1,4 +1,4 @@
-//! `mandoline check`: what needs an operator's attention, from every node.
+//! `mandoline check`: collects the alarms, incidents and hints of all nodes.
 
 mod diagnosis;
 
@@ -23,9 +23,9 @@ use tonic::{Code, Request, Response};
 use crate::admin_commands::AdminArgs;
 use crate::check::diagnosis::{all_alarms, clusters_differ};
 
-/// The answers of all nodes.
+/// The replies of all nodes.
 pub(crate) struct ClusterCheck {
-    nodes: Vec<(pb::NodeStatus, Result<NodeCheck, String>)>,
+    nodes: Vec<NodeResult>,
     /// The alarms, each once.
     alarms: Vec<pb::Alarm>,
     /// The status, with the jobs. Their incidents and hints are no alarms, and neither is a job
@@ -33,7 +33,10 @@ pub(crate) struct ClusterCheck {
     status: pb::StatusReply,
 }
 
-/// The answer of a node.
+/// A member, and its reply or the reason why there is none.
+type NodeResult = (pb::NodeStatus, Result<NodeCheck, String>);
+
+/// The reply of a node.
 #[derive(Default)]
 struct NodeCheck {
     version: String,
@@ -41,16 +44,22 @@ struct NodeCheck {
     alarms: Vec<pb::Alarm>,
     /// Refused calls and purges since the node started, by caller.
     calls: Vec<pb::CallCount>,
-    /// The round trip, and how far the node's clock is ahead of this machine's, both in
-    /// milliseconds. A node whose version lacks this call has none.
-    measured: Option<(f64, i64)>,
+    /// `None` if the node's version lacks the call `Check`.
+    timing: Option<NodeTiming>,
+}
+
+#[derive(Clone, Copy)]
+struct NodeTiming {
+    round_trip_ms: f64,
+    /// How far the node's clock is ahead of this machine's.
+    clock_ahead_ms: i64,
 }
 
 /// Runs `check`.
 pub(crate) async fn run(ask: AdminArgs) -> Result<ExitCode, UserError> {
-    let found = ClusterCheck::ask(&ask.client()?).await?;
-    ask.output.print(&found.json(), found.text());
-    Ok(ExitCode::from(u8::from(!found.alarms.is_empty())))
+    let check = ClusterCheck::ask(&ask.client()?).await?;
+    ask.output.print(&check.json(), check.text());
+    Ok(ExitCode::from(u8::from(!check.alarms.is_empty())))
 }
 
 impl ClusterCheck {
@@ -58,11 +67,11 @@ impl ClusterCheck {
     pub(crate) async fn ask(client: &AssignerClient) -> Result<Self, UserError> {
         let members = async {
             let status = client.status().await?;
-            let asked = status.nodes.clone().into_iter().map(async |node| {
-                let answer = ask_node(client, &node).await;
-                (node, answer.map_err(|error| error.line()))
+            let calls = status.nodes.clone().into_iter().map(async |node| {
+                let reply = ask_node(client, &node).await;
+                (node, reply.map_err(|error| error.line()))
             });
-            Ok::<_, UserError>((join_all(asked).await, status))
+            Ok::<_, UserError>((join_all(calls).await, status))
         };
         let cluster_of = async |address: &Address| {
             let status = client.only(address.clone()).status().await.ok()?;
@@ -78,26 +87,26 @@ impl ClusterCheck {
 
     /// Returns true if no leader has answered. Only the leader knows most alarms of jobs.
     fn is_stale(&self) -> bool {
-        let mut answers = self.nodes.iter().filter_map(|(_, answer)| answer.as_ref().ok());
-        self.status.stale && !answers.any(|answer| answer.leads)
+        let mut replies = self.nodes.iter().filter_map(|(_, reply)| reply.as_ref().ok());
+        self.status.stale && !replies.any(|reply| reply.leads)
     }
 
     fn jobs_without_task(&self) -> impl Iterator<Item = &str> {
         self.status.jobs.iter().filter(|job| never_had_a_task(job)).map(job_name)
     }
 
-    /// Returns the answers for programs.
+    /// Returns the result as JSON.
     pub(crate) fn json(&self) -> Value {
-        let node = |(node, answer): &(pb::NodeStatus, Result<NodeCheck, String>)| {
-            let known = answer.as_ref().ok();
-            let measured = known.and_then(|known| known.measured);
+        let node = |(node, reply): &NodeResult| {
+            let check = reply.as_ref().ok();
+            let timing = check.and_then(|check| check.timing);
             json!({
                 "node": node.node,
                 "address": node.client_address,
-                "version": known.map(|known| &known.version),
-                "round_trip_ms": measured.map(|(round_trip, _)| round_trip),
-                "clock_ahead_ms": measured.map(|(_, ahead)| ahead),
-                "error": answer.as_ref().err(),
+                "version": check.map(|check| &check.version),
+                "round_trip_ms": timing.map(|timing| timing.round_trip_ms),
+                "clock_ahead_ms": timing.map(|timing| timing.clock_ahead_ms),
+                "error": reply.as_ref().err(),
             })
         };
         let alarm = |alarm: &pb::Alarm| {
@@ -143,24 +152,25 @@ impl ClusterCheck {
 
     /// Returns the counted calls of each node.
     fn calls(&self) -> impl Iterator<Item = (u64, &pb::CallCount)> {
-        let answers =
+        let replies =
             self.nodes.iter().filter_map(|(node, it)| Some((node.node, it.as_ref().ok()?)));
-        answers.flat_map(|(node, answer)| answer.calls.iter().map(move |call| (node, call)))
+        replies.flat_map(|(node, reply)| reply.calls.iter().map(move |call| (node, call)))
     }
 
-    /// Returns the answers for people.
+    /// Returns the result as text.
     pub(crate) fn text(&self) -> String {
         let mut table = TextTable::new(&["NODE", "ADDRESS", "VERSION", "ROUND-TRIP", "CLOCK"]);
-        for (node, answer) in &self.nodes {
-            let known = answer.as_ref().ok();
-            let measured = known.and_then(|known| known.measured);
+        for (node, reply) in &self.nodes {
+            let check = reply.as_ref().ok();
+            let timing = check.and_then(|check| check.timing);
             table.row([
                 format!("n{}", node.node),
                 node.client_address.clone(),
-                known.map_or_else(String::new, |known| known.version.clone()),
-                measured.map_or_else(String::new, |(round_trip, _)| format!("{round_trip:.1}ms")),
-                measured
-                    .map_or_else(String::new, |(_, ahead)| format!("{:+.1}s", ahead as f64 / 1e3)),
+                check.map_or_else(String::new, |check| check.version.clone()),
+                timing.map_or_else(String::new, |it| format!("{:.1}ms", it.round_trip_ms)),
+                timing.map_or_else(String::new, |it| {
+                    format!("{:+.1}s", it.clock_ahead_ms as f64 / 1e3)
+                }),
             ]);
         }
         let mut text = format!("{table}\n");
@@ -212,9 +222,9 @@ async fn ask_node(client: &AssignerClient, node: &pb::NodeStatus) -> Result<Node
         if first.as_ref().is_err_and(|status| status.code() == Code::Unimplemented) {
             return Ok(Response::new(None));
         }
-        let asked = Instant::now();
+        let started_at = Instant::now();
         let reply = admin.check(request).await?;
-        Ok(reply.map(|reply| Some((reply, asked.elapsed()))))
+        Ok(reply.map(|reply| Some((reply, started_at.elapsed()))))
     };
     let Some((reply, round_trip)) = client.only(address).ask(pb::CheckRequest {}, call).await?
     else {
@@ -224,13 +234,13 @@ async fn ask_node(client: &AssignerClient, node: &pb::NodeStatus) -> Result<Node
     let sent = now.saturating_sub(millis(round_trip / 2));
     let signed = |time: u64| i64::try_from(time).unwrap_or(i64::MAX);
     let clock_ahead_ms = signed(reply.at_ms) - signed(sent);
-    let measured = Some((round_trip.as_secs_f64() * 1e3, clock_ahead_ms));
+    let timing = Some(NodeTiming { round_trip_ms: round_trip.as_secs_f64() * 1e3, clock_ahead_ms });
     Ok(NodeCheck {
         version: reply.version,
         leads: reply.leads,
         alarms: reply.alarms,
         calls: reply.calls,
-        measured,
+        timing,
     })
 }
 
@@ -247,11 +257,11 @@ mod tests {
         pb::NodeStatus { node, ..pb::NodeStatus::default() }
     }
 
-    fn answer(alarms: Vec<pb::Alarm>) -> Result<NodeCheck, String> {
+    fn reply(alarms: Vec<pb::Alarm>) -> Result<NodeCheck, String> {
         Ok(NodeCheck { alarms, ..NodeCheck::default() })
     }
 
-    fn text(nodes: Vec<(pb::NodeStatus, Result<NodeCheck, String>)>) -> String {
+    fn text(nodes: Vec<NodeResult>) -> String {
         let alarms = all_alarms(&nodes);
         let spec = Some(pb::JobSpec { name: "hello".to_owned(), ..pb::JobSpec::default() });
         let jobs = vec![pb::JobStatus { spec, ..pb::JobStatus::default() }];
@@ -268,16 +278,16 @@ mod tests {
             ..pb::Alarm::default()
         };
         let silent = || (node(1), Err("connection refused".to_owned()));
-        let known = text(vec![silent(), (node(2), answer(vec![by_leader]))]);
+        let known = text(vec![silent(), (node(2), reply(vec![by_leader]))]);
         assert!(known.contains("unreachable: n1 does not answer the leader, for 45s\n"), "{known}");
         assert_eq!(known.matches("member_unreachable").count(), 1, "{known}");
-        let unknown = text(vec![silent(), (node(2), answer(vec![]))]);
+        let unknown = text(vec![silent(), (node(2), reply(vec![]))]);
         assert!(unknown.contains("unreachable: n1 does not answer this machine\n"), "{unknown}");
     }
 
     #[test]
     fn a_job_that_never_had_a_task_is_named_and_is_no_alarm() {
-        let text = text(vec![(node(1), answer(vec![]))]);
+        let text = text(vec![(node(1), reply(vec![]))]);
         assert!(text.contains("no alarms\njob hello has no task yet"), "{text}");
         let job = pb::JobStatus::default();
         assert!(never_had_a_task(&job));

@@ -127,19 +127,19 @@ pub(crate) async fn run(command: ConfigCommand) -> Result<ExitCode, UserError> {
             }
         }
         ConfigCommand::List(ask) => {
-            let known = list(&ask.client()?, "").await?;
-            ask.output.print(&known.iter().map(entry_json).collect(), table(&known));
+            let entries = list(&ask.client()?, "").await?;
+            ask.output.print(&entries.iter().map(entry_json).collect(), table(&entries));
         }
         ConfigCommand::History { name, ask } => {
-            let known = list(&ask.client()?, name.as_str()).await?;
-            ask.output.print(&known.iter().map(entry_json).collect(), table(&known));
+            let entries = list(&ask.client()?, name.as_str()).await?;
+            ask.output.print(&entries.iter().map(entry_json).collect(), table(&entries));
         }
         ConfigCommand::Rollback { name, to, why, ask } => rollback(&name, to, why, ask).await?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the names and versions of all documents for programs, without their text.
+/// Returns the names and versions of all documents as JSON, without their text.
 pub(crate) async fn documents_json(client: &AssignerClient) -> Result<Value, UserError> {
     Ok(list(client, "").await?.iter().map(entry_json).collect())
 }
@@ -152,9 +152,9 @@ async fn set(
     let ChangeArgs { if_version, why, ask } = change;
     let verb = if text.is_some() { "set" } else { "deleted" };
     let request = pb::SetDocumentRequest { name: name.to_string(), text, if_version, why: why.0 };
-    let look = format!("mandoline config history {name}");
+    let check_command = format!("mandoline config history {name}");
     let client = ask.client()?;
-    let version = client.change(request, &look, AdminStub::set_document).await?.version;
+    let version = client.change(request, &check_command, AdminStub::set_document).await?.version;
     let json = json!({ "name": name.as_str(), "version": version });
     ask.output.print(&json, format!("{name} was {verb}, and is at version {version}\n"));
     Ok(())

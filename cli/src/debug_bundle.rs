@@ -44,7 +44,7 @@ pub(crate) enum DebugCommand {
 #[derive(Default)]
 struct Bundle {
     files: Vec<(String, String)>,
-    /// What could not be collected, and why.
+    /// The files that could not be collected, each with its error.
     missing: Vec<String>,
 }
 

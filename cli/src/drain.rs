@@ -12,10 +12,10 @@ use mandoline_core::work_report::describe_losses;
 use mandoline_proto::pb;
 use tokio::time::{Instant, sleep};
 
-/// The default wait, beside the time that the task may take to finish its work.
-const WAIT: Duration = Duration::from_secs(60);
+/// The default timeout, in addition to the time that the task may take to finish its work.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(60);
 /// A person at a terminal notices no shorter delay.
-const ASK_EVERY: Duration = Duration::from_millis(200);
+const POLL_EVERY: Duration = Duration::from_millis(200);
 /// The time before the first line of progress, and between two lines.
 const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 
@@ -23,25 +23,26 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 #[derive(Default)]
 pub(crate) struct DrainState {
     pub(crate) task: pb::TaskStatus,
-    /// What the task has lost since the drain began.
+    /// The keys that the task has lost since the drain began.
     pub(crate) lost_keys: u64,
-    pub(crate) cut_answers: u64,
+    /// The responses that the task has cut off since the drain began.
+    pub(crate) cut_responses: u64,
 }
 
 impl DrainState {
     pub(crate) const fn has_succeeded(&self) -> bool {
-        self.is_over() && self.lost_keys == 0 && self.cut_answers == 0
+        self.is_finished() && self.lost_keys == 0 && self.cut_responses == 0
     }
 
-    const fn is_over(&self) -> bool {
+    const fn is_finished(&self) -> bool {
         let pb::TaskStatus { slices, closing_sockets, last_requests, waits_for, .. } = &self.task;
         *slices == 0 && *closing_sockets == 0 && *last_requests == 0 && waits_for.is_empty()
     }
 
     /// Describes the state as a line.
     pub(crate) fn describe(&self, name: &TaskName) -> String {
-        let losses = (self.lost_keys > 0 || self.cut_answers > 0)
-            .then(|| describe_losses(self.lost_keys, self.cut_answers));
+        let losses = (self.lost_keys > 0 || self.cut_responses > 0)
+            .then(|| describe_losses(self.lost_keys, self.cut_responses));
         let state = match &self.task {
             pb::TaskStatus { slices: slices @ 1.., waits_for, .. } if waits_for.is_empty() => {
                 format!("still has {slices} slices")
@@ -76,7 +77,7 @@ pub(crate) struct DrainWait<'a> {
     client: &'a AssignerClient,
     job: &'a str,
     task: &'a TaskName,
-    began: Instant,
+    started_at: Instant,
     /// The status before the drain. Tasks report their losses since they started.
     before: pb::JobStatus,
 }
@@ -89,18 +90,18 @@ impl<'a> DrainWait<'a> {
         task: &'a TaskName,
     ) -> Result<Self, UserError> {
         let before = job_status(client, job).await?;
-        Ok(Self { client, job, task, began: Instant::now(), before })
+        Ok(Self { client, job, task, started_at: Instant::now(), before })
     }
 
     /// Waits until the drain is over, or for `within`. By default that covers the task's own limit.
     pub(crate) async fn run(self, within: Option<Duration>) -> Result<DrainState, UserError> {
         let finish_within = self.finish_within();
-        let within = within.unwrap_or_else(|| WAIT + finish_within.unwrap_or_default());
-        let mut next_line = self.began + PROGRESS_EVERY;
+        let within = within.unwrap_or_else(|| DEFAULT_TIMEOUT + finish_within.unwrap_or_default());
+        let mut next_line = self.started_at + PROGRESS_EVERY;
         let mut has_lingered = false;
         loop {
             let state = self.state().await?;
-            if self.began.elapsed() >= within || (state.is_over() && has_lingered) {
+            if self.started_at.elapsed() >= within || (state.is_finished() && has_lingered) {
                 return Ok(state);
             }
             if state.task.slices == 0 && !std::mem::replace(&mut has_lingered, true) {
@@ -114,7 +115,7 @@ impl<'a> DrainWait<'a> {
                 next_line += PROGRESS_EVERY;
                 eprint!("{}", state.describe(self.task));
             }
-            sleep(ASK_EVERY).await;
+            sleep(POLL_EVERY).await;
         }
     }
 
@@ -127,26 +128,26 @@ impl<'a> DrainWait<'a> {
     async fn state(&self) -> Result<DrainState, UserError> {
         let job = job_status(self.client, self.job).await?;
         let mut task = task_named(&job, self.task.as_str()).cloned().unwrap_or_default();
-        // A gate waits for its answers itself. Proxies also count those that only a slow client
-        // holds.
+        // A gate waits for its open responses itself. So ignore the count of the proxies, which
+        // includes responses that only a slow client keeps open.
         if label(&task, GATE.0).is_some() {
             task.last_requests = 0;
         }
         let is_own = |it: &&pb::TaskLosses| it.task == self.task.as_str();
         let is_new =
-            |it: &&pb::TaskLosses| u128::from(it.before_ms) < self.began.elapsed().as_millis();
+            |it: &&pb::TaskLosses| u128::from(it.before_ms) < self.started_at.elapsed().as_millis();
         let Some(now) = job.losses.iter().filter(is_own).find(is_new) else {
             return Ok(DrainState { task, ..DrainState::default() });
         };
         // Larger counts are those of an earlier process of this name.
-        let is_start = |it: &&pb::TaskLosses| {
+        let is_baseline = |it: &&pb::TaskLosses| {
             it.keys <= now.keys
                 && it.answers <= now.answers
                 && (it.keys, it.answers) != (now.keys, now.answers)
         };
-        let start = self.before.losses.iter().find(is_own).filter(is_start);
-        let (keys, answers) = start.map_or((0, 0), |start| (start.keys, start.answers));
-        Ok(DrainState { task, lost_keys: now.keys - keys, cut_answers: now.answers - answers })
+        let baseline = self.before.losses.iter().find(is_own).filter(is_baseline);
+        let (keys, answers) = baseline.map_or((0, 0), |baseline| (baseline.keys, baseline.answers));
+        Ok(DrainState { task, lost_keys: now.keys - keys, cut_responses: now.answers - answers })
     }
 }
 

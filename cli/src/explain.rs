@@ -1,4 +1,4 @@
-//! `mandoline explain`: where a key is, how it came there, and what the balancer thinks of it.
+//! `mandoline explain`: a key's task, its past moves, and whether the balancer will move it.
 
 use std::process::ExitCode;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -105,7 +105,7 @@ fn share(reply: &pb::ExplainKeyReply) -> f64 {
     reply.load as f64 / reply.total.max(1) as f64
 }
 
-/// Writes the story of a key, as of `now`.
+/// Formats the explanation of a key. Ages are relative to `now`.
 fn as_text(key: Option<&str>, reply: &pb::ExplainKeyReply, now: Duration) -> String {
     let mut rows: Vec<(&str, String)> = Vec::new();
     rows.extend(key.map(|key| ("key", one_line(key))));

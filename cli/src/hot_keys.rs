@@ -47,17 +47,17 @@ pub(crate) async fn run(args: HotArgs) -> Result<ExitCode, UserError> {
     let HotArgs { job, most, ask } = args;
     let Some((client, status)) = ask.find_job(&job).await? else { return Ok(ExitCode::from(1)) };
     let request = pb::ListHotRequest { job: job.to_string(), most };
-    let found = client.ask(request, AdminStub::list_hot).await?;
-    let mut text = as_text(&job, &found);
-    if !found.hot.is_empty() && has_too_few_requests(&status) {
+    let reply = client.ask(request, AdminStub::list_hot).await?;
+    let mut text = as_text(&job, &reply);
+    if !reply.hot.is_empty() && has_too_few_requests(&status) {
         text += "The job has had too few requests to judge: this order may be chance.\n";
     }
-    ask.output.print(&as_json(&job, &found), text);
+    ask.output.print(&as_json(&job, &reply), text);
     Ok(ExitCode::SUCCESS)
 }
 
-fn share(load: u64, found: &pb::ListHotReply) -> f64 {
-    load as f64 / found.total.max(1) as f64
+fn share(load: u64, reply: &pb::ListHotReply) -> f64 {
+    load as f64 / reply.total.max(1) as f64
 }
 
 fn slice(hot: &pb::Hot) -> Slice {
@@ -68,38 +68,38 @@ fn is_group(slice: Slice) -> bool {
     slice == Slice::group_around(slice.first())
 }
 
-fn as_json(job: &JobName, found: &pb::ListHotReply) -> Value {
+fn as_json(job: &JobName, reply: &pb::ListHotReply) -> Value {
     let hot = |hot: &pb::Hot| {
         let slice = slice(hot);
         json!({
             "key": (!hot.text.is_empty()).then(|| String::from_utf8_lossy(&hot.text)),
             "slice_key": (slice.width() == 1).then(|| slice.first().to_string()),
             "slice": slice.to_string(),
-            "share": share(hot.load, found),
+            "share": share(hot.load, reply),
             "load": units(hot.load),
             "tasks": hot.tasks,
         })
     };
     json!({
         "job": job.as_str(),
-        "load": units(found.total),
-        "hot": found.hot.iter().map(hot).collect::<Vec<_>>(),
+        "load": units(reply.total),
+        "hot": reply.hot.iter().map(hot).collect::<Vec<_>>(),
     })
 }
 
-fn as_text(job: &JobName, found: &pb::ListHotReply) -> String {
-    if found.hot.is_empty() {
+fn as_text(job: &JobName, reply: &pb::ListHotReply) -> String {
+    if reply.hot.is_empty() {
         return format!(
             "job {job} has no load yet: tasks report their load every few seconds, and `mandoline status` shows whether they are connected\n"
         );
     }
-    let are_keys = found.hot.iter().all(|hot| slice(hot).width() == 1 || is_group(slice(hot)));
+    let are_keys = reply.hot.iter().all(|hot| slice(hot).width() == 1 || is_group(slice(hot)));
     let first = if are_keys { "KEY" } else { "SLICE" };
     let mut table = TextTable::new(&[first, "SHARE", "LOAD", "TASKS"]);
-    for hot in &found.hot {
+    for hot in &reply.hot {
         table.row([
             name(hot),
-            format!("{:.1}%", 100.0 * share(hot.load, found)),
+            format!("{:.1}%", 100.0 * share(hot.load, reply)),
             format!("{:.1}", units(hot.load)),
             hot.tasks.join(","),
         ]);

@@ -137,8 +137,8 @@ pub(crate) async fn job(command: JobCommand) -> Result<ExitCode, UserError> {
         JobCommand::Apply { file, if_version, ask, .. } => {
             let (spec, _) = read_spec(&file.unwrap_or_default())?;
             let request = pb::ApplyJobRequest { spec: Some((&spec).into()), if_version };
-            let look = format!("mandoline job get {}", spec.name);
-            let reply = ask.client()?.change(request, &look, AdminStub::apply_job).await?;
+            let check_command = format!("mandoline job get {}", spec.name);
+            let reply = ask.client()?.change(request, &check_command, AdminStub::apply_job).await?;
             let version = reply.version;
             let json = json!({ "name": spec.name.as_str(), "version": version });
             ask.output.print(&json, format!("job {} is at version {version}\n", spec.name));
@@ -183,7 +183,7 @@ async fn history(name: &JobName, ask: &AdminArgs) -> Result<ExitCode, UserError>
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the stored versions of a job's spec for programs, newest first.
+/// Returns the stored versions of a job's spec as JSON, newest first.
 pub(crate) async fn history_json(client: &AssignerClient, name: &str) -> Result<Value, UserError> {
     let versions = versions(client, name).await?;
     let entry = |(index, version): (usize, &pb::JobVersion)| {
@@ -214,27 +214,29 @@ async fn versions(client: &AssignerClient, job: &str) -> Result<Vec<pb::JobVersi
 async fn rollback(name: &JobName, to: Option<u64>, ask: &AdminArgs) -> Result<ExitCode, UserError> {
     let Some((client, _)) = ask.find_job(name).await? else { return Ok(ExitCode::from(1)) };
     let versions = versions(&client, name.as_str()).await?;
-    let look = format!("mandoline job history {name}");
+    let check_command = format!("mandoline job history {name}");
     let newest = versions.last().map_or(0, |newest| newest.version);
-    let wanted = match to {
+    let target = match to {
         Some(to) => versions.iter().find(|version| version.version == to),
         None => versions.iter().rev().nth(1),
     };
-    let Some(wanted) = wanted else {
+    let Some(target) = target else {
         let what = to.map_or_else(
             || format!("job {name} has no earlier version"),
             |to| format!("the spec of job {name} at version {to} is not stored"),
         );
-        return Err(UserError::new(what).try_this(format!("`{look}` lists the stored versions")));
+        return Err(
+            UserError::new(what).try_this(format!("`{check_command}` lists the stored versions"))
+        );
     };
-    let request = pb::ApplyJobRequest { spec: wanted.spec.clone(), if_version: Some(newest) };
-    let version = client.change(request, &look, AdminStub::apply_job).await?.version;
-    let json = json!({ "name": name.as_str(), "version": version, "from": wanted.version });
+    let request = pb::ApplyJobRequest { spec: target.spec.clone(), if_version: Some(newest) };
+    let version = client.change(request, &check_command, AdminStub::apply_job).await?.version;
+    let json = json!({ "name": name.as_str(), "version": version, "from": target.version });
     let text = match version == newest {
         true => format!("job {name} has that spec already, at version {version}\n"),
         false => format!(
             "job {name} has the spec of version {} again, and is at version {version}\n",
-            wanted.version
+            target.version
         ),
     };
     ask.output.print(&json, text);
@@ -245,8 +247,8 @@ async fn rollback(name: &JobName, to: Option<u64>, ask: &AdminArgs) -> Result<Ex
 async fn delete(name: &JobName, force: bool, ask: &AdminArgs) -> Result<ExitCode, UserError> {
     let Some((client, _)) = ask.find_job(name).await? else { return Ok(ExitCode::from(1)) };
     let request = pb::DeleteJobRequest { job: name.to_string(), force };
-    let look = format!("mandoline job get {name}");
-    if !client.change(request, &look, AdminStub::delete_job).await?.gone {
+    let check_command = format!("mandoline job get {name}");
+    if !client.change(request, &check_command, AdminStub::delete_job).await?.gone {
         eprintln!("waiting until the leases of its tasks are over");
         while client.job_status(name).await?.is_some_and(|status| status.deleting) {
             tokio::time::sleep(DELETION_POLL).await;

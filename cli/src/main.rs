@@ -138,7 +138,7 @@ enum DemoCommand {
 
 impl CliCommand {
     /// Returns the default log level. Servers log their progress, commands only warnings.
-    const fn usual_log(&self) -> &'static str {
+    const fn default_log_level(&self) -> &'static str {
         match self {
             Self::Assigner(_)
             | Self::Proxy(_)
@@ -158,7 +158,7 @@ fn without_empty_variables(command: clap::Command, is_empty: fn(&OsStr) -> bool)
         true => arg.env(Resettable::Reset),
         false => arg,
     });
-    command.mut_subcommands(|below| without_empty_variables(below, is_empty))
+    command.mut_subcommands(|subcommand| without_empty_variables(subcommand, is_empty))
 }
 
 /// Other names that people try for a command. A group has them unless another of its commands has
@@ -167,11 +167,13 @@ const ALIASES: [(&str, &str); 3] = [("list", "ls"), ("get", "show"), ("show", "g
 
 fn with_aliases(command: clap::Command) -> clap::Command {
     let names: Vec<String> =
-        command.get_subcommands().map(|below| below.get_name().to_owned()).collect();
+        command.get_subcommands().map(|subcommand| subcommand.get_name().to_owned()).collect();
     names.iter().fold(command, |command, name| {
         let free = |alias: &&str| names.iter().all(|name| name != alias);
         let aliases = ALIASES.iter().filter(|(known, _)| known == name).map(|(_, alias)| *alias);
-        command.mut_subcommand(name, |below| with_aliases(below).aliases(aliases.filter(free)))
+        command.mut_subcommand(name, |subcommand| {
+            with_aliases(subcommand).aliases(aliases.filter(free))
+        })
     })
 }
 
@@ -185,8 +187,8 @@ fn without_wrong_tip(
         Some(ContextValue::String(unknown)) => unknown.clone(),
         _ => return error,
     };
-    let is_it = |arg: &OsString| arg.to_string_lossy().starts_with(&unknown);
-    if let Some(at) = args.iter().position(is_it).filter(|_| unknown.starts_with('-')) {
+    let is_unknown = |arg: &OsString| arg.to_string_lossy().starts_with(&unknown);
+    if let Some(at) = args.iter().position(is_unknown).filter(|_| unknown.starts_with('-')) {
         let mut tip = args.to_vec();
         tip.insert(at, "--".into());
         if command.try_get_matches_from(tip).is_err() {
@@ -231,7 +233,11 @@ fn start(cli: Cli) -> Result<ExitCode, UserError> {
     if let CliCommand::Reaper(args) = cli.command {
         return args.run();
     }
-    logging::start(cli.log_format, cli.command.usual_log(), assigner_node::RAFT_LOG_TARGET)?;
+    logging::start(
+        cli.log_format,
+        cli.command.default_log_level(),
+        assigner_node::RAFT_LOG_TARGET,
+    )?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()
@@ -323,11 +329,11 @@ mod tests {
             if !command.is_subcommand_required_set() && has(command) {
                 to.push(words.trim().to_owned());
             }
-            for below in command
+            for subcommand in command
                 .get_subcommands()
                 .filter(|it| it.get_name() != mandoline_agent::REAPER_COMMAND)
             {
-                add(below, &format!("{words} {}", below.get_name()), has, to);
+                add(subcommand, &format!("{words} {}", subcommand.get_name()), has, to);
             }
         }
         let mut found = vec![];
@@ -434,9 +440,11 @@ mod tests {
     #[test]
     fn every_command_says_what_it_is_for() {
         fn check(command: &clap::Command) {
-            for below in command.get_subcommands().filter(|below| below.get_name() != "help") {
-                assert!(below.get_about().is_some(), "{}", below.get_name());
-                check(below);
+            for subcommand in
+                command.get_subcommands().filter(|subcommand| subcommand.get_name() != "help")
+            {
+                assert!(subcommand.get_about().is_some(), "{}", subcommand.get_name());
+                check(subcommand);
             }
         }
         check(&Cli::command());

@@ -40,24 +40,24 @@ pub(crate) async fn moves(args: MovesArgs) -> Result<ExitCode, UserError> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns a move for programs.
-pub(crate) fn move_json(step: &pb::MoveRecord) -> Value {
+/// Returns a move as JSON.
+pub(crate) fn move_json(record: &pb::MoveRecord) -> Value {
     let end = |session: u64, task: &str| {
         let task = (!task.is_empty()).then_some(task);
         (session != 0 || task.is_some())
             .then(|| json!({ "session": (session != 0).then_some(session), "task": task }))
     };
     json!({
-        "generation": generation(step.generation),
-        "slice": slice(step.slice),
-        "from": end(step.from, &step.from_task),
-        "to": end(step.to, &step.to_task),
-        "reason": step.reason,
-        "load": units(step.load),
-        "before": units(step.before),
-        "after": units(step.after),
-        "at": time(step.at_ms),
-        "by": (!step.by.is_empty()).then_some(&step.by),
+        "generation": generation(record.generation),
+        "slice": slice(record.slice),
+        "from": end(record.from, &record.from_task),
+        "to": end(record.to, &record.to_task),
+        "reason": record.reason,
+        "load": units(record.load),
+        "before": units(record.before),
+        "after": units(record.after),
+        "at": time(record.at_ms),
+        "by": (!record.by.is_empty()).then_some(&record.by),
     })
 }
 
@@ -70,17 +70,17 @@ pub(crate) fn moves_table(moves: &[pb::MoveRecord]) -> TextTable {
         (session, "") => format!("s{session}"),
         (_, task) => task.to_owned(),
     };
-    for step in moves {
+    for record in moves {
         table.row([
-            generation(step.generation),
-            slice(step.slice),
-            end(step.from, &step.from_task),
-            end(step.to, &step.to_task),
-            step.reason.clone(),
-            format!("{:.1}", units(step.load)),
-            format!("{:.1}", units(step.before)),
-            format!("{:.1}", units(step.after)),
-            time(step.at_ms).unwrap_or_default(),
+            generation(record.generation),
+            slice(record.slice),
+            end(record.from, &record.from_task),
+            end(record.to, &record.to_task),
+            record.reason.clone(),
+            format!("{:.1}", units(record.load)),
+            format!("{:.1}", units(record.before)),
+            format!("{:.1}", units(record.after)),
+            time(record.at_ms).unwrap_or_default(),
         ]);
     }
     table
@@ -117,7 +117,7 @@ pub(crate) async fn audit(args: AuditArgs) -> Result<ExitCode, UserError> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the newest changes for programs, oldest first; zero means all that are stored.
+/// Returns the newest changes as JSON, oldest first; zero means all that are stored.
 pub(crate) async fn changes_json(client: &AssignerClient, newest: u32) -> Result<Value, UserError> {
     let reply = client.ask(pb::ListChangesRequest { newest }, AdminStub::list_changes).await?;
     let change = |change: &pb::OperatorChange| json!({ "at": time(change.at_ms), "by": change.by, "what": change.what });
@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn moves_are_shown_with_their_reasons() {
-        let step = pb::MoveRecord {
+        let record = pb::MoveRecord {
             generation: Some(pb::Generation { incarnation: 1, number: 7 }),
             slice: Some(pb::Slice { first: 0, last: 255 }),
             from: 3,
@@ -143,15 +143,15 @@ mod tests {
             at_ms: 1_798_000_000_123,
             ..pb::MoveRecord::default()
         };
-        let json = move_json(&step);
+        let json = move_json(&record);
         assert_eq!((&json["from"]["session"], &json["from"]["task"]), (&json!(3), &Value::Null));
         assert_eq!((&json["to"]["task"], &json["by"]), (&json!("b"), &Value::Null));
         let expected = "\
 GENERATION  SLICE                               FROM  TO  REASON  LOAD  BEFORE  AFTER  AT
        1.7  0000000000000000..00000000000000ff  s3    b   load     0.5     2.0    1.5  2026-12-23T04:26:40.123Z
 ";
-        assert_eq!(moves_table(std::slice::from_ref(&step)).to_string(), expected);
-        let lost = pb::MoveRecord { from: 0, from_task: "a".to_owned(), at_ms: 0, ..step };
+        assert_eq!(moves_table(std::slice::from_ref(&record)).to_string(), expected);
+        let lost = pb::MoveRecord { from: 0, from_task: "a".to_owned(), at_ms: 0, ..record };
         assert_eq!(move_json(&lost)["from"], json!({ "session": null, "task": "a" }));
         let table = moves_table(&[lost]).to_string();
         let cells: Vec<&str> = table.lines().nth(1).unwrap().split_whitespace().collect();

@@ -162,9 +162,9 @@ pub(crate) async fn pause(command: PauseCommand) -> Result<ExitCode, UserError> 
             add(&order, &ask).await?;
         }
         PauseCommand::List(ask) => {
-            let known = fetch(&ask.client()?).await?;
-            let json = known.iter().map(PauseEntry::json).collect();
-            ask.output.print(&json, table(&known));
+            let entries = fetch(&ask.client()?).await?;
+            let json = entries.iter().map(PauseEntry::json).collect();
+            ask.output.print(&json, table(&entries));
         }
         PauseCommand::End { id, over, ask, .. } => end(id, over, &ask).await?,
         PauseCommand::Wait { id, within, ask } => return wait(id, within, &ask).await,
@@ -196,7 +196,7 @@ async fn end(
     let client = ask.client()?;
     let ids = match id {
         Some(id) => vec![id],
-        None => fetch(&client).await?.iter().map(|known| known.pause.id).collect(),
+        None => fetch(&client).await?.iter().map(|entry| entry.pause.id).collect(),
     };
     let over_ms = over.map(|HumanDuration(over)| millis(over));
     for id in &ids {
@@ -215,9 +215,9 @@ async fn end(
 async fn wait(id: PauseId, within: HumanDuration, ask: &AdminArgs) -> Result<ExitCode, UserError> {
     let client = ask.client()?;
     let deadline = Instant::now() + within.0;
-    let mut known = fetch(&client).await?;
+    let mut entries = fetch(&client).await?;
     loop {
-        let found = known.iter().find(|known| known.pause.id == id);
+        let found = entries.iter().find(|entry| entry.pause.id == id);
         let Some(found) = found else {
             eprintln!(
                 "there is no pause {id}: it is over or never existed (`{SHOW_PAUSES}` shows all pauses)"
@@ -245,16 +245,16 @@ async fn wait(id: PauseId, within: HumanDuration, ask: &AdminArgs) -> Result<Exi
             return Ok(ExitCode::from(1));
         }
         tokio::time::sleep(POLL_EVERY).await;
-        known = match fetch(&client).await {
-            Ok(known) => known,
+        entries = match fetch(&client).await {
+            Ok(entries) => entries,
             Err(failure) if Instant::now() >= deadline => return Err(failure),
             // The assigners answered before, so most likely they are electing a new leader.
-            Err(_) => known,
+            Err(_) => entries,
         };
     }
 }
 
-/// Returns all pauses for programs.
+/// Returns all pauses as JSON.
 pub(crate) async fn pauses_json(client: &AssignerClient) -> Result<Value, UserError> {
     Ok(fetch(client).await?.iter().map(PauseEntry::json).collect())
 }
@@ -350,26 +350,26 @@ fn order_json(id: PauseId, order: &PauseOrder) -> Value {
     })
 }
 
-fn table(known: &[PauseEntry]) -> TextTable {
+fn table(entries: &[PauseEntry]) -> TextTable {
     let heading =
         ["PAUSE", "STATE", "LEFT", "PROXIES", "IN_FLIGHT", "HELD", "THEN", "SCOPE", "WHY"];
     let mut table = TextTable::new(&heading);
-    for known in known {
-        let while_it_holds = known.progress.filter(|_| known.is_in_force());
+    for entry in entries {
+        let active_progress = entry.progress.filter(|_| entry.is_in_force());
         // Whole seconds: milliseconds would be outdated before anyone reads them.
         let left = |progress: pb::PauseProgress| {
             HumanDuration(Duration::from_secs(progress.left_ms.div_ceil(1_000))).to_string()
         };
         table.row([
-            known.pause.id.to_string(),
-            known.state().to_owned(),
-            known.progress.map_or_else(String::new, left),
-            while_it_holds.map_or_else(String::new, |it| format!("{}/{}", it.heard, it.proxies)),
-            while_it_holds.map_or_else(String::new, |it| it.in_flight.to_string()),
-            while_it_holds.map_or_else(String::new, |it| it.held.to_string()),
-            known.pause.order.at_end.to_string(),
-            known.pause.order.scope.to_string(),
-            known.pause.order.why.to_string(),
+            entry.pause.id.to_string(),
+            entry.state().to_owned(),
+            entry.progress.map_or_else(String::new, left),
+            active_progress.map_or_else(String::new, |it| format!("{}/{}", it.heard, it.proxies)),
+            active_progress.map_or_else(String::new, |it| it.in_flight.to_string()),
+            active_progress.map_or_else(String::new, |it| it.held.to_string()),
+            entry.pause.order.at_end.to_string(),
+            entry.pause.order.scope.to_string(),
+            entry.pause.order.why.to_string(),
         ]);
     }
     table

@@ -1,5 +1,5 @@
-//! `mandoline what-if`, and the plans of `mandoline job`: what a change would move, and the change
-//! itself.
+//! `mandoline what-if`, and the plans of `mandoline job`: shows the moves that a change would
+//! cause, and applies such a plan.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use crate::admin_commands::{AdminArgs, JobArg, no_such_job, time};
 use crate::moves::move_json;
 
-/// How many moves people see. JSON has up to 1,000.
+/// How many moves the text output shows. JSON has up to 1,000.
 const MOVES_SHOWN: usize = 20;
 
 /// Shows what would move if tasks left, joined, or served more replicas; changes nothing
@@ -54,7 +54,7 @@ pub(crate) struct ChangeArgs {
     #[arg(long, value_name = "TASK,..", value_delimiter = ',')]
     drain: Vec<String>,
     /// Number of tasks that join, like those that are there
-    #[arg(long, value_name = "+COUNT", value_parser = parse_more, allow_hyphen_values = true)]
+    #[arg(long, value_name = "+COUNT", value_parser = parse_added_tasks, allow_hyphen_values = true)]
     tasks: Option<u32>,
     /// Number of tasks that serve each slice
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
@@ -62,7 +62,7 @@ pub(crate) struct ChangeArgs {
 }
 
 /// Reads `+5` or `5`.
-fn parse_more(text: &str) -> Result<u32, String> {
+fn parse_added_tasks(text: &str) -> Result<u32, String> {
     let count = text.strip_prefix('+').unwrap_or(text).parse().ok();
     count.filter(|count| (1..=1_000).contains(count)).ok_or_else(|| match text.starts_with('-') {
         true => "to take tasks away, name them with --drain".to_owned(),
@@ -89,7 +89,7 @@ pub(crate) async fn show_plan(
 ) -> Result<ExitCode, UserError> {
     let client = ask.client()?;
     let status = client.job_status(job).await?;
-    let is_chance =
+    let is_noisy =
         status.as_ref().is_some_and(|it| imbalance(it).is_some() && has_too_few_requests(it));
     let changes = match (status, &change) {
         (Some(status), Change::Spec(after)) => {
@@ -101,7 +101,7 @@ pub(crate) async fn show_plan(
     let request = pb::PlanChangeRequest { job: job.to_string(), change: Some(change) };
     let mut plan = client.ask(request, AdminStub::plan_change).await?;
     plan.notes
-        .extend(is_chance.then(|| "too few requests to judge: the loads may be chance".to_owned()));
+        .extend(is_noisy.then(|| "too few requests to judge: the loads may be chance".to_owned()));
     ask.output.print(&as_json(job, &plan, &changes), as_text(job, &plan, &changes));
     Ok(ExitCode::SUCCESS)
 }
@@ -233,10 +233,10 @@ mod tests {
 
     #[test]
     fn a_number_of_new_tasks_may_have_a_plus() {
-        assert_eq!((parse_more("+5"), parse_more("12")), (Ok(5), Ok(12)));
-        assert!(parse_more("-2").unwrap_err().contains("--drain"));
+        assert_eq!((parse_added_tasks("+5"), parse_added_tasks("12")), (Ok(5), Ok(12)));
+        assert!(parse_added_tasks("-2").unwrap_err().contains("--drain"));
         for bad in ["0", "", "+", "x", "1001"] {
-            assert!(parse_more(bad).is_err(), "{bad}");
+            assert!(parse_added_tasks(bad).is_err(), "{bad}");
         }
     }
 

@@ -44,9 +44,9 @@ pub(crate) async fn run(args: PurgeArgs) -> Result<ExitCode, UserError> {
     let purges = urls.iter().map(|url| parse(url, host)).chain(groups.into_iter().map(group));
     let purges = purges.collect::<Result<Vec<_>, _>>().map_err(UserError::new)?;
     let request = pb::PurgeRequest { purges: purges.iter().map(pb::Purge::from).collect() };
-    let look = format!("mandoline config get {PURGES_DOCUMENT}");
+    let check_command = format!("mandoline config get {PURGES_DOCUMENT}");
     let client = ask.client()?;
-    let version = client.change(request, &look, AdminStub::purge).await?.version;
+    let version = client.change(request, &check_command, AdminStub::purge).await?.version;
     let what = match purges.len() {
         1 => "1 purge is".to_owned(),
         number => format!("{number} purges are"),

@@ -176,7 +176,7 @@ fn read(file: &Path) -> Result<(Vec<u8>, Backup), UserError> {
     Ok((content, backup))
 }
 
-/// Writes a number of things.
+/// Formats a count with its noun: `1 job`, `2 jobs`.
 fn count(number: usize, thing: &str) -> String {
     if number == 1 { format!("1 {thing}") } else { format!("{number} {thing}s") }
 }

@@ -111,14 +111,14 @@ impl TaskSelector {
         }
         let task = self.name.as_str();
         let jobs = client.status().await?.jobs;
-        let has = |job: &&pb::JobStatus| task_named(job, task).is_some();
-        let having: Vec<&str> = jobs.iter().filter(has).map(job_name).collect();
-        match having[..] {
+        let has_task = |job: &&pb::JobStatus| task_named(job, task).is_some();
+        let matching_jobs: Vec<&str> = jobs.iter().filter(has_task).map(job_name).collect();
+        match matching_jobs[..] {
             [job] => Ok(job.to_owned()),
             [] => Err(UserError::new(format!("no job has a task {task}"))
                 .try_this("list all tasks with `mandoline task list`")),
-            _ => Err(UserError::new(format!("{} jobs have a task {task}", having.len()))
-                .because(having.join(", "))
+            _ => Err(UserError::new(format!("{} jobs have a task {task}", matching_jobs.len()))
+                .because(matching_jobs.join(", "))
                 .try_this("name the job with --job")),
         }
     }
@@ -138,8 +138,9 @@ pub(crate) async fn task(command: TaskCommand) -> Result<ExitCode, UserError> {
         TaskCommand::BelieveLost { job, ask } => {
             let job = job.name();
             let request = pb::BelieveLostRequest { job: job.to_string() };
-            let look = format!("mandoline job get {job}");
-            let tasks = ask.client()?.change(request, &look, AdminStub::believe_lost).await?.tasks;
+            let check_command = format!("mandoline job get {job}");
+            let tasks =
+                ask.client()?.change(request, &check_command, AdminStub::believe_lost).await?.tasks;
             let json = json!({ "job": job.as_str(), "tasks": tasks });
             ask.output.print(&json, format!("confirmed as lost: {}\n", tasks.join(", ")));
         }
@@ -176,7 +177,7 @@ async fn list_tasks(job: Option<JobName>, ask: &AdminArgs) -> Result<ExitCode, U
     Ok(ExitCode::SUCCESS)
 }
 
-/// Drains a task, and may `wait` for the end of the drain.
+/// Drains a task. With `wait`, also waits for the end of the drain.
 async fn drain_task(
     which: &TaskSelector,
     request: pb::DrainTaskRequest,
@@ -187,10 +188,10 @@ async fn drain_task(
     let client = ask.client()?;
     let name = &which.name;
     let job = which.job(&client).await?;
-    let waiting = OptionFuture::from(wait.then(|| DrainWait::prepare(&client, &job, name)));
-    let waiting = waiting.await.transpose()?;
+    let drain_wait = OptionFuture::from(wait.then(|| DrainWait::prepare(&client, &job, name)));
+    let drain_wait = drain_wait.await.transpose()?;
     set_phase(&client, &job, name, request).await?;
-    let state = OptionFuture::from(waiting.map(|it| it.run(within))).await.transpose()?;
+    let state = OptionFuture::from(drain_wait.map(|it| it.run(within))).await.transpose()?;
     let state = state.as_ref();
     let json = json!({
         "job": job,
@@ -199,7 +200,7 @@ async fn drain_task(
         "sockets": state.map(|it| it.task.closing_sockets + it.task.kept_sockets),
         "waits_for": state.map(|it| &it.task.waits_for).filter(|it| !it.is_empty()),
         "lost_keys": state.map(|it| it.lost_keys),
-        "cut_answers": state.map(|it| it.cut_answers),
+        "cut_answers": state.map(|it| it.cut_responses),
     });
     let text = state.map_or_else(|| format!("task {name} is draining\n"), |it| it.describe(name));
     ask.output.print(&json, text);
@@ -207,15 +208,15 @@ async fn drain_task(
     Ok(ExitCode::from(u8::from(has_failed)))
 }
 
-/// Asks the restart gate.
+/// Runs the restart check for a task, and prints its result.
 async fn may_restart(which: &TaskSelector, ask: &AdminArgs) -> Result<ExitCode, UserError> {
     let client = ask.client()?;
     let job = which.job(&client).await?;
     let task = which.name.to_string();
     let request = pb::MayRestartRequest { job: job.clone(), task: task.clone() };
     let pb::MayRestartReply { yes, reason } = client.ask(request, AdminStub::may_restart).await?;
-    let shown = (!yes).then_some(&reason);
-    let json = json!({ "job": job, "task": task, "may_restart": yes, "reason": shown });
+    let refusal = (!yes).then_some(&reason);
+    let json = json!({ "job": job, "task": task, "may_restart": yes, "reason": refusal });
     let text = match yes {
         true => format!("task {task} may restart\n"),
         false => format!("task {task} may not restart now: {reason}\n"),
@@ -232,6 +233,6 @@ async fn set_phase(
     request: pb::DrainTaskRequest,
 ) -> Result<(), UserError> {
     let request = pb::DrainTaskRequest { job: job.to_owned(), task: task.to_string(), ..request };
-    let look = format!("mandoline task list {job}");
-    client.change(request, &look, AdminStub::drain_task).await.map(drop)
+    let check_command = format!("mandoline task list {job}");
+    client.change(request, &check_command, AdminStub::drain_task).await.map(drop)
 }

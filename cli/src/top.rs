@@ -16,9 +16,9 @@ use mandoline_proto::pb;
 use rustix::termios::tcgetwinsize;
 
 const REFRESH_EVERY: Duration = Duration::from_secs(2);
-/// Switches to the other screen of the terminal, and back to the one before.
-const OPEN: &str = "\x1b[?1049h\x1b[?25l";
-const CLOSE: &str = "\x1b[?25h\x1b[?1049l";
+/// Switches to the terminal's alternate screen, and back.
+const ENTER_ALTERNATE_SCREEN: &str = "\x1b[?1049h\x1b[?25l";
+const LEAVE_ALTERNATE_SCREEN: &str = "\x1b[?25h\x1b[?1049l";
 
 /// Shows the busiest tasks of a job, every two seconds; without a job, all jobs
 ///
@@ -40,22 +40,22 @@ pub(crate) async fn run(args: TopArgs) -> Result<ExitCode, UserError> {
             .try_this("mandoline status, once or by `watch`"));
     }
     let client = AssignerClient::new(&args.client)?;
-    // An error here is shown on the usual screen.
+    // An error here is shown on the normal screen.
     let mut page = Ok(page(&client, args.job.as_ref()).await?);
     let stop = shutdown_signal::on_signal()?;
     let draw = |text: &str| {
         let mut out = std::io::stdout().lock();
-        // If the terminal is gone, the signal of that ends the command.
+        // If the terminal is gone, SIGHUP ends the command.
         drop(out.write_all(text.as_bytes()).and_then(|()| out.flush()));
     };
-    draw(OPEN);
+    draw(ENTER_ALTERNATE_SCREEN);
     while !stop.is_cancelled() {
         let size = tcgetwinsize(std::io::stdout()).map(|size| (size.ws_col, size.ws_row));
         // Some terminals do not know their size.
         let (width, height) = size.ok().filter(|size| *size != (0, 0)).unwrap_or((80, 24));
         let lines = match &page {
             Ok(page) => page.lines(width.into(), height.into()),
-            Err(error) => vec![cut(&UserError::line(error), width.into())],
+            Err(error) => vec![truncate(&UserError::line(error), width.into())],
         };
         // Each line replaces the one before, so nothing flickers.
         let text: Vec<String> = lines.iter().map(|line| format!("{line}\x1b[K")).collect();
@@ -69,7 +69,7 @@ pub(crate) async fn run(args: TopArgs) -> Result<ExitCode, UserError> {
             next = next => page = next,
         }
     }
-    draw(CLOSE);
+    draw(LEAVE_ALTERNATE_SCREEN);
     Ok(ExitCode::SUCCESS)
 }
 
@@ -102,8 +102,8 @@ impl TopPage {
             (Some(wanted), jobs) => {
                 let found = jobs.iter().find(|job| job_name(job) == wanted);
                 Some(found.ok_or_else(|| {
-                    let meant = similar_job(wanted, jobs);
-                    UserError::new(format!("there is no job {wanted}{meant}"))
+                    let suggestion = similar_job(wanted, jobs);
+                    UserError::new(format!("there is no job {wanted}{suggestion}"))
                         .try_this("mandoline job list")
                 })?)
             }
@@ -143,44 +143,44 @@ impl TopPage {
     fn lines(&self, width: usize, height: usize) -> Vec<String> {
         let longest = self.rows.iter().map(|row| row.name.chars().count()).max().unwrap_or(0);
         let name_width = longest.clamp(4, (width / 3).max(4));
-        let most = self.rows.iter().map(|row| row.load).max().unwrap_or(0).max(1);
+        let max_load = self.rows.iter().map(|row| row.load).max().unwrap_or(0).max(1);
         let head = format!("{:<name_width$} {:>9} {:>7}  ", "NAME", "LOAD", "SLICES");
         let bar_width = width.saturating_sub(head.len()) / 2;
-        let mut lines = vec![cut(&self.head, width), String::new(), cut(&head, width)];
-        let room = height.saturating_sub(lines.len() + 1);
-        for row in self.rows.iter().take(room) {
+        let mut lines = vec![truncate(&self.head, width), String::new(), truncate(&head, width)];
+        let max_rows = height.saturating_sub(lines.len() + 1);
+        for row in self.rows.iter().take(max_rows) {
             let bar =
-                "#".repeat((row.load as u128 * bar_width as u128 / u128::from(most)) as usize);
+                "#".repeat((row.load as u128 * bar_width as u128 / u128::from(max_load)) as usize);
             let load = units(row.load);
-            let name = cut(&row.name, name_width);
+            let name = truncate(&row.name, name_width);
             let slices = row.slices;
             let state = &row.state;
             let line =
                 format!("{name:<name_width$} {load:>9.1} {slices:>7}  {bar:<bar_width$} {state}");
-            lines.push(cut(line.trim_end(), width));
+            lines.push(truncate(line.trim_end(), width));
         }
-        if self.rows.len() > room {
-            lines.push(cut(&format!("and {} more", self.rows.len() - room), width));
+        if self.rows.len() > max_rows {
+            lines.push(truncate(&format!("and {} more", self.rows.len() - max_rows), width));
         }
         lines
     }
 }
 
 fn task_row(job: &pb::JobStatus, task: &pb::TaskStatus) -> TopRow {
-    let known = task.task.clone().unwrap_or_default();
-    let state = match (task.connected, known.phase()) {
+    let registration = task.task.clone().unwrap_or_default();
+    let state = match (task.connected, registration.phase()) {
         _ if job.stale => "unknown".to_owned(),
         (false, _) => "not connected".to_owned(),
         (true, pb::Phase::Draining) => "draining".to_owned(),
         (true, _) if task.avoided_by > 0 => format!("fails for {} callers", task.avoided_by),
         (true, _) => String::new(),
     };
-    let name = known.info.map_or_else(String::new, |info| info.name);
+    let name = registration.info.map_or_else(String::new, |info| info.name);
     TopRow { name, load: task.load, slices: task.slices, state }
 }
 
 /// Returns the part of a text that fits into a line.
-fn cut(text: &str, width: usize) -> String {
+fn truncate(text: &str, width: usize) -> String {
     printable(text).replace('\n', " ").chars().take(width).collect()
 }
 

@@ -6,27 +6,24 @@ use std::collections::BTreeMap;
 use mandoline_core::task::Address;
 use mandoline_proto::pb;
 
-use crate::check::NodeCheck;
+use crate::check::NodeResult;
 
 const NO_LEADER: &str = "no_leader";
 const MEMBER_UNREACHABLE: &str = "member_unreachable";
 
-/// A member, and its answer or the reason why there is none.
-type NodeAnswer = (pb::NodeStatus, Result<NodeCheck, String>);
-
 /// Returns the alarms of all nodes, each once. The leader knows since when a node does not answer,
 /// so its alarm comes first.
-pub(super) fn all_alarms(nodes: &[NodeAnswer]) -> Vec<pb::Alarm> {
-    let answers = || nodes.iter().filter_map(|(node, answer)| Some((node, answer.as_ref().ok()?)));
-    let leader = answers().find(|(_, answer)| answer.leads).map(|(node, _)| node);
-    let answers_here = |id: u64| answers().any(|(node, _)| node.node == id);
+pub(super) fn all_alarms(nodes: &[NodeResult]) -> Vec<pb::Alarm> {
+    let replies = || nodes.iter().filter_map(|(node, reply)| Some((node, reply.as_ref().ok()?)));
+    let leader = replies().find(|(_, reply)| reply.leads).map(|(node, _)| node);
+    let has_replied = |id: u64| replies().any(|(node, _)| node.node == id);
     let explain = |from: &pb::NodeStatus, alarm: &pb::Alarm| match (alarm.name.as_str(), leader) {
         (NO_LEADER, Some(leader)) => cut_off(alarm, from, leader),
-        (NO_LEADER, None) if answers().all(|(_, it)| it.alarms.iter().any(is_no_leader)) => {
-            no_leader(alarm, answers().count() * 2 > nodes.len())
+        (NO_LEADER, None) if replies().all(|(_, it)| it.alarms.iter().any(is_no_leader)) => {
+            no_leader(alarm, replies().count() * 2 > nodes.len())
         }
         (NO_LEADER, None) => pb::Alarm { node: from.node, ..alarm.clone() },
-        (MEMBER_UNREACHABLE, _) if answers_here(alarm.node) => pb::Alarm {
+        (MEMBER_UNREACHABLE, _) if has_replied(alarm.node) => pb::Alarm {
             advice: format!(
                 "n{} runs, so do not remove it: check its disk, and the network between n{} and it",
                 alarm.node, from.node
@@ -35,13 +32,13 @@ pub(super) fn all_alarms(nodes: &[NodeAnswer]) -> Vec<pb::Alarm> {
         },
         _ => alarm.clone(),
     };
-    let reported = answers().flat_map(|(from, it)| it.alarms.iter().map(move |it| (from, it)));
-    let silent = nodes.iter().filter(|(_, answer)| answer.is_err());
+    let reported = replies().flat_map(|(from, it)| it.alarms.iter().map(move |it| (from, it)));
+    let silent = nodes.iter().filter(|(_, reply)| reply.is_err());
     let all = reported.map(|(from, alarm)| explain(from, alarm));
     let mut alarms = BTreeMap::new();
     for alarm in all.chain(silent.map(|(node, _)| unreachable(node))) {
-        let about = (alarm.name.clone(), alarm.job.clone(), alarm.node, alarm.document.clone());
-        alarms.entry(about).or_insert(alarm);
+        let identity = (alarm.name.clone(), alarm.job.clone(), alarm.node, alarm.document.clone());
+        alarms.entry(identity).or_insert(alarm);
     }
     alarms.into_values().collect()
 }
@@ -64,8 +61,8 @@ fn cut_off(alarm: &pb::Alarm, node: &pb::NodeStatus, leader: &pb::NodeStatus) ->
 }
 
 /// Returns the alarm for a cluster in which no node that answers has a leader.
-fn no_leader(alarm: &pb::Alarm, most_run: bool) -> pb::Alarm {
-    let advice = match most_run {
+fn no_leader(alarm: &pb::Alarm, has_majority: bool) -> pb::Alarm {
+    let advice = match has_majority {
         true => {
             "more than half of the nodes run: check their disks, and the network between their peer addresses"
         }
@@ -93,10 +90,10 @@ fn unreachable(node: &pb::NodeStatus) -> pb::Alarm {
 /// Returns an alarm if the addresses belong to several clusters. An older node that has not joined
 /// names none.
 pub(super) fn clusters_differ(
-    answers: impl Iterator<Item = (Address, String)>,
+    replies: impl Iterator<Item = (Address, String)>,
 ) -> Option<pb::Alarm> {
     let mut clusters: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (address, cluster) in answers.filter(|(_, cluster)| !cluster.is_empty()) {
+    for (address, cluster) in replies.filter(|(_, cluster)| !cluster.is_empty()) {
         clusters.entry(cluster).or_default().push(address.to_string());
     }
     let all = clusters.iter().map(|(cluster, at)| format!("{cluster} at {}", at.join(" and ")));
@@ -113,6 +110,7 @@ pub(super) fn clusters_differ(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::check::NodeCheck;
 
     /// Returns the alarms for three nodes. Each is `down`, or has words: `leads`, `no_leader`, or
     /// the number of a node that does not answer it.
@@ -124,10 +122,10 @@ mod tests {
         let node = |(node, words): (u64, &str)| {
             let alarms = words.split_whitespace().filter(|word| *word != "leads").map(alarm);
             let leads = words.contains("leads");
-            let answer = NodeCheck { leads, alarms: alarms.collect(), ..NodeCheck::default() };
+            let reply = NodeCheck { leads, alarms: alarms.collect(), ..NodeCheck::default() };
             let status =
                 pb::NodeStatus { node, peer_address: format!("n{node}:1"), ..<_>::default() };
-            (status, if words == "down" { Err(String::new()) } else { Ok(answer) })
+            (status, if words == "down" { Err(String::new()) } else { Ok(reply) })
         };
         let nodes: Vec<_> = (1..).zip(nodes).map(node).collect();
         let alarms = all_alarms(&nodes).into_iter();
@@ -136,7 +134,7 @@ mod tests {
 
     #[test]
     fn a_restore_is_advised_only_if_most_nodes_are_gone() {
-        for (nodes, says, advises_restore) in [
+        for (nodes, expected, advises_restore) in [
             (
                 ["leads 2", "no_leader", ""],
                 "n2 hears no leader, but n1 leads: check the network between n2:1 and n1:1",
@@ -148,7 +146,10 @@ mod tests {
             (["no_leader", "down", "down"], "the cluster has no leader", true),
         ] {
             let text = check(nodes);
-            assert!(text.contains(says) && text.contains("restore") == advises_restore, "{text}");
+            assert!(
+                text.contains(expected) && text.contains("restore") == advises_restore,
+                "{text}"
+            );
         }
     }
 }

@@ -42,19 +42,19 @@ pub(crate) fn run(args: &CheckArgs) -> Result<ExitCode, UserError> {
         })?;
     }
     if let Some((last, others)) = settings.warnings().split_last() {
-        others.iter().for_each(|slip| eprintln!("{slip}"));
+        others.iter().for_each(|warning| eprintln!("{warning}"));
         return Err(last.clone());
     }
     for note in misspelt_stages(&checked).into_iter().chain(unreachable_preflights(&checked)) {
         eprintln!("note: {}", note.line());
     }
     let mut table = TextTable::new(&["#", "ROUTE", "TAKES", "TO", "KEY"]);
-    for (rank, place) in checked.table().order().enumerate() {
-        let route = &checked.routes[place];
+    for (rank, index) in checked.table().order().enumerate() {
+        let route = &checked.routes[index];
         let (to, key) = route.describe();
         let rank = (rank + 1).to_string();
-        let takes = route.matches.to_string();
-        table.row([rank, route.name.to_string(), takes, to, key]);
+        let conditions = route.matches.to_string();
+        table.row([rank, route.name.to_string(), conditions, to, key]);
     }
     print!("{table}");
     println!(

@@ -23,8 +23,8 @@ use serde_json::Value;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// Timeout for the proxy's answer.
-const WAIT: Duration = Duration::from_secs(10);
+/// Timeout for the proxy's response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Explains how a proxy would treat a request, stage by stage
 ///
@@ -71,59 +71,60 @@ pub(crate) async fn run(args: ExplainArgs) -> Result<ExitCode, UserError> {
     let mut parts = vec![("url", &*args.url), ("method", &*args.method), ("client", &*client)];
     parts.extend(args.headers.iter().map(|header| ("header", &**header)));
     let query = ExplainRequest::query(parts);
-    let ask = ExplainRequest::of(&query).map_err(UserError::new)?;
+    let request = ExplainRequest::of(&query).map_err(UserError::new)?;
     let explanation = match args.config {
-        Some(file) => by_file(file, args.documents.as_deref(), ask)?,
-        None => by_proxy(&args.proxy.0, &query).await?,
+        Some(file) => explain_from_file(file, args.documents.as_deref(), request)?,
+        None => explain_from_proxy(&args.proxy.0, &query).await?,
     };
     args.output.print(&explanation, text(&explanation));
     Ok(ExitCode::SUCCESS)
 }
 
-fn by_file(
+fn explain_from_file(
     file: PathBuf,
     documents: Option<&Path>,
-    ask: ExplainRequest,
+    request: ExplainRequest,
 ) -> Result<Value, UserError> {
     let settings = ProxySettings::of_file(file, documents)?;
     let dry_run = DryRun::new(settings.build()?.idle()?);
-    let Explanation(explanation) = dry_run.explain(ask.head, ask.client);
+    let Explanation(explanation) = dry_run.explain(request.head, request.client);
     Ok(explanation)
 }
 
-async fn by_proxy(proxy: &Address, query: &str) -> Result<Value, UserError> {
+async fn explain_from_proxy(proxy: &Address, query: &str) -> Result<Value, UserError> {
     let failed = |why: String| {
         UserError::new(format!("the proxy at {proxy} gives no explanation"))
             .because(why)
             .try_this("set --proxy to the admin address of a proxy, or give a configuration file with --config")
     };
-    let body = match timeout(WAIT, get(proxy, &format!("/explain?{query}"))).await {
+    let body = match timeout(RESPONSE_TIMEOUT, get(proxy, &format!("/explain?{query}"))).await {
         Ok(body) => body.map_err(failed)?,
-        Err(_) => return Err(failed(format!("no answer within {WAIT:?}"))),
+        Err(_) => return Err(failed(format!("no answer within {RESPONSE_TIMEOUT:?}"))),
     };
     serde_json::from_slice(&body).map_err(|error| failed(error.to_string()))
 }
 
 async fn get(address: &Address, target: &str) -> Result<Bytes, String> {
-    let broke = |error: hyper::Error| chain(&error);
+    let describe = |error: hyper::Error| chain(&error);
     let stream = TcpStream::connect(address.as_str()).await.map_err(|error| error.to_string())?;
-    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(broke)?;
+    let (mut sender, connection) =
+        http1::handshake(TokioIo::new(stream)).await.map_err(describe)?;
     let request = http::Request::get(target)
         .header("host", address.as_str())
         .header("connection", "close")
         .body(Empty::<Bytes>::new())
         .map_err(|error| error.to_string())?;
-    let asked = async {
-        let answer = sender.send_request(request).await.map_err(broke)?;
-        let status = answer.status();
-        let body = answer.into_body().collect().await.map_err(broke)?.to_bytes();
+    let exchange = async {
+        let response = sender.send_request(request).await.map_err(describe)?;
+        let status = response.status();
+        let body = response.into_body().collect().await.map_err(describe)?.to_bytes();
         if status.is_success() {
             return Ok(body);
         }
         Err(format!("it answers {status}: {}", String::from_utf8_lossy(&body).trim_end()))
     };
-    let (answer, _) = tokio::join!(asked, connection);
-    answer
+    let (response, _) = tokio::join!(exchange, connection);
+    response
 }
 
 /// Returns a line for each sentence. The first line of a stage begins with the name of the stage.
@@ -131,9 +132,9 @@ fn text(explanation: &Value) -> String {
     let mut all = String::new();
     for stage in explanation["stages"].as_array().into_iter().flatten() {
         let mut name = stage["stage"].as_str().unwrap_or_default();
-        for says in stage["says"].as_array().into_iter().flatten() {
-            let says = says.as_str().unwrap_or_default();
-            writeln!(all, "{name:<9} {says}").expect("writing to a string cannot fail");
+        for sentence in stage["says"].as_array().into_iter().flatten() {
+            let sentence = sentence.as_str().unwrap_or_default();
+            writeln!(all, "{name:<9} {sentence}").expect("writing to a string cannot fail");
             name = "";
         }
     }
@@ -150,9 +151,12 @@ mod tests {
         std::fs::write(&path, yaml).unwrap();
         std::fs::write(folder.path().join("secret"), "open sesame\n").unwrap();
         let parts = headers.iter().map(|header| ("header", *header)).chain([("url", url)]);
-        let explanation =
-            by_file(path, None, ExplainRequest::of(&ExplainRequest::query(parts)).unwrap())
-                .unwrap();
+        let explanation = explain_from_file(
+            path,
+            None,
+            ExplainRequest::of(&ExplainRequest::query(parts)).unwrap(),
+        )
+        .unwrap();
         let text = text(&explanation);
         (explanation, text)
     }
@@ -172,7 +176,7 @@ access_log: {to: stdout, share: 1%}
 debug: {networks: ['10.0.0.0/8']}
 ";
         let url = "http://shop.example.com/carts/1";
-        let (value, said) = explain(yaml, url, &["x-user: bob"]);
+        let (value, output) = explain(yaml, url, &["x-user: bob"]);
         let expected = "\
 identify  it is for the host shop.example.com, and can be passed on
 admit     the route \"carts\" takes it
@@ -189,20 +193,20 @@ observe   the access log tells of 1% of such requests, and of any that fails
           127.0.0.1 is not trusted to use the header mandoline-explain
 ";
         let key = mandoline_core::key_hash::SliceKey::of(b"bob").to_string();
-        assert_eq!(said, expected.replace("KEY", &key));
+        assert_eq!(output, expected.replace("KEY", &key));
         assert_eq!(value["stages"][2]["key"], key);
         assert_eq!(value["end"], Value::Null);
 
-        let (value, said) = explain(yaml, "http://b.org/in", &[]);
+        let (value, output) = explain(yaml, "http://b.org/in", &[]);
         let expected = "the key is the field /id of the JSON body\n          the key is in the body, which this request does not include\n";
-        assert!(said.contains(expected), "{said}");
+        assert!(output.contains(expected), "{output}");
         assert_eq!(value["end"], Value::Null);
 
-        let (value, said) = explain(yaml, url, &[]);
-        assert!(said.contains("answers 400: the request has no key"), "{said}");
+        let (value, output) = explain(yaml, url, &[]);
+        assert!(output.contains("answers 400: the request has no key"), "{output}");
         assert_eq!(value["end"]["answers"]["status"], 400);
-        let (value, said) = explain(yaml, "http://shop.example.com/carts/../1", &[]);
-        assert!(said.contains("admit     answers 400: the path has a . or .."), "{said}");
+        let (value, output) = explain(yaml, "http://shop.example.com/carts/../1", &[]);
+        assert!(output.contains("admit     answers 400: the path has a . or .."), "{output}");
         assert_eq!(value["stages"].as_array().unwrap().len(), 3);
     }
 }

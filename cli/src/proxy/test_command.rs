@@ -132,16 +132,16 @@ pub(crate) fn run(args: &TestArgs) -> Result<ExitCode, UserError> {
         let test = &spanned.value;
         // Each test begins with new counts.
         let config = settings.build()?.idle()?;
-        remember(&file.lookups, &config.services.lookups)?;
+        preload_lookups(&file.lookups, &config.services.lookups)?;
         let proxy = DryRun::new(config);
-        let place = spanned.place();
-        let misses = test.misses(&proxy).map_err(|failure| failure.at(place))?;
-        println!("{} {}", if misses.is_empty() { "ok    " } else { "FAILED" }, test.name);
-        for miss in &misses {
-            println!("       {miss}");
+        let position = spanned.place();
+        let mismatches = test.mismatches(&proxy).map_err(|failure| failure.at(position))?;
+        println!("{} {}", if mismatches.is_empty() { "ok    " } else { "FAILED" }, test.name);
+        for mismatch in &mismatches {
+            println!("       {mismatch}");
         }
-        if !misses.is_empty() {
-            println!("       at {place}");
+        if !mismatches.is_empty() {
+            println!("       at {position}");
             failed += 1;
         }
     }
@@ -150,18 +150,18 @@ pub(crate) fn run(args: &TestArgs) -> Result<ExitCode, UserError> {
     Ok(if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Puts the answers of the file into the lookups.
-fn remember(
-    answers: &BTreeMap<String, BTreeMap<String, String>>,
+/// Fills the lookups with the results that the test file lists.
+fn preload_lookups(
+    results: &BTreeMap<String, BTreeMap<String, String>>,
     lookups: &BTreeMap<Box<str>, Lookup>,
 ) -> Result<(), UserError> {
-    for (name, answers) in answers {
+    for (name, results) in results {
         let lookup = lookups.get(name.as_str()).ok_or_else(|| {
             UserError::new(format!("the configuration has no lookup {name:?}"))
                 .try_this("correct the name under lookups")
         })?;
-        for (key, answer) in answers {
-            lookup.remember(key.as_bytes(), Some(answer.as_bytes()));
+        for (key, result) in results {
+            lookup.remember(key.as_bytes(), Some(result.as_bytes()));
         }
     }
     Ok(())
@@ -169,12 +169,12 @@ fn remember(
 
 impl TestSection {
     /// Runs the test, and lists what differs from the expectation.
-    fn misses(&self, proxy: &DryRun) -> Result<Vec<String>, UserError> {
+    fn mismatches(&self, proxy: &DryRun) -> Result<Vec<String>, UserError> {
         let mut outcome = DryOutcome::default();
         for _ in 0..self.times.map_or(1, NonZeroU32::get) {
             outcome = proxy.outcome(self.request()?);
         }
-        Ok(self.expect.misses(&outcome))
+        Ok(self.expect.mismatches(&outcome))
     }
 
     fn request(&self) -> Result<DryRequest, UserError> {
@@ -211,12 +211,13 @@ impl ResponseSection {
 }
 
 impl ExpectSection {
-    fn misses(&self, outcome: &DryOutcome) -> Vec<String> {
-        let mut misses = Vec::new();
-        let mut compare = |what: &str, expected: Option<&str>, is: Option<&str>| {
-            if let Some(expected) = expected.filter(|expected| Some(*expected) != is) {
-                let is = is.map_or_else(|| "none".to_owned(), |is| format!("{is:?}"));
-                misses.push(format!("{what} is {is}, expected {expected:?}"));
+    fn mismatches(&self, outcome: &DryOutcome) -> Vec<String> {
+        let mut mismatches = Vec::new();
+        let mut compare = |what: &str, expected: Option<&str>, actual: Option<&str>| {
+            if let Some(expected) = expected.filter(|expected| Some(*expected) != actual) {
+                let actual =
+                    actual.map_or_else(|| "none".to_owned(), |actual| format!("{actual:?}"));
+                mismatches.push(format!("{what} is {actual}, expected {expected:?}"));
             }
         };
         compare("the route", self.route.as_deref(), outcome.route.as_deref());
@@ -229,7 +230,8 @@ impl ExpectSection {
         let text = response.map(|response| String::from_utf8_lossy(response.body()).into_owned());
         compare("the text", self.text.as_deref(), text.as_deref());
         if self.status == Some(429) && response.is_none() {
-            misses.push("these tests do not count limits: see `mandoline shield test`".to_owned());
+            mismatches
+                .push("these tests do not count limits: see `mandoline shield test`".to_owned());
         }
         if let Some(key) = &self.key {
             let key = key.as_bytes();
@@ -238,40 +240,45 @@ impl ExpectSection {
                 None => SliceKey::of(key),
             };
             if outcome.key != Some(expected) {
-                misses.push(match outcome.key {
+                mismatches.push(match outcome.key {
                     Some(_) => "the request has another key".to_owned(),
                     None => "the request has no key".to_owned(),
                 });
             }
         }
         if let Some(tags) = self.tags.as_ref().filter(|tags| **tags != outcome.tags) {
-            misses.push(format!("the tags are {:?}, expected {tags:?}", outcome.tags));
+            mismatches.push(format!("the tags are {:?}, expected {tags:?}", outcome.tags));
         }
-        headers("", &self.headers, Some(&outcome.headers), &mut misses);
-        headers("response ", &self.response_headers, response.map(Response::headers), &mut misses);
-        if let Some(reason) = outcome.reason.as_ref().filter(|_| !misses.is_empty()) {
-            misses.push(format!("the proxy answered: {reason}"));
+        compare_headers("", &self.headers, Some(&outcome.headers), &mut mismatches);
+        compare_headers(
+            "response ",
+            &self.response_headers,
+            response.map(Response::headers),
+            &mut mismatches,
+        );
+        if let Some(reason) = outcome.reason.as_ref().filter(|_| !mismatches.is_empty()) {
+            mismatches.push(format!("the proxy answered: {reason}"));
         }
-        misses
+        mismatches
     }
 }
 
 /// Compares headers. Several lines of one name are joined.
-fn headers(
+fn compare_headers(
     side: &str,
     expected: &BTreeMap<String, Option<String>>,
-    are: Option<&HeaderMap>,
-    misses: &mut Vec<String>,
+    headers: Option<&HeaderMap>,
+    mismatches: &mut Vec<String>,
 ) {
     for (name, expected) in expected {
-        let lines: Vec<_> = are.into_iter().flat_map(|are| are.get_all(name)).collect();
+        let lines: Vec<_> = headers.into_iter().flat_map(|headers| headers.get_all(name)).collect();
         let lines = lines.iter().map(|line| String::from_utf8_lossy(line.as_bytes()).into_owned());
-        let is = Some(lines.collect::<Vec<_>>().join(", ")).filter(|is| !is.is_empty());
-        if is != *expected {
-            let [is, expected] = [&is, expected].map(|value| {
+        let actual = Some(lines.collect::<Vec<_>>().join(", ")).filter(|actual| !actual.is_empty());
+        if actual != *expected {
+            let [actual, expected] = [&actual, expected].map(|value| {
                 value.as_ref().map_or_else(|| "absent".to_owned(), |value| format!("{value:?}"))
             });
-            misses.push(format!("the {side}header {name} is {is}, expected {expected}"));
+            mismatches.push(format!("the {side}header {name} is {actual}, expected {expected}"));
         }
     }
 }
@@ -299,9 +306,9 @@ mod tests {
     #[tokio::test]
     async fn a_test_of_a_limit_says_that_limits_are_not_counted() {
         let expect: ExpectSection = yaml_file::parse("{status: 429}", "expect").unwrap();
-        let misses = expect.misses(&DryOutcome::default());
-        assert_eq!(misses[0], "the status is none, expected \"429\"");
-        assert!(misses[1].contains("do not count limits"), "{misses:?}");
+        let mismatches = expect.mismatches(&DryOutcome::default());
+        assert_eq!(mismatches[0], "the status is none, expected \"429\"");
+        assert!(mismatches[1].contains("do not count limits"), "{mismatches:?}");
     }
 
     #[tokio::test]
@@ -318,7 +325,7 @@ mod tests {
         let config = Path::new(EXAMPLES).join("proxy.yaml");
         let settings = ProxySettings::of_file(config, None).unwrap();
         let proxy = DryRun::new(settings.build().unwrap().idle().unwrap());
-        let misses = test.misses(&proxy).unwrap();
+        let mismatches = test.mismatches(&proxy).unwrap();
         let expected = [
             "the route is \"canary\", expected \"bots\"",
             "the job is \"carts-next\", expected \"carts\"",
@@ -327,6 +334,6 @@ mod tests {
             "the tags are [\"canary\"], expected []",
             "the header x-user is \"ann\", expected absent",
         ];
-        assert_eq!(misses, expected);
+        assert_eq!(mismatches, expected);
     }
 }

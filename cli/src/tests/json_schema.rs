@@ -58,7 +58,7 @@ pub(crate) fn fits(root: &Value, schema: &Value, value: &Value) -> bool {
             value.as_array().is_none_or(|all| all.len() as u64 >= given.as_u64().unwrap())
         }
         "uniqueItems" => value.as_array().is_none_or(|all| {
-            all.iter().enumerate().all(|(place, one)| !all[..place].contains(one))
+            all.iter().enumerate().all(|(index, one)| !all[..index].contains(one))
         }),
         "maxItems" => {
             value.as_array().is_none_or(|all| all.len() as u64 <= given.as_u64().unwrap())

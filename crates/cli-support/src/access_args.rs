@@ -80,9 +80,9 @@ impl AccessArgs {
         let tls = match (&self.tls_cert, &self.tls_key, &self.tls_ca) {
             (None, None, None) => None,
             // Callers need only the authority.
-            (None, None, Some(authority)) => Some(trusting(authority)?),
+            (None, None, Some(authority)) => Some(tls_with_authority(authority)?),
             (Some(certificate), Some(key), Some(authority)) => {
-                let tls = with_certificate(trusting(authority)?, certificate, key)?;
+                let tls = with_certificate(tls_with_authority(authority)?, certificate, key)?;
                 Some(match &self.tls_crl {
                     Some(lists) => with_revocation_lists(tls, lists)?,
                     None => tls,
@@ -105,7 +105,7 @@ impl AccessArgs {
     }
 }
 
-fn trusting(authority: &Path) -> Result<ClusterTls, UserError> {
+fn tls_with_authority(authority: &Path) -> Result<ClusterTls, UserError> {
     let files = ClusterTlsFiles { authority: authority.into(), ..ClusterTlsFiles::default() };
     Ok(ClusterTls { authority: read(authority)?, files: Some(files), ..ClusterTls::default() })
 }

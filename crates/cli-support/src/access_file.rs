@@ -31,12 +31,14 @@ struct CallerSection {
 
 /// Reads an access file, now and again while the process runs.
 pub fn follow_access_file(path: &Path) -> Result<AccessFile, UserError> {
-    let again = path.to_owned();
+    let reload_path = path.to_owned();
     let callers = read_access_file(path)?;
     if let Err(warning) = check_callers(&callers, path) {
         yaml_file::log_warning(&warning);
     }
-    Ok(AccessFile::new(callers, move || read_access_file(&again).map_err(|error| error.line())))
+    Ok(AccessFile::new(callers, move || {
+        read_access_file(&reload_path).map_err(|error| error.line())
+    }))
 }
 
 /// Reads an access file.

@@ -258,8 +258,9 @@ mod tests {
             pb::JobStatus { spec: Some((&spec).into()), version: 7, ..pb::JobStatus::default() };
         assert_eq!(parse(&status_output::job_page(&status), "-").unwrap(), spec);
         assert_eq!(parse(&status_output::job_json(&status).to_string(), "-").unwrap(), spec);
-        let slip = status_output::job_json(&status).to_string().replace("\"lease\"", "\"laese\"");
-        assert!(parse(&slip, "-").unwrap_err().to_string().contains("did you mean \"lease\"?"));
+        let misspelt =
+            status_output::job_json(&status).to_string().replace("\"lease\"", "\"laese\"");
+        assert!(parse(&misspelt, "-").unwrap_err().to_string().contains("did you mean \"lease\"?"));
     }
 
     #[test]

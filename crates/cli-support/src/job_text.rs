@@ -22,13 +22,14 @@ pub fn changed_fields(before: &pb::JobSpec, after: &pb::JobSpec) -> Vec<String> 
     let old = json(Some(before));
     let new = json(Some(after));
     let names = [&old, &new].into_iter().filter_map(Value::as_object).flat_map(|spec| spec.keys());
-    let shown = |value: &Value| match value {
+    let display = |value: &Value| match value {
         Value::Null => "none".to_owned(),
         Value::String(text) => text.clone(),
         value => value.to_string(),
     };
     let changed = names.filter(|name| old[name] != new[name]).collect::<BTreeSet<_>>();
-    let change = |name: &String| format!("{name}: {} -> {}", shown(&old[name]), shown(&new[name]));
+    let change =
+        |name: &String| format!("{name}: {} -> {}", display(&old[name]), display(&new[name]));
     changed.into_iter().map(change).collect()
 }
 
@@ -41,9 +42,9 @@ pub fn yaml(spec: Option<&pb::JobSpec>) -> String {
         match value {
             Value::Array(list) => {
                 page.push_str(&format!("{field}:\n"));
-                page.extend(list.iter().map(|value| format!("  - {}\n", flow(value))));
+                page.extend(list.iter().map(|value| format!("  - {}\n", flow_style(value))));
             }
-            value => page.push_str(&format!("{field}: {}\n", flow(&value))),
+            value => page.push_str(&format!("{field}: {}\n", flow_style(&value))),
         }
     }
     page
@@ -56,10 +57,10 @@ fn read(spec: Option<&pb::JobSpec>) -> Vec<(&'static str, Value)> {
         .map_or_else(|_| vec![("name", json!(name))], |spec| job_file::fields(&spec))
 }
 
-fn flow(value: &Value) -> String {
+fn flow_style(value: &Value) -> String {
     match value {
         Value::Object(map) => {
-            let fields = map.iter().map(|(name, value)| format!("{name}: {}", flow(value)));
+            let fields = map.iter().map(|(name, value)| format!("{name}: {}", flow_style(value)));
             format!("{{{}}}", fields.collect::<Vec<_>>().join(", "))
         }
         Value::String(text) if is_plain(text) => text.clone(),
@@ -71,14 +72,14 @@ fn flow(value: &Value) -> String {
 /// Returns true if YAML reads the text as a string without quotes, because it begins unlike a
 /// number or ends in a unit.
 fn is_plain(text: &str) -> bool {
-    let usual = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '/' | '%');
-    let begins = |c: char| c.is_ascii_alphabetic();
-    let is_word = !["true", "false", "null", "yes", "no", "on", "off", "y", "n"]
+    let is_safe = |c: char| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.' | '/' | '%');
+    let is_letter = |c: char| c.is_ascii_alphabetic();
+    let is_keyword = ["true", "false", "null", "yes", "no", "on", "off", "y", "n"]
         .iter()
-        .any(|word| text.eq_ignore_ascii_case(word));
-    text.chars().all(usual)
-        && is_word
-        && (text.starts_with(begins) || text.ends_with(['%', 's', 'm', 'h']))
+        .any(|keyword| text.eq_ignore_ascii_case(keyword));
+    text.chars().all(is_safe)
+        && !is_keyword
+        && (text.starts_with(is_letter) || text.ends_with(['%', 's', 'm', 'h']))
 }
 
 #[cfg(test)]

@@ -30,7 +30,7 @@ pub fn explain_taken(
 ) -> UserError {
     let failure = UserError::new(format!("cannot listen on {address} for {what}"));
     match error.kind() {
-        std::io::ErrorKind::AddrInUse => match holder(address.port()) {
+        std::io::ErrorKind::AddrInUse => match port_owner(address.port()) {
             Some((pid, command)) => failure
                 .because(format!("the port is taken by process {pid} ({command})"))
                 .try_this(format!("stop it with `kill {pid}`, or set another port with {option}")),
@@ -45,11 +45,11 @@ pub fn explain_taken(
 }
 
 /// Returns the process that holds a port, and its command.
-fn holder(port: u16) -> Option<(u32, String)> {
+fn port_owner(port: u16) -> Option<(u32, String)> {
     let sockets: Vec<String> = ["/proc/net/tcp", "/proc/net/tcp6"]
         .iter()
         .filter_map(|table| fs::read_to_string(table).ok())
-        .flat_map(|table| listening(&table, port))
+        .flat_map(|table| listening_sockets(&table, port))
         .collect();
     if sockets.is_empty() {
         return None;
@@ -64,14 +64,14 @@ fn holder(port: u16) -> Option<(u32, String)> {
     };
     let pid = pids.find(holds)?;
     let line = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
-    let words = line.split(|b| *b == 0).map(String::from_utf8_lossy);
-    let command: Vec<String> = words.take(3).map(|word| word.chars().take(60).collect()).collect();
+    let args = line.split(|b| *b == 0).map(String::from_utf8_lossy);
+    let command: Vec<String> = args.take(3).map(|arg| arg.chars().take(60).collect()).collect();
     Some((pid, command.join(" ").trim().to_owned()))
 }
 
 /// Returns the sockets that listen on `port`, from the kernel's table. Their names are those in
 /// `/proc/PID/fd`.
-fn listening(table: &str, port: u16) -> Vec<String> {
+fn listening_sockets(table: &str, port: u16) -> Vec<String> {
     let socket = |line: &str| -> Option<String> {
         // Columns: slot, local address, remote address, state (0A: listening), five more, then the
         // inode.
@@ -79,8 +79,8 @@ fn listening(table: &str, port: u16) -> Vec<String> {
         let (_, local) = columns.nth(1)?.rsplit_once(':')?;
         let listens = columns.nth(1)? == "0A";
         let inode = columns.nth(5)?;
-        let is_it = listens && u16::from_str_radix(local, 16).ok()? == port;
-        is_it.then(|| format!("socket:[{inode}]"))
+        let is_match = listens && u16::from_str_radix(local, 16).ok()? == port;
+        is_match.then(|| format!("socket:[{inode}]"))
     };
     table.lines().filter_map(socket).collect()
 }
@@ -92,8 +92,8 @@ mod tests {
     #[test]
     fn the_kernels_table_is_read() {
         let table = "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode\n   0: 0100007F:1CE8 00000000:0000 0A 00000000:00000000 00:00000000 00000000     0        0 4711 1 0\n   1: 0100007F:1CE8 0100007F:9999 01 00000000:00000000 00:00000000 00000000     0        0 4712 1 0\n";
-        assert_eq!(listening(table, 7400), ["socket:[4711]"]);
-        assert!(listening(table, 7401).is_empty());
+        assert_eq!(listening_sockets(table, 7400), ["socket:[4711]"]);
+        assert!(listening_sockets(table, 7401).is_empty());
     }
 
     #[test]

@@ -13,31 +13,32 @@ pub struct ProgressLine {
     what: &'static str,
     total: Option<u64>,
     // `None` without a terminal.
-    shown: Option<Mutex<ProgressState>>,
+    state: Option<Mutex<ProgressState>>,
 }
 
 #[derive(Debug)]
 struct ProgressState {
     done: u64,
-    next: Instant,
+    next_draw: Instant,
 }
 
 impl ProgressLine {
     /// Starts a line. `total` is the amount of work, if known.
     pub fn new(what: &'static str, total: Option<u64>) -> Self {
-        let shown = stderr().is_terminal().then(|| ProgressState { done: 0, next: Instant::now() });
-        Self { what, total, shown: shown.map(Mutex::new) }
+        let state =
+            stderr().is_terminal().then(|| ProgressState { done: 0, next_draw: Instant::now() });
+        Self { what, total, state: state.map(Mutex::new) }
     }
 
     /// Adds finished work. Any thread may call this.
-    pub fn add(&self, more: u64) {
-        let Some(shown) = &self.shown else { return };
-        let mut shown = shown.lock().expect("drawing does not panic");
-        shown.done += more;
+    pub fn add(&self, amount: u64) {
+        let Some(state) = &self.state else { return };
+        let mut state = state.lock().expect("drawing does not panic");
+        state.done += amount;
         let now = Instant::now();
-        if now >= shown.next {
-            shown.next = now + EVERY;
-            let text = text(self.what, shown.done, self.total);
+        if now >= state.next_draw {
+            state.next_draw = now + REDRAW_EVERY;
+            let text = text(self.what, state.done, self.total);
             draw(&text);
         }
     }
@@ -45,7 +46,7 @@ impl ProgressLine {
 
 impl Drop for ProgressLine {
     fn drop(&mut self) {
-        if self.shown.is_some() {
+        if self.state.is_some() {
             clear();
         }
     }
@@ -65,16 +66,16 @@ fn draw(text: &str) {
 
 fn text(what: &str, done: u64, total: Option<u64>) -> String {
     let Some(total) = total else { return format!("{what} {done}") };
-    let filled = (done.min(total) * BAR / total.max(1)) as usize;
+    let filled = (done.min(total) * BAR_WIDTH / total.max(1)) as usize;
     let full = "#".repeat(filled);
-    let empty = "-".repeat(BAR as usize - filled);
+    let empty = "-".repeat(BAR_WIDTH as usize - filled);
     format!("{what} [{full}{empty}] {done}/{total}")
 }
 
 /// Often enough to look like motion.
-const EVERY: Duration = Duration::from_millis(100);
+const REDRAW_EVERY: Duration = Duration::from_millis(100);
 /// With its words and numbers, the line fits in 80 columns.
-const BAR: u64 = 30;
+const BAR_WIDTH: u64 = 30;
 /// Moves to the first column, and clears the line.
 const START_OF_LINE: &str = "\r\x1b[K";
 

@@ -40,8 +40,8 @@ pub fn default_assigners() -> Vec<Address> {
     vec!["127.0.0.1:7400".parse().expect("this is an address")]
 }
 
-/// A drained task still answers for this time. An assignment reaches all callers in a small part of
-/// it.
+/// How long a drained task keeps serving. A new assignment reaches all callers in a fraction of
+/// this time.
 pub const LINGER: Duration = Duration::from_millis(500);
 /// Default time for a drain. Kubernetes kills a process 30 s after SIGTERM, so this is shorter.
 pub const GRACE: HumanDuration = HumanDuration(Duration::from_secs(25));

@@ -18,14 +18,16 @@ impl TextTable {
         Self { heading: heading.to_vec(), rows: vec![] }
     }
 
-    /// Creates a table of a JSON array. Each column has a heading and the place of its values, such
-    /// as `/from/task`.
+    /// Creates a table of a JSON array. Each column has a heading and a JSON pointer to its values,
+    /// such as `/from/task`.
     pub fn of(rows: &Value, columns: &[(&'static str, &str)]) -> Self {
         let heading = columns.iter().map(|(heading, _)| *heading).collect();
         let mut table = Self { heading, rows: vec![] };
         for row in rows.as_array().into_iter().flatten() {
             table.row(
-                columns.iter().map(|(_, place)| row.pointer(place).map_or_else(String::new, cell)),
+                columns
+                    .iter()
+                    .map(|(_, pointer)| row.pointer(pointer).map_or_else(String::new, cell)),
             );
         }
         table
@@ -34,12 +36,12 @@ impl TextTable {
     /// Adds a row. An empty cell becomes a dash, so each row has the same number of words. Line
     /// feeds in cells are escaped.
     pub fn row(&mut self, cells: impl IntoIterator<Item = String>) {
-        let shown = |cell: String| match cell.is_empty() {
+        let escape = |cell: String| match cell.is_empty() {
             true => "-".to_owned(),
             // Escaping changes the width, so it comes first.
             false => printable(&cell).replace('\n', "\\n").replace('\t', "\\t"),
         };
-        let row: Vec<String> = cells.into_iter().map(shown).collect();
+        let row: Vec<String> = cells.into_iter().map(escape).collect();
         debug_assert_eq!(row.len(), self.heading.len(), "a cell for every column");
         self.rows.push(row);
     }

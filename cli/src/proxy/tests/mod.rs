@@ -117,14 +117,14 @@ async fn a_session_cookie_is_the_key_unless_the_route_has_another() {
 /// The proxy still accepts the mistakes that older versions accepted, and warns about them.
 #[tokio::test]
 async fn what_is_most_likely_not_meant_so_is_a_slip() {
-    let slips = |yaml: &str| {
+    let warnings = |yaml: &str| {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("proxy.yaml");
         std::fs::write(&path, yaml).unwrap();
-        let slips = ProxySettings::of_file(path, None).unwrap().warnings();
-        slips.iter().map(UserError::line).collect::<Vec<String>>().join("\n")
+        let warnings = ProxySettings::of_file(path, None).unwrap().warnings();
+        warnings.iter().map(UserError::line).collect::<Vec<String>>().join("\n")
     };
-    for (yaml, says) in [
+    for (yaml, expected) in [
         ("# routes: []\n", "proxy.yaml: the file is empty"),
         ("routes:\n  - job: kv\n    host:\n", "proxy.yaml:3:9: host: there is no value"),
         (
@@ -137,13 +137,13 @@ async fn what_is_most_likely_not_meant_so_is_a_slip() {
             "the socket's owner cannot use it; did you mean '0660'?",
         ),
     ] {
-        let slips = slips(yaml);
-        assert!(slips.contains(says) && slips.lines().count() == 1, "{yaml}\n{slips}");
+        let warnings = warnings(yaml);
+        assert!(warnings.contains(expected) && warnings.lines().count() == 1, "{yaml}\n{warnings}");
         assert!(fault(yaml).await.is_none(), "a proxy starts with it");
     }
     for mode in ["640", "0640", "'0640'", "'0600'"] {
         let yaml = format!("listeners: [{{address: 'unix:/run/p.sock', mode: {mode}}}]\n");
-        assert_eq!(slips(&yaml), "", "{mode}");
+        assert_eq!(warnings(&yaml), "", "{mode}");
     }
 }
 

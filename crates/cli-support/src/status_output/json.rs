@@ -8,8 +8,9 @@ use serde_json::{Value, json};
 
 use crate::job_text;
 use crate::status_output::values::{
-    caller_verdict, generation, has_too_few_requests, idlest, imbalance, job_name, loses_by_drain,
-    metrics, millionths, parts, pause_ids, seconds, slice, total, units,
+    Registration, caller_verdict, generation, has_too_few_requests, idlest, imbalance, job_name,
+    loses_by_drain, metrics, millionths, pause_ids, registration, seconds, slice, total_load,
+    units,
 };
 
 /// Returns the status of the cluster.
@@ -50,12 +51,12 @@ pub fn job_json(job: &pb::JobStatus) -> Value {
         "generation": generation(job.generation),
         "slices": job.slices,
         "unserved": job.unserved,
-        "load": units(total(job)),
+        "load": units(total_load(job)),
         "callers": job.callers,
         "offered": units(job.offered),
         "offered_failed": units(job.offered_failed),
         "imbalance": imbalance(job),
-        "idlest": idlest(job).map(|(task, of_mean)| json!({ "task": parts(task).1.name, "of_mean": of_mean })),
+        "idlest": idlest(job).map(|(task, of_mean)| json!({ "task": registration(task).info.name, "of_mean": of_mean })),
         "hints": job.hints.iter().map(hint_json).collect::<Vec<_>>(),
         "incidents": job.incidents.iter().map(incidents_json).collect::<Vec<_>>(),
         "stale": job.stale,
@@ -76,7 +77,7 @@ pub fn job_json(job: &pb::JobStatus) -> Value {
 
 /// Returns the status of a task.
 pub fn task_json(job: &pb::JobStatus, task: &pb::TaskStatus) -> Value {
-    let (session, info, phase) = parts(task);
+    let Registration { session, info, phase } = registration(task);
     json!({
         "name": info.name,
         "session": session,
@@ -121,8 +122,8 @@ pub fn incidents_json(incidents: &pb::Incidents) -> Value {
 
 fn brake_json(brake: &pb::Brake) -> Value {
     let missing = |missing: &pb::Missing| {
-        let word = caller_verdict(missing);
-        json!({ "task": missing.task, "session": missing.session, "callers": word })
+        let verdict = caller_verdict(missing);
+        json!({ "task": missing.task, "session": missing.session, "callers": verdict })
     };
     json!({
         "held": seconds(brake.held_ms),

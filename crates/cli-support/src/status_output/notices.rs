@@ -6,7 +6,7 @@ use mandoline_config_values::units::age;
 use mandoline_proto::pb;
 
 use crate::status_output::values::{
-    caller_verdict, job_name, loses_by_drain, parts, pause_ids, seconds, slice,
+    caller_verdict, job_name, loses_by_drain, pause_ids, registration, seconds, slice,
 };
 
 /// Returns the warning above a status that is not the leader's. Empty for a current one.
@@ -15,12 +15,12 @@ pub fn stale_warning(status: &pb::StatusReply) -> String {
         return String::new();
     }
     let node = status.node;
-    let heard = match status.leader_heard_ms {
+    let last_contact = match status.leader_heard_ms {
         Some(before) => format!("last heard one {} ago", age(Duration::from_millis(before))),
         None => "has heard none since its start".to_owned(),
     };
     let mut text = format!(
-        "STALE  n{node} gets no answer from a leader, and {heard}: it does not know which nodes and tasks work\n"
+        "STALE  n{node} gets no answer from a leader, and {last_contact}: it does not know which nodes and tasks work\n"
     );
     let mut specs = status.jobs.iter().filter_map(|job| job.spec.as_ref());
     if specs.any(|spec| spec.consistency() == pb::Consistency::Exclusive) {
@@ -46,7 +46,7 @@ pub(super) fn alarms(jobs: &[pb::JobStatus]) -> String {
         if let Some(brake) = &job.brake {
             let missing = brake.missing.iter().map(|missing| match caller_verdict(missing) {
                 None => missing.task.clone(),
-                Some(word) => format!("{} (callers: {word})", missing.task),
+                Some(verdict) => format!("{} (callers: {verdict})", missing.task),
             });
             let missing: Vec<String> = missing.collect();
             text += &format!(
@@ -68,11 +68,11 @@ pub(super) fn alarms(jobs: &[pb::JobStatus]) -> String {
                 "ALARM  job {name}: {slice} crashes tasks and is quarantined on {task}, which serves nothing else\n  \
                  crashed tasks: {}\n  \
                  the quarantine ends an hour after the last crash; to end it now, run: mandoline assignment release {name} {slice}\n\n",
-                evidence(confined),
+                describe_crashes(confined),
             );
         }
         let losing = job.tasks.iter().filter(|task| loses_by_drain(task));
-        let losing: Vec<String> = losing.map(|task| parts(task).1.name).collect();
+        let losing: Vec<String> = losing.map(|task| registration(task).info.name).collect();
         if let [first, rest @ ..] = &losing[..] {
             let more =
                 if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
@@ -89,11 +89,11 @@ pub(super) fn alarms(jobs: &[pb::JobStatus]) -> String {
 pub fn quarantine_line(confined: &pb::Confined) -> String {
     let slice = slice(confined.slice);
     let task = &confined.task;
-    format!("quarantined on {task}: {slice}, crashed tasks: {}\n", evidence(confined))
+    format!("quarantined on {task}: {slice}, crashed tasks: {}\n", describe_crashes(confined))
 }
 
 /// Returns the crashes behind a quarantine, oldest first.
-fn evidence(confined: &pb::Confined) -> String {
+fn describe_crashes(confined: &pb::Confined) -> String {
     let crash = |crash: &pb::Crash| {
         let before = seconds(crash.before_ms);
         let held = seconds(crash.held_ms);

@@ -5,7 +5,8 @@ use mandoline_proto::pb;
 use crate::job_text;
 use crate::status_output::notices::{alarms, hints, incidents, paused, stale_warning};
 use crate::status_output::values::{
-    generation, has_too_few_requests, idlest, imbalance, job_name, metrics, parts, total, units,
+    Registration, generation, has_too_few_requests, idlest, imbalance, job_name, metrics,
+    registration, total_load, units,
 };
 use crate::text_table::TextTable;
 
@@ -31,14 +32,14 @@ pub fn status_table(status: &pb::StatusReply) -> String {
 
 /// Returns a job's spec as YAML, and its status as comments.
 pub fn job_page(job: &pb::JobStatus) -> String {
-    let by_hand = match (job.frozen, job.pins.len()) {
+    let overrides = match (job.frozen, job.pins.len()) {
         (false, 0) => String::new(),
         (true, 0) => "frozen by an operator\n\n".to_owned(),
         (false, pins) => format!("pins: {pins}\n\n"),
         (true, pins) => format!("frozen by an operator; pins: {pins}\n\n"),
     };
     let status = format!(
-        "{}{by_hand}{}\n{}{}",
+        "{}{overrides}{}\n{}{}",
         alarms(std::slice::from_ref(job)),
         job_table(std::slice::from_ref(job)),
         task_table([job]),
@@ -74,7 +75,7 @@ pub fn node_table(status: &pb::StatusReply) -> TextTable {
             node.client_address.clone(),
             node.peer_address.clone(),
             unless_stale(is_stale, role),
-            unless_stale(is_stale, yes(node.reachable)),
+            unless_stale(is_stale, yes_or_no(node.reachable)),
             unless_stale(is_stale, log),
         ]);
     }
@@ -107,7 +108,7 @@ pub fn job_table(jobs: &[pb::JobStatus]) -> TextTable {
             job.tasks.len().to_string(),
             job.slices.to_string(),
             unless_stale(job.stale, job.unserved.to_string()),
-            format!("{:.1}", units(total(job))),
+            format!("{:.1}", units(total_load(job))),
             match imbalance(job) {
                 None => String::new(),
                 Some(_) if has_too_few_requests(job) => "too few requests to judge".to_owned(),
@@ -115,13 +116,13 @@ pub fn job_table(jobs: &[pb::JobStatus]) -> TextTable {
             },
             job.churn.unwrap_or_default().moves.to_string(),
             idlest.map_or_else(String::new, |(_, ratio)| format!("{ratio:.2}")),
-            idlest.map_or_else(String::new, |(task, _)| parts(task).1.name),
+            idlest.map_or_else(String::new, |(task, _)| registration(task).info.name),
         ]);
     }
     table
 }
 
-/// Returns the table of tasks. It has columns for metrics and answers if any task has some.
+/// Returns the table of tasks. It has columns for metrics and responses if any task has some.
 pub fn task_table<'a>(jobs: impl IntoIterator<Item = &'a pb::JobStatus>) -> TextTable {
     let tasks: Vec<_> =
         jobs.into_iter().flat_map(|job| job.tasks.iter().map(move |task| (job, task))).collect();
@@ -129,11 +130,11 @@ pub fn task_table<'a>(jobs: impl IntoIterator<Item = &'a pb::JobStatus>) -> Text
     let mut heading =
         vec!["TASK", "JOB", "SESSION", "ADDRESS", "PHASE", "CONNECTED", "SLICES", "LOAD", "KEYS%"];
     heading.extend(has_metrics.then_some("METRICS"));
-    let has_answers = tasks.iter().any(|(_, task)| task.failure_share.is_some());
-    heading.extend(has_answers.then_some(["LATENCY", "FAILED%"]).into_iter().flatten());
+    let has_responses = tasks.iter().any(|(_, task)| task.failure_share.is_some());
+    heading.extend(has_responses.then_some(["LATENCY", "FAILED%"]).into_iter().flatten());
     let mut table = TextTable::new(&heading);
     for (job, task) in tasks {
-        let (session, info, phase) = parts(task);
+        let Registration { session, info, phase } = registration(task);
         let metrics: Vec<String> =
             metrics(job, task).map(|(name, value)| format!("{name}={value:.1}")).collect();
         let cells = [
@@ -142,36 +143,36 @@ pub fn task_table<'a>(jobs: impl IntoIterator<Item = &'a pb::JobStatus>) -> Text
             format!("s{session}"),
             info.address,
             unless_stale(job.stale, phase_and_problems(phase, task)),
-            unless_stale(job.stale, yes(task.connected)),
+            unless_stale(job.stale, yes_or_no(task.connected)),
             task.slices.to_string(),
             format!("{:.1}", units(task.load)),
             task.key_share.map_or_else(String::new, |share| format!("{:.1}", share * 100.0)),
         ];
-        let answers = [
+        let response_cells = [
             task.latency_seconds.map_or_else(String::new, |it| format!("{:.1}ms", it * 1_000.0)),
             task.failure_share.map_or_else(String::new, |share| format!("{:.0}", share * 100.0)),
         ];
         let cells = cells.into_iter().chain(has_metrics.then(|| metrics.join(",")));
-        table.row(cells.chain(answers.into_iter().filter(|_| has_answers)));
+        table.row(cells.chain(response_cells.into_iter().filter(|_| has_responses)));
     }
     table
 }
 
 /// Returns a task's phase and its problems.
 fn phase_and_problems(phase: &str, task: &pb::TaskStatus) -> String {
-    let mut standing = phase.to_owned();
+    let mut text = phase.to_owned();
     if task.suspect {
-        standing += ", suspect";
+        text += ", suspect";
     }
     if !task.waits_for.is_empty() {
-        standing += &format!(", waits for {}", task.waits_for);
+        text += &format!(", waits for {}", task.waits_for);
     }
     match task.avoided_by {
         0 => {}
-        1 => standing += ", fails: avoided by 1 caller",
-        callers => standing += &format!(", fails: avoided by {callers} callers"),
+        1 => text += ", fails: avoided by 1 caller",
+        callers => text += &format!(", fails: avoided by {callers} callers"),
     }
-    standing
+    text
 }
 
 /// Returns a cell that only the leader can fill.
@@ -179,6 +180,6 @@ fn unless_stale(is_stale: bool, cell: String) -> String {
     if is_stale { "unknown".to_owned() } else { cell }
 }
 
-fn yes(value: bool) -> String {
+fn yes_or_no(value: bool) -> String {
     if value { "yes" } else { "no" }.to_owned()
 }

@@ -23,14 +23,21 @@ pub fn task_named<'a>(job: &'a pb::JobStatus, name: &str) -> Option<&'a pb::Task
     })
 }
 
-pub(super) fn parts(task: &pb::TaskStatus) -> (u64, pb::TaskInfo, &'static str) {
+/// A task's registration, with defaults for the fields that its status lacks.
+pub(super) struct Registration {
+    pub(super) session: u64,
+    pub(super) info: pb::TaskInfo,
+    pub(super) phase: &'static str,
+}
+
+pub(super) fn registration(task: &pb::TaskStatus) -> Registration {
     let task = task.task.clone().unwrap_or_default();
     let phase = match task.phase() {
         pb::Phase::Serving => "serving",
         pb::Phase::Draining => "draining",
         pb::Phase::Unspecified => "unknown",
     };
-    (task.session, task.info.unwrap_or_default(), phase)
+    Registration { session: task.session, info: task.info.unwrap_or_default(), phase }
 }
 
 /// Returns the metrics of a task, each after its name.
@@ -45,7 +52,7 @@ pub(super) fn metrics<'a>(
 /// Returns true if an owner has state to move but no port for other tasks to fetch it.
 pub(super) fn loses_by_drain(task: &pb::TaskStatus) -> bool {
     let owns = task.task.as_ref().is_some_and(|task| task.lease_ms > 0);
-    let (_, info, _) = parts(task);
+    let info = registration(task).info;
     owns && info.prepares && info.watch.is_empty()
 }
 
@@ -61,34 +68,34 @@ pub(super) fn caller_verdict(missing: &pb::Missing) -> Option<&'static str> {
 /// Returns the highest load of a task divided by the mean, both relative to capacity. `None` while
 /// there is no load.
 pub fn imbalance(job: &pb::JobStatus) -> Option<f64> {
-    loads_of_mean(job).map(|(_, ratio)| ratio).max_by(f64::total_cmp)
+    relative_loads(job).map(|(_, ratio)| ratio).max_by(f64::total_cmp)
 }
 
 /// Returns the serving task with the lowest load, and that load divided by the mean. `None` while
 /// there is no load.
 pub(super) fn idlest(job: &pb::JobStatus) -> Option<(&pb::TaskStatus, f64)> {
-    let serving = loads_of_mean(job).filter(|(task, _)| parts(task).2 == "serving");
+    let serving = relative_loads(job).filter(|(task, _)| registration(task).phase == "serving");
     serving.min_by(|(_, one), (_, other)| one.total_cmp(other))
 }
 
 /// Returns each task with its load divided by the mean, both relative to capacity. Empty while
 /// there is no load.
-fn loads_of_mean(job: &pb::JobStatus) -> impl Iterator<Item = (&pb::TaskStatus, f64)> {
+fn relative_loads(job: &pb::JobStatus) -> impl Iterator<Item = (&pb::TaskStatus, f64)> {
     let weight = |task: &pb::TaskStatus| {
-        let (_, info, _) = parts(task);
+        let info = registration(task).info;
         f64::from(if info.capacity == 0 { 1_000 } else { info.capacity })
     };
-    let mean = total(job) as f64 / job.tasks.iter().map(weight).sum::<f64>();
+    let mean = total_load(job) as f64 / job.tasks.iter().map(weight).sum::<f64>();
     let tasks = job.tasks.iter().filter(move |_| mean > 0.0);
     tasks.map(move |task| (task, task.load as f64 / weight(task) / mean))
 }
 
-/// Returns true if the load of all tasks may be chance.
+/// Returns true if no task has had enough requests for its load to be significant.
 pub fn has_too_few_requests(job: &pb::JobStatus) -> bool {
     job.tasks.iter().all(|task| task.too_few_requests)
 }
 
-pub(super) fn total(job: &pb::JobStatus) -> u64 {
+pub(super) fn total_load(job: &pb::JobStatus) -> u64 {
     job.tasks.iter().map(|task| task.load).sum()
 }
 
@@ -97,18 +104,18 @@ pub fn units(milli: u64) -> f64 {
     Load::from_milli(milli).units()
 }
 
-/// Returns a share of one.
+/// Converts millionths to a fraction.
 pub fn millionths(share: u64) -> f64 {
     share as f64 / 1e6
 }
 
-/// Writes a slice.
+/// Formats a slice.
 pub fn slice(slice: Option<pb::Slice>) -> String {
     let slice = slice.and_then(|slice| Slice::try_from(slice).ok());
     slice.map_or_else(String::new, |slice| slice.to_string())
 }
 
-/// Writes a generation.
+/// Formats a generation.
 pub fn generation(generation: Option<pb::Generation>) -> String {
     let pb::Generation { incarnation, number } = generation.unwrap_or_default();
     format!("{incarnation}.{number}")
