@@ -34,8 +34,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let assigners =
         std::env::var("MANDOLINE_ASSIGNERS").unwrap_or_else(|_| "127.0.0.1:7400".to_owned());
     let assigners: Vec<&str> = assigners.split(',').collect();
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let [name, address] = words.as_slice() else { return Err(USAGE.into()) };
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let [name, address] = args.as_slice() else { return Err(USAGE.into()) };
     let listener = TcpListener::bind(address).await?;
     let address = listener.local_addr()?.to_string();
 

@@ -26,8 +26,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let assigners =
         std::env::var("MANDOLINE_ASSIGNERS").unwrap_or_else(|_| "127.0.0.1:7400".to_owned());
     let assigners: Vec<&str> = assigners.split(',').collect();
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    match words.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    match args.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
         ["serve", name, address] => serve(name, address, &assigners).await,
         ["ask", keys @ ..] if !keys.is_empty() => ask(keys, &assigners).await,
         _ => Err(USAGE.into()),
@@ -60,14 +60,15 @@ async fn ask(keys: &[&str], assigners: &[&str]) -> Result<(), Box<dyn Error>> {
     let clerk = Clerk::builder("echo").sources(assigners).start()?;
     clerk.ready().await;
     for key in keys {
-        let mut tries = Attempts::new(&clerk, SliceKey::of(key.as_bytes()), Duration::from_secs(5));
+        let mut attempts =
+            Attempts::new(&clerk, SliceKey::of(key.as_bytes()), Duration::from_secs(5));
         loop {
-            let answer = send(tries.next().await?.address(), key)?;
-            match answer.trim().split_once(' ') {
-                Some(("421", generation)) => tries.not_owner(generation.parse()?),
-                Some(("503", generation)) => tries.in_transit(generation.parse()?),
+            let response = send(attempts.next().await?.address(), key)?;
+            match response.trim().split_once(' ') {
+                Some(("421", generation)) => attempts.not_owner(generation.parse()?),
+                Some(("503", generation)) => attempts.in_transit(generation.parse()?),
                 _ => {
-                    print!("{answer}");
+                    print!("{response}");
                     break;
                 }
             }
@@ -79,7 +80,7 @@ async fn ask(keys: &[&str], assigners: &[&str]) -> Result<(), Box<dyn Error>> {
 fn send(to: &Address, key: &str) -> Result<String, Box<dyn Error>> {
     let mut stream = TcpStream::connect(to.as_str())?;
     writeln!(stream, "{key}")?;
-    let mut answer = String::new();
-    BufReader::new(stream).read_line(&mut answer)?;
-    Ok(answer)
+    let mut response = String::new();
+    BufReader::new(stream).read_line(&mut response)?;
+    Ok(response)
 }

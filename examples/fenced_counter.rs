@@ -38,18 +38,18 @@ type Failure = Box<dyn Error + Send + Sync>;
 async fn main() -> Result<(), Failure> {
     let assigners =
         std::env::var("MANDOLINE_ASSIGNERS").unwrap_or_else(|_| "127.0.0.1:7400".to_owned());
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let [name, address, database] = &words[..] else { return Err(USAGE.into()) };
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let [name, address, database] = &args[..] else { return Err(USAGE.into()) };
     let (database, connection) = tokio_postgres::connect(database, NoTls).await?;
     let listener = TcpListener::bind(address).await?;
     let slicelet = Slicelet::builder("counters", name, address).assigners(assigners.split(','));
     let slicelet = Arc::new(slicelet.start()?);
-    let own = OwnershipLayer::new(Arc::clone(&slicelet), KeyFrom::path(1));
+    let ownership = OwnershipLayer::new(Arc::clone(&slicelet), KeyFrom::path(1));
     let counters = Arc::new(Counters { database, fenced: Mutex::default() });
     let app = Router::new().route("/counters/{key}", get(count).post(count));
     println!("{name} serves at {address}");
     tokio::select! {
-        served = axum::serve(listener, app.with_state(counters).layer(own)) => served?,
+        served = axum::serve(listener, app.with_state(counters).layer(ownership)) => served?,
         // A supervisor starts the task again.
         ended = connection => ended?,
         drained = slicelet.shutdown_on_signal() => drop(drained?),
@@ -57,15 +57,15 @@ async fn main() -> Result<(), Failure> {
     Ok(())
 }
 
-/// Answers with the counter, after one more for a POST. After a 500 the client does not know
-/// whether it has counted.
+/// Returns the counter. A POST increments it first. After a 500, the client does not know whether
+/// the increment took effect.
 async fn count(
     State(counters): State<Arc<Counters>>,
     Extension(KeyGuard(guard)): Extension<KeyGuard>,
     method: Method,
     Path(key): Path<String>,
 ) -> Result<String, (StatusCode, String)> {
-    // If the caller leaves, the work still ends, and holds the guard until then.
+    // If the caller disconnects, the work still completes, and holds the guard until then.
     let work = async move { counters.add(&guard, &key, (method == Method::POST).into()).await };
     let counted = tokio::spawn(work).await.expect("the work does not panic");
     counted
@@ -86,10 +86,10 @@ impl Counters {
             self.fenced.lock().expect("nobody panics in here").entry(key.to_owned()).or_default(),
         );
         let mut fenced = fenced.lock().await;
-        let place = SliceKey::of(key.as_bytes());
+        let key_hash = SliceKey::of(key.as_bytes());
         let token = guard.fencing_token();
         if *fenced != token {
-            self.advance(place, token).await?;
+            self.advance(key_hash, token).await?;
             *fenced = token;
         }
         let row = self.database.query_opt("SELECT value FROM item WHERE key = $1", &[&key]).await?;
@@ -97,11 +97,11 @@ impl Counters {
         if amount == 0 {
             return Ok(value);
         }
-        let place = &place.0.to_be_bytes()[..];
+        let key_hash = &key_hash.0.to_be_bytes()[..];
         let token = &token.to_be_bytes()[..];
-        // The first try may meet the advance of a neighbour.
+        // The first attempt may fail because a neighbouring key's fence advances at the same time.
         for _ in 0..2 {
-            if self.database.execute(WRITE, &[&key, &value, &place, &token]).await? == 1 {
+            if self.database.execute(WRITE, &[&key, &value, &key_hash, &token]).await? == 1 {
                 return Ok(value);
             }
         }
@@ -110,14 +110,14 @@ impl Counters {
 
     /// Advances the fence for one key, before the first read. With many keys, advance whole slices
     /// in `on_added`.
-    async fn advance(&self, place: SliceKey, token: Generation) -> Result<(), Failure> {
-        let bytes = |place: SliceKey| place.0.to_be_bytes().to_vec();
-        let before = place.previous().map(bytes);
-        let after = place.next().map(bytes);
-        let place = bytes(place);
+    async fn advance(&self, key_hash: SliceKey, token: Generation) -> Result<(), Failure> {
+        let bytes = |key_hash: SliceKey| key_hash.0.to_be_bytes().to_vec();
+        let before = key_hash.previous().map(bytes);
+        let after = key_hash.next().map(bytes);
+        let key_hash = bytes(key_hash);
         let token = &token.to_be_bytes()[..];
         let advance = "SELECT fence_advance($1, $1, $2, $3, $4)";
-        self.database.execute(advance, &[&place, &before, &after, &token]).await?;
+        self.database.execute(advance, &[&key_hash, &before, &after, &token]).await?;
         Ok(())
     }
 }

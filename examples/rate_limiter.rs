@@ -49,8 +49,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let assigners =
         std::env::var("MANDOLINE_ASSIGNERS").unwrap_or_else(|_| "127.0.0.1:7400".to_owned());
     let assigners: Vec<&str> = assigners.split(',').collect();
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let [name, address, database] = words.as_slice() else { return Err(USAGE.into()) };
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let [name, address, database] = args.as_slice() else { return Err(USAGE.into()) };
     let listener = TcpListener::bind(address).await?;
     let address = listener.local_addr()?.to_string();
     let limiter = Arc::new(Mutex::new(Limiter::open(database)?));
@@ -76,25 +76,25 @@ async fn take(
     Path(user): Path<String>,
 ) -> (StatusCode, String) {
     let owner = guard.fencing_token().to_be_bytes();
-    let taken = tokio::task::block_in_place(|| {
+    let granted = tokio::task::block_in_place(|| {
         limiter.lock().expect("nobody panics in here").take(&user, owner)
     });
-    match taken {
+    match granted {
         // If the lease has ended, another task may own the bucket, so this one must not answer.
-        Ok(_) if !guard.still_owned() => again("the lease has ended"),
+        Ok(_) if !guard.still_owned() => unavailable("the lease has ended"),
         Ok(true) => (StatusCode::OK, format!("a token for {user}\n")),
         Ok(false) => (StatusCode::TOO_MANY_REQUESTS, format!("{user} has no token left\n")),
-        Err(error) => again(&error.to_string()),
+        Err(error) => unavailable(&error.to_string()),
     }
 }
 
-fn again(why: &str) -> (StatusCode, String) {
+fn unavailable(why: &str) -> (StatusCode, String) {
     (StatusCode::SERVICE_UNAVAILABLE, format!("try again: {why}\n"))
 }
 
 /// This task's buckets, as on disk. The example never removes them, though full ones could go.
 struct Limiter {
-    disk: Connection,
+    database: Connection,
     buckets: HashMap<String, Bucket>,
 }
 
@@ -107,17 +107,17 @@ struct Bucket {
 
 impl Limiter {
     fn open(path: &str) -> Result<Self, rusqlite::Error> {
-        let disk = Connection::open(path)?;
-        disk.pragma_update(None, "journal_mode", "wal")?;
-        disk.execute(SCHEMA, [])?;
-        Ok(Self { disk, buckets: HashMap::new() })
+        let database = Connection::open(path)?;
+        database.pragma_update(None, "journal_mode", "wal")?;
+        database.execute(SCHEMA, [])?;
+        Ok(Self { database, buckets: HashMap::new() })
     }
 
     /// Takes a token if there is one. Otherwise it writes nothing, so a flood costs no disk access.
     fn take(&mut self, user: &str, owner: [u8; 16]) -> Result<bool, Box<dyn Error>> {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)?.as_secs_f64();
-        let known = self.buckets.get(user).filter(|bucket| bucket.owner == owner).copied();
-        let Bucket { tokens, at, .. } = match known {
+        let cached = self.buckets.get(user).filter(|bucket| bucket.owner == owner).copied();
+        let Bucket { tokens, at, .. } = match cached {
             Some(bucket) => bucket,
             None => self.take_over(user, owner, now)?,
         };
@@ -126,7 +126,7 @@ impl Limiter {
             return Ok(false);
         }
         let bucket = Bucket { tokens: tokens - 1.0, at: now, owner };
-        if self.disk.execute(WRITE, params![user, bucket.tokens, now, owner])? == 0 {
+        if self.database.execute(WRITE, params![user, bucket.tokens, now, owner])? == 0 {
             return Err("another task owns the bucket".into());
         }
         self.buckets.insert(user.to_owned(), bucket);
@@ -140,7 +140,7 @@ impl Limiter {
         now: f64,
     ) -> Result<Bucket, Box<dyn Error>> {
         let read = |row: &rusqlite::Row<'_>| Ok((row.get(0)?, row.get(1)?));
-        let read = self.disk.query_row(TAKE_OVER, params![user, BURST, now, owner], read);
+        let read = self.database.query_row(TAKE_OVER, params![user, BURST, now, owner], read);
         let (tokens, at) = read.optional()?.ok_or("another task owns the bucket")?;
         let bucket = Bucket { tokens, at, owner };
         self.buckets.insert(user.to_owned(), bucket);

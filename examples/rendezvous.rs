@@ -34,20 +34,20 @@ use mandoline::{Clerk, Slicelet};
 use tokio::net::TcpListener;
 use tokio::sync::broadcast;
 use tokio_tungstenite::connect_async;
-use tokio_tungstenite::tungstenite::Message as Heard;
+use tokio_tungstenite::tungstenite::Message as ClientMessage;
 
 const USAGE: &str = "usage: rendezvous task NAME ADDRESS | rendezvous listen TOPIC ADDRESS...   (MANDOLINE_ASSIGNERS: assigners, default 127.0.0.1:7400)";
 
 /// How many messages may wait for a slow listener.
-const BEHIND: usize = 64;
+const BACKLOG_MAX: usize = 64;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
     let assigners =
         std::env::var("MANDOLINE_ASSIGNERS").unwrap_or_else(|_| "127.0.0.1:7400".to_owned());
     let assigners: Vec<&str> = assigners.split(',').collect();
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    match words.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    match args.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
         ["task", name, address] => task(name, address, &assigners).await,
         ["listen", topic, addresses @ ..] if !addresses.is_empty() => {
             listen(topic, addresses).await;
@@ -65,7 +65,7 @@ async fn task(name: &str, address: &str, assigners: &[&str]) -> Result<(), Box<d
     let slicelet = Arc::new(slicelet.start()?);
     let clerk = Clerk::builder("topics").sources(assigners).start()?;
     let backhaul = BackhaulLayer::new(name, Arc::clone(&slicelet), clerk, KeyFrom::path(1));
-    let topics = get(join).post(say).with_state(Topics::default());
+    let topics = get(join).post(publish).with_state(Topics::default());
     let app = Router::new().route("/topics/{topic}", topics).layer(backhaul);
     let serving = tokio::spawn(async { axum::serve(listener, app).await });
     slicelet.ready().await?;
@@ -82,14 +82,14 @@ async fn task(name: &str, address: &str, assigners: &[&str]) -> Result<(), Box<d
 struct Topics(Arc<Mutex<HashMap<String, broadcast::Sender<String>>>>);
 
 /// Sends a message to all listeners of a topic, and returns their number to the publisher.
-async fn say(
+async fn publish(
     State(Topics(topics)): State<Topics>,
     Path(topic): Path<String>,
-    said: String,
+    message: String,
 ) -> String {
     let topics = topics.lock().expect("nobody panics in here");
-    let heard = topics.get(&topic).map_or(0, |room| room.send(said).unwrap_or(0));
-    format!("heard by {heard}\n")
+    let listeners = topics.get(&topic).map_or(0, |sender| sender.send(message).unwrap_or(0));
+    format!("heard by {listeners}\n")
 }
 
 async fn join(
@@ -99,22 +99,26 @@ async fn join(
     upgrade: WebSocketUpgrade,
 ) -> Response {
     let mut topics = topics.lock().expect("nobody panics in here");
-    topics.retain(|_, room| room.receiver_count() > 0); // drops topics without listeners
-    let room = topics.entry(topic).or_insert_with(|| broadcast::channel(BEHIND).0);
-    let said = room.subscribe();
-    upgrade.on_upgrade(move |socket| meet(socket, said, guard))
+    topics.retain(|_, sender| sender.receiver_count() > 0); // drops topics without listeners
+    let sender = topics.entry(topic).or_insert_with(|| broadcast::channel(BACKLOG_MAX).0);
+    let messages = sender.subscribe();
+    upgrade.on_upgrade(move |socket| forward_messages(socket, messages, guard))
 }
 
 /// Sends messages to one listener until the topic leaves this task.
-async fn meet(mut socket: WebSocket, mut said: broadcast::Receiver<String>, guard: Arc<Guard>) {
+async fn forward_messages(
+    mut socket: WebSocket,
+    mut messages: broadcast::Receiver<String>,
+    guard: Arc<Guard>,
+) {
     loop {
         let sent = tokio::select! {
             () = guard.leaving() => break,
-            said = said.recv() => match said {
-                Ok(said) => socket.send(Message::Text(said.into())).await,
-                Err(_) => break, // it was too slow
+            message = messages.recv() => match message {
+                Ok(message) => socket.send(Message::Text(message.into())).await,
+                Err(_) => break, // the listener was too slow
             },
-            heard = socket.recv() => match heard {
+            frame = socket.recv() => match frame {
                 Some(Ok(_)) => continue, // such as a ping; the socket answers it
                 _ => return,
             },
@@ -123,9 +127,9 @@ async fn meet(mut socket: WebSocket, mut said: broadcast::Receiver<String>, guar
             return;
         }
     }
-    let again = CloseFrame { code: RESTART, reason: "reconnect".into() };
+    let close = CloseFrame { code: RESTART, reason: "reconnect".into() };
     // The listener may have disconnected.
-    drop(socket.send(Message::Close(Some(again))).await);
+    drop(socket.send(Message::Close(Some(close))).await);
 }
 
 /// Prints the messages of a topic. When the task closes the connection, it connects to the next
@@ -138,10 +142,10 @@ async fn listen(topic: &str, addresses: &[&str]) {
             continue;
         };
         println!("listening to {topic} by {address}");
-        while let Some(Ok(heard)) = socket.next().await {
-            match heard {
-                Heard::Text(said) => println!("{topic}: {said}"),
-                Heard::Close(Some(why)) => println!("{topic}: {}", why.reason),
+        while let Some(Ok(frame)) = socket.next().await {
+            match frame {
+                ClientMessage::Text(message) => println!("{topic}: {message}"),
+                ClientMessage::Close(Some(why)) => println!("{topic}: {}", why.reason),
                 _ => {}
             }
         }

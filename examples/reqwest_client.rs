@@ -10,7 +10,7 @@
 //!     target/debug/examples/reqwest_client put apple red
 //!     target/debug/examples/reqwest_client get apple pear
 //!
-//! `curl http://127.0.0.1:8080/kv/apple` gets the same answer through the proxy.
+//! `curl http://127.0.0.1:8080/kv/apple` gets the same response through the proxy.
 
 use mandoline::Clerk;
 use mandoline::http::key::KeyFrom;
@@ -54,17 +54,17 @@ impl Sharded {
 async fn main() -> Result<(), BoxError> {
     let assigners =
         std::env::var("MANDOLINE_ASSIGNERS").unwrap_or_else(|_| "127.0.0.1:7400".to_owned());
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    match words.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    match args.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
         ["put", key, value] => {
             let kv = connect(&assigners).await?;
-            let answer = kv.send(kv.plain.put(url(key)).body((*value).to_owned())).await?;
-            println!("{key}: {}", told(answer).await?);
+            let response = kv.send(kv.plain.put(url(key)).body((*value).to_owned())).await?;
+            println!("{key}: {}", describe(response).await?);
         }
         ["get", keys @ ..] if !keys.is_empty() => {
             let kv = connect(&assigners).await?;
             for key in keys {
-                println!("{key}: {}", told(kv.send(kv.plain.get(url(key))).await?).await?);
+                println!("{key}: {}", describe(kv.send(kv.plain.get(url(key))).await?).await?);
             }
         }
         _ => return Err(USAGE.into()),
@@ -82,10 +82,10 @@ fn url(key: &str) -> String {
     format!("http://kv/kv/{key}")
 }
 
-/// Formats the answer, with the name of its task.
-async fn told(answer: Response) -> Result<String, reqwest::Error> {
-    let status = answer.status();
-    let task = answer.remote_addr();
+/// Formats the response, with the address of its task.
+async fn describe(response: Response) -> Result<String, reqwest::Error> {
+    let status = response.status();
+    let task = response.remote_addr();
     let task = task.map_or_else(|| "a task".to_owned(), |task| task.to_string());
-    Ok(format!("{status} from {task}: {}", answer.text().await?.trim()))
+    Ok(format!("{status} from {task}: {}", response.text().await?.trim()))
 }

@@ -44,8 +44,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let assigners =
         std::env::var("MANDOLINE_ASSIGNERS").unwrap_or_else(|_| "127.0.0.1:7400".to_owned());
     let assigners: Vec<&str> = assigners.split(',').collect();
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    match words.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    match args.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
         ["task", name, address] => task(name, address, &assigners).await,
         ["front", address] => front(address, &assigners).await,
         _ => Err(USAGE.into()),
@@ -66,8 +66,8 @@ async fn task(name: &str, address: &str, assigners: &[&str]) -> Result<(), Box<d
             println!("left: {} ranges, {dropped} pages", slices.len());
         });
     let slicelet = Arc::new(slicelet.start()?);
-    let own = OwnershipLayer::new(Arc::clone(&slicelet), KeyFrom::path(1));
-    let app = Router::new().route("/pages/{name}", get(page)).with_state(cache).layer(own);
+    let ownership = OwnershipLayer::new(Arc::clone(&slicelet), KeyFrom::path(1));
+    let app = Router::new().route("/pages/{name}", get(page)).with_state(cache).layer(ownership);
     let serving = tokio::spawn(async { axum::serve(listener, app).await });
     slicelet.ready().await?;
     println!("{name} serves at {address}");
@@ -92,7 +92,7 @@ async fn page(
     let mut cache = cache.lock().expect("nobody panics in here");
     // If the slice has moved away, `on_removed` has run already, and nothing would drop this page.
     if guard.still_owned() {
-        cache.keep(name, page.clone());
+        cache.insert(name, page.clone());
     }
     ([("x-cache", "miss")], Extension(Cost(20.0)), page)
 }
@@ -103,10 +103,11 @@ async fn front(address: &str, assigners: &[&str]) -> Result<(), Box<dyn Error>> 
     clerk.ready().await;
     let client = Client::builder(TokioExecutor::new()).build_http();
     let client = RouteLayer::new(clerk, KeyFrom::path(1)).layer(client);
-    let app = Router::new().fallback(async |asked: Request| match client.oneshot(asked).await {
-        Ok(answer) => answer.map(Body::new),
-        Err(error) => (StatusCode::BAD_GATEWAY, format!("{error}\n")).into_response(),
-    });
+    let app =
+        Router::new().fallback(async |request: Request| match client.oneshot(request).await {
+            Ok(response) => response.map(Body::new),
+            Err(error) => (StatusCode::BAD_GATEWAY, format!("{error}\n")).into_response(),
+        });
     let listener = TcpListener::bind(address).await?;
     println!("the front end is at {}", listener.local_addr()?);
     Ok(axum::serve(listener, app).await?)
@@ -123,11 +124,11 @@ struct Lru {
 impl Lru {
     fn find(&mut self, name: &str) -> Option<String> {
         let page = self.pages.get(name)?.1.clone();
-        self.keep(name.to_owned(), page.clone());
+        self.insert(name.to_owned(), page.clone());
         Some(page)
     }
 
-    fn keep(&mut self, name: String, page: String) {
+    fn insert(&mut self, name: String, page: String) {
         self.uses += 1;
         self.by_use.insert(self.uses, name.clone());
         if let Some((before, _)) = self.pages.insert(name, (self.uses, page)) {
@@ -141,8 +142,8 @@ impl Lru {
 
     fn drop_all(&mut self, slices: &[Slice]) -> usize {
         let before = self.pages.len();
-        let left = |key: SliceKey| slices.iter().any(|slice| slice.contains(key));
-        self.pages.retain(|name, _| !left(SliceKey::of(name.as_bytes())));
+        let is_removed = |key: SliceKey| slices.iter().any(|slice| slice.contains(key));
+        self.pages.retain(|name, _| !is_removed(SliceKey::of(name.as_bytes())));
         self.by_use.retain(|_, name| self.pages.contains_key(name));
         before - self.pages.len()
     }

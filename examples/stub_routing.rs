@@ -46,8 +46,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let assigners =
         std::env::var("MANDOLINE_ASSIGNERS").unwrap_or_else(|_| "127.0.0.1:7400".to_owned());
     let assigners: Vec<&str> = assigners.split(',').collect();
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    match words.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    match args.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
         ["serve", name, address] => serve(name, address, &assigners).await,
         ["put", key, value] => put(key, value, &assigners).await,
         ["get", keys @ ..] if !keys.is_empty() => get(keys, &assigners).await,

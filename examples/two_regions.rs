@@ -16,7 +16,7 @@
 //!     curl -i -X PUT -d sailor http://127.0.0.1:9050/profiles/us/ann
 //!     curl -i http://127.0.0.1:9051/profiles/us/ann
 //!
-//! The answer names its task, and the tasks that forwarded the request. A task that reaches no
+//! The response names its task, and the tasks that forwarded the request. A task that reaches no
 //! gateway of `us` answers 503 for users there, and still serves its own.
 
 use std::collections::HashMap;
@@ -41,8 +41,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let assigners =
         std::env::var("MANDOLINE_ASSIGNERS").unwrap_or_else(|_| "127.0.0.1:7400".to_owned());
     let assigners: Vec<&str> = assigners.split(',').collect();
-    let words: Vec<String> = std::env::args().skip(1).collect();
-    let [region, name, address, others @ ..] = words.as_slice() else { return Err(USAGE.into()) };
+    let args: Vec<String> = std::env::args().skip(1).collect();
+    let [region, name, address, others @ ..] = args.as_slice() else { return Err(USAGE.into()) };
     let others =
         others.iter().map(|gateway| gateway.parse()).collect::<Result<Vec<Gateway>, _>>()?;
     let gateways = Gateways::new(region.parse()?, others)?;
@@ -60,8 +60,8 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let routing = Routing::new(clerk, key).by_gateways(gateways);
     let backhaul = BackhaulLayer::routed(name, Arc::clone(&slicelet), routing);
     let app = Router::new()
-        .route("/profiles/{home}/{user}", get(show).put(keep))
-        .with_state(Profiles { name: name.clone(), kept: Arc::default() })
+        .route("/profiles/{home}/{user}", get(show).put(store))
+        .with_state(Profiles { name: name.clone(), by_user: Arc::default() })
         .layer(backhaul);
     let serving = tokio::spawn(async { axum::serve(listener, app).await });
     slicelet.ready().await?;
@@ -77,13 +77,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
 #[derive(Clone)]
 struct Profiles {
     name: String,
-    kept: Arc<Mutex<HashMap<(String, String), String>>>,
+    by_user: Arc<Mutex<HashMap<(String, String), String>>>,
 }
 
 impl Profiles {
     /// Names the task that answers, and the tasks that forwarded the request.
-    fn way(&self, asked: &HeaderMap) -> String {
-        let via = asked.get_all(header::VIA).iter().filter_map(|via| via.to_str().ok());
+    fn hops(&self, headers: &HeaderMap) -> String {
+        let via = headers.get_all(header::VIA).iter().filter_map(|via| via.to_str().ok());
         let via = via.map(|via| format!(", via {via}")).collect::<String>();
         format!("by {}{via}\n", self.name)
     }
@@ -92,22 +92,22 @@ impl Profiles {
 async fn show(
     State(profiles): State<Profiles>,
     Path(user): Path<(String, String)>,
-    asked: HeaderMap,
+    headers: HeaderMap,
 ) -> (StatusCode, String) {
-    let way = profiles.way(&asked);
-    match profiles.kept.lock().expect("nobody panics in here").get(&user) {
-        Some(profile) => (StatusCode::OK, format!("{profile}, {way}")),
-        None => (StatusCode::NOT_FOUND, format!("no such user, {way}")),
+    let hops = profiles.hops(&headers);
+    match profiles.by_user.lock().expect("nobody panics in here").get(&user) {
+        Some(profile) => (StatusCode::OK, format!("{profile}, {hops}")),
+        None => (StatusCode::NOT_FOUND, format!("no such user, {hops}")),
     }
 }
 
-async fn keep(
+async fn store(
     State(profiles): State<Profiles>,
     Path(user): Path<(String, String)>,
-    asked: HeaderMap,
+    headers: HeaderMap,
     profile: String,
 ) -> String {
-    let way = profiles.way(&asked);
-    profiles.kept.lock().expect("nobody panics in here").insert(user, profile);
-    format!("kept, {way}")
+    let hops = profiles.hops(&headers);
+    profiles.by_user.lock().expect("nobody panics in here").insert(user, profile);
+    format!("kept, {hops}")
 }

@@ -1,4 +1,5 @@
-//! Certificates in DER, beside x509-cert. Our parser verifies nothing, so it may accept more.
+//! Certificates in DER, compared with x509-cert. Our parser verifies nothing, so it may accept
+//! more.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! What several targets need.
+//! Helpers that several targets share.
 
 /// Splits an input into fields, one a line. The last field has the rest, and missing ones are
 /// empty.

@@ -1,5 +1,5 @@
-//! HPACK, beside loona-hpack. The input is the header blocks of one connection, each after its
-//! length in one byte.
+//! HPACK, compared with loona-hpack. The input is the header blocks of one connection, each after
+//! its length in one byte.
 
 use std::iter;
 

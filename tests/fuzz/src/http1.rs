@@ -1,4 +1,5 @@
-//! HTTP/1.1, beside hyper. The input is all that a client or a server sends on one connection.
+//! HTTP/1.1, compared with hyper. The input is all that a client or a server sends on one
+//! connection.
 //!
 //! Each parser may refuse more than the other. But if both accept a message, they must read the
 //! same one. Otherwise a client could hide a request from the proxy.
@@ -142,12 +143,12 @@ async fn response_by_hyper(input: &[u8]) -> Option<Message> {
     let (socket, mut server) = io::duplex(input.len() + LIMITS.bytes);
     let (mut client, connection) =
         hyper::client::conn::http1::handshake(TokioIo::new(socket)).await.ok()?;
-    let answer = async {
+    let respond = async {
         server.read_u8().await?;
         server.write_all(input).await?;
         server.shutdown().await
     };
-    let ask = async move {
+    let call = async move {
         let response = client.send_request(Request::new(Empty::<Bytes>::new())).await.ok()?;
         let (head, body) = response.into_parts();
         // For `identity` we take Content-Length, and hyper reads to the end of the connection.
@@ -159,7 +160,7 @@ async fn response_by_hyper(input: &[u8]) -> Option<Message> {
         let body = body.collect().await.ok()?.to_bytes();
         Some(Message::new(head.status.to_string(), head.headers, body))
     };
-    tokio::join!(connection, answer, ask).2
+    tokio::join!(connection, respond, call).2
 }
 
 /// Small enough for the fuzzer's inputs to reach them.

@@ -1,4 +1,4 @@
-//! Both sides of HTTP/2, and the server's side beside h2.
+//! Both sides of HTTP/2, and the server's side compared with h2.
 //!
 //! The input is a list of frames with a short head: a byte each for length, type, flags and stream.
 //! With the real head of nine bytes, nearly each mutation would end the connection.
@@ -63,7 +63,7 @@ fn serve<'a>(pieces: impl Iterator<Item = &'a [u8]>) -> Requests {
             assert!(requests.keys().all(|earlier| *earlier < id), "stream {id} is not new");
             server.accept(id, id as usize);
             let length = head.as_ref().and_then(|head| stated_length(&head.headers));
-            streams.set(id as usize, Stage::Body { left: length }, is_end);
+            streams.set(id as usize, Stage::Body { remaining: length }, is_end);
             requests.extend(head.map(|head| (id, (head.method, head.target, head.headers))));
             if id % 4 == 1 {
                 server.respond(id, StatusCode::OK, &HeaderMap::new(), false);
@@ -102,8 +102,8 @@ struct Streams(BTreeMap<usize, Stage>);
 #[derive(Clone, Copy, Debug)]
 enum Stage {
     Head,
-    Body { left: Option<u64> },
-    Over,
+    Body { remaining: Option<u64> },
+    Closed,
 }
 
 impl Streams {
@@ -115,20 +115,25 @@ impl Streams {
                 assert!(matches!(self.0[&token], Stage::Head), "a second head");
                 let next = match head.status {
                     status if status.is_informational() => Stage::Head,
-                    StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED => Stage::Body { left: None },
-                    _ => Stage::Body { left: stated_length(&head.headers) },
+                    StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED => {
+                        Stage::Body { remaining: None }
+                    }
+                    _ => Stage::Body { remaining: stated_length(&head.headers) },
                 };
                 self.set(token, next, is_end);
             }
             Event::Data { token, data, is_end } => {
-                let Stage::Body { left } = self.0[&token] else { panic!("data outside a body") };
-                let less = |left: u64| left.checked_sub(data.len() as u64).expect("a long body");
-                self.set(token, Stage::Body { left: left.map(less) }, is_end);
+                let Stage::Body { remaining } = self.0[&token] else {
+                    panic!("data outside a body")
+                };
+                let subtract =
+                    |remaining: u64| remaining.checked_sub(data.len() as u64).expect("a long body");
+                self.set(token, Stage::Body { remaining: remaining.map(subtract) }, is_end);
                 connection.take(token as u32, data.len());
             }
             Event::Trailers { token, .. } => self.set(token, self.0[&token], true),
             Event::Ended { token, .. } => {
-                self.set(token, Stage::Over, false);
+                self.set(token, Stage::Closed, false);
                 connection.close(token as u32, 0, None);
             }
             Event::Room => {}
@@ -136,9 +141,9 @@ impl Streams {
     }
 
     fn set(&mut self, token: usize, stage: Stage, is_end: bool) {
-        let may_end = matches!(stage, Stage::Body { left: None | Some(0) });
+        let may_end = matches!(stage, Stage::Body { remaining: None | Some(0) });
         assert!(may_end || !is_end, "stream {token} ends at {stage:?}");
-        self.0.insert(token, if is_end { Stage::Over } else { stage });
+        self.0.insert(token, if is_end { Stage::Closed } else { stage });
     }
 }
 

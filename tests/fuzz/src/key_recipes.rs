@@ -1,5 +1,5 @@
-//! Key recipes, and the parts of a request that they decode, beside form_urlencoded, base64 and
-//! serde_json. The input has four lines: a recipe, a request's target, a header's value, and a
+//! Key recipes, and the parts of a request that they decode, compared with form_urlencoded, base64
+//! and serde_json. The input has four lines: a recipe, a request's target, a header's value, and a
 //! body.
 
 use base64::Engine as _;

@@ -1,5 +1,5 @@
-//! Lua's patterns in the sandbox, beside Lua's own functions. The input has four lines: a pattern,
-//! a replacement, a position, and the text.
+//! Lua's patterns in the sandbox, compared with Lua's own functions. The input has four lines: a
+//! pattern, a replacement, a position, and the text.
 
 use std::rc::Rc;
 

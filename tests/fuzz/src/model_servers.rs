@@ -1,7 +1,7 @@
-//! The metrics of model servers, and the tokens in their answers.
+//! The metrics of model servers, and the tokens in their responses.
 //!
-//! The input is read as a page, a header and an answer. Then it becomes a text within a valid page
-//! and a valid answer, such as a model's name, where it must not change the numbers.
+//! The input is read as a page, a header and a response. Then it becomes a text within a valid page
+//! and a valid response, such as a model's name, where it must not change the numbers.
 
 use mandoline_llm::server_choice::TokenUsage;
 use mandoline_llm::server_state::ServerLoad;
@@ -35,13 +35,14 @@ fn check_label(text: &str) {
 }
 
 fn check_content(content: &Value) {
-    let answer = json!({"choices": content, "usage": {"prompt_tokens": 9, "completion_tokens": 4}});
+    let response =
+        json!({"choices": content, "usage": {"prompt_tokens": 9, "completion_tokens": 4}});
     let expected = TokenUsage { prompt: 9, cached: None, output: 4 };
-    assert_eq!(usage(answer.to_string().as_bytes()), Some(expected), "{answer}");
+    assert_eq!(usage(response.to_string().as_bytes()), Some(expected), "{response}");
 }
 
-fn usage(answer: &[u8]) -> Option<TokenUsage> {
+fn usage(response: &[u8]) -> Option<TokenUsage> {
     let mut reader = UsageReader::default();
-    pieces(answer).for_each(|piece| reader.read(piece));
+    pieces(response).for_each(|piece| reader.read(piece));
     reader.usage()
 }

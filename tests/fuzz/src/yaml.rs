@@ -1,4 +1,4 @@
-//! Configuration files and their values, beside serde-saphyr. The input is a file.
+//! Configuration files and their values, compared with serde-saphyr. The input is a file.
 
 use std::collections::BTreeMap;
 use std::fmt::{Debug, Display};
