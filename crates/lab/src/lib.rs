@@ -3,6 +3,7 @@
 //! and `sim`.
 
 mod cpu_clock;
+mod quantile;
 mod demo;
 mod drive;
 pub mod demo_task;

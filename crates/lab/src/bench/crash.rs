@@ -22,6 +22,7 @@ use tokio::time::{Instant, sleep};
 use crate::bench::interruptible::{STOPPED, failed, until_stopped};
 use crate::bench::processes::{Cluster, START_WITHIN, TaskProcess};
 use crate::bench::raw_client::RawClient;
+use crate::quantile::nearest_index;
 
 /// Kills owners of an exclusive job, and measures how long their slices have no owner
 ///
@@ -58,7 +59,7 @@ pub(crate) async fn run(args: CrashArgs) -> Result<ExitCode, UserError> {
             "the leader changed during each outage: the machine is too busy"
         )));
     }
-    let at = |share: f64| outages[((kills - 1) as f64 * share).round() as usize].last.as_secs_f64();
+    let at = |share: f64| nearest_index(&outages, share).last.as_secs_f64();
     let p50 = at(0.5);
     let p99 = at(0.99);
     let max = at(1.0);

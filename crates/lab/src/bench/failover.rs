@@ -31,6 +31,7 @@ use tokio_util::sync::CancellationToken;
 use crate::bench::interruptible::{STOPPED, until_stopped};
 use crate::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
 use crate::drive::{Driver, DriverLoad, Rate, RunLimits};
+use crate::quantile::nearest_rank;
 
 /// Kills the leader again and again under load, and measures how long the cluster has none
 ///
@@ -110,9 +111,7 @@ impl LoadedCluster {
             ..JobSpec::new("kv".parse()?)
         };
         changes.apply(&cluster, &(&spec).into(), CHANGE_WITHIN).await?;
-        let tasks: Vec<TaskProcess> = (0..args.tasks)
-            .map(|index| cluster.start_task(&format!("kv-{index}")))
-            .collect::<Result<_, _>>()?;
+        let tasks = cluster.start_tasks(args.tasks.into())?;
         cluster.served("kv", tasks.len(), CHANGE_WITHIN).await?;
         // Then the proxy gets this assignment from any node.
         cluster.settled(SETTLE_WITHIN).await?;
@@ -437,8 +436,7 @@ fn spread(times: &[Duration]) -> Value {
 fn quantile(times: &[Duration], share: f64) -> Duration {
     let mut sorted = times.to_vec();
     sorted.sort_unstable();
-    let rank = (share * sorted.len() as f64).ceil() as usize;
-    sorted.get(rank.saturating_sub(1)).copied().unwrap_or_default()
+    nearest_rank(&sorted, share).unwrap_or_default()
 }
 
 fn millis(time: Duration) -> f64 {

@@ -14,7 +14,7 @@ mod kinds;
 
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
@@ -34,6 +34,7 @@ use crate::bench::flood::kinds::{FloodKind, KINDS};
 use crate::bench::interruptible::{STOPPED, until_stopped};
 use crate::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess, memory_kib};
 use crate::bench::raw_client::RawClient;
+use crate::quantile::upper_median;
 
 /// Floods a proxy in all known ways, and measures its memory and the latency of other clients
 ///
@@ -197,9 +198,9 @@ async fn measure(args: &FloodArgs) -> anyhow::Result<FloodResults> {
         let effect = FloodEffect {
             name: kind.name,
             more_kib: peak.saturating_sub(rest_kib),
-            p99_ratio: median(&mut ratios),
-            p99_ms: median(&mut p99s),
-            p99_ratio_elsewhere: median(&mut elsewhere),
+            p99_ratio: upper_median(&mut ratios),
+            p99_ms: upper_median(&mut p99s),
+            p99_ratio_elsewhere: upper_median(&mut elsewhere),
             ended,
         };
         eprintln!(
@@ -381,11 +382,6 @@ async fn ask_on(
             return;
         }
     }
-}
-
-fn median(values: &mut [f64]) -> f64 {
-    values.sort_unstable_by(f64::total_cmp);
-    values[values.len() / 2]
 }
 
 /// Goal: the most additional memory that the proxy may need.

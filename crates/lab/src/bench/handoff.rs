@@ -23,6 +23,7 @@ use tokio::time::{Instant, timeout};
 use crate::bench::interruptible::{STOPPED, until_stopped};
 use crate::bench::processes::{Cluster, START_WITHIN};
 use crate::bench::raw_client::RawClient;
+use crate::quantile::nearest_index;
 
 /// Moves a slice of an exclusive job to and fro, and measures how long no task serves it
 ///
@@ -52,10 +53,7 @@ pub(crate) async fn run(args: HandoffArgs) -> Result<ExitCode, UserError> {
     };
     let HandOffResults { mut dark, both, asked } = found;
     dark.sort_unstable();
-    let ms = |share: f64| {
-        let at = ((dark.len() - 1) as f64 * share).round() as usize;
-        dark[at].as_secs_f64() * 1e3
-    };
+    let ms = |share| nearest_index(&dark, share).as_secs_f64() * 1e3;
     let p50 = ms(0.5);
     let p99 = ms(0.99);
     let max = ms(1.0);

@@ -9,7 +9,7 @@ use std::fs;
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -152,20 +152,20 @@ shield:
     let rate = f64::from(RATE) / 60.0;
     let began = Instant::now();
     sleep(length).await;
-    let before = counts.take();
+    let (sent, admitted) = counts.take();
     let elapsed = began.elapsed();
     let allowed = clients * (f64::from(BURST) + rate * elapsed.as_secs_f64());
     let in_flight = slow.take(elapsed);
-    let first = PhaseCounts { sent: before.0, admitted: before.1, allowed, in_flight };
+    let first = PhaseCounts { sent, admitted, allowed, in_flight };
     let began = Instant::now();
     proxies.pop().context("there are proxies")?.process.kill();
     eprintln!("killed a proxy");
     sleep(length).await;
-    let after = counts.take();
+    let (sent, admitted) = counts.take();
     let elapsed = began.elapsed();
     let allowed = clients * rate * elapsed.as_secs_f64();
     let in_flight = slow.take(elapsed);
-    Ok([first, PhaseCounts { sent: after.0, admitted: after.1, allowed, in_flight }])
+    Ok([first, PhaseCounts { sent, admitted, allowed, in_flight }])
 }
 
 /// What the load has counted since the last look.

@@ -32,7 +32,7 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::bench::interruptible::{STOPPED, until_stopped};
 use crate::bench::moving_slices::clients::{BenchClients, PATIENCE, RequestCounts, take};
 use crate::bench::moving_slices::moves::{MoveCounter, MovedSlices, SliceMover, width};
-use crate::bench::processes::{Cluster, TaskProcess};
+use crate::bench::processes::Cluster;
 use crate::drive::histogram::Histogram;
 
 /// Moves slices of an exclusive job all the time under load, and measures how many requests notice
@@ -86,9 +86,7 @@ async fn measure(args: &MovingArgs) -> anyhow::Result<MovingResults> {
         ..JobSpec::new("kv".parse()?)
     };
     cluster.apply(&(&spec).into(), START_WITHIN).await?;
-    let tasks: Vec<TaskProcess> = (0..args.tasks)
-        .map(|index| cluster.start_task(&format!("kv-{index}")))
-        .collect::<Result<_, _>>()?;
+    let tasks = cluster.start_tasks(args.tasks.into())?;
     cluster.served("kv", tasks.len(), START_WITHIN).await?;
     let clerks: Vec<Clerk> = (0..args.clients)
         .map(|client| {

@@ -8,7 +8,7 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::process::{Command, ExitCode};
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
@@ -24,7 +24,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::bench::interruptible::{STOPPED, until_stopped};
-use crate::bench::processes::{Process, free_port};
+use crate::bench::processes::{HAPROXY, Process, free_port};
 use crate::bench::raw_client::RawClient;
 
 /// Measures whether a flood by a few clients keeps others from a slow service
@@ -64,8 +64,10 @@ const USUAL_SHARE: f64 = 0.4;
 const FLOOD_CONNECTIONS: usize = 200;
 /// Nobody waits longer for an answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
-/// The most failures, and the largest ratio of the 99th percentiles.
-const GOALS: (f64, f64) = (0.001, 2.0);
+/// Goal: the largest share of the other clients' requests that may fail.
+const FAILED_SHARE_MAX: f64 = 0.001;
+/// Goal: the largest ratio of their 99th percentiles with and without the flood.
+const P99_RATIO_MAX: f64 = 2.0;
 
 /// The proxies that are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -84,8 +86,6 @@ impl Shelter {
         }
     }
 }
-
-const HAPROXY: &str = "/usr/sbin/haproxy";
 
 /// What the other clients have seen.
 #[derive(Debug, Default)]
@@ -116,7 +116,7 @@ pub(crate) async fn run(args: OverloadArgs) -> Result<ExitCode, UserError> {
     for (shelter, [rest, flood]) in &found {
         let ratio = flood.p99().as_secs_f64() / rest.p99().as_secs_f64();
         if *shelter == Shelter::Ours {
-            is_good = 1.0 - flood.success() <= GOALS.0 && ratio <= GOALS.1;
+            is_good = 1.0 - flood.success() <= FAILED_SHARE_MAX && ratio <= P99_RATIO_MAX;
         }
         let [rest_ms, flood_ms] = [rest, flood].map(|view| view.p99().as_secs_f64() * 1e3);
         let name = shelter.name();
@@ -189,17 +189,14 @@ async fn start_proxy(
         }
     };
     command.arg(&file);
-    let process = Process::spawn(command, &format!("{}-proxy", shelter.name()), dir)?;
-    for _ in 0..START_TRIES {
-        if TcpStream::connect(address).await.is_ok() {
-            return Ok(process);
-        }
-        sleep(Duration::from_millis(20)).await;
+    let mut process = Process::spawn(command, &format!("{}-proxy", shelter.name()), dir)?;
+    if process.wait_listening(address, START_WITHIN).await {
+        return Ok(process);
     }
     anyhow::bail!("{} does not start:\n{}", shelter.name(), process.log_tail())
 }
 
-const START_TRIES: u32 = 500;
+const START_WITHIN: Duration = Duration::from_secs(10);
 
 /// Starts a service on a thread of its own. It works on some requests at a time, and others wait
 /// inside it.

@@ -32,7 +32,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 
 use crate::bench::interruptible::{STOPPED, until_stopped};
-use crate::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess, page};
+use crate::bench::processes::{Cluster, ProxyOptions, ProxyProcess, page};
 use crate::bench::raw_client::RawClient;
 
 /// Stops every task for a while behind a pause, and measures how callers are affected
@@ -104,7 +104,7 @@ async fn measure(args: &PauseArgs) -> anyhow::Result<PauseResults> {
     let cluster = Cluster::start(&std::env::current_exe()?, 3).await?;
     let spec = JobSpec { heartbeat: Duration::from_millis(500), ..JobSpec::new("kv".parse()?) };
     cluster.apply(&(&spec).into(), WITHIN).await?;
-    let mut tasks = start_tasks(&cluster)?;
+    let mut tasks = cluster.start_tasks(TASKS)?;
     cluster.served("kv", tasks.len(), WITHIN).await?;
     let proxies = [
         cluster.start_proxy("proxy-1", ProxyOptions::default()).await?,
@@ -130,7 +130,7 @@ async fn measure(args: &PauseArgs) -> anyhow::Result<PauseResults> {
             task.process.wait_ended(WITHIN).await?;
         }
         sleep(Duration::from_secs(args.down.into()).saturating_sub(stopped.elapsed())).await;
-        let tasks = start_tasks(&cluster)?;
+        let tasks = cluster.start_tasks(TASKS)?;
         cluster.served("kv", tasks.len(), WITHIN).await?;
         anyhow::Ok((tasks, stopped.elapsed()))
     };
@@ -253,10 +253,6 @@ fn out_of_order(answers: &[WriteResult]) -> usize {
         asked.windows(2).filter(|pair| pair[1].at < pair[0].at).count()
     };
     by_key.into_values().map(turned).sum()
-}
-
-fn start_tasks(cluster: &Cluster) -> anyhow::Result<Vec<TaskProcess>> {
-    (0..TASKS).map(|index| cluster.start_task(&format!("kv-{index}"))).collect()
 }
 
 async fn begin(cluster: &Cluster) -> anyhow::Result<u64> {

@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::bench::interruptible::{STOPPED, until_stopped};
-use crate::bench::processes::{Cluster, ProxyOptions, START_WITHIN, TaskProcess};
+use crate::bench::processes::{Cluster, ProxyOptions, START_WITHIN};
 use crate::drive::run_stats::RunTotals;
 use crate::drive::{Driver, DriverLoad, ReplayPace, RunLimits};
 
@@ -123,9 +123,7 @@ async fn measure(args: &ReactionArgs) -> anyhow::Result<ReactionResults> {
     let cluster = Cluster::start(&program, 1).await?;
     let stop = CancellationToken::new();
     cluster.apply(&(&Remedy::Replicate.spec(args)?).into(), START_WITHIN).await?;
-    let tasks: Vec<TaskProcess> = (0..args.tasks)
-        .map(|index| cluster.start_task(&format!("kv-{index}")))
-        .collect::<Result<_, _>>()?;
+    let tasks = cluster.start_tasks(args.tasks.into())?;
     cluster.served("kv", tasks.len(), START_WITHIN).await?;
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await?;
     let rate = args.rate.to_string().parse()?;

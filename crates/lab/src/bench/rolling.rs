@@ -126,9 +126,7 @@ impl WarmCache {
             ..JobSpec::new("kv".parse()?)
         };
         cluster.apply(&(&spec).into(), WITHIN).await?;
-        let tasks: Vec<TaskProcess> = (0..args.tasks)
-            .map(|index| cluster.start_task(&format!("kv-{index}")))
-            .collect::<Result<_, _>>()?;
+        let tasks = cluster.start_tasks(args.tasks.into())?;
         cluster.served("kv", tasks.len(), WITHIN).await?;
         let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await?;
         let workload = format!("zipf:0.99,keys={}", args.keys).parse()?;

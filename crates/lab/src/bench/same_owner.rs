@@ -43,6 +43,7 @@ use mandoline_proto::pb;
 use mandoline_proxy::active_config::{ActiveConfig, RunningServices};
 use mandoline_proxy::config::ProxyConfig;
 use mandoline_proxy::explain::dry_run::DryRun;
+use percent_encoding::{NON_ALPHANUMERIC, percent_encode};
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 use serde_json::json;
@@ -199,14 +200,7 @@ impl RandomKey {
 }
 
 fn percent(bytes: &[u8]) -> String {
-    let mut text = String::with_capacity(3 * bytes.len());
-    for byte in bytes {
-        match byte {
-            b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' => text.push(char::from(*byte)),
-            _ => write!(text, "%{byte:02X}").expect("a string takes it"),
-        }
-    }
-    text
+    percent_encode(bytes, NON_ALPHANUMERIC).to_string()
 }
 
 /// A task in this process.

@@ -22,10 +22,7 @@ use mandoline_core::key_hash::SliceKey;
 use mandoline_core::slice_map::SliceMap;
 use mandoline_core::task::{SessionId, Task, TaskInfo};
 use mandoline_core::user_error::UserError;
-use rustix::time::{ClockId, clock_gettime};
 use serde_json::json;
-use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep};
 use tonic::body::Body;
 use tonic::client::{Grpc, GrpcService};
 use tonic::metadata::{Ascii, MetadataValue};
@@ -35,6 +32,7 @@ use tonic_prost::ProstCodec;
 use crate::bench::echo::KEY_HEADER;
 use crate::bench::interruptible::{STOPPED, until_stopped};
 use crate::bench::processes::{Process, free_port};
+use crate::cpu_clock::cpu_time;
 
 /// Measures the CPU time that the sharded channel adds to a call
 ///
@@ -92,12 +90,9 @@ async fn measure(args: &StubArgs) -> anyhow::Result<StubResults> {
     let address = free_port()?;
     let words = ["bench", "echo", "--name", "kv-0", "--listen"].map(str::to_owned);
     let words = [words.as_slice(), &[address.to_string()]].concat();
-    let _task = Process::start(&std::env::current_exe()?, "kv-0", &words, dir.path())?;
-    let end = Instant::now() + WITHIN;
-    while TcpStream::connect(address).await.is_err() {
-        ensure!(Instant::now() < end, "the task did not start within {WITHIN:?}");
-        sleep(Duration::from_millis(5)).await;
-    }
+    let mut task = Process::start(&std::env::current_exe()?, "kv-0", &words, dir.path())?;
+    let is_listening = task.wait_listening(address, WITHIN).await;
+    ensure!(is_listening, "the task did not start within {WITHIN:?}");
     let pairs = args.pairs;
     let calls = args.calls;
     // One thread runs the channels and everything that they spawn.
@@ -171,8 +166,8 @@ where
 
 /// Returns this thread's CPU time.
 fn cpu_micros() -> f64 {
-    let used = clock_gettime(ClockId::ThreadCPUTime);
-    used.tv_sec as f64 * 1e6 + used.tv_nsec as f64 / 1e3
+    let used = cpu_time();
+    used.as_secs() as f64 * 1e6 + f64::from(used.subsec_nanos()) / 1e3
 }
 
 fn quartiles(mut of: Vec<f64>) -> [f64; 3] {

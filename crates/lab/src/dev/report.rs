@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use crate::dev::cluster::DevCluster;
 use crate::drive::Driver;
 use crate::drive::run_stats::{RunTotals, RunWindow};
+use crate::quantile::nearest_rank;
 
 /// Length of the windows over which imbalance is measured, in seconds.
 const WINDOW_SECONDS: usize = 5;
@@ -153,8 +154,7 @@ fn percent(part: u64, whole: u64) -> String {
 /// Returns the nearest-rank quantile.
 fn quantile(values: &mut [f64], share: f64) -> Option<f64> {
     values.sort_unstable_by(f64::total_cmp);
-    let rank = (values.len() as f64 * share).ceil() as usize;
-    values.get(rank.saturating_sub(1)).copied()
+    nearest_rank(values, share)
 }
 
 #[cfg(test)]

@@ -29,6 +29,7 @@ use mandoline_sim::access_log::{AccessLogFormat, KeyPart};
 use mandoline_sim::input_lines::InputError;
 use mandoline_sim::timed_request::TimedRequest;
 use mandoline_sim::workload::Workload;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -351,26 +352,13 @@ fn path_of(key: &str) -> String {
     let mut path = String::with_capacity("/kv/".len() + key.len());
     path.push_str("/kv/");
     // Servers remove the path segments `.` and `..` (RFC 3986, 5.2.4).
-    let dots = matches!(key, "." | "..");
-    for byte in key.bytes() {
-        if byte.is_ascii_alphanumeric()
-            || matches!(byte, b'-' | b'_' | b'~')
-            || (byte == b'.' && !dots)
-        {
-            path.push(char::from(byte));
-        } else {
-            path.push('%');
-            for nibble in [byte >> 4, byte & 15] {
-                path.push(
-                    char::from_digit(u32::from(nibble), 16)
-                        .expect("a nibble is a hex digit")
-                        .to_ascii_uppercase(),
-                );
-            }
-        }
-    }
+    let escaped = if matches!(key, "." | "..") { NON_ALPHANUMERIC } else { NOT_UNRESERVED };
+    path.extend(utf8_percent_encode(key, escaped));
     path
 }
+
+const NOT_UNRESERVED: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 #[cfg(test)]
 mod tests {

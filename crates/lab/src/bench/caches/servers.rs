@@ -4,13 +4,10 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::bail;
 use mandoline_core::spec::{JobSpec, Ratio, Spill};
 use tempfile::TempDir;
-use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep};
 
 use crate::bench::processes::{
     Cluster, HAPROXY, NGINX, Process, ProxyOptions, ProxyProcess, START_WITHIN, free_port,
@@ -65,12 +62,8 @@ impl Server {
         let mut command = Command::new(program);
         command.arg(flag).arg(file);
         let mut process = Process::spawn(command, "server", dir.path())?;
-        let end = Instant::now() + START_WITHIN;
-        while TcpStream::connect(address).await.is_err() {
-            if process.ended().is_some() || Instant::now() >= end {
-                bail!("{program} does not listen at {address}:\n{}", process.log_tail());
-            }
-            sleep(Duration::from_millis(20)).await;
+        if !process.wait_listening(address, START_WITHIN).await {
+            bail!("{program} does not listen at {address}:\n{}", process.log_tail());
         }
         Ok(Self { address, _process: process, _dir: dir })
     }

@@ -54,11 +54,18 @@ pub(super) struct FanOutCost {
     lagging: Option<f64>,
 }
 
-/// Measures changes of 32 slices each, one at a time. `stalled` further watchers do not read.
+/// How many watchers read their updates, and how many more do not.
+#[derive(Clone, Copy)]
+pub(super) struct WatcherCounts {
+    pub(super) reading: usize,
+    pub(super) stalled: usize,
+}
+
+/// Measures changes of 32 slices each, one at a time.
 pub(super) async fn changes(
     program: &Path,
     kind: WatchKind,
-    (watchers, stalled): (usize, usize),
+    WatcherCounts { reading: watchers, stalled }: WatcherCounts,
     changes: usize,
 ) -> anyhow::Result<FanOutCost> {
     let server = Server::start(program, JobSize::of(TASKS)).await?;

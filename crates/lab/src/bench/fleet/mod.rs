@@ -23,7 +23,7 @@ use mandoline_upstream::descriptors;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-use crate::bench::fleet::fan_out::WatchKind;
+use crate::bench::fleet::fan_out::{WatchKind, WatcherCounts};
 use crate::bench::fleet::server::{JobSize, SLICES_EACH};
 use crate::bench::fleet::sizes::ClusterSize;
 use crate::bench::interruptible::{STOPPED, until_stopped};
@@ -178,7 +178,8 @@ async fn measure(args: &FleetArgs) -> anyhow::Result<Map<String, Value>> {
                 for kind in kinds {
                     for watchers in args.watchers.iter().copied().map(usize::from) {
                         let is_slow = case == FleetCase::SlowWatchers;
-                        let counts = (watchers, if is_slow { watchers.div_ceil(100) } else { 0 });
+                        let stalled = if is_slow { watchers.div_ceil(100) } else { 0 };
+                        let counts = WatcherCounts { reading: watchers, stalled };
                         let changes = args.changes.into();
                         show(row(&fan_out::changes(program, *kind, counts, changes).await?));
                     }

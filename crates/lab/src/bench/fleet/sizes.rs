@@ -22,6 +22,7 @@ use crate::bench::fleet::sessions::{Fleet, nth_slice};
 use crate::bench::fleet::streams::{connect, wire_bytes};
 use crate::bench::metrics_page::MetricsPage;
 use crate::bench::processes::{ProxyOptions, page};
+use crate::quantile::upper_median;
 
 /// The work of a cluster with one job.
 #[derive(Clone, Copy, Debug, Serialize)]
@@ -191,10 +192,9 @@ impl ProcessUsage {
     fn of(samples: &[Sample], process: usize) -> anyhow::Result<Self> {
         let memory = samples.iter().map(|sample| read(sample, process, MEMORY));
         let mut memory: Vec<f64> = memory.collect::<Result<_, _>>()?;
-        memory.sort_by(f64::total_cmp);
         Ok(Self {
             core_percent: rate(samples, process, CPU_SECONDS)? * 100.0,
-            memory_mib: memory[memory.len() / 2] / MIB,
+            memory_mib: upper_median(&mut memory) / MIB,
         })
     }
 }

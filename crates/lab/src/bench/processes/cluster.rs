@@ -24,7 +24,9 @@ use crate::bench::processes::process::{POLL_EVERY, Process};
 pub struct Cluster {
     /// The binary for the next processes. Tests change it to mix versions in one cluster.
     pub program: PathBuf,
+    /// All assigner nodes, running or not.
     pub nodes: Vec<NodeProcess>,
+    /// The credentials of the processes.
     pub access: ClusterAccess,
     // Dropped last: the processes write into it.
     dir: tempfile::TempDir,
@@ -247,6 +249,11 @@ impl Cluster {
         self.start_task_at(name, free_port()?, free_port()?)
     }
 
+    /// Starts `count` tasks of the sample service, named `kv-0`, `kv-1` and so on.
+    pub(crate) fn start_tasks(&self, count: usize) -> anyhow::Result<Vec<TaskProcess>> {
+        (0..count).map(|index| self.start_task(&format!("kv-{index}"))).collect()
+    }
+
     /// Starts a task at these addresses, such as those of an earlier task.
     pub fn start_task_at(
         &self,
@@ -351,9 +358,13 @@ impl Cluster {
 /// One assigner node. It keeps its addresses and its data while it is down.
 #[derive(Debug)]
 pub struct NodeProcess {
+    /// The address for tasks, callers and operators.
     pub client: SocketAddr,
+    /// The address for other nodes.
     pub peer: SocketAddr,
+    /// The data directory.
     pub data: PathBuf,
+    /// `None` while the node is down.
     pub process: Option<Process>,
     admin: AdminClient<Channel>,
 }
@@ -361,35 +372,46 @@ pub struct NodeProcess {
 /// A task of the sample service.
 #[derive(Debug)]
 pub struct TaskProcess {
+    /// The name under which the task registers.
     pub name: String,
+    /// The address for requests.
     pub address: SocketAddr,
     /// The address for watches.
     pub watch: SocketAddr,
+    /// The handle that signals or kills the process.
     pub process: Process,
 }
 
 /// A task that forwards requests for keys of other tasks.
 #[derive(Debug)]
 pub struct EchoProcess {
+    /// The name under which the task registers.
     pub name: String,
+    /// The address for requests.
     pub address: SocketAddr,
+    /// The handle that signals or kills the process.
     pub process: Process,
 }
 
 /// A proxy.
 #[derive(Debug)]
 pub struct ProxyProcess {
+    /// The address for requests.
     pub address: SocketAddr,
+    /// The address of `/readyz` and `/metrics`.
     pub admin: SocketAddr,
     /// The address for watches.
     pub watch: SocketAddr,
+    /// The handle that signals or kills the process.
     pub process: Process,
 }
 
 /// Additional sources of assignments for a proxy.
 #[derive(Debug, Default)]
 pub struct ProxyOptions {
+    /// Tasks or proxies that pass assignments on (`--watch-peers`).
     pub peers: Vec<SocketAddr>,
+    /// The file for the last assignment (`--cache`).
     pub cache: Option<PathBuf>,
     /// Further flags.
     pub flags: Vec<String>,
@@ -400,6 +422,7 @@ pub struct ProxyOptions {
 pub struct LeadingNode {
     /// Index among the nodes.
     pub index: usize,
+    /// The Raft term in which the node leads.
     pub term: u64,
 }
 

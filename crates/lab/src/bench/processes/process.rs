@@ -1,16 +1,19 @@
 //! One child process: its start, signals, log and memory.
 
 use std::fs::{self, File};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context, bail};
 use rustix::process::{Pid, Signal, kill_process};
+use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 
-/// The paths of Debian's packages, since /usr/sbin is not on every user's PATH.
+/// The path of Debian's nginx, since /usr/sbin is not on every user's PATH.
 pub const NGINX: &str = "/usr/sbin/nginx";
+/// The path of Debian's HAProxy.
 pub const HAPROXY: &str = "/usr/sbin/haproxy";
 
 /// A process of the binary under test. Dropping it kills it.
@@ -93,6 +96,19 @@ impl Process {
             }
             sleep(POLL_EVERY).await;
         }
+    }
+
+    /// Waits until `address` accepts connections. Returns false if the process ends first, or after
+    /// `within`.
+    pub(crate) async fn wait_listening(&mut self, address: SocketAddr, within: Duration) -> bool {
+        let end = Instant::now() + within;
+        while TcpStream::connect(address).await.is_err() {
+            if self.ended().is_some() || Instant::now() >= end {
+                return false;
+            }
+            sleep(POLL_EVERY).await;
+        }
+        true
     }
 
     /// Returns the log, with that of earlier processes of this name.

@@ -12,6 +12,7 @@ use tokio::time::timeout;
 
 use crate::bench::proxy::cpu::{LOAD_CORE, on_core};
 use crate::bench::proxy::origin::{GRPC, MESSAGE};
+use crate::quantile::nearest_index;
 
 /// Number of keep-alive connections.
 pub(crate) const CONNECTIONS: u16 = 64;
@@ -195,7 +196,7 @@ pub(crate) async fn latency(
     let mut took: Vec<u64> = lines.lines().filter_map(taken).collect();
     ensure!(!took.is_empty(), "h2load logged no request");
     took.sort_unstable();
-    let at = |share: f64| took[((took.len() - 1) as f64 * share).round() as usize] as f64;
+    let at = |share: f64| nearest_index(&took, share) as f64;
     Ok(Latency { p50_us: at(0.5), p99_us: at(0.99) })
 }
 

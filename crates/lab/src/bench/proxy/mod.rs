@@ -22,7 +22,6 @@ use std::time::Duration;
 use anyhow::{Context, bail, ensure};
 use clap::Args;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
-use mandoline_cli_support::shutdown_signal;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::slice::Slice;
 use mandoline_core::spec::JobSpec;
@@ -31,6 +30,7 @@ use mandoline_proto::pb;
 use mandoline_upstream::descriptors;
 use serde_json::json;
 
+use crate::bench::interruptible::{STOPPED, until_stopped};
 use crate::bench::processes::{Cluster, Process, free_port};
 use crate::bench::proxy::contenders::{ContenderSetup, ProxyContender, RunningContender};
 use crate::bench::proxy::idle::IdleMemory;
@@ -80,14 +80,10 @@ pub(crate) struct ProxyBenchArgs {
 
 /// Runs the benchmark until its end or a signal.
 pub(crate) async fn run(args: ProxyBenchArgs) -> Result<ExitCode, UserError> {
-    let stop = shutdown_signal::on_signal()?;
     let contenders = args.contenders();
     contenders::check(&contenders)?;
-    let failed =
-        |error: anyhow::Error| UserError::new("the benchmark failed").because(format!("{error:#}"));
-    let found = tokio::select! {
-        found = measure(&args, &contenders) => found.map_err(failed)?,
-        () = stop.cancelled() => return Ok(ExitCode::from(130)),
+    let Some(found) = until_stopped(Box::pin(measure(&args, &contenders))).await? else {
+        return Ok(ExitCode::from(STOPPED));
     };
     if args.json {
         println!("{}", found.json());

@@ -20,10 +20,11 @@ use mandoline::Clerk;
 use mandoline_cli_support::shutdown_signal;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::user_error::UserError;
-use rustix::time::{ClockId, clock_gettime};
 use serde_json::{Map, json};
 
 use crate::bench::route::sample::{LookupKey, assignment, keys};
+use crate::cpu_clock::cpu_time;
+use crate::quantile::upper_median;
 
 /// Measures how long a look-up takes, compared with other crates
 ///
@@ -90,22 +91,14 @@ impl LookupContender {
     fn run(&mut self, keys: &[LookupKey]) {
         // The first run replaces the previous contender's data in the caches.
         black_box((self.batch)(keys));
-        let begun = cpu_nanos();
+        let begun = cpu_time();
         black_box((self.batch)(keys));
-        self.nanos.push((cpu_nanos() - begun) as f64 / keys.len() as f64);
+        self.nanos.push((cpu_time() - begun).as_nanos() as f64 / keys.len() as f64);
     }
 
     fn median(&self) -> f64 {
-        let mut sorted = self.nanos.clone();
-        sorted.sort_unstable_by(f64::total_cmp);
-        sorted[sorted.len() / 2]
+        upper_median(&mut self.nanos.clone())
     }
-}
-
-/// Returns this thread's CPU time.
-fn cpu_nanos() -> u64 {
-    let used = clock_gettime(ClockId::ThreadCPUTime);
-    used.tv_sec as u64 * 1_000_000_000 + used.tv_nsec as u64
 }
 
 /// Runs the benchmark until its end or a signal.

@@ -15,8 +15,6 @@ use mandoline_control_port::process_metrics::with_process_metrics;
 use mandoline_core::name::JobName;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
-use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep};
 
 use crate::bench::interruptible::failed;
 use crate::bench::metrics_page::MetricsPage;
@@ -121,12 +119,8 @@ impl Servers {
             command.args(file.iter().flat_map(|file| [flag.as_ref(), file.as_os_str()]));
         }
         let mut process = Process::spawn(command, args[0], self.dir.path())?;
-        let end = Instant::now() + START_WITHIN;
-        while TcpStream::connect(address).await.is_err() {
-            if process.ended().is_some() || Instant::now() >= end {
-                bail!("the {} did not start:\n{}", args[0], process.log_tail());
-            }
-            sleep(Duration::from_millis(20)).await;
+        if !process.wait_listening(address, START_WITHIN).await {
+            bail!("the {} did not start:\n{}", args[0], process.log_tail());
         }
         Ok(EdgeProcess { address, _process: process })
     }
