@@ -7,8 +7,9 @@ use std::io::Read as _;
 use std::process::Stdio;
 
 use flate2::read::GzDecoder;
-use mandoline_tests::harness::{mandoline, run, text, until};
+use mandoline_tests::command::{mandoline, run, text};
 use mandoline_tests::two_tasks::Scene;
+use mandoline_tests::wait::until;
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 

@@ -15,14 +15,17 @@ use hyper_util::rt::TokioIo;
 use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess};
 use mandoline_proto::pb;
-use mandoline_tests::harness::program;
-use mandoline_tests::harness::{Process, free_ports, local, run, text, until};
+use mandoline_tests::command::{run, text};
+use mandoline_tests::paths::program;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use rustix::process::Signal;
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::callers::{Callers, TEST_TIMEOUT, ask, assert_none, bytes_of, kv};
+use crate::callers::{Callers, ask, assert_none, bytes_of, kv};
 
 /// An ordinary HTTP server that does not know about keys. It answers any request with its name, and
 /// reports its health at /livez.
@@ -147,7 +150,7 @@ async fn a_server_that_fails_some_checks_gets_its_own_keys_back() {
     let keys_of_a = || {
         let is_of_a = |key: &u32| {
             let target = format!("/api/v1/jobs/kv/owner?key={key}");
-            let answer = mandoline_tests::harness::ask(assigner, "GET", &target, "").unwrap();
+            let answer = mandoline_tests::http::ask(assigner, "GET", &target, "").unwrap();
             answer.head.lines().any(|line| line == "mandoline-task: a")
         };
         Vec::from_iter((0..60).filter(is_of_a))
@@ -544,7 +547,7 @@ async fn nobody_watches_an_agent_a_slicelet_or_a_proxy_unless_that_was_asked_for
         &assigner,
     ]);
     until("the proxy to be ready", || {
-        mandoline_tests::harness::ask(local(ports[1]), "GET", "/readyz", "")
+        mandoline_tests::http::ask(local(ports[1]), "GET", "/readyz", "")
             .filter(|answer| answer.status == 200)
     });
     if cfg!(target_os = "linux") {

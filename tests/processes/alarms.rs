@@ -10,13 +10,17 @@ use mandoline_core::spec::{JobSpec, Ratio};
 use mandoline_lab::bench::processes::{self, Cluster, ProxyOptions, page};
 use mandoline_proto::pb;
 use mandoline_proto::pb::assignments_client::AssignmentsClient;
-use mandoline_tests::harness::program;
-use mandoline_tests::harness::{Process, ask, free_ports, local, needed_path, run, text, until};
+use mandoline_tests::command::{run, run_with, text};
+use mandoline_tests::http::ask;
+use mandoline_tests::paths::{needed_path, program};
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use rustix::process::Signal;
 use serde_json::Value;
 use tonic::transport::Endpoint;
 
-use crate::callers::{Callers, TEST_TIMEOUT, kv};
+use crate::callers::{Callers, kv};
 use crate::web_page::page_data;
 
 /// Waits until an assigner has an alarm, both in its metrics and in `check`. Returns the alarm.
@@ -125,8 +129,7 @@ async fn keys_without_a_task_and_state_without_a_port_are_alarms() {
     // An address that others can reach needs TLS and a token, so this task has no port for its
     // state.
     let locks = "name: locks\nconsistency: exclusive\n";
-    let applied =
-        mandoline_tests::harness::run_with(&["job", "apply", "-", "--assigners", &assigner], locks);
+    let applied = run_with(&["job", "apply", "-", "--assigners", &assigner], locks);
     assert!(applied.status.success(), "{}", text(&applied.stderr));
     let port = free_ports(1)[0];
     let listen = format!("0.0.0.0:{port}");

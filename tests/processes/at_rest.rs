@@ -5,10 +5,12 @@
 use std::io::Read as _;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 
-use mandoline_tests::harness::{
-    Process, TEST_TIMEOUT, ask, free_ports, local, run_with, text, until,
-};
+use mandoline_tests::command::{run_with, text};
+use mandoline_tests::http::ask;
 use mandoline_tests::nodes::Nodes;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 
 /// The health checks of one observation, a second apart.
 const CHECKS: u64 = 3;

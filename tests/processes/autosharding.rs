@@ -6,10 +6,12 @@ use bytes::Bytes;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_proto::external::autosharding as pb;
 use mandoline_proto::external::autosharding::autosharding_service_client::AutoshardingServiceClient;
-use mandoline_tests::harness::{
-    Process, TEST_TIMEOUT, ask, free_ports, local, run, run_with, text, until,
-};
+use mandoline_tests::command::{run, run_with, text};
+use mandoline_tests::http::ask;
 use mandoline_tests::nodes::Nodes;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use prost::Message as _;
 use tokio::sync::mpsc;
 use tokio::time::timeout;

@@ -3,7 +3,10 @@
 use mandoline_core::spec::JobSpec;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
-use mandoline_tests::harness::{Process, TEST_TIMEOUT, ask, free_ports, local, until};
+use mandoline_tests::http::ask;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
 

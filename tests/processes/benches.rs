@@ -3,7 +3,10 @@
 //! No test judges a time or a rate. Some benches also count failed requests, lost changes or second
 //! owners, and these counts must be zero on any machine.
 
-use mandoline_tests::harness::{Process, free_ports, json, local, run, text, until};
+use mandoline_tests::command::{json, run, text};
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use serde_json::Value;
 
 /// Runs a bench, and returns its results. The exit code 1 can mean that a figure misses its goal.

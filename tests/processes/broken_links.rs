@@ -2,7 +2,9 @@
 
 use std::net::SocketAddr;
 
-use mandoline_tests::harness::{ask, local, until};
+use mandoline_tests::http::ask;
+use mandoline_tests::ports::local;
+use mandoline_tests::wait::until;
 use rustix::process::Signal;
 use serde_json::Value;
 

@@ -4,7 +4,11 @@ use std::fs;
 use std::net::SocketAddr;
 use std::process::Command;
 
-use mandoline_tests::harness::{Process, ask, free_ports, local, needed_path, until};
+use mandoline_tests::http::ask;
+use mandoline_tests::paths::needed_path;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use serde_json::{Value, json};
 
 /// A browser without a window.

@@ -2,7 +2,6 @@
 //! records the answers.
 
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -13,12 +12,11 @@ use hyper_util::rt::TokioIo;
 use mandoline::{Assignment, Clerk, Generation};
 use mandoline_core::spec::JobSpec;
 use mandoline_proto::pb;
+use mandoline_tests::wait::TEST_TIMEOUT;
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
-
-pub(crate) use mandoline_tests::harness::TEST_TIMEOUT;
 
 /// The outcome of a request.
 #[derive(Clone, Debug)]

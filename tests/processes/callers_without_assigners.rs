@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use mandoline::clerk::Clerk;
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess, address};
-use mandoline_tests::harness::program;
+use mandoline_tests::paths::program;
+use mandoline_tests::wait::TEST_TIMEOUT;
 use tokio::time::{Instant, timeout};
 
-use crate::callers::{Callers, TEST_TIMEOUT, ask, assert_none, at_rest, bytes_of, kv, number};
+use crate::callers::{Callers, ask, assert_none, at_rest, bytes_of, kv, number};
 
 const KEYS: usize = 120;
 

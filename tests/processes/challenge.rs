@@ -4,7 +4,9 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener};
 
-use mandoline_tests::harness::{Process, free_ports, local, until};
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use tokio::time::Instant;
 
 use crate::browser::{Browser, BrowserKind};

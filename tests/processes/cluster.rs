@@ -6,9 +6,11 @@ use std::process::Output;
 use mandoline_core::spec::JobSpec;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
-use mandoline_tests::harness::{
-    Answer, Process, ask, free_ports, json, local, run, run_with, text, until,
-};
+use mandoline_tests::command::{json, run, run_with, text};
+use mandoline_tests::http::{Answer, ask};
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;

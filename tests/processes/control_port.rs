@@ -8,9 +8,11 @@ use std::path::Path;
 use std::process::Command;
 
 use mandoline_proto::pb;
-use mandoline_tests::harness::{
-    Process, TEST_TIMEOUT, ask, free_ports, json, local, mandoline, run, run_with, text, until,
-};
+use mandoline_tests::command::{json, mandoline, run, run_with, text};
+use mandoline_tests::http::ask;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use prost::Message as _;
 
 /// Returns the command that starts a node with its data in `dir`, and the node's address.

@@ -6,11 +6,15 @@ use std::path::PathBuf;
 use std::process::Command;
 
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions};
-use mandoline_tests::harness::program;
-use mandoline_tests::harness::{Process, ask, free_ports, local, needed_path, text, until};
+use mandoline_tests::command::text;
+use mandoline_tests::http::ask;
+use mandoline_tests::paths::{needed_path, program};
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use serde_json::Value;
 
-use crate::callers::{Callers, TEST_TIMEOUT, kv};
+use crate::callers::{Callers, kv};
 
 fn deploy(file: &str) -> PathBuf {
     PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../deploy").join(file)

@@ -12,11 +12,11 @@ use std::time::Duration;
 use mandoline_core::spec::{Band, JobSpec, Ratio};
 use mandoline_lab::bench::processes::{Cluster, Process};
 use mandoline_proto::pb;
-use mandoline_tests::harness::ask;
-use mandoline_tests::harness::program;
+use mandoline_tests::http::ask;
+use mandoline_tests::paths::program;
+use mandoline_tests::wait::TEST_TIMEOUT;
 
 use crate::alarms::raised;
-use crate::callers::TEST_TIMEOUT;
 
 /// A small disk, mounted at a directory. Dropping it unmounts it, even if it is in use.
 struct SmallDisk(PathBuf);

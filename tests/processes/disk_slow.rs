@@ -5,13 +5,14 @@ use std::process::Command;
 
 use mandoline_lab::bench::processes::{Cluster, Process};
 use mandoline_proto::pb;
-use mandoline_tests::harness::program;
-use mandoline_tests::harness::{ask, json, until};
+use mandoline_tests::command::json;
+use mandoline_tests::http::ask;
+use mandoline_tests::paths::program;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use serde_json::Value;
 use tokio::time::Instant;
 
 use crate::alarms::raised;
-use crate::callers::TEST_TIMEOUT;
 use crate::disk_full::job;
 
 /// Builds the library that slows down the syncs of a process.

@@ -3,10 +3,14 @@
 
 use mandoline::{Clerk, Generation};
 use mandoline_lab::bench::processes::{Cluster, address};
-use mandoline_tests::harness::program;
-use mandoline_tests::harness::{Answer, Process, ask, free_ports, local, run, text, until};
+use mandoline_tests::command::{run, text};
+use mandoline_tests::http::{Answer, ask};
+use mandoline_tests::paths::program;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 
-use crate::callers::{TEST_TIMEOUT, at_rest, bytes_of, kv};
+use crate::callers::{at_rest, bytes_of, kv};
 use crate::sse_and_key_vectors::{Event, Events};
 
 fn start(upstream: &str, listen: &str, cache: &str) -> Process {

@@ -4,7 +4,11 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use mandoline_tests::harness::{Process, ask, free_ports, json, local, run, run_with, text, until};
+use mandoline_tests::command::{json, run, run_with, text};
+use mandoline_tests::http::ask;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 
 const HELLO: &str = "routes: [{name: hello, path: /hello, job: kv, key: host}]\n";
 

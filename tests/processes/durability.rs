@@ -17,7 +17,8 @@ use mandoline_proto::pb::admin_client::AdminClient;
 use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::pb::session_request::Request as Asked;
 use mandoline_proto::pb::tasks_client::TasksClient;
-use mandoline_tests::harness::program;
+use mandoline_tests::paths::program;
+use mandoline_tests::wait::TEST_TIMEOUT;
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 use tokio::task::JoinSet;
@@ -25,7 +26,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-use crate::callers::{TEST_TIMEOUT, number};
+use crate::callers::number;
 
 /// Acknowledged changes of all writers.
 #[derive(Debug, Default)]

@@ -10,15 +10,17 @@ use std::sync::Arc;
 
 use mandoline_core::assignment::Assignment;
 use mandoline_lab::bench::processes::Cluster;
-use mandoline_tests::harness::program;
-use mandoline_tests::harness::{Process, mandoline, needed_path, text};
+use mandoline_tests::command::{mandoline, text};
+use mandoline_tests::paths::{needed_path, program};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::TEST_TIMEOUT;
 use rustix::process::Signal;
 use serde_json::json;
 use tempfile::TempDir;
 use tokio::time::timeout;
 
 use crate::agent::{ANY, Plain};
-use crate::callers::{TEST_TIMEOUT, at_rest, bytes_of, kv};
+use crate::callers::{at_rest, bytes_of, kv};
 
 /// A Kubernetes API server. It ends with this.
 struct Kubernetes {

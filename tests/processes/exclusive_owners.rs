@@ -9,13 +9,14 @@ use mandoline_core::feature::Feature;
 use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions, TaskProcess, page};
 use mandoline_proto::pb;
-use mandoline_tests::harness::program;
-use mandoline_tests::harness::run;
+use mandoline_tests::command::run;
+use mandoline_tests::paths::program;
+use mandoline_tests::wait::TEST_TIMEOUT;
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::{Instant, timeout};
 
-use crate::callers::{TEST_TIMEOUT, ask};
+use crate::callers::ask;
 
 const LEASE: Duration = Duration::from_secs(2);
 const HEARTBEAT: Duration = Duration::from_millis(500);

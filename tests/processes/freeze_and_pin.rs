@@ -1,8 +1,8 @@
 //! An operator freezes, pins and inspects slices by the command line, with a real node and real
 //! tasks.
 
-use mandoline_tests::harness::until;
 use mandoline_tests::two_tasks::Scene;
+use mandoline_tests::wait::until;
 use serde_json::Value;
 
 const LOW: &str = "0000000000000000..00000000000000ff";

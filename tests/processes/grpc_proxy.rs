@@ -5,12 +5,14 @@ use std::net::SocketAddr;
 
 use mandoline::Clerk;
 use mandoline_lab::bench::processes::Cluster;
-use mandoline_tests::harness::program;
-use mandoline_tests::harness::{Process, ask, free_ports, local, run, run_with, text, until};
+use mandoline_tests::command::{run, run_with, text};
+use mandoline_tests::http::ask;
+use mandoline_tests::paths::program;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use serde_json::Value;
 use tokio::time::timeout;
-
-use crate::callers::TEST_TIMEOUT;
 
 fn file(name: &str) -> String {
     format!("{}/../tests/tls/{name}", env!("CARGO_MANIFEST_DIR"))

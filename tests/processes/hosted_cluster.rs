@@ -4,7 +4,11 @@
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 
-use mandoline_tests::harness::{Process, ask, local, run, run_with, text, until};
+use mandoline_tests::command::{run, run_with, text};
+use mandoline_tests::http::ask;
+use mandoline_tests::ports::local;
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use serde_json::Value;
 use tempfile::TempDir;
 

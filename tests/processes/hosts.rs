@@ -8,7 +8,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
-use mandoline_tests::harness::text;
+use mandoline_tests::command::text;
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 /// A hardware address that no host has. Packets for it vanish, without a reset.

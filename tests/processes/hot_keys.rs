@@ -9,14 +9,18 @@ use mandoline_distributor::connect::Connector;
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions};
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
-use mandoline_tests::harness::program;
-use mandoline_tests::harness::{Process, ask, free_ports, local, run, run_with, text, until};
+use mandoline_tests::command::{run, run_with, text};
+use mandoline_tests::http::ask;
+use mandoline_tests::paths::program;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use tokio::runtime::Handle;
 use tokio::task::block_in_place;
 use tonic::Request;
 
 use crate::agent::{ANY, COSTLY, Plain, agent};
-use crate::callers::{TEST_TIMEOUT, kv};
+use crate::callers::kv;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_hottest_key_is_shown_as_its_callers_write_it() {

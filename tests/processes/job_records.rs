@@ -2,8 +2,11 @@
 
 use std::time::Duration;
 
-use mandoline_tests::harness::{Process, ask, free_ports, local, until};
+use mandoline_tests::http::ask;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
 use mandoline_tests::two_tasks::Scene;
+use mandoline_tests::wait::until;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 

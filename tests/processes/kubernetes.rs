@@ -7,14 +7,14 @@ use std::time::Duration;
 use mandoline_core::spec::JobSpec;
 use mandoline_lab::bench::processes::Cluster;
 use mandoline_proto::pb::{JobStatus, TaskStatus};
-use mandoline_tests::harness::program;
-use mandoline_tests::harness::{
-    Process, ask, free_ports, local, mandoline, run, run_with, text, until,
-};
+use mandoline_tests::command::{mandoline, run, run_with, text};
+use mandoline_tests::http::ask;
+use mandoline_tests::paths::program;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use serde_json::Value;
 use tokio::time::Instant;
-
-use crate::callers::TEST_TIMEOUT;
 
 fn read(name: &str) -> String {
     let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("..").join(name);

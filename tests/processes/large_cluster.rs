@@ -24,13 +24,12 @@ use mandoline_core::state::ClusterState;
 use mandoline_core::task::{SessionId, Task, TaskInfo};
 use mandoline_lab::bench::processes::{Cluster, memory_kib};
 use mandoline_proto::pb;
-use mandoline_tests::harness::program;
-use mandoline_tests::harness::until;
+use mandoline_tests::paths::program;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use serde_json::json;
 use tokio::time::Instant;
 
 use crate::browser::{Browser, BrowserKind};
-use crate::callers::TEST_TIMEOUT;
 use crate::web_page::page_data;
 
 const TASKS: u64 = 10_000;

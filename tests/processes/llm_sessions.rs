@@ -11,14 +11,18 @@ use mandoline_core::key_hash::SliceKey;
 use mandoline_core::key_recipe::LLM_SESSION;
 use mandoline_lab::bench::processes::Cluster;
 use mandoline_proto::pb;
-use mandoline_tests::harness::program;
-use mandoline_tests::harness::{Process, ask, free_ports, local, run, text, until};
+use mandoline_tests::command::{run, text};
+use mandoline_tests::http::ask;
+use mandoline_tests::paths::program;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use rustix::process::Signal;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::spawn_blocking;
 
 use crate::agent::agent;
-use crate::callers::{TEST_TIMEOUT, kv};
+use crate::callers::kv;
 
 /// Starts a server whose prompts have as many tokens as the query of the request says.
 fn model_server() -> SocketAddr {

@@ -5,11 +5,14 @@ use std::process::Command;
 
 use mandoline::Clerk;
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
-use mandoline_tests::harness::program;
-use mandoline_tests::harness::{Answer, Process, ask, free_ports, local, until};
+use mandoline_tests::http::{Answer, ask};
+use mandoline_tests::paths::program;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use rustix::process::Signal;
 
-use crate::callers::{TEST_TIMEOUT, at_rest, kv};
+use crate::callers::{at_rest, kv};
 
 /// The sample task serves `/kv/KEY` only if it owns `KEY`. So a request names the expected shard
 /// beside its shop.

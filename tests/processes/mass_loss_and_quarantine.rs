@@ -9,9 +9,11 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use mandoline_core::key_hash::SliceKey;
-use mandoline_tests::harness::{
-    Process, ask, free_ports, json, local, mandoline, run, run_with, text, until,
-};
+use mandoline_tests::command::{json, mandoline, run, run_with, text};
+use mandoline_tests::http::ask;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use rustix::process::Signal;
 use serde_json::Value;
 

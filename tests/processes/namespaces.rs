@@ -2,7 +2,11 @@
 
 use std::net::SocketAddr;
 
-use mandoline_tests::harness::{Process, ask, local, run, until};
+use mandoline_tests::command::run;
+use mandoline_tests::http::ask;
+use mandoline_tests::ports::local;
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use rustix::process::Signal;
 
 use crate::hosts::{Hosts, port_of};

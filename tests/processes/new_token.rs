@@ -7,7 +7,11 @@ use mandoline_core::feature::Feature;
 use mandoline_core::spec::JobSpec;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
-use mandoline_tests::harness::{Process, ask, free_ports, json, local, run, run_with, text, until};
+use mandoline_tests::command::{json, run, run_with, text};
+use mandoline_tests::http::ask;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use tonic::Request;
 use tonic::metadata::MetadataValue;
 

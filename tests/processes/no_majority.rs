@@ -4,10 +4,12 @@
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
-use mandoline_tests::harness::{
-    Process, TEST_TIMEOUT, ask, free_ports, json, local, run, run_with, text, until,
-};
+use mandoline_tests::command::{json, run, run_with, text};
+use mandoline_tests::http::ask;
 use mandoline_tests::nodes::Nodes;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use rustix::process::Signal;
 
 fn proxy(nodes: &Nodes, more: &[&str]) -> (Process, SocketAddr, SocketAddr) {

@@ -2,7 +2,11 @@
 
 use std::path::Path;
 
-use mandoline_tests::harness::{Process, ask, free_ports, json, local, run, run_with, text, until};
+use mandoline_tests::command::{json, run, run_with, text};
+use mandoline_tests::http::ask;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 
 use crate::alarms::raised;
 

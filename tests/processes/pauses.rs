@@ -8,7 +8,11 @@ use std::time::Duration;
 
 use mandoline::flags::Follower;
 use mandoline_core::pause_flags::{Flags, PauseCounts, PauseId, PausePhase, PauseReport};
-use mandoline_tests::harness::{Process, ask, free_ports, json, local, run, run_with, text, until};
+use mandoline_tests::command::{json, run, run_with, text};
+use mandoline_tests::http::ask;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use serde_json::Value;
 use tokio::time::Instant;
 

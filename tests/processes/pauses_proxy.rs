@@ -7,13 +7,12 @@ use mandoline_core::pause_flags::{AtEnd, PauseOrder, PauseScope};
 use mandoline_core::spec::JobSpec;
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess, page};
 use mandoline_proto::pb;
-use mandoline_tests::harness::program;
+use mandoline_tests::paths::program;
+use mandoline_tests::wait::TEST_TIMEOUT;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
-
-use crate::callers::TEST_TIMEOUT;
 
 /// An assigner, a task and a proxy, with an operator's calls.
 struct Scene {

@@ -3,8 +3,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use mandoline_tests::harness::{Process, ask, free_ports, local, run, text, until};
+use mandoline_tests::command::{run, text};
+use mandoline_tests::http::ask;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
 use mandoline_tests::two_tasks::Scene;
+use mandoline_tests::wait::until;
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 use serde_json::{Value, json};

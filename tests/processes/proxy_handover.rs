@@ -13,11 +13,12 @@ use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
 use mandoline_core::spec::JobSpec;
 use mandoline_lab::bench::processes::Cluster;
-use mandoline_tests::harness::program;
-use mandoline_tests::harness::{Process, ask, free_ports, local, until};
+use mandoline_tests::http::ask;
+use mandoline_tests::paths::program;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use rustix::process::Signal;
-
-use crate::callers::TEST_TIMEOUT;
 
 /// Returns the command of a proxy that hands over through this file.
 fn proxy(listen: SocketAddr, admin: SocketAddr, assigners: &str, file: &Path) -> Process {

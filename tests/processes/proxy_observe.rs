@@ -9,12 +9,14 @@ use std::process::{Output, Stdio};
 
 use mandoline_core::spec::JobSpec;
 use mandoline_lab::bench::processes::{Cluster, TaskProcess};
-use mandoline_tests::harness::program;
-use mandoline_tests::harness::{Process, ask, free_ports, local, run, text, until};
+use mandoline_tests::command::{run, text};
+use mandoline_tests::http::ask;
+use mandoline_tests::paths::program;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
-
-use crate::callers::TEST_TIMEOUT;
 
 /// Waits until a log has this many lines, and returns them.
 fn lines(path: &Path, count: usize) -> Vec<String> {

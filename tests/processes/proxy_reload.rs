@@ -9,13 +9,13 @@ use std::thread;
 
 use mandoline_core::spec::JobSpec;
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
-use mandoline_tests::harness::program;
-use mandoline_tests::harness::{
-    Answer, Process, ask, free_ports, local, run, text, try_ask, until,
-};
+use mandoline_tests::command::{run, text};
+use mandoline_tests::http::{Answer, ask, try_ask};
+use mandoline_tests::paths::program;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use rustix::process::Signal;
-
-use crate::callers::TEST_TIMEOUT;
 
 /// Changing the zone replaces the clerk each time, and a new clerk has no assignment at first.
 const PLAIN: &str = "zone: a\nroutes:\n  - {name: kv, path: /kv/*, job: kv}\n";

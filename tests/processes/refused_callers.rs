@@ -4,7 +4,11 @@
 use std::fs;
 
 use mandoline_access::caller_token::TokenDigest;
-use mandoline_tests::harness::{Process, ask, free_ports, local, run_with, until};
+use mandoline_tests::command::run_with;
+use mandoline_tests::http::ask;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 
 #[test]
 fn a_refused_process_says_why_and_takes_up_a_corrected_access_file() {

@@ -7,11 +7,13 @@ use std::time::Duration;
 
 use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions};
-use mandoline_tests::harness::program;
-use mandoline_tests::harness::{Answer, Process, ask, free_ports, local, run, until};
+use mandoline_tests::command::run;
+use mandoline_tests::http::{Answer, ask};
+use mandoline_tests::paths::program;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use rustix::process::Signal;
-
-use crate::callers::TEST_TIMEOUT;
 
 const KEY: &str = "/kv/a";
 const ALL: &str = "0000000000000000..ffffffffffffffff";

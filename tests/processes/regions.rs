@@ -15,9 +15,11 @@ use mandoline::http::key::KeyFrom;
 use mandoline::http::route::Routing;
 use mandoline::{Clerk, Slicelet};
 use mandoline_core::key_hash::SliceKey;
-use mandoline_tests::harness::{
-    Process, TEST_TIMEOUT, ask, free_ports, json, local, run, run_with, text, until,
-};
+use mandoline_tests::command::{json, run, run_with, text};
+use mandoline_tests::http::ask;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use serde_json::Value;
 use tokio::net::TcpListener;
 use tokio::runtime::Runtime;

@@ -11,9 +11,11 @@ use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::pb::session_request::Request as SessionMessage;
 use mandoline_proto::pb::tasks_client::TasksClient;
-use mandoline_tests::harness::{
-    Process, TEST_TIMEOUT, ask, free_ports, local, run, run_with, text, until,
-};
+use mandoline_tests::command::{run, run_with, text};
+use mandoline_tests::http::ask;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use tonic::{Code, Request, Status, Streaming};
 
 /// Two nodes with access files of their own. The first leads.

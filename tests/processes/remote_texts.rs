@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread;
 
-use mandoline_tests::harness::{Process, run, text, until};
+use mandoline_tests::command::{run, text};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 
 use crate::documents::{Scene, TestProxy};
 

@@ -5,7 +5,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use mandoline_access::caller_token::TokenDigest;
-use mandoline_tests::harness::{Process, free_ports, local, run, run_with, text, until};
+use mandoline_tests::command::{run, run_with, text};
+use mandoline_tests::http::ask;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use rustix::process::Signal;
 use serde_json::Value;
 use tokio::time::Instant;
@@ -189,7 +193,7 @@ async fn tokens_and_certificates_are_replaced_and_nothing_fails() {
     let more = ["--listen", &at(6), "--admin", &at(7), "--workers", "1"];
     let _proxy = machines.start("proxy", &[&args[..], &more].concat());
     let served = |method| {
-        let answer = mandoline_tests::harness::ask(local(ports[6]), method, "/kv/a", "1");
+        let answer = ask(local(ports[6]), method, "/kv/a", "1");
         answer.filter(|answer| matches!(answer.status, 204 | 404))
     };
     until("both jobs to be served", || served("PUT").and_then(|_| served("GET")));

@@ -7,13 +7,15 @@ use std::time::Duration;
 use mandoline_core::spec::{JobSpec, ReplicaBounds};
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions};
 use mandoline_proto::pb;
-use mandoline_tests::harness::program;
-use mandoline_tests::harness::{ask as get, json, run, text};
+use mandoline_tests::command::{json, run, text};
+use mandoline_tests::http::ask as get;
+use mandoline_tests::paths::program;
+use mandoline_tests::wait::TEST_TIMEOUT;
 use serde_json::Value;
 
 use crate::agent::{ANY, Plain, agent};
 use crate::alarms::raised;
-use crate::callers::{Callers, TEST_TIMEOUT, ask, assert_none};
+use crate::callers::{Callers, ask, assert_none};
 
 /// Returns the spec of a job with two replicas of each slice, one in each zone.
 fn spread() -> pb::JobSpec {

@@ -20,17 +20,18 @@ use mandoline::http::key::KeyFrom;
 use mandoline::http::route::{Idempotent, RouteLayer, Routing};
 use mandoline_core::spec::JobSpec;
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions};
-use mandoline_tests::harness::program;
-use mandoline_tests::harness::{self, Process, free_ports, local, until};
+use mandoline_tests::http::ask;
+use mandoline_tests::paths::program;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
 use mandoline_tests::two_tasks::Scene;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::client::Grpc;
 use tonic_prost::ProstCodec;
 use tower::{Layer, ServiceExt};
-
-use crate::callers::TEST_TIMEOUT;
 
 const KEY: &str = "x-shard-key";
 /// Timeout of a call. A crashed task counts as lost only after some seconds.
@@ -209,11 +210,11 @@ fn old_reads(proxy: SocketAddr, key: &str, stop: &CancellationToken) -> Vec<Stri
         if stop.is_cancelled() {
             break;
         }
-        let put = harness::ask(proxy, "PUT", &target, &number.to_string());
+        let put = ask(proxy, "PUT", &target, &number.to_string());
         if put.is_some_and(|answer| answer.status == 204) {
             written = number;
         }
-        let got = harness::ask(proxy, "GET", &target, "").filter(|answer| answer.status == 200);
+        let got = ask(proxy, "GET", &target, "").filter(|answer| answer.status == 200);
         if let Some(got) = got
             && got.body.parse::<u64>().unwrap() < written
         {
@@ -232,9 +233,7 @@ fn keys_of_an_affinity_job_that_move_to_and_fro_never_show_an_old_value() {
     let listen = proxy.to_string();
     let _proxy = Process::start(&scene.to(&["proxy", "--listen", &listen, "--admin", &admin]));
     let write = |target: &str| {
-        until("a write", || {
-            harness::ask(proxy, "PUT", target, "1").filter(|answer| answer.status == 204)
-        })
+        until("a write", || ask(proxy, "PUT", target, "1").filter(|answer| answer.status == 204))
     };
     write("/kv/first");
     let stop = &CancellationToken::new();
@@ -254,7 +253,7 @@ fn keys_of_an_affinity_job_that_move_to_and_fro_never_show_an_old_value() {
                 let former = tasks.as_array()?.iter().find(|task| task["name"] == *from)?;
                 (former["slices"] == 0).then_some(())
             });
-            let read = harness::ask(proxy, "GET", &quiet, "");
+            let read = ask(proxy, "GET", &quiet, "");
             kept += usize::from(read.is_some_and(|answer| answer.status == 200));
         }
         drop(moving);

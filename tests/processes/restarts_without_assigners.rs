@@ -1,7 +1,11 @@
 //! The control plane is down. Running processes continue, and new ones start with an assignment
 //! from a peer or a cache.
 
-use mandoline_tests::harness::{Process, ask, free_ports, json, local, run_with, text, until};
+use mandoline_tests::command::{json, run_with, text};
+use mandoline_tests::http::ask;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use rustix::process::Signal;
 
 #[test]

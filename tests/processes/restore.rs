@@ -6,12 +6,14 @@ use std::path::Path;
 use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_lab::bench::processes::{Cluster, Process, ProxyOptions, TaskProcess};
 use mandoline_proto::pb;
-use mandoline_tests::harness::program;
-use mandoline_tests::harness::{run, run_with, text};
+use mandoline_tests::command::{run, run_with, text};
+use mandoline_tests::paths::program;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::wait::TEST_TIMEOUT;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
-use crate::callers::{Callers, TEST_TIMEOUT, ask, assert_none, kv};
+use crate::callers::{Callers, ask, assert_none, kv};
 
 const KEYS: usize = 60;
 /// The hold-off of 60 s with its margin, an election, and a plan.
@@ -28,8 +30,8 @@ fn command(cluster: &Cluster, args: &[&str], input: &str) -> Value {
 
 /// Starts a task of the exclusive job.
 fn lock_task(cluster: &Cluster, name: &str) -> TaskProcess {
-    let [address, watch] = mandoline_tests::harness::free_ports(2)[..] else { unreachable!() };
-    let [address, watch] = [address, watch].map(mandoline_tests::harness::local);
+    let [address, watch] = free_ports(2)[..] else { unreachable!() };
+    let [address, watch] = [address, watch].map(local);
     let assigners: Vec<String> = cluster.addresses().iter().map(ToString::to_string).collect();
     let args = ["demo", "task", "--job", "locks", "--name", name, "--listen", &address.to_string()];
     let more = ["--watch-listen", &watch.to_string(), "--assigners", &assigners.join(",")];

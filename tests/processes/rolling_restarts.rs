@@ -6,11 +6,13 @@ use std::time::Duration;
 use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions, TaskProcess};
 use mandoline_proto::pb;
-use mandoline_tests::harness::program;
+use mandoline_tests::command::{run, text};
+use mandoline_tests::http::ask;
+use mandoline_tests::paths::program;
+use mandoline_tests::wait::TEST_TIMEOUT;
 use serde_json::Value;
 
-use crate::callers::{Callers, TEST_TIMEOUT, assert_none};
-use crate::harness;
+use crate::callers::{Callers, assert_none};
 
 const TASKS: usize = 6;
 /// Number of keys: enough that their distribution is not mere chance.
@@ -28,7 +30,7 @@ fn job() -> JobSpec {
 /// Asks the gate by HTTP.
 fn gate(cluster: &Cluster, task: &str) -> (u16, Value) {
     let path = format!("/api/jobs/kv/tasks/{task}/may-restart");
-    let answer = harness::ask(cluster.nodes[0].client, "GET", &path, "").expect("the node answers");
+    let answer = ask(cluster.nodes[0].client, "GET", &path, "").expect("the node answers");
     (answer.status, serde_json::from_str(&answer.body).expect("it answers in JSON"))
 }
 
@@ -36,8 +38,8 @@ fn gate(cluster: &Cluster, task: &str) -> (u16, Value) {
 fn command(cluster: &Cluster, task: &str) -> (Option<i32>, String) {
     let assigner = cluster.nodes[0].client.to_string();
     let args = ["task", "may-restart", task, "--job", "kv", "--assigners", &assigner];
-    let output = harness::run(&args);
-    (output.status.code(), harness::text(&output.stdout) + &harness::text(&output.stderr))
+    let output = run(&args);
+    (output.status.code(), text(&output.stdout) + &text(&output.stderr))
 }
 
 /// Restarts every task once.

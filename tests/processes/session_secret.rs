@@ -11,7 +11,10 @@ use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::pb::session_request::Request;
 use mandoline_proto::pb::tasks_client::TasksClient;
 use mandoline_proto::task_secret::TaskSecret;
-use mandoline_tests::harness::{Process, TEST_TIMEOUT, free_ports, local, run_with, text};
+use mandoline_tests::command::{run_with, text};
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use prost::Message as _;
 use tokio::time::timeout;
 
@@ -115,7 +118,7 @@ async fn only_the_process_that_registered_a_task_speaks_for_its_session() {
     let assigner = local(ports[0]).to_string();
     let spec = "name: ex\nconsistency: exclusive\n";
     let apply = ["job", "apply", "-", "--assigners", &assigner, "--token-file", &token];
-    mandoline_tests::harness::until("the job", || {
+    until("the job", || {
         let applied = run_with(&apply, spec);
         applied.status.success().then_some(()).or_else(|| {
             println!("{}", text(&applied.stderr));
@@ -145,7 +148,7 @@ async fn only_the_process_that_registered_a_task_speaks_for_its_session() {
             // task.
             drop(node);
             node = start_node(&ports, &data, &token);
-            mandoline_tests::harness::until("the node to lead again", || {
+            until("the node to lead again", || {
                 run_with(&apply, spec).status.success().then_some(())
             });
         }

@@ -4,10 +4,13 @@ use std::fs;
 
 use mandoline_core::internal_jobs::LIMITS_JOB;
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess};
-use mandoline_tests::harness::program;
-use mandoline_tests::harness::{Process, ask, free_ports, local, until};
+use mandoline_tests::http::ask;
+use mandoline_tests::paths::program;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 
-use crate::callers::{TEST_TIMEOUT, kv};
+use crate::callers::kv;
 
 /// The requests that a key may have in an hour.
 const LIMIT: usize = 6;

@@ -8,10 +8,11 @@ use mandoline::Clerk;
 use mandoline_core::spec::{JobSpec, Ratio, Spill};
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions};
 use mandoline_proto::pb;
-use mandoline_tests::harness::program;
+use mandoline_tests::paths::program;
+use mandoline_tests::wait::TEST_TIMEOUT;
 use tokio::time::Instant;
 
-use crate::callers::{Callers, Outcome, TEST_TIMEOUT, assert_none, at_rest};
+use crate::callers::{Callers, Outcome, assert_none, at_rest};
 
 /// Four seconds of requests: enough for the callers of all workers to learn the load.
 const REQUESTS: usize = 1_200;

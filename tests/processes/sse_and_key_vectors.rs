@@ -10,8 +10,11 @@ use std::path::Path;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::key_recipe::{KeyRecipe, NoJson, RequestView};
 use mandoline_core::key_source::RequestParts;
-use mandoline_tests::harness::{TEST_TIMEOUT, ask, local, run_with, text, until};
+use mandoline_tests::command::{run_with, text};
+use mandoline_tests::http::ask;
 use mandoline_tests::nodes::Nodes;
+use mandoline_tests::ports::local;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use serde_json::{Value, json};
 
 /// An event.

@@ -2,11 +2,12 @@
 
 use mandoline::clerk::Clerk;
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
-use mandoline_tests::harness::program;
+use mandoline_tests::paths::program;
+use mandoline_tests::wait::TEST_TIMEOUT;
 use rustix::process::Signal;
 use tokio::time::Instant;
 
-use crate::callers::{Callers, TEST_TIMEOUT, assert_none, at_rest, bytes_of, kv};
+use crate::callers::{Callers, assert_none, at_rest, bytes_of, kv};
 
 /// Number of keys: each caller requests all of them within a second.
 const KEYS: usize = 240;

@@ -1,6 +1,10 @@
 //! TLS and a token for all connections: between nodes, and from tasks, proxies and operators.
 
-use mandoline_tests::harness::{Process, ask, free_ports, local, run, run_with, text, until};
+use mandoline_tests::command::{run, run_with, text};
+use mandoline_tests::http::ask;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use serde_json::Value;
 
 fn file(name: &str) -> String {

@@ -3,7 +3,11 @@
 use std::process::Output;
 
 use mandoline_lab::bench::processes::free_ports_in_a_row;
-use mandoline_tests::harness::{Process, ask, json, local, mandoline, run, run_with, text, until};
+use mandoline_tests::command::{json, mandoline, run, run_with, text};
+use mandoline_tests::http::ask;
+use mandoline_tests::ports::local;
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 
 /// Waits for this text on standard error.
 fn says(process: &Process, what: &str) {

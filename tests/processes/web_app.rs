@@ -2,7 +2,8 @@
 
 use std::fs;
 
-use mandoline_tests::harness::{Process, free_ports, local};
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
 use serde_json::json;
 
 use crate::browser::{Browser, BrowserKind};

@@ -5,12 +5,16 @@ use std::net::{SocketAddr, TcpStream};
 
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions};
 use mandoline_proto::pb;
-use mandoline_tests::harness::program;
-use mandoline_tests::harness::{Process, ask, free_ports, local, run, text, until};
+use mandoline_tests::command::{run, text};
+use mandoline_tests::http::ask;
+use mandoline_tests::paths::program;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use serde_json::{Value, json};
 
 use crate::browser::{Browser, BrowserKind};
-use crate::callers::{Callers, TEST_TIMEOUT, kv};
+use crate::callers::{Callers, kv};
 
 /// Returns the first data that a page gets from a node.
 pub(crate) fn page_data(node: SocketAddr, job: &str) -> Option<Value> {

@@ -2,6 +2,11 @@
 // Only tests use this crate, so it follows their rules.
 #![allow(clippy::unwrap_used, missing_docs)]
 
-pub mod harness;
+pub mod wait;
+pub mod paths;
+pub mod ports;
+pub mod command;
+pub mod process;
+pub mod http;
 pub mod nodes;
 pub mod two_tasks;

@@ -4,7 +4,11 @@
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::harness::{Process, ask, free_ports, json, local, run, run_with, text, until};
+use crate::command::{json, run, run_with, text};
+use crate::http::ask;
+use crate::ports::{free_ports, local};
+use crate::process::Process;
+use crate::wait::until;
 
 /// Assigner nodes as processes.
 pub struct Nodes {

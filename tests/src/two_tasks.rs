@@ -2,7 +2,11 @@
 
 use serde_json::Value;
 
-use crate::harness::{Process, ask, free_ports, json, local, run, run_with, text, until};
+use crate::command::{json, run, run_with, text};
+use crate::http::ask;
+use crate::ports::{free_ports, local};
+use crate::process::Process;
+use crate::wait::until;
 
 /// A node, and a job with two tasks that both serve.
 pub struct Scene {

@@ -4,7 +4,9 @@ use std::net::SocketAddr;
 use std::process::Command;
 
 use mandoline_lab::bench::processes::free_ports_in_a_row;
-use mandoline_tests::harness::{Process, ask, json, mandoline, run, text};
+use mandoline_tests::command::{json, mandoline, run, text};
+use mandoline_tests::http::ask;
+use mandoline_tests::process::Process;
 use rustix::process::Signal;
 use serde_json::Value;
 

@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::fs;
 use std::path::Path;
 
-use mandoline_tests::harness::{json, run, run_with, text};
+use mandoline_tests::command::{json, run, run_with, text};
 
 fn file(dir: &Path, text: &str) -> String {
     let path = dir.join("load");

@@ -3,7 +3,9 @@
 use std::fs;
 use std::path::Path;
 
-use mandoline_tests::harness::{Process, json, run, text, until};
+use mandoline_tests::command::{json, run, text};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use rustix::process::Signal;
 use serde_json::Value;
 

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use mandoline_tests::harness::{json, run, run_with, text};
+use mandoline_tests::command::{json, run, run_with, text};
 
 #[test]
 fn each_case_has_a_row_for_each_balancer() {

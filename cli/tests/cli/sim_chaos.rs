@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use mandoline_tests::harness::{json, run, text};
+use mandoline_tests::command::{json, run, text};
 use serde_json::Value;
 
 const ROUND: &str = r#"{"resources":["a","b","c"],"load_map":[["",300.0],["8000000000000000",200.0],["800000000000000000",400.0]],"max_load_hint":1000,"tolerance":0.025,"reservation_ratio":0.01,"min_replicas":1,"max_replicas":3,"dicer":{"over":0.5,"under":0.25,"churn_add":0.125,"churn_rem":0.125,"churn_lb":0.25,"ms":3.5}}"#;

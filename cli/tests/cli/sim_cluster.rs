@@ -1,7 +1,7 @@
 //! `mandoline sim cluster`: the output of a sweep, invalid options, and that a seed always gives
 //! the same bytes.
 
-use mandoline_tests::harness::{json, run, text};
+use mandoline_tests::command::{json, run, text};
 
 #[test]
 fn a_sweep_counts_what_went_wrong_and_finds_nothing_broken() {

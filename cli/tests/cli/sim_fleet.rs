@@ -1,6 +1,6 @@
 //! `mandoline sim fleet`: its rows, and invalid jobs.
 
-use mandoline_tests::harness::{json, run, text};
+use mandoline_tests::command::{json, run, text};
 
 #[test]
 fn each_size_of_job_has_a_row_for_each_phase() {

@@ -4,7 +4,7 @@
 use std::fs;
 use std::process::Output;
 
-use mandoline_tests::harness::{run, text};
+use mandoline_tests::command::{run, text};
 use serde_json::{Value, json};
 
 fn simulate(trace: impl AsRef<[u8]>, args: &[&str]) -> Output {

@@ -3,7 +3,8 @@
 
 use std::net::TcpListener;
 
-use mandoline_tests::harness::{free_ports, local, mandoline, run, run_with, text};
+use mandoline_tests::command::{mandoline, run, run_with, text};
+use mandoline_tests::ports::{free_ports, local};
 
 fn check(args: &[&str], input: &str, expected: &[&str]) {
     let output = run_with(args, input);

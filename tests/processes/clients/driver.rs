@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader, PipeWriter, Write as _, pipe};
 use std::process::{Child, Command};
 use std::sync::mpsc::{Receiver, channel};
 
-use mandoline_tests::harness::{TEST_TIMEOUT, until};
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 
 use crate::clients::rust_driver;
 

@@ -9,7 +9,8 @@ use mandoline::Clerk;
 use mandoline::http::key::{Key, KeyFrom};
 use mandoline::http::route::{RouteLayer, Routing};
 use mandoline_core::key_hash::SliceKey;
-use mandoline_tests::harness::{TEST_TIMEOUT, text};
+use mandoline_tests::command::text;
+use mandoline_tests::wait::TEST_TIMEOUT;
 use tower::{Layer as _, ServiceExt as _};
 
 /// Answers commands until the input or the output ends.

@@ -1,6 +1,8 @@
 //! A client in another language leaves a node that has lost its peers, also behind a distributor.
 
-use mandoline_tests::harness::{Process, json, until};
+use mandoline_tests::command::json;
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 
 use crate::clients::driver::{Driver, other_drivers};
 use crate::hosted_cluster::{CALLERS, HostedCluster};

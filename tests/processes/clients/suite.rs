@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, channel};
 
 use axum::response::Response;
-use mandoline_tests::harness::{TEST_TIMEOUT, until};
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use serde_json::Value;
 use tokio::runtime::Runtime;
 

@@ -1,7 +1,10 @@
 //! Callers and servers of one language, while tasks and the leader come and go.
 
-use mandoline_tests::harness::{Process, free_ports, json, local, until};
+use mandoline_tests::command::json;
 use mandoline_tests::nodes::Nodes;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use rustix::process::Signal;
 
 use crate::clients::driver::{Driver, command, other_drivers};

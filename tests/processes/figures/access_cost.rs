@@ -14,7 +14,8 @@ use mandoline_lab::bench::processes::Cluster;
 use mandoline_proto::pb;
 use mandoline_proto::pb::assignments_client::AssignmentsClient;
 use mandoline_proto::pb::update::Update;
-use mandoline_tests::harness::program;
+use mandoline_tests::paths::program;
+use mandoline_tests::wait::TEST_TIMEOUT;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
@@ -22,7 +23,7 @@ use tonic::Request;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 
-use crate::callers::{TEST_TIMEOUT, number};
+use crate::callers::number;
 use crate::large_cluster::cpu_time;
 use crate::session::scripted_task::{Raw, info, register};
 

@@ -4,8 +4,9 @@ use std::net::TcpListener;
 use std::thread::{sleep, spawn};
 use std::time::Duration;
 
-use mandoline_tests::harness::{free_ports, local, run_with, text};
+use mandoline_tests::command::{run_with, text};
 use mandoline_tests::nodes::Nodes;
+use mandoline_tests::ports::{free_ports, local};
 
 use crate::at_rest::start_on_free_ports;
 use crate::large_cluster::cpu_time;

@@ -22,7 +22,9 @@ use mandoline_core::spec::JobSpec;
 use mandoline_core::task::SessionId;
 use mandoline_sim::replay::LoadReplay;
 use mandoline_sim::timed_request::TimedRequest;
-use mandoline_tests::harness::{Process, json, mandoline, until};
+use mandoline_tests::command::{json, mandoline};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use serde_json::Value;
 
 use crate::figures::rehearsal::{Rehearsal, RehearsalFigures};

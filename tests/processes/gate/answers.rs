@@ -4,7 +4,8 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
-use mandoline_tests::harness::{free_ports, local, until};
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::wait::until;
 use serde_json::Value;
 
 use crate::gate::scene::Scene;

@@ -1,6 +1,8 @@
 //! Servers behind gates fail their health checks, or crash.
 
-use mandoline_tests::harness::{ask, free_ports, local, until};
+use mandoline_tests::http::ask;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::wait::until;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::gate::scene::{Scene, Task};

@@ -1,6 +1,6 @@
 //! In a job with `local_disks`, keys wait for their task.
 
-use mandoline_tests::harness::until;
+use mandoline_tests::wait::until;
 use rustix::process::Signal;
 
 use crate::gate::scene::{Caller, Scene};

@@ -14,7 +14,11 @@ mod answers;
 
 use std::net::{Ipv4Addr, TcpListener};
 
-use mandoline_tests::harness::{Process, ask, free_ports, local, text, until};
+use mandoline_tests::command::text;
+use mandoline_tests::http::ask;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use mandoline_upstream::tunnel::frames::CLOSE_FOR_CLIENT;
 use rustix::process::Signal;
 use serde_json::Value;

@@ -1,7 +1,10 @@
 //! A planned move waits for a key's answers and for its store.
 
 use mandoline_core::task::LABELS_MAX;
-use mandoline_tests::harness::{ask, free_ports, local, text, until};
+use mandoline_tests::command::text;
+use mandoline_tests::http::ask;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::wait::until;
 use mandoline_upstream::tunnel::frames::CLOSE_FOR_CLIENT;
 use rustix::process::Signal;
 

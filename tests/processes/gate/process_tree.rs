@@ -2,7 +2,9 @@
 
 use std::path::Path;
 
-use mandoline_tests::harness::{Process, free_ports, local, until};
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::gate::{child_of, first_child};

@@ -3,9 +3,11 @@
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
-use mandoline_tests::harness::{
-    Answer, Process, TEST_TIMEOUT, ask, free_ports, local, mandoline, run_with, text, until,
-};
+use mandoline_tests::command::{mandoline, run_with, text};
+use mandoline_tests::http::{Answer, ask};
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 
 use crate::gate::server::{HOOK, HookMode, Server};
 

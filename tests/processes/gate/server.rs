@@ -13,7 +13,7 @@ use axum::routing::{any, post};
 use futures_util::{StreamExt as _, stream};
 use http::{HeaderMap, StatusCode};
 use hyper_util::rt::TokioIo;
-use mandoline_tests::harness::until;
+use mandoline_tests::wait::until;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio::sync::{Semaphore, watch};

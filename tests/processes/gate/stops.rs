@@ -2,8 +2,12 @@
 
 use std::process::Command;
 
-use mandoline_tests::harness::program;
-use mandoline_tests::harness::{Process, ask, free_ports, local, text, until};
+use mandoline_tests::command::text;
+use mandoline_tests::http::ask;
+use mandoline_tests::paths::program;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use rustix::process::Signal;
 
 use crate::gate::scene::{Caller, Scene, Task};

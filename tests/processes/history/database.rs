@@ -5,7 +5,10 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use mandoline_tests::harness::{Process, needed_path, text, until};
+use mandoline_tests::command::text;
+use mandoline_tests::paths::needed_path;
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use rustix::process::Signal;
 use tempfile::TempDir;
 

@@ -9,13 +9,14 @@ mod database;
 mod clients;
 mod stalls;
 
-use std::path::Path;
 use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
 
-use mandoline_tests::harness::program;
-use mandoline_tests::harness::{Process, mandoline, needed_path, until};
+use mandoline_tests::command::mandoline;
+use mandoline_tests::paths::{needed_path, program};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use rand::{RngExt as _, SeedableRng as _};
 use rand_xoshiro::SplitMix64;
 use rustix::process::{Pid, Signal, kill_process};

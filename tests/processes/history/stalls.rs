@@ -3,7 +3,7 @@
 use std::thread::sleep;
 use std::time::Duration;
 
-use mandoline_tests::harness::Process;
+use mandoline_tests::process::Process;
 use rand::{RngExt as _, SeedableRng as _};
 use rand_xoshiro::SplitMix64;
 use rustix::process::Signal;

@@ -3,7 +3,11 @@
 use std::net::TcpListener;
 use std::path::Path;
 
-use mandoline_tests::harness::{Process, ask, free_ports, json, local, run, run_with, text, until};
+use mandoline_tests::command::{json, run, run_with, text};
+use mandoline_tests::http::ask;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use serde_json::Value;
 
 use super::data_copy::{DataCopy, assert_held, assert_metrics};

@@ -7,9 +7,12 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use mandoline::SliceKey;
-use mandoline_tests::harness::{
-    Process, ask, free_ports, local, mandoline, needed_path, text, until,
-};
+use mandoline_tests::command::{mandoline, text};
+use mandoline_tests::http::ask;
+use mandoline_tests::paths::needed_path;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use regex::bytes::{Captures, Regex};
 
 use super::{copy, released};

@@ -12,8 +12,10 @@ use mandoline_assigner::raft::disk::Storage;
 use mandoline_assigner::raft::types::ClusterMember;
 use mandoline_core::feature::Feature;
 use mandoline_proto::pb;
-use mandoline_tests::harness::program;
-use mandoline_tests::harness::{Process, text, until};
+use mandoline_tests::command::text;
+use mandoline_tests::paths::program;
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 

@@ -3,7 +3,10 @@
 
 use std::net::TcpListener;
 
-use mandoline_tests::harness::{Process, free_ports, local, mandoline, run, run_with, text, until};
+use mandoline_tests::command::{mandoline, run, run_with, text};
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 
 use super::{VERSIONS, copy_config, kept, placed, released};
 

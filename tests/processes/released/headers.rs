@@ -4,7 +4,9 @@ use std::io::{BufRead, BufReader, Write};
 use std::net::{SocketAddr, TcpListener};
 use std::time::Duration;
 
-use mandoline_tests::harness::{Process, free_ports, local, mandoline};
+use mandoline_tests::command::mandoline;
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
 use tokio::time::Instant;
 
 use super::{copy_config, send};

@@ -23,7 +23,9 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 
-use mandoline_tests::harness::{Answer, TEST_TIMEOUT, text};
+use mandoline_tests::command::text;
+use mandoline_tests::http::Answer;
+use mandoline_tests::wait::TEST_TIMEOUT;
 
 /// The released commits, with the folder of `tests/released` for what each of them added.
 const VERSIONS: [(&str, &str); 4] =

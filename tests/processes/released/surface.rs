@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener};
 
-use mandoline_tests::harness::{
-    Answer, Process, ask, free_ports, local, mandoline, run, text, until,
-};
+use mandoline_tests::command::{mandoline, run, text};
+use mandoline_tests::http::{Answer, ask};
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use serde_json::Value;
 
 use super::{VERSIONS, copy_config, kept, kept_by_all, placed, released, send};

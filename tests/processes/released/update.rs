@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_lab::bench::processes::{Cluster, ClusterAccess, Process, ProxyOptions};
-use mandoline_tests::harness::program;
-use mandoline_tests::harness::{needed_path, text, until};
+use mandoline_tests::command::text;
+use mandoline_tests::paths::{needed_path, program};
+use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use serde_json::Value;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -18,7 +19,7 @@ use tokio::time::Instant;
 use super::agents::{AgentOptions, Server};
 use super::released;
 use crate::alarms::raised;
-use crate::callers::{Callers, TEST_TIMEOUT, assert_none};
+use crate::callers::{Callers, assert_none};
 
 const TASKS: usize = 4;
 /// Number of keys.

@@ -14,11 +14,10 @@ use mandoline_core::command::Command;
 use mandoline_core::name::JobName;
 use mandoline_core::spec::JobSpec;
 use mandoline_distributor::node_address::NodeAddress;
+use mandoline_tests::wait::{TEST_TIMEOUT, next_poll};
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
-
-pub(crate) use mandoline_tests::harness::TEST_TIMEOUT;
 
 pub(crate) fn kv() -> JobName {
     "kv".parse().unwrap()
@@ -184,7 +183,7 @@ pub(crate) async fn eventually<T>(what: &str, answer: impl Fn() -> Option<T>) ->
             if let Some(found) = answer() {
                 return found;
             }
-            mandoline_tests::harness::next_poll().await;
+            next_poll().await;
         }
     };
     tokio::time::timeout(TEST_TIMEOUT, found)

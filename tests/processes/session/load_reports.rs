@@ -12,14 +12,15 @@ use mandoline_proto::pb::tasks_client::TasksClient;
 use mandoline_proxy::active_config::RunningServices;
 use mandoline_proxy::config::ProxyConfig;
 use mandoline_proxy::proxy::Proxy;
-use mandoline_tests::harness::ask;
+use mandoline_tests::http::ask;
+use mandoline_tests::wait::TEST_TIMEOUT;
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::SplitMix64;
 use tokio::time::{Instant, interval};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use crate::session::cluster::{Cluster, TEST_TIMEOUT, default_heartbeat, kv};
+use crate::session::cluster::{Cluster, default_heartbeat, kv};
 use crate::session::scripted_task::{Raw, info, register};
 use crate::session::{Asked, Reply, SliceKey, ready, share_everything, task};
 

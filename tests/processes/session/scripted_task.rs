@@ -3,13 +3,12 @@
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::pb::session_request::Request as Asked;
+use mandoline_tests::wait::TEST_TIMEOUT;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status, Streaming};
-
-use crate::session::cluster::TEST_TIMEOUT;
 
 pub(crate) struct Raw {
     requests: mpsc::Sender<pb::SessionRequest>,

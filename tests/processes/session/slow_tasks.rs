@@ -5,7 +5,10 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_request::Request as Asked;
-use mandoline_tests::harness::{Process, free_ports, json, local, run_with, until};
+use mandoline_tests::command::{json, run_with};
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use tokio::time::sleep;
 
 use super::scripted_task::{Raw, info, register};

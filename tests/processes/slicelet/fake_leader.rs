@@ -21,7 +21,7 @@ use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::pb::session_request::Request as Asked;
 use mandoline_proto::pb::tasks_server::{Tasks, TasksServer};
-use mandoline_tests::harness::TEST_TIMEOUT;
+use mandoline_tests::wait::{TEST_TIMEOUT, next_poll};
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::{ReceiverStream, TcpListenerStream};
@@ -123,7 +123,7 @@ impl Leader {
             loop {
                 match TcpListener::bind(&self.address).await {
                     Ok(listener) => break listener,
-                    Err(_) => mandoline_tests::harness::next_poll().await,
+                    Err(_) => next_poll().await,
                 }
             }
         };

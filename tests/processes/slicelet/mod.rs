@@ -18,7 +18,7 @@ use mandoline_core::slice_map::SliceMap;
 use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_core::task::{SessionId, Task, TaskInfo};
 use mandoline_proto::pb::session_request::Request as Asked;
-use mandoline_tests::harness::TEST_TIMEOUT;
+use mandoline_tests::wait::{TEST_TIMEOUT, next_poll};
 use tokio::time::timeout;
 
 use self::fake_leader::{Leader, kv, quick};
@@ -55,7 +55,7 @@ async fn ready(slicelet: &Slicelet) -> SessionId {
 async fn comes_to(slicelet: &Slicelet, what: &str, is: impl Fn(&Slicelet) -> bool) {
     let wait = async {
         while !is(slicelet) {
-            mandoline_tests::harness::next_poll().await;
+            next_poll().await;
         }
     };
     timeout(TEST_TIMEOUT, wait).await.unwrap_or_else(|_| panic!("never {what}: {slicelet:?}"));
@@ -248,7 +248,7 @@ async fn a_task_without_a_leader_hears_from_others_what_is_its_own() {
     assert_eq!(heard.lock().unwrap().len(), 1, "it came once");
     let left = timeout(TEST_TIMEOUT, async {
         while follower.watchers() > 0 {
-            mandoline_tests::harness::next_poll().await;
+            next_poll().await;
         }
     });
     left.await.expect("whoever is in touch listens to nobody else");

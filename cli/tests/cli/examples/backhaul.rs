@@ -1,6 +1,7 @@
 //! The example of a web application whose tasks forward requests.
 
-use mandoline_tests::harness::{ask, until};
+use mandoline_tests::http::ask;
+use mandoline_tests::wait::until;
 
 use super::Scene;
 

@@ -1,6 +1,6 @@
 //! The smallest example, with a protocol of one line.
 
-use mandoline_tests::harness::json;
+use mandoline_tests::command::json;
 
 use super::Scene;
 

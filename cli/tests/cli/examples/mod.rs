@@ -13,7 +13,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
-use mandoline_tests::harness::{Process, free_ports, local, run, run_with, text, until};
+use mandoline_tests::command::{run, run_with, text};
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use rustix::process::Signal;
 use serde_json::Value;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mandoline_tests::harness::ask;
+use mandoline_tests::http::ask;
 use rustix::process::Signal;
 use tokio::time::Instant;
 

@@ -1,7 +1,9 @@
 //! Listeners at one task get messages that are sent to the other task, before and after a topic
 //! moves.
 
-use mandoline_tests::harness::{Process, ask, until};
+use mandoline_tests::http::ask;
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use rustix::process::Signal;
 
 use super::{Scene, stop};

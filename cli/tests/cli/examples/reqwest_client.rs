@@ -1,6 +1,7 @@
 //! reqwest reaches the tasks of the sample cache without a proxy.
 
-use mandoline_tests::harness::{Process, text};
+use mandoline_tests::command::text;
+use mandoline_tests::process::Process;
 
 use super::Scene;
 

@@ -1,6 +1,9 @@
 //! A page is made once, and once more after each move to another task.
 
-use mandoline_tests::harness::{Process, ask, text, until};
+use mandoline_tests::command::text;
+use mandoline_tests::http::ask;
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use rustix::process::Signal;
 use serde_json::Value;
 

@@ -1,7 +1,9 @@
 //! Both regions can read a profile. Without the link between them, only profiles of the other
 //! region are out of reach.
 
-use mandoline_tests::harness::{Answer, ask, free_ports, local, until};
+use mandoline_tests::http::{Answer, ask};
+use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::wait::until;
 
 use super::Scene;
 

@@ -1,0 +1,45 @@
+//! Commands of the binary that run to their end, and their output.
+
+use std::io::Write;
+use std::process::{Command, Output, Stdio};
+
+use serde_json::Value;
+
+use crate::paths::program;
+
+/// Returns the binary's command with these arguments, without our environment variables.
+pub fn mandoline(args: &[&str]) -> Command {
+    let mut command = Command::new(program());
+    let ours = std::env::vars().map(|(name, _)| name).filter(|name| name.starts_with("MANDOLINE_"));
+    ours.for_each(|name| {
+        command.env_remove(name);
+    });
+    command.args(args).stdin(Stdio::null());
+    command
+}
+
+/// Runs a command to its end.
+pub fn run(args: &[&str]) -> Output {
+    mandoline(args).output().expect("the binary starts")
+}
+
+/// Runs a command with this text on standard input.
+pub fn run_with(args: &[&str], input: &str) -> Output {
+    let mut command = mandoline(args);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    let mut child = command.spawn().expect("the binary starts");
+    child.stdin.take().expect("it is piped").write_all(input.as_bytes()).expect("it is read");
+    child.wait_with_output().expect("the binary ends")
+}
+
+/// Runs a command successfully, and returns its output as JSON.
+pub fn json(args: &[&str]) -> Value {
+    let output = run(args);
+    assert!(output.status.success(), "{args:?}: {}", text(&output.stderr));
+    serde_json::from_slice(&output.stdout)
+        .unwrap_or_else(|error| panic!("{args:?}: {error}: {}", text(&output.stdout)))
+}
+
+pub fn text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes).into_owned()
+}

@@ -1,0 +1,32 @@
+//! Polling with a timeout.
+
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+/// After this time something hangs. Nothing here takes that long, even if all tests share two slow
+/// cores.
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Waits until `look` returns something.
+pub fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + TEST_TIMEOUT;
+    loop {
+        if let Some(found) = look() {
+            return found;
+        }
+        assert!(Instant::now() < deadline, "waited {TEST_TIMEOUT:?} for {what}");
+        pause();
+    }
+}
+
+/// Pauses between two looks at another process.
+pub(crate) fn pause() {
+    std::thread::park_timeout(Duration::from_millis(20));
+}
+
+/// Pauses between two polls of state in this process. A busy loop would take a core from the
+/// threads that it waits for.
+pub async fn next_poll() {
+    tokio::time::sleep(Duration::from_millis(1)).await;
+}
