@@ -249,12 +249,12 @@ impl DemoTask {
             UserError::new(format!("task {name} did not start")).caused_by(error)
         };
         let listener = tokio::net::TcpListener::from_std(setup.listener).map_err(|e| failed(&e))?;
-        let listens = listener.local_addr().map_err(|e| failed(&e))?;
+        let local_address = listener.local_addr().map_err(|e| failed(&e))?;
         let address =
-            setup.advertise.as_ref().map_or_else(|| listens.to_string(), Address::to_string);
+            setup.advertise.as_ref().map_or_else(|| local_address.to_string(), Address::to_string);
         let ByteSize(bytes) = setup.memory;
         let store = Arc::new(Store::new(usize::try_from(bytes).unwrap_or(usize::MAX)));
-        let kept = Arc::clone(&store);
+        let shared_store = Arc::clone(&store);
         let mut builder = Slicelet::builder(setup.job.as_str(), name.as_str(), &address)
             .assigners(setup.assigners.iter().map(Address::as_str))
             .capacity(setup.capacity)
@@ -266,7 +266,7 @@ impl DemoTask {
             .keep_memory()
             .on_removed(move |slices| {
                 for slice in slices {
-                    kept.forget(*slice);
+                    shared_store.forget(*slice);
                 }
             });
         if let Some(cache) = &setup.cache {
@@ -278,7 +278,11 @@ impl DemoTask {
         // When slices move, the new owner fetches their values here.
         let TransferAccess { tls, client_authority, own, insecure, .. } = &setup.peering;
         let watch = setup.watch.or_else(|| {
-            setup.peering.check(listens.ip()).ok().map(|()| SocketAddr::new(listens.ip(), 0))
+            setup
+                .peering
+                .check(local_address.ip())
+                .ok()
+                .map(|()| SocketAddr::new(local_address.ip(), 0))
         });
         if let Some(watch) = watch {
             builder = builder.watch_address(&watch.to_string());
@@ -295,8 +299,10 @@ impl DemoTask {
         if *insecure {
             builder = builder.peer_plain();
         }
-        let told = setup.advertise.as_ref().filter(|_| watch.is_some_and(is_wildcard));
-        if let Some((host, _)) = told.and_then(|told| told.as_str().rsplit_once(':')) {
+        let advertised = setup.advertise.as_ref().filter(|_| watch.is_some_and(is_wildcard));
+        if let Some((host, _)) =
+            advertised.and_then(|advertised| advertised.as_str().rsplit_once(':'))
+        {
             builder = builder.watch_host(host);
         }
         let slicelet = Arc::new(builder.start().map_err(|e| failed(&e))?);

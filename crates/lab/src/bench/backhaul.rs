@@ -2,8 +2,8 @@
 //! how soon each side notices that the other one has left.
 //!
 //! An assigner and two tasks run as processes. All requests go to the task that does not own the
-//! key. The kernel reports its memory: before the large body, after a small one of the same kind,
-//! and the peak until the end.
+//! key: the *near* task. The owner is the *far* task. The kernel reports the near task's memory:
+//! before the large body, after a small one of the same kind, and the peak until the end.
 
 use std::fs;
 use std::process::ExitCode;
@@ -48,41 +48,41 @@ pub(crate) struct BackhaulArgs {
 
 /// Runs the benchmark until its end or a signal.
 pub(crate) async fn run(args: BackhaulArgs) -> Result<ExitCode, UserError> {
-    let Some(found) = until_stopped(Box::pin(measure(&args))).await? else {
+    let Some(results) = until_stopped(Box::pin(measure(&args))).await? else {
         return Ok(ExitCode::from(STOPPED));
     };
-    let worst = found.carried.iter().map(|carried| carried.more_kib).max().unwrap_or(0);
+    let worst = results.costs.iter().map(|cost| cost.more_kib).max().unwrap_or(0);
     if args.json {
         let mut page = Map::new();
-        for ForwardingCost { what, more_kib, seconds } in &found.carried {
+        for ForwardingCost { what, more_kib, seconds } in &results.costs {
             let mib_s = f64::from(args.mib) / seconds;
             page.insert(
                 (*what).to_owned(),
                 json!({ "more_kib": more_kib, "mib_s": mib_s.round() }),
             );
         }
-        let ms = |ends: &[(&'static str, Duration)]| -> Map<String, Value> {
+        let ms = |delays: &[(&'static str, Duration)]| -> Map<String, Value> {
             let ms = |took: &Duration| json!((took.as_secs_f64() * 1e4).round() / 10.0);
-            ends.iter().map(|(what, took)| ((*what).to_owned(), ms(took))).collect()
+            delays.iter().map(|(what, took)| ((*what).to_owned(), ms(took))).collect()
         };
         println!(
             "{}",
             json!({
                 "mib": args.mib, "bodies": page, "more_kib_max": worst,
-                "owner_hears_ms": ms(&found.owner_hears), "client_hears_ms": ms(&found.client_hears),
+                "owner_hears_ms": ms(&results.owner_delays), "client_hears_ms": ms(&results.client_delays),
             })
         );
     } else {
-        for ForwardingCost { what, more_kib, seconds } in &found.carried {
+        for ForwardingCost { what, more_kib, seconds } in &results.costs {
             let mib_s = f64::from(args.mib) / seconds;
             println!("{what}: {} MiB at {mib_s:.0} MiB/s took {more_kib} KiB of memory", args.mib);
         }
-        for (ends, who) in [
-            (&found.owner_hears, "the client disconnected, and the owner noticed"),
-            (&found.client_hears, "the owner died, and the client noticed"),
+        for (delays, event) in [
+            (&results.owner_delays, "the client disconnected, and the owner noticed"),
+            (&results.client_delays, "the owner died, and the client noticed"),
         ] {
-            for (what, took) in ends {
-                println!("{what}: {who} after {:.1} ms", took.as_secs_f64() * 1e3);
+            for (what, took) in delays {
+                println!("{what}: {event} after {:.1} ms", took.as_secs_f64() * 1e3);
             }
         }
     }
@@ -91,11 +91,11 @@ pub(crate) async fn run(args: BackhaulArgs) -> Result<ExitCode, UserError> {
 
 #[derive(Default)]
 struct BackhaulResults {
-    carried: Vec<ForwardingCost>,
+    costs: Vec<ForwardingCost>,
     /// Time from the client's disconnect until the owner noticed.
-    owner_hears: Vec<(&'static str, Duration)>,
+    owner_delays: Vec<(&'static str, Duration)>,
     /// Time from the owner's death until the client noticed.
-    client_hears: Vec<(&'static str, Duration)>,
+    client_delays: Vec<(&'static str, Duration)>,
 }
 
 /// The cost of a forwarded body.
@@ -145,70 +145,71 @@ impl BackhaulCluster {
         let near = cluster.start_echo("kv-0")?;
         let far = cluster.start_echo("kv-1")?;
         cluster.served("kv", 2, WITHIN).await?;
-        let mut stage = Self { cluster, near, far, key: String::new() };
-        stage.key = stage.of_far().await?;
+        let mut setup = Self { cluster, near, far, key: String::new() };
+        setup.key = setup.find_far_key().await?;
         // Otherwise the benchmark's own load could move the key to the near task. Then the far
         // task's death would not affect the client.
         let freeze = pb::FreezeJobRequest { job: "kv".to_owned(), unfreeze: false };
-        stage.cluster.admin(0).freeze_job(freeze).await?;
+        setup.cluster.admin(0).freeze_job(freeze).await?;
         // A move that began before the freeze has ended by now.
-        stage.key = stage.of_far().await?;
-        Ok(stage)
+        setup.key = setup.find_far_key().await?;
+        Ok(setup)
     }
 
     /// Finds a key of the far task. Waits until both tasks agree on its owner.
-    async fn of_far(&self) -> anyhow::Result<String> {
-        let [way, _] = clients();
-        let look = async |_: &Cluster| {
+    async fn find_far_key(&self) -> anyhow::Result<String> {
+        let [client, _] = clients();
+        let poll = async |_: &Cluster| {
             for n in 0..KEYS {
                 let key = format!("key-{n}");
-                let said = |at| self.said(&way, at, "/", &key);
-                let near = said(&self.near).await.ok()?;
-                let far = said(&self.far).await.ok()?;
+                let fetch_text = |task| self.fetch_text(&client, task, "/", &key);
+                let near = fetch_text(&self.near).await.ok()?;
+                let far = fetch_text(&self.far).await.ok()?;
                 if near == self.far.name && far == self.far.name {
                     return Some(key);
                 }
             }
             None
         };
-        self.cluster.until("the far task to own a key", WITHIN, look).await
+        self.cluster.until("the far task to own a key", WITHIN, poll).await
     }
 
-    async fn ask(
+    async fn send(
         &self,
-        way: &VersionedClient,
-        at: &EchoProcess,
+        client: &VersionedClient,
+        task: &EchoProcess,
         path: &str,
         key: &str,
         body: AnyBody,
     ) -> anyhow::Result<Response<Incoming>> {
-        let uri = format!("http://{}{path}", at.address);
+        let uri = format!("http://{}{path}", task.address);
         let request = Request::post(uri).header(KEY_HEADER, key).body(body)?;
-        Ok(way.client.request(request).await?)
+        Ok(client.client.request(request).await?)
     }
 
-    /// Sends a request without a body, and returns the answer's text.
-    async fn said(
+    /// Sends a request without a body, and returns the response's text.
+    async fn fetch_text(
         &self,
-        way: &VersionedClient,
-        at: &EchoProcess,
+        client: &VersionedClient,
+        task: &EchoProcess,
         path: &str,
         key: &str,
     ) -> anyhow::Result<String> {
-        text(self.ask(way, at, path, key, filler_body(0)).await?).await
+        text(self.send(client, task, path, key, filler_body(0)).await?).await
     }
 
     /// Sends a body to the owner, and returns the number of bytes that it read.
-    async fn upload(&self, way: &VersionedClient, bytes: u64) -> anyhow::Result<u64> {
-        let answer = self.ask(way, &self.near, "/take", &self.key, filler_body(bytes)).await?;
-        Ok(text(answer).await?.parse()?)
+    async fn upload(&self, client: &VersionedClient, bytes: u64) -> anyhow::Result<u64> {
+        let response =
+            self.send(client, &self.near, "/take", &self.key, filler_body(bytes)).await?;
+        Ok(text(response).await?.parse()?)
     }
 
     /// Requests a body from the owner, and returns its length.
-    async fn download(&self, way: &VersionedClient, bytes: u64) -> anyhow::Result<u64> {
+    async fn download(&self, client: &VersionedClient, bytes: u64) -> anyhow::Result<u64> {
         let path = format!("/give/{bytes}");
         let mut body =
-            self.ask(way, &self.near, &path, &self.key, filler_body(0)).await?.into_body();
+            self.send(client, &self.near, &path, &self.key, filler_body(0)).await?.into_body();
         let mut read = 0;
         while let Some(frame) = body.frame().await {
             read += frame?.data_ref().map_or(0, Bytes::len) as u64;
@@ -217,64 +218,68 @@ impl BackhaulCluster {
     }
 
     /// Returns how many bodies broke off at the owner.
-    async fn broken_bodies(&self, way: &VersionedClient) -> anyhow::Result<u64> {
-        Ok(self.said(way, &self.far, "/left", &self.key).await?.parse()?)
+    async fn broken_bodies(&self, client: &VersionedClient) -> anyhow::Result<u64> {
+        Ok(self.fetch_text(client, &self.far, "/left", &self.key).await?.parse()?)
     }
 
-    async fn until_broken(&self, way: &VersionedClient, before: u64) -> anyhow::Result<Duration> {
+    async fn until_broken(
+        &self,
+        client: &VersionedClient,
+        before: u64,
+    ) -> anyhow::Result<Duration> {
         let since = Instant::now();
-        let look = async {
-            while self.broken_bodies(way).await? == before {
+        let poll = async {
+            while self.broken_bodies(client).await? == before {
                 tokio::task::yield_now().await;
             }
             anyhow::Ok(since.elapsed())
         };
-        timeout(WITHIN, look)
+        timeout(WITHIN, poll)
             .await
             .context("the owner did not notice that the client disconnected")?
     }
 }
 
-async fn text(answer: Response<Incoming>) -> anyhow::Result<String> {
-    let status = answer.status();
-    let bytes = answer.into_body().collect().await?.to_bytes();
+async fn text(response: Response<Incoming>) -> anyhow::Result<String> {
+    let status = response.status();
+    let bytes = response.into_body().collect().await?.to_bytes();
     let text = String::from_utf8(bytes.to_vec())?;
     ensure!(status.is_success(), "{status}: {text}");
     Ok(text)
 }
 
 async fn measure(args: &BackhaulArgs) -> anyhow::Result<BackhaulResults> {
-    let mut stage = BackhaulCluster::start().await?;
+    let mut setup = BackhaulCluster::start().await?;
     let bytes = u64::from(args.mib) << 20;
-    let mut found = BackhaulResults::default();
-    for way in clients() {
-        stage.upload(&way, 1).await?;
-        let (more_kib, seconds) = stage.cost(stage.upload(&way, bytes), bytes).await?;
-        eprintln!("{} {more_kib} KiB {seconds:.2} s", way.upload);
-        found.carried.push(ForwardingCost { what: way.upload, more_kib, seconds });
-        stage.download(&way, 1).await?;
-        let (more_kib, seconds) = stage.cost(stage.download(&way, bytes), bytes).await?;
-        eprintln!("{} {more_kib} KiB {seconds:.2} s", way.download);
-        found.carried.push(ForwardingCost { what: way.download, more_kib, seconds });
+    let mut results = BackhaulResults::default();
+    for client in clients() {
+        setup.upload(&client, 1).await?;
+        let (more_kib, seconds) = setup.cost(setup.upload(&client, bytes), bytes).await?;
+        eprintln!("{} {more_kib} KiB {seconds:.2} s", client.upload);
+        results.costs.push(ForwardingCost { what: client.upload, more_kib, seconds });
+        setup.download(&client, 1).await?;
+        let (more_kib, seconds) = setup.cost(setup.download(&client, bytes), bytes).await?;
+        eprintln!("{} {more_kib} KiB {seconds:.2} s", client.download);
+        results.costs.push(ForwardingCost { what: client.download, more_kib, seconds });
     }
-    for way in clients() {
-        leave(&stage, &way, &mut found).await?;
+    for client in clients() {
+        disconnect_client(&setup, &client, &mut results).await?;
     }
-    for way in clients() {
+    for client in clients() {
         for is_upload in [true, false] {
-            let took = die(&mut stage, &way, is_upload).await?;
-            let what = if is_upload { way.upload } else { way.download };
-            found.client_hears.push((what, took));
+            let took = kill_owner(&mut setup, &client, is_upload).await?;
+            let what = if is_upload { client.upload } else { client.download };
+            results.client_delays.push((what, took));
         }
     }
-    Ok(found)
+    Ok(results)
 }
 
 impl BackhaulCluster {
     /// Forwards a body. Returns the near task's additional peak memory in KiB, and the seconds.
     async fn cost(
         &self,
-        carry: impl Future<Output = anyhow::Result<u64>>,
+        transfer: impl Future<Output = anyhow::Result<u64>>,
         bytes: u64,
     ) -> anyhow::Result<(u64, f64)> {
         let id = self.near.process.id();
@@ -283,73 +288,74 @@ impl BackhaulCluster {
             .context("cannot reset the peak memory of a process")?;
         let before = memory_kib(id, "VmRSS:")?;
         let began = Instant::now();
-        let carried = carry.await?;
+        let received = transfer.await?;
         let seconds = began.elapsed().as_secs_f64();
-        ensure!(carried == bytes, "{carried} of {bytes} bytes arrived");
+        ensure!(received == bytes, "{received} of {bytes} bytes arrived");
         Ok((memory_kib(id, "VmHWM:")?.saturating_sub(before), seconds))
     }
 }
 
 /// Disconnects the client in the middle of a body.
-async fn leave(
-    stage: &BackhaulCluster,
-    way: &VersionedClient,
-    found: &mut BackhaulResults,
+async fn disconnect_client(
+    setup: &BackhaulCluster,
+    client: &VersionedClient,
+    results: &mut BackhaulResults,
 ) -> anyhow::Result<()> {
-    let before = stage.broken_bodies(way).await?;
+    let before = setup.broken_bodies(client).await?;
     let (body, parts) = endless();
-    let upload = stage.ask(way, &stage.near, "/take", &stage.key, body);
+    let upload = setup.send(client, &setup.near, "/take", &setup.key, body);
     tokio::select! {
-        answer = upload => bail!("the task answered {:?} in the middle of a body", answer?.status()),
+        response = upload => bail!("the task answered {:?} in the middle of a body", response?.status()),
         sent = parts.sent(PARTS) => sent?,
     }
-    found.owner_hears.push((way.upload, stage.until_broken(way, before).await?));
-    let before = stage.broken_bodies(way).await?;
+    results.owner_delays.push((client.upload, setup.until_broken(client, before).await?));
+    let before = setup.broken_bodies(client).await?;
     let path = format!("/give/{}", 1_u64 << 40);
-    let mut answer = stage.ask(way, &stage.near, &path, &stage.key, filler_body(0)).await?;
-    answer.body_mut().frame().await.context("the body ended")??;
-    drop(answer);
-    found.owner_hears.push((way.download, stage.until_broken(way, before).await?));
+    let mut response = setup.send(client, &setup.near, &path, &setup.key, filler_body(0)).await?;
+    response.body_mut().frame().await.context("the body ended")??;
+    drop(response);
+    results.owner_delays.push((client.download, setup.until_broken(client, before).await?));
     Ok(())
 }
 
 /// Kills the owner in the middle of a body, then starts a new cluster.
-async fn die(
-    stage: &mut BackhaulCluster,
-    way: &VersionedClient,
+async fn kill_owner(
+    setup: &mut BackhaulCluster,
+    client: &VersionedClient,
     is_upload: bool,
 ) -> anyhow::Result<Duration> {
-    eprintln!("{}: killing the owner", if is_upload { way.upload } else { way.download });
+    eprintln!("{}: killing the owner", if is_upload { client.upload } else { client.download });
     let took = if is_upload {
         let (body, parts) = endless();
-        let uri = format!("http://{}/take", stage.near.address);
-        let request = Request::post(uri).header(KEY_HEADER, &stage.key).body(body)?;
-        let mut upload = std::pin::pin!(way.client.request(request));
+        let uri = format!("http://{}/take", setup.near.address);
+        let request = Request::post(uri).header(KEY_HEADER, &setup.key).body(body)?;
+        let mut upload = std::pin::pin!(client.client.request(request));
         tokio::select! {
-            answer = &mut upload => bail!("the task answered {:?} in the middle of a body", answer?.status()),
+            response = &mut upload => bail!("the task answered {:?} in the middle of a body", response?.status()),
             sent = parts.sent(PARTS) => sent?,
         }
-        stage.far.process.kill();
+        setup.far.process.kill();
         let since = Instant::now();
         // Either the near task answers with a failure, or the request fails. It must not hang or
         // succeed.
-        let answer = timeout(WITHIN, upload)
+        let response = timeout(WITHIN, upload)
             .await
             .context("the client did not notice that the owner died")?;
         ensure!(
-            !answer.is_ok_and(|answer| answer.status().is_success()),
+            !response.is_ok_and(|response| response.status().is_success()),
             "an incomplete body was accepted"
         );
         since.elapsed()
     } else {
         let path = format!("/give/{}", 1_u64 << 40);
-        let mut answer = stage.ask(way, &stage.near, &path, &stage.key, filler_body(0)).await?;
-        answer.body_mut().frame().await.context("the body ended")??;
-        stage.far.process.kill();
+        let mut response =
+            setup.send(client, &setup.near, &path, &setup.key, filler_body(0)).await?;
+        response.body_mut().frame().await.context("the body ended")??;
+        setup.far.process.kill();
         let since = Instant::now();
         let ends = async {
             loop {
-                match answer.body_mut().frame().await {
+                match response.body_mut().frame().await {
                     None => bail!("an incomplete body ended without an error"),
                     Some(Err(_)) => return Ok(since.elapsed()),
                     Some(Ok(_)) => {}
@@ -359,7 +365,7 @@ async fn die(
         timeout(WITHIN, ends).await.context("the client did not notice that the owner died")??
     };
     // Starts afresh: the restarted owner would have a new session.
-    *stage = BackhaulCluster::start().await?;
+    *setup = BackhaulCluster::start().await?;
     Ok(took)
 }
 

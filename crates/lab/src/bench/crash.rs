@@ -2,11 +2,11 @@
 //! is killed.
 //!
 //! No other task may serve them before the dead owner's lease ends, because only the lease proves
-//! that the owner has stopped. Each heartbeat renews the lease. So when the owner dies, between the
-//! whole lease and a heartbeat less is left. The benchmark kills each owner at another moment of
-//! the heartbeat. It measures the time from the kill to the first answer of another task, for keys
-//! in all of the owner's slices. The first answer must not come too early, and the last one ends
-//! the outage.
+//! that the owner has stopped. Each heartbeat renews the lease. So when the owner dies, the rest of
+//! its lease is at most one heartbeat shorter than a whole lease. The benchmark kills each owner at
+//! another moment of the heartbeat. It measures the time from the kill to the first response of
+//! another task, for keys in all of the owner's slices. The first response must not come too early,
+//! and the last one ends the outage.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -44,10 +44,10 @@ pub(crate) struct CrashArgs {
 
 /// Runs the benchmark until its end or a signal.
 pub(crate) async fn run(args: CrashArgs) -> Result<ExitCode, UserError> {
-    let Some(found) = until_stopped(measure(&args)).await? else {
+    let Some(results) = until_stopped(measure(&args)).await? else {
         return Ok(ExitCode::from(STOPPED));
     };
-    let CrashResults { mut outages, under_new_leader } = found;
+    let CrashResults { mut outages, under_new_leader } = results;
     outages.sort_unstable_by_key(|outage| outage.last);
     let first = outages.iter().chain(&under_new_leader).map(|outage| outage.first);
     let early = first.clone().filter(|first| *first < EARLIEST).count();
@@ -88,9 +88,9 @@ pub(crate) async fn run(args: CrashArgs) -> Result<ExitCode, UserError> {
 /// The time after a kill in which no task answered.
 #[derive(Clone, Copy, Debug)]
 struct Outage {
-    /// For all of the keys.
+    /// Until another task served the first key.
     first: Duration,
-    /// For at least one of them.
+    /// Until it had served all keys.
     last: Duration,
 }
 
@@ -116,7 +116,7 @@ async fn measure(args: &CrashArgs) -> anyhow::Result<CrashResults> {
     };
     cluster.apply(&(&spec).into(), START_WITHIN).await?;
     let mut tasks = [cluster.start_task("kv-0")?, cluster.start_task("kv-1")?];
-    let mut found = CrashResults::default();
+    let mut results = CrashResults::default();
     for kill in 0..args.kills {
         let (mut callers, keys) = freeze_with_both_owners(&cluster, &tasks).await?;
         // The golden ratio spreads the moments evenly over the heartbeat, for any number of kills.
@@ -140,14 +140,14 @@ async fn measure(args: &CrashArgs) -> anyhow::Result<CrashResults> {
             outage.first.as_secs_f64()
         );
         match cluster.leader(START_WITHIN).await? == leader {
-            true => found.outages.push(outage),
-            false => found.under_new_leader.push(outage),
+            true => results.outages.push(outage),
+            false => results.under_new_leader.push(outage),
         }
         set_frozen(&cluster, false).await?;
         let name = tasks[victim].name.clone();
         tasks[victim] = cluster.start_task(&name)?;
     }
-    Ok(found)
+    Ok(results)
 }
 
 /// Freezes the job once each task serves some of the keys, and returns the keys of each. A key that
@@ -171,11 +171,11 @@ async fn freeze_with_both_owners(
 }
 
 async fn set_frozen(cluster: &Cluster, frozen: bool) -> anyhow::Result<()> {
-    let ask = async |cluster: &Cluster| {
+    let attempt = async |cluster: &Cluster| {
         let request = pb::FreezeJobRequest { job: "kv".to_owned(), unfreeze: !frozen };
         cluster.admin(0).freeze_job(request).await.ok().map(drop)
     };
-    cluster.until("a leader to freeze or unfreeze the job", START_WITHIN, ask).await
+    cluster.until("a leader to freeze or unfreeze the job", START_WITHIN, attempt).await
 }
 
 /// Waits until each task serves some of the keys, and returns the keys of each.
@@ -200,7 +200,7 @@ async fn until_both_own(
         if Instant::now() > deadline {
             bail!("a task has no slices after {START_WITHIN:?}");
         }
-        sleep(ASK_EVERY).await;
+        sleep(REQUEST_EVERY).await;
     }
 }
 
@@ -227,7 +227,7 @@ async fn outage(
         if killed.elapsed() > START_WITHIN {
             bail!("{} keys have no owner {START_WITHIN:?} after the kill", keys.len());
         }
-        sleep(ASK_EVERY).await;
+        sleep(REQUEST_EVERY).await;
     }
 }
 
@@ -242,4 +242,4 @@ const KEYS: usize = 64;
 /// Enough keys for each task to notice when some of its slices come back later than others.
 const KEYS_MIN: usize = 4;
 /// Interval of requests, and so the error of a figure.
-const ASK_EVERY: Duration = Duration::from_millis(2);
+const REQUEST_EVERY: Duration = Duration::from_millis(2);

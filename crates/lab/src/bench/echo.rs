@@ -1,10 +1,10 @@
 //! The application that benches and tests send requests to: a task that returns its name, and
 //! forwards requests for keys of other tasks. The path chooses the action. The key is in the header
-//! `x-shard-key`, unless the caller names another place.
+//! `x-shard-key`, unless the caller names another source.
 //!
 //! | path | action |
 //! |---|---|
-//! | `/t.Echo/Say` by gRPC | answers a word with the task's name |
+//! | `/t.Echo/Say` by gRPC | answers any string with the task's name |
 //! | `/take` | reads the body to its end, and returns its length |
 //! | `/give/N` | answers N bytes |
 //! | `/left` | returns how many bodies broke off, in either direction |
@@ -41,7 +41,7 @@ use tonic::Status;
 use tonic_prost::ProstCodec;
 use tower::{Layer, Service, service_fn};
 
-/// The default place of the key.
+/// The header that has the key by default.
 pub(crate) const KEY_HEADER: &str = "x-shard-key";
 /// Size of the pieces that are sent and read.
 const PART_BYTES: usize = 64 * 1_024;
@@ -71,7 +71,7 @@ pub(crate) async fn run(args: EchoArgs) -> Result<ExitCode, UserError> {
     let listener = TcpListener::bind(args.listen).await.map_err(|error| failed(&error))?;
     let app = EchoApp::new(&args.name);
     if args.assigners.is_empty() {
-        let serving = serve(listener, service_fn(move |request| app.clone().answer(request)));
+        let serving = serve(listener, service_fn(move |request| app.clone().respond(request)));
         tokio::select! {
             () = serving => {}
             () = stop.cancelled() => {}
@@ -95,12 +95,12 @@ pub(crate) async fn run(args: EchoArgs) -> Result<ExitCode, UserError> {
 #[derive(Clone, Debug)]
 pub(crate) struct EchoApp {
     name: Arc<str>,
-    left: Arc<AtomicU64>,
+    broken_bodies: Arc<AtomicU64>,
 }
 
 impl EchoApp {
     pub(crate) fn new(name: &str) -> Self {
-        Self { name: name.into(), left: Arc::default() }
+        Self { name: name.into(), broken_bodies: Arc::default() }
     }
 
     /// Serves the keys of `slicelet`, and forwards requests for the others.
@@ -118,11 +118,11 @@ impl EchoApp {
     + Send
     + use<> {
         let layer = BackhaulLayer::new(&self.name, Arc::clone(slicelet), clerk, key);
-        layer.layer(service_fn(move |request| self.clone().answer(request)))
+        layer.layer(service_fn(move |request| self.clone().respond(request)))
     }
 
     /// Answers a request.
-    pub(crate) async fn answer<B>(
+    pub(crate) async fn respond<B>(
         self,
         request: Request<B>,
     ) -> Result<Response<AnyBody>, Infallible>
@@ -132,18 +132,18 @@ impl EchoApp {
     {
         let path = request.uri().path();
         if path == "/t.Echo/Say" {
-            return Ok(self.say(request).await);
+            return Ok(self.echo_grpc(request).await);
         }
         if let Some(bytes) = path.strip_prefix("/give/") {
             let bytes = bytes.parse().unwrap_or(0);
             return Ok(Response::new(any_body(FillerBody {
                 left: bytes,
-                whole: BrokenBodyCounter(Some(self.left)),
+                counter: BrokenBodyCounter(Some(self.broken_bodies)),
             })));
         }
         let text = match path {
             "/take" => {
-                let mut whole = BrokenBodyCounter(Some(self.left));
+                let mut counter = BrokenBodyCounter(Some(self.broken_bodies));
                 let mut body = Box::pin(request.into_body());
                 let mut bytes = 0;
                 loop {
@@ -151,30 +151,30 @@ impl EchoApp {
                         Some(Ok(frame)) => bytes += frame.data_ref().map_or(0, Bytes::len),
                         Some(Err(_)) => break,
                         None => {
-                            whole.0 = None;
+                            counter.0 = None;
                             break;
                         }
                     }
                 }
                 bytes.to_string()
             }
-            "/left" => self.left.load(Ordering::Relaxed).to_string(),
+            "/left" => self.broken_bodies.load(Ordering::Relaxed).to_string(),
             _ => self.name.to_string(),
         };
         Ok(Response::new(any_body(Full::new(Bytes::from(text)))))
     }
 
-    async fn say<B>(self, request: Request<B>) -> Response<AnyBody>
+    async fn echo_grpc<B>(self, request: Request<B>) -> Response<AnyBody>
     where
         B: Body<Data = Bytes> + Send + 'static,
         B::Error: Into<BoxError> + Send,
     {
-        let say = service_fn(move |_: tonic::Request<String>| {
+        let echo_grpc = service_fn(move |_: tonic::Request<String>| {
             let name = self.name.to_string();
             async move { Ok::<_, Status>(tonic::Response::new(name)) }
         });
         let mut grpc = tonic::server::Grpc::new(ProstCodec::<String, String>::default());
-        grpc.unary(say, request.map(tonic::body::Body::new)).await.map(any_body)
+        grpc.unary(echo_grpc, request.map(tonic::body::Body::new)).await.map(any_body)
     }
 }
 
@@ -183,8 +183,8 @@ struct BrokenBodyCounter(Option<Arc<AtomicU64>>);
 
 impl Drop for BrokenBodyCounter {
     fn drop(&mut self) {
-        if let Some(left) = self.0.take() {
-            left.fetch_add(1, Ordering::Relaxed);
+        if let Some(count) = self.0.take() {
+            count.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
@@ -192,12 +192,12 @@ impl Drop for BrokenBodyCounter {
 /// A body of this many bytes.
 struct FillerBody {
     left: u64,
-    whole: BrokenBodyCounter,
+    counter: BrokenBodyCounter,
 }
 
 /// Returns a body of this many bytes.
 pub(crate) fn filler_body(bytes: u64) -> AnyBody {
-    any_body(FillerBody { left: bytes, whole: BrokenBodyCounter(None) })
+    any_body(FillerBody { left: bytes, counter: BrokenBodyCounter(None) })
 }
 
 impl Body for FillerBody {
@@ -209,7 +209,7 @@ impl Body for FillerBody {
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         if self.left == 0 {
-            self.whole.0 = None;
+            self.counter.0 = None;
             return Poll::Ready(None);
         }
         let bytes = self.left.min(PART_BYTES as u64);

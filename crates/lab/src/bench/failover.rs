@@ -65,27 +65,27 @@ pub(crate) struct FailoverArgs {
 
 /// Runs the benchmark until its end or a signal.
 pub(crate) async fn run(args: FailoverArgs) -> Result<ExitCode, UserError> {
-    let Some(found) = until_stopped(measure(&args)).await? else {
+    let Some(results) = until_stopped(measure(&args)).await? else {
         return Ok(ExitCode::from(STOPPED));
     };
     if args.json {
-        println!("{}", found.json());
+        println!("{}", results.json());
     } else {
-        print!("{}", found.text());
+        print!("{}", results.text());
     }
-    let good = found.failed == 0 && found.lost.is_empty();
+    let good = results.failed == 0 && results.lost.is_empty();
     Ok(if good { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
 async fn measure(args: &FailoverArgs) -> anyhow::Result<FailoverResults> {
-    let mut scene = LoadedCluster::start(args).await?;
-    let mut found = FailoverResults::default();
-    for (way, times) in [(LeaderExit::Kill, args.kills), (LeaderExit::Stop, args.polite)] {
+    let mut loaded = LoadedCluster::start(args).await?;
+    let mut results = FailoverResults::default();
+    for (exit, times) in [(LeaderExit::Kill, args.kills), (LeaderExit::Stop, args.polite)] {
         for round in 1..=times {
-            scene.measure_round(way, round, &mut found).await?;
+            loaded.measure_round(exit, round, &mut results).await?;
         }
     }
-    scene.finish(found).await
+    loaded.finish(results).await
 }
 
 /// A cluster under load. It records the accepted changes and the published assignments.
@@ -120,7 +120,8 @@ impl LoadedCluster {
         let published = GenerationMonitor::begin(&clerk);
         tokio::time::timeout(CHANGE_WITHIN, clerk.ready()).await?;
 
-        let load = DriverLoad::Made { workload: "zipf:0.99".parse()?, seed: 1, rate: args.rate };
+        let load =
+            DriverLoad::Generated { workload: "zipf:0.99".parse()?, seed: 1, rate: args.rate };
         let stop = CancellationToken::new();
         let driver = Driver::start(proxy.address, load, RunLimits::default(), &stop).await?;
         eprintln!(
@@ -135,30 +136,30 @@ impl LoadedCluster {
     /// Ends the leader once, and adds the times until its successor works.
     async fn measure_round(
         &mut self,
-        way: LeaderExit,
+        exit: LeaderExit,
         round: u32,
-        found: &mut FailoverResults,
+        results: &mut FailoverResults,
     ) -> anyhow::Result<()> {
         let failed_before = self.driver.totals().failed;
         let (leader, change) =
-            replace_leader(&mut self.cluster, way, round, &mut self.changes).await?;
+            replace_leader(&mut self.cluster, exit, round, &mut self.changes).await?;
         let settled = self.cluster.settled(SETTLE_WITHIN).await?;
         // This comes first, because the job may change between the two readings.
         let newest = self.published.newest();
         let generation = self.changes.generation(&self.cluster, settled.index).await?;
         if Some(generation) < newest {
-            found.lost.push(format!("generation {generation} came after {newest:?}"));
+            results.lost.push(format!("generation {generation} came after {newest:?}"));
         }
         let failed = self.driver.totals().failed - failed_before;
         eprintln!(
             "{} {round}: a new leader after {:.0} ms, no change accepted for {:.0} ms, {failed} requests failed",
-            way.name(),
+            exit.name(),
             millis(leader),
             millis(change)
         );
-        let (leaders, changes) = match way {
-            LeaderExit::Kill => (&mut found.new_leader, &mut found.next_change),
-            LeaderExit::Stop => (&mut found.polite_leader, &mut found.polite_change),
+        let (leaders, changes) = match exit {
+            LeaderExit::Kill => (&mut results.new_leader, &mut results.next_change),
+            LeaderExit::Stop => (&mut results.handover_leader, &mut results.handover_change),
         };
         leaders.push(leader);
         changes.push(change);
@@ -166,27 +167,27 @@ impl LoadedCluster {
     }
 
     /// Ends the load, and adds its results and everything that was lost.
-    async fn finish(mut self, mut found: FailoverResults) -> anyhow::Result<FailoverResults> {
+    async fn finish(mut self, mut results: FailoverResults) -> anyhow::Result<FailoverResults> {
         self.stop.cancel();
         let (totals, _) = self.driver.finished().await;
-        found.requests = totals.requests;
-        found.failed = totals.failed;
-        found.errors = totals.errors.clone();
-        found.accepted = self.changes.count;
+        results.requests = totals.requests;
+        results.failed = totals.failed;
+        results.errors = totals.errors.clone();
+        results.accepted = self.changes.count;
         let settled = self.cluster.settled(SETTLE_WITHIN).await?;
         for index in self.cluster.running() {
-            found.lost.extend(self.changes.lost(&self.cluster, index, &self.tasks).await?);
+            results.lost.extend(self.changes.lost(&self.cluster, index, &self.tasks).await?);
         }
         let generation = self.changes.generation(&self.cluster, settled.index).await?;
-        found.generation = generation.to_string();
-        let (back, newest) = self.published.end().await;
-        found.lost.extend(back);
+        results.generation = generation.to_string();
+        let (regressions, newest) = self.published.end().await;
+        results.lost.extend(regressions);
         if newest.is_none_or(|newest| newest > generation) {
-            found.lost.push(format!(
+            results.lost.push(format!(
                 "generation {newest:?} was published, but {generation} is the last one"
             ));
         }
-        Ok(found)
+        Ok(results)
     }
 }
 
@@ -212,19 +213,19 @@ impl LeaderExit {
 /// longest time without an accepted change.
 async fn replace_leader(
     cluster: &mut Cluster,
-    way: LeaderExit,
+    exit: LeaderExit,
     round: u32,
     changes: &mut AcceptedChanges,
 ) -> anyhow::Result<(Duration, Duration)> {
     let old = cluster.leader(CHANGE_WITHIN).await?;
-    let mut gone = cluster.nodes[old.index].process.take().expect("the leader is running");
+    let mut old_process = cluster.nodes[old.index].process.take().expect("the leader is running");
     let began = Instant::now();
-    match way {
-        LeaderExit::Kill => gone.kill(),
-        LeaderExit::Stop => gone.terminate()?,
+    match exit {
+        LeaderExit::Kill => old_process.kill(),
+        LeaderExit::Stop => old_process.terminate()?,
     }
     // Each round has its own job, and all jobs must be there at the end.
-    let mut spec = JobSpec::new(format!("{}-{round}", way.name()).parse()?);
+    let mut spec = JobSpec::new(format!("{}-{round}", exit.name()).parse()?);
     let leads = AtomicBool::new(false);
     let (leader, change) = {
         let cluster = &*cluster;
@@ -253,8 +254,8 @@ async fn replace_leader(
         };
         tokio::try_join!(leader, change)?
     };
-    gone.wait_ended(STOP_WITHIN).await?;
-    drop(gone);
+    old_process.wait_ended(STOP_WITHIN).await?;
+    drop(old_process);
     cluster.start_node(old.index)?;
     Ok((leader, change))
 }
@@ -290,17 +291,17 @@ impl AcceptedChanges {
         let status = cluster.status(index).await?;
         let mut lost = vec![];
         for (name, (version, spec)) in &self.versions {
-            let found =
+            let stored =
                 status.jobs.iter().find(|job| job.spec.as_ref().is_some_and(|s| s.name == *name));
             // A retried change may have been applied twice, so the version may be higher.
-            let good =
-                found.is_some_and(|job| job.version >= *version && job.spec.as_ref() == Some(spec));
+            let good = stored
+                .is_some_and(|job| job.version >= *version && job.spec.as_ref() == Some(spec));
             if !good {
                 lost.push(format!("job {name} at version {version}, on node {}", index + 1));
             }
         }
-        let here = status.jobs.iter().flat_map(|job| &job.tasks);
-        let names: Vec<&str> = here
+        let registered = status.jobs.iter().flat_map(|job| &job.tasks);
+        let names: Vec<&str> = registered
             .filter_map(|task| task.task.as_ref()?.info.as_ref())
             .map(|info| info.name.as_str())
             .collect();
@@ -333,20 +334,20 @@ impl GenerationMonitor {
     fn begin(clerk: &Clerk) -> Self {
         let changes = clerk.changes();
         let stop = CancellationToken::new();
-        let mut heard = changes.clone();
+        let mut receiver = changes.clone();
         let ending = stop.clone();
         let watching = tokio::spawn(async move {
             let mut newest = None;
-            let mut back = vec![];
+            let mut regressions = vec![];
             loop {
-                let generation = heard.borrow_and_update().as_ref().map(|a| a.generation);
+                let generation = receiver.borrow_and_update().as_ref().map(|a| a.generation);
                 if generation < newest {
-                    back.push(format!("generation {generation:?} came after {newest:?}"));
+                    regressions.push(format!("generation {generation:?} came after {newest:?}"));
                 }
                 newest = newest.max(generation);
                 tokio::select! {
-                    changed = heard.changed() => if changed.is_err() { return back },
-                    () = ending.cancelled() => return back,
+                    changed = receiver.changed() => if changed.is_err() { return regressions },
+                    () = ending.cancelled() => return regressions,
                 }
             }
         });
@@ -360,9 +361,10 @@ impl GenerationMonitor {
     /// Returns the problems, and the newest generation.
     async fn end(self) -> (Vec<String>, Option<Generation>) {
         self.stop.cancel();
-        let back = self.watching.await.expect("the monitor does not panic, and nobody aborts it");
+        let regressions =
+            self.watching.await.expect("the monitor does not panic, and nobody aborts it");
         let newest = self.changes.borrow().as_ref().map(|assignment| assignment.generation);
-        (back, newest)
+        (regressions, newest)
     }
 }
 
@@ -371,8 +373,8 @@ impl GenerationMonitor {
 struct FailoverResults {
     new_leader: Vec<Duration>,
     next_change: Vec<Duration>,
-    polite_leader: Vec<Duration>,
-    polite_change: Vec<Duration>,
+    handover_leader: Vec<Duration>,
+    handover_change: Vec<Duration>,
     requests: u64,
     failed: u64,
     errors: Vec<String>,
@@ -385,11 +387,11 @@ impl FailoverResults {
     fn json(&self) -> Value {
         json!({
             "kills": self.new_leader.len(),
-            "polite": self.polite_leader.len(),
+            "polite": self.handover_leader.len(),
             "new_leader_ms": spread(&self.new_leader),
             "next_change_ms": spread(&self.next_change),
-            "polite_new_leader_ms": spread(&self.polite_leader),
-            "polite_next_change_ms": spread(&self.polite_change),
+            "polite_new_leader_ms": spread(&self.handover_leader),
+            "polite_next_change_ms": spread(&self.handover_change),
             "requests": self.requests,
             "failed": self.failed,
             "errors": self.errors,
@@ -402,16 +404,16 @@ impl FailoverResults {
 
     fn text(&self) -> String {
         let line = |what: &str, times: &[Duration]| {
-            let [half, most, max] = [0.5, 0.99, 1.0].map(|share| millis(quantile(times, share)));
+            let [p50, p99, max] = [0.5, 0.99, 1.0].map(|share| millis(quantile(times, share)));
             format!(
-                "{what:<34} {:>3} times  p50 {half:>6.0} ms  p99 {most:>6.0} ms  max {max:>6.0} ms\n",
+                "{what:<34} {:>3} times  p50 {p50:>6.0} ms  p99 {p99:>6.0} ms  max {max:>6.0} ms\n",
                 times.len()
             )
         };
         let mut text = line("killed: a new leader after", &self.new_leader);
         text.push_str(&line("killed: no change accepted for", &self.next_change));
-        text.push_str(&line("stopped: a new leader after", &self.polite_leader));
-        text.push_str(&line("stopped: no change accepted for", &self.polite_change));
+        text.push_str(&line("stopped: a new leader after", &self.handover_leader));
+        text.push_str(&line("stopped: no change accepted for", &self.handover_change));
         text.push_str(&format!(
             "{} requests, {} failed; {} changes accepted, {} lost; generation {}\n",
             self.requests,
@@ -428,8 +430,8 @@ impl FailoverResults {
 }
 
 fn spread(times: &[Duration]) -> Value {
-    let [half, most, max] = [0.5, 0.99, 1.0].map(|share| tenths(millis(quantile(times, share))));
-    json!({ "p50": half, "p99": most, "max": max })
+    let [p50, p99, max] = [0.5, 0.99, 1.0].map(|share| tenths(millis(quantile(times, share))));
+    json!({ "p50": p50, "p99": p99, "max": max })
 }
 
 /// Returns the nearest-rank quantile, or zero without values.
@@ -468,13 +470,13 @@ mod tests {
     #[test]
     fn findings_are_told_in_json_and_text() {
         let times = vec![Duration::from_micros(1_250)];
-        let found = FailoverResults {
+        let results = FailoverResults {
             new_leader: times,
             lost: vec!["job a".into()],
             ..FailoverResults::default()
         };
-        assert_eq!(found.json()["new_leader_ms"]["p50"], 1.3);
-        assert_eq!(found.json()["lost"], 1);
-        assert!(found.text().ends_with("1 lost; generation \n  job a\n"), "{}", found.text());
+        assert_eq!(results.json()["new_leader_ms"]["p50"], 1.3);
+        assert_eq!(results.json()["lost"], 1);
+        assert!(results.text().ends_with("1 lost; generation \n  job a\n"), "{}", results.text());
     }
 }

@@ -14,7 +14,7 @@ mod kinds;
 
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::mpsc;
 use std::thread;
 use std::time::Duration;
@@ -81,19 +81,19 @@ struct FloodEffect {
 struct FloodResults {
     rest_kib: u64,
     effects: Vec<FloodEffect>,
-    asked: u64,
+    requests: u64,
     failed: u64,
 }
 
 /// Runs the benchmark until its end or a signal.
 pub(crate) async fn run(args: FloodArgs) -> Result<ExitCode, UserError> {
-    let Some(found) = until_stopped(measure(&args)).await? else {
+    let Some(results) = until_stopped(measure(&args)).await? else {
         return Ok(ExitCode::from(STOPPED));
     };
-    let more_kib = found.effects.iter().map(|effect| effect.more_kib).max().unwrap_or(0);
-    let ratio = found.effects.iter().map(|effect| effect.p99_ratio).fold(0.0, f64::max);
+    let more_kib = results.effects.iter().map(|effect| effect.more_kib).max().unwrap_or(0);
+    let ratio = results.effects.iter().map(|effect| effect.p99_ratio).fold(0.0, f64::max);
     if args.json {
-        let effects: Map<String, Value> = found
+        let effects: Map<String, Value> = results
             .effects
             .iter()
             .map(|effect| {
@@ -108,21 +108,21 @@ pub(crate) async fn run(args: FloodArgs) -> Result<ExitCode, UserError> {
         println!(
             "{}",
             json!({
-                "rounds": args.rounds, "window_ms": args.window_ms, "rest_kib": found.rest_kib,
+                "rounds": args.rounds, "window_ms": args.window_ms, "rest_kib": results.rest_kib,
                 "more_kib_max": more_kib, "p99_ratio_max": rounded(ratio),
-                "asked": found.asked, "failed": found.failed, "floods": effects,
+                "asked": results.requests, "failed": results.failed, "floods": effects,
             })
         );
     } else {
         println!(
             "{} floods: at most {more_kib} KiB more than the {} KiB at rest, p99 at most {ratio:.2} times as long, {} of {} requests of other clients failed",
-            found.effects.len(),
-            found.rest_kib,
-            found.failed,
-            found.asked
+            results.effects.len(),
+            results.rest_kib,
+            results.failed,
+            results.requests
         );
     }
-    let is_fine = more_kib <= MORE_KIB && ratio <= P99_RATIO && found.failed == 0;
+    let is_fine = more_kib <= EXTRA_KIB_MAX && ratio <= P99_RATIO_MAX && results.failed == 0;
     Ok(if is_fine { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
@@ -150,22 +150,22 @@ impl FloodCluster {
         let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await?;
         let elsewhere = cluster.start_proxy("elsewhere", ProxyOptions::default()).await?;
         let mut caller = RawClient::new(proxy.address);
-        let put = caller.ask("PUT", "flood", &vec![b'x'; VALUE_BYTES]).await?;
+        let put = caller.send("PUT", "flood", &vec![b'x'; VALUE_BYTES]).await?;
         ensure!(put.is_served(), "the task did not store the value: {put:?}");
         Ok(Self { _cluster: cluster, _task: task, proxy, elsewhere })
     }
 }
 
 async fn measure(args: &FloodArgs) -> anyhow::Result<FloodResults> {
-    let stage = FloodCluster::start().await?;
+    let cluster = FloodCluster::start().await?;
     let window = Duration::from_millis(args.window_ms);
-    let mut others = BystanderClients::start(stage.proxy.address);
+    let mut others = BystanderClients::start(cluster.proxy.address);
     // After this, the proxy has the pools and buffers that any client causes.
     others.during(sleep(2 * window)).await?;
-    let rest_kib = memory_kib(stage.proxy.process.id(), "VmRSS:")?;
+    let rest_kib = memory_kib(cluster.proxy.process.id(), "VmRSS:")?;
     eprintln!("{rest_kib} KiB at rest");
     let mut effects = Vec::new();
-    let mut asked = 0;
+    let mut requests = 0;
     let mut failed = 0;
     let is_wanted =
         |kind: &FloodKind| args.only.is_empty() || args.only.iter().any(|name| name == kind.name);
@@ -177,23 +177,23 @@ async fn measure(args: &FloodArgs) -> anyhow::Result<FloodResults> {
         let mut elsewhere = Vec::new();
         for _ in 0..args.rounds {
             let calm = others.during(sleep(window)).await?;
-            let flooding = flood(&stage.elsewhere, &kind, window);
-            let (flooded, beside) = others.during_with(flooding).await?;
+            let flooding = flood(&cluster.elsewhere, &kind, window);
+            let (flooded, bystanders) = others.during_with(flooding).await?;
             flooded?;
-            elsewhere.push(beside.p99() / calm.p99());
-            asked += beside.asked();
-            failed += beside.failed;
+            elsewhere.push(bystanders.p99() / calm.p99());
+            requests += bystanders.requests();
+            failed += bystanders.failed;
             sleep(window / 4).await;
-            let flooding = flood(&stage.proxy, &kind, window);
-            let (flooded, beside) = others.during_with(flooding).await?;
-            let (most, closed) = flooded?;
+            let flooding = flood(&cluster.proxy, &kind, window);
+            let (flooded, bystanders) = others.during_with(flooding).await?;
+            let (round_peak, closed) = flooded?;
             sleep(window / 4).await;
-            peak = peak.max(most);
+            peak = peak.max(round_peak);
             ended += closed;
-            ratios.push(beside.p99() / calm.p99());
-            p99s.push(beside.p99());
-            asked += calm.asked() + beside.asked();
-            failed += calm.failed + beside.failed;
+            ratios.push(bystanders.p99() / calm.p99());
+            p99s.push(bystanders.p99());
+            requests += calm.requests() + bystanders.requests();
+            failed += calm.failed + bystanders.failed;
         }
         let effect = FloodEffect {
             name: kind.name,
@@ -214,7 +214,7 @@ async fn measure(args: &FloodArgs) -> anyhow::Result<FloodResults> {
         );
         effects.push(effect);
     }
-    Ok(FloodResults { rest_kib, effects, asked, failed })
+    Ok(FloodResults { rest_kib, effects, requests, failed })
 }
 
 /// Runs a flood for one window. Returns the proxy's peak memory, and the number of connections that
@@ -246,7 +246,7 @@ async fn flood(
     let mut peak = 0;
     while Instant::now() < end {
         peak = peak.max(memory_kib(proxy.process.id(), "VmRSS:")?);
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_EVERY).await;
     }
     Ok((peak, ended.load(Relaxed)))
 }
@@ -257,12 +257,12 @@ async fn send(address: std::net::SocketAddr, kind: &FloodKind) -> std::io::Resul
     stream.set_nodelay(true)?;
     let (mut reader, mut writer) = stream.split();
     let writing = async {
-        writer.write_all(&(kind.opens)()).await?;
+        writer.write_all(&(kind.first_bytes)()).await?;
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         for tick in 0.. {
             ticks.tick().await;
-            writer.write_all(&(kind.goes_on)(tick)).await?;
+            writer.write_all(&(kind.next_bytes)(tick)).await?;
         }
         Ok(())
     };
@@ -282,7 +282,7 @@ async fn send(address: std::net::SocketAddr, kind: &FloodKind) -> std::io::Resul
 
 /// The other clients, on their own thread.
 struct BystanderClients {
-    told: mpsc::Receiver<RequestTime>,
+    receiver: mpsc::Receiver<RequestTime>,
     stop: Arc<AtomicBool>,
     thread: Option<thread::JoinHandle<()>>,
 }
@@ -292,13 +292,13 @@ type RequestTime = Option<Duration>;
 
 /// The other clients' results in one window.
 struct BystanderResults {
-    took: Vec<Duration>,
+    latencies: Vec<Duration>,
     failed: u64,
 }
 
 impl BystanderClients {
     fn start(address: std::net::SocketAddr) -> Self {
-        let (tell, told) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         let stop = Arc::new(AtomicBool::new(false));
         let stopped = Arc::clone(&stop);
         let thread = thread::spawn(move || {
@@ -306,39 +306,40 @@ impl BystanderClients {
             runtime.expect("a runtime starts").block_on(async {
                 let mut clients = JoinSet::new();
                 for _ in 0..CLIENTS {
-                    clients.spawn(ask_on(address, tell.clone(), Arc::clone(&stopped)));
+                    clients.spawn(send_steadily(address, sender.clone(), Arc::clone(&stopped)));
                 }
                 while clients.join_next().await.is_some() {}
             });
         });
-        Self { told, stop, thread: Some(thread) }
+        Self { receiver, stop, thread: Some(thread) }
     }
 
-    async fn during(&mut self, what: impl Future<Output = ()>) -> anyhow::Result<BystanderResults> {
-        Ok(self.during_with(what).await?.1)
+    async fn during(&mut self, work: impl Future<Output = ()>) -> anyhow::Result<BystanderResults> {
+        Ok(self.during_with(work).await?.1)
     }
 
     async fn during_with<T>(
         &mut self,
-        what: impl Future<Output = T>,
+        work: impl Future<Output = T>,
     ) -> anyhow::Result<(T, BystanderResults)> {
-        self.told.try_iter().for_each(drop);
-        let done = what.await;
-        let mut samples: Vec<RequestTime> = self.told.try_iter().collect();
-        // On a busy machine, a short window may end without an answer. Then the next answer counts.
+        self.receiver.try_iter().for_each(drop);
+        let done = work.await;
+        let mut samples: Vec<RequestTime> = self.receiver.try_iter().collect();
+        // On a busy machine, a short window may end without a response. Then the next response
+        // counts.
         let end = Instant::now() + WITHIN;
         while samples.iter().flatten().next().is_none() && Instant::now() < end {
-            sleep(LOOK_EVERY).await;
-            samples.extend(self.told.try_iter());
+            sleep(POLL_EVERY).await;
+            samples.extend(self.receiver.try_iter());
         }
         let failed = samples.iter().filter(|sample| sample.is_none()).count() as u64;
-        let mut took: Vec<Duration> = samples.into_iter().flatten().collect();
-        took.sort_unstable();
+        let mut latencies: Vec<Duration> = samples.into_iter().flatten().collect();
+        latencies.sort_unstable();
         ensure!(
-            !took.is_empty(),
+            !latencies.is_empty(),
             "no other client got an answer during the flood: {failed} requests failed"
         );
-        Ok((done, BystanderResults { took, failed }))
+        Ok((done, BystanderResults { latencies, failed }))
     }
 }
 
@@ -353,50 +354,51 @@ impl Drop for BystanderClients {
 }
 
 impl BystanderResults {
-    fn asked(&self) -> u64 {
-        self.took.len() as u64 + self.failed
+    fn requests(&self) -> u64 {
+        self.latencies.len() as u64 + self.failed
     }
 
     /// Returns the 99th percentile in milliseconds.
     fn p99(&self) -> f64 {
-        let at = self.took.len() * 99 / 100;
-        self.took[at.min(self.took.len() - 1)].as_secs_f64() * 1e3
+        let at = self.latencies.len() * 99 / 100;
+        self.latencies[at.min(self.latencies.len() - 1)].as_secs_f64() * 1e3
     }
 }
 
 /// Sends requests at a steady pace on one connection.
-async fn ask_on(
+async fn send_steadily(
     address: std::net::SocketAddr,
-    tell: mpsc::Sender<RequestTime>,
+    sender: mpsc::Sender<RequestTime>,
     stop: Arc<AtomicBool>,
 ) {
     let mut caller = RawClient::new(address);
-    let mut ticks = interval(ASK_EVERY);
+    let mut ticks = interval(REQUEST_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while !stop.load(Relaxed) {
         ticks.tick().await;
         let since = Instant::now();
-        let answer = timeout(WITHIN, caller.ask("GET", "other", &[])).await;
-        let is_served = answer.is_ok_and(|answer| answer.is_ok_and(|answer| answer.is_served()));
-        if tell.send(is_served.then(|| since.elapsed())).is_err() {
+        let response = timeout(WITHIN, caller.send("GET", "other", &[])).await;
+        let is_served =
+            response.is_ok_and(|response| response.is_ok_and(|response| response.is_served()));
+        if sender.send(is_served.then(|| since.elapsed())).is_err() {
             return;
         }
     }
 }
 
 /// Goal: the most additional memory that the proxy may need.
-const MORE_KIB: u64 = 64 << 10;
+const EXTRA_KIB_MAX: u64 = 64 << 10;
 /// Goal: the highest ratio of the other clients' 99th percentiles.
-const P99_RATIO: f64 = 2.0;
+const P99_RATIO_MAX: f64 = 2.0;
 /// Pause of a flood's connection between two pieces. A hundred pieces a second make some ten
 /// thousand frames.
 const TICK: Duration = Duration::from_millis(10);
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const POLL_EVERY: Duration = Duration::from_millis(5);
 /// Together, the clients send two thousand requests a second. That is enough for a percentile in
 /// one window, and a small part of a worker's capacity.
 const CLIENTS: usize = 8;
-const ASK_EVERY: Duration = Duration::from_millis(4);
-/// Size of the requested value. A hundred answers on each connection exceed any window.
+const REQUEST_EVERY: Duration = Duration::from_millis(4);
+/// Size of the requested value. A hundred responses on each connection exceed any window.
 const VALUE_BYTES: usize = 64 << 10;
 /// How long anything may take on a busy machine.
 const WITHIN: Duration = Duration::from_secs(30);

@@ -4,7 +4,7 @@
 //! The cluster runs as child processes. An operator's pin moves a slice to and fro between two
 //! tasks. Each move is a planned hand-off, with state. One caller keeps asking for a key of the
 //! slice, and after a refusal it asks the other task. A move's dark time is from the old owner's
-//! last answer to the new owner's first one, including the caller's own time. Then both tasks are
+//! last response to the new owner's first one, including the caller's own time. Then both tasks are
 //! asked for a while, and the old owner must not answer again.
 
 use std::process::ExitCode;
@@ -48,10 +48,10 @@ pub(crate) struct HandoffArgs {
 
 /// Runs the benchmark until its end or a signal.
 pub(crate) async fn run(args: HandoffArgs) -> Result<ExitCode, UserError> {
-    let Some(found) = until_stopped(measure(&args)).await? else {
+    let Some(results) = until_stopped(measure(&args)).await? else {
         return Ok(ExitCode::from(STOPPED));
     };
-    let HandOffResults { mut dark, both, asked } = found;
+    let HandOffResults { mut dark, both, requests } = results;
     dark.sort_unstable();
     let ms = |share| nearest_index(&dark, share).as_secs_f64() * 1e3;
     let p50 = ms(0.5);
@@ -61,7 +61,7 @@ pub(crate) async fn run(args: HandoffArgs) -> Result<ExitCode, UserError> {
         let dark_ms = json!({ "p50": p50, "p99": p99, "max": max });
         println!(
             "{}",
-            json!({ "moves": dark.len(), "both": both, "asked": asked, "dark_ms": dark_ms })
+            json!({ "moves": dark.len(), "both": both, "asked": requests, "dark_ms": dark_ms })
         );
     } else {
         println!(
@@ -74,9 +74,9 @@ pub(crate) async fn run(args: HandoffArgs) -> Result<ExitCode, UserError> {
 
 struct HandOffResults {
     dark: Vec<Duration>,
-    /// Answers of an old owner to requests that were sent after the new owner's first answer.
+    /// Responses of an old owner to requests that were sent after the new owner's first response.
     both: u64,
-    asked: u64,
+    requests: u64,
 }
 
 async fn measure(args: &HandoffArgs) -> anyhow::Result<HandOffResults> {
@@ -100,14 +100,14 @@ async fn measure(args: &HandoffArgs) -> anyhow::Result<HandOffResults> {
     let state: Vec<String> = keys.take(args.state_kib.div_ceil(VALUE_KIB) as usize).collect();
     let mut callers = [RawClient::new(tasks[0].address), RawClient::new(tasks[1].address)];
     let leader = cluster.leader(START_WITHIN).await?;
-    let mut found = HandOffResults { dark: Vec::new(), both: 0, asked: 0 };
+    let mut results = HandOffResults { dark: Vec::new(), both: 0, requests: 0 };
     let mut owner = 0;
     pin(&cluster, leader.index, slice, &tasks[owner].name).await?;
     until_served(&mut callers[owner], &key).await?;
     let mut left = args.state_kib;
     for large in &state {
         let value = vec![b'x'; left.min(VALUE_KIB) as usize * 1_024];
-        let put = callers[owner].ask("PUT", large, &value).await?;
+        let put = callers[owner].send("PUT", large, &value).await?;
         if put.status != 204 {
             bail!("the task did not store the state: {put:?}");
         }
@@ -116,30 +116,30 @@ async fn measure(args: &HandoffArgs) -> anyhow::Result<HandOffResults> {
     for nth in 0..args.moves {
         let next = 1 - owner;
         let pinned = pin(&cluster, leader.index, slice, &tasks[next].name);
-        let moved = watch(&mut callers, owner, &key, &mut found);
+        let moved = watch(&mut callers, owner, &key, &mut results);
         let both = async { tokio::try_join!(pinned, moved) };
         timeout(START_WITHIN, both)
             .await
             .with_context(|| format!("move {nth} took longer than {START_WITHIN:?}"))??;
-        for _ in 0..ASK_AGAIN {
-            found.both += u64::from(callers[owner].ask("GET", &key, &[]).await?.is_served());
-            if !callers[next].ask("GET", &key, &[]).await?.is_served() {
+        for _ in 0..CHECKS_AFTER_MOVE {
+            results.both += u64::from(callers[owner].send("GET", &key, &[]).await?.is_served());
+            if !callers[next].send("GET", &key, &[]).await?.is_served() {
                 bail!("move {nth}: the new owner stopped serving the key");
             }
-            found.asked += 2;
+            results.requests += 2;
         }
         owner = next;
         for large in &state {
-            let got = callers[owner].ask("GET", large, &[]).await?;
-            if got.status != 200 {
-                bail!("move {nth} lost a part of the state: {got:?}");
+            let response = callers[owner].send("GET", large, &[]).await?;
+            if response.status != 200 {
+                bail!("move {nth} lost a part of the state: {response:?}");
             }
         }
         if (nth + 1) % 50 == 0 {
             eprintln!("{} of {} moves", nth + 1, args.moves);
         }
     }
-    Ok(found)
+    Ok(results)
 }
 
 /// Asks for the key until the other task serves it, and records the dark time.
@@ -147,13 +147,13 @@ async fn watch(
     callers: &mut [RawClient; 2],
     owner: usize,
     key: &str,
-    found: &mut HandOffResults,
+    results: &mut HandOffResults,
 ) -> anyhow::Result<()> {
     let mut last = None;
     let mut at = owner;
     loop {
-        found.asked += 1;
-        let served = callers[at].ask("GET", key, &[]).await?.is_served();
+        results.requests += 1;
+        let served = callers[at].send("GET", key, &[]).await?.is_served();
         match (served, at == owner) {
             (true, true) => last = Some(Instant::now()),
             (true, false) => break,
@@ -162,7 +162,7 @@ async fn watch(
         }
     }
     let last = last.context("the old owner never served the key")?;
-    found.dark.push(last.elapsed());
+    results.dark.push(last.elapsed());
     Ok(())
 }
 
@@ -178,7 +178,7 @@ async fn pin(cluster: &Cluster, leader: usize, slice: Slice, task: &str) -> anyh
 
 async fn until_served(caller: &mut RawClient, key: &str) -> anyhow::Result<()> {
     let served = async {
-        while !caller.ask("GET", key, &[]).await?.is_served() {}
+        while !caller.send("GET", key, &[]).await?.is_served() {}
         anyhow::Ok(())
     };
     timeout(START_WITHIN, served).await.context("no task serves the key")?
@@ -191,4 +191,4 @@ const WIDTH: u64 = 1 << 52;
 const VALUE_KIB: u32 = 64;
 /// How often to ask both tasks after a move. This takes some 20 ms, many times as long as an
 /// assignment takes to spread.
-const ASK_AGAIN: u32 = 50;
+const CHECKS_AFTER_MOVE: u32 = 50;

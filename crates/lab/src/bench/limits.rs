@@ -9,7 +9,7 @@ use std::fs;
 use std::net::SocketAddr;
 use std::process::ExitCode;
 use std::sync::Arc;
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -21,7 +21,7 @@ use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use self::slow_service::{AT_A_TIME, InFlight, SlowService};
+use self::slow_service::{IN_FLIGHT_MAX, InFlight, SlowService};
 use crate::bench::interruptible::{STOPPED, until_stopped};
 use crate::bench::processes::{Cluster, ProxyOptions, START_WITHIN};
 use crate::bench::raw_client::RawClient;
@@ -55,15 +55,15 @@ pub(crate) struct LimitsArgs {
 /// The limit of a client: requests in a minute, and how many may come at once.
 const RATE: u32 = 60;
 const BURST: u32 = 10;
-/// What clients send, as a multiple of what they may.
+/// The rate at which clients send, as a multiple of their limit.
 const OVERLOAD: u32 = 3;
 /// Connections to each proxy.
 const CONNECTIONS: usize = 8;
 /// The largest error over a minute, and over the minute after a kill.
 const GOALS: [f64; 2] = [0.02, 0.1];
-/// What clients should have in flight on average, as a share of what they may. The slots of a
-/// killed proxy come back after a while.
-const USED: f64 = 0.75;
+/// Goal: the mean number of requests in flight, as a share of the limit. It is below 1 because the
+/// slots of a killed proxy come back only after a while.
+const IN_FLIGHT_SHARE_MIN: f64 = 0.75;
 
 /// Runs the benchmark until its end or a signal.
 pub(crate) async fn run(args: LimitsArgs) -> Result<ExitCode, UserError> {
@@ -80,16 +80,16 @@ pub(crate) async fn run(args: LimitsArgs) -> Result<ExitCode, UserError> {
                 "{what}: {admitted} of {sent} requests admitted, {allowed:.0} allowed ({error:+.2} %)"
             );
             println!(
-                "{what}: {:.1} of {AT_A_TIME} requests of a client in flight on average, {:.2} % beyond the limit",
-                in_flight.mean * f64::from(AT_A_TIME),
-                in_flight.beyond * 100.0
+                "{what}: {:.1} of {IN_FLIGHT_MAX} requests of a client in flight on average, {:.2} % beyond the limit",
+                in_flight.mean * f64::from(IN_FLIGHT_MAX),
+                in_flight.over_limit * 100.0
             );
         }
     }
     let is_good = phases.iter().zip(GOALS).all(|(phase, goal)| {
         phase.error().abs() <= goal
-            && phase.in_flight.beyond <= goal
-            && phase.in_flight.mean >= USED
+            && phase.in_flight.over_limit <= goal
+            && phase.in_flight.mean >= IN_FLIGHT_SHARE_MIN
     });
     Ok(if is_good { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
@@ -104,7 +104,7 @@ struct PhaseCounts {
 }
 
 impl PhaseCounts {
-    /// Returns the difference to what is allowed, as a share of it.
+    /// Returns the relative difference between admitted and allowed requests.
     fn error(&self) -> f64 {
         self.admitted as f64 / self.allowed - 1.0
     }
@@ -126,7 +126,7 @@ async fn measure(args: &LimitsArgs) -> anyhow::Result<[PhaseCounts; 2]> {
 routes: [{{path: /kv/slow/*, pool: slow}}, {{job: kv}}]
 shield:
   rules:
-    - {{name: at-a-time, path: /kv/slow/*, concurrent: {AT_A_TIME}, by: 'path:2'}}
+    - {{name: at-a-time, path: /kv/slow/*, concurrent: {IN_FLIGHT_MAX}, by: 'path:2'}}
     - {{name: each-key, path: /kv/client-*, rate: {RATE}/m, burst: {BURST}, by: key}}
 "
     );
@@ -168,7 +168,7 @@ shield:
     Ok([first, PhaseCounts { sent, admitted, allowed, in_flight }])
 }
 
-/// What the load has counted since the last look.
+/// The requests since the last call of `take`.
 #[derive(Debug, Default)]
 struct LoadCounts {
     next: AtomicU64,
@@ -197,9 +197,9 @@ fn start_load(proxies: &[SocketAddr], clients: u32, counts: &Arc<LoadCounts>) ->
                 sleep_until(start + every * number_32).await;
                 let key = format!("client-{}", number % u64::from(clients));
                 // A proxy that was killed admits nothing.
-                if let Ok(answer) = caller.ask("GET", &key, &[]).await {
+                if let Ok(response) = caller.send("GET", &key, &[]).await {
                     counts.sent.fetch_add(1, Relaxed);
-                    counts.admitted.fetch_add(u64::from(answer.status != 429), Relaxed);
+                    counts.admitted.fetch_add(u64::from(response.status != 429), Relaxed);
                 }
             }
         });

@@ -30,7 +30,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::bench::interruptible::{STOPPED, until_stopped};
-use crate::bench::moving_slices::clients::{BenchClients, PATIENCE, RequestCounts, take};
+use crate::bench::moving_slices::clients::{BenchClients, REQUEST_TIMEOUT, RequestCounts, take};
 use crate::bench::moving_slices::moves::{MoveCounter, MovedSlices, SliceMover, width};
 use crate::bench::processes::Cluster;
 use crate::drive::histogram::Histogram;
@@ -66,15 +66,15 @@ pub(crate) struct MovingArgs {
 
 /// Runs the benchmark until its end or a signal.
 pub(crate) async fn run(args: MovingArgs) -> Result<ExitCode, UserError> {
-    let Some(found) = until_stopped(measure(&args)).await? else {
+    let Some(results) = until_stopped(measure(&args)).await? else {
         return Ok(ExitCode::from(STOPPED));
     };
     if args.json {
-        println!("{}", found.json());
+        println!("{}", results.json());
     } else {
-        println!("{}", found.text());
+        println!("{}", results.text());
     }
-    Ok(if found.tally.failed == 0 { ExitCode::SUCCESS } else { ExitCode::from(1) })
+    Ok(if results.tally.failed == 0 { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
 async fn measure(args: &MovingArgs) -> anyhow::Result<MovingResults> {
@@ -107,35 +107,35 @@ async fn measure(args: &MovingArgs) -> anyhow::Result<MovingResults> {
     until_all_own(&clerks[0], tasks.len()).await?;
     eprintln!("{} tasks own their part; {} clients send requests", tasks.len(), clerks.len());
     // By then, all requests from the start have ended.
-    sleep(PATIENCE).await;
+    sleep(REQUEST_TIMEOUT).await;
     drop(take(&tally));
-    let mut found =
+    let mut results =
         MovingResults { tasks: tasks.len(), clients: clerks.len(), ..MovingResults::default() };
     let began = Instant::now();
     let busy = cpu_time();
-    let seen = MoveCounter::new(&clerks[0])?;
+    let move_counter = MoveCounter::new(&clerks[0])?;
     for second in 1..=u32::from(args.seconds) {
         let end = began + Duration::from_secs(second.into());
         tokio::select! {
             () = mover.until(end, &cluster) => {},
             ended = clients.0.join_next() => bail!("a client ended: {ended:?}"),
         }
-        let moved = seen.take();
+        let moved = move_counter.take();
         let of_second = take(&tally);
         eprintln!(
             "second {second}: {} requests, {} not at first try, {} failed; {} slices with {:.2} % of the keys moved",
             of_second.requests,
-            of_second.requests - of_second.at_first,
+            of_second.requests - of_second.first_attempt,
             of_second.failed,
             moved.slices,
             moved.share * 100.0
         );
-        found.tally.add(&of_second);
-        found.moved.push(moved);
+        results.tally.add(&of_second);
+        results.moved.push(moved);
     }
-    found.seconds = began.elapsed().as_secs_f64();
-    found.busy = busy.zip(cpu_time()).map(|(before, after)| after.busy_since(before));
-    Ok(found)
+    results.seconds = began.elapsed().as_secs_f64();
+    results.busy = busy.zip(cpu_time()).map(|(before, after)| after.busy_since(before));
+    Ok(results)
 }
 
 /// Waits until no task owns more than twice its part, and no hand-off is running.
@@ -149,8 +149,8 @@ async fn until_all_own(clerk: &Clerk, tasks: usize) -> anyhow::Result<()> {
             let Some(owner) = owner.filter(|_| assigned.transit.is_none()) else { return false };
             *owned.entry(owner.session).or_default() += width(slice);
         }
-        let most = owned.values().fold(0.0_f64, |most, width| most.max(*width));
-        owned.len() == tasks && most * tasks as f64 <= 2.0
+        let max_share = owned.values().fold(0.0_f64, |max_share, width| max_share.max(*width));
+        owned.len() == tasks && max_share * tasks as f64 <= 2.0
     };
     timeout(EVEN_WITHIN, changes.wait_for(even))
         .await
@@ -177,10 +177,10 @@ impl MovingResults {
     }
 
     /// Returns the mean and the minimum per second.
-    fn a_second(&self, of: impl Fn(&MovedSlices) -> f64) -> (f64, f64) {
+    fn per_second(&self, of: impl Fn(&MovedSlices) -> f64) -> (f64, f64) {
         let sum: f64 = self.moved.iter().map(&of).sum();
-        let least = self.moved.iter().map(of).fold(f64::INFINITY, f64::min);
-        (sum / self.moved.len().max(1) as f64, least)
+        let min = self.moved.iter().map(of).fold(f64::INFINITY, f64::min);
+        (sum / self.moved.len().max(1) as f64, min)
     }
 
     fn json(&self) -> Value {
@@ -191,8 +191,8 @@ impl MovingResults {
                 "max": of.max().as_secs_f64() * 1e3,
             })
         };
-        let (slices, slices_least) = self.a_second(|moved| moved.slices as f64);
-        let (share, share_least) = self.a_second(|moved| moved.share);
+        let (slices, slices_min) = self.per_second(|moved| moved.slices as f64);
+        let (share, share_min) = self.per_second(|moved| moved.share);
         let tally = &self.tally;
         json!({
             "tasks": self.tasks,
@@ -202,16 +202,16 @@ impl MovingResults {
             "requests_per_s": tally.requests as f64 / self.seconds,
             "failed": tally.failed,
             "errors": tally.errors,
-            "at_first_try": self.share(tally.at_first),
-            "within_50_ms": self.share(tally.soon),
+            "at_first_try": self.share(tally.first_attempt),
+            "within_50_ms": self.share(tally.in_time),
             "at_first_try_or_within_50_ms": self.share(tally.good),
             "not_so": tally.requests - tally.good,
             "latency_ms": spread(&tally.latency),
-            "retried": tally.again.count(),
-            "retried_latency_ms": spread(&tally.again),
+            "retried": tally.retry_latency.count(),
+            "retried_latency_ms": spread(&tally.retry_latency),
             "sent_late_ms": spread(&tally.late),
-            "moves_per_s": { "mean": slices, "least": slices_least },
-            "load_moved_per_s": { "mean": share, "least": share_least },
+            "moves_per_s": { "mean": slices, "least": slices_min },
+            "load_moved_per_s": { "mean": share, "least": share_min },
             "machine_busy": self.busy,
         })
     }
@@ -219,8 +219,8 @@ impl MovingResults {
     fn text(&self) -> String {
         let percent = |of: u64| format!("{:.3} %", self.share(of) * 100.0);
         let tally = &self.tally;
-        let (slices, _) = self.a_second(|moved| moved.slices as f64);
-        let (share, _) = self.a_second(|moved| moved.share);
+        let (slices, _) = self.per_second(|moved| moved.slices as f64);
+        let (share, _) = self.per_second(|moved| moved.share);
         let at = |share: f64| tally.latency.quantile(share).as_secs_f64() * 1e3;
         let mut text = format!(
             "{} requests in {:.1} s while {slices:.1} slices with {:.2} % of the load moved each second\n\
@@ -229,8 +229,8 @@ impl MovingResults {
             tally.requests,
             self.seconds,
             share * 100.0,
-            percent(tally.at_first),
-            percent(tally.soon),
+            percent(tally.first_attempt),
+            percent(tally.in_time),
             percent(tally.good),
             tally.failed,
             at(0.5),

@@ -8,7 +8,7 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::process::{Command, ExitCode};
-use std::sync::atomic::AtomicU64;
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
@@ -53,17 +53,17 @@ pub(crate) struct OverloadArgs {
     json: bool,
 }
 
-/// What the service does at a time, and how long each request takes.
+/// How many requests the service handles at a time, and how long each one takes.
 const SLOTS: usize = 20;
 const SERVICE_MS: std::ops::Range<u64> = 80..120;
-/// What the service can do in a second.
+/// The requests that the service can handle in a second.
 const CAPACITY: f64 = 200.0;
-/// What the other clients need of that.
+/// The share of that capacity that the clients outside the flood use.
 const USUAL_SHARE: f64 = 0.4;
 /// Connections of each client in the flood. Some of its requests wait in the proxy.
 const FLOOD_CONNECTIONS: usize = 200;
-/// Nobody waits longer for an answer.
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+/// A request counts as failed after this time.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Goal: the largest share of the other clients' requests that may fail.
 const FAILED_SHARE_MAX: f64 = 0.001;
 /// Goal: the largest ratio of their 99th percentiles with and without the flood.
@@ -71,14 +71,14 @@ const P99_RATIO_MAX: f64 = 2.0;
 
 /// The proxies that are compared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Shelter {
-    /// Knows nothing of the clients or the service.
+enum ProxyKind {
+    /// Has no configured limit for the clients or the service.
     Ours,
-    /// Knows what a client may send.
+    /// Has a configured limit for each client.
     Haproxy,
 }
 
-impl Shelter {
+impl ProxyKind {
     const fn name(self) -> &'static str {
         match self {
             Self::Ours => "mandoline",
@@ -87,39 +87,39 @@ impl Shelter {
     }
 }
 
-/// What the other clients have seen.
+/// The outcomes of the requests outside the flood.
 #[derive(Debug, Default)]
-struct ClientsView {
-    /// The latency of each answer with status 200, in order.
-    answers: Vec<Duration>,
+struct ClientOutcomes {
+    /// The latency of each response with status 200, in order.
+    latencies: Vec<Duration>,
     failed: usize,
 }
 
-impl ClientsView {
+impl ClientOutcomes {
     fn success(&self) -> f64 {
-        self.answers.len() as f64 / (self.answers.len() + self.failed).max(1) as f64
+        self.latencies.len() as f64 / (self.latencies.len() + self.failed).max(1) as f64
     }
 
     fn p99(&self) -> Duration {
-        let place = (self.answers.len() * 99 / 100).min(self.answers.len().saturating_sub(1));
-        self.answers.get(place).copied().unwrap_or(ANSWER_WITHIN)
+        let index = (self.latencies.len() * 99 / 100).min(self.latencies.len().saturating_sub(1));
+        self.latencies.get(index).copied().unwrap_or(RESPONSE_TIMEOUT)
     }
 }
 
 /// Runs the benchmark until its end or a signal.
 pub(crate) async fn run(args: OverloadArgs) -> Result<ExitCode, UserError> {
-    let Some(found) = until_stopped(Box::pin(measure(&args))).await? else {
+    let Some(results) = until_stopped(Box::pin(measure(&args))).await? else {
         return Ok(ExitCode::from(STOPPED));
     };
     let mut is_good = true;
     let mut all = Map::new();
-    for (shelter, [rest, flood]) in &found {
+    for (kind, [rest, flood]) in &results {
         let ratio = flood.p99().as_secs_f64() / rest.p99().as_secs_f64();
-        if *shelter == Shelter::Ours {
+        if *kind == ProxyKind::Ours {
             is_good = 1.0 - flood.success() <= FAILED_SHARE_MAX && ratio <= P99_RATIO_MAX;
         }
-        let [rest_ms, flood_ms] = [rest, flood].map(|view| view.p99().as_secs_f64() * 1e3);
-        let name = shelter.name();
+        let [rest_ms, flood_ms] = [rest, flood].map(|outcomes| outcomes.p99().as_secs_f64() * 1e3);
+        let name = kind.name();
         let success = flood.success();
         all.insert(
             name.to_owned(),
@@ -138,37 +138,37 @@ pub(crate) async fn run(args: OverloadArgs) -> Result<ExitCode, UserError> {
     Ok(if is_good { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
-async fn measure(args: &OverloadArgs) -> anyhow::Result<Vec<(Shelter, [ClientsView; 2])>> {
+async fn measure(args: &OverloadArgs) -> anyhow::Result<Vec<(ProxyKind, [ClientOutcomes; 2])>> {
     let dir = tempfile::tempdir()?;
     let service = start_service()?;
-    let mut found = Vec::new();
-    for shelter in [Shelter::Ours, Shelter::Haproxy] {
-        if shelter == Shelter::Haproxy && !Path::new(HAPROXY).exists() {
+    let mut results = Vec::new();
+    for kind in [ProxyKind::Ours, ProxyKind::Haproxy] {
+        if kind == ProxyKind::Haproxy && !Path::new(HAPROXY).exists() {
             eprintln!("haproxy is not installed, and is left out");
             continue;
         }
         let address = free_port()?;
-        let _process = start_proxy(shelter, address, service, dir.path()).await?;
-        eprintln!("{}: without a flood", shelter.name());
-        let rest = ask_as_usual(args, address).await;
-        eprintln!("{}: with a flood", shelter.name());
+        let _process = start_proxy(kind, address, service, dir.path()).await?;
+        eprintln!("{}: without a flood", kind.name());
+        let rest = send_normal_load(args, address).await;
+        eprintln!("{}: with a flood", kind.name());
         let flood = start_flood(args, address);
-        let during = ask_as_usual(args, address).await;
+        let during = send_normal_load(args, address).await;
         drop(flood);
-        found.push((shelter, [rest, during]));
+        results.push((kind, [rest, during]));
     }
-    Ok(found)
+    Ok(results)
 }
 
 async fn start_proxy(
-    shelter: Shelter,
+    kind: ProxyKind,
     address: SocketAddr,
     service: SocketAddr,
     dir: &Path,
 ) -> anyhow::Result<Process> {
-    let file = dir.join(shelter.name());
-    let mut command = match shelter {
-        Shelter::Ours => {
+    let file = dir.join(kind.name());
+    let mut command = match kind {
+        ProxyKind::Ours => {
             let admin = free_port()?;
             let config = format!(
                 "{{listen: '{address}', admin: '{admin}', pools: {{service: {{servers: ['{service}']}}}}, routes: [{{pool: service}}], shield: {{overload: {{}}}}}}"
@@ -178,7 +178,7 @@ async fn start_proxy(
             command.args(["proxy", "--config"]);
             command
         }
-        Shelter::Haproxy => {
+        ProxyKind::Haproxy => {
             let config = include_str!("../../bench/proxy/haproxy-stick-table.cfg")
                 .replace("@listen@", &address.to_string())
                 .replace("@service@", &service.to_string());
@@ -189,11 +189,11 @@ async fn start_proxy(
         }
     };
     command.arg(&file);
-    let mut process = Process::spawn(command, &format!("{}-proxy", shelter.name()), dir)?;
+    let mut process = Process::spawn(command, &format!("{}-proxy", kind.name()), dir)?;
     if process.wait_listening(address, START_WITHIN).await {
         return Ok(process);
     }
-    anyhow::bail!("{} does not start:\n{}", shelter.name(), process.log_tail())
+    anyhow::bail!("{} does not start:\n{}", kind.name(), process.log_tail())
 }
 
 const START_WITHIN: Duration = Duration::from_secs(10);
@@ -234,37 +234,40 @@ async fn serve(mut stream: TcpStream, slots: Arc<Semaphore>) {
     }
 }
 
-/// Creates a client of a number. Each has an address of its own.
+/// Creates the client with this number. Each has an address of its own.
 fn client(number: u32, to: SocketAddr) -> RawClient {
     RawClient::from(Ipv4Addr::from_bits(Ipv4Addr::new(127, 1, 0, 1).to_bits() + number), to)
 }
 
 /// Sends requests of the usual clients, evenly spread.
-async fn ask_as_usual(args: &OverloadArgs, proxy: SocketAddr) -> ClientsView {
-    let view = Arc::new(Mutex::new(ClientsView::default()));
+async fn send_normal_load(args: &OverloadArgs, proxy: SocketAddr) -> ClientOutcomes {
+    let outcomes = Arc::new(Mutex::new(ClientOutcomes::default()));
     let start = Instant::now();
     let clients = args.clients - args.clients / 100;
     let every = Duration::from_secs_f64(1.0 / (CAPACITY * USUAL_SHARE));
     let requests = (f64::from(args.seconds) * CAPACITY * USUAL_SHARE) as u32;
-    let mut asked = JoinSet::new();
+    let mut in_flight = JoinSet::new();
     for number in 0..requests {
-        let view = Arc::clone(&view);
-        asked.spawn(async move {
+        let outcomes = Arc::clone(&outcomes);
+        in_flight.spawn(async move {
             sleep_until(start + every * number).await;
             let mut client = client(number % clients, proxy);
             let since = Instant::now();
-            let answer = timeout(ANSWER_WITHIN, client.ask("GET", "a", &[])).await;
-            let mut view = view.lock().unwrap_or_else(PoisonError::into_inner);
-            match answer {
-                Ok(Ok(answer)) if answer.status == 200 => view.answers.push(since.elapsed()),
-                _ => view.failed += 1,
+            let response = timeout(RESPONSE_TIMEOUT, client.send("GET", "a", &[])).await;
+            let mut outcomes = outcomes.lock().unwrap_or_else(PoisonError::into_inner);
+            match response {
+                Ok(Ok(response)) if response.status == 200 => {
+                    outcomes.latencies.push(since.elapsed());
+                }
+                _ => outcomes.failed += 1,
             }
         });
     }
-    asked.join_all().await;
-    let mut view = std::mem::take(&mut *view.lock().unwrap_or_else(PoisonError::into_inner));
-    view.answers.sort_unstable();
-    view
+    in_flight.join_all().await;
+    let mut outcomes =
+        std::mem::take(&mut *outcomes.lock().unwrap_or_else(PoisonError::into_inner));
+    outcomes.latencies.sort_unstable();
+    outcomes
 }
 
 /// Sends many requests of a few clients. The flood ends when this is dropped.
@@ -281,8 +284,8 @@ fn start_flood(args: &OverloadArgs, proxy: SocketAddr) -> JoinSet<()> {
                 loop {
                     let turn = next.fetch_add(1, Relaxed);
                     sleep_until(start + every.mul_f64(turn as f64)).await;
-                    // Whatever becomes of it.
-                    drop(timeout(ANSWER_WITHIN, client.ask("GET", "a", &[])).await);
+                    // The outcomes of the flood's requests are not measured.
+                    drop(timeout(RESPONSE_TIMEOUT, client.send("GET", "a", &[])).await);
                 }
             });
         }

@@ -8,7 +8,7 @@
 //! clients disconnect while the pause holds them, some after sending a megabyte. The bench measures
 //! how soon the proxy notices.
 //!
-//! The answers' times show how many requests were released in each second, and in which order for
+//! The responses' times show how many requests were released in each second, and in which order for
 //! each key.
 
 use std::collections::BTreeMap;
@@ -67,22 +67,22 @@ pub(crate) struct PauseArgs {
 
 /// Runs the benchmark until its end or a signal.
 pub(crate) async fn run(args: PauseArgs) -> Result<ExitCode, UserError> {
-    let Some(found) = until_stopped(Box::pin(measure(&args))).await? else {
+    let Some(results) = until_stopped(Box::pin(measure(&args))).await? else {
         return Ok(ExitCode::from(STOPPED));
     };
     if args.json {
-        println!("{}", found.json());
+        println!("{}", results.json());
     } else {
-        println!("{}", found.text());
+        println!("{}", results.text());
     }
-    Ok(if found.is_good() { ExitCode::SUCCESS } else { ExitCode::from(1) })
+    Ok(if results.is_good() { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
 struct PauseResults {
     held: usize,
     /// Of all requests, held or not.
     failed: usize,
-    asked: usize,
+    requests: usize,
     /// From the start of the pause until no request was in flight.
     quiet: Duration,
     /// From the first task's stop until all keys had a task again.
@@ -91,16 +91,16 @@ struct PauseResults {
     /// megabyte.
     left: [Vec<Duration>; 2],
     /// The ordered rate of release, and the actual rate in each second.
-    set: f64,
+    target_rate: f64,
     rates: Vec<f64>,
-    /// From the first answer to a held request to the last one.
+    /// From the first response to a held request to the last one.
     took: Duration,
-    /// Pairs of requests for one key with their answers in the wrong order.
+    /// Pairs of requests for one key with their responses in the wrong order.
     out_of_order: usize,
 }
 
 async fn measure(args: &PauseArgs) -> anyhow::Result<PauseResults> {
-    room_for_connections()?;
+    raise_open_file_limit()?;
     let cluster = Cluster::start(&std::env::current_exe()?, 3).await?;
     let spec = JobSpec { heartbeat: Duration::from_millis(500), ..JobSpec::new("kv".parse()?) };
     cluster.apply(&(&spec).into(), WITHIN).await?;
@@ -114,7 +114,7 @@ async fn measure(args: &PauseArgs) -> anyhow::Result<PauseResults> {
     sleep(PROXY_TIMEOUT).await;
     let every = Duration::from_secs(args.down.into()) / args.requests;
     let load = SteadyWrites::start(proxies.each_ref().map(|proxy| proxy.address), every);
-    sleep(BEFORE).await;
+    sleep(WARM_UP).await;
 
     let began = Instant::now();
     let pause = begin(&cluster).await?;
@@ -134,9 +134,9 @@ async fn measure(args: &PauseArgs) -> anyhow::Result<PauseResults> {
         cluster.served("kv", tasks.len(), WITHIN).await?;
         anyhow::Ok((tasks, stopped.elapsed()))
     };
-    let (down, left) = tokio::try_join!(down, leave(&proxies[0], pause, args.leaves))?;
+    let (down, left) = tokio::try_join!(down, disconnect_clients(&proxies[0], pause, args.leaves))?;
     let (_tasks, down) = down;
-    let asked = load.stop();
+    let requests = load.stop();
     let held = until_held(&proxies, pause).await?;
     eprintln!(
         "all keys served again after {down:.1?}; releasing {held} held requests over {} s",
@@ -146,24 +146,24 @@ async fn measure(args: &PauseArgs) -> anyhow::Result<PauseResults> {
     let over = Duration::from_secs(args.over.into());
     let ended = Instant::now();
     end(&cluster, pause, over).await?;
-    let answers = timeout(over + WITHIN, asked.answers()).await;
-    let answers = answers.context("the last answers did not arrive")?;
+    let responses = timeout(over + WITHIN, requests.responses()).await;
+    let responses = responses.context("the last answers did not arrive")?;
     let mut late: Vec<Instant> =
-        answers.iter().map(|answer| answer.at).filter(|at| *at > ended).collect();
+        responses.iter().map(|response| response.at).filter(|at| *at > ended).collect();
     late.sort_unstable();
     let first = late.first().context("an answer")?;
     let last = late.last().context("an answer")?;
     Ok(PauseResults {
         held,
-        failed: answers.iter().filter(|answer| !answer.is_good).count(),
-        asked: answers.len(),
+        failed: responses.iter().filter(|response| !response.is_good).count(),
+        requests: responses.len(),
         quiet,
         down,
         left,
-        set: held as f64 / over.as_secs_f64(),
+        target_rate: held as f64 / over.as_secs_f64(),
         rates: rates(&late, *first, args.over),
         took: *last - *first,
-        out_of_order: out_of_order(&answers),
+        out_of_order: out_of_order(&responses),
     })
 }
 
@@ -178,7 +178,7 @@ struct SentWrites {
     sent: tokio::task::JoinHandle<JoinSet<WriteResult>>,
 }
 
-/// A request and its answer.
+/// A request and its response.
 #[derive(Clone, Copy, Debug)]
 struct WriteResult {
     number: usize,
@@ -205,8 +205,8 @@ impl SteadyWrites {
                 let mut caller = RawClient::new(proxies[key % proxies.len()]);
                 all.spawn(async move {
                     let body = number.to_string();
-                    let asked = caller.ask("PUT", &format!("key-{key}"), body.as_bytes()).await;
-                    let is_good = asked.is_ok_and(|answer| answer.status == 204);
+                    let result = caller.send("PUT", &format!("key-{key}"), body.as_bytes()).await;
+                    let is_good = result.is_ok_and(|response| response.status == 204);
                     WriteResult { number, at: Instant::now(), is_good }
                 });
             }
@@ -222,44 +222,44 @@ impl SteadyWrites {
 }
 
 impl SentWrites {
-    async fn answers(self) -> Vec<WriteResult> {
+    async fn responses(self) -> Vec<WriteResult> {
         let mut all = self.sent.await.expect("the load does not panic");
-        let mut answers = Vec::with_capacity(all.len());
-        while let Some(answer) = all.join_next().await {
-            answers.push(answer.expect("a caller does not panic"));
+        let mut responses = Vec::with_capacity(all.len());
+        while let Some(response) = all.join_next().await {
+            responses.push(response.expect("a caller does not panic"));
         }
-        answers
+        responses
     }
 }
 
-/// Counts the answers in each second.
-fn rates(answers: &[Instant], first: Instant, seconds: u32) -> Vec<f64> {
+/// Counts the responses in each second.
+fn rates(responses: &[Instant], first: Instant, seconds: u32) -> Vec<f64> {
     let in_second = |second: u32| {
         let from = first + Duration::from_secs(second.into());
         let within = from..from + Duration::from_secs(1);
-        answers.iter().filter(|at| within.contains(at)).count() as f64
+        responses.iter().filter(|at| within.contains(at)).count() as f64
     };
     (0..seconds).map(in_second).collect()
 }
 
-/// Counts neighbouring requests for the same key with their answers in the wrong order.
-fn out_of_order(answers: &[WriteResult]) -> usize {
+/// Counts neighbouring requests for the same key with their responses in the wrong order.
+fn out_of_order(responses: &[WriteResult]) -> usize {
     let mut by_key: BTreeMap<usize, Vec<WriteResult>> = BTreeMap::new();
-    for answer in answers {
-        by_key.entry(answer.number % KEYS).or_default().push(*answer);
+    for response in responses {
+        by_key.entry(response.number % KEYS).or_default().push(*response);
     }
-    let turned = |mut asked: Vec<WriteResult>| {
-        asked.sort_by_key(|answer| answer.number);
-        asked.windows(2).filter(|pair| pair[1].at < pair[0].at).count()
+    let inversions = |mut requests: Vec<WriteResult>| {
+        requests.sort_by_key(|response| response.number);
+        requests.windows(2).filter(|pair| pair[1].at < pair[0].at).count()
     };
-    by_key.into_values().map(turned).sum()
+    by_key.into_values().map(inversions).sum()
 }
 
 async fn begin(cluster: &Cluster) -> anyhow::Result<u64> {
     let order = PauseOrder {
         scope: PauseScope { job: Some("kv".parse()?), ..PauseScope::default() },
         why: "bench".into(),
-        lasts: LASTS,
+        lasts: PAUSE_LENGTH,
         at_end: AtEnd::GoOn,
         release_over: Duration::ZERO,
     };
@@ -273,8 +273,8 @@ async fn begin(cluster: &Cluster) -> anyhow::Result<u64> {
 async fn until_quiet(cluster: &Cluster, id: u64) -> anyhow::Result<()> {
     let quiet = async |cluster: &Cluster| {
         let leader = cluster.leader(WITHIN).await.ok()?;
-        let asked = cluster.admin(leader.index).list_pauses(pb::ListPausesRequest { id }).await;
-        let progress = asked.ok()?.into_inner().pauses.first()?.progress?;
+        let result = cluster.admin(leader.index).list_pauses(pb::ListPausesRequest { id }).await;
+        let progress = result.ok()?.into_inner().pauses.first()?.progress?;
         // Both proxies must have reported.
         (progress.quiet && progress.proxies == 2).then_some(())
     };
@@ -308,8 +308,12 @@ async fn until_held(proxies: &[ProxyProcess; 2], pause: u64) -> anyhow::Result<u
 }
 
 /// Disconnects held clients one after another, and measures how soon the proxy notices.
-async fn leave(proxy: &ProxyProcess, pause: u64, times: u32) -> anyhow::Result<[Vec<Duration>; 2]> {
-    let mut found = [vec![], vec![]];
+async fn disconnect_clients(
+    proxy: &ProxyProcess,
+    pause: u64,
+    times: u32,
+) -> anyhow::Result<[Vec<Duration>; 2]> {
+    let mut delays = [vec![], vec![]];
     let head = |method: &str, length: usize| {
         format!("{method} /kv/leaves HTTP/1.1\r\nhost: task\r\ncontent-length: {length}\r\n\r\n")
     };
@@ -327,18 +331,18 @@ async fn leave(proxy: &ProxyProcess, pause: u64, times: u32) -> anyhow::Result<[
             stream.write_all(head("GET", 0).as_bytes()).await?;
         }
         // Other requests arrive, too. After this moment, this one is certainly among the held ones.
-        until_more(proxy, holds, pause, before).await?;
+        until_metric_grows(proxy, holds, pause, before).await?;
         sleep(Duration::from_millis(20)).await;
-        let gone = Instant::now();
+        let disconnected_at = Instant::now();
         drop(stream);
-        until_more(proxy, "pause_left_total", pause, left).await?;
-        found[usize::from(has_body)].push(gone.elapsed());
+        until_metric_grows(proxy, "pause_left_total", pause, left).await?;
+        delays[usize::from(has_body)].push(disconnected_at.elapsed());
     }
-    found.iter_mut().for_each(|lengths| lengths.sort_unstable());
-    Ok(found)
+    delays.iter_mut().for_each(|lengths| lengths.sort_unstable());
+    Ok(delays)
 }
 
-async fn until_more(
+async fn until_metric_grows(
     proxy: &ProxyProcess,
     what: &str,
     pause: u64,
@@ -363,11 +367,11 @@ async fn number(proxy: &ProxyProcess, what: &str, pause: u64) -> anyhow::Result<
 
 /// Raises the limit of open files for this process and its children. Each held request needs one at
 /// both ends.
-fn room_for_connections() -> anyhow::Result<()> {
+fn raise_open_file_limit() -> anyhow::Result<()> {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     setrlimit(Resource::Nofile, limit).context("cannot raise the limit of open files")?;
-    if limit.maximum.is_some_and(|most| most < DESCRIPTORS) {
+    if limit.maximum.is_some_and(|max| max < DESCRIPTORS) {
         bail!(
             "the limit of open files is {:?}, but the benchmark needs {DESCRIPTORS}: raise it with ulimit -n",
             limit.maximum
@@ -379,7 +383,7 @@ fn room_for_connections() -> anyhow::Result<()> {
 impl PauseResults {
     /// Returns the relative error of the release rate in the worst second.
     fn worst(&self) -> f64 {
-        self.rates.iter().map(|rate| (rate / self.set - 1.0).abs()).fold(0.0, f64::max)
+        self.rates.iter().map(|rate| (rate / self.target_rate - 1.0).abs()).fold(0.0, f64::max)
     }
 
     fn left_max(&self) -> Duration {
@@ -404,13 +408,13 @@ impl PauseResults {
             })
         };
         json!({
-            "asked": self.asked,
+            "asked": self.requests,
             "held": self.held,
             "failed": self.failed,
             "quiet_ms": ms(self.quiet),
             "down_s": self.down.as_secs_f64(),
             "left_ms": {"without_body": left(&self.left[0]), "behind_a_megabyte": left(&self.left[1])},
-            "set_rate": self.set,
+            "set_rate": self.target_rate,
             "rates": self.rates,
             "off_at_worst": self.worst(),
             "released_over_s": self.took.as_secs_f64(),
@@ -423,12 +427,12 @@ impl PauseResults {
             "{} of {} requests held while every task was down for {:.1?}: {} failed, {} out of order; released over {:.2?} at {:.0} a second, with an error of {:.1} % \
              in the worst second; the proxy noticed each disconnected client within {:.0?}",
             self.held,
-            self.asked,
+            self.requests,
             self.down,
             self.failed,
             self.out_of_order,
             self.took,
-            self.set,
+            self.target_rate,
             self.worst() * 100.0,
             self.left_max(),
         )
@@ -441,9 +445,9 @@ const KEYS: usize = 200;
 /// Fills all buffers on the way if the proxy does not read it.
 const BODY_BYTES: usize = 1_000_000;
 /// How long requests run before the pause.
-const BEFORE: Duration = Duration::from_secs(1);
+const WARM_UP: Duration = Duration::from_secs(1);
 /// Far longer than the whole bench.
-const LASTS: Duration = Duration::from_secs(300);
+const PAUSE_LENGTH: Duration = Duration::from_secs(300);
 /// How long a start or a change may take on a busy machine.
 const WITHIN: Duration = Duration::from_secs(30);
 /// Twice the maximum of held requests.
@@ -456,18 +460,20 @@ mod tests {
     #[test]
     fn answers_the_other_way_round_are_seen() {
         let now = Instant::now();
-        let answer =
+        let response =
             |number, ms| WriteResult { number, at: now + Duration::from_millis(ms), is_good: true };
         let other = 1;
-        let good = [answer(0, 1), answer(KEYS, 2), answer(other, 9), answer(KEYS + other, 10)];
+        let good =
+            [response(0, 1), response(KEYS, 2), response(other, 9), response(KEYS + other, 10)];
         assert_eq!(out_of_order(&good), 0);
-        assert_eq!(out_of_order(&[answer(KEYS, 1), answer(0, 2), answer(2 * KEYS, 3)]), 1);
+        assert_eq!(out_of_order(&[response(KEYS, 1), response(0, 2), response(2 * KEYS, 3)]), 1);
     }
 
     #[test]
     fn each_second_has_its_rate() {
         let now = Instant::now();
-        let answers: Vec<Instant> = (0..40).map(|n| now + Duration::from_millis(n * 50)).collect();
-        assert_eq!(rates(&answers, now, 3), [20.0, 20.0, 0.0]);
+        let responses: Vec<Instant> =
+            (0..40).map(|n| now + Duration::from_millis(n * 50)).collect();
+        assert_eq!(rates(&responses, now, 3), [20.0, 20.0, 0.0]);
     }
 }

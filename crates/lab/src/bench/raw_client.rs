@@ -18,16 +18,16 @@ pub(crate) struct RawClient {
     buffer: Vec<u8>,
 }
 
-/// The relevant parts of an answer.
+/// The relevant parts of a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct RawAnswer {
+pub(crate) struct RawResponse {
     pub(crate) status: u16,
-    /// The generation of the task's assignment, if the answer names it.
+    /// The generation of the task's assignment, if the response names it.
     generation: Option<Generation>,
     is_in_transit: bool,
 }
 
-impl RawAnswer {
+impl RawResponse {
     /// Returns true if the task served the key, with or without a value.
     pub(crate) const fn is_served(self) -> bool {
         matches!(self.status, 200 | 204 | 404)
@@ -36,8 +36,8 @@ impl RawAnswer {
     /// Returns the refusal if another attempt may succeed.
     pub(crate) fn refusal(self) -> Option<Refusal> {
         match (self.status, self.generation?) {
-            (421, told) => Some(Refusal::NotOwner(told)),
-            (503, told) if self.is_in_transit => Some(Refusal::InTransit(told)),
+            (421, generation) => Some(Refusal::NotOwner(generation)),
+            (503, generation) if self.is_in_transit => Some(Refusal::InTransit(generation)),
             _ => None,
         }
     }
@@ -53,32 +53,32 @@ impl RawClient {
         Self { address, from: Some(from), stream: None, buffer: Vec::new() }
     }
 
-    /// Sends a request and reads the whole answer. Reconnects if the connection has been closed.
-    pub(crate) async fn ask(
+    /// Sends a request and reads the whole response. Reconnects if the connection has been closed.
+    pub(crate) async fn send(
         &mut self,
         method: &str,
         key: &str,
         body: &[u8],
-    ) -> anyhow::Result<RawAnswer> {
+    ) -> anyhow::Result<RawResponse> {
         let was_open = self.stream.is_some();
-        match self.try_ask(method, key, body).await {
-            Err(_) if was_open => self.try_ask(method, key, body).await,
-            answer => answer,
+        match self.send_once(method, key, body).await {
+            Err(_) if was_open => self.send_once(method, key, body).await,
+            response => response,
         }
     }
 
     /// Returns true if the task serves the key, and false if it cannot be reached.
     pub(crate) async fn is_served(&mut self, key: &str) -> bool {
-        self.ask("GET", key, &[]).await.is_ok_and(RawAnswer::is_served)
+        self.send("GET", key, &[]).await.is_ok_and(RawResponse::is_served)
     }
 
     /// Sends a request once, and drops the connection after an error.
-    pub(crate) async fn try_ask(
+    pub(crate) async fn send_once(
         &mut self,
         method: &str,
         key: &str,
         body: &[u8],
-    ) -> anyhow::Result<RawAnswer> {
+    ) -> anyhow::Result<RawResponse> {
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
             None => {
@@ -100,78 +100,78 @@ impl RawClient {
             stream.write_all(body).await?;
         }
         self.buffer.clear();
-        let (answer, whole) = loop {
+        let (response, total_bytes) = loop {
             if stream.read_buf(&mut self.buffer).await? == 0 {
                 bail!("the task closed the connection");
             }
-            if let Some(found) = head_of(&self.buffer)? {
+            if let Some(found) = parse_head(&self.buffer)? {
                 break found;
             }
         };
-        while self.buffer.len() < whole {
+        while self.buffer.len() < total_bytes {
             if stream.read_buf(&mut self.buffer).await? == 0 {
                 bail!("the task closed the connection in the middle of an answer");
             }
         }
         self.stream = Some(stream);
-        Ok(answer)
+        Ok(response)
     }
 }
 
-/// Parses the head of an answer, once it is complete. Also returns the length of the answer with
+/// Parses the head of a response, once it is complete. Also returns the length of the response with
 /// its body. Expects header names in lower case, as our tasks send them.
-fn head_of(bytes: &[u8]) -> anyhow::Result<Option<(RawAnswer, usize)>> {
+fn parse_head(bytes: &[u8]) -> anyhow::Result<Option<(RawResponse, usize)>> {
     let Some(end) = bytes.windows(4).position(|window| window == b"\r\n\r\n") else {
         return Ok(None);
     };
     let mut lines = std::str::from_utf8(&bytes[..end])?.split("\r\n");
     let first = lines.next().unwrap_or_default();
     let status = first.split(' ').nth(1).context("an answer has a status")?.parse()?;
-    let mut answer = RawAnswer { status, generation: None, is_in_transit: false };
+    let mut response = RawResponse { status, generation: None, is_in_transit: false };
     let mut length = 0;
     for (name, value) in lines.filter_map(|line| line.split_once(": ")) {
         match name {
             "content-length" => length = value.parse::<usize>()?,
-            "mandoline-generation" => answer.generation = Some(value.parse()?),
-            "mandoline-transit" => answer.is_in_transit = true,
+            "mandoline-generation" => response.generation = Some(value.parse()?),
+            "mandoline-transit" => response.is_in_transit = true,
             _ => {}
         }
     }
-    Ok(Some((answer, end + 4 + length)))
+    Ok(Some((response, end + 4 + length)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn read(head: &str) -> (RawAnswer, usize) {
-        head_of(head.as_bytes()).unwrap().unwrap()
+    fn read(head: &str) -> (RawResponse, usize) {
+        parse_head(head.as_bytes()).unwrap().unwrap()
     }
 
     #[test]
     fn an_answer_is_read_once_its_head_is_there() {
-        assert_eq!(head_of(b"HTTP/1.1 200 OK\r\n").unwrap(), None);
-        let (answer, whole) = read("HTTP/1.1 200 OK\r\ncontent-length: 7\r\n\r\n");
-        assert_eq!((answer.is_served(), answer.refusal(), whole), (true, None, 45));
-        assert!(head_of(b"HTTP/1.1\r\n\r\n").is_err());
-        assert!(head_of(b"HTTP/1.1 200 OK\r\ncontent-length: x\r\n\r\n").is_err());
+        assert_eq!(parse_head(b"HTTP/1.1 200 OK\r\n").unwrap(), None);
+        let (response, total_bytes) = read("HTTP/1.1 200 OK\r\ncontent-length: 7\r\n\r\n");
+        assert_eq!((response.is_served(), response.refusal(), total_bytes), (true, None, 45));
+        assert!(parse_head(b"HTTP/1.1\r\n\r\n").is_err());
+        assert!(parse_head(b"HTTP/1.1 200 OK\r\ncontent-length: x\r\n\r\n").is_err());
     }
 
     #[test]
     fn refusals_are_told_from_failures() {
-        let told = Generation { incarnation: 1, number: 7 };
+        let generation = Generation { incarnation: 1, number: 7 };
         for (head, refusal) in [
-            ("421 X\r\nmandoline-generation: 1.7", Some(Refusal::NotOwner(told))),
+            ("421 X\r\nmandoline-generation: 1.7", Some(Refusal::NotOwner(generation))),
             (
                 "503 X\r\nmandoline-generation: 1.7\r\nmandoline-transit: 1.6@0",
-                Some(Refusal::InTransit(told)),
+                Some(Refusal::InTransit(generation)),
             ),
             ("503 X\r\nmandoline-generation: 1.7", None),
             ("500 X", None),
         ] {
-            let (answer, _) = read(&format!("HTTP/1.1 {head}\r\n\r\n"));
-            assert!(!answer.is_served());
-            assert_eq!(answer.refusal(), refusal, "{head}");
+            let (response, _) = read(&format!("HTTP/1.1 {head}\r\n\r\n"));
+            assert!(!response.is_served());
+            assert_eq!(response.refusal(), refusal, "{head}");
         }
     }
 }

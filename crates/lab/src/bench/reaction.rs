@@ -8,7 +8,7 @@
 //! one task and may have as many replicas as there are tasks. In the other, slices have one
 //! replica, so the key's neighbours must move.
 //!
-//! The answers name their task, which gives the load of each task over a sliding window. The time
+//! The responses name their task, which gives the load of each task over a sliding window. The time
 //! includes the whole first balanced window, so it is rather too high than too low. The key appears
 //! at another moment of the round each time.
 
@@ -63,15 +63,19 @@ pub(crate) struct ReactionArgs {
 
 /// Runs the benchmark until its end or a signal.
 pub(crate) async fn run(args: ReactionArgs) -> Result<ExitCode, UserError> {
-    let Some(found) = until_stopped(measure(&args)).await? else {
+    let Some(results) = until_stopped(measure(&args)).await? else {
         return Ok(ExitCode::from(STOPPED));
     };
     if args.json {
-        println!("{}", found.json());
+        println!("{}", results.json());
     } else {
-        print!("{}", found.text());
+        print!("{}", results.text());
     }
-    Ok(if found.never == 0 && found.failed == 0 { ExitCode::SUCCESS } else { ExitCode::from(1) })
+    Ok(if results.uneven_runs == 0 && results.failed == 0 {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::from(1)
+    })
 }
 
 /// A job's remedy for a hot key.
@@ -127,11 +131,11 @@ async fn measure(args: &ReactionArgs) -> anyhow::Result<ReactionResults> {
     cluster.served("kv", tasks.len(), START_WITHIN).await?;
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await?;
     let rate = args.rate.to_string().parse()?;
-    let even = DriverLoad::Made { workload: "zipf:0,keys=100000".parse()?, seed: 1, rate };
+    let even = DriverLoad::Generated { workload: "zipf:0,keys=100000".parse()?, seed: 1, rate };
     let even = Driver::start(proxy.address, even, RunLimits::default(), &stop).await?;
     let mut watch = BalanceWatch::new(tasks.len());
 
-    let mut found = ReactionResults::default();
+    let mut results = ReactionResults::default();
     for remedy in Remedy::ALL {
         cluster.apply(&(&remedy.spec(args)?).into(), START_WITHIN).await?;
         for run in 1..=args.runs {
@@ -144,20 +148,20 @@ async fn measure(args: &ReactionArgs) -> anyhow::Result<ReactionResults> {
             match took {
                 Some(took) => {
                     eprintln!("{}, {run}: even after {:.1} s", remedy.name(), took.as_secs_f64());
-                    found.took.entry(remedy).or_default().push(took);
+                    results.took.entry(remedy).or_default().push(took);
                 }
                 None => {
                     eprintln!("{}, {run}: still uneven after {limit:?}", remedy.name());
-                    found.never += 1;
+                    results.uneven_runs += 1;
                 }
             }
             let totals = hot.end().await;
-            found.add(&totals);
+            results.add(&totals);
         }
     }
     let totals = even.totals();
-    found.add(&totals);
-    Ok(found)
+    results.add(&totals);
+    Ok(results)
 }
 
 /// Starts requests for a new key.
@@ -174,7 +178,7 @@ async fn hot_key(
     let pace = ReplayPace::Rate(format!("{}", remedy.hot_rate(args)).parse()?);
     let load = DriverLoad::Recorded { path: file.path().to_owned(), key: None, format: None, pace };
     // The driver repeats a recording only if the run has a length.
-    let limits = RunLimits { length: Some(FOR_GOOD), ..RunLimits::default() };
+    let limits = RunLimits { length: Some(FOREVER), ..RunLimits::default() };
     let stop = stop.child_token();
     let driver = Driver::start(target, load, limits, &stop).await?;
     Ok(HotKeyLoad { driver, stop, _file: file })
@@ -187,7 +191,7 @@ struct HotKeyLoad {
     _file: tempfile::NamedTempFile,
 }
 
-/// The load of each task over the last looks.
+/// The load of each task over the last samples.
 struct BalanceWatch {
     tasks: usize,
     recent: VecDeque<BTreeMap<Box<str>, u64>>,
@@ -217,20 +221,20 @@ impl BalanceWatch {
         limit: Duration,
         began: Instant,
     ) -> Option<Duration> {
-        // Drops the answers from before.
+        // Drops the responses from before.
         drivers.iter().for_each(|driver| drop(driver.window()));
         self.recent.clear();
         while began.elapsed() < limit {
-            sleep(LOOK_EVERY).await;
+            sleep(SAMPLE_EVERY).await;
             let mut served: BTreeMap<Box<str>, u64> = BTreeMap::new();
             for (task, cost) in drivers.iter().flat_map(|driver| driver.window().by_task) {
                 *served.entry(task).or_default() += cost;
             }
             self.recent.push_back(served);
-            if self.recent.len() > WINDOW_LOOKS {
+            if self.recent.len() > WINDOW_SAMPLES {
                 self.recent.pop_front();
             }
-            if self.recent.len() == WINDOW_LOOKS && over_mean(&self.recent, self.tasks) <= EVEN {
+            if self.recent.len() == WINDOW_SAMPLES && over_mean(&self.recent, self.tasks) <= EVEN {
                 return Some(began.elapsed());
             }
         }
@@ -261,7 +265,7 @@ impl HotKeyLoad {
 #[derive(Debug, Default)]
 struct ReactionResults {
     took: BTreeMap<Remedy, Vec<Duration>>,
-    never: u32,
+    uneven_runs: u32,
     requests: u64,
     failed: u64,
     errors: Vec<String>,
@@ -278,21 +282,21 @@ impl ReactionResults {
     fn spread(&self, remedy: Remedy) -> Option<(f64, f64)> {
         let mut took = self.took.get(&remedy)?.clone();
         took.sort_unstable();
-        let half = took[(took.len() - 1) / 2];
-        Some((half.as_secs_f64(), took.last()?.as_secs_f64()))
+        let p50 = took[(took.len() - 1) / 2];
+        Some((p50.as_secs_f64(), took.last()?.as_secs_f64()))
     }
 
     fn json(&self) -> Value {
         let spread = |remedy| {
-            let found = self.spread(remedy);
-            found.map(
+            let results = self.spread(remedy);
+            results.map(
                 |(p50, max)| json!({ "runs": self.took[&remedy].len(), "p50": p50, "max": max }),
             )
         };
         json!({
             "replicate_s": spread(Remedy::Replicate),
             "clear_s": spread(Remedy::Clear),
-            "never": self.never,
+            "never": self.uneven_runs,
             "requests": self.requests,
             "failed": self.failed,
             "errors": self.errors,
@@ -302,17 +306,17 @@ impl ReactionResults {
     fn text(&self) -> String {
         let mut text = String::new();
         for remedy in Remedy::ALL {
-            if let Some((half, max)) = self.spread(remedy) {
+            if let Some((p50, max)) = self.spread(remedy) {
                 let name = remedy.name();
                 let runs = self.took[&remedy].len();
                 text.push_str(&format!(
-                    "{name:<22} {runs:>3} times  p50 {half:>6.1} s  max {max:>6.1} s\n"
+                    "{name:<22} {runs:>3} times  p50 {p50:>6.1} s  max {max:>6.1} s\n"
                 ));
             }
         }
         text.push_str(&format!(
             "{} requests, {} failed; runs that stayed uneven: {}\n",
-            self.requests, self.failed, self.never
+            self.requests, self.failed, self.uneven_runs
         ));
         for error in &self.errors {
             text.push_str(&format!("{error}\n"));
@@ -323,15 +327,15 @@ impl ReactionResults {
 
 /// The load counts as even if the busiest task has at most this multiple of the mean.
 const EVEN: f64 = 1.2;
-/// Interval of looks, and so the error of a figure, beside the window.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// Looks in a window. It is 2 s long: at a hundred requests a second for each task, chance then
+/// Interval of samples, and so the error of a figure, beside the window.
+const SAMPLE_EVERY: Duration = Duration::from_millis(100);
+/// Samples in a window. It is 2 s long: at a hundred requests a second for each task, chance then
 /// changes a task's load by a tenth.
-const WINDOW_LOOKS: usize = 20;
+const WINDOW_SAMPLES: usize = 20;
 /// A run gives up after this many rounds.
 const ROUNDS_MAX: u32 = 12;
 /// Longer than any run.
-const FOR_GOOD: Duration = Duration::from_secs(24 * 3_600);
+const FOREVER: Duration = Duration::from_secs(24 * 3_600);
 
 #[cfg(test)]
 mod tests {
@@ -339,10 +343,10 @@ mod tests {
 
     #[test]
     fn a_task_that_served_nothing_counts() {
-        let look = |costs: &[(&str, u64)]| -> BTreeMap<Box<str>, u64> {
+        let sample = |costs: &[(&str, u64)]| -> BTreeMap<Box<str>, u64> {
             costs.iter().map(|(task, cost)| (Box::from(*task), *cost)).collect()
         };
-        let recent = VecDeque::from([look(&[("a", 10), ("b", 5)]), look(&[("b", 5)])]);
+        let recent = VecDeque::from([sample(&[("a", 10), ("b", 5)]), sample(&[("b", 5)])]);
         assert_eq!(over_mean(&recent, 2), 1.0);
         assert_eq!(over_mean(&recent, 4), 2.0);
         assert_eq!(over_mean(&VecDeque::new(), 2), f64::INFINITY);

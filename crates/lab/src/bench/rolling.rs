@@ -2,8 +2,8 @@
 //! another.
 //!
 //! Tasks of the sample cache run behind a proxy. Their values move with their slices, and an open
-//! load fills the misses. When the restart gate allows it, a task drains and ends, and starts again
-//! with the same name and no values. This happens once with an exclusive job and once with an
+//! load fills the misses. When the restart check allows it, a task drains and ends, and starts
+//! again with the same name and no values. This happens once with an exclusive job and once with an
 //! affinity job.
 //!
 //! Each task's load at its stop had to move. The last task gets its part back by balancing, since
@@ -58,18 +58,18 @@ pub(crate) async fn run(args: RollingArgs) -> Result<ExitCode, UserError> {
             ("affinity", measure(&args, Consistency::Affinity).await?),
         ])
     };
-    let Some(found) = until_stopped(Box::pin(measure_both)).await? else {
+    let Some(results) = until_stopped(Box::pin(measure_both)).await? else {
         return Ok(ExitCode::from(STOPPED));
     };
     if args.json {
-        let kinds = found.iter().map(|(kind, found)| ((*kind).to_owned(), found.json()));
+        let kinds = results.iter().map(|(kind, results)| ((*kind).to_owned(), results.json()));
         println!("{}", Value::Object(kinds.collect()));
     } else {
-        for (kind, found) in &found {
-            println!("{kind:<10} {}", found.text());
+        for (kind, results) in &results {
+            println!("{kind:<10} {}", results.text());
         }
     }
-    let good = found.iter().all(|(_, found)| found.failed == 0);
+    let good = results.iter().all(|(_, results)| results.failed == 0);
     Ok(if good { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
@@ -130,10 +130,11 @@ impl WarmCache {
         cluster.served("kv", tasks.len(), WITHIN).await?;
         let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await?;
         let workload = format!("zipf:0.99,keys={}", args.keys).parse()?;
-        let load = DriverLoad::Made { workload, seed: 1, rate: args.rate.to_string().parse()? };
+        let load =
+            DriverLoad::Generated { workload, seed: 1, rate: args.rate.to_string().parse()? };
         let stop = CancellationToken::new();
         let driver = Driver::start(proxy.address, load, RunLimits::default(), &stop).await?;
-        let load_moved = load_moved(&until_all_carry(&cluster, tasks.len()).await?);
+        let load_moved = load_moved(&until_all_have_load(&cluster, tasks.len()).await?);
         let hit_rate = until_warm(&driver).await?;
         let hits = hit_rate * 100.0;
         eprintln!("{consistency:?}: {} tasks are warm, {hits:.2} % hits", tasks.len());
@@ -170,7 +171,7 @@ async fn restart_all(
     let totals = driver.totals();
     // The moves of balancing count for this run. If they take too long, the other results are still
     // valid.
-    let job = timeout(FILL_WITHIN, until_all_carry(cluster, count)).await;
+    let job = timeout(FILL_WITHIN, until_all_have_load(cluster, count)).await;
     let filled = job.is_ok_and(|job| job.is_ok());
     Ok(Restarts {
         lasted,
@@ -184,14 +185,14 @@ async fn restart_all(
 /// Waits for the end of `work`. Also returns the lowest hit rate in any window meanwhile.
 async fn with_lowest_hit_rate<T>(driver: &Driver, work: impl Future<Output = T>) -> (T, f64) {
     let mut work = std::pin::pin!(work);
-    let mut looks = interval(HITS_OVER);
+    let mut ticks = interval(HITS_WINDOW);
     let mut last = driver.totals();
     let mut lowest = 1.0_f64;
-    looks.tick().await;
+    ticks.tick().await;
     loop {
         tokio::select! {
             done = &mut work => return (done, lowest),
-            _ = looks.tick() => {
+            _ = ticks.tick() => {
                 let now = driver.totals();
                 if let Some(hits) = hit_rate(&last, &now) {
                     lowest = lowest.min(hits);
@@ -207,26 +208,26 @@ fn load_moved(job: &pb::JobStatus) -> u64 {
     job.churn.unwrap_or_default().load
 }
 
-/// Restarts a task when the gate allows it, and returns its share of the load before.
+/// Restarts a task when the restart check allows it, and returns its share of the load before.
 async fn restart(cluster: &Cluster, task: &mut TaskProcess, count: usize) -> anyhow::Result<f64> {
     let name = task.name.clone();
-    let may = async |cluster: &Cluster| {
+    let may_restart = async |cluster: &Cluster| {
         let leader = cluster.leader(WITHIN).await.ok()?;
         let request = pb::MayRestartRequest { job: "kv".to_owned(), task: name.clone() };
         let reply = cluster.admin(leader.index).may_restart(request).await.ok()?;
         reply.into_inner().yes.then_some(())
     };
-    cluster.until("the restart gate to allow the next restart", WITHIN, may).await?;
+    cluster.until("the restart check to allow the next restart", WITHIN, may_restart).await?;
     let job = cluster.served("kv", count, WITHIN).await?;
     let all: u64 = job.tasks.iter().map(|task| task.load).sum();
-    let of_it = job.tasks.iter().find(|status| {
+    let task_status = job.tasks.iter().find(|status| {
         status
             .task
             .as_ref()
             .and_then(|task| task.info.as_ref())
             .is_some_and(|info| info.name == name)
     });
-    let carried = of_it.context("the task is registered")?.load as f64 / all.max(1) as f64;
+    let load_share = task_status.context("the task is registered")?.load as f64 / all.max(1) as f64;
     task.process.terminate()?;
     let ended = task.process.wait_ended(WITHIN).await?;
     if !ended.success() {
@@ -234,30 +235,30 @@ async fn restart(cluster: &Cluster, task: &mut TaskProcess, count: usize) -> any
     }
     *task = cluster.start_task(&name)?;
     cluster.served("kv", count, WITHIN).await?;
-    eprintln!("{name} had {:.2} % of the load, and is back", carried * 100.0);
-    Ok(carried)
+    eprintln!("{name} had {:.2} % of the load, and is back", load_share * 100.0);
+    Ok(load_share)
 }
 
 /// Waits until each task has a quarter of its part. More would take long: with so few requests the
 /// measured load is noisy, and balancing is slow.
-async fn until_all_carry(cluster: &Cluster, count: usize) -> anyhow::Result<pb::JobStatus> {
-    let look = async |cluster: &Cluster| {
+async fn until_all_have_load(cluster: &Cluster, count: usize) -> anyhow::Result<pb::JobStatus> {
+    let poll = async |cluster: &Cluster| {
         let job = cluster.served("kv", count, WITHIN).await.ok()?;
         let all: u64 = job.tasks.iter().map(|task| task.load).sum();
         let carries = |task: &pb::TaskStatus| task.load * count as u64 * 4 > all;
         (all > 0 && job.tasks.iter().all(carries)).then_some(job)
     };
-    cluster.until("every task to have load", WITHIN, look).await
+    cluster.until("every task to have load", WITHIN, poll).await
 }
 
 /// Waits until the cache has nearly every requested key, and returns its hit rate.
 async fn until_warm(driver: &Driver) -> anyhow::Result<f64> {
     let warm = async {
-        let mut looks = interval(WARM_OVER);
+        let mut ticks = interval(WARM_WINDOW);
         let mut last = driver.totals();
-        looks.tick().await;
+        ticks.tick().await;
         loop {
-            looks.tick().await;
+            ticks.tick().await;
             let now = driver.totals();
             let hits = hit_rate(&last, &now).unwrap_or(0.0);
             if hits >= WARM {
@@ -354,11 +355,11 @@ const SLOW: Duration = Duration::from_millis(100);
 /// Least hit rate before the first restart.
 const WARM: f64 = 0.99;
 /// Window of that hit rate.
-const WARM_OVER: Duration = Duration::from_secs(5);
+const WARM_WINDOW: Duration = Duration::from_secs(5);
 /// At a thousand requests a second, three thousand keys take a third of this time.
 const WARM_WITHIN: Duration = Duration::from_secs(180);
 /// Window of the lowest hit rate: about a thousand reads.
-const HITS_OVER: Duration = Duration::from_secs(1);
+const HITS_WINDOW: Duration = Duration::from_secs(1);
 /// How long the last task may take to get its part back.
 const FILL_WITHIN: Duration = Duration::from_secs(50);
 /// How long anything may take on a busy machine.

@@ -90,19 +90,19 @@ pub(crate) struct SameArgs {
 
 /// Runs the benchmark until its end or a signal.
 pub(crate) async fn run(args: SameArgs) -> Result<ExitCode, UserError> {
-    let Some(found) = until_stopped(measure(&args)).await? else {
+    let Some(results) = until_stopped(measure(&args)).await? else {
         return Ok(ExitCode::from(STOPPED));
     };
-    let SameOwnerResults { keys, calls, slices, tasks, generation, ref differ } = found;
-    let total = differ.total();
+    let SameOwnerResults { keys, calls, slices, tasks, generation, ref mismatches } = results;
+    let total = mismatches.total();
     if args.json {
         println!(
             "{}",
             json!({
                 "keys": keys, "calls": calls, "slices": slices, "tasks": tasks, "generation": generation,
                 "differ": {
-                    "stub": differ.stub, "proxy": differ.proxy, "backhaul": differ.backhaul,
-                    "called": differ.called,
+                    "stub": mismatches.stub, "proxy": mismatches.proxy, "backhaul": mismatches.backhaul,
+                    "called": mismatches.called,
                 },
                 "differ_total": total,
             })
@@ -121,7 +121,7 @@ struct SameOwnerResults {
     slices: usize,
     tasks: usize,
     generation: String,
-    differ: OwnerMismatches,
+    mismatches: OwnerMismatches,
 }
 
 /// How many answers differed from the clerk's, by router.
@@ -135,14 +135,19 @@ struct OwnerMismatches {
 
 impl OwnerMismatches {
     /// Counts a different answer, and prints the first few.
-    fn note(&mut self, whose: impl Fn(&mut Self) -> &mut u64, is_same: bool, asked: &RandomKey) {
+    fn note(
+        &mut self,
+        counter: impl Fn(&mut Self) -> &mut u64,
+        is_same: bool,
+        random_key: &RandomKey,
+    ) {
         if !is_same {
-            *whose(self) += 1;
+            *counter(self) += 1;
             if self.total() <= SHOWN {
                 eprintln!(
                     "different owners for {:?} (slice key {})",
-                    asked.uri(),
-                    asked.slice_key()
+                    random_key.uri(),
+                    random_key.slice_key()
                 );
             }
         }
@@ -162,8 +167,8 @@ struct RandomKey {
 impl RandomKey {
     /// Draws random bytes. Every fourth key gets a group.
     fn draw(prng: &mut SplitMix64, nth: u32) -> Self {
-        let mut bytes = |least: u64| -> Vec<u8> {
-            let length = least + prng.random_range(0..LENGTH_MAX + 1 - least);
+        let mut bytes = |min_bytes: u64| -> Vec<u8> {
+            let length = min_bytes + prng.random_range(0..LENGTH_MAX + 1 - min_bytes);
             (0..length).map(|_| prng.random_range(0..256_u64) as u8).collect()
         };
         let key = bytes(1);
@@ -254,9 +259,9 @@ async fn measure(args: &SameArgs) -> anyhow::Result<SameOwnerResults> {
         task.session =
             *known.with_context(|| format!("{} is not a registered task", task.address))?.0;
     }
-    let mut differ = OwnerMismatches::default();
-    compare_routing(args, &assignment, &clerk, &tasks, &mut differ).await?;
-    compare_calls(args, &cluster, &clerk, &tasks, &mut differ).await?;
+    let mut mismatches = OwnerMismatches::default();
+    compare_routing(args, &assignment, &clerk, &tasks, &mut mismatches).await?;
+    compare_calls(args, &cluster, &clerk, &tasks, &mut mismatches).await?;
     ensure!(
         clerk.assignment().is_some_and(|known| known.generation == assignment.generation),
         "the assignment changed during the comparison"
@@ -270,7 +275,7 @@ async fn measure(args: &SameArgs) -> anyhow::Result<SameOwnerResults> {
         slices: assignment.slices.count(),
         tasks: tasks.len(),
         generation: assignment.generation.to_string(),
-        differ,
+        mismatches,
     })
 }
 
@@ -281,14 +286,14 @@ async fn until_unchanged(
     clerk: &Clerk,
     tasks: &[LocalTask],
 ) -> anyhow::Result<Arc<Assignment>> {
-    let look = async |cluster: &Cluster| {
-        let told = cluster.served("kv", TASKS, START_WITHIN).await.ok()?.generation?.into();
-        let same = |known: mandoline::Generation| known == told;
+    let poll = async |cluster: &Cluster| {
+        let generation = cluster.served("kv", TASKS, START_WITHIN).await.ok()?.generation?.into();
+        let same = |known: mandoline::Generation| known == generation;
         let known = clerk.assignment().filter(|known| same(known.generation))?;
         tasks.iter().all(|task| same(task.slicelet.generation())).then_some(known)
     };
     cluster
-        .until("the cluster, the clerk and all tasks to have one generation", START_WITHIN, look)
+        .until("the cluster, the clerk and all tasks to have one generation", START_WITHIN, poll)
         .await
 }
 
@@ -298,38 +303,40 @@ async fn compare_routing(
     assignment: &Assignment,
     clerk: &Clerk,
     tasks: &[LocalTask],
-    differ: &mut OwnerMismatches,
+    mismatches: &mut OwnerMismatches,
 ) -> anyhow::Result<()> {
-    let mut everyone = [
+    let mut routers = [
         AllRouters::of(KeyFrom::path(0), clerk, tasks)?,
         AllRouters::of("query:group/path:0".parse()?, clerk, tasks)?,
     ];
     let mut prng = SplitMix64::seed_from_u64(args.seed);
-    let mut chance = SplitMix64::seed_from_u64(!args.seed);
+    let mut task_prng = SplitMix64::seed_from_u64(!args.seed);
     for nth in 0..args.keys {
-        let asked = RandomKey::draw(&mut prng, nth);
-        let owner = owner_of(assignment, &asked, tasks)?;
+        let random_key = RandomKey::draw(&mut prng, nth);
+        let owner = owner_of(assignment, &random_key, tasks)?;
         let other =
-            (owner + 1 + chance.random_range(0..tasks.len() as u64 - 1) as usize) % tasks.len();
-        let AllRouters { stub, proxy, layers } = &mut everyone[usize::from(asked.group.is_some())];
-        let request = Request::get(asked.uri()).header("host", "kv").body(Empty::<Bytes>::new())?;
+            (owner + 1 + task_prng.random_range(0..tasks.len() as u64 - 1) as usize) % tasks.len();
+        let AllRouters { stub, proxy, layers } =
+            &mut routers[usize::from(random_key.group.is_some())];
+        let request =
+            Request::get(random_key.uri()).header("host", "kv").body(Empty::<Bytes>::new())?;
         let session = tasks[owner].session;
 
-        let told = stub.call(request.clone()).await?.into_body();
-        differ.note(|differ| &mut differ.stub, told == session, &asked);
-        let told = proxy.first(request.clone().into_parts().0);
-        let same = told == Ok((session, assignment.generation));
-        differ.note(|differ| &mut differ.proxy, same, &asked);
+        let chosen = stub.call(request.clone()).await?.into_body();
+        mismatches.note(|mismatches| &mut mismatches.stub, chosen == session, &random_key);
+        let chosen = proxy.first(request.clone().into_parts().0);
+        let same = chosen == Ok((session, assignment.generation));
+        mismatches.note(|mismatches| &mut mismatches.proxy, same, &random_key);
         // Without hops left, a task either serves the request or names the owner.
         let mut request = request;
         request.headers_mut().insert(HOPS, HeaderValue::from_static("0"));
-        let served = layers[owner].ask(request.clone()).await;
-        let refused = layers[other].ask(request).await;
+        let served = layers[owner].send(request.clone()).await;
+        let refused = layers[other].send(request).await;
         let named = refused.headers().get(OWNER).map(HeaderValue::as_bytes);
         let same = served.status() == StatusCode::OK
             && refused.status() == StatusCode::MISDIRECTED_REQUEST
             && named == Some(tasks[owner].address.as_bytes());
-        differ.note(|differ| &mut differ.backhaul, same, &asked);
+        mismatches.note(|mismatches| &mut mismatches.backhaul, same, &random_key);
         if (nth + 1).is_multiple_of(100_000) {
             eprintln!("{} of {} keys", nth + 1, args.keys);
         }
@@ -340,15 +347,15 @@ async fn compare_routing(
 /// Returns the index of a key's owner.
 fn owner_of(
     assignment: &Assignment,
-    asked: &RandomKey,
+    random_key: &RandomKey,
     tasks: &[LocalTask],
 ) -> anyhow::Result<usize> {
-    let (slice, assigned) = assignment.get(asked.slice_key());
+    let (slice, assigned) = assignment.get(random_key.slice_key());
     let Some(replica) = assigned.replicas.as_slice().first() else {
         bail!("no task serves {slice}")
     };
-    let place = tasks.iter().position(|task| task.session == replica.session);
-    place.with_context(|| format!("{} is not a registered task", replica.session))
+    let index = tasks.iter().position(|task| task.session == replica.session);
+    index.with_context(|| format!("{} is not a registered task", replica.session))
 }
 
 /// All routers, for one kind of key.
@@ -363,11 +370,12 @@ type StubRoute = BoxService<Request<NoBody>, Response<SessionId>, RouteError>;
 
 impl AllRouters {
     fn of(key: KeyFrom, clerk: &Clerk, tasks: &[LocalTask]) -> anyhow::Result<Self> {
-        let notes = service_fn(|request: Request<ReplayBody<NoBody>>| {
+        let return_session = service_fn(|request: Request<ReplayBody<NoBody>>| {
             let to: &ToTask = request.extensions().get().expect("each request is addressed");
             std::future::ready(Ok::<_, Infallible>(Response::new(to.session)))
         });
-        let stub = BoxService::new(RouteLayer::new(clerk.clone(), key.clone()).layer(notes));
+        let stub =
+            BoxService::new(RouteLayer::new(clerk.clone(), key.clone()).layer(return_session));
         let job = clerk.job().clone();
         let config = ProxyConfig::new("127.0.0.1:0".parse()?, key.clone(), job).check()?;
         let services = RunningServices::new([clerk.clone()]);
@@ -384,12 +392,12 @@ impl AllRouters {
 struct LayeredTask(BackhaulLayer);
 
 impl LayeredTask {
-    async fn ask(&self, request: Request<NoBody>) -> Response<()> {
+    async fn send(&self, request: Request<NoBody>) -> Response<()> {
         let served = service_fn(|_: Request<NoBody>| {
             std::future::ready(Ok::<_, Infallible>(Response::new(NoBody::new())))
         });
         match self.0.layer(served).oneshot(request).await {
-            Ok(answer) => answer.map(drop),
+            Ok(response) => response.map(drop),
             Err(never) => match never {},
         }
     }
@@ -401,7 +409,7 @@ async fn compare_calls(
     cluster: &Cluster,
     clerk: &Clerk,
     tasks: &[LocalTask],
-    differ: &mut OwnerMismatches,
+    mismatches: &mut OwnerMismatches,
 ) -> anyhow::Result<()> {
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await?;
     let client = Client::builder(TokioExecutor::new()).build_http::<NoBody>();
@@ -412,38 +420,42 @@ async fn compare_calls(
         Ok(Endpoint::from_shared(format!("http://{}", task.address))?.connect_lazy())
     };
     let plain = tasks.iter().map(plain).collect::<anyhow::Result<Vec<_>>>()?;
-    let mut prng = SplitMix64::seed_from_u64(args.seed ^ CALLED);
+    let mut prng = SplitMix64::seed_from_u64(args.seed ^ CALLS_SEED_MASK);
     for _ in 0..args.calls {
         let length = 1 + prng.random_range(0..LENGTH_MAX);
         // Visible ASCII, which fits a header, and percent-encoded a path.
         let key: Vec<u8> =
             (0..length).map(|_| 0x21 + prng.random_range(0..0x7f_u64 - 0x21) as u8).collect();
-        let asked = RandomKey { group: None, key };
-        let owner = clerk.route(&asked.key)?.name().to_string();
-        let header = HeaderValue::from_bytes(&asked.key)?;
+        let random_key = RandomKey { group: None, key };
+        let owner = clerk.route(&random_key.key)?.name().to_string();
+        let header = HeaderValue::from_bytes(&random_key.key)?;
         let request =
             |uri: String| Request::get(uri).header(KEY_HEADER, header.clone()).body(NoBody::new());
         let at = prng.random_range(0..tasks.len() as u64) as usize;
-        let by_proxy = format!("http://{}/kv{}", proxy.address, asked.uri());
-        let told = [
+        let by_proxy = format!("http://{}/kv{}", proxy.address, random_key.uri());
+        let names = [
             text(client.request(request(by_proxy)?).await?).await?,
             text(client.request(request(format!("http://{}/", tasks[at].address))?).await?).await?,
             text(routed.clone().oneshot(request("/".to_owned())?).await?).await?,
-            say(channel.clone(), &header).await?,
-            say(plain[at].clone(), &header).await?,
+            call_grpc(channel.clone(), &header).await?,
+            call_grpc(plain[at].clone(), &header).await?,
         ];
-        differ.note(|differ| &mut differ.called, told.iter().all(|name| *name == owner), &asked);
+        mismatches.note(
+            |mismatches| &mut mismatches.called,
+            names.iter().all(|name| *name == owner),
+            &random_key,
+        );
     }
     Ok(())
 }
 
-async fn text(answer: Response<Incoming>) -> anyhow::Result<String> {
-    let bytes = answer.into_body().collect().await?.to_bytes();
+async fn text(response: Response<Incoming>) -> anyhow::Result<String> {
+    let bytes = response.into_body().collect().await?.to_bytes();
     Ok(String::from_utf8(bytes.to_vec())?)
 }
 
 /// Calls a task by gRPC.
-async fn say<S>(channel: S, key: &HeaderValue) -> anyhow::Result<String>
+async fn call_grpc<S>(channel: S, key: &HeaderValue) -> anyhow::Result<String>
 where
     S: GrpcService<Body>,
     S::ResponseBody: http_body::Body<Data = Bytes, Error: Into<BoxError>> + Send + 'static,
@@ -470,21 +482,21 @@ async fn write_fixtures(
     let mut owners = String::new();
     let mut prng = SplitMix64::seed_from_u64(args.seed);
     for nth in 0..args.keys {
-        let asked = RandomKey::draw(&mut prng, nth);
-        asked.write(&mut keys);
-        writeln!(owners, "{}", tasks[owner_of(assignment, &asked, tasks)?].address)?;
+        let random_key = RandomKey::draw(&mut prng, nth);
+        random_key.write(&mut keys);
+        writeln!(owners, "{}", tasks[owner_of(assignment, &random_key, tasks)?].address)?;
     }
     fs::write(dir.join("keys"), keys)?;
     fs::write(dir.join("owners"), owners)?;
     // The format of a clerk's cache, from which it can start without an assigner.
     let path = dir.join("assignment");
     let clerk = Clerk::builder("kv").sources(cluster.addresses()).cache(&path).start()?;
-    let kept = async |_: &Cluster| {
+    let is_cached = async |_: &Cluster| {
         let same =
             clerk.assignment().is_some_and(|known| known.generation == assignment.generation);
         (same && path.exists()).then_some(())
     };
-    cluster.until("the clerk to cache the assignment", START_WITHIN, kept).await
+    cluster.until("the clerk to cache the assignment", START_WITHIN, is_cached).await
 }
 
 /// Number of tasks, and the least number of slices.
@@ -495,7 +507,7 @@ const SHOWN: u64 = 10;
 /// Longest key or group, in bytes.
 const LENGTH_MAX: u64 = 64;
 /// Gives real requests other keys than the comparison without requests.
-const CALLED: u64 = 1 << 32;
+const CALLS_SEED_MASK: u64 = 1 << 32;
 
 /// How long anything may take to start on a busy machine.
 const START_WITHIN: Duration = Duration::from_secs(60);

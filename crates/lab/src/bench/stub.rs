@@ -55,10 +55,10 @@ pub(crate) struct StubArgs {
 
 /// Runs the benchmark until its end or a signal.
 pub(crate) async fn run(args: StubArgs) -> Result<ExitCode, UserError> {
-    let Some(found) = until_stopped(measure(&args)).await? else {
+    let Some(results) = until_stopped(measure(&args)).await? else {
         return Ok(ExitCode::from(STOPPED));
     };
-    let StubResults { plain, sharded, added } = found;
+    let StubResults { plain, sharded, added } = results;
     let [q1, median, q3] = added;
     if args.json {
         println!(
@@ -88,9 +88,9 @@ struct StubResults {
 async fn measure(args: &StubArgs) -> anyhow::Result<StubResults> {
     let dir = tempfile::tempdir()?;
     let address = free_port()?;
-    let words = ["bench", "echo", "--name", "kv-0", "--listen"].map(str::to_owned);
-    let words = [words.as_slice(), &[address.to_string()]].concat();
-    let mut task = Process::start(&std::env::current_exe()?, "kv-0", &words, dir.path())?;
+    let task_args = ["bench", "echo", "--name", "kv-0", "--listen"].map(str::to_owned);
+    let task_args = [task_args.as_slice(), &[address.to_string()]].concat();
+    let mut task = Process::start(&std::env::current_exe()?, "kv-0", &task_args, dir.path())?;
     let is_listening = task.wait_listening(address, WITHIN).await;
     ensure!(is_listening, "the task did not start within {WITHIN:?}");
     let pairs = args.pairs;
@@ -158,8 +158,8 @@ where
         client.ready().await?;
         let path = PathAndQuery::from_static("/t.Echo/Say");
         let codec = ProstCodec::<String, String>::default();
-        let answer = client.unary(request, path, codec).await?;
-        ensure!(answer.get_ref() == "kv-0", "another task answered");
+        let response = client.unary(request, path, codec).await?;
+        ensure!(response.get_ref() == "kv-0", "another task answered");
     }
     Ok((cpu_micros() - began) / f64::from(calls))
 }
@@ -178,17 +178,18 @@ fn quartiles(mut of: Vec<f64>) -> [f64; 3] {
 /// Builds an assignment with many slices for one task.
 fn one_task(address: SocketAddr) -> anyhow::Result<Assignment> {
     let generation = Generation { incarnation: 1, number: 1 };
-    let mut made = Assignment::new("kv".parse()?, generation);
+    let mut assignment = Assignment::new("kv".parse()?, generation);
     let session = SessionId(1);
     let info = TaskInfo::new("kv-0".parse()?, 1, address.to_string().parse()?);
-    made.tasks.insert(session, Arc::new(Task::new(session, info)));
+    assignment.tasks.insert(session, Arc::new(Task::new(session, info)));
     let step = u64::MAX / SLICES;
     let run = |n: u64| {
         let replicas = [Replica { session, since: generation }].into_iter().collect();
         (SliceKey(n * step), SliceAssignment { replicas, ..SliceAssignment::default() })
     };
-    made.slices = SliceMap::from_runs((0..SLICES).map(run).collect()).context("slices in order")?;
-    Ok(made)
+    assignment.slices =
+        SliceMap::from_runs((0..SLICES).map(run).collect()).context("slices in order")?;
+    Ok(assignment)
 }
 
 /// As many as a large job has.

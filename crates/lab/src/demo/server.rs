@@ -3,7 +3,7 @@
 //!
 //! For a key of another task, it answers 421 and names the owner, as far as it knows, so that the
 //! caller can go there. If the job allows spilling, it serves requests with the header
-//! `mandoline-spill`, which come here because their owner is overloaded. Each answer reports the
+//! `mandoline-spill`, which come here because their owner is overloaded. Each response reports the
 //! task's load so far (`mandoline-load`). The header `mandoline-cost` is a request's load; the
 //! default is 1.
 
@@ -46,7 +46,7 @@ pub(crate) trait KeyOwnership: Send + Sync + 'static {
     /// Accepts a request for a key of this task, and counts its cost as load on the key's slice.
     fn acquire(&self, key: &[u8], cost: f64) -> Result<Self::Guard, NotOwner>;
 
-    /// Returns true if the task has owned the key without a break. Called just before the answer.
+    /// Returns true if the task has owned the key without a break. Called just before the response.
     fn still_owned(guard: &Self::Guard) -> bool;
 
     /// Does the same as `acquire` for a request that its caller has spilled to this task.
@@ -60,9 +60,9 @@ impl KeyOwnership for Slicelet {
     type Guard = Guard;
 
     fn acquire(&self, key: &[u8], cost: f64) -> Result<Guard, NotOwner> {
-        let place = SliceKey::of(key);
-        self.name_at(place, key);
-        self.acquire_at(place, cost)
+        let key_hash = SliceKey::of(key);
+        self.name_at(key_hash, key);
+        self.acquire_at(key_hash, cost)
     }
 
     fn still_owned(guard: &Guard) -> bool {
@@ -119,12 +119,12 @@ async fn accept<S: KeyOwnership>(
     let connections = TaskTracker::new();
     // Above this limit, callers wait in the kernel's backlog. When that is full, the kernel refuses
     // them.
-    let room = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+    let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let mut listener = Acceptor::new(listener);
     let serve_all = async {
         loop {
             let permit =
-                Arc::clone(&room).acquire_owned().await.expect("the semaphore is never closed");
+                Arc::clone(&permits).acquire_owned().await.expect("the semaphore is never closed");
             let (stream, _) = listener.accept().await;
             let task = Arc::clone(&task);
             let stop = stop.clone();
@@ -151,7 +151,7 @@ async fn serve<S: KeyOwnership>(
 ) {
     let service = service_fn(move |request| {
         let task = Arc::clone(&task);
-        async move { Ok::<_, Infallible>(task.answer(request).await) }
+        async move { Ok::<_, Infallible>(task.respond(request).await) }
     });
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
@@ -162,7 +162,7 @@ async fn serve<S: KeyOwnership>(
         _ = connection.as_mut() => {}
         () = stop.cancelled() => {
             connection.as_mut().graceful_shutdown();
-            drop(timeout(STOP_PATIENCE, connection).await);
+            drop(timeout(STOP_TIMEOUT, connection).await);
         }
     }
 }
@@ -176,7 +176,7 @@ struct DemoService<S> {
 type DemoResponse = Response<Full<Bytes>>;
 
 impl<S: KeyOwnership> DemoService<S> {
-    async fn answer(&self, request: Request<Incoming>) -> DemoResponse {
+    async fn respond(&self, request: Request<Incoming>) -> DemoResponse {
         let reply = self.route(request).await;
         let mut reply = reply.unwrap_or_else(|DemoRefusal(status, why)| text(status, why));
         reply.headers_mut().insert(&TASK, self.name.clone());
@@ -237,9 +237,9 @@ impl<S: KeyOwnership> DemoService<S> {
         }
     }
 
-    /// Returns the answer if the task has owned the key all the time. Otherwise a read value may be
-    /// old, and a written one stays behind when the slice moves. Then the caller has to ask the new
-    /// owner.
+    /// Returns the response if the task has owned the key all the time. Otherwise a read value may
+    /// be old, and a written one stays behind when the slice moves. Then the caller has to ask the
+    /// new owner.
     fn reply(
         &self,
         key: &[u8],
@@ -290,7 +290,7 @@ impl<S: KeyOwnership> DemoService<S> {
     }
 }
 
-/// Answers a request for a key of another task. The answer says where to go, and when.
+/// Answers a request for a key of another task. The response says where to go, and when.
 fn not_owner(why: NotOwner) -> Result<DemoResponse, DemoRefusal> {
     match why {
         NotOwner::Cost(error) => Err(error.into()),
@@ -381,7 +381,7 @@ pub(crate) const VALUE_MAX_BYTES: usize = 1024 * 1024;
 /// Eight times the driver's default, to leave room for other callers.
 const CONNECTIONS_MAX: usize = 4_096;
 /// How long a request may still take after a stop.
-const STOP_PATIENCE: Duration = Duration::from_secs(2);
+const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {
@@ -408,7 +408,7 @@ mod tests {
     }
 
     /// Sends a request, and returns the reply without its date and other parts that vary.
-    async fn say(server: &DemoServer, request: &str) -> String {
+    async fn send_raw(server: &DemoServer, request: &str) -> String {
         let exchange = async {
             let mut stream = TcpStream::connect(server.address()).await.unwrap();
             let request =
@@ -428,7 +428,7 @@ mod tests {
     }
 
     async fn check(server: &DemoServer, request: &str, reply: &str) {
-        assert_eq!(say(server, request).await, reply, "{request:?}");
+        assert_eq!(send_raw(server, request).await, reply, "{request:?}");
     }
 
     #[tokio::test]
@@ -462,9 +462,11 @@ mod tests {
                      this task does not own the key; as far as it knows, 10.0.0.7:9000 does";
         check(&server, "GET /kv/a\n\r\n", reply).await;
         assert!(
-            say(&server, "PUT /kv/a\ncontent-length: 1\r\n\r\nx").await.starts_with("HTTP/1.1 421")
+            send_raw(&server, "PUT /kv/a\ncontent-length: 1\r\n\r\nx")
+                .await
+                .starts_with("HTTP/1.1 421")
         );
-        assert!(say(&server, "GET /kv/abc\n\r\n").await.starts_with("HTTP/1.1 404"));
+        assert!(send_raw(&server, "GET /kv/abc\n\r\n").await.starts_with("HTTP/1.1 404"));
         assert_eq!(part.counted(), 3.0, "what came to the wrong task costs it too");
     }
 
@@ -474,12 +476,12 @@ mod tests {
             let (server, part, _stop) = serve(Slice::FULL).await;
             let entries = if request.starts_with("PUT") { 2 } else { 1 };
             part.goes_after(entries);
-            let reply = say(&server, request).await;
+            let reply = send_raw(&server, request).await;
             assert!(reply.starts_with("HTTP/1.1 421"), "{reply}");
             // The key is back, but another task may have changed its value meanwhile.
             part.goes_after(entries);
             part.comes_back();
-            let reply = say(&server, request).await;
+            let reply = send_raw(&server, request).await;
             assert!(
                 reply.starts_with("HTTP/1.1 503") && reply.contains("retry-after: 1"),
                 "{reply}"
@@ -494,7 +496,8 @@ mod tests {
             "PUT /kv/a\ntransfer-encoding: chunked\r\n\r\n100001\r\n{}\r\n0\r\n\r\n",
             "x".repeat(0x10_0001)
         );
-        let most = format!("PUT /kv/a\ncontent-length: 1048576\r\n\r\n{}", "x".repeat(0x10_0000));
+        let largest =
+            format!("PUT /kv/a\ncontent-length: 1048576\r\n\r\n{}", "x".repeat(0x10_0000));
         let long = format!("GET /kv/{}\n\r\n", "k".repeat(8_193));
         for (request, status, text) in [
             (
@@ -503,7 +506,7 @@ mod tests {
                 "the value is too large: the limit is 1048576 bytes",
             ),
             (&chunked, "413", "the value is too large"),
-            (&most, "204", ""),
+            (&largest, "204", ""),
             (&long, "414", "the key is 8193 bytes long"),
             ("GET /kv/\n\r\n", "400", "the key is empty"),
             ("GET /kv/%zz\n\r\n", "400", "a % at byte 0"),
@@ -515,7 +518,7 @@ mod tests {
             ("GET /kv/a\nmandoline-cost: -1\r\n\r\n", "400", "mandoline-cost: "),
             ("GET /livez\n\r\n", "200", "ok"),
         ] {
-            let reply = say(&server, request).await;
+            let reply = send_raw(&server, request).await;
             let shown: String = request.chars().take(60).collect();
             assert!(
                 reply.starts_with(&format!("HTTP/1.1 {status} ")) && reply.contains(text),

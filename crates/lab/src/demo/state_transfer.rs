@@ -6,7 +6,7 @@
 //!
 //! ```text
 //! 1  key bytes: u32  value bytes: u32  key  value      the key has this value
-//! 2  place: u64                                        there is no key at this place
+//! 2  key hash: u64                                     there is no key with this hash
 //! ```
 
 use std::collections::BTreeMap;
@@ -55,7 +55,7 @@ struct StagedTransfer {
     last: StagedPass,
 }
 
-/// Received records of one pass: entries, and places where the entry was deleted.
+/// Received records of one pass: entries, and the hashes of deleted keys.
 #[derive(Default)]
 struct StagedPass {
     entries: BTreeMap<SliceKey, Option<StoreEntry>>,
@@ -83,10 +83,10 @@ impl StoreTransfer {
     fn write_all(&self, slice: Slice, out: &mut impl Write) -> io::Result<()> {
         let mut after = None;
         loop {
-            let some = self.store.entries_after(after, slice);
-            let Some((last, _)) = some.last() else { return Ok(()) };
+            let batch = self.store.entries_after(after, slice);
+            let Some((last, _)) = batch.last() else { return Ok(()) };
             after = Some(*last);
-            for (_, entry) in &some {
+            for (_, entry) in &batch {
                 write_entry(entry, out)?;
             }
         }
@@ -96,12 +96,12 @@ impl StoreTransfer {
         let changes = self.store.changes(hand_off).ok_or_else(|| {
             io::Error::other("too many changes since the bulk pass: the state does not move")
         })?;
-        for place in changes {
-            match self.store.at(place) {
+        for key_hash in changes {
+            match self.store.at(key_hash) {
                 Some(entry) => write_entry(&entry, out)?,
                 None => {
-                    out.write_all(&[GONE])?;
-                    out.write_all(&place.0.to_le_bytes())?;
+                    out.write_all(&[DELETED])?;
+                    out.write_all(&key_hash.0.to_le_bytes())?;
                 }
             }
         }
@@ -113,11 +113,11 @@ impl StoreTransfer {
         let mut part = StagedPass { entries: BTreeMap::new(), bytes: 0, all };
         let mut number = 1;
         while !bytes.fill_buf()?.is_empty() {
-            let (place, entry) = read_record(number, slice, bytes)?;
+            let (key_hash, entry) = read_record(number, slice, bytes)?;
             let new = RECORD_OVERHEAD_BYTES + entry.as_ref().map_or(0, StoreEntry::bytes);
             part.bytes += new;
             let before = self.bytes.fetch_add(new, Ordering::Relaxed);
-            part.entries.insert(place, entry);
+            part.entries.insert(key_hash, entry);
             if before + new > self.store.bytes_max() {
                 return Err(invalid(TransferRecordError::TooLarge(self.store.bytes_max())));
             }
@@ -157,7 +157,7 @@ impl State for StoreTransfer {
         let Some(mut stage) = self.lock().remove(&hand_off.id) else { return };
         let mut entries = std::mem::take(&mut stage.bulk.entries);
         entries.append(&mut stage.last.entries);
-        let entries = entries.into_iter().filter_map(|(place, entry)| Some((place, entry?)));
+        let entries = entries.into_iter().filter_map(|(key_hash, entry)| Some((key_hash, entry?)));
         self.store.import(entries);
     }
 
@@ -188,7 +188,7 @@ fn read_record(
     };
     let mut kind = [0];
     read(&mut kind)?;
-    let (place, entry) = match kind {
+    let (key_hash, entry) = match kind {
         [ENTRY] => {
             let mut lens = [[0; 4]; 2];
             for len in &mut lens {
@@ -207,17 +207,17 @@ fn read_record(
             let entry = StoreEntry { key: key.into(), value: Bytes::from(value) };
             (SliceKey::of(&entry.key), Some(entry))
         }
-        [GONE] => {
-            let mut place = [0; 8];
-            read(&mut place)?;
-            (SliceKey(u64::from_le_bytes(place)), None)
+        [DELETED] => {
+            let mut key_hash = [0; 8];
+            read(&mut key_hash)?;
+            (SliceKey(u64::from_le_bytes(key_hash)), None)
         }
         [kind] => return Err(invalid(TransferRecordError::Kind(number, kind))),
     };
-    if !slice.contains(place) {
-        return Err(invalid(TransferRecordError::Outside(number, place, slice)));
+    if !slice.contains(key_hash) {
+        return Err(invalid(TransferRecordError::Outside(number, key_hash, slice)));
     }
-    Ok((place, entry))
+    Ok((key_hash, entry))
 }
 
 fn invalid(error: TransferRecordError) -> io::Error {
@@ -225,7 +225,7 @@ fn invalid(error: TransferRecordError) -> io::Error {
 }
 
 const ENTRY: u8 = 1;
-const GONE: u8 = 2;
+const DELETED: u8 = 2;
 /// Memory for a record, beside its entry.
 const RECORD_OVERHEAD_BYTES: usize = 64;
 
@@ -396,7 +396,7 @@ mod tests {
         assert_eq!(refused(&[&*good, &[3]].concat()), TransferRecordError::Kind(2, 3));
         let outside = SliceKey::of(&stays);
         assert_eq!(refused(&record(&stays)), TransferRecordError::Outside(1, outside, slice));
-        let gone = [&[GONE][..], &outside.0.to_le_bytes()].concat();
+        let gone = [&[DELETED][..], &outside.0.to_le_bytes()].concat();
         assert_eq!(refused(&gone), TransferRecordError::Outside(1, outside, slice));
         let long = |at: usize| {
             let mut long = good.clone();

@@ -25,7 +25,7 @@ pub(crate) struct Store {
 #[derive(Debug, Default)]
 struct StoredValues {
     // Two keys with the same slice key (one pair in 2^64) replace each other, which a cache may do.
-    by_place: BTreeMap<SliceKey, StoredValue>,
+    by_hash: BTreeMap<SliceKey, StoredValue>,
     // The hand is at the front. Invariant: each value is in the clock once, under its own arrival.
     // Entries of deleted and replaced values are skipped, and `tidy_clock` limits their number.
     clock: VecDeque<(SliceKey, u64)>,
@@ -35,12 +35,12 @@ struct StoredValues {
     changes: BTreeMap<HandOffId, StoreChanges>,
 }
 
-/// Places of written and deleted values. Values dropped for lack of room are not included, since
-/// the other cache may keep them.
+/// Key hashes of written and deleted values. Values dropped for lack of room are not included,
+/// since the other cache may keep them.
 #[derive(Debug)]
 struct StoreChanges {
     slice: Slice,
-    places: BTreeSet<SliceKey>,
+    key_hashes: BTreeSet<SliceKey>,
 }
 
 /// A key and its value.
@@ -62,7 +62,7 @@ struct StoredValue {
     key: Box<[u8]>,
     value: Bytes,
     arrival: u64,
-    was_asked_for: bool,
+    is_referenced: bool,
 }
 
 impl StoredValue {
@@ -85,8 +85,8 @@ impl Store {
     pub(crate) fn read(&self, key: &[u8]) -> Option<Bytes> {
         let mut values = self.lock();
         let found =
-            values.by_place.get_mut(&SliceKey::of(key)).filter(|value| *value.key == *key)?;
-        found.was_asked_for = true;
+            values.by_hash.get_mut(&SliceKey::of(key)).filter(|value| *value.key == *key)?;
+        found.is_referenced = true;
         Some(found.value.clone())
     }
 
@@ -103,23 +103,23 @@ impl Store {
         if !is_owned() {
             return;
         }
-        let place = SliceKey::of(key);
-        values.changed(place);
+        let key_hash = SliceKey::of(key);
+        values.changed(key_hash);
         // Copied, because the request's buffer can be much larger.
         let entry = StoreEntry { key: key.into(), value: Bytes::copy_from_slice(value) };
-        values.insert(place, entry, self.bytes_max);
+        values.insert(key_hash, entry, self.bytes_max);
     }
 
     /// Deletes a key. Returns false if there was none.
     pub(crate) fn delete(&self, key: &[u8]) -> bool {
         let mut values = self.lock();
-        let place = SliceKey::of(key);
-        let is_there = values.by_place.get(&place).is_some_and(|value| *value.key == *key);
+        let key_hash = SliceKey::of(key);
+        let is_there = values.by_hash.get(&key_hash).is_some_and(|value| *value.key == *key);
         // Recorded even if the key is missing here. It may have been dropped for lack of room after
         // it was copied to the other task.
-        values.changed(place);
+        values.changed(key_hash);
         if is_there {
-            values.remove(place);
+            values.remove(key_hash);
             values.tidy_clock();
         }
         is_there
@@ -129,7 +129,7 @@ impl Store {
     pub(crate) fn forget(&self, slice: Slice) -> usize {
         let mut values = self.lock();
         let gone: Vec<StoredValue> = values
-            .by_place
+            .by_hash
             .extract_if(slice.first()..=slice.last(), |_, _| true)
             .map(|(_, value)| value)
             .collect();
@@ -141,15 +141,17 @@ impl Store {
     /// Starts recording changes in a slice that is about to move. Drops earlier records for the
     /// same hand-off.
     pub(crate) fn note_changes(&self, hand_off: &HandOff) {
-        let changes = StoreChanges { slice: hand_off.slice, places: BTreeSet::new() };
+        let changes = StoreChanges { slice: hand_off.slice, key_hashes: BTreeSet::new() };
         self.lock().changes.insert(hand_off.id, changes);
     }
 
-    /// Returns the changed places. Returns `None` if changes were not recorded, or were too many.
+    /// Returns the hashes of the changed keys. Returns `None` if changes were not recorded, or were
+    /// too many.
     pub(crate) fn changes(&self, hand_off: &HandOff) -> Option<Vec<SliceKey>> {
         let values = self.lock();
         let changes = values.changes.get(&hand_off.id)?;
-        (changes.places.len() < CHANGES_MAX).then(|| changes.places.iter().copied().collect())
+        (changes.key_hashes.len() < CHANGES_MAX)
+            .then(|| changes.key_hashes.iter().copied().collect())
     }
 
     /// Stops recording changes for a hand-off.
@@ -157,8 +159,8 @@ impl Store {
         self.lock().changes.remove(&hand_off.id);
     }
 
-    /// Returns the next entries of a slice after a place. They are few, since requests wait for the
-    /// lock.
+    /// Returns the next entries of a slice after a key hash. They are few, since requests wait for
+    /// the lock.
     pub(crate) fn entries_after(
         &self,
         after: Option<SliceKey>,
@@ -166,21 +168,21 @@ impl Store {
     ) -> Vec<(SliceKey, StoreEntry)> {
         let first = after.map_or_else(|| Bound::Included(slice.first()), Bound::Excluded);
         let values = self.lock();
-        let some = values.by_place.range((first, Bound::Included(slice.last()))).take(AT_ONCE);
-        some.map(|(place, value)| (*place, value.entry())).collect()
+        let batch = values.by_hash.range((first, Bound::Included(slice.last()))).take(AT_ONCE);
+        batch.map(|(key_hash, value)| (*key_hash, value.entry())).collect()
     }
 
-    /// Returns the entry at a place.
-    pub(crate) fn at(&self, place: SliceKey) -> Option<StoreEntry> {
-        self.lock().by_place.get(&place).map(StoredValue::entry)
+    /// Returns the entry with this key hash.
+    pub(crate) fn at(&self, key_hash: SliceKey) -> Option<StoreEntry> {
+        self.lock().by_hash.get(&key_hash).map(StoredValue::entry)
     }
 
     /// Adds entries from another task. Entries that exist already are newer, so they stay.
     pub(crate) fn import(&self, entries: impl IntoIterator<Item = (SliceKey, StoreEntry)>) {
         let mut values = self.lock();
-        for (place, entry) in entries {
-            if !values.by_place.contains_key(&place) {
-                values.insert(place, entry, self.bytes_max);
+        for (key_hash, entry) in entries {
+            if !values.by_hash.contains_key(&key_hash) {
+                values.insert(key_hash, entry, self.bytes_max);
             }
         }
     }
@@ -193,7 +195,7 @@ impl Store {
     /// Returns the number of values, and their size in bytes.
     pub(crate) fn size(&self) -> (usize, usize) {
         let values = self.lock();
-        (values.by_place.len(), values.bytes)
+        (values.by_hash.len(), values.bytes)
     }
 
     fn lock(&self) -> MutexGuard<'_, StoredValues> {
@@ -204,59 +206,59 @@ impl Store {
 
 impl StoredValues {
     /// Stores a value, and drops others if there is no room.
-    fn insert(&mut self, place: SliceKey, entry: StoreEntry, bytes_max: usize) {
+    fn insert(&mut self, key_hash: SliceKey, entry: StoreEntry, bytes_max: usize) {
         self.arrivals += 1;
         let arrival = self.arrivals;
         let StoreEntry { key, value } = entry;
-        let value = StoredValue { key, value, arrival, was_asked_for: false };
+        let value = StoredValue { key, value, arrival, is_referenced: false };
         self.bytes += value.bytes();
-        if let Some(before) = self.by_place.insert(place, value) {
+        if let Some(before) = self.by_hash.insert(key_hash, value) {
             self.bytes -= before.bytes();
         }
-        self.clock.push_back((place, arrival));
+        self.clock.push_back((key_hash, arrival));
         while self.bytes > bytes_max {
             self.drop_one();
         }
         self.tidy_clock();
     }
 
-    /// Records a change for every hand-off of this place.
-    fn changed(&mut self, place: SliceKey) {
+    /// Records a change for every hand-off whose slice contains this key hash.
+    fn changed(&mut self, key_hash: SliceKey) {
         for changes in self.changes.values_mut() {
-            if changes.slice.contains(place) && changes.places.len() < CHANGES_MAX {
-                changes.places.insert(place);
+            if changes.slice.contains(key_hash) && changes.key_hashes.len() < CHANGES_MAX {
+                changes.key_hashes.insert(key_hash);
             }
         }
     }
 
-    fn remove(&mut self, place: SliceKey) {
-        if let Some(value) = self.by_place.remove(&place) {
+    fn remove(&mut self, key_hash: SliceKey) {
+        if let Some(value) = self.by_hash.remove(&key_hash) {
             self.bytes -= value.bytes();
         }
     }
 
     /// Advances the hand by one value: clears its bit, or drops it if the bit was clear.
     fn drop_one(&mut self) {
-        let (place, arrival) = self
+        let (key_hash, arrival) = self
             .clock
             .pop_front()
             .expect("while there are bytes there are values, each in the clock");
-        match self.by_place.get_mut(&place).filter(|value| value.arrival == arrival) {
-            Some(value) if value.was_asked_for => {
-                value.was_asked_for = false;
-                self.clock.push_back((place, arrival));
+        match self.by_hash.get_mut(&key_hash).filter(|value| value.arrival == arrival) {
+            Some(value) if value.is_referenced => {
+                value.is_referenced = false;
+                self.clock.push_back((key_hash, arrival));
             }
-            Some(_) => self.remove(place),
+            Some(_) => self.remove(key_hash),
             None => {}
         }
     }
 
     /// Removes entries of dropped values once they are the majority.
     fn tidy_clock(&mut self) {
-        if self.clock.len() > 2 * self.by_place.len() + CLOCK_SLACK {
-            let by_place = &self.by_place;
-            self.clock.retain(|(place, arrival)| {
-                by_place.get(place).is_some_and(|value| value.arrival == *arrival)
+        if self.clock.len() > 2 * self.by_hash.len() + CLOCK_SLACK {
+            let by_hash = &self.by_hash;
+            self.clock.retain(|(key_hash, arrival)| {
+                by_hash.get(key_hash).is_some_and(|value| value.arrival == *arrival)
             });
         }
     }
@@ -366,9 +368,9 @@ mod tests {
             assert!(values.bytes <= 20_000);
             assert_eq!(
                 values.bytes,
-                values.by_place.values().map(StoredValue::bytes).sum::<usize>()
+                values.by_hash.values().map(StoredValue::bytes).sum::<usize>()
             );
-            assert!(values.clock.len() <= 2 * values.by_place.len() + CLOCK_SLACK);
+            assert!(values.clock.len() <= 2 * values.by_hash.len() + CLOCK_SLACK);
         }
     }
 }

@@ -49,7 +49,8 @@ impl DevCluster {
         let job = spec.name.clone();
         let nodes = nodes::start(args.assigners, args.port_base, data.path()).await?;
         let newest = NewestAssignment::follow(&job, nodes.iter().map(|node| &node.hub));
-        let assigners: Vec<Address> = nodes.iter().map(|node| node.seat.client.clone()).collect();
+        let assigners: Vec<Address> =
+            nodes.iter().map(|node| node.node_address.client.clone()).collect();
         // Nodes refuse calls until they have founded their cluster, and a busy disk delays that.
         wait_for(nodes::wait_for_leader(&nodes), "the assigners have no leader yet").await?;
         apply_job(&spec, &assigners).await?;
@@ -62,10 +63,11 @@ impl DevCluster {
 
     /// Lists the addresses of all parts, and commands to try.
     pub(crate) fn describe(&self, took: Duration) -> String {
-        let nodes: Vec<&str> = self.nodes.iter().map(|node| node.seat.client.as_str()).collect();
+        let nodes: Vec<&str> =
+            self.nodes.iter().map(|node| node.node_address.client.as_str()).collect();
         let tasks: Vec<String> =
             self.tasks.addresses().map(|(name, address)| format!("{name} {address}")).collect();
-        let kept = if self.data.is_temporary() { " (removed on exit)" } else { " (kept)" };
+        let data_note = if self.data.is_temporary() { " (removed on exit)" } else { " (kept)" };
         let program = std::env::args().next().unwrap_or_else(|| "mandoline".to_owned());
         let proxy = self.proxy.address();
         let first = nodes[0];
@@ -75,7 +77,7 @@ impl DevCluster {
              \x20 tasks      {}\n\
              \x20 proxy      {proxy}\n\
              \x20 web page   http://{first}/ui/\n\
-             \x20 data       {}{kept}\n\
+             \x20 data       {}{data_note}\n\
              try:\n\
              \x20 curl -i -X PUT -d hello http://{proxy}/kv/greeting\n\
              \x20 curl -i http://{proxy}/kv/greeting\n\
@@ -102,9 +104,9 @@ impl DevCluster {
         self.newest.get()
     }
 
-    /// Returns the number of requests, and how many of them succeeded at the first try.
-    pub(crate) fn first_tries(&self) -> (u64, u64) {
-        self.proxy.first_tries()
+    /// Returns the number of requests, and how many of them succeeded at the first attempt.
+    pub(crate) fn first_attempts(&self) -> (u64, u64) {
+        self.proxy.first_attempts()
     }
 
     /// Returns the churn since the job was created.
@@ -163,8 +165,8 @@ async fn apply_job(spec: &JobSpec, assigners: &[Address]) -> Result<(), UserErro
         return Ok(());
     }
     let request = pb::ApplyJobRequest { spec: Some(spec), if_version: None };
-    let look = format!("mandoline job get {job}");
-    client.change(request, &look, AdminStub::apply_job).await?;
+    let check_command = format!("mandoline job get {job}");
+    client.change(request, &check_command, AdminStub::apply_job).await?;
     Ok(())
 }
 

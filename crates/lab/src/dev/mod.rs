@@ -126,7 +126,7 @@ impl LoadArgs {
         }
         let workload = self.load?;
         let rate = self.rate.unwrap_or_else(usual_rate);
-        Some(DriverLoad::Made { workload, seed: self.seed, rate })
+        Some(DriverLoad::Generated { workload, seed: self.seed, rate })
     }
 }
 
@@ -181,37 +181,38 @@ pub fn run(args: DevArgs) -> CommandFuture {
 
 async fn run_cluster(args: DevArgs) -> Result<ExitCode, UserError> {
     let stop = shutdown_signal::on_signal()?;
-    let say = |text: String| if args.json { eprintln!("{text}") } else { println!("{text}") };
+    let print_line =
+        |text: String| if args.json { eprintln!("{text}") } else { println!("{text}") };
     let began = Instant::now();
-    let mut town = tokio::select! {
-        town = DevCluster::start(&args) => town?,
+    let mut cluster = tokio::select! {
+        cluster = DevCluster::start(&args) => cluster?,
         () = stop.cancelled() => return Ok(ExitCode::SUCCESS),
     };
-    say(town.describe(began.elapsed()));
+    print_line(cluster.describe(began.elapsed()));
     let driver = match args.load.driver_load() {
         Some(load) => {
             let length = args.length.map(|HumanDuration(length)| length);
             let limits = RunLimits { length, ..RunLimits::default() };
-            let started = Driver::start(town.proxy_address(), load, limits, &stop).await;
+            let started = Driver::start(cluster.proxy_address(), load, limits, &stop).await;
             match started {
                 Ok(driver) => Some(driver),
                 Err(error) => {
-                    town.stop().await;
+                    cluster.stop().await;
                     return Err(UserError::new("cannot read the load").caused_by(&error));
                 }
             }
         }
         None => None,
     };
-    let mut report = RunReport::new(&town);
-    let ended = watch(&args, &mut town, driver, &mut report, &stop, &say).await;
+    let mut report = RunReport::new(&cluster);
+    let ended = watch(&args, &mut cluster, driver, &mut report, &stop, &print_line).await;
     if stop.is_cancelled() {
-        say("stopping".to_owned());
+        print_line("stopping".to_owned());
     }
-    let summary = report.finish(&town);
+    let summary = report.finish(&cluster);
     let stopping = Instant::now();
-    town.stop().await;
-    say(format!("stopped in {:.1} s", stopping.elapsed().as_secs_f64()));
+    cluster.stop().await;
+    print_line(format!("stopped in {:.1} s", stopping.elapsed().as_secs_f64()));
     ended?;
     if args.json {
         println!("{summary}");
@@ -223,15 +224,15 @@ async fn run_cluster(args: DevArgs) -> Result<ExitCode, UserError> {
 /// time.
 async fn watch(
     args: &DevArgs,
-    town: &mut DevCluster,
+    cluster: &mut DevCluster,
     mut driver: Option<Driver>,
     report: &mut RunReport,
     stop: &CancellationToken,
-    say: &impl Fn(String),
+    print_line: &impl Fn(String),
 ) -> Result<(), UserError> {
     let start = Instant::now();
     let at = |span: Option<HumanDuration>| {
-        span.map_or(start + FOR_GOOD, |HumanDuration(after)| start + after)
+        span.map_or(start + FOREVER, |HumanDuration(after)| start + after)
     };
     let mut add_at = at(args.add_task_at);
     let mut drain_at = at(args.drain_task_at);
@@ -247,21 +248,21 @@ async fn watch(
             () = tokio::time::sleep_until(drain_at) => DevEvent::Drain,
         };
         match (next, &driver) {
-            (DevEvent::Second, Some(driver)) => say(report.second(town, driver)),
+            (DevEvent::Second, Some(driver)) => print_line(report.second(cluster, driver)),
             (DevEvent::Second, None) => {}
             (DevEvent::Add, _) => {
-                add_at = start + FOR_GOOD;
-                say(town.add_task()?);
+                add_at = start + FOREVER;
+                print_line(cluster.add_task()?);
             }
             (DevEvent::Drain, _) => {
-                drain_at = start + FOR_GOOD;
-                say(town.drain_task());
+                drain_at = start + FOREVER;
+                print_line(cluster.drain_task());
             }
         }
     };
     if let Some(driver) = &driver {
         report.end(driver);
-        say(driver.totals().to_string());
+        print_line(driver.totals().to_string());
     }
     error.map_or(Ok(()), Err)
 }
@@ -286,4 +287,4 @@ async fn ended(driver: Option<&mut Driver>, end: Instant) -> Option<UserError> {
 
 const SECOND: Duration = Duration::from_secs(1);
 /// Longer than any run, and short enough to be added to any `Instant`.
-const FOR_GOOD: Duration = Duration::from_secs(30 * 365 * 24 * 3_600);
+const FOREVER: Duration = Duration::from_secs(30 * 365 * 24 * 3_600);

@@ -18,7 +18,7 @@ use tokio::time::Instant;
 #[derive(Debug)]
 pub(crate) struct NewestAssignment {
     assignment: watch::Receiver<Option<Arc<Assignment>>>,
-    past: Arc<Mutex<AssignmentHistory>>,
+    history: Arc<Mutex<AssignmentHistory>>,
     _feeders: JoinSet<()>,
 }
 
@@ -30,11 +30,11 @@ struct AssignmentHistory {
 }
 
 /// At one assignment a second, this covers longer than any request takes.
-const PAST_MAX: usize = 64;
+const HISTORY_MAX: usize = 64;
 
 impl AssignmentHistory {
     fn add(&mut self, assignment: Arc<Assignment>) {
-        if self.assignments.len() == PAST_MAX {
+        if self.assignments.len() == HISTORY_MAX {
             self.assignments.pop_front();
         }
         self.assignments.push_back((Instant::now(), assignment));
@@ -61,23 +61,23 @@ impl AssignmentHistory {
 impl NewestAssignment {
     /// Follows the hubs of all nodes, and takes the newest assignment of any of them.
     pub(crate) fn follow<'a>(job: &JobName, hubs: impl IntoIterator<Item = &'a Hub>) -> Self {
-        let (tell, assignment) = watch::channel(None);
-        let tell = Arc::new(tell);
-        let past = Arc::new(Mutex::new(AssignmentHistory::default()));
+        let (sender, assignment) = watch::channel(None);
+        let sender = Arc::new(sender);
+        let history = Arc::new(Mutex::new(AssignmentHistory::default()));
         let mut feeders = JoinSet::new();
         for hub in hubs {
-            let tell = Arc::clone(&tell);
-            let past = Arc::clone(&past);
+            let sender = Arc::clone(&sender);
+            let history = Arc::clone(&history);
             let mut changes = hub.watch_changes(job);
             feeders.spawn(async move {
                 loop {
-                    let heard = changes.borrow_and_update().clone();
-                    tell.send_if_modified(|known: &mut Option<Arc<Assignment>>| {
+                    let received = changes.borrow_and_update().clone();
+                    sender.send_if_modified(|known: &mut Option<Arc<Assignment>>| {
                         let newer = |a: &Arc<Assignment>| a.generation;
-                        let is_newer = heard.as_ref().map(newer) > known.as_ref().map(newer);
-                        if let Some(heard) = heard.filter(|_| is_newer) {
-                            lock(&past).add(Arc::clone(&heard));
-                            *known = Some(heard);
+                        let is_newer = received.as_ref().map(newer) > known.as_ref().map(newer);
+                        if let Some(received) = received.filter(|_| is_newer) {
+                            lock(&history).add(Arc::clone(&received));
+                            *known = Some(received);
                         }
                         is_newer
                     });
@@ -87,7 +87,7 @@ impl NewestAssignment {
                 }
             });
         }
-        Self { assignment, past, _feeders: feeders }
+        Self { assignment, history, _feeders: feeders }
     }
 
     /// Returns the newest assignment, or `None` before the first.
@@ -119,41 +119,41 @@ impl NewestAssignment {
 }
 
 /// Ignores poisoning: no change here can panic half-way.
-fn lock(past: &Mutex<AssignmentHistory>) -> MutexGuard<'_, AssignmentHistory> {
-    past.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(history: &Mutex<AssignmentHistory>) -> MutexGuard<'_, AssignmentHistory> {
+    history.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Counts requests, and those that succeeded at the first try. Such a request went to a task that
-/// the newest committed assignment named for its key while the request was running, and the task
-/// answered neither 421 nor 503.
+/// Counts requests, and those that succeeded at the first attempt. Such a request went to a task
+/// that the newest committed assignment named for its key while the request was running, and the
+/// task answered neither 421 nor 503.
 #[derive(Debug, Default)]
-pub(crate) struct FirstTryCounter {
+pub(crate) struct FirstAttemptCounter {
     all: AtomicU64,
     right: AtomicU64,
 }
 
-impl FirstTryCounter {
+impl FirstAttemptCounter {
     /// Creates the observer that a proxy calls for each request.
     pub(crate) fn observer(self: &Arc<Self>, newest: &NewestAssignment) -> RequestObserver {
         let tally = Arc::clone(self);
-        let past = Arc::clone(&newest.past);
-        RequestObserver::new(move |record| tally.count(record, &past))
+        let history = Arc::clone(&newest.history);
+        RequestObserver::new(move |record| tally.count(record, &history))
     }
 
-    fn count(&self, record: &RequestRecord, past: &Mutex<AssignmentHistory>) {
-        // Without a key there is no right task, and without a caller there is no answer.
+    fn count(&self, record: &RequestRecord, history: &Mutex<AssignmentHistory>) {
+        // Without a key there is no right task, and without a caller there is no response.
         let Some(key) = record.key else { return };
         if record.outcome == RequestOutcome::Abandoned {
             return;
         }
         let began = Instant::now() - record.duration;
-        let was_replica = |first| lock(past).was_replica(key, first, began);
+        let was_replica = |first| lock(history).was_replica(key, first, began);
         let right = record.first_try_right && record.first.is_some_and(was_replica);
         self.all.fetch_add(1, Ordering::Relaxed);
         self.right.fetch_add(u64::from(right), Ordering::Relaxed);
     }
 
-    /// Returns the number of all requests, and of those that succeeded at the first try.
+    /// Returns the number of all requests, and of those that succeeded at the first attempt.
     pub(crate) fn sums(&self) -> (u64, u64) {
         (self.all.load(Ordering::Relaxed), self.right.load(Ordering::Relaxed))
     }
@@ -182,13 +182,14 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_request_is_judged_by_what_was_newest_while_it_was_under_way() {
         let second = Duration::from_secs(1);
-        let mut past = AssignmentHistory::default();
-        past.add(assignment(1, 1));
+        let mut history = AssignmentHistory::default();
+        history.add(assignment(1, 1));
         tokio::time::advance(second).await;
-        past.add(assignment(2, 2));
+        history.add(assignment(2, 2));
         tokio::time::advance(second).await;
-        let had =
-            |session, ago| past.was_replica(SliceKey(7), SessionId(session), Instant::now() - ago);
+        let had = |session, ago| {
+            history.was_replica(SliceKey(7), SessionId(session), Instant::now() - ago)
+        };
         assert!(had(2, Duration::ZERO), "it is the owner");
         assert!(!had(1, Duration::ZERO), "it was the owner before");
         assert!(had(1, second + second / 2), "it was the owner when the request came in");

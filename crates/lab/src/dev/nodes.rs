@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 /// One assigner node.
 #[derive(Debug)]
 pub(crate) struct DevNode {
-    pub(crate) seat: NodeAddress,
+    pub(crate) node_address: NodeAddress,
     pub(crate) hub: Hub,
     pub(crate) consensus: Consensus,
     stop: CancellationToken,
@@ -36,7 +36,8 @@ pub(crate) async fn start(count: u16, base: u16, data: &Path) -> Result<Vec<DevN
     for index in 0..count {
         sockets.push(listeners(index, base)?);
     }
-    let seats: Vec<NodeAddress> = sockets.iter().map(seat).collect::<Result<_, _>>()?;
+    let node_addresses: Vec<NodeAddress> =
+        sockets.iter().map(node_address).collect::<Result<_, _>>()?;
     let mut starting = vec![];
     for (index, listeners) in sockets.into_iter().enumerate() {
         let local = |listener: &TcpListener| {
@@ -49,12 +50,12 @@ pub(crate) async fn start(count: u16, base: u16, data: &Path) -> Result<Vec<DevN
             peer_listen: local(&listeners.peer)?,
             advertise: None,
             data: data.join(format!("{NODE}{}", index + 1)),
-            start: StartMode::Peers(seats.clone()),
+            start: StartMode::Peers(node_addresses.clone()),
             access: AccessConfig::default(),
             operator_token: None,
             autosharding: false,
         };
-        starting.push(spawn(index, config, listeners, seats[index].clone())?);
+        starting.push(spawn(index, config, listeners, node_addresses[index].clone())?);
     }
     let mut nodes = vec![];
     for node in starting {
@@ -66,16 +67,16 @@ pub(crate) async fn start(count: u16, base: u16, data: &Path) -> Result<Vec<DevN
 /// Checks that as many nodes start as founded the cluster in `data`. With fewer there may be no
 /// quorum; additional ones would not be members.
 fn check_founded(count: u16, data: &Path) -> Result<(), UserError> {
-    let unread =
+    let read_error =
         |error: io::Error| UserError::new(format!("cannot read {}", data.display())).because(error);
     let entries = match std::fs::read_dir(data) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(unread(error)),
+        Err(error) => return Err(read_error(error)),
     };
     let mut founded: u16 = 0;
     for entry in entries {
-        let entry = entry.map_err(unread)?;
+        let entry = entry.map_err(read_error)?;
         let name = entry.file_name();
         let number = name.to_str().and_then(|name| name.strip_prefix(NODE)?.parse::<u16>().ok());
         // An empty directory is left from a failed start.
@@ -119,7 +120,7 @@ fn listeners(index: u16, base: u16) -> Result<Listeners, UserError> {
     })
 }
 
-fn seat(listeners: &Listeners) -> Result<NodeAddress, UserError> {
+fn node_address(listeners: &Listeners) -> Result<NodeAddress, UserError> {
     let address = |listener: &TcpListener| -> Result<Address, UserError> {
         let local = listener
             .local_addr()
@@ -134,7 +135,7 @@ fn spawn(
     index: usize,
     config: AssignerConfig,
     listeners: Listeners,
-    seat: NodeAddress,
+    node_address: NodeAddress,
 ) -> Result<impl Future<Output = Result<DevNode, UserError>>, UserError> {
     let failed = move |why: String| {
         UserError::new(format!("assigner {} did not start", index + 1)).because(why)
@@ -145,20 +146,20 @@ fn spawn(
         .enable_all()
         .build()
         .map_err(|error| failed(error.to_string()))?;
-    let (tell_started, started) = oneshot::channel();
-    let (tell_ended, ended) = oneshot::channel();
+    let (started_sender, started) = oneshot::channel();
+    let (ended_sender, ended) = oneshot::channel();
     let stop = CancellationToken::new();
     let token = stop.clone();
     let body = move || {
         let run = async {
             let assigner = match Assigner::start(config, listeners, token).await {
                 Ok(assigner) => assigner,
-                Err(error) => return drop(tell_started.send(Err(chain(&error)))),
+                Err(error) => return drop(started_sender.send(Err(chain(&error)))),
             };
             let parts = (assigner.hub().clone(), assigner.consensus().clone());
-            drop(tell_started.send(Ok(parts)));
+            drop(started_sender.send(Ok(parts)));
             let result = assigner.finished().await.map_err(|error| chain(&error));
-            drop(tell_ended.send(result));
+            drop(ended_sender.send(result));
         };
         runtime.block_on(run);
         // Connections that are still open must not hold the thread.
@@ -171,7 +172,7 @@ fn spawn(
     Ok(async move {
         let parts = started.await.map_err(|_| failed("its thread has ended".to_owned()))?;
         let (hub, consensus) = parts.map_err(failed)?;
-        Ok(DevNode { seat, hub, consensus, stop, thread, ended })
+        Ok(DevNode { node_address, hub, consensus, stop, thread, ended })
     })
 }
 
@@ -196,8 +197,10 @@ pub(crate) async fn stop(nodes: Vec<DevNode>) {
     for node in nodes {
         match node.ended.await {
             Ok(Ok(())) => {}
-            Ok(Err(error)) => tracing::warn!(node = %node.seat, error, "Assigner failed"),
-            Err(_) => tracing::warn!(node = %node.seat, "Assigner thread ended unexpectedly"),
+            Ok(Err(error)) => tracing::warn!(node = %node.node_address, error, "Assigner failed"),
+            Err(_) => {
+                tracing::warn!(node = %node.node_address, "Assigner thread ended unexpectedly");
+            }
         }
         // The thread has finished its work, so there is no need to join it.
         drop(node.thread);

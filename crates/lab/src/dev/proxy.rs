@@ -19,7 +19,7 @@ use mandoline_proxy::proxy::{Proxy, ProxyStartError};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::dev::newest_assignment::{FirstTryCounter, NewestAssignment};
+use crate::dev::newest_assignment::{FirstAttemptCounter, NewestAssignment};
 
 /// A proxy for one job.
 pub(crate) struct DevProxy {
@@ -28,7 +28,7 @@ pub(crate) struct DevProxy {
     flags: Follower,
     /// Reports the progress of pauses.
     reporting: JoinHandle<()>,
-    first_tries: Arc<FirstTryCounter>,
+    first_attempts: Arc<FirstAttemptCounter>,
 }
 
 impl DevProxy {
@@ -52,13 +52,13 @@ impl DevProxy {
         clerk.wait_for(generation, within).await.map_err(|error| {
             UserError::new("the proxy received no assignment of the job").caused_by(&error)
         })?;
-        let first_tries = Arc::new(FirstTryCounter::default());
+        let first_attempts = Arc::new(FirstAttemptCounter::default());
         let flags =
             Follower::builder().sources(assigners).named("dev").start().map_err(|error| {
                 UserError::new("the proxy cannot follow pauses").caused_by(&error)
             })?;
         let services = RunningServices {
-            observer: Some(first_tries.observer(newest)),
+            observer: Some(first_attempts.observer(newest)),
             flags: flags.flags(),
             ..RunningServices::new([clerk.clone()])
         };
@@ -66,7 +66,7 @@ impl DevProxy {
         let proxy = Proxy::start(config, services, &CancellationToken::new());
         let proxy = proxy.map_err(not_started)?;
         let reporting = tokio::spawn(proxy.pauses().report_to(flags.standing()));
-        Ok(Self { proxy, clerk, flags, reporting, first_tries })
+        Ok(Self { proxy, clerk, flags, reporting, first_attempts })
     }
 
     /// Returns the address for requests.
@@ -74,9 +74,9 @@ impl DevProxy {
         self.proxy.local_addr()
     }
 
-    /// Returns the number of requests, and how many of them succeeded at the first try.
-    pub(crate) fn first_tries(&self) -> (u64, u64) {
-        self.first_tries.sums()
+    /// Returns the number of requests, and how many of them succeeded at the first attempt.
+    pub(crate) fn first_attempts(&self) -> (u64, u64) {
+        self.first_attempts.sums()
     }
 
     /// Stops the proxy, and then everything that it follows.

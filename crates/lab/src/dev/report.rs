@@ -35,10 +35,10 @@ pub(crate) struct RunReport {
 
 impl RunReport {
     /// Starts counting.
-    pub(crate) fn new(town: &DevCluster) -> Self {
+    pub(crate) fn new(cluster: &DevCluster) -> Self {
         Self {
             seconds: 0,
-            churn_before: town.churn(),
+            churn_before: cluster.churn(),
             totals: RunTotals::default(),
             right_before: (0, 0),
             recent: VecDeque::new(),
@@ -49,9 +49,9 @@ impl RunReport {
     }
 
     /// Adds the last second, and returns a line about it.
-    pub(crate) fn second(&mut self, town: &DevCluster, driver: &Driver) -> String {
+    pub(crate) fn second(&mut self, cluster: &DevCluster, driver: &Driver) -> String {
         self.seconds += 1;
-        let newest = town.newest();
+        let newest = cluster.newest();
         let tasks = newest.as_deref().map_or(0, serving);
         let totals = driver.totals();
         let window = driver.window();
@@ -61,9 +61,9 @@ impl RunReport {
             self.recent.pop_front();
         }
         let (recent, tasks) = merge(&self.recent);
-        let (all, right) = town.first_tries();
+        let (all, right) = cluster.first_attempts();
         let (all_before, right_before) = std::mem::replace(&mut self.right_before, (all, right));
-        let churn = since(town.churn(), self.churn_before);
+        let churn = since(cluster.churn(), self.churn_before);
         let line = format!(
             "{:>4}s  {:>6} req/s  first try {:>7}  max/mean {:>5.2}  slices {:>4}  moves {:>4}  moved load {:>6.1}% keys {:>6.1}%  generation {}{}",
             self.seconds,
@@ -102,12 +102,12 @@ impl RunReport {
     }
 
     /// Returns the summary.
-    pub(crate) fn finish(mut self, town: &DevCluster) -> Value {
+    pub(crate) fn finish(mut self, cluster: &DevCluster) -> Value {
         for error in &self.totals.errors {
             eprintln!("failed: {error}");
         }
-        let churn = since(town.churn(), self.churn_before);
-        let (all, right) = town.first_tries();
+        let churn = since(cluster.churn(), self.churn_before);
+        let (all, right) = cluster.first_attempts();
         json!({
             "requests": self.totals.requests,
             "failed": self.totals.failed,
@@ -118,7 +118,7 @@ impl RunReport {
             "moves": churn.moves,
             "key_churn": churn.keys as f64 / 1e6,
             "load_churn": churn.load as f64 / 1e6,
-            "generation": town.newest().map(|newest: Arc<Assignment>| newest.generation.to_string()),
+            "generation": cluster.newest().map(|newest: Arc<Assignment>| newest.generation.to_string()),
         })
     }
 }

@@ -22,7 +22,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::demo::server::{COST, TASK};
 
-/// An answer.
+/// A response.
 #[derive(Clone, Debug)]
 pub(crate) struct DriverReply {
     pub(crate) status: StatusCode,
@@ -60,7 +60,7 @@ impl DriverClient {
         Self { target, host, idle, connections, dials, stop }
     }
 
-    /// Sends a request and reads the whole answer. The error text says why there is none.
+    /// Sends a request and reads the whole response. The error text says why there is none.
     pub(crate) async fn send(
         &self,
         method: Method,
@@ -75,20 +75,20 @@ impl DriverClient {
             .header(&COST, cost)
             .body(Full::new(body))
             .expect("a percent-encoded path of at most 24 KiB and numbers make a request");
-        let (mut sender, response) = self.send_on_some(request).await?;
+        let (mut sender, response) = self.send_on_any_connection(request).await?;
         let status = response.status();
         let task = response.headers().get(&TASK).and_then(|name| name.to_str().ok()).map(Box::from);
-        let excerpt = read_out(response.into_body(), status)
+        let excerpt = drain_body(response.into_body(), status)
             .await
             .map_err(|error| format!("the answer ended too early: {error}"))?;
-        // The server may have closed the connection after its answer.
+        // The server may have closed the connection after its response.
         if sender.ready().await.is_ok() {
             self.lock().push(sender);
         }
         Ok(DriverReply { status, task, excerpt })
     }
 
-    async fn send_on_some(
+    async fn send_on_any_connection(
         &self,
         mut request: Request<Full<Bytes>>,
     ) -> Result<(SendRequest<Full<Bytes>>, http::Response<Incoming>), String> {
@@ -163,13 +163,13 @@ impl DriverClient {
 }
 
 /// Reads a body to its end, and returns the beginning of an error's text.
-async fn read_out(mut body: Incoming, status: StatusCode) -> Result<String, hyper::Error> {
+async fn drain_body(mut body: Incoming, status: StatusCode) -> Result<String, hyper::Error> {
     let mut excerpt = Vec::new();
     while let Some(frame) = body.frame().await {
         let Ok(mut data) = frame?.into_data() else { continue };
         if status.is_server_error() {
-            let room = EXCERPT_BYTES.saturating_sub(excerpt.len()).min(data.remaining());
-            excerpt.extend_from_slice(&data.copy_to_bytes(room));
+            let length = EXCERPT_BYTES.saturating_sub(excerpt.len()).min(data.remaining());
+            excerpt.extend_from_slice(&data.copy_to_bytes(length));
         }
     }
     Ok(String::from_utf8_lossy(&excerpt).into_owned())

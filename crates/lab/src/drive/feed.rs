@@ -1,4 +1,4 @@
-//! The source of a load's requests: a file, or a law that draws keys. A thread reads the file a
+//! The source of a load's requests: a file, or a distribution of keys. A thread reads the file a
 //! little ahead.
 
 use std::collections::VecDeque;
@@ -28,7 +28,7 @@ pub(crate) enum EventFeed {
         batches: mpsc::Receiver<Result<EventBatch, InputError>>,
         reader: JoinHandle<()>,
     },
-    Made {
+    Generated {
         sampler: Sampler,
         prng: SplitMix64,
     },
@@ -68,26 +68,26 @@ impl EventFeed {
     }
 
     /// Draws keys from a workload.
-    pub(crate) fn made(workload: Workload, seed: u64) -> Self {
-        Self::Made { sampler: workload.sampler(), prng: SplitMix64::seed_from_u64(seed) }
+    pub(crate) fn generated(workload: Workload, seed: u64) -> Self {
+        Self::Generated { sampler: workload.sampler(), prng: SplitMix64::seed_from_u64(seed) }
     }
 
     /// Returns the next request, or `None` at the end.
     pub(crate) async fn next(
         &mut self,
-        ledger: &RunStats,
+        stats: &RunStats,
     ) -> Result<Option<TimedRequest>, InputError> {
         match self {
             Self::Recorded { ahead, batches, .. } => {
                 while ahead.is_empty() {
                     let Some(batch) = batches.recv().await else { return Ok(None) };
                     let batch = batch?;
-                    ledger.pass(batch.pass, batch.skipped);
+                    stats.pass(batch.pass, batch.skipped);
                     ahead.extend(batch.events);
                 }
                 Ok(ahead.pop_front())
             }
-            Self::Made { sampler, prng } => {
+            Self::Generated { sampler, prng } => {
                 let key = sampler.draw(prng).to_string().into();
                 Ok(Some(TimedRequest {
                     at: Duration::ZERO,
@@ -105,7 +105,7 @@ impl EventFeed {
     pub(crate) async fn close(self) {
         if let Self::Recorded { batches, reader, .. } = self {
             drop(batches);
-            if let Ok(ended) = timeout(CLOSE_PATIENCE, reader).await {
+            if let Ok(ended) = timeout(CLOSE_TIMEOUT, reader).await {
                 ended.expect("the reader does not panic, and blocking tasks are not aborted");
             }
         }
@@ -166,4 +166,4 @@ const BATCHES: usize = 4;
 /// Gap between two passes of a recording in which all requests have the same time.
 const GAP_MIN: Duration = Duration::from_millis(1);
 /// A disk answers sooner than this.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(1);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);

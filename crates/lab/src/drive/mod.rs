@@ -1,7 +1,7 @@
 //! Drives a running system with load: a recording, faster or slower than it was, or generated
 //! requests.
 //!
-//! The load is open: each request goes out at its due time, even if earlier ones have no answer
+//! The load is open: each request goes out at its due time, even if earlier ones have no response
 //! yet, as with real callers. A closed loop would wait for a slow system, and so hide its slowness.
 //! At most `RunLimits::in_flight` requests run at the same time. Above this limit the driver waits
 //! and records its delay, which bounds its memory.
@@ -55,9 +55,9 @@ pub(crate) enum DriverLoad {
         /// The pace.
         pace: ReplayPace,
     },
-    /// Keys drawn by a law, without an end.
-    Made {
-        /// The law.
+    /// Keys drawn from a distribution, without an end.
+    Generated {
+        /// The distribution.
         workload: Workload,
         /// The same seed draws the same keys.
         seed: u64,
@@ -149,7 +149,7 @@ impl Default for RunLimits {
 /// A running load. Dropping it stops it.
 #[derive(Debug)]
 pub(crate) struct Driver {
-    ledger: Arc<RunStats>,
+    stats: Arc<RunStats>,
     run: Option<JoinHandle<Option<InputError>>>,
     error: Option<InputError>,
     _stop: DropGuard,
@@ -169,30 +169,30 @@ impl Driver {
             DriverLoad::Recorded { path, key, format, pace } => {
                 (EventFeed::recorded(path, key, format, limits.length.is_some()).await?, pace)
             }
-            DriverLoad::Made { workload, seed, rate } => {
-                (EventFeed::made(workload, seed), ReplayPace::Rate(rate))
+            DriverLoad::Generated { workload, seed, rate } => {
+                (EventFeed::generated(workload, seed), ReplayPace::Rate(rate))
             }
         };
-        let ledger = Arc::new(RunStats::new(Instant::now()));
+        let stats = Arc::new(RunStats::new(Instant::now()));
         let sender = Arc::new(RequestSender {
             client: DriverClient::new(target),
-            ledger: Arc::clone(&ledger),
+            stats: Arc::clone(&stats),
             value: vec![b'.'; limits.value_max_bytes].into(),
             timeout: limits.timeout,
             abandon: CancellationToken::new(),
         });
         let run = tokio::spawn(run(feed, pace, limits, sender, stop.clone()));
-        Ok(Self { ledger, run: Some(run), error: None, _stop: stop.drop_guard() })
+        Ok(Self { stats, run: Some(run), error: None, _stop: stop.drop_guard() })
     }
 
     /// Returns the totals so far.
     pub(crate) fn totals(&self) -> RunTotals {
-        self.ledger.totals()
+        self.stats.totals()
     }
 
     /// Returns the load since the last call, by task and by key.
     pub(crate) fn window(&self) -> RunWindow {
-        self.ledger.take_window()
+        self.stats.take_window()
     }
 
     /// Waits for the end and returns the totals, with an error if the recording could not be read
@@ -202,11 +202,11 @@ impl Driver {
             self.error = run.await.expect("the run does not panic, and nobody aborts it");
             self.run = None;
         }
-        (self.ledger.totals(), self.error.as_ref())
+        (self.stats.totals(), self.error.as_ref())
     }
 }
 
-/// Sends each request at its due time, then waits for the last answers.
+/// Sends each request at its due time, then waits for the last responses.
 async fn run(
     mut feed: EventFeed,
     pace: ReplayPace,
@@ -215,7 +215,7 @@ async fn run(
     stop: CancellationToken,
 ) -> Option<InputError> {
     let tasks = TaskTracker::new();
-    let start = sender.ledger.start();
+    let start = sender.stats.start();
     let end = limits.length.map(|length| start + length);
     let ended = async {
         match end {
@@ -232,26 +232,26 @@ async fn run(
     feed.close().await;
 
     tasks.close();
-    // Requests have their own timeouts. After a stop, they get only `STOP_PATIENCE`.
+    // Requests have their own timeouts. After a stop, they get only `STOP_TIMEOUT`.
     tokio::select! {
         () = tasks.wait() => {}
-        () = told_to_stop(&stop) => {
+        () = stop_timeout(&stop) => {
             sender.abandon.cancel();
             tasks.wait().await;
         }
     }
     sender.client.close().await;
-    sender.ledger.end();
+    sender.stats.end();
     error
 }
 
-async fn told_to_stop(stop: &CancellationToken) {
+async fn stop_timeout(stop: &CancellationToken) {
     stop.cancelled().await;
-    sleep(STOP_PATIENCE).await;
+    sleep(STOP_TIMEOUT).await;
 }
 
 /// How long running requests may take after a stop.
-const STOP_PATIENCE: Duration = Duration::from_secs(1);
+const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
 async fn send_all(
     feed: &mut EventFeed,
@@ -261,9 +261,9 @@ async fn send_all(
     sender: &Arc<RequestSender>,
     tasks: &TaskTracker,
 ) -> Result<(), InputError> {
-    let room = Arc::new(Semaphore::new(in_flight));
+    let permits = Arc::new(Semaphore::new(in_flight));
     let mut number = 0_u64;
-    while let Some(event) = feed.next(&sender.ledger).await? {
+    while let Some(event) = feed.next(&sender.stats).await? {
         let after = match pace {
             ReplayPace::Speed(Speed(times)) => event.at.as_secs_f64() / times,
             ReplayPace::Rate(Rate(rate)) => number as f64 / rate,
@@ -275,8 +275,8 @@ async fn send_all(
             sleep_until(due).await;
         }
         let permit =
-            Arc::clone(&room).acquire_owned().await.expect("the semaphore is never closed");
-        sender.ledger.sent(Instant::now() - due);
+            Arc::clone(&permits).acquire_owned().await.expect("the semaphore is never closed");
+        sender.stats.sent(Instant::now() - due);
         let sender = Arc::clone(sender);
         tasks.spawn(async move {
             sender.serve(event).await;
@@ -293,7 +293,7 @@ const DUE_MAX_SECONDS: f64 = 1e9;
 #[derive(Debug)]
 struct RequestSender {
     client: DriverClient,
-    ledger: Arc<RunStats>,
+    stats: Arc<RunStats>,
     // Fills send a part of it.
     value: Bytes,
     timeout: Duration,
@@ -305,15 +305,15 @@ impl RequestSender {
     /// Requests the key, and fills it after a miss.
     async fn serve(&self, event: TimedRequest) {
         let path = path_of(&event.key);
-        let place = SliceKey::of(event.key.as_bytes());
-        let status = self.exchange(Method::GET, &path, event.weight, Bytes::new(), place).await;
+        let key_hash = SliceKey::of(event.key.as_bytes());
+        let status = self.exchange(Method::GET, &path, event.weight, Bytes::new(), key_hash).await;
         if status == Some(StatusCode::NOT_FOUND) {
             let bytes = event
                 .bytes
                 .map_or(FILL_BYTES, |bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
             let value = self.value.slice(..bytes.min(self.value.len()));
-            self.ledger.sent(Duration::ZERO);
-            self.exchange(Method::PUT, &path, 0, value, place).await;
+            self.stats.sent(Duration::ZERO);
+            self.exchange(Method::PUT, &path, 0, value, key_hash).await;
         }
     }
 
@@ -323,7 +323,7 @@ impl RequestSender {
         path: &str,
         cost: u64,
         body: Bytes,
-        place: SliceKey,
+        key_hash: SliceKey,
     ) -> Option<StatusCode> {
         let began = Instant::now();
         let request = self.client.send(method.clone(), path, cost, body);
@@ -331,14 +331,14 @@ impl RequestSender {
             biased;
             reply = timeout(self.timeout, request) => reply,
             () = self.abandon.cancelled() => {
-                self.ledger.abandoned();
+                self.stats.abandoned();
                 return None;
             }
         };
         let took = began.elapsed();
         let reply = reply.unwrap_or_else(|_| Err(format!("no answer within {:?}", self.timeout)));
-        let outcome = DriverOutcome { method: &method, path, cost, place, took, reply: &reply };
-        self.ledger.record(&outcome);
+        let outcome = DriverOutcome { method: &method, path, cost, key_hash, took, reply: &reply };
+        self.stats.record(&outcome);
         reply.ok().map(|reply| reply.status)
     }
 }
@@ -480,7 +480,7 @@ mod tests {
         let (server, _, _stop) = task("t1").await;
         let workload = "zipf:1,keys=50".parse().unwrap();
         let rate = "2000".parse().unwrap();
-        let load = DriverLoad::Made { workload, seed: 1, rate };
+        let load = DriverLoad::Generated { workload, seed: 1, rate };
         let stop = CancellationToken::new();
         let mut driver =
             Driver::start(server.address(), load, RunLimits::default(), &stop).await.unwrap();
@@ -530,7 +530,7 @@ mod tests {
     async fn a_5xx_has_failed_and_a_4xx_was_refused() {
         let file = trace("0 a\n");
         let stop = CancellationToken::new();
-        for (reply, failed, refused, told) in [
+        for (reply, failed, refused, expected) in [
             (
                 "HTTP/1.1 503 Service Unavailable\r\ncontent-length: 7\r\n\r\nno task",
                 1,
@@ -551,7 +551,11 @@ mod tests {
                 (1, failed, refused),
                 "{reply}: {totals:?}"
             );
-            assert!(totals.errors.iter().all(|error| error.contains(told)), "{:?}", totals.errors);
+            assert!(
+                totals.errors.iter().all(|error| error.contains(expected)),
+                "{:?}",
+                totals.errors
+            );
             speaker.abort();
         }
     }
@@ -584,7 +588,7 @@ mod tests {
             RunLimits { in_flight: 3, timeout: Duration::from_millis(200), ..RunLimits::default() };
         let workload = "zipf:0".parse().unwrap();
         let rate = "1000".parse().unwrap();
-        let load = DriverLoad::Made { workload, seed: 1, rate };
+        let load = DriverLoad::Generated { workload, seed: 1, rate };
         let stop = CancellationToken::new();
         let mut driver = Driver::start(address, load, limits, &stop).await.unwrap();
         until(&driver, "a late request", |totals| {

@@ -23,7 +23,7 @@ pub(crate) struct RunTotals {
     pub(crate) elapsed: Duration,
     /// Requests that were answered or failed, with fills.
     pub(crate) requests: u64,
-    /// Requests without an answer, or with a status from 500 on.
+    /// Requests without a response, or with a status from 500 on.
     pub(crate) failed: u64,
     /// Reads that found a value.
     pub(crate) hits: u64,
@@ -35,7 +35,7 @@ pub(crate) struct RunTotals {
     pub(crate) refused: u64,
     /// Requests given up when the run was stopped.
     pub(crate) abandoned: u64,
-    /// Requests without an answer so far.
+    /// Requests without a response so far.
     pub(crate) in_flight: u64,
     /// Requests sent at least `LATE` after they were due. Either the driver or the machine was too
     /// slow, or too many requests were running.
@@ -44,9 +44,9 @@ pub(crate) struct RunTotals {
     pub(crate) late_max: Duration,
     /// The cost of all answered requests.
     pub(crate) cost: u64,
-    /// Totals by task, for answers that name their task.
+    /// Totals by task, for responses that name their task.
     pub(crate) by_task: BTreeMap<Box<str>, TaskTotals>,
-    /// Time from sending a request to the end of its answer.
+    /// Time from sending a request to the end of its response.
     pub(crate) latency: Histogram,
     /// Texts of the first failures.
     pub(crate) errors: Vec<String>,
@@ -71,9 +71,9 @@ impl fmt::Display for RunTotals {
         if self.abandoned > 0 {
             write!(f, ", {} cancelled at the end", self.abandoned)?;
         }
-        let half = self.latency.quantile(0.5);
-        let most = self.latency.quantile(0.99);
-        write!(f, "\nlatency    p50 {}, p99 {}", millis(half), millis(most))?;
+        let p50 = self.latency.quantile(0.5);
+        let p99 = self.latency.quantile(0.99);
+        write!(f, "\nlatency    p50 {}, p99 {}", millis(p50), millis(p99))?;
         write!(f, ", max {}", millis(self.latency.max()))?;
         if self.late > 0 {
             write!(f, "; {} sent late, by up to {}", self.late, millis(self.late_max))?;
@@ -148,10 +148,10 @@ impl RunWindow {
     }
 
     fn count_key(&mut self, key: SliceKey, cost: u64) {
-        let has_room = self.by_key.len() < WINDOW_KEYS;
+        let has_capacity = self.by_key.len() < WINDOW_KEYS;
         match self.by_key.entry(key) {
             Entry::Occupied(mut sum) => *sum.get_mut() += cost,
-            Entry::Vacant(place) if has_room => *place.insert(0) += cost,
+            Entry::Vacant(slot) if has_capacity => *slot.insert(0) += cost,
             Entry::Vacant(_) => self.other_keys += cost,
         }
     }
@@ -166,9 +166,9 @@ pub(crate) struct DriverOutcome<'a> {
     pub(crate) method: &'a Method,
     pub(crate) path: &'a str,
     pub(crate) cost: u64,
-    pub(crate) place: SliceKey,
+    pub(crate) key_hash: SliceKey,
     pub(crate) took: Duration,
-    /// The answer, or the reason for its absence.
+    /// The response, or the reason for its absence.
     pub(crate) reply: &'a Result<DriverReply, String>,
 }
 
@@ -236,7 +236,7 @@ impl RunStats {
             (_, _) => totals.refused += 1,
         }
         totals.cost += outcome.cost;
-        window.count_key(outcome.place, outcome.cost);
+        window.count_key(outcome.key_hash, outcome.cost);
         let Some(task) = &reply.task else { return };
         if totals.by_task.len() >= TASKS_MAX && !totals.by_task.contains_key(task) {
             return;
@@ -338,18 +338,18 @@ mod tests {
             ..RunTotals::default()
         };
         totals.latency.record(Duration::from_millis(3));
-        let told = "load       7 requests in 2.0 s, of cost 0: 4 hits, 0 misses, 0 fills, 0 refused, 0 failed\n\
+        let expected = "load       7 requests in 2.0 s, of cost 0: 4 hits, 0 misses, 0 fills, 0 refused, 0 failed\n\
                     latency    p50 3.0 ms, p99 3.0 ms, max 3.0 ms";
-        assert_eq!(totals.to_string(), told);
+        assert_eq!(totals.to_string(), expected);
         totals.passes = 2;
         totals.abandoned = 1;
         totals.late = 5;
         totals.late_max = Duration::from_millis(20);
         totals.skipped = SkippedLines { malformed: 1, without_key: 2, far_off: 4, late: 3 };
-        let told = "load       7 requests in 2.0 s, of cost 0: 4 hits, 0 misses, 0 fills, 0 refused, 0 failed, 1 cancelled at the end\n\
+        let expected = "load       7 requests in 2.0 s, of cost 0: 4 hits, 0 misses, 0 fills, 0 refused, 0 failed, 1 cancelled at the end\n\
                     latency    p50 3.0 ms, p99 3.0 ms, max 3.0 ms; 5 sent late, by up to 20.0 ms\n\
                     recording  played 2 times\n\
                     log        skipped lines: 1 malformed, 2 without the key, 4 with an implausible time; 3 logged more than ten minutes late";
-        assert_eq!(totals.to_string(), told);
+        assert_eq!(totals.to_string(), expected);
     }
 }

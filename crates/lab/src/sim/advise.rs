@@ -118,7 +118,7 @@ pub(crate) fn run(args: &AdviseArgs) -> Result<ExitCode, UserError> {
     let outcomes = contest(&scenario, advice.replicas > 1);
     let caches = replay.map(|replay| simulate_caches(args, &replay, interval));
     if args.json {
-        sim::print_json(&form(args, &survey, &advice, &outcomes, caches))?;
+        sim::print_json(&to_json(args, &survey, &advice, &outcomes, caches))?;
     } else {
         sim::print(&text(args, &survey, &advice, &outcomes, caches.as_ref()))?;
     }
@@ -250,7 +250,7 @@ struct ShareJson {
     p99: f64,
 }
 
-fn form<'a>(
+fn to_json<'a>(
     args: &AdviseArgs,
     survey: &'a LoadSurvey,
     advice: &'a Advice,

@@ -113,17 +113,17 @@ pub(crate) fn run(args: &ClusterArgs) -> Result<ExitCode, UserError> {
     let threads = args.threads.map_or_else(std::thread::available_parallelism, Ok);
     let threads = threads.unwrap_or(NonZeroUsize::MIN);
     let progress = ProgressLine::new("seeds", Some(args.seeds));
-    let swept = sweep.run(threads, &STOP, &|| progress.add(1));
+    let report = sweep.run(threads, &STOP, &|| progress.add(1));
     drop(progress);
     if args.json {
-        sim::print_json(&SweepJson::from(&swept))?;
+        sim::print_json(&SweepJson::from(&report))?;
     } else {
-        sim::print(&as_text(args, &swept))?;
+        sim::print(&as_text(args, &report))?;
     }
-    for violation in swept.failed_seeds.iter().take(TRACED) {
+    for violation in report.failed_seeds.iter().take(TRACED) {
         eprint!("{}", explain(args, violation, length));
     }
-    Ok(if swept.failed_seeds.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) })
+    Ok(if report.failed_seeds.is_empty() { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
 /// Breaks the protocol in each known way, until a check notices.
@@ -155,11 +155,11 @@ struct FlawJson {
 
 /// Runs one seed, and prints every step.
 fn trace(args: &ClusterArgs, length: Duration) -> Result<ExitCode, UserError> {
-    let ran = simulated_cluster::run(args.scenario, args.first_seed, length, true, None);
-    for line in ran.trace.lines() {
+    let outcome = simulated_cluster::run(args.scenario, args.first_seed, length, true, None);
+    for line in outcome.trace.lines() {
         sim::print(&format!("{line}\n"))?;
     }
-    let Some(breach) = ran.violation else { return Ok(ExitCode::SUCCESS) };
+    let Some(breach) = outcome.violation else { return Ok(ExitCode::SUCCESS) };
     sim::print(&format!("{:>12} BROKEN     {}: {}\n", breach.at, breach.check, breach.message))?;
     Ok(ExitCode::from(1))
 }
@@ -167,10 +167,10 @@ fn trace(args: &ClusterArgs, length: Duration) -> Result<ExitCode, UserError> {
 /// Describes a violation: the steps that led to it, and how to repeat it.
 fn explain(args: &ClusterArgs, violation: &FailedSeed, length: Duration) -> String {
     let FailedSeed { seed, violation: breach } = violation;
-    let ran = simulated_cluster::run(args.scenario, *seed, length, true, None);
+    let outcome = simulated_cluster::run(args.scenario, *seed, length, true, None);
     let mut text =
         format!("\nseed {seed} at {}: {}: {}\n", breach.at, breach.check, breach.message);
-    for line in ran.trace.about(breach.slice, LINES) {
+    for line in outcome.trace.about(breach.slice, LINES) {
         writeln!(text, "  {line}").expect("a string takes it");
     }
     let scenario = args.scenario;
@@ -202,34 +202,34 @@ struct ViolationJson {
 }
 
 impl From<&SweepReport> for SweepJson {
-    fn from(swept: &SweepReport) -> Self {
+    fn from(report: &SweepReport) -> Self {
         let violation = |violation: &FailedSeed| ViolationJson {
             seed: violation.seed,
             check: violation.violation.check,
             message: violation.violation.message.clone(),
         };
-        let kinds = FaultKind::ALL.iter().zip(swept.tally.faults);
+        let kinds = FaultKind::ALL.iter().zip(report.tally.faults);
         Self {
-            seeds: swept.seeds,
-            violations: swept.failed_seeds.iter().map(violation).collect(),
-            simulated_hours: swept.simulated.as_secs_f64() / 3_600.0,
+            seeds: report.seeds,
+            violations: report.failed_seeds.iter().map(violation).collect(),
+            simulated_hours: report.simulated.as_secs_f64() / 3_600.0,
             faults: kinds.map(|(kind, count)| (kind.as_str(), count)).collect(),
-            counts: swept.tally.counts().collect(),
+            counts: report.tally.counts().collect(),
         }
     }
 }
 
-fn as_text(args: &ClusterArgs, swept: &SweepReport) -> String {
-    let hours = swept.simulated.as_secs_f64() / 3_600.0;
+fn as_text(args: &ClusterArgs, report: &SweepReport) -> String {
+    let hours = report.simulated.as_secs_f64() / 3_600.0;
     let mut text = format!(
         "{} seeds of {}, {hours:.1} simulated hours: {} violations\n",
-        swept.seeds,
+        report.seeds,
         args.scenario,
-        swept.failed_seeds.len()
+        report.failed_seeds.len()
     );
     let kinds =
-        FaultKind::ALL.iter().zip(swept.tally.faults).map(|(kind, count)| (kind.as_str(), count));
-    for (name, count) in kinds.chain(swept.tally.counts()).filter(|(_, count)| *count > 0) {
+        FaultKind::ALL.iter().zip(report.tally.faults).map(|(kind, count)| (kind.as_str(), count));
+    for (name, count) in kinds.chain(report.tally.counts()).filter(|(_, count)| *count > 0) {
         writeln!(text, "  {count:>12} {}", name.replace('_', " ")).expect("a string takes it");
     }
     text

@@ -46,13 +46,13 @@ pub(crate) struct ChaosArgs {
 /// Runs to the end of the file.
 pub(crate) fn run(args: &ChaosArgs) -> Result<ExitCode, UserError> {
     let progress = ProgressLine::new("rounds", None);
-    let found = chaos::replay(&args.file, &mut cpu_clock::cpu_time, &mut || progress.add(1));
+    let report = chaos::replay(&args.file, &mut cpu_clock::cpu_time, &mut || progress.add(1));
     drop(progress);
-    let found = found.map_err(|error| sim::failure(&error))?;
+    let report = report.map_err(|error| sim::failure(&error))?;
     if args.json {
-        sim::print_json(&ChaosJson::from(&found))?;
+        sim::print_json(&ChaosJson::from(&report))?;
     } else {
-        sim::print(&as_text(&found))?;
+        sim::print(&as_text(&report))?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -93,15 +93,15 @@ impl From<PlannerSummary> for ChaosSideJson {
 }
 
 impl From<&ChaosReport> for ChaosJson {
-    fn from(found: &ChaosReport) -> Self {
-        Self { mandoline: found.mandoline.into(), dicer: found.dicer.into() }
+    fn from(report: &ChaosReport) -> Self {
+        Self { mandoline: report.mandoline.into(), dicer: report.dicer.into() }
     }
 }
 
-fn as_text(found: &ChaosReport) -> String {
+fn as_text(report: &ChaosReport) -> String {
     let mut table = TextTable::new(&["FIGURE", "SIDE", "P50", "P90", "P99", "MAX"]);
     let mut rows = |figure: &str, digits, of: fn(&PlannerSummary) -> Percentiles| {
-        for (name, side) in [("mandoline", &found.mandoline), ("dicer", &found.dicer)] {
+        for (name, side) in [("mandoline", &report.mandoline), ("dicer", &report.dicer)] {
             let Percentiles { p50, p90, p99, max } = of(side);
             let figures = [p50, p90, p99, max].map(|value| format!("{value:.digits$}"));
             table.row([figure.to_owned(), name.to_owned()].into_iter().chain(figures));
@@ -111,10 +111,10 @@ fn as_text(found: &ChaosReport) -> String {
     rows("under", 4, |side| side.under);
     rows("churn", 4, |side| side.churn);
     rows("ms", 3, |side| side.ms);
-    let PlannerSummary { over, under, .. } = &found.reserved;
+    let PlannerSummary { over, under, .. } = &report.reserved;
     format!(
         "{table}\n{} rounds. With the reservation counted as load, mandoline is over by {:.4} {:.4} {:.4} {:.4} and under by {:.4} {:.4} {:.4} {:.4}.\n",
-        found.rounds,
+        report.rounds,
         over.p50,
         over.p90,
         over.p99,

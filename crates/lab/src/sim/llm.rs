@@ -117,7 +117,7 @@ pub(crate) fn run(args: &LlmArgs) -> Result<ExitCode, UserError> {
         LlmExperiment { trace: &trace, fleet: &fleet, model, spec: &spec, seed: args.seed };
     let outcomes = compare(args, &experiment);
     if args.json {
-        sim::print_json(&form(args, &trace, &outcomes))?;
+        sim::print_json(&to_json(args, &trace, &outcomes))?;
     } else {
         sim::print(&text(args, &trace, &outcomes))?;
     }
@@ -222,7 +222,7 @@ fn warnings(args: &LlmArgs, trace: &LlmTrace, outcomes: &[LlmOutcome]) -> Vec<St
     warnings
 }
 
-fn form(args: &LlmArgs, trace: &LlmTrace, outcomes: &[LlmOutcome]) -> Value {
+fn to_json(args: &LlmArgs, trace: &LlmTrace, outcomes: &[LlmOutcome]) -> Value {
     let policy = |outcome: &LlmOutcome| {
         json!({
             "policy": outcome.policy.name(),

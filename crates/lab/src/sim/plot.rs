@@ -18,8 +18,8 @@ const COLOURS: [&str; 10] = [
 ];
 const DASHES: [&str; 3] = ["", "6 3", "2 3"];
 /// Churn below one part in a million counts as none.
-const CHURN_LEAST: f64 = 1e-6;
-/// Place of "none", left of the scale.
+const CHURN_MIN: f64 = 1e-6;
+/// Position of "none", left of the scale.
 const NONE_AT: f64 = LEFT + 20.0;
 /// The panel has no room for more distinct points.
 const POINTS_MAX: usize = 700;
@@ -40,7 +40,7 @@ pub(crate) fn svg(title: &str, outcomes: &[PolicyOutcome], warmup: usize) -> Str
     );
     let highest = outcomes.iter().filter_map(|outcome| outcome.imbalance).map(|i| i.max);
     let highest = highest.fold(1.1, f64::max) * 1.05;
-    let imbalance = |top: f64| Axis { least: 1.0, most: highest, from: top + 320.0, to: top };
+    let imbalance = |top: f64| Axis { min: 1.0, max: highest, from: top + 320.0, to: top };
     against_churn(&mut svg, outcomes, &imbalance(60.0));
     over_time(&mut svg, outcomes, warmup, &imbalance(470.0));
     legend(&mut svg, outcomes);
@@ -50,29 +50,29 @@ pub(crate) fn svg(title: &str, outcomes: &[PolicyOutcome], warmup: usize) -> Str
 
 /// A logarithmic scale.
 struct Axis {
-    least: f64,
-    most: f64,
+    min: f64,
+    max: f64,
     from: f64,
     to: f64,
 }
 
 impl Axis {
     fn at(&self, value: f64) -> f64 {
-        let share = (value.max(self.least) / self.least).ln() / (self.most / self.least).ln();
+        let share = (value.max(self.min) / self.min).ln() / (self.max / self.min).ln();
         self.from + (self.to - self.from) * share.min(1.0)
     }
 
     /// Returns ticks at 1, 2 and 5 times powers of ten, or closer ones on a short scale.
     fn ticks(&self) -> Vec<f64> {
-        let steps: &[f64] = match self.most / self.least {
+        let steps: &[f64] = match self.max / self.min {
             ..1.5 => &[1.0, 1.05, 1.1, 1.15, 1.2, 1.25, 1.3, 1.35, 1.4, 1.45],
             ..5.0 => &[1.0, 1.2, 1.4, 1.6, 1.8, 2.0, 2.5, 3.0, 3.5, 4.0, 4.5],
             ..2_000.0 => &[1.0, 2.0, 5.0],
             _ => &[1.0],
         };
-        let powers = self.least.log10().floor() as i32..=self.most.log10().ceil() as i32;
+        let powers = self.min.log10().floor() as i32..=self.max.log10().ceil() as i32;
         let all = powers.flat_map(|power| steps.iter().map(move |step| step * 10f64.powi(power)));
-        all.filter(|tick| (self.least * 0.999..=self.most).contains(tick)).collect()
+        all.filter(|tick| (self.min * 0.999..=self.max).contains(tick)).collect()
     }
 }
 
@@ -107,11 +107,11 @@ fn frame(svg: &mut String, y: &Axis, caption: &str) {
 
 fn against_churn(svg: &mut String, outcomes: &[PolicyOutcome], y: &Axis) {
     let churns = || outcomes.iter().map(|outcome| outcome.load_churn);
-    let least = churns().filter(|churn| *churn >= CHURN_LEAST).fold(1e-3, f64::min);
-    let least = 10f64.powf(least.log10().floor());
-    let most = (churns().fold(1e-2, f64::max) * 1.5).min(1.0);
-    let x = Axis { least, most, from: LEFT + 60.0, to: RIGHT };
-    let x_of = |churn: f64| if churn < CHURN_LEAST { NONE_AT } else { x.at(churn) };
+    let min = churns().filter(|churn| *churn >= CHURN_MIN).fold(1e-3, f64::min);
+    let min = 10f64.powf(min.log10().floor());
+    let max = (churns().fold(1e-2, f64::max) * 1.5).min(1.0);
+    let x = Axis { min, max, from: LEFT + 60.0, to: RIGHT };
+    let x_of = |churn: f64| if churn < CHURN_MIN { NONE_AT } else { x.at(churn) };
     frame(svg, y, "load that changes tasks in an interval (mean), and imbalance: p50 (dot) to p99");
     let ticks =
         x.ticks().into_iter().map(|tick| (x.at(tick), format!("{} %", short(tick * 100.0))));
@@ -129,14 +129,14 @@ fn against_churn(svg: &mut String, outcomes: &[PolicyOutcome], y: &Axis) {
         let Some(imbalance) = outcome.imbalance else { continue };
         let at = x_of(outcome.load_churn);
         let colour = colour(number);
-        let half = y.at(imbalance.p50);
+        let median = y.at(imbalance.p50);
         let tail = y.at(imbalance.p99);
         let _ = writeln!(
             svg,
             "<g stroke=\"{colour}\" fill=\"{colour}\"><title>{name}: p50 {:.3}, p99 {:.3}, churn {:.4} %</title>\
-             <line x1=\"{at:.1}\" x2=\"{at:.1}\" y1=\"{half:.1}\" y2=\"{tail:.1}\" stroke-width=\"2\"/>\
+             <line x1=\"{at:.1}\" x2=\"{at:.1}\" y1=\"{median:.1}\" y2=\"{tail:.1}\" stroke-width=\"2\"/>\
              <line x1=\"{:.1}\" x2=\"{:.1}\" y1=\"{tail:.1}\" y2=\"{tail:.1}\" stroke-width=\"2\"/>\
-             <circle cx=\"{at:.1}\" cy=\"{half:.1}\" r=\"5\"/></g>\
+             <circle cx=\"{at:.1}\" cy=\"{median:.1}\" r=\"5\"/></g>\
              <text x=\"{:.1}\" y=\"{:.1}\" font-size=\"11\">{}</text>",
             imbalance.p50,
             imbalance.p99,
@@ -145,7 +145,7 @@ fn against_churn(svg: &mut String, outcomes: &[PolicyOutcome], y: &Axis) {
             at + 4.0,
             // Alternates between left and right, to separate neighbours.
             at + if number.is_multiple_of(2) { 8.0 } else { -16.0 },
-            half + 4.0,
+            median + 4.0,
             number + 1,
             name = escape(&outcome.policy),
         );
@@ -184,8 +184,8 @@ fn over_time(svg: &mut String, outcomes: &[PolicyOutcome], warmup: usize, y: &Ax
             .collect();
         // Of several points at the same place, only the highest is drawn.
         let together = points.len().div_ceil(POINTS_MAX).max(1);
-        let highest = |some: &[(usize, f64)]| {
-            some.iter().copied().max_by(|a, b| a.1.total_cmp(&b.1)).expect("chunks are not empty")
+        let highest = |chunk: &[(usize, f64)]| {
+            chunk.iter().copied().max_by(|a, b| a.1.total_cmp(&b.1)).expect("chunks are not empty")
         };
         let mut path = String::new();
         for (interval, value) in points.chunks(together).map(highest) {
@@ -293,8 +293,8 @@ mod tests {
     #[test]
     fn ticks_lie_within_the_scale() {
         let scales = [(1.0, 1.15), (1.0, 4.0), (1.0, 300.0), (1e-6, 0.3)];
-        for (least, most) in scales {
-            let ticks = Axis { least, most, from: 0.0, to: 1.0 }.ticks();
+        for (min, max) in scales {
+            let ticks = Axis { min, max, from: 0.0, to: 1.0 }.ticks();
             assert!((2..=12).contains(&ticks.len()), "{ticks:?}");
         }
     }

@@ -105,34 +105,34 @@ impl RecordedLoad {
 fn remarks(replay: &LoadReplay) -> Vec<String> {
     let notes = replay.notes();
     let SkippedLines { malformed, without_key, far_off, late } = notes.skipped;
-    let mut said = Vec::new();
+    let mut remarks = Vec::new();
     if let Some(format) = replay.format() {
-        said.push(format!("read as an access log in the format {format}"));
+        remarks.push(format!("read as an access log in the format {format}"));
     }
     if let Some((line, problem)) = &notes.first_malformed {
-        said.push(format!(
+        remarks.push(format!(
             "skipped {malformed} malformed line(s), the first is line {line}: {problem}"
         ));
     }
     if without_key > 0 {
-        said.push(format!("skipped {without_key} line(s) without the key"));
+        remarks.push(format!("skipped {without_key} line(s) without the key"));
     }
     if let Some(line) = notes.first_far_off {
-        said.push(format!(
+        remarks.push(format!(
             "skipped {far_off} request(s) with a time days or years from their neighbours', the first in line {line}"
         ));
     }
     if late > 0 {
-        said.push(format!(
+        remarks.push(format!(
             "{late} request(s) out of order: each counts at the time of the one before"
         ));
     }
     if notes.is_timeless {
-        said.push(
+        remarks.push(
             "the lines have no time: assuming 1000 requests per second, evenly spread".to_owned(),
         );
     }
-    said
+    remarks
 }
 
 /// Returns a note if there are fewer keys than tasks, or only one key.
@@ -172,9 +172,9 @@ mod tests {
         assert!(refused.contains(":2: the weight \"x\"") && refused.contains("try: --lenient"));
         let read = read(text, true).unwrap();
         assert_eq!((read.intervals.len(), read.keys()), (3, 2));
-        let said = read.remarks;
-        assert!(said[0].starts_with("skipped 1 malformed line(s), the first is line 2: "));
-        assert!(said[1].starts_with("1 request(s) out of order"), "{said:?}");
+        let remarks = read.remarks;
+        assert!(remarks[0].starts_with("skipped 1 malformed line(s), the first is line 2: "));
+        assert!(remarks[1].starts_with("1 request(s) out of order"), "{remarks:?}");
     }
 
     #[test]

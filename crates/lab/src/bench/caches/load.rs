@@ -1,4 +1,4 @@
-//! The requests of `bench caches`, and what came of them.
+//! The requests of `bench caches`, and their outcomes.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -26,7 +26,7 @@ impl KeyStream {
         Self { sampler: workload.sampler(), prng: SplitMix64::seed_from_u64(1) }
     }
 
-    /// Sends requests at an even pace, however slow the answers are, and waits for the last one.
+    /// Sends requests at an even pace, however slow the responses are, and waits for the last one.
     pub(super) async fn send(&mut self, to: SocketAddr, rate: f64, length: Duration) -> Tally {
         let client = Arc::new(DriverClient::new(to));
         let mut sent = JoinSet::new();
@@ -37,7 +37,7 @@ impl KeyStream {
             let client = Arc::clone(&client);
             sent.spawn(async move {
                 let reply = client.send(Method::GET, &path, 1, Bytes::new());
-                timeout(ANSWER_WITHIN, reply).await.ok()?.ok()
+                timeout(RESPONSE_TIMEOUT, reply).await.ok()?.ok()
             });
         }
         let mut tally = Tally::default();
@@ -63,9 +63,9 @@ impl Tally {
         self.requests += 1;
         self.failed += u64::from(!reply.as_ref().is_some_and(|reply| reply.status.is_success()));
         // A cache sends its name, and whether it had the page.
-        let Some(named) = reply.and_then(|reply| reply.task) else { return };
-        let (cache, found) = named.split_once(' ').unwrap_or((&named, ""));
-        self.hits += u64::from(found == "HIT");
+        let Some(header) = reply.and_then(|reply| reply.task) else { return };
+        let (cache, cache_status) = header.split_once(' ').unwrap_or((&header, ""));
+        self.hits += u64::from(cache_status == "HIT");
         *self.by_cache.entry(cache.to_owned()).or_default() += 1;
     }
 
@@ -79,10 +79,10 @@ impl Tally {
 
     /// Returns the requests of the busiest cache over the mean.
     pub(super) fn busiest(&self, caches: usize) -> f64 {
-        let most = self.by_cache.values().max().copied().unwrap_or_default();
-        most as f64 * caches as f64 / self.requests as f64
+        let max_requests = self.by_cache.values().max().copied().unwrap_or_default();
+        max_requests as f64 * caches as f64 / self.requests as f64
     }
 }
 
 /// Far longer than the queue of a slow cache.
-const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -107,9 +107,9 @@ async fn trial(args: &CachesArgs, case: &Case, kind: BalancerKind) -> anyhow::Re
     }
     let tally = keys.send(balancer.address(), case.rate * capacity, args.phase.0).await;
 
-    let whole = capacity * (after as f64 - 1.0 + 1.0 / case.slowdown);
+    let total_capacity = capacity * (after as f64 - 1.0 + 1.0 / case.slowdown);
     let mut highest = None;
-    for rate in STEPS.map(|step| whole * f64::from(step) / 20.0) {
+    for rate in STEPS.map(|step| total_capacity * f64::from(step) / 20.0) {
         if keys.send(balancer.address(), rate, args.step.0).await.failed > 0 {
             break;
         }

@@ -113,7 +113,7 @@ impl Balancer {
     /// Changes the list of caches. A ring has no state, so a new process does what a reload would.
     pub(super) async fn set_caches(&mut self, caches: &[Server]) -> anyhow::Result<()> {
         match self {
-            Self::Mandoline(sharder) => list(sharder.cluster.dir(), caches)?,
+            Self::Mandoline(sharder) => write_server_list(sharder.cluster.dir(), caches)?,
             Self::Nginx(server) => *server = Server::ring(caches).await?,
             Self::Haproxy(server) => *server = Server::bounded_ring(caches).await?,
         }
@@ -142,7 +142,7 @@ impl Sharder {
         cluster
             .apply(&(&JobSpec { spill, ..JobSpec::new("kv".parse()?) }).into(), START_WITHIN)
             .await?;
-        list(cluster.dir(), caches)?;
+        write_server_list(cluster.dir(), caches)?;
         let mut command = Command::new(program);
         command.args(["agent", "--job", "kv", "--assigners", cluster.addresses()[0].as_str()]);
         command.arg("--file").arg(cluster.dir().join(LIST));
@@ -154,7 +154,7 @@ impl Sharder {
 }
 
 /// Writes the agent's list of servers.
-fn list(dir: &Path, caches: &[Server]) -> std::io::Result<()> {
+fn write_server_list(dir: &Path, caches: &[Server]) -> std::io::Result<()> {
     let line = |(number, cache): (usize, &Server)| format!("cache-{number}={}\n", cache.address);
     fs::write(dir.join(LIST), caches.iter().enumerate().map(line).collect::<String>())
 }

@@ -50,7 +50,7 @@ pub(super) struct FanOutCost {
     kib_per_watcher: f64,
     /// The median time until the last watcher has a change.
     reach_all_ms: f64,
-    /// The watchers that the metrics show as lagging. `None`: the program does not tell.
+    /// The watchers that the metrics show as lagging. `None`: the program lacks the metric.
     lagging: Option<f64>,
 }
 
@@ -151,7 +151,7 @@ pub(super) struct ConnectCost {
     served_ms: f64,
     us_per_watcher: f64,
     peak_mib: u64,
-    /// The new watchers, as the metrics show them. `None`: the program does not tell.
+    /// The new watchers, as the metrics show them. `None`: the program lacks the metric.
     opened: Option<f64>,
 }
 

@@ -23,7 +23,7 @@ pub(super) struct LeaderCost {
     /// All CPU time, divided by the heartbeats.
     us_per_heartbeat: f64,
     peak_mib: u64,
-    /// The median. `None`: no round has ended, or the program does not tell.
+    /// The median. `None`: no round has ended, or the program lacks the metric.
     round_ms: Option<f64>,
     largest_report_slices: Option<f64>,
     heartbeats: u64,

@@ -29,7 +29,7 @@ use crate::quantile::upper_median;
 pub(super) struct ClusterSize {
     #[serde(flatten)]
     pub(super) job: JobSize,
-    /// They watch at the distributor. One in ten reports its load to the leader.
+    /// The callers watch at the distributor. One in ten reports its load to the leader.
     pub(super) callers: usize,
     /// Each change gives one task a new session, and so rewrites its slices.
     pub(super) changes_per_second: f64,
@@ -45,7 +45,7 @@ pub(super) struct ClusterUsage {
     distributor: ProcessUsage,
     /// Without requests.
     proxy: ProcessUsage,
-    /// More than the changes: the balancer has moved slices, too.
+    /// If this exceeds the rate of changes, the balancer has moved slices, too.
     updates_per_second: f64,
     /// The slices that the balancer moved. They go to each task and watcher, beside those of the
     /// changes.
@@ -77,8 +77,8 @@ pub(super) async fn measure(
     fleet.during(pause(default_spec().heartbeat * 2)).await?;
     fleet.during(server.use_defaults()).await?;
     let mut watchers = Watchers::default();
-    let counted = WatchPort { address: distributor, metric: "mandoline_distributor_watchers" };
-    let connected = watchers.connect(&counted, WatchKind::Grpc, server.generation, size.callers);
+    let port = WatchPort { address: distributor, metric: "mandoline_distributor_watchers" };
+    let connected = watchers.connect(&port, WatchKind::Grpc, server.generation, size.callers);
     fleet.during(connected).await?;
     let mut reporters = JoinSet::new();
     reporters.spawn(report_load(server.address, size));
@@ -173,10 +173,10 @@ async fn report_load(leader: SocketAddr, size: ClusterSize) -> anyhow::Result<()
     let mut client = TasksClient::connect(format!("http://{leader}")).await?;
     let each = REPORTED_SLICES.min(ALL_REPORTED_SLICES / callers as u64);
     let all = size.job.slices();
-    let named = size.job.slices().min(each);
-    let slice = |nth| Some(nth_slice(nth * all / named, all));
+    let slice_count = size.job.slices().min(each);
+    let slice = |nth| Some(nth_slice(nth * all / slice_count, all));
     let slices =
-        (0..named).map(|nth| pb::SliceOffer { slice: slice(nth), load: 0.01, failed: 0.0 });
+        (0..slice_count).map(|nth| pb::SliceOffer { slice: slice(nth), load: 0.01, failed: 0.0 });
     let job = JOB.to_owned();
     let window_ms = millis(every);
     let offer = pb::Offer { job, window_ms, slices: slices.collect(), ..pb::Offer::default() };

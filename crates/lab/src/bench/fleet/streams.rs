@@ -101,23 +101,24 @@ impl GrpcStream {
         !self.queued.is_empty() || !self.unsent.is_empty()
     }
 
-    /// Hands each message that has arrived to `take`, and sends as much as the server accepts.
+    /// Hands each message that has arrived to `on_message`, and sends as much as the server
+    /// accepts.
     pub(super) fn exchange(
         &mut self,
         scratch: &mut [u8],
-        mut take: impl FnMut(&[u8]),
+        mut on_message: impl FnMut(&[u8]),
     ) -> anyhow::Result<()> {
         let is_open = read_available(&mut self.socket, scratch, &mut self.received);
-        let goes_on = self.take_frames();
+        let parsed = self.take_frames();
         let mut at = 0;
         while let Some([_, a, b, c, d]) = self.message.get(at..at + 5) {
             let end = at + 5 + u32::from_be_bytes([*a, *b, *c, *d]) as usize;
             let Some(message) = self.message.get(at + 5..end) else { break };
-            take(message);
+            on_message(message);
             at = end;
         }
         consume(&mut self.message, at);
-        goes_on.and(is_open)?;
+        parsed.and(is_open)?;
         self.flush()
     }
 

@@ -10,11 +10,11 @@ pub(crate) struct FloodKind {
     /// Number of connections at the same time. A closed one is opened again.
     pub(crate) connections: usize,
     /// Returns the first data of a connection.
-    pub(crate) opens: fn() -> Vec<u8>,
+    pub(crate) first_bytes: fn() -> Vec<u8>,
     /// Returns the data for every further ten milliseconds. The number counts from 0 on each
     /// connection.
-    pub(crate) goes_on: fn(u32) -> Vec<u8>,
-    /// True if the client reads the answers.
+    pub(crate) next_bytes: fn(u32) -> Vec<u8>,
+    /// True if the client reads the responses.
     pub(crate) reads: bool,
 }
 
@@ -23,9 +23,9 @@ pub(crate) const KINDS: [FloodKind; 20] = [
     FloodKind {
         name: "h2_rapid_reset",
         connections: 8,
-        opens: preface,
+        first_bytes: preface,
         // Opens twenty streams, and resets them at once.
-        goes_on: |tick| {
+        next_bytes: |tick| {
             many(20, |n| [get(stream(tick, 20, n)), reset(stream(tick, 20, n))].concat())
         },
         reads: true,
@@ -33,9 +33,9 @@ pub(crate) const KINDS: [FloodKind; 20] = [
     FloodKind {
         name: "h2_resets_by_the_proxy",
         connections: 8,
-        opens: preface,
+        first_bytes: preface,
         // A window update of 0 is a stream error, so the proxy must reset the stream.
-        goes_on: |tick| {
+        next_bytes: |tick| {
             many(20, |n| {
                 let stream = stream(tick, 20, n);
                 [get(stream), frame(WINDOW_UPDATE, 0, stream, &[0; 4])].concat()
@@ -46,106 +46,110 @@ pub(crate) const KINDS: [FloodKind; 20] = [
     FloodKind {
         name: "h2_continuation",
         connections: 8,
-        opens: || [preface(), frame(HEADERS, END_STREAM, 1, &get_fields())].concat(),
-        goes_on: |_| frame(CONTINUATION, 0, 1, &field(b"x", &[b'y'; 4_000])),
+        first_bytes: || [preface(), frame(HEADERS, END_STREAM, 1, &get_fields())].concat(),
+        next_bytes: |_| frame(CONTINUATION, 0, 1, &field(b"x", &[b'y'; 4_000])),
         reads: true,
     },
     FloodKind {
         name: "h2_empty_continuation",
         connections: 8,
-        opens: || [preface(), frame(HEADERS, END_STREAM, 1, &get_fields())].concat(),
-        goes_on: |_| many(100, |_| frame(CONTINUATION, 0, 1, &[])),
+        first_bytes: || [preface(), frame(HEADERS, END_STREAM, 1, &get_fields())].concat(),
+        next_bytes: |_| many(100, |_| frame(CONTINUATION, 0, 1, &[])),
         reads: true,
     },
     FloodKind {
         name: "h2_empty_data",
         connections: 8,
-        opens: || [preface(), frame(HEADERS, END_HEADERS, 1, &put_fields())].concat(),
-        goes_on: |_| many(100, |_| frame(DATA, 0, 1, &[])),
+        first_bytes: || [preface(), frame(HEADERS, END_HEADERS, 1, &put_fields())].concat(),
+        next_bytes: |_| many(100, |_| frame(DATA, 0, 1, &[])),
         reads: true,
     },
     FloodKind {
         name: "h2_empty_headers",
         connections: 8,
-        opens: preface,
-        goes_on: |tick| many(20, |n| frame(HEADERS, END_HEADERS, stream(tick, 20, n), &[])),
+        first_bytes: preface,
+        next_bytes: |tick| many(20, |n| frame(HEADERS, END_HEADERS, stream(tick, 20, n), &[])),
         reads: true,
     },
     FloodKind {
         name: "h2_settings",
         connections: 8,
-        opens: preface,
-        goes_on: |_| many(100, |_| frame(SETTINGS, 0, 0, &[])),
+        first_bytes: preface,
+        next_bytes: |_| many(100, |_| frame(SETTINGS, 0, 0, &[])),
         // The proxy must acknowledge each one, but the client does not read.
         reads: false,
     },
     FloodKind {
         name: "h2_ping",
         connections: 8,
-        opens: preface,
-        goes_on: |_| many(100, |_| frame(PING, 0, 0, &[7; 8])),
+        first_bytes: preface,
+        next_bytes: |_| many(100, |_| frame(PING, 0, 0, &[7; 8])),
         reads: false,
     },
     FloodKind {
         name: "h2_window_updates",
         connections: 8,
-        opens: preface,
-        goes_on: |_| many(100, |_| frame(WINDOW_UPDATE, 0, 0, &1_u32.to_be_bytes())),
+        first_bytes: preface,
+        next_bytes: |_| many(100, |_| frame(WINDOW_UPDATE, 0, 0, &1_u32.to_be_bytes())),
         reads: true,
     },
     FloodKind {
         name: "h2_priorities",
         connections: 8,
-        opens: preface,
-        goes_on: |tick| many(100, |n| frame(PRIORITY, 0, stream(tick, 100, n), &[0, 0, 0, 0, 16])),
+        first_bytes: preface,
+        next_bytes: |tick| {
+            many(100, |n| frame(PRIORITY, 0, stream(tick, 100, n), &[0, 0, 0, 0, 16]))
+        },
         reads: true,
     },
     FloodKind {
         name: "h2_slow_read",
         connections: 8,
-        // Requests a hundred answers at a time, without a window for any of them.
-        opens: || {
+        // Requests a hundred responses at a time, without a window for any of them.
+        first_bytes: || {
             let no_window = frame(SETTINGS, 0, 0, &[0, 4, 0, 0, 0, 0]);
             [PREFACE.to_vec(), no_window, many(100, |n| get(2 * n + 1))].concat()
         },
-        goes_on: |_| Vec::new(),
+        next_bytes: |_| Vec::new(),
         reads: false,
     },
     FloodKind {
         name: "h2_idle",
         connections: 500,
-        opens: preface,
-        goes_on: |_| Vec::new(),
+        first_bytes: preface,
+        next_bytes: |_| Vec::new(),
         reads: true,
     },
     FloodKind {
         name: "h1_idle",
         connections: 500,
-        opens: || b"GET /kv/flood HTTP/1.1\r\nhost: flood\r\n\r\n".to_vec(),
-        goes_on: |_| Vec::new(),
+        first_bytes: || b"GET /kv/flood HTTP/1.1\r\nhost: flood\r\n\r\n".to_vec(),
+        next_bytes: |_| Vec::new(),
         reads: true,
     },
     FloodKind {
         name: "h1_slow_heads",
         connections: 500,
-        opens: || b"GET /kv/flood HTTP/1.1\r\nhost: flood\r\nx: ".to_vec(),
-        goes_on: |tick| if tick % 50 == 0 { b"y".to_vec() } else { Vec::new() },
+        first_bytes: || b"GET /kv/flood HTTP/1.1\r\nhost: flood\r\nx: ".to_vec(),
+        next_bytes: |tick| if tick % 50 == 0 { b"y".to_vec() } else { Vec::new() },
         reads: true,
     },
     FloodKind {
         name: "h1_long_heads",
         connections: 200,
-        opens: || [&b"GET /kv/flood HTTP/1.1\r\nhost: flood\r\nx: "[..], &[b'y'; 30_000]].concat(),
-        goes_on: |_| Vec::new(),
+        first_bytes: || {
+            [&b"GET /kv/flood HTTP/1.1\r\nhost: flood\r\nx: "[..], &[b'y'; 30_000]].concat()
+        },
+        next_bytes: |_| Vec::new(),
         reads: true,
     },
     FloodKind {
         name: "h1_slow_bodies",
         connections: 500,
-        opens: || {
+        first_bytes: || {
             b"PUT /kv/slow HTTP/1.1\r\nhost: flood\r\ncontent-length: 100000\r\n\r\n".to_vec()
         },
-        goes_on: |tick| if tick % 50 == 0 { b"y".to_vec() } else { Vec::new() },
+        next_bytes: |tick| if tick % 50 == 0 { b"y".to_vec() } else { Vec::new() },
         reads: true,
     },
     FloodKind {
@@ -153,33 +157,33 @@ pub(crate) const KINDS: [FloodKind; 20] = [
         connections: 8,
         // The task refuses the method at once, and the proxy closes the connection, since nobody
         // needs the rest of the body.
-        opens: || {
+        first_bytes: || {
             b"POST /kv/flood HTTP/1.1\r\nhost: flood\r\ncontent-length: 100000\r\n\r\n".to_vec()
         },
-        goes_on: |_| b"y".to_vec(),
+        next_bytes: |_| b"y".to_vec(),
         reads: true,
     },
     FloodKind {
         name: "h1_endless_chunks",
         connections: 8,
-        opens: || {
+        first_bytes: || {
             b"PUT /kv/slow HTTP/1.1\r\nhost: flood\r\ntransfer-encoding: chunked\r\n\r\n".to_vec()
         },
-        goes_on: |_| b"1\r\ny\r\n".repeat(100),
+        next_bytes: |_| b"1\r\ny\r\n".repeat(100),
         reads: true,
     },
     FloodKind {
         name: "h1_pipelines",
         connections: 8,
-        opens: Vec::new,
-        goes_on: |_| b"GET /kv/flood HTTP/1.1\r\nhost: flood\r\n\r\n".repeat(10),
+        first_bytes: Vec::new,
+        next_bytes: |_| b"GET /kv/flood HTTP/1.1\r\nhost: flood\r\n\r\n".repeat(10),
         reads: false,
     },
     FloodKind {
         name: "h1_bad_heads",
         connections: 8,
-        opens: || b"GET /kv/flood HTTP/1.1\r\nhost : flood\r\n\r\n".to_vec(),
-        goes_on: |_| Vec::new(),
+        first_bytes: || b"GET /kv/flood HTTP/1.1\r\nhost : flood\r\n\r\n".to_vec(),
+        next_bytes: |_| Vec::new(),
         reads: true,
     },
 ];

@@ -14,12 +14,12 @@ use tokio::time::sleep;
 use crate::bench::raw_client::RawClient;
 
 /// The requests that a client may have in flight.
-pub(super) const AT_A_TIME: u32 = 10;
-/// What each client wants to have in flight.
-const WANTED: usize = 30;
+pub(super) const IN_FLIGHT_MAX: u32 = 10;
+/// The requests that each client tries to have in flight.
+const CONNECTIONS_PER_CLIENT: usize = 30;
 const CLIENTS: usize = 5;
 /// How long the service takes for a request.
-const TAKES: Duration = Duration::from_millis(100);
+const SERVICE_TIME: Duration = Duration::from_millis(100);
 /// A refused client tries again after this time.
 const RETRY: Duration = Duration::from_millis(50);
 /// A client whose proxy is gone tries again after this time.
@@ -30,21 +30,21 @@ const RECONNECT: Duration = Duration::from_secs(1);
 pub(super) struct SlowService {
     in_flight: [AtomicU32; CLIENTS],
     served: AtomicU64,
-    beyond: AtomicU64,
+    over_limit: AtomicU64,
 }
 
-/// What the clients had in flight during a part of the run.
+/// The requests in flight during a part of the run.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct InFlight {
-    /// The mean, as a share of what clients may have.
+    /// The mean, as a share of the limit.
     pub(super) mean: f64,
-    /// The share of requests that should not have come, since their client had enough in flight.
-    pub(super) beyond: f64,
+    /// The share of requests that were admitted although their client was at its limit.
+    pub(super) over_limit: f64,
 }
 
 impl InFlight {
     pub(super) fn json(self) -> Value {
-        json!({"mean": self.mean, "beyond": self.beyond})
+        json!({"mean": self.mean, "beyond": self.over_limit})
     }
 }
 
@@ -54,10 +54,10 @@ impl SlowService {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         let service = Arc::new(Self::default());
         let address = listener.local_addr()?;
-        let seen = Arc::clone(&service);
+        let shared = Arc::clone(&service);
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
-                tokio::spawn(Arc::clone(&seen).serve(stream));
+                tokio::spawn(Arc::clone(&shared).serve(stream));
             }
         });
         Ok((service, address))
@@ -75,9 +75,9 @@ impl SlowService {
             let client = target.last().map_or(0, |digit| usize::from(digit - b'0'));
             buffer.clear();
             let in_flight = &self.in_flight[client];
-            let is_beyond = in_flight.fetch_add(1, Relaxed) >= AT_A_TIME;
-            self.beyond.fetch_add(is_beyond.into(), Relaxed);
-            sleep(TAKES).await;
+            let is_over_limit = in_flight.fetch_add(1, Relaxed) >= IN_FLIGHT_MAX;
+            self.over_limit.fetch_add(is_over_limit.into(), Relaxed);
+            sleep(SERVICE_TIME).await;
             in_flight.fetch_sub(1, Relaxed);
             self.served.fetch_add(1, Relaxed);
             if stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok").await.is_err() {
@@ -86,12 +86,12 @@ impl SlowService {
         }
     }
 
-    /// Returns what clients had in flight since the last look.
+    /// Returns the requests in flight since the last call.
     pub(super) fn take(&self, elapsed: Duration) -> InFlight {
         let served = self.served.swap(0, Relaxed) as f64;
-        let allowed = elapsed.as_secs_f64() * CLIENTS as f64 * f64::from(AT_A_TIME);
-        let beyond = self.beyond.swap(0, Relaxed) as f64 / served.max(1.0);
-        InFlight { mean: served * TAKES.as_secs_f64() / allowed, beyond }
+        let allowed = elapsed.as_secs_f64() * CLIENTS as f64 * f64::from(IN_FLIGHT_MAX);
+        let over_limit = self.over_limit.swap(0, Relaxed) as f64 / served.max(1.0);
+        InFlight { mean: served * SERVICE_TIME.as_secs_f64() / allowed, over_limit }
     }
 }
 
@@ -99,13 +99,13 @@ impl SlowService {
 pub(super) fn start_load(proxies: &[SocketAddr]) -> JoinSet<()> {
     let mut load = JoinSet::new();
     for client in 0..CLIENTS {
-        for address in proxies.iter().cycle().take(WANTED) {
+        for address in proxies.iter().cycle().take(CONNECTIONS_PER_CLIENT) {
             let mut caller = RawClient::new(*address);
             load.spawn(async move {
                 let key = format!("slow/{client}");
                 loop {
-                    match caller.ask("GET", &key, &[]).await {
-                        Ok(answer) if answer.status == 429 => sleep(RETRY).await,
+                    match caller.send("GET", &key, &[]).await {
+                        Ok(response) if response.status == 429 => sleep(RETRY).await,
                         Ok(_) => {}
                         Err(_) => sleep(RECONNECT).await,
                     }

@@ -15,7 +15,7 @@ use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::bench::raw_client::{RawAnswer, RawClient};
+use crate::bench::raw_client::{RawClient, RawResponse};
 use crate::drive::histogram::Histogram;
 
 /// Outcomes of the requests.
@@ -23,15 +23,15 @@ use crate::drive::histogram::Histogram;
 pub(super) struct RequestCounts {
     pub(super) requests: u64,
     /// Served by the first task.
-    pub(super) at_first: u64,
-    /// Answered within `SOON` of the due time.
-    pub(super) soon: u64,
+    pub(super) first_attempt: u64,
+    /// Answered within `LATENCY_GOAL` of the due time.
+    pub(super) in_time: u64,
     /// Either of the two.
     pub(super) good: u64,
     pub(super) failed: u64,
     pub(super) latency: Histogram,
     /// Latency of the requests that needed another attempt.
-    pub(super) again: Histogram,
+    pub(super) retry_latency: Histogram,
     /// How late requests were sent, because the machine or the driver was busy.
     pub(super) late: Histogram,
     pub(super) errors: BTreeMap<String, u64>,
@@ -40,12 +40,12 @@ pub(super) struct RequestCounts {
 impl RequestCounts {
     pub(super) fn add(&mut self, more: &Self) {
         self.requests += more.requests;
-        self.at_first += more.at_first;
-        self.soon += more.soon;
+        self.first_attempt += more.first_attempt;
+        self.in_time += more.in_time;
         self.good += more.good;
         self.failed += more.failed;
         self.latency.add(&more.latency);
-        self.again.add(&more.again);
+        self.retry_latency.add(&more.retry_latency);
         self.late.add(&more.late);
         for (error, times) in &more.errors {
             *self.errors.entry(error.clone()).or_default() += times;
@@ -62,7 +62,7 @@ pub(super) struct BenchClients(pub(super) JoinSet<()>);
 
 impl BenchClients {
     pub(super) fn start(clerks: &[Clerk], rate: u32, tally: &Arc<Mutex<RequestCounts>>) -> Self {
-        let each = Duration::from_secs_f64(clerks.len() as f64 / f64::from(rate));
+        let interval = Duration::from_secs_f64(clerks.len() as f64 / f64::from(rate));
         let mut all = JoinSet::new();
         for (nth, clerk) in clerks.iter().enumerate() {
             let client = Arc::new(BenchClient {
@@ -71,8 +71,8 @@ impl BenchClients {
                 tally: Arc::clone(tally),
             });
             // Spreads the clients over the interval.
-            let first = Instant::now() + each.mul_f64(nth as f64 / clerks.len() as f64);
-            all.spawn(client.ask_on(first, each, SplitMix64::seed_from_u64(nth as u64)));
+            let first = Instant::now() + interval.mul_f64(nth as f64 / clerks.len() as f64);
+            all.spawn(client.send_steadily(first, interval, SplitMix64::seed_from_u64(nth as u64)));
         }
         Self(all)
     }
@@ -86,54 +86,60 @@ struct BenchClient {
 }
 
 impl BenchClient {
-    async fn ask_on(self: Arc<Self>, first: Instant, each: Duration, mut prng: SplitMix64) {
-        let mut asking = JoinSet::new();
-        let room = Arc::new(Semaphore::new(IN_FLIGHT));
+    async fn send_steadily(
+        self: Arc<Self>,
+        first: Instant,
+        interval: Duration,
+        mut prng: SplitMix64,
+    ) {
+        let mut in_flight = JoinSet::new();
+        let permits = Arc::new(Semaphore::new(IN_FLIGHT));
         let mut due = first;
         loop {
             sleep_until(due).await;
-            let permit = Arc::clone(&room).acquire_owned().await.expect("it is never closed");
+            let permit = Arc::clone(&permits).acquire_owned().await.expect("it is never closed");
             let client = Arc::clone(&self);
             let key = prng.random_range(0..KEYS);
             let was_due = due;
-            asking.spawn(async move {
-                client.ask(key, was_due).await;
+            in_flight.spawn(async move {
+                client.send(key, was_due).await;
                 drop(permit);
             });
-            while asking.try_join_next().is_some() {}
-            due += each;
+            while in_flight.try_join_next().is_some() {}
+            due += interval;
         }
     }
 
     /// Asks until a task answers, as the library does, and records the outcome.
-    async fn ask(&self, key: u64, due: Instant) {
+    async fn send(&self, key: u64, due: Instant) {
         let key = format!("key-{key}");
         let late = due.elapsed();
-        let mut tried = 0;
+        let mut attempt_count = 0;
         let mut error = None;
-        let mut tries = Attempts::new(&self.clerk, SliceKey::of(key.as_bytes()), PATIENCE);
+        let mut attempts =
+            Attempts::new(&self.clerk, SliceKey::of(key.as_bytes()), REQUEST_TIMEOUT);
         loop {
-            let target = match tries.next().await {
+            let target = match attempts.next().await {
                 Ok(target) => target,
                 Err(gave_up) => {
                     error = Some(gave_up.to_string().replace(&key, "KEY"));
                     break;
                 }
             };
-            tried += 1;
+            attempt_count += 1;
             let address: Result<SocketAddr, _> = target.address().as_str().parse();
             drop(target);
             let Ok(address) = address else {
                 error = Some("a task's address is not IP:PORT".to_owned());
                 break;
             };
-            match self.send(address, &key).await {
-                Err(_) => tries.unreached(),
-                Ok(answer) if answer.is_served() => break,
-                Ok(answer) => match answer.refusal() {
-                    Some(refusal) => tries.refused(refusal),
+            match self.send_attempt(address, &key).await {
+                Err(_) => attempts.unreached(),
+                Ok(response) if response.is_served() => break,
+                Ok(response) => match response.refusal() {
+                    Some(refusal) => attempts.refused(refusal),
                     None => {
-                        error = Some(format!("status {}", answer.status));
+                        error = Some(format!("status {}", response.status));
                         break;
                     }
                 },
@@ -149,26 +155,26 @@ impl BenchClient {
                 *tally.errors.entry(error).or_default() += 1;
             }
             None => {
-                let at_first = tried == 1;
-                let soon = took <= SOON;
-                tally.at_first += u64::from(at_first);
-                tally.soon += u64::from(soon);
-                tally.good += u64::from(at_first || soon);
+                let first_attempt = attempt_count == 1;
+                let in_time = took <= LATENCY_GOAL;
+                tally.first_attempt += u64::from(first_attempt);
+                tally.in_time += u64::from(in_time);
+                tally.good += u64::from(first_attempt || in_time);
                 tally.latency.record(took);
-                if !at_first {
-                    tally.again.record(took);
+                if !first_attempt {
+                    tally.retry_latency.record(took);
                 }
             }
         }
     }
 
-    async fn send(&self, address: SocketAddr, key: &str) -> anyhow::Result<RawAnswer> {
+    async fn send_attempt(&self, address: SocketAddr, key: &str) -> anyhow::Result<RawResponse> {
         let idle = self.lock().get_mut(&address).and_then(Vec::pop);
         let mut caller = idle.unwrap_or_else(|| RawClient::new(address));
-        let answer = timeout(PATIENCE, caller.ask("GET", key, &[])).await;
-        let answer = answer.map_err(|_| anyhow!("no answer within {PATIENCE:?}"))??;
+        let response = timeout(REQUEST_TIMEOUT, caller.send("GET", key, &[])).await;
+        let response = response.map_err(|_| anyhow!("no answer within {REQUEST_TIMEOUT:?}"))??;
         self.lock().entry(address).or_default().push(caller);
-        Ok(answer)
+        Ok(response)
     }
 
     fn lock(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, Vec<RawClient>>> {
@@ -179,8 +185,8 @@ impl BenchClient {
 /// Number of keys: many in each slice.
 const KEYS: u64 = 1_000_000;
 /// The paper's limit for a satisfied request.
-const SOON: Duration = Duration::from_millis(50);
+const LATENCY_GOAL: Duration = Duration::from_millis(50);
 /// Requests of one client at the same time. Above this limit it waits, and sends late.
 const IN_FLIGHT: usize = 1_000;
 /// Timeout of a request.
-pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);

@@ -70,7 +70,7 @@ impl SliceMover {
         }
         let (slice, task) = self.next()?;
         let order = pb::PinSliceRequest { job: job(), slice: Some(slice.into()), task };
-        // Noted first: the pin may hold even if the answer is lost.
+        // Noted first: the pin may hold even if the response is lost.
         self.pinned.push_back(slice);
         admin.pin_slice(order).await?;
         Ok(())
@@ -79,13 +79,13 @@ impl SliceMover {
     /// Chooses the next slice without a pin, and a task that does not own it.
     fn next(&mut self) -> anyhow::Result<(Slice, String)> {
         let assignment = self.clerk.assignment().context("the clerk knows an assignment")?;
-        let look = || {
+        let probe = || {
             self.at = (self.at + 0.618_034) % 1.0;
             let (slice, assigned) = assignment.get(SliceKey((self.at * 2_f64.powi(64)) as u64));
             let is_free = self.pinned.iter().all(|pinned| pinned.overlap(slice).is_none());
             is_free.then_some((slice, assigned))
         };
-        let free = std::iter::repeat_with(look).take(LOOKS).flatten().next();
+        let free = std::iter::repeat_with(probe).take(PROBES_MAX).flatten().next();
         let (slice, assigned) =
             free.context("there are too few slices to move: use more --tasks")?;
         let owner = assigned.replicas.as_slice().first().map(|replica| replica.session);
@@ -165,4 +165,4 @@ const PINS: usize = 20;
 /// Timeout of a move; the next ones wait meanwhile.
 const ORDER_WITHIN: Duration = Duration::from_secs(1);
 /// How many positions to try for a slice without a pin.
-const LOOKS: usize = 1_000;
+const PROBES_MAX: usize = 1_000;

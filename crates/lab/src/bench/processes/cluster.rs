@@ -1,6 +1,5 @@
 //! Starts assigner nodes, tasks and proxies as processes, and waits for states of their cluster.
 
-use std::fs::{self};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -80,12 +79,12 @@ impl Cluster {
 
     /// Returns the arguments that start a node.
     pub fn node_args(&self, index: usize) -> Vec<String> {
-        let seats = self.nodes.iter().map(|node| format!("{}/{}", node.client, node.peer.port()));
+        let peers = self.nodes.iter().map(|node| format!("{}/{}", node.client, node.peer.port()));
         let node = &self.nodes[index];
-        let words = [
+        let args = [
             "assigner".to_owned(),
             "--peers".to_owned(),
-            seats.collect::<Vec<_>>().join(","),
+            peers.collect::<Vec<_>>().join(","),
             "--listen".to_owned(),
             node.client.to_string(),
             "--peer-listen".to_owned(),
@@ -93,7 +92,7 @@ impl Cluster {
             "--data-dir".to_owned(),
             node.data.display().to_string(),
         ];
-        [&words[..], &self.access.node_flags].concat()
+        [&args[..], &self.access.node_flags].concat()
     }
 
     /// Starts a node, with its old data if it ran before.
@@ -129,8 +128,8 @@ impl Cluster {
 
     fn request<T>(&self, message: T) -> Request<T> {
         let mut request = Request::new(message);
-        if let Some(shown) = &self.access.authorization {
-            request.metadata_mut().insert("authorization", shown.clone());
+        if let Some(authorization) = &self.access.authorization {
+            request.metadata_mut().insert("authorization", authorization.clone());
         }
         request
     }
@@ -140,9 +139,9 @@ impl Cluster {
         let mut request = self.request(pb::StatusRequest {});
         request.set_timeout(CALL_WITHIN);
         let mut admin = self.admin(index);
-        let asked = timeout(CALL_WITHIN, admin.status(request)).await;
-        let silent = |_| Status::deadline_exceeded(format!("no answer within {CALL_WITHIN:?}"));
-        Ok(asked.map_err(silent)??.into_inner())
+        let result = timeout(CALL_WITHIN, admin.status(request)).await;
+        let timed_out = |_| Status::deadline_exceeded(format!("no answer within {CALL_WITHIN:?}"));
+        Ok(result.map_err(timed_out)??.into_inner())
     }
 
     /// Waits until a running node reports that it leads.
@@ -150,8 +149,8 @@ impl Cluster {
         let end = Instant::now() + within;
         // All nodes are asked at the same time, so that a slow one does not delay the leader's
         // answer.
-        let asked = self.running().into_iter().map(|index| {
-            let look = async move {
+        let polls = self.running().into_iter().map(|index| {
+            let poll = async move {
                 while Instant::now() < end {
                     if let Some(term) = self.term_led(index).await {
                         return Ok(LeadingNode { index, term });
@@ -160,9 +159,9 @@ impl Cluster {
                 }
                 Err(anyhow!("waited {within:?} for a leader{}", self.logs()))
             };
-            Box::pin(look)
+            Box::pin(poll)
         });
-        let (leader, _) = futures_util::future::select_ok(asked).await?;
+        let (leader, _) = futures_util::future::select_ok(polls).await?;
         Ok(leader)
     }
 
@@ -176,20 +175,20 @@ impl Cluster {
 
     /// Waits until one node leads, and all other running nodes follow it and have applied its log.
     pub async fn settled(&self, within: Duration) -> anyhow::Result<LeadingNode> {
-        let look = async |cluster: &Self| {
+        let poll = async |cluster: &Self| {
             let leader = cluster.leader(CALL_WITHIN).await.ok()?;
-            let known = cluster.status(leader.index).await.ok()?;
+            let leader_status = cluster.status(leader.index).await.ok()?;
             // The leader was asked first, so later changes do not matter here.
             for index in cluster.running() {
                 let status = cluster.status(index).await.ok()?;
-                let same = status.leader == known.node && status.term == leader.term;
-                if !same || status.applied < known.applied {
+                let same = status.leader == leader_status.node && status.term == leader.term;
+                if !same || status.applied < leader_status.applied {
                     return None;
                 }
             }
             Some(leader)
         };
-        self.until("all running nodes to follow one leader and have its log", within, look).await
+        self.until("all running nodes to follow one leader and have its log", within, poll).await
     }
 
     /// Waits until a job has `tasks` registered tasks, and they serve every slice.
@@ -199,7 +198,7 @@ impl Cluster {
         tasks: usize,
         within: Duration,
     ) -> anyhow::Result<pb::JobStatus> {
-        let look = async |cluster: &Self| {
+        let poll = async |cluster: &Self| {
             for index in cluster.running() {
                 let Ok(status) = cluster.status(index).await else { continue };
                 let found = status
@@ -211,11 +210,11 @@ impl Cluster {
             None
         };
         let what = format!("{tasks} tasks to serve every slice of job {job}");
-        self.until(&what, within, look).await
+        self.until(&what, within, poll).await
     }
 
-    /// Creates or updates a job through any node. Retries, since applying a spec twice does no
-    /// harm. Returns the last error if no node accepts the spec in time.
+    /// Creates or updates a job through any node. Retries, since applying a spec is idempotent.
+    /// Returns the last error if no node accepts the spec in time.
     pub async fn apply(&self, spec: &pb::JobSpec, within: Duration) -> anyhow::Result<u64> {
         let end = Instant::now() + within;
         let mut error = None;
@@ -261,7 +260,7 @@ impl Cluster {
         address: SocketAddr,
         watch: SocketAddr,
     ) -> anyhow::Result<TaskProcess> {
-        let mut args = words("demo task");
+        let mut args = split_args("demo task");
         args.extend(["--name".to_owned(), name.to_owned()]);
         args.extend(["--listen".to_owned(), address.to_string()]);
         args.extend(["--watch-listen".to_owned(), watch.to_string()]);
@@ -274,7 +273,7 @@ impl Cluster {
     /// Starts a task of job `kv` that forwards requests for keys of other tasks.
     pub fn start_echo(&self, name: &str) -> anyhow::Result<EchoProcess> {
         let address = free_port()?;
-        let mut args = words("bench echo");
+        let mut args = split_args("bench echo");
         args.extend(["--name".to_owned(), name.to_owned()]);
         args.extend(["--listen".to_owned(), address.to_string()]);
         args.extend(["--assigners".to_owned(), self.assigners()]);
@@ -286,24 +285,24 @@ impl Cluster {
     pub async fn start_proxy(
         &self,
         name: &str,
-        knows: ProxyOptions,
+        options: ProxyOptions,
     ) -> anyhow::Result<ProxyProcess> {
         let listen = free_port()?;
         let admin = free_port()?;
         let watch = free_port()?;
-        let mut args = words("proxy --workers 1");
+        let mut args = split_args("proxy --workers 1");
         args.extend(["--listen".to_owned(), listen.to_string()]);
         args.extend(["--admin".to_owned(), admin.to_string()]);
         args.extend(["--watch-listen".to_owned(), watch.to_string()]);
         args.extend(["--assigners".to_owned(), self.assigners()]);
-        let peers: Vec<String> = knows.peers.iter().map(SocketAddr::to_string).collect();
+        let peers: Vec<String> = options.peers.iter().map(SocketAddr::to_string).collect();
         if !peers.is_empty() {
             args.extend(["--watch-peers".to_owned(), peers.join(",")]);
         }
-        if let Some(cache) = knows.cache {
+        if let Some(cache) = options.cache {
             args.extend(["--cache".to_owned(), cache.display().to_string()]);
         }
-        args.extend(knows.flags);
+        args.extend(options.flags);
         let process = Process::start(&self.program, name, &args, self.dir.path())?;
         let mut proxy = ProxyProcess { address: listen, admin, watch, process };
         let end = Instant::now() + START_WITHIN;
@@ -325,17 +324,17 @@ impl Cluster {
         clients.join(",")
     }
 
-    /// Polls until `look` returns something. The error names `what`, and has the last lines of the
+    /// Polls until `poll` returns something. The error names `what`, and has the last lines of the
     /// nodes' logs.
     pub async fn until<T>(
         &self,
         what: &str,
         within: Duration,
-        look: impl AsyncFn(&Self) -> Option<T>,
+        poll: impl AsyncFn(&Self) -> Option<T>,
     ) -> anyhow::Result<T> {
         let end = Instant::now() + within;
         loop {
-            if let Some(found) = look(self).await {
+            if let Some(found) = poll(self).await {
                 return Ok(found);
             }
             if Instant::now() >= end {
@@ -426,14 +425,14 @@ pub struct LeadingNode {
     pub term: u64,
 }
 
-/// What the processes of a cluster show each other. The default is nothing.
+/// The credentials of a cluster's processes. By default there are none.
 #[derive(Debug, Default)]
 pub struct ClusterAccess {
     /// Flags of the next assigners.
     pub node_flags: Vec<String>,
     /// Flags of the next tasks.
     pub task_flags: Vec<String>,
-    /// The header `authorization` of own calls.
+    /// The header `authorization` of the calls that `Cluster` makes.
     pub authorization: Option<MetadataValue<Ascii>>,
 }
 
@@ -442,7 +441,7 @@ pub fn address(socket: SocketAddr) -> Address {
     socket.to_string().parse().expect("a socket's address is an address")
 }
 
-fn words(text: &str) -> Vec<String> {
+fn split_args(text: &str) -> Vec<String> {
     text.split(' ').map(str::to_owned).collect()
 }
 

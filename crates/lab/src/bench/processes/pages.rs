@@ -1,6 +1,5 @@
 //! Fetches a process's HTTP pages, such as `/readyz` and `/metrics`.
 
-use std::fs::{self};
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -13,18 +12,18 @@ pub async fn is_ready(admin: SocketAddr) -> bool {
     page(admin, "/readyz").await.is_some_and(|page| page.starts_with("HTTP/1.1 200"))
 }
 
-/// Fetches a page, and returns the answer with its head.
+/// Fetches a page, and returns the response with its head.
 pub async fn page(address: SocketAddr, path: &str) -> Option<String> {
-    let asked = async {
+    let fetch = async {
         let mut stream = TcpStream::connect(address).await.ok()?;
         let request =
             format!("GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await.ok()?;
-        let mut answer = vec![];
-        stream.read_to_end(&mut answer).await.ok()?;
-        String::from_utf8(answer).ok()
+        let mut response = vec![];
+        stream.read_to_end(&mut response).await.ok()?;
+        String::from_utf8(response).ok()
     };
-    timeout(CALL_WITHIN, asked).await.ok().flatten()
+    timeout(CALL_WITHIN, fetch).await.ok().flatten()
 }
 
 /// Timeout of a page or a status call. A busy machine may stall for some seconds.

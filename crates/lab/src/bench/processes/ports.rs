@@ -1,7 +1,6 @@
 //! Hands out free ports of loopback, so that benches and tests can run at the same time.
 
 use std::collections::VecDeque;
-use std::fs::{self};
 use std::net::{SocketAddr, UdpSocket};
 use std::ops::Range;
 use std::sync::Mutex;

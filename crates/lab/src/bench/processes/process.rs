@@ -133,12 +133,12 @@ impl Drop for Process {
 }
 
 /// Returns a figure from `/proc/PID/status`, such as `VmRSS:`.
-pub fn memory_kib(process: u32, line: &str) -> anyhow::Result<u64> {
+pub fn memory_kib(process: u32, field: &str) -> anyhow::Result<u64> {
     let status = fs::read_to_string(format!("/proc/{process}/status"))
         .context("cannot read the memory of a process: this needs Linux")?;
-    let found = status.lines().find_map(|said| said.strip_prefix(line));
-    let found = found.with_context(|| format!("process {process} has ended"))?;
-    Ok(found.trim().trim_end_matches(" kB").parse()?)
+    let value = status.lines().find_map(|line| line.strip_prefix(field));
+    let value = value.with_context(|| format!("process {process} has ended"))?;
+    Ok(value.trim().trim_end_matches(" kB").parse()?)
 }
 
 /// Interval of polling.

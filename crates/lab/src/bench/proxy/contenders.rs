@@ -56,7 +56,7 @@ pub(crate) enum ProxyContender {
     Grpc,
 }
 
-/// What a contender is.
+/// The program, configuration and load of a contender.
 struct ContenderProfile {
     name: &'static str,
     program: ProxyProgram,
@@ -195,7 +195,7 @@ pub(crate) fn check(contenders: &[ProxyContender]) -> Result<(), UserError> {
     }
 }
 
-/// What a contender needs to start.
+/// The paths and addresses that a contender needs to start.
 pub(crate) struct ContenderSetup {
     pub(crate) dir: PathBuf,
     pub(crate) ports: [SocketAddr; 4],
@@ -251,8 +251,8 @@ impl ContenderSetup {
         let command = match contender.program() {
             ProxyProgram::Haproxy => on_core(PROXY_CORE, Path::new(HAPROXY), ["-db", "-f", &file]),
             ProxyProgram::Nginx => {
-                let words = ["-e", "stderr", "-p", &dir, "-c", &file];
-                on_core(PROXY_CORE, Path::new(NGINX), words)
+                let args = ["-e", "stderr", "-p", &dir, "-c", &file];
+                on_core(PROXY_CORE, Path::new(NGINX), args)
             }
             ProxyProgram::Ours => {
                 let other = self.other.as_ref().filter(|_| contender == ProxyContender::Other);
@@ -263,13 +263,13 @@ impl ContenderSetup {
         let mut process = Process::spawn(command, &contender.to_string(), &self.dir)?;
         let end = Instant::now() + START_WITHIN;
         loop {
-            let there = match contender.program() {
+            let is_serving = match contender.program() {
                 ProxyProgram::Ours => is_ready(admin).await,
                 ProxyProgram::Haproxy | ProxyProgram::Nginx => {
                     TcpStream::connect(address).await.is_ok()
                 }
             };
-            if there {
+            if is_serving {
                 return Ok(RunningContender { contender, address, process });
             }
             if process.ended().is_some() || Instant::now() >= end {

@@ -17,10 +17,10 @@ pub(crate) const LOAD_CORE: u8 = 1;
 pub(crate) fn on_core(
     core: u8,
     program: &Path,
-    words: impl IntoIterator<Item = impl AsRef<OsStr>>,
+    args: impl IntoIterator<Item = impl AsRef<OsStr>>,
 ) -> Command {
     let mut command = Command::new("taskset");
-    command.arg("-c").arg(core.to_string()).arg(program).args(words);
+    command.arg("-c").arg(core.to_string()).arg(program).args(args);
     command
 }
 

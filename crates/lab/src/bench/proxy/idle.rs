@@ -11,14 +11,14 @@ use tokio::time::sleep;
 use crate::bench::processes::memory_kib;
 use crate::bench::proxy::contenders::{ProxyContender, RunningContender};
 
-/// What one idle connection takes.
+/// The memory of one idle connection.
 pub(crate) struct IdleMemory {
     pub(crate) by: ProxyContender,
     pub(crate) kib: f64,
 }
 
-/// Opens connections, sends one request on each, and looks at what the proxy has kept some seconds
-/// later.
+/// Opens connections, sends one request on each, and measures the proxy's additional memory some
+/// seconds later.
 pub(crate) async fn measure(proxy: &RunningContender) -> anyhow::Result<IdleMemory> {
     let resident = || memory_kib(proxy.process.id(), "VmRSS:");
     let warm = open(proxy, WARM).await?;
@@ -45,7 +45,7 @@ async fn open(proxy: &RunningContender, count: usize) -> anyhow::Result<Vec<TcpS
 
 /// HAProxy's configuration takes 8,192.
 const CONNECTIONS: usize = 6_000;
-/// Connections from before, so that what a proxy takes only once is there.
+/// Connections that are opened first, so that a proxy's one-time allocations do not count.
 const WARM: usize = 200;
 const AT_ONCE: usize = 8;
 /// Time for a proxy to free the buffers of idle connections.

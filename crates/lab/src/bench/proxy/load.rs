@@ -58,8 +58,8 @@ impl LoadKind {
         }
     }
 
-    /// Returns the number of connections. What is under way at the end counts for nothing, so large
-    /// responses have few.
+    /// Returns the number of connections. Responses that are incomplete at the end do not count, so
+    /// large responses have few.
     const fn connections(self) -> u16 {
         if matches!(self, Self::Large) { 4 } else { CONNECTIONS }
     }
@@ -132,11 +132,22 @@ async fn run_once(
             let connections = format!("-c{}", kind.connections());
             let time = format!("-d{seconds}s");
             let [path, connection] = kind.requests();
-            let patience = format!("--timeout={SILENCE_MAX_SECONDS}s");
-            let words =
-                ["-t1", &connections, &time, &patience, "-s", script, &url, "--", path, connection];
-            let said = output("wrk", &words, seconds).await?;
-            let figure = |name| figure(&said, name).with_context(|| format!("wrk said: {said}"));
+            let timeout_flag = format!("--timeout={SILENCE_MAX_SECONDS}s");
+            let args = [
+                "-t1",
+                &connections,
+                &time,
+                &timeout_flag,
+                "-s",
+                script,
+                &url,
+                "--",
+                path,
+                connection,
+            ];
+            let stdout = output("wrk", &args, seconds).await?;
+            let figure =
+                |name| figure(&stdout, name).with_context(|| format!("wrk said: {stdout}"));
             Ok(LoadResult { requests: figure("requests=")?, failed: figure("failed=")? })
         }
         LoadKind::Grpc => {
@@ -145,12 +156,12 @@ async fn run_once(
             let time = format!("-D{seconds}");
             let kind = format!("content-type: {GRPC}");
             let urls = urls(address);
-            let mut words =
+            let mut args =
                 vec!["-c8", "-m8", &time, "-d", message, "-H", &kind, "-H", "te: trailers"];
-            words.extend(urls.iter().map(String::as_str));
-            let said = output("h2load", &words, seconds).await?;
-            let line = said.lines().find(|line| line.starts_with("requests: "));
-            let line = line.with_context(|| format!("h2load said: {said}"))?;
+            args.extend(urls.iter().map(String::as_str));
+            let stdout = output("h2load", &args, seconds).await?;
+            let line = stdout.lines().find(|line| line.starts_with("requests: "));
+            let line = line.with_context(|| format!("h2load said: {stdout}"))?;
             let number = |what| {
                 let part = line.split(", ").find(|part| part.ends_with(what));
                 part.and_then(|part| part.split(' ').next()?.parse::<u64>().ok()).unwrap_or(0)
@@ -180,23 +191,23 @@ pub(crate) async fn latency(
     let requests = u32::from(connections) * REQUESTS_PER_SECOND * u32::from(seconds);
     let requests = format!("-n{requests}");
     let pace = format!("--rps={REQUESTS_PER_SECOND}");
-    let mut words = vec!["--h1", &clients, &log_to];
+    let mut args = vec!["--h1", &clients, &log_to];
     if connections == 1 {
-        words.push(&time);
+        args.push(&time);
     } else {
         // The clients begin one after the other. Otherwise all would send at the same moments, and
         // wait for each other.
-        words.extend([&requests, &pace, "-r1", "--rate-period=1ms"]);
+        args.extend([&requests, &pace, "-r1", "--rate-period=1ms"]);
     }
     let urls = urls(address);
-    words.extend(urls.iter().map(String::as_str));
-    output("h2load", &words, seconds).await?;
+    args.extend(urls.iter().map(String::as_str));
+    output("h2load", &args, seconds).await?;
     let lines = fs::read_to_string(&log).context("h2load wrote no log")?;
-    let taken = |line: &str| line.split('\t').nth(2)?.parse::<u64>().ok();
-    let mut took: Vec<u64> = lines.lines().filter_map(taken).collect();
-    ensure!(!took.is_empty(), "h2load logged no request");
-    took.sort_unstable();
-    let at = |share: f64| nearest_index(&took, share) as f64;
+    let parse_micros = |line: &str| line.split('\t').nth(2)?.parse::<u64>().ok();
+    let mut micros: Vec<u64> = lines.lines().filter_map(parse_micros).collect();
+    ensure!(!micros.is_empty(), "h2load logged no request");
+    micros.sort_unstable();
+    let at = |share: f64| nearest_index(&micros, share) as f64;
     Ok(Latency { p50_us: at(0.5), p99_us: at(0.99) })
 }
 
@@ -208,18 +219,18 @@ fn urls(address: SocketAddr) -> Vec<String> {
 }
 
 /// Runs a tool to its end, and returns its output.
-async fn output(tool: &str, words: &[&str], seconds: u16) -> anyhow::Result<String> {
-    let command = on_core(LOAD_CORE, Path::new(tool), words.iter().copied());
+async fn output(tool: &str, args: &[&str], seconds: u16) -> anyhow::Result<String> {
+    let command = on_core(LOAD_CORE, Path::new(tool), args.iter().copied());
     let mut command = Command::from(command);
     command.stdin(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
-    let within = Duration::from_secs(u64::from(seconds)) + SPARE;
+    let within = Duration::from_secs(u64::from(seconds)) + HANG_MARGIN;
     let ended = timeout(within, command.output()).await;
     let ended = ended.with_context(|| format!("{tool} took more than {within:?}"))?;
     let ended = ended.with_context(|| format!("cannot start {tool}"))?;
-    let said = String::from_utf8_lossy(&ended.stdout).into_owned();
-    let lament = String::from_utf8_lossy(&ended.stderr);
-    ensure!(ended.status.success(), "{tool} ended with {}: {said}{lament}", ended.status);
-    Ok(said)
+    let stdout = String::from_utf8_lossy(&ended.stdout).into_owned();
+    let stderr = String::from_utf8_lossy(&ended.stderr);
+    ensure!(ended.status.success(), "{tool} ended with {}: {stdout}{stderr}", ended.status);
+    Ok(stdout)
 }
 
 /// Finds the number after a word.
@@ -233,4 +244,4 @@ const REQUESTS_PER_SECOND: u32 = 200;
 /// A proxy that gives no response for this long is broken, however busy the machine is.
 const SILENCE_MAX_SECONDS: u16 = 16;
 /// A tool hangs if it runs this much longer than its load.
-const SPARE: Duration = Duration::from_secs(120);
+const HANG_MARGIN: Duration = Duration::from_secs(120);

@@ -82,15 +82,15 @@ pub(crate) struct ProxyBenchArgs {
 pub(crate) async fn run(args: ProxyBenchArgs) -> Result<ExitCode, UserError> {
     let contenders = args.contenders();
     contenders::check(&contenders)?;
-    let Some(found) = until_stopped(Box::pin(measure(&args, &contenders))).await? else {
+    let Some(results) = until_stopped(Box::pin(measure(&args, &contenders))).await? else {
         return Ok(ExitCode::from(STOPPED));
     };
     if args.json {
-        println!("{}", found.json());
+        println!("{}", results.json());
     } else {
-        print!("{}", found.text());
+        print!("{}", results.text());
     }
-    Ok(if found.failed == 0 { ExitCode::SUCCESS } else { ExitCode::from(1) })
+    Ok(if results.failed == 0 { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
 impl ProxyBenchArgs {
@@ -134,10 +134,10 @@ async fn measure(
     let assigner = cluster.nodes[0].client;
     let _tasks = start_tasks(&program, &cluster, &ports, assigner).await?;
     let other = args.beside.clone();
-    let around = ContenderSetup { dir: cluster.dir().to_owned(), ports, assigner, program, other };
-    around.write()?;
-    let mut running = start(&around, contenders).await?;
-    let mut found = ProxyBenchResults {
+    let setup = ContenderSetup { dir: cluster.dir().to_owned(), ports, assigner, program, other };
+    setup.write()?;
+    let mut running = start(&setup, contenders).await?;
+    let mut results = ProxyBenchResults {
         rounds: RoundCosts::default(),
         latency: Vec::new(),
         idle: Vec::new(),
@@ -147,53 +147,53 @@ async fn measure(
     let (rounds, seconds) = args.rounds();
     for round in 0..usize::from(rounds) {
         if args.together && round > 0 {
-            // A process may be lucky with its places in memory.
+            // A process may be lucky with its memory layout.
             end(running).await?;
-            running = start(&around, contenders).await?;
+            running = start(&setup, contenders).await?;
         }
-        // Rotates the order, so that each proxy has every place equally often.
+        // Rotates the order, so that each proxy has every position equally often.
         let turn = round % running.len().max(1);
         let (early, late) = running.split_at(turn);
-        let loads = late.iter().chain(early).map(|one| loaded(one, cluster.dir(), seconds));
+        let loads = late.iter().chain(early).map(|one| run_load(one, cluster.dir(), seconds));
         let at_once = if args.together { running.len() } else { 1 };
         let loads: Vec<_> = stream::iter(loads).buffered(at_once.max(1)).try_collect().await?;
         let mut costs = BTreeMap::new();
         for (contender, used, load) in loads {
-            found.requests += load.requests;
-            found.failed += load.failed;
+            results.requests += load.requests;
+            results.failed += load.failed;
             costs.insert(contender, used.as_secs_f64() * 1e6 / load.requests as f64);
         }
         eprintln!("round {} of {rounds}: {}", round + 1, ratios::line(&costs));
-        found.rounds.0.push(costs);
+        results.rounds.0.push(costs);
     }
     let timed = [ProxyContender::Bare, ProxyContender::HaproxyMap, ProxyContender::Nginx];
     let timed: Vec<&RunningContender> =
         running.iter().filter(|one| timed.contains(&one.contender)).collect();
-    found.latency = added(&timed, ports[0], cluster.dir(), args.quick).await?;
+    results.latency = measure_added_latency(&timed, ports[0], cluster.dir(), args.quick).await?;
     if !args.quick {
         descriptors::raise();
         for one in timed {
-            found.idle.push(idle::measure(one).await?);
+            results.idle.push(idle::measure(one).await?);
         }
     }
     if let Err(error) = end(running).await {
         eprintln!("a proxy did not shut down: {error:#}");
     }
-    Ok(found)
+    Ok(results)
 }
 
 /// Starts the contenders, and loads each for a second.
 async fn start(
-    around: &ContenderSetup,
+    setup: &ContenderSetup,
     contenders: &[ProxyContender],
 ) -> anyhow::Result<Vec<RunningContender>> {
     let mut running = Vec::new();
     for contender in contenders.iter().copied() {
-        running.push(around.start(contender).await?);
+        running.push(setup.start(contender).await?);
     }
     let mut warm = Vec::new();
     for one in running {
-        let load = load::run(one.contender.load(), one.address, &around.dir, 1).await?;
+        let load = load::run(one.contender.load(), one.address, &setup.dir, 1).await?;
         if load.requests > 0 {
             warm.push(one);
         } else if one.contender == ProxyContender::Grpc {
@@ -206,7 +206,7 @@ async fn start(
 }
 
 /// Loads a contender. Returns the CPU time that it used.
-async fn loaded(
+async fn run_load(
     one: &RunningContender,
     dir: &Path,
     seconds: u16,
@@ -233,7 +233,7 @@ async fn end(running: Vec<RunningContender>) -> anyhow::Result<()> {
 /// Measures the latency that each proxy adds to a direct request, with one connection and with 64
 /// slow ones. Direct and proxied requests take turns, so the time to wake up a process is the same
 /// for all.
-async fn added(
+async fn measure_added_latency(
     proxies: &[&RunningContender],
     task: SocketAddr,
     dir: &Path,
@@ -244,11 +244,11 @@ async fn added(
     for connections in [1, load::CONNECTIONS] {
         let mut more: Vec<(Vec<f64>, Vec<f64>)> = vec![Default::default(); proxies.len()];
         for _ in 0..rounds {
-            let straight = load::latency(task, connections, dir, seconds).await?;
+            let direct = load::latency(task, connections, dir, seconds).await?;
             for (proxy, (p50, p99)) in proxies.iter().zip(&mut more) {
                 let by_proxy = load::latency(proxy.address, connections, dir, seconds).await?;
-                p50.push(by_proxy.p50_us - straight.p50_us);
-                p99.push(by_proxy.p99_us - straight.p99_us);
+                p50.push(by_proxy.p50_us - direct.p50_us);
+                p99.push(by_proxy.p99_us - direct.p99_us);
             }
         }
         for (proxy, (p50, p99)) in proxies.iter().zip(more) {

@@ -81,7 +81,7 @@ async fn accept(listener: TcpListener) {
         drop(tokio::spawn(async move {
             let server = auto::Builder::new(TokioExecutor::new());
             // Clients disconnect at the end of a round.
-            drop(server.serve_connection(TokioIo::new(stream), service_fn(answer)).await);
+            drop(server.serve_connection(TokioIo::new(stream), service_fn(respond)).await);
         }));
     }
 }
@@ -90,9 +90,9 @@ type OriginBody =
     Either<Full<Bytes>, StreamBody<stream::Iter<std::array::IntoIter<OriginFrame, 2>>>>;
 type OriginFrame = Result<Frame<Bytes>, Infallible>;
 
-async fn answer(request: Request<Incoming>) -> Result<Response<OriginBody>, hyper::Error> {
+async fn respond(request: Request<Incoming>) -> Result<Response<OriginBody>, hyper::Error> {
     let is_grpc = request.headers().get(CONTENT_TYPE).is_some_and(|kind| kind == GRPC);
-    let asked =
+    let requested_bytes =
         request.uri().path().rsplit_once("/bytes/").and_then(|(_, bytes)| bytes.parse().ok());
     let is_for_cache = request.uri().path().contains("/cached/");
     let is_for_text = request.uri().path().ends_with("/text");
@@ -105,7 +105,7 @@ async fn answer(request: Request<Incoming>) -> Result<Response<OriginBody>, hype
         return Ok(response);
     }
     if !is_grpc {
-        let bytes: usize = asked.unwrap_or(512);
+        let bytes: usize = requested_bytes.unwrap_or(512);
         let mut response =
             Response::new(Either::Left(Full::new(BODY.slice(..bytes.min(BODY.len())))));
         if is_for_cache {

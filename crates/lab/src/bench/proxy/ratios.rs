@@ -57,12 +57,12 @@ impl RoundCosts {
         }
         for (name, one, other, goal) in RATIOS {
             let all = self.ratio(one, other);
-            let (Some(least), Some(most)) = (all.first().copied(), all.last().copied()) else {
+            let (Some(min), Some(max)) = (all.first().copied(), all.last().copied()) else {
                 continue;
             };
             let middle = median(all).expect("it has a first");
             let goal = goal.map_or_else(String::new, |goal| format!(", goal {goal}"));
-            writeln!(text, "{name:<24} {middle:.3} (from {least:.3} to {most:.3}{goal})")
+            writeln!(text, "{name:<24} {middle:.3} (from {min:.3} to {max:.3}{goal})")
                 .expect("a string takes it");
         }
         text

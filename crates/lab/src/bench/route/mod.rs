@@ -173,7 +173,7 @@ fn ours(slices: u32) -> Vec<LookupContender> {
     let clerk = Clerk::frozen(assignment(slices as usize, 1));
     let mut router = clerk.router();
     let mut hashed = clerk.router();
-    let place = |key: &LookupKey| {
+    let key_hash = |key: &LookupKey| {
         let (first, _) = key.split_first_chunk().expect("16 bytes begin with eight");
         SliceKey(u64::from_le_bytes(*first))
     };
@@ -182,7 +182,7 @@ fn ours(slices: u32) -> Vec<LookupContender> {
             router.route(key).expect("a task").session().0
         }),
         LookupContender::new("Router, hashed key", LookupContenderKind::Variant, move |key| {
-            hashed.route_at(place(key)).expect("a task").session().0
+            hashed.route_at(key_hash(key)).expect("a task").session().0
         }),
         LookupContender::new("Clerk, key of 16 bytes", LookupContenderKind::Variant, move |key| {
             clerk.route(key).expect("a task").session().0

@@ -50,33 +50,33 @@ fn shipped(tasks: u64, all: &mut Vec<LookupContender>) {
 
 fn hashed(tasks: u64, all: &mut Vec<LookupContender>) {
     let kind = LookupContenderKind::PeerXxh3;
-    let place = |key: &[u8; 16]| SliceKey::of(key).0;
+    let key_hash = |key: &[u8; 16]| SliceKey::of(key).0;
     let mut ring = HashRing::with_hasher(BuildIdentityHasher::default());
     ring.batch_add(points(tasks));
     all.push(LookupContender::new("hashring, given XXH3", kind, move |key| {
-        ring.get(&place(key)).expect("a task").task
+        ring.get(&key_hash(key)).expect("a task").task
     }));
     // This crate hashes the tasks to build its table, so they need a real hash.
     let nodes = (0..tasks).map(|task| RingPoint { task, point: 0 });
     let maglev = Maglev::with_hasher(nodes, BuildIdentityHasher::default());
     all.push(LookupContender::new("maglev, given XXH3", kind, move |key| {
-        maglev.get(&place(key)).expect("a task").task
+        maglev.get(&key_hash(key)).expect("a task").task
     }));
     let anchor: AnchorHash<u64, u64, _> =
         anchorhash::Builder::with_hasher(BuildIdentityHasher::default())
             .with_resources(0..tasks)
             .build(64);
     all.push(LookupContender::new("anchorhash, given XXH3", kind, move |key| {
-        *anchor.get_resource(place(key)).expect("a task")
+        *anchor.get_resource(key_hash(key)).expect("a task")
     }));
     let jump = CustomJumpHasher::new(IdentityHasher::default());
     all.push(LookupContender::new("jumphash, given XXH3", kind, move |key| {
-        u64::from(jump.slot(&place(key), tasks as u32))
+        u64::from(jump.slot(&key_hash(key), tasks as u32))
     }));
     let nodes = (0..tasks).map(|task| RingPoint { task, point: 0 });
     let rendezvous = HrwNodes::with_build_hasher(BuildIdentityHasher::default(), nodes);
     all.push(LookupContender::new("hrw-hash (rendezvous), given XXH3", kind, move |key| {
-        rendezvous.sorted(&place(key)).next().expect("a task").task
+        rendezvous.sorted(&key_hash(key)).next().expect("a task").task
     }));
 }
 

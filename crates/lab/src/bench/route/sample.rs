@@ -1,4 +1,4 @@
-//! What look-ups are measured with: an assignment, and the keys to find in it.
+//! The input of the look-up benchmarks: an assignment, and the keys to find in it.
 
 use std::sync::Arc;
 
@@ -17,16 +17,16 @@ const KEYS: usize = 1 << 16;
 /// A key as the look-ups get it.
 pub type LookupKey = [u8; 16];
 
-/// Builds an assignment with slices at random places, spread over the tasks.
+/// Builds an assignment with random slice boundaries, spread over the tasks.
 pub fn assignment(slices: usize, replicas: u64) -> Arc<Assignment> {
     let generation = Generation { incarnation: 1, number: 1 };
     let mut prng = SplitMix64::seed_from_u64(slices as u64);
-    let mut made = Assignment::new("bench".parse().expect("a name"), generation);
+    let mut assignment = Assignment::new("bench".parse().expect("a name"), generation);
     for id in 1..=TASKS {
         let address = format!("10.0.0.{id}:80").parse().expect("an address");
         let info = TaskInfo::new(format!("t{id}").parse().expect("a name"), id, address);
         let task = Task::new(SessionId(id), info);
-        made.tasks.insert(task.session, Arc::new(task));
+        assignment.tasks.insert(task.session, Arc::new(task));
     }
     let mut firsts: Vec<u64> = (1..slices).map(|_| prng.next_u64()).chain([0]).collect();
     firsts.sort_unstable();
@@ -37,8 +37,8 @@ pub fn assignment(slices: usize, replicas: u64) -> Arc<Assignment> {
         let replicas = (0..replicas).map(replica).collect();
         (SliceKey(first), SliceAssignment { replicas, ..SliceAssignment::default() })
     };
-    made.slices = SliceMap::from_runs(firsts.into_iter().map(run).collect()).expect("sorted");
-    Arc::new(made)
+    assignment.slices = SliceMap::from_runs(firsts.into_iter().map(run).collect()).expect("sorted");
+    Arc::new(assignment)
 }
 
 /// Draws the keys to find.

@@ -122,7 +122,7 @@ async fn measure(
     day: &mut BusyDay,
 ) -> Result<(UsageLog, RunTotals), UserError> {
     let edge = servers.start_edge(&day.job).await.map_err(failed)?;
-    let load = DriverLoad::Made {
+    let load = DriverLoad::Generated {
         workload: WORKLOAD.parse().expect("the workload is valid"),
         seed: 1,
         rate: RATE.parse().expect("the rate is valid"),
@@ -151,7 +151,7 @@ async fn measure(
     Ok((log, driver.totals()))
 }
 
-/// A shorter run has too few samples. A week is longer than anyone waits.
+/// A shorter run has too few samples. A run of over a week is impractical.
 const LENGTHS: std::ops::RangeInclusive<Duration> =
     Duration::from_secs(10)..=Duration::from_secs(7 * 24 * 3_600);
 /// The slowest history is full after half of this time.
