@@ -15,7 +15,9 @@ use hyper_util::rt::TokioIo;
 use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess};
 use mandoline_proto::pb;
-use mandoline_tests::command::{run, text};
+use mandoline_tests::command::{assert_fails, run, text};
+use mandoline_tests::http::until_ready;
+use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::paths::program;
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
@@ -139,8 +141,7 @@ async fn answered_by(cluster: &Cluster, proxy: &ProxyProcess, names: &[&str]) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_fails_some_checks_gets_its_own_keys_back() {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &kv()).await;
     let a = Plain::start("a", ANY).await;
     let b = Plain::start("b", ANY).await;
     let tasks = format!("{},{}", a.listed(), b.listed());
@@ -165,8 +166,7 @@ async fn a_server_that_fails_some_checks_gets_its_own_keys_back() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_only_agent_may_hang_or_die() {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &kv()).await;
     let a = Plain::start("a", ANY).await;
     let b = Plain::start("b", ANY).await;
     let list = format!("{},{}", a.listed(), b.listed());
@@ -205,8 +205,7 @@ async fn the_only_agent_may_hang_or_die() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_is_a_task_while_it_is_healthy() {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &kv()).await;
     let a = Plain::start("a", ANY).await;
     let b = Plain::start("b", ANY).await;
     let list = format!("{},{}", a.listed(), b.listed());
@@ -248,8 +247,7 @@ async fn a_server_is_a_task_while_it_is_healthy() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_file_of_tasks_is_followed() {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &kv()).await;
     let servers =
         [Plain::start("a", ANY).await, Plain::start("b", ANY).await, Plain::start("c", ANY).await];
     let [a, b, c] = servers.each_ref().map(Plain::listed);
@@ -292,8 +290,7 @@ fn command(pid: &Path, port: u16) -> [String; 3] {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_command_is_stopped_after_its_keys_have_moved_and_its_end_is_the_agents() {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &kv()).await;
     let pid = cluster.dir().join("pid");
     let start = |name: &str, port| {
         let server = format!("http://{}", local(port));
@@ -323,8 +320,7 @@ async fn a_command_is_stopped_after_its_keys_have_moved_and_its_end_is_the_agent
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drain_after_the_server_s_end_can_be_cut_short() {
-    let mut cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
+    let mut cluster = cluster_with_job(1, &kv()).await;
     let server = Plain::start("a", ANY).await;
     let address = server.address.to_string();
     let pid = cluster.dir().join("pid");
@@ -355,8 +351,7 @@ async fn a_drain_after_the_server_s_end_can_be_cut_short() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_process_that_is_no_child_is_told_to_stop_after_the_drain() {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &kv()).await;
     let port = free_ports(1)[0];
     let listen = local(port).to_string();
     let mut server = Process::start(&["distributor", "--job", "x", "--listen", &listen]);
@@ -375,13 +370,12 @@ async fn a_process_that_is_no_child_is_told_to_stop_after_the_drain() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tasks_that_report_nothing_are_balanced_by_what_callers_offer() {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
     let spec = JobSpec {
         report_every: Duration::from_millis(500),
         balance_every: Duration::from_secs(1),
         ..JobSpec::new("kv".parse().unwrap())
     };
-    cluster.apply(&pb::JobSpec::from(&spec), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &pb::JobSpec::from(&spec)).await;
     let servers = [Plain::start("a", ANY).await, Plain::start("b", ANY).await];
     let list = servers.each_ref().map(Plain::listed).join(",");
     let _agent = agent(&cluster, &["--tasks", &list]);
@@ -475,16 +469,13 @@ async fn what_cannot_be_is_said() {
         (&["--for", "a:1", "--capacity", "0"], "the capacity 0 is out of range"),
         (&["--for", "a:1", "--", "/no/such/server"], "cannot start /no/such/server"),
     ] {
-        let bad = run(&[&["agent", "--job", "kv"], args].concat());
-        assert_eq!(bad.status.code(), Some(2), "{args:?}");
-        assert!(text(&bad.stderr).contains(says), "{args:?}: {}", text(&bad.stderr));
+        assert_fails(&[&["agent", "--job", "kv"], args].concat(), 2, says);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dns_name_is_a_task_for_each_address() {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &kv()).await;
     let server = Plain::start("a", ANY).await;
     let name = format!("localhost:{}", server.address.port());
     let mut agent = agent(&cluster, &["--dns", &name]);
@@ -517,8 +508,7 @@ fn listens(pid: u32) -> Option<Vec<u16>> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nobody_watches_an_agent_a_slicelet_or_a_proxy_unless_that_was_asked_for() {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &kv()).await;
     let assigner = cluster.addresses()[0].to_string();
     let server = Plain::start("a", ANY).await;
     let url = server.address.to_string();
@@ -546,10 +536,7 @@ async fn nobody_watches_an_agent_a_slicelet_or_a_proxy_unless_that_was_asked_for
         "--assigners",
         &assigner,
     ]);
-    until("the proxy to be ready", || {
-        mandoline_tests::http::ask(local(ports[1]), "GET", "/readyz", "")
-            .filter(|answer| answer.status == 200)
-    });
+    until_ready(local(ports[1]));
     if cfg!(target_os = "linux") {
         let mut expected = ports;
         expected.sort_unstable();

@@ -10,10 +10,11 @@ use mandoline_core::spec::{JobSpec, Ratio};
 use mandoline_lab::bench::processes::{self, Cluster, ProxyOptions, page};
 use mandoline_proto::pb;
 use mandoline_proto::pb::assignments_client::AssignmentsClient;
-use mandoline_tests::command::{run, run_with, text};
+use mandoline_tests::command::{run, text};
 use mandoline_tests::http::ask;
-use mandoline_tests::paths::{needed_path, program};
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::jobs::{apply_job, cluster_with_job};
+use mandoline_tests::paths::{needed_path, program, tls_file};
+use mandoline_tests::ports::{free_address, free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use rustix::process::Signal;
@@ -77,7 +78,6 @@ async fn a_lost_node_and_a_lost_majority_are_alarms() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_move_and_a_caller_that_hang_are_alarms() {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
     // A stopped task counts as lost only after minutes, and may prepare for as long.
     let long = Duration::from_secs(60);
     let spec = JobSpec {
@@ -85,7 +85,7 @@ async fn a_move_and_a_caller_that_hang_are_alarms() {
         prepare_within: 10 * long,
         ..JobSpec::new("kv".parse().unwrap())
     };
-    cluster.apply(&pb::JobSpec::from(&spec), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &pb::JobSpec::from(&spec)).await;
     let _serves = cluster.start_task("kv-0").unwrap();
     cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
 
@@ -129,8 +129,7 @@ async fn keys_without_a_task_and_state_without_a_port_are_alarms() {
     // An address that others can reach needs TLS and a token, so this task has no port for its
     // state.
     let locks = "name: locks\nconsistency: exclusive\n";
-    let applied = run_with(&["job", "apply", "-", "--assigners", &assigner], locks);
-    assert!(applied.status.success(), "{}", text(&applied.stderr));
+    apply_job(&assigner, locks);
     let port = free_ports(1)[0];
     let listen = format!("0.0.0.0:{port}");
     let _task = Process::start(&[
@@ -196,10 +195,9 @@ async fn a_clock_that_is_wrong_is_an_alarm() {
 #[ignore = "needs libfaketime"]
 fn a_certificate_that_expires_is_an_alarm() {
     let library = needed_path("MANDOLINE_FAKETIME");
-    let file = |name: &str| format!("{}/../tests/tls/{name}", env!("CARGO_MANIFEST_DIR"));
-    let authority = file("authority.pem");
-    let certificate = file("node.pem");
-    let key = file("node.key");
+    let authority = tls_file("authority.pem");
+    let certificate = tls_file("node.pem");
+    let key = tls_file("node.key");
     let data = tempfile::tempdir().unwrap();
     let ports = free_ports(2);
     let token = data.path().join("token").display().to_string();
@@ -220,10 +218,9 @@ fn a_certificate_that_expires_is_an_alarm() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_hint_is_shown_everywhere_and_fails_no_check() {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
     let metrics = vec![pb::Metric { name: "memory".to_owned(), band: 200_000 }];
     let spec = pb::JobSpec { metrics, balance_every_ms: 500, ..kv() };
-    cluster.apply(&spec, TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &spec).await;
     let _task = cluster.start_task("kv-0").unwrap();
     cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     let assigner = cluster.addresses()[0].to_string();
@@ -241,10 +238,9 @@ async fn a_hint_is_shown_everywhere_and_fails_no_check() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_crash_is_shown_everywhere_and_only_repeated_ones_fail_the_check() {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
     // The brake would keep the last task.
     let spec = JobSpec { brake: Ratio::percent(100), ..JobSpec::new("kv".parse().unwrap()) };
-    cluster.apply(&(&spec).into(), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &(&spec).into()).await;
     let assigner = cluster.addresses()[0].to_string();
     let command = |name| run(&[name, "--assigners", &assigner]);
     let incident = "incident task_lost: job kv: kv-0 crashed or fell silent";
@@ -271,10 +267,9 @@ async fn a_crash_is_shown_everywhere_and_only_repeated_ones_fail_the_check() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_link_from_a_caller_to_a_task_that_the_leader_hears_is_named() {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &kv()).await;
     let assigner = cluster.addresses()[0].to_string();
-    let closed = local(free_ports(1)[0]).to_string();
+    let closed = free_address().to_string();
     let _task = Slicelet::builder("kv", "kv-0", &closed).assigners([&assigner]).start().unwrap();
     cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();

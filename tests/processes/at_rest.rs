@@ -5,10 +5,10 @@
 use std::io::Read as _;
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
 
-use mandoline_tests::command::{run_with, text};
-use mandoline_tests::http::ask;
+use mandoline_tests::http::until_ready;
+use mandoline_tests::jobs::apply_job;
 use mandoline_tests::nodes::Nodes;
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::ports::{free_address, free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 
@@ -31,9 +31,8 @@ impl Scene {
         let nodes = Nodes::start(3, &[]);
         let list = &nodes.list;
         let spec = "{name: kv, consistency: exclusive}";
-        let applied = run_with(&["job", "apply", "-", "--assigners", list], spec);
-        assert!(applied.status.success(), "{}", text(&applied.stderr));
-        let server = local(free_ports(1)[0]);
+        apply_job(list, spec);
+        let server = free_address();
         let mut others = Vec::from([
             format!("agent --job kv --assigners {list} --gate PORT --for {server} --key path:0 -- sleep 600"),
             format!("demo task --name kv-0 --assigners {list} --listen PORT --watch-listen PORT"),
@@ -46,8 +45,7 @@ impl Scene {
         others[0].0.event("Task is registered", &[]);
         until("the task to serve", || nodes.has_slices("kv-0").then_some(()));
         for (_, ports) in &others[2..] {
-            let ready = || ask(*ports.last()?, "GET", "/readyz", "").filter(|it| it.status == 200);
-            until("the process to be ready", ready);
+            until_ready(*ports.last().unwrap());
         }
         Self { others, server, nodes }
     }

@@ -6,12 +6,12 @@ use bytes::Bytes;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_proto::external::autosharding as pb;
 use mandoline_proto::external::autosharding::autosharding_service_client::AutoshardingServiceClient;
-use mandoline_tests::command::{run, run_with, text};
-use mandoline_tests::http::ask;
+use mandoline_tests::command::{assert_success, run_with};
+use mandoline_tests::http::until_ready;
 use mandoline_tests::nodes::Nodes;
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
-use mandoline_tests::wait::{TEST_TIMEOUT, until};
+use mandoline_tests::wait::TEST_TIMEOUT;
 use prost::Message as _;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -105,11 +105,9 @@ async fn a_client_follows_moves_at_an_assigner_and_at_a_distributor() {
     let listen = local(port).to_string();
     let args = ["distributor", "--autosharding", "--job", "kv", "--listen", &listen];
     let _distributor = Process::start(&[&args[..], &["--upstream", &nodes.list]].concat());
-    until("the distributor to be ready", || {
-        ask(local(port), "GET", "/readyz", "").filter(|answer| answer.status == 200)
-    });
-    let unfrozen = run(&["assignment", "unfreeze", "kv", "--assigners", &nodes.list]);
-    assert!(unfrozen.status.success(), "{}", text(&unfrozen.stderr));
+    until_ready(local(port));
+    let unfrozen = nodes.run(&["assignment", "unfreeze", "kv"]);
+    assert_success(&unfrozen);
     for (nth, port) in [nodes.ports[0], port].into_iter().enumerate() {
         let mut client = Client::open(port, "kv", 0).await.unwrap();
         let mut table = client.next().await.unwrap();
@@ -163,5 +161,5 @@ async fn a_rejected_assignment_is_an_alarm_and_mistakes_end_the_stream() {
         );
     }
     let _ahead = Client::open(port, "kv", generation + (1 << 32)).await.unwrap();
-    until("a warning", || nodes.nodes[0].stderr().contains("of a newer cluster").then_some(()));
+    nodes.nodes[0].until_logged("of a newer cluster");
 }

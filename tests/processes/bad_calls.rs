@@ -3,10 +3,8 @@
 use mandoline_core::spec::JobSpec;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
-use mandoline_tests::http::ask;
-use mandoline_tests::ports::{free_ports, local};
-use mandoline_tests::process::Process;
-use mandoline_tests::wait::{TEST_TIMEOUT, until};
+use mandoline_tests::nodes::SingleNode;
+use mandoline_tests::wait::TEST_TIMEOUT;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Response, Status};
 
@@ -14,8 +12,9 @@ type Admin = AdminClient<Channel>;
 
 #[tokio::test]
 async fn a_bad_call_is_refused_by_name() {
-    let dir = tempfile::tempdir().unwrap();
-    let (_node, mut admin) = node(dir.path().to_str().unwrap()).await;
+    let node = SingleNode::start(&[]);
+    let endpoint = Endpoint::from_shared(format!("http://{}", node.address)).unwrap();
+    let mut admin = AdminClient::new(endpoint.timeout(TEST_TIMEOUT).connect().await.unwrap());
     refuses_specs(&mut admin).await;
     refuses_drains(&mut admin).await;
     refuses_pins(&mut admin).await;
@@ -25,21 +24,6 @@ async fn a_bad_call_is_refused_by_name() {
     let status = admin.status(pb::StatusRequest {}).await.unwrap().into_inner();
     assert_eq!(status.jobs.len(), 1, "only the good call changed anything");
     assert_eq!(status.jobs[0].version, 1);
-}
-
-/// Starts a node, and connects to it.
-async fn node(data: &str) -> (Process, Admin) {
-    let ports = free_ports(2);
-    let listen = local(ports[0]).to_string();
-    let peer = local(ports[1]).to_string();
-    let args =
-        ["assigner", "--init", "--data-dir", data, "--listen", &listen, "--peer-listen", &peer];
-    let node = Process::start(&args);
-    until("the node to be ready", || {
-        ask(local(ports[0]), "GET", "/readyz", "").filter(|answer| answer.status == 200)
-    });
-    let endpoint = Endpoint::from_shared(format!("http://{listen}")).unwrap();
-    (node, AdminClient::new(endpoint.timeout(TEST_TIMEOUT).connect().await.unwrap()))
 }
 
 /// Checks the code of a refusal, and a part of its message.

@@ -4,7 +4,8 @@
 //! owners, and these counts must be zero on any machine.
 
 use mandoline_tests::command::{json, run, text};
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::paths::{path_in, tls_file};
+use mandoline_tests::ports::{free_address, free_addresses};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use serde_json::Value;
@@ -167,17 +168,14 @@ fn fleet_gets_server_sent_events_for_more_than_a_thousand_watchers() {
 #[test]
 fn soak_measures_each_process_of_a_cluster_with_tls_and_cleans_up() {
     let dir = tempfile::tempdir().unwrap();
-    let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
-    let file = |name: &str| format!("{}/../tests/tls/{name}", env!("CARGO_MANIFEST_DIR"));
+    let path = |name: &str| path_in(dir.path(), name);
     let token = path("token");
     let data = path("data");
     std::fs::write(&token, "0123456789abcdef0123456789abcdef\n").unwrap();
-    let ports = free_ports(2);
-    let assigner = local(ports[0]).to_string();
-    let peer = local(ports[1]).to_string();
-    let authority = file("authority.pem");
-    let certificate = file("node.pem");
-    let key = file("node.key");
+    let [assigner, peer] = free_addresses().map(|it| it.to_string());
+    let authority = tls_file("authority.pem");
+    let certificate = tls_file("node.pem");
+    let key = tls_file("node.key");
     let access = ["--tls-ca", &authority, "--token-file", &token];
     let node = ["assigner", "--init", "--listen", &assigner, "--peer-listen", &peer];
     let own = ["--data-dir", &data, "--tls-cert", &certificate, "--tls-key", &key];
@@ -214,7 +212,7 @@ fn soak_measures_each_process_of_a_cluster_with_tls_and_cleans_up() {
 
 #[test]
 fn soak_refuses_a_run_that_cannot_work() {
-    let nobody = local(free_ports(1)[0]).to_string();
+    let nobody = free_address().to_string();
     for (length, expected) in [("1s", "choose from 10s"), ("10s", "no assigner could")] {
         let output = run(&["bench", "soak", "--for", length, "--assigners", &nobody]);
         assert_eq!(output.status.code(), Some(2));

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use mandoline::clerk::Clerk;
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess, address};
-use mandoline_tests::paths::program;
+use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::wait::TEST_TIMEOUT;
 use tokio::time::{Instant, timeout};
 
@@ -89,8 +89,7 @@ struct Service {
 
 impl Service {
     async fn start() -> Self {
-        let cluster = Cluster::start(program(), 3).await.unwrap();
-        cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
+        let cluster = cluster_with_job(3, &kv()).await;
         let tasks = ["kv-0", "kv-1"].map(|name| cluster.start_task(name).unwrap());
         cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
         cluster.settled(TEST_TIMEOUT).await.unwrap();

@@ -4,7 +4,7 @@ use std::fs;
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener};
 
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::ports::{free_addresses, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use tokio::time::Instant;
@@ -35,7 +35,7 @@ pub(crate) fn serve_pages() -> SocketAddr {
 /// Starts a proxy that challenges everybody, and returns its address.
 fn start(work: u32) -> (tempfile::TempDir, Process, SocketAddr) {
     let folder = tempfile::tempdir().unwrap();
-    let [listen, admin] = <[u16; 2]>::try_from(free_ports(2)).unwrap().map(local);
+    let [listen, admin] = free_addresses();
     let file = folder.path().join("proxy.yaml");
     let server = serve_pages();
     let config = format!(

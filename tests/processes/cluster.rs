@@ -1,117 +1,40 @@
 //! A cluster of processes, as on many machines: three assigners, two tasks, a proxy, and an
 //! operator's commands.
 
-use std::process::Output;
-
 use mandoline_core::spec::JobSpec;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
-use mandoline_tests::command::{json, run, run_with, text};
-use mandoline_tests::http::{Answer, ask};
+use mandoline_tests::command::{assert_success, json, run, run_with, text};
+use mandoline_tests::http::{Answer, ask, until_ready};
+use mandoline_tests::nodes::{Nodes, spawn_node};
+use mandoline_tests::paths::path_in;
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use rustix::process::Signal;
 use serde_json::Value;
-use tempfile::TempDir;
 use tonic::metadata::MetadataValue;
 use tonic::transport::Endpoint;
 use tonic::{Code, Request};
 
-struct Cluster {
-    // Dropped before the directories that they write to.
-    nodes: Vec<Option<Process>>,
-    clients: Vec<u16>,
-    list: String,
-    _data: TempDir,
-}
-
-impl Cluster {
-    fn start(count: usize) -> Self {
-        let data = tempfile::tempdir().unwrap();
-        let ports = free_ports(2 * count);
-        let (clients, peers) = ports.split_at(count);
-        let seats: Vec<String> = clients
-            .iter()
-            .zip(peers)
-            .map(|(client, peer)| format!("127.0.0.1:{client}/{peer}"))
-            .collect();
-        let node = |index: usize| {
-            Some(Process::start(&[
-                "assigner",
-                "--listen",
-                &local(clients[index]).to_string(),
-                "--peer-listen",
-                &local(peers[index]).to_string(),
-                "--peers",
-                &seats.join(","),
-                "--data-dir",
-                data.path().join(index.to_string()).to_str().unwrap(),
-            ]))
-        };
-        let nodes = (0..count).map(node).collect();
-        let list: Vec<String> = clients.iter().map(|port| local(*port).to_string()).collect();
-        let cluster = Self { nodes, clients: clients.to_vec(), list: list.join(","), _data: data };
-        for port in &cluster.clients {
-            cluster.ready(*port);
-        }
-        cluster
-    }
-
-    fn ready(&self, port: u16) {
-        until("a node to be ready", || {
-            ask(local(port), "GET", "/readyz", "").filter(|answer| answer.status == 200)
-        });
-    }
-
-    fn to<'a>(&'a self, args: &[&'a str]) -> Vec<&'a str> {
-        [args, &["--assigners", &self.list]].concat()
-    }
-
-    fn run(&self, args: &[&str]) -> Output {
-        run(&self.to(args))
-    }
-
-    fn json(&self, args: &[&str]) -> Value {
-        json(&[&self.to(args)[..], &["-o", "json"]].concat())
-    }
-
-    fn status(&self) -> Value {
-        self.json(&["status"])
-    }
-
-    /// Returns the address of a node that does not lead.
-    fn follower(&self) -> String {
-        let status = self.status();
-        let nodes = status["nodes"].as_array().unwrap();
-        let follower = nodes.iter().find(|node| node["leader"] == false).expect("one follows");
-        follower["client_address"].as_str().unwrap().to_owned()
-    }
-}
-
-fn task(name: &str, assigners: &str) -> Process {
-    Process::start(&[
-        "demo",
-        "task",
-        "--name",
-        name,
-        "--listen",
-        "127.0.0.1:0",
-        "--assigners",
-        assigners,
-    ])
+/// Returns the address of a node that does not lead.
+fn follower_address(cluster: &Nodes) -> String {
+    let status = cluster.json(&["status"]);
+    let nodes = status["nodes"].as_array().unwrap();
+    let follower = nodes.iter().find(|node| node["leader"] == false).expect("one follows");
+    follower["client_address"].as_str().unwrap().to_owned()
 }
 
 const SPEC: &str = "name: kv\nheartbeat: 500ms\nreport_every: 500ms\nbalance_every: 1s\n";
 
 #[test]
 fn a_cluster_of_processes_does_the_main_job() {
-    let mut cluster = Cluster::start(3);
-    let follower = cluster.follower();
+    let mut cluster = Nodes::start(3, &[]);
+    let follower = follower_address(&cluster);
     creates_a_job(&cluster, &follower);
     freezes_and_unfreezes(&cluster, &follower);
 
-    let mut tasks = [task("kv-0", &cluster.list), task("kv-1", &cluster.list)];
+    let mut tasks = [cluster.task("kv-0"), cluster.task("kv-1")];
     until_both_serve(&cluster);
     let mut proxy = Proxy::start(&cluster.list);
     for key in 0..32 {
@@ -120,7 +43,7 @@ fn a_cluster_of_processes_does_the_main_job() {
     }
     // A task drains without failed requests, and the other one gets all keys.
     let drained = cluster.run(&["task", "drain", "kv-0", "--wait"]);
-    assert!(drained.status.success(), "{}", text(&drained.stderr));
+    assert_success(&drained);
     (0..32).for_each(|key| proxy.serves(key));
     tasks[0].signal(Signal::TERM);
     assert_eq!(tasks[0].ended(), Some(0), "{}", tasks[0].stderr());
@@ -128,7 +51,10 @@ fn a_cluster_of_processes_does_the_main_job() {
     assert_eq!(left.as_array().unwrap().len(), 1, "{left}");
 
     moves_leadership(&mut cluster);
-    let applied = run_with(&cluster.to(&["job", "apply", "-"]), &format!("{SPEC}band: 20%\n"));
+    let applied = run_with(
+        &["job", "apply", "-", "--assigners", &cluster.list],
+        &format!("{SPEC}band: 20%\n"),
+    );
     assert_eq!(text(&applied.stdout), "job kv is at version 2\n", "{}", text(&applied.stderr));
     proxy.serves(7);
 
@@ -138,7 +64,7 @@ fn a_cluster_of_processes_does_the_main_job() {
 }
 
 /// Creates the job through a node that does not lead.
-fn creates_a_job(cluster: &Cluster, follower: &str) {
+fn creates_a_job(cluster: &Nodes, follower: &str) {
     let apply = ["job", "apply", "-", "--assigners", follower];
     let applied = run_with(&apply, SPEC);
     assert_eq!(text(&applied.stdout), "job kv is at version 1\n", "{}", text(&applied.stderr));
@@ -151,17 +77,17 @@ fn creates_a_job(cluster: &Cluster, follower: &str) {
 }
 
 /// A follower passes other commands on, too, and the leader gets them.
-fn freezes_and_unfreezes(cluster: &Cluster, follower: &str) {
+fn freezes_and_unfreezes(cluster: &Nodes, follower: &str) {
     for (command, frozen) in [("freeze", true), ("unfreeze", false)] {
         let done = run(&["assignment", command, "kv", "--assigners", follower]);
-        assert!(done.status.success(), "{}", text(&done.stderr));
-        assert_eq!(cluster.status()["jobs"][0]["frozen"], frozen);
+        assert_success(&done);
+        assert_eq!(cluster.json(&["status"])["jobs"][0]["frozen"], frozen);
     }
 }
 
-fn until_both_serve(cluster: &Cluster) {
+fn until_both_serve(cluster: &Nodes) {
     let served = until("both tasks to serve", || {
-        let status = cluster.status();
+        let status = cluster.json(&["status"]);
         let job = &status["jobs"][0];
         let tasks = job["tasks"].as_array()?;
         let serve = |task: &Value| task["slices"].as_u64() > Some(0) && task["connected"] == true;
@@ -173,21 +99,21 @@ fn until_both_serve(cluster: &Cluster) {
 }
 
 /// Leadership moves on command, and a leader hands over when it is stopped.
-fn moves_leadership(cluster: &mut Cluster) {
-    let before = cluster.status();
+fn moves_leadership(cluster: &mut Nodes) {
+    let before = cluster.json(&["status"]);
     let heir = before["nodes"].as_array().unwrap().iter().find(|node| node["leader"] == false);
     let heir = heir.unwrap()["node"].as_u64().unwrap();
     let moved = cluster.run(&["cluster", "transfer", &heir.to_string()]);
-    assert!(moved.status.success(), "{}", text(&moved.stderr));
+    assert_success(&moved);
     let leader = until("the heir to lead", || {
-        let status = cluster.status();
+        let status = cluster.json(&["status"]);
         (status["leader"] == heir).then_some(heir as usize)
     });
-    let mut stopped = cluster.nodes[leader - 1].take().expect("it runs");
+    let mut stopped = cluster.nodes.remove(leader - 1);
     stopped.signal(Signal::TERM);
     assert_eq!(stopped.ended(), Some(0), "{}", stopped.stderr());
     until("another to lead", || {
-        let status = cluster.status();
+        let status = cluster.json(&["status"]);
         (status["leader"].is_u64() && status["leader"] != leader as u64).then_some(())
     });
 }
@@ -226,7 +152,7 @@ impl Proxy {
 #[test]
 fn a_token_is_asked_for_and_a_member_joins_with_it() {
     let dir = tempfile::tempdir().unwrap();
-    let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+    let path = |name: &str| path_in(dir.path(), name);
     let token = path("token");
     std::fs::write(&token, "0123456789abcdef0123456789abcdef\n").unwrap();
     let ports = free_ports(4);
@@ -235,14 +161,15 @@ fn a_token_is_asked_for_and_a_member_joins_with_it() {
     let node = |index: usize, begin: &[&str]| {
         let listen = address(2 * index);
         let peer = address(2 * index + 1);
-        let args =
-            ["assigner", "--listen", &listen, "--peer-listen", &peer, "--data-dir", &data[index]];
-        Process::start(&[&args[..], &["--token-file", &token], begin].concat())
+        spawn_node(
+            &listen,
+            &peer,
+            &data[index],
+            &[&["--token-file", token.as_str()], begin].concat(),
+        )
     };
     let _first = node(0, &["--init"]);
-    until("the node to be ready", || {
-        ask(local(ports[0]), "GET", "/readyz", "").filter(|answer| answer.status == 200)
-    });
+    until_ready(local(ports[0]));
     let shut_out = run(&["status", "--assigners", &address(0)]);
     assert_eq!(shut_out.status.code(), Some(2));
     assert!(text(&shut_out.stderr).contains("rejected this call"), "{}", text(&shut_out.stderr));
@@ -256,7 +183,7 @@ fn a_token_is_asked_for_and_a_member_joins_with_it() {
     });
     let removed =
         run(&["cluster", "remove", "2", "--assigners", &address(0), "--token-file", &token]);
-    assert!(removed.status.success(), "{}", text(&removed.stderr));
+    assert_success(&removed);
     let status = json(&[
         "cluster",
         "status",
@@ -272,8 +199,8 @@ fn a_token_is_asked_for_and_a_member_joins_with_it() {
 
 #[tokio::test]
 async fn a_call_that_was_passed_on_is_not_passed_on_again() {
-    let cluster = Cluster::start(3);
-    let endpoint = Endpoint::from_shared(format!("http://{}", cluster.follower())).unwrap();
+    let cluster = Nodes::start(3, &[]);
+    let endpoint = Endpoint::from_shared(format!("http://{}", follower_address(&cluster))).unwrap();
     let mut admin = AdminClient::new(endpoint.connect().await.unwrap());
     let spec = JobSpec::new("kv".parse().unwrap());
     let apply =

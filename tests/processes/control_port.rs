@@ -8,8 +8,9 @@ use std::path::Path;
 use std::process::Command;
 
 use mandoline_proto::pb;
-use mandoline_tests::command::{json, mandoline, run, run_with, text};
-use mandoline_tests::http::ask;
+use mandoline_tests::command::{json, mandoline, run, text};
+use mandoline_tests::http::{ask, until_ready};
+use mandoline_tests::jobs::apply_job;
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
@@ -23,12 +24,6 @@ fn node(dir: &Path) -> (Command, SocketAddr) {
     let data = dir.join("data");
     let args = ["assigner", "--init", "--listen", &listen, "--peer-listen", &peer, "--data-dir"];
     (mandoline(&[&args[..], &[data.to_str().unwrap()]].concat()), local(ports[0]))
-}
-
-fn ready(at: SocketAddr) {
-    until("the node to be ready", || {
-        ask(at, "GET", "/readyz", "").filter(|answer| answer.status == 200)
-    });
 }
 
 /// Sends raw bytes by HTTP/1.1, and returns the status of the answer.
@@ -48,10 +43,9 @@ fn no_web_page_commands_a_cluster() {
     let dir = tempfile::tempdir().unwrap();
     let (command, at) = node(dir.path());
     let _node = Process::spawn(command);
-    ready(at);
+    until_ready(at);
     let address = at.to_string();
-    let applied = run_with(&["job", "apply", "-", "--assigners", &address], "name: kv\n");
-    assert!(applied.status.success(), "{}", text(&applied.stderr));
+    apply_job(&address, "name: kv\n");
 
     let freeze = pb::FreezeJobRequest { job: "kv".to_owned(), unfreeze: false }.encode_to_vec();
     let length = u32::try_from(freeze.len()).unwrap().to_be_bytes();
@@ -92,7 +86,7 @@ fn silent_connections_keep_nobody_out() {
     limited.args(["-c", "ulimit -n 100; exec \"$0\" \"$@\""]).arg(command.get_program());
     limited.args(command.get_args());
     let _node = Process::spawn(limited);
-    ready(at);
+    until_ready(at);
     let silent: Vec<TcpStream> = (0..150).map(|_| TcpStream::connect(at).unwrap()).collect();
     for _ in 0..3 {
         assert_eq!(ask(at, "GET", "/readyz", "").map(|answer| answer.status), Some(200));
@@ -111,7 +105,7 @@ fn a_nodes_data_is_for_its_own_user_and_an_empty_variable_counts_as_none() {
         command.env(format!("MANDOLINE_{name}"), "");
     }
     let _node = Process::spawn(command);
-    ready(at);
+    until_ready(at);
     let mut folders = vec![dir.path().join("data")];
     let mut files = 0;
     while let Some(folder) = folders.pop() {
@@ -174,7 +168,7 @@ fn an_assigner_without_descriptors_says_so_waits_and_recovers() {
     let dir = tempfile::tempdir().unwrap();
     let (command, at) = node(dir.path());
     let node = Process::spawn(command);
-    ready(at);
+    until_ready(at);
     // Fewer than are open already.
     let before = node.limit_descriptors(Some(8));
     let waits = TcpStream::connect(at).unwrap();
@@ -184,6 +178,6 @@ fn an_assigner_without_descriptors_says_so_waits_and_recovers() {
         is_said.then_some(())
     });
     node.limit_descriptors(before);
-    ready(at);
+    until_ready(at);
     drop(waits);
 }

@@ -5,11 +5,12 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::Command;
 
-use mandoline_lab::bench::processes::{Cluster, ProxyOptions};
+use mandoline_lab::bench::processes::ProxyOptions;
 use mandoline_tests::command::text;
 use mandoline_tests::http::ask;
-use mandoline_tests::paths::{needed_path, program};
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::jobs::cluster_with_job;
+use mandoline_tests::paths::{needed_path, repository_path};
+use mandoline_tests::ports::free_address;
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use serde_json::Value;
@@ -17,7 +18,7 @@ use serde_json::Value;
 use crate::callers::{Callers, kv};
 
 fn deploy(file: &str) -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../deploy").join(file)
+    repository_path("deploy").join(file)
 }
 
 fn read(file: &str) -> String {
@@ -73,8 +74,7 @@ fn series(prometheus: SocketAddr, query: &str) -> Option<usize> {
 #[ignore = "needs Prometheus"]
 async fn each_panel_finds_data() {
     let programs = needed_path("MANDOLINE_PROMETHEUS");
-    let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &kv()).await;
     let _task = cluster.start_task("kv-0").unwrap();
     cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
@@ -87,7 +87,7 @@ async fn each_panel_finds_data() {
         deploy("prometheus/rules.yaml").canonicalize().unwrap().display()
     );
     std::fs::write(&config, scrape).unwrap();
-    let listen = local(free_ports(1)[0]);
+    let listen = free_address();
     let mut command = Command::new(programs.join("prometheus"));
     command.arg(format!("--config.file={}", config.display()));
     command.arg(format!("--storage.tsdb.path={}", cluster.dir().join("series").display()));

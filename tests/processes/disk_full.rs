@@ -12,7 +12,8 @@ use std::time::Duration;
 use mandoline_core::spec::{Band, JobSpec, Ratio};
 use mandoline_lab::bench::processes::{Cluster, Process};
 use mandoline_proto::pb;
-use mandoline_tests::http::ask;
+use mandoline_tests::http::metrics_page;
+use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::paths::program;
 use mandoline_tests::wait::TEST_TIMEOUT;
 
@@ -69,13 +70,12 @@ async fn check(cluster: &Cluster, jobs: u32) {
 
 #[tokio::test]
 async fn the_metrics_show_the_space_that_the_file_takes_and_not_its_length() {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&job(1), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &job(1)).await;
     let node = &cluster.nodes[0];
     // The database lengthens a full file in the same way, without writing to the new part.
     let file = std::fs::File::options().write(true).open(node.data.join("raft.redb")).unwrap();
     file.set_len(64 << 20).unwrap();
-    let page = ask(node.client, "GET", "/metrics", "").unwrap().body;
+    let page = metrics_page(node.client);
     let shown = page.lines().find_map(|line| line.strip_prefix("mandoline_assigner_disk_bytes "));
     let shown: u64 = shown.unwrap().parse().unwrap();
     let file = file.metadata().unwrap();
@@ -138,8 +138,7 @@ async fn a_full_disk_stops_the_node_by_name_and_loses_nothing() {
 
 /// Tests one node with a limit on the size of its file.
 async fn file_may_not_grow() {
-    let mut cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&job(0), TEST_TIMEOUT).await.unwrap();
+    let mut cluster = cluster_with_job(1, &job(0)).await;
     let mut jobs = 1;
     let bytes: u64 = std::fs::read_dir(&cluster.nodes[0].data)
         .unwrap()

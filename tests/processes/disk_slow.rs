@@ -6,7 +6,7 @@ use std::process::Command;
 use mandoline_lab::bench::processes::{Cluster, Process};
 use mandoline_proto::pb;
 use mandoline_tests::command::json;
-use mandoline_tests::http::ask;
+use mandoline_tests::http::metrics_page;
 use mandoline_tests::paths::program;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use serde_json::Value;
@@ -18,7 +18,7 @@ use crate::disk_full::job;
 /// Builds the library that slows down the syncs of a process.
 fn slow_syncs(dir: &Path) -> PathBuf {
     let library = dir.join("slow_syncs.so");
-    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/processes/slow_syncs.c");
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/processes/slow_syncs.c");
     let mut build = Command::new("cc");
     build.args(["-shared", "-fPIC", source, "-ldl", "-o"]).arg(&library);
     assert!(build.status().expect("`cc` is installed").success());
@@ -67,7 +67,7 @@ async fn a_node_whose_disk_was_slow_can_replace_another_one() {
     std::fs::write(&delays[slow], "800").unwrap();
     let client = cluster.nodes[slow].client;
     let has_alarm = || {
-        let page = ask(client, "GET", "/metrics", "").unwrap().body;
+        let page = metrics_page(client);
         page.contains("mandoline_assigner_alarms{alarm=\"disk_slow\"} 1")
     };
     // Only writes show that a disk is slow. The leader sends many while the disk is busy with one.

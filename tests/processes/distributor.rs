@@ -3,8 +3,8 @@
 
 use mandoline::{Clerk, Generation};
 use mandoline_lab::bench::processes::{Cluster, address};
-use mandoline_tests::command::{run, text};
-use mandoline_tests::http::{Answer, ask};
+use mandoline_tests::command::assert_fails;
+use mandoline_tests::http::{Answer, ask, until_ready};
 use mandoline_tests::paths::program;
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
@@ -51,7 +51,7 @@ async fn callers_go_by_a_distributor_when_all_assigners_are_dead() {
     cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
     let _tasks = [cluster.start_task("kv-0").unwrap(), cluster.start_task("kv-1").unwrap()];
     cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
-    is_ready(at_first);
+    until_ready(local(at_first));
     // A second distributor follows the first one.
     let second_cache = cluster.dir().join("second").display().to_string();
     let _second = start(&place(at_first), &place(at_second), &second_cache);
@@ -79,17 +79,11 @@ async fn callers_go_by_a_distributor_when_all_assigners_are_dead() {
     // A proxy that knows nobody else can use it like an assigner.
     let args = ["proxy", "--listen", "127.0.0.1:0", "--admin", &place(admin)];
     let _proxy = Process::start(&[&args[..], &["--assigners", &place(at_third)]].concat());
-    is_ready(admin);
+    until_ready(local(admin));
 }
 
 fn page(port: u16, path: &str) -> Answer {
     ask(local(port), "GET", path, "").unwrap()
-}
-
-fn is_ready(port: u16) {
-    until("the process to be ready", || {
-        ask(local(port), "GET", "/readyz", "").filter(|answer| answer.status == 200)
-    });
 }
 
 fn clerk(port: u16) -> Clerk {
@@ -149,8 +143,6 @@ fn what_a_distributor_cannot_do_is_refused() {
             "cannot create the cache directory /dev/null/x",
         ),
     ] {
-        let bad = run(&[&["distributor"], args].concat());
-        assert_eq!(bad.status.code(), Some(2), "{args:?}");
-        assert!(text(&bad.stderr).contains(says), "{args:?}: {}", text(&bad.stderr));
+        assert_fails(&[&["distributor"], args].concat(), 2, says);
     }
 }

@@ -5,8 +5,9 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use mandoline_tests::command::{json, run, run_with, text};
-use mandoline_tests::http::ask;
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::http::{ask, metrics_page};
+use mandoline_tests::nodes::SingleNode;
+use mandoline_tests::ports::{free_address, free_addresses};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 
@@ -15,22 +16,15 @@ const HELLO: &str = "routes: [{name: hello, path: /hello, job: kv, key: host}]\n
 /// An assigner, which can die.
 pub(super) struct Scene {
     pub(super) assigner: String,
-    node: Option<Process>,
+    node: Option<SingleNode>,
     pub(super) dir: tempfile::TempDir,
 }
 
 impl Scene {
     pub(super) fn start(more: &[&str]) -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let [http, peer] = <[u16; 2]>::try_from(free_ports(2)).unwrap();
-        let assigner = local(http).to_string();
-        let peer = local(peer).to_string();
-        let data = dir.path().join("node").display().to_string();
-        let place = ["--data-dir", &data, "--listen", &assigner, "--peer-listen", &peer];
-        let node = Process::start(&[&["assigner", "--init"], &place[..], more].concat());
-        until("the node to be ready", || {
-            ask(local(http), "GET", "/readyz", "").filter(|answer| answer.status == 200)
-        });
+        let node = SingleNode::start(more);
+        let assigner = node.address.to_string();
         Self { assigner, node: Some(node), dir }
     }
 
@@ -57,10 +51,8 @@ pub(super) struct TestProxy {
 
 impl TestProxy {
     pub(super) fn start(folder: &Path, number: usize, source: &str) -> Self {
-        let [requests, admin] = <[u16; 2]>::try_from(free_ports(2)).unwrap();
+        let [requests, admin] = free_addresses();
         let file = folder.join(format!("proxy-{number}.yaml"));
-        let requests = local(requests);
-        let admin = local(admin);
         let config = format!(
             "{{listen: '{requests}', admin: '{admin}', assigners: ['{source}'], workers: 1,
               documents: {{include: ['routes/*'], cache: documents-{number}}},
@@ -100,7 +92,7 @@ impl TestProxy {
 #[test]
 fn documents_reach_ten_proxies_and_outlive_the_assigners() {
     let mut scene = Scene::start(&[]);
-    let relay = local(free_ports(1)[0]).to_string();
+    let relay = free_address().to_string();
     let _distributor = Process::start(&[
         "distributor",
         "--job",
@@ -126,7 +118,7 @@ fn documents_reach_ten_proxies_and_outlive_the_assigners() {
     let proxy = &proxies[0];
     proxy.reaches("/other", true);
     assert!(proxy.routes("/hello"), "its old version is in force");
-    let metrics = ask(proxy.admin, "GET", "/metrics", "").unwrap().body;
+    let metrics = metrics_page(proxy.admin);
     for line in [
         "mandoline_proxy_documents_rejected 1\n",
         "mandoline_proxy_document_version{document=\"routes/hello.yaml\"} 1\n",
@@ -172,7 +164,7 @@ fn mistakes_elsewhere_do_not_hold_documents_up() {
     assert_eq!(proxy.edit("workers: 2", "workers: 1"), 200);
 
     // With other assigners, the proxy follows their documents.
-    let nobody = local(free_ports(1)[0]).to_string();
+    let nobody = free_address().to_string();
     assert_eq!(proxy.edit("assigners: [", &format!("assigners: ['{nobody}', ")), 200);
     scene.set("routes/other.yaml", "routes: [{path: /another, job: kv, key: host}]\n");
     proxy.reaches("/another", true);
@@ -211,7 +203,7 @@ fn a_document_beyond_its_limits_keeps_its_former_version() {
 fn a_distributor_has_documents_from_its_cache() {
     let mut scene = Scene::start(&[]);
     scene.set("routes/hello.yaml", HELLO);
-    let relay = local(free_ports(1)[0]).to_string();
+    let relay = free_address().to_string();
     let cache = scene.dir.path().join("cache");
     let distributor = || {
         let cache = cache.to_str().unwrap();

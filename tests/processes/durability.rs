@@ -17,7 +17,7 @@ use mandoline_proto::pb::admin_client::AdminClient;
 use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::pb::session_request::Request as Asked;
 use mandoline_proto::pb::tasks_client::TasksClient;
-use mandoline_tests::paths::program;
+use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::wait::TEST_TIMEOUT;
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
@@ -236,14 +236,13 @@ fn seeded() -> SplitMix64 {
 async fn what_was_acknowledged_survives_the_death_of_every_node() {
     let kills = number("MANDOLINE_KILLS", 12);
     let mut prng = seeded();
-    let mut cluster = Cluster::start(program(), 3).await.unwrap();
     // A task counts as lost only after an hour, so every acknowledged session must stay.
     let spec = JobSpec {
         heartbeat: Duration::from_secs(3_600),
         balance_every: Duration::from_millis(200),
         ..JobSpec::new("tasks".parse().unwrap())
     };
-    cluster.apply(&(&spec).into(), TEST_TIMEOUT).await.unwrap();
+    let mut cluster = cluster_with_job(3, &(&spec).into()).await;
     let notes = Notes::default();
     let shown = Arc::<Mutex<Shown>>::default();
     let stop = CancellationToken::new();

@@ -4,14 +4,15 @@
 
 use std::collections::BTreeMap;
 use std::io::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
 use mandoline_core::assignment::Assignment;
 use mandoline_lab::bench::processes::Cluster;
 use mandoline_tests::command::{mandoline, text};
-use mandoline_tests::paths::{needed_path, program};
+use mandoline_tests::jobs::cluster_with_job;
+use mandoline_tests::paths::{needed_path, repository_path};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::TEST_TIMEOUT;
 use rustix::process::Signal;
@@ -34,7 +35,7 @@ impl Kubernetes {
     fn start() -> Self {
         let programs = needed_path("MANDOLINE_KUBERNETES");
         let folder = tempfile::tempdir().unwrap();
-        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/kubernetes/api-server");
+        let script = repository_path("tests/kubernetes/api-server");
         let mut command = Command::new(script);
         command.arg(folder.path());
         let mut server = Process::spawn(command);
@@ -90,8 +91,7 @@ impl Kubernetes {
 #[ignore = "needs a Kubernetes API server"]
 async fn the_pods_of_a_service_are_tasks() {
     let kubernetes = Kubernetes::start();
-    let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &kv()).await;
     let server = Plain::start("any", ANY).await;
     let health = format!("http://{}/livez", server.listed().trim_start_matches("any="));
 

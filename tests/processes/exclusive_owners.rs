@@ -10,7 +10,7 @@ use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions, TaskProcess, page};
 use mandoline_proto::pb;
 use mandoline_tests::command::run;
-use mandoline_tests::paths::program;
+use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::wait::TEST_TIMEOUT;
 use rustix::process::Signal;
 use serde_json::Value;
@@ -36,8 +36,7 @@ fn job(consistency: Consistency) -> pb::JobSpec {
 }
 
 async fn two_tasks(spec: &pb::JobSpec) -> (Cluster, TaskProcess, TaskProcess) {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(spec, TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, spec).await;
     let one = cluster.start_task("kv-0").unwrap();
     let two = cluster.start_task("kv-1").unwrap();
     cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
@@ -158,9 +157,8 @@ async fn a_task_that_was_killed_has_its_slices_back_within_its_grace() {
 /// logs of the tasks.
 async fn restart_all(consistency: Consistency) -> (usize, String) {
     const TASKS: usize = 3;
-    let cluster = Cluster::start(program(), 1).await.unwrap();
     let spec = pb::JobSpec { lease_ms: None, heartbeat_ms: 1_000, ..job(consistency) };
-    cluster.apply(&spec, TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &spec).await;
     let mut tasks = vec![cluster.start_task("kv-0").unwrap()];
     cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();

@@ -5,22 +5,19 @@ use std::net::SocketAddr;
 
 use mandoline::Clerk;
 use mandoline_lab::bench::processes::Cluster;
-use mandoline_tests::command::{run, run_with, text};
-use mandoline_tests::http::ask;
-use mandoline_tests::paths::program;
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::command::{run, text};
+use mandoline_tests::http::{metrics_page, until_ready};
+use mandoline_tests::jobs::apply_job;
+use mandoline_tests::paths::{program, tls_file};
+use mandoline_tests::ports::{free_address, free_addresses};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use serde_json::Value;
 use tokio::time::timeout;
 
-fn file(name: &str) -> String {
-    format!("{}/../tests/tls/{name}", env!("CARGO_MANIFEST_DIR"))
-}
-
 /// Returns the sum of a family of the proxy's metrics.
 fn number(admin: SocketAddr, begins: &str) -> u64 {
-    let metrics = ask(admin, "GET", "/metrics", "").unwrap().body;
+    let metrics = metrics_page(admin);
     let of_it = metrics.lines().filter(|line| line.starts_with(begins));
     of_it.filter_map(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).sum()
 }
@@ -29,8 +26,7 @@ fn number(admin: SocketAddr, begins: &str) -> u64 {
 async fn grpc_goes_through_the_proxy_from_end_to_end() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
     let assigner = cluster.addresses()[0].to_string();
-    let ports = free_ports(3);
-    let [clear, tls, admin] = [ports[0], ports[1], ports[2]].map(local);
+    let [clear, tls, admin] = free_addresses();
     let config = cluster.dir().join("proxy.yaml");
     let yaml = format!(
         "admin: {admin}
@@ -45,21 +41,18 @@ routes:
 pools:
   control: {{servers: ['{assigner}'], health: {{check: tcp}}}}
 ",
-        file("node.pem"),
-        file("node.key")
+        tls_file("node.pem"),
+        tls_file("node.key")
     );
     std::fs::write(&config, yaml).unwrap();
     let _proxy = Process::start(&["proxy", "--config", config.to_str().unwrap()]);
-    until("the proxy to be ready", || {
-        ask(admin, "GET", "/readyz", "").filter(|answer| answer.status == 200)
-    });
+    until_ready(admin);
     let clear = clear.to_string();
     let tls = tls.to_string();
 
     // Sends single calls. One fails, and its status is the server's.
-    let applied = run_with(&["job", "apply", "-", "--assigners", &clear], "name: kv\n");
-    assert!(applied.status.success(), "{}", text(&applied.stderr));
-    let by_tls = ["--assigners", &tls, "--tls-ca", &file("authority.pem")];
+    apply_job(&clear, "name: kv\n");
+    let by_tls = ["--assigners", &tls, "--tls-ca", &tls_file("authority.pem")];
     let status = run(&[&["status", "-o", "json"][..], &by_tls].concat());
     let status: Value = serde_json::from_slice(&status.stdout)
         .unwrap_or_else(|error| panic!("{error}: {}", text(&status.stderr)));
@@ -73,7 +66,7 @@ pools:
     assert!(number(admin, "mandoline_proxy_connects_total") <= 4);
 
     // Opens long streams: a task's session, and a clerk's watch.
-    let listen = local(free_ports(1)[0]).to_string();
+    let listen = free_address().to_string();
     let task = ["demo", "task", "--name", "a", "--listen", &listen, "--assigners", &clear];
     let _task = Process::start(&task);
     let clerk = Clerk::builder("kv").sources([&clear]).start().unwrap();

@@ -4,8 +4,8 @@
 use std::net::SocketAddr;
 use std::ops::RangeInclusive;
 
-use mandoline_tests::command::{run, run_with, text};
-use mandoline_tests::http::ask;
+use mandoline_tests::command::{assert_success, run, run_with};
+use mandoline_tests::http::{ask, until_ready};
 use mandoline_tests::ports::local;
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
@@ -97,7 +97,7 @@ impl HostedCluster {
     pub(crate) fn apply(&self, spec: &str) {
         let args = ["job", "apply", "-", "--assigners", &self.list];
         let applied = self.hosts.within(CALLERS, || run_with(&args, spec));
-        assert!(applied.status.success(), "{}", text(&applied.stderr));
+        assert_success(&applied);
     }
 
     /// Runs an operator's command. Returns its output, or null if there is none.
@@ -137,8 +137,7 @@ impl HostedCluster {
         let admin = local(port + 1).to_string();
         let proxy =
             self.client(CALLERS, &["proxy", "--job", job, "--listen", &listen, "--admin", &admin]);
-        let is_ready = || ask(local(port + 1), "GET", "/readyz", "").filter(|it| it.status == 200);
-        self.hosts.within(CALLERS, || until("the proxy to be ready", is_ready));
+        self.hosts.within(CALLERS, || until_ready(local(port + 1)));
         (proxy, local(port))
     }
 }

@@ -6,12 +6,13 @@ use std::time::Duration;
 use mandoline_access::caller_token::TokenDigest;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_distributor::connect::Connector;
-use mandoline_lab::bench::processes::{Cluster, ProxyOptions};
+use mandoline_lab::bench::processes::ProxyOptions;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
 use mandoline_tests::command::{run, run_with, text};
 use mandoline_tests::http::ask;
-use mandoline_tests::paths::program;
+use mandoline_tests::jobs::cluster_with_job;
+use mandoline_tests::paths::path_in;
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
@@ -24,8 +25,7 @@ use crate::callers::kv;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_hottest_key_is_shown_as_its_callers_write_it() {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &kv()).await;
     let task = cluster.start_task("kv-0").unwrap();
     cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     let assigners = cluster.addresses()[0].to_string();
@@ -42,8 +42,7 @@ async fn the_hottest_key_is_shown_as_its_callers_write_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_without_the_library_names_the_cost_of_a_key() {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &kv()).await;
     let server = Plain::start("plain", ANY).await;
     let _agent = agent(&cluster, &["--tasks", &server.listed()]);
     cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
@@ -63,7 +62,7 @@ async fn a_server_without_the_library_names_the_cost_of_a_key() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_operators_read_a_key_from_a_path() {
     let dir = tempfile::tempdir().unwrap();
-    let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+    let path = |name: &str| path_in(dir.path(), name);
     let rights = [("node", "peer"), ("operator", "operate kv"), ("caller", "call kv")];
     let callers = rights.map(|(name, right)| {
         fs::write(path(name), name.repeat(8)).unwrap();

@@ -3,61 +3,37 @@
 
 use std::net::TcpListener;
 
-use mandoline_tests::command::{json, run, run_with, text};
-use mandoline_tests::http::ask;
-use mandoline_tests::ports::{free_ports, local};
-use mandoline_tests::process::Process;
+use mandoline_tests::command::{assert_success, json, run, run_with, text};
+use mandoline_tests::http::until_ready;
+use mandoline_tests::nodes::Nodes;
+use mandoline_tests::ports::{free_address, local};
 use mandoline_tests::wait::until;
 use rustix::process::Signal;
 
-/// Starts nodes of one cluster, and returns them with their addresses.
-fn nodes(dir: &std::path::Path, count: usize) -> Vec<(Process, String)> {
-    let ports = free_ports(2 * count);
-    let seat = |ports: &[u16]| format!("127.0.0.1:{}/{}", ports[0], ports[1]);
-    let seats = ports.chunks(2).map(seat).collect::<Vec<_>>().join(",");
-    let node = |ports: &[u16]| {
-        let [listen, peer] = [ports[0], ports[1]].map(|port| local(port).to_string());
-        let data = dir.join(ports[0].to_string());
-        let args = ["assigner", "--listen", &listen, "--peer-listen", &peer, "--peers", &seats];
-        (Process::start(&[&args[..], &["--data-dir", data.to_str().unwrap()]].concat()), listen)
-    };
-    let nodes: Vec<_> = ports.chunks(2).map(node).collect();
-    nodes.iter().for_each(|(_, address)| is_ready(address));
-    nodes
-}
-
-fn is_ready(node: &str) {
-    until("a node to be ready", || {
-        ask(node.parse().unwrap(), "GET", "/readyz", "").filter(|answer| answer.status == 200)
-    });
-}
-
 #[test]
 fn a_change_is_made_whichever_of_three_nodes_hangs() {
-    let dir = tempfile::tempdir().unwrap();
-    let nodes = nodes(dir.path(), 3);
-    for (index, (hangs, address)) in nodes.iter().enumerate() {
-        let others = nodes.iter().map(|(_, other)| other).filter(|other| *other != address);
-        let list = [address].into_iter().chain(others).cloned().collect::<Vec<_>>().join(",");
+    let cluster = Nodes::start(3, &[]);
+    for (index, (hangs, address)) in cluster.nodes.iter().zip(cluster.list.split(',')).enumerate() {
+        let others = cluster.list.split(',').filter(|other| *other != address);
+        let list = [address].into_iter().chain(others).collect::<Vec<_>>().join(",");
         hangs.signal(Signal::STOP);
         // One of the suspended nodes is the leader, so the others elect a new one first.
         let args = ["job", "apply", "-", "--timeout", "1m", "--assigners", &list];
         let applied = run_with(&args, &format!("name: kv{index}\n"));
         hangs.signal(Signal::CONT);
-        assert!(applied.status.success(), "{}", text(&applied.stderr));
-        is_ready(address);
+        assert_success(&applied);
+        until_ready(address.parse().unwrap());
     }
 }
 
 #[test]
 fn a_node_that_does_not_answer_is_passed_over_and_a_lone_survivor_says_why() {
-    let dir = tempfile::tempdir().unwrap();
-    let [(mut first, at_first), (_second, at_second)] =
-        nodes(dir.path(), 2).try_into().ok().unwrap();
+    let mut cluster = Nodes::start(2, &[]);
+    let [at_first, at_second] = [0, 1].map(|index| local(cluster.ports[index]));
     // Accepts connections, but never answers.
     let mute = TcpListener::bind("127.0.0.1:0").unwrap();
     let mute = mute.local_addr().map(|address| (mute, address.to_string())).unwrap();
-    let gone = local(free_ports(1)[0]).to_string();
+    let gone = free_address().to_string();
     let apply = |assigners: &str| {
         let args = ["job", "apply", "-", "--if-version", "0", "--timeout", "1m"];
         run_with(&[&args[..], &["--assigners", assigners]].concat(), "name: kv\n")
@@ -73,8 +49,8 @@ fn a_node_that_does_not_answer_is_passed_over_and_a_lone_survivor_says_why() {
     assert_eq!(jobs(&format!("{gone},{at_first}")).as_array().map(Vec::len), Some(1));
 
     // The remaining node cannot lead alone.
-    first.signal(Signal::KILL);
-    first.ended();
+    cluster.nodes[0].signal(Signal::KILL);
+    cluster.nodes[0].ended();
     let both = format!("{at_first},{at_second}");
     let led_by_nobody = || {
         let refused = run_with(&["job", "apply", "-", "--assigners", &both], "name: kv2\n");

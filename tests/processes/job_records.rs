@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+use mandoline_tests::command::generation_of;
 use mandoline_tests::http::ask;
+use mandoline_tests::jobs::demo_task;
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::two_tasks::Scene;
@@ -13,14 +15,13 @@ use serde_json::{Value, json};
 #[test]
 fn the_story_of_a_key_agrees_with_the_recorded_moves() {
     let mut scene = Scene::start();
-    let third = ["--name", "kv-2", "--listen", "127.0.0.1:0", "--assigners", &scene.assigner];
-    let third = Process::start(&[&["demo", "task"], &third[..]].concat());
+    let third = demo_task("kv-2", &scene.assigner);
     until("the third task to serve", || {
         let tasks = scene.json(&["task", "list"]);
         let serves = |task: &Value| task["name"] == "kv-2" && task["slices"].as_u64() > Some(0);
         tasks.as_array()?.iter().any(serves).then_some(())
     });
-    scene.processes.remove(1).signal(Signal::KILL);
+    scene.tasks.remove(0).signal(Signal::KILL);
     until("its slices to move", || {
         let tasks = scene.json(&["task", "list"]);
         (tasks.as_array()?.len() == 2).then_some(())
@@ -92,11 +93,7 @@ fn a_job_that_is_made_again_goes_on_for_tasks_and_callers() {
         answer.filter(|answer| answer.status == status).map(drop)
     };
     until("the proxy to reach a task", || answers(204));
-    let newest = |scene: &Scene| {
-        let generation = scene.json(&["job", "get", "kv"])["generation"].clone();
-        let (incarnation, number) = generation.as_str().unwrap().split_once('.').unwrap();
-        (incarnation.parse::<u64>().unwrap(), number.parse::<u64>().unwrap())
-    };
+    let newest = |scene: &Scene| generation_of(&scene.json(&["job", "get", "kv"]));
     let before = newest(&scene);
     scene.refused(&["job", "delete", "kv"], 2, "job kv has 2 tasks: stop them first");
     assert_eq!(scene.json(&["job", "delete", "kv", "--force"]), json!({ "name": "kv" }));

@@ -1,23 +1,24 @@
 //! Runs the binary as the manifests of `deploy/kubernetes` and the hook in `docs/kubernetes.md` do.
 //! `tests/kubernetes/run` checks the manifests themselves, and the chart that they come from.
 
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::Duration;
 
 use mandoline_core::spec::JobSpec;
 use mandoline_lab::bench::processes::Cluster;
 use mandoline_proto::pb::{JobStatus, TaskStatus};
-use mandoline_tests::command::{mandoline, run, run_with, text};
-use mandoline_tests::http::ask;
-use mandoline_tests::paths::program;
+use mandoline_tests::command::{assert_success, mandoline, run, run_with, text};
+use mandoline_tests::http::until_ready;
+use mandoline_tests::jobs::cluster_with_job;
+use mandoline_tests::paths::repository_path;
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
-use mandoline_tests::wait::{TEST_TIMEOUT, until};
+use mandoline_tests::wait::TEST_TIMEOUT;
 use serde_json::Value;
 use tokio::time::Instant;
 
 fn read(name: &str) -> String {
-    let path = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("..").join(name);
+    let path = repository_path(name);
     std::fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
@@ -78,12 +79,11 @@ fn slices(job: &JobStatus, name: &str) -> Option<u64> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_hook_of_a_task_ends_when_it_has_no_slices_or_after_its_time() {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
     let spec = JobSpec {
         balance_every: Duration::from_millis(200),
         ..JobSpec::new("kv".parse().unwrap())
     };
-    cluster.apply(&(&spec).into(), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &(&spec).into()).await;
     let assigner = cluster.nodes[0].client.to_string();
     let hook = |words: &[String], task: &str| {
         let mut command = mandoline(&words.iter().map(String::as_str).collect::<Vec<_>>());
@@ -115,7 +115,7 @@ async fn the_hook_of_a_task_ends_when_it_has_no_slices_or_after_its_time() {
         assert_eq!(hook(&short, "kv-1").status.code(), Some(1));
         assert!(began.elapsed() >= Duration::from_secs(1), "{:?}", began.elapsed());
         let back = run(&["task", "undrain", "kv-1", "--assigners", &assigner]);
-        assert!(back.status.success(), "{}", text(&back.stderr));
+        assert_success(&back);
     }
 }
 
@@ -131,7 +131,7 @@ fn assigners_start_all_at_once_and_each_caller_has_its_own_rights() {
     let folder = tempfile::tempdir().unwrap();
     let access = folder.path().join("access");
     let made = run(&["access", "init", "--job", "kv", "--dir", access.to_str().unwrap()]);
-    assert!(made.status.success(), "{}", text(&made.stderr));
+    assert_success(&made);
     let container = &set["spec"]["template"]["spec"]["containers"][0];
     let args = words(&container["args"]);
     let ports = free_ports(6);
@@ -160,9 +160,7 @@ fn assigners_start_all_at_once_and_each_caller_has_its_own_rights() {
         })
         .collect();
     for index in 0..3 {
-        until("an assigner to be ready", || {
-            ask(local(ports[2 * index]), "GET", "/readyz", "").filter(|page| page.status == 200)
-        });
+        until_ready(local(ports[2 * index]));
     }
 
     let assigner = local(ports[0]).to_string();
@@ -172,7 +170,7 @@ fn assigners_start_all_at_once_and_each_caller_has_its_own_rights() {
     };
     for spec in ["name: kv", "name: carts"] {
         let applied = call(("Job", "apply-kv"), &["job", "apply", "-"], spec);
-        assert!(applied.status.success(), "{}", text(&applied.stderr));
+        assert_success(&applied);
     }
     for (job, says) in [("kv", "kv-0"), ("carts", "it needs the right `serve carts`")] {
         let drain = ["task", "drain", "kv-0", "--job", job];
@@ -181,7 +179,7 @@ fn assigners_start_all_at_once_and_each_caller_has_its_own_rights() {
     }
     let show = ["assignment", "show", "carts"];
     let shown = call(("Deployment", "proxy"), &show, "");
-    assert!(shown.status.success(), "{}", text(&shown.stderr));
+    assert_success(&shown);
     drop(pods);
 }
 
@@ -250,11 +248,11 @@ fn the_files_in_the_manifests_are_accepted() {
     let jobs = object("ConfigMap", "jobs");
     let spec = jobs["data"]["kv.yaml"].as_str().unwrap();
     let checked = run_with(&["job", "validate", "-"], spec);
-    assert!(checked.status.success(), "{}", text(&checked.stderr));
+    assert_success(&checked);
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("proxy.yaml");
     let config = object("ConfigMap", "proxy");
     std::fs::write(&file, config["data"]["proxy.yaml"].as_str().unwrap()).unwrap();
     let checked = run(&["proxy", "check", file.to_str().unwrap()]);
-    assert!(checked.status.success(), "{}", text(&checked.stderr));
+    assert_success(&checked);
 }

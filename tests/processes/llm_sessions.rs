@@ -12,9 +12,10 @@ use mandoline_core::key_recipe::LLM_SESSION;
 use mandoline_lab::bench::processes::Cluster;
 use mandoline_proto::pb;
 use mandoline_tests::command::{run, text};
-use mandoline_tests::http::ask;
+use mandoline_tests::http::{ask, until_ready};
+use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::paths::program;
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::ports::{free_addresses, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use rustix::process::Signal;
@@ -96,15 +97,11 @@ async fn start_job(cluster: &Cluster, job: &str, servers: &[SocketAddr]) -> Proc
 
 /// Returns a proxy that is ready, with its address and that of its admin port.
 fn start_proxy(cluster: &Cluster, args: &[&str]) -> (Process, SocketAddr, SocketAddr) {
-    let ports = free_ports(2);
-    let listen = local(ports[0]);
-    let admin = local(ports[1]);
+    let [listen, admin] = free_addresses();
     let assigner = &cluster.addresses()[0];
     let line = format!("proxy --listen {listen} --admin {admin} --assigners {assigner}");
     let proxy = Process::start(&[&line.split(' ').collect::<Vec<_>>()[..], args].concat());
-    until("the proxy to be ready", || {
-        ask(admin, "GET", "/readyz", "").filter(|it| it.status == 200)
-    });
+    until_ready(admin);
     (proxy, listen, admin)
 }
 
@@ -194,8 +191,7 @@ async fn a_server_whose_health_check_takes_seconds_is_a_task() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_session_with_the_most_tokens_is_the_hottest_and_has_no_name() {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &kv()).await;
     let _agent = agent(&cluster, &["--for", &model_server().to_string()]);
     cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     let assigner = cluster.addresses()[0].to_string();

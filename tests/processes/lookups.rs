@@ -5,7 +5,8 @@ use std::process::Command;
 
 use mandoline::Clerk;
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
-use mandoline_tests::http::{Answer, ask};
+use mandoline_tests::http::{Answer, ask, metrics_page};
+use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::paths::program;
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
@@ -63,8 +64,7 @@ struct ServedShop {
 
 impl Shops {
     async fn start() -> Self {
-        let cluster = Cluster::start(program(), 1).await.unwrap();
-        cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
+        let cluster = cluster_with_job(1, &kv()).await;
         let tasks = ["kv-0", "kv-1"].map(|name| cluster.start_task(name).unwrap());
         cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
         let clerk = Clerk::builder("kv").sources(cluster.addresses()).start().unwrap();
@@ -96,7 +96,7 @@ impl Shops {
     }
 
     fn metrics(&self) -> String {
-        ask(self.proxy.admin, "GET", "/metrics", "").unwrap().body
+        metrics_page(self.proxy.admin)
     }
 
     fn number(&self, name: &str) -> u64 {

@@ -1,7 +1,6 @@
 //! Many tasks are lost at the same time, and a key crashes every task that serves it. Uses real
 //! processes.
 
-use std::net::SocketAddr;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
@@ -9,8 +8,10 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use mandoline_core::key_hash::SliceKey;
-use mandoline_tests::command::{json, mandoline, run, run_with, text};
-use mandoline_tests::http::ask;
+use mandoline_tests::command::{assert_fails, assert_success, json, mandoline, run, text};
+use mandoline_tests::http::{ask, metrics_page};
+use mandoline_tests::jobs::apply_job;
+use mandoline_tests::nodes::SingleNode;
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
@@ -21,29 +22,16 @@ use crate::alarms::raised;
 
 struct Scene {
     assigner: String,
-    http: SocketAddr,
-    _node: Process,
-    _data: tempfile::TempDir,
+    node: SingleNode,
 }
 
 impl Scene {
     /// Starts a node and a job.
     fn start(spec: &str) -> Self {
-        let data = tempfile::tempdir().unwrap();
-        let ports = free_ports(2);
-        let http = local(ports[0]);
-        let peer = local(ports[1]).to_string();
-        let assigner = http.to_string();
-        let kept = data.path().to_str().unwrap();
-        let place = ["--data-dir", kept, "--listen", &assigner, "--peer-listen", &peer];
-        let node = Process::start(&[&["assigner", "--init"], &place[..]].concat());
-        until("the node to be ready", || {
-            ask(http, "GET", "/readyz", "").filter(|answer| answer.status == 200)
-        });
-        let scene = Self { assigner, http, _node: node, _data: data };
-        let output = run_with(&scene.to(&["job", "apply", "-"]), spec);
-        assert!(output.status.success(), "{}", text(&output.stderr));
-        scene
+        let node = SingleNode::start(&[]);
+        let assigner = node.address.to_string();
+        apply_job(&assigner, spec);
+        Self { assigner, node }
     }
 
     fn to<'a>(&'a self, args: &[&'a str]) -> Vec<&'a str> {
@@ -59,17 +47,14 @@ impl Scene {
     }
 
     fn metric(&self, name: &str) -> String {
-        let page = ask(self.http, "GET", "/metrics", "").unwrap().body;
+        let page = metrics_page(self.node.address);
         let begins = format!("mandoline_assigner_{name}{{job=\"kv\"}} ");
         let line = page.lines().find_map(|line| line.strip_prefix(&begins));
         line.unwrap_or_else(|| panic!("no {name}: {page}")).to_owned()
     }
 
     fn refused(&self, args: &[&str], says: &str) {
-        let output = run(&self.to(args));
-        let err = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(2), "{args:?}: {err}");
-        assert!(err.contains(says), "{args:?} does not say {says:?}: {err}");
+        assert_fails(&self.to(args), 2, says);
     }
 }
 
@@ -126,7 +111,7 @@ fn most_tasks_stopped_at_once_lose_nothing_until_somebody_knows_better() {
     let status = text(&run(&scene.to(&["status"])).stdout);
     assert!(status.contains("ALARM  job kv: 3 of 5 tasks are missing at once"), "{status}");
     assert!(status.contains("mandoline task believe-lost kv"), "{status}");
-    assert_eq!(ask(scene.http, "GET", "/readyz", "").unwrap().status, 200);
+    assert_eq!(ask(scene.node.address, "GET", "/readyz", "").unwrap().status, 200);
 
     stop(Signal::CONT);
     until("the brake to let go", || scene.job()["brake"].is_null().then_some(()));
@@ -141,7 +126,7 @@ fn most_tasks_stopped_at_once_lose_nothing_until_somebody_knows_better() {
     stop(Signal::STOP);
     held(3);
     let output = run(&scene.to(&["task", "believe-lost", "--job", "kv"]));
-    assert!(output.status.success(), "{}", text(&output.stderr));
+    assert_success(&output);
     assert_eq!(text(&output.stdout), "confirmed as lost: kv-0, kv-1, kv-2\n");
     until("the others to serve everything", || {
         let job = scene.job();
@@ -263,7 +248,7 @@ fn a_key_that_crashes_tasks_is_confined_to_one_and_shown() {
 
     let slice = quarantine["slice"].as_str().unwrap();
     let output = run(&scene.to(&["assignment", "release", "kv", slice]));
-    assert!(output.status.success(), "{}", text(&output.stderr));
+    assert_success(&output);
     scene.refused(&["assignment", "release", "kv", slice], "has no quarantine of");
     scene.refused(&["assignment", "release", "nope", slice], "there is no job nope");
     println!("crashes by task: {:?}", crashes(&[0, 1, 2, 3]));

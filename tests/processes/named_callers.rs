@@ -2,7 +2,6 @@
 //! its proven name.
 
 use std::fs;
-use std::path::{Path, PathBuf};
 use std::process::Output;
 use std::time::Duration;
 
@@ -10,9 +9,10 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use http_body_util::{BodyExt as _, Full};
 use mandoline_core::spec::JobSpec;
 use mandoline_proto::pb;
-use mandoline_tests::command::{json, run, run_with, text};
+use mandoline_tests::command::{assert_success, json, run, run_with, text};
 use mandoline_tests::http::ask;
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::paths::{path_in, repository_path, tls_file, write_file};
+use mandoline_tests::ports::{free_address, free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use prost::Message;
@@ -20,14 +20,6 @@ use serde_json::Value;
 use tonic::body::Body;
 use tonic::transport::Endpoint;
 use tower::ServiceExt as _;
-
-fn file(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/tls").join(name)
-}
-
-fn flag(path: PathBuf) -> String {
-    path.to_str().unwrap().to_owned()
-}
 
 /// A folder for the files of a test.
 struct Folder(tempfile::TempDir);
@@ -38,13 +30,11 @@ impl Folder {
     }
 
     fn path(&self, name: &str) -> String {
-        flag(self.0.path().join(name))
+        path_in(self.0.path(), name)
     }
 
     fn write(&self, name: &str, text: &str) -> String {
-        let path = self.path(name);
-        fs::write(&path, text).unwrap();
-        path
+        write_file(self.0.path(), name, text)
     }
 }
 
@@ -52,7 +42,7 @@ impl Folder {
 fn a_certificate_proves_a_name_and_a_wrong_one_says_why() {
     let dir = Folder::new();
     let authorities =
-        ["authority.pem", "callers.pem"].map(|name| fs::read_to_string(file(name)).unwrap());
+        ["authority.pem", "callers.pem"].map(|name| fs::read_to_string(tls_file(name)).unwrap());
     let authorities = dir.write("authorities.pem", &authorities.concat());
     let access = "callers:\n  nodes: {certificates: localhost, may: peer}\n  \
                   ann: {certificates: 'spiffe://example.org/ann', may: admin}\n  \
@@ -67,12 +57,12 @@ fn a_certificate_proves_a_name_and_a_wrong_one_says_why() {
         let args = ["assigner", "--listen", listen, "--peer-listen", peer, "--data-dir", &data];
         let certificate = "node.pem";
         let key = "node.key";
-        let revoked = flag(file("callers.crl"));
+        let revoked = tls_file("callers.crl");
         let own = [
             "--tls-cert",
-            &flag(file(certificate)),
+            &tls_file(certificate),
             "--tls-key",
-            &flag(file(key)),
+            &tls_file(key),
             "--tls-crl",
             &revoked,
         ]
@@ -83,8 +73,8 @@ fn a_certificate_proves_a_name_and_a_wrong_one_says_why() {
     };
     let first = node(0, &["--init"]);
     let as_caller = |name: &str, at: &str, args: &[&str]| {
-        let certificate = flag(file(&format!("caller-{name}.pem")));
-        let key = flag(file("caller.key"));
+        let certificate = tls_file(&format!("caller-{name}.pem"));
+        let key = tls_file("caller.key");
         let access = ["--tls-ca", &authorities, "--tls-cert", &certificate, "--tls-key", &key];
         run_with(&[args, &["--assigners", at], &access].concat(), "name: carts\n")
     };
@@ -289,7 +279,7 @@ fn message_for(call: &str, pause: u64, plan: &str) -> Vec<u8> {
 
 /// Returns the calls of all services, such as `Admin/GetJob`.
 fn all_calls() -> Vec<String> {
-    let schemas = Path::new(env!("CARGO_MANIFEST_DIR")).join("../proto/mandoline/v1");
+    let schemas = repository_path("proto/mandoline/v1");
     let mut calls = vec![];
     for schema in fs::read_dir(schemas).unwrap() {
         let mut service = String::new();
@@ -363,7 +353,7 @@ fn teams_are_apart() {
     let dir = Folder::new();
     let folder = dir.path("access");
     let made = run(&["access", "init", "--dir", &folder, "--job", "carts", "--job", "sessions"]);
-    assert!(made.status.success(), "{}", text(&made.stderr));
+    assert_success(&made);
     let access = format!("{folder}/access.yaml");
     let token = |name: &str| format!("{folder}/{name}.token");
     let rights = fs::read_to_string(&access).unwrap();
@@ -397,7 +387,7 @@ fn teams_are_apart() {
         });
     }
     let secret = operate(&["config", "set", "routes/sessions", "-"], "the-secret: 1\n");
-    assert!(secret.status.success(), "{}", text(&secret.stderr));
+    assert_success(&secret);
     let task_port = &ports[8];
     let task = [
         "demo",
@@ -538,7 +528,7 @@ impl TeamNode {
         let folder = dir.path("access");
         let made =
             run(&["access", "init", "--dir", &folder, "--job", "carts", "--job", "sessions"]);
-        assert!(made.status.success(), "{}", text(&made.stderr));
+        assert_success(&made);
         let [port, peer] = <[u16; 2]>::try_from(free_ports(2)).unwrap();
         let port = local(port).to_string();
         let peer = local(peer).to_string();
@@ -577,7 +567,7 @@ impl TeamNode {
 #[test]
 fn a_task_does_not_get_the_address_of_another_team() {
     let node = TeamNode::start();
-    let address = local(free_ports(1)[0]).to_string();
+    let address = free_address().to_string();
     let task = ["demo", "task", "--job", "sessions", "--name", "sess-0", "--listen", &address];
     let _task = node.spawn("sessions", &task);
     let tasks =
@@ -633,7 +623,7 @@ fn a_proxy_without_its_right_says_what_does_not_work() {
     );
     let proxy = node.spawn("carts", &["proxy", "--config", &node.dir.write("proxy.yaml", &config)]);
     for says in ["pauses have no effect here", "new documents and purges have no effect here"] {
-        until(says, || proxy.stderr().contains(says).then_some(()));
+        proxy.until_logged(says);
     }
     let pause = ["pause", "add", "--job", "carts", "--for", "1m", "--why", "x"];
     assert!(node.run("operators", &pause, "").status.success());

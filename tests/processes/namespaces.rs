@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 
 use mandoline_tests::command::run;
 use mandoline_tests::http::ask;
+use mandoline_tests::paths::{path_in, tls_file};
 use mandoline_tests::ports::local;
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
@@ -14,22 +15,18 @@ use crate::hosts::{Hosts, port_of};
 const KEYS: usize = 1_000;
 const DRAINS: usize = 10;
 
-fn file(name: &str) -> String {
-    format!("{}/../tests/tls/{name}", env!("CARGO_MANIFEST_DIR"))
-}
-
 #[test]
 #[ignore = "needs the right to create network namespaces"]
 fn a_drain_over_a_network_loses_nothing() {
     let hosts = Hosts::new(2);
     let start = |host, args: &[&str]| hosts.within(host, || Process::start(args));
     let dir = tempfile::tempdir().unwrap();
-    let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+    let path = |name: &str| path_in(dir.path(), name);
     let token = path("token");
     std::fs::write(&token, "0123456789abcdef0123456789abcdef\n").unwrap();
-    let authority = file("authority.pem");
-    let certificate = file("node.pem");
-    let key = file("node.key");
+    let authority = tls_file("authority.pem");
+    let certificate = tls_file("node.pem");
+    let key = tls_file("node.key");
     let access = ["--tls-ca", &authority, "--token-file", &token];
     let own = ["--tls-cert", &certificate, "--tls-key", &key];
     let [client, peer] = [7400, 7401].map(|port| port_of(0, port).to_string());

@@ -7,8 +7,10 @@ use mandoline_core::feature::Feature;
 use mandoline_core::spec::JobSpec;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
-use mandoline_tests::command::{json, run, run_with, text};
+use mandoline_tests::command::{assert_success, json, run, run_with};
 use mandoline_tests::http::ask;
+use mandoline_tests::nodes::spawn_node;
+use mandoline_tests::paths::path_in;
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
@@ -21,7 +23,7 @@ const NEW: &str = "fedcba9876543210fedcba9876543210";
 #[test]
 fn a_token_changes_without_a_restart() {
     let dir = tempfile::tempdir().unwrap();
-    let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+    let path = |name: &str| path_in(dir.path(), name);
     let token = path("token");
     let old = path("old");
     let new = path("new");
@@ -33,10 +35,7 @@ fn a_token_changes_without_a_restart() {
     let peer = local(ports[1]).to_string();
     let data = path("data");
     let assigner = client.to_string();
-    let node = || {
-        let args = ["assigner", "--init", "--listen", &assigner, "--peer-listen", &peer];
-        Process::start(&[&args[..], &["--data-dir", &data, "--token-file", &token]].concat())
-    };
+    let node = || spawn_node(&assigner, &peer, &data, &["--init", "--token-file", &token]);
     let running = node();
     let task = |name: &str, token: &str| {
         let args = ["demo", "task", "--name", name, "--listen", "127.0.0.1:0"];
@@ -81,12 +80,10 @@ fn a_token_changes_without_a_restart() {
 
     let stranger = task("kv-1", &old);
     let refuses = "The assigner refuses this task's token";
-    until("the task to say that it is refused", || {
-        stranger.stderr().contains(refuses).then_some(())
-    });
+    stranger.until_logged(refuses);
     until("the node to count refused calls", || counts("mandoline_assigner_refused_calls_total"));
     let says = "Refused calls";
-    until("the node to log them", || running.stderr().contains(says).then_some(()));
+    running.until_logged(says);
     drop(serving);
 }
 
@@ -107,7 +104,7 @@ async fn forge_forwarded_change(node: &str) {
 #[test]
 fn only_nodes_with_the_operators_token_join() {
     let dir = tempfile::tempdir().unwrap();
-    let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+    let path = |name: &str| path_in(dir.path(), name);
     let token = path("token");
     let operators = path("operators");
     fs::write(&token, OLD).unwrap();
@@ -177,7 +174,7 @@ fn only_nodes_with_the_operators_token_join() {
     });
     let apply = ["job", "apply", "-", "--assigners", &ports[0], "--token-file", &operators];
     let applied = run_with(&apply, "name: kv\n");
-    assert!(applied.status.success(), "{}", text(&applied.stderr));
+    assert_success(&applied);
     drop(second);
     let _second = node(2, &with_operators);
     until("the alarm to end", || lacking()?.is_none().then_some(()));

@@ -61,7 +61,7 @@ fn a_new_proxy_serves_an_affinity_job_and_does_not_count_as_stale() {
         assert_eq!(answer.status, 200, "{answer:?}");
         (metric(admin, "mandoline_proxy_leaderless_seconds") >= Some(8)).then_some(())
     });
-    let check = text(&run(&["check", "--assigners", &nodes.list]).stdout);
+    let check = text(&nodes.run(&["check"]).stdout);
     assert!(
         check.contains("the cluster has no leader") && check.contains("start the missing nodes"),
         "{check}"

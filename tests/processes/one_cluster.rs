@@ -4,6 +4,8 @@ use std::path::Path;
 
 use mandoline_tests::command::{json, run, run_with, text};
 use mandoline_tests::http::ask;
+use mandoline_tests::jobs::demo_task;
+use mandoline_tests::nodes::spawn_node;
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
@@ -23,8 +25,7 @@ impl Seat {
     }
 
     fn start(&self, dir: &Path, how: &[&str]) -> Process {
-        let own = ["assigner", "--listen", &self.client, "--peer-listen", &self.peer];
-        Process::start(&[&own[..], &["--data-dir", dir.to_str().unwrap()], how].concat())
+        spawn_node(&self.client, &self.peer, dir.to_str().unwrap(), how)
     }
 
     fn until_answers(&self, page: &str) {
@@ -128,17 +129,8 @@ fn a_list_of_two_clusters_is_noticed_and_gives_no_key_two_owners() {
         "{check:?}"
     );
 
-    let task = Process::start(&[
-        "demo",
-        "task",
-        "--name",
-        "t",
-        "--listen",
-        "127.0.0.1:0",
-        "--assigners",
-        &both,
-    ]);
-    until("the task's refusal", || task.stderr().contains("belong to two clusters").then_some(()));
+    let task = demo_task("t", &both);
+    task.until_logged("belong to two clusters");
     let file = data.path().join("backup");
     for seat in &seats {
         assert_eq!(

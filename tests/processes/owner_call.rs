@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
-use mandoline_tests::command::{json, run, text};
+use mandoline_tests::command::{assert_success, json, run};
 use mandoline_tests::http::ask;
 use mandoline_tests::nodes::Nodes;
 use mandoline_tests::ports::{free_ports, local};
@@ -83,7 +83,7 @@ fn a_wrong_call_hears_what_to_do() {
     std::fs::write(&spec, "name: kv").unwrap();
     let apply = ["job", "apply", spec.to_str().unwrap(), "--assigners", &nodes.list];
     let applied = run(&[&apply[..], &token_file].concat());
-    assert!(applied.status.success(), "{}", text(&applied.stderr));
+    assert_success(&applied);
     let token = "authorization: Bearer 0123456789abcdef";
     let long = format!("GET kv/owner?key={}", "k".repeat(8_193));
     for (request, headers, status, says) in [

@@ -8,9 +8,12 @@ use std::time::Duration;
 
 use mandoline::flags::Follower;
 use mandoline_core::pause_flags::{Flags, PauseCounts, PauseId, PausePhase, PauseReport};
-use mandoline_tests::command::{json, run, run_with, text};
-use mandoline_tests::http::ask;
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::command::{json, run, text};
+use mandoline_tests::http::{ask, metrics_page, until_ready};
+use mandoline_tests::jobs::apply_job;
+use mandoline_tests::nodes::{Nodes, spawn_node};
+use mandoline_tests::paths::path_in;
+use mandoline_tests::ports::{free_address, free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use serde_json::Value;
@@ -33,19 +36,14 @@ impl Scene {
         let peer = local(ports[1]).to_string();
         let mut scene = Self { assigner: http.to_string(), http, peer, node: None, data };
         scene.come(&["--init"]);
-        let output = run_with(&scene.to(&["job", "apply", "-"]), "name: kv\n");
-        assert!(output.status.success(), "{}", text(&output.stderr));
+        apply_job(&scene.assigner, "name: kv\n");
         scene
     }
 
     fn come(&mut self, first: &[&str]) {
-        let kept = self.data.path().join("node");
-        let kept = kept.to_str().unwrap();
-        let place = ["--data-dir", kept, "--listen", &self.assigner, "--peer-listen", &self.peer];
-        let node = Process::start(&[&["assigner"], first, &place[..]].concat());
-        until("the node to be ready", || {
-            ask(self.http, "GET", "/readyz", "").filter(|answer| answer.status == 200)
-        });
+        let node =
+            spawn_node(&self.assigner, &self.peer, &path_in(self.data.path(), "node"), first);
+        until_ready(self.http);
         self.node = Some(node);
     }
 
@@ -231,40 +229,10 @@ fn a_pause_outlives_the_assigner_and_comes_back_with_its_disk_and_not_once_it_wa
 
 #[test]
 fn a_leader_that_dies_takes_no_pause_with_it() {
-    let data = tempfile::tempdir().unwrap();
-    let ports = free_ports(6);
-    let client = |node: usize| local(ports[node]).to_string();
-    let peer = |node: usize| local(ports[3 + node]).to_string();
-    let seats: Vec<String> =
-        (0..3).map(|node| format!("127.0.0.1:{}/{}", ports[node], ports[3 + node])).collect();
-    let seats = seats.join(",");
-    let mut nodes: Vec<Option<Process>> = (0..3)
-        .map(|node| {
-            let kept = data.path().join(node.to_string());
-            let kept = kept.to_str().unwrap();
-            let listen = client(node);
-            let peer = peer(node);
-            Some(Process::start(&[
-                "assigner",
-                "--peers",
-                &seats,
-                "--data-dir",
-                kept,
-                "--listen",
-                &listen,
-                "--peer-listen",
-                &peer,
-            ]))
-        })
-        .collect();
-    for port in &ports[..3] {
-        until("the nodes to be ready", || {
-            ask(local(*port), "GET", "/readyz", "").filter(|answer| answer.status == 200)
-        });
-    }
-    let all = (0..3).map(client).collect::<Vec<_>>().join(",");
+    let mut cluster = Nodes::start(3, &[]);
+    let client = |node: usize| local(cluster.ports[node]).to_string();
     let to = |args: &[&str]| {
-        let output = run(&[args, &["--assigners", &all]].concat());
+        let output = cluster.run(args);
         assert!(output.status.success(), "{args:?}: {}", text(&output.stderr));
         text(&output.stdout)
     };
@@ -275,7 +243,7 @@ fn a_leader_that_dies_takes_no_pause_with_it() {
     let leads = status["nodes"].as_array().unwrap().iter().find(|node| node["leader"] == true);
     let leads = leads.unwrap()["client_address"].as_str().unwrap().to_owned();
     let leader = (0..3).find(|node| client(*node) == leads).unwrap();
-    nodes[leader] = None;
+    drop(cluster.nodes.remove(leader));
     // The next leader has the pause, measures its time from the start again, and ends it on
     // command.
     let others: Vec<usize> = (0..3).filter(|node| *node != leader).collect();
@@ -294,7 +262,7 @@ fn a_leader_that_dies_takes_no_pause_with_it() {
 #[test]
 fn a_distributor_passes_pauses_on() {
     let scene = Scene::start();
-    let listen = local(free_ports(1)[0]).to_string();
+    let listen = free_address().to_string();
     let start = ["distributor", "--job", "kv", "--upstream", &scene.assigner, "--listen", &listen];
     let _distributor = Process::start(&start);
     scene.pause("10m", &[]);
@@ -338,7 +306,7 @@ fn a_proxy_holds_while_it_is_paused_and_lets_go_by_its_own_clock_with_the_assign
     // Ended by the proxy's clock. The request must arrive before that, even on a slow machine.
     scene.pause("10s", &["--release-over", "0s"]);
     let holds = || {
-        let page = ask(local(ports[2]), "GET", "/metrics", "").unwrap().body;
+        let page = metrics_page(local(ports[2]));
         page.contains("pause=\"p2\"")
     };
     until("the proxy to hear", || holds().then_some(()));

@@ -7,7 +7,7 @@ use mandoline_core::pause_flags::{AtEnd, PauseOrder, PauseScope};
 use mandoline_core::spec::JobSpec;
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess, page};
 use mandoline_proto::pb;
-use mandoline_tests::paths::program;
+use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::wait::TEST_TIMEOUT;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -23,10 +23,9 @@ struct Scene {
 
 impl Scene {
     async fn start() -> Self {
-        let cluster = Cluster::start(program(), 1).await.unwrap();
         let heartbeat = Duration::from_millis(500);
         let spec = JobSpec { heartbeat, ..JobSpec::new("kv".parse().unwrap()) };
-        cluster.apply(&pb::JobSpec::from(&spec), TEST_TIMEOUT).await.unwrap();
+        let cluster = cluster_with_job(1, &pb::JobSpec::from(&spec)).await;
         let task = Some(cluster.start_task("kv-0").unwrap());
         cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
         let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();

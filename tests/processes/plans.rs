@@ -43,7 +43,7 @@ fn a_hundred_plans_on_a_live_cluster_are_applied_or_refused_with_the_change() {
     for name in ["kv-2", "kv-3"] {
         let args = ["demo", "task", "--name", name, "--listen", "127.0.0.1:0", "--label", "zone=c"];
         let task = Process::start(&scene.to(&args));
-        scene.processes.push(task);
+        scene.tasks.push(task);
     }
     until("four tasks to serve", || {
         let tasks = scene.json(&["task", "list"]);

@@ -2,7 +2,7 @@
 //! unhealthy, recover, die, or all fail.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
@@ -14,7 +14,8 @@ use hyper::client::conn::http1::SendRequest;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use mandoline_tests::command::{run, text};
-use mandoline_tests::http::ask;
+use mandoline_tests::http::{ask, metrics_page, until_ready};
+use mandoline_tests::paths::tls_file;
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
@@ -27,12 +28,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-fn pem(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/tls").join(name)
-}
-
 fn chain() -> Vec<CertificateDer<'static>> {
-    vec![CertificateDer::from_pem_file(pem("node.pem")).unwrap()]
+    vec![CertificateDer::from_pem_file(tls_file("node.pem")).unwrap()]
 }
 
 /// A server that answers with its name. Dropping it ends it and its connections.
@@ -134,9 +131,7 @@ impl Front {
         let flags = ["proxy", "--config", &path, "--admin", &at, "--assigners", &assigners];
         let process = Process::start(&flags);
         let front = Self { listen, admin, file, _process: process, _folder: folder };
-        until("the proxy to be ready", || {
-            ask(admin, "GET", "/readyz", "").filter(|answer| answer.status == 200)
-        });
+        until_ready(admin);
         front
     }
 
@@ -156,7 +151,7 @@ impl Front {
     }
 
     fn metrics(&self) -> String {
-        ask(self.admin, "GET", "/metrics", "").unwrap().body
+        metrics_page(self.admin)
     }
 
     /// Sends this many requests, and returns the servers that answered. None may fail.
@@ -191,7 +186,7 @@ async fn plain_client(address: SocketAddr) -> SendRequest<Empty<Bytes>> {
 
 async fn tls_client(address: SocketAddr) -> SendRequest<Empty<Bytes>> {
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(pem("authority.pem")).unwrap()).unwrap();
+    roots.add(CertificateDer::from_pem_file(tls_file("authority.pem")).unwrap()).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
@@ -204,7 +199,7 @@ async fn tls_client(address: SocketAddr) -> SendRequest<Empty<Bytes>> {
 }
 
 fn acceptor() -> TlsAcceptor {
-    let key = PrivateKeyDer::from_pem_file(pem("node.key")).unwrap();
+    let key = PrivateKeyDer::from_pem_file(tls_file("node.key")).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
@@ -220,10 +215,9 @@ async fn tls_and_health_checks() {
     let a = a.await;
     let b = b.await;
     let c = c.await;
-    let path = |name| pem(name).display().to_string();
-    let authority = path("authority.pem");
-    let certificate = path("node.pem");
-    let key = path("node.key");
+    let authority = tls_file("authority.pem");
+    let certificate = tls_file("node.pem");
+    let key = tls_file("node.key");
     let front = Front::start(|listen| {
         format!(
             "listeners:

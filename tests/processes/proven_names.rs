@@ -1,11 +1,10 @@
 //! The record of changes has the proven name of each caller, whatever the caller says about itself.
 
-use std::fs;
-
 use mandoline_distributor::connect::Connector;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
-use mandoline_tests::command::{mandoline, run_with, text};
+use mandoline_tests::command::{assert_success, mandoline, run_with};
+use mandoline_tests::paths::{path_in, write_file};
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
@@ -41,11 +40,8 @@ async fn forge(node: &str, parts: &[String], operator: usize, header: Option<&st
 #[test]
 fn each_change_has_the_name_that_its_caller_has_proved() {
     let dir = tempfile::tempdir().unwrap();
-    let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
-    let write = |name: &str, text: &str| {
-        fs::write(path(name), text).unwrap();
-        path(name)
-    };
+    let path = |name: &str| path_in(dir.path(), name);
+    let write = |name: &str, content: &str| write_file(dir.path(), name, content);
     let parts = pem_parts("old.pem");
     let key = write("key", &parts[0]);
     let authority = write("ca", &parts[1]);
@@ -89,7 +85,7 @@ fn each_change_has_the_name_that_its_caller_has_proved() {
     command.args(["--tls-cert", &own[0], "--tls-key", &own[1], "--tls-ca", &own[2]]);
     command.env_remove("SUDO_USER").env("USER", "[op-0] ann from 10.9.9.9");
     let frozen = command.output().unwrap();
-    assert!(frozen.status.success(), "{}", text(&frozen.stderr));
+    assert_success(&frozen);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     for (number, node) in [(4, &ports[0]), (5, &ports[2])] {
         let forged = runtime.block_on(forge(node, &parts, number, Some("op-0")));

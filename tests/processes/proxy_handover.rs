@@ -12,10 +12,10 @@ use http_body_util::{BodyExt, Full};
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
 use mandoline_core::spec::JobSpec;
-use mandoline_lab::bench::processes::Cluster;
-use mandoline_tests::http::ask;
+use mandoline_tests::http::{ask, until_ready};
+use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::paths::program;
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::ports::{free_address, free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use rustix::process::Signal;
@@ -56,8 +56,7 @@ async fn keep_asking(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_processes_hand_over_under_load_and_no_request_fails() {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&(&JobSpec::new("kv".parse().unwrap())).into(), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &(&JobSpec::new("kv".parse().unwrap())).into()).await;
     let _task = cluster.start_task("kv-0").unwrap();
     cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     let assigner = cluster.addresses()[0].to_string();
@@ -66,9 +65,7 @@ async fn ten_processes_hand_over_under_load_and_no_request_fails() {
     let listen = local(ports[0]);
     let admin = local(ports[1]);
     let mut serving = proxy(listen, admin, &assigner, &file);
-    until("a proxy to be ready", || {
-        ask(admin, "GET", "/readyz", "").filter(|answer| answer.status == 200)
-    });
+    until_ready(admin);
 
     let done = Arc::new(AtomicBool::new(false));
     let served = Arc::new(AtomicU64::new(0));
@@ -125,14 +122,13 @@ async fn ten_processes_hand_over_under_load_and_no_request_fails() {
 /// proxies start and stop.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_service_managers_socket_is_served_from_and_outlives_the_process() {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&(&JobSpec::new("kv".parse().unwrap())).into(), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &(&JobSpec::new("kv".parse().unwrap())).into()).await;
     let _task = cluster.start_task("kv-0").unwrap();
     cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     let assigner = cluster.addresses()[0].to_string();
     let held = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let listen = held.local_addr().unwrap();
-    let admin = local(free_ports(1)[0]);
+    let admin = free_address();
     let start = |listen: SocketAddr| {
         let mut shell = std::process::Command::new("sh");
         let socket: std::os::fd::OwnedFd = held.try_clone().unwrap().into();
@@ -159,7 +155,7 @@ async fn a_service_managers_socket_is_served_from_and_outlives_the_process() {
     waiting.join().unwrap();
     until("a request to be served again", || put().filter(|served| *served));
     // The proxy refuses a socket with another address than in its configuration, and names it.
-    let mut wrong = start(local(free_ports(1)[0]));
+    let mut wrong = start(free_address());
     assert_eq!(wrong.ended(), Some(2));
     assert!(wrong.stderr().contains(&format!("only for {listen}")), "{}", wrong.stderr());
 }

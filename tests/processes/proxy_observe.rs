@@ -10,9 +10,10 @@ use std::process::{Output, Stdio};
 use mandoline_core::spec::JobSpec;
 use mandoline_lab::bench::processes::{Cluster, TaskProcess};
 use mandoline_tests::command::{run, text};
-use mandoline_tests::http::ask;
+use mandoline_tests::http::{ask, metrics_page, until_ready};
+use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::paths::program;
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::ports::free_addresses;
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use rustix::process::{Pid, Signal};
@@ -54,19 +55,15 @@ struct Scene {
 
 impl Scene {
     async fn start() -> Self {
-        let cluster = Cluster::start(program(), 1).await.unwrap();
-        cluster.apply(&(&JobSpec::new("kv".parse().unwrap())).into(), TEST_TIMEOUT).await.unwrap();
+        let cluster = cluster_with_job(1, &(&JobSpec::new("kv".parse().unwrap())).into()).await;
         let task = cluster.start_task("kv-0").unwrap();
         cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
-        let ports = free_ports(2);
-        let [listen, admin] = [ports[0], ports[1]].map(local);
+        let [listen, admin] = free_addresses();
         let config = cluster.dir().join("proxy.yaml");
         let log = cluster.dir().join("access.log");
         fs::write(&config, yaml(&cluster, listen, admin, &log, "format: json")).unwrap();
         let process = Process::start(&["proxy", "--config", &config.display().to_string()]);
-        until("the proxy to be ready", || {
-            ask(admin, "GET", "/readyz", "").filter(|answer| answer.status == 200)
-        });
+        until_ready(admin);
         Self { process, listen, admin, log, task, cluster }
     }
 
@@ -75,7 +72,7 @@ impl Scene {
     }
 
     fn metrics(&self) -> String {
-        ask(self.admin, "GET", "/metrics", "").unwrap().body
+        metrics_page(self.admin)
     }
 
     /// Explains a request for this path, with further options.

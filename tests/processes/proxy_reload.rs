@@ -9,10 +9,11 @@ use std::thread;
 
 use mandoline_core::spec::JobSpec;
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
-use mandoline_tests::command::{run, text};
-use mandoline_tests::http::{Answer, ask, try_ask};
-use mandoline_tests::paths::program;
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::command::{assert_success, run};
+use mandoline_tests::http::{Answer, ask, metrics_page, try_ask};
+use mandoline_tests::jobs::cluster_with_job;
+use mandoline_tests::paths::repository_path;
+use mandoline_tests::ports::{free_addresses, free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use rustix::process::Signal;
@@ -29,9 +30,7 @@ fn a_file_that_changes_while_the_proxy_starts_comes_into_force() {
     let folder = tempfile::tempdir().unwrap();
     let file = folder.path().join("proxy.yaml");
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
-    let ports = free_ports(2);
-    let listen = local(ports[0]);
-    let admin = local(ports[1]);
+    let [listen, admin] = free_addresses();
     save(&file, "routes:\n  - {path: /old/*, job: kv}\n");
     let config = file.display().to_string();
     let assigner = silent.local_addr().unwrap().to_string();
@@ -61,7 +60,7 @@ fn a_file_that_changes_while_the_proxy_starts_comes_into_force() {
 #[test]
 fn renewed_certificates_towards_servers_come_into_force_by_themselves() {
     let folder = tempfile::tempdir().unwrap();
-    let tls = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/tls");
+    let tls = repository_path("tests/tls");
     let copy =
         |from: &str, to: &str| std::fs::copy(tls.join(from), folder.path().join(to)).unwrap();
     for (from, to) in
@@ -179,8 +178,7 @@ struct Scene {
 
 impl Scene {
     async fn start() -> Self {
-        let cluster = Cluster::start(program(), 1).await.unwrap();
-        cluster.apply(&(&JobSpec::new("kv".parse().unwrap())).into(), TEST_TIMEOUT).await.unwrap();
+        let cluster = cluster_with_job(1, &(&JobSpec::new("kv".parse().unwrap())).into()).await;
         let task = cluster.start_task("kv-0").unwrap();
         cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
         let file = cluster.dir().join("proxy.yaml");
@@ -205,7 +203,7 @@ impl Scene {
     }
 
     fn number(&self, name: &str) -> u64 {
-        let page = ask(self.proxy.admin, "GET", "/metrics", "").unwrap().body;
+        let page = metrics_page(self.proxy.admin);
         let line = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
         line.unwrap_or_else(|| panic!("no {name} in {page}")).parse().unwrap()
     }
@@ -255,7 +253,7 @@ impl Scene {
         let assigners = self.cluster.addresses()[0].to_string();
         let add = ["pause", "add", "--job", "kv", "--for", "10m", "--assigners", &assigners];
         let added = run(&add);
-        assert!(added.status.success(), "{}", text(&added.stderr));
+        assert_success(&added);
         until("the pause to be in force", || {
             let state = ask(self.proxy.admin, "GET", "/api/state", "").unwrap().body;
             state.contains("\"in_force\":true").then_some(())

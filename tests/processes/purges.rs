@@ -6,7 +6,7 @@ use std::thread;
 
 use mandoline_tests::command::{run, text};
 use mandoline_tests::http::ask;
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::ports::{free_address, free_addresses};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 
@@ -44,9 +44,7 @@ struct CachingProxy {
 
 impl CachingProxy {
     fn start(scene: &Scene, name: &str, source: &str, server: SocketAddr) -> Self {
-        let [requests, admin] = <[u16; 2]>::try_from(free_ports(2)).unwrap();
-        let requests = local(requests);
-        let admin = local(admin);
+        let [requests, admin] = free_addresses();
         let file = scene.dir.path().join(name);
         let config = format!(
             "{{listen: '{requests}', admin: '{admin}', assigners: ['{source}'], workers: 1,
@@ -74,7 +72,7 @@ impl CachingProxy {
 fn all_proxies_forget_what_is_purged() {
     let scene = Scene::start(&[]);
     let server = serve();
-    let relay = local(free_ports(1)[0]).to_string();
+    let relay = free_address().to_string();
     let distributor = || {
         let upstream = ["--upstream", &scene.assigner, "--listen", &relay];
         Process::start(&[&["distributor", "--job", "kv"], &upstream[..]].concat())

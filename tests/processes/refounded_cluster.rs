@@ -1,8 +1,11 @@
 //! A cluster loses its disks and is founded again. Callers and tasks from before accept the new
 //! one.
 
-use mandoline_tests::command::{json, run_with, text};
+use mandoline_tests::command::{generation_of, json, text};
 use mandoline_tests::http::ask;
+use mandoline_tests::jobs::{demo_task, until_job_applied};
+use mandoline_tests::nodes::spawn_node;
+use mandoline_tests::paths::path_in;
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
@@ -15,19 +18,12 @@ fn those_who_outlive_a_wiped_cluster_believe_the_new_one() {
         free_ports(4).into_iter().map(|port| local(port).to_string()).collect();
     let [node, peer, front, admin] = [&ports[0], &ports[1], &ports[2], &ports[3]];
     let founded = |name: &str| {
-        let data = dir.path().join(name);
-        let data = data.to_str().unwrap();
-        let args = ["--data-dir", data, "--listen", node, "--peer-listen", peer];
-        let assigner = Process::start(&[&["assigner", "--init"][..], &args].concat());
-        until("the job to be taken", || {
-            let applied = run_with(&["job", "apply", "-", "--assigners", node], "name: kv\n");
-            applied.status.success().then_some(())
-        });
+        let assigner = spawn_node(node, peer, &path_in(dir.path(), name), &["--init"]);
+        until_job_applied(node, "name: kv\n");
         assigner
     };
     let mut first = founded("first");
-    let args = ["--listen", "127.0.0.1:0", "--assigners", node];
-    let task = |name| Process::start(&[&["demo", "task", "--name", name][..], &args].concat());
+    let task = |name| demo_task(name, node);
     let _tasks = [task("kv-0"), task("kv-1")];
     let _proxy =
         Process::start(&["proxy", "--listen", front, "--admin", admin, "--assigners", node]);
@@ -38,12 +34,8 @@ fn those_who_outlive_a_wiped_cluster_believe_the_new_one() {
         });
     };
     served();
-    let generation = || {
-        let job = json(&["job", "get", "kv", "-o", "json", "--assigners", node]);
-        let text = job["generation"].as_str().expect("a generation is text").to_owned();
-        let (incarnation, number) = text.split_once('.').expect("it has two parts");
-        (incarnation.parse::<u64>().unwrap(), number.parse::<u64>().unwrap())
-    };
+    let generation =
+        || generation_of(&json(&["job", "get", "kv", "-o", "json", "--assigners", node]));
     let before = generation();
     first.signal(Signal::KILL);
     first.ended();

@@ -6,6 +6,7 @@ use std::fs;
 use mandoline_access::caller_token::TokenDigest;
 use mandoline_tests::command::run_with;
 use mandoline_tests::http::ask;
+use mandoline_tests::paths::path_in;
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
@@ -13,7 +14,7 @@ use mandoline_tests::wait::until;
 #[test]
 fn a_refused_process_says_why_and_takes_up_a_corrected_access_file() {
     let dir = tempfile::tempdir().unwrap();
-    let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+    let path = |name: &str| path_in(dir.path(), name);
     let token = |name: &str| {
         fs::write(path(name), format!("token-of-{name}-0123456789")).unwrap();
         path(name)
@@ -48,9 +49,7 @@ fn a_refused_process_says_why_and_takes_up_a_corrected_access_file() {
         (&task, "tasks may not do this: it needs the right `serve kv` in the access file"),
         (&follower, "proxies may not do this: it needs the right `call kv` in the access file"),
     ] {
-        until("a process to say why it is refused", || {
-            process.stderr().contains(says).then_some(())
-        });
+        process.until_logged(says);
     }
     assert!(!task.stderr().contains("if no assigner runs there"), "{}", task.stderr());
     access(["serve kv", "proxy"]);

@@ -6,11 +6,11 @@ use std::thread;
 use std::time::Duration;
 
 use mandoline_core::spec::{Consistency, JobSpec};
-use mandoline_lab::bench::processes::{Cluster, ProxyOptions};
+use mandoline_lab::bench::processes::ProxyOptions;
 use mandoline_tests::command::run;
 use mandoline_tests::http::{Answer, ask};
-use mandoline_tests::paths::program;
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::jobs::cluster_with_job;
+use mandoline_tests::ports::free_addresses;
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use rustix::process::Signal;
@@ -31,14 +31,13 @@ fn ask_held(proxy: SocketAddr, admin: SocketAddr, meanwhile: impl FnOnce()) -> A
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_exclusive_key_is_held_while_no_assigner_answers_and_then_the_cause_is_named() {
-    let mut cluster = Cluster::start(program(), 1).await.unwrap();
     let spec = JobSpec {
         consistency: Consistency::Exclusive,
         lease: Duration::from_secs(2),
         heartbeat: Duration::from_millis(500),
         ..JobSpec::new("kv".parse().unwrap())
     };
-    cluster.apply(&(&spec).into(), TEST_TIMEOUT).await.unwrap();
+    let mut cluster = cluster_with_job(1, &(&spec).into()).await;
     let task = cluster.start_task("kv-0").unwrap();
     cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     let patient = cluster.start_proxy("patient", ProxyOptions::default()).await.unwrap();
@@ -62,9 +61,8 @@ async fn an_exclusive_key_is_held_while_no_assigner_answers_and_then_the_cause_i
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_affinity_key_is_served_also_if_the_proxy_learns_late_that_it_has_moved() {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
     // Unlike `kv()`, this job has rounds, which carry out pins.
-    cluster.apply(&(&JobSpec::new("kv".parse().unwrap())).into(), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &(&JobSpec::new("kv".parse().unwrap())).into()).await;
     let tasks = ["kv-0", "kv-1"].map(|name| cluster.start_task(name).unwrap());
     cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
     let assigner = cluster.addresses()[0].to_string();
@@ -79,7 +77,7 @@ async fn an_affinity_key_is_served_also_if_the_proxy_learns_late_that_it_has_mov
     pin("kv-0");
 
     // The proxy knows only what this distributor tells.
-    let [between, listen, admin] = <[u16; 3]>::try_from(free_ports(3)).unwrap().map(local);
+    let [between, listen, admin] = free_addresses();
     let place = between.to_string();
     let mut distributor = Process::start(&[
         "distributor",

@@ -15,9 +15,11 @@ use mandoline::http::key::KeyFrom;
 use mandoline::http::route::Routing;
 use mandoline::{Clerk, Slicelet};
 use mandoline_core::key_hash::SliceKey;
-use mandoline_tests::command::{json, run, run_with, text};
-use mandoline_tests::http::ask;
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::command::{assert_fails, assert_success, run, text};
+use mandoline_tests::http::{metrics_page, until_ready};
+use mandoline_tests::jobs::until_job_applied;
+use mandoline_tests::nodes::Nodes;
+use mandoline_tests::ports::{free_address, free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use serde_json::Value;
@@ -37,41 +39,19 @@ balance_every: 1s
 
 /// One cluster of assigners for two regions, and a job with keys in both.
 struct Land {
-    _nodes: Vec<Process>,
-    list: String,
-    _data: tempfile::TempDir,
+    nodes: Nodes,
 }
 
 impl Land {
     fn start() -> Self {
-        let data = tempfile::tempdir().unwrap();
-        let ports = free_ports(6);
-        let (clients, peers) = ports.split_at(3);
-        let seats = clients.iter().zip(peers);
-        let seats: Vec<_> =
-            seats.map(|(client, peer)| format!("127.0.0.1:{client}/{peer}")).collect();
-        let node = |at: usize| {
-            let kept = data.path().join(at.to_string());
-            let listen = local(clients[at]).to_string();
-            let peer = local(peers[at]).to_string();
-            let place = ["--listen", &listen, "--peer-listen", &peer, "--peers", &seats.join(",")];
-            let kept = ["--data-dir", kept.to_str().unwrap()];
-            Process::start(&[&["assigner"], &place[..], &kept].concat())
-        };
-        let nodes = (0..3).map(node).collect();
-        let list: Vec<String> = clients.iter().map(|port| local(*port).to_string()).collect();
-        let land = Self { _nodes: nodes, list: list.join(","), _data: data };
-        until("the job to be made", || {
-            let applied = run_with(&["job", "apply", "-", "--assigners", &land.list], SPEC);
-            applied.status.success().then_some(())
-        });
-        land
+        let nodes = Nodes::spawn(3, &[]);
+        until_job_applied(&nodes.list, SPEC);
+        Self { nodes }
     }
 
     /// Returns the task of a key.
     fn owner(&self, key: &str) -> Option<String> {
-        let show = ["assignment", "show", "kv", "--key", key, "-o", "json"];
-        let page = json(&[&show[..], &["--assigners", &self.list]].concat());
+        let page = self.nodes.json(&["assignment", "show", "kv", "--key", key]);
         page["slices"][0]["replicas"][0]["task"].as_str().map(str::to_owned)
     }
 
@@ -79,11 +59,11 @@ impl Land {
     /// afterwards. Returns the generation.
     fn settles(&self, tasks: &[&str]) -> u64 {
         until("every key to be at home", || {
-            let list = json(&["task", "list", "-o", "json", "--assigners", &self.list]);
+            let list = self.nodes.json(&["task", "list"]);
             let serves = |task: &Value| task["slices"].as_u64() > Some(0);
             let list = list.as_array()?;
             (list.len() == tasks.len() && list.iter().all(serves)).then_some(())?;
-            let page = json(&["assignment", "show", "kv", "-o", "json", "--assigners", &self.list]);
+            let page = self.nodes.json(&["assignment", "show", "kv"]);
             let is_home = |slice: &Value| {
                 let task = slice["replicas"][0]["task"].as_str()?;
                 let slice = slice["slice"].as_str()?;
@@ -92,9 +72,9 @@ impl Land {
             };
             page["slices"].as_array()?.iter().all(|slice| is_home(slice).is_some()).then_some(())
         });
-        let frozen = run(&["assignment", "freeze", "kv", "--assigners", &self.list]);
-        assert!(frozen.status.success(), "{}", text(&frozen.stderr));
-        let page = json(&["assignment", "show", "kv", "-o", "json", "--assigners", &self.list]);
+        let frozen = self.nodes.run(&["assignment", "freeze", "kv"]);
+        assert_success(&frozen);
+        let page = self.nodes.json(&["assignment", "show", "kv"]);
         let generation = page["generation"].as_str().unwrap();
         generation.rsplit('.').next().unwrap().parse().unwrap()
     }
@@ -161,7 +141,7 @@ impl Proxy {
             "--region",
             region,
             "--assigners",
-            &land.list,
+            &land.nodes.list,
             "--listen",
             &listen.to_string(),
             "--admin",
@@ -181,9 +161,7 @@ impl Proxy {
     fn start(&mut self) {
         let args: Vec<&str> = self.args.iter().map(String::as_str).collect();
         self.process = Some(Process::start(&args));
-        until("a proxy to be ready", || {
-            ask(self.admin, "GET", "/readyz", "").filter(|answer| answer.status == 200)
-        });
+        until_ready(self.admin);
     }
 
     fn kill(&mut self) {
@@ -192,7 +170,7 @@ impl Proxy {
 
     /// Returns a metric, by the beginning of its line.
     fn count(&self, begins: &str) -> u64 {
-        let page = ask(self.admin, "GET", "/metrics", "").expect("the proxy is there").body;
+        let page = metrics_page(self.admin);
         let line = page.lines().find_map(|line| line.strip_prefix(begins)).map(str::trim);
         line.map_or(0, |line| line.parse().unwrap_or_else(|_| panic!("{begins}{line}")))
     }
@@ -212,9 +190,9 @@ fn a_home_without_a_task_is_an_alarm() {
     let land = Land::start();
     let task =
         ["demo", "task", "--name", "eu-0", "--label", "region=eu", "--listen", "127.0.0.1:0"];
-    let _task = Process::start(&[&task[..], &["--assigners", &land.list]].concat());
+    let _task = Process::start(&[&task[..], &["--assigners", &land.nodes.list]].concat());
     until("the alarm", || {
-        let check = text(&run(&["check", "--assigners", &land.list]).stdout);
+        let check = text(&land.nodes.run(&["check"]).stdout);
         assert!(!check.contains("region eu has no task"), "{check}");
         check.contains("region us has no task").then_some(())
     });
@@ -239,7 +217,7 @@ impl TwoRegions {
         let task = |name: &str, region: &str, port: u16| {
             let label = format!("region={region}");
             let listen = local(port).to_string();
-            let place = ["--label", &label, "--listen", &listen, "--assigners", &land.list];
+            let place = ["--label", &label, "--listen", &listen, "--assigners", &land.nodes.list];
             Process::start(&[&["demo", "task", "--name", name], &place[..]].concat())
         };
         let tasks = [task("eu-0", "eu", ports[0]), task("us-0", "us", ports[1])];
@@ -278,7 +256,7 @@ impl TwoRegions {
             far[by].listen
         );
         assert_eq!(near.count(&to), 1);
-        let page = ask(near.admin, "GET", "/metrics", "").unwrap().body;
+        let page = metrics_page(near.admin);
         let us_task = local(self.us_task).to_string();
         assert!(!page.contains(&us_task), "the far task was never asked straight: {page}");
         // The same in the other direction.
@@ -349,7 +327,7 @@ struct Link {
 
 impl Link {
     fn to(runtime: &Runtime, far: SocketAddr) -> Self {
-        let mut link = Self { near: local(free_ports(1)[0]), far, relay: None };
+        let mut link = Self { near: free_address(), far, relay: None };
         link.mend(runtime);
         link
     }
@@ -394,10 +372,10 @@ impl App {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();
             let slicelet = Slicelet::builder("kv", name, &address.to_string())
-                .assigners(land.list.split(','))
+                .assigners(land.nodes.list.split(','))
                 .label("region", region);
             let slicelet = Arc::new(slicelet.start().unwrap());
-            let clerk = Clerk::builder("kv").sources(land.list.split(',')).start().unwrap();
+            let clerk = Clerk::builder("kv").sources(land.nodes.list.split(',')).start().unwrap();
             let gateways = gateways.iter().map(|(of, at)| format!("{of}={at}").parse().unwrap());
             let gateways = Gateways::new(region.parse().unwrap(), gateways).unwrap();
             let routing = Routing::new(clerk, KeyFrom::path(1)).by_gateways(gateways);
@@ -484,10 +462,7 @@ fn what_a_proxy_cannot_use_is_refused_before_it_starts() {
         (&["--region", "eu", "--gateway", "us=10.8.0.1"], "is no address: give host:port"),
         (&["--key", "path:0/"], "is no key source"),
     ] {
-        let output = run(&[&["proxy", "--listen", "127.0.0.1:0"], args].concat());
-        let err = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(2), "{args:?}: {err}");
-        assert!(err.contains(says), "{args:?} does not say {says:?}: {err}");
+        assert_fails(&[&["proxy", "--listen", "127.0.0.1:0"], args].concat(), 2, says);
     }
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("proxy.yaml");

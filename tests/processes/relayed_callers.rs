@@ -11,8 +11,10 @@ use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::pb::session_request::Request as SessionMessage;
 use mandoline_proto::pb::tasks_client::TasksClient;
-use mandoline_tests::command::{run, run_with, text};
-use mandoline_tests::http::ask;
+use mandoline_tests::command::{assert_success, run, run_with, text};
+use mandoline_tests::http::until_ready;
+use mandoline_tests::nodes::spawn_node;
+use mandoline_tests::paths::write_file;
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
@@ -38,11 +40,7 @@ impl Pair {
         let dir = tempfile::tempdir().unwrap();
         let addresses: Vec<String> =
             free_ports(4).into_iter().map(|port| local(port).to_string()).collect();
-        let write = |name: &str, content: &str| {
-            let path = dir.path().join(name);
-            std::fs::write(&path, content).unwrap();
-            path.to_str().unwrap().to_owned()
-        };
+        let write = |name: &str, content: &str| write_file(dir.path(), name, content);
         let node = |place: usize, rogue: &str, how: &[&str]| {
             let rights = [
                 ("nodes", "peer"),
@@ -62,21 +60,10 @@ impl Pair {
             let data = dir.path().join(place.to_string());
             let listen = &addresses[2 * place];
             let peer = &addresses[2 * place + 1];
-            let args = [
-                "assigner",
-                "--listen",
-                listen,
-                "--peer-listen",
-                peer,
-                "--data-dir",
-                data.to_str().unwrap(),
-            ];
-            let node = Process::start(
-                &[&args[..], &["--access-file", &access, "--token-file", &own], how].concat(),
-            );
-            until("a node", || {
-                ask(listen.parse().unwrap(), "GET", "/readyz", "").filter(|it| it.status == 200)
-            });
+            let access = ["--access-file", &access, "--token-file", &own];
+            let node =
+                spawn_node(listen, peer, data.to_str().unwrap(), &[&access[..], how].concat());
+            until_ready(listen.parse().unwrap());
             node
         };
         let nodes =
@@ -92,7 +79,7 @@ impl Pair {
         ];
         // The scripted task sends no heartbeats.
         let applied = run_with(&args, "{name: kv, heartbeat: 10s, lease: 60s}");
-        assert!(applied.status.success(), "{}", text(&applied.stderr));
+        assert_success(&applied);
         Self { _nodes: nodes, addresses, dir }
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread;
 
-use mandoline_tests::command::{run, text};
+use mandoline_tests::command::{assert_success, run, text};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 
@@ -67,9 +67,7 @@ routes: [{{path: /partners, job: kv, key: host, auth: [partners]}}]\n"
     assert_eq!(status(&proxy, "/partners", "guess"), 401);
 
     scene.set("routes/partners.yaml", &document(&"0".repeat(64)));
-    until("the rejection", || {
-        proxy.process.stderr().contains("the checksum is wrong").then_some(())
-    });
+    proxy.process.until_logged("the checksum is wrong");
     assert_eq!(status(&proxy, "/partners", "secret"), 503, "the former list stays");
 
     scene.set("routes/partners.yaml", &document(&digest));
@@ -90,5 +88,5 @@ routes: [{{path: /partners, job: kv, key: host, auth: [partners]}}]\n"
     assert!(text(&missing.stderr).contains("it answers 404"), "{}", text(&missing.stderr));
     is_gone.store(false, Relaxed);
     let found = check();
-    assert!(found.status.success(), "{}", text(&found.stderr));
+    assert_success(&found);
 }

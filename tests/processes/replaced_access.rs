@@ -2,11 +2,12 @@
 //! the requests fails.
 
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use mandoline_access::caller_token::TokenDigest;
 use mandoline_tests::command::{run, run_with, text};
 use mandoline_tests::http::ask;
+use mandoline_tests::paths::tls_file;
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
@@ -19,8 +20,7 @@ use crate::callers::{Callers, Outcome, assert_none};
 /// Returns the parts of a file by `tls/renewal.sh`: a key, its authority, and the certificates for
 /// the key.
 pub(crate) fn pem_parts(name: &str) -> Vec<String> {
-    let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/tls").join(name);
-    let text = fs::read_to_string(file).unwrap();
+    let text = fs::read_to_string(tls_file(name)).unwrap();
     // A part has two lines with dashes at their ends.
     let lines: Vec<&str> = text.split_inclusive("-----\n").collect();
     lines.chunks(2).map(<[&str]>::concat).collect()

@@ -8,8 +8,8 @@ use mandoline_core::spec::{JobSpec, ReplicaBounds};
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions};
 use mandoline_proto::pb;
 use mandoline_tests::command::{json, run, text};
-use mandoline_tests::http::ask as get;
-use mandoline_tests::paths::program;
+use mandoline_tests::http::{ask as get, metrics_page};
+use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::wait::TEST_TIMEOUT;
 use serde_json::Value;
 
@@ -35,8 +35,7 @@ fn flags(words: &str) -> ProxyOptions {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn callers_stay_in_their_zone_until_a_task_there_fails() {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&spread(), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &spread()).await;
     let near = Plain::start("near", ANY).await;
     let other = Plain::start("other", ANY).await;
     let far = [Plain::start("far-1", ANY).await, Plain::start("far-2", ANY).await];
@@ -89,9 +88,9 @@ async fn callers_stay_in_their_zone_until_a_task_there_fails() {
     assert!(raised(&assigner, "tasks_failing")["what"].as_str().unwrap().contains("to near fail"));
     let page = text(&run(&["status", "--assigners", &assigner]).stdout);
     assert!(page.contains("fails: avoided by 1 caller"), "{page}");
-    let metrics = get(cluster.nodes[0].client, "GET", "/metrics", "").unwrap().body;
+    let metrics = metrics_page(cluster.nodes[0].client);
     assert!(metrics.contains("mandoline_assigner_job_tasks_avoided{job=\"kv\"} 1"), "{metrics}");
-    let metrics = get(proxy.admin, "GET", "/metrics", "").unwrap().body;
+    let metrics = metrics_page(proxy.admin);
     assert!(metrics.contains("mandoline_proxy_tasks_avoided{job=\"kv\"} 1"), "{metrics}");
 
     let outcomes = callers.stop().await;
@@ -104,8 +103,7 @@ async fn callers_stay_in_their_zone_until_a_task_there_fails() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_assignment_that_may_be_too_old_is_not_gone_by_where_callers_say_so() {
-    let mut cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&spread(), TEST_TIMEOUT).await.unwrap();
+    let mut cluster = cluster_with_job(1, &spread()).await;
     let _task = cluster.start_task("kv-0").unwrap();
     cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     let strict = cluster.start_proxy("strict", flags("--max-staleness 500ms")).await.unwrap();

@@ -21,7 +21,7 @@ use mandoline::http::route::{Idempotent, RouteLayer, Routing};
 use mandoline_core::spec::JobSpec;
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions};
 use mandoline_tests::http::ask;
-use mandoline_tests::paths::program;
+use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::two_tasks::Scene;
@@ -138,13 +138,12 @@ async fn at(hand: Hand, address: SocketAddr) -> Told {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tasks_come_leave_and_crash_and_no_caller_sees_an_error() {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
     let spec = JobSpec {
         heartbeat: Duration::from_millis(500),
         balance_every: Duration::from_millis(200),
         ..JobSpec::new("kv".parse().unwrap())
     };
-    cluster.apply(&(&spec).into(), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &(&spec).into()).await;
     let entrance = cluster.start_echo("kv-0").unwrap();
     let mut leaves = cluster.start_echo("kv-1").unwrap();
     let mut crashes = cluster.start_echo("kv-2").unwrap();

@@ -1,9 +1,12 @@
 //! The control plane is down. Running processes continue, and new ones start with an assignment
 //! from a peer or a cache.
 
-use mandoline_tests::command::{json, run_with, text};
-use mandoline_tests::http::ask;
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::command::{json, run_with};
+use mandoline_tests::http::{ask, until_ready};
+use mandoline_tests::jobs::{apply_job, demo_task, until_job_applied};
+use mandoline_tests::nodes::spawn_node;
+use mandoline_tests::paths::path_in;
+use mandoline_tests::ports::{free_addresses, free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use rustix::process::Signal;
@@ -11,44 +14,16 @@ use rustix::process::Signal;
 #[test]
 fn routing_goes_on_without_any_assigner_and_can_even_begin() {
     let dir = tempfile::tempdir().unwrap();
-    let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+    let path = |name: &str| path_in(dir.path(), name);
     let data = path("node");
     let cache = path("kv.assignment");
-    let ports = free_ports(8);
-    let [node, peer, first, first_admin, watch, second, third, other_admin] = ports[..]
-        .iter()
-        .map(|port| local(*port).to_string())
-        .collect::<Vec<_>>()
-        .try_into()
-        .unwrap();
-    let mut assigner = Process::start(&[
-        "assigner",
-        "--init",
-        "--data-dir",
-        &data,
-        "--listen",
-        &node,
-        "--peer-listen",
-        &peer,
-    ]);
+    let [node, peer, first, first_admin, watch, second, third, other_admin] =
+        free_addresses().map(|it| it.to_string());
+    let mut assigner = spawn_node(&node, &peer, &data, &["--init"]);
     let at = |port: &str| port.parse().unwrap();
-    until("the node to be ready", || {
-        ask(at(&node), "GET", "/readyz", "").filter(|answer| answer.status == 200)
-    });
-    let applied = run_with(&["job", "apply", "-", "--assigners", &node], "name: kv\n");
-    assert!(applied.status.success(), "{}", text(&applied.stderr));
-    let task = |name: &str| {
-        Process::start(&[
-            "demo",
-            "task",
-            "--name",
-            name,
-            "--listen",
-            "127.0.0.1:0",
-            "--assigners",
-            &node,
-        ])
-    };
+    until_ready(at(&node));
+    apply_job(&node, "name: kv\n");
+    let task = |name: &str| demo_task(name, &node);
     let _tasks = [task("kv-0"), task("kv-1")];
     let slices = || {
         let shown = json(&["assignment", "show", "kv", "-o", "json", "--assigners", &node]);
@@ -94,7 +69,7 @@ fn routing_goes_on_without_any_assigner_and_can_even_begin() {
 #[test]
 fn a_task_that_is_restarted_without_any_assigner_serves_what_callers_send_it() {
     let dir = tempfile::tempdir().unwrap();
-    let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+    let path = |name: &str| path_in(dir.path(), name);
     let ports = free_ports(7);
     let at = |index: usize| local(ports[index]).to_string();
     let node = at(0);
@@ -102,12 +77,8 @@ fn a_task_that_is_restarted_without_any_assigner_serves_what_callers_send_it() {
     let listen = at(2);
     let admin = at(3);
     let data = path("node");
-    let assigner = ["assigner", "--init", "--data-dir", &data, "--listen", &node];
-    let mut assigner = Process::start(&[&assigner[..], &["--peer-listen", &peer]].concat());
-    until("the job to be made", || {
-        let applied = run_with(&["job", "apply", "-", "--assigners", &node], "name: kv\n");
-        applied.status.success().then_some(())
-    });
+    let mut assigner = spawn_node(&node, &peer, &data, &["--init"]);
+    until_job_applied(&node, "name: kv\n");
     let task = |index: usize| {
         let name = format!("kv-{index}");
         let address = at(4 + index);
@@ -137,7 +108,7 @@ fn a_task_that_is_restarted_without_any_assigner_serves_what_callers_send_it() {
     tasks[0] = task(0);
     until("all keys to be served", || all_are_taken().then_some(()));
     let stands_in = "No assigner answers: serving the slices from before the restart";
-    until("the task to say so", || tasks[0].stderr().contains(stands_in).then_some(()));
+    tasks[0].until_logged(stands_in);
     // The new task has nothing to serve, and reports that. By then, the restarted task would have
     // reported a problem, too.
     let address = at(6);
@@ -145,6 +116,6 @@ fn a_task_that_is_restarted_without_any_assigner_serves_what_callers_send_it() {
     let new = ["demo", "task", "--name", "new", "--listen", &address, "--cache", &cache];
     let new = Process::start(&[&new[..], &["--assigners", &node]].concat());
     let complaint = "serves nothing yet";
-    until("the new task to complain", || new.stderr().contains(complaint).then_some(()));
+    new.until_logged(complaint);
     assert!(!tasks[0].stderr().contains(complaint), "{}", tasks[0].stderr());
 }

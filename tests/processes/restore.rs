@@ -6,9 +6,10 @@ use std::path::Path;
 use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_lab::bench::processes::{Cluster, Process, ProxyOptions, TaskProcess};
 use mandoline_proto::pb;
-use mandoline_tests::command::{run, run_with, text};
-use mandoline_tests::paths::program;
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::command::{generation_of, run, run_with, text};
+use mandoline_tests::jobs::cluster_with_job;
+use mandoline_tests::paths::{path_in, program};
+use mandoline_tests::ports::free_addresses;
 use mandoline_tests::wait::TEST_TIMEOUT;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
@@ -30,8 +31,7 @@ fn command(cluster: &Cluster, args: &[&str], input: &str) -> Value {
 
 /// Starts a task of the exclusive job.
 fn lock_task(cluster: &Cluster, name: &str) -> TaskProcess {
-    let [address, watch] = free_ports(2)[..] else { unreachable!() };
-    let [address, watch] = [address, watch].map(local);
+    let [address, watch] = free_addresses();
     let assigners: Vec<String> = cluster.addresses().iter().map(ToString::to_string).collect();
     let args = ["demo", "task", "--job", "locks", "--name", name, "--listen", &address.to_string()];
     let more = ["--watch-listen", &watch.to_string(), "--assigners", &assigners.join(",")];
@@ -68,8 +68,7 @@ fn lose_and_restore(cluster: &mut Cluster, snapshot: &Path) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_under_load_is_saved_destroyed_and_restored() {
-    let mut cluster = Cluster::start(program(), 3).await.unwrap();
-    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
+    let mut cluster = cluster_with_job(3, &kv()).await;
     let locks =
         JobSpec { consistency: Consistency::Exclusive, ..JobSpec::new("locks".parse().unwrap()) };
     cluster.apply(&pb::JobSpec::from(&locks), TEST_TIMEOUT).await.unwrap();
@@ -81,11 +80,8 @@ async fn a_cluster_under_load_is_saved_destroyed_and_restored() {
     command(&cluster, &["config", "set", "greeting", "-"], "hello");
     command(&cluster, &["pause", "add", "--path", "/held", "--for", "10m"], "");
     let moves = command(&cluster, &["moves", "kv"], "");
-    let generation = |cluster: &Cluster| {
-        let job = command(cluster, &["job", "get", "kv"], "");
-        let (incarnation, number) = job["generation"].as_str().unwrap().split_once('.').unwrap();
-        (incarnation.parse::<u64>().unwrap(), number.parse::<u64>().unwrap())
-    };
+    let generation =
+        |cluster: &Cluster| generation_of(&command(cluster, &["job", "get", "kv"], ""));
     let before = generation(&cluster);
     let snapshot = cluster.dir().join("cluster.snapshot");
     let saved = command(&cluster, &["snapshot", "save", snapshot.to_str().unwrap()], "");
@@ -142,7 +138,7 @@ async fn a_cluster_under_load_is_saved_destroyed_and_restored() {
 fn a_file_that_is_no_whole_snapshot_changes_nothing() {
     let scene = mandoline_tests::two_tasks::Scene::start();
     let dir = tempfile::tempdir().unwrap();
-    let at = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+    let at = |name: &str| path_in(dir.path(), name);
     let whole = at("whole");
     let half = at("half");
     let foreign = at("foreign");

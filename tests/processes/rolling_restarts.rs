@@ -8,7 +8,7 @@ use mandoline_lab::bench::processes::{Cluster, ProxyOptions, TaskProcess};
 use mandoline_proto::pb;
 use mandoline_tests::command::{run, text};
 use mandoline_tests::http::ask;
-use mandoline_tests::paths::program;
+use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::wait::TEST_TIMEOUT;
 use serde_json::Value;
 
@@ -44,8 +44,7 @@ fn command(cluster: &Cluster, task: &str) -> (Option<i32>, String) {
 
 /// Restarts every task once.
 async fn check(spec: &JobSpec) {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&pb::JobSpec::from(spec), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &pb::JobSpec::from(spec)).await;
     let mut tasks: Vec<TaskProcess> =
         (0..TASKS).map(|index| cluster.start_task(&format!("kv-{index}")).unwrap()).collect();
     cluster.served("kv", TASKS, TEST_TIMEOUT).await.unwrap();
@@ -102,8 +101,7 @@ async fn until_all_carry(cluster: &Cluster, what: &str) -> pb::JobStatus {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_last_task_does_not_wait_for_nobody() {
-    let mut cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&pb::JobSpec::from(&job()), TEST_TIMEOUT).await.unwrap();
+    let mut cluster = cluster_with_job(1, &pb::JobSpec::from(&job())).await;
     // A task that waited for another to take over its slices would not end during this test.
     cluster.access.task_flags.push("--grace=1h".to_owned());
     let mut task = cluster.start_task("kv-0").unwrap();

@@ -12,6 +12,8 @@ use mandoline_proto::pb::session_request::Request;
 use mandoline_proto::pb::tasks_client::TasksClient;
 use mandoline_proto::task_secret::TaskSecret;
 use mandoline_tests::command::{run_with, text};
+use mandoline_tests::nodes::spawn_node;
+use mandoline_tests::paths::path_in;
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
@@ -69,8 +71,7 @@ impl Caller {
 fn start_node(ports: &[u16], data: &str, token: &str) -> Process {
     let listen = local(ports[0]).to_string();
     let peer = local(ports[1]).to_string();
-    let args = ["assigner", "--listen", &listen, "--peer-listen", &peer, "--data-dir", data];
-    Process::start(&[&args[..], &["--init", "--token-file", token]].concat())
+    spawn_node(&listen, &peer, data, &["--init", "--token-file", token])
 }
 
 async fn attached(task: &Slicelet) -> u64 {
@@ -109,7 +110,7 @@ fn ways(task: &pb::Task, secret: &[u8]) -> [Request; 3] {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_the_process_that_registered_a_task_speaks_for_its_session() {
     let dir = tempfile::tempdir().unwrap();
-    let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+    let path = |name: &str| path_in(dir.path(), name);
     let token = path("token");
     let data = path("data");
     std::fs::write(&token, TOKEN).unwrap();

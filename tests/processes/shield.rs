@@ -3,10 +3,10 @@
 use std::fs;
 
 use mandoline_core::internal_jobs::LIMITS_JOB;
-use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess};
-use mandoline_tests::http::ask;
-use mandoline_tests::paths::program;
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_lab::bench::processes::{ProxyOptions, ProxyProcess};
+use mandoline_tests::http::{ask, metrics_page};
+use mandoline_tests::jobs::cluster_with_job;
+use mandoline_tests::ports::free_addresses;
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 
@@ -17,8 +17,7 @@ const LIMIT: usize = 6;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_limit_holds_over_proxies_also_when_one_is_killed() {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
-    cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &kv()).await;
     let _task = cluster.start_task("kv-0").unwrap();
     cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     let file = cluster.dir().join("shield.yaml");
@@ -51,7 +50,7 @@ fn share_the_limit(proxies: &[ProxyProcess], key: u32) -> bool {
 #[test]
 fn a_broken_list_leaves_the_old_one_in_force() {
     let folder = tempfile::tempdir().unwrap();
-    let [requests, admin, nobody] = <[u16; 3]>::try_from(free_ports(3)).unwrap().map(local);
+    let [requests, admin, nobody] = free_addresses();
     let file = folder.path().join("proxy.yaml");
     let list = folder.path().join("blocked.txt");
     let config = format!(
@@ -64,7 +63,7 @@ fn a_broken_list_leaves_the_old_one_in_force() {
     proxy.line("proxy: requests for job kv");
     let status = || ask(requests, "GET", "/k/a", "").unwrap().status;
     let is_rejected = || {
-        let page = ask(admin, "GET", "/metrics", "").unwrap().body;
+        let page = metrics_page(admin);
         page.contains("mandoline_proxy_reload_last_refused 1\n")
     };
     assert_eq!(status(), 403);

@@ -8,7 +8,7 @@ use mandoline::Clerk;
 use mandoline_core::spec::{JobSpec, Ratio, Spill};
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions};
 use mandoline_proto::pb;
-use mandoline_tests::paths::program;
+use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::wait::TEST_TIMEOUT;
 use tokio::time::Instant;
 
@@ -19,14 +19,13 @@ const REQUESTS: usize = 1_200;
 
 /// Requests only one key, and returns the number of answers from each of three tasks.
 async fn hot_key(spill: Option<Spill>) -> Vec<usize> {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
     let spec = JobSpec {
         balance_every: Duration::from_secs(3_600),
         prepare_within: Duration::ZERO,
         spill,
         ..JobSpec::new("kv".parse().unwrap())
     };
-    cluster.apply(&pb::JobSpec::from(&spec), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &pb::JobSpec::from(&spec)).await;
     let names = ["kv-0", "kv-1", "kv-2"];
     let _tasks = names.map(|name| cluster.start_task(name).unwrap());
     cluster.served("kv", names.len(), TEST_TIMEOUT).await.unwrap();

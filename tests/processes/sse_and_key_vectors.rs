@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
-use std::path::Path;
 
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::key_recipe::{KeyRecipe, NoJson, RequestView};
 use mandoline_core::key_source::RequestParts;
-use mandoline_tests::command::{run_with, text};
+use mandoline_tests::command::{assert_success, run_with};
 use mandoline_tests::http::ask;
 use mandoline_tests::nodes::Nodes;
+use mandoline_tests::paths::repository_path;
 use mandoline_tests::ports::local;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use serde_json::{Value, json};
@@ -276,7 +276,7 @@ fn a_watch_asks_for_the_cluster_s_token() {
     let nodes = Nodes::start(1, &more);
     let apply = ["job", "apply", "-", "--assigners", &nodes.list];
     let applied = run_with(&[&apply[..], &more].concat(), "name: kv\n");
-    assert!(applied.status.success(), "{}", text(&applied.stderr));
+    assert_success(&applied);
     let port = nodes.ports[0];
     let (status, message) = refusal(port, WATCH, "");
     assert_eq!(status, 401);
@@ -375,7 +375,7 @@ fn keys_land_where_the_vectors_say() {
     ] {
         assert_eq!(SliceKey::of(&reference_bytes(count)), SliceKey(hash), "{count} bytes");
     }
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/key-vectors.json");
+    let path = repository_path("docs/key-vectors.json");
     let text = format!("{:#}\n", vectors());
     if std::env::var_os("MANDOLINE_WRITE_VECTORS").is_some() {
         std::fs::write(&path, &text).unwrap();

@@ -2,7 +2,7 @@
 
 use mandoline::clerk::Clerk;
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
-use mandoline_tests::paths::program;
+use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::wait::TEST_TIMEOUT;
 use rustix::process::Signal;
 use tokio::time::Instant;
@@ -23,8 +23,7 @@ struct Town {
 
 impl Town {
     async fn start() -> Self {
-        let cluster = Cluster::start(program(), 1).await.unwrap();
-        cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
+        let cluster = cluster_with_job(1, &kv()).await;
         let clerk = Clerk::builder("kv").sources(cluster.addresses()).start().unwrap();
         // A task that joins during hand-offs gets its full share only in the next round, and this
         // job has none.

@@ -1,20 +1,17 @@
 //! TLS and a token for all connections: between nodes, and from tasks, proxies and operators.
 
-use mandoline_tests::command::{run, run_with, text};
+use mandoline_tests::command::{assert_fails, assert_success, run, run_with};
 use mandoline_tests::http::ask;
+use mandoline_tests::paths::{path_in, tls_file};
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use serde_json::Value;
 
-fn file(name: &str) -> String {
-    format!("{}/../tests/tls/{name}", env!("CARGO_MANIFEST_DIR"))
-}
-
 #[test]
 fn a_cluster_speaks_tls_and_asks_for_the_token() {
     let dir = tempfile::tempdir().unwrap();
-    let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+    let path = |name: &str| path_in(dir.path(), name);
     let token = path("token");
     let wrong = path("wrong");
     std::fs::write(&token, "0123456789abcdef0123456789abcdef\n").unwrap();
@@ -22,9 +19,9 @@ fn a_cluster_speaks_tls_and_asks_for_the_token() {
     let ports = free_ports(8);
     let at = |index: usize| local(ports[index]).to_string();
     let seats = format!("127.0.0.1:{}/{},127.0.0.1:{}/{}", ports[0], ports[1], ports[2], ports[3]);
-    let authority = file("authority.pem");
-    let certificate = file("node.pem");
-    let key = file("node.key");
+    let authority = tls_file("authority.pem");
+    let certificate = tls_file("node.pem");
+    let key = tls_file("node.key");
     let caller = ["--tls-ca", &authority, "--token-file", &token];
     let node = |index: usize| {
         let listen = at(2 * index);
@@ -46,10 +43,7 @@ fn a_cluster_speaks_tls_and_asks_for_the_token() {
     });
 
     let refused = |how: &[&str], says: &str| {
-        let output = run(&[&["status", "--assigners", &at(0)], how].concat());
-        let err = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(2), "{err}");
-        assert!(err.contains(says), "{err}");
+        assert_fails(&[&["status", "--assigners", &at(0)], how].concat(), 2, says);
     };
     refused(&["--tls-ca", &authority], "requires a token");
     refused(&["--tls-ca", &authority, "--token-file", &wrong], "not this cluster's");
@@ -60,7 +54,7 @@ fn a_cluster_speaks_tls_and_asks_for_the_token() {
     for at in [at(0), at(2)] {
         let apply = ["job", "apply", "-", "--assigners", &at];
         let applied = run_with(&[&apply[..], &caller].concat(), "name: kv\n");
-        assert!(applied.status.success(), "{}", text(&applied.stderr));
+        assert_success(&applied);
     }
     let task =
         ["demo", "task", "--name", "a", "--listen", "127.0.0.1:0", "--assigners", &assigners];

@@ -3,30 +3,26 @@
 use std::process::Output;
 
 use mandoline_lab::bench::processes::free_ports_in_a_row;
-use mandoline_tests::command::{json, mandoline, run, run_with, text};
-use mandoline_tests::http::ask;
+use mandoline_tests::command::{assert_success, json, mandoline, run, run_with, text};
+use mandoline_tests::http::{ask, until_ready};
+use mandoline_tests::nodes::spawn_node;
+use mandoline_tests::paths::path_in;
 use mandoline_tests::ports::local;
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 
-/// Waits for this text on standard error.
-fn says(process: &Process, what: &str) {
-    until(what, || process.stderr().contains(what).then_some(()));
-}
-
 /// Starts an assigner. Its port for peers is one higher.
 fn assigner(port: u16, data: &str, begins: &[&str]) -> Process {
     let [listen, peer] = [port, port + 1].map(|port| local(port).to_string());
-    let place = ["--data-dir", data, "--listen", &listen, "--peer-listen", &peer];
-    Process::start(&[&["assigner"], begins, &place[..]].concat())
+    spawn_node(&listen, &peer, data, begins)
 }
 
 /// Starts a single assigner with this job.
 fn assigner_with(port: u16, data: &std::path::Path, spec: &str) -> Process {
     let node = assigner(port, data.to_str().unwrap(), &["--init"]);
-    is_ready(port);
+    until_ready(local(port));
     let applied = apply(port, spec, &[]);
-    assert!(applied.status.success(), "{}", text(&applied.stderr));
+    assert_success(&applied);
     node
 }
 
@@ -35,35 +31,29 @@ fn apply(port: u16, spec: &str, more: &[&str]) -> Output {
     run_with(&[&["job", "apply", "-", "--assigners", &client], more].concat(), spec)
 }
 
-fn is_ready(port: u16) {
-    until("the assigner to be ready", || {
-        ask(local(port), "GET", "/readyz", "").filter(|answer| answer.status == 200)
-    });
-}
-
 #[test]
 fn whoever_waits_for_an_assigner_or_a_job_says_so_and_what_to_do() {
     let dir = tempfile::tempdir().unwrap();
-    let data = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+    let data = |name: &str| path_in(dir.path(), name);
     let port = free_ports_in_a_row(7).unwrap();
     let [client, listen, served] = [port, port + 4, port + 5].map(|port| local(port).to_string());
     let task = ["demo", "task", "--name", "kv-0", "--listen", &served, "--assigners", &client];
     let task = Process::start(&task);
-    says(&task, "task kv-0 of job kv serves nothing yet: cannot reach assigner");
-    says(&task, "if no assigner runs there, start one with `mandoline dev` for a trial");
+    task.until_logged("task kv-0 of job kv serves nothing yet: cannot reach assigner");
+    task.until_logged("if no assigner runs there, start one with `mandoline dev` for a trial");
 
     let _node = assigner(port, &data("a"), &["--init"]);
-    is_ready(port);
-    says(&task, "there is no job kv: `mandoline job apply` makes one");
+    until_ready(local(port));
+    task.until_logged("there is no job kv: `mandoline job apply` makes one");
     let admin = local(port + 6).to_string();
     let proxy = ["proxy", "--job", "kv", "--listen", &listen, "--admin", &admin];
     let proxy = Process::start(&[&proxy[..], &["--assigners", &client]].concat());
-    says(&proxy, "there is no job kv: `mandoline job apply` makes one");
+    proxy.until_logged("there is no job kv: `mandoline job apply` makes one");
     assert!(!task.stderr().contains("serves at"), "{}", task.stderr());
 
     let applied = apply(port, "name: kv\n", &[]);
-    assert!(applied.status.success(), "{}", text(&applied.stderr));
-    says(&task, "task kv-0 of job kv serves at");
+    assert_success(&applied);
+    task.until_logged("task kv-0 of job kv serves at");
     until("the proxy to route", || {
         ask(local(port + 4), "PUT", "/kv/a", "1").filter(|answer| answer.status == 204)
     });
@@ -76,11 +66,11 @@ fn whoever_waits_for_an_assigner_or_a_job_says_so_and_what_to_do() {
 
     // Users often name the port for clients instead.
     let joins = assigner(port + 2, &data("b"), &["--join", &client]);
-    says(
-        &joins,
-        &format!("{client} is a client port, not a peer port: trying {}", local(port + 1)),
-    );
-    is_ready(port + 2);
+    joins.until_logged(&format!(
+        "{client} is a client port, not a peer port: trying {}",
+        local(port + 1)
+    ));
+    until_ready(local(port + 2));
 }
 
 #[test]
@@ -94,8 +84,8 @@ fn a_task_whose_values_no_other_can_fetch_says_so_wherever_one_looks() {
     let told = local(port + 2).to_string();
     let place = ["--listen", &listen, "--advertise", &told, "--assigners", &client];
     let task = Process::start(&[&["demo", "task", "--name", "kv-0"], &place[..]].concat());
-    says(&task, "Other tasks cannot fetch this task's state, so a drain loses it");
-    says(&task, "task kv-0 of job kv serves at");
+    task.until_logged("Other tasks cannot fetch this task's state, so a drain loses it");
+    task.until_logged("task kv-0 of job kv serves at");
     let status = mandoline(&["status", "--assigners", &client]).output().unwrap();
     let status = text(&status.stdout);
     assert!(
@@ -130,7 +120,7 @@ fn a_job_as_it_is_shown_can_be_applied_and_changes_nothing() {
     let before = get();
     let shown = mandoline(&["job", "get", "kv", "--assigners", &client]).output().unwrap();
     let again = apply(port, &text(&shown.stdout), &[]);
-    assert!(again.status.success(), "{}", text(&again.stderr));
+    assert_success(&again);
     assert_eq!(get()["version"], before["version"]);
     let changed = apply(port, "name: kv\nband: 30%\n", &["--if-version", "1"]);
     assert!(changed.status.success(), "nobody else changed it: {}", text(&changed.stderr));

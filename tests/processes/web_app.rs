@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::ports::free_addresses;
 use mandoline_tests::process::Process;
 use serde_json::json;
 
@@ -14,7 +14,7 @@ use crate::challenge::serve_pages;
 fn a_page_of_another_origin_reads_responses_refusals_and_limits() {
     let browser = Browser::start(BrowserKind::Chromium);
     let folder = tempfile::tempdir().unwrap();
-    let [listen, admin] = <[u16; 2]>::try_from(free_ports(2)).unwrap().map(local);
+    let [listen, admin] = free_addresses();
     let app = serve_pages();
     let api = serve_pages();
     // The digest of `secret`.

@@ -7,9 +7,9 @@ use mandoline_lab::bench::processes::{Cluster, ProxyOptions};
 use mandoline_proto::pb;
 use mandoline_tests::command::{run, text};
 use mandoline_tests::http::ask;
-use mandoline_tests::paths::program;
-use mandoline_tests::ports::{free_ports, local};
-use mandoline_tests::process::Process;
+use mandoline_tests::jobs::cluster_with_job;
+use mandoline_tests::nodes::SingleNode;
+use mandoline_tests::paths::{program, write_file};
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use serde_json::{Value, json};
 
@@ -47,9 +47,8 @@ const IS_DRAWN: &str = "const canvas = document.querySelector('.heat');
 async fn an_operator_sees_load_moves_and_reasons_and_survives_a_lost_node() {
     let browser = Browser::start(BrowserKind::Chromium);
     let dark = Browser::start(BrowserKind::DarkChromium);
-    let mut cluster = Cluster::start(program(), 3).await.unwrap();
     // The leader knows the busiest task only after a round.
-    cluster.apply(&pb::JobSpec { balance_every_ms: 2_000, ..kv() }, TEST_TIMEOUT).await.unwrap();
+    let mut cluster = cluster_with_job(3, &pb::JobSpec { balance_every_ms: 2_000, ..kv() }).await;
     let _tasks = ["kv-0", "kv-1"].map(|name| cluster.start_task(name).unwrap());
     cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
@@ -193,18 +192,10 @@ fn strangers_and_mistakes_get_a_clear_answer() {
 fn a_cluster_with_a_token_asks_for_it() {
     let browser = Browser::start(BrowserKind::Chromium);
     let data = tempfile::tempdir().unwrap();
-    let ports = free_ports(2);
-    let token = data.path().join("token");
-    let kept = data.path().join("a");
-    std::fs::write(&token, "0123456789abcdef0123456789abcdef\n").unwrap();
-    let [client, peer] = [ports[0], ports[1]].map(|port| local(port).to_string());
-    let place = ["--listen", &client, "--peer-listen", &peer, "--data-dir", kept.to_str().unwrap()];
-    let access = ["--token-file", token.to_str().unwrap()];
-    let _node = Process::start(&[&["assigner", "--init"][..], &place, &access].concat());
-    until("the node to be ready", || {
-        ask(local(ports[0]), "GET", "/readyz", "").filter(|answer| answer.status == 200)
-    });
-    let answer = ask(local(ports[0]), "GET", "/ui/api/events", "").unwrap();
+    let token = write_file(data.path(), "token", "0123456789abcdef0123456789abcdef\n");
+    let node = SingleNode::start(&["--token-file", &token]);
+    let client = node.address;
+    let answer = ask(client, "GET", "/ui/api/events", "").unwrap();
     assert_eq!(answer.status, 401, "{}", answer.body);
     browser.open(&format!("http://{client}/ui/"));
     until_shown(&browser, "This cluster has a token");

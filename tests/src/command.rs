@@ -43,3 +43,25 @@ pub fn json(args: &[&str]) -> Value {
 pub fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
 }
+
+/// Asserts that a command has succeeded. A failure shows its standard error.
+#[track_caller]
+pub fn assert_success(output: &Output) {
+    assert!(output.status.success(), "{}", text(&output.stderr));
+}
+
+/// Runs a command, and asserts its exit code and a part of its standard error.
+#[track_caller]
+pub fn assert_fails(args: &[&str], code: i32, expected: &str) {
+    let output = run(args);
+    let stderr = text(&output.stderr);
+    assert_eq!(output.status.code(), Some(code), "{args:?}: {stderr}");
+    assert!(stderr.contains(expected), "{args:?} does not say {expected:?}: {stderr}");
+}
+
+/// Returns the incarnation and the number in the field `generation` of a command's JSON output.
+pub fn generation_of(output: &Value) -> (u64, u64) {
+    let generation = output["generation"].as_str().expect("there is a generation");
+    let (incarnation, number) = generation.split_once('.').expect("it has two parts");
+    (incarnation.parse().unwrap(), number.parse().unwrap())
+}

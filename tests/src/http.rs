@@ -4,7 +4,7 @@ use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
 
 use crate::command::text;
-use crate::wait::TEST_TIMEOUT;
+use crate::wait::{TEST_TIMEOUT, until};
 
 /// An HTTP answer.
 #[derive(Debug)]
@@ -12,6 +12,18 @@ pub struct Answer {
     pub status: u16,
     pub head: String,
     pub body: String,
+}
+
+/// Waits until `/readyz` responds with 200.
+pub fn until_ready(address: SocketAddr) {
+    until(&format!("{address} to be ready"), || {
+        ask(address, "GET", "/readyz", "").filter(|response| response.status == 200)
+    });
+}
+
+/// Returns the body of `/metrics`.
+pub fn metrics_page(address: SocketAddr) -> String {
+    try_ask(address, "GET", "/metrics", "").unwrap().body
 }
 
 /// Sends one HTTP/1.1 request on a new connection. Returns `None` without an answer.

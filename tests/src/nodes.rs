@@ -1,25 +1,76 @@
 //! Assigner nodes as processes, with a job `kv` and its tasks, for tests that use only the command
 //! line.
 
+use std::net::SocketAddr;
+use std::process::Output;
+
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::command::{json, run, run_with, text};
-use crate::http::ask;
-use crate::ports::{free_ports, local};
+use crate::command::{assert_success, json, run};
+use crate::http::until_ready;
+use crate::jobs::{apply_job, demo_task};
+use crate::nodes::{Nodes, SingleNode, spawn_node};
+use crate::paths::path_in;
+use crate::ports::{free_addresses, free_ports, local};
 use crate::process::Process;
 use crate::wait::until;
 
-/// Assigner nodes as processes.
+/// Starts an assigner node with these addresses for clients and peers, and further flags.
+pub fn spawn_node(listen: &str, peer: &str, data_dir: &str, flags: &[&str]) -> Process {
+    let node = ["assigner", "--listen", listen, "--peer-listen", peer, "--data-dir", data_dir];
+    Process::start(&[&node[..], flags].concat())
+}
+
+/// A node that founds a cluster alone, by `--init`.
+pub struct SingleNode {
+    pub process: Process,
+    /// The address for clients.
+    pub address: SocketAddr,
+    pub data: TempDir,
+}
+
+impl SingleNode {
+    /// Starts the node, and waits until it is ready.
+    pub fn start(flags: &[&str]) -> Self {
+        let node = Self::spawn(flags);
+        until_ready(node.address);
+        node
+    }
+
+    /// Starts the node, and returns at once.
+    pub fn spawn(flags: &[&str]) -> Self {
+        let data = tempfile::tempdir().unwrap();
+        let [address, peer] = free_addresses();
+        let dir = data.path().to_str().unwrap();
+        let flags = [&["--init"], flags].concat();
+        let process = spawn_node(&address.to_string(), &peer.to_string(), dir, &flags);
+        Self { process, address, data }
+    }
+}
+
+/// Nodes that found a cluster together, by `--peers`.
 pub struct Nodes {
     pub nodes: Vec<Process>,
+    /// The ports for clients.
     pub ports: Vec<u16>,
+    /// The value of `--assigners`.
     pub list: String,
     _data: TempDir,
 }
 
 impl Nodes {
-    pub fn start(count: usize, more: &[&str]) -> Self {
+    /// Starts the nodes, and waits until all are ready.
+    pub fn start(count: usize, flags: &[&str]) -> Self {
+        let nodes = Self::spawn(count, flags);
+        for port in &nodes.ports {
+            until_ready(local(*port));
+        }
+        nodes
+    }
+
+    /// Starts the nodes, and returns at once.
+    pub fn spawn(count: usize, flags: &[&str]) -> Self {
         let data = tempfile::tempdir().unwrap();
         let all = free_ports(2 * count);
         let (ports, peers) = all.split_at(count);
@@ -28,19 +79,27 @@ impl Nodes {
         let node = |index: usize| {
             let listen = local(ports[index]).to_string();
             let peer = local(peers[index]).to_string();
-            let dir = data.path().join(index.to_string());
-            let own = ["assigner", "--listen", &listen, "--peer-listen", &peer];
-            let both = ["--peers", &seats.join(","), "--data-dir", dir.to_str().unwrap()];
-            Process::start(&[&own[..], &both, more].concat())
+            let dir = path_in(data.path(), &index.to_string());
+            spawn_node(
+                &listen,
+                &peer,
+                &dir,
+                &[&["--peers", seats.join(",").as_str()], flags].concat(),
+            )
         };
         let nodes = (0..count).map(node).collect();
-        for port in ports {
-            until("a node to be ready", || {
-                ask(local(*port), "GET", "/readyz", "").filter(|answer| answer.status == 200)
-            });
-        }
         let list: Vec<String> = ports.iter().map(|port| local(*port).to_string()).collect();
         Self { nodes, ports: ports.to_vec(), list: list.join(","), _data: data }
+    }
+
+    /// Runs an operator's command against these nodes.
+    pub fn run(&self, args: &[&str]) -> Output {
+        run(&[args, &["--assigners", &self.list]].concat())
+    }
+
+    /// Runs an operator's command that must succeed, and returns its output as JSON.
+    pub fn json(&self, args: &[&str]) -> Value {
+        json(&[args, &["-o", "json", "--assigners", &self.list]].concat())
     }
 
     pub fn make_job(&self) {
@@ -50,13 +109,11 @@ impl Nodes {
     pub fn make_job_with_heartbeat(&self, heartbeat: &str) {
         let spec =
             format!("name: kv\nheartbeat: {heartbeat}\nreport_every: 500ms\nbalance_every: 1s\n");
-        let applied = run_with(&["job", "apply", "-", "--assigners", &self.list], &spec);
-        assert!(applied.status.success(), "{}", text(&applied.stderr));
+        apply_job(&self.list, &spec);
     }
 
     pub fn task(&self, name: &str) -> Process {
-        let own = ["demo", "task", "--name", name, "--listen", "127.0.0.1:0"];
-        Process::start(&[&own[..], &["--assigners", &self.list]].concat())
+        demo_task(name, &self.list)
     }
 
     /// Starts tasks, and freezes the assignment once all have slices. Returns when nothing moves.
@@ -66,8 +123,7 @@ impl Nodes {
         until("all tasks to serve", || {
             names.iter().all(|name| self.has_slices(name)).then_some(())
         });
-        let frozen = run(&["assignment", "freeze", "kv", "--assigners", &self.list]);
-        assert!(frozen.status.success(), "{}", text(&frozen.stderr));
+        assert_success(&self.run(&["assignment", "freeze", "kv"]));
         until("the moves to end", || {
             slices().iter().all(|it| it["transit"].is_null()).then_some(())
         });
@@ -83,11 +139,10 @@ impl Nodes {
     }
 
     pub fn shown(&self) -> Value {
-        json(&["assignment", "show", "kv", "-o", "json", "--assigners", &self.list])
+        self.json(&["assignment", "show", "kv"])
     }
 
     pub fn pin(&self, slice: &str, task: &str) {
-        let pinned = run(&["assignment", "pin", "kv", slice, task, "--assigners", &self.list]);
-        assert!(pinned.status.success(), "{}", text(&pinned.stderr));
+        assert_success(&self.run(&["assignment", "pin", "kv", slice, task]));
     }
 }

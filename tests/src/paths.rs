@@ -25,3 +25,25 @@ pub fn needed_path(variable: &str) -> PathBuf {
     assert!(path.exists(), "{variable} names {}, which does not exist", path.display());
     path
 }
+
+/// Returns the full path for one that is relative to the root of the repository.
+pub fn repository_path(relative: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(relative)
+}
+
+/// Returns the path of a certificate, key or revocation list in `tests/tls`.
+pub fn tls_file(name: &str) -> String {
+    path_in(&repository_path("tests/tls"), name)
+}
+
+/// Returns the path of a file in `dir` as text, for a command line.
+pub fn path_in(dir: &Path, name: &str) -> String {
+    dir.join(name).to_str().unwrap().to_owned()
+}
+
+/// Writes a file in `dir`, and returns its path as text.
+pub fn write_file(dir: &Path, name: &str, content: &str) -> String {
+    let path = path_in(dir, name);
+    std::fs::write(&path, content).unwrap();
+    path
+}

@@ -6,10 +6,19 @@ use mandoline_lab::bench::processes::free_port;
 
 /// Returns free ports that no other test gets.
 pub fn free_ports(count: usize) -> Vec<u16> {
-    let port = || free_port().expect("there are free ports").port();
-    std::iter::repeat_with(port).take(count).collect()
+    (0..count).map(|_| free_address().port()).collect()
 }
 
 pub fn local(port: u16) -> SocketAddr {
     SocketAddr::from(([127, 0, 0, 1], port))
+}
+
+/// Returns addresses on loopback that no other test gets.
+pub fn free_addresses<const N: usize>() -> [SocketAddr; N] {
+    std::array::from_fn(|_| free_address())
+}
+
+/// Returns one such address.
+pub fn free_address() -> SocketAddr {
+    free_port().expect("there are free ports")
 }

@@ -83,6 +83,11 @@ impl Process {
         })
     }
 
+    /// Waits until the standard error contains this text.
+    pub fn until_logged(&self, expected: &str) {
+        until(expected, || self.stderr().contains(expected).then_some(()));
+    }
+
     fn wait_for<T>(&mut self, what: &str, find: impl Fn(&str) -> Option<T>) -> T {
         let deadline = Instant::now() + TEST_TIMEOUT;
         loop {

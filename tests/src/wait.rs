@@ -30,3 +30,18 @@ pub(crate) fn pause() {
 pub async fn next_poll() {
     tokio::time::sleep(Duration::from_millis(1)).await;
 }
+
+/// Polls until `poll` returns something, for state in this process without a notification.
+pub async fn eventually<T>(what: &str, poll: impl Fn() -> Option<T>) -> T {
+    let found = async {
+        loop {
+            if let Some(found) = poll() {
+                return found;
+            }
+            next_poll().await;
+        }
+    };
+    tokio::time::timeout(TEST_TIMEOUT, found)
+        .await
+        .unwrap_or_else(|_| panic!("there never was {what}"))
+}

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::process::Command;
 
 use mandoline_lab::bench::processes::free_ports_in_a_row;
-use mandoline_tests::command::{json, mandoline, run, text};
+use mandoline_tests::command::{assert_success, generation_of, json, mandoline, run, text};
 use mandoline_tests::http::ask;
 use mandoline_tests::process::Process;
 use rustix::process::Signal;
@@ -43,7 +43,7 @@ fn dev_starts_on_a_busy_disk() {
 
     let mut dev = mandoline(&["dev", "--port-base", "0", "--tasks", "1", "--for", "1s"]);
     let output = dev.env("LD_PRELOAD", dir.path().join("slow.so")).output().unwrap();
-    assert!(output.status.success(), "{}", text(&output.stderr));
+    assert_success(&output);
 }
 
 #[test]
@@ -85,15 +85,10 @@ fn a_restart_finds_everything_again() {
     let base = free_ports_in_a_row(22).unwrap().to_string();
     let data = ["--data-dir", dir.path().to_str().unwrap(), "--port-base", &base];
     let run = || sums(&[&data[..], &["--for", "1s", "--listen", "127.0.0.1:0"]].concat());
-    let generation = |sums: &Value| -> (u64, u64) {
-        let generation = sums["generation"].as_str().expect("there is a generation");
-        let (incarnation, number) = generation.split_once('.').expect("it has two parts");
-        (incarnation.parse().unwrap(), number.parse().unwrap())
-    };
     let before = run();
     let after = run();
-    let old = generation(&before);
-    let new = generation(&after);
+    let old = generation_of(&before);
+    let new = generation_of(&after);
     assert!(new.0 == old.0 && new.1 > old.1, "nothing was founded anew: {before} {after}");
 }
 
@@ -117,7 +112,7 @@ fn a_restart_with_other_assigners_is_refused_and_harms_nothing() {
 
 fn sums(args: &[&str]) -> Value {
     let output = run(&[&["dev", "--json"], args].concat());
-    assert!(output.status.success(), "{}", text(&output.stderr));
+    assert_success(&output);
     let out = text(&output.stdout);
     let line = out.lines().last().expect("there is a last line");
     serde_json::from_str(line).unwrap_or_else(|error| panic!("{error}: {out}"))

@@ -2,16 +2,9 @@
 //! invalid input.
 
 use std::fmt::Write as _;
-use std::fs;
-use std::path::Path;
 
-use mandoline_tests::command::{json, run, run_with, text};
-
-fn file(dir: &Path, text: &str) -> String {
-    let path = dir.join("load");
-    fs::write(&path, text).unwrap();
-    path.to_str().unwrap().to_owned()
-}
+use mandoline_tests::command::{assert_success, json, run, run_with, text};
+use mandoline_tests::paths::write_file;
 
 /// Returns a log of one hour. One user sends a third of the requests.
 fn log() -> String {
@@ -31,11 +24,11 @@ fn log() -> String {
 #[test]
 fn advice_names_the_hot_key_what_it_bounds_and_a_spec() {
     let dir = tempfile::tempdir().unwrap();
-    let path = file(dir.path(), &log());
+    let path = write_file(dir.path(), "load", &log());
     let args = ["sim", "advise", "--log", &path, "--key", "query:user", "--tasks", "6"];
     let output = run(&args);
     let said = text(&output.stdout);
-    assert!(output.status.success(), "{}", text(&output.stderr));
+    assert_success(&output);
     assert!(said.starts_with("Would sharding by this key help? Only if several"), "{said}");
     for part in [
         "3600 requests for 50 keys in 60 min",
@@ -70,7 +63,7 @@ fn advice_names_the_hot_key_what_it_bounds_and_a_spec() {
 fn a_log_from_standard_input_gives_the_same_advice() {
     let dir = tempfile::tempdir().unwrap();
     let log = log();
-    let path = file(dir.path(), &log);
+    let path = write_file(dir.path(), "load", &log);
     let args = |path| ["sim", "advise", "--key", "query:user", "--tasks", "6", "--log", path];
     let read = run(&args(&path));
     let piped = run_with(&args("-"), &log);
@@ -88,7 +81,14 @@ fn one_key_and_next_to_no_data_are_told_and_are_no_error() {
         ("0 k\n", "There is one key only"),
         ("0 a\n1 b\n", "There are more tasks (4) than keys (2)"),
     ] {
-        let output = run(&["sim", "advise", "--tasks", "4", "--log", &file(dir.path(), given)]);
+        let output = run(&[
+            "sim",
+            "advise",
+            "--tasks",
+            "4",
+            "--log",
+            &write_file(dir.path(), "load", given),
+        ]);
         let said = text(&output.stdout);
         assert!(output.status.success() && said.contains(expected), "{said}");
         assert!(said.contains("name: my-service"), "{said}");
@@ -98,7 +98,7 @@ fn one_key_and_next_to_no_data_are_told_and_are_no_error() {
 #[test]
 fn bad_logs_and_keys_are_refused() {
     let dir = tempfile::tempdir().unwrap();
-    let path = file(dir.path(), &log());
+    let path = write_file(dir.path(), "load", &log());
     let cases: [(&[&str], &str); 6] = [
         (&["--log", "no/such", "--tasks", "4"], "no/such: cannot be opened"),
         (&["--log", &path, "--tasks", "0"], "0 is not in 1..=10000"),
@@ -116,7 +116,7 @@ fn bad_logs_and_keys_are_refused() {
         assert_eq!(output.status.code(), Some(2), "{args:?}: {said}");
         assert!(said.contains(expected) && output.stdout.is_empty(), "{args:?}: {said}");
     }
-    let trace = file(dir.path(), "0 a\n1 b\n");
+    let trace = write_file(dir.path(), "load", "0 a\n1 b\n");
     let output = run(&["sim", "advise", "--log", &trace, "--key", "path", "--tasks", "2"]);
     assert!(text(&output.stderr).contains("leave out --key"), "{}", text(&output.stderr));
 }

@@ -1,19 +1,13 @@
 //! `mandoline sim balance`: its output in each format, and its errors for invalid input.
 
 use std::fs;
-use std::path::Path;
 
 use mandoline_tests::command::{json, run, text};
+use mandoline_tests::paths::write_file;
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use rustix::process::Signal;
 use serde_json::Value;
-
-fn file(dir: &Path, text: &str) -> String {
-    let path = dir.join("load");
-    fs::write(&path, text).unwrap();
-    path.to_str().unwrap().to_owned()
-}
 
 /// Returns a trace with 20 keys, 10 requests a second, and 10 intervals of 10 s.
 fn trace() -> String {
@@ -83,7 +77,7 @@ fn the_same_seeds_give_the_same_figures() {
 #[test]
 fn a_trace_is_cut_into_intervals() {
     let dir = tempfile::tempdir().unwrap();
-    let path = file(dir.path(), &trace());
+    let path = write_file(dir.path(), "load", &trace());
     let args = ["sim", "balance", "--trace", &path, "--interval", "10s", "--tasks", "3"];
     let csv = run(&[&args[..], &["-o", "csv", "--policy", "ring", "--events", "fail"]].concat());
     let csv = text(&csv.stdout);
@@ -114,7 +108,7 @@ fn an_access_log_is_sharded_by_the_part_that_is_asked_for() {
             )
         })
         .collect();
-    let path = file(dir.path(), &log);
+    let path = write_file(dir.path(), "load", &log);
     let args = ["sim", "balance", "--policy", "static", "--tasks", "5", "--json", "--trace", &path];
     let by = |key: &str| run(&[&args[..], &["--key", key]].concat());
     let note = "note: read as an access log in the format common\n";
@@ -128,7 +122,7 @@ fn few_keys_work_and_are_remarked_on() {
     let dir = tempfile::tempdir().unwrap();
     let one: String = (0..100).map(|n| format!("{n} k\n")).collect();
     let args = ["sim", "balance", "--json", "--interval", "10s", "--tasks", "4", "--trace"];
-    let output = run(&[&args[..], &[&file(dir.path(), &one)]].concat());
+    let output = run(&[&args[..], &[&write_file(dir.path(), "load", &one)]].concat());
     assert!(output.status.success());
     assert!(text(&output.stderr).contains("note: there is only one key"));
 }
@@ -167,7 +161,7 @@ fn bad_input_is_refused_with_what_to_do() {
         ("0 a\n999999999 b\n", "the trace spans more than 1000000 intervals"),
     ];
     for (given, expected) in files {
-        let path = file(dir.path(), given);
+        let path = write_file(dir.path(), "load", given);
         let output = run(&["sim", "balance", "--trace", &path, "--policy", "static"]);
         let said = text(&output.stderr);
         assert_eq!(output.status.code(), Some(2), "{given:?}: {said}");
@@ -178,7 +172,7 @@ fn bad_input_is_refused_with_what_to_do() {
 #[test]
 fn broken_lines_are_passed_over_only_when_told_to() {
     let dir = tempfile::tempdir().unwrap();
-    let path = file(dir.path(), &trace().replacen("\n3.", "\nthree.", 1));
+    let path = write_file(dir.path(), "load", &trace().replacen("\n3.", "\nthree.", 1));
     let args = ["sim", "balance", "--interval", "10s", "--policy", "static", "--json", "--trace"];
     let strict = run(&[&args[..], &[&path]].concat());
     assert_eq!(strict.status.code(), Some(2));

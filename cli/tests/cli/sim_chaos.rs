@@ -1,23 +1,15 @@
 //! `mandoline sim dicer-chaos`: its output, and its errors for invalid recordings.
 
-use std::fs;
-use std::path::Path;
-
 use mandoline_tests::command::{json, run, text};
+use mandoline_tests::paths::write_file;
 use serde_json::Value;
 
 const ROUND: &str = r#"{"resources":["a","b","c"],"load_map":[["",300.0],["8000000000000000",200.0],["800000000000000000",400.0]],"max_load_hint":1000,"tolerance":0.025,"reservation_ratio":0.01,"min_replicas":1,"max_replicas":3,"dicer":{"over":0.5,"under":0.25,"churn_add":0.125,"churn_rem":0.125,"churn_lb":0.25,"ms":3.5}}"#;
 
-fn file(dir: &Path, text: &str) -> String {
-    let path = dir.join("rounds.jsonl");
-    fs::write(&path, text).unwrap();
-    path.to_str().unwrap().to_owned()
-}
-
 #[test]
 fn both_sides_are_compared() {
     let dir = tempfile::tempdir().unwrap();
-    let path = file(dir.path(), &format!("{ROUND}\n{ROUND}\n"));
+    let path = write_file(dir.path(), "rounds.jsonl", &format!("{ROUND}\n{ROUND}\n"));
     let found = json(&["sim", "dicer-chaos", &path, "--json"]);
     assert_eq!(keys(&found), ["dicer", "mandoline"]);
     for side in ["mandoline", "dicer"] {
@@ -52,7 +44,8 @@ fn what_is_no_recording_is_refused_by_its_line() {
         ),
     ];
     for (given, expected) in cases {
-        let output = run(&["sim", "dicer-chaos", &file(dir.path(), &given), "--json"]);
+        let output =
+            run(&["sim", "dicer-chaos", &write_file(dir.path(), "rounds.jsonl", &given), "--json"]);
         let said = text(&output.stderr);
         assert_eq!(output.status.code(), Some(2), "{said}");
         assert!(said.starts_with("error: ") && said.contains(expected), "{said}");

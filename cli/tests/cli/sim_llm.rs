@@ -4,7 +4,7 @@
 use std::fs;
 use std::process::Output;
 
-use mandoline_tests::command::{run, text};
+use mandoline_tests::command::{assert_success, run, text};
 use serde_json::{Value, json};
 
 fn simulate(trace: impl AsRef<[u8]>, args: &[&str]) -> Output {
@@ -16,7 +16,7 @@ fn simulate(trace: impl AsRef<[u8]>, args: &[&str]) -> Output {
 
 fn results(trace: impl AsRef<[u8]>, args: &[&str]) -> Value {
     let output = simulate(trace, &[args, &["--json"]].concat());
-    assert!(output.status.success(), "{}", text(&output.stderr));
+    assert_success(&output);
     serde_json::from_slice(&output.stdout).unwrap()
 }
 

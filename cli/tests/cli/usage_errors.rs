@@ -3,8 +3,9 @@
 
 use std::net::TcpListener;
 
-use mandoline_tests::command::{mandoline, run, run_with, text};
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::command::{assert_fails, assert_success, mandoline, run, run_with, text};
+use mandoline_tests::paths::write_file;
+use mandoline_tests::ports::free_address;
 
 fn check(args: &[&str], input: &str, expected: &[&str]) {
     let output = run_with(args, input);
@@ -18,11 +19,7 @@ fn check(args: &[&str], input: &str, expected: &[&str]) {
 #[test]
 fn a_slip_in_a_file_is_named_with_its_place() {
     let dir = tempfile::tempdir().unwrap();
-    let path = |name: &str, content: &str| {
-        let path = dir.path().join(name);
-        std::fs::write(&path, content).unwrap();
-        path.to_str().unwrap().to_owned()
-    };
+    let path = |name: &str, content: &str| write_file(dir.path(), name, content);
     let node = path("node.yaml", "data_dir: x\nlisten: 127.0.0.1\n");
     check(
         &["assigner", "--config", &node],
@@ -68,7 +65,7 @@ fn a_job_is_checked_without_a_cluster() {
         &["band is 1% of hint", "max_load_hint"],
     );
     let good = run_with(&validate, "name: kv\nspill: {cap: 1.15}\n");
-    assert!(good.status.success(), "{}", text(&good.stderr));
+    assert_success(&good);
     let schema = run(&["job", "schema"]);
     let schema: serde_json::Value = serde_json::from_slice(&schema.stdout).unwrap();
     assert_eq!(schema["required"][0], "name");
@@ -139,7 +136,7 @@ fn a_node_that_was_told_nothing_says_what_to_tell_it() {
 #[test]
 fn nobody_home_is_said_so() {
     // The port was free a moment ago, so no process listens there.
-    let free = local(free_ports(1)[0]).to_string();
+    let free = free_address().to_string();
     let expected = ["no assigner could answer", &free, "mandoline dev"];
     check(&["status", "--assigners", &free], "", &expected);
     check(&["job", "get", "kv", "--assigners", &free], "", &expected);
@@ -172,9 +169,6 @@ fn benches_refuse_sizes_that_make_no_sense() {
         ("bench rolling --keys 99", "99 is not in 100..=1000000"),
         ("bench rolling --rate many", "invalid value 'many'"),
     ] {
-        let output = run(&words.split(' ').collect::<Vec<_>>());
-        let err = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(2), "{words}: {err}");
-        assert!(err.contains(why), "{words}: {err}");
+        assert_fails(&words.split(' ').collect::<Vec<_>>(), 2, why);
     }
 }

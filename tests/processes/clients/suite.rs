@@ -6,6 +6,7 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::{Receiver, channel};
 
 use axum::response::Response;
+use mandoline_tests::paths::repository_path;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use serde_json::Value;
 use tokio::runtime::Runtime;
@@ -180,11 +181,10 @@ fn other_clients_follow_the_recordings() {
 }
 
 fn check(driver: &str) {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let files = std::fs::read_dir(root.join("bindings/suite")).unwrap();
+    let files = std::fs::read_dir(repository_path("bindings/suite")).unwrap();
     let read = |path: PathBuf| (std::fs::read_to_string(&path).unwrap(), path);
     let mut recordings: Vec<_> = files.map(|file| read(file.unwrap().path())).collect();
-    let vectors = root.join("docs/key-vectors.json");
+    let vectors = repository_path("docs/key-vectors.json");
     recordings.push((hashes(&vectors), vectors));
     let runtime = Runtime::new().unwrap();
     for (recording, path) in &recordings {

@@ -2,7 +2,7 @@
 
 use mandoline_tests::command::json;
 use mandoline_tests::nodes::Nodes;
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::ports::free_address;
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use rustix::process::Signal;
@@ -19,7 +19,7 @@ impl Task {
     /// Starts a task, and waits until it has slices.
     fn start(nodes: &Nodes, driver: &str, number: usize) -> Self {
         let name = format!("kv-{number}");
-        let address = local(free_ports(1)[0]).to_string();
+        let address = free_address().to_string();
         let mut server = command(driver, &nodes.list);
         server.args(["serve", &address]);
         let server = Process::spawn(server);

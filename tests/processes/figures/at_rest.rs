@@ -4,7 +4,7 @@ use std::net::TcpListener;
 use std::thread::{sleep, spawn};
 use std::time::Duration;
 
-use mandoline_tests::command::{run_with, text};
+use mandoline_tests::jobs::apply_job;
 use mandoline_tests::nodes::Nodes;
 use mandoline_tests::ports::{free_ports, local};
 
@@ -19,8 +19,7 @@ fn three_assigners_five_gates_and_two_proxies() {
     let nodes = Nodes::start(3, &[]);
     let list = &nodes.list;
     let spec = "{name: kv, consistency: exclusive}";
-    let applied = run_with(&["job", "apply", "-", "--assigners", list], spec);
-    assert!(applied.status.success(), "{}", text(&applied.stderr));
+    apply_job(list, spec);
     let gates = Vec::from_iter(free_ports(5).into_iter().map(|port| {
         let server = local(port);
         let (mut gate, _) = start_on_free_ports(format!(

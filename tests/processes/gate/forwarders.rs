@@ -19,7 +19,7 @@ use mandoline::http::key::KeyFrom;
 use mandoline::{Assignment, Clerk, Generation, SessionId, Slicelet};
 use mandoline_tests::command::text;
 use mandoline_tests::http::ask;
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::ports::free_addresses;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpListener;
@@ -119,8 +119,7 @@ const CASES: [Case; 14] = [
 fn the_proxy_a_gate_and_the_backhaul_forward_alike() {
     let runtime = Runtime::new().unwrap();
     let [gated, plain] = [EXCLUSIVE, ""].map(Scene::start);
-    let ports = free_ports(3);
-    let [gate, server, backhaul] = [ports[0], ports[1], ports[2]].map(local);
+    let [gate, server, backhaul] = free_addresses();
     let places = ["--gate", &gate.to_string(), "--for", &server.to_string(), "--key", "path:0"];
     let mut agent = gated.process("agent", &[&places[..], &["--", "sleep", "600"]].concat());
     agent.event("Health check failed", &[]);

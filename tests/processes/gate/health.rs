@@ -1,7 +1,7 @@
 //! Servers behind gates fail their health checks, or crash.
 
 use mandoline_tests::http::ask;
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::ports::free_address;
 use mandoline_tests::wait::until;
 use rustix::process::{Pid, Signal, kill_process};
 
@@ -41,7 +41,7 @@ fn unhealthy_servers_keep_their_keys_until_one_of_them_is_healthy() {
 #[test]
 fn a_gate_is_ready_with_a_healthy_server_a_hook_and_a_leader_and_alive_without_them() {
     let scene = Scene::start(EXCLUSIVE);
-    let admin = local(free_ports(1)[0]);
+    let admin = free_address();
     let options = ["--health", HEALTH, "--admin", &admin.to_string(), "--idle-after", "100ms"];
     let task = scene.start_gate("a", HookMode::Missing, &options);
     let until_readiness = |says: &str| {
@@ -59,7 +59,7 @@ fn a_gate_is_ready_with_a_healthy_server_a_hook_and_a_leader_and_alive_without_t
     until_readiness("no server is healthy");
     task.server.set_healthy(true);
     until_readiness("ok\n");
-    scene.node.signal(Signal::KILL);
+    scene.node.process.signal(Signal::KILL);
     until_readiness("no leader");
 }
 
@@ -78,7 +78,7 @@ fn a_check_that_flaps_does_not_flood_the_log() {
 fn a_server_that_exits_at_once_ends_its_agent_and_never_joins_the_job() {
     let scene = Scene::start(EXCLUSIVE);
     let before = scene.run("job list -o json");
-    let gate = local(free_ports(1)[0]).to_string();
+    let gate = free_address().to_string();
     for _ in 0..3 {
         let args = ["--gate", &gate, "--key", "path:0", "--", "sh", "-c", "exit 3"];
         let mut agent = scene.process("agent", &args);

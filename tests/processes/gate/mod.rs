@@ -16,7 +16,7 @@ use std::net::{Ipv4Addr, TcpListener};
 
 use mandoline_tests::command::text;
 use mandoline_tests::http::ask;
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::ports::free_address;
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use mandoline_upstream::tunnel::frames::CLOSE_FOR_CLIENT;
@@ -175,7 +175,7 @@ fn check_names_a_caller_that_sends_the_keys_of_other_tasks() {
 #[cfg(target_os = "linux")]
 fn a_gate_refuses_a_port_in_use_and_reports_a_server_on_all_addresses() {
     let scene = Scene::start(EXCLUSIVE);
-    let server = local(free_ports(1)[0]);
+    let server = free_address();
     let gate = || {
         let args = ["--gate", "127.0.0.1:0", "--key", "path:0", "--for", &server.to_string()];
         scene.process("agent", &[&args[..], &["--every", "100ms", "--", "sleep", "600"]].concat())
@@ -200,7 +200,7 @@ fn a_gate_refuses_a_port_in_use_and_reports_a_server_on_all_addresses() {
 fn without_a_gate_a_drain_waits_for_the_sockets_that_close_and_names_those_that_stay() {
     let scene = Scene::start("");
     let start = |name, on_move| {
-        let address = local(free_ports(1)[0]);
+        let address = free_address();
         let args = ["--name", name, "--for", &address.to_string(), "--on-move", on_move];
         let server = Server::start(address, HookMode::Works);
         let mut agent = scene.process("agent", &args);

@@ -2,8 +2,8 @@
 
 use mandoline_core::task::LABELS_MAX;
 use mandoline_tests::command::text;
-use mandoline_tests::http::ask;
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::http::{ask, metrics_page};
+use mandoline_tests::ports::free_address;
 use mandoline_tests::wait::until;
 use mandoline_upstream::tunnel::frames::CLOSE_FOR_CLIENT;
 use rustix::process::Signal;
@@ -45,7 +45,7 @@ fn a_move_waits_for_answers_then_closes_streams_then_calls_the_hook() {
 #[test]
 fn at_its_limit_a_drain_cuts_visibly_stores_the_key_and_says_so() {
     let scene = Scene::start(EXCLUSIVE);
-    let admin = local(free_ports(1)[0]);
+    let admin = free_address();
     let (a, b) = scene.two_gates_with(&["--finish-within", "1s", "--admin", &admin.to_string()]);
     let mut talk = Caller::post(a.address, "/ann/talk", 0);
     let mut reader = Caller::send(a.address, "/ann/large", CLOSE);
@@ -62,7 +62,7 @@ fn at_its_limit_a_drain_cuts_visibly_stores_the_key_and_says_so() {
 
     until("the alarm", || scene.run("check").contains("work_lost").then_some(()));
     assert!(scene.run("explain rooms ann").contains("this key is among them"));
-    let metrics = ask(admin, "GET", "/metrics", "").unwrap().body;
+    let metrics = metrics_page(admin);
     assert!(metrics.contains(r#"mandoline_agent_answers_cut_total{job="rooms"} 3"#), "{metrics}");
     assert_eq!(ask(admin, "GET", "/readyz", "").unwrap().status, 200);
 }

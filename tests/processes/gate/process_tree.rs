@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::ports::{free_address, free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use rustix::process::{Pid, Signal, kill_process};
@@ -18,7 +18,7 @@ fn start(options: &[&str], script: &str) -> Process {
 }
 
 fn start_command(options: &[&str], command: &[&str]) -> Process {
-    let assigners = local(free_ports(1)[0]).to_string();
+    let assigners = free_address().to_string();
     let agent = ["agent", "--job", "rooms", "--assigners", &assigners];
     let gate = ["--gate", "127.0.0.1:0", "--key", "path:0"];
     Process::start(&[&agent[..], &gate, options, &["--"], command].concat())

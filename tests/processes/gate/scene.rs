@@ -4,8 +4,10 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
 use mandoline_tests::command::{mandoline, run_with, text};
-use mandoline_tests::http::{Answer, ask};
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::http::{Answer, ask, until_ready};
+use mandoline_tests::jobs::apply_job;
+use mandoline_tests::nodes::SingleNode;
+use mandoline_tests::ports::{free_addresses, free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 
@@ -14,8 +16,7 @@ use crate::gate::server::{HOOK, HookMode, Server};
 /// A node with the job `rooms`. The key `ann` moves only when the test says so.
 pub(super) struct Scene {
     pub(super) assigner: String,
-    pub(super) node: Process,
-    _data: tempfile::TempDir,
+    pub(super) node: SingleNode,
 }
 
 /// A server and its agent.
@@ -29,22 +30,13 @@ pub(super) struct Task {
 
 impl Scene {
     pub(super) fn start(spec: &str) -> Self {
-        let data = tempfile::tempdir().unwrap();
-        let ports = free_ports(2);
-        let assigner = local(ports[0]).to_string();
-        let peer = local(ports[1]).to_string();
-        let place = ["--data-dir", data.path().to_str().unwrap(), "--listen", &assigner];
-        let node =
-            Process::start(&[&["assigner", "--init", "--peer-listen", &peer], &place[..]].concat());
-        until("the node", || {
-            ask(local(ports[0]), "GET", "/readyz", "").filter(|it| it.status == 200)
-        });
+        let node = SingleNode::start(&[]);
+        let assigner = node.address.to_string();
         let often = "report_every: 500ms\nbalance_every: 1s\n";
         let pace = if spec.contains("report_every") { "" } else { often };
         let spec = format!("name: rooms\n{pace}{spec}");
-        let applied = run_with(&["job", "apply", "-", "--assigners", &assigner], &spec);
-        assert!(applied.status.success(), "{}", text(&applied.stderr));
-        Self { assigner, node, _data: data }
+        apply_job(&assigner, &spec);
+        Self { assigner, node }
     }
 
     pub(super) fn process(&self, command: &str, args: &[&str]) -> Process {
@@ -97,11 +89,10 @@ impl Scene {
 
     /// Does the same with more options.
     pub(super) fn proxy_with(&self, more: &[&str]) -> (Process, SocketAddr) {
-        let ports = free_ports(2);
-        let [front, admin] = [ports[0], ports[1]].map(local);
+        let [front, admin] = free_addresses();
         let places = ["--listen", &front.to_string(), "--admin", &admin.to_string()];
         let proxy = self.process("proxy", &[&["--key", "path:0"], &places[..], more].concat());
-        until("the proxy", || ask(admin, "GET", "/readyz", "").filter(|it| it.status == 200));
+        until_ready(admin);
         (proxy, front)
     }
 

@@ -5,7 +5,7 @@ use std::process::Command;
 use mandoline_tests::command::text;
 use mandoline_tests::http::ask;
 use mandoline_tests::paths::program;
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::ports::free_address;
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use rustix::process::Signal;
@@ -19,7 +19,7 @@ fn gates_store_their_keys_if_the_assigner_stops_with_them_or_before_them() {
     let scene = Scene::start(EXCLUSIVE);
     let (mut a, mut b) = scene.two_gates();
     let other = (0..).map(|n| format!("k{n}")).find(|key| b.get(&format!("/{key}")).status == 200);
-    scene.node.signal(Signal::KILL);
+    scene.node.process.signal(Signal::KILL);
     a.agent.signal(Signal::TERM);
     assert_eq!(a.agent.ended(), Some(0));
     assert_eq!(story(&a), ["moved ann"]);
@@ -59,7 +59,7 @@ fn a_stop_that_cannot_store_a_key_counts_the_loss() {
 fn a_plain_agent_stops_its_server_after_the_requests_that_proxies_have_there() {
     let scene = Scene::start("report_every: 5s\n");
     let start = |name| {
-        let address = local(free_ports(1)[0]);
+        let address = free_address();
         let server = Server::start(address, HookMode::Works);
         let args = ["--name", name, "--for", &address.to_string(), "--on-move", "close-all"];
         let mut agent = scene.process("agent", &args);
@@ -122,7 +122,7 @@ fn a_closed_terminal_drains_and_another_hangup_goes_to_the_server_unless_it_is_i
     let scene = Scene::start("");
     let folder = tempfile::tempdir().unwrap();
     let start = |case: &str, program: &[&str], before: &str| {
-        let address = local(free_ports(1)[0]);
+        let address = free_address();
         let server = Server::start(address, HookMode::Works);
         let log = folder.path().join(case);
         let line = format!("{before}{}", agent_line(&scene, &address.to_string(), &log));

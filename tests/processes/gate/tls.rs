@@ -6,7 +6,8 @@ use std::sync::Arc;
 
 use mandoline_tests::command::run_with;
 use mandoline_tests::http::ask;
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::paths::{path_in, tls_file};
+use mandoline_tests::ports::{free_addresses, free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use rustls::pki_types::pem::PemObject as _;
@@ -22,10 +23,6 @@ const ACCESS: &str = "callers:
   carts: {certificates: 'spiffe://example.org/carts', may: call carts}
 ";
 
-fn file(name: &str) -> String {
-    format!("{}/../tests/tls/{name}", env!("CARGO_MANIFEST_DIR"))
-}
-
 /// An assigner with an access file, and the job `rooms`.
 struct GuardedCluster {
     /// The options of all its processes.
@@ -37,16 +34,16 @@ struct GuardedCluster {
 impl GuardedCluster {
     fn start() -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let path = |name: &str| folder.path().join(name).display().to_string();
+        let path = |name: &str| path_in(folder.path(), name);
         let authorities =
-            ["authority.pem", "callers.pem"].map(|it| std::fs::read(file(it)).unwrap());
+            ["authority.pem", "callers.pem"].map(|it| std::fs::read(tls_file(it)).unwrap());
         std::fs::write(path("ca.pem"), authorities.concat()).unwrap();
         std::fs::write(path("access.yaml"), ACCESS).unwrap();
         let ports = free_ports(2);
         let mut options = vec![
             format!("--tls-ca={}", path("ca.pem")),
-            format!("--tls-cert={}", file("node.pem")),
-            format!("--tls-key={}", file("node.key")),
+            format!("--tls-cert={}", tls_file("node.pem")),
+            format!("--tls-key={}", tls_file("node.key")),
         ];
         let own = [
             format!("--data-dir={}", path("data")),
@@ -63,13 +60,12 @@ impl GuardedCluster {
 
     /// Starts a gate. Returns it with its address, and with that of its server.
     fn gate(&self, mode: &str) -> (Process, SocketAddr, SocketAddr) {
-        let ports = free_ports(2);
-        let [gate, server] = [ports[0], ports[1]].map(local);
+        let [gate, server] = free_addresses();
         let own = [
             format!("--gate={gate}"),
             format!("--for={server}"),
             format!("--gate-tls={mode}"),
-            format!("--tls-crl={}", file("callers.crl")),
+            format!("--tls-crl={}", tls_file("callers.crl")),
         ];
         let options = [&self.options[..], &own].concat();
         let agent = words(&["agent", "--job=rooms", "--key=path:0", "--every=100ms"], &options);
@@ -86,13 +82,14 @@ fn words<'a>(first: &[&'a str], more: &'a [String]) -> Vec<&'a str> {
 /// Asks for a key by TLS, with the certificate of a caller. Returns the whole answer.
 fn ask_by_tls(gate: SocketAddr, caller: Option<&str>, key: &str) -> String {
     let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(file("authority.pem")).unwrap()).unwrap();
+    roots.add(CertificateDer::from_pem_file(tls_file("authority.pem")).unwrap()).unwrap();
     let config = ClientConfig::builder().with_root_certificates(roots);
     let config = match caller {
         None => config.with_no_client_auth(),
         Some(name) => {
-            let chain = CertificateDer::from_pem_file(file(&format!("caller-{name}.pem"))).unwrap();
-            let key = PrivateKeyDer::from_pem_file(file("caller.key")).unwrap();
+            let chain =
+                CertificateDer::from_pem_file(tls_file(&format!("caller-{name}.pem"))).unwrap();
+            let key = PrivateKeyDer::from_pem_file(tls_file("caller.key")).unwrap();
             config.with_client_auth_cert(vec![chain], key).unwrap()
         }
     };
@@ -132,9 +129,8 @@ fn a_caller_without_a_right_never_reaches_the_server() {
     assert!(plain.status == 403 && plain.body.contains("needs TLS"), "{plain:?}");
     assert!(!server.events().contains(&"request secret".to_owned()));
 
-    let ports = free_ports(2);
-    let [front, admin] = [ports[0], ports[1]].map(local);
-    let [ca, cert, key] = ["authority.pem", "caller-ann.pem", "caller.key"].map(file);
+    let [front, admin] = free_addresses();
+    let [ca, cert, key] = ["authority.pem", "caller-ann.pem", "caller.key"].map(tls_file);
     let config = cluster.folder.path().join("proxy.yaml");
     let yaml = format!(
         "{{listen: '{front}', admin: '{admin}', routes: [{{job: rooms, key: 'path:0'}}], jobs: {{rooms: {{tls: {{ca: {ca}, cert: {cert}, key: {key}}}}}}}}}"

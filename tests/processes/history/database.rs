@@ -5,7 +5,7 @@ use std::os::unix::process::CommandExt as _;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use mandoline_tests::command::text;
+use mandoline_tests::command::assert_success;
 use mandoline_tests::paths::needed_path;
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
@@ -34,7 +34,7 @@ impl Database {
             .args(["--no-sync", "--no-locale", "-U", "counters", "data"])
             .output()
             .unwrap();
-        assert!(made.status.success(), "{}", text(&made.stderr));
+        assert_success(&made);
         let rules = "local all all trust\nhost all all all trust\n";
         std::fs::write(dir.path().join("data/pg_hba.conf"), rules).unwrap();
         let mut server = program(&dir, "postgres");
@@ -73,7 +73,7 @@ impl Database {
 
     fn run(&self, sql: &str) {
         let ran = self.psql(sql);
-        assert!(ran.status.success(), "{}", text(&ran.stderr));
+        assert_success(&ran);
     }
 
     fn psql(&self, sql: &str) -> Output {

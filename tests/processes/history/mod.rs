@@ -22,6 +22,7 @@ use rand_xoshiro::SplitMix64;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::Instant;
 
+use crate::callers::number;
 use crate::gate::child_of;
 use crate::history::clients::Clients;
 use crate::history::database::Database;
@@ -207,11 +208,6 @@ fn draw(prng: &mut SplitMix64, counters: Counters, leader: usize) -> Vec<Fault> 
     kinds.filter_map(|faults| faults.get(prng.random_range(0..faults.len() + 2)).cloned()).collect()
 }
 
-fn setting(variable: &str, default: u64) -> u64 {
-    let parse = |text: String| text.parse().unwrap_or_else(|_| panic!("{variable} is no number"));
-    std::env::var(variable).map_or(default, parse)
-}
-
 #[test]
 #[ignore = "needs PostgreSQL, and the right to create network namespaces"]
 fn no_increment_is_lost_or_doubled() {
@@ -225,8 +221,8 @@ fn no_increment_is_lost_or_doubled_behind_gates() {
 }
 
 fn check_under_faults(counters: Counters) {
-    let seed = setting("MANDOLINE_HISTORY_SEED", 1);
-    let minutes = setting("MANDOLINE_HISTORY_MINUTES", 1);
+    let seed = number("MANDOLINE_HISTORY_SEED", 1);
+    let minutes = number("MANDOLINE_HISTORY_MINUTES", 1);
     let mut scene = Scene::start(counters, seed);
     let mut prng = SplitMix64::seed_from_u64(seed);
     let end = Instant::now() + Duration::from_secs(60 * minutes);

@@ -10,9 +10,10 @@ use axum::Router;
 use axum::routing::get;
 use http::StatusCode;
 use mandoline_core::spec::{Consistency, JobSpec};
-use mandoline_lab::bench::processes::{Cluster, Process, free_port};
+use mandoline_lab::bench::processes::{Process, free_port};
 use mandoline_tests::command::json;
 use mandoline_tests::http::ask;
+use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::paths::program;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use rustix::process::Signal;
@@ -104,10 +105,9 @@ pub(super) fn assert_new_owner(earlier: &Value, later: &Value) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_released_server_gets_its_headers_and_each_reason_of_the_hook() {
-    let cluster = Cluster::start(program(), 1).await.unwrap();
     let spec =
         JobSpec { consistency: Consistency::Exclusive, ..JobSpec::new("rooms".parse().unwrap()) };
-    cluster.apply(&(&spec).into(), TEST_TIMEOUT).await.unwrap();
+    let cluster = cluster_with_job(1, &(&spec).into()).await;
     let assigner = cluster.nodes[0].client.to_string();
     let start = async |name, more| {
         let flags = &format!("--job rooms --assigners {assigner} {more}");

@@ -3,8 +3,11 @@
 use std::net::TcpListener;
 use std::path::Path;
 
-use mandoline_tests::command::{json, run, run_with, text};
-use mandoline_tests::http::ask;
+use mandoline_tests::command::{assert_success, generation_of, json, run};
+use mandoline_tests::http::{ask, until_ready};
+use mandoline_tests::jobs::apply_job;
+use mandoline_tests::nodes::spawn_node;
+use mandoline_tests::paths::path_in;
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
@@ -27,21 +30,13 @@ fn assigner(data: &Path, flags: &[&str]) -> (Process, String) {
     let client = local(client).to_string();
     let peer = local(peer).to_string();
     let data = data.display().to_string();
-    let args = ["assigner", "--data-dir", &data, "--listen", &client, "--peer-listen", &peer];
-    let mut assigner = Process::start(&[&args, flags].concat());
+    let mut assigner = spawn_node(&client, &peer, &data, flags);
     assigner.line("assigner: callers at ");
-    until("it to lead", || ask(address, "GET", "/readyz", "").filter(|page| page.status == 200));
+    until_ready(address);
     until("it to read its log", || {
         json(&["job", "list", "-o", "json", "--assigners", &client]).get(0).map(drop)
     });
     (assigner, client)
-}
-
-/// Returns the incarnation and the number of a job's generation.
-pub(super) fn generation(job: &Value) -> (u64, u64) {
-    let text = job["generation"].as_str().unwrap();
-    let (incarnation, number) = text.split_once('.').expect("it has two parts");
-    (incarnation.parse().unwrap(), number.parse().unwrap())
 }
 
 #[test]
@@ -65,8 +60,8 @@ fn an_assigner_has_everything_that_its_disk_held() {
             }
             // The tasks are gone. Once the leader notices, there are newer generations of the same
             // incarnation.
-            let (was, then) = generation(then);
-            let (is, now) = generation(now);
+            let (was, then) = generation_of(then);
+            let (is, now) = generation_of(now);
             assert!(was == is && then <= now, "{was}.{then} of {version} is {is}.{now}");
         }
         let pauses = json(&["pause", "list", "-o", "json", "--assigners", &client]);
@@ -183,12 +178,12 @@ fn an_assigner_has_all_that_8fcb333_kept_after_a_restore_too() {
     for is_restored in [false, true] {
         let folder = tempfile::tempdir().unwrap();
         copy(&released("data/8fcb333"), folder.path());
-        let path = |name: &str| folder.path().join(name).display().to_string();
+        let path = |name: &str| path_in(folder.path(), name);
         let (_assigner, client) = if is_restored {
             let restore =
                 ["snapshot", "restore", &path("cluster.snapshot"), "--data-dir", &path("b")];
             let output = run(&restore);
-            assert!(output.status.success(), "{}", text(&output.stderr));
+            assert_success(&output);
             assigner(&folder.path().join("b"), &["--init"])
         } else {
             assigner(&folder.path().join("a"), &[])
@@ -205,8 +200,8 @@ fn an_assigner_has_all_that_8fcb333_kept_after_a_restore_too() {
         let jobs: Value = serde_json::from_str(&kept("data/8fcb333/jobs.json")).unwrap();
         let now = answer("job list");
         for (then, now) in jobs.as_array().unwrap().iter().zip(now.as_array().unwrap()) {
-            let then = generation(then);
-            let now = generation(now);
+            let then = generation_of(then);
+            let now = generation_of(now);
             assert!(if is_restored { now > then } else { now >= then }, "{then:?}, {now:?}");
         }
 
@@ -234,10 +229,9 @@ fn an_assigner_has_all_that_8fcb333_kept_after_a_restore_too() {
         assert!(differs.is_empty(), "restored: {is_restored}\n{}", differs.join("\n"));
 
         // The job was deleted. Its next generations are greater, so its former task takes them.
-        let output = run_with(&["job", "apply", "-", "--assigners", &client], "name: gone");
-        assert!(output.status.success(), "{}", text(&output.stderr));
+        apply_job(&client, "name: gone");
         let gone = answer("job get gone");
-        assert!(gone["version"] == 1 && generation(&gone) > (1_798_042_652_298, 3), "{gone}");
+        assert!(gone["version"] == 1 && generation_of(&gone) > (1_798_042_652_298, 3), "{gone}");
         let [port] = free_ports(1)[..] else { unreachable!("one was asked for") };
         let listen = local(port).to_string();
         let cache = path("gone.task-cache");

@@ -12,7 +12,7 @@ use mandoline_assigner::raft::disk::Storage;
 use mandoline_assigner::raft::types::ClusterMember;
 use mandoline_core::feature::Feature;
 use mandoline_proto::pb;
-use mandoline_tests::command::text;
+use mandoline_tests::command::{assert_success, generation_of, text};
 use mandoline_tests::paths::program;
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
 use super::agents::{AgentOptions, assert_new_owner};
-use super::data::{compare, generation};
+use super::data::compare;
 use super::data_copy::{DataCopy, assert_held, assert_metrics};
 use super::{kept, send};
 
@@ -82,7 +82,7 @@ fn assigner_data(commit: &str, is_restored: bool) -> DataCopy {
         std::fs::remove_dir_all(data.path("a")).unwrap();
         let output =
             data.command("snapshot restore cluster.snapshot --data-dir a").output().unwrap();
-        assert!(output.status.success(), "{}", text(&output.stderr));
+        assert_success(&output);
     }
     data
 }
@@ -123,8 +123,8 @@ fn an_assigner_has_all_records_after_a_restore_too() {
         let mut differs = vec![];
         for (index, job) in kept_list(commit, "jobs.json").iter().enumerate() {
             compare(&job["spec"], &jobs[index]["spec"], "spec", &mut differs);
-            let then = generation(job);
-            let now = generation(&jobs[index]);
+            let then = generation_of(job);
+            let now = generation_of(&jobs[index]);
             assert!(if is_restored { now > then } else { now >= then }, "{then:?}, {now:?}");
         }
         for entry in kept(&format!("data/{commit}/found.txt")).split("\n$ ").skip(1) {

@@ -4,6 +4,7 @@
 use std::net::TcpListener;
 
 use mandoline_tests::command::{mandoline, run, run_with, text};
+use mandoline_tests::paths::path_in;
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
@@ -92,7 +93,7 @@ fn start_an_assigner_and_an_agent(assigner_version: &str, agent_version: &str, o
         let file = placed(&kept(&format!("{version}/config/{name}")), &places);
         std::fs::write(folder.path().join(name), file).unwrap();
     }
-    let path = |name: &str| folder.path().join(name).display().to_string();
+    let path = |name: &str| path_in(folder.path(), name);
     let config = path("assigner.yaml");
     let list = path("tasks.txt");
     let mut assigner = Process::start(&["assigner", "--config", &config]);

@@ -25,6 +25,7 @@ use std::path::{Path, PathBuf};
 
 use mandoline_tests::command::text;
 use mandoline_tests::http::Answer;
+use mandoline_tests::paths::repository_path;
 use mandoline_tests::wait::TEST_TIMEOUT;
 
 /// The released commits, with the folder of `tests/released` for what each of them added.
@@ -33,7 +34,7 @@ const VERSIONS: [(&str, &str); 4] =
 
 /// Returns the path of a released file. These files never change.
 fn released(name: &str) -> PathBuf {
-    PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../tests/released").join(name)
+    repository_path("tests/released").join(name)
 }
 
 /// Returns the content of a released file.

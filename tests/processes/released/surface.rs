@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener};
 
 use mandoline_tests::command::{mandoline, run, text};
 use mandoline_tests::http::{Answer, ask};
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::ports::free_addresses;
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use serde_json::Value;
@@ -77,11 +77,8 @@ impl Service {
     fn start(version: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
-        let ports: Vec<SocketAddr> = free_ports(9).into_iter().map(local).collect();
-        let [assigner, peer, admin, proxy, distributor, picker, task, other, nobody] = ports[..]
-        else {
-            unreachable!("nine were asked for")
-        };
+        let [assigner, peer, admin, proxy, distributor, picker, task, other, nobody] =
+            free_addresses();
         let places = vec![
             ("ASSIGNER", assigner.to_string()),
             ("ADMIN", admin.to_string()),

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_lab::bench::processes::{Cluster, ClusterAccess, Process, ProxyOptions};
-use mandoline_tests::command::text;
+use mandoline_tests::command::{assert_success, text};
 use mandoline_tests::paths::{needed_path, program};
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use serde_json::Value;
@@ -145,7 +145,7 @@ async fn name_callers(cluster: &mut Cluster) {
         .arg(&folder)
         .output()
         .unwrap();
-    assert!(made.status.success(), "{}", text(&made.stderr));
+    assert_success(&made);
     let token = |kind: &str| std::fs::read_to_string(folder.join(format!("{kind}.token"))).unwrap();
     let write = |cluster: &Cluster, kind: &str, text: String| {
         std::fs::write(cluster.dir().join(kind), text).unwrap();

@@ -1,7 +1,8 @@
 //! Messages between processes, and on disk, keep their field numbers.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+
+use mandoline_tests::paths::repository_path;
 
 use super::kept_by_all;
 
@@ -38,7 +39,7 @@ fn fields(schema: &str) -> BTreeMap<String, String> {
 
 #[test]
 fn messages_keep_their_fields_and_services_their_calls() {
-    let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../proto/mandoline/v1");
+    let folder = repository_path("proto/mandoline/v1");
     let files = std::fs::read_dir(folder).unwrap().map(|file| file.unwrap().path());
     let now: String = files.map(|file| std::fs::read_to_string(file).unwrap()).collect();
     let then = fields(&kept_by_all("wire.proto"));

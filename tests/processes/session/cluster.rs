@@ -14,7 +14,7 @@ use mandoline_core::command::Command;
 use mandoline_core::name::JobName;
 use mandoline_core::spec::JobSpec;
 use mandoline_distributor::node_address::NodeAddress;
-use mandoline_tests::wait::{TEST_TIMEOUT, next_poll};
+use mandoline_tests::wait::{TEST_TIMEOUT, eventually};
 use tokio::runtime::Runtime;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
@@ -174,19 +174,4 @@ impl Cluster {
     pub(crate) async fn assignment(&self) -> Arc<Assignment> {
         Arc::clone(&self.leader().await.consensus.state().jobs[&kv()].assignment)
     }
-}
-
-/// Polls until there is an answer, for values without a notification.
-pub(crate) async fn eventually<T>(what: &str, answer: impl Fn() -> Option<T>) -> T {
-    let found = async {
-        loop {
-            if let Some(found) = answer() {
-                return found;
-            }
-            next_poll().await;
-        }
-    };
-    tokio::time::timeout(TEST_TIMEOUT, found)
-        .await
-        .unwrap_or_else(|_| panic!("there never was {what}"))
 }

@@ -9,7 +9,7 @@ mod slow_tasks;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use self::cluster::{Cluster, default_heartbeat, eventually, kv, quick};
+use self::cluster::{Cluster, default_heartbeat, kv, quick};
 use self::scripted_task::{Raw, attach, info, register};
 use mandoline::slicelet::{Builder, NotReady, SessionProblem, Shutdown, Slicelet, State};
 use mandoline_core::command::Command;
@@ -19,7 +19,7 @@ use mandoline_core::task::SessionId;
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::pb::session_request::Request as Asked;
-use mandoline_tests::wait::TEST_TIMEOUT;
+use mandoline_tests::wait::{TEST_TIMEOUT, eventually};
 use tokio::time::{sleep, timeout};
 use tonic::Code;
 

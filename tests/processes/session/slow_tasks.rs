@@ -5,10 +5,9 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_request::Request as Asked;
-use mandoline_tests::command::{json, run_with};
-use mandoline_tests::ports::{free_ports, local};
-use mandoline_tests::process::Process;
-use mandoline_tests::wait::until;
+use mandoline_tests::command::json;
+use mandoline_tests::jobs::until_job_applied;
+use mandoline_tests::nodes::SingleNode;
 use tokio::time::sleep;
 
 use super::scripted_task::{Raw, info, register};
@@ -22,24 +21,17 @@ const KIB_MAX: u64 = TASKS as u64 * 384;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tasks_that_read_slowly_leave_the_assigners_memory_bounded() {
-    let data = tempfile::tempdir().unwrap();
-    let ports = free_ports(2);
-    let [listen, peer] = [0, 1].map(|index| local(ports[index]).to_string());
-    let kept = data.path().to_str().unwrap();
-    let place = ["--data-dir", kept, "--listen", &listen, "--peer-listen", &peer];
-    let node = Process::start(&[&["assigner", "--init"], &place[..]].concat());
+    let node = SingleNode::spawn(&[]);
+    let listen = node.address.to_string();
     let spec = "name: kv\nheartbeat: 5s\nbalance_every: 1s\n";
-    until("the job to be made", || {
-        let applied = run_with(&["job", "apply", "-", "--assigners", &listen], spec);
-        applied.status.success().then_some(())
-    });
-    let before = node.memory_kib();
+    until_job_applied(&listen, spec);
+    let before = node.process.memory_kib();
     let tasks = (0..TASKS).map(|index| read_slowly(&listen, index));
     let measure = async {
         let mut most = 0;
         for _ in 0..LENGTH.as_secs() * 10 {
             sleep(Duration::from_millis(100)).await;
-            most = most.max(node.memory_kib());
+            most = most.max(node.process.memory_kib());
         }
         most
     };

@@ -61,6 +61,14 @@ async fn comes_to(slicelet: &Slicelet, what: &str, is: impl Fn(&Slicelet) -> boo
     timeout(TEST_TIMEOUT, wait).await.unwrap_or_else(|_| panic!("never {what}: {slicelet:?}"));
 }
 
+/// Waits for the task's session, gives it all keys, and waits until the task owns them.
+async fn give_everything(leader: &Leader, slicelet: &Slicelet) -> SessionId {
+    let session = ready(slicelet).await;
+    leader.give(Slice::FULL, session);
+    comes_to(slicelet, "given everything", |task| task.owns(b"x")).await;
+    session
+}
+
 fn is_alone(slicelet: &Slicelet) -> bool {
     matches!(slicelet.state(), State::Alone { .. })
 }
@@ -155,9 +163,7 @@ async fn hot_keys_and_what_the_meter_says_are_reported() {
         slices.iter().map(size).collect()
     };
     let slicelet = task(&[&leader]).meter(meter).start().unwrap();
-    let session = ready(&slicelet).await;
-    leader.give(Slice::FULL, session);
-    comes_to(&slicelet, "given everything", |task| task.owns(b"x")).await;
+    give_everything(&leader, &slicelet).await;
     for n in 0..500_u64 {
         assert_eq!(slicelet.claim(b"hot"), Claim::Mine);
         assert_eq!(slicelet.claim(&n.to_be_bytes()), Claim::Mine);
@@ -179,9 +185,7 @@ async fn hot_keys_and_what_the_meter_says_are_reported() {
 async fn a_cut_connection_costs_no_session() {
     let leader = Leader::start().await;
     let (slicelet, heard) = noting(&[&leader]);
-    let session = ready(&slicelet).await;
-    leader.give(Slice::FULL, session);
-    comes_to(&slicelet, "given everything", |task| task.owns(b"x")).await;
+    let session = give_everything(&leader, &slicelet).await;
     leader.forget_heard();
     leader.cut();
     let attach = leader
@@ -213,9 +217,7 @@ async fn whoever_does_not_lead_points_at_who_does() {
 async fn with_every_assigner_gone_a_task_goes_on_and_says_so() {
     let leader = Leader::start().await;
     let (slicelet, heard) = noting(&[&leader]);
-    let session = ready(&slicelet).await;
-    leader.give(Slice::FULL, session);
-    comes_to(&slicelet, "given everything", |task| task.owns(b"x")).await;
+    let session = give_everything(&leader, &slicelet).await;
     leader.stop();
     let gone = |task: &Slicelet| {
         matches!(task.state(), State::Alone { why: SessionProblem::Unreachable { .. }, .. })
@@ -284,9 +286,7 @@ async fn what_has_one_owner_is_taken_from_the_leader_alone() {
 async fn a_session_that_ended_while_away_begins_anew_with_nothing() {
     let leader = Leader::start().await;
     let (slicelet, heard) = noting(&[&leader]);
-    let session = ready(&slicelet).await;
-    leader.give(Slice::FULL, session);
-    comes_to(&slicelet, "given everything", |task| task.owns(b"x")).await;
+    let session = give_everything(&leader, &slicelet).await;
     leader.stop();
     leader.end(session);
     assert!(slicelet.owns(b"x"), "nobody has told it");
@@ -403,9 +403,7 @@ async fn a_drained_task_leaves_with_nothing_left() {
 async fn a_task_whose_slices_nobody_takes_leaves_after_its_grace() {
     let leader = Leader::start().await;
     let slicelet = task(&[&leader]).grace(Duration::from_millis(300)).start().unwrap();
-    let session = ready(&slicelet).await;
-    leader.give(Slice::FULL, session);
-    comes_to(&slicelet, "given everything", |task| task.owns(b"x")).await;
+    give_everything(&leader, &slicelet).await;
     let outcome = timeout(TEST_TIMEOUT, slicelet.shutdown()).await.expect("it ends");
     assert_eq!(outcome, Shutdown::GraceOver { slices: 1 });
     assert!(!slicelet.owns(b"x"));
@@ -549,9 +547,7 @@ async fn a_task_whose_runtime_hangs_does_not_pass_for_alive() {
 async fn peers_watch_what_a_task_knows() {
     let leader = Leader::start().await;
     let slicelet = task(&[&leader]).watch_address("127.0.0.1:0").start().unwrap();
-    let session = ready(&slicelet).await;
-    leader.give(Slice::FULL, session);
-    comes_to(&slicelet, "given everything", |task| task.owns(b"x")).await;
+    let session = give_everything(&leader, &slicelet).await;
     let address = slicelet.watch_address().unwrap();
     let task = Arc::clone(&slicelet.assignment().tasks[&session]);
     assert_eq!(task.info.watch.as_ref(), Some(address));

@@ -13,8 +13,10 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
-use mandoline_tests::command::{run, run_with, text};
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::command::{assert_success, run};
+use mandoline_tests::jobs::until_job_applied;
+use mandoline_tests::nodes::SingleNode;
+use mandoline_tests::paths::repository_path;
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use rustix::process::Signal;
@@ -23,25 +25,16 @@ use serde_json::Value;
 /// An assigner with one job.
 struct Scene {
     assigner: String,
-    _node: Process,
-    _data: tempfile::TempDir,
+    _node: SingleNode,
 }
 
 impl Scene {
     /// Creates a job with this spec.
     fn start(spec: &str) -> Self {
-        let data = tempfile::tempdir().unwrap();
-        let ports = free_ports(2);
-        let assigner = local(ports[0]).to_string();
-        let peers = local(ports[1]).to_string();
-        let kept = data.path().to_str().unwrap();
-        let place = ["--data-dir", kept, "--listen", &assigner, "--peer-listen", &peers];
-        let node = Process::start(&[&["assigner", "--init"], &place[..]].concat());
-        until("a leader", || {
-            let made = run_with(&["job", "apply", "-", "--assigners", &assigner], spec);
-            made.status.success().then_some(())
-        });
-        Self { assigner, _node: node, _data: data }
+        let node = SingleNode::spawn(&[]);
+        let assigner = node.address.to_string();
+        until_job_applied(&assigner, spec);
+        Self { assigner, _node: node }
     }
 
     /// Runs an operator's command.
@@ -61,7 +54,7 @@ impl Scene {
             (listed.as_array()?.iter().filter(serves).count() == tasks).then_some(())
         });
         let frozen = self.operator(&["assignment", "freeze", job]);
-        assert!(frozen.status.success(), "{}", text(&frozen.stderr));
+        assert_success(&frozen);
         until("what is on its way to arrive", || {
             let shown = json(&["assignment", "show", job])?;
             shown["slices"].as_array()?.iter().all(|slice| slice["transit"].is_null()).then_some(())
@@ -107,7 +100,7 @@ fn stop(mut task: Process, signal: Signal) {
 
 #[test]
 fn an_example_is_read_at_one_sitting_and_says_how_to_run_it() {
-    let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../examples");
+    let folder = repository_path("examples");
     let page = std::fs::read_to_string(folder.join("../docs/examples.md")).unwrap();
     let mut seen = 0;
     for file in std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()) {

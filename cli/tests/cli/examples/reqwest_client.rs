@@ -1,17 +1,14 @@
 //! reqwest reaches the tasks of the sample cache without a proxy.
 
-use mandoline_tests::command::text;
-use mandoline_tests::process::Process;
+use mandoline_tests::command::assert_success;
+use mandoline_tests::jobs::demo_task;
 
 use super::Scene;
 
 #[test]
 fn reqwest_asks_the_owner_of_each_key() {
     let scene = Scene::start("name: kv\n");
-    let _tasks = ["kv-0", "kv-1"].map(|name| {
-        let place = ["--listen", "127.0.0.1:0", "--assigners", &scene.assigner];
-        Process::start(&[&["demo", "task", "--name", name], &place[..]].concat())
-    });
+    let _tasks = ["kv-0", "kv-1"].map(|name| demo_task(name, &scene.assigner));
     scene.settle("kv", 2);
     let keys: Vec<String> = (0..10).map(|key| format!("key-{key}")).collect();
     for key in &keys {
@@ -24,7 +21,7 @@ fn reqwest_asks_the_owner_of_each_key() {
         assert!(line.ends_with(&format!(": {key}'s")), "{had}");
     }
     let drained = scene.operator(&["task", "drain", "kv-0", "--wait"]);
-    assert!(drained.status.success(), "{}", text(&drained.stderr));
+    assert_success(&drained);
     let had = scene.says("reqwest_client", &get);
     let address = |line: &str| {
         line.split(" from ").nth(1).map(|rest| rest.split(": ").next().unwrap().to_owned())

@@ -1,6 +1,6 @@
 //! A page is made once, and once more after each move to another task.
 
-use mandoline_tests::command::text;
+use mandoline_tests::command::assert_success;
 use mandoline_tests::http::ask;
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
@@ -39,7 +39,7 @@ fn a_page_that_moves_is_made_once_more_and_no_more_than_once() {
     let there = if here == "pages-0" { "pages-1" } else { "pages-0" };
     for to in [there, &here] {
         let pinned = scene.operator(&["assignment", "pin", "pages", "key:home", to]);
-        assert!(pinned.status.success(), "{}", text(&pinned.stderr));
+        assert_success(&pinned);
         until("the page to be made where it is now", || (!is_hit("home")).then_some(()));
         assert_eq!(owner(), to);
         assert_eq!([(); 5].map(|()| is_hit("home")), [true; 5], "once is enough");

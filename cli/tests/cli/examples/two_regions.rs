@@ -2,7 +2,7 @@
 //! region are out of reach.
 
 use mandoline_tests::http::{Answer, ask};
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::ports::{free_address, free_ports, local};
 use mandoline_tests::wait::until;
 
 use super::Scene;
@@ -57,7 +57,7 @@ fn a_profile_is_served_where_it_lives_and_found_from_either_region() {
     }
 
     // A task without a connection to the other region's gateways still serves its own keys.
-    let nobody = [format!("us={}", local(free_ports(1)[0]))];
+    let nobody = [format!("us={}", free_address())];
     let (_cut_off, _) = start("eu", "eu-2", &places[4], &nobody);
     for user in &users {
         let Answer { status, body, .. } = get(&places[4], user);
