@@ -20,8 +20,8 @@ fn a_bundle_has_what_a_report_needs_and_no_secrets() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("bundle.tar.gz");
     let file = file.to_str().unwrap();
-    let said = scene.run_with(&["debug", "bundle", file], "");
-    assert!(said.contains("Read them before you send them"), "{said}");
+    let printed = scene.run_with(&["debug", "bundle", file], "");
+    assert!(printed.contains("Read them before you send them"), "{printed}");
     let mut archive = tar::Archive::new(GzDecoder::new(File::open(file).unwrap()));
     let mut files = vec![];
     for entry in archive.entries().unwrap() {
@@ -42,8 +42,8 @@ fn a_bundle_has_what_a_report_needs_and_no_secrets() {
 fn the_busiest_tasks_are_shown_in_a_narrow_terminal_too() {
     let scene = Scene::start();
     let output = run(&scene.to(&["top"]));
-    let said = text(&output.stderr);
-    assert!(output.status.code() == Some(2) && said.contains("needs a terminal"), "{said}");
+    let printed = text(&output.stderr);
+    assert!(output.status.code() == Some(2) && printed.contains("needs a terminal"), "{printed}");
 
     let screen = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY).unwrap();
     grantpt(&screen).unwrap();

@@ -31,40 +31,40 @@ use crate::callers::{Callers, ask, assert_none, bytes_of, kv};
 
 /// An ordinary HTTP server that does not know about keys. It answers any request with its name, and
 /// reports its health at /livez.
-pub(crate) struct Plain {
+pub(crate) struct PlainServer {
     name: &'static str,
     address: SocketAddr,
-    well: Arc<AtomicBool>,
+    healthy: Arc<AtomicBool>,
     /// Makes requests fail with 500, while /livez is unchanged.
     pub(crate) fails: Arc<AtomicBool>,
     stop: CancellationToken,
 }
 
-impl Plain {
+impl PlainServer {
     pub(crate) async fn start(name: &'static str, address: SocketAddr) -> Self {
         let listener = TcpListener::bind(address).await.unwrap();
         let address = listener.local_addr().unwrap();
         let stop = CancellationToken::new();
-        let well = Arc::new(AtomicBool::new(true));
+        let healthy = Arc::new(AtomicBool::new(true));
         let fails = Arc::new(AtomicBool::new(false));
-        let is_well = Arc::clone(&well);
+        let is_healthy = Arc::clone(&healthy);
         let stopped = stop.clone();
         let is_failing = Arc::clone(&fails);
         let serve = async move {
             loop {
                 let (stream, _) = listener.accept().await.unwrap();
-                let well = Arc::clone(&is_well);
+                let healthy = Arc::clone(&is_healthy);
                 let stopped = stopped.clone();
                 let fails = Arc::clone(&is_failing);
-                let answer = service_fn(move |request: http::Request<_>| {
+                let response = service_fn(move |request: http::Request<_>| {
                     let _: &hyper::body::Incoming = request.body();
                     let status = match request.uri().path() {
-                        "/livez" if !well.load(Ordering::Relaxed) => 503,
+                        "/livez" if !healthy.load(Ordering::Relaxed) => 503,
                         "/livez" => 200,
                         _ if fails.load(Ordering::Relaxed) => 500,
                         _ => 200,
                     };
-                    let answer = http::Response::builder()
+                    let response = http::Response::builder()
                         .status(status)
                         .header("mandoline-task", name)
                         .header(
@@ -72,18 +72,18 @@ impl Plain {
                             if request.uri().path() == COSTLY { 50 } else { 1 },
                         )
                         .body(Full::new(Bytes::from_static(name.as_bytes())));
-                    std::future::ready(answer)
+                    std::future::ready(response)
                 });
                 let connection =
-                    http1::Builder::new().serve_connection(TokioIo::new(stream), answer);
+                    http1::Builder::new().serve_connection(TokioIo::new(stream), response);
                 drop(tokio::spawn(
                     async move { drop(stopped.run_until_cancelled(connection).await) },
                 ));
             }
         };
-        let told = stop.clone();
-        drop(tokio::spawn(async move { told.run_until_cancelled(serve).await }));
-        Self { name, address, well, fails, stop }
+        let cancellation = stop.clone();
+        drop(tokio::spawn(async move { cancellation.run_until_cancelled(serve).await }));
+        Self { name, address, healthy, fails, stop }
     }
 
     pub(crate) fn listed(&self) -> String {
@@ -91,7 +91,7 @@ impl Plain {
     }
 }
 
-impl Drop for Plain {
+impl Drop for PlainServer {
     /// Ends like a crash: the port closes, and open connections break.
     fn drop(&mut self) {
         self.stop.cancel();
@@ -125,25 +125,25 @@ pub(crate) fn agent(cluster: &Cluster, args: &[&str]) -> Process {
 
 /// Waits until exactly these servers have the keys, and a proxy sends requests to all of them.
 async fn answered_by(cluster: &Cluster, proxy: &ProxyProcess, names: &[&str]) {
-    let look = async |_: &Cluster| {
+    let poll = async |_: &Cluster| {
         let mut tasks = vec![];
         let mut connection = None;
         for key in 0..60 {
-            let answer = ask(&mut connection, proxy.address, "GET", key).await.ok()?;
-            tasks.push(answer.task.filter(|_| answer.status == 200)?);
+            let response = ask(&mut connection, proxy.address, "GET", key).await.ok()?;
+            tasks.push(response.task.filter(|_| response.status == 200)?);
         }
         tasks.sort();
         tasks.dedup();
         (tasks == names).then_some(())
     };
-    cluster.until(&format!("{names:?} to answer"), TEST_TIMEOUT, look).await.unwrap();
+    cluster.until(&format!("{names:?} to answer"), TEST_TIMEOUT, poll).await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_fails_some_checks_gets_its_own_keys_back() {
     let cluster = cluster_with_job(1, &kv()).await;
-    let a = Plain::start("a", ANY).await;
-    let b = Plain::start("b", ANY).await;
+    let a = PlainServer::start("a", ANY).await;
+    let b = PlainServer::start("b", ANY).await;
     let tasks = format!("{},{}", a.listed(), b.listed());
     let _agent = agent(&cluster, &["--tasks", &tasks, "--health", "/livez"]);
     cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
@@ -151,24 +151,24 @@ async fn a_server_that_fails_some_checks_gets_its_own_keys_back() {
     let keys_of_a = || {
         let is_of_a = |key: &u32| {
             let target = format!("/api/v1/jobs/kv/owner?key={key}");
-            let answer = mandoline_tests::http::ask(assigner, "GET", &target, "").unwrap();
-            answer.head.lines().any(|line| line == "mandoline-task: a")
+            let response = mandoline_tests::http::ask(assigner, "GET", &target, "").unwrap();
+            response.head.lines().any(|line| line == "mandoline-task: a")
         };
         Vec::from_iter((0..60).filter(is_of_a))
     };
     until("both to have keys", || Some(keys_of_a()).filter(|it| (1..60).contains(&it.len())));
     let before = keys_of_a();
-    a.well.store(false, Ordering::Relaxed);
+    a.healthy.store(false, Ordering::Relaxed);
     until("the keys to leave", || keys_of_a().is_empty().then_some(()));
-    a.well.store(true, Ordering::Relaxed);
+    a.healthy.store(true, Ordering::Relaxed);
     until("the same keys to return", || (keys_of_a() == before).then_some(()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_only_agent_may_hang_or_die() {
     let cluster = cluster_with_job(1, &kv()).await;
-    let a = Plain::start("a", ANY).await;
-    let b = Plain::start("b", ANY).await;
+    let a = PlainServer::start("a", ANY).await;
+    let b = PlainServer::start("b", ANY).await;
     let list = format!("{},{}", a.listed(), b.listed());
     let mut running = agent(&cluster, &["--tasks", &list]);
     cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
@@ -206,8 +206,8 @@ async fn the_only_agent_may_hang_or_die() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_is_a_task_while_it_is_healthy() {
     let cluster = cluster_with_job(1, &kv()).await;
-    let a = Plain::start("a", ANY).await;
-    let b = Plain::start("b", ANY).await;
+    let a = PlainServer::start("a", ANY).await;
+    let b = PlainServer::start("b", ANY).await;
     let list = format!("{},{}", a.listed(), b.listed());
     let mut agent = agent(&cluster, &["--tasks", &list, "--health", "/livez"]);
     cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
@@ -217,25 +217,25 @@ async fn a_server_is_a_task_while_it_is_healthy() {
     // The server reports that it is unhealthy. No request fails, because it serves until other
     // servers have its keys.
     let callers = Callers::start(proxy.address, 60);
-    a.well.store(false, Ordering::Relaxed);
+    a.healthy.store(false, Ordering::Relaxed);
     answered_by(&cluster, &proxy, &["b"]).await;
     agent.event("Task is drained", &[("task", "a")]);
     let outcomes = callers.stop().await;
     assert_none("requests failed", outcomes.iter().filter(|outcome| !outcome.is_good()));
     // The last server stays even if it reports a problem. A wrong health check is likelier than a
     // failure of all servers.
-    b.well.store(false, Ordering::Relaxed);
+    b.healthy.store(false, Ordering::Relaxed);
     agent.event("Task stays registered", &[("task", "b")]);
-    a.well.store(true, Ordering::Relaxed);
+    a.healthy.store(true, Ordering::Relaxed);
     answered_by(&cluster, &proxy, &["a"]).await;
-    b.well.store(true, Ordering::Relaxed);
+    b.healthy.store(true, Ordering::Relaxed);
     answered_by(&cluster, &proxy, &["a", "b"]).await;
 
     // The server dies, and comes back.
     let address = a.address;
     drop(a);
     answered_by(&cluster, &proxy, &["b"]).await;
-    let _a = Plain::start("a", address).await;
+    let _a = PlainServer::start("a", address).await;
     answered_by(&cluster, &proxy, &["a", "b"]).await;
 
     agent.signal(Signal::TERM);
@@ -248,9 +248,12 @@ async fn a_server_is_a_task_while_it_is_healthy() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_file_of_tasks_is_followed() {
     let cluster = cluster_with_job(1, &kv()).await;
-    let servers =
-        [Plain::start("a", ANY).await, Plain::start("b", ANY).await, Plain::start("c", ANY).await];
-    let [a, b, c] = servers.each_ref().map(Plain::listed);
+    let servers = [
+        PlainServer::start("a", ANY).await,
+        PlainServer::start("b", ANY).await,
+        PlainServer::start("c", ANY).await,
+    ];
+    let [a, b, c] = servers.each_ref().map(PlainServer::listed);
     let path = cluster.dir().join("tasks.txt");
     let write = |text: String| std::fs::write(&path, text).unwrap();
     write(format!("# ours\n{a} zone=x\n{b}\n"));
@@ -262,8 +265,8 @@ async fn a_file_of_tasks_is_followed() {
     answered_by(&cluster, &proxy, &["a", "c"]).await;
     // An invalid file changes nothing, and the log names the line.
     write(format!("{a}\n{c}\nd 10.0.0.1:9\n"));
-    let place = format!("{}:3:", path.display());
-    agent.event(UNUSABLE_LIST, &[("problem", &place), ("problem", "expected NAME=HOST:PORT")]);
+    let position = format!("{}:3:", path.display());
+    agent.event(UNUSABLE_LIST, &[("problem", &position), ("problem", "expected NAME=HOST:PORT")]);
     answered_by(&cluster, &proxy, &["a", "c"]).await;
     // The same holds for a valid line that cannot be a task.
     write(format!("{a}\n{c}\n{b} zone={}\n", "x".repeat(200)));
@@ -306,9 +309,9 @@ async fn a_command_is_stopped_after_its_keys_have_moved_and_its_end_is_the_agent
 
     first.signal(Signal::TERM);
     assert_eq!(first.ended(), Some(0), "{}", first.stderr());
-    let said = first.stderr();
-    let at = |line: &str| said.find(line).unwrap_or_else(|| panic!("no {line:?}: {said}"));
-    assert!(at("Task is drained") < at("distributor: stopped"), "{said}");
+    let stderr = first.stderr();
+    let at = |line: &str| stderr.find(line).unwrap_or_else(|| panic!("no {line:?}: {stderr}"));
+    assert!(at("Task is drained") < at("distributor: stopped"), "{stderr}");
     cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
 
     let server = std::fs::read_to_string(&pid).unwrap().trim().parse().unwrap();
@@ -321,7 +324,7 @@ async fn a_command_is_stopped_after_its_keys_have_moved_and_its_end_is_the_agent
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_drain_after_the_server_s_end_can_be_cut_short() {
     let mut cluster = cluster_with_job(1, &kv()).await;
-    let server = Plain::start("a", ANY).await;
+    let server = PlainServer::start("a", ANY).await;
     let address = server.address.to_string();
     let pid = cluster.dir().join("pid");
     let sleep = format!("echo $$ > {}; exec sleep 600", pid.display());
@@ -376,8 +379,8 @@ async fn tasks_that_report_nothing_are_balanced_by_what_callers_offer() {
         ..JobSpec::new("kv".parse().unwrap())
     };
     let cluster = cluster_with_job(1, &pb::JobSpec::from(&spec)).await;
-    let servers = [Plain::start("a", ANY).await, Plain::start("b", ANY).await];
-    let list = servers.each_ref().map(Plain::listed).join(",");
+    let servers = [PlainServer::start("a", ANY).await, PlainServer::start("b", ANY).await];
+    let list = servers.each_ref().map(PlainServer::listed).join(",");
     let _agent = agent(&cluster, &["--tasks", &list]);
     cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
@@ -407,11 +410,11 @@ async fn tasks_that_report_nothing_are_balanced_by_what_callers_offer() {
         });
     }
     let began = Instant::now();
-    let look = async |_: &Cluster| {
+    let poll = async |_: &Cluster| {
         let moved = keys.iter().filter(|key| owner(**key).is_ok_and(|owner| owner == "b")).count();
         (12..=28).contains(&moved).then_some(moved)
     };
-    let moved = cluster.until("half of the load to be b's", TEST_TIMEOUT, look).await.unwrap();
+    let moved = cluster.until("half of the load to be b's", TEST_TIMEOUT, poll).await.unwrap();
     stop.cancel();
     while let Some(ended) = calling.join_next().await {
         ended.unwrap();
@@ -422,7 +425,7 @@ async fn tasks_that_report_nothing_are_balanced_by_what_callers_offer() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_cannot_be_is_said() {
     let cluster = Cluster::start(program(), 1).await.unwrap();
-    let server = Plain::start("a", ANY).await;
+    let server = PlainServer::start("a", ANY).await;
     let url = format!("http://{}", server.address);
     // The job does not exist yet.
     let mut early = agent(&cluster, &["--for", &url, "--name", "a"]);
@@ -431,14 +434,14 @@ async fn what_cannot_be_is_said() {
     cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
 
     // The name is taken.
-    let other = Plain::start("b", ANY).await;
+    let other = PlainServer::start("b", ANY).await;
     let url_b = format!("http://{}", other.address);
     let mut second = agent(&cluster, &["--for", &url_b, "--name", "a"]);
     second.event("Task is not registered, and keeps trying", &[("why", "task a is running")]);
 
     // The health check never succeeds.
     let args = ["--for", &url_b, "--health", "/livez", "--healthy-within", "500ms"];
-    other.well.store(false, Ordering::Relaxed);
+    other.healthy.store(false, Ordering::Relaxed);
     let mut ill = agent(&cluster, &args);
     assert_eq!(ill.ended(), Some(2), "{}", ill.stderr());
     assert!(ill.stderr().contains("was not healthy within 500ms"), "{}", ill.stderr());
@@ -456,11 +459,14 @@ async fn what_cannot_be_is_said() {
     cluster.apply(&pb::JobSpec::from(&spec), TEST_TIMEOUT).await.unwrap();
     let assigner = cluster.addresses()[0].to_string();
     let refused = run(&["agent", "--job", "locks", "--for", &url, "--assigners", &assigner]);
-    let says = text(&refused.stderr);
-    assert_eq!(refused.status.code(), Some(2), "{says}");
-    assert!(says.contains("job locks is exclusive: an agent cannot register a server"), "{says}");
+    let stderr = text(&refused.stderr);
+    assert_eq!(refused.status.code(), Some(2), "{stderr}");
+    assert!(
+        stderr.contains("job locks is exclusive: an agent cannot register a server"),
+        "{stderr}"
+    );
 
-    for (args, says) in [
+    for (args, expected) in [
         (
             &["--for", "http://127.0.0.1"][..],
             "the address has no port: give one, such as http://127.0.0.1:9000",
@@ -469,14 +475,14 @@ async fn what_cannot_be_is_said() {
         (&["--for", "a:1", "--capacity", "0"], "the capacity 0 is out of range"),
         (&["--for", "a:1", "--", "/no/such/server"], "cannot start /no/such/server"),
     ] {
-        assert_fails(&[&["agent", "--job", "kv"], args].concat(), 2, says);
+        assert_fails(&[&["agent", "--job", "kv"], args].concat(), 2, expected);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dns_name_is_a_task_for_each_address() {
     let cluster = cluster_with_job(1, &kv()).await;
-    let server = Plain::start("a", ANY).await;
+    let server = PlainServer::start("a", ANY).await;
     let name = format!("localhost:{}", server.address.port());
     let mut agent = agent(&cluster, &["--dns", &name]);
     agent.event("Task is registered", &[("task", &format!("127.0.0.1-{}", server.address.port()))]);
@@ -510,7 +516,7 @@ fn listens(pid: u32) -> Option<Vec<u16>> {
 async fn nobody_watches_an_agent_a_slicelet_or_a_proxy_unless_that_was_asked_for() {
     let cluster = cluster_with_job(1, &kv()).await;
     let assigner = cluster.addresses()[0].to_string();
-    let server = Plain::start("a", ANY).await;
+    let server = PlainServer::start("a", ANY).await;
     let url = server.address.to_string();
     let agent = agent(&cluster, &["--for", &url, "--name", "a"]);
     let slicelet = mandoline::Slicelet::builder("kv", "b", "127.0.0.1:1").assigners([&assigner]);

@@ -66,8 +66,8 @@ async fn a_lost_node_and_a_lost_majority_are_alarms() {
     let lost = (leader + 1) % 3;
     let last = (leader + 2) % 3;
     let output = run(&["check", "--assigners", &first]);
-    let said = text(&output.stdout);
-    assert!(output.status.success() && said.contains("no alarms"), "{said}");
+    let printed = text(&output.stdout);
+    assert!(output.status.success() && printed.contains("no alarms"), "{printed}");
     cluster.kill_node(lost);
     let alarm = raised(&first, "member_unreachable");
     assert_eq!(alarm["node"], lost + 1);

@@ -88,13 +88,14 @@ fn wake_ups(process: &Process) -> u64 {
     of_threads(process, "voluntary_ctxt_switches:").map(|it| it.parse::<u64>().unwrap()).sum()
 }
 
-/// Waits until all threads sleep at several looks in a row. One that never sleeps has no wake-ups.
+/// Waits until all threads sleep at several polls in a row, because a thread that spins has
+/// no wake-ups.
 fn until_asleep(process: &Process) {
-    let mut looks = 0;
+    let mut polls_asleep = 0;
     until(&format!("process {} to sleep", process.id()), || {
         let sleeps = of_threads(process, "State:").all(|state| state.starts_with('S'));
-        looks = if sleeps { looks + 1 } else { 0 };
-        (looks == 3).then_some(())
+        polls_asleep = if sleeps { polls_asleep + 1 } else { 0 };
+        (polls_asleep == 3).then_some(())
     });
 }
 

@@ -106,8 +106,7 @@ async fn a_client_follows_moves_at_an_assigner_and_at_a_distributor() {
     let args = ["distributor", "--autosharding", "--job", "kv", "--listen", &listen];
     let _distributor = Process::start(&[&args[..], &["--upstream", &nodes.list]].concat());
     until_ready(local(port));
-    let unfrozen = nodes.run(&["assignment", "unfreeze", "kv"]);
-    assert_success(&unfrozen);
+    assert_success(&nodes.run(&["assignment", "unfreeze", "kv"]));
     for (nth, port) in [nodes.ports[0], port].into_iter().enumerate() {
         let mut client = Client::open(port, "kv", 0).await.unwrap();
         let mut table = client.next().await.unwrap();
@@ -135,14 +134,14 @@ async fn a_rejected_assignment_is_an_alarm_and_mistakes_end_the_stream() {
     assert!(run_with(&apply, "name: locks\nconsistency: exclusive\n").status.success());
     let off = Nodes::start(1, &[]);
     let port = nodes.ports[0];
-    for (port, target, code, says) in [
+    for (port, target, code, expected) in [
         (port, "other", Code::NotFound, "no job other"),
         (port, "projects/a/kv", Code::NotFound, "must be the name of a job"),
         (port, "locks", Code::FailedPrecondition, "is exclusive"),
         (off.ports[0], "kv", Code::Unimplemented, "--autosharding"),
     ] {
         let status = Client::open(port, target, 0).await.err().unwrap();
-        assert!(status.code() == code && status.message().contains(says), "{status}");
+        assert!(status.code() == code && status.message().contains(expected), "{status}");
     }
     let mut client = Client::open(port, "kv", 0).await.unwrap();
     let generation = client.next().await.unwrap().generation;

@@ -27,10 +27,10 @@ async fn a_bad_call_is_refused_by_name() {
 }
 
 /// Checks the code of a refusal, and a part of its message.
-fn refused<T: std::fmt::Debug>(answer: Result<Response<T>, Status>, code: Code, says: &str) {
-    let refusal = answer.expect_err(says);
+fn refused<T: std::fmt::Debug>(response: Result<Response<T>, Status>, code: Code, expected: &str) {
+    let refusal = response.expect_err(expected);
     assert_eq!(refusal.code(), code, "{refusal}");
-    assert!(refusal.message().contains(says), "{refusal}");
+    assert!(refusal.message().contains(expected), "{refusal}");
 }
 
 /// Also creates the job `kv`.
@@ -42,14 +42,14 @@ async fn refuses_specs(admin: &mut Admin) {
     let long = spec(&"x".repeat(64));
     let huge = spec(&"x".repeat(5 << 20));
     let band = pb::JobSpec { band: 0, ..spec("kv") };
-    for (spec, if_version, code, says) in [
+    for (spec, if_version, code, expected) in [
         (None, None, Code::InvalidArgument, "spec: is missing"),
         (Some(long), None, Code::InvalidArgument, "64 bytes long"),
         (Some(band), None, Code::InvalidArgument, "band is 0%"),
         (Some(huge), None, Code::OutOfRange, "the limit is: 4194304 bytes"),
         (Some(spec("kv")), Some(3), Code::FailedPrecondition, "at version 0, not 3"),
     ] {
-        refused(admin.apply_job(pb::ApplyJobRequest { spec, if_version }).await, code, says);
+        refused(admin.apply_job(pb::ApplyJobRequest { spec, if_version }).await, code, expected);
     }
     let good = pb::ApplyJobRequest { spec: Some(spec("kv")), if_version: Some(0) };
     assert_eq!(admin.apply_job(good).await.unwrap().into_inner().version, 1);
@@ -79,14 +79,14 @@ async fn refuses_pins(admin: &mut Admin) {
     let no_slice = pb::PinSliceRequest { slice: None, ..pin(0, 1) };
     let no_task = pb::PinSliceRequest { task: String::new(), ..pin(0, 1) };
     let no_job = pb::PinSliceRequest { job: "nope".to_owned(), ..pin(0, 1) };
-    for (request, code, says) in [
+    for (request, code, expected) in [
         (pin(9, 5), Code::InvalidArgument, reversed),
         (no_slice, Code::InvalidArgument, "slice: is missing"),
         (no_task, Code::InvalidArgument, "task: the name is empty"),
         (no_job, Code::NotFound, "no job nope"),
         (pin(0, 1), Code::NotFound, "job kv has no task a"),
     ] {
-        refused(admin.pin_slice(request).await, code, says);
+        refused(admin.pin_slice(request).await, code, expected);
     }
 }
 
@@ -104,7 +104,7 @@ async fn knows_no_other_job(admin: &mut Admin) {
 }
 
 async fn refuses_members(admin: &mut Admin) {
-    for (node, client, code, says) in [
+    for (node, client, code, expected) in [
         (0, "a:1", Code::InvalidArgument, "node: is zero"),
         (7, "a", Code::InvalidArgument, "client_address: "),
         (7, "a:1", Code::FailedPrecondition, "n7 has never existed"),
@@ -112,7 +112,7 @@ async fn refuses_members(admin: &mut Admin) {
         let client_address = client.to_owned();
         let peer_address = "a:1".to_owned();
         let request = pb::AddMemberRequest { node, client_address, peer_address };
-        refused(admin.add_member(request).await, code, says);
+        refused(admin.add_member(request).await, code, expected);
     }
     let last = admin.remove_member(pb::RemoveMemberRequest { node: 1 }).await;
     refused(last, Code::FailedPrecondition, "");

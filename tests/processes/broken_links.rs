@@ -28,8 +28,8 @@ fn ask_all(cluster: &HostedCluster, proxies: &[SocketAddr], method: &str, status
     cluster.hosts.within(CALLERS, || {
         for (proxy, key) in proxies.iter().flat_map(|proxy| (0..KEYS).map(move |key| (proxy, key)))
         {
-            let answer = ask(*proxy, method, &format!("/kv/{key}"), "").unwrap();
-            assert_eq!(answer.status, status, "{answer:?}");
+            let response = ask(*proxy, method, &format!("/kv/{key}"), "").unwrap();
+            assert_eq!(response.status, status, "{response:?}");
         }
     });
 }
@@ -41,8 +41,8 @@ fn tasks_that_reach_three_followers_of_five_nodes_keep_their_keys() {
     let cluster = HostedCluster::start(5, 1);
     cluster.apply("name: near\n");
     cluster.apply("name: sole\nconsistency: exclusive\n");
-    let places = [("near", 9000), ("near", 9001), ("sole", 9002), ("sole", 9003)];
-    let tasks = places.map(|(job, port)| cluster.task(TASKS, job, port));
+    let jobs_and_ports = [("near", 9000), ("near", 9001), ("sole", 9002), ("sole", 9003)];
+    let tasks = jobs_and_ports.map(|(job, port)| cluster.task(TASKS, job, port));
     let before = sessions(&cluster, 4);
     for job in ["near", "sole"] {
         cluster.json(&["assignment", "freeze", job]);

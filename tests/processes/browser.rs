@@ -46,19 +46,19 @@ impl Browser {
         let address = local(port);
         until("the driver to answer", || ask(address, "GET", "/status", ""));
         let capabilities = json!({"capabilities": {"alwaysMatch": capabilities(kind)}}).to_string();
-        let answer = ask(address, "POST", "/session", &capabilities).unwrap();
-        let answer: Value = serde_json::from_str(&answer.body).unwrap();
-        let session = answer["value"]["sessionId"].as_str();
-        let session = session.unwrap_or_else(|| panic!("{kind:?} did not start: {answer}"));
+        let response = ask(address, "POST", "/session", &capabilities).unwrap();
+        let response: Value = serde_json::from_str(&response.body).unwrap();
+        let session = response["value"]["sessionId"].as_str();
+        let session = session.unwrap_or_else(|| panic!("{kind:?} did not start: {response}"));
         Self { _driver: driver, address, session: session.to_owned() }
     }
 
     fn call(&self, method: &str, command: &str, body: &Value) -> Value {
         let target = format!("/session/{}/{command}", self.session);
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let answer = ask(self.address, method, &target, &body).unwrap();
-        assert_eq!(answer.status, 200, "{command}: {}", answer.body);
-        serde_json::from_str::<Value>(&answer.body).unwrap()["value"].take()
+        let response = ask(self.address, method, &target, &body).unwrap();
+        assert_eq!(response.status, 200, "{command}: {}", response.body);
+        serde_json::from_str::<Value>(&response.body).unwrap()["value"].take()
     }
 
     /// Opens a page.

@@ -24,12 +24,12 @@ pub(crate) struct Outcome {
     pub(crate) key: usize,
     pub(crate) began: Instant,
     pub(crate) took: Duration,
-    pub(crate) answer: Result<Answer, String>,
+    pub(crate) response: Result<HttpResponse, String>,
 }
 
-/// An answer.
+/// A response of the sample service, or of the proxy.
 #[derive(Clone, Debug)]
-pub(crate) struct Answer {
+pub(crate) struct HttpResponse {
     pub(crate) status: u16,
     /// The task that answered.
     pub(crate) task: Option<String>,
@@ -40,7 +40,7 @@ pub(crate) struct Answer {
 impl Outcome {
     /// Returns true if the application answered.
     pub(crate) fn is_good(&self) -> bool {
-        self.answer.as_ref().is_ok_and(|answer| answer.status < 500)
+        self.response.as_ref().is_ok_and(|response| response.status < 500)
     }
 }
 
@@ -73,14 +73,14 @@ impl Callers {
                     let key = (caller + number * CALLERS) % keys;
                     let method = if number % 4 == 0 { "PUT" } else { "GET" };
                     let began = Instant::now();
-                    let asked = ask(&mut connection, target, method, key);
-                    let answer = timeout(HANGS_AFTER, asked)
+                    let request = ask(&mut connection, target, method, key);
+                    let response = timeout(HANGS_AFTER, request)
                         .await
                         .unwrap_or_else(|_| Err(format!("no answer within {HANGS_AFTER:?}")));
-                    if answer.is_err() {
+                    if response.is_err() {
                         connection = None;
                     }
-                    let outcome = Outcome { key, began, took: began.elapsed(), answer };
+                    let outcome = Outcome { key, began, took: began.elapsed(), response };
                     outcomes.lock().unwrap().push(outcome);
                 }
             });
@@ -118,7 +118,7 @@ pub(crate) async fn ask(
     target: SocketAddr,
     method: &str,
     key: usize,
-) -> Result<Answer, String> {
+) -> Result<HttpResponse, String> {
     let text = |error: &dyn std::fmt::Display| error.to_string();
     if connection.as_ref().is_none_or(SendRequest::is_closed) {
         let stream = TcpStream::connect(target).await.map_err(|error| text(&error))?;
@@ -141,7 +141,7 @@ pub(crate) async fn ask(
     let (head, body) = reply.into_parts();
     let body = body.collect().await.map_err(|error| text(&error))?.to_bytes();
     let task = head.headers.get("mandoline-task").and_then(|task| task.to_str().ok());
-    Ok(Answer {
+    Ok(HttpResponse {
         status: head.status.as_u16(),
         task: task.map(str::to_owned),
         body: String::from_utf8_lossy(&body).trim().to_owned(),
@@ -187,9 +187,9 @@ pub(crate) async fn at_rest(clerk: &Clerk, tasks: usize) -> Generation {
 }
 
 /// Returns a number from the environment, for longer runs by hand.
-pub(crate) fn number(variable: &str, usual: u64) -> u64 {
+pub(crate) fn number(variable: &str, default: u64) -> u64 {
     let given = std::env::var(variable).ok();
-    given.map_or(usual, |text| text.parse().unwrap_or_else(|_| panic!("{variable}={text:?}")))
+    given.map_or(default, |text| text.parse().unwrap_or_else(|_| panic!("{variable}={text:?}")))
 }
 
 /// Callers at the same time: enough for answers while one of them waits.

@@ -21,9 +21,9 @@ async fn answerers(proxy: &ProxyProcess) -> Vec<String> {
     let mut connection = None;
     let mut tasks = vec![];
     for key in 0..KEYS {
-        let answer = ask(&mut connection, proxy.address, "GET", key).await.unwrap();
-        assert!(answer.status < 500, "key {key} through {}: {answer:?}", proxy.address);
-        tasks.extend(answer.task);
+        let response = ask(&mut connection, proxy.address, "GET", key).await.unwrap();
+        assert!(response.status < 500, "key {key} through {}: {response:?}", proxy.address);
+        tasks.extend(response.task);
     }
     tasks.sort();
     tasks.dedup();
@@ -32,11 +32,11 @@ async fn answerers(proxy: &ProxyProcess) -> Vec<String> {
 
 /// Waits until a new proxy has an assignment.
 async fn routes(cluster: &Cluster, proxy: &ProxyProcess, what: &str) {
-    let look = async |_: &Cluster| {
-        let answer = ask(&mut None, proxy.address, "GET", 0).await.ok()?;
-        (answer.status < 500).then_some(())
+    let poll = async |_: &Cluster| {
+        let response = ask(&mut None, proxy.address, "GET", 0).await.ok()?;
+        (response.status < 500).then_some(())
     };
-    cluster.until(what, TEST_TIMEOUT, look).await.unwrap();
+    cluster.until(what, TEST_TIMEOUT, poll).await.unwrap();
     assert_eq!(answerers(proxy).await, ["kv-0", "kv-1"], "{what}");
 }
 
@@ -51,11 +51,11 @@ async fn callers_go_on_and_new_ones_start_while_every_assigner_is_gone() {
     let newcomers = service.start_proxies().await;
     let clerks = service.start_clerks().await;
     let clerks: Vec<&Clerk> = clerks.iter().chain([&service.clerk]).collect();
-    let look = async |_: &Cluster| {
+    let poll = async |_: &Cluster| {
         route_all(&clerks);
         (gone_at.elapsed() >= away).then_some(())
     };
-    let passes = service.cluster.until("the time to pass", away + TEST_TIMEOUT, look);
+    let passes = service.cluster.until("the time to pass", away + TEST_TIMEOUT, poll);
     passes.await.unwrap();
     let away_for = gone_at.elapsed();
 
@@ -95,21 +95,21 @@ impl Service {
         cluster.settled(TEST_TIMEOUT).await.unwrap();
         let [proxy_cache, clerk_cache] =
             ["proxy.assignment", "clerk.assignment"].map(|name| cluster.dir().join(name));
-        let knows = ProxyOptions { cache: Some(proxy_cache.clone()), ..ProxyOptions::default() };
-        let proxy = cluster.start_proxy("proxy", knows).await.unwrap();
+        let options = ProxyOptions { cache: Some(proxy_cache.clone()), ..ProxyOptions::default() };
+        let proxy = cluster.start_proxy("proxy", options).await.unwrap();
         let clerk = Clerk::builder("kv").sources(cluster.addresses()).cache(&clerk_cache);
         let clerk = clerk.start().unwrap();
         let generation = at_rest(&clerk, 2).await;
 
-        let glance = cluster.dir().join("glance.assignment");
+        let cache_copy = cluster.dir().join("glance.assignment");
         let holds = |cache: &Path| {
-            std::fs::copy(cache, &glance).ok()?;
+            std::fs::copy(cache, &cache_copy).ok()?;
             let builder = Clerk::builder("kv").sources(cluster.addresses());
-            let known = builder.cache(&glance).start().unwrap().assignment()?;
+            let known = builder.cache(&cache_copy).start().unwrap().assignment()?;
             (known.generation == generation).then_some(())
         };
-        let look = async |_: &Cluster| holds(&proxy_cache).and_then(|()| holds(&clerk_cache));
-        cluster.until("both caches to have what is known", TEST_TIMEOUT, look).await.unwrap();
+        let poll = async |_: &Cluster| holds(&proxy_cache).and_then(|()| holds(&clerk_cache));
+        cluster.until("both caches to have what is known", TEST_TIMEOUT, poll).await.unwrap();
         routes(&cluster, &proxy, "the proxy to route").await;
         Self { proxy, clerk, proxy_cache, clerk_cache, tasks, cluster }
     }
@@ -121,12 +121,12 @@ impl Service {
         let by_peer = |watch| ProxyOptions { peers: vec![watch], ..ProxyOptions::default() };
         let by_disk = ProxyOptions { cache: Some(copy), ..ProxyOptions::default() };
         let mut newcomers = vec![];
-        for (name, knows) in [
+        for (name, options) in [
             ("by-task", by_peer(self.tasks[0].watch)),
             ("by-proxy", by_peer(self.proxy.watch)),
             ("by-disk", by_disk),
         ] {
-            let newcomer = self.cluster.start_proxy(name, knows).await.unwrap();
+            let newcomer = self.cluster.start_proxy(name, options).await.unwrap();
             let what = format!("a proxy that learns {name} to route");
             routes(&self.cluster, &newcomer, &what).await;
             newcomers.push(newcomer);
@@ -175,16 +175,16 @@ async fn all_follow_again(
         let mut changes = clerk.changes();
         let has_it =
             changes.wait_for(|known| known.as_ref().is_some_and(|known| known.tasks.len() == 3));
-        let heard = timeout(TEST_TIMEOUT, has_it).await.map(|heard| drop(heard.unwrap()));
-        heard.unwrap_or_else(|_| {
+        let update = timeout(TEST_TIMEOUT, has_it).await.map(|update| drop(update.unwrap()));
+        update.unwrap_or_else(|_| {
             panic!("a clerk has not heard of the new task: {:?}", clerk.state())
         });
     }
     for proxy in proxies {
-        let look =
+        let poll =
             async |_: &Cluster| answerers(proxy).await.contains(&"kv-2".to_owned()).then_some(());
         cluster
-            .until("the new task to answer through each proxy", TEST_TIMEOUT, look)
+            .until("the new task to answer through each proxy", TEST_TIMEOUT, poll)
             .await
             .unwrap();
     }

@@ -62,7 +62,7 @@ fn browsers_answer_the_challenge_by_themselves() {
         browser.open(&format!("http://{address}/cart?id=1"));
         until("the shop", || shop(&browser));
         println!("{kind:?}: {:?}", began.elapsed());
-        // Nothing stands between the next page and the visitor.
+        // The next page needs no second challenge.
         browser.open(&format!("http://{address}/about"));
         assert_eq!(browser.title(), "Shop", "{kind:?}");
     }

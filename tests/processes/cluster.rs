@@ -5,7 +5,7 @@ use mandoline_core::spec::JobSpec;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
 use mandoline_tests::command::{assert_success, json, run, run_with, text};
-use mandoline_tests::http::{Answer, ask, until_ready};
+use mandoline_tests::http::{HttpResponse, ask, until_ready};
 use mandoline_tests::nodes::{Nodes, spawn_node};
 use mandoline_tests::paths::path_in;
 use mandoline_tests::ports::{free_ports, local};
@@ -42,8 +42,7 @@ fn a_cluster_of_processes_does_the_main_job() {
         assert_eq!(put.status, 204, "{put:?}");
     }
     // A task drains without failed requests, and the other one gets all keys.
-    let drained = cluster.run(&["task", "drain", "kv-0", "--wait"]);
-    assert_success(&drained);
+    assert_success(&cluster.run(&["task", "drain", "kv-0", "--wait"]));
     (0..32).for_each(|key| proxy.serves(key));
     tasks[0].signal(Signal::TERM);
     assert_eq!(tasks[0].ended(), Some(0), "{}", tasks[0].stderr());
@@ -79,8 +78,7 @@ fn creates_a_job(cluster: &Nodes, follower: &str) {
 /// A follower passes other commands on, too, and the leader gets them.
 fn freezes_and_unfreezes(cluster: &Nodes, follower: &str) {
     for (command, frozen) in [("freeze", true), ("unfreeze", false)] {
-        let done = run(&["assignment", command, "kv", "--assigners", follower]);
-        assert_success(&done);
+        assert_success(&run(&["assignment", command, "kv", "--assigners", follower]));
         assert_eq!(cluster.json(&["status"])["jobs"][0]["frozen"], frozen);
     }
 }
@@ -101,13 +99,12 @@ fn until_both_serve(cluster: &Nodes) {
 /// Leadership moves on command, and a leader hands over when it is stopped.
 fn moves_leadership(cluster: &mut Nodes) {
     let before = cluster.json(&["status"]);
-    let heir = before["nodes"].as_array().unwrap().iter().find(|node| node["leader"] == false);
-    let heir = heir.unwrap()["node"].as_u64().unwrap();
-    let moved = cluster.run(&["cluster", "transfer", &heir.to_string()]);
-    assert_success(&moved);
-    let leader = until("the heir to lead", || {
+    let successor = before["nodes"].as_array().unwrap().iter().find(|node| node["leader"] == false);
+    let successor = successor.unwrap()["node"].as_u64().unwrap();
+    assert_success(&cluster.run(&["cluster", "transfer", &successor.to_string()]));
+    let leader = until("the successor to lead", || {
         let status = cluster.json(&["status"]);
-        (status["leader"] == heir).then_some(heir as usize)
+        (status["leader"] == successor).then_some(successor as usize)
     });
     let mut stopped = cluster.nodes.remove(leader - 1);
     stopped.signal(Signal::TERM);
@@ -132,12 +129,12 @@ impl Proxy {
         let args = ["proxy", "--listen", &at, "--admin", &admin, "--assigners", assigners];
         let process = Process::start(&args);
         until("the proxy to route", || {
-            ask(local(listen), "GET", "/kv/0", "").filter(|answer| answer.status == 404)
+            ask(local(listen), "GET", "/kv/0", "").filter(|response| response.status == 404)
         });
         Self { process, listen }
     }
 
-    fn ask(&self, method: &str, key: &str, body: &str) -> Answer {
+    fn ask(&self, method: &str, key: &str, body: &str) -> HttpResponse {
         let target = format!("/kv/{key}");
         ask(local(self.listen), method, &target, body).expect("the proxy answers")
     }

@@ -33,9 +33,9 @@ fn send(at: SocketAddr, head: &str, body: &[u8]) -> u16 {
     let length = body.len();
     write!(stream, "{head}\r\nconnection: close\r\ncontent-length: {length}\r\n\r\n").unwrap();
     stream.write_all(body).unwrap();
-    let mut answer = vec![];
-    stream.read_to_end(&mut answer).unwrap();
-    text(&answer).split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status")
+    let mut response = vec![];
+    stream.read_to_end(&mut response).unwrap();
+    text(&response).split(' ').nth(1).and_then(|status| status.parse().ok()).expect("a status")
 }
 
 #[test]
@@ -65,14 +65,14 @@ fn no_web_page_commands_a_cluster() {
     assert_eq!(jobs[0]["frozen"], false, "{jobs}");
 
     // The task does not exist, and every accepted call gets this answer.
-    let gate = "/api/jobs/kv/tasks/a/may-restart HTTP/1.1\r\nhost:";
+    let may_restart = "/api/jobs/kv/tasks/a/may-restart HTTP/1.1\r\nhost:";
     for (head, status) in [
-        (format!("GET {gate} {address}"), 404),
-        (format!("POST {gate} assigner:7400"), 404),
-        (format!("POST {gate} {address}\r\ncontent-type: text/plain"), 403),
-        (format!("GET {gate} {address}\r\nsec-fetch-site: cross-site"), 403),
-        (format!("GET {gate} {address}\r\nuser-agent: Mozilla/5.0"), 403),
-        (format!("GET {gate} evil.example"), 403),
+        (format!("GET {may_restart} {address}"), 404),
+        (format!("POST {may_restart} assigner:7400"), 404),
+        (format!("POST {may_restart} {address}\r\ncontent-type: text/plain"), 403),
+        (format!("GET {may_restart} {address}\r\nsec-fetch-site: cross-site"), 403),
+        (format!("GET {may_restart} {address}\r\nuser-agent: Mozilla/5.0"), 403),
+        (format!("GET {may_restart} evil.example"), 403),
     ] {
         assert_eq!(send(at, &head, b""), status, "{head}");
     }
@@ -89,7 +89,7 @@ fn silent_connections_keep_nobody_out() {
     until_ready(at);
     let silent: Vec<TcpStream> = (0..150).map(|_| TcpStream::connect(at).unwrap()).collect();
     for _ in 0..3 {
-        assert_eq!(ask(at, "GET", "/readyz", "").map(|answer| answer.status), Some(200));
+        assert_eq!(ask(at, "GET", "/readyz", "").map(|response| response.status), Some(200));
         json(&["status", "-o", "json", "--assigners", &at.to_string()]);
     }
     drop(silent);
@@ -158,7 +158,7 @@ fn a_proxys_admin_port_obeys_no_page_answers_probes_and_keeps_secrets() {
 
     let silent: Vec<TcpStream> = (0..100).map(|_| TcpStream::connect(at).unwrap()).collect();
     for _ in 0..3 {
-        assert_eq!(ask(at, "GET", "/livez", "").map(|answer| answer.status), Some(200));
+        assert_eq!(ask(at, "GET", "/livez", "").map(|response| response.status), Some(200));
     }
     drop(silent);
 }
@@ -173,9 +173,10 @@ fn an_assigner_without_descriptors_says_so_waits_and_recovers() {
     let before = node.limit_descriptors(Some(8));
     let waits = TcpStream::connect(at).unwrap();
     until("the node to say so", || {
-        let said = node.stderr();
-        let is_said = said.contains("Cannot accept connections") && said.contains("open files");
-        is_said.then_some(())
+        let stderr = node.stderr();
+        let is_logged =
+            stderr.contains("Cannot accept connections") && stderr.contains("open files");
+        is_logged.then_some(())
     });
     node.limit_descriptors(before);
     until_ready(at);

@@ -64,8 +64,8 @@ fn queries(dashboard: &str) -> Vec<(String, String)> {
 /// Returns the number of series that a query finds.
 fn series(prometheus: SocketAddr, query: &str) -> Option<usize> {
     let query: String = form_urlencoded::byte_serialize(query.as_bytes()).collect();
-    let answer = ask(prometheus, "GET", &format!("/api/v1/query?query={query}"), "")?;
-    let found: Value = serde_json::from_str(&answer.body).ok()?;
+    let response = ask(prometheus, "GET", &format!("/api/v1/query?query={query}"), "")?;
+    let found: Value = serde_json::from_str(&response.body).ok()?;
     assert_eq!(found["status"], "success", "{query}: {found}");
     Some(found["data"]["result"].as_array()?.len())
 }

@@ -4,7 +4,7 @@
 use mandoline::{Clerk, Generation};
 use mandoline_lab::bench::processes::{Cluster, address};
 use mandoline_tests::command::assert_fails;
-use mandoline_tests::http::{Answer, ask, until_ready};
+use mandoline_tests::http::{HttpResponse, ask, until_ready};
 use mandoline_tests::paths::program;
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
@@ -44,8 +44,8 @@ async fn callers_go_by_a_distributor_when_all_assigners_are_dead() {
     let upstream = cluster.addresses()[0].to_string();
     let cache = cluster.dir().join("cache").display().to_string();
     let [at_first, at_second, at_third, admin] = <[u16; 4]>::try_from(free_ports(4)).unwrap();
-    let place = |port: u16| local(port).to_string();
-    let first = start(&upstream, &place(at_first), &cache);
+    let address_of = |port: u16| local(port).to_string();
+    let first = start(&upstream, &address_of(at_first), &cache);
     says_that_there_is_no_job(at_first);
 
     cluster.apply(&kv(), TEST_TIMEOUT).await.unwrap();
@@ -54,7 +54,7 @@ async fn callers_go_by_a_distributor_when_all_assigners_are_dead() {
     until_ready(local(at_first));
     // A second distributor follows the first one.
     let second_cache = cluster.dir().join("second").display().to_string();
-    let _second = start(&place(at_first), &place(at_second), &second_cache);
+    let _second = start(&address_of(at_first), &address_of(at_second), &second_cache);
     let above = clerk(at_first);
     let below = clerk(at_second);
     knows(&above, "a clerk of the first tier").await;
@@ -71,18 +71,18 @@ async fn callers_go_by_a_distributor_when_all_assigners_are_dead() {
     // This also works after a restart, from the cache that it writes once a second.
     until_cached(&cache, generation, at_third);
     drop(first);
-    let _restarted = start(&upstream, &place(at_third), &cache);
+    let _restarted = start(&upstream, &address_of(at_third), &cache);
     knows(&clerk(at_third), "a clerk of a distributor that began anew").await;
     let stale = page(at_third, "/readyz");
     assert_eq!(stale.status, 200, "it can tell: {stale:?}");
     assert!(stale.body.contains("without updates for"), "{stale:?}");
     // A proxy that knows nobody else can use it like an assigner.
-    let args = ["proxy", "--listen", "127.0.0.1:0", "--admin", &place(admin)];
-    let _proxy = Process::start(&[&args[..], &["--assigners", &place(at_third)]].concat());
+    let args = ["proxy", "--listen", "127.0.0.1:0", "--admin", &address_of(admin)];
+    let _proxy = Process::start(&[&args[..], &["--assigners", &address_of(at_third)]].concat());
     until_ready(local(admin));
 }
 
-fn page(port: u16, path: &str) -> Answer {
+fn page(port: u16, path: &str) -> HttpResponse {
     ask(local(port), "GET", path, "").unwrap()
 }
 
@@ -131,7 +131,7 @@ fn until_cached(cache: &str, generation: Generation, port: u16) {
 
 #[test]
 fn what_a_distributor_cannot_do_is_refused() {
-    for (args, says) in [
+    for (args, expected) in [
         (&[][..], "the distributor has no job to serve"),
         (&["--job", "kv", "--upstream", "here"], "\"here\" is no address: give host:port"),
         (
@@ -143,6 +143,6 @@ fn what_a_distributor_cannot_do_is_refused() {
             "cannot create the cache directory /dev/null/x",
         ),
     ] {
-        assert_fails(&[&["distributor"], args].concat(), 2, says);
+        assert_fails(&[&["distributor"], args].concat(), 2, expected);
     }
 }

@@ -29,11 +29,11 @@ impl Scene {
     }
 
     /// Runs a command with a text as its input, and checks its exit code and its output.
-    pub(super) fn check(&self, args: &[&str], input: &str, code: i32, says: &str) {
+    pub(super) fn check(&self, args: &[&str], input: &str, code: i32, expected: &str) {
         let output = run_with(&[args, &["--assigners", &self.assigner]].concat(), input);
-        let said = text(&output.stdout) + &text(&output.stderr);
-        assert_eq!(output.status.code(), Some(code), "{args:?}: {said}");
-        assert!(said.contains(says), "{args:?} does not say {says:?}: {said}");
+        let printed = text(&output.stdout) + &text(&output.stderr);
+        assert_eq!(output.status.code(), Some(code), "{args:?}: {printed}");
+        assert!(printed.contains(expected), "{args:?} does not say {expected:?}: {printed}");
     }
 
     pub(super) fn set(&self, name: &str, input: &str) {
@@ -157,7 +157,7 @@ fn mistakes_elsewhere_do_not_hold_documents_up() {
     });
     assert_eq!(proxy.edit("path: /own,", "path: /own, script: 'document:own.lua',"), 200);
 
-    // A change that needs a restart waits for it alone.
+    // A change that needs a restart is refused, but new documents still take effect.
     assert_eq!(proxy.edit("workers: 1", "workers: 2"), 422);
     scene.set("routes/other.yaml", "routes: [{path: /other, job: kv, key: host}]\n");
     proxy.reaches("/other", true);
@@ -240,8 +240,8 @@ fn operators_change_documents_by_version() {
     let set = ["config", "set", name, "-"];
     scene.check(&set, HELLO, 2, "needs the token of operators");
     scene.check(&["purge", "/a"], "", 0, "1 purge is on the way");
-    let with = |args: &[&str], input: &str, code: i32, says: &str| {
-        scene.check(&[args, &["--token-file", token]].concat(), input, code, says);
+    let with = |args: &[&str], input: &str, code: i32, expected: &str| {
+        scene.check(&[args, &["--token-file", token]].concat(), input, code, expected);
     };
     with(&set, HELLO, 0, "is at version 1");
     with(&set, HELLO, 0, "is at version 1");

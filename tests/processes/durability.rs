@@ -15,7 +15,7 @@ use mandoline_lab::bench::processes::{Cluster, NodeProcess};
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
 use mandoline_proto::pb::session_reply::Reply;
-use mandoline_proto::pb::session_request::Request as Asked;
+use mandoline_proto::pb::session_request::Request as TaskMessage;
 use mandoline_proto::pb::tasks_client::TasksClient;
 use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::wait::TEST_TIMEOUT;
@@ -95,14 +95,14 @@ async fn register_tasks(channels: Vec<Channel>, notes: Notes) {
             info: Some(info.clone()),
             ..pb::Register::default()
         };
-        let first = pb::SessionRequest { request: Some(Asked::Register(register)) };
+        let first = pb::SessionRequest { request: Some(TaskMessage::Register(register)) };
         let mut client = TasksClient::new(channels[at].clone());
-        let asked = async {
+        let first_reply = async {
             let requests = tokio_stream::iter([first]);
             let mut replies = client.session(requests).await.ok()?.into_inner();
             replies.message().await.ok()??.reply
         };
-        match timeout(CALL_WITHIN, asked).await {
+        match timeout(CALL_WITHIN, first_reply).await {
             Ok(Some(Reply::Attached(attached))) => {
                 notes.lock().unwrap().sessions.insert(attached.session, info.name);
             }
@@ -115,11 +115,11 @@ async fn register_tasks(channels: Vec<Channel>, notes: Notes) {
 
 /// Published assignments by generation.
 #[derive(Debug, Default)]
-struct Shown {
+struct PublishedAssignments {
     by_generation: BTreeMap<Generation, String>,
 }
 
-impl Shown {
+impl PublishedAssignments {
     /// Records an assignment, and panics if its generation had another one before.
     fn note(&mut self, assignment: &Assignment) {
         let tasks: Vec<_> = assignment.tasks.keys().collect();
@@ -141,19 +141,19 @@ impl Shown {
 /// Watches like a caller, until told to stop.
 async fn watch(
     cluster: &Cluster,
-    shown: &Arc<Mutex<Shown>>,
+    published: &Arc<Mutex<PublishedAssignments>>,
     stop: CancellationToken,
 ) -> JoinSet<()> {
     let mut watching = JoinSet::new();
     for address in cluster.addresses() {
         let clerk = Clerk::builder("tasks").sources([address]).start().unwrap();
-        let shown = Arc::clone(shown);
+        let published = Arc::clone(published);
         let stop = stop.clone();
         watching.spawn(async move {
             let mut changes = clerk.changes();
             loop {
                 if let Some(assignment) = changes.borrow_and_update().clone() {
-                    shown.lock().unwrap().note(&assignment);
+                    published.lock().unwrap().note(&assignment);
                 }
                 tokio::select! {
                     changed = changes.changed() => changed.unwrap(),
@@ -166,13 +166,18 @@ async fn watch(
 }
 
 /// Compares a node's state with the acknowledged changes.
-async fn check(cluster: &Cluster, index: usize, notes: &Notes, shown: &Mutex<Shown>) {
+async fn check(
+    cluster: &Cluster,
+    index: usize,
+    notes: &Notes,
+    published: &Mutex<PublishedAssignments>,
+) {
     // Reads the acknowledged changes first, because more may be acknowledged before the node
     // answers.
     let (jobs, sessions, newest) = {
         let notes = notes.lock().unwrap();
-        let shown = shown.lock().unwrap();
-        (notes.jobs.clone(), notes.sessions.clone(), shown.newest())
+        let published = published.lock().unwrap();
+        (notes.jobs.clone(), notes.sessions.clone(), published.newest())
     };
     let status = cluster.status(index).await.unwrap();
     let found: BTreeMap<&str, &pb::JobStatus> = status
@@ -215,15 +220,15 @@ async fn check(cluster: &Cluster, index: usize, notes: &Notes, shown: &Mutex<Sho
 }
 
 /// Checks that each node gives the newest assignment to a new watcher.
-async fn check_new_watchers(cluster: &Cluster, shown: &Mutex<Shown>) {
+async fn check_new_watchers(cluster: &Cluster, published: &Mutex<PublishedAssignments>) {
     for address in cluster.addresses() {
         let clerk = Clerk::builder("tasks").sources([address]).start().unwrap();
         let assignment =
             timeout(TEST_TIMEOUT, clerk.ready()).await.expect("a node tells what it has");
-        let newest = shown.lock().unwrap().newest();
+        let newest = published.lock().unwrap().newest();
         let generation = assignment.generation;
         assert!(Some(generation) >= newest, "{generation} after {newest:?}");
-        shown.lock().unwrap().note(&assignment);
+        published.lock().unwrap().note(&assignment);
     }
 }
 
@@ -244,9 +249,9 @@ async fn what_was_acknowledged_survives_the_death_of_every_node() {
     };
     let mut cluster = cluster_with_job(3, &(&spec).into()).await;
     let notes = Notes::default();
-    let shown = Arc::<Mutex<Shown>>::default();
+    let published = Arc::<Mutex<PublishedAssignments>>::default();
     let stop = CancellationToken::new();
-    let mut watching = watch(&cluster, &shown, stop.clone()).await;
+    let mut watching = watch(&cluster, &published, stop.clone()).await;
     let mut writing = write(&cluster, &notes);
 
     let began = Instant::now();
@@ -254,7 +259,7 @@ async fn what_was_acknowledged_survives_the_death_of_every_node() {
         // One node in four dies during its start.
         if prng.random_range(0..4_u64) > 0 {
             let leader = cluster.settled(TEST_TIMEOUT).await.unwrap();
-            check(&cluster, leader.index, &notes, &shown).await;
+            check(&cluster, leader.index, &notes, &published).await;
         }
         sleep(Duration::from_millis(prng.random_range(0..KILL_WITHIN_MS))).await;
         cluster.kill_nodes();
@@ -271,23 +276,23 @@ async fn what_was_acknowledged_survives_the_death_of_every_node() {
     writing.shutdown().await;
     cluster.settled(TEST_TIMEOUT).await.unwrap();
     for index in 0..3 {
-        check(&cluster, index, &notes, &shown).await;
+        check(&cluster, index, &notes, &published).await;
     }
     stop.cancel();
     while let Some(ended) = watching.join_next().await {
         ended.unwrap();
     }
-    check_new_watchers(&cluster, &shown).await;
+    check_new_watchers(&cluster, &published).await;
 
     let notes = notes.lock().unwrap();
-    let shown = shown.lock().unwrap();
+    let published = published.lock().unwrap();
     println!(
         "{kills} kills of all three nodes in {:.0} s: {} changes and {} tasks acknowledged, {} assignments shown up to {:?}; all are there",
         took.as_secs_f64(),
         notes.changes,
         notes.sessions.len(),
-        shown.by_generation.len(),
-        shown.newest()
+        published.by_generation.len(),
+        published.newest()
     );
     assert!(notes.changes > kills && !notes.sessions.is_empty(), "hardly anything was written");
 }

@@ -20,10 +20,10 @@ use serde_json::json;
 use tempfile::TempDir;
 use tokio::time::timeout;
 
-use crate::agent::{ANY, Plain};
+use crate::agent::{ANY, PlainServer};
 use crate::callers::{at_rest, bytes_of, kv};
 
-/// A Kubernetes API server. It ends with this.
+/// A Kubernetes API server. Dropping it ends it.
 struct Kubernetes {
     programs: PathBuf,
     folder: TempDir,
@@ -92,7 +92,7 @@ impl Kubernetes {
 async fn the_pods_of_a_service_are_tasks() {
     let kubernetes = Kubernetes::start();
     let cluster = cluster_with_job(1, &kv()).await;
-    let server = Plain::start("any", ANY).await;
+    let server = PlainServer::start("any", ANY).await;
     let health = format!("http://{}/livez", server.listed().trim_start_matches("any="));
 
     // The account has no right yet. The message has the rule that it needs.
@@ -149,7 +149,7 @@ async fn the_pods_of_a_service_are_tasks() {
 
 #[test]
 fn an_agent_outside_of_a_cluster_says_what_it_needs() {
-    for (args, says) in [
+    for (args, expected) in [
         (&["--endpoint-slices", "default/kv"][..], "KUBERNETES_SERVICE_HOST is not set"),
         (
             &["--endpoint-slices", "kv"],
@@ -160,6 +160,6 @@ fn an_agent_outside_of_a_cluster_says_what_it_needs() {
         let mut command = mandoline(&[&["agent", "--job", "kv"], args].concat());
         let bad = command.env_remove("KUBERNETES_SERVICE_HOST").output().unwrap();
         assert_eq!(bad.status.code(), Some(2), "{args:?}");
-        assert!(text(&bad.stderr).contains(says), "{args:?}: {}", text(&bad.stderr));
+        assert!(text(&bad.stderr).contains(expected), "{args:?}: {}", text(&bad.stderr));
     }
 }

@@ -46,9 +46,9 @@ async fn two_tasks(spec: &pb::JobSpec) -> (Cluster, TaskProcess, TaskProcess) {
 /// Returns true if a task serves the key itself. Returns false if the task is gone.
 async fn serves(task: SocketAddr, key: usize) -> bool {
     let mut connection = None;
-    let asked = ask(&mut connection, task, "GET", key);
-    let answer = timeout(TEST_TIMEOUT, asked).await;
-    matches!(answer, Ok(Ok(answer)) if matches!(answer.status, 200 | 404))
+    let request = ask(&mut connection, task, "GET", key);
+    let response = timeout(TEST_TIMEOUT, request).await;
+    matches!(response, Ok(Ok(response)) if matches!(response.status, 200 | 404))
 }
 
 /// Waits until `owner` serves any key, and returns that key.
@@ -94,11 +94,11 @@ async fn an_owner_that_slept_answers_for_nothing_that_went_meanwhile() {
     owner.process.signal(Signal::STOP).unwrap();
     until_served(&other, key, Instant::now()).await;
     // This request arrives during the suspension, and the task answers it afterwards.
-    let asked = tokio::spawn(async move { ask(&mut None, owner.address, "GET", key).await });
+    let request = tokio::spawn(async move { ask(&mut None, owner.address, "GET", key).await });
     tokio::task::yield_now().await;
     owner.process.signal(Signal::CONT).unwrap();
-    let answer = timeout(TEST_TIMEOUT, asked).await.unwrap().unwrap().unwrap();
-    assert!(matches!(answer.status, 421 | 503), "{answer:?}");
+    let response = timeout(TEST_TIMEOUT, request).await.unwrap().unwrap().unwrap();
+    assert!(matches!(response.status, 421 | 503), "{response:?}");
     for _ in 0..20 {
         assert!(!serves(owner.address, key).await, "it has one owner");
     }
@@ -111,7 +111,7 @@ async fn slices_of(cluster: &Cluster, task: &str) -> (pb::JobStatus, Vec<String>
     let newest = Cell::new((None, Instant::now()));
     let assigner = cluster.nodes[0].client.to_string();
     let args = ["assignment", "show", "kv", "--task", task, "-o", "json"];
-    let look = async |cluster: &Cluster| {
+    let poll = async |cluster: &Cluster| {
         let job = cluster.served("kv", 2, TEST_TIMEOUT).await.ok()?;
         if newest.get().0 != job.generation {
             newest.set((job.generation, Instant::now()));
@@ -125,7 +125,7 @@ async fn slices_of(cluster: &Cluster, task: &str) -> (pb::JobStatus, Vec<String>
         let stays = !slices.is_empty() && slices.iter().all(|slice| slice["transit"].is_null());
         stays.then(|| (job, slices.iter().map(|slice| slice["slice"].to_string()).collect()))
     };
-    cluster.until("nothing to be on its way", TEST_TIMEOUT, look).await.unwrap()
+    cluster.until("nothing to be on its way", TEST_TIMEOUT, poll).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -164,8 +164,8 @@ async fn restart_all(consistency: Consistency) -> (usize, String) {
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
     let mut connection = None;
     for key in 0..KEYS {
-        let answer = ask(&mut connection, proxy.address, "PUT", key).await.unwrap();
-        assert_eq!(answer.status, 204, "{answer:?}");
+        let response = ask(&mut connection, proxy.address, "PUT", key).await.unwrap();
+        assert_eq!(response.status, 204, "{response:?}");
     }
     // Writes while no hand-off is running, since an affinity job may lose writes to a moving slice.
     tasks.extend((1..TASKS).map(|index| cluster.start_task(&format!("kv-{index}")).unwrap()));
@@ -179,8 +179,8 @@ async fn restart_all(consistency: Consistency) -> (usize, String) {
     }
     let mut left = 0;
     for key in 0..KEYS {
-        let answer = ask(&mut connection, proxy.address, "GET", key).await.unwrap();
-        left += usize::from(answer.status == 200);
+        let response = ask(&mut connection, proxy.address, "GET", key).await.unwrap();
+        left += usize::from(response.status == 200);
     }
     (left, tasks.iter().map(|task| task.process.log()).collect())
 }
@@ -203,11 +203,11 @@ async fn an_affinity_job_loses_no_value_in_silence() {
 async fn look_up(tasks: &[&TaskProcess], method: &str, key: usize) -> Option<(u16, String)> {
     for task in tasks {
         let mut connection = None;
-        let asked = ask(&mut connection, task.address, method, key);
-        if let Ok(Ok(answer)) = timeout(TEST_TIMEOUT, asked).await
-            && matches!(answer.status, 200 | 204 | 404)
+        let request = ask(&mut connection, task.address, method, key);
+        if let Ok(Ok(response)) = timeout(TEST_TIMEOUT, request).await
+            && matches!(response.status, 200 | 204 | 404)
         {
-            return Some((answer.status, answer.body));
+            return Some((response.status, response.body));
         }
     }
     None

@@ -63,7 +63,7 @@ fn pins_and_refuses_bad_pins(scene: &Scene) {
     for (keys, task) in [(LOW, "kv-1"), ("key:abc", "kv-0"), ("group:tenant-7", "kv-0")] {
         scene.run_with(&["assignment", "pin", "kv", keys, task], "");
     }
-    for (command, code, says) in [
+    for (command, code, expected) in [
         ("assignment pin kv 80..1ff kv-0", 2, "is pinned to kv-1: unpin that first"),
         ("assignment pin kv 200..2ff kv-9", 2, "job kv has no task kv-9"),
         ("assignment pin kv 2ff..200 kv-0", 2, "is no slice: give FIRST..LAST"),
@@ -74,7 +74,7 @@ fn pins_and_refuses_bad_pins(scene: &Scene) {
         ("assignment show kv --task kv-9", 1, "no task kv-9"),
         ("moves nope", 1, "no job nope"),
     ] {
-        scene.refused(&command.split(' ').collect::<Vec<_>>(), code, says);
+        scene.refused(&command.split(' ').collect::<Vec<_>>(), code, expected);
     }
 }
 

@@ -59,8 +59,8 @@ pools:
     assert!(status["leader"].is_u64(), "{status}");
     let unknown = run(&["job", "get", "nope", "--assigners", &clear]);
     assert!(!unknown.status.success());
-    let says = text(&unknown.stderr);
-    assert!(says.contains("nope"), "{says}");
+    let stderr = text(&unknown.stderr);
+    assert!(stderr.contains("nope"), "{stderr}");
     assert!(number(admin, "mandoline_proxy_route_requests_total{route=\"control\"") >= 3);
     // The proxy used HTTP/2, with few connections.
     assert!(number(admin, "mandoline_proxy_connects_total") <= 4);

@@ -69,10 +69,10 @@ impl HostedCluster {
     /// Waits until each node is ready, and all are voters that answer the leader.
     pub(crate) fn until_whole(&self) {
         let is_ready = |host| {
-            let answer = self
+            let response = self
                 .hosts
                 .within(CALLERS, || ask(port_of(host, CLIENT_PORT), "GET", "/readyz", ""));
-            answer.is_some_and(|answer| answer.status == 200)
+            response.is_some_and(|response| response.status == 200)
         };
         until("all nodes to work", || {
             let status = self.json(&["cluster", "status"]);

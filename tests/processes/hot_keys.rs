@@ -20,7 +20,7 @@ use tokio::runtime::Handle;
 use tokio::task::block_in_place;
 use tonic::Request;
 
-use crate::agent::{ANY, COSTLY, Plain, agent};
+use crate::agent::{ANY, COSTLY, PlainServer, agent};
 use crate::callers::kv;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -43,7 +43,7 @@ async fn the_hottest_key_is_shown_as_its_callers_write_it() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_without_the_library_names_the_cost_of_a_key() {
     let cluster = cluster_with_job(1, &kv()).await;
-    let server = Plain::start("plain", ANY).await;
+    let server = PlainServer::start("plain", ANY).await;
     let _agent = agent(&cluster, &["--tasks", &server.listed()]);
     cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
@@ -102,7 +102,7 @@ async fn only_operators_read_a_key_from_a_path() {
         };
         // A gate refuses a server that it has not started.
         until("the agent's command", || fs::metadata(&started).ok());
-        let _server = Plain::start("plain", local(ports[4])).await;
+        let _server = PlainServer::start("plain", local(ports[4])).await;
         let channel = Connector::default().connect(&node.parse().unwrap()).await.unwrap();
         let page = |name: &str| {
             let mut request = Request::new(pb::PageDataRequest { job: "kv".into(), heat_after: 0 });

@@ -40,21 +40,28 @@ fn the_story_of_a_key_agrees_with_the_recorded_moves() {
     let mut lost = 0;
     for number in 0..100 {
         let key = format!("user-{number}");
-        let story = scene.json(&["explain", "--job", "kv", "--key", &key]);
-        let at = story["slice_key"].as_str().unwrap();
+        let explanation = scene.json(&["explain", "--job", "kv", "--key", &key]);
+        let at = explanation["slice_key"].as_str().unwrap();
         let concerns = |step: &&Value| {
             let (first, last) = step["slice"].as_str().unwrap().split_once("..").unwrap();
             (first..=last).contains(&at)
         };
         let recorded: Vec<&Value> = moves.iter().rev().filter(concerns).collect();
-        assert_eq!(&story["last_move"], recorded[0], "{key}");
-        assert_eq!(story["earlier_moves"].as_array().unwrap().len(), recorded.len() - 1, "{key}");
-        assert_eq!(story["owners"][0]["task"], story["last_move"]["to"]["task"], "{key}");
-        assert_eq!(story["owners"][0]["since_time"], story["last_move"]["at"], "{key}");
-        assert!(story["balancer"]["text"].is_string(), "{story}");
-        lost += usize::from(story["last_move"]["reason"] == "lost");
-        let from = &story["last_move"]["from"]["task"];
-        assert!(story["last_move"]["reason"] != "lost" || from == "kv-0", "{story}");
+        assert_eq!(&explanation["last_move"], recorded[0], "{key}");
+        assert_eq!(
+            explanation["earlier_moves"].as_array().unwrap().len(),
+            recorded.len() - 1,
+            "{key}"
+        );
+        assert_eq!(
+            explanation["owners"][0]["task"], explanation["last_move"]["to"]["task"],
+            "{key}"
+        );
+        assert_eq!(explanation["owners"][0]["since_time"], explanation["last_move"]["at"], "{key}");
+        assert!(explanation["balancer"]["text"].is_string(), "{explanation}");
+        lost += usize::from(explanation["last_move"]["reason"] == "lost");
+        let from = &explanation["last_move"]["from"]["task"];
+        assert!(explanation["last_move"]["reason"] != "lost" || from == "kv-0", "{explanation}");
     }
     assert!(lost > 5, "a third of the keys were on the lost task: {lost}");
     scene.refused(&["explain", "--job", "nope", "--key", "a"], 1, "there is no job nope");
@@ -89,8 +96,8 @@ fn a_job_that_is_made_again_goes_on_for_tasks_and_callers() {
     let args = ["--job", "kv", "--key", "path:1", "--listen", &listen, "--admin", &admin];
     let _proxy = Process::start(&scene.to(&[&["proxy"], &args[..]].concat()));
     let answers = |status| {
-        let answer = ask(local(ports[0]), "PUT", "/kv/greeting", "hello");
-        answer.filter(|answer| answer.status == status).map(drop)
+        let response = ask(local(ports[0]), "PUT", "/kv/greeting", "hello");
+        response.filter(|response| response.status == status).map(drop)
     };
     until("the proxy to reach a task", || answers(204));
     let newest = |scene: &Scene| generation_of(&scene.json(&["job", "get", "kv"]));

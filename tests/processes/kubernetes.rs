@@ -70,11 +70,11 @@ fn hooks() -> [Vec<String>; 2] {
 
 /// Returns the number of a task's slices, if the task is known.
 fn slices(job: &JobStatus, name: &str) -> Option<u64> {
-    let is = |status: &&TaskStatus| {
+    let has_name = |status: &&TaskStatus| {
         let info = status.task.as_ref().and_then(|task| task.info.as_ref());
         info.is_some_and(|info| info.name == name)
     };
-    job.tasks.iter().find(is).map(|status| status.slices)
+    job.tasks.iter().find(has_name).map(|status| status.slices)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -93,11 +93,11 @@ async fn the_hook_of_a_task_ends_when_it_has_no_slices_or_after_its_time() {
     let _other = cluster.start_task("kv-1").unwrap();
     for words in hooks() {
         let mut task = cluster.start_task("kv-0").unwrap();
-        let look = async |cluster: &Cluster| {
+        let poll = async |cluster: &Cluster| {
             let job = cluster.served("kv", 2, TEST_TIMEOUT).await.ok()?;
             (slices(&job, "kv-0")? > 0).then_some(())
         };
-        cluster.until("the task to have slices", TEST_TIMEOUT, look).await.unwrap();
+        cluster.until("the task to have slices", TEST_TIMEOUT, poll).await.unwrap();
         let ended = hook(&words, "kv-0");
         assert!(ended.status.success(), "{words:?}: {}", text(&ended.stderr));
         let job = cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
@@ -114,8 +114,7 @@ async fn the_hook_of_a_task_ends_when_it_has_no_slices_or_after_its_time() {
         let began = Instant::now();
         assert_eq!(hook(&short, "kv-1").status.code(), Some(1));
         assert!(began.elapsed() >= Duration::from_secs(1), "{:?}", began.elapsed());
-        let back = run(&["task", "undrain", "kv-1", "--assigners", &assigner]);
-        assert_success(&back);
+        assert_success(&run(&["task", "undrain", "kv-1", "--assigners", &assigner]));
     }
 }
 
@@ -130,13 +129,14 @@ fn assigners_start_all_at_once_and_each_caller_has_its_own_rights() {
 
     let folder = tempfile::tempdir().unwrap();
     let access = folder.path().join("access");
-    let made = run(&["access", "init", "--job", "kv", "--dir", access.to_str().unwrap()]);
-    assert_success(&made);
+    let creation = run(&["access", "init", "--job", "kv", "--dir", access.to_str().unwrap()]);
+    assert_success(&creation);
     let container = &set["spec"]["template"]["spec"]["containers"][0];
     let args = words(&container["args"]);
     let ports = free_ports(6);
     // On one machine, the nodes have different ports instead of different names.
-    let place = |index: usize| format!("localhost:{}/{}", ports[2 * index], ports[2 * index + 1]);
+    let address_of =
+        |index: usize| format!("localhost:{}/{}", ports[2 * index], ports[2 * index + 1]);
     let pods: Vec<Process> = (0..3)
         .map(|index| {
             let mut command = mandoline(&args.iter().map(String::as_str).collect::<Vec<_>>());
@@ -146,7 +146,7 @@ fn assigners_start_all_at_once_and_each_caller_has_its_own_rights() {
                 let value =
                     value.unwrap_or_default().replace("$(POD_NAME)", &format!("assigner-{index}"));
                 let value = (0..3).fold(value, |value, pod| {
-                    value.replace(&format!("assigner-{pod}.assigner"), &place(pod))
+                    value.replace(&format!("assigner-{pod}.assigner"), &address_of(pod))
                 });
                 let value = value
                     .replace("0.0.0.0:7400", &local(ports[2 * index]).to_string())
@@ -172,10 +172,10 @@ fn assigners_start_all_at_once_and_each_caller_has_its_own_rights() {
         let applied = call(("Job", "apply-kv"), &["job", "apply", "-"], spec);
         assert_success(&applied);
     }
-    for (job, says) in [("kv", "kv-0"), ("carts", "it needs the right `serve carts`")] {
+    for (job, expected) in [("kv", "kv-0"), ("carts", "it needs the right `serve carts`")] {
         let drain = ["task", "drain", "kv-0", "--job", job];
         let refused = text(&call(("StatefulSet", "kv"), &drain, "").stderr);
-        assert!(refused.contains(says), "{refused}");
+        assert!(refused.contains(expected), "{refused}");
     }
     let show = ["assignment", "show", "carts"];
     let shown = call(("Deployment", "proxy"), &show, "");
@@ -253,6 +253,5 @@ fn the_files_in_the_manifests_are_accepted() {
     let file = folder.path().join("proxy.yaml");
     let config = object("ConfigMap", "proxy");
     std::fs::write(&file, config["data"]["proxy.yaml"].as_str().unwrap()).unwrap();
-    let checked = run(&["proxy", "check", file.to_str().unwrap()]);
-    assert_success(&checked);
+    assert_success(&run(&["proxy", "check", file.to_str().unwrap()]));
 }

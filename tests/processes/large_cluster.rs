@@ -66,7 +66,7 @@ fn state(tasks: u64) -> ClusterState {
     state.last_session = tasks;
     let load = |slice: u64| Load::from_milli(if slice.is_multiple_of(97) { 30_000 } else { 2_000 });
     let split = |slice| Edit::Split { at: first_key(slice, slices), low: Load::ZERO };
-    let place = |slice: u64| {
+    let assign = |slice: u64| {
         let last = if slice + 1 == slices {
             SliceKey::MAX
         } else {
@@ -83,7 +83,7 @@ fn state(tasks: u64) -> ClusterState {
         })
     };
     let base = state.jobs[&name].assignment.generation;
-    let edits = (1..slices).map(split).chain((0..slices).map(place)).collect();
+    let edits = (1..slices).map(split).chain((0..slices).map(assign)).collect();
     let imbalance = (Ratio::percent(100), Ratio::percent(100));
     let plan = Plan { base, edits, imbalance, total: Load::ZERO, patience: 0 };
     let origin = Some(EntryOrigin { at: WallTime::from_millis(1_798_000_000_000), by: None });
@@ -148,9 +148,9 @@ async fn ten_thousand_tasks_are_explained_and_shown() {
     for number in 0..100 {
         let key = format!("key-{number}").into_bytes().into();
         let request = pb::ExplainKeyRequest { job: "kv".to_owned(), key, slice_key: None };
-        let asked = Instant::now();
+        let began = Instant::now();
         let reply = cluster.admin(0).explain_key(request).await.unwrap().into_inner();
-        took.push(asked.elapsed());
+        took.push(began.elapsed());
         assert!(reply.owners.len() == 1 && reply.moves.len() == 1, "{reply:?}");
     }
     took.sort();

@@ -50,14 +50,14 @@ fn model_server() -> SocketAddr {
 /// Starts a server that answers with its name. With `held`, it announces each POST, and waits for a
 /// permit to answer it.
 async fn named_server(name: &'static str, held: Option<Held>) -> SocketAddr {
-    let answer = move |method: http::Method, _: axum::body::Bytes| async move {
+    let response = move |method: http::Method, _: axum::body::Bytes| async move {
         if let Some((arrived, permits)) = held.filter(|_| method == http::Method::POST) {
             arrived.send(()).unwrap();
             permits.acquire().await.unwrap().forget();
         }
         name
     };
-    serve(axum::Router::new().fallback(answer)).await
+    serve(axum::Router::new().fallback(response)).await
 }
 
 type Held = (mpsc::UnboundedSender<()>, Arc<Semaphore>);
@@ -163,15 +163,15 @@ async fn a_router_that_dies_fails_no_request_of_another() {
         Vec::from_iter((0..10).map(turn))
     };
     let _lost = turns(first);
-    let mut kept = turns(second);
+    let mut surviving = turns(second);
     for _ in 0..20 {
         tokio::time::timeout(TEST_TIMEOUT, arrivals.recv()).await.unwrap();
     }
     dying.signal(Signal::KILL);
     dying.ended();
-    kept.extend(turns(second));
+    surviving.extend(turns(second));
     permits.add_permits(30);
-    for turn in kept {
+    for turn in surviving {
         assert_eq!(turn.await.unwrap().unwrap().status, 200);
     }
 }
@@ -185,8 +185,8 @@ async fn a_server_whose_health_check_takes_seconds_is_a_task() {
     let _agent = start_job(&cluster, "kv", &[late]).await;
     let mut hasty =
         agent(&cluster, &["--for", &late.to_string(), "--health", "/", "--within", "1s"]);
-    let said = hasty.event("Health check failed", &[]);
-    assert!(said.to_string().contains("raise --within"), "{said}");
+    let printed = hasty.event("Health check failed", &[]);
+    assert!(printed.to_string().contains("raise --within"), "{printed}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -209,8 +209,8 @@ async fn the_session_with_the_most_tokens_is_the_hottest_and_has_no_name() {
             (0..3).try_for_each(|_| turn("secret-short", 100).map(drop))?;
         }
         let hot = text(&run(&["hot", "kv", "--assigners", &assigner]).stdout);
-        let place = |session| hot.find(&key(session).to_string()).unwrap_or(usize::MAX);
-        (place("secret-long") < place("secret-short")).then_some(hot)
+        let position = |session| hot.find(&key(session).to_string()).unwrap_or(usize::MAX);
+        (position("secret-long") < position("secret-short")).then_some(hot)
     });
     let page = |path| ask(admin, "GET", path, "").unwrap().body;
     for shown in [hot, page("/metrics"), page("/"), proxy.stderr()] {

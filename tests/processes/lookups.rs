@@ -5,7 +5,7 @@ use std::process::Command;
 
 use mandoline::Clerk;
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
-use mandoline_tests::http::{Answer, ask, metrics_page};
+use mandoline_tests::http::{HttpResponse, ask, metrics_page};
 use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::paths::program;
 use mandoline_tests::ports::{free_ports, local};
@@ -33,9 +33,9 @@ routes:
 ";
 
 /// Returns a header's value.
-fn header<'a>(answer: &'a Answer, name: &str) -> &'a str {
+fn header<'a>(response: &'a HttpResponse, name: &str) -> &'a str {
     let line = |line: &'a str| line.split_once(": ").filter(|(given, _)| *given == name);
-    answer.head.lines().find_map(line).map_or("", |(_, value)| value)
+    response.head.lines().find_map(line).map_or("", |(_, value)| value)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -83,15 +83,18 @@ impl Shops {
         let file = cluster.dir().join("proxy.yaml");
         std::fs::write(&file, FILE).unwrap();
         let checked = Command::new(program()).args(["proxy", "check"]).arg(&file).output().unwrap();
-        let said = String::from_utf8_lossy(&checked.stdout);
-        assert!(checked.status.success() && said.contains("query:shop, by lookup shops"), "{said}");
+        let printed = String::from_utf8_lossy(&checked.stdout);
+        assert!(
+            checked.status.success() && printed.contains("query:shop, by lookup shops"),
+            "{printed}"
+        );
         let flags = vec!["--config".to_owned(), file.display().to_string()];
-        let knows = ProxyOptions { flags, ..ProxyOptions::default() };
-        let proxy = cluster.start_proxy("proxy", knows).await.unwrap();
+        let options = ProxyOptions { flags, ..ProxyOptions::default() };
+        let proxy = cluster.start_proxy("proxy", options).await.unwrap();
         Self { db, proxy, _tasks: tasks, _cluster: cluster }
     }
 
-    fn put(&self, shop: &str, shard: &str) -> Answer {
+    fn put(&self, shop: &str, shard: &str) -> HttpResponse {
         ask(self.proxy.address, "PUT", &format!("/kv/{shard}?shop={shop}"), "value").unwrap()
     }
 
@@ -111,10 +114,10 @@ impl Shops {
         let served = (0..SHOPS).map(|n| {
             let shop = format!("shop-{n}");
             let shard = format!("shard-{n}");
-            let answer = self.put(&shop, &shard);
-            assert!(answer.status < 300, "{answer:?}");
-            assert_eq!(header(&answer, "x-shard"), shard);
-            ServedShop { shop, shard, task: header(&answer, "x-task").to_owned() }
+            let response = self.put(&shop, &shard);
+            assert!(response.status < 300, "{response:?}");
+            assert_eq!(header(&response, "x-shard"), shard);
+            ServedShop { shop, shard, task: header(&response, "x-task").to_owned() }
         });
         let mut served: Vec<ServedShop> = served.collect();
         let other = served.iter().position(|shop| shop.task != served[0].task).unwrap();
@@ -135,9 +138,9 @@ impl Shops {
         let row = (shop, &to.shard);
         self.db.execute("update shops set shard = ?2 where name = ?1", row).unwrap();
         until("the shop's requests to go to its new shard", || {
-            let answer = self.put(shop, &to.shard);
-            let moved = answer.status < 300 && header(&answer, "x-task") == to.task;
-            (moved && header(&answer, "x-shard") == to.shard).then_some(())
+            let response = self.put(shop, &to.shard);
+            let moved = response.status < 300 && header(&response, "x-task") == to.task;
+            (moved && header(&response, "x-shard") == to.shard).then_some(())
         });
     }
 
@@ -174,14 +177,14 @@ fn why_a_table_does_not_answer_is_in_the_log_now_and_then() {
         format!("{lookup}\nroutes: [{{job: kv, key: query:shop, lookup: shops}}]\n"),
     )
     .unwrap();
-    let place = ["--listen", &listen, "--admin", &admin, "--assigners", &assigner];
+    let address_flags = ["--listen", &listen, "--admin", &admin, "--assigners", &assigner];
     let config = file.display().to_string();
-    let mut proxy = Process::start(&[&["proxy", "--config", &config], &place[..]].concat());
+    let mut proxy = Process::start(&[&["proxy", "--config", &config], &address_flags[..]].concat());
     proxy.line("proxy: requests for job kv");
     for n in 0..20 {
-        let answer = ask(listen.parse().unwrap(), "GET", &format!("/?shop={n}"), "").unwrap();
-        assert_eq!(answer.status, 503, "{answer:?}");
-        assert!(!answer.body.contains(&table), "{answer:?}");
+        let response = ask(listen.parse().unwrap(), "GET", &format!("/?shop={n}"), "").unwrap();
+        assert_eq!(response.status, 503, "{response:?}");
+        assert!(!response.body.contains(&table), "{response:?}");
     }
     proxy.signal(Signal::TERM);
     assert_eq!(proxy.ended(), Some(0));

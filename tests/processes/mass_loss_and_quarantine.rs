@@ -53,8 +53,8 @@ impl Scene {
         line.unwrap_or_else(|| panic!("no {name}: {page}")).to_owned()
     }
 
-    fn refused(&self, args: &[&str], says: &str) {
-        assert_fails(&self.to(args), 2, says);
+    fn refused(&self, args: &[&str], expected: &str) {
+        assert_fails(&self.to(args), 2, expected);
     }
 }
 
@@ -217,8 +217,9 @@ fn a_key_that_crashes_tasks_is_confined_to_one_and_shown() {
     assert!(quarantine["crashes"].as_array().unwrap().len() >= 3, "{quarantine}");
     let keeper = quarantine["task"].as_str().unwrap().to_owned();
     let status = text(&run(&scene.to(&["status"])).stdout);
-    let says = format!("crashes tasks and is quarantined on {keeper}, which serves nothing else");
-    assert!(status.contains(&says) && status.contains("assignment release kv"), "{status}");
+    let expected =
+        format!("crashes tasks and is quarantined on {keeper}, which serves nothing else");
+    assert!(status.contains(&expected) && status.contains("assignment release kv"), "{status}");
     assert_ne!(scene.metric("job_confined"), "0");
     raised(&scene.assigner, "keys_quarantined");
 
@@ -228,8 +229,8 @@ fn a_key_that_crashes_tasks_is_confined_to_one_and_shown() {
         (0..4).partition(|index| keeper == format!("kv-{index}"));
     until("the others to know", || {
         let knows = |index: &usize| {
-            let answer = ask(local(ports[*index]), "GET", "/kv/poison", "");
-            answer.is_some_and(|answer| answer.status == 421)
+            let response = ask(local(ports[*index]), "GET", "/kv/poison", "");
+            response.is_some_and(|response| response.status == 421)
         };
         others.iter().all(knows).then_some(())
     });
@@ -247,8 +248,7 @@ fn a_key_that_crashes_tasks_is_confined_to_one_and_shown() {
     assert_eq!(crashes(&others), others_before, "no other died");
 
     let slice = quarantine["slice"].as_str().unwrap();
-    let output = run(&scene.to(&["assignment", "release", "kv", slice]));
-    assert_success(&output);
+    assert_success(&run(&scene.to(&["assignment", "release", "kv", slice])));
     scene.refused(&["assignment", "release", "kv", slice], "has no quarantine of");
     scene.refused(&["assignment", "release", "nope", slice], "there is no job nope");
     println!("crashes by task: {:?}", crashes(&[0, 1, 2, 3]));

@@ -50,10 +50,10 @@ fn a_certificate_proves_a_name_and_a_wrong_one_says_why() {
     let access_file = dir.write("access.yaml", access);
     let ports: Vec<String> =
         free_ports(4).into_iter().map(|port| local(port).to_string()).collect();
-    let node = |place: usize, start: &[&str]| {
-        let listen = &ports[2 * place];
-        let peer = &ports[2 * place + 1];
-        let data = dir.path(&place.to_string());
+    let node = |index: usize, start: &[&str]| {
+        let listen = &ports[2 * index];
+        let peer = &ports[2 * index + 1];
+        let data = dir.path(&index.to_string());
         let args = ["assigner", "--listen", listen, "--peer-listen", peer, "--data-dir", &data];
         let certificate = "node.pem";
         let key = "node.key";
@@ -97,7 +97,7 @@ fn a_certificate_proves_a_name_and_a_wrong_one_says_why() {
     assert_eq!(forwarded.matches(" from ").count(), 1, "{all:?}");
 
     let status = ["status"];
-    for (name, args, says) in [
+    for (name, args, expected) in [
         (
             "carts",
             &["assignment", "freeze", "sessions"][..],
@@ -115,7 +115,7 @@ fn a_certificate_proves_a_name_and_a_wrong_one_says_why() {
     ] {
         let refused = as_caller(name, &ports[0], args);
         let why = text(&refused.stderr);
-        assert!(refused.status.code() == Some(2) && why.contains(says), "{name}: {why}");
+        assert!(refused.status.code() == Some(2) && why.contains(expected), "{name}: {why}");
     }
     let counted = text(&as_caller("ann", &ports[0], &["check"]).stdout);
     for why in ["has expired", "is revoked", "is from another authority", "names no caller"] {
@@ -313,20 +313,20 @@ async fn call(port: &str, path: &str, message: Vec<u8>, token: &str) -> String {
 /// trailers.
 async fn exchange(port: &str, request: http::Request<Body>) -> String {
     let channel = Endpoint::from_shared(format!("http://{port}")).unwrap().connect().await.unwrap();
-    let mut heard = String::new();
-    let hearing = async {
+    let mut received = String::new();
+    let receive = async {
         let response = channel.oneshot(request).await.unwrap();
-        heard = format!("{} {:?}", response.status(), response.headers());
+        received = format!("{} {:?}", response.status(), response.headers());
         let mut body = response.into_body();
         while let Some(Ok(frame)) = body.frame().await {
             match frame.into_data() {
-                Ok(data) => heard += &String::from_utf8_lossy(&data),
-                Err(frame) => heard += &format!("{:?}", frame.trailers_ref()),
+                Ok(data) => received += &String::from_utf8_lossy(&data),
+                Err(frame) => received += &format!("{:?}", frame.trailers_ref()),
             }
         }
     };
-    let _streams_go_on = tokio::time::timeout(Duration::from_secs(2), hearing).await;
-    heard
+    let _streams_go_on = tokio::time::timeout(Duration::from_secs(2), receive).await;
+    received
 }
 
 const PERMISSION_DENIED: &str = "7";
@@ -334,7 +334,7 @@ const PERMISSION_DENIED: &str = "7";
 const UNIMPLEMENTED: &str = "12";
 
 /// The other answers to a caller without rights for the job of the call.
-const OTHER_ANSWERS: [(&str, &str); 7] = [
+const OTHER_STATUSES: [(&str, &str); 7] = [
     // These have only what the caller may read.
     ("Admin/Check", "0"),
     ("Admin/ListDocuments", "0"),
@@ -352,8 +352,9 @@ const OTHER_ANSWERS: [(&str, &str); 7] = [
 fn teams_are_apart() {
     let dir = Folder::new();
     let folder = dir.path("access");
-    let made = run(&["access", "init", "--dir", &folder, "--job", "carts", "--job", "sessions"]);
-    assert_success(&made);
+    let creation =
+        run(&["access", "init", "--dir", &folder, "--job", "carts", "--job", "sessions"]);
+    assert_success(&creation);
     let access = format!("{folder}/access.yaml");
     let token = |name: &str| format!("{folder}/{name}.token");
     let rights = fs::read_to_string(&access).unwrap();
@@ -367,10 +368,10 @@ fn teams_are_apart() {
         Process::start(&[args, &["--token-file", &token(token_of)]].concat())
     };
     let shared = ["--access-file", &access];
-    let node = |place: usize, how: &[&str]| {
-        let listen = &ports[2 * place];
-        let peer = &ports[2 * place + 1];
-        let data = dir.path(&place.to_string());
+    let node = |index: usize, how: &[&str]| {
+        let listen = &ports[2 * index];
+        let peer = &ports[2 * index + 1];
+        let data = dir.path(&index.to_string());
         let args = ["assigner", "--listen", listen, "--peer-listen", peer, "--data-dir", &data];
         start(&[&args[..], how, &shared].concat(), "nodes")
     };
@@ -412,7 +413,8 @@ fn teams_are_apart() {
     let _proxy =
         start(&[&proxy[..], &["--watch-listen", &ports[7]], &at, &shared].concat(), "proxies");
     until("the sessions to be served", || {
-        ask(ports[5].parse().unwrap(), "PUT", "/kv/k", "1").filter(|answer| answer.status == 204)
+        ask(ports[5].parse().unwrap(), "PUT", "/kv/k", "1")
+            .filter(|response| response.status == 204)
     });
 
     let audit = || text(&operate(&["audit", "--json"], "").stdout);
@@ -434,14 +436,17 @@ fn teams_are_apart() {
     let attach = pb::SessionRequest { request: Some(attach) }.encode_to_vec();
     let calls = all_calls().into_iter().map(|path| (message_for(&path, pause, plan), path));
     let calls: Vec<_> = calls.chain([(attach, "Tasks/Session".to_owned())]).collect();
-    let is_silent =
-        |heard: &str| ["sess-0", "the-secret", "evil"].iter().all(|theirs| !heard.contains(theirs));
+    let is_silent = |received: &str| {
+        ["sess-0", "the-secret", "evil"].iter().all(|theirs| !received.contains(theirs))
+    };
     for port in [0, 1, 2, 3, 4, 7, 8] {
         for (message, path) in &calls {
-            let heard = runtime.block_on(call(&ports[port], path, message.clone(), carts));
-            let status =
-                heard.split("\"grpc-status\": \"").nth(1).and_then(|rest| rest.split('"').next());
-            let status = status.unwrap_or_else(|| panic!("{path} at {port}: {heard}"));
+            let received = runtime.block_on(call(&ports[port], path, message.clone(), carts));
+            let status = received
+                .split("\"grpc-status\": \"")
+                .nth(1)
+                .and_then(|rest| rest.split('"').next());
+            let status = status.unwrap_or_else(|| panic!("{path} at {port}: {received}"));
             let home = match path.split('/').next() {
                 Some("Peer") => 1,
                 Some("Limits") => 7,
@@ -450,18 +455,18 @@ fn teams_are_apart() {
             };
             let is_refused = status == PERMISSION_DENIED
                 || (status == UNIMPLEMENTED && port != home)
-                || OTHER_ANSWERS.contains(&(path, status));
-            assert!(is_refused && is_silent(&heard), "{path} at {port}: {heard}");
+                || OTHER_STATUSES.contains(&(path, status));
+            assert!(is_refused && is_silent(&received), "{path} at {port}: {received}");
         }
     }
     let report = http::Request::post(format!("http://{}/api/v1/jobs/sessions/load", ports[4]));
     let report = report.header("authorization", format!("Bearer {carts}")).body(Body::empty());
-    let heard = runtime.block_on(exchange(&ports[4], report.unwrap()));
-    assert!(heard.starts_with("403"), "{heard}");
+    let received = runtime.block_on(exchange(&ports[4], report.unwrap()));
+    assert!(received.starts_with("403"), "{received}");
     let watch = "google.cloud.autosharding.v1.AutoshardingService/WatchShardingAssignment";
     let first = crate::autosharding::first_message("sessions", 0).encode_to_vec();
-    let heard = runtime.block_on(call(&ports[0], watch, first, carts));
-    assert!(heard.contains(&format!("\"grpc-status\": \"{PERMISSION_DENIED}\"")), "{heard}");
+    let received = runtime.block_on(call(&ports[0], watch, first, carts));
+    assert!(received.contains(&format!("\"grpc-status\": \"{PERMISSION_DENIED}\"")), "{received}");
     for (path, status, at) in [
         ("/api/v1/jobs/sessions/watch", "403", &[0, 2, 4, 7][..]),
         ("/api/v1/jobs/sessions/owner?key=k", "403", &[0, 2, 4, 7]),
@@ -474,16 +479,17 @@ fn teams_are_apart() {
             let request = http::Request::get(format!("http://{}{path}", ports[*port]))
                 .header("authorization", format!("Bearer {carts}"));
             let request = request.body(Body::empty()).unwrap();
-            let heard = runtime.block_on(exchange(&ports[*port], request));
-            assert!(heard.starts_with(status), "{path} at {port}: {heard}");
+            let received = runtime.block_on(exchange(&ports[*port], request));
+            assert!(received.starts_with(status), "{path} at {port}: {received}");
         }
     }
     assert_eq!(audit(), before, "nothing has changed");
 
     // These calls do not name the other team's job, so their answers must not either.
     for path in ["Admin/EndPause", "Admin/ApplyPlan"] {
-        let heard = runtime.block_on(call(&ports[0], path, message_for(path, pause, plan), carts));
-        assert!(!heard.contains("sessions"), "{path}: {heard}");
+        let received =
+            runtime.block_on(call(&ports[0], path, message_for(path, pause, plan), carts));
+        assert!(!received.contains("sessions"), "{path}: {received}");
     }
     let shown = |command: &str, caller: &str| {
         text(&run(&[&[command, "--token-file", &token(caller)][..], &at].concat()).stdout)
@@ -526,22 +532,25 @@ impl TeamNode {
     fn start() -> Self {
         let dir = Folder::new();
         let folder = dir.path("access");
-        let made =
+        let creation =
             run(&["access", "init", "--dir", &folder, "--job", "carts", "--job", "sessions"]);
-        assert_success(&made);
+        assert_success(&creation);
         let [port, peer] = <[u16; 2]>::try_from(free_ports(2)).unwrap();
         let port = local(port).to_string();
         let peer = local(peer).to_string();
-        let place = ["--listen", &port, "--peer-listen", &peer, "--data-dir", &dir.path("data")];
+        let address_flags =
+            ["--listen", &port, "--peer-listen", &peer, "--data-dir", &dir.path("data")];
         let access = ["--access-file", &dir.path("access/access.yaml")];
         let token = ["--token-file", &dir.path("access/nodes.token")];
-        let node = Process::start(&[&["assigner", "--init"], &place[..], &access, &token].concat());
+        let node = Process::start(
+            &[&["assigner", "--init"], &address_flags[..], &access, &token].concat(),
+        );
         let started = Self { dir, port, _node: node };
         for job in ["carts", "sessions"] {
             until("the job to be made", || {
                 let spec = format!("name: {job}\n");
-                let made = started.run("operators", &["job", "apply", "-"], &spec);
-                made.status.success().then_some(())
+                let creation = started.run("operators", &["job", "apply", "-"], &spec);
+                creation.status.success().then_some(())
             });
         }
         started
@@ -622,8 +631,8 @@ fn a_proxy_without_its_right_says_what_does_not_work() {
         local(admin)
     );
     let proxy = node.spawn("carts", &["proxy", "--config", &node.dir.write("proxy.yaml", &config)]);
-    for says in ["pauses have no effect here", "new documents and purges have no effect here"] {
-        proxy.until_logged(says);
+    for expected in ["pauses have no effect here", "new documents and purges have no effect here"] {
+        proxy.until_logged(expected);
     }
     let pause = ["pause", "add", "--job", "carts", "--for", "1m", "--why", "x"];
     assert!(node.run("operators", &pause, "").status.success());

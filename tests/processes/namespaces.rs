@@ -62,7 +62,7 @@ fn a_drain_over_a_network_loses_nothing() {
     hosts.within(0, || {
         for key in 0..KEYS {
             let put = || ask(proxy, "PUT", &target(key), &value(key));
-            until("a value to be taken", || put().filter(|answer| answer.status == 204));
+            until("a value to be taken", || put().filter(|response| response.status == 204));
         }
     });
     for number in 3..3 + DRAINS {
@@ -76,6 +76,6 @@ fn a_drain_over_a_network_loses_nothing() {
         let get = |key: &usize| until("an answer", || ask(proxy, "GET", &target(*key), ""));
         (0..KEYS).filter(|key| get(key).body != value(*key)).count()
     });
-    let said = tasks.iter().map(Process::stderr).collect::<String>();
-    assert_eq!(lost, 0, "of {KEYS} keys after {DRAINS} drains: {said}");
+    let stderr = tasks.iter().map(Process::stderr).collect::<String>();
+    assert_eq!(lost, 0, "of {KEYS} keys after {DRAINS} drains: {stderr}");
 }

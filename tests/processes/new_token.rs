@@ -54,7 +54,7 @@ fn a_token_changes_without_a_restart() {
     let args = ["proxy", "--job", "kv", "--key", "path:1", "--assigners", &assigner];
     let more = ["--listen", &proxy.to_string(), "--admin", &admin, "--token-file", &token];
     let _proxy = Process::start(&[&args[..], &more].concat());
-    let serves = || ask(proxy, "PUT", "/kv/a", "1").is_some_and(|answer| answer.status == 204);
+    let serves = || ask(proxy, "PUT", "/kv/a", "1").is_some_and(|response| response.status == 204);
     until("the proxy to serve", || serves().then_some(()));
     fs::write(&token, format!("{OLD}\n{NEW}\n")).unwrap();
     until("the node to accept both", || {
@@ -82,8 +82,8 @@ fn a_token_changes_without_a_restart() {
     let refuses = "The assigner refuses this task's token";
     stranger.until_logged(refuses);
     until("the node to count refused calls", || counts("mandoline_assigner_refused_calls_total"));
-    let says = "Refused calls";
-    running.until_logged(says);
+    let expected = "Refused calls";
+    running.until_logged(expected);
     drop(serving);
 }
 
@@ -111,10 +111,10 @@ fn only_nodes_with_the_operators_token_join() {
     fs::write(&operators, NEW).unwrap();
     let ports: Vec<String> =
         free_ports(8).into_iter().map(|port| local(port).to_string()).collect();
-    let node = |place: usize, more: &[&str]| {
-        let data = path(&format!("n{place}"));
-        let client = &ports[2 * place];
-        let peer = &ports[2 * place + 1];
+    let node = |index: usize, more: &[&str]| {
+        let data = path(&format!("n{index}"));
+        let client = &ports[2 * index];
+        let peer = &ports[2 * index + 1];
         let args = ["assigner", "--listen", client, "--peer-listen", peer, "--data-dir", &data];
         Process::start(&[&args[..], &["--token-file", &token], more].concat())
     };
@@ -173,8 +173,7 @@ fn only_nodes_with_the_operators_token_join() {
         None
     });
     let apply = ["job", "apply", "-", "--assigners", &ports[0], "--token-file", &operators];
-    let applied = run_with(&apply, "name: kv\n");
-    assert_success(&applied);
+    assert_success(&run_with(&apply, "name: kv\n"));
     drop(second);
     let _second = node(2, &with_operators);
     until("the alarm to end", || lacking()?.is_none().then_some(()));

@@ -37,7 +37,8 @@ fn a_new_proxy_serves_an_affinity_job_and_does_not_count_as_stale() {
     let _tasks = nodes.settled_tasks(&["kv-0"]);
     let last = local(nodes.ports[2]);
     until("the last node to know the task", || {
-        ask(last, "GET", "/api/v1/jobs/kv/owner?key=x", "").filter(|answer| answer.status == 200)
+        ask(last, "GET", "/api/v1/jobs/kv/owner?key=x", "")
+            .filter(|response| response.status == 200)
     });
     nodes.nodes[..2].iter().for_each(|node| node.signal(Signal::KILL));
 
@@ -57,8 +58,8 @@ fn a_new_proxy_serves_an_affinity_job_and_does_not_count_as_stale() {
     // The proxy tries the dead nodes between two streams, which takes longer than this.
     let (_proxy, listen, admin) = proxy(&nodes, &["--max-staleness", "100ms"]);
     until("the proxy's second stream", || {
-        let answer = ask(listen, "GET", "/kv/x", "").unwrap();
-        assert_eq!(answer.status, 200, "{answer:?}");
+        let response = ask(listen, "GET", "/kv/x", "").unwrap();
+        assert_eq!(response.status, 200, "{response:?}");
         (metric(admin, "mandoline_proxy_leaderless_seconds") >= Some(8)).then_some(())
     });
     let check = text(&nodes.run(&["check"]).stdout);
@@ -77,13 +78,14 @@ fn answers_and_commands_say_why_an_exclusive_job_stops() {
     let (_proxy, listen, _) = proxy(&nodes, &[]);
     let last = local(nodes.ports[2]);
     until("the last node to know the task", || {
-        ask(last, "GET", "/api/v1/jobs/kv/owner?key=x", "").filter(|answer| answer.status == 200)
+        ask(last, "GET", "/api/v1/jobs/kv/owner?key=x", "")
+            .filter(|response| response.status == 200)
     });
     nodes.nodes[..2].iter().for_each(|node| node.signal(Signal::STOP));
-    let answer = until("an answer with the cause", || {
+    let response = until("an answer with the cause", || {
         ask(listen, "GET", "/kv/x", "").filter(|it| it.body.contains("no assigner answers"))
     });
-    assert_eq!(answer.status, 503);
+    assert_eq!(response.status, 503);
     assert!(task.stderr().contains("The lease has expired"), "{}", task.stderr());
 
     let command =

@@ -20,9 +20,9 @@ fn send(to: SocketAddr, request: &str, headers: &[&str], body: &str) -> String {
         format!("{request} HTTP/1.0\r\nhost: {to}\r\ncontent-length: {}\r\n", body.len());
     headers.iter().for_each(|header| write!(head, "{header}\r\n").unwrap());
     stream.write_all(format!("{head}\r\n{body}").as_bytes()).unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    response
 }
 
 /// Starts a distributor and a proxy, and returns them with the addresses of all that answer the
@@ -62,12 +62,12 @@ fn assigners_distributors_and_proxies_name_the_owner_of_a_key() {
             assert_eq!(body["slice_key"], shown["slice_key"]);
             // As Envoy asks: with its client's method, path and query.
             let header = format!("mandoline-key: {key}");
-            let answer = send(server, "PUT /api/v1/jobs/kv/owner/x/%ff?key=z", &[&header], "");
+            let response = send(server, "PUT /api/v1/jobs/kv/owner/x/%ff?key=z", &[&header], "");
             for (header, field) in [("owner", "address"), ("task", "task")] {
                 let line = format!("mandoline-{header}: {}\r\n", body[field].as_str().unwrap());
-                assert!(answer.contains(&line), "{answer}");
+                assert!(response.contains(&line), "{response}");
             }
-            assert!(answer.contains(shown["slice_key"].as_str().unwrap()), "{answer}");
+            assert!(response.contains(shown["slice_key"].as_str().unwrap()), "{response}");
         }
     }
 }
@@ -82,11 +82,10 @@ fn a_wrong_call_hears_what_to_do() {
     let spec = dir.path().join("kv.yaml");
     std::fs::write(&spec, "name: kv").unwrap();
     let apply = ["job", "apply", spec.to_str().unwrap(), "--assigners", &nodes.list];
-    let applied = run(&[&apply[..], &token_file].concat());
-    assert_success(&applied);
+    assert_success(&run(&[&apply[..], &token_file].concat()));
     let token = "authorization: Bearer 0123456789abcdef";
     let long = format!("GET kv/owner?key={}", "k".repeat(8_193));
-    for (request, headers, status, says) in [
+    for (request, headers, status, expected) in [
         ("GET kv/owner?key=a", &[][..], 401, "requires a token"),
         ("POST kv/load", &[], 401, "requires a token"),
         ("GET other/owner?key=a", &[token], 404, "no job other"),
@@ -104,9 +103,10 @@ fn a_wrong_call_hears_what_to_do() {
         ("GET kv/load", &[token], 405, "by POST"),
     ] {
         let request = request.replacen(' ', " /api/v1/jobs/", 1);
-        let answer = send(local(nodes.ports[0]), &request, headers, "");
-        let is_right = answer.starts_with(&format!("HTTP/1.0 {status} ")) && answer.contains(says);
-        assert!(is_right, "{request}: {answer}");
+        let response = send(local(nodes.ports[0]), &request, headers, "");
+        let is_right =
+            response.starts_with(&format!("HTTP/1.0 {status} ")) && response.contains(expected);
+        assert!(is_right, "{request}: {response}");
     }
 }
 
@@ -122,7 +122,7 @@ fn load_reaches_the_leader_from_wherever_it_was_reported() {
     };
     for server in &servers {
         let knows = || ask(*server, "GET", "/api/v1/jobs/kv/owner?key=a", "");
-        until("the job to be known", || knows().filter(|answer| answer.status == 200));
+        until("the job to be known", || knows().filter(|response| response.status == 200));
     }
     let counted = "/api/v1/jobs/kv/owner?key=a&count=1";
     until("counted calls to be load", || {

@@ -35,19 +35,19 @@ impl Scene {
         let http = local(ports[0]);
         let peer = local(ports[1]).to_string();
         let mut scene = Self { assigner: http.to_string(), http, peer, node: None, data };
-        scene.come(&["--init"]);
+        scene.start_node(&["--init"]);
         apply_job(&scene.assigner, "name: kv\n");
         scene
     }
 
-    fn come(&mut self, first: &[&str]) {
+    fn start_node(&mut self, first: &[&str]) {
         let node =
             spawn_node(&self.assigner, &self.peer, &path_in(self.data.path(), "node"), first);
         until_ready(self.http);
         self.node = Some(node);
     }
 
-    fn die(&mut self) {
+    fn kill_node(&mut self) {
         drop(self.node.take());
     }
 
@@ -73,10 +73,10 @@ impl Scene {
         (output.status.code(), text(&output.stdout) + &text(&output.stderr))
     }
 
-    fn check(&self, args: &[&str], code: i32, says: &str) {
-        let (found, said) = self.ends(args);
-        assert_eq!(found, Some(code), "{args:?}: {said}");
-        assert!(said.contains(says), "{args:?} does not say {says:?}: {said}");
+    fn check(&self, args: &[&str], code: i32, expected: &str) {
+        let (found, printed) = self.ends(args);
+        assert_eq!(found, Some(code), "{args:?}: {printed}");
+        assert!(printed.contains(expected), "{args:?} does not say {expected:?}: {printed}");
     }
 
     fn follow(&self, cache: Option<&Path>) -> Follower {
@@ -176,20 +176,23 @@ fn waiting_ends_when_every_proxy_holds_and_nothing_is_in_flight() {
         standing.send_replace(PauseReport { version, counts });
     };
     stand(2);
-    until("the proxy's word", || (progress()["in_flight"] == 2).then_some(()));
-    let (code, said) = waits("100ms");
+    until("the proxy's report", || (progress()["in_flight"] == 2).then_some(()));
+    let (code, printed) = waits("100ms");
     assert_eq!(code, Some(1));
-    assert!(said.contains("in force in 1 of 1 proxies; requests in flight there: 2"), "{said}");
+    assert!(
+        printed.contains("in force in 1 of 1 proxies; requests in flight there: 2"),
+        "{printed}"
+    );
     std::thread::scope(|scope| {
         let waiting = scope.spawn(|| waits("2m"));
         stand(0);
-        let (code, said) = waiting.join().unwrap();
-        assert_eq!(code, Some(0), "{said}");
-        assert!(said.contains("requests held: 7 (proxies: 1)"), "{said}");
+        let (code, printed) = waiting.join().unwrap();
+        assert_eq!(code, Some(0), "{printed}");
+        assert!(printed.contains("requests held: 7 (proxies: 1)"), "{printed}");
     });
     // A proxy that comes back must report again. One that has left need not.
     stand(1);
-    until("the proxy's word", || (progress()["in_flight"] == 1).then_some(()));
+    until("the proxy's report", || (progress()["in_flight"] == 1).then_some(()));
     proxy.leave();
     until("the proxy to be forgotten", || (progress()["proxies"] == 0).then_some(()));
     assert!(waits("2m").1.contains("no proxy is connected"));
@@ -198,28 +201,28 @@ fn waiting_ends_when_every_proxy_holds_and_nothing_is_in_flight() {
 #[test]
 fn a_pause_outlives_the_assigner_and_comes_back_with_its_disk_and_not_once_it_was_ended() {
     let mut scene = Scene::start();
-    let kept = scene.data.path().join("flags");
-    let follower = scene.follow(Some(&kept));
+    let cache = scene.data.path().join("flags");
+    let follower = scene.follow(Some(&cache));
     scene.pause("10m", &[]);
     reaches(&follower, "p1 holding");
-    scene.die();
+    scene.kill_node();
     assert_eq!(shown(&follower), "p1 holding", "who knew it still does");
     // A restarted proxy without an assigner knows the pause, too, and ends it at the same time.
-    until("the flags on disk", || kept.exists().then_some(()));
-    let restarted = scene.follow(Some(&kept));
+    until("the flags on disk", || cache.exists().then_some(()));
+    let restarted = scene.follow(Some(&cache));
     let lasts = restarted.flags().borrow().pauses[&PauseId(1)].order.lasts;
     assert!(lasts < Duration::from_secs(600), "{lasts:?}");
-    scene.come(&[]);
+    scene.start_node(&[]);
     assert_eq!(scene.list()[0]["state"], "holding");
     scene.pause("10m", &[]);
     for known in [&follower, &restarted] {
         reaches(known, "p1 holding, p2 holding");
     }
-    let (code, said) = scene.ends(&["pause", "end", "--all", "--over", "0s"]);
-    assert_eq!(code, Some(0), "{said}");
+    let (code, printed) = scene.ends(&["pause", "end", "--all", "--over", "0s"]);
+    assert_eq!(code, Some(0), "{printed}");
     reaches(&follower, "");
-    scene.die();
-    scene.come(&[]);
+    scene.kill_node();
+    scene.start_node(&[]);
     assert_eq!(scene.list(), [] as [Value; 0], "what was ended stays so");
     assert_eq!(scene.pause("10m", &[]), "p3");
     for known in [&follower, &restarted] {
@@ -284,8 +287,8 @@ fn a_proxy_holds_while_it_is_paused_and_lets_go_by_its_own_clock_with_the_assign
     let _proxy = Process::start(&scene.to(&proxy));
     let put = |key: &str| {
         let began = Instant::now();
-        let answer = ask(local(ports[1]), "PUT", &format!("/kv/{key}"), "x");
-        answer.map(|answer| (answer.status, began.elapsed()))
+        let response = ask(local(ports[1]), "PUT", &format!("/kv/{key}"), "x");
+        response.map(|response| (response.status, began.elapsed()))
     };
     until("the job to be served", || put("a").filter(|(status, _)| *status < 300));
 
@@ -310,7 +313,7 @@ fn a_proxy_holds_while_it_is_paused_and_lets_go_by_its_own_clock_with_the_assign
         page.contains("pause=\"p2\"")
     };
     until("the proxy to hear", || holds().then_some(()));
-    scene.die();
+    scene.kill_node();
     let (status, took) = put("c").unwrap();
     assert!(status < 300 && took > Duration::from_millis(500), "{status} {took:?}");
 }

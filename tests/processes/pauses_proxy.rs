@@ -45,8 +45,8 @@ impl Scene {
         id
     }
 
-    async fn end(&self, id: u64, over: Duration) {
-        let over_ms = Some(over.as_millis() as u64);
+    async fn end(&self, id: u64, ramp: Duration) {
+        let over_ms = Some(ramp.as_millis() as u64);
         self.cluster.admin(0).end_pause(pb::EndPauseRequest { id, over_ms }).await.unwrap();
     }
 
@@ -67,8 +67,11 @@ impl Scene {
     }
 
     async fn until(&self, what: &str, id: u64, number: u64) {
-        let so = async |_: &Cluster| (self.number(what, id).await? == number).then_some(());
-        self.cluster.until(&format!("{what} to be {number}"), TEST_TIMEOUT, so).await.unwrap();
+        let is_reached = async |_: &Cluster| (self.number(what, id).await? == number).then_some(());
+        self.cluster
+            .until(&format!("{what} to be {number}"), TEST_TIMEOUT, is_reached)
+            .await
+            .unwrap();
     }
 
     /// Sends a request, and returns the stream with its answer.
@@ -85,11 +88,11 @@ impl Scene {
 }
 
 /// Reads an answer to its end.
-async fn answer(mut stream: TcpStream) -> String {
-    let mut answer = String::new();
-    let read = timeout(TEST_TIMEOUT, stream.read_to_string(&mut answer)).await;
+async fn read_response(mut stream: TcpStream) -> String {
+    let mut response = String::new();
+    let read = timeout(TEST_TIMEOUT, stream.read_to_string(&mut response)).await;
     read.expect("an answer comes").unwrap();
-    answer
+    response
 }
 
 fn of_job() -> PauseScope {
@@ -104,8 +107,8 @@ async fn a_pause_by_time_lets_go_when_it_has_lasted_with_nobody_left_to_say_so()
     let held = scene.send("PUT", "a", b"1").await;
     scene.until("pause_held", id, 1).await;
     scene.cluster.kill_nodes();
-    assert!(answer(held).await.starts_with("HTTP/1.1 204"));
-    assert!(answer(scene.send("GET", "a", b"").await).await.ends_with("\r\n\r\n1"));
+    assert!(read_response(held).await.starts_with("HTTP/1.1 204"));
+    assert!(read_response(scene.send("GET", "a", b"").await).await.ends_with("\r\n\r\n1"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -116,11 +119,11 @@ async fn a_pause_by_flag_holds_over_a_restart_of_the_task_until_it_is_ended() {
     let held = scene.send("PUT", "a", b"1").await;
     scene.until("pause_held", id, 1).await;
     // Requests outside of the pause go through.
-    assert!(answer(scene.send("GET", "a", b"").await).await.starts_with("HTTP/1.1 404"));
+    assert!(read_response(scene.send("GET", "a", b"").await).await.starts_with("HTTP/1.1 404"));
     scene.restart_task().await;
     scene.end(id, Duration::ZERO).await;
-    assert!(answer(held).await.starts_with("HTTP/1.1 204"));
-    assert!(answer(scene.send("GET", "a", b"").await).await.ends_with("\r\n\r\n1"));
+    assert!(read_response(held).await.starts_with("HTTP/1.1 204"));
+    assert!(read_response(scene.send("GET", "a", b"").await).await.ends_with("\r\n\r\n1"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -132,7 +135,7 @@ async fn a_pause_forgets_those_who_leave_and_lets_the_others_go_slowly_and_in_or
     for n in 1..=50_usize {
         let stream = scene.send("PUT", &format!("key-{}", n % 5), n.to_string().as_bytes()).await;
         scene.until("pause_held", id, n as u64).await;
-        all.spawn(async move { (answer(stream).await, Instant::now(), n) });
+        all.spawn(async move { (read_response(stream).await, Instant::now(), n) });
     }
     for (n, body) in (1..).zip([&large[..], b"", &large[..]]) {
         let stream = scene.send("PUT", "key-0", body).await;
@@ -141,12 +144,12 @@ async fn a_pause_forgets_those_who_leave_and_lets_the_others_go_slowly_and_in_or
         scene.until("pause_left_total", id, n).await;
     }
     scene.restart_task().await;
-    let over = Duration::from_secs(2);
+    let ramp = Duration::from_secs(2);
     let began = Instant::now();
-    scene.end(id, over).await;
+    scene.end(id, ramp).await;
     let mut answers: Vec<(String, Instant, usize)> = all.join_all().await;
     answers.sort_by_key(|(_, at, _)| *at);
-    assert!(answers.iter().all(|(answer, ..)| answer.starts_with("HTTP/1.1 204")));
+    assert!(answers.iter().all(|(response, ..)| response.starts_with("HTTP/1.1 204")));
     for key in 0..5 {
         let order: Vec<usize> =
             answers.iter().map(|(_, _, n)| *n).filter(|n| n % 5 == key).collect();
@@ -154,7 +157,7 @@ async fn a_pause_forgets_those_who_leave_and_lets_the_others_go_slowly_and_in_or
     }
     // The last request is due in the last fiftieth of the time. Any delay beyond that is the
     // machine's.
-    assert!(began.elapsed() >= over.mul_f64(0.9), "{:?}", began.elapsed());
+    assert!(began.elapsed() >= ramp.mul_f64(0.9), "{:?}", began.elapsed());
     assert_eq!(scene.number("pause_released_total", id).await, Some(50));
-    assert!(answer(scene.send("GET", "key-0", b"").await).await.ends_with("\r\n\r\n50"));
+    assert!(read_response(scene.send("GET", "key-0", b"").await).await.ends_with("\r\n\r\n50"));
 }

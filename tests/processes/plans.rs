@@ -112,9 +112,9 @@ fn a_hundred_plans_on_a_live_cluster_are_applied_or_refused_with_the_change() {
 fn a_plan_that_cannot_be_says_why() {
     let scene = Scene::start();
     let of = |change: &[&str]| [&["what-if", "--job", "kv"], change].concat().join(" ");
-    let refused = |change: &[&str], says| {
+    let refused = |change: &[&str], expected| {
         let command = of(change);
-        scene.refused(&command.split(' ').collect::<Vec<_>>(), 2, says);
+        scene.refused(&command.split(' ').collect::<Vec<_>>(), 2, expected);
     };
     refused(&["--drain", "kv-0,kv-1"], "no task of job kv would be left");
     refused(&["--drain", "zone=q"], "no task with the label zone=q");

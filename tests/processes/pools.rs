@@ -41,16 +41,16 @@ struct Server {
 }
 
 struct State {
-    is_well: AtomicBool,
+    healthy: AtomicBool,
     /// Number of requests, without health checks.
-    asked: AtomicU64,
+    requests: AtomicU64,
 }
 
 impl Server {
     async fn start(name: &'static str, tls: Option<TlsAcceptor>) -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let state = Arc::new(State { is_well: true.into(), asked: AtomicU64::new(0) });
+        let state = Arc::new(State { healthy: true.into(), requests: AtomicU64::new(0) });
         let mut running = JoinSet::new();
         let own = Arc::clone(&state);
         running.spawn(async move {
@@ -74,12 +74,12 @@ impl Server {
         Self { name, address, state, _running: running }
     }
 
-    fn asked(&self) -> u64 {
-        self.state.asked.load(Relaxed)
+    fn requests(&self) -> u64 {
+        self.state.requests.load(Relaxed)
     }
 
-    fn is_well(&self, is_well: bool) {
-        self.state.is_well.store(is_well, Relaxed);
+    fn set_healthy(&self, healthy: bool) {
+        self.state.healthy.store(healthy, Relaxed);
     }
 }
 
@@ -93,11 +93,11 @@ async fn serve(
         async move {
             let mut response = Response::new(Full::new(Bytes::from_static(name.as_bytes())));
             if request.uri().path() == "/livez" {
-                if !state.is_well.load(Relaxed) {
+                if !state.healthy.load(Relaxed) {
                     *response.status_mut() = StatusCode::SERVICE_UNAVAILABLE;
                 }
             } else {
-                state.asked.fetch_add(1, Relaxed);
+                state.requests.fetch_add(1, Relaxed);
             }
             Ok::<_, std::convert::Infallible>(response)
         }
@@ -161,9 +161,9 @@ impl Front {
             let request = Request::get(format!("/pictures/{n}")).header("host", "localhost");
             let request = request.body(Empty::new()).unwrap();
             client.ready().await.unwrap();
-            let answer = client.send_request(request).await.unwrap();
-            let status = answer.status();
-            let text = answer.collect().await.unwrap().to_bytes();
+            let response = client.send_request(request).await.unwrap();
+            let status = response.status();
+            let text = response.collect().await.unwrap().to_bytes();
             assert_eq!(status, 200, "{text:?}");
             names.push(String::from_utf8(text.to_vec()).unwrap());
         }
@@ -241,17 +241,17 @@ pools:
         assert_eq!(front.server(server)["fault"], Value::Null);
     }
 
-    a.is_well(false);
+    a.set_healthy(false);
     front.until_healthy(&a, false);
     let fault = front.server(&a)["fault"].as_str().unwrap().to_owned();
     assert!(fault.contains("answers GET /livez with 503"), "{fault}");
     assert!(front.metrics().contains("mandoline_proxy_pool_servers_healthy{pool=\"pictures\"} 2"));
-    let before = a.asked();
+    let before = a.requests();
     let names = front.answers(&mut client, 60).await;
     assert!(!names.iter().any(|name| name == "a"), "one that is ill is asked: {names:?}");
-    assert_eq!(a.asked(), before);
+    assert_eq!(a.requests(), before);
 
-    a.is_well(true);
+    a.set_healthy(true);
     front.until_healthy(&a, true);
     let names = front.answers(&mut client, 60).await;
     assert!(names.iter().any(|name| name == "a"), "one that has recovered is left out: {names:?}");
@@ -305,8 +305,8 @@ pools:
 async fn with_hardly_a_healthy_server_all_of_a_pool_are_asked() {
     let a = Server::start("a", None).await;
     let b = Server::start("b", None).await;
-    a.is_well(false);
-    b.is_well(false);
+    a.set_healthy(false);
+    b.set_healthy(false);
     let yaml = |listen: SocketAddr, servers: &str| {
         format!(
             "listen: {listen}
@@ -335,7 +335,7 @@ pools:
     until("the file to be refused", || {
         front.metrics().contains("mandoline_proxy_reload_last_refused 1").then_some(())
     });
-    b.is_well(true);
+    b.set_healthy(true);
     front.until_healthy(&b, true);
     assert!(front.metrics().contains("mandoline_proxy_pool_panic{pool=\"pictures\"} 0"));
     let names = front.answers(&mut client, 60).await;
@@ -346,7 +346,7 @@ pools:
     until("the pool to have one server", || {
         front.metrics().contains("mandoline_proxy_pool_servers{pool=\"pictures\"} 1").then_some(())
     });
-    b.is_well(false);
+    b.set_healthy(false);
     let ended = tokio::time::timeout(TEST_TIMEOUT, front.answers(&mut client, 60)).await;
     assert!(ended.unwrap().iter().all(|name| name == "b"));
 }

@@ -56,10 +56,10 @@ fn each_change_has_the_name_that_its_caller_has_proved() {
     let ports: Vec<String> =
         free_ports(4).into_iter().map(|port| local(port).to_string()).collect();
     let certificate = write("node", &parts[2]);
-    let node = |place: usize, how: &[&str]| {
-        let listen = &ports[2 * place];
-        let peer = &ports[2 * place + 1];
-        let data = path(&format!("data-{place}"));
+    let node = |index: usize, how: &[&str]| {
+        let listen = &ports[2 * index];
+        let peer = &ports[2 * index + 1];
+        let data = path(&format!("data-{index}"));
         let args = ["assigner", "--listen", listen, "--peer-listen", peer, "--data-dir", &data];
         let own = ["--tls-cert", &certificate, "--tls-key", &key, "--tls-ca", &authority];
         Process::start(&[&args[..], &own, &["--access-file", &access], how].concat())
@@ -74,9 +74,9 @@ fn each_change_has_the_name_that_its_caller_has_proved() {
     };
     for number in 0..OPERATORS {
         until("an operator to make a job", || {
-            let made =
+            let creation =
                 as_operator(number, &["job", "apply", "-"], &format!("name: job-{number}\n"));
-            made.status.success().then_some(())
+            creation.status.success().then_some(())
         });
     }
     // The name of the user is what the command line says.

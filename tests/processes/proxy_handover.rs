@@ -25,8 +25,9 @@ fn proxy(listen: SocketAddr, admin: SocketAddr, assigners: &str, file: &Path) ->
     let listen = listen.to_string();
     let admin = admin.to_string();
     let file = file.display().to_string();
-    let place = ["--listen", &listen, "--admin", &admin, "--workers", "2", "--handover", &file];
-    Process::start(&[&["proxy", "--assigners", assigners], &place[..]].concat())
+    let address_flags =
+        ["--listen", &listen, "--admin", &admin, "--workers", "2", "--handover", &file];
+    Process::start(&[&["proxy", "--assigners", assigners], &address_flags[..]].concat())
 }
 
 /// Keeps requesting over a pool of keep-alive connections, as applications do. Ends with the first
@@ -43,9 +44,9 @@ async fn keep_asking(
         }
         let request = Request::put(format!("http://{proxy}/kv/key-{}", n % 97));
         let request = request.body(Full::new(Bytes::from_static(b"value"))).unwrap();
-        let answer = client.request(request).await.map_err(|error| format!("{error:?}"))?;
-        let status = answer.status();
-        let body = answer.into_body().collect().await.map_err(|error| error.to_string())?;
+        let response = client.request(request).await.map_err(|error| format!("{error:?}"))?;
+        let status = response.status();
+        let body = response.into_body().collect().await.map_err(|error| error.to_string())?;
         if !status.is_success() {
             return Err(format!("{status}: {}", String::from_utf8_lossy(&body.to_bytes())));
         }
@@ -87,17 +88,17 @@ async fn ten_processes_hand_over_under_load_and_no_request_fails() {
     let nobody = local(ports[2]).to_string();
     let mut blind = proxy(listen, admin, &nobody, &file);
     assert_eq!(blind.ended(), Some(2));
-    for said in
+    for message in
         ["no assigner has sent the assignment of job kv", "the process that serves now goes on"]
     {
-        assert!(blind.stderr().contains(said), "{}", blind.stderr());
+        assert!(blind.stderr().contains(message), "{}", blind.stderr());
     }
     // Neither does a process with another listen address.
     let mut elsewhere = proxy(local(ports[2]), admin, &assigner, &file);
     assert_eq!(elsewhere.ended(), Some(2));
-    let said = elsewhere.stderr();
+    let message = elsewhere.stderr();
     let why = format!("this one is configured for {}", local(ports[2]));
-    assert!(said.contains(&why), "{said}");
+    assert!(message.contains(&why), "{message}");
     let before = served.load(Relaxed);
     until("requests after all that", || (served.load(Relaxed) > before + 20).then_some(()));
 
@@ -138,7 +139,7 @@ async fn a_service_managers_socket_is_served_from_and_outlives_the_process() {
         shell.args(["--listen", &listen.to_string(), "--admin", &admin.to_string()]);
         Process::spawn(shell)
     };
-    let put = || ask(listen, "PUT", "/kv/key", "value").map(|answer| answer.status < 300);
+    let put = || ask(listen, "PUT", "/kv/key", "value").map(|response| response.status < 300);
     let mut first = start(listen);
     first.line("proxy: requests for job kv");
     until("a request to be served", || put().filter(|served| *served));
@@ -147,7 +148,7 @@ async fn a_service_managers_socket_is_served_from_and_outlives_the_process() {
     // No proxy is running. A new client waits for the next one.
     let waiting = std::thread::spawn(move || {
         until("the next process to serve", || {
-            ask(listen, "GET", "/readyz-is-no-key", "").map(|answer| answer.status)
+            ask(listen, "GET", "/readyz-is-no-key", "").map(|response| response.status)
         })
     });
     let mut second = start(listen);

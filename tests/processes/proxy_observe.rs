@@ -29,8 +29,8 @@ fn lines(path: &Path, count: usize) -> Vec<String> {
 }
 
 fn get(address: SocketAddr, target: &str) -> (u16, String) {
-    let answer = ask(address, "GET", target, "").unwrap();
-    (answer.status, answer.head)
+    let response = ask(address, "GET", target, "").unwrap();
+    (response.status, response.head)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -113,9 +113,9 @@ impl Scene {
         for word in ["carts", &self.task.address.to_string(), "nothing holds it"] {
             assert!(explained.contains(word), "{word} in {explained}");
         }
-        let asked = self.explain("/kv/apple", &[&by_proxy[..], &["-o", "json"]].concat());
-        let asked: Value = serde_json::from_slice(&asked.stdout).unwrap();
-        assert!(asked.to_string().contains(key), "{key} in {asked}");
+        let explanation = self.explain("/kv/apple", &[&by_proxy[..], &["-o", "json"]].concat());
+        let explanation: Value = serde_json::from_slice(&explanation.stdout).unwrap();
+        assert!(explanation.to_string().contains(key), "{key} in {explanation}");
         let (_, head) = get_explained(self.listen, "/kv/apple");
         assert!(head.contains(&format!("route=\"carts\"; key={key}; owner=")), "{head}");
         // With only the file, and no running proxy, `explain` shows as much as it can.
@@ -203,11 +203,11 @@ fn get_explained(address: SocketAddr, target: &str) -> (u16, String) {
         "GET {target} HTTP/1.1\r\nhost: {address}\r\nmandoline-explain: 1\r\nconnection: close\r\n\r\n"
     )
     .unwrap();
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).unwrap();
-    let answer = text(&answer);
-    let status = answer.split(' ').nth(1).unwrap().parse().unwrap();
-    (status, answer)
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).unwrap();
+    let response = text(&response);
+    let status = response.split(' ').nth(1).unwrap().parse().unwrap();
+    (status, response)
 }
 
 #[test]

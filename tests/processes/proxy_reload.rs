@@ -10,7 +10,7 @@ use std::thread;
 use mandoline_core::spec::JobSpec;
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
 use mandoline_tests::command::{assert_success, run};
-use mandoline_tests::http::{Answer, ask, metrics_page, try_ask};
+use mandoline_tests::http::{HttpResponse, ask, metrics_page, try_ask};
 use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::paths::repository_path;
 use mandoline_tests::ports::{free_addresses, free_ports, local};
@@ -48,12 +48,12 @@ fn a_file_that_changes_while_the_proxy_starts_comes_into_force() {
         "1",
     ]);
     // Before it asks any assigner, the proxy has read the file.
-    let _asked = silent.accept().unwrap();
+    let _connection = silent.accept().unwrap();
     save(&file, "routes:\n  - {path: /new/*, job: kv}\n");
     proxy.line("proxy: requests for job kv");
     until("the file to be in force", || {
-        let answer = ask(listen, "GET", "/new/key", "")?;
-        (!answer.head.contains("destination_not_found")).then_some(())
+        let response = ask(listen, "GET", "/new/key", "")?;
+        (!response.head.contains("destination_not_found")).then_some(())
     });
 }
 
@@ -108,8 +108,11 @@ fn a_file_that_is_emptied_leaves_the_routes_in_force() {
     assert!(routes("/old/key") && !routes("/new/key"));
     for empty in ["", "# routes:\n#   - {path: /new/*, job: kv}\n"] {
         std::fs::write(&file, empty).unwrap();
-        let answer = ask(admin, "POST", "/reload", "").unwrap();
-        assert!(answer.status >= 400 && answer.body.contains("the file is empty"), "{answer:?}");
+        let response = ask(admin, "POST", "/reload", "").unwrap();
+        assert!(
+            response.status >= 400 && response.body.contains("the file is empty"),
+            "{response:?}"
+        );
         assert!(routes("/old/key"));
     }
     std::fs::write(&file, "routes:\n  - {path: /new/*, job: kv}\n").unwrap();
@@ -133,9 +136,9 @@ fn keep_asking(
     let mut n = 0;
     while !done.load(Relaxed) {
         n += 1;
-        let answer = try_ask(proxy, "PUT", &format!("/kv/key-{n}"), "value")?;
-        if answer.status >= 300 {
-            return Err(format!("{answer:?}"));
+        let response = try_ask(proxy, "PUT", &format!("/kv/key-{n}"), "value")?;
+        if response.status >= 300 {
+            return Err(format!("{response:?}"));
         }
         served.fetch_add(1, Relaxed);
     }
@@ -184,13 +187,13 @@ impl Scene {
         let file = cluster.dir().join("proxy.yaml");
         save(&file, PLAIN);
         let flags = vec!["--config".to_owned(), file.display().to_string()];
-        let knows = ProxyOptions { flags, ..ProxyOptions::default() };
-        let proxy = cluster.start_proxy("proxy", knows).await.unwrap();
+        let options = ProxyOptions { flags, ..ProxyOptions::default() };
+        let proxy = cluster.start_proxy("proxy", options).await.unwrap();
         Self { proxy, file, _task: task, cluster }
     }
 
     /// Saves the file, and reloads it by the admin address. That answers when the file is in force.
-    fn reload(&self, yaml: &str) -> Answer {
+    fn reload(&self, yaml: &str) -> HttpResponse {
         save(&self.file, yaml);
         ask(self.proxy.admin, "POST", "/reload", "").unwrap()
     }
@@ -198,8 +201,8 @@ impl Scene {
     /// Returns true if the route `new` is in force. The sample task does not know its path either,
     /// but then the answer names the task.
     fn has_new_route(&self) -> bool {
-        let answer = ask(self.proxy.address, "GET", "/new/key", "").unwrap();
-        !answer.head.contains("destination_not_found")
+        let response = ask(self.proxy.address, "GET", "/new/key", "").unwrap();
+        !response.head.contains("destination_not_found")
     }
 
     fn number(&self, name: &str) -> u64 {
@@ -216,8 +219,8 @@ impl Scene {
         for n in 0..98 {
             let (yaml, has_new_route) = if n % 2 == 0 { (PLAIN, false) } else { (MORE, true) };
             let before = served.load(Relaxed);
-            let answer = self.reload(yaml);
-            assert_eq!(answer.status, 200, "{answer:?}");
+            let response = self.reload(yaml);
+            assert_eq!(response.status, 200, "{response:?}");
             assert_eq!(self.has_new_route(), has_new_route, "reload {n}");
             until("a request after the reload", || (served.load(Relaxed) > before).then_some(()));
         }
@@ -228,18 +231,21 @@ impl Scene {
     }
 
     fn refuses_bad_files(&self) {
-        let answer = self.reload(WRONG);
-        assert_eq!(answer.status, 422);
-        let place = format!("{}:2:29: unknown field \"jbo\"", self.file.display());
-        assert!(answer.body.contains(&place), "{}", answer.body);
-        assert!(answer.body.contains("did you mean \"job\"?"), "{}", answer.body);
+        let response = self.reload(WRONG);
+        assert_eq!(response.status, 422);
+        let position = format!("{}:2:29: unknown field \"jbo\"", self.file.display());
+        assert!(response.body.contains(&position), "{}", response.body);
+        assert!(response.body.contains("did you mean \"job\"?"), "{}", response.body);
         assert_eq!(self.number("mandoline_proxy_reload_last_refused"), 1);
-        let answer = self.reload(&format!("handover: elsewhere\n{PLAIN}"));
-        assert_eq!(answer.status, 422);
-        assert!(answer.body.contains("handover cannot change while the proxy runs"), "{answer:?}");
+        let response = self.reload(&format!("handover: elsewhere\n{PLAIN}"));
+        assert_eq!(response.status, 422);
+        assert!(
+            response.body.contains("handover cannot change while the proxy runs"),
+            "{response:?}"
+        );
         // The flag overrides the file, so nothing has changed.
-        let answer = self.reload(&format!("workers: 7\n{PLAIN}"));
-        assert_eq!(answer.status, 200, "{answer:?}");
+        let response = self.reload(&format!("workers: 7\n{PLAIN}"));
+        assert_eq!(response.status, 200, "{response:?}");
         assert_eq!(self.number("mandoline_proxy_reload_last_refused"), 0);
     }
 
@@ -252,8 +258,7 @@ impl Scene {
         assert_eq!(refused.status, 422);
         let assigners = self.cluster.addresses()[0].to_string();
         let add = ["pause", "add", "--job", "kv", "--for", "10m", "--assigners", &assigners];
-        let added = run(&add);
-        assert_success(&added);
+        assert_success(&run(&add));
         until("the pause to be in force", || {
             let state = ask(self.proxy.admin, "GET", "/api/state", "").unwrap().body;
             state.contains("\"in_force\":true").then_some(())

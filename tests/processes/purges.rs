@@ -25,12 +25,12 @@ fn serve() -> SocketAddr {
                 continue;
             }
             let body = format!("answer {number}");
-            let answer = format!(
+            let response = format!(
                 "HTTP/1.1 200 OK\r\ncontent-length: {}\r\nconnection: close\r\ncache-control: max-age=600\r\n\
                  cache-groups: \"shop\"\r\ncache-group-invalidation: \"shop\"\r\n\r\n{body}",
                 body.len()
             );
-            drop(stream.write_all(answer.as_bytes()));
+            drop(stream.write_all(response.as_bytes()));
         }
     });
     address
@@ -57,9 +57,9 @@ impl CachingProxy {
     }
 
     fn ask(&self, method: &str, path: &str) -> String {
-        let answer = ask(self.requests, method, path, "").unwrap();
-        assert_eq!(answer.status, 200, "{answer:?}");
-        answer.body
+        let response = ask(self.requests, method, path, "").unwrap();
+        assert_eq!(response.status, 200, "{response:?}");
+        response.body
     }
 
     /// Waits until a stored response is gone.

@@ -30,7 +30,7 @@ fn those_who_outlive_a_wiped_cluster_believe_the_new_one() {
     let served = || {
         until("all keys to be served", || {
             let put = |key| ask(front.parse().unwrap(), "PUT", &format!("/kv/{key}"), "v");
-            (0..32).all(|key| put(key).is_some_and(|answer| answer.status == 204)).then_some(())
+            (0..32).all(|key| put(key).is_some_and(|response| response.status == 204)).then_some(())
         });
     };
     served();

@@ -33,7 +33,7 @@ fn a_refused_process_says_why_and_takes_up_a_corrected_access_file() {
     access(["serve other", "call other"]);
     let ports = free_ports(4);
     let [assigner, peer, proxy, admin] =
-        [0, 1, 2, 3].map(|place: usize| local(ports[place]).to_string());
+        [0, 1, 2, 3].map(|index: usize| local(ports[index]).to_string());
     let args = ["assigner", "--init", "--listen", &assigner, "--peer-listen", &peer];
     let file = ["--data-dir", &path("data"), "--access-file", &path("access.yaml")];
     let _node = Process::start(&[&args[..], &file, &["--token-file", &nodes]].concat());
@@ -45,16 +45,16 @@ fn a_refused_process_says_why_and_takes_up_a_corrected_access_file() {
     let task = Process::start(&[&args[..], &with, &[&tasks]].concat());
     let args = ["proxy", "--job", "kv", "--key", "path:1", "--listen", &proxy, "--admin", &admin];
     let follower = Process::start(&[&args[..], &with, &[&proxies]].concat());
-    for (process, says) in [
+    for (process, expected) in [
         (&task, "tasks may not do this: it needs the right `serve kv` in the access file"),
         (&follower, "proxies may not do this: it needs the right `call kv` in the access file"),
     ] {
-        process.until_logged(says);
+        process.until_logged(expected);
     }
     assert!(!task.stderr().contains("if no assigner runs there"), "{}", task.stderr());
     access(["serve kv", "proxy"]);
     until("the key to be served", || {
-        ask(proxy.parse().unwrap(), "PUT", "/kv/a", "1").filter(|answer| answer.status == 204)
+        ask(proxy.parse().unwrap(), "PUT", "/kv/a", "1").filter(|response| response.status == 204)
     });
     let log = follower.stderr();
     let refusals = log.lines().filter(|line| line.contains("A server refuses this process"));

@@ -8,7 +8,7 @@ use std::time::Duration;
 use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_lab::bench::processes::ProxyOptions;
 use mandoline_tests::command::run;
-use mandoline_tests::http::{Answer, ask};
+use mandoline_tests::http::{HttpResponse, ask};
 use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::ports::free_addresses;
 use mandoline_tests::process::Process;
@@ -19,14 +19,14 @@ const KEY: &str = "/kv/a";
 const ALL: &str = "0000000000000000..ffffffffffffffff";
 
 /// Sends a request through a proxy, and calls `meanwhile` once the proxy holds it.
-fn ask_held(proxy: SocketAddr, admin: SocketAddr, meanwhile: impl FnOnce()) -> Answer {
-    let asked = thread::spawn(move || ask(proxy, "PUT", KEY, "1"));
+fn ask_held(proxy: SocketAddr, admin: SocketAddr, meanwhile: impl FnOnce()) -> HttpResponse {
+    let request = thread::spawn(move || ask(proxy, "PUT", KEY, "1"));
     until("the proxy to hold the request", || {
         let page = ask(admin, "GET", "/metrics", "")?.body;
         page.lines().any(|line| line == "mandoline_proxy_requests_held 1").then_some(())
     });
     meanwhile();
-    asked.join().unwrap().expect("the proxy answers")
+    request.join().unwrap().expect("the proxy answers")
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -44,19 +44,19 @@ async fn an_exclusive_key_is_held_while_no_assigner_answers_and_then_the_cause_i
     let flags = vec!["--hold-wait".to_owned(), "1s".to_owned()];
     let hasty = ProxyOptions { flags, ..ProxyOptions::default() };
     let hasty = cluster.start_proxy("hasty", hasty).await.unwrap();
-    let is_refused = || ask(task.address, "GET", KEY, "").filter(|answer| answer.status == 503);
+    let is_refused = || ask(task.address, "GET", KEY, "").filter(|response| response.status == 503);
 
     let node = cluster.nodes[0].process.as_ref().unwrap();
     node.signal(Signal::STOP).unwrap();
     until("the lease to end", is_refused);
-    let answer = ask_held(patient.address, patient.admin, || node.signal(Signal::CONT).unwrap());
-    assert!(answer.status < 300, "{answer:?}");
+    let response = ask_held(patient.address, patient.admin, || node.signal(Signal::CONT).unwrap());
+    assert!(response.status < 300, "{response:?}");
 
     cluster.kill_nodes();
     until("the lease to end again", is_refused);
-    let answer = ask(hasty.address, "GET", KEY, "").unwrap();
-    assert_eq!(answer.status, 503, "{answer:?}");
-    assert!(answer.body.contains("no assigner answers"), "{answer:?}");
+    let response = ask(hasty.address, "GET", KEY, "").unwrap();
+    assert_eq!(response.status, 503, "{response:?}");
+    assert!(response.body.contains("no assigner answers"), "{response:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -69,16 +69,16 @@ async fn an_affinity_key_is_served_also_if_the_proxy_learns_late_that_it_has_mov
     let pin = |to: &str| {
         let pinned = run(&["assignment", "pin", "kv", ALL, to, "--assigners", &assigner]);
         assert!(pinned.status.success(), "{pinned:?}");
-        let place = tasks.iter().find(|task| task.name == to).unwrap().address;
+        let address = tasks.iter().find(|task| task.name == to).unwrap().address;
         until("the task to serve the key", || {
-            ask(place, "PUT", KEY, "1").filter(|answer| answer.status < 300)
+            ask(address, "PUT", KEY, "1").filter(|response| response.status < 300)
         });
     };
     pin("kv-0");
 
-    // The proxy knows only what this distributor tells.
+    // The proxy gets assignments only from this distributor.
     let [between, listen, admin] = free_addresses();
-    let place = between.to_string();
+    let address = between.to_string();
     let mut distributor = Process::start(&[
         "distributor",
         "--job",
@@ -86,19 +86,19 @@ async fn an_affinity_key_is_served_also_if_the_proxy_learns_late_that_it_has_mov
         "--upstream",
         &assigner,
         "--listen",
-        &place,
+        &address,
     ]);
     distributor.line("distributor: serving kv");
     let at = listen.to_string();
     let operators = admin.to_string();
-    let proxy = ["proxy", "--assigners", &place, "--listen", &at, "--admin", &operators];
+    let proxy = ["proxy", "--assigners", &address, "--listen", &at, "--admin", &operators];
     let _proxy = Process::start(&proxy);
     until("the proxy to serve the key", || {
-        ask(listen, "PUT", KEY, "1").filter(|answer| answer.status < 300)
+        ask(listen, "PUT", KEY, "1").filter(|response| response.status < 300)
     });
 
     distributor.signal(Signal::STOP);
     pin("kv-1");
-    let answer = ask_held(listen, admin, || distributor.signal(Signal::CONT));
-    assert!(answer.status < 300, "{answer:?}");
+    let response = ask_held(listen, admin, || distributor.signal(Signal::CONT));
+    assert!(response.status < 300, "{response:?}");
 }

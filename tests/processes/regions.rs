@@ -38,11 +38,11 @@ balance_every: 1s
 ";
 
 /// One cluster of assigners for two regions, and a job with keys in both.
-struct Land {
+struct ControlPlane {
     nodes: Nodes,
 }
 
-impl Land {
+impl ControlPlane {
     fn start() -> Self {
         let nodes = Nodes::spawn(3, &[]);
         until_job_applied(&nodes.list, SPEC);
@@ -72,8 +72,7 @@ impl Land {
             };
             page["slices"].as_array()?.iter().all(|slice| is_home(slice).is_some()).then_some(())
         });
-        let frozen = self.nodes.run(&["assignment", "freeze", "kv"]);
-        assert_success(&frozen);
+        assert_success(&self.nodes.run(&["assignment", "freeze", "kv"]));
         let page = self.nodes.json(&["assignment", "show", "kv"]);
         let generation = page["generation"].as_str().unwrap();
         generation.rsplit('.').next().unwrap().parse().unwrap()
@@ -88,13 +87,13 @@ fn keys(upper: bool) -> impl Iterator<Item = String> {
 
 /// An answer with its head, in lower case.
 #[derive(Debug)]
-struct Seen {
+struct RoutedResponse {
     status: u16,
     head: String,
     body: String,
 }
 
-impl Seen {
+impl RoutedResponse {
     /// Returns the proxies and tasks that forwarded the request, in order.
     fn via(&self) -> Vec<String> {
         let lines = self.head.lines().filter_map(|line| line.strip_prefix("via: "));
@@ -106,17 +105,17 @@ impl Seen {
     }
 }
 
-fn fetch(address: SocketAddr, key: &str) -> Option<Seen> {
+fn fetch(address: SocketAddr, key: &str) -> Option<RoutedResponse> {
     let mut stream = TcpStream::connect_timeout(&address, TEST_TIMEOUT).ok()?;
     stream.set_read_timeout(Some(TEST_TIMEOUT)).ok()?;
     let head = format!("GET /kv/{key} HTTP/1.1\r\nhost: shop.example\r\nconnection: close\r\n\r\n");
     stream.write_all(head.as_bytes()).ok()?;
-    let mut answer = vec![];
-    stream.read_to_end(&mut answer).ok()?;
-    let answer = text(&answer);
-    let (head, body) = answer.split_once("\r\n\r\n")?;
+    let mut response = vec![];
+    stream.read_to_end(&mut response).ok()?;
+    let response = text(&response);
+    let (head, body) = response.split_once("\r\n\r\n")?;
     let status = head.split(' ').nth(1)?.parse().ok()?;
-    Some(Seen { status, head: head.to_lowercase(), body: body.to_owned() })
+    Some(RoutedResponse { status, head: head.to_lowercase(), body: body.to_owned() })
 }
 
 struct Proxy {
@@ -128,7 +127,7 @@ struct Proxy {
 
 impl Proxy {
     fn new(
-        land: &Land,
+        control: &ControlPlane,
         region: &str,
         gateways: &[SocketAddr],
         beyond: &str,
@@ -141,7 +140,7 @@ impl Proxy {
             "--region",
             region,
             "--assigners",
-            &land.nodes.list,
+            &control.nodes.list,
             "--listen",
             &listen.to_string(),
             "--admin",
@@ -187,12 +186,12 @@ fn by_proxies_a_local_key_is_served_near_and_a_remote_one_where_it_lives() {
 
 #[test]
 fn a_home_without_a_task_is_an_alarm() {
-    let land = Land::start();
+    let control = ControlPlane::start();
     let task =
         ["demo", "task", "--name", "eu-0", "--label", "region=eu", "--listen", "127.0.0.1:0"];
-    let _task = Process::start(&[&task[..], &["--assigners", &land.nodes.list]].concat());
+    let _task = Process::start(&[&task[..], &["--assigners", &control.nodes.list]].concat());
     until("the alarm", || {
-        let check = text(&land.nodes.run(&["check"]).stdout);
+        let check = text(&control.nodes.run(&["check"]).stdout);
         assert!(!check.contains("region eu has no task"), "{check}");
         check.contains("region us has no task").then_some(())
     });
@@ -207,25 +206,26 @@ struct TwoRegions {
     here: String,
     there: String,
     _tasks: [Process; 2],
-    _land: Land,
+    _control: ControlPlane,
 }
 
 impl TwoRegions {
     fn start() -> Self {
-        let land = Land::start();
+        let control = ControlPlane::start();
         let ports = free_ports(8);
         let task = |name: &str, region: &str, port: u16| {
             let label = format!("region={region}");
             let listen = local(port).to_string();
-            let place = ["--label", &label, "--listen", &listen, "--assigners", &land.nodes.list];
-            Process::start(&[&["demo", "task", "--name", name], &place[..]].concat())
+            let address_flags =
+                ["--label", &label, "--listen", &listen, "--assigners", &control.nodes.list];
+            Process::start(&[&["demo", "task", "--name", name], &address_flags[..]].concat())
         };
         let tasks = [task("eu-0", "eu", ports[0]), task("us-0", "us", ports[1])];
-        let generation = land.settles(&["eu-0", "us-0"]);
+        let generation = control.settles(&["eu-0", "us-0"]);
         let us_at = [(ports[2], ports[3]), (ports[4], ports[5])];
         let gateways = us_at.map(|(listen, _)| local(listen));
-        let near = Proxy::new(&land, "eu", &gateways, "us", (ports[6], ports[7]));
-        let far = us_at.map(|at| Proxy::new(&land, "us", &[near.listen], "eu", at));
+        let near = Proxy::new(&control, "eu", &gateways, "us", (ports[6], ports[7]));
+        let far = us_at.map(|at| Proxy::new(&control, "us", &[near.listen], "eu", at));
         for proxy in far.iter().chain([&near]) {
             // The proxy may have asked a node with an older assignment.
             until("a proxy to know what has settled", || {
@@ -234,7 +234,7 @@ impl TwoRegions {
             });
         }
         let [here, there] = [false, true].map(|upper| keys(upper).next().unwrap());
-        Self { near, far, us_task: ports[1], here, there, _tasks: tasks, _land: land }
+        Self { near, far, us_task: ports[1], here, there, _tasks: tasks, _control: control }
     }
 
     /// Returns the gateway that forwarded a request from eu.
@@ -305,7 +305,7 @@ impl TwoRegions {
 }
 
 /// Requests a key through a proxy, and checks which task answers.
-fn served(proxy: &Proxy, key: &str, by: &str) -> Seen {
+fn served(proxy: &Proxy, key: &str, by: &str) -> RoutedResponse {
     let seen = fetch(proxy.listen, key).unwrap();
     // The sample cache has no value for the key, and answers 404.
     assert_eq!((seen.status, seen.field("mandoline-task")), (404, Some(by)), "{seen:?}");
@@ -313,7 +313,7 @@ fn served(proxy: &Proxy, key: &str, by: &str) -> Seen {
 }
 
 /// Returns the proxy that forwarded the request, if it was only one.
-fn only_hop(seen: &Seen) -> String {
+fn only_hop(seen: &RoutedResponse) -> String {
     let [hop] = &seen.via()[..] else { panic!("one hop: {seen:?}") };
     hop.clone()
 }
@@ -364,7 +364,7 @@ struct App {
 impl App {
     fn start(
         runtime: &Runtime,
-        land: &Land,
+        control: &ControlPlane,
         (name, region): (&'static str, &str),
         gateways: &[(&str, SocketAddr)],
     ) -> Self {
@@ -372,39 +372,42 @@ impl App {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
             let address = listener.local_addr().unwrap();
             let slicelet = Slicelet::builder("kv", name, &address.to_string())
-                .assigners(land.nodes.list.split(','))
+                .assigners(control.nodes.list.split(','))
                 .label("region", region);
             let slicelet = Arc::new(slicelet.start().unwrap());
-            let clerk = Clerk::builder("kv").sources(land.nodes.list.split(',')).start().unwrap();
+            let clerk =
+                Clerk::builder("kv").sources(control.nodes.list.split(',')).start().unwrap();
             let gateways = gateways.iter().map(|(of, at)| format!("{of}={at}").parse().unwrap());
             let gateways = Gateways::new(region.parse().unwrap(), gateways).unwrap();
             let routing = Routing::new(clerk, KeyFrom::path(1)).by_gateways(gateways);
             let layer = BackhaulLayer::routed(name, Arc::clone(&slicelet), routing);
-            let app =
-                axum::Router::new().route("/kv/{key}", get(say)).with_state(name).layer(layer);
+            let app = axum::Router::new()
+                .route("/kv/{key}", get(describe_route))
+                .with_state(name)
+                .layer(layer);
             tokio::spawn(async { axum::serve(listener, app).await.unwrap() });
             Self { address }
         })
     }
 }
 
-async fn say(State(name): State<&'static str>, headers: HeaderMap) -> String {
+async fn describe_route(State(name): State<&'static str>, headers: HeaderMap) -> String {
     let signed = headers.get_all("via").iter().map(|via| via.to_str().unwrap().to_owned());
     format!("{name} by [{}]", signed.collect::<Vec<_>>().join(", "))
 }
 
 #[test]
 fn by_the_application_a_local_key_is_served_near_and_a_remote_one_where_it_lives() {
-    let land = Land::start();
+    let control = ControlPlane::start();
     let runtime = Runtime::new().unwrap();
-    let us = ["us-0", "us-1"].map(|name| App::start(&runtime, &land, (name, "us"), &[]));
+    let us = ["us-0", "us-1"].map(|name| App::start(&runtime, &control, (name, "us"), &[]));
     // Only one task of the other data centre can be reached, over a link.
     let mut link = Link::to(&runtime, us[1].address);
-    let eu = App::start(&runtime, &land, ("eu-0", "eu"), &[("us", link.near)]);
-    land.settles(&["eu-0", "us-0", "us-1"]);
+    let eu = App::start(&runtime, &control, ("eu-0", "eu"), &[("us", link.near)]);
+    control.settles(&["eu-0", "us-0", "us-1"]);
     let here = keys(false).next().unwrap();
-    let there = keys(true).find(|key| land.owner(key).as_deref() == Some("us-0")).unwrap();
-    let at_gateway = keys(true).find(|key| land.owner(key).as_deref() == Some("us-1")).unwrap();
+    let there = keys(true).find(|key| control.owner(key).as_deref() == Some("us-0")).unwrap();
+    let at_gateway = keys(true).find(|key| control.owner(key).as_deref() == Some("us-1")).unwrap();
     let answers = |at: &App, key: &str, body: &str| {
         // Callers get the last assignment a moment after the command line.
         until(body, || {
@@ -449,7 +452,7 @@ fn by_the_application_a_local_key_is_served_near_and_a_remote_one_where_it_lives
 #[test]
 fn what_a_proxy_cannot_use_is_refused_before_it_starts() {
     let gateway = ["--gateway", "us=10.8.0.1:8080"];
-    for (args, says) in [
+    for (args, expected) in [
         (&["--gateway", "us=10.8.0.1:8080"][..], "give it with --region"),
         (&["--region", "us", gateway[0], gateway[1]], "is a gateway of this caller's own region"),
         (
@@ -462,7 +465,7 @@ fn what_a_proxy_cannot_use_is_refused_before_it_starts() {
         (&["--region", "eu", "--gateway", "us=10.8.0.1"], "is no address: give host:port"),
         (&["--key", "path:0/"], "is no key source"),
     ] {
-        assert_fails(&[&["proxy", "--listen", "127.0.0.1:0"], args].concat(), 2, says);
+        assert_fails(&[&["proxy", "--listen", "127.0.0.1:0"], args].concat(), 2, expected);
     }
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("proxy.yaml");

@@ -41,7 +41,7 @@ impl Pair {
         let addresses: Vec<String> =
             free_ports(4).into_iter().map(|port| local(port).to_string()).collect();
         let write = |name: &str, content: &str| write_file(dir.path(), name, content);
-        let node = |place: usize, rogue: &str, how: &[&str]| {
+        let node = |index: usize, rogue: &str, how: &[&str]| {
             let rights = [
                 ("nodes", "peer"),
                 ("ann", "admin"),
@@ -53,13 +53,13 @@ impl Pair {
                 format!("  {name}: {{tokens: {}, may: {may}}}\n", digest(&token(name)))
             };
             let access = write(
-                &format!("access-{place}"),
+                &format!("access-{index}"),
                 &format!("callers:\n{}", rights.map(caller).concat()),
             );
             let own = write("nodes", &token("nodes"));
-            let data = dir.path().join(place.to_string());
-            let listen = &addresses[2 * place];
-            let peer = &addresses[2 * place + 1];
+            let data = dir.path().join(index.to_string());
+            let listen = &addresses[2 * index];
+            let peer = &addresses[2 * index + 1];
             let access = ["--access-file", &access, "--token-file", &own];
             let node =
                 spawn_node(listen, peer, data.to_str().unwrap(), &[&access[..], how].concat());
@@ -78,8 +78,7 @@ impl Pair {
             &addresses[2],
         ];
         // The scripted task sends no heartbeats.
-        let applied = run_with(&args, "{name: kv, heartbeat: 10s, lease: 60s}");
-        assert_success(&applied);
+        assert_success(&run_with(&args, "{name: kv, heartbeat: 10s, lease: 60s}"));
         Self { _nodes: nodes, addresses, dir }
     }
 

@@ -34,7 +34,7 @@ struct Machines {
     new: Vec<String>,
 }
 
-/// The processes: their kind, and the place of their certificate. The others show a token.
+/// The processes: their kind, and the index of their certificate. The others show a token.
 const PROCESSES: [(&str, Option<usize>); 9] = [
     ("node-0", Some(2)),
     ("node-1", Some(2)),
@@ -92,8 +92,8 @@ impl Machines {
             let write = |name, text: &str| fs::write(self.file(process, name), text).unwrap();
             write("ca", &authorities);
             match certificate {
-                Some(place) => {
-                    write("certificate", &own[place]);
+                Some(index) => {
+                    write("certificate", &own[index]);
                     write("key", &own[0]);
                 }
                 None => write("token", &token(own, process.split('-').next().unwrap())),
@@ -144,17 +144,17 @@ async fn tokens_and_certificates_are_replaced_and_nothing_fails() {
             copy
         });
     let ports = free_ports(8);
-    let at = |place: usize| local(ports[place]).to_string();
-    let seats: Vec<String> =
+    let at = |index: usize| local(ports[index]).to_string();
+    let members: Vec<String> =
         (0..3).map(|node| format!("{}/{}", at(2 * node), ports[2 * node + 1])).collect();
-    let seats = seats.join(",");
+    let members = members.join(",");
     let assigners = [at(0), at(2), at(4)].join(",");
     let start_node = |node: usize| {
         let name = format!("node-{node}");
         let listen = at(2 * node);
         let peer = at(2 * node + 1);
         let data = machines.file(&name, "data");
-        let args = ["assigner", "--peers", &seats, "--listen", &listen, "--peer-listen", &peer];
+        let args = ["assigner", "--peers", &members, "--listen", &listen, "--peer-listen", &peer];
         machines.start(&name, &[&args[..], &["--data-dir", &data]].concat())
     };
     let all_agree = |what: &str| {
@@ -193,8 +193,8 @@ async fn tokens_and_certificates_are_replaced_and_nothing_fails() {
     let more = ["--listen", &at(6), "--admin", &at(7), "--workers", "1"];
     let _proxy = machines.start("proxy", &[&args[..], &more].concat());
     let served = |method| {
-        let answer = ask(local(ports[6]), method, "/kv/a", "1");
-        answer.filter(|answer| matches!(answer.status, 204 | 404))
+        let response = ask(local(ports[6]), method, "/kv/a", "1");
+        response.filter(|response| matches!(response.status, 204 | 404))
     };
     until("both jobs to be served", || served("PUT").and_then(|_| served("GET")));
 
@@ -204,8 +204,8 @@ async fn tokens_and_certificates_are_replaced_and_nothing_fails() {
     for (step, certificates, files) in [(1, 1, 1), (2, 2, 1), (3, 3, 2)] {
         machines.step(step, |process| {
             // Only nodes say when they have read their files.
-            let Some(place) = process.strip_prefix("node-") else { return };
-            let node = &nodes[place.parse::<usize>().unwrap()];
+            let Some(index) = process.strip_prefix("node-") else { return };
+            let node = &nodes[index.parse::<usize>().unwrap()];
             until(&format!("{process} to follow step {step}"), || {
                 let log = node.stderr();
                 let count = |line| log.matches(line).count();
@@ -216,10 +216,10 @@ async fn tokens_and_certificates_are_replaced_and_nothing_fails() {
         });
     }
     // Each connection opens anew, with what the files have by now.
-    for (place, node) in nodes.iter_mut().enumerate() {
+    for (index, node) in nodes.iter_mut().enumerate() {
         node.signal(Signal::TERM);
         assert_eq!(node.ended(), Some(0), "{}", node.stderr());
-        *node = start_node(place);
+        *node = start_node(index);
         all_agree("the restarted node to be back");
     }
     let took = began.elapsed().as_secs_f64();
@@ -229,11 +229,11 @@ async fn tokens_and_certificates_are_replaced_and_nothing_fails() {
     }
     println!("{} requests within {took:.0} s", outcomes.len());
     let is_served = |outcome: &&Outcome| {
-        outcome.answer.as_ref().is_ok_and(|answer| matches!(answer.status, 200 | 204 | 404))
+        outcome.response.as_ref().is_ok_and(|response| matches!(response.status, 200 | 204 | 404))
     };
     assert_none("requests failed", outcomes.iter().filter(|outcome| !is_served(outcome)));
 
-    // What is old counts no longer.
+    // The old token and the old certificate are refused.
     let ca = machines.file("ann", "ca");
     let refused = |how: &[&str]| {
         text(&run(&[&["status", "--assigners", &at(0), "--tls-ca", &ca], how].concat()).stderr)

@@ -13,7 +13,7 @@ use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::wait::TEST_TIMEOUT;
 use serde_json::Value;
 
-use crate::agent::{ANY, Plain, agent};
+use crate::agent::{ANY, PlainServer, agent};
 use crate::alarms::raised;
 use crate::callers::{Callers, ask, assert_none};
 
@@ -36,9 +36,9 @@ fn flags(words: &str) -> ProxyOptions {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn callers_stay_in_their_zone_until_a_task_there_fails() {
     let cluster = cluster_with_job(1, &spread()).await;
-    let near = Plain::start("near", ANY).await;
-    let other = Plain::start("other", ANY).await;
-    let far = [Plain::start("far-1", ANY).await, Plain::start("far-2", ANY).await];
+    let near = PlainServer::start("near", ANY).await;
+    let other = PlainServer::start("other", ANY).await;
+    let far = [PlainServer::start("far-1", ANY).await, PlainServer::start("far-2", ANY).await];
     let lines = [(&near, "a"), (&other, "a"), (&far[0], "b"), (&far[1], "b")]
         .map(|(task, zone)| format!("{} zone={zone}\n", task.listed()));
     let list = cluster.dir().join("tasks");
@@ -57,21 +57,21 @@ async fn callers_stay_in_their_zone_until_a_task_there_fails() {
         let mut tasks = vec![];
         let mut connection = None;
         for key in 0..60 {
-            let answer = ask(&mut connection, proxy.address, "GET", key).await.ok()?;
-            tasks.push(answer.task.filter(|_| answer.status == 200)?);
+            let response = ask(&mut connection, proxy.address, "GET", key).await.ok()?;
+            tasks.push(response.task.filter(|_| response.status == 200)?);
         }
         tasks.sort();
         tasks.dedup();
         Some(tasks)
     };
-    let look = async |_: &Cluster| (answers().await? == ["near", "other"]).then_some(());
-    cluster.until("the near zone to answer", TEST_TIMEOUT, look).await.unwrap();
+    let poll = async |_: &Cluster| (answers().await? == ["near", "other"]).then_some(());
+    cluster.until("the near zone to answer", TEST_TIMEOUT, poll).await.unwrap();
 
     let callers = Callers::start(proxy.address, 60);
     near.fails.store(true, Ordering::Relaxed);
-    let look = async |_: &Cluster| (!answers().await?.contains(&"near".to_owned())).then_some(());
+    let poll = async |_: &Cluster| (!answers().await?.contains(&"near".to_owned())).then_some(());
     cluster
-        .until("the far zone to answer for the one that fails", TEST_TIMEOUT, look)
+        .until("the far zone to answer for the one that fails", TEST_TIMEOUT, poll)
         .await
         .unwrap();
     // The leader gets reports of the failures, and shows them. The task keeps its slices, because
@@ -108,24 +108,24 @@ async fn an_assignment_that_may_be_too_old_is_not_gone_by_where_callers_say_so()
     cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
     let strict = cluster.start_proxy("strict", flags("--max-staleness 500ms")).await.unwrap();
     let any = cluster.start_proxy("any", ProxyOptions::default()).await.unwrap();
-    let status = |address| get(address, "PUT", "/kv/key", "").map(|answer| answer.status);
-    let look = async |_: &Cluster| (status(strict.address)? < 300).then_some(());
-    cluster.until("a request to be served", TEST_TIMEOUT, look).await.unwrap();
+    let status = |address| get(address, "PUT", "/kv/key", "").map(|response| response.status);
+    let poll = async |_: &Cluster| (status(strict.address)? < 300).then_some(());
+    cluster.until("a request to be served", TEST_TIMEOUT, poll).await.unwrap();
 
     let callers = Callers::start(any.address, 6);
     cluster.kill_nodes();
-    let look = async |_: &Cluster| {
-        let answer = get(strict.address, "GET", "/kv/key", "")?;
-        (answer.status == 503).then_some(answer.body)
+    let poll = async |_: &Cluster| {
+        let response = get(strict.address, "GET", "/kv/key", "")?;
+        (response.status == 503).then_some(response.body)
     };
-    let told = cluster.until("the old assignment to be refused", TEST_TIMEOUT, look).await.unwrap();
-    assert!(told.contains("may be older than 500ms: no source has sent updates for"), "{told}");
+    let body = cluster.until("the old assignment to be refused", TEST_TIMEOUT, poll).await.unwrap();
+    assert!(body.contains("may be older than 500ms: no source has sent updates for"), "{body}");
     // Callers without a maximum age continue as before.
     assert_none("requests failed", callers.stop().await.iter().filter(|o| !o.is_good()));
 
     cluster.start_node(0).unwrap();
-    let look = async |_: &Cluster| (status(strict.address)? < 300).then_some(());
-    cluster.until("requests to be served again", TEST_TIMEOUT, look).await.unwrap();
+    let poll = async |_: &Cluster| (status(strict.address)? < 300).then_some(());
+    cluster.until("requests to be served again", TEST_TIMEOUT, poll).await.unwrap();
 }
 
 fn job(cluster: &Cluster) -> Option<Value> {

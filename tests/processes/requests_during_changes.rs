@@ -42,7 +42,7 @@ const CALL_EVERY: Duration = Duration::from_millis(10);
 
 /// The answers that a caller got.
 #[derive(Debug, Default)]
-struct Told {
+struct CallResults {
     /// By the task that answered.
     answers: BTreeMap<String, u64>,
     errors: Vec<String>,
@@ -50,48 +50,53 @@ struct Told {
 
 /// Ends a caller, and receives its answers meanwhile.
 #[derive(Clone, Debug, Default)]
-struct Hand {
+struct CallerHandle {
     stop: CancellationToken,
     answers: Arc<AtomicU64>,
 }
 
 /// Calls for one key after another until told to stop.
-async fn keep_calling(hand: Hand, call: impl AsyncFn(String) -> Result<String, String>) -> Told {
-    let mut told = Told::default();
+async fn keep_calling(
+    handle: CallerHandle,
+    call: impl AsyncFn(String) -> Result<String, String>,
+) -> CallResults {
+    let mut results = CallResults::default();
     let mut tick = interval(CALL_EVERY);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     for n in 0_u64.. {
         tokio::select! {
-            () = hand.stop.cancelled() => break,
+            () = handle.stop.cancelled() => break,
             _ = tick.tick() => {}
         }
         match timeout(DEADLINE, call(format!("key-{}", n % 997))).await {
             Ok(Ok(name)) => {
-                hand.answers.fetch_add(1, Ordering::Relaxed);
-                *told.answers.entry(name).or_default() += 1;
+                handle.answers.fetch_add(1, Ordering::Relaxed);
+                *results.answers.entry(name).or_default() += 1;
             }
-            Ok(Err(error)) => told.errors.push(error),
-            Err(_) => told.errors.push(format!("no answer within {DEADLINE:?}")),
+            Ok(Err(error)) => results.errors.push(error),
+            Err(_) => results.errors.push(format!("no answer within {DEADLINE:?}")),
         }
     }
-    told
+    results
 }
 
 fn get(uri: String, key: &str) -> Request<Empty<Bytes>> {
     Request::get(uri).header(KEY, key).body(Empty::new()).unwrap()
 }
 
-async fn text(answer: Result<Response<Incoming>, impl std::fmt::Debug>) -> Result<String, String> {
-    let answer = answer.map_err(|error| format!("{error:?}"))?;
-    let status = answer.status();
-    let body = answer.into_body().collect().await.map_err(|error| error.to_string())?.to_bytes();
+async fn text(
+    response: Result<Response<Incoming>, impl std::fmt::Debug>,
+) -> Result<String, String> {
+    let response = response.map_err(|error| format!("{error:?}"))?;
+    let status = response.status();
+    let body = response.into_body().collect().await.map_err(|error| error.to_string())?.to_bytes();
     let text = String::from_utf8_lossy(&body).into_owned();
     if status == StatusCode::OK { Ok(text) } else { Err(format!("{status}: {text}")) }
 }
 
 /// Calls through a gRPC stub.
-async fn by_stub(hand: Hand, channel: Channel) -> Told {
-    keep_calling(hand, async move |key| {
+async fn by_stub(handle: CallerHandle, channel: Channel) -> CallResults {
+    keep_calling(handle, async move |key| {
         let mut client = Grpc::new(channel.clone());
         client.ready().await.map_err(|status| status.to_string())?;
         let mut request = tonic::Request::new(String::new());
@@ -99,36 +104,36 @@ async fn by_stub(hand: Hand, channel: Channel) -> Told {
         request.extensions_mut().insert(Idempotent);
         let path = PathAndQuery::from_static("/t.Echo/Say");
         let codec = ProstCodec::<String, String>::default();
-        let answer = client.unary(request, path, codec).await;
-        Ok(answer.map_err(|status| status.to_string())?.into_inner())
+        let response = client.unary(request, path, codec).await;
+        Ok(response.map_err(|status| status.to_string())?.into_inner())
     })
     .await
 }
 
 /// Calls through an HTTP client with the routing layer.
-async fn by_layer(hand: Hand, clerk: Clerk) -> Told {
+async fn by_layer(handle: CallerHandle, clerk: Clerk) -> CallResults {
     let client = Client::builder(TokioExecutor::new()).build_http();
     let routing = Routing::with_timeout(clerk, KeyFrom::header(KEY), DEADLINE);
     let client = RouteLayer::from(routing).layer(client);
     let call = async move |key: String| {
         text(client.clone().oneshot(get("/".to_owned(), &key)).await).await
     };
-    keep_calling(hand, call).await
+    keep_calling(handle, call).await
 }
 
 /// Calls one address through a plain HTTP client, which retries if the answer asks for it.
-async fn at(hand: Hand, address: SocketAddr) -> Told {
+async fn at(handle: CallerHandle, address: SocketAddr) -> CallResults {
     let client = Client::builder(TokioExecutor::new()).build_http();
-    keep_calling(hand, async move |key| {
+    keep_calling(handle, async move |key| {
         loop {
             let uri = format!("http://{address}/kv/{key}");
-            let answer = client.request(get(uri, &key)).await;
-            let again = answer.as_ref().is_ok_and(|answer| {
-                answer.status() == StatusCode::SERVICE_UNAVAILABLE
-                    && answer.headers().contains_key("retry-after")
+            let response = client.request(get(uri, &key)).await;
+            let again = response.as_ref().is_ok_and(|response| {
+                response.status() == StatusCode::SERVICE_UNAVAILABLE
+                    && response.headers().contains_key("retry-after")
             });
             if !again {
-                return text(answer).await;
+                return text(response).await;
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -152,12 +157,12 @@ async fn tasks_come_leave_and_crash_and_no_caller_sees_an_error() {
     clerk.ready().await;
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
 
-    let mut hands = Vec::new();
+    let mut handles = Vec::new();
     let mut callers = JoinSet::new();
     for _ in 0..2 {
         let channel = Channel::builder(clerk.clone(), KeyFrom::metadata(KEY)).timeout(DEADLINE);
-        let [a, b, c, d] = std::array::from_fn(|_| Hand::default());
-        hands.extend([&a, &b, &c, &d].map(Hand::clone));
+        let [a, b, c, d] = std::array::from_fn(|_| CallerHandle::default());
+        handles.extend([&a, &b, &c, &d].map(CallerHandle::clone));
         let stub = by_stub(a, channel.build());
         let layer = by_layer(b, clerk.clone());
         let backhaul = at(c, entrance.address);
@@ -167,12 +172,12 @@ async fn tasks_come_leave_and_crash_and_no_caller_sees_an_error() {
         callers.spawn(async move { ("backhaul", backhaul.await) });
         callers.spawn(async move { ("proxy", proxy.await) });
     }
-    let answered = |hand: &Hand| hand.answers.load(Ordering::Relaxed);
+    let answered = |handle: &CallerHandle| handle.answers.load(Ordering::Relaxed);
     // Waits until every caller has more good answers.
     let go_on = async || {
-        let before: Vec<u64> = hands.iter().map(answered).collect();
+        let before: Vec<u64> = handles.iter().map(answered).collect();
         let all = async |_: &Cluster| {
-            let mut each = hands.iter().map(answered).zip(&before);
+            let mut each = handles.iter().map(answered).zip(&before);
             each.all(|(now, before)| now >= before + 40).then_some(())
         };
         cluster.until("every caller to be answered", TEST_TIMEOUT, all).await.unwrap();
@@ -188,11 +193,11 @@ async fn tasks_come_leave_and_crash_and_no_caller_sees_an_error() {
     crashes.process.kill();
     cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
     go_on().await;
-    hands.iter().for_each(|hand| hand.stop.cancel());
+    handles.iter().for_each(|handle| handle.stop.cancel());
     while let Some(caller) = callers.join_next().await {
-        let (which, told) = caller.unwrap();
-        assert!(told.errors.is_empty(), "{which}: {:?} of {told:?}", told.errors.first());
-        assert!(told.answers.len() >= 3, "{which}: {told:?}");
+        let (which, results) = caller.unwrap();
+        assert!(results.errors.is_empty(), "{which}: {:?} of {results:?}", results.errors.first());
+        assert!(results.answers.len() >= 3, "{which}: {results:?}");
     }
 }
 
@@ -200,7 +205,7 @@ async fn tasks_come_leave_and_crash_and_no_caller_sees_an_error() {
 const MOVES: usize = 12;
 
 /// Writes growing numbers to a key, and reads after each write. Returns the reads of an older
-/// number than the last acknowledged one. A miss is none.
+/// number than the last acknowledged one. A cache miss does not count.
 fn old_reads(proxy: SocketAddr, key: &str, stop: &CancellationToken) -> Vec<String> {
     let target = format!("/kv/{key}");
     let mut written = 0;
@@ -210,10 +215,10 @@ fn old_reads(proxy: SocketAddr, key: &str, stop: &CancellationToken) -> Vec<Stri
             break;
         }
         let put = ask(proxy, "PUT", &target, &number.to_string());
-        if put.is_some_and(|answer| answer.status == 204) {
+        if put.is_some_and(|response| response.status == 204) {
             written = number;
         }
-        let got = ask(proxy, "GET", &target, "").filter(|answer| answer.status == 200);
+        let got = ask(proxy, "GET", &target, "").filter(|response| response.status == 200);
         if let Some(got) = got
             && got.body.parse::<u64>().unwrap() < written
         {
@@ -232,11 +237,13 @@ fn keys_of_an_affinity_job_that_move_to_and_fro_never_show_an_old_value() {
     let listen = proxy.to_string();
     let _proxy = Process::start(&scene.to(&["proxy", "--listen", &listen, "--admin", &admin]));
     let write = |target: &str| {
-        until("a write", || ask(proxy, "PUT", target, "1").filter(|answer| answer.status == 204))
+        until("a write", || {
+            ask(proxy, "PUT", target, "1").filter(|response| response.status == 204)
+        })
     };
     write("/kv/first");
     let stop = &CancellationToken::new();
-    let mut kept = 0;
+    let mut values_moved = 0;
     let old: Vec<String> = std::thread::scope(|scope| {
         let clients =
             ["a", "b", "c", "d"].map(|key| scope.spawn(move || old_reads(proxy, key, stop)));
@@ -253,11 +260,11 @@ fn keys_of_an_affinity_job_that_move_to_and_fro_never_show_an_old_value() {
                 (former["slices"] == 0).then_some(())
             });
             let read = ask(proxy, "GET", &quiet, "");
-            kept += usize::from(read.is_some_and(|answer| answer.status == 200));
+            values_moved += usize::from(read.is_some_and(|response| response.status == 200));
         }
         drop(moving);
         clients.into_iter().flat_map(|client| client.join().unwrap()).collect()
     });
     assert!(old.is_empty(), "{} old values, such as {:?}", old.len(), old.first());
-    assert!(kept > 0, "no value came along in {MOVES} moves");
+    assert!(values_moved > 0, "no value came along in {MOVES} moves");
 }

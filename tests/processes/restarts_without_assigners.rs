@@ -92,12 +92,13 @@ fn a_task_that_is_restarted_without_any_assigner_serves_what_callers_send_it() {
     let proxy = ["proxy", "--job", "kv", "--listen", &listen, "--admin", &admin];
     let _proxy = Process::start(&[&proxy[..], &["--assigners", &node]].concat());
     let put = |key: usize| ask(local(ports[2]), "PUT", &format!("/kv/{key}"), "value");
-    let all_are_taken = || (0..64).all(|key| put(key).is_some_and(|answer| answer.status == 204));
+    let all_are_taken =
+        || (0..64).all(|key| put(key).is_some_and(|response| response.status == 204));
     until("the proxy to route", || all_are_taken().then_some(()));
     until("both to have kept an assignment with both in it", || {
         let [one, other] = [0, 1].map(|index| std::fs::read(path(&format!("kv-{index}"))).ok());
         let has =
-            |name: &[u8]| one.as_ref().is_some_and(|kept| kept.windows(4).any(|at| at == name));
+            |name: &[u8]| one.as_ref().is_some_and(|bytes| bytes.windows(4).any(|at| at == name));
         (one == other && has(b"kv-0") && has(b"kv-1")).then_some(())
     });
 

@@ -44,8 +44,8 @@ fn lock_task(cluster: &Cluster, name: &str) -> TaskProcess {
 async fn owners(tasks: &[TaskProcess; 2], key: usize) -> usize {
     let mut owners = 0;
     for task in tasks {
-        let answer = ask(&mut None, task.address, "GET", key).await;
-        owners += usize::from(answer.is_ok_and(|answer| matches!(answer.status, 200 | 404)));
+        let response = ask(&mut None, task.address, "GET", key).await;
+        owners += usize::from(response.is_ok_and(|response| matches!(response.status, 200 | 404)));
     }
     owners
 }
@@ -59,8 +59,8 @@ fn lose_and_restore(cluster: &mut Cluster, snapshot: &Path) {
     let data = cluster.nodes[0].data.display().to_string();
     let snapshot = snapshot.display().to_string();
     let restored = run(&["snapshot", "restore", &snapshot, "--data-dir", &data]);
-    let said = text(&restored.stdout) + &text(&restored.stderr);
-    assert!(restored.status.success() && said.contains("2 jobs as of 20"), "{said}");
+    let printed = text(&restored.stdout) + &text(&restored.stderr);
+    assert!(restored.status.success() && printed.contains("2 jobs as of 20"), "{printed}");
     for index in 0..cluster.nodes.len() {
         cluster.start_node(index).unwrap();
     }
@@ -147,7 +147,7 @@ fn a_file_that_is_no_whole_snapshot_changes_nothing() {
     let content = std::fs::read(&whole).unwrap();
     std::fs::write(&half, &content[..content.len() / 2]).unwrap();
     std::fs::write(&foreign, "name: kv\n").unwrap();
-    for (file, says) in [
+    for (file, expected) in [
         (&half, "checksum does not match"),
         (&foreign, "is no snapshot"),
         (&at("missing"), "No such file"),
@@ -156,8 +156,11 @@ fn a_file_that_is_no_whole_snapshot_changes_nothing() {
             [&["snapshot", "verify", file][..], &["snapshot", "restore", file, "--data-dir", &data]]
         {
             let output = run(args);
-            let said = text(&output.stderr);
-            assert!(output.status.code() == Some(2) && said.contains(says), "{args:?}: {said}");
+            let printed = text(&output.stderr);
+            assert!(
+                output.status.code() == Some(2) && printed.contains(expected),
+                "{args:?}: {printed}"
+            );
         }
     }
     assert!(!Path::new(&data).exists());
@@ -165,8 +168,11 @@ fn a_file_that_is_no_whole_snapshot_changes_nothing() {
     let saved = run(&scene.to(&["snapshot", "save", "-"]));
     std::fs::write(&half, &saved.stdout).unwrap();
     let verified = run(&["snapshot", "verify", &half]);
-    let said = text(&verified.stdout);
-    assert!(said.contains("1 job, 0 documents, 0 pauses") && said.contains("kv"), "{said}");
+    let printed = text(&verified.stdout);
+    assert!(
+        printed.contains("1 job, 0 documents, 0 pauses") && printed.contains("kv"),
+        "{printed}"
+    );
     // The directory of a node stays as it is.
     let used = scene.data_dir();
     let output = run(&["snapshot", "restore", &whole, "--data-dir", used]);
@@ -184,9 +190,9 @@ fn a_file_that_is_no_whole_snapshot_changes_nothing() {
         "--peer-listen",
         "127.0.0.1:0",
     ]);
-    let said = text(&output.stderr);
+    let printed = text(&output.stderr);
     assert!(
-        output.status.code() == Some(2) && said.contains("start this node with `--init`"),
-        "{said}"
+        output.status.code() == Some(2) && printed.contains("start this node with `--init`"),
+        "{printed}"
     );
 }

@@ -1,4 +1,4 @@
-//! Real tasks restart one after another under load, each when the gate allows it.
+//! Real tasks restart one after another under load, each when the restart gate allows it.
 //! No request fails. `core/src/leader/tests/rollouts.rs` checks how much load moves.
 
 use std::time::Duration;
@@ -27,15 +27,15 @@ fn job() -> JobSpec {
     }
 }
 
-/// Asks the gate by HTTP.
-fn gate(cluster: &Cluster, task: &str) -> (u16, Value) {
+/// Asks the restart gate by HTTP.
+fn may_restart(cluster: &Cluster, task: &str) -> (u16, Value) {
     let path = format!("/api/jobs/kv/tasks/{task}/may-restart");
-    let answer = ask(cluster.nodes[0].client, "GET", &path, "").expect("the node answers");
-    (answer.status, serde_json::from_str(&answer.body).expect("it answers in JSON"))
+    let response = ask(cluster.nodes[0].client, "GET", &path, "").expect("the node answers");
+    (response.status, serde_json::from_str(&response.body).expect("it answers in JSON"))
 }
 
-/// Asks the gate by the command line.
-fn command(cluster: &Cluster, task: &str) -> (Option<i32>, String) {
+/// Asks the restart gate by the command line.
+fn may_restart_command(cluster: &Cluster, task: &str) -> (Option<i32>, String) {
     let assigner = cluster.nodes[0].client.to_string();
     let args = ["task", "may-restart", task, "--job", "kv", "--assigners", &assigner];
     let output = run(&args);
@@ -53,10 +53,10 @@ async fn check(spec: &JobSpec) {
     until_all_carry(&cluster, "all to carry something").await;
     for (index, task) in tasks.iter_mut().enumerate() {
         let name = task.name.clone();
-        let look = async |cluster: &Cluster| (gate(cluster, &name).0 == 200).then_some(());
-        cluster.until("the gate to let the next one go", TEST_TIMEOUT, look).await.unwrap();
+        let poll = async |cluster: &Cluster| (may_restart(cluster, &name).0 == 200).then_some(());
+        cluster.until("the gate to let the next one go", TEST_TIMEOUT, poll).await.unwrap();
         if index == 0 {
-            at_the_gate(&cluster);
+            check_restart_gate(&cluster);
         }
         task.process.terminate().unwrap();
         let ended = task.process.wait_ended(TEST_TIMEOUT).await.unwrap();
@@ -70,33 +70,33 @@ async fn check(spec: &JobSpec) {
 }
 
 /// A task got permission a moment ago, so the others get none.
-fn at_the_gate(cluster: &Cluster) {
-    assert_eq!(gate(cluster, "kv-0").0, 200, "it may ask again");
-    let (status, page) = gate(cluster, "kv-1");
+fn check_restart_gate(cluster: &Cluster) {
+    assert_eq!(may_restart(cluster, "kv-0").0, 200, "it may ask again");
+    let (status, page) = may_restart(cluster, "kv-1");
     assert_eq!((status, &page["may_restart"]), (409, &Value::Bool(false)), "{page}");
     assert!(page["reason"].as_str().is_some_and(|why| why.contains("kv-0 was told")), "{page}");
-    let (code, text) = command(cluster, "kv-1");
+    let (code, text) = may_restart_command(cluster, "kv-1");
     assert_eq!(code, Some(1), "{text}");
     assert!(text.contains("kv-1 may not restart now: 1 may be unavailable at once"), "{text}");
-    let (code, text) = command(cluster, "kv-0");
+    let (code, text) = may_restart_command(cluster, "kv-0");
     assert_eq!(code, Some(0), "{text}");
-    let (code, text) = command(cluster, "kv-9");
+    let (code, text) = may_restart_command(cluster, "kv-9");
     assert_eq!(code, Some(2), "{text}");
     assert!(text.contains("no task kv-9"), "{text}");
-    assert_eq!(gate(cluster, "kv-9").0, 404);
-    assert_eq!(gate(cluster, "k%20v").0, 400);
+    assert_eq!(may_restart(cluster, "kv-9").0, 404);
+    assert_eq!(may_restart(cluster, "k%20v").0, 400);
 }
 
 /// Waits until each task has an eighth of its part. With so few requests the measured load is
 /// noisy, and balancing is slow.
 async fn until_all_carry(cluster: &Cluster, what: &str) -> pb::JobStatus {
-    let look = async |cluster: &Cluster| {
+    let poll = async |cluster: &Cluster| {
         let job = cluster.served("kv", TASKS, TEST_TIMEOUT).await.ok()?;
         let all: u64 = job.tasks.iter().map(|task| task.load).sum();
         let carries = |task: &pb::TaskStatus| task.load * TASKS as u64 * 8 > all;
         (all > 0 && job.tasks.iter().all(carries)).then_some(job)
     };
-    cluster.until(what, TEST_TIMEOUT, look).await.unwrap()
+    cluster.until(what, TEST_TIMEOUT, poll).await.unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -109,8 +109,8 @@ async fn the_last_task_does_not_wait_for_nobody() {
     task.process.terminate().unwrap();
     let ended = task.process.wait_ended(TEST_TIMEOUT).await.unwrap();
     assert!(ended.success(), "{ended}: {}", task.process.log_tail());
-    let said = task.process.log_tail();
-    assert!(said.contains("slices that no other task took over"), "{said}");
+    let printed = task.process.log_tail();
+    assert!(printed.contains("slices that no other task took over"), "{printed}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

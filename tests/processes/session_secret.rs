@@ -33,8 +33,9 @@ impl Caller {
     async fn tasks(&self) -> Vec<pb::Task> {
         let channel = self.connector.connect(&self.assigner.parse().unwrap()).await.unwrap();
         let mut client = AssignmentsClient::with_interceptor(channel, self.connector.authorize());
-        let asked = pb::WatchRequest { job: "ex".to_owned(), ..pb::WatchRequest::default() };
-        let mut updates = client.watch(asked).await.unwrap().into_inner();
+        let watch_request =
+            pb::WatchRequest { job: "ex".to_owned(), ..pb::WatchRequest::default() };
+        let mut updates = client.watch(watch_request).await.unwrap().into_inner();
         let mut whole = Vec::new();
         loop {
             match updates.message().await.unwrap().unwrap().update.unwrap() {
@@ -60,9 +61,9 @@ impl Caller {
     async fn leave(&self, first: Request) -> Reply {
         let channel = self.connector.connect(&self.assigner.parse().unwrap()).await.unwrap();
         let mut client = TasksClient::with_interceptor(channel, self.connector.authorize());
-        let said = [first, Request::Leave(pb::Leave::default())];
-        let said = said.map(|request| pb::SessionRequest { request: Some(request) });
-        let replies = client.session(tokio_stream::iter(said)).await.unwrap();
+        let messages = [first, Request::Leave(pb::Leave::default())];
+        let messages = messages.map(|request| pb::SessionRequest { request: Some(request) });
+        let replies = client.session(tokio_stream::iter(messages)).await.unwrap();
         let reply = timeout(TEST_TIMEOUT, replies.into_inner().message()).await.unwrap();
         reply.unwrap().unwrap().reply.unwrap()
     }
@@ -161,8 +162,8 @@ async fn only_the_process_that_registered_a_task_speaks_for_its_session() {
             match caller.leave(first.clone()).await {
                 Reply::Refused(refused) => {
                     assert_eq!(refused.code(), pb::RefusedCode::Invalid);
-                    let says = "task ex-0 belongs to another process: ";
-                    assert!(refused.message.starts_with(says), "{}", refused.message);
+                    let expected = "task ex-0 belongs to another process: ";
+                    assert!(refused.message.starts_with(expected), "{}", refused.message);
                 }
                 other => panic!("{first:?}: {other:?}"),
             }

@@ -148,7 +148,7 @@ impl SimulatedJob {
         for session in sessions {
             let generation = service.assignment().generation;
             service.tasks.insert(session, ReportWindow::new(service.now + lag, generation));
-            service.happen(LeaderEvent::Connected { job: service.job(), session });
+            service.handle(LeaderEvent::Connected { job: service.job(), session });
         }
         service
     }
@@ -194,7 +194,7 @@ impl SimulatedJob {
         };
         let generation = self.assignment().generation;
         self.tasks.insert(session, ReportWindow::new(self.now, generation));
-        self.happen(LeaderEvent::Connected { job: self.job(), session });
+        self.handle(LeaderEvent::Connected { job: self.job(), session });
         session
     }
 
@@ -225,7 +225,7 @@ impl SimulatedJob {
             self.now += STEP;
             let due: Vec<SessionId> = self.tasks.keys().copied().collect();
             for session in due {
-                self.happen(LeaderEvent::Heartbeat { job: self.job(), session });
+                self.handle(LeaderEvent::Heartbeat { job: self.job(), session });
                 if self.now.since(self.tasks[&session].began) >= self.spec.report_every {
                     self.report(session);
                 }
@@ -267,7 +267,7 @@ impl SimulatedJob {
         report.hot = named.filter(|hot| report.load_around(hot.slice()).is_some()).collect();
         // An assigner also refuses a window of more than an hour.
         if let Ok(report) = report.try_into() {
-            self.happen(LeaderEvent::Reported { job: self.job(), report });
+            self.handle(LeaderEvent::Reported { job: self.job(), report });
         }
     }
 
@@ -280,7 +280,7 @@ impl SimulatedJob {
             self.tasks.values_mut().for_each(|tally| tally.settle(&now));
         }
         let job = self.job();
-        self.happen(if outcome.is_some() {
+        self.handle(if outcome.is_some() {
             LeaderEvent::Applied { job }
         } else {
             LeaderEvent::ProposalFailed(command)
@@ -288,7 +288,7 @@ impl SimulatedJob {
         outcome
     }
 
-    fn happen(&mut self, event: LeaderEvent) {
+    fn handle(&mut self, event: LeaderEvent) {
         let mut out = Vec::new();
         self.leader.handle(self.now, &self.state, event, &mut out);
         self.carry_out(out);
@@ -300,10 +300,10 @@ impl SimulatedJob {
                 LeaderAction::Propose(command) => drop(self.propose(command)),
                 LeaderAction::Plan(round) => {
                     let plan = balance::plan(&round);
-                    self.happen(LeaderEvent::Planned { job: self.job(), plan });
+                    self.handle(LeaderEvent::Planned { job: self.job(), plan });
                 }
                 LeaderAction::ConfirmLeadership => {
-                    self.happen(LeaderEvent::LeadershipConfirmed(true));
+                    self.handle(LeaderEvent::LeadershipConfirmed(true));
                 }
                 // The simulated job is not exclusive.
                 LeaderAction::Drained { .. } | LeaderAction::Grant { .. } => {}

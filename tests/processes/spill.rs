@@ -34,8 +34,8 @@ async fn hot_key(spill: Option<Spill>) -> Vec<usize> {
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
     let callers = Callers::start(proxy.address, 1);
     let began = Instant::now();
-    let look = async |_: &Cluster| (callers.since(began).len() >= REQUESTS).then_some(());
-    cluster.until("enough requests", TEST_TIMEOUT, look).await.unwrap();
+    let poll = async |_: &Cluster| (callers.since(began).len() >= REQUESTS).then_some(());
+    cluster.until("enough requests", TEST_TIMEOUT, poll).await.unwrap();
     let outcomes = callers.stop().await;
     assert_none("requests failed", outcomes.iter().filter(|outcome| !outcome.is_good()));
     let by_task = by_task(&outcomes);
@@ -44,7 +44,7 @@ async fn hot_key(spill: Option<Spill>) -> Vec<usize> {
 
 fn by_task(outcomes: &[Outcome]) -> BTreeMap<String, usize> {
     let mut counts = BTreeMap::new();
-    let tasks = outcomes.iter().filter_map(|outcome| outcome.answer.as_ref().ok()?.task.clone());
+    let tasks = outcomes.iter().filter_map(|outcome| outcome.response.as_ref().ok()?.task.clone());
     tasks.for_each(|task| *counts.entry(task).or_default() += 1);
     counts
 }

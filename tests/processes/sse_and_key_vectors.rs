@@ -84,14 +84,14 @@ impl Events {
 
 /// A client's state by `docs/internals/protocol.md`, section 7.
 #[derive(Default)]
-struct Known {
+struct ClientState {
     generation: String,
     tasks: BTreeMap<u64, String>,
     /// The tasks of each slice, by its first key.
     runs: BTreeMap<u64, Vec<u64>>,
 }
 
-impl Known {
+impl ClientState {
     fn take(&mut self, event: &Event) {
         let data = event.json();
         match event.name.as_str() {
@@ -156,21 +156,21 @@ fn whoever_reads_server_sent_events_knows_what_everybody_knows() {
         until("the node to know the job", || watched(*port, WATCH));
     }
     let _tasks = [nodes.task("kv-0"), nodes.task("kv-1")];
-    let watch = |port: &u16| (Events::open(*port, WATCH, ""), Known::default());
-    let mut watchers: Vec<(Events, Known)> = nodes.ports.iter().map(watch).collect();
-    let served = |shown: &Value| {
-        let tasks = slices(shown).into_iter().flat_map(|(_, tasks)| tasks);
+    let watch = |port: &u16| (Events::open(*port, WATCH, ""), ClientState::default());
+    let mut watchers: Vec<(Events, ClientState)> = nodes.ports.iter().map(watch).collect();
+    let served = |assignment: &Value| {
+        let tasks = slices(assignment).into_iter().flat_map(|(_, tasks)| tasks);
         tasks.collect::<std::collections::BTreeSet<_>>().len() == 2
     };
-    until("both tasks to serve", || served(&nodes.shown()).then_some(()));
+    until("both tasks to serve", || served(&nodes.assignment()).then_some(()));
     nodes.pin("7700000000000000..777fffffffffffff", "kv-0");
     nodes.pin("7780000000000000..778fffffffffffff", "kv-1");
-    let shown = until("the pins to be in force", || {
-        let shown = nodes.shown();
-        let of = slices(&shown).into_iter().find(|(first, _)| first == "7780000000000000");
-        (of?.1 == ["kv-1"]).then_some(shown)
+    let assignment = until("the pins to be in force", || {
+        let assignment = nodes.assignment();
+        let of = slices(&assignment).into_iter().find(|(first, _)| first == "7780000000000000");
+        (of?.1 == ["kv-1"]).then_some(assignment)
     });
-    let target = shown["generation"].as_str().unwrap();
+    let target = assignment["generation"].as_str().unwrap();
     for (events, known) in &mut watchers {
         while number(&known.generation) < number(target) {
             let event = events.next().expect("the stream goes on");
@@ -178,7 +178,7 @@ fn whoever_reads_server_sent_events_knows_what_everybody_knows() {
         }
         // Both must match at the same generation. The watcher may have a newer one already.
         if known.generation == target {
-            assert_eq!(known.slices(), slices(&shown));
+            assert_eq!(known.slices(), slices(&assignment));
         }
         assert!(known.tasks.values().any(|name| name == "kv-1"));
     }
@@ -204,8 +204,8 @@ fn refusal(port: u16, target: &str, headers: &str) -> (u16, String) {
     let mut stream = TcpStream::connect(local(port)).unwrap();
     stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     write!(stream, "GET {target} HTTP/1.0\r\nhost: kv\r\n{headers}\r\n").unwrap();
-    let answer = std::io::read_to_string(stream).unwrap();
-    let (head, page) = answer.split_once("\r\n\r\n").unwrap();
+    let response = std::io::read_to_string(stream).unwrap();
+    let (head, page) = response.split_once("\r\n\r\n").unwrap();
     let status = head.split(' ').nth(1).unwrap().parse().unwrap();
     let page: Value = serde_json::from_str(page).unwrap_or_else(|error| panic!("{error}: {page}"));
     (status, page["error"].as_str().unwrap().to_owned())
@@ -229,7 +229,7 @@ fn a_watch_that_makes_no_sense_is_refused_by_name() {
     let mut nodes = Nodes::start(1, &[]);
     nodes.make_job();
     let long = format!("/api/v1/jobs/{}/watch", "x".repeat(64));
-    for (target, headers, status, says) in [
+    for (target, headers, status, expected) in [
         (
             "/api/v1/jobs/nope/watch",
             "",
@@ -254,7 +254,7 @@ fn a_watch_that_makes_no_sense_is_refused_by_name() {
     ] {
         let (found, message) = refusal(nodes.ports[0], target, headers);
         assert_eq!(found, status, "{target} {headers}: {message}");
-        assert!(message.contains(says), "{target} {headers}: {message}");
+        assert!(message.contains(expected), "{target} {headers}: {message}");
     }
     let post = ask(local(nodes.ports[0]), "POST", WATCH, "").unwrap();
     assert_eq!(post.status, 405);
@@ -275,8 +275,7 @@ fn a_watch_asks_for_the_cluster_s_token() {
     let more = ["--token-file", file.to_str().unwrap()];
     let nodes = Nodes::start(1, &more);
     let apply = ["job", "apply", "-", "--assigners", &nodes.list];
-    let applied = run_with(&[&apply[..], &more].concat(), "name: kv\n");
-    assert_success(&applied);
+    assert_success(&run_with(&[&apply[..], &more].concat(), "name: kv\n"));
     let port = nodes.ports[0];
     let (status, message) = refusal(port, WATCH, "");
     assert_eq!(status, 401);
@@ -331,7 +330,7 @@ fn vectors() -> Value {
         json!({ "group": hex(group.as_bytes()), "member": hex(member.as_bytes()), "slice_key": slice_key })
     });
     // Uses the key recipes of a proxy's file.
-    let made = |recipe: &str, headers: &[(&str, &str)]| {
+    let hash_by_recipe = |recipe: &str, headers: &[(&str, &str)]| {
         let recipe: KeyRecipe = recipe.parse().unwrap();
         let parts = RequestParts { path: "/", query: None, host: None, headers };
         let whole = RequestView { parts, method: "GET", client: None, body: None };
@@ -339,11 +338,11 @@ fn vectors() -> Value {
     };
     let prefixes = [("user-17", 4), ("user-17", 7), ("user-17", 2_048), ("Ω/π", 1)];
     let prefixes = prefixes.map(|(key, bytes)| {
-        let slice_key = made(&format!("prefix(header:k, {bytes}B)"), &[("k", key)]);
+        let slice_key = hash_by_recipe(&format!("prefix(header:k, {bytes}B)"), &[("k", key)]);
         json!({ "key": hex(key.as_bytes()), "bytes": bytes, "slice_key": slice_key })
     });
     let joined = [["a", "bc"], ["ab", "c"], ["tenant-7", "user-17"]].map(|[a, b]| {
-        let slice_key = made("join(header:a, header:b)", &[("a", a), ("b", b)]);
+        let slice_key = hash_by_recipe("join(header:a, header:b)", &[("a", a), ("b", b)]);
         json!({ "parts": [hex(a.as_bytes()), hex(b.as_bytes())], "slice_key": slice_key })
     });
     json!({

@@ -13,7 +13,7 @@ use crate::callers::{Callers, assert_none, at_rest, bytes_of, kv};
 const KEYS: usize = 240;
 const TASKS: usize = 4;
 
-struct Town {
+struct Scene {
     callers: Callers,
     clerk: Clerk,
     _proxy: ProxyProcess,
@@ -21,7 +21,7 @@ struct Town {
     cluster: Cluster,
 }
 
-impl Town {
+impl Scene {
     async fn start() -> Self {
         let cluster = cluster_with_job(1, &kv()).await;
         let clerk = Clerk::builder("kv").sources(cluster.addresses()).start().unwrap();
@@ -36,8 +36,8 @@ impl Town {
         let callers = Callers::start(proxy.address, KEYS);
         let all: Vec<usize> = (0..KEYS).collect();
         let began = Instant::now();
-        let look = async |_: &Cluster| callers.answered(&all, began).then_some(());
-        cluster.until("every key to be answered", TEST_TIMEOUT, look).await.unwrap();
+        let poll = async |_: &Cluster| callers.answered(&all, began).then_some(());
+        cluster.until("every key to be answered", TEST_TIMEOUT, poll).await.unwrap();
         assert_none("requests failed before anything happened", bad(&callers.since(began)));
         Self { callers, clerk, _proxy: proxy, tasks, cluster }
     }
@@ -58,19 +58,19 @@ fn bad(outcomes: &[crate::callers::Outcome]) -> impl Iterator<Item = &crate::cal
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_request_fails_when_a_task_is_killed_or_hangs() {
     for signal in [Signal::KILL, Signal::STOP] {
-        let mut town = Town::start().await;
-        let victim = town.tasks.remove(1);
-        let keys = town.keys_of("kv-1");
+        let mut scene = Scene::start().await;
+        let victim = scene.tasks.remove(1);
+        let keys = scene.keys_of("kv-1");
         assert!((20..KEYS / 2).contains(&keys.len()), "kv-1 has {} of {KEYS} keys", keys.len());
 
         victim.process.signal(signal).unwrap();
-        town.cluster.served("kv", TASKS - 1, TEST_TIMEOUT).await.unwrap();
+        scene.cluster.served("kv", TASKS - 1, TEST_TIMEOUT).await.unwrap();
         let lost = Instant::now();
-        let look = async |_: &Cluster| town.callers.answered(&keys, lost).then_some(());
+        let poll = async |_: &Cluster| scene.callers.answered(&keys, lost).then_some(());
         let what = "the lost task's keys to be answered by others";
-        town.cluster.until(what, TEST_TIMEOUT, look).await.unwrap();
+        scene.cluster.until(what, TEST_TIMEOUT, poll).await.unwrap();
 
-        let outcomes = town.callers.stop().await;
+        let outcomes = scene.callers.stop().await;
         let slowest = outcomes.iter().map(|outcome| outcome.took).max().unwrap();
         println!(
             "{signal:?} to one task of {TASKS}: {} requests, none failed, the slowest took {:.2} s",
@@ -83,40 +83,44 @@ async fn no_request_fails_when_a_task_is_killed_or_hangs() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_request_fails_when_a_task_is_killed_and_back_in_its_place_at_once() {
-    let mut town = Town::start().await;
+    let mut scene = Scene::start().await;
     for _ in 0..3 {
-        let mut old = town.tasks.remove(1);
-        let keys = town.keys_of("kv-1");
+        let mut old = scene.tasks.remove(1);
+        let keys = scene.keys_of("kv-1");
         old.process.signal(Signal::KILL).unwrap();
         old.process.wait_ended(TEST_TIMEOUT).await.unwrap();
         let back = Instant::now();
-        town.tasks.insert(1, town.cluster.start_task_at("kv-1", old.address, old.watch).unwrap());
-        let look = async |_: &Cluster| town.callers.answered(&keys, back).then_some(());
-        town.cluster.until("its keys to be answered", TEST_TIMEOUT, look).await.unwrap();
+        scene.tasks.insert(1, scene.cluster.start_task_at("kv-1", old.address, old.watch).unwrap());
+        let poll = async |_: &Cluster| scene.callers.answered(&keys, back).then_some(());
+        scene.cluster.until("its keys to be answered", TEST_TIMEOUT, poll).await.unwrap();
     }
-    assert_none("requests failed", bad(&town.callers.stop().await));
+    assert_none("requests failed", bad(&scene.callers.stop().await));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_task_that_is_told_to_stop_is_drained_and_nothing_fails() {
-    let mut town = Town::start().await;
-    let mut leaver = town.tasks.remove(1);
-    let keys = town.keys_of("kv-1");
+    let mut scene = Scene::start().await;
+    let mut leaver = scene.tasks.remove(1);
+    let keys = scene.keys_of("kv-1");
     assert!(!keys.is_empty(), "kv-1 has no key");
 
-    let told = Instant::now();
+    let terminated_at = Instant::now();
     leaver.process.terminate().unwrap();
     let status = leaver.process.wait_ended(TEST_TIMEOUT).await.unwrap();
     let ended = Instant::now();
     assert!(status.success(), "{status}: {}", leaver.process.log_tail());
-    let look = async |_: &Cluster| town.callers.answered(&keys, ended).then_some(());
-    town.cluster.until("the drained task's keys to be answered", TEST_TIMEOUT, look).await.unwrap();
-    town.cluster.served("kv", TASKS - 1, TEST_TIMEOUT).await.unwrap();
+    let poll = async |_: &Cluster| scene.callers.answered(&keys, ended).then_some(());
+    scene
+        .cluster
+        .until("the drained task's keys to be answered", TEST_TIMEOUT, poll)
+        .await
+        .unwrap();
+    scene.cluster.served("kv", TASKS - 1, TEST_TIMEOUT).await.unwrap();
 
-    let outcomes = town.callers.stop().await;
+    let outcomes = scene.callers.stop().await;
     println!(
         "a task that was told to stop ended after {:.2} s; {} requests, none failed",
-        (ended - told).as_secs_f64(),
+        (ended - terminated_at).as_secs_f64(),
         outcomes.len()
     );
     assert_none("requests failed", bad(&outcomes));

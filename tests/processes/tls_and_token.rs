@@ -18,7 +18,8 @@ fn a_cluster_speaks_tls_and_asks_for_the_token() {
     std::fs::write(&wrong, "0123456789abcdef0123456789abcdee\n").unwrap();
     let ports = free_ports(8);
     let at = |index: usize| local(ports[index]).to_string();
-    let seats = format!("127.0.0.1:{}/{},127.0.0.1:{}/{}", ports[0], ports[1], ports[2], ports[3]);
+    let members =
+        format!("127.0.0.1:{}/{},127.0.0.1:{}/{}", ports[0], ports[1], ports[2], ports[3]);
     let authority = tls_file("authority.pem");
     let certificate = tls_file("node.pem");
     let key = tls_file("node.key");
@@ -28,7 +29,7 @@ fn a_cluster_speaks_tls_and_asks_for_the_token() {
         let peer = at(2 * index + 1);
         let data = path(&index.to_string());
         let args = ["assigner", "--listen", &listen, "--peer-listen", &peer, "--data-dir", &data];
-        let own = ["--peers", &seats, "--tls-cert", &certificate, "--tls-key", &key];
+        let own = ["--peers", &members, "--tls-cert", &certificate, "--tls-key", &key];
         Process::start(&[&args[..], &own, &caller].concat())
     };
     let _nodes = [node(0), node(1)];
@@ -42,8 +43,8 @@ fn a_cluster_speaks_tls_and_asks_for_the_token() {
         status().filter(|status| status["leader"].is_u64() && status["nodes"][1]["voter"] == true)
     });
 
-    let refused = |how: &[&str], says: &str| {
-        assert_fails(&[&["status", "--assigners", &at(0)], how].concat(), 2, says);
+    let refused = |how: &[&str], expected: &str| {
+        assert_fails(&[&["status", "--assigners", &at(0)], how].concat(), 2, expected);
     };
     refused(&["--tls-ca", &authority], "requires a token");
     refused(&["--tls-ca", &authority, "--token-file", &wrong], "not this cluster's");
@@ -53,8 +54,7 @@ fn a_cluster_speaks_tls_and_asks_for_the_token() {
     // Asks both nodes, so that one of them forwards the call to the other.
     for at in [at(0), at(2)] {
         let apply = ["job", "apply", "-", "--assigners", &at];
-        let applied = run_with(&[&apply[..], &caller].concat(), "name: kv\n");
-        assert_success(&applied);
+        assert_success(&run_with(&[&apply[..], &caller].concat(), "name: kv\n"));
     }
     let task =
         ["demo", "task", "--name", "a", "--listen", "127.0.0.1:0", "--assigners", &assigners];

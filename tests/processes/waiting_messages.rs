@@ -55,13 +55,13 @@ fn whoever_waits_for_an_assigner_or_a_job_says_so_and_what_to_do() {
     assert_success(&applied);
     task.until_logged("task kv-0 of job kv serves at");
     until("the proxy to route", || {
-        ask(local(port + 4), "PUT", "/kv/a", "1").filter(|answer| answer.status == 204)
+        ask(local(port + 4), "PUT", "/kv/a", "1").filter(|response| response.status == 204)
     });
 
-    for (port, says) in [(port + 4, "a proxy"), (port + 6, "a proxy's admin port")] {
-        let asked = run(&["status", "--assigners", &local(port).to_string()]);
-        let err = text(&asked.stderr);
-        assert!(err.contains(says) && err.contains("7400"), "{err}");
+    for (port, expected) in [(port + 4, "a proxy"), (port + 6, "a proxy's admin port")] {
+        let output = run(&["status", "--assigners", &local(port).to_string()]);
+        let err = text(&output.stderr);
+        assert!(err.contains(expected) && err.contains("7400"), "{err}");
     }
 
     // Users often name the port for clients instead.
@@ -81,9 +81,9 @@ fn a_task_whose_values_no_other_can_fetch_says_so_wherever_one_looks() {
     let _node = assigner_with(port, dir.path(), "name: kv\nconsistency: exclusive\n");
     // The task listens for other hosts, without TLS or a token.
     let listen = format!("0.0.0.0:{}", port + 2);
-    let told = local(port + 2).to_string();
-    let place = ["--listen", &listen, "--advertise", &told, "--assigners", &client];
-    let task = Process::start(&[&["demo", "task", "--name", "kv-0"], &place[..]].concat());
+    let advertised = local(port + 2).to_string();
+    let address_flags = ["--listen", &listen, "--advertise", &advertised, "--assigners", &client];
+    let task = Process::start(&[&["demo", "task", "--name", "kv-0"], &address_flags[..]].concat());
     task.until_logged("Other tasks cannot fetch this task's state, so a drain loses it");
     task.until_logged("task kv-0 of job kv serves at");
     let status = mandoline(&["status", "--assigners", &client]).output().unwrap();

@@ -84,10 +84,10 @@ async fn an_operator_sees_load_moves_and_reasons_and_survives_a_lost_node() {
     }
     drop(dark);
 
-    let places = "const places = [...document.querySelectorAll('details')].find((it) => it.innerText.startsWith('Addresses'));
+    let has_address_and_age = "const places = [...document.querySelectorAll('details')].find((it) => it.innerText.startsWith('Addresses'));
         places.open = true;
         return /kv-0\\t127.0.0.1:\\d+\\t.*\\t\\d+ (s|min)/.test(places.innerText)";
-    until_true(&browser, "the address and the age of a task", places);
+    until_true(&browser, "the address and the age of a task", has_address_and_age);
     let callers =
         "return /Proxies and callers\\s+1\\b/i.test(document.querySelector('.facts').innerText)";
     until_true(&browser, "the number of proxies", callers);
@@ -160,16 +160,16 @@ fn get(node: SocketAddr, target: &str, header: &str) -> String {
     let mut stream = TcpStream::connect(node).unwrap();
     let head = format!("GET {target} HTTP/1.1\r\n{host}{header}connection: close\r\n\r\n");
     stream.write_all(head.as_bytes()).unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    response
 }
 
 #[test]
 fn strangers_and_mistakes_get_a_clear_answer() {
     let scene = mandoline_tests::two_tasks::Scene::start();
     let node: SocketAddr = scene.assigner.parse().unwrap();
-    for (target, headers, status, says) in [
+    for (target, headers, status, expected) in [
         ("/ui/api/events", "origin: http://evil.example", 403, "not allowed"),
         ("/ui/api/events", "host: evil.example", 403, "unknown host name"),
         ("/ui/", "host: evil.example", 403, "unknown host name"),
@@ -181,9 +181,12 @@ fn strangers_and_mistakes_get_a_clear_answer() {
         ("/nothing", "", 404, "and /ui/ on an assigner"),
         ("/ui/../Cargo.toml", "", 404, ""),
     ] {
-        let answer = get(node, target, headers);
-        assert!(answer.starts_with(&format!("HTTP/1.1 {status} ")), "{target} {headers}: {answer}");
-        assert!(answer.contains(says), "{target} {headers}: {answer}");
+        let response = get(node, target, headers);
+        assert!(
+            response.starts_with(&format!("HTTP/1.1 {status} ")),
+            "{target} {headers}: {response}"
+        );
+        assert!(response.contains(expected), "{target} {headers}: {response}");
     }
 }
 
@@ -195,8 +198,8 @@ fn a_cluster_with_a_token_asks_for_it() {
     let token = write_file(data.path(), "token", "0123456789abcdef0123456789abcdef\n");
     let node = SingleNode::start(&["--token-file", &token]);
     let client = node.address;
-    let answer = ask(client, "GET", "/ui/api/events", "").unwrap();
-    assert_eq!(answer.status, 401, "{}", answer.body);
+    let response = ask(client, "GET", "/ui/api/events", "").unwrap();
+    assert_eq!(response.status, 401, "{}", response.body);
     browser.open(&format!("http://{client}/ui/"));
     until_shown(&browser, "This cluster has a token");
     assert_eq!(browser.barriers(), Vec::<String>::new());

@@ -6,9 +6,9 @@ use std::net::{SocketAddr, TcpStream};
 use crate::command::text;
 use crate::wait::{TEST_TIMEOUT, until};
 
-/// An HTTP answer.
+/// An HTTP response.
 #[derive(Debug)]
-pub struct Answer {
+pub struct HttpResponse {
     pub status: u16,
     pub head: String,
     pub body: String,
@@ -26,8 +26,8 @@ pub fn metrics_page(address: SocketAddr) -> String {
     try_ask(address, "GET", "/metrics", "").unwrap().body
 }
 
-/// Sends one HTTP/1.1 request on a new connection. Returns `None` without an answer.
-pub fn ask(address: SocketAddr, method: &str, target: &str, body: &str) -> Option<Answer> {
+/// Sends one HTTP/1.1 request on a new connection. Returns `None` without a response.
+pub fn ask(address: SocketAddr, method: &str, target: &str, body: &str) -> Option<HttpResponse> {
     try_ask(address, method, target, body).ok()
 }
 
@@ -37,7 +37,7 @@ pub fn try_ask(
     method: &str,
     target: &str,
     body: &str,
-) -> Result<Answer, String> {
+) -> Result<HttpResponse, String> {
     let failed = |what| move |error: std::io::Error| format!("{what}: {error}");
     let mut stream =
         TcpStream::connect_timeout(&address, TEST_TIMEOUT).map_err(failed("connecting"))?;
@@ -48,34 +48,34 @@ pub fn try_ask(
     );
     stream.write_all(head.as_bytes()).map_err(failed("sending the head"))?;
     stream.write_all(body.as_bytes()).map_err(failed("sending the body"))?;
-    let mut answer = vec![];
+    let mut response = vec![];
     let mut piece = [0; 16384];
     let mut read = Ok(());
     // Some servers keep the connection open, whatever the request says.
-    while !is_whole(&answer) {
+    while !is_whole(&response) {
         match stream.read(&mut piece) {
             Ok(0) => break,
-            Ok(length) => answer.extend_from_slice(&piece[..length]),
+            Ok(length) => response.extend_from_slice(&piece[..length]),
             Err(error) => {
                 read = Err(error);
                 break;
             }
         }
     }
-    let answer = text(&answer);
-    read.map_err(|error| format!("after {answer:?}: {error}"))?;
-    let parts = answer.split_once("\r\n\r\n").and_then(|(head, body)| {
+    let response = text(&response);
+    read.map_err(|error| format!("after {response:?}: {error}"))?;
+    let parts = response.split_once("\r\n\r\n").and_then(|(head, body)| {
         let status = head.split(' ').nth(1)?.parse().ok()?;
-        Some(Answer { status, head: head.to_owned(), body: body.to_owned() })
+        Some(HttpResponse { status, head: head.to_owned(), body: body.to_owned() })
     });
-    parts.ok_or_else(|| format!("no answer: {answer:?}"))
+    parts.ok_or_else(|| format!("no response: {response:?}"))
 }
 
-/// Returns true if an answer has as many bytes as its head says.
-fn is_whole(answer: &[u8]) -> bool {
-    let Some(end) = answer.windows(4).position(|end| end == b"\r\n\r\n") else { return false };
-    let head = text(&answer[..end]).to_ascii_lowercase();
+/// Returns true if a response has as many bytes as its head says.
+fn is_whole(response: &[u8]) -> bool {
+    let Some(end) = response.windows(4).position(|end| end == b"\r\n\r\n") else { return false };
+    let head = text(&response[..end]).to_ascii_lowercase();
     let length = head.lines().find_map(|line| line.strip_prefix("content-length:"));
     let length = length.and_then(|length| length.trim().parse::<usize>().ok());
-    length.is_some_and(|length| answer.len() >= end + 4 + length)
+    length.is_some_and(|length| response.len() >= end + 4 + length)
 }

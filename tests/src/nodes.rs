@@ -10,7 +10,6 @@ use tempfile::TempDir;
 use crate::command::{assert_success, json, run};
 use crate::http::until_ready;
 use crate::jobs::{apply_job, demo_task};
-use crate::nodes::{Nodes, SingleNode, spawn_node};
 use crate::paths::path_in;
 use crate::ports::{free_addresses, free_ports, local};
 use crate::process::Process;
@@ -74,18 +73,15 @@ impl Nodes {
         let data = tempfile::tempdir().unwrap();
         let all = free_ports(2 * count);
         let (ports, peers) = all.split_at(count);
-        let seat = |(client, peer)| format!("127.0.0.1:{client}/{peer}");
-        let seats: Vec<String> = ports.iter().zip(peers).map(seat).collect();
+        let member = |(client, peer)| format!("127.0.0.1:{client}/{peer}");
+        let members: Vec<String> = ports.iter().zip(peers).map(member).collect();
+        let members = members.join(",");
+        let flags = [&["--peers", members.as_str()], flags].concat();
         let node = |index: usize| {
             let listen = local(ports[index]).to_string();
             let peer = local(peers[index]).to_string();
             let dir = path_in(data.path(), &index.to_string());
-            spawn_node(
-                &listen,
-                &peer,
-                &dir,
-                &[&["--peers", seats.join(",").as_str()], flags].concat(),
-            )
+            spawn_node(&listen, &peer, &dir, &flags)
         };
         let nodes = (0..count).map(node).collect();
         let list: Vec<String> = ports.iter().map(|port| local(*port).to_string()).collect();
@@ -119,7 +115,7 @@ impl Nodes {
     /// Starts tasks, and freezes the assignment once all have slices. Returns when nothing moves.
     pub fn settled_tasks(&self, names: &[&str]) -> Vec<Process> {
         let tasks = names.iter().map(|name| self.task(name)).collect();
-        let slices = || self.shown()["slices"].as_array().unwrap().clone();
+        let slices = || self.assignment()["slices"].as_array().unwrap().clone();
         until("all tasks to serve", || {
             names.iter().all(|name| self.has_slices(name)).then_some(())
         });
@@ -131,14 +127,14 @@ impl Nodes {
     }
 
     pub fn has_slices(&self, task: &str) -> bool {
-        self.shown()["slices"]
+        self.assignment()["slices"]
             .as_array()
             .unwrap()
             .iter()
             .any(|it| it["replicas"][0]["task"] == task)
     }
 
-    pub fn shown(&self) -> Value {
+    pub fn assignment(&self) -> Value {
         self.json(&["assignment", "show", "kv"])
     }
 

@@ -63,23 +63,23 @@ impl Process {
     }
 
     /// Waits for a line with this beginning, and returns the rest of it.
-    pub fn line(&mut self, begins: &str) -> String {
-        self.wait_for(begins, |line| {
-            Some(line.trim_start().strip_prefix(begins)?.trim().to_owned())
+    pub fn line(&mut self, prefix: &str) -> String {
+        self.wait_for(prefix, |line| {
+            Some(line.trim_start().strip_prefix(prefix)?.trim().to_owned())
         })
     }
 
     /// Waits for an event of the log whose message has this beginning, and whose fields contain
     /// these texts. Returns its fields.
-    pub fn event(&mut self, begins: &str, fields: &[(&str, &str)]) -> Value {
-        self.wait_for(begins, |line| {
+    pub fn event(&mut self, prefix: &str, fields: &[(&str, &str)]) -> Value {
+        self.wait_for(prefix, |line| {
             let found = serde_json::from_str::<Value>(line).ok()?["fields"].take();
             let has = |(name, text): &(&str, &str)| match &found[name] {
                 Value::String(value) => value.contains(text),
                 other => other.to_string().as_str() == *text,
             };
-            let is_it = found["message"].as_str()?.starts_with(begins) && fields.iter().all(has);
-            is_it.then_some(found)
+            let is_match = found["message"].as_str()?.starts_with(prefix) && fields.iter().all(has);
+            is_match.then_some(found)
         })
     }
 

@@ -55,7 +55,7 @@ impl Scene {
         text(&output.stdout)
     }
 
-    pub fn refused(&self, args: &[&str], code: i32, says: &str) {
-        assert_fails(&self.to(args), code, says);
+    pub fn refused(&self, args: &[&str], code: i32, expected: &str) {
+        assert_fails(&self.to(args), code, expected);
     }
 }

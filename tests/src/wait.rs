@@ -8,11 +8,11 @@ use tokio::time::Instant;
 /// cores.
 pub const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// Waits until `look` returns something.
-pub fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
+/// Waits until `poll` returns something.
+pub fn until<T>(what: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + TEST_TIMEOUT;
     loop {
-        if let Some(found) = look() {
+        if let Some(found) = poll() {
             return found;
         }
         assert!(Instant::now() < deadline, "waited {TEST_TIMEOUT:?} for {what}");
@@ -20,7 +20,7 @@ pub fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     }
 }
 
-/// Pauses between two looks at another process.
+/// Pauses between two polls of another process.
 pub(crate) fn pause() {
     std::thread::park_timeout(Duration::from_millis(20));
 }

@@ -27,9 +27,9 @@ fn advice_names_the_hot_key_what_it_bounds_and_a_spec() {
     let path = write_file(dir.path(), "load", &log());
     let args = ["sim", "advise", "--log", &path, "--key", "query:user", "--tasks", "6"];
     let output = run(&args);
-    let said = text(&output.stdout);
+    let printed = text(&output.stdout);
     assert_success(&output);
-    assert!(said.starts_with("Would sharding by this key help? Only if several"), "{said}");
+    assert!(printed.starts_with("Would sharding by this key help? Only if several"), "{printed}");
     for part in [
         "3600 requests for 50 keys in 60 min",
         " %  u0\n",
@@ -42,7 +42,7 @@ fn advice_names_the_hot_key_what_it_bounds_and_a_spec() {
         "name: my-service\n",
         "replicas: {min: 1, max: ",
     ] {
-        assert!(said.contains(part), "{part:?} is not in: {said}");
+        assert!(printed.contains(part), "{part:?} is not in: {printed}");
     }
     let found = json(&[&args[..], &["--json", "--job", "kv"]].concat());
     assert_eq!((&found["requests"], &found["keys"]), (&3_600.into(), &50.into()));
@@ -81,17 +81,11 @@ fn one_key_and_next_to_no_data_are_told_and_are_no_error() {
         ("0 k\n", "There is one key only"),
         ("0 a\n1 b\n", "There are more tasks (4) than keys (2)"),
     ] {
-        let output = run(&[
-            "sim",
-            "advise",
-            "--tasks",
-            "4",
-            "--log",
-            &write_file(dir.path(), "load", given),
-        ]);
-        let said = text(&output.stdout);
-        assert!(output.status.success() && said.contains(expected), "{said}");
-        assert!(said.contains("name: my-service"), "{said}");
+        let log = write_file(dir.path(), "load", given);
+        let output = run(&["sim", "advise", "--tasks", "4", "--log", &log]);
+        let printed = text(&output.stdout);
+        assert!(output.status.success() && printed.contains(expected), "{printed}");
+        assert!(printed.contains("name: my-service"), "{printed}");
     }
 }
 
@@ -112,9 +106,9 @@ fn bad_logs_and_keys_are_refused() {
     ];
     for (args, expected) in cases {
         let output = run(&[&["sim", "advise"][..], args].concat());
-        let said = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(2), "{args:?}: {said}");
-        assert!(said.contains(expected) && output.stdout.is_empty(), "{args:?}: {said}");
+        let printed = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{args:?}: {printed}");
+        assert!(printed.contains(expected) && output.stdout.is_empty(), "{args:?}: {printed}");
     }
     let trace = write_file(dir.path(), "load", "0 a\n1 b\n");
     let output = run(&["sim", "advise", "--log", &trace, "--key", "path", "--tasks", "2"]);

@@ -147,9 +147,9 @@ fn bad_input_is_refused_with_what_to_do() {
     ];
     for (args, expected) in cases {
         let output = run(&[&["sim", "balance"][..], args].concat());
-        let said = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(2), "{args:?}: {said}");
-        assert!(said.contains(expected) && output.stdout.is_empty(), "{args:?}: {said}");
+        let stderr = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{args:?}: {stderr}");
+        assert!(stderr.contains(expected) && output.stdout.is_empty(), "{args:?}: {stderr}");
     }
     let files = [
         ("", ": the file has no requests"),
@@ -163,9 +163,9 @@ fn bad_input_is_refused_with_what_to_do() {
     for (given, expected) in files {
         let path = write_file(dir.path(), "load", given);
         let output = run(&["sim", "balance", "--trace", &path, "--policy", "static"]);
-        let said = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(2), "{given:?}: {said}");
-        assert!(said.contains(expected) && output.stdout.is_empty(), "{given:?}: {said}");
+        let stderr = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{given:?}: {stderr}");
+        assert!(stderr.contains(expected) && output.stdout.is_empty(), "{given:?}: {stderr}");
     }
 }
 
@@ -178,9 +178,9 @@ fn broken_lines_are_passed_over_only_when_told_to() {
     assert_eq!(strict.status.code(), Some(2));
     assert!(text(&strict.stderr).contains("try: --lenient"), "{}", text(&strict.stderr));
     let lenient = run(&[&args[..], &[&path, "--lenient"]].concat());
-    let said = text(&lenient.stderr);
-    assert!(lenient.status.success(), "{said}");
-    assert!(said.contains("note: skipped 1 malformed line(s), the first is line 31"), "{said}");
+    let stderr = text(&lenient.stderr);
+    assert!(lenient.status.success(), "{stderr}");
+    assert!(stderr.contains("note: skipped 1 malformed line(s), the first is line 31"), "{stderr}");
 }
 
 #[test]

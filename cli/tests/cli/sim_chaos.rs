@@ -46,9 +46,9 @@ fn what_is_no_recording_is_refused_by_its_line() {
     for (given, expected) in cases {
         let output =
             run(&["sim", "dicer-chaos", &write_file(dir.path(), "rounds.jsonl", &given), "--json"]);
-        let said = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(2), "{said}");
-        assert!(said.starts_with("error: ") && said.contains(expected), "{said}");
+        let stderr = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{stderr}");
+        assert!(stderr.starts_with("error: ") && stderr.contains(expected), "{stderr}");
         assert!(output.stdout.is_empty(), "{given}");
     }
     let missing = run(&["sim", "dicer-chaos", "no/such/file"]);

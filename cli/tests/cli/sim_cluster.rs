@@ -54,8 +54,8 @@ fn what_makes_no_sense_is_refused() {
     ];
     for (arguments, expected) in cases {
         let output = run(&[["sim", "cluster"], arguments].concat());
-        let said = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(2), "{said}");
-        assert!(said.contains(expected), "{said}");
+        let stderr = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{stderr}");
+        assert!(stderr.contains(expected), "{stderr}");
     }
 }

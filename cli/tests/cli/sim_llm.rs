@@ -173,8 +173,11 @@ fn the_text_has_advice_and_warnings() {
         (years_apart, &[], "Beware: no session has a second request"),
     ];
     for (trace, args, expected) in cases {
-        let said = text(&simulate(trace, &[args, &["--routers", "1"]].concat()).stdout);
-        assert!(said.contains(expected) && said.contains("\ncache-aware "), "{expected}: {said}");
+        let printed = text(&simulate(trace, &[args, &["--routers", "1"]].concat()).stdout);
+        assert!(
+            printed.contains(expected) && printed.contains("\ncache-aware "),
+            "{expected}: {printed}"
+        );
     }
 }
 
@@ -182,9 +185,9 @@ fn the_text_has_advice_and_warnings() {
 fn bad_input_is_refused_with_its_line() {
     let check = |trace: &str, args: &[&str], expected: &str| {
         let output = simulate(trace, args);
-        let said = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(2), "{expected}: {said}");
-        assert!(said.contains(expected) && output.stdout.is_empty(), "{expected}: {said}");
+        let printed = text(&output.stderr);
+        assert_eq!(output.status.code(), Some(2), "{expected}: {printed}");
+        assert!(printed.contains(expected) && output.stdout.is_empty(), "{expected}: {printed}");
     };
     for (trace, expected) in [
         (String::new(), "trace: the file has no successful request"),

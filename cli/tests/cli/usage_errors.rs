@@ -64,8 +64,7 @@ fn a_job_is_checked_without_a_cluster() {
         "name: kv\nband: {fixed: 1%, of: hint}\n",
         &["band is 1% of hint", "max_load_hint"],
     );
-    let good = run_with(&validate, "name: kv\nspill: {cap: 1.15}\n");
-    assert_success(&good);
+    assert_success(&run_with(&validate, "name: kv\nspill: {cap: 1.15}\n"));
     let schema = run(&["job", "schema"]);
     let schema: serde_json::Value = serde_json::from_slice(&schema.stdout).unwrap();
     assert_eq!(schema["required"][0], "name");
@@ -79,8 +78,8 @@ fn a_slip_in_a_flag_is_named() {
     check(&["dev", "--spec", "/nonexistent.yaml"], "", &["cannot read /nonexistent.yaml"]);
     check(&["assigner", "--init", "--join", "a:7401"], "", &["cannot be used with"]);
     check(&["assigner", "--listen", "0.0.0.0:0"], "", &["TLS", "--insecure"]);
-    let kept = ["dev", "--port-base", "0", "--data-dir", "/nonexistent"];
-    check(&kept, "", &["the same ports as before", "--port-base"]);
+    let args = ["dev", "--port-base", "0", "--data-dir", "/nonexistent"];
+    check(&args, "", &["the same ports as before", "--port-base"]);
     check(&["demo", "task"], "", &["the task has no name", "--name"]);
     check(&["demo", "task", "--name", "a", "--label", "zone"], "", &["no label: give KEY=VALUE"]);
     let open = ["demo", "task", "--name", "a", "--watch-listen", "0.0.0.0:0"];
@@ -111,9 +110,9 @@ fn a_node_whose_file_names_no_data_directory_says_which_one_it_opens() {
         let file = format!("listen: 127.0.0.1:0\npeer_listen: 127.0.0.1:0\ndata_dir: {value}\n");
         std::fs::write(dir.path().join("node.yaml"), file).unwrap();
         let output = mandoline(&["assigner", "--config", "node.yaml"]).current_dir(&dir).output();
-        let said = text(&output.unwrap().stderr);
+        let stderr = text(&output.unwrap().stderr);
         let folder = dir.path().canonicalize().unwrap();
-        assert!(said.contains(&format!("keeps its data in {}", folder.display())), "{said}");
+        assert!(stderr.contains(&format!("keeps its data in {}", folder.display())), "{stderr}");
     }
 }
 

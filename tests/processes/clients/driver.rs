@@ -26,7 +26,7 @@ pub(super) fn command(driver: &str, sources: &str) -> Command {
     command
 }
 
-/// A driver that runs as a caller. It ends with this.
+/// A driver that runs as a caller. Dropping it ends it.
 pub(super) struct Driver {
     input: PipeWriter,
     pub(super) answers: Receiver<String>,

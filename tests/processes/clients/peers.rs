@@ -29,7 +29,7 @@ use tower::{BoxError, Service, service_fn};
 
 use crate::clients::event::Event;
 
-/// A watch that a client has opened. It ends with this.
+/// A watch that a client has opened. Dropping it ends it.
 pub(super) struct Watch {
     pub(super) source: SocketAddr,
     pub(super) known: Option<Generation>,
@@ -43,7 +43,7 @@ pub(super) struct TaskRequest {
     pub(super) response: oneshot::Sender<Response>,
 }
 
-/// A server on a free port. Its port and connections close with this.
+/// A server on a free port. Dropping it closes its port and connections.
 pub(super) struct Peer {
     pub(super) address: SocketAddr,
     _server: AbortOnDropHandle<()>,

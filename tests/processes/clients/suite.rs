@@ -138,14 +138,14 @@ impl Player {
 
     /// Waits for something. On a busy machine, the client may take its source for late and ask the
     /// other one. That one sends the same events.
-    fn wait<T>(&mut self, what: &str, mut look: impl FnMut(&mut Self) -> Option<T>) -> T {
+    fn wait<T>(&mut self, what: &str, mut poll: impl FnMut(&mut Self) -> Option<T>) -> T {
         until(what, || {
             if self.watch.is_some()
                 && let Ok(watch) = self.watches.try_recv()
             {
                 self.follow(watch);
             }
-            look(self)
+            poll(self)
         })
     }
 }

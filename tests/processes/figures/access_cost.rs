@@ -25,7 +25,7 @@ use tonic::transport::Channel;
 
 use crate::callers::number;
 use crate::large_cluster::cpu_time;
-use crate::session::scripted_task::{Raw, info, register};
+use crate::session::scripted_task::{ScriptedTask, info, register};
 
 const TASKS: u64 = 1_000;
 const HEARTBEAT: Duration = Duration::from_secs(1);
@@ -59,8 +59,8 @@ impl BusyLeader {
 
     /// Opens a watch, and reads until it has the whole assignment.
     async fn watch(&self) {
-        let asked = pb::WatchRequest { job: "kv".to_owned(), ..Default::default() };
-        let mut request = Request::new(asked);
+        let watch_request = pb::WatchRequest { job: "kv".to_owned(), ..Default::default() };
+        let mut request = Request::new(watch_request);
         *request.metadata_mut() = self.headers.clone();
         let mut updates = self.client.clone().watch(request).await.unwrap().into_inner();
         loop {
@@ -132,7 +132,8 @@ async fn start(program: &Path, has_names: bool, origin: Instant) -> BusyLeader {
         let turn = Arc::clone(&turns).acquire_owned().await.unwrap();
         tasks.spawn(async move {
             let first = register(info(&format!("kv-{task}"), task, &format!("h:{task}")));
-            let mut session = Raw::open_with(&address, &headers, Some(first)).await.unwrap();
+            let mut session =
+                ScriptedTask::open_with(&address, &headers, Some(first)).await.unwrap();
             session.session().await;
             drop(turn);
             registered.fetch_add(1, Ordering::Relaxed);

@@ -55,18 +55,18 @@ fn a_trace_does_to_the_simulator_what_it_does_to_the_real_thing() {
         ("imbalance", of_real("imbalance_p50"), range(simulated.iter().map(|s| s.imbalance_p50))),
         ("load churn", of_real("load_churn"), range(simulated.iter().map(|s| s.load_churn))),
     ] {
-        let (least, most) = simulated;
-        println!("{what}: real {real:.3}, simulated {least:.3} to {most:.3}");
+        let (low, high) = simulated;
+        println!("{what}: real {real:.3}, simulated {low:.3} to {high:.3}");
         // The start of a run decides much, so the simulator gives a range, and one real run lies
         // anywhere in it.
-        let is_near = (least * 0.9..=most * 1.1).contains(&real);
-        assert!(is_near, "{what}: real {real:.3}, simulated {least:.3} to {most:.3}");
+        let is_near = (low * 0.9..=high * 1.1).contains(&real);
+        assert!(is_near, "{what}: real {real:.3}, simulated {low:.3} to {high:.3}");
     }
 }
 
 /// Returns the least and the greatest of these.
 fn range(values: impl Iterator<Item = f64>) -> (f64, f64) {
-    values.fold((f64::MAX, f64::MIN), |(least, most), value| (least.min(value), most.max(value)))
+    values.fold((f64::MAX, f64::MIN), |(low, high), value| (low.min(value), high.max(value)))
 }
 
 /// The start of a real run.

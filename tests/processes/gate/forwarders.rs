@@ -120,8 +120,9 @@ fn the_proxy_a_gate_and_the_backhaul_forward_alike() {
     let runtime = Runtime::new().unwrap();
     let [gated, plain] = [EXCLUSIVE, ""].map(Scene::start);
     let [gate, server, backhaul] = free_addresses();
-    let places = ["--gate", &gate.to_string(), "--for", &server.to_string(), "--key", "path:0"];
-    let mut agent = gated.process("agent", &[&places[..], &["--", "sleep", "600"]].concat());
+    let address_flags =
+        ["--gate", &gate.to_string(), "--for", &server.to_string(), "--key", "path:0"];
+    let mut agent = gated.process("agent", &[&address_flags[..], &["--", "sleep", "600"]].concat());
     agent.event("Health check failed", &[]);
     runtime.spawn(mirror(runtime.block_on(TcpListener::bind(server)).unwrap()));
     let _task = plain.process("agent", &["--for", &server.to_string()]);
@@ -150,7 +151,8 @@ async fn start_backhaul(address: SocketAddr, assigner: &str) {
     tokio::spawn(axum::serve(TcpListener::bind(address).await.unwrap(), app).into_future());
 }
 
-/// Serves one request on each connection. hyper cannot misbehave, so this does that before it.
+/// Serves one request on each connection. hyper cannot misbehave, so the faults come before hyper
+/// gets the connection.
 async fn mirror(listener: TcpListener) {
     let broken = Arc::<Mutex<BTreeSet<String>>>::default();
     while let Ok((mut stream, _)) = listener.accept().await {
@@ -198,12 +200,12 @@ fn open(to: SocketAddr, start: &str, fields: &str) -> TcpStream {
 /// Returns all that a forwarder answers. It may close before it has read the body.
 fn send(to: SocketAddr, start: &str, fields: &str, body: &str) -> String {
     let mut stream = &open(to, start, fields);
-    let mut answer = Vec::new();
+    let mut response = Vec::new();
     std::thread::scope(|threads| {
         threads.spawn(move || stream.write_all(body.as_bytes()));
-        stream.read_to_end(&mut answer).ok();
+        stream.read_to_end(&mut response).ok();
     });
-    text(&answer)
+    text(&response)
 }
 
 /// Announces a long upload, and returns the first status.
@@ -225,8 +227,8 @@ fn send_http2(to: SocketAddr) -> String {
             StreamBody::new(stream::iter([Ok::<_, hyper::Error>(Frame::data(&b"hello"[..]))]));
         let request =
             Request::get("http://a.example/k").header("cookie", "a=1").header("cookie", "b=2");
-        let answer = sender.send_request(request.body(body).unwrap()).await.unwrap();
-        text(&answer.collect().await.unwrap().to_bytes())
+        let response = sender.send_request(request.body(body).unwrap()).await.unwrap();
+        text(&response.collect().await.unwrap().to_bytes())
     };
     Runtime::new().unwrap().block_on(exchange)
 }

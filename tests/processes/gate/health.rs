@@ -7,7 +7,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::gate::scene::{Scene, Task};
 use crate::gate::server::{HEALTH, HookMode};
-use crate::gate::{EXCLUSIVE, child_of, header, story};
+use crate::gate::{EXCLUSIVE, child_of, header, recent_events};
 
 fn start(scene: &Scene, name: &'static str) -> Task {
     let mut task = scene.start_gate(name, HookMode::Works, &["--health", HEALTH]);
@@ -29,13 +29,13 @@ fn unhealthy_servers_keep_their_keys_until_one_of_them_is_healthy() {
     b.server.set_healthy(false);
     a.server.set_healthy(false);
     until("the alarm", || scene.run("check").contains("tasks_unhealthy").then_some(()));
-    assert_eq!(story(&a), [""; 0]);
+    assert_eq!(recent_events(&a), [""; 0]);
     assert_eq!(header(&a.get("/ann").body, "mandoline-since"), header(&before, "mandoline-since"));
 
     b.server.set_healthy(true);
     b.until_served();
     a.agent.event("Task is drained", &[]);
-    assert_eq!(story(&a), ["moved ann"]);
+    assert_eq!(recent_events(&a), ["moved ann"]);
 }
 
 #[test]
@@ -44,9 +44,11 @@ fn a_gate_is_ready_with_a_healthy_server_a_hook_and_a_leader_and_alive_without_t
     let admin = free_address();
     let options = ["--health", HEALTH, "--admin", &admin.to_string(), "--idle-after", "100ms"];
     let task = scene.start_gate("a", HookMode::Missing, &options);
-    let until_readiness = |says: &str| {
-        until(says, || ask(admin, "GET", "/readyz", "").filter(|it| it.body.contains(says)));
-        assert_eq!(ask(admin, "GET", "/livez", "").unwrap().status, 200, "{says}");
+    let until_readiness = |expected: &str| {
+        until(expected, || {
+            ask(admin, "GET", "/readyz", "").filter(|it| it.body.contains(expected))
+        });
+        assert_eq!(ask(admin, "GET", "/livez", "").unwrap().status, 200, "{expected}");
     };
     until_readiness("hook fails");
     task.server.set_hook(HookMode::Works);

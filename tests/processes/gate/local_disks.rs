@@ -5,7 +5,7 @@ use rustix::process::Signal;
 
 use crate::gate::scene::{Caller, Scene};
 use crate::gate::server::HookMode;
-use crate::gate::{CLOSE, story};
+use crate::gate::{CLOSE, recent_events};
 
 #[test]
 fn keys_wait_through_a_restart_and_leave_an_absent_task_only_by_a_drain() {
@@ -15,7 +15,7 @@ fn keys_wait_through_a_restart_and_leave_an_absent_task_only_by_a_drain() {
     let (_proxy, front) = scene.proxy();
     a.agent.signal(Signal::TERM);
     assert_eq!(a.agent.ended(), Some(0));
-    assert_eq!(story(&a), ["moved ann"]);
+    assert_eq!(recent_events(&a), ["moved ann"]);
 
     let mut caller = Caller::send(front, "/ann", CLOSE);
     let mut a = scene.start_gate("a", HookMode::Works, &[]);

@@ -31,7 +31,7 @@ const SHORT_LEASE: &str = "consistency: exclusive\nlease: 2s\nheartbeat: 250ms\n
 const CLOSE: &str = "connection: close";
 
 /// Returns the events of a server since the last of its ordinary requests.
-fn story(task: &Task) -> Vec<String> {
+fn recent_events(task: &Task) -> Vec<String> {
     let events = task.server.events();
     events.rsplit(|event| event == "request ann").next().unwrap().to_vec()
 }
@@ -71,11 +71,11 @@ fn only_requests_for_its_keys_reach_the_server_and_no_caller_forges_a_header() {
         ("//ann/_unload", 400),
         ("/\\ann/_unload", 400),
     ] {
-        let answer =
+        let response =
             ask(a.address, "POST", path, r#"{"reason": "lost", "keys": ["ann"]}"#).unwrap();
-        assert_eq!(answer.status, status, "{path}: {answer:?}");
+        assert_eq!(response.status, status, "{path}: {response:?}");
     }
-    assert_eq!(story(&a), [""; 0]);
+    assert_eq!(recent_events(&a), [""; 0]);
 
     scene.pin(&b);
     let second = b.until_served();
@@ -101,8 +101,8 @@ fn the_answer_of_a_frozen_gate_is_cut_and_its_key_is_lost() {
     until("the key to leave b", || (b.get("/ann").status == 421).then_some(()));
     a.server.finish_slow_request();
     a.until_served();
-    let story = ["slow ann", "done ann", "lost ann", "request ann"].map(String::from);
-    assert!(a.server.events().ends_with(&story), "{:?}", a.server.events());
+    let expected = ["slow ann", "done ann", "lost ann", "request ann"].map(String::from);
+    assert!(a.server.events().ends_with(&expected), "{:?}", a.server.events());
 }
 
 #[test]
@@ -120,7 +120,7 @@ fn a_server_gets_keys_only_with_its_hook_and_stores_them_though_no_task_takes_th
     drop(socket);
     assert_eq!(last.agent.ended(), Some(0));
     assert_eq!(
-        story(&last).iter().filter(|event| *event != "closed ann").collect::<Vec<_>>(),
+        recent_events(&last).iter().filter(|event| *event != "closed ann").collect::<Vec<_>>(),
         ["moved ann"]
     );
 }
@@ -156,7 +156,7 @@ fn in_an_affinity_job_a_move_cuts_no_answer_and_the_hook_comes_after_it() {
     a.server.finish_slow_request();
     assert_eq!(caller.status(), 200);
     a.server.until_seen("moved ann");
-    assert_eq!(story(&a).last().unwrap(), "moved ann");
+    assert_eq!(recent_events(&a).last().unwrap(), "moved ann");
 }
 
 #[test]
@@ -165,7 +165,7 @@ fn check_names_a_caller_that_sends_the_keys_of_other_tasks() {
     let (_a, mut b) = scene.two_gates();
     let alarm = until("the alarm", || {
         assert_eq!(b.get("/ann").status, 421);
-        Some(scene.run("check")).filter(|said| said.contains("callers_misroute"))
+        Some(scene.run("check")).filter(|printed| printed.contains("callers_misroute"))
     });
     assert!(alarm.contains("the caller at 127.0.0.1 keeps sending b the keys"), "{alarm}");
     b.agent.event("Caller keeps sending keys of other tasks", &[("key", "path:0")]);

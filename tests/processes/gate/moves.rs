@@ -10,7 +10,7 @@ use rustix::process::Signal;
 
 use crate::gate::scene::{Caller, Scene};
 use crate::gate::server::HookMode;
-use crate::gate::{CLOSE, EXCLUSIVE, SHORT_LEASE, story};
+use crate::gate::{CLOSE, EXCLUSIVE, SHORT_LEASE, recent_events};
 
 #[test]
 fn a_move_waits_for_answers_then_closes_streams_then_calls_the_hook() {
@@ -23,8 +23,8 @@ fn a_move_waits_for_answers_then_closes_streams_then_calls_the_hook() {
     assert_eq!(talk.status(), 200);
 
     // This takes longer than the lease.
-    let said = scene.run("task drain a --wait --within 3s");
-    assert_eq!(said, "task a still has 1 slices, and waits for 1 answer (ann)\n");
+    let printed = scene.run("task drain a --wait --within 3s");
+    assert_eq!(printed, "task a still has 1 slices, and waits for 1 answer (ann)\n");
     assert!(scene.run("explain rooms ann").contains("waits for 1 answer (ann)"));
     assert_eq!(a.get("/ann").status, 200);
 
@@ -38,7 +38,7 @@ fn a_move_waits_for_answers_then_closes_streams_then_calls_the_hook() {
     assert_eq!(b.get("/ann").status, 421);
     a.server.set_hook(HookMode::Works);
     b.until_served();
-    assert_eq!(story(&a), ["closed ann", "moved ann"]);
+    assert_eq!(recent_events(&a), ["closed ann", "moved ann"]);
     assert_eq!(scene.run("task drain a --wait"), "task a is drained: you can stop it\n");
 }
 
@@ -53,11 +53,11 @@ fn at_its_limit_a_drain_cuts_visibly_stores_the_key_and_says_so() {
     let mut uploader = Caller::post(a.address, "/ann/upload", 100);
     a.server.until_seen("upload ann");
 
-    let said = scene.run("task drain a --wait");
-    assert_eq!(said, "task a is drained, but it cut 3 answers: read its log\n");
+    let printed = scene.run("task drain a --wait");
+    assert_eq!(printed, "task a is drained, but it cut 3 answers: read its log\n");
     assert!(text(&talk.rest()).ends_with("data: hello\n\n\r\n"), "it has no last chunk");
     assert_eq!(uploader.status(), 502);
-    assert_eq!(story(&a), ["upload ann", "moved ann"]);
+    assert_eq!(recent_events(&a), ["upload ann", "moved ann"]);
     b.until_served();
 
     until("the alarm", || scene.run("check").contains("work_lost").then_some(()));
@@ -82,7 +82,7 @@ fn a_move_that_asks_for_no_consent_cuts_in_time_to_store_the_key() {
     scene.pin(&b);
     assert!(text(&talk.rest()).ends_with("data: hello\n\n\r\n"), "it has no last chunk");
     b.until_served();
-    assert_eq!(story(&a), ["moved ann"]);
+    assert_eq!(recent_events(&a), ["moved ann"]);
 }
 
 #[test]
@@ -91,8 +91,8 @@ fn a_key_that_is_not_stored_stays_and_is_served() {
     let (mut a, b) = scene.two_gates();
     let headers = a.until_served();
     a.server.set_hook(HookMode::Fails);
-    let said = scene.run("task drain a --wait --within 3s");
-    assert!(said.ends_with("waits for 1 key that cannot be stored (ann)\n"), "{said}");
+    let printed = scene.run("task drain a --wait --within 3s");
+    assert!(printed.ends_with("waits for 1 key that cannot be stored (ann)\n"), "{printed}");
     a.agent.event("Hook failed", &[("why", "POST /_unload with 500")]);
     assert_eq!(a.get("/ann").body, headers);
 
@@ -115,12 +115,12 @@ fn a_get_that_waits_is_repeated_at_the_next_owner_and_its_server_forgets_the_key
     b.server.until_seen("slow ann");
     b.server.finish_slow_request();
     assert_eq!(poll.status(), 200);
-    assert_eq!(story(&a), ["slow ann", "moved ann"]);
+    assert_eq!(recent_events(&a), ["slow ann", "moved ann"]);
 
     scene.pin(&a);
     a.until_served();
-    let story = ["moved ann", "lost ann", "request ann"].map(String::from);
-    assert!(a.server.events().ends_with(&story), "{:?}", a.server.events());
+    let expected = ["moved ann", "lost ann", "request ann"].map(String::from);
+    assert!(a.server.events().ends_with(&expected), "{:?}", a.server.events());
     assert!(!scene.run("status").contains("work_lost"));
 }
 
@@ -151,5 +151,5 @@ fn a_long_body_that_waits_for_its_key_reaches_the_next_owner() {
         a.server.set_hook(HookMode::Works);
         assert_eq!(upload.join().unwrap().unwrap().status, 200);
     });
-    assert_eq!(story(&b), ["upload ann"]);
+    assert_eq!(recent_events(&b), ["upload ann"]);
 }

@@ -117,14 +117,14 @@ fn a_model_server_may_finish_its_answers_after_sigterm() {
 
 #[test]
 fn a_command_that_cannot_work_is_explained_and_leaves_nothing() {
-    for (command, says) in [
+    for (command, expected) in [
         (&["no-such-server"][..], "cannot start no-such-server"),
         (&["npm start"], "without quotes"),
         (&["sh", "-c", "sleep 600 &"], "sh went into the background"),
     ] {
         let mut agent = start_command(&[], command);
         assert_eq!(agent.ended(), Some(2), "{command:?}");
-        assert!(agent.stderr().contains(says), "{}", agent.stderr());
+        assert!(agent.stderr().contains(expected), "{}", agent.stderr());
     }
 }
 

@@ -4,7 +4,7 @@ use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
 use mandoline_tests::command::{mandoline, run_with, text};
-use mandoline_tests::http::{Answer, ask, until_ready};
+use mandoline_tests::http::{HttpResponse, ask, until_ready};
 use mandoline_tests::jobs::apply_job;
 use mandoline_tests::nodes::SingleNode;
 use mandoline_tests::ports::{free_addresses, free_ports, local};
@@ -90,21 +90,22 @@ impl Scene {
     /// Does the same with more options.
     pub(super) fn proxy_with(&self, more: &[&str]) -> (Process, SocketAddr) {
         let [front, admin] = free_addresses();
-        let places = ["--listen", &front.to_string(), "--admin", &admin.to_string()];
-        let proxy = self.process("proxy", &[&["--key", "path:0"], &places[..], more].concat());
+        let address_flags = ["--listen", &front.to_string(), "--admin", &admin.to_string()];
+        let proxy =
+            self.process("proxy", &[&["--key", "path:0"], &address_flags[..], more].concat());
         until_ready(admin);
         (proxy, front)
     }
 
     /// Begins to move the key `ann`.
     pub(super) fn pin(&self, to: &Task) {
-        let said = self.run(&format!("assignment pin rooms key:ann {}", to.name));
-        assert!(!said.contains("error"), "{said}");
+        let printed = self.run(&format!("assignment pin rooms key:ann {}", to.name));
+        assert!(!printed.contains("error"), "{printed}");
     }
 }
 
 impl Task {
-    pub(super) fn get(&self, path: &str) -> Answer {
+    pub(super) fn get(&self, path: &str) -> HttpResponse {
         ask(self.address, "GET", path, "").unwrap()
     }
 

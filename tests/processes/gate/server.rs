@@ -193,6 +193,6 @@ async fn socket(
         drop(tokio::io::copy(&mut read, &mut write).await);
         shared.note(format!("closed {key}"));
     });
-    let answer = Response::builder().status(101).header("connection", "upgrade");
-    answer.header("upgrade", "websocket").body(Body::empty()).unwrap()
+    let response = Response::builder().status(101).header("connection", "upgrade");
+    response.header("upgrade", "websocket").body(Body::empty()).unwrap()
 }

@@ -12,7 +12,7 @@ use rustix::process::Signal;
 
 use crate::gate::scene::{Caller, Scene, Task};
 use crate::gate::server::{HookMode, Server};
-use crate::gate::{CLOSE, EXCLUSIVE, story};
+use crate::gate::{CLOSE, EXCLUSIVE, recent_events};
 
 #[test]
 fn gates_store_their_keys_if_the_assigner_stops_with_them_or_before_them() {
@@ -22,7 +22,7 @@ fn gates_store_their_keys_if_the_assigner_stops_with_them_or_before_them() {
     scene.node.process.signal(Signal::KILL);
     a.agent.signal(Signal::TERM);
     assert_eq!(a.agent.ended(), Some(0));
-    assert_eq!(story(&a), ["moved ann"]);
+    assert_eq!(recent_events(&a), ["moved ann"]);
 
     b.server.until_seen(&format!("moved {}", other.unwrap()));
     b.agent.signal(Signal::TERM);
@@ -41,7 +41,7 @@ fn the_last_gate_lets_its_answers_finish() {
     last.server.finish_slow_request();
     assert!(text(&talk.rest()).contains("data: done"));
     assert_eq!(last.agent.ended(), Some(0));
-    assert_eq!(story(&last), ["moved ann"]);
+    assert_eq!(recent_events(&last), ["moved ann"]);
 }
 
 #[test]

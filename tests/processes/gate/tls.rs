@@ -96,9 +96,9 @@ fn ask_by_tls(gate: SocketAddr, caller: Option<&str>, key: &str) -> String {
     let client = ClientConnection::new(Arc::new(config), gate.ip().into()).unwrap();
     let mut stream = StreamOwned::new(client, TcpStream::connect(gate).unwrap());
     write!(stream, "GET /{key} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n").unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    answer
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    response
 }
 
 fn until_served(gate: SocketAddr, caller: Option<&str>) {
@@ -111,7 +111,7 @@ fn a_caller_without_a_right_never_reaches_the_server() {
     let (_agent, gate, server) = cluster.gate("mutual");
     let server = Server::start(server, HookMode::Works);
     until_served(gate, Some("ann"));
-    for (caller, says) in [
+    for (caller, expected) in [
         (None, "needs a client certificate"),
         (Some("carts"), "`call rooms`"),
         (Some("stranger"), "`call rooms`"),
@@ -119,10 +119,10 @@ fn a_caller_without_a_right_never_reaches_the_server() {
         (Some("revoked"), "revoked"),
         (Some("foreign"), "authority"),
     ] {
-        let answer = ask_by_tls(gate, caller, "secret");
+        let response = ask_by_tls(gate, caller, "secret");
         assert!(
-            answer.starts_with("HTTP/1.1 403") && answer.contains(says),
-            "{caller:?}: {answer}"
+            response.starts_with("HTTP/1.1 403") && response.contains(expected),
+            "{caller:?}: {response}"
         );
     }
     let plain = ask(gate, "GET", "/secret", "").unwrap();

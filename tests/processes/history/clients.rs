@@ -92,7 +92,7 @@ impl Drop for Clients {
 impl Shared {
     fn call(&self, counter: usize, increments: bool) {
         let history = || self.histories[counter].lock().unwrap();
-        let place = {
+        let index = {
             let mut history = history();
             history.push(Operation { increments, called: self.began.elapsed(), answer: None });
             history.len() - 1
@@ -105,11 +105,11 @@ impl Shared {
         match answer.status {
             // An answer can be cut after its head.
             200 if answer.body.ends_with('\n') => {
-                history()[place].answer = Some((answered, answer.body.trim().parse().unwrap()));
+                history()[index].answer = Some((answered, answer.body.trim().parse().unwrap()));
             }
             // The proxy promises that no task has acted. So the request counts as a read without a
             // result.
-            503 => history()[place].increments = false,
+            503 => history()[index].increments = false,
             _ => {}
         }
     }

@@ -30,11 +30,11 @@ impl Database {
     pub(super) fn start(hosts: &Hosts, host: usize) -> Self {
         let dir = tempfile::tempdir().unwrap();
         chown(dir.path(), Some(NOBODY), Some(NOBODY)).unwrap();
-        let made = program(&dir, "initdb")
+        let creation = program(&dir, "initdb")
             .args(["--no-sync", "--no-locale", "-U", "counters", "data"])
             .output()
             .unwrap();
-        assert_success(&made);
+        assert_success(&creation);
         let rules = "local all all trust\nhost all all all trust\n";
         std::fs::write(dir.path().join("data/pg_hba.conf"), rules).unwrap();
         let mut server = program(&dir, "postgres");
@@ -72,8 +72,7 @@ impl Database {
     }
 
     fn run(&self, sql: &str) {
-        let ran = self.psql(sql);
-        assert_success(&ran);
+        assert_success(&self.psql(sql));
     }
 
     fn psql(&self, sql: &str) -> Output {

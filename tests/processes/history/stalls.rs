@@ -19,9 +19,9 @@ pub(crate) fn stall<'a>(processes: impl Iterator<Item = &'a Process>, lasts: Dur
     {
         sleep(*at - Instant::now());
         process.signal(*signal);
-        let (most, then) =
+        let (max_ms, then) =
             if *signal == Signal::STOP { (800, Signal::CONT) } else { (200, Signal::STOP) };
-        *at = Instant::now() + Duration::from_millis(prng.random_range(0..most));
+        *at = Instant::now() + Duration::from_millis(prng.random_range(0..max_ms));
         *signal = then;
     }
     next.iter().for_each(|(.., process)| process.signal(Signal::CONT));

@@ -85,10 +85,10 @@ impl Server {
 
     /// Waits until the gate passes on a request for the key `notes`, and returns its headers.
     pub(super) fn gate_headers(&self) -> Value {
-        let answer = until("the key to be served", || {
-            ask(self.address, "GET", "/rooms/notes", "").filter(|answer| answer.status == 200)
+        let response = until("the key to be served", || {
+            ask(self.address, "GET", "/rooms/notes", "").filter(|response| response.status == 200)
         });
-        serde_json::from_str(&answer.body).unwrap()
+        serde_json::from_str(&response.body).unwrap()
     }
 
     fn until_unloaded(&self, call: &str) {

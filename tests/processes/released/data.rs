@@ -14,7 +14,7 @@ use mandoline_tests::wait::until;
 use serde_json::Value;
 
 use super::data_copy::{DataCopy, assert_held, assert_metrics};
-use super::{copy, kept, released};
+use super::{copy, read_released, released};
 
 /// Released versions with a new format on disk: directories of `data`.
 const VERSIONS: [&str; 2] = ["0e6fa17", "ef604e8"];
@@ -47,7 +47,7 @@ fn an_assigner_has_everything_that_its_disk_held() {
         let (_assigner, client) = assigner(&folder.path().join("a"), &[]);
         let now = json(&["job", "list", "-o", "json", "--assigners", &client]);
         let then: Value =
-            serde_json::from_str(&kept(&format!("data/{version}/jobs.json"))).unwrap();
+            serde_json::from_str(&read_released(&format!("data/{version}/jobs.json"))).unwrap();
         let now = now.as_array().unwrap();
         let then = then.as_array().unwrap();
         assert_eq!(now.len(), then.len());
@@ -60,9 +60,8 @@ fn an_assigner_has_everything_that_its_disk_held() {
             }
             // The tasks are gone. Once the leader notices, there are newer generations of the same
             // incarnation.
-            let (was, then) = generation_of(then);
-            let (is, now) = generation_of(now);
-            assert!(was == is && then <= now, "{was}.{then} of {version} is {is}.{now}");
+            let (then, now) = (generation_of(then), generation_of(now));
+            assert!(then.0 == now.0 && then.1 <= now.1, "{then:?} of {version} is {now:?}");
         }
         let pauses = json(&["pause", "list", "-o", "json", "--assigners", &client]);
         assert_eq!((&pauses[0]["pause"], &pauses[0]["scope"]["job"]), (&"p1".into(), &"kv".into()));
@@ -121,14 +120,14 @@ fn a_proxy_starts_from_its_cache() {
         });
         let state: Value = serde_json::from_str(&page.body).unwrap();
         let then: Value =
-            serde_json::from_str(&kept(&format!("data/{version}/jobs.json"))).unwrap();
+            serde_json::from_str(&read_released(&format!("data/{version}/jobs.json"))).unwrap();
         assert_eq!(state["jobs"][0]["generation"], then[0]["generation"]);
         assert_eq!(
             (&state["jobs"][0]["tasks"], &state["jobs"][0]["slices"]),
             (&2.into(), &then[0]["slices"])
         );
-        let said = proxy.stderr();
-        assert!(!said.contains("\"WARN\"") || !said.contains("cache"), "{said}");
+        let stderr = proxy.stderr();
+        assert!(!stderr.contains("\"WARN\"") || !stderr.contains("cache"), "{stderr}");
     }
 }
 
@@ -150,26 +149,26 @@ fn a_proxy_has_the_documents_of_its_cache() {
         std::fs::write(&file, config).unwrap();
         let mut proxy = Process::start(&["proxy", "--config", file.to_str().unwrap()]);
         proxy.line("proxy: requests for ");
-        let status = |path| ask(local(listen), "GET", path, "").map(|answer| answer.status);
+        let status = |path| ask(local(listen), "GET", path, "").map(|run_json| run_json.status);
         assert_eq!((status("/hello"), status("/gone")), (Some(503), Some(404)), "{version}");
     }
 }
 
 /// Records each value that differs. There may be further fields.
-pub(super) fn compare(then: &Value, now: &Value, place: &str, differs: &mut Vec<String>) {
+pub(super) fn compare(then: &Value, now: &Value, field_path: &str, differs: &mut Vec<String>) {
     match (then, now) {
         (Value::Object(then), Value::Object(_)) => {
             for (name, value) in then {
-                compare(value, &now[name], &format!("{place}.{name}"), differs);
+                compare(value, &now[name], &format!("{field_path}.{name}"), differs);
             }
         }
         (Value::Array(then), Value::Array(now)) if then.len() == now.len() => {
             for (then, now) in then.iter().zip(now) {
-                compare(then, now, &format!("{place}[]"), differs);
+                compare(then, now, &format!("{field_path}[]"), differs);
             }
         }
         _ if then == now => {}
-        _ => differs.push(format!("{place} was {then} and is {now}")),
+        _ => differs.push(format!("{field_path} was {then} and is {now}")),
     }
 }
 
@@ -182,13 +181,12 @@ fn an_assigner_has_all_that_8fcb333_kept_after_a_restore_too() {
         let (_assigner, client) = if is_restored {
             let restore =
                 ["snapshot", "restore", &path("cluster.snapshot"), "--data-dir", &path("b")];
-            let output = run(&restore);
-            assert_success(&output);
+            assert_success(&run(&restore));
             assigner(&folder.path().join("b"), &["--init"])
         } else {
             assigner(&folder.path().join("a"), &[])
         };
-        let answer = |line: &str| {
+        let run_json = |line: &str| {
             let words: Vec<&str> = line.split(' ').collect();
             json(&[&words[..], &["-o", "json", "--assigners", &client]].concat())
         };
@@ -196,25 +194,25 @@ fn an_assigner_has_all_that_8fcb333_kept_after_a_restore_too() {
             true => "restore the cluster from a snapshot",
             false => "change the address of node n1",
         };
-        until(last_change, || answer("audit").to_string().contains(last_change).then_some(()));
-        let jobs: Value = serde_json::from_str(&kept("data/8fcb333/jobs.json")).unwrap();
-        let now = answer("job list");
+        until(last_change, || run_json("audit").to_string().contains(last_change).then_some(()));
+        let jobs: Value = serde_json::from_str(&read_released("data/8fcb333/jobs.json")).unwrap();
+        let now = run_json("job list");
         for (then, now) in jobs.as_array().unwrap().iter().zip(now.as_array().unwrap()) {
             let then = generation_of(then);
             let now = generation_of(now);
             assert!(if is_restored { now > then } else { now >= then }, "{then:?}, {now:?}");
         }
 
-        let transcript = kept("data/8fcb333/found.txt");
-        let mut asked = "";
+        let transcript = read_released("data/8fcb333/found.txt");
+        let mut command_line = "";
         let mut differs = vec![];
         for line in transcript.lines().filter(|line| !line.starts_with('#')) {
             if let Some(next) = line.strip_prefix("$ ") {
-                asked = next;
+                command_line = next;
                 continue;
             }
-            let mut now = answer(asked);
-            match asked {
+            let mut now = run_json(command_line);
+            match command_line {
                 "audit" => {
                     let last = now.as_array_mut().unwrap().pop().unwrap();
                     let what = last["what"].as_str().unwrap();
@@ -224,13 +222,13 @@ fn an_assigner_has_all_that_8fcb333_kept_after_a_restore_too() {
                 "pause list" if is_restored => continue,
                 _ => {}
             }
-            compare(&serde_json::from_str(line).unwrap(), &now, asked, &mut differs);
+            compare(&serde_json::from_str(line).unwrap(), &now, command_line, &mut differs);
         }
         assert!(differs.is_empty(), "restored: {is_restored}\n{}", differs.join("\n"));
 
         // The job was deleted. Its next generations are greater, so its former task takes them.
         apply_job(&client, "name: gone");
-        let gone = answer("job get gone");
+        let gone = run_json("job get gone");
         assert!(gone["version"] == 1 && generation_of(&gone) > (1_798_042_652_298, 3), "{gone}");
         let [port] = free_ports(1)[..] else { unreachable!("one was asked for") };
         let listen = local(port).to_string();

@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use super::agents::{AgentOptions, assert_new_owner};
 use super::data::compare;
 use super::data_copy::{DataCopy, assert_held, assert_metrics};
-use super::{kept, send};
+use super::{read_released, send};
 
 /// A folder of `data`, and the facts in which it differs from the others.
 struct Pack {
@@ -104,14 +104,14 @@ fn run_as(data: &DataCopy, caller: &str, line: &str) -> Output {
     data.command(&format!("{line} -o json --timeout 2m {flags}")).output().unwrap()
 }
 
-fn answer(data: &DataCopy, caller: &str, line: &str) -> Value {
+fn run_json(data: &DataCopy, caller: &str, line: &str) -> Value {
     let output = run_as(data, caller, line);
     assert!(output.status.success(), "{caller}: {line}: {}", text(&output.stderr));
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-fn kept_list(commit: &str, name: &str) -> Vec<Value> {
-    serde_json::from_str(&kept(&format!("data/{commit}/{name}"))).unwrap()
+fn read_released_list(commit: &str, name: &str) -> Vec<Value> {
+    serde_json::from_str(&read_released(&format!("data/{commit}/{name}"))).unwrap()
 }
 
 #[test]
@@ -119,20 +119,20 @@ fn an_assigner_has_all_records_after_a_restore_too() {
     for (commit, is_restored) in assigner_cases() {
         let data = assigner_data(commit, is_restored);
         let _assigner = start_assigner(&data, is_restored);
-        let jobs = answer(&data, "ann", "job list");
+        let jobs = run_json(&data, "ann", "job list");
         let mut differs = vec![];
-        for (index, job) in kept_list(commit, "jobs.json").iter().enumerate() {
+        for (index, job) in read_released_list(commit, "jobs.json").iter().enumerate() {
             compare(&job["spec"], &jobs[index]["spec"], "spec", &mut differs);
             let then = generation_of(job);
             let now = generation_of(&jobs[index]);
             assert!(if is_restored { now > then } else { now >= then }, "{then:?}, {now:?}");
         }
-        for entry in kept(&format!("data/{commit}/found.txt")).split("\n$ ").skip(1) {
-            let (asked, then) = entry.split_once('\n').expect("an answer follows");
+        for entry in read_released(&format!("data/{commit}/found.txt")).split("\n$ ").skip(1) {
+            let (command_line, then) = entry.split_once('\n').expect("an answer follows");
             // A restored pause depends on the clock, so it has a test of its own.
-            if asked != "pause list" || !is_restored {
-                let now = answer(&data, "ann", asked);
-                compare(&serde_json::from_str(then).unwrap(), &now, asked, &mut differs);
+            if command_line != "pause list" || !is_restored {
+                let now = run_json(&data, "ann", command_line);
+                compare(&serde_json::from_str(then).unwrap(), &now, command_line, &mut differs);
             }
         }
         assert!(differs.is_empty(), "{commit}, restored: {is_restored}\n{}", differs.join("\n"));
@@ -160,7 +160,7 @@ async fn tasks_keep_their_labels_and_slices_and_a_restore_ends_only_exclusive_ta
         };
         let node =
             Consensus::start(config, Box::new(drop), CancellationToken::new()).await.unwrap();
-        let then: Vec<Value> = kept_list(commit, "tasks.json")
+        let then: Vec<Value> = read_released_list(commit, "tasks.json")
             .iter()
             .filter(|task| !is_restored || task["job"] == "kv" || task["job"] == "web")
             .map(|task| json!([task["name"], task["capacity"], task["labels"], task["slices"]]))
@@ -190,7 +190,7 @@ fn callers_keep_their_rights() {
         let _assigner = start_assigner(&data, false);
         let common = [("kv-ci", "kv"), ("kv-ci-next", "kv"), ("reader", "ledger")];
         for &(caller, visible) in common.iter().chain(visible_jobs) {
-            let jobs = answer(&data, caller, "job list");
+            let jobs = run_json(&data, caller, "job list");
             let names = jobs.as_array().unwrap().iter().map(|job| job["name"].as_str().unwrap());
             assert_eq!(names.collect::<Vec<_>>().join(" "), visible, "{commit}: {caller}");
         }
@@ -199,13 +199,13 @@ fn callers_keep_their_rights() {
             [("former", "job list", "2020-01-01"), ("cluster", set, "operators")]
         {
             let output = run_as(&data, caller, line);
-            let said = text(&output.stderr);
-            assert!(!output.status.success() && said.contains(reason), "{caller}: {said}");
+            let stderr = text(&output.stderr);
+            assert!(!output.status.success() && stderr.contains(reason), "{caller}: {stderr}");
         }
-        answer(&data, "operators", set);
-        answer(&data, "kv-ci-next", "config set routes/kv.txt blocked.txt");
-        answer(&data, "kv-ci-next", "purge http://kv.example/a");
-        answer(&data, "kv-ci-next", "assignment freeze kv");
+        run_json(&data, "operators", set);
+        run_json(&data, "kv-ci-next", "config set routes/kv.txt blocked.txt");
+        run_json(&data, "kv-ci-next", "purge http://kv.example/a");
+        run_json(&data, "kv-ci-next", "assignment freeze kv");
     }
 }
 
@@ -250,7 +250,7 @@ fn a_distributor_names_owners_from_its_caches() {
         ];
         let further = owners.iter().map(|&(caller, job, task)| (caller, job, 200, Some(task)));
         for (caller, job, status, task) in common.into_iter().chain(further) {
-            let token = kept(&format!("data/{commit}/tokens/{caller}"));
+            let token = read_released(&format!("data/{commit}/tokens/{caller}"));
             let header = format!("authorization: Bearer {}", token.trim());
             let request = format!("GET /api/v1/jobs/{job}/owner?key=user-17");
             let page = until("the distributor to read its cache", || {
@@ -283,7 +283,7 @@ fn a_restored_pause_ends_at_its_original_time() {
             let data = assigner_data(commit, true).with_clock(time);
             let _assigner = start_assigner(&data, true);
             until(&format!("{pauses} pauses at {time}"), || {
-                (answer(&data, "ann", "pause list").as_array()?.len() == pauses).then_some(())
+                (run_json(&data, "ann", "pause list").as_array()?.len() == pauses).then_some(())
             });
         }
     }
@@ -291,7 +291,7 @@ fn a_restored_pause_ends_at_its_original_time() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_gate_fences_out_the_token_that_a_server_has_stored() {
-    let stored = serde_json::from_str(&kept("data/a80eeecd/gate-headers.json")).unwrap();
+    let stored = serde_json::from_str(&read_released("data/a80eeecd/gate-headers.json")).unwrap();
     let data = assigner_data("a80eeecd", false);
     let _assigner = start_assigner(&data, false);
     let assigner = data.address(ASSIGNER);

@@ -9,11 +9,11 @@ use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 
-use super::{VERSIONS, copy_config, kept, placed, released};
+use super::{VERSIONS, copy_config, fill_placeholders, read_released, released};
 
 /// Returns the parts between lines of `---`, in the files that all versions have by this name.
 fn documents(name: &str) -> Vec<String> {
-    let files = VERSIONS.map(|(_, folder)| kept(&format!("{folder}/config/{name}")));
+    let files = VERSIONS.map(|(_, folder)| read_released(&format!("{folder}/config/{name}")));
     files.iter().flat_map(|file| file.split("\n---\n")).map(str::to_owned).collect()
 }
 
@@ -37,11 +37,13 @@ fn proxies_start_with_their_files() {
     let (_server, server) = silent();
     let folder = tempfile::tempdir().unwrap();
     copy_config(folder.path());
-    let places = [("SERVER", server.clone()), ("FOLDER", folder.path().display().to_string())];
+    let placeholders =
+        [("SERVER", server.clone()), ("FOLDER", folder.path().display().to_string())];
     // All of them start at the same time, since each waits some time for an assigner.
     let started = documents("proxies.yaml").into_iter().enumerate().map(|(index, config)| {
         let file = format!("{index}.yaml");
-        std::fs::write(folder.path().join(&file), placed(&config, &places)).unwrap();
+        std::fs::write(folder.path().join(&file), fill_placeholders(&config, &placeholders))
+            .unwrap();
         let mut command = mandoline(&["proxy", "--config", &file]);
         // Files without an assigner would otherwise use any process at the default address.
         command.env("MANDOLINE_ASSIGNERS", &server).current_dir(folder.path());
@@ -56,7 +58,10 @@ fn proxies_start_with_their_files() {
 fn a_distributor_starts_with_its_file() {
     let (_server, server) = silent();
     let folder = tempfile::tempdir().unwrap();
-    let config = placed(&kept("45b1b9f7/config/distributor.yaml"), &[("SERVER", server)]);
+    let config = fill_placeholders(
+        &read_released("45b1b9f7/config/distributor.yaml"),
+        &[("SERVER", server)],
+    );
     let file = folder.path().join("distributor.yaml");
     std::fs::write(&file, config).unwrap();
     Process::start(&["distributor", "--config", file.to_str().unwrap()])
@@ -80,7 +85,7 @@ fn start_an_assigner_and_an_agent(assigner_version: &str, agent_version: &str, o
     }
     let [client, peer] = free_ports(2)[..] else { unreachable!("two were asked for") };
     let servers = [silent(), silent(), silent()];
-    let places = [
+    let placeholders = [
         ("CLIENT", local(client).to_string()),
         ("PEER", local(peer).to_string()),
         ("PORT", peer.to_string()),
@@ -90,7 +95,8 @@ fn start_an_assigner_and_an_agent(assigner_version: &str, agent_version: &str, o
         ("THIRD", servers[2].1.clone()),
     ];
     for (version, name) in [(assigner_version, "assigner.yaml"), (agent_version, "tasks.txt")] {
-        let file = placed(&kept(&format!("{version}/config/{name}")), &places);
+        let file =
+            fill_placeholders(&read_released(&format!("{version}/config/{name}")), &placeholders);
         std::fs::write(folder.path().join(name), file).unwrap();
     }
     let path = |name: &str| path_in(folder.path(), name);

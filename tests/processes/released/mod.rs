@@ -24,7 +24,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::{Path, PathBuf};
 
 use mandoline_tests::command::text;
-use mandoline_tests::http::Answer;
+use mandoline_tests::http::HttpResponse;
 use mandoline_tests::paths::repository_path;
 use mandoline_tests::wait::TEST_TIMEOUT;
 
@@ -38,20 +38,20 @@ fn released(name: &str) -> PathBuf {
 }
 
 /// Returns the content of a released file.
-fn kept(name: &str) -> String {
+fn read_released(name: &str) -> String {
     let path = released(name);
     let bytes = std::fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     text(&bytes)
 }
 
 /// Returns the content of the file that each released commit has by this name.
-fn kept_by_all(name: &str) -> String {
-    VERSIONS.map(|(_, folder)| kept(&format!("{folder}/{name}"))).concat()
+fn read_from_all_releases(name: &str) -> String {
+    VERSIONS.map(|(_, folder)| read_released(&format!("{folder}/{name}"))).concat()
 }
 
 /// Replaces placeholders such as `SERVER` by this run's addresses.
-fn placed(text: &str, places: &[(&str, String)]) -> String {
-    places.iter().fold(text.to_owned(), |text, (name, place)| text.replace(name, place))
+fn fill_placeholders(text: &str, placeholders: &[(&str, String)]) -> String {
+    placeholders.iter().fold(text.to_owned(), |text, (name, value)| text.replace(name, value))
 }
 
 fn copy(from: &Path, to: &Path) {
@@ -77,7 +77,7 @@ fn copy_config(folder: &Path) {
 }
 
 /// Sends a request such as `GET /` with these headers. The host is `address`, unless they name one.
-fn send(address: SocketAddr, request: &str, headers: &[&str], body: &str) -> Answer {
+fn send(address: SocketAddr, request: &str, headers: &[&str], body: &str) -> HttpResponse {
     let mut lines = vec![format!("{request} HTTP/1.1"), format!("content-length: {}", body.len())];
     if !headers.iter().any(|header| header.starts_with("host:")) {
         lines.push(format!("host: {address}"));
@@ -87,9 +87,9 @@ fn send(address: SocketAddr, request: &str, headers: &[&str], body: &str) -> Ans
     let mut stream = TcpStream::connect(address).unwrap();
     stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
     stream.write_all(message.as_bytes()).unwrap();
-    let mut answer = String::new();
-    stream.read_to_string(&mut answer).unwrap();
-    let (head, body) = answer.split_once("\r\n\r\n").expect("a head ends");
+    let mut response = String::new();
+    stream.read_to_string(&mut response).unwrap();
+    let (head, body) = response.split_once("\r\n\r\n").expect("a head ends");
     let status = head.split(' ').nth(1).expect("a head has a status").parse().unwrap();
-    Answer { status, head: head.to_owned(), body: body.to_owned() }
+    HttpResponse { status, head: head.to_owned(), body: body.to_owned() }
 }

@@ -4,17 +4,19 @@ use std::collections::BTreeMap;
 use std::net::{SocketAddr, TcpListener};
 
 use mandoline_tests::command::{mandoline, run, text};
-use mandoline_tests::http::{Answer, ask};
+use mandoline_tests::http::{HttpResponse, ask};
 use mandoline_tests::ports::free_addresses;
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use serde_json::Value;
 
-use super::{VERSIONS, copy_config, kept, kept_by_all, placed, released, send};
+use super::{
+    VERSIONS, copy_config, fill_placeholders, read_from_all_releases, read_released, released, send,
+};
 
 #[test]
 fn every_command_still_has_its_options() {
-    let options = kept_by_all("options.txt");
+    let options = read_from_all_releases("options.txt");
     let mut command = vec![];
     let mut help = String::new();
     let mut missing = vec![];
@@ -64,7 +66,7 @@ fn is_hidden(command: &[&str], name: &str) -> bool {
 
 /// A job with two tasks, a proxy, a distributor and a picker.
 struct Service {
-    places: Vec<(&'static str, String)>,
+    placeholders: Vec<(&'static str, String)>,
     assigner: SocketAddr,
     _processes: Vec<Process>,
     // Accepts connections, and stays silent.
@@ -79,7 +81,7 @@ impl Service {
         let server = TcpListener::bind("127.0.0.1:0").unwrap();
         let [assigner, peer, admin, proxy, distributor, picker, task, other, nobody] =
             free_addresses();
-        let places = vec![
+        let placeholders = vec![
             ("ASSIGNER", assigner.to_string()),
             ("ADMIN", admin.to_string()),
             ("PROXY", proxy.to_string()),
@@ -106,7 +108,10 @@ impl Service {
         processes.push(start(&format!("demo task --name kv-0 --listen {task}")));
         processes.push(start(&format!("demo task --name kv-1 --listen {other}")));
         copy_config(folder.path());
-        let config = placed(&kept(&format!("{version}/config/observed.yaml")), &places);
+        let config = fill_placeholders(
+            &read_released(&format!("{version}/config/observed.yaml")),
+            &placeholders,
+        );
         std::fs::write(folder.path().join("proxy.yaml"), config).unwrap();
         processes.push(start("proxy --config proxy.yaml"));
         processes.push(start(&format!(
@@ -124,14 +129,14 @@ impl Service {
             page.contains("\nmandoline_assigner_job_round_seconds{").then_some(())
         });
         // Then both serve, and nothing moves.
-        let gate = ["task", "may-restart", "kv-1", "--assigners", &list];
-        until("a task to be let go", || run(&gate).status.success().then_some(()));
-        Self { places, assigner, _processes: processes, _server: server, _folder: folder }
+        let may_restart = ["task", "may-restart", "kv-1", "--assigners", &list];
+        until("a task to be let go", || run(&may_restart).status.success().then_some(()));
+        Self { placeholders, assigner, _processes: processes, _server: server, _folder: folder }
     }
 
     /// Runs a line. Returns the exit code, output and errors, or the status, body and head.
-    fn answer(&self, line: &str) -> (i32, String, String) {
-        let line = placed(line, &self.places);
+    fn run_line(&self, line: &str) -> (i32, String, String) {
+        let line = fill_placeholders(line, &self.placeholders);
         let (verb, rest) = line.split_once(' ').unwrap_or((&line, ""));
         let (words, input) = rest.split_once(" < ").unwrap_or((rest, ""));
         if verb != "mandoline" {
@@ -139,7 +144,7 @@ impl Service {
             let (address, path) = parts[0].split_once('/').expect("a page has a path");
             let address = address.parse().unwrap();
             let body = if verb == "PUT" { "v" } else { input };
-            let Answer { status, head, body } = match &parts[1..] {
+            let HttpResponse { status, head, body } = match &parts[1..] {
                 [] => ask(address, verb, &format!("/{path}"), body).expect("somebody is there"),
                 headers => send(address, &format!("{verb} /{path}"), headers, body),
             };
@@ -162,7 +167,7 @@ impl Service {
     /// Adds the current metrics: their types and labels, by page and name.
     fn count(&self, metrics: &mut BTreeMap<String, String>) {
         for role in ["ASSIGNER", "ADMIN", "DISTRIBUTOR", "PICKER"] {
-            let (_, page, _) = self.answer(&format!("GET {role}/metrics"));
+            let (_, page, _) = self.run_line(&format!("GET {role}/metrics"));
             let mut family = String::new();
             for line in page.lines() {
                 if let Some(named) = line.strip_prefix("# TYPE ") {
@@ -187,14 +192,14 @@ impl Service {
 
 /// Records each field that is missing in the other answer, or has another type there. Unknown
 /// values may be null, and lists may be empty.
-fn compare(then: &Value, now: &Value, place: &str, missing: &mut Vec<String>) {
+fn compare(then: &Value, now: &Value, field_path: &str, missing: &mut Vec<String>) {
     match (then, now) {
         (Value::Null, _) | (_, Value::Null) => {}
         (Value::Object(then), Value::Object(now)) => {
             for (name, value) in then {
                 match now.get(name) {
-                    Some(found) => compare(value, found, &format!("{place}.{name}"), missing),
-                    None => missing.push(format!("{place}.{name} is gone")),
+                    Some(found) => compare(value, found, &format!("{field_path}.{name}"), missing),
+                    None => missing.push(format!("{field_path}.{name} is gone")),
                 }
             }
         }
@@ -202,7 +207,7 @@ fn compare(then: &Value, now: &Value, place: &str, missing: &mut Vec<String>) {
             for value in then {
                 let misses = now.iter().map(|now| {
                     let mut misses = vec![];
-                    compare(value, now, &format!("{place}[]"), &mut misses);
+                    compare(value, now, &format!("{field_path}[]"), &mut misses);
                     misses
                 });
                 missing.extend(misses.min_by_key(Vec::len).unwrap_or_default());
@@ -211,7 +216,7 @@ fn compare(then: &Value, now: &Value, place: &str, missing: &mut Vec<String>) {
         (Value::Bool(_), Value::Bool(_))
         | (Value::Number(_), Value::Number(_))
         | (Value::String(_), Value::String(_)) => {}
-        _ => missing.push(format!("{place} was {then} and is {now}")),
+        _ => missing.push(format!("{field_path} was {then} and is {now}")),
     }
 }
 
@@ -223,41 +228,42 @@ fn commands_pages_and_metrics_are_as_they_were() {
     }
 }
 
-/// Repeats what a version was asked, and returns what differs.
+/// Repeats the recorded commands of a version, and returns the differences.
 fn differences(version: &str) -> Vec<String> {
     let service = Service::start(version);
-    let transcript = kept(&format!("{version}/commands.txt"));
-    let mut asked = "";
-    let mut said = String::new();
+    let transcript = read_released(&format!("{version}/commands.txt"));
+    let mut command_line = "";
+    let mut printed = String::new();
     let mut head = String::new();
     let mut wrong = vec![];
     let mut metrics = BTreeMap::new();
     for line in transcript.lines().filter(|line| !line.starts_with('#')) {
         if let Some(next) = line.strip_prefix("$ ") {
-            asked = next;
+            command_line = next;
         } else if let Some(code) = line.strip_prefix("-> ") {
-            let (found, out, err) = service.answer(asked);
+            let (found, out, err) = service.run_line(command_line);
             if found.to_string() != code {
-                wrong.push(format!("{asked}: {found} instead of {code}: {out}{err}"));
+                wrong.push(format!("{command_line}: {found} instead of {code}: {out}{err}"));
             }
-            said = out;
+            printed = out;
             head = err;
             // Some metrics exist only together with their object, such as a pause.
             service.count(&mut metrics);
         } else if let Some(header) = line.strip_prefix("| ") {
             if !head.to_ascii_lowercase().contains(&format!("\n{header}")) {
-                wrong.push(format!("{asked}: no {header} in {head}"));
+                wrong.push(format!("{command_line}: no {header} in {head}"));
             }
         } else {
             let then = serde_json::from_str(line).expect("it was JSON");
-            match serde_json::from_str(&said) {
-                Ok(now) => compare(&then, &now, asked, &mut wrong),
-                Err(error) => wrong.push(format!("{asked}: {error}: {said}")),
+            match serde_json::from_str(&printed) {
+                Ok(now) => compare(&then, &now, command_line, &mut wrong),
+                Err(error) => wrong.push(format!("{command_line}: {error}: {printed}")),
             }
         }
     }
-    for line in
-        kept(&format!("{version}/metrics.txt")).lines().filter(|line| !line.starts_with('#'))
+    for line in read_released(&format!("{version}/metrics.txt"))
+        .lines()
+        .filter(|line| !line.starts_with('#'))
     {
         let mut words = line.split(' ');
         let name = words.by_ref().take(2).collect::<Vec<_>>().join(" ");

@@ -85,14 +85,14 @@ async fn fail_health_checks(cluster: &Cluster, tasks: &[Task]) {
         let Some(server) = server else { continue };
         for (is_healthy, what) in [(true, "have"), (false, "lose"), (true, "regain")] {
             server.set_healthy(is_healthy);
-            let look = async |cluster: &Cluster| {
+            let poll = async |cluster: &Cluster| {
                 let jobs = cluster.status(0).await.ok()?.jobs;
                 let owners =
                     jobs.into_iter().flat_map(|job| job.tasks).filter(|task| task.slices > 0);
                 let has_keys = owners.filter_map(|it| it.task?.info).any(|it| it.name == *name);
                 (has_keys == is_healthy).then_some(())
             };
-            cluster.until(&format!("{name} to {what} keys"), TEST_TIMEOUT, look).await.unwrap();
+            cluster.until(&format!("{name} to {what} keys"), TEST_TIMEOUT, poll).await.unwrap();
         }
     }
 }
@@ -140,12 +140,12 @@ fn token_flags(cluster: &Cluster, kind: &str) -> Vec<String> {
 /// Goes from one token to names.
 async fn name_callers(cluster: &mut Cluster) {
     let folder = cluster.dir().join("access");
-    let made = Command::new(program())
+    let creation = Command::new(program())
         .args(["access", "init", "--job", "kv", "--dir"])
         .arg(&folder)
         .output()
         .unwrap();
-    assert_success(&made);
+    assert_success(&creation);
     let token = |kind: &str| std::fs::read_to_string(folder.join(format!("{kind}.token"))).unwrap();
     let write = |cluster: &Cluster, kind: &str, text: String| {
         std::fs::write(cluster.dir().join(kind), text).unwrap();
@@ -253,8 +253,8 @@ async fn update(old: &Path, consistency: Consistency, kind: TaskKind, commit: &s
             // The leader could not read documents yet, so a new node refuses them.
             let node = cluster.nodes[first].client.to_string();
             let output = run_command(new, &node, "config set a.yaml Cargo.toml");
-            let said = text(&output.stderr);
-            assert!(said.contains("too old") && !output.status.success(), "{said}");
+            let stderr = text(&output.stderr);
+            assert!(stderr.contains("too old") && !output.status.success(), "{stderr}");
             assert_eq!(raised(&node, "versions_differ")["node"], leader + 1);
         }
         restart_task(&mut cluster, &mut tasks[step % TASKS], by).await;
@@ -292,13 +292,13 @@ async fn update(old: &Path, consistency: Consistency, kind: TaskKind, commit: &s
         let gives_up = version == "old" && ["0e6fa17", "8fcb333"].contains(&commit);
         let failed = outcomes.iter().filter(|outcome| !outcome.is_good());
         let (excused, failed): (Vec<_>, Vec<_>) = failed.partition(|outcome| {
-            gives_up && outcome.answer.as_ref().is_ok_and(|it| it.body.contains("key is moving"))
+            gives_up && outcome.response.as_ref().is_ok_and(|it| it.body.contains("key is moving"))
         });
         assert!(excused.len() * 1_000 <= outcomes.len(), "{excused:?}");
         assert_none(&format!("requests by the {version} proxy failed"), failed);
         if kind != TaskKind::Library {
             let refused =
-                outcomes.iter().filter(|it| it.answer.as_ref().is_ok_and(|it| it.status != 200));
+                outcomes.iter().filter(|it| it.response.as_ref().is_ok_and(|it| it.status != 200));
             assert_none(&format!("requests by the {version} proxy reached no server"), refused);
         }
     }

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use mandoline_tests::paths::repository_path;
 
-use super::kept_by_all;
+use super::read_from_all_releases;
 
 /// Returns the type of each field by message and number, and each call of a service: `Slice 1` is
 /// `uint64`.
@@ -42,12 +42,12 @@ fn messages_keep_their_fields_and_services_their_calls() {
     let folder = repository_path("proto/mandoline/v1");
     let files = std::fs::read_dir(folder).unwrap().map(|file| file.unwrap().path());
     let now: String = files.map(|file| std::fs::read_to_string(file).unwrap()).collect();
-    let then = fields(&kept_by_all("wire.proto"));
+    let then = fields(&read_from_all_releases("wire.proto"));
     let now = fields(&now);
     assert!(then.len() > 700, "hardly anything was read: {then:?}");
-    let differs = then.iter().filter(|(place, kind)| now.get(*place) != Some(*kind));
+    let differs = then.iter().filter(|(field_path, kind)| now.get(*field_path) != Some(*kind));
     let differs: Vec<String> = differs
-        .map(|(place, kind)| format!("{place} was {kind}, is {:?}", now.get(place)))
+        .map(|(field_path, kind)| format!("{field_path} was {kind}, is {:?}", now.get(field_path)))
         .collect();
     assert!(differs.is_empty(), "not as released:\n{}", differs.join("\n"));
 }

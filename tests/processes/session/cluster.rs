@@ -67,14 +67,14 @@ impl Node {
             .unwrap();
         let stop = CancellationToken::new();
         let (started, assigner) = std::sync::mpsc::channel();
-        let (over, finished) = oneshot::channel();
+        let (finished_sender, finished) = oneshot::channel();
         let stopping = stop.clone();
         runtime.spawn(async move {
             let assigner = Assigner::start(config, listeners, stopping).await.unwrap();
             let about = (assigner.client_address().to_string(), assigner.consensus().clone());
             started.send(about).unwrap();
             assigner.finished().await.unwrap();
-            over.send(()).unwrap();
+            finished_sender.send(()).unwrap();
         });
         let (address, consensus) = assigner.recv_timeout(TEST_TIMEOUT).expect("the node starts");
         let finished = Some(finished);
@@ -107,11 +107,11 @@ impl Drop for Node {
     }
 }
 
-pub(crate) struct Cluster {
+pub(crate) struct InProcessCluster {
     pub(crate) nodes: Vec<Node>,
 }
 
-impl Cluster {
+impl InProcessCluster {
     /// Starts nodes, and waits until one leads and has stored the cluster's id. Before that, a task
     /// may be told to ask again.
     pub(crate) async fn start(count: usize) -> Self {
@@ -120,10 +120,10 @@ impl Cluster {
             (0..count).map(|_| Listeners { client: socket(), peer: socket() }).collect();
         let address =
             |socket: &TcpListener| socket.local_addr().unwrap().to_string().parse().unwrap();
-        let seat =
+        let member =
             |it: &Listeners| NodeAddress { client: address(&it.client), peer: address(&it.peer) };
-        let seats: Vec<NodeAddress> = sockets.iter().map(seat).collect();
-        let start = if count == 1 { StartMode::Init } else { StartMode::Peers(seats) };
+        let members: Vec<NodeAddress> = sockets.iter().map(member).collect();
+        let start = if count == 1 { StartMode::Init } else { StartMode::Peers(members) };
         let nodes = sockets.into_iter().map(|it| Node::start(it, start.clone())).collect();
         let cluster = Self { nodes };
         let is_ready = |node: &Node| node.leads() && node.consensus.state().cluster.is_some();
@@ -155,8 +155,8 @@ impl Cluster {
     /// Removes the leader from the cluster, and returns it.
     pub(crate) async fn take_leader(&mut self) -> Node {
         let address = self.leader().await.address.clone();
-        let place = self.nodes.iter().position(|node| node.address == address).unwrap();
-        self.nodes.swap_remove(place)
+        let index = self.nodes.iter().position(|node| node.address == address).unwrap();
+        self.nodes.swap_remove(index)
     }
 
     /// Has the leader apply a command. On a busy machine, another node may lead by the time that it

@@ -7,7 +7,7 @@ use mandoline::http::key::KeyFrom;
 use mandoline_core::command::Command;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
-use mandoline_proto::pb::offer_reply::Reply as Answer;
+use mandoline_proto::pb::offer_reply::Reply as OfferReply;
 use mandoline_proto::pb::tasks_client::TasksClient;
 use mandoline_proxy::active_config::RunningServices;
 use mandoline_proxy::config::ProxyConfig;
@@ -20,14 +20,14 @@ use tokio::time::{Instant, interval};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use crate::session::cluster::{Cluster, default_heartbeat, kv};
-use crate::session::scripted_task::{Raw, info, register};
-use crate::session::{Asked, Reply, SliceKey, ready, share_everything, task};
+use crate::session::cluster::{InProcessCluster, default_heartbeat, kv};
+use crate::session::scripted_task::{ScriptedTask, info, register};
+use crate::session::{Reply, SliceKey, TaskMessage, ready, share_everything, task};
 
 const EVERYTHING: pb::Slice = pb::Slice { first: 0, last: u64::MAX };
 
 /// Repeats a step every 20 ms until it returns something.
-async fn driven<T>(what: &str, mut step: impl AsyncFnMut() -> Option<T>) -> T {
+async fn repeat_until<T>(what: &str, mut step: impl AsyncFnMut() -> Option<T>) -> T {
     let mut tick = interval(Duration::from_millis(20));
     let deadline = Instant::now() + TEST_TIMEOUT;
     loop {
@@ -45,7 +45,7 @@ async fn job(address: &str) -> pb::JobStatus {
     admin.get_job(request).await.unwrap().into_inner()
 }
 
-async fn offer(address: &str, offer: pb::Offer) -> Result<Answer, Status> {
+async fn offer(address: &str, offer: pb::Offer) -> Result<OfferReply, Status> {
     let mut tasks = TasksClient::connect(format!("http://{address}")).await.unwrap();
     Ok(tasks.offer(offer).await?.into_inner().reply.unwrap())
 }
@@ -58,12 +58,12 @@ fn offered(slices: &[(pb::Slice, f64)]) -> pb::Offer {
 
 #[tokio::test]
 async fn a_hot_key_that_tasks_serve_is_set_apart() {
-    let cluster = Cluster::with_job(1).await;
+    let cluster = InProcessCluster::with_job(1).await;
     let tasks = [1, 2, 3].map(|number| task(&cluster, number).start().unwrap());
     for task in &tasks {
         ready(task).await;
     }
-    driven("an even start", async || share_everything(&tasks.each_ref()).then_some(())).await;
+    repeat_until("an even start", async || share_everything(&tasks.each_ref()).then_some(())).await;
     let hot = SliceKey::of(b"the one that everyone asks for");
     let mut prng = SplitMix64::seed_from_u64(1);
     let apart = async || {
@@ -78,18 +78,18 @@ async fn a_hot_key_that_tasks_serve_is_set_apart() {
         let assignment = cluster.assignment().await;
         (assignment.get(hot).0.width() == 1).then_some(())
     };
-    driven("a slice of its own for the hot key", apart).await;
+    repeat_until("a slice of its own for the hot key", apart).await;
 }
 
 #[tokio::test]
 async fn hot_keys_that_make_no_sense_are_answered_and_cost_no_session() {
-    let cluster = Cluster::with_job(1).await;
+    let cluster = InProcessCluster::with_job(1).await;
     let address = &cluster.nodes[0].address;
-    let mut task = Raw::open(address, Some(register(info("t", 1, "h:1")))).await.unwrap();
+    let mut task = ScriptedTask::open(address, Some(register(info("t", 1, "h:1")))).await.unwrap();
     task.session().await;
     let report = |hot: &[(u64, f64)]| {
         let slice = Some(pb::Slice { first: 0, last: 99 });
-        Asked::Report(pb::Report {
+        TaskMessage::Report(pb::Report {
             generation: Some(pb::Generation { incarnation: 1, number: 1 }),
             window_ms: 200,
             slices: vec![pb::SliceLoad { slice, load: 10.0 }],
@@ -110,12 +110,12 @@ async fn hot_keys_that_make_no_sense_are_answered_and_cost_no_session() {
         (&[(1, 99.0)], "report: 1 hot keys had more load than their slices"),
     ];
     for (number, (hot, expected)) in (1..).zip(cases) {
-        task.say(report(hot)).await;
+        task.send(report(hot)).await;
         let warning = |reply: &Reply| match reply {
             Reply::Warning(warning) => Some(warning.clone()),
             _ => None,
         };
-        let warning = task.hears("a warning", warning).await;
+        let warning = task.wait_for("a warning", warning).await;
         assert!(warning.starts_with(expected), "{warning} instead of {expected}");
         task.granted(number).await;
     }
@@ -123,17 +123,17 @@ async fn hot_keys_that_make_no_sense_are_answered_and_cost_no_session() {
 
 #[tokio::test]
 async fn offers_are_taken_by_the_leader_and_nonsense_is_refused_by_field() {
-    let cluster = Cluster::with_job(3).await;
+    let cluster = InProcessCluster::with_job(3).await;
     let leader = cluster.leader().await;
     let follower = cluster.follower().await;
     let good = || offered(&[(EVERYTHING, 5.0)]);
     match offer(&leader.address, good()).await.unwrap() {
-        Answer::Taken(taken) => assert_eq!(taken.report_every_ms, 200),
-        other @ Answer::Redirect(_) => panic!("{other:?}"),
+        OfferReply::Taken(taken) => assert_eq!(taken.report_every_ms, 200),
+        other @ OfferReply::Redirect(_) => panic!("{other:?}"),
     }
     match offer(&follower.address, good()).await.unwrap() {
-        Answer::Redirect(redirect) => assert_eq!(redirect.address, leader.address),
-        other @ Answer::Taken(_) => panic!("{other:?}"),
+        OfferReply::Redirect(redirect) => assert_eq!(redirect.address, leader.address),
+        other @ OfferReply::Taken(_) => panic!("{other:?}"),
     }
     let hot = |key| pb::HotKey { key, load: 1.0, ..Default::default() };
     let more_failed = pb::SliceOffer { slice: Some(EVERYTHING), load: 1.0, failed: 2.0 };
@@ -166,7 +166,7 @@ async fn offers_are_taken_by_the_leader_and_nonsense_is_refused_by_field() {
 
 #[tokio::test]
 async fn what_a_clerk_offers_reaches_the_leader_wherever_it_asks() {
-    let cluster = Cluster::with_job(3).await;
+    let cluster = InProcessCluster::with_job(3).await;
     let leader = cluster.leader().await;
     let follower = cluster.follower().await;
     let clerk =
@@ -178,36 +178,36 @@ async fn what_a_clerk_offers_reaches_the_leader_wherever_it_asks() {
         let job = job(&leader.address).await;
         (job.callers == 1 && job.offered_failed > 0).then_some(job)
     };
-    let job = driven("word of what was offered", seen).await;
+    let job = repeat_until("a report of the offered load", seen).await;
     assert!((job.offered_failed * 2..job.offered_failed * 4).contains(&job.offered), "{job:?}");
     assert!(clerk.offer(b"a key", f64::NAN).is_err() && clerk.failed(b"a key", -1.0).is_err());
 }
 
 #[tokio::test]
 async fn offers_pass_over_those_who_take_none_and_follow_the_leader() {
-    let mut cluster = Cluster::with_job(3).await;
+    let mut cluster = InProcessCluster::with_job(3).await;
     let peer = task(&cluster, 1).watch_address("127.0.0.1:0").start().unwrap();
     ready(&peer).await;
     let mut sources = vec![peer.watch_address().unwrap().clone()];
     sources.extend(cluster.addresses().iter().map(|address| address.parse().unwrap()));
     let clerk = Clerk::builder(kv()).sources(sources).report_offered(true).start().unwrap();
     clerk.ready().await;
-    let heard = async |cluster: &Cluster| {
+    let until_offer_arrives = async |cluster: &InProcessCluster| {
         let leader = cluster.leader().await.address.clone();
         let seen = async || {
             clerk.offer(b"a key", 1.0).unwrap();
             (job(&leader).await.offered > 0).then_some(())
         };
-        driven("word at the leader", seen).await;
+        repeat_until("a report at the leader", seen).await;
     };
-    heard(&cluster).await;
+    until_offer_arrives(&cluster).await;
     cluster.take_leader().await.kill();
-    heard(&cluster).await;
+    until_offer_arrives(&cluster).await;
 }
 
 #[tokio::test]
 async fn a_proxy_tells_what_it_could_not_deliver() {
-    let cluster = Cluster::with_job(1).await;
+    let cluster = InProcessCluster::with_job(1).await;
     let address = cluster.nodes[0].address.clone();
     // The task owns every key, but its address has no server.
     let task = task(&cluster, 1).start().unwrap();
@@ -223,27 +223,27 @@ async fn a_proxy_tells_what_it_could_not_deliver() {
     let services = RunningServices::new([clerk]);
     let proxy = Proxy::start(config, services, &stop).unwrap();
     let local = proxy.local_addr();
-    let told = async || {
-        let asked = tokio::task::spawn_blocking(move || ask(local, "GET", "/kv/key", ""));
-        let answer = asked.await.unwrap().unwrap();
-        assert!(answer.status >= 500, "{answer:?}");
+    let failure_reported = async || {
+        let request = tokio::task::spawn_blocking(move || ask(local, "GET", "/kv/key", ""));
+        let response = request.await.unwrap().unwrap();
+        assert!(response.status >= 500, "{response:?}");
         let job = job(&address).await;
         (job.callers == 1 && job.offered > 0 && job.offered_failed > 0).then_some(())
     };
-    driven("word of what failed", told).await;
+    repeat_until("a report of the failures", failure_reported).await;
     proxy.stop().await;
 }
 
 /// The tasks report invented loads. The leader compares them with the callers' reports.
 #[tokio::test]
 async fn a_task_that_drowns_and_one_that_lies_are_told_by_their_callers() {
-    let cluster = Cluster::start(1).await;
+    let cluster = InProcessCluster::start(1).await;
     cluster.propose(Command::ApplyJob { spec: default_heartbeat(), if_version: None }).await;
     let address = &cluster.nodes[0].address;
     let mut tasks = Vec::new();
     for n in 1..=5_u64 {
         let info = info(&format!("t{n}"), n, &format!("h:{n}"));
-        let mut raw = Raw::open(address, Some(register(info))).await.unwrap();
+        let mut raw = ScriptedTask::open(address, Some(register(info))).await.unwrap();
         tasks.push((raw.session().await, raw));
     }
     let drowns = tasks[1].0;
@@ -267,7 +267,7 @@ async fn a_task_that_drowns_and_one_that_lies_are_told_by_their_callers() {
             };
             let own = assignment.of(mandoline_core::task::SessionId(*session));
             let slices = own.map(|(slice, _)| pb::SliceLoad { slice: Some(slice.into()), load });
-            raw.say(Asked::Report(pb::Report {
+            raw.send(TaskMessage::Report(pb::Report {
                 generation: Some(assignment.generation.into()),
                 window_ms: 1_000,
                 slices: slices.collect(),
@@ -288,5 +288,5 @@ async fn a_task_that_drowns_and_one_that_lies_are_told_by_their_callers() {
         let right = liar.suspect && suspects == 1 && per_slice(drowning) > 50_000;
         (right && per_slice(liar) < 90_000).then_some(())
     };
-    driven("the truth about both", known).await;
+    repeat_until("the truth about both", known).await;
 }

@@ -2,7 +2,7 @@
 
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
-use mandoline_proto::pb::session_request::Request as Asked;
+use mandoline_proto::pb::session_request::Request as TaskMessage;
 use mandoline_tests::wait::TEST_TIMEOUT;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
@@ -10,7 +10,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Status, Streaming};
 
-pub(crate) struct Raw {
+pub(crate) struct ScriptedTask {
     requests: mpsc::Sender<pb::SessionRequest>,
     replies: Streaming<pb::SessionReply>,
 }
@@ -21,19 +21,19 @@ pub(crate) fn info(name: &str, incarnation: u64, address: &str) -> pb::TaskInfo 
     pb::TaskInfo { name, incarnation, address, ..Default::default() }
 }
 
-pub(crate) fn register(info: pb::TaskInfo) -> Asked {
+pub(crate) fn register(info: pb::TaskInfo) -> TaskMessage {
     let job = "kv".to_owned();
-    Asked::Register(pb::Register { job, info: Some(info), ..Default::default() })
+    TaskMessage::Register(pb::Register { job, info: Some(info), ..Default::default() })
 }
 
-pub(crate) fn attach(session: u64, incarnation: u64) -> Asked {
+pub(crate) fn attach(session: u64, incarnation: u64) -> TaskMessage {
     let job = "kv".to_owned();
-    Asked::Attach(pb::Attach { job, session, incarnation, ..Default::default() })
+    TaskMessage::Attach(pb::Attach { job, session, incarnation, ..Default::default() })
 }
 
-impl Raw {
+impl ScriptedTask {
     /// Opens a stream with this first message.
-    pub(crate) async fn open(address: &str, first: Option<Asked>) -> Result<Self, Status> {
+    pub(crate) async fn open(address: &str, first: Option<TaskMessage>) -> Result<Self, Status> {
         Self::open_with(address, &MetadataMap::new(), first).await
     }
 
@@ -41,7 +41,7 @@ impl Raw {
     pub(crate) async fn open_with(
         address: &str,
         headers: &MetadataMap,
-        first: Option<Asked>,
+        first: Option<TaskMessage>,
     ) -> Result<Self, Status> {
         let (requests, queue) = mpsc::channel(64);
         requests.try_send(pb::SessionRequest { request: first }).unwrap();
@@ -54,15 +54,15 @@ impl Raw {
     }
 
     /// Opens a stream that is refused, and returns the error.
-    pub(crate) async fn turned_away(address: &str, first: Option<Asked>) -> Status {
+    pub(crate) async fn open_refused(address: &str, first: Option<TaskMessage>) -> Status {
         match Self::open(address, first).await {
             Ok(mut raw) => raw.next().await.expect_err("a stream that is turned away"),
             Err(status) => status,
         }
     }
 
-    pub(crate) async fn say(&self, asked: Asked) {
-        self.requests.send(pb::SessionRequest { request: Some(asked) }).await.unwrap();
+    pub(crate) async fn send(&self, message: TaskMessage) {
+        self.requests.send(pb::SessionRequest { request: Some(message) }).await.unwrap();
     }
 
     /// Returns the next reply, or `None` at the end.
@@ -73,7 +73,11 @@ impl Raw {
     }
 
     /// Skips replies until `pick` accepts one.
-    pub(crate) async fn hears<T>(&mut self, what: &str, pick: impl Fn(&Reply) -> Option<T>) -> T {
+    pub(crate) async fn wait_for<T>(
+        &mut self,
+        what: &str,
+        pick: impl Fn(&Reply) -> Option<T>,
+    ) -> T {
         let mut last = None;
         loop {
             match self.next().await {
@@ -99,15 +103,15 @@ impl Raw {
             Reply::Refused(refused) => Some((refused.code(), refused.message.clone())),
             _ => None,
         };
-        self.hears("a refusal", refused).await
+        self.wait_for("a refusal", refused).await
     }
 
     pub(crate) async fn granted(&mut self, request: u64) {
-        self.say(Asked::Heartbeat(pb::Heartbeat { request, work: None })).await;
+        self.send(TaskMessage::Heartbeat(pb::Heartbeat { request, work: None })).await;
         let granted = |reply: &Reply| match reply {
             Reply::Grant(grant) => (grant.request == request).then_some(()),
             _ => None,
         };
-        self.hears("a grant", granted).await;
+        self.wait_for("a grant", granted).await;
     }
 }

@@ -19,7 +19,7 @@ use mandoline_distributor::hub::Hub;
 use mandoline_distributor::serve::WatchService;
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
-use mandoline_proto::pb::session_request::Request as Asked;
+use mandoline_proto::pb::session_request::Request as TaskMessage;
 use mandoline_proto::pb::tasks_server::{Tasks, TasksServer};
 use mandoline_tests::wait::{TEST_TIMEOUT, next_poll};
 use tokio::net::TcpListener;
@@ -30,7 +30,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// A leader with one node and without a log.
 #[derive(Clone)]
-pub(crate) struct Leader {
+pub(crate) struct FakeLeader {
     pub(crate) address: String,
     inner: Arc<Inner>,
 }
@@ -38,7 +38,7 @@ pub(crate) struct Leader {
 struct Inner {
     state: Mutex<ClusterState>,
     hub: Hub,
-    heard: watch::Sender<Vec<Asked>>,
+    received: watch::Sender<Vec<TaskMessage>>,
     /// The address of another leader, for redirects.
     elsewhere: Mutex<Option<String>>,
     /// Grants no heartbeat.
@@ -66,7 +66,7 @@ pub(crate) fn quick() -> JobSpec {
     }
 }
 
-impl Leader {
+impl FakeLeader {
     /// Starts with a job.
     pub(crate) async fn start() -> Self {
         let leader = Self::start_empty().await;
@@ -81,7 +81,7 @@ impl Leader {
         let inner = Arc::new(Inner {
             state: Mutex::default(),
             hub: Hub::new(),
-            heard: watch::Sender::new(Vec::new()),
+            received: watch::Sender::new(Vec::new()),
             elsewhere: Mutex::default(),
             mute: AtomicBool::new(false),
             alone: AtomicBool::default(),
@@ -150,12 +150,12 @@ impl Leader {
     }
 
     /// Answers the next heartbeat with this assignment.
-    pub(crate) fn tell(&self, assignment: Assignment) {
+    pub(crate) fn inject_assignment(&self, assignment: Assignment) {
         *self.inner.impostor.lock().unwrap() = Some(Arc::new(assignment));
     }
 
     /// Returns true once that assignment was sent.
-    pub(crate) fn has_told(&self) -> bool {
+    pub(crate) fn has_sent_injected(&self) -> bool {
         self.inner.impostor.lock().unwrap().is_none()
     }
 
@@ -243,14 +243,18 @@ impl Leader {
     }
 
     /// Waits for a request that `pick` accepts.
-    pub(crate) async fn hears<T>(&self, what: &str, pick: impl Fn(&Asked) -> Option<T>) -> T {
-        let mut heard = self.inner.heard.subscribe();
+    pub(crate) async fn wait_for<T>(
+        &self,
+        what: &str,
+        pick: impl Fn(&TaskMessage) -> Option<T>,
+    ) -> T {
+        let mut received = self.inner.received.subscribe();
         let found = async {
             loop {
-                if let Some(found) = heard.borrow_and_update().iter().find_map(&pick) {
+                if let Some(found) = received.borrow_and_update().iter().find_map(&pick) {
                     return found;
                 }
-                heard.changed().await.unwrap();
+                received.changed().await.unwrap();
             }
         };
         tokio::time::timeout(TEST_TIMEOUT, found)
@@ -258,15 +262,15 @@ impl Leader {
             .unwrap_or_else(|_| panic!("the leader never heard {what}"))
     }
 
-    pub(crate) fn has_heard(&self, what: impl Fn(&Asked) -> bool) -> bool {
-        self.inner.heard.borrow().iter().any(what)
+    pub(crate) fn has_received(&self, what: impl Fn(&TaskMessage) -> bool) -> bool {
+        self.inner.received.borrow().iter().any(what)
     }
 
-    pub(crate) fn forget_heard(&self) {
-        self.inner.heard.send_modify(Vec::clear);
+    pub(crate) fn clear_received(&self) {
+        self.inner.received.send_modify(Vec::clear);
     }
 
-    fn open(&self, first: &Asked) -> Result<(JobName, SessionId, Option<Generation>), Reply> {
+    fn open(&self, first: &TaskMessage) -> Result<(JobName, SessionId, Option<Generation>), Reply> {
         if let Some(address) = self.inner.elsewhere.lock().unwrap().clone() {
             return Err(Reply::Redirect(pb::Redirect { node: 2, address }));
         }
@@ -281,7 +285,7 @@ impl Leader {
             Reply::Refused(pb::Refused { code: code.into(), message: why.to_string() })
         };
         match first.clone() {
-            Asked::Register(register) => {
+            TaskMessage::Register(register) => {
                 let job: JobName = register.job.parse().unwrap();
                 let info = register.info.unwrap().try_into().unwrap();
                 let command = Command::Register { job: job.clone(), info, stopped: None };
@@ -292,7 +296,7 @@ impl Leader {
                     other => panic!("a registration led to {other:?}"),
                 }
             }
-            Asked::Attach(attach) => {
+            TaskMessage::Attach(attach) => {
                 let job = attach.job.parse().unwrap();
                 let session = SessionId(attach.session);
                 let tasks = self.inner.state.lock().unwrap().jobs[&kv()].assignment.tasks.clone();
@@ -309,7 +313,7 @@ impl Leader {
     async fn run(
         self,
         (job, session, known): (JobName, SessionId, Option<Generation>),
-        mut asked: Streaming<pb::SessionRequest>,
+        mut requests: Streaming<pb::SessionRequest>,
         replies: mpsc::Sender<Result<pb::SessionReply, Status>>,
     ) {
         let cut = self.inner.cut.lock().unwrap().clone();
@@ -317,49 +321,49 @@ impl Leader {
         let mut draining = false;
         loop {
             let reply = tokio::select! {
-                            () = cut.cancelled() => return,
-                            message = asked.message() => {
-                                let Ok(Some(message)) = message else { return };
-                                let asked = message.request.unwrap();
-                                self.inner.heard.send_modify(|heard| heard.push(asked.clone()));
-                                let beats = matches!(asked, Asked::Heartbeat(_));
-                                let impostor = self.inner.impostor.lock().unwrap().take_if(|_| beats);
-                                match (asked, impostor) {
-                                    (Asked::Heartbeat(_), Some(impostor)) => {
-                                        let hub = Hub::new();
-            let job = impostor.job.clone();
-                                        hub.publish(impostor, None);
-                                        let mut told = hub.subscribe(&job, None).unwrap();
-                                        Some(Reply::Update(told.next().await.message()))
-                                    }
-                                    (Asked::Heartbeat(beat), None) if !self.inner.mute.load(Ordering::Relaxed) => {
-                                        let generation = Some(self.generation().into());
-                                        Some(Reply::Grant(pb::Grant { request: beat.request, generation }))
-                                    }
-                                    (Asked::Drain(_), _) => {
-                                        self.apply(Command::Drain { job: job.clone(), session }).unwrap();
-                                        draining = true;
-                                        None
-                                    }
-                                    (Asked::Leave(_), _) => {
-                                        let job = job.clone();
-            let reason = EndReason::Left;
-                                        self.apply(Command::EndSession { job, session, reason }).unwrap();
-                                        return;
-                                    }
-                                    (Asked::Resync(_), _) => {
-                                        subscription = self.inner.hub.subscribe(&job, None).unwrap();
-                                        None
-                                    }
-                                    _ => None,
-                                }
-                            }
-                            frame = subscription.next() => {
-                                let lose = |left: u64| left.checked_sub(1);
-                                let lost = self.inner.lose.fetch_update(Ordering::Relaxed, Ordering::Relaxed, lose);
-                                lost.is_err().then(|| Reply::Update(frame.message()))
-                            }
-                        };
+                () = cut.cancelled() => return,
+                message = requests.message() => {
+                    let Ok(Some(message)) = message else { return };
+                    let request = message.request.unwrap();
+                    self.inner.received.send_modify(|received| received.push(request.clone()));
+                    let beats = matches!(request, TaskMessage::Heartbeat(_));
+                    let impostor = self.inner.impostor.lock().unwrap().take_if(|_| beats);
+                    match (request, impostor) {
+                        (TaskMessage::Heartbeat(_), Some(impostor)) => {
+                            let hub = Hub::new();
+                            let job = impostor.job.clone();
+                            hub.publish(impostor, None);
+                            let mut updates = hub.subscribe(&job, None).unwrap();
+                            Some(Reply::Update(updates.next().await.message()))
+                        }
+                        (TaskMessage::Heartbeat(beat), None) if !self.inner.mute.load(Ordering::Relaxed) => {
+                            let generation = Some(self.generation().into());
+                            Some(Reply::Grant(pb::Grant { request: beat.request, generation }))
+                        }
+                        (TaskMessage::Drain(_), _) => {
+                            self.apply(Command::Drain { job: job.clone(), session }).unwrap();
+                            draining = true;
+                            None
+                        }
+                        (TaskMessage::Leave(_), _) => {
+                            let job = job.clone();
+                            let reason = EndReason::Left;
+                            self.apply(Command::EndSession { job, session, reason }).unwrap();
+                            return;
+                        }
+                        (TaskMessage::Resync(_), _) => {
+                            subscription = self.inner.hub.subscribe(&job, None).unwrap();
+                            None
+                        }
+                        _ => None,
+                    }
+                }
+                frame = subscription.next() => {
+                    let lose = |left: u64| left.checked_sub(1);
+                    let lost = self.inner.lose.fetch_update(Ordering::Relaxed, Ordering::Relaxed, lose);
+                    lost.is_err().then(|| Reply::Update(frame.message()))
+                }
+            };
             let assignment = Arc::clone(&self.inner.state.lock().unwrap().jobs[&job].assignment);
             let alone = self.inner.alone.load(Ordering::Relaxed);
             let drained = draining && (alone || assignment.of(session).next().is_none());
@@ -375,16 +379,16 @@ impl Leader {
 }
 
 #[tonic::async_trait]
-impl Tasks for Leader {
+impl Tasks for FakeLeader {
     type SessionStream = ReceiverStream<Result<pb::SessionReply, Status>>;
 
     async fn session(
         &self,
         request: Request<Streaming<pb::SessionRequest>>,
     ) -> Result<Response<Self::SessionStream>, Status> {
-        let mut asked = request.into_inner();
-        let first = asked.message().await?.unwrap().request.unwrap();
-        self.inner.heard.send_modify(|heard| heard.push(first.clone()));
+        let mut requests = request.into_inner();
+        let first = requests.message().await?.unwrap().request.unwrap();
+        self.inner.received.send_modify(|received| received.push(first.clone()));
         let (replies, stream) = mpsc::channel(16);
         let opened = self.open(&first);
         let reply = match &opened {
@@ -399,7 +403,7 @@ impl Tasks for Leader {
         };
         replies.try_send(Ok(pb::SessionReply { reply: Some(reply) })).unwrap();
         if let Ok(opened) = opened {
-            tokio::spawn(self.clone().run(opened, asked, replies));
+            tokio::spawn(self.clone().run(opened, requests, replies));
         }
         Ok(Response::new(ReceiverStream::new(stream)))
     }

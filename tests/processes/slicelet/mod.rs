@@ -17,31 +17,31 @@ use mandoline_core::slice::Slice;
 use mandoline_core::slice_map::SliceMap;
 use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_core::task::{SessionId, Task, TaskInfo};
-use mandoline_proto::pb::session_request::Request as Asked;
+use mandoline_proto::pb::session_request::Request as TaskMessage;
 use mandoline_tests::wait::{TEST_TIMEOUT, next_poll};
 use tokio::time::timeout;
 
-use self::fake_leader::{Leader, kv, quick};
+use self::fake_leader::{FakeLeader, kv, quick};
 
-type Heard = Arc<Mutex<Vec<String>>>;
+type CallbackLog = Arc<Mutex<Vec<String>>>;
 
-fn task(assigners: &[&Leader]) -> mandoline::slicelet::Builder {
+fn task(assigners: &[&FakeLeader]) -> mandoline::slicelet::Builder {
     Slicelet::builder("kv", "t", "127.0.0.1:9000")
         .assigners(assigners.iter().map(|leader| leader.address.clone()))
 }
 
 /// Returns a task whose callbacks record their calls.
-fn noting(assigners: &[&Leader]) -> (Slicelet, Heard) {
-    let heard = Heard::default();
+fn recording_task(assigners: &[&FakeLeader]) -> (Slicelet, CallbackLog) {
+    let callbacks = CallbackLog::default();
     let note = |what: &'static str| {
-        let heard = Arc::clone(&heard);
+        let callbacks = Arc::clone(&callbacks);
         move |slices: &[Slice]| {
             let slices: Vec<String> = slices.iter().map(Slice::to_string).collect();
-            heard.lock().unwrap().push(format!("{what} {}", slices.join(" ")));
+            callbacks.lock().unwrap().push(format!("{what} {}", slices.join(" ")));
         }
     };
     let builder = task(assigners).on_added(note("added")).on_removed(note("removed"));
-    (builder.start().unwrap(), heard)
+    (builder.start().unwrap(), callbacks)
 }
 
 async fn ready(slicelet: &Slicelet) -> SessionId {
@@ -52,9 +52,9 @@ async fn ready(slicelet: &Slicelet) -> SessionId {
 }
 
 /// Polls until the task is in this state, for states without a notification.
-async fn comes_to(slicelet: &Slicelet, what: &str, is: impl Fn(&Slicelet) -> bool) {
+async fn until_task(slicelet: &Slicelet, what: &str, condition: impl Fn(&Slicelet) -> bool) {
     let wait = async {
-        while !is(slicelet) {
+        while !condition(slicelet) {
             next_poll().await;
         }
     };
@@ -62,10 +62,10 @@ async fn comes_to(slicelet: &Slicelet, what: &str, is: impl Fn(&Slicelet) -> boo
 }
 
 /// Waits for the task's session, gives it all keys, and waits until the task owns them.
-async fn give_everything(leader: &Leader, slicelet: &Slicelet) -> SessionId {
+async fn give_everything(leader: &FakeLeader, slicelet: &Slicelet) -> SessionId {
     let session = ready(slicelet).await;
     leader.give(Slice::FULL, session);
-    comes_to(slicelet, "given everything", |task| task.owns(b"x")).await;
+    until_task(slicelet, "given everything", |task| task.owns(b"x")).await;
     session
 }
 
@@ -78,7 +78,7 @@ fn half() -> (Slice, Slice) {
 }
 
 /// Registers another task, without a process.
-fn other(leader: &Leader) -> SessionId {
+fn other(leader: &FakeLeader) -> SessionId {
     let info = TaskInfo::new("other".parse().unwrap(), 7, "127.0.0.1:9001".parse().unwrap());
     leader.apply(Command::Register { job: kv(), info, stopped: None }).unwrap();
     *leader.sessions().last().unwrap()
@@ -86,40 +86,40 @@ fn other(leader: &Leader) -> SessionId {
 
 #[tokio::test]
 async fn a_task_registers_and_learns_what_it_owns() {
-    let leader = Leader::start().await;
-    let (slicelet, heard) = noting(&[&leader]);
+    let leader = FakeLeader::start().await;
+    let (slicelet, callbacks) = recording_task(&[&leader]);
     let session = ready(&slicelet).await;
     assert!(!slicelet.owns(b"x"));
     leader.give(Slice::FULL, session);
-    comes_to(&slicelet, "given everything", |task| task.owns(b"x")).await;
+    until_task(&slicelet, "given everything", |task| task.owns(b"x")).await;
     assert_eq!(slicelet.generation(), leader.generation());
     assert_eq!(slicelet.claim(b"x"), Claim::Mine);
 
     let (low, high) = half();
     let other = other(&leader);
     leader.give(high, other);
-    comes_to(&slicelet, "left with half", |task| !task.owns_at(SliceKey::MAX)).await;
+    until_task(&slicelet, "left with half", |task| !task.owns_at(SliceKey::MAX)).await;
     assert!(slicelet.owns_at(SliceKey::MIN));
     let Claim::Elsewhere(owner) = slicelet.claim_at(SliceKey::MAX, 1.0).unwrap() else {
         panic!("the upper half is the other's")
     };
     assert_eq!(owner.address.unwrap().as_str(), "127.0.0.1:9001");
     assert_eq!(owner.generation, leader.generation());
-    comes_to(&slicelet, "told", |_| heard.lock().unwrap().len() == 2).await;
-    let told = heard.lock().unwrap().clone();
-    assert_eq!(told, [format!("added {}", Slice::FULL), format!("removed {high}")]);
+    until_task(&slicelet, "told", |_| callbacks.lock().unwrap().len() == 2).await;
+    let calls = callbacks.lock().unwrap().clone();
+    assert_eq!(calls, [format!("added {}", Slice::FULL), format!("removed {high}")]);
     assert_ne!(low, high);
 }
 
 #[tokio::test]
 async fn load_is_reported_by_slice_and_nonsense_is_refused() {
-    let leader = Leader::start().await;
+    let leader = FakeLeader::start().await;
     let slicelet = task(&[&leader]).start().unwrap();
     let session = ready(&slicelet).await;
     let (low, high) = half();
     leader.give(low, session);
     leader.give(high, session);
-    comes_to(&slicelet, "given both", |task| task.owned() == 2).await;
+    until_task(&slicelet, "given both", |task| task.owned() == 2).await;
     let installed = slicelet.generation();
     for bad in [f64::NAN, f64::INFINITY, -1.0, 1e7] {
         assert!(slicelet.count_at(SliceKey::MIN, bad).is_err());
@@ -127,18 +127,18 @@ async fn load_is_reported_by_slice_and_nonsense_is_refused() {
     }
     // The first report window that began under this assignment.
     leader
-        .hears("a report of this generation", |asked| match asked {
-            Asked::Report(report) => {
+        .wait_for("a report of this generation", |message| match message {
+            TaskMessage::Report(report) => {
                 (report.generation.map(Into::into) == Some(installed)).then_some(())
             }
             _ => None,
         })
         .await;
-    leader.forget_heard();
+    leader.clear_received();
     slicelet.count_at(SliceKey::MAX, 500.0).unwrap();
     let (window, loads) = leader
-        .hears("the load", |asked| match asked {
-            Asked::Report(report) if report.slices.iter().any(|slice| slice.load > 0.0) => {
+        .wait_for("the load", |message| match message {
+            TaskMessage::Report(report) if report.slices.iter().any(|slice| slice.load > 0.0) => {
                 let loads: Vec<f64> = report.slices.iter().map(|slice| slice.load).collect();
                 Some((report.window_ms, loads))
             }
@@ -153,7 +153,7 @@ async fn load_is_reported_by_slice_and_nonsense_is_refused() {
 
 #[tokio::test]
 async fn hot_keys_and_what_the_meter_says_are_reported() {
-    let leader = Leader::start().await;
+    let leader = FakeLeader::start().await;
     let meter = |slices: &[Slice]| {
         let size = |slice: &Slice| {
             let slice = *slice;
@@ -168,11 +168,11 @@ async fn hot_keys_and_what_the_meter_says_are_reported() {
         assert_eq!(slicelet.claim(b"hot"), Claim::Mine);
         assert_eq!(slicelet.claim(&n.to_be_bytes()), Claim::Mine);
     }
-    let hot = |asked: &Asked| match asked {
-        Asked::Report(report) if !report.hot.is_empty() => Some(report.clone()),
+    let hot = |message: &TaskMessage| match message {
+        TaskMessage::Report(report) if !report.hot.is_empty() => Some(report.clone()),
         _ => None,
     };
-    let report = leader.hears("a report with a hot key", hot).await;
+    let report = leader.wait_for("a report with a hot key", hot).await;
     let [hot] = report.hot.as_slice() else { panic!("one key is hot: {:?}", report.hot) };
     assert_eq!(hot.key, SliceKey::of(b"hot").0);
     let all: f64 = report.slices.iter().map(|slice| slice.load).sum();
@@ -183,15 +183,15 @@ async fn hot_keys_and_what_the_meter_says_are_reported() {
 
 #[tokio::test]
 async fn a_cut_connection_costs_no_session() {
-    let leader = Leader::start().await;
-    let (slicelet, heard) = noting(&[&leader]);
+    let leader = FakeLeader::start().await;
+    let (slicelet, callbacks) = recording_task(&[&leader]);
     let session = give_everything(&leader, &slicelet).await;
-    leader.forget_heard();
+    leader.clear_received();
     leader.cut();
     let attach = leader
-        .hears("the session again", |asked| match asked {
-            Asked::Attach(attach) => Some(attach.clone()),
-            Asked::Register(_) => panic!("registered anew"),
+        .wait_for("the session again", |message| match message {
+            TaskMessage::Attach(attach) => Some(attach.clone()),
+            TaskMessage::Register(_) => panic!("registered anew"),
             _ => None,
         })
         .await;
@@ -199,13 +199,13 @@ async fn a_cut_connection_costs_no_session() {
     assert_eq!(attach.known.map(Into::into), Some(leader.generation()));
     assert_eq!(ready(&slicelet).await, session);
     assert!(slicelet.owns(b"x"));
-    assert_eq!(heard.lock().unwrap().len(), 1, "nothing came and nothing went");
+    assert_eq!(callbacks.lock().unwrap().len(), 1, "nothing came and nothing went");
 }
 
 #[tokio::test]
 async fn whoever_does_not_lead_points_at_who_does() {
-    let leader = Leader::start().await;
-    let follower = Leader::start().await;
+    let leader = FakeLeader::start().await;
+    let follower = FakeLeader::start().await;
     follower.point_at(&leader.address);
     let slicelet = task(&[&follower]).start().unwrap();
     ready(&slicelet).await;
@@ -215,39 +215,39 @@ async fn whoever_does_not_lead_points_at_who_does() {
 
 #[tokio::test]
 async fn with_every_assigner_gone_a_task_goes_on_and_says_so() {
-    let leader = Leader::start().await;
-    let (slicelet, heard) = noting(&[&leader]);
+    let leader = FakeLeader::start().await;
+    let (slicelet, callbacks) = recording_task(&[&leader]);
     let session = give_everything(&leader, &slicelet).await;
     leader.stop();
     let gone = |task: &Slicelet| {
         matches!(task.state(), State::Alone { why: SessionProblem::Unreachable { .. }, .. })
     };
-    comes_to(&slicelet, "alone", gone).await;
+    until_task(&slicelet, "alone", gone).await;
     assert!(slicelet.owns(b"x"));
     assert_eq!(slicelet.claim(b"x"), Claim::Mine);
     leader.restart().await;
     assert_eq!(ready(&slicelet).await, session);
-    assert_eq!(heard.lock().unwrap().len(), 1, "nothing came and nothing went");
+    assert_eq!(callbacks.lock().unwrap().len(), 1, "nothing came and nothing went");
 }
 
 #[tokio::test]
 async fn a_task_without_a_leader_hears_from_others_what_is_its_own() {
-    let leader = Leader::start().await;
-    let follower = Leader::start().await;
+    let leader = FakeLeader::start().await;
+    let follower = FakeLeader::start().await;
     follower.point_at("");
-    let (slicelet, heard) = noting(&[&leader, &follower]);
+    let (slicelet, callbacks) = recording_task(&[&leader, &follower]);
     let session = ready(&slicelet).await;
     leader.stop();
-    comes_to(&slicelet, "alone", is_alone).await;
+    until_task(&slicelet, "alone", is_alone).await;
     // The follower has the leader's last decision, but the task has not.
     leader.give(Slice::FULL, session);
     follower.learn(&leader);
-    comes_to(&slicelet, "given everything", |task| task.owns(b"x")).await;
+    until_task(&slicelet, "given everything", |task| task.owns(b"x")).await;
     assert!(is_alone(&slicelet), "{slicelet:?}");
     assert_eq!(slicelet.generation(), leader.generation());
     leader.restart().await;
     assert_eq!(ready(&slicelet).await, session);
-    assert_eq!(heard.lock().unwrap().len(), 1, "it came once");
+    assert_eq!(callbacks.lock().unwrap().len(), 1, "it came once");
     let left = timeout(TEST_TIMEOUT, async {
         while follower.watchers() > 0 {
             next_poll().await;
@@ -258,8 +258,8 @@ async fn a_task_without_a_leader_hears_from_others_what_is_its_own() {
 
 #[tokio::test]
 async fn what_has_one_owner_is_taken_from_the_leader_alone() {
-    let leader = Leader::start_empty().await;
-    let follower = Leader::start_empty().await;
+    let leader = FakeLeader::start_empty().await;
+    let follower = FakeLeader::start_empty().await;
     follower.point_at("");
     let consistency = Consistency::Exclusive;
     let lease = Duration::from_secs(2);
@@ -269,77 +269,77 @@ async fn what_has_one_owner_is_taken_from_the_leader_alone() {
     let session = ready(&slicelet).await;
     let (low, high) = half();
     leader.give(low, session);
-    comes_to(&slicelet, "given one half", |task| task.owned() == 1).await;
+    until_task(&slicelet, "given one half", |task| task.owned() == 1).await;
     leader.stop();
-    comes_to(&slicelet, "alone", is_alone).await;
+    until_task(&slicelet, "alone", is_alone).await;
     leader.give(high, session);
     follower.learn(&leader);
-    let stopped = |asked: &Asked| matches!(asked, Asked::Register(new) if new.stopped == session.0);
-    comes_to(&slicelet, "out of its lease", |task| {
+    let stopped = |message: &TaskMessage| matches!(message, TaskMessage::Register(new) if new.stopped == session.0);
+    until_task(&slicelet, "out of its lease", |task| {
         assert!(task.owned() <= 1 && follower.watchers() == 0, "{task:?}");
-        follower.has_heard(stopped)
+        follower.has_received(stopped)
     })
     .await;
 }
 
 #[tokio::test]
 async fn a_session_that_ended_while_away_begins_anew_with_nothing() {
-    let leader = Leader::start().await;
-    let (slicelet, heard) = noting(&[&leader]);
+    let leader = FakeLeader::start().await;
+    let (slicelet, callbacks) = recording_task(&[&leader]);
     let session = give_everything(&leader, &slicelet).await;
     leader.stop();
     leader.end(session);
     assert!(slicelet.owns(b"x"), "nobody has told it");
     leader.restart().await;
-    comes_to(&slicelet, "without slices", |task| !task.owns(b"x")).await;
+    until_task(&slicelet, "without slices", |task| !task.owns(b"x")).await;
     let anew = ready(&slicelet).await;
     assert_ne!(anew, session);
     leader.give(Slice::FULL, anew);
-    comes_to(&slicelet, "given everything again", |task| task.owns(b"x")).await;
+    until_task(&slicelet, "given everything again", |task| task.owns(b"x")).await;
     let all = Slice::FULL;
-    let told = heard.lock().unwrap().clone();
-    assert_eq!(told, [format!("added {all}"), format!("removed {all}"), format!("added {all}")]);
+    let calls = callbacks.lock().unwrap().clone();
+    assert_eq!(calls, [format!("added {all}"), format!("removed {all}"), format!("added {all}")]);
 }
 
 #[tokio::test]
 async fn a_cluster_that_begins_anew_is_believed() {
-    let old = Leader::start().await;
-    let (slicelet, heard) = noting(&[&old]);
+    let old = FakeLeader::start().await;
+    let (slicelet, callbacks) = recording_task(&[&old]);
     let session = ready(&slicelet).await;
     let (low, high) = half();
     old.give(low, session);
     old.give(high, session);
-    comes_to(&slicelet, "given both", |task| task.owned() == 2).await;
+    until_task(&slicelet, "given both", |task| task.owned() == 2).await;
     let known = slicelet.generation();
     old.begin_anew();
     assert_eq!(other(&old), session, "sessions are counted anew");
     old.cut();
     let anew = |task: &Slicelet| task.owned() == 0 && task.generation() < known;
-    comes_to(&slicelet, "in the new cluster", anew).await;
+    until_task(&slicelet, "in the new cluster", anew).await;
     let anew = ready(&slicelet).await;
     assert_ne!(anew, session);
     old.give(Slice::FULL, anew);
-    comes_to(&slicelet, "given everything", |task| task.owned() == 1).await;
-    let last = heard.lock().unwrap().last().cloned();
+    until_task(&slicelet, "given everything", |task| task.owned() == 1).await;
+    let last = callbacks.lock().unwrap().last().cloned();
     assert_eq!(last, Some(format!("added {}", Slice::FULL)));
 }
 
 #[tokio::test]
 async fn a_leader_that_grants_nothing_is_left_for_another() {
-    let mute = Leader::start().await;
-    let other = Leader::start_empty().await;
+    let mute = FakeLeader::start().await;
+    let other = FakeLeader::start_empty().await;
     let slicelet = task(&[&mute, &other]).start().unwrap();
     let session = ready(&slicelet).await;
     other.learn(&mute);
     mute.mute(true);
     let there = |task: &Slicelet| matches!(task.state(), State::Attached { leader, .. } if leader.as_str() == other.address);
-    comes_to(&slicelet, "attached elsewhere", there).await;
+    until_task(&slicelet, "attached elsewhere", there).await;
     assert_eq!(ready(&slicelet).await, session);
 }
 
 #[tokio::test]
 async fn a_gap_in_what_is_told_is_filled() {
-    let leader = Leader::start().await;
+    let leader = FakeLeader::start().await;
     let slicelet = task(&[&leader]).start().unwrap();
     let session = ready(&slicelet).await;
     leader.lose_updates(1);
@@ -347,15 +347,17 @@ async fn a_gap_in_what_is_told_is_filled() {
     leader.give(low, session);
     leader.give(high, session);
     leader
-        .hears("a call for everything", |asked| matches!(asked, Asked::Resync(_)).then_some(()))
+        .wait_for("a call for everything", |message| {
+            matches!(message, TaskMessage::Resync(_)).then_some(())
+        })
         .await;
-    comes_to(&slicelet, "given both", |task| task.owned() == 2).await;
+    until_task(&slicelet, "given both", |task| task.owned() == 2).await;
 }
 
 #[tokio::test]
 async fn an_assignment_of_another_job_is_not_believed() {
-    let leader = Leader::start().await;
-    let (slicelet, _heard) = noting(&[&leader]);
+    let leader = FakeLeader::start().await;
+    let (slicelet, _callbacks) = recording_task(&[&leader]);
     let session = ready(&slicelet).await;
     // This assignment is newer than the job's own, and gives everything to this session.
     let generation = Generation { number: 1 << 40, ..leader.generation() };
@@ -364,44 +366,50 @@ async fn an_assignment_of_another_job_is_not_believed() {
     impostor.tasks.insert(session, Arc::new(Task::new(session, info)));
     let replicas = Replicas::One(Replica { session, since: generation });
     impostor.slices = SliceMap::uniform(SliceAssignment { replicas, ..SliceAssignment::default() });
-    leader.tell(impostor);
-    comes_to(&slicelet, "told of another job", |_| leader.has_told()).await;
+    leader.inject_assignment(impostor);
+    until_task(&slicelet, "told of another job", |_| leader.has_sent_injected()).await;
     // The leader's next message follows on the same stream.
     let (low, _) = half();
     leader.give(low, session);
-    comes_to(&slicelet, "given half", |task| task.owns_at(SliceKey::MIN)).await;
+    until_task(&slicelet, "given half", |task| task.owns_at(SliceKey::MIN)).await;
     assert!(!slicelet.owns_at(SliceKey::MAX));
     assert_eq!(slicelet.generation(), leader.generation());
 }
 
 #[tokio::test]
 async fn a_drained_task_leaves_with_nothing_left() {
-    let leader = Leader::start().await;
+    let leader = FakeLeader::start().await;
     let slicelet = Arc::new(task(&[&leader]).start().unwrap());
     let session = ready(&slicelet).await;
     let other = other(&leader);
     leader.give(Slice::FULL, session);
-    comes_to(&slicelet, "given everything", |task| task.owns(b"x")).await;
+    until_task(&slicelet, "given everything", |task| task.owns(b"x")).await;
     let leaving = Arc::clone(&slicelet);
     let shutdown = tokio::spawn(async move { leaving.shutdown().await });
-    leader.hears("a drain", |asked| matches!(asked, Asked::Drain(_)).then_some(())).await;
+    leader
+        .wait_for("a drain", |message| matches!(message, TaskMessage::Drain(_)).then_some(()))
+        .await;
     assert!(slicelet.owns(b"x"), "it serves until its slices have moved");
     // A broken connection changes nothing.
     leader.cut();
     leader
-        .hears("the session again", |asked| matches!(asked, Asked::Attach(_)).then_some(()))
+        .wait_for("the session again", |message| {
+            matches!(message, TaskMessage::Attach(_)).then_some(())
+        })
         .await;
     leader.give(Slice::FULL, other);
     let outcome = timeout(TEST_TIMEOUT, shutdown).await.expect("the shutdown ends");
     assert_eq!(outcome.unwrap(), Shutdown::Drained);
-    leader.hears("a goodbye", |asked| matches!(asked, Asked::Leave(_)).then_some(())).await;
+    leader
+        .wait_for("a goodbye", |message| matches!(message, TaskMessage::Leave(_)).then_some(()))
+        .await;
     assert_eq!((leader.sessions(), slicelet.state()), (vec![other], State::Stopped));
     assert_eq!(slicelet.ready().await, Err(NotReady::Stopped));
 }
 
 #[tokio::test]
 async fn a_task_whose_slices_nobody_takes_leaves_after_its_grace() {
-    let leader = Leader::start().await;
+    let leader = FakeLeader::start().await;
     let slicelet = task(&[&leader]).grace(Duration::from_millis(300)).start().unwrap();
     give_everything(&leader, &slicelet).await;
     let outcome = timeout(TEST_TIMEOUT, slicelet.shutdown()).await.expect("it ends");
@@ -412,7 +420,7 @@ async fn a_task_whose_slices_nobody_takes_leaves_after_its_grace() {
 
 #[tokio::test]
 async fn a_callback_that_blocks_does_not_hold_a_shutdown() {
-    let leader = Leader::start().await;
+    let leader = FakeLeader::start().await;
     // Each callback blocks until the end of the test.
     for blocks_on_added in [true, false] {
         let (release, held) = std::sync::mpsc::channel::<()>();
@@ -431,7 +439,7 @@ async fn a_callback_that_blocks_does_not_hold_a_shutdown() {
         if blocks_on_added {
             timeout(TEST_TIMEOUT, is_entered.recv()).await.expect("it is called");
         } else {
-            comes_to(&slicelet, "given everything", |task| task.owns(b"x")).await;
+            until_task(&slicelet, "given everything", |task| task.owns(b"x")).await;
         }
         let outcome = timeout(TEST_TIMEOUT, slicelet.shutdown()).await;
         let expected =
@@ -439,15 +447,17 @@ async fn a_callback_that_blocks_does_not_hold_a_shutdown() {
         assert_eq!(outcome.expect("the shutdown ends"), expected);
         // The blocked callback ends in the background, and with it the session.
         drop(release);
-        leader.hears("a goodbye", |asked| matches!(asked, Asked::Leave(_)).then_some(())).await;
-        leader.forget_heard();
-        comes_to(&slicelet, "stopped", |task| task.state() == State::Stopped).await;
+        leader
+            .wait_for("a goodbye", |message| matches!(message, TaskMessage::Leave(_)).then_some(()))
+            .await;
+        leader.clear_received();
+        until_task(&slicelet, "stopped", |task| task.state() == State::Stopped).await;
     }
 }
 
 #[tokio::test]
 async fn the_last_task_has_its_grace_period_for_its_last_callback() {
-    let leader = Leader::start().await;
+    let leader = FakeLeader::start().await;
     leader.have_no_other_task();
     let (release, held) = std::sync::mpsc::channel::<()>();
     let held = Mutex::new(held);
@@ -458,7 +468,7 @@ async fn the_last_task_has_its_grace_period_for_its_last_callback() {
     };
     let slicelet = task(&[&leader]).grace(TEST_TIMEOUT * 10).on_removed(store).start().unwrap();
     leader.give(Slice::FULL, ready(&slicelet).await);
-    comes_to(&slicelet, "given everything", |task| task.owns(b"x")).await;
+    until_task(&slicelet, "given everything", |task| task.owns(b"x")).await;
     let mut shutdown = tokio::spawn(async move { slicelet.shutdown().await });
     timeout(TEST_TIMEOUT, is_entered.recv()).await.expect("it is called");
     tokio::time::pause();
@@ -471,7 +481,7 @@ async fn the_last_task_has_its_grace_period_for_its_last_callback() {
 
 #[tokio::test]
 async fn a_task_that_never_found_a_leader_leaves_at_once() {
-    let leader = Leader::start().await;
+    let leader = FakeLeader::start().await;
     leader.stop();
     let slicelet = task(&[&leader]).grace(TEST_TIMEOUT * 10).start().unwrap();
     let outcome = timeout(TEST_TIMEOUT, slicelet.shutdown()).await.expect("it does not wait");
@@ -480,16 +490,18 @@ async fn a_task_that_never_found_a_leader_leaves_at_once() {
 
 #[tokio::test]
 async fn a_dropped_slicelet_ends_its_session() {
-    let leader = Leader::start().await;
+    let leader = FakeLeader::start().await;
     let slicelet = task(&[&leader]).start().unwrap();
     ready(&slicelet).await;
     drop(slicelet);
-    leader.hears("a goodbye", |asked| matches!(asked, Asked::Leave(_)).then_some(())).await;
+    leader
+        .wait_for("a goodbye", |message| matches!(message, TaskMessage::Leave(_)).then_some(()))
+        .await;
 }
 
 #[tokio::test]
 async fn a_name_or_address_that_is_taken_is_said_and_asked_for_again() {
-    let leader = Leader::start().await;
+    let leader = FakeLeader::start().await;
     let first = task(&[&leader]).start().unwrap();
     let session = ready(&first).await;
     let second = task(&[&leader]).start().unwrap();
@@ -507,45 +519,53 @@ async fn a_name_or_address_that_is_taken_is_said_and_asked_for_again() {
     first.shutdown().await;
     // The second task asks again every second.
     let attached = |task: &Slicelet| matches!(task.state(), State::Attached { .. });
-    comes_to(&second, "registered", attached).await;
+    until_task(&second, "registered", attached).await;
     assert_ne!(ready(&second).await, session);
 }
 
 #[tokio::test]
 async fn a_job_that_nobody_has_made_yet_is_waited_for() {
-    let leader = Leader::start_empty().await;
+    let leader = FakeLeader::start_empty().await;
     let slicelet = task(&[&leader]).start().unwrap();
     let waits = |task: &Slicelet| {
         matches!(task.state(), State::Alone { why: SessionProblem::NoSuchJob(_), .. })
     };
-    comes_to(&slicelet, "told that there is no job", waits).await;
+    until_task(&slicelet, "told that there is no job", waits).await;
     leader.apply(Command::ApplyJob { spec: quick(), if_version: None }).unwrap();
     ready(&slicelet).await;
 }
 
 #[tokio::test]
 async fn a_task_whose_runtime_hangs_does_not_pass_for_alive() {
-    let leader = Leader::start().await;
+    let leader = FakeLeader::start().await;
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).build().unwrap();
     let slicelet = task(&[&leader]).probe(runtime.handle().clone()).start().unwrap();
     let session = ready(&slicelet).await;
-    leader.hears("a heartbeat", |asked| matches!(asked, Asked::Heartbeat(_)).then_some(())).await;
+    leader
+        .wait_for("a heartbeat", |message| {
+            matches!(message, TaskMessage::Heartbeat(_)).then_some(())
+        })
+        .await;
     let (release, held) = std::sync::mpsc::channel::<()>();
     runtime.spawn(async move { held.recv() });
     let hangs =
         |task: &Slicelet| matches!(task.state(), State::Alone { why: SessionProblem::Hung, .. });
-    comes_to(&slicelet, "known to hang", hangs).await;
-    leader.forget_heard();
+    until_task(&slicelet, "known to hang", hangs).await;
+    leader.clear_received();
     drop(release);
-    comes_to(&slicelet, "back", |task| matches!(task.state(), State::Attached { .. })).await;
-    leader.hears("a heartbeat", |asked| matches!(asked, Asked::Heartbeat(_)).then_some(())).await;
+    until_task(&slicelet, "back", |task| matches!(task.state(), State::Attached { .. })).await;
+    leader
+        .wait_for("a heartbeat", |message| {
+            matches!(message, TaskMessage::Heartbeat(_)).then_some(())
+        })
+        .await;
     assert_eq!(ready(&slicelet).await, session);
     runtime.shutdown_background();
 }
 
 #[tokio::test]
 async fn peers_watch_what_a_task_knows() {
-    let leader = Leader::start().await;
+    let leader = FakeLeader::start().await;
     let slicelet = task(&[&leader]).watch_address("127.0.0.1:0").start().unwrap();
     let session = give_everything(&leader, &slicelet).await;
     let address = slicelet.watch_address().unwrap();

@@ -13,9 +13,9 @@ fn a_web_application_that_forwards_answers_the_same_wherever_it_is_asked() {
     scene.settle("carts", 2);
     let ask = |at: usize, user: &str, item: Option<&str>| {
         let (method, body) = item.map_or(("GET", ""), |item| ("POST", item));
-        let answer = ask(tasks[at].1, method, &format!("/carts/{user}"), body).unwrap();
-        assert_eq!(answer.status, 200, "{answer:?}");
-        answer.body
+        let response = ask(tasks[at].1, method, &format!("/carts/{user}"), body).unwrap();
+        assert_eq!(response.status, 200, "{response:?}");
+        response.body
     };
     for user in (0..20).map(|n| format!("user-{n}")) {
         // Repeats both requests until the tasks know each other. Before that, a task may store an

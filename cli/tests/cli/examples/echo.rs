@@ -11,11 +11,11 @@ fn a_sharded_echo_server_answers_from_whoever_owns_the_key() {
     let _servers = ["echo-0", "echo-1"].map(serve);
     scene.settle("echo", 2);
     let keys: Vec<String> = (0..20).map(|key| format!("user-{key}")).collect();
-    let asked: Vec<&str> = ["ask"].into_iter().chain(keys.iter().map(String::as_str)).collect();
-    let answers = scene.says("echo", &asked);
-    for (key, answer) in keys.iter().zip(answers.lines()) {
+    let args: Vec<&str> = ["ask"].into_iter().chain(keys.iter().map(String::as_str)).collect();
+    let answers = scene.output_of("echo", &args);
+    for (key, response) in keys.iter().zip(answers.lines()) {
         assert!(
-            answer.starts_with("200 echo-") && answer.ends_with(&format!("has {key}")),
+            response.starts_with("200 echo-") && response.ends_with(&format!("has {key}")),
             "{answers}"
         );
     }

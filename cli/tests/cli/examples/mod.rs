@@ -53,8 +53,7 @@ impl Scene {
             let serves = |task: &&Value| task["slices"].as_u64() > Some(0);
             (listed.as_array()?.iter().filter(serves).count() == tasks).then_some(())
         });
-        let frozen = self.operator(&["assignment", "freeze", job]);
-        assert_success(&frozen);
+        assert_success(&self.operator(&["assignment", "freeze", job]));
         until("what is on its way to arrive", || {
             let shown = json(&["assignment", "show", job])?;
             shown["slices"].as_array()?.iter().all(|slice| slice["transit"].is_null()).then_some(())
@@ -69,7 +68,7 @@ impl Scene {
     }
 
     /// Runs an example to its end, and returns its output.
-    fn says(&self, name: &str, args: &[&str]) -> String {
+    fn output_of(&self, name: &str, args: &[&str]) -> String {
         let mut process = Process::spawn(self.example(name, args));
         assert_eq!(process.ended(), Some(0), "{name} {args:?}: {}", process.stderr());
         process.stdout()
@@ -79,8 +78,8 @@ impl Scene {
     /// address.
     fn task(&self, example: &str, args: &[&str], name: &str) -> (Process, SocketAddr) {
         let mut task = Process::spawn(self.example(example, args));
-        let said = task.line(&format!("{name} serves"));
-        (task, said.rsplit(' ').next().unwrap().parse().unwrap())
+        let printed = task.line(&format!("{name} serves"));
+        (task, printed.rsplit(' ').next().unwrap().parse().unwrap())
     }
 }
 
@@ -118,8 +117,8 @@ fn an_example_is_read_at_one_sitting_and_says_how_to_run_it() {
         command.arg("--what");
         let mut process = Process::spawn(command);
         assert_eq!(process.ended(), Some(1), "{name} takes --what");
-        let said = process.stderr();
-        assert!(said.contains(&format!("usage: {name} ")), "{name} --what says {said}");
+        let printed = process.stderr();
+        assert!(printed.contains(&format!("usage: {name} ")), "{name} --what says {printed}");
         seen += 1;
     }
     assert!(seen >= 7, "{seen} examples");

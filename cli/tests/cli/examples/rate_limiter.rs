@@ -26,12 +26,12 @@ fn a_bucket_gives_no_token_twice_while_its_task_is_drained() {
     let mut given: BTreeMap<String, f64> = BTreeMap::new();
     let mut take = |user: usize| {
         let user = format!("user-{user}");
-        let answer = ask(address, "POST", &format!("/take/{user}"), "").unwrap();
-        match answer.status {
+        let response = ask(address, "POST", &format!("/take/{user}"), "").unwrap();
+        match response.status {
             200 => *given.entry(user).or_default() += 1.0,
             // Requests to the leaving task may break off. Then no token counts as given.
             429 | 502 | 503 => (),
-            _ => panic!("{answer:?}"),
+            _ => panic!("{response:?}"),
         }
     };
     let mut all = |rounds: usize| (0..rounds * USERS).for_each(|turn| take(turn % USERS));
@@ -46,8 +46,8 @@ fn a_bucket_gives_no_token_twice_while_its_task_is_drained() {
 
     assert_eq!(given.len(), USERS);
     for (user, tokens) in given {
-        let most = BURST + began.elapsed().as_secs_f64() * PER_SECOND;
-        assert!(tokens <= most, "{user} was given {tokens} of {most}");
+        let max_tokens = BURST + began.elapsed().as_secs_f64() * PER_SECOND;
+        assert!(tokens <= max_tokens, "{user} was given {tokens} of {max_tokens}");
         assert!(tokens >= BURST, "{user} was given {tokens} only");
     }
 }

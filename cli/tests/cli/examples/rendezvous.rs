@@ -24,25 +24,25 @@ fn publishers_and_listeners_meet_whichever_task_they_ask_and_meet_again_when_it_
     };
     let mut listeners: Vec<Process> = topics.iter().map(listen).collect();
     // Repeats the message until a listener gets it, since messages during a move are lost.
-    let say = |topic: &str, what: &str| {
+    let publish = |topic: &str, what: &str| {
         until("somebody to listen", || {
-            let answer = ask(other, "POST", &format!("/topics/{topic}"), what)?;
-            (answer.status == 200 && answer.body == "heard by 1\n").then_some(())
+            let response = ask(other, "POST", &format!("/topics/{topic}"), what)?;
+            (response.status == 200 && response.body == "heard by 1\n").then_some(())
         });
     };
     for (topic, listener) in topics.iter().zip(&mut listeners) {
-        say(topic, "soup");
+        publish(topic, "soup");
         listener.line(&format!("{topic}: soup"));
     }
 
     stop(leaves, Signal::INT);
     for (topic, listener) in topics.iter().zip(&mut listeners) {
         listener.line(&format!("listening to {topic} by {other}"));
-        say(topic, "cake");
+        publish(topic, "cake");
         listener.line(&format!("{topic}: cake"));
     }
-    let told = topics.iter().zip(&listeners);
-    let told =
-        told.filter(|(topic, listener)| listener.stdout().contains(&format!("{topic}: reconnect")));
-    assert!(told.count() > 0, "the task that left has told its listeners so");
+    let reconnected = topics.iter().zip(&listeners);
+    let reconnected = reconnected
+        .filter(|(topic, listener)| listener.stdout().contains(&format!("{topic}: reconnect")));
+    assert!(reconnected.count() > 0, "the task that left has told its listeners so");
 }

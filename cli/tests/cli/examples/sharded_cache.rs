@@ -18,9 +18,9 @@ fn a_page_that_moves_is_made_once_more_and_no_more_than_once() {
     let mut front = Process::spawn(scene.example("sharded_cache", &["front", "127.0.0.1:0"]));
     let address = front.line("the front end is at ").parse().unwrap();
     let is_hit = |page: &str| {
-        let answer = ask(address, "GET", &format!("/pages/{page}"), "").unwrap();
-        assert_eq!((answer.status, answer.body), (200, format!("This is {page}.\n")));
-        answer.head.contains("x-cache: hit")
+        let response = ask(address, "GET", &format!("/pages/{page}"), "").unwrap();
+        assert_eq!((response.status, response.body), (200, format!("This is {page}.\n")));
+        response.head.contains("x-cache: hit")
     };
     let all: Vec<String> = (0..10).map(|page| format!("page-{page}")).collect();
     // Requests all pages each time, without stopping at the first miss.
@@ -38,15 +38,14 @@ fn a_page_that_moves_is_made_once_more_and_no_more_than_once() {
     let here = owner();
     let there = if here == "pages-0" { "pages-1" } else { "pages-0" };
     for to in [there, &here] {
-        let pinned = scene.operator(&["assignment", "pin", "pages", "key:home", to]);
-        assert_success(&pinned);
+        assert_success(&scene.operator(&["assignment", "pin", "pages", "key:home", to]));
         until("the page to be made where it is now", || (!is_hit("home")).then_some(()));
         assert_eq!(owner(), to);
         assert_eq!([(); 5].map(|()| is_hit("home")), [true; 5], "once is enough");
     }
     for task in [&pages_0, &pages_1] {
-        let said = task.stdout();
-        assert!(said.contains("came: ") && said.contains("left: "), "{said}");
+        let printed = task.stdout();
+        assert!(printed.contains("came: ") && printed.contains("left: "), "{printed}");
     }
 
     stop(pages_0, Signal::TERM);

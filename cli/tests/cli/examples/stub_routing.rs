@@ -12,19 +12,19 @@ fn a_generated_stub_finds_each_keys_owner() {
     scene.settle("stubs", 2);
     let keys: Vec<String> = (0..10).map(|key| format!("key-{key}")).collect();
     let put = |key: &String| {
-        let said = scene.says("stub_routing", &["put", key, "red"]);
-        said.strip_suffix(&format!(" keeps {key}\n")).expect(&said).to_owned()
+        let printed = scene.output_of("stub_routing", &["put", key, "red"]);
+        printed.strip_suffix(&format!(" keeps {key}\n")).expect(&printed).to_owned()
     };
     let kept_by: Vec<String> = keys.iter().map(put).collect();
     let get: Vec<&str> = ["get"].into_iter().chain(keys.iter().map(String::as_str)).collect();
-    let had = scene.says("stub_routing", &get);
-    for ((key, by), line) in keys.iter().zip(&kept_by).zip(had.lines()) {
+    let stdout = scene.output_of("stub_routing", &get);
+    for ((key, by), line) in keys.iter().zip(&kept_by).zip(stdout.lines()) {
         assert_eq!(line, format!("{by} has {key}: red"));
     }
-    assert!(had.contains("stubs-0") && had.contains("stubs-1"), "both serve some: {had}");
+    assert!(stdout.contains("stubs-0") && stdout.contains("stubs-1"), "both serve some: {stdout}");
 
     stop(leaves, Signal::INT);
-    let had = scene.says("stub_routing", &get);
-    assert!(had.lines().all(|line| line.starts_with("stubs-1 has ")), "{had}");
-    assert!(had.contains(": nothing") && had.contains(": red"), "{had}");
+    let stdout = scene.output_of("stub_routing", &get);
+    assert!(stdout.lines().all(|line| line.starts_with("stubs-1 has ")), "{stdout}");
+    assert!(stdout.contains(": nothing") && stdout.contains(": red"), "{stdout}");
 }
