@@ -123,15 +123,15 @@ def valid_slices(chunks: list[Any], problems: list[str]) -> Iterator[Slice]:
 
 
 def drop_overlaps(slices: list[Slice], problems: list[str]) -> list[Slice]:
-    kept, covered = [], b""
+    disjoint, covered = [], b""
     for index, one in enumerate(slices):
         next_start = slices[index + 1].start if index + 1 < len(slices) else END
         if one.start < covered or next_start < one.end:
             problems.append(f"overlap at {one.start!r}")
         else:
-            kept.append(one)
+            disjoint.append(one)
         covered = max(covered, one.end)
-    return kept
+    return disjoint
 
 
 def fill_gaps(slices: list[Slice], problems: list[str]) -> list[Slice]:

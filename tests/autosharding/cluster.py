@@ -29,7 +29,7 @@ class Server(NamedTuple):
     pid: int
 
 
-class Cluster:
+class ShardedJobs:
     def __init__(self, program: str, folder: Path, cleanup: ExitStack) -> None:
         self.program, self.folder, self.cleanup = program, folder, cleanup
         self.token = secrets.token_hex(16)
@@ -149,10 +149,10 @@ def is_ready(address: str) -> bool:
 
 
 @contextmanager
-def running(program: str) -> Iterator[Cluster]:
+def running(program: str) -> Iterator[ShardedJobs]:
     """Starts a cluster, and kills its processes at the end. An error gets the end of each log."""
     with tempfile.TemporaryDirectory(prefix="mandoline-autosharding-") as folder, ExitStack() as cleanup:
-        cluster = Cluster(program, Path(folder), cleanup)
+        cluster = ShardedJobs(program, Path(folder), cleanup)
         try:
             cluster.start()
             yield cluster

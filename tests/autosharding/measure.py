@@ -15,7 +15,7 @@ from statistics import median
 from typing import IO
 
 from client import connect
-from cluster import DEADLINE, JOBS, Cluster, Server
+from cluster import DEADLINE, JOBS, Server, ShardedJobs
 
 ROUNDS = 20
 # Many keys, so that lookups reach all parts of the assignment.
@@ -31,7 +31,7 @@ end
 """
 
 
-def measure(cluster: Cluster) -> None:
+def measure(cluster: ShardedJobs) -> None:
     # Otherwise each large assignment makes Python's collector walk all objects of the checks before.
     gc.freeze()
     print(f"\n{f'{ROUNDS} rounds each':<69} {'median':>7} {'worst':>7}")
@@ -44,7 +44,7 @@ def measure(cluster: Cluster) -> None:
         owner_call(cluster, server)
 
 
-def first_assignment(cluster: Cluster, server: Server, job: str) -> None:
+def first_assignment(cluster: ShardedJobs, server: Server, job: str) -> None:
     decoded, ready = [], []
     for _ in range(ROUNDS):
         started = time.monotonic()
@@ -56,7 +56,7 @@ def first_assignment(cluster: Cluster, server: Server, job: str) -> None:
     report(server, "  ready for lookups", ready)
 
 
-def move_lag(cluster: Cluster, server: Server, job: str) -> None:
+def move_lag(cluster: ShardedJobs, server: Server, job: str) -> None:
     """Both watchers follow the same server. A negative lag means that the gRPC client was first."""
     header = "123456789abcdef0"
     keys = f"{header}..{header}"
@@ -84,7 +84,7 @@ def move_lag(cluster: Cluster, server: Server, job: str) -> None:
 
 
 @contextmanager
-def events(cluster: Cluster, server: Server, job: str) -> Iterator[IO[bytes]]:
+def events(cluster: ShardedJobs, server: Server, job: str) -> Iterator[IO[bytes]]:
     """Returns the output of events.py, after the first event."""
     command = [sys.executable, str(Path(__file__).with_name("events.py")), server.address, job]
     with subprocess.Popen(command, env=cluster.env, stdout=subprocess.PIPE) as process:
@@ -105,7 +105,7 @@ def arrival(lines: IO[bytes], keys: str, session: int) -> float:
     raise AssertionError("the watch by events ended")
 
 
-def large_assignment(cluster: Cluster, server: Server) -> None:
+def large_assignment(cluster: ShardedJobs, server: Server) -> None:
     decoded, ready = [], []
     with connect(server.address) as channel:
         for _ in range(1 + ROUNDS):
@@ -119,7 +119,7 @@ def large_assignment(cluster: Cluster, server: Server) -> None:
     report(server, "  ready for lookups", ready[1:])
 
 
-def owner_call(cluster: Cluster, server: Server) -> None:
+def owner_call(cluster: ShardedJobs, server: Server) -> None:
     """A round is one second of load. The time includes the kernel's part, and all other work of the server."""
     script = cluster.folder / "keys.lua"
     script.write_text(WRK_SCRIPT)

@@ -96,7 +96,7 @@ class Gateway(NamedTuple):
                 resume.set()
             assert first + response.read() == b"".join(EVENTS)
 
-    def places(self, count: int = 60) -> list[str]:
+    def owners(self, count: int = 60) -> list[str]:
         """Returns the server of each of some sessions."""
         return [self.ask(session(number)).server for number in range(count)]
 

@@ -16,7 +16,7 @@ from picker import ROOT, Picker, fetch
 from servers import DEADLINE, ModelServer
 
 
-class Cluster:
+class PickerStack:
     def __init__(self, program: str, folder: Path, cleanup: ExitStack, port_base: int) -> None:
         self.program, self.folder, self.cleanup = program, folder, cleanup
         self.ports = iter(range(port_base, port_base + 200))
@@ -101,7 +101,7 @@ class Cluster:
         """Lets the balancer work until exactly these servers have sessions. The requests meanwhile must not fail."""
         wanted, gateway = {server.address for server in servers}, self.gateways["a"]
         self.mandoline("assignment", "unfreeze", "chat")
-        until("the servers share the sessions", lambda: set(gateway.places()) == wanted == set(self.tasks()))
+        until("the servers share the sessions", lambda: set(gateway.owners()) == wanted == set(self.tasks()))
         self.settle("a", *pickers)
 
     def mandoline(self, *words: str) -> Any:

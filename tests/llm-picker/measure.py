@@ -6,7 +6,7 @@ from contextlib import closing
 from pathlib import Path
 
 from client import CHAT_PATH, Gateway, chat, session, until
-from cluster import Cluster
+from cluster import PickerStack
 from servers import EVENTS
 
 # A token has four bytes.
@@ -16,7 +16,7 @@ ROUNDS = 5
 REQUESTS = 500
 
 
-def measure(c: Cluster) -> None:
+def measure(c: PickerStack) -> None:
     # Each of the three programs has one worker thread.
     c.env["TOKIO_WORKER_THREADS"] = "1"
     c.start_envoy([c.start_picker("a")])
@@ -37,7 +37,7 @@ def measure(c: Cluster) -> None:
     print(f"proxy / (Envoy + picker): {statistics.median(ratios):.2f}, the median of {ROUNDS} rounds")
 
 
-def run_round(c: Cluster, gateway: Gateway, processes: list[str]) -> list[float]:
+def run_round(c: PickerStack, gateway: Gateway, processes: list[str]) -> list[float]:
     """Returns the milliseconds of each process for one request."""
     pids = [c.processes[name].pid for name in processes]
     before = [cpu_seconds(pid) for pid in pids]

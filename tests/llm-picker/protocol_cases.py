@@ -8,7 +8,7 @@ from typing import Any
 
 import grpc
 from client import CHAT_PATH, DESTINATION, chat, session, until
-from cluster import Cluster
+from cluster import PickerStack
 from picker import PROCESSOR, Picker, echoed, head, kinds, piece
 from servers import EVENTS, NOT_JSON, RECEIVED
 
@@ -17,7 +17,7 @@ TOO_LONG = {"x-session-token": "x" * 9_000}
 POST = {":method": "POST", ":path": "/v1/chat/completions"}
 
 
-def h1(c: Cluster) -> str:
+def h1(c: PickerStack) -> str:
     answer = c.gateways["a"].ask(body=None, path="/v1/models")
     assert answer.server and answer.body == b"".join(EVENTS)
     (route,) = c.pickers["a"].play({"request_headers": head({":method": "GET", ":path": "/"}, is_end=True)})
@@ -25,7 +25,7 @@ def h1(c: Cluster) -> str:
     return "a GET is routed at once; grpcio: one answer, with clear_route_cache"
 
 
-def h2(c: Cluster) -> str:
+def h2(c: PickerStack) -> str:
     for name in ("websocket", "WebSocket"):
         with closing(c.gateways["a"].connect()) as connection:
             connection.request("GET", "/v1/realtime", headers={"connection": "Upgrade", "upgrade": name})
@@ -36,13 +36,13 @@ def h2(c: Cluster) -> str:
     return "a WebSocket opens and carries data, in either letter case"
 
 
-def b1(c: Cluster) -> str:
+def b1(c: PickerStack) -> str:
     answer = c.gateways["a"].ask()
     assert answer.server and answer.received.body == chat()
     return "the body arrives; header and metadata name the same server"
 
 
-def b2(c: Cluster) -> str:
+def b2(c: PickerStack) -> str:
     def is_held(sent: int) -> None:
         until("the picker holds the piece", lambda: c.pickers["a"].metric("held_bytes") == sent)
 
@@ -53,7 +53,7 @@ def b2(c: Cluster) -> str:
     return "cut inside a word and a character, last piece empty: same body, same server"
 
 
-def b3(c: Cluster) -> str:
+def b3(c: PickerStack) -> str:
     body = b"--b\r\n\r\n" + bytes(range(256)) + b"\r\n--b--\r\n"
     for headers in ({"content-type": "multipart/form-data; boundary=b"}, session("bytes")):
         assert c.gateways["a"].ask(headers, body).received.body == body
@@ -61,7 +61,7 @@ def b3(c: Cluster) -> str:
     return "a form, other bytes with a session header, and an empty body pass unchanged"
 
 
-def b4(c: Cluster) -> str:
+def b4(c: PickerStack) -> str:
     headers = {"x-gateway-model-name-rewrite": "a-longer-name"}
     received = c.gateways["options"].ask(headers).received
     assert received.body == chat().replace(b'"m"', b'"a-longer-name"'), received.body
@@ -76,7 +76,7 @@ def b4(c: Cluster) -> str:
     return "--model-rewrite replaces the model and nothing else; without it the header is dropped"
 
 
-def b5(c: Cluster) -> str:
+def b5(c: PickerStack) -> str:
     body = chat(secrets.token_hex(1_500_000))
     for headers in ({}, session("long")):
         assert c.gateways["a"].ask(headers, body).received.body == body
@@ -89,24 +89,24 @@ def b5(c: Cluster) -> str:
     return "3 MB arrive, held or not; grpcio: pieces of at most 64 KiB, and a doubled end counts once"
 
 
-def b6(c: Cluster) -> str:
+def b6(c: PickerStack) -> str:
     for pieces in ([chat()], []):
         received = c.gateways["b"].ask_in_pieces(pieces, trailer=b"x-sum: 7\r\n").received
         assert (received.body, received.trailers["x-sum"]) == (b"".join(pieces), "7")
     return "trailers arrive, after a body or none"
 
 
-def b7(c: Cluster) -> str:
+def b7(c: PickerStack) -> str:
     assert c.gateways["a"].ask(path="/not-json").body == b"".join(NOT_JSON)
     return "a response in pieces passes unchanged, though it is no JSON"
 
 
-def b8(c: Cluster) -> str:
+def b8(c: PickerStack) -> str:
     with c.gateways["a"].paused({}):
         return "the first event arrives before the server sends the second"
 
 
-def b10(c: Cluster) -> str:
+def b10(c: PickerStack) -> str:
     answers = c.pickers["a"].play(
         {"response_headers": head({":status": "200"})},
         {"response_body": piece(b"{}")},
@@ -117,7 +117,7 @@ def b10(c: Cluster) -> str:
     return "grpcio: a response without a request passes"
 
 
-def c1(c: Cluster) -> str:
+def c1(c: PickerStack) -> str:
     allowed = [server.address for server in c.servers[:2]]
     subset = {"x-subset": " ".join(allowed)}
     assert {c.gateways["b"].ask(subset, chat(f"{number}")).server for number in range(40)} == set(allowed)
@@ -131,7 +131,7 @@ def c1(c: Cluster) -> str:
     return "40 sessions stay on two candidates; grpcio: also if only the head has the list"
 
 
-def c2(c: Cluster) -> str:
+def c2(c: PickerStack) -> str:
     gateway = c.gateways["b"]
     home = gateway.ask(session("c2")).server
     busy = next(server.address for server in c.servers if server.address != home)
@@ -140,28 +140,28 @@ def c2(c: Cluster) -> str:
     return "the only candidate wins, though it is busy and the session lives elsewhere"
 
 
-def c3(c: Cluster) -> str:
+def c3(c: PickerStack) -> str:
     unknown, known = f"127.0.0.1:{c.free_port()}", c.servers[2].address
     c.gateways["b"].ask({"x-subset": unknown}).refusal(503, "no_endpoint")
     assert c.gateways["b"].ask({"x-subset": f"{unknown} {known}"}).server == known
     return "unknown candidates: 503; a known one among them is taken"
 
 
-def c4(c: Cluster) -> str:
+def c4(c: PickerStack) -> str:
     for subset in ("empty", "wrong type"):
         c.gateways["b"].ask({"x-subset": subset}).refusal(503, "no_endpoint")
     assert c.gateways["b"].ask().server
     return "an empty list and a number: 503; no list: routed"
 
 
-def c5(c: Cluster) -> str:
+def c5(c: PickerStack) -> str:
     for server in c.servers:
         text = f"[::1]:{c.free_port()},  {server.address} ,"
         assert c.gateways["b"].ask({"x-subset-text": text}).server == server.address
     return "one text with commas, spaces and an unknown IPv6 address"
 
 
-def s1(c: Cluster) -> str:
+def s1(c: PickerStack) -> str:
     with ThreadPoolExecutor(16) as threads:
         answers = list(threads.map(lambda number: c.gateways["a"].ask(body=chat(f"{number}")), range(96)))
     for number, answer in enumerate(answers):
@@ -170,7 +170,7 @@ def s1(c: Cluster) -> str:
     return "96 requests, 16 at a time: one server each, and all three are used"
 
 
-def s2(c: Cluster) -> str:
+def s2(c: PickerStack) -> str:
     def named(headers: dict[str, str]) -> list[str]:
         return str(c.gateways["options"].ask(session("s2") | headers).received.headers[DESTINATION]).split(",")
 
@@ -181,7 +181,7 @@ def s2(c: Cluster) -> str:
     return "--fallbacks 2 names the owner first, no server twice, and only candidates"
 
 
-def s3(c: Cluster) -> str:
+def s3(c: PickerStack) -> str:
     gateway = c.gateways["options"]
     first, second, _ = gateway.ask(session("s3")).received.headers[DESTINATION].split(",")
     owner = next(server for server in c.servers if server.address == first)
@@ -198,14 +198,14 @@ def s3(c: Cluster) -> str:
     return "after Envoy's retry the load counts at the second server; the session stays with its owner"
 
 
-def n2(c: Cluster) -> str:
+def n2(c: PickerStack) -> str:
     home = c.gateways["a"].ask(session("n2")).server
     for server in c.servers:
         assert c.gateways["a"].ask(session("n2") | {"test-epp-endpoint-selection": server.address}).server == home
     return "no such feature: a header that pins has no effect"
 
 
-def e1(c: Cluster) -> str:
+def e1(c: PickerStack) -> str:
     answer = c.gateways["b"].ask({"x-request-id": "mine"} | TOO_LONG)
     error = answer.refusal(400, "bad_key")["error"]
     assert answer.headers["x-request-id"] == "mine" and set(error) == {"message", "type", "code"}
@@ -223,20 +223,20 @@ def e1(c: Cluster) -> str:
     return "JSON with message, type and code; the request's id or a new one; grpcio: grpc_status 3, 8, 14"
 
 
-def e2(c: Cluster) -> str:
+def e2(c: PickerStack) -> str:
     assert c.gateways["a"].ask(TOO_LONG).refusal(400, "bad_key")["error"]["type"] == "invalid_request_error"
     c.gateways["options"].ask({"x-gateway-model-name-rewrite": "new"}, b"{}").refusal(400, "no_model")
     assert c.gateways["a"].ask(session("e2"), b"no json").server and c.gateways["a"].ask(body=b"no json").server
     return "400 only for a session header that is no key, or a model that cannot be replaced"
 
 
-def e3(c: Cluster) -> str:
+def e3(c: PickerStack) -> str:
     error = c.gateways["a"].ask(TOO_LONG, path="/v1/messages?beta=true").refusal(400, "bad_key")
     assert (error["type"], error["error"]["type"]) == ("error", "invalid_request_error") and error["error"]["message"]
     return "Anthropic's form, also with a query"
 
 
-def e4(c: Cluster) -> str:
+def e4(c: PickerStack) -> str:
     gateway = c.gateways["options"]
     with gateway.paused(session("e4"), chat("x" * 400_000), "/queued") as busy:
         answer = gateway.ask({"x-subset": busy})
@@ -246,7 +246,7 @@ def e4(c: Cluster) -> str:
     return "429 with Retry-After while the queue is over --max-queue, then routed (no quotas for each client)"
 
 
-def e5(c: Cluster) -> str:
+def e5(c: PickerStack) -> str:
     for headers in ({}, session("e5")):
         home = c.gateways["a"].ask(headers).server
         other = next(server.address for server in c.servers if server.address != home)
@@ -256,26 +256,26 @@ def e5(c: Cluster) -> str:
     return "the client's destination and other reserved headers reach neither the server nor the response"
 
 
-def e9(c: Cluster) -> str:
+def e9(c: PickerStack) -> str:
     services = ["liveness", "readiness", PROCESSOR, "", "other"]
     assert [c.pickers["a"].health(name) for name in services] == ["SERVING"] * 4 + ["NOT_FOUND"]
     assert [c.pickers["empty"].health(name) for name in services[:4]] == ["SERVING"] + ["NOT_SERVING"] * 3
     return "grpcio: always alive, ready only with an assignment, NOT_FOUND for other names"
 
 
-def stalled(c: Cluster) -> str:
+def stalled(c: PickerStack) -> str:
     gateway, picker = c.gateways["options"], c.pickers["options"]
-    before, routed = gateway.places(), picker.metric("routed_total")
+    before, routed = gateway.owners(), picker.metric("routed_total")
     with ExitStack() as connections:
         for number in range(12):
             connection = connections.enter_context(closing(gateway.connect()))
             connection.request("POST", CHAT_PATH, b"{", session(number) | {"content-length": "600000"})
         until("the picker has routed them", lambda: picker.metric("routed_total") == routed + 12)
-        assert gateway.places() == before
+        assert gateway.owners() == before
     return "twelve bodies that declare 600 kB and stall move no session, and fill no queue"
 
 
-def limits(c: Cluster) -> str:
+def limits(c: PickerStack) -> str:
     gateway, picker = c.gateways["options"], c.pickers["options"]
     assert "--max-body" in json.dumps(gateway.ask(body=chat("x" * 500_000)).refusal(413, "body_too_large"))
 
@@ -293,7 +293,7 @@ def limits(c: Cluster) -> str:
     return "413 and 503 name their flags and are counted; a body that ends early frees its memory"
 
 
-def access(c: Cluster) -> str:
+def access(c: PickerStack) -> str:
     full_duplex_off: dict[str, object] = {"request_headers": head(POST), "protocol_config": {"request_body_mode": 1}}
     for token, code in [("wrong" * 4, "UNAUTHENTICATED"), (c.token, "FAILED_PRECONDITION")]:
         try:

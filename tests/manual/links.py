@@ -27,12 +27,12 @@ def broken_links() -> Iterator[str]:
     files = subprocess.check_output(["git", "ls-files", "-z"], cwd=ROOT, text=True).split("\0")[:-1]
     paths = {*files, *(str(folder) for file in files for folder in Path(file).parents)}
     headings = {file: anchors(file) for file in files if file.endswith(".md")}
-    for place, target in all_links(files):
+    for location, target in all_links(files):
         path, _, anchor = target.partition("#")
         if path not in paths:
-            yield f"{place}: Git has no file {path}"
+            yield f"{location}: Git has no file {path}"
         elif anchor and anchor not in headings.get(path, ()):
-            yield f"{place}: {path} has no heading for #{anchor}"
+            yield f"{location}: {path} has no heading for #{anchor}"
 
     listed = {resolve(CONTENTS, link).partition("#")[0] for _, link in links(CONTENTS)}
     for page in sorted(headings.keys() - listed - {CONTENTS}):
@@ -41,7 +41,7 @@ def broken_links() -> Iterator[str]:
 
 
 def all_links(files: list[str]) -> Iterator[tuple[str, str]]:
-    """Yields the place of each link, and its target as a path from the root."""
+    """Yields the location of each link, and its target as a path from the root."""
     for file in files:
         if file.endswith(".md"):
             for line, link in links(file):

@@ -11,7 +11,7 @@ from functools import partial
 from pathlib import Path
 
 import grpc
-from cluster import PATIENCE_SECONDS, PORTS, Job, Process, ask, mandoline, until
+from cluster import PORTS, TIMEOUT_SECONDS, Job, Process, ask, mandoline, until
 
 HTTP = "--key path:0 --hook /_unload"
 UVICORN = f"{HTTP} -- uvicorn asgi_app:app --port {{port}}"
@@ -70,7 +70,7 @@ def a_server_that_ignores_its_port_or_its_host_is_explained() -> None:
     strict = job.gate("b", GUNICORN.replace("--host-header shop.example", ""))
     strict.until_logged("give --host-header NAME")
     strict.stop()
-    assert deaf.process.wait(PATIENCE_SECONDS) == 2
+    assert deaf.process.wait(TIMEOUT_SECONDS) == 2
     assert "listens at port 8000" in deaf.log() and "--port {port}" in deaf.log()
     assert not deaf.processes()
 
@@ -102,7 +102,7 @@ def watch(channel: grpc.Channel) -> "grpc.UnaryStreamMultiCallable[bytes, bytes]
 
 
 def echo(channel: grpc.Channel) -> bytes | None:
-    call = unary(channel, "Echo").future(b"hi", metadata=KEY, timeout=PATIENCE_SECONDS)
+    call = unary(channel, "Echo").future(b"hi", metadata=KEY, timeout=TIMEOUT_SECONDS)
     return None if call.exception() else call.result()
 
 
@@ -179,7 +179,7 @@ def no_tenant_on_a_local_disk_gets_an_empty_database() -> None:
         try:
             until("all tenants", lambda: sum(databases()) == 45)
             os.kill(gates["b"].processes()[2], signal.SIGKILL)
-            assert gates["b"].process.wait(PATIENCE_SECONDS) == 128 + signal.SIGKILL
+            assert gates["b"].process.wait(TIMEOUT_SECONDS) == 128 + signal.SIGKILL
             gates["b"] = start("b")
             for name, gate in list(gates.items()):
                 gate.stop()

@@ -13,13 +13,13 @@ from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
 # Only a test that hangs reaches this limit.
-PATIENCE_SECONDS = 120
+TIMEOUT_SECONDS = 120
 # The network is the test's own, and the system gives out higher ports.
 PORTS = itertools.count(10_000)
 
 
 def until(what: str, holds: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE_SECONDS
+    deadline = time.monotonic() + TIMEOUT_SECONDS
     while not holds():
         assert time.monotonic() < deadline, f"waited in vain for {what}"
         time.sleep(0.1)
@@ -27,7 +27,7 @@ def until(what: str, holds: Callable[[], object]) -> None:
 
 def ask(port: int, path: str, method: str = "GET") -> tuple[int, str]:
     """Returns the status and the body. The status is 0 if there is no answer."""
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=PATIENCE_SECONDS)
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_SECONDS)
     try:
         connection.request(method, path, headers={"host": "shop.example"})
         response = connection.getresponse()
@@ -74,7 +74,7 @@ class Process:
 
     def stop(self) -> None:
         self.process.terminate()
-        assert self.process.wait(PATIENCE_SECONDS) == 0, self.log()
+        assert self.process.wait(TIMEOUT_SECONDS) == 0, self.log()
         assert not self.processes()
 
     def kill(self) -> None:

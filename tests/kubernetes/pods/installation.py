@@ -12,7 +12,7 @@ from kubelet import POLL_SECONDS, Kubelet
 
 REPOSITORY = Path(__file__).resolve().parents[3]
 # Only a test that hangs reaches this limit.
-PATIENCE_SECONDS = 300
+TIMEOUT_SECONDS = 300
 
 
 def page_commands(word: str) -> str:
@@ -24,7 +24,7 @@ def page_commands(word: str) -> str:
 
 
 def until(what: str, holds: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE_SECONDS
+    deadline = time.monotonic() + TIMEOUT_SECONDS
     while not holds():
         assert time.monotonic() < deadline, f"waited in vain for {what}"
         time.sleep(POLL_SECONDS)
@@ -40,7 +40,7 @@ class Installation:
     def attempt(self, script: str) -> subprocess.CompletedProcess[str]:
         command = ["bash", "-euo", "pipefail", "-c", script]
         return subprocess.run(
-            command, cwd=self.folder, capture_output=True, text=True, timeout=PATIENCE_SECONDS, check=False
+            command, cwd=self.folder, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False
         )
 
     def run(self, script: str) -> str:
