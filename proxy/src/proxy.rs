@@ -25,7 +25,7 @@ use crate::config::listener::{ListenAddress, ListenerConfig};
 use crate::config_switch::{Reloader, WorkerMessage};
 use crate::explain::dry_run;
 use crate::hold::pause_registry::PauseRegistry;
-use crate::listeners::connection::Entrance;
+use crate::listeners::connection::SharedListener;
 use crate::listeners::listen::{self, ShutdownTokens, WorkerListener};
 use crate::listeners::sockets::{Sockets, SocketsError, WorkerSockets};
 use crate::messages::client_stream::ClientListener;
@@ -93,13 +93,13 @@ impl Proxy {
         let workers = config.workers.get();
         let config = Arc::new(config);
         let addresses = sockets.addresses(&config);
-        let entrances = entrances(&config)?;
+        let shared_listeners = shared_listeners(&config)?;
         let (sockets, admin_socket) =
             sockets.for_workers(workers).map_err(SocketsError::NoListener)?;
         let counters: Arc<[Arc<Counters>]> = (0..workers).map(|_| Arc::default()).collect();
         let (reloader, messages) = Reloader::new(Arc::clone(&config), workers);
         let pauses = Arc::new(PauseRegistry::new(workers, config.limits));
-        let stats = config_stats(&reloader, &pauses, &entrances);
+        let stats = config_stats(&reloader, &pauses, &shared_listeners);
         let admin_address = admin_socket.as_ref().and_then(|socket| socket.local_addr().ok());
         let mut proxy = Self {
             addresses,
@@ -117,7 +117,7 @@ impl Proxy {
         let shared = SharedByWorkers {
             config: Arc::clone(&config),
             pauses,
-            entrances,
+            shared_listeners,
             open_connections: Arc::default(),
             tunnels: Arc::default(),
             counts: Arc::default(),
@@ -260,7 +260,7 @@ impl WorkerThread {
 struct SharedByWorkers {
     config: Arc<ActiveConfig>,
     pauses: Arc<PauseRegistry>,
-    entrances: Vec<Arc<Entrance>>,
+    shared_listeners: Vec<Arc<SharedListener>>,
     open_connections: Arc<AtomicUsize>,
     tunnels: Arc<AtomicUsize>,
     counts: Arc<SharedCounts>,
@@ -276,10 +276,11 @@ impl SharedByWorkers {
         counters: Arc<Counters>,
         messages: UnboundedReceiver<WorkerMessage>,
     ) -> io::Result<WorkerThread> {
-        let Self { config, pauses, entrances, open_connections, tunnels, counts, stop } = self;
+        let Self { config, pauses, shared_listeners, open_connections, tunnels, counts, stop } =
+            self;
         spawn(format!("mandoline-proxy-{number}"), move || {
             let listener = |(index, socket): (usize, Socket)| -> io::Result<WorkerListener> {
-                Ok((Arc::clone(&entrances[index]), ClientListener::new(socket)?))
+                Ok((Arc::clone(&shared_listeners[index]), ClientListener::new(socket)?))
             };
             let listeners = sockets.into_iter().map(listener).collect::<Result<_, _>>()?;
             Ok(async move {
@@ -287,7 +288,7 @@ impl SharedByWorkers {
                 worker.start();
                 worker.pool.spawn(handle_messages(Rc::clone(&worker), messages));
                 if number == 0 {
-                    worker.pool.spawn(keep_certificates_fresh(entrances));
+                    worker.pool.spawn(keep_certificates_fresh(shared_listeners));
                 }
                 listen::run(worker, listeners, open_connections, stop).await;
             })
@@ -309,50 +310,52 @@ async fn handle_messages(worker: Rc<Worker>, mut messages: UnboundedReceiver<Wor
 }
 
 /// Loads the certificates of all listeners.
-fn entrances(config: &ProxyConfig) -> Result<Vec<Arc<Entrance>>, ProxyStartError> {
+fn shared_listeners(config: &ProxyConfig) -> Result<Vec<Arc<SharedListener>>, ProxyStartError> {
     let listeners = config.listeners.iter();
-    let entrance = |listener: &ListenerConfig| {
+    let shared_listener = |listener: &ListenerConfig| {
         let address = listener.address.clone();
         let tls = Terminator::new(listener);
         let tls = tls.map_err(|source| ProxyStartError::Tls(address, source))?;
-        Ok(Arc::new(Entrance::new(listener.clone(), tls)))
+        Ok(Arc::new(SharedListener::new(listener.clone(), tls)))
     };
-    listeners.map(entrance).collect()
+    listeners.map(shared_listener).collect()
 }
 
 /// Returns a function that reads the statistics of the configuration in force.
 fn config_stats(
     reloader: &Reloader,
     pauses: &Arc<PauseRegistry>,
-    entrances: &[Arc<Entrance>],
+    shared_listeners: &[Arc<SharedListener>],
 ) -> impl Fn() -> ProxyStats + Send + Sync + 'static {
     let in_force = reloader.clone();
     let pauses = Arc::clone(pauses);
-    let entrances = entrances.to_vec();
+    let shared_listeners = shared_listeners.to_vec();
     move || ProxyStats {
-        tls: terminators(&entrances).map(Terminator::stats).collect(),
+        tls: terminators(&shared_listeners).map(Terminator::stats).collect(),
         ..in_force.stats(&pauses)
     }
 }
 
-fn terminators(entrances: &[Arc<Entrance>]) -> impl Iterator<Item = &Terminator> {
-    entrances.iter().filter_map(|entrance| entrance.tls.as_ref())
+fn terminators(shared_listeners: &[Arc<SharedListener>]) -> impl Iterator<Item = &Terminator> {
+    shared_listeners.iter().filter_map(|shared_listener| shared_listener.tls.as_ref())
 }
 
 /// Reloads certificates whose files have changed.
-async fn keep_certificates_fresh(entrances: Vec<Arc<Entrance>>) {
-    if terminators(&entrances).next().is_none() {
+async fn keep_certificates_fresh(shared_listeners: Vec<Arc<SharedListener>>) {
+    if terminators(&shared_listeners).next().is_none() {
         return;
     }
     let mut ticks = interval(CERTIFICATE_POLL_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
-        let entrances = entrances.clone();
+        let shared_listeners = shared_listeners.clone();
         // The thread itself reports a panic.
         drop(
-            spawn_blocking(move || terminators(&entrances).for_each(Terminator::reload_if_changed))
-                .await,
+            spawn_blocking(move || {
+                terminators(&shared_listeners).for_each(Terminator::reload_if_changed);
+            })
+            .await,
         );
     }
 }

@@ -172,7 +172,7 @@ fn lookups(stats: &ProxyStats) -> Vec<Row> {
             "keys": lookup.keys,
             "hits": lookup.hits + lookup.negative_hits,
             "misses": lookup.misses,
-            "questions": lookup.questions,
+            "questions": lookup.queries,
             "stale": lookup.stale,
             "faults": late + busy + down + two + length,
         }

@@ -314,7 +314,8 @@ mod tests {
 
     #[test]
     fn threads_change_nothing() {
-        let scenario = Scenario::made(&"zipf:1,keys=50,rate=20,drift".parse().unwrap(), 2).unwrap();
+        let scenario =
+            Scenario::synthetic(&"zipf:1,keys=50,rate=20,drift".parse().unwrap(), 2).unwrap();
         let untimed = |threads| {
             let mut outcomes = run(&scenario, &[3, 4], threads);
             outcomes.iter_mut().for_each(|outcome| {
@@ -328,7 +329,7 @@ mod tests {
 
     #[test]
     fn churn_that_cannot_be_avoided_is_told_beside_it() {
-        let scenario = Scenario::made(&"uniform,keys=50,scale".parse().unwrap(), 2).unwrap();
+        let scenario = Scenario::synthetic(&"uniform,keys=50,scale".parse().unwrap(), 2).unwrap();
         let fixed = &run(&scenario, &[3], 1)[0];
         // The fleet grows and shrinks once each, in 50 intervals.
         assert_eq!(fixed.forced_churn, 1.0 / 50.0);
@@ -341,7 +342,8 @@ mod tests {
         for keys in ["zipf:1,keys=1", "zipf:1,keys=2", "uniform,keys=3", "zipf:10,keys=50"] {
             let recipe = format!("{keys},rate=5,{all}").parse().unwrap();
             for tasks in [1, 7] {
-                let fixed = run(&Scenario::made(&recipe, tasks).unwrap(), &[1], 1).swap_remove(0);
+                let fixed =
+                    run(&Scenario::synthetic(&recipe, tasks).unwrap(), &[1], 1).swap_remove(0);
                 assert!(fixed.imbalance.unwrap().p50 >= 1.0, "{keys}, {tasks}");
                 assert!(fixed.unserved < 1e-9 && fixed.series.len() == 60, "{keys}, {tasks}");
             }

@@ -264,7 +264,7 @@ enum ScenarioLoad {
 
 impl Scenario {
     /// Makes a synthetic scenario for this many tasks.
-    pub fn made(recipe: &ScenarioSpec, tasks: u32) -> Result<Self, ScenarioError> {
+    pub fn synthetic(recipe: &ScenarioSpec, tasks: u32) -> Result<Self, ScenarioError> {
         let fleet = Fleet::new(tasks, recipe.events.clone())?;
         let requests = recipe.shape.requests * f64::from(tasks);
         let shape = LoadShape { requests, ..recipe.shape };
@@ -374,7 +374,8 @@ mod tests {
 
     #[test]
     fn a_scenario_that_cannot_be_is_refused() {
-        let refused = |text, tasks| Scenario::made(&recipe(text), tasks).unwrap_err().to_string();
+        let refused =
+            |text, tasks| Scenario::synthetic(&recipe(text), tasks).unwrap_err().to_string();
         assert!(refused("zipf:1", 0).contains("no tasks"));
         assert!(refused("zipf:1", 10_001).contains("too many"));
         assert!(refused("zipf:1,scale", 5_001).contains("10002 tasks"));
@@ -382,7 +383,7 @@ mod tests {
 
     #[test]
     fn load_is_by_the_tasks_at_the_start() {
-        let scenario = Scenario::made(&recipe("zipf:1,keys=100,rate=500,scale"), 4).unwrap();
+        let scenario = Scenario::synthetic(&recipe("zipf:1,keys=100,rate=500,scale"), 4).unwrap();
         let totals: Vec<u64> = scenario.intervals(1).map(|interval| interval.total()).collect();
         assert_eq!((totals.len(), scenario.count(), scenario.warmup()), (60, 60, 10));
         assert!(totals.iter().all(|total| (1_700..2_300).contains(total)), "{totals:?}");

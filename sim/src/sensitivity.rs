@@ -76,7 +76,7 @@ impl Study {
     ) -> Result<Self, ScenarioError> {
         let scenario = |(name, load): &(&'static str, &str)| {
             let recipe: ScenarioSpec = format!("{load}{words}").parse()?;
-            Ok((*name, Scenario::made(&recipe, tasks)?))
+            Ok((*name, Scenario::synthetic(&recipe, tasks)?))
         };
         let scenarios = loads.iter().map(scenario).collect::<Result<_, ScenarioError>>()?;
         Ok(Self { tasks, scenarios, seeds })

@@ -134,7 +134,7 @@ pub(crate) fn run(args: &TestArgs) -> Result<ExitCode, UserError> {
         let config = settings.build()?.idle()?;
         preload_lookups(&file.lookups, &config.services.lookups)?;
         let proxy = DryRun::new(config);
-        let position = spanned.place();
+        let position = spanned.position();
         let mismatches = test.mismatches(&proxy).map_err(|failure| failure.at(position))?;
         println!("{} {}", if mismatches.is_empty() { "ok    " } else { "FAILED" }, test.name);
         for mismatch in &mismatches {

@@ -105,7 +105,7 @@ impl Endpoints {
             Some(Request::ResponseHeaders(head)) => {
                 let other = messages::served_by(message).filter(|at| endpoints.first() != Some(at));
                 if let Some(server) = other.and_then(|at| self.server_at(at)) {
-                    request.record_no_answer();
+                    request.record_no_response();
                     request.send(server);
                 }
                 let status = messages::status(head);

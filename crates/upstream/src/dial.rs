@@ -28,11 +28,11 @@ pub enum ConnectError {
     #[error("{0} does not accept connections")]
     Refused(Endpoint, #[source] io::Error),
     #[error("{0} did not accept a connection in time")]
-    Late(Endpoint),
+    TimedOut(Endpoint),
     #[error("{0} closed a new connection before a request was written")]
     Closed(Endpoint),
     #[error("{0} could not be reached a moment ago, by a request that this one waited for")]
-    Along(Endpoint),
+    RecentlyFailed(Endpoint),
     #[error("{0} cannot be believed: its certificate, or the wish for ours, does not fit")]
     Tls(Endpoint, #[source] io::Error),
     #[error("{0} does not speak HTTP/2 by TLS: it did not choose h2 (ALPN)")]

@@ -25,11 +25,11 @@ impl Connection {
     }
 
     /// Returns the number of streams that may still be opened at this moment.
-    pub const fn room(&self) -> usize {
+    pub const fn stream_capacity(&self) -> usize {
         if self.is_leaving() { 0 } else { self.peer.max_streams.saturating_sub(self.open_streams) }
     }
 
-    /// Sends the head of a request, and returns its stream. [`Self::room`] must be above zero. If
+    /// Sends the head of a request, and returns its stream. [`Self::stream_capacity`] must be above zero. If
     /// the target is a path, `Host` names the host (RFC 9113, 8.3.1).
     pub fn open(
         &mut self,
@@ -179,7 +179,7 @@ impl Connection {
 
     /// Begins a graceful shutdown: asks the client to open no more streams. New streams are
     /// accepted until the client acknowledges that.
-    pub fn leave_gently(&mut self) {
+    pub fn graceful_shutdown(&mut self) {
         if !self.is_leaving {
             self.write_goaway(WINDOW_MAX, ErrorCode::NO_ERROR);
             frame::frame(frame::PING, 0, 0, SHUTDOWN_PING, &mut self.output);

@@ -14,7 +14,7 @@ use crate::hashed_map::HashedMap;
 #[derive(Debug)]
 pub struct FairQueue<T> {
     /// By start tag, and then in order of arrival.
-    waiting: BTreeMap<Place, Waiting<T>>,
+    waiting: BTreeMap<QueuePosition, Waiting<T>>,
     /// The start tag of the next request of each flow that has had more than others.
     next: HashedMap<u64>,
     /// The start tag that is being served.
@@ -25,7 +25,7 @@ pub struct FairQueue<T> {
 }
 
 /// The position of a request in the queue: its start tag, and its arrival number.
-pub type Place = (u64, u64);
+pub type QueuePosition = (u64, u64);
 
 #[derive(Debug)]
 struct Waiting<T> {
@@ -73,7 +73,7 @@ impl<T> FairQueue<T> {
 
     /// Adds a request. If the queue is full, the request of the flow that has had most leaves it,
     /// which may be the new one: it is dropped.
-    pub fn join(&mut self, flows: Flows, has_session: bool, request: T) -> Place {
+    pub fn join(&mut self, flows: Flows, has_session: bool, request: T) -> QueuePosition {
         let begin = self.virtual_time - if has_session { SESSION_LEAD } else { LEAD };
         if self.next.len() >= FLOWS_MAX {
             self.next.clear();
@@ -100,7 +100,7 @@ impl<T> FairQueue<T> {
     }
 
     /// Removes a request that does not wait any longer.
-    pub fn leave(&mut self, position: Place) -> Option<T> {
+    pub fn leave(&mut self, position: QueuePosition) -> Option<T> {
         let Waiting { flows, request } = self.waiting.remove(&position)?;
         for flow in distinct(flows) {
             if let Some(next) = self.next.get_mut(&flow) {
@@ -186,7 +186,7 @@ mod tests {
     #[test]
     fn a_full_queue_drops_who_has_most() {
         let mut queue = FairQueue::default();
-        let positions: Vec<Place> =
+        let positions: Vec<QueuePosition> =
             (0..WAITING_MAX).map(|_| queue.join([1, 1], false, "a")).collect();
         let light = queue.join([2, 2], false, "b");
         assert_eq!((queue.len(), queue.leave(positions[WAITING_MAX - 1])), (WAITING_MAX, None));

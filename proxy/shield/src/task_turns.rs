@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use crate::adaptive_limit::{AdaptiveLimit, TaskAnswer};
-use crate::fair_queue::{FairQueue, Flows, Place};
+use crate::fair_queue::{FairQueue, Flows, QueuePosition};
 
 /// The requests of one task. `T` tells a waiting request that its turn has come. Times are on any
 /// clock that never goes back.
@@ -96,18 +96,18 @@ impl<T> TaskTurns<T> {
     }
 
     /// Adds a request to the queue. `T` is dropped if the queue overflows.
-    pub fn wait(&mut self, flows: Flows, has_session: bool, request: T) -> Place {
+    pub fn wait(&mut self, flows: Flows, has_session: bool, request: T) -> QueuePosition {
         self.queue.join(flows, has_session, request)
     }
 
     /// Removes a request that has waited for too long.
-    pub fn leave(&mut self, position: Place) {
+    pub fn leave(&mut self, position: QueuePosition) {
         self.queue.leave(position);
     }
 
     /// Returns how long a request may wait, if the operator has set no timeout. A slow task needs
     /// longer for each.
-    pub fn patience(&self, min_timeout: Duration) -> Duration {
+    pub fn queue_timeout(&self, min_timeout: Duration) -> Duration {
         self.adaptive.usual_latency().map_or(min_timeout, |usual| min_timeout.max(usual * 2))
     }
 

@@ -36,7 +36,7 @@ impl AccessLog {
     }
 
     /// Logs a request that has ended, if it is selected.
-    pub(crate) fn tell(
+    pub(crate) fn log_request(
         &self,
         writer: &LogWriter,
         record: &RequestRecord,

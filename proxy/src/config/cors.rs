@@ -12,7 +12,7 @@ use mandoline_config_values::text_form::TextForm;
 use mandoline_config_values::units::HumanDuration;
 use serde::Deserialize;
 
-use crate::own_responses::refusals::ReadyAnswer;
+use crate::own_responses::refusals::ReadyResponse;
 
 /// The pages of other origins that may read responses. Browsers ask before they send most requests
 /// of such pages, and the proxy answers them itself.
@@ -128,7 +128,7 @@ impl CorsConfig {
 
     /// Returns the response to a preflight request. It allows the requested method, which the route
     /// has matched, and the requested headers, which the task will check.
-    pub(crate) fn answer(&self, request_headers: &HeaderMap) -> ReadyAnswer {
+    pub(crate) fn preflight_response(&self, request_headers: &HeaderMap) -> ReadyResponse {
         let mut headers = HeaderMap::new();
         for (allowed, requested) in [
             (header::ACCESS_CONTROL_ALLOW_METHODS, header::ACCESS_CONTROL_REQUEST_METHOD),
@@ -141,7 +141,7 @@ impl CorsConfig {
         if let Some(HumanDuration(length)) = self.max_age {
             headers.insert(header::ACCESS_CONTROL_MAX_AGE, length.as_secs().into());
         }
-        ReadyAnswer { status: StatusCode::NO_CONTENT, headers, body: Default::default() }
+        ReadyResponse { status: StatusCode::NO_CONTENT, headers, body: Default::default() }
     }
 }
 

@@ -40,14 +40,14 @@ impl Upgrade {
     }
 
     /// Returns true if a name from a header means this protocol.
-    pub fn is(&self, name: &[u8]) -> bool {
+    pub fn has_name(&self, name: &[u8]) -> bool {
         self.0.as_bytes().eq_ignore_ascii_case(name)
     }
 }
 
 impl PartialEq for Upgrade {
     fn eq(&self, other: &Self) -> bool {
-        self.is(other.0.as_bytes())
+        self.has_name(other.0.as_bytes())
     }
 }
 
@@ -106,7 +106,10 @@ mod tests {
         for good in ["websocket", "x-tunnel", "spdy/3.1"] {
             assert_eq!(good.parse::<Upgrade>().unwrap().to_string(), good);
         }
-        assert!(Upgrade::WEBSOCKET.is(b"WebSocket") && !Upgrade::WEBSOCKET.is(b"websocket/13"));
+        assert!(
+            Upgrade::WEBSOCKET.has_name(b"WebSocket")
+                && !Upgrade::WEBSOCKET.has_name(b"websocket/13")
+        );
         for bad in ["", "web socket", "a, b", "a/", "/1", "a/b/c", &"x".repeat(65)] {
             let error = bad.parse::<Upgrade>().unwrap_err().to_string();
             assert!(error.contains("is not a valid protocol name"), "{error}");

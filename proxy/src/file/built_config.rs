@@ -145,7 +145,9 @@ impl ProxySettings {
         let pools = self.args.sections.pools.iter().map(|(Text(name), pool)| {
             if jobs.contains_key(name) {
                 let failure = format!("a job and a pool have the same name {name}");
-                return Err(UserError::new(failure).at(pool.place()).try_this("rename the pool"));
+                return Err(UserError::new(failure)
+                    .at(pool.position())
+                    .try_this("rename the pool"));
             }
             Ok((name.clone(), pool.build(|pool| pool.config(name, &self.texts.folder))?))
         });
@@ -184,7 +186,8 @@ impl ProxySettings {
             if let RouteDestination::Pool(pool) = &config.to
                 && !plan.pools.contains_key(pool)
             {
-                let failure = UserError::new(format!("there is no pool {pool}")).at(route.place());
+                let failure =
+                    UserError::new(format!("there is no pool {pool}")).at(route.position());
                 let known = plan.pools.keys().map(JobName::as_str);
                 let hint = "add it with its servers under pools";
                 return Err(suggest(failure, pool.as_str(), known, Some(hint)));
@@ -202,10 +205,10 @@ impl ProxySettings {
             let earlier = *names.entry(config.name.clone()).or_insert(configs.len());
             // Routes for the same requests are duplicates, and their error is not about the names.
             if configs.get(earlier).is_some_and(|earlier| earlier.matches != config.matches) {
-                let place = routes[earlier].place();
+                let position = routes[earlier].position();
                 return Err(UserError::new(format!("two routes are called {:?}", config.name))
-                    .because(format!("the other is at {place}"))
-                    .at(route.place()));
+                    .because(format!("the other is at {position}"))
+                    .at(route.position()));
             }
             configs.push(config);
         }
@@ -233,7 +236,9 @@ impl ProxySettings {
         let failure = UserError::new("the configuration is invalid").because(error);
         match (error, &self.args.sections.routes) {
             (ProxyConfigError::Ambiguous(error), Some(routes)) => ambiguity_error(error, routes),
-            (ProxyConfigError::Route(place, _), Some(routes)) => failure.at(routes[*place].place()),
+            (ProxyConfigError::Route(position, _), Some(routes)) => {
+                failure.at(routes[*position].position())
+            }
             _ => failure,
         }
     }
@@ -250,7 +255,7 @@ fn known_lookup(name: &Spanned<String>, plan: &ServicePlan) -> Result<Box<str>, 
         false => format!("the lookups are {}", known.join(", ")),
     };
     let failure = UserError::new(format!("there is no lookup {:?}", name.value)).because(why);
-    Err(suggest(failure, &name.value, known, None).at(name.place()))
+    Err(suggest(failure, &name.value, known, None).at(name.position()))
 }
 
 /// Finds functions of scripts that are most likely meant for a stage, such as `repsond`. The proxy

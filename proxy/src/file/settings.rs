@@ -136,16 +136,17 @@ impl ProxySettings {
         for (Text(job), own) in jobs.iter().filter(|(Text(job), _)| !known.contains(job)) {
             let failure = UserError::new(format!("jobs: no route leads to a job {job}"))
                 .because("so its settings have no effect")
-                .at(own.place());
+                .at(own.position());
             let hint = "remove it, or add a route to it";
             let known = known.iter().map(JobName::as_str);
             warnings.push(suggest(failure, job.as_str(), known, Some(hint)));
         }
         for route in routes.iter().flatten() {
-            warnings.extend(route.value.warning().map(|failure| failure.at(route.place())));
+            warnings.extend(route.value.warning().map(|failure| failure.at(route.position())));
         }
         for listener in listeners.iter().flatten() {
-            warnings.extend(listener.value.warning().map(|failure| failure.at(listener.place())));
+            warnings
+                .extend(listener.value.warning().map(|failure| failure.at(listener.position())));
         }
         warnings
     }

@@ -5,7 +5,9 @@ use std::time::Duration;
 use mandoline_shield::slot_table::{SharedClient, SlotAsk, SlotQuestion, SlotState};
 use tokio::time::{Instant, sleep};
 
-use crate::limits::tables::{Asked, ClientDigest, LimitOwner, LimitPeers, LimitTables, SlotsAsked};
+use crate::limits::tables::{
+    ClientDigest, LimitOwner, LimitPeers, LimitQuery, LimitTables, SlotsQuery,
+};
 
 /// A client may send its next request to another proxy before the owner hears of the end of the
 /// last one. So a request that is refused asks again after these times.
@@ -57,14 +59,14 @@ impl LimitTables {
         let mut retries = RETRIES.iter().filter(|_| !is_dry_run);
         loop {
             let question = self.slots.question(&mut pending.ask, self.now());
-            let query = SlotsAsked { id, client, question };
+            let query = SlotsQuery { id, client, question };
             let is_answered = match peers.owner_of(&client.digest) {
                 LimitOwner::This => {
                     self.lend_own_slots(query);
                     true
                 }
                 LimitOwner::Other(owner) => {
-                    peers.ask(owner, |reply| Asked::Slots(query, Some(reply))).await.is_some()
+                    peers.ask(owner, |reply| LimitQuery::Slots(query, Some(reply))).await.is_some()
                 }
                 LimitOwner::Unknown => false,
             };
@@ -96,8 +98,8 @@ impl LimitTables {
     }
 
     /// Notes the slots that this proxy has of a client, as the owner says.
-    pub(crate) fn note_slots(&self, query: SlotsAsked, lent: u32) {
-        let SlotsAsked { id, client, question } = query;
+    pub(crate) fn note_slots(&self, query: SlotsQuery, lent: u32) {
+        let SlotsQuery { id, client, question } = query;
         let update = self.slots.note(id, client, question, lent, self.now());
         if let Some(peers) = self.peers() {
             self.notify_owner(id, update, peers);
@@ -130,7 +132,7 @@ impl LimitTables {
         peers: &LimitPeers,
     ) {
         let Some((client, question)) = update else { return };
-        let query = SlotsAsked { id, client, question };
+        let query = SlotsQuery { id, client, question };
         match peers.owner_of(&client.digest) {
             LimitOwner::This => self.lend_own_slots(query),
             LimitOwner::Other(owner) => peers.notify(owner, query),
@@ -139,8 +141,8 @@ impl LimitTables {
     }
 
     /// Lends this proxy slots of a client that it owns.
-    fn lend_own_slots(&self, query: SlotsAsked) {
-        let SlotsAsked { client, question, .. } = query;
+    fn lend_own_slots(&self, query: SlotsQuery) {
+        let SlotsQuery { client, question, .. } = query;
         let lent = self.lend_slots(&client.digest, client.most, (self.number, question));
         self.note_slots(query, lent);
     }

@@ -39,18 +39,18 @@ pub(crate) enum LimitOwner {
 /// A question for another proxy.
 pub(crate) struct PeerQuestion {
     pub(crate) to: Address,
-    pub(crate) asked: Asked,
+    pub(crate) query: LimitQuery,
 }
 
 /// What a proxy asks another, and who waits for the answer.
-pub(crate) enum Asked {
+pub(crate) enum LimitQuery {
     Requests(pb::LimitQuestion, oneshot::Sender<LoanAnswer>),
-    Slots(SlotsAsked, Option<oneshot::Sender<()>>),
+    Slots(SlotsQuery, Option<oneshot::Sender<()>>),
 }
 
 /// What a proxy asks about the slots of a client.
 #[derive(Clone, Copy)]
-pub(crate) struct SlotsAsked {
+pub(crate) struct SlotsQuery {
     /// The number of the client, mixed with that of the limit.
     pub(crate) id: u64,
     pub(crate) client: SharedClient,
@@ -65,8 +65,8 @@ const QUESTIONS_MAX: usize = 10_000;
 impl LimitPeers {
     /// Creates the two ends of the queue of questions.
     pub(crate) fn with_queue(slicelet: Slicelet) -> (Self, mpsc::Receiver<PeerQuestion>) {
-        let (questions, asked) = mpsc::channel(QUESTIONS_MAX);
-        (Self { slicelet, questions }, asked)
+        let (questions, query) = mpsc::channel(QUESTIONS_MAX);
+        (Self { slicelet, questions }, query)
     }
 
     /// Returns the owner of a client's limit. This counts as load, which moves busy limits to other
@@ -84,17 +84,17 @@ impl LimitPeers {
     pub(crate) async fn ask<T>(
         &self,
         to: Address,
-        asked: impl FnOnce(oneshot::Sender<T>) -> Asked,
+        query: impl FnOnce(oneshot::Sender<T>) -> LimitQuery,
     ) -> Option<T> {
         let (reply, replied) = oneshot::channel();
-        self.questions.try_send(PeerQuestion { to, asked: asked(reply) }).ok()?;
+        self.questions.try_send(PeerQuestion { to, query: query(reply) }).ok()?;
         timeout(REPLY_TIMEOUT, replied).await.ok()?.ok()
     }
 
     /// Tells a proxy which slots are in use. If that is lost, it hears of them with the next
     /// renewal.
-    pub(crate) fn notify(&self, to: Address, slots: SlotsAsked) {
-        drop(self.questions.try_send(PeerQuestion { to, asked: Asked::Slots(slots, None) }));
+    pub(crate) fn notify(&self, to: Address, slots: SlotsQuery) {
+        drop(self.questions.try_send(PeerQuestion { to, query: LimitQuery::Slots(slots, None) }));
     }
 
     /// Returns the number of proxies, with this one.
@@ -215,7 +215,7 @@ impl LimitTables {
                     returned: question.returned,
                     full_in_ns: question.full_in,
                 };
-                peers.ask(owner, |reply| Asked::Requests(message, reply)).await
+                peers.ask(owner, |reply| LimitQuery::Requests(message, reply)).await
             }
             LimitOwner::Unknown => None,
         };
@@ -273,8 +273,8 @@ impl LimitTables {
         let OwnerQuestion { client, id, wants } = ask;
         match wants {
             Wanted::Requests(limit, question) => {
-                let asked = (limit, *question);
-                Borrowed::Requests(self.borrow_requests((client, *id), asked, peers).await)
+                let query = (limit, *question);
+                Borrowed::Requests(self.borrow_requests((client, *id), query, peers).await)
             }
             Wanted::Slot { max_slots, is_dry_run } => {
                 let client =

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use mandoline_core::task::SessionId;
 use mandoline_distributor::lock::lock;
-use mandoline_shield::fair_queue::{Flows, Place};
+use mandoline_shield::fair_queue::{Flows, QueuePosition};
 use mandoline_shield::task_turns::{TaskTurns, TurnCounts, TurnEnd, TurnNumber};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -55,7 +55,7 @@ pub(crate) struct TaskTurn {
 /// A request that waits for its turn.
 pub(crate) struct WaitingRequest {
     queue: Arc<TaskQueue>,
-    position: Place,
+    position: QueuePosition,
     receiver: oneshot::Receiver<TurnNumber>,
 }
 
@@ -92,7 +92,7 @@ impl TaskQueue {
 
     /// Returns how long a request may wait, at least `min_wait`.
     pub(crate) fn max_wait(&self, min_wait: Duration) -> Duration {
-        lock(&self.turns).patience(min_wait)
+        lock(&self.turns).queue_timeout(min_wait)
     }
 
     /// Lets the requests go whose turn has come.

@@ -25,7 +25,7 @@ use tracing::{debug, warn};
 
 use crate::config::listener::ListenAddress;
 use crate::hold::worker_queues::ReleaseSignal;
-use crate::listeners::connection::{Entrance, OpenConnection, connection};
+use crate::listeners::connection::{OpenConnection, SharedListener, connection};
 use crate::messages::client_stream::{AcceptedClient, ClientListener};
 use crate::messages::permit::Permit;
 use crate::metrics::counters::CounterId;
@@ -99,7 +99,7 @@ fn open_unix(path: &Path, mode: u32) -> io::Result<Socket> {
 }
 
 /// A worker's listening socket, with the settings of its listener.
-pub(crate) type WorkerListener = (Arc<Entrance>, ClientListener);
+pub(crate) type WorkerListener = (Arc<SharedListener>, ClientListener);
 
 /// Serves clients until the proxy stops, and then finishes the open connections within the grace
 /// period.
@@ -111,21 +111,21 @@ pub(crate) async fn run(
 ) {
     let connections = TaskTracker::new();
     let descriptor_limit = descriptors::for_clients();
-    let admit = |entrance: &Arc<Entrance>, (socket, peer): AcceptedClient| {
+    let admit = |shared_listener: &Arc<SharedListener>, (socket, peer): AcceptedClient| {
         worker.counters.count(CounterId::ConnectionsOpened);
         let max_connections = worker.setup().config.limits.connections.min(descriptor_limit);
         let Some(permit) = Permit::take(&open_connections, max_connections) else {
-            return turn_away(&worker, entrance, &socket);
+            return turn_away(&worker, shared_listener, &socket);
         };
         let open = OpenConnection { worker: Rc::clone(&worker), _permit: permit };
         if let Err(error) = set_up(&socket, worker.setup().config.timeouts.stall) {
             debug!(%error, "Client disconnected before it was served");
             return;
         }
-        let entrance = Arc::clone(entrance);
+        let shared_listener = Arc::clone(shared_listener);
         let stop = stop.clone();
         let address = peer.map(|peer| peer.ip());
-        drop(connections.spawn_local(connection(open, socket, address, entrance, stop)));
+        drop(connections.spawn_local(connection(open, socket, address, shared_listener, stop)));
     };
     let mut sweep = interval(SWEEP_EVERY);
     sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -152,8 +152,8 @@ pub(crate) async fn run(
     worker.stopping.set(true);
     // Accept the clients already connected by the kernel. Closing the port would reset their
     // connections.
-    for (entrance, listening) in listeners {
-        listening.drain().into_iter().for_each(|client| admit(&entrance, client));
+    for (shared_listener, listening) in listeners {
+        listening.drain().into_iter().for_each(|client| admit(&shared_listener, client));
     }
     connections.close();
     let limit = async {
@@ -262,10 +262,10 @@ fn set_up(socket: &dial::Socket, stall: Duration) -> io::Result<()> {
 const KEEPALIVE: Duration = Duration::from_secs(60);
 
 /// Rejects a client over the connection limit, without reading its request.
-fn turn_away(worker: &Worker, entrance: &Entrance, socket: &dial::Socket) {
+fn turn_away(worker: &Worker, shared_listener: &SharedListener, socket: &dial::Socket) {
     worker.counters.count(CounterId::ConnectionsTurnedAway);
     // Before the TLS handshake the proxy cannot send a response.
-    if entrance.tls.is_some() {
+    if shared_listener.tls.is_some() {
         return;
     }
     let refusal = ProxyError::TooManyConnections;
@@ -302,9 +302,9 @@ mod tests {
             let address = address.as_socket().unwrap();
             [(); 3].map(|()| TcpStream::connect(address).unwrap())
         });
-        let entrance = Arc::new(Entrance::new(address.into(), None));
-        let listeners =
-            sockets.map(|socket| (Arc::clone(&entrance), ClientListener::new(socket).unwrap()));
+        let shared_listener = Arc::new(SharedListener::new(address.into(), None));
+        let listeners = sockets
+            .map(|socket| (Arc::clone(&shared_listener), ClientListener::new(socket).unwrap()));
         let mut turn = 0;
         let mut came = Vec::new();
         for _ in clients.iter().flatten() {

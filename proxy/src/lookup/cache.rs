@@ -37,7 +37,7 @@ pub(crate) struct Cache {
     answers: HashMap<Arc<[u8]>, CachedAnswer>,
     /// The cached keys by the numbers of their answers, oldest first.
     order: BTreeMap<u64, Arc<[u8]>>,
-    questions: HashMap<Box<[u8]>, PendingQuery>,
+    queries: HashMap<Box<[u8]>, PendingQuery>,
     /// The keys whose last query failed.
     backoffs: HashMap<Box<[u8]>, KeyBackoff>,
     bytes: usize,
@@ -90,7 +90,7 @@ impl Cache {
             limits,
             answers: HashMap::new(),
             order: BTreeMap::new(),
-            questions: HashMap::new(),
+            queries: HashMap::new(),
             backoffs: HashMap::new(),
             bytes: 0,
             next: 0,
@@ -133,7 +133,7 @@ impl Cache {
             return CacheResult::Failed(backoff.fault.clone());
         }
         let (sender, receiver) = oneshot::channel();
-        match self.questions.get_mut(key) {
+        match self.queries.get_mut(key) {
             Some(query) if now.duration_since(query.since) >= self.limits.within => {
                 CacheResult::Failed(LookupError::TimedOut)
             }
@@ -153,7 +153,7 @@ impl Cache {
                     is_outdated: false,
                     retries: 0,
                 };
-                self.questions.insert(key.into(), query);
+                self.queries.insert(key.into(), query);
                 CacheResult::Miss(receiver)
             }
         }
@@ -189,13 +189,13 @@ impl Cache {
     }
 
     pub(super) fn cancel_query(&mut self, key: &[u8]) {
-        self.questions.remove(key);
+        self.queries.remove(key);
     }
 
     /// Marks the beginning of a query. Its answer may miss all later changes.
     pub(crate) fn begin_query(&mut self, key: &[u8], now: Instant) {
-        self.stats.questions += 1;
-        if let Some(query) = self.questions.get_mut(key) {
+        self.stats.queries += 1;
+        if let Some(query) = self.queries.get_mut(key) {
             query.is_outdated = false;
             query.queried_at = Some(now);
         }
@@ -210,16 +210,16 @@ impl Cache {
             }
             answer => Ok(answer.map(Arc::from)),
         });
-        let query = self.questions.get_mut(key);
+        let query = self.queries.get_mut(key);
         let is_outdated = query.as_ref().is_some_and(|one| one.is_outdated);
         if let Some(query) = query.filter(|one| is_outdated && one.retries < RETRIES_MAX) {
             query.is_outdated = false;
             query.queried_at = Some(now);
             query.retries += 1;
-            self.stats.questions += 1;
+            self.stats.queries += 1;
             return false;
         }
-        let queried_at = self.questions.get(key).and_then(|query| query.queried_at).unwrap_or(now);
+        let queried_at = self.queries.get(key).and_then(|query| query.queried_at).unwrap_or(now);
         match &answer {
             Ok(answer) if !is_outdated => self.insert(key, answer.clone(), queried_at),
             Err(
@@ -231,7 +231,7 @@ impl Cache {
             }
             _ => {}
         }
-        let waiting = self.questions.remove(key).map(|query| query.waiting);
+        let waiting = self.queries.remove(key).map(|query| query.waiting);
         for (sender, since) in waiting.into_iter().flatten() {
             // After the last repetition the answer may still be too old for this request.
             let is_late = since.is_some_and(|since| queried_at < since);
@@ -250,7 +250,7 @@ impl Cache {
             self.order.remove(&entry.number);
             self.bytes -= size(key, &entry.answer);
         }
-        if let Some(query) = self.questions.get_mut(key) {
+        if let Some(query) = self.queries.get_mut(key) {
             query.mark_outdated();
         }
     }
@@ -262,7 +262,7 @@ impl Cache {
         self.order.clear();
         self.backoffs.clear();
         self.bytes = 0;
-        self.questions.values_mut().for_each(PendingQuery::mark_outdated);
+        self.queries.values_mut().for_each(PendingQuery::mark_outdated);
     }
 
     pub(super) fn stats(&self) -> LookupStats {
@@ -362,7 +362,7 @@ mod tests {
         }
         fails(&mut cache, b"later", now + KEY_BACKOFF);
         assert_eq!(cache.backoffs.len(), 1);
-        assert_eq!(cache.stats().questions as usize, 5 + 2 * BACKOFFS_MAX + 1);
+        assert_eq!(cache.stats().queries as usize, 5 + 2 * BACKOFFS_MAX + 1);
     }
 
     #[test]
@@ -395,7 +395,7 @@ mod tests {
         assert!(receiver.try_recv().unwrap().is_ok());
         assert!(cache.fresh(b"c", now, None).is_none());
         let stats = cache.stats();
-        assert_eq!((stats.questions, stats.misses, stats.keys), (2 + 4, 2, 0));
+        assert_eq!((stats.queries, stats.misses, stats.keys), (2 + 4, 2, 0));
     }
 
     #[test]

@@ -116,7 +116,7 @@ pub struct LookupStats {
     /// Requests that had to wait for the table.
     pub misses: u64,
     /// Queries to the table.
-    pub questions: u64,
+    pub queries: u64,
     /// Requests that got an expired answer because the table was unavailable.
     pub stale: u64,
     /// Requests for which the table did not answer in time.

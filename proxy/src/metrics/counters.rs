@@ -352,7 +352,7 @@ impl RouteCounters {
     }
 
     /// Counts a new request.
-    pub(crate) fn takes(&self) {
+    pub(crate) fn count_request(&self) {
         bump(&self.begun, 1);
     }
 

@@ -205,8 +205,8 @@ mod tests {
         worker.count(CounterId::Requests);
         worker.task(SessionId(7), &address).count(TaskCounterId::Tried);
         let route = worker.route("carts");
-        route.takes();
-        route.takes();
+        route.count_request();
+        route.count_request();
         let record = RequestRecord {
             route: Some(Arc::clone(&route.name)),
             key: None,

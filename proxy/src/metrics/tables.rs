@@ -179,7 +179,7 @@ tables! {
         /// Requests that had to wait for the table
         counter "mandoline_proxy_lookup_misses" = |lookup| lookup.misses;
         /// Queries to the table
-        counter "mandoline_proxy_lookup_questions" = |lookup| lookup.questions;
+        counter "mandoline_proxy_lookup_questions" = |lookup| lookup.queries;
         /// Requests that got an expired answer because the table was unavailable
         counter "mandoline_proxy_lookup_stale" = |lookup| lookup.stale;
         /// Single keys removed from the cache because they had changed

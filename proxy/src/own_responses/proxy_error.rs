@@ -18,7 +18,7 @@ use tonic::Code;
 use crate::lookup::LookupError;
 use crate::no_assignment::NoAssignment;
 use crate::own_responses::refusals::{
-    AuthError, ChallengeResponse, LimitRefusal, PauseRefusal, ReadyAnswer,
+    AuthError, ChallengeResponse, LimitRefusal, PauseRefusal, ReadyResponse,
 };
 use crate::request_record::RequestOutcome;
 
@@ -163,13 +163,13 @@ pub(crate) enum ProxyError {
     TooManyConnections,
     /// The script of the route answers the request.
     #[error("the script of this route answered with {}", .0.status)]
-    Scripted(Box<ReadyAnswer>),
+    Scripted(Box<ReadyResponse>),
     /// The proxy tells a browser what pages of other origins may send.
     #[error("the proxy itself answers browsers that ask for pages of other origins")]
-    Preflight(Box<ReadyAnswer>),
+    Preflight(Box<ReadyResponse>),
     /// The auth service of the route answers the request.
     #[error("the auth service of this route answered with {}", .0.status)]
-    Denied(Box<ReadyAnswer>),
+    Denied(Box<ReadyResponse>),
     /// The script of the route failed.
     #[error("{0}")]
     ScriptFailed(ScriptError),
@@ -335,7 +335,7 @@ impl ProxyError {
     }
 
     /// Returns the complete response, if the error carries one.
-    pub(crate) fn ready_response(&self) -> Option<&ReadyAnswer> {
+    pub(crate) fn ready_response(&self) -> Option<&ReadyResponse> {
         match self {
             Self::Scripted(ready) | Self::Denied(ready) | Self::Preflight(ready) => Some(ready),
             Self::Challenged(ready) => Some(&ready.response),

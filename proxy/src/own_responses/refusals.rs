@@ -13,7 +13,7 @@ use mandoline_shield::challenge::{ANSWERS, ProofError};
 
 /// A response by a script, an auth service or the shield.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ReadyAnswer {
+pub(crate) struct ReadyResponse {
     pub(crate) status: StatusCode,
     pub(crate) headers: HeaderMap,
     pub(crate) body: Bytes,
@@ -87,7 +87,7 @@ pub(crate) struct LimitRefusal {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ChallengeResponse {
     pub(crate) reason: ChallengeReason,
-    pub(crate) response: ReadyAnswer,
+    pub(crate) response: ReadyResponse,
 }
 
 /// The reasons for such a response.

@@ -88,7 +88,7 @@ impl Drop for FetchLead {
 }
 
 /// Waits for a fetch. Returns true if it was aborted, so that another request can take the lead.
-pub(crate) async fn is_broken_off(mut fetch: watch::Receiver<bool>, deadline: Instant) -> bool {
+pub(crate) async fn was_aborted(mut fetch: watch::Receiver<bool>, deadline: Instant) -> bool {
     let ended = fetch.wait_for(|has_ended| *has_ended);
     matches!(timeout_at(deadline, ended).await, Ok(Err(_)))
 }

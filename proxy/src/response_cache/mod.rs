@@ -151,7 +151,7 @@ impl ResponseCache {
     }
 
     /// Returns true if a response of this length can be stored.
-    pub(crate) fn has_room(&self, length: u64) -> bool {
+    pub(crate) fn can_store(&self, length: u64) -> bool {
         length <= self.0.limits.response_bytes as u64 && length <= self.0.entry_bytes / 2
     }
 

@@ -10,7 +10,7 @@ use mandoline_http1::encode::percent_encode;
 use mlua::{FromLuaMulti, Lua, LuaString, MultiValue, Table, Value};
 
 use crate::config::headers::{FieldName, HeaderKey};
-use crate::own_responses::refusals::ReadyAnswer;
+use crate::own_responses::refusals::ReadyResponse;
 use crate::script::counts::NAME_MAX_BYTES;
 use crate::script::objects::{final_status, header_value};
 
@@ -18,7 +18,7 @@ use crate::script::objects::{final_status, header_value};
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Action {
     /// Ends the script, and answers the request.
-    Answer(Box<ReadyAnswer>),
+    Answer(Box<ReadyResponse>),
     /// Reads the request's body, and returns all of it or the part that a key expression finds.
     Body(Option<KeyFrom>),
     /// Adds to a counter that all workers share, and returns it.
@@ -133,7 +133,7 @@ fn answer(
         let value = header_value(lua, &name, value).map_err(|error| format!("answer: {error}"))?;
         headers.insert(name, value);
     }
-    Ok(Action::Answer(Box::new(ReadyAnswer { status, headers, body })))
+    Ok(Action::Answer(Box::new(ReadyResponse { status, headers, body })))
 }
 
 /// Makes a redirect. A URL from the request may have characters that no header should hold.
@@ -144,7 +144,7 @@ fn redirect(to: &[u8], status: u16) -> Result<Action, String> {
     let mut url = String::new();
     percent_encode(to, u8::is_ascii_graphic, &mut url);
     let url = HeaderValue::try_from(url).expect("the URL is visible ASCII");
-    Ok(Action::Answer(Box::new(ReadyAnswer {
+    Ok(Action::Answer(Box::new(ReadyResponse {
         status: final_status(status)?,
         headers: [(header::LOCATION, url)].into_iter().collect(),
         body: Bytes::new(),

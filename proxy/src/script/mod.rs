@@ -51,7 +51,7 @@ pub(crate) enum ScriptStep {
     /// It has returned.
     Returned(MultiValue),
     /// It waits for the result of an action.
-    Asks(Action),
+    Suspended(Action),
 }
 
 /// The result of an action.
@@ -130,7 +130,7 @@ impl ScriptRun {
                 Progress::Suspended(name, arguments) => (name, arguments),
             };
             match Action::parse(self.call.lua(), &name, arguments) {
-                Ok(action) => return Ok(ScriptStep::Asks(action)),
+                Ok(action) => return Ok(ScriptStep::Suspended(action)),
                 Err(why) => progress = self.call.fail(&why)?,
             }
         }

@@ -33,7 +33,7 @@ use tonic::{Request, Response, Status};
 use tracing::warn;
 
 use crate::limits::tables::{
-    Asked, ClientDigest, LimitPeers, LimitTables, PeerQuestion, SlotsAsked,
+    ClientDigest, LimitPeers, LimitQuery, LimitTables, PeerQuestion, SlotsQuery,
 };
 
 /// How a proxy shares limits with others.
@@ -221,9 +221,9 @@ async fn run_link(
             };
             let mut request = pb::LendRequest::default();
             for question in &batch {
-                match &question.asked {
-                    Asked::Requests(asked, _) => request.questions.push(asked.clone()),
-                    Asked::Slots(asked, _) => request.slots.push(write_slots(asked, number)),
+                match &question.query {
+                    LimitQuery::Requests(query, _) => request.questions.push(query.clone()),
+                    LimitQuery::Slots(query, _) => request.slots.push(write_slots(query, number)),
                 }
             }
             Some(client.lend(request).await.ok()?.into_inner())
@@ -235,8 +235,8 @@ async fn run_link(
                 let mut slots = reply.slots.iter();
                 for question in batch.drain(..) {
                     // If an answer comes late, the request has gone on without it.
-                    match question.asked {
-                        Asked::Requests(_, reply) => {
+                    match question.query {
+                        LimitQuery::Requests(_, reply) => {
                             answers.next().map(|answer| {
                                 let pb::LimitAnswer { lent, retry_in_ns, full_in_ns } = *answer;
                                 let retry_in = retry_in_ns;
@@ -244,11 +244,11 @@ async fn run_link(
                                 reply.send(LoanAnswer { lent, retry_in, full_in })
                             });
                         }
-                        Asked::Slots(asked, reply) => {
+                        LimitQuery::Slots(query, reply) => {
                             // An owner of an earlier version returns no slots. Then each proxy
                             // counts for itself, and gets all slots that it wants.
-                            let lent = slots.next().copied().unwrap_or(asked.question.wanted);
-                            tables.upgrade().inspect(|tables| tables.note_slots(asked, lent));
+                            let lent = slots.next().copied().unwrap_or(query.question.wanted);
+                            tables.upgrade().inspect(|tables| tables.note_slots(query, lent));
                             reply.map(|reply| reply.send(()));
                         }
                     }
@@ -263,8 +263,8 @@ async fn run_link(
     }
 }
 
-fn write_slots(asked: &SlotsAsked, proxy: u64) -> pb::SlotQuestion {
-    let SlotsAsked { client, question: SlotQuestion { number, used, wanted }, .. } = *asked;
+fn write_slots(query: &SlotsQuery, proxy: u64) -> pb::SlotQuestion {
+    let SlotsQuery { client, question: SlotQuestion { number, used, wanted }, .. } = *query;
     let SharedClient { digest, most, .. } = client;
     pb::SlotQuestion { client: digest.to_vec().into(), most, proxy, number, used, wanted }
 }

@@ -28,7 +28,9 @@ pub(crate) fn admit<E: Effects>(
     if let Some(route) = preflight_route(request, &host) {
         enter_route(request, &route, &host);
         let cors = route.options().cors.as_ref().expect("the route was found by it");
-        return Err(ProxyError::Preflight(Box::new(cors.answer(&request.head.headers))));
+        return Err(ProxyError::Preflight(Box::new(
+            cors.preflight_response(&request.head.headers),
+        )));
     }
     let found = request.setup.route(&request.head, host.as_str());
     request.exchange.explain(|draft| {

@@ -22,7 +22,7 @@ use tracing::debug;
 use crate::config::conditions::content_length;
 use crate::metrics::counters::CounterId;
 use crate::own_responses::proxy_error::ProxyError;
-use crate::response_cache::fetch::{FetchLead, Recording, WAIT_MAX, is_broken_off};
+use crate::response_cache::fetch::{FetchLead, Recording, WAIT_MAX, was_aborted};
 use crate::response_cache::{CacheKey, ResponseCache, ResponseSource, StoredResponse};
 use crate::stages::explanation_draft::ExplanationDraft;
 use crate::stages::forward::message::UpstreamResponse;
@@ -181,7 +181,7 @@ async fn find_usable(
                 Ok(new) => lead = Some(new),
                 Err(_) if !may_wait => break (found, false),
                 Err(fetch) => {
-                    may_wait = is_broken_off(fetch, began + WAIT_MAX).await;
+                    may_wait = was_aborted(fetch, began + WAIT_MAX).await;
                     // The time for the task begins after the wait.
                     request.exchange.resume(request.waits.held);
                 }
@@ -409,7 +409,7 @@ impl Fetch {
         let head = head.filter(|head| !head.varies_by(is_changed));
         let length = content_length(headers);
         let recording = match head {
-            Some(head) if length.is_none_or(|length| self.cache.has_room(length)) => {
+            Some(head) if length.is_none_or(|length| self.cache.can_store(length)) => {
                 let response = StoredResponse::new(head, self.source());
                 let lead = self.miss.lead;
                 lead.map(|lead| Box::new(Recording::new(lead, self.request, response)))

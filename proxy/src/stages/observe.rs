@@ -127,7 +127,7 @@ impl Exchange {
 
     /// Records the route of the request.
     pub(crate) fn set_route(&mut self, route: &Rc<RouteSetup>) {
-        route.counters.takes();
+        route.counters.count_request();
         self.route = Some(Rc::clone(route));
     }
 
@@ -405,7 +405,7 @@ impl Drop for Exchange {
             (&mut self.info, &config.access_log, &config.services.log)
         {
             info.job = self.job.as_ref().map(|job| (*job.name).clone());
-            log.tell(writer, &self.record, info, &mut self.worker.prng.borrow_mut());
+            log.log_request(writer, &self.record, info, &mut self.worker.prng.borrow_mut());
         }
     }
 }

@@ -116,7 +116,7 @@ fn from_task(
         let (switch, (protocol, permit)) = switch
             .zip(admitted.upgrade.take())
             .expect("an unrequested switch was rejected earlier");
-        let is_websocket = Upgrade::WEBSOCKET.is(protocol.as_bytes());
+        let is_websocket = Upgrade::WEBSOCKET.has_name(protocol.as_bytes());
         let key_and_task = keyed.key.zip(checkout.upstream.task.as_ref());
         let socket =
             key_and_task.and_then(|(key, task)| open_socket(&admitted, key, task, is_websocket));

@@ -191,7 +191,7 @@ impl<'a, E: Effects> Call<'a, E> {
         loop {
             match step {
                 Ok(ScriptStep::Returned(values)) => return Ok(values),
-                Ok(ScriptStep::Asks(action)) => {
+                Ok(ScriptStep::Suspended(action)) => {
                     let result = self.carry_out(action).await?;
                     step = self.run.resume(result);
                 }

@@ -216,7 +216,7 @@ impl TakenLimits {
             match retry_in {
                 Ok(None) => self.limits[match_index].1 = LimitState::Taken(id),
                 Ok(Some(retry_in)) => {
-                    self.pass(tables, shield, match_index, retry_in, &mut refuses)?
+                    self.pass(tables, shield, match_index, retry_in, &mut refuses)?;
                 }
                 Err(wants) => {
                     let client = input.digest(limit);

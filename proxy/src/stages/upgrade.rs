@@ -31,7 +31,7 @@ pub(crate) fn from_http2_connect<B>(
     protocol: Option<&HeaderValue>,
     prng: &mut SplitMix64,
 ) -> bool {
-    let is_websocket = protocol.is_some_and(|it| Upgrade::WEBSOCKET.is(it.as_bytes()));
+    let is_websocket = protocol.is_some_and(|it| Upgrade::WEBSOCKET.has_name(it.as_bytes()));
     if *request.method() != Method::CONNECT || !is_websocket {
         return false;
     }
@@ -61,10 +61,10 @@ pub(crate) fn accepted_upgrade<'a>(
     if head.version == Version::HTTP_10 || !head.headers.contains_key(header::UPGRADE) {
         return Ok(None);
     }
-    let named = |offer: &[u8]| upgrades.iter().find(|upgrade| upgrade.is(offer));
+    let named = |offer: &[u8]| upgrades.iter().find(|upgrade| upgrade.has_name(offer));
     let mut known = names(&head.headers).filter_map(named);
     let Some(upgrade) = known.next() else {
-        let is_websocket = names(&head.headers).any(|offer| Upgrade::WEBSOCKET.is(offer));
+        let is_websocket = names(&head.headers).any(|offer| Upgrade::WEBSOCKET.has_name(offer));
         return if is_websocket { Err(ProxyError::Upgrade) } else { Ok(None) };
     };
     if known.next().is_some() {

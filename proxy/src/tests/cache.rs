@@ -61,7 +61,7 @@ impl Scene {
             async move {
                 match permits {
                     Some(_) if request.method() == http::Method::POST => {
-                        post_allowed.notified().await
+                        post_allowed.notified().await;
                     }
                     Some(permits) => permits.acquire().await.unwrap().forget(),
                     None => {}

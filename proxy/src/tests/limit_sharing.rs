@@ -55,12 +55,12 @@ async fn two_proxies() -> [Arc<LimitTables>; 2] {
 }
 
 /// Sends a request under a limit. Returns whether it may pass.
-async fn pass(proxy: &LimitTables, most: u32) -> bool {
-    match proxy.take_slot(ID, most, proxy.now()) {
+async fn pass(proxy: &LimitTables, max_slots: u32) -> bool {
+    match proxy.take_slot(ID, max_slots, proxy.now()) {
         SlotState::Taken => true,
         SlotState::Refused => false,
         SlotState::Unknown => {
-            let wants = Wanted::Slot { most, is_dry_run: false };
+            let wants = Wanted::Slot { max_slots, is_dry_run: false };
             let question = OwnerQuestion { client: [7; 16], id: ID, wants };
             let borrowed = proxy.borrow(&question, proxy.peers().unwrap()).await;
             matches!(borrowed, Borrowed::Slot(true))

@@ -144,7 +144,7 @@ async fn a_task_that_accepts_and_never_answers_gets_a_504() {
     })
     .await;
     let fixture = Fixture::with(Owners::all(backend.address).await, |config| {
-        config.timeouts.response = SHORT
+        config.timeouts.response = SHORT;
     });
     for method in ["GET", "POST"] {
         let response = fixture.talk(&GET.replace("GET", method)).await;

@@ -156,7 +156,7 @@ async fn whatever_a_service_answers_has_an_outcome_and_is_counted() {
     for (host, wanted) in [("a.org", "low"), ("b.org", "high"), ("A.ORG:80", "low")] {
         assert_eq!(server(&fixture.talk(&ask(host)).await), wanted, "{host}");
     }
-    let one = LookupStats { hits: 1, misses: 2, questions: 2, keys: 2, ..stats(&fixture) };
+    let one = LookupStats { hits: 1, misses: 2, queries: 2, keys: 2, ..stats(&fixture) };
     assert_eq!(stats(&fixture), one);
     for (host, code) in [
         ("none", "404"),
@@ -231,7 +231,7 @@ async fn a_question_that_hangs_keeps_nobody_else_waiting_and_has_an_end() {
     let fixture = Fixture::with(owners, |config| translate(config, lookup));
     let mut hanging = fixture.connect().await;
     hanging.send(ask("hang")).await;
-    until("the question to be asked", || stats(&fixture).questions == 1).await;
+    until("the question to be asked", || stats(&fixture).queries == 1).await;
     assert_eq!(server(&fixture.talk(&ask("a.org")).await), "low");
     assert_eq!(server(&fixture.talk(&ask("b.org")).await), "high");
     service.go_on.notify_one();
@@ -269,7 +269,7 @@ async fn a_query_that_hangs_whenever_it_is_asked_leaves_the_file_to_others() {
         }
     };
     let others = async {
-        until("the file to be busy", || stats(&fixture).questions > 0).await;
+        until("the file to be busy", || stats(&fixture).queries > 0).await;
         for n in 0..100 {
             server(&fixture.talk(&ask(&format!("{n}.org"))).await);
         }
@@ -278,7 +278,7 @@ async fn a_query_that_hangs_whenever_it_is_asked_leaves_the_file_to_others() {
         never = hanging => never,
         () = others => {}
     }
-    assert!(stats(&fixture).questions > 100);
+    assert!(stats(&fixture).queries > 100);
 }
 
 #[tokio::test]
@@ -397,7 +397,7 @@ async fn a_request_that_was_held_goes_to_where_its_key_stands_for_by_then() {
     assert_eq!(server(&connection.rest().await), "high");
     assert!(others.iter().all(|response| server(response) == "high"));
     // All requests share one query.
-    assert_eq!(stats(&fixture).questions, 2);
+    assert_eq!(stats(&fixture).queries, 2);
 }
 
 #[tokio::test]
@@ -443,7 +443,7 @@ async fn after_a_pause_no_answer_of_before_it_serves() {
     assert!(response.starts_with("HTTP/1.1 503 "), "{response}");
     assert!(response.contains("retry-after: "), "{response}");
     let stats = stats(&fixture);
-    assert_eq!((stats.questions, stats.down, stats.stale), (8, 1, 0));
+    assert_eq!((stats.queries, stats.down, stats.stale), (8, 1, 0));
 }
 
 #[tokio::test]

@@ -257,7 +257,7 @@ async fn rows_of_a_real_server_are_found_and_it_says_what_changes() {
     becomes(&lookup, "a.org", Ok("7")).await;
     becomes(&lookup, "b.org", Ok("eu-1")).await;
     becomes(&lookup, "none", Err(LookupError::NotFound)).await;
-    let questions = lookup.stats().questions;
+    let queries = lookup.stats().queries;
     server.run("update shops set shard = '8' where domain = 'a.org'; insert into shops values ('none', 'x')");
     becomes(&lookup, "a.org", Ok("8")).await;
     becomes(&lookup, "none", Ok("x")).await;
@@ -266,7 +266,7 @@ async fn rows_of_a_real_server_are_found_and_it_says_what_changes() {
     // Only the changed keys were queried again.
     assert_eq!(lookup.find(b"b.org").await.as_deref(), Ok(&b"eu-1"[..]));
     let stats = lookup.stats();
-    assert_eq!((stats.questions - questions, stats.flushes), (3, 1));
+    assert_eq!((stats.queries - queries, stats.flushes), (3, 1));
     server.run("notify \"Shops \"\"changed\"\"\"");
     within("everything to be forgotten", async {
         while lookup.stats().flushes == 1 {

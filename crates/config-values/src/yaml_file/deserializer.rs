@@ -34,7 +34,7 @@ pub struct Spanned<T> {
 
 impl<T> Spanned<T> {
     /// Returns file, line and column, for messages.
-    pub fn place(&self) -> &str {
+    pub fn position(&self) -> &str {
         &self.position
     }
 

@@ -240,7 +240,7 @@ fn scenario(args: &BalanceArgs) -> Result<Scenario, UserError> {
         }
         let recipe: ScenarioSpec = words.parse().map_err(refuse)?;
         recorded_load::remark(recorded_load::few_keys(recipe.keys(), args.tasks));
-        return Scenario::made(&recipe, args.tasks).map_err(refuse);
+        return Scenario::synthetic(&recipe, args.tasks).map_err(refuse);
     };
     let events: FleetEvents = args.events.as_deref().unwrap_or("").parse().map_err(refuse)?;
     let fleet = Fleet::new(args.tasks, events).map_err(|error| failure(&error))?;

@@ -134,7 +134,7 @@ impl LlmRequest {
     }
 
     /// Records that the server was not reached, or broke off before it answered.
-    pub fn record_no_answer(&mut self) {
+    pub fn record_no_response(&mut self) {
         self.record_error(LlmRouter::failed);
     }
 
@@ -146,7 +146,7 @@ impl LlmRequest {
     /// 502, 503 and 504 count like a server that was not reached.
     pub fn record_head(&mut self, status: StatusCode, headers: &HeaderMap) -> bool {
         match status.as_u16() {
-            502..=504 => self.record_no_answer(),
+            502..=504 => self.record_no_response(),
             429 | 500.. => self.record_error(LlmRouter::refused),
             // The server may lack the model, or have another API key.
             401 | 403 | 404 if self.counts_client_errors => self.record_error(LlmRouter::refused),

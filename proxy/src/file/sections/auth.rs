@@ -206,14 +206,14 @@ pub(crate) fn accepted_auth(
             let failure = UserError::new(format!("there is no auth method {:?}", name.value));
             let known = known.keys().map(|name| &**name);
             let failure = suggest(failure, &name.value, known, Some("add it under auth"));
-            return Err(failure.at(name.place()));
+            return Err(failure.at(name.position()));
         };
         chosen.push(method);
     }
     let refuse = |what: &str, hint: &str| {
         let failure = UserError::new(what).try_this(hint);
         // The list may be empty.
-        Err(names.iter().take(1).fold(failure, |failure, first| failure.at(first.place())))
+        Err(names.iter().take(1).fold(failure, |failure, first| failure.at(first.position())))
     };
     let Some((last, others)) = chosen.split_last() else {
         return refuse(

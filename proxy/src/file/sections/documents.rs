@@ -228,8 +228,8 @@ fn merge<K: Ord + fmt::Display, V>(
     for (name, value) in added {
         if let Some(other) = known.get(&name) {
             return Err(UserError::new(format!("the {what} {name} is there twice"))
-                .because(format!("the other is at {}", other.place()))
-                .at(value.place()));
+                .because(format!("the other is at {}", other.position()))
+                .at(value.position()));
         }
         known.insert(name, value);
     }

@@ -52,7 +52,7 @@ impl AccessLogSection {
             }
             (Some(template), Some(_)) => {
                 return Err(UserError::new("fields need format: json, but format is a template")
-                    .at(template.place())
+                    .at(template.position())
                     .try_this("put the fields into the template, or remove format"));
             }
         };
@@ -65,7 +65,7 @@ impl AccessLogSection {
 /// Reads a template or a field.
 fn parse<T: FromStr<Err = LogLineFormatError>>(given: &Spanned<String>) -> Result<T, UserError> {
     given.value.parse::<T>().map_err(|error| {
-        let failure = UserError::new(&error).at(given.place());
+        let failure = UserError::new(&error).at(given.position());
         match &error {
             LogLineFormatError::Unknown(name) => suggest(failure, name, LogField::names(), None),
             _ => failure,

@@ -172,8 +172,8 @@ pub(crate) fn ambiguity_error(
     error: &AmbiguousRoutes,
     routes: &[Spanned<RouteSection>],
 ) -> UserError {
-    let one = routes[error.first - 1].place();
-    let other = routes[error.second - 1].place();
+    let one = routes[error.first - 1].position();
+    let other = routes[error.second - 1].position();
     UserError::new(error).because(format!("one is at {one}")).at(other)
 }
 

@@ -174,7 +174,7 @@ impl ShieldSection {
             let failure = UserError::new(format!("there is no default rule {:?}", name.value));
             let known = all.iter().map(|rule| rule.value.name());
             let hint = "`mandoline shield rules` prints them";
-            return Err(suggest(failure, &name.value, known, Some(hint)).at(name.place()));
+            return Err(suggest(failure, &name.value, known, Some(hint)).at(name.position()));
         }
         let is_enabled = |rule: &Spanned<ShieldRuleSection>| {
             enabled.iter().any(|name| name.value == rule.value.name())

@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 use tracing::warn;
 
-use crate::own_responses::refusals::ReadyAnswer;
+use crate::own_responses::refusals::ReadyResponse;
 
 /// A service that decides who may send a request. All clones share its queue.
 #[derive(Clone, Debug)]
@@ -50,7 +50,7 @@ pub(crate) enum AuthVerdict {
     /// The request may pass.
     Allowed(AcceptedHead),
     /// The client gets this response, such as a redirect to a login.
-    Denied(Box<ReadyAnswer>),
+    Denied(Box<ReadyResponse>),
 }
 
 /// The service's instructions for a request that may pass.

@@ -231,7 +231,7 @@ impl Http2Driver {
 
     /// Asks the client to send no more requests.
     fn leave(&mut self, streams: &mut Streams) {
-        streams.connection.leave_gently();
+        streams.connection.graceful_shutdown();
         self.timers.close_at = Some(Instant::now() + self.timeouts.header);
     }
 

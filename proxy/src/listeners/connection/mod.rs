@@ -49,13 +49,13 @@ use crate::upstreams::tls::{CertificateIdentity, H2, Terminator};
 use crate::workers::Worker;
 
 /// A listener, and what its connections share over all workers.
-pub(crate) struct Entrance {
+pub(crate) struct SharedListener {
     pub(crate) listener: ListenerConfig,
     pub(crate) tls: Option<Terminator>,
     handshakes: Arc<AtomicUsize>,
 }
 
-impl Entrance {
+impl SharedListener {
     pub(crate) fn new(listener: ListenerConfig, tls: Option<Terminator>) -> Self {
         Self { listener, tls, handshakes: Arc::default() }
     }
@@ -134,11 +134,11 @@ pub(crate) fn connection(
     open: OpenConnection,
     socket: Socket,
     address: Option<IpAddr>,
-    entrance: Arc<Entrance>,
+    shared_listener: Arc<SharedListener>,
     stop: CancellationToken,
 ) -> impl Future<Output = ()> {
     let opened =
-        Box::pin(try_open(Rc::clone(&open.worker), socket, address, entrance, stop.clone()));
+        Box::pin(try_open(Rc::clone(&open.worker), socket, address, shared_listener, stop.clone()));
     async move {
         let worker = &open.worker;
         let Some((stream, peer, http2)) = opened.await else { return };
@@ -168,11 +168,11 @@ async fn try_open(
     worker: Rc<Worker>,
     socket: Socket,
     address: Option<IpAddr>,
-    entrance: Arc<Entrance>,
+    shared_listener: Arc<SharedListener>,
     stop: CancellationToken,
 ) -> Option<OpenStream> {
     let opened = tokio::select! {
-        opened = open_stream(&worker, socket, address, &entrance) => opened,
+        opened = open_stream(&worker, socket, address, &shared_listener) => opened,
         // A client that has sent no request by then loses nothing.
         () = last_request(&stop) => return None,
     };
@@ -190,21 +190,21 @@ async fn open_stream(
     worker: &Worker,
     socket: Socket,
     mut address: Option<IpAddr>,
-    entrance: &Entrance,
+    shared_listener: &SharedListener,
 ) -> Result<OpenStream, OpenError> {
     let Timeouts { header: wait, stall, .. } = worker.setup().config.timeouts;
     let mut plain = BufferedSocket::new(socket, stall);
-    if entrance.expects_header(address) {
+    if shared_listener.expects_header(address) {
         let header = timeout(wait, proxy_header(&mut plain)).await;
         address = header.map_err(|_| OpenError::SlowHeader)??.source.or(address);
     }
-    let http2 = entrance.listener.http2;
-    let Some(tls) = &entrance.tls else {
+    let http2 = shared_listener.listener.http2;
+    let Some(tls) = &shared_listener.tls else {
         let speaks_http2 = http2.is_some() && begins_http2(&mut plain, wait).await?;
         let peer = Peer { address, is_https: false, identity: None };
         return Ok((ClientStream::Left(plain), peer, http2.filter(|_| speaks_http2)));
     };
-    let permit = Permit::take(&entrance.handshakes, entrance.listener.handshakes);
+    let permit = Permit::take(&shared_listener.handshakes, shared_listener.listener.handshakes);
     let _permit = permit.ok_or(OpenError::Handshakes)?;
     let loaded = tls.loaded();
     let accepted = timeout(wait, TlsAcceptor::from(Arc::clone(&loaded.config)).accept(plain)).await;

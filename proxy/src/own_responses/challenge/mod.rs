@@ -20,7 +20,7 @@ use mandoline_shield::challenge::{ANSWERS, Challenge};
 use mandoline_shield::client_hash::ClientParts;
 use serde_json::json;
 
-use crate::own_responses::refusals::{ChallengeReason, ChallengeResponse, ReadyAnswer};
+use crate::own_responses::refusals::{ChallengeReason, ChallengeResponse, ReadyResponse};
 
 /// The header with a proof of work.
 const PROOF: HeaderName = HeaderName::from_static("mandoline-proof");
@@ -118,7 +118,7 @@ fn build_response(
     body: &str,
 ) -> ChallengeResponse {
     let body = body.to_owned().into();
-    ChallengeResponse { reason, response: ReadyAnswer { status, headers, body } }
+    ChallengeResponse { reason, response: ReadyResponse { status, headers, body } }
 }
 
 /// Returns true for a browser that wants a page, and not a part of one.

@@ -23,7 +23,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::config::headers::FieldName;
 use crate::identity::auth_method::{AcceptedHead, AuthServiceError, AuthVerdict, RequestHead};
-use crate::own_responses::refusals::ReadyAnswer;
+use crate::own_responses::refusals::ReadyResponse;
 use crate::services::auth_client::{DENIAL_MAX_BYTES, accepted_head, strip_body_headers};
 
 /// A client of one service. Its channel connects again by itself.
@@ -119,7 +119,7 @@ fn verdict(response: CheckResponse) -> AuthVerdict {
     let status = status.filter(|status| !status.is_informational());
     let mut headers = header_map(headers);
     strip_body_headers(&mut headers);
-    AuthVerdict::Denied(Box::new(ReadyAnswer {
+    AuthVerdict::Denied(Box::new(ReadyResponse {
         status: status.unwrap_or(StatusCode::FORBIDDEN),
         headers,
         body: Bytes::from(body),

@@ -17,7 +17,7 @@ use mandoline_upstream::tls::UpstreamTls;
 use crate::config::trusted_proxies::{X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PROTO};
 use crate::identity::auth_method::{AuthServiceError, AuthVerdict, RequestHead};
 use crate::messages::verified_headers::dashed;
-use crate::own_responses::refusals::ReadyAnswer;
+use crate::own_responses::refusals::ReadyResponse;
 use crate::services::auth_client::{DENIAL_MAX_BYTES, accepted_head, strip_body_headers};
 
 /// A client of one service.
@@ -116,7 +116,7 @@ impl PlainClient {
             (status, Ok(body)) => {
                 let headers = head.headers;
                 let body = body.to_bytes();
-                Ok(AuthVerdict::Denied(Box::new(ReadyAnswer { status, headers, body })))
+                Ok(AuthVerdict::Denied(Box::new(ReadyResponse { status, headers, body })))
             }
         }
     }

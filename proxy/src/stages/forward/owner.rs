@@ -340,7 +340,7 @@ impl OwnerSearch<'_> {
                 }
             }
             (Some(llm), Err(AttemptError::Unreached(_) | AttemptError::Broken)) => {
-                llm.record_no_answer();
+                llm.record_no_response();
             }
             _ => {}
         }

@@ -100,14 +100,14 @@ impl Http2Connection {
 
     /// Returns true if the task allows another request at this moment.
     pub(crate) fn has_capacity(&self) -> bool {
-        self.streams.borrow().connection.room() > 0
+        self.streams.borrow().connection.stream_capacity() > 0
     }
 
     /// Returns how many requests the task allows at a time, or a little more: some may be over that
     /// are still read.
     pub(crate) fn streams_max(&self) -> usize {
         let streams = self.streams.borrow();
-        streams.connection.room().saturating_add(streams.inboxes.len())
+        streams.connection.stream_capacity().saturating_add(streams.inboxes.len())
     }
 
     /// Waits until the task allows another request.
@@ -116,7 +116,7 @@ impl Http2Connection {
         if streams.failure.is_some() || streams.connection.is_leaving() {
             return Poll::Ready(Err(Http2Error::Untouched));
         }
-        if streams.connection.room() == 0 {
+        if streams.connection.stream_capacity() == 0 {
             streams.waiting.push(context.waker().clone());
             return Poll::Pending;
         }

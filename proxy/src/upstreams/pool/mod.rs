@@ -179,7 +179,7 @@ impl ConnectionPool {
         }
         // Share the failure. Otherwise the waiting requests would each wait for a timeout in turn.
         if shared.failures.get() != failures {
-            return Err(ConnectError::Along(upstream.endpoint.clone()));
+            return Err(ConnectError::RecentlyFailed(upstream.endpoint.clone()));
         }
         let opened = self.open_with_timeout(upstream, version).await;
         if opened.is_err() {
@@ -206,7 +206,7 @@ impl ConnectionPool {
         upstream: &Rc<Upstream>,
         version: HttpVersion,
     ) -> Result<Box<Checkout>, ConnectError> {
-        let late = |_| ConnectError::Late(upstream.endpoint.clone());
+        let late = |_| ConnectError::TimedOut(upstream.endpoint.clone());
         let opening = timeout(self.timeouts.get().connect, self.open(upstream, version));
         let opened = opening.await.map_err(late).flatten();
         self.counters.count(if opened.is_ok() {

@@ -138,10 +138,10 @@ fn a_client_sends_what_the_server_allows() {
         &mut buffer,
     );
     read(&mut client, &mut buffer).unwrap();
-    assert_eq!(client.room(), 1);
+    assert_eq!(client.stream_capacity(), 1);
     let target = Uri::from_static("/");
     let id = client.open(0, &Method::POST, &target, &HeaderMap::new(), false);
-    assert_eq!(client.room(), 0);
+    assert_eq!(client.stream_capacity(), 0);
     client.output().clear();
     let mut body = Bytes::from_static(b"0123456789abc");
     client.send(id, &mut body, true);
@@ -159,7 +159,7 @@ fn a_server_that_leaves_says_which_requests_it_has_not_seen() {
     let mut buffer = BytesMut::new();
     frame::frame(frame::GOAWAY, 0, 0, &[0, 0, 0, 3, 0, 0, 0, 0], &mut buffer);
     assert_eq!(read(&mut client, &mut buffer).unwrap(), ["Ended { token: 2, error: Untouched }"]);
-    assert!(client.is_leaving() && client.room() == 0);
+    assert!(client.is_leaving() && client.stream_capacity() == 0);
     head(1, &[(":status", b"200")], &mut buffer);
     assert_eq!(read(&mut client, &mut buffer).unwrap().len(), 1);
 }

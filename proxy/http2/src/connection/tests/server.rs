@@ -142,7 +142,7 @@ fn resets_may_be_half_of_the_requests_and_some() {
 fn a_server_that_leaves_serves_what_is_on_its_way() {
     let mut server = server();
     let mut buffer = BytesMut::new();
-    server.leave_gently();
+    server.graceful_shutdown();
     let frames = written(&mut server);
     assert_eq!((frames[0].0, frames[1].0), (frame::GOAWAY, frame::PING));
     head(1, b"", &mut buffer);
