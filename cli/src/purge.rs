@@ -7,6 +7,7 @@ use mandoline_cli_support::assigner_client::AdminStub;
 use mandoline_core::purges::{PURGES_DOCUMENT, Purge, PurgeError, PurgedResponses};
 use mandoline_core::user_error::UserError;
 use mandoline_proto::pb;
+use percent_encoding::{AsciiSet, utf8_percent_encode};
 use serde_json::json;
 
 use crate::admin_commands::AdminArgs;
@@ -67,14 +68,9 @@ fn parse(text: &str, host: Option<&str>) -> Result<Purge, PurgeError> {
         },
     };
     let path = path.split('#').next().unwrap_or_default();
-    // Clients encode these characters.
-    let mut target = String::new();
-    for byte in path.bytes() {
-        match byte {
-            b' ' | 0x80.. => target.push_str(&format!("%{byte:02X}")),
-            byte => target.push(char::from(byte)),
-        }
-    }
+    // Clients encode spaces, and all that is not ASCII.
+    const SPACE: &AsciiSet = &AsciiSet::EMPTY.add(b' ');
+    let target = utf8_percent_encode(path, SPACE).to_string();
     Purge::new(host, PurgedResponses::Path(target.into()))
 }
 

@@ -2,6 +2,9 @@
 //!
 //! This is no verification; rustls does that. [`crate::proven_names`] decides which of the names
 //! give rights.
+//!
+//! The crate `x509-cert` refuses some certificates that rustls accepts, such as those with a padded
+//! serial number. So it only checks this parser, in `tests/fuzz`.
 
 use std::fmt::{self, Write as _};
 use std::net::IpAddr;

@@ -50,20 +50,6 @@ pub fn chunk_size(length: usize, to: &mut BytesMut) {
     write!(to, "{length:X}\r\n").expect("a buffer grows");
 }
 
-/// Writes a text whose bytes are percent-encoded (RFC 3986, 2.1), except those that are plain. Only
-/// ASCII can be plain.
-pub fn percent_encode(text: &[u8], mut is_plain: impl FnMut(&u8) -> bool, to: &mut String) {
-    const DIGITS: &[u8; 16] = b"0123456789ABCDEF";
-    for byte in text {
-        if is_plain(byte) {
-            to.push(char::from(*byte));
-        } else {
-            let digits = [byte >> 4, byte & 0xf].map(|digit| DIGITS[usize::from(digit)]);
-            to.extend(["%", str::from_utf8(&digits).expect("digits are ASCII")]);
-        }
-    }
-}
-
 /// Ends a chunk.
 pub const CHUNK_END: &[u8] = b"\r\n";
 /// Ends a body of chunks. Behind it come the trailers with an empty line: see [`header_lines`].

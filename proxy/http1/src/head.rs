@@ -10,8 +10,8 @@ use http::{Method, StatusCode, Uri, Version};
 use httparse::{Header, ParserConfig, Status};
 use memchr::memchr;
 use memchr::memmem::Finder;
+use percent_encoding::{AsciiSet, percent_encode};
 
-use crate::encode::percent_encode;
 use crate::framing::{self, BodyLength};
 
 /// The limits of a head.
@@ -225,21 +225,17 @@ const TARGET_MAX_BYTES: usize = u16::MAX as usize - 1;
 fn encode_target(head: &[u8]) -> Option<Bytes> {
     let begin = memchr(b' ', head)? + 1;
     let end = begin + memchr(b' ', &head[begin..])?;
-    let mut encoded = String::new();
-    let mut is_query = false;
-    let is_plain = |byte: &u8| {
-        is_query |= *byte == b'?';
-        match byte {
-            b'<' | b'>' | 0x80.. => false,
-            b'"' => !is_query,
-            b'`' => is_query,
-            _ => true,
-        }
-    };
-    percent_encode(&head[begin..end], is_plain, &mut encoded);
+    let target = &head[begin..end];
+    let (path, query) = target.split_at(memchr(b'?', target).unwrap_or(target.len()));
+    let encoded: String = percent_encode(path, UNSAFE_IN_PATH)
+        .chain(percent_encode(query, UNSAFE_IN_QUERY))
+        .collect();
     let has_changed = encoded.len() > end - begin;
     has_changed.then(|| [&head[..begin], encoded.as_bytes(), &head[end..]].concat().into())
 }
+
+const UNSAFE_IN_PATH: &AsciiSet = &AsciiSet::EMPTY.add(b'<').add(b'>').add(b'`');
+const UNSAFE_IN_QUERY: &AsciiSet = &AsciiSet::EMPTY.add(b'<').add(b'>').add(b'"');
 
 /// What the headers of a request say of its body and its connection.
 struct Framing {

@@ -1,6 +1,8 @@
 //! Sets of IP networks, such as lists of senders of spam. A set may have millions of networks.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
+
+use ipnet::IpNet;
 
 /// A set of IP networks.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -97,27 +99,18 @@ fn address_range(text: &str) -> Option<(IpAddr, IpAddr)> {
     if let Some((first, last)) = text.split_once('-') {
         return Some((first.parse().ok()?, last.parse().ok()?));
     }
-    let (address, bits) = match text.split_once('/') {
-        Some((address, bits)) => (address, Some(bits)),
-        None => (text, None),
-    };
-    let address: IpAddr = address.parse().ok()?;
-    let width = if address.is_ipv4() { 32 } else { 128 };
-    let bits = match bits {
-        Some(bits) => bits.parse().ok().filter(|bits| *bits <= width)?,
-        None => width,
-    };
     // As in most firewalls, the address may have more bits than the prefix.
-    Some(match address {
-        IpAddr::V4(address) => {
-            let rest = Ipv4Addr::from_bits(u32::MAX.checked_shr(bits).unwrap_or(0));
-            ((address & !rest).into(), (address | rest).into())
-        }
-        IpAddr::V6(address) => {
-            let rest = Ipv6Addr::from_bits(u128::MAX.checked_shr(bits).unwrap_or(0));
-            ((address & !rest).into(), (address | rest).into())
-        }
-    })
+    let network = parse_network(text)?;
+    Some((network.network(), network.broadcast()))
+}
+
+/// Parses `ADDRESS/BITS`, or a single address. The parser of `ipnet` would also accept leading
+/// zeros in an address, which other programs read as octal.
+pub fn parse_network(text: &str) -> Option<IpNet> {
+    match text.split_once('/') {
+        Some((address, bits)) => IpNet::new(address.parse().ok()?, bits.parse().ok()?).ok(),
+        None => text.parse::<IpAddr>().ok().map(IpNet::from),
+    }
 }
 
 /// The fields that have a network.
@@ -220,6 +213,8 @@ impl Ipv4Ranges {
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
     use super::*;
 
     fn has(set: &NetworkSet, address: &str) -> bool {

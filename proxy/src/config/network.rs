@@ -4,33 +4,21 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
+use ipnet::IpNet;
 use mandoline_config_values::invalid_text::InvalidText;
 use mandoline_config_values::read_from_text;
 use mandoline_config_values::text_form::TextForm;
+use mandoline_shield::networks::parse_network;
 
 /// An IP network, or a single address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct IpNetwork {
-    address: IpAddr,
-    bits: u8,
-}
+pub struct IpNetwork(IpNet);
 
 impl IpNetwork {
     /// Returns true if the network contains the address. IPv4 addresses in IPv6 notation count as
     /// IPv4.
     pub fn contains(&self, address: IpAddr) -> bool {
-        let own = self.address;
-        let other = address.to_canonical();
-        let same_bits = (bits_of(own) ^ bits_of(other)).leading_zeros();
-        own.is_ipv4() == other.is_ipv4() && same_bits >= self.bits.into()
-    }
-}
-
-/// Returns the bits of an address, from the highest bit of the number on.
-fn bits_of(address: IpAddr) -> u128 {
-    match address {
-        IpAddr::V4(v4) => u128::from(v4.to_bits()) << 96,
-        IpAddr::V6(v6) => v6.to_bits(),
+        self.0.contains(&address.to_canonical())
     }
 }
 
@@ -48,25 +36,14 @@ impl FromStr for IpNetwork {
     type Err = InvalidText;
 
     fn from_str(text: &str) -> Result<Self, InvalidText> {
-        let refuse = || InvalidText::new(text, NOT_A_NETWORK);
-        let (address, bits) = match text.split_once('/') {
-            Some((address, bits)) => (address, Some(bits)),
-            None => (text, None),
-        };
-        let address: IpAddr = address.parse().map_err(|_| refuse())?;
-        let width = if address.is_ipv4() { 32 } else { 128 };
-        let bits = match bits {
-            None => width,
-            Some(bits) => bits.parse().ok().filter(|bits| *bits <= width).ok_or_else(refuse)?,
-        };
-        let rest = bits_of(address).checked_shl(bits.into()).unwrap_or(0);
-        if rest == 0 { Ok(Self { address, bits }) } else { Err(refuse()) }
+        let network = parse_network(text).filter(|network| network.addr() == network.network());
+        network.map(Self).ok_or_else(|| InvalidText::new(text, NOT_A_NETWORK))
     }
 }
 
 impl fmt::Display for IpNetwork {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.address, self.bits)
+        write!(f, "{}", self.0)
     }
 }
 
@@ -94,9 +71,17 @@ mod tests {
 
     #[test]
     fn what_is_no_network_is_refused() {
-        for bad in
-            ["", "10.0.0.0/33", "10.0.0.1/8", "::1/64", "::/129", "10.0.0.0/", "here", "10/8"]
-        {
+        for bad in [
+            "",
+            "10.0.0.0/33",
+            "10.0.0.1/8",
+            "::1/64",
+            "::/129",
+            "10.0.0.0/",
+            "here",
+            "10/8",
+            "010.0.0.0/8",
+        ] {
             assert!(bad.parse::<IpNetwork>().is_err(), "{bad}");
         }
     }

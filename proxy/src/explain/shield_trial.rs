@@ -8,7 +8,7 @@ use http::header::{self, HeaderValue};
 use http::request::Parts;
 use http::{Method, Request};
 use mandoline::http::key::KeyFrom;
-use mandoline_http1::encode::percent_encode;
+use percent_encoding::{AsciiSet, percent_encode};
 
 use crate::config::condition_index::ClientFindings;
 use crate::config::conditions::{ConditionInput, HeaderCondition, RequestConditions};
@@ -110,9 +110,7 @@ fn head(request: &TrialRequest<'_>) -> Option<Parts> {
         method => Method::from_bytes(method.as_bytes()).ok()?,
     };
     // Some clients send characters that belong encoded, and the proxy encodes them.
-    let mut target = String::new();
-    let is_plain = |b: &u8| b.is_ascii() && !br#""<>\^`{|}"#.contains(b);
-    percent_encode(request.target.as_bytes(), is_plain, &mut target);
+    let target = percent_encode(request.target.as_bytes(), UNSAFE_IN_TARGET).to_string();
     let mut head = Request::builder().method(method).uri(target);
     for (name, value) in [(header::HOST, request.host), (header::USER_AGENT, request.agent)] {
         if let Some(value) = value {
@@ -142,3 +140,15 @@ fn is_tested(limit: &ShieldLimit, knows_agent: bool) -> bool {
         && is_known(&limit.conditions, knows_agent)
         && !limit.by.iter().any(|by| matches!(by, LimitBy::Part(part) if is_in_headers(part)))
 }
+
+/// The characters that a client has to encode in a request target.
+const UNSAFE_IN_TARGET: &AsciiSet = &AsciiSet::EMPTY
+    .add(b'"')
+    .add(b'<')
+    .add(b'>')
+    .add(b'\\')
+    .add(b'^')
+    .add(b'`')
+    .add(b'{')
+    .add(b'|')
+    .add(b'}');

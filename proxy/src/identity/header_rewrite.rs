@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use mandoline::{Generation, SliceKey};
-use mandoline_http1::encode::percent_encode;
+use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 use rand::Rng;
 use rand_xoshiro::SplitMix64;
 
@@ -136,7 +136,7 @@ pub(crate) fn encoded(bytes: &[u8]) -> HeaderValue {
 
 /// Writes arbitrary bytes in a form that fits a header and can be decoded.
 fn encode(bytes: &[u8], text: &mut String) {
-    percent_encode(bytes, |b| matches!(b, b' '..=b'~') && *b != b'%', text);
+    text.extend(percent_encode(bytes, UNSAFE_IN_HEADER));
 }
 
 fn visible(value: &HeaderValue) -> &str {
@@ -163,3 +163,6 @@ const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
 /// The longest accepted ID of a client: twice that of common tracers.
 const GIVEN_MAX_BYTES: usize = 128;
+
+/// The characters to encode, so that any bytes fit a header and can be decoded again.
+const UNSAFE_IN_HEADER: &AsciiSet = &CONTROLS.add(b'%');

@@ -11,8 +11,8 @@ use mandoline::Generation;
 use mandoline::clerk::StaleAssignment;
 use mandoline::gateways::{Gateway, Region};
 use mandoline::http::headers::{GENERATION, PROXY_STATUS};
-use mandoline_http1::encode::percent_encode;
 use mandoline_lua::error::ScriptError;
+use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 use tonic::Code;
 
 use crate::lookup::LookupError;
@@ -405,10 +405,12 @@ impl ProxyError {
         headers.insert("grpc-status", HeaderValue::from(self.class().2 as i32));
         // Escape `%` and everything except visible ASCII and spaces.
         let mut message = "mandoline: ".to_owned();
-        let is_plain = |b: &u8| matches!(b, b' '..=b'~') && *b != b'%';
-        percent_encode(self.client_text().as_bytes(), is_plain, &mut message);
+        message.extend(percent_encode(self.client_text().as_bytes(), UNSAFE_IN_GRPC_MESSAGE));
         let message = HeaderValue::try_from(message).expect("the text is visible ASCII");
         headers.insert("grpc-message", message);
         Response::from_parts(head, Bytes::new())
     }
 }
+
+/// The characters that gRPC encodes in `grpc-message`.
+const UNSAFE_IN_GRPC_MESSAGE: &AsciiSet = &CONTROLS.add(b'%');

@@ -3,11 +3,10 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-
 use http::header::{self, HeaderMap, HeaderValue};
 use mandoline::http::key::KeyFrom;
-use mandoline_http1::encode::percent_encode;
 use mlua::{FromLuaMulti, Lua, LuaString, MultiValue, Table, Value};
+use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 
 use crate::config::headers::{FieldName, HeaderKey};
 use crate::own_responses::refusals::ReadyResponse;
@@ -141,8 +140,7 @@ fn redirect(to: &[u8], status: u16) -> Result<Action, String> {
     if !matches!(status, 301 | 302 | 303 | 307 | 308) {
         return Err(format!("redirect: {status} is no redirect: use 301, 302, 303, 307 or 308"));
     }
-    let mut url = String::new();
-    percent_encode(to, u8::is_ascii_graphic, &mut url);
+    let url = percent_encode(to, NOT_GRAPHIC).to_string();
     let url = HeaderValue::try_from(url).expect("the URL is visible ASCII");
     Ok(Action::Answer(Box::new(ReadyResponse {
         status: final_status(status)?,
@@ -150,3 +148,6 @@ fn redirect(to: &[u8], status: u16) -> Result<Action, String> {
         body: Bytes::new(),
     })))
 }
+
+/// The characters to encode in the URL of a redirect.
+const NOT_GRAPHIC: &AsciiSet = &CONTROLS.add(b' ');

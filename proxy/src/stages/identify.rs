@@ -15,13 +15,13 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::uri::{PathAndQuery, Scheme};
 use http::{Method, Uri, Version};
+use mandoline::http::forwarding::{NextHop, join_cookies, prepare_request};
+use percent_encoding::{AsciiSet, percent_encode};
 
 use crate::config::trusted_proxies::{X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PROTO};
 use crate::identity::client::{Host, is_host};
 use crate::own_responses::proxy_error::ProxyError;
 use crate::stages::incoming_request::{Admitted, Effects, IncomingRequest};
-use mandoline::http::forwarding::{NextHop, join_cookies, prepare_request};
-use mandoline_http1::encode::percent_encode;
 
 /// Checks the request, and determines its host.
 pub(crate) fn identify<E: Effects>(request: &mut IncomingRequest<E>) -> Result<Host, ProxyError> {
@@ -218,7 +218,7 @@ fn origin_form(head: &mut Parts) -> Result<(), ProxyError> {
     let target = head.uri.path_and_query().map(PathAndQuery::as_str);
     if let Some(target) = target.filter(|target| !target.is_ascii()) {
         let mut encoded = String::with_capacity(target.len() + 16);
-        percent_encode(target.as_bytes(), u8::is_ascii, &mut encoded);
+        encoded.extend(percent_encode(target.as_bytes(), &AsciiSet::EMPTY));
         let encoded = Uri::try_from(encoded);
         head.uri = encoded.map_err(|_| ProxyError::Malformed("the request target is too long"))?;
     }

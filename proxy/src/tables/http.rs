@@ -18,9 +18,9 @@ use mandoline::http::key::{KeyFrom, KeyInput};
 use mandoline_config_values::invalid_text::InvalidText;
 use mandoline_config_values::text_form::TextForm;
 use mandoline_core::key_source::KeyError;
-use mandoline_http1::encode::percent_encode;
 use mandoline_upstream::http_client::{HttpConnection, ServiceUrl, connect};
 use mandoline_upstream::tls::UpstreamTls;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use serde_json::Value;
 
 use crate::lookup::{LookupError, LookupQueue, TableAnswer, TableSource};
@@ -114,8 +114,7 @@ impl LookupUrl {
         for (index, piece) in self.pieces.iter().enumerate() {
             if index > 0 {
                 // RFC 3986, 2.3.
-                let is_plain = |b: &u8| b.is_ascii_alphanumeric() || b"-._~".contains(b);
-                percent_encode(key, is_plain, &mut target);
+                target.extend(percent_encode(key, UNSAFE_IN_URL));
             }
             target.push_str(piece);
         }
@@ -262,6 +261,10 @@ impl RemoteTable for HttpTable {
         !connection.is_closed()
     }
 }
+
+/// All characters but the unreserved ones of RFC 3986.
+const UNSAFE_IN_URL: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
 #[cfg(test)]
 mod tests {

@@ -13,8 +13,9 @@ use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use mandoline_http1::body::BodyReader;
-use mandoline_http1::encode::{percent_encode, request_head};
+use mandoline_http1::encode::request_head;
 use mandoline_http1::head::{HeadLimits, HeadReader};
+use percent_encoding::{AsciiSet, percent_encode};
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::SplitMix64;
 use tokio::io::{AsyncWriteExt, duplex};
@@ -168,8 +169,7 @@ async fn read_by_hyper(text: &[u8]) -> Vec<Reading> {
 
 /// Encodes a target as the proxy does.
 fn encode(target: &Uri) -> Uri {
-    let mut encoded = String::new();
-    percent_encode(target.to_string().as_bytes(), u8::is_ascii, &mut encoded);
+    let encoded = percent_encode(target.to_string().as_bytes(), &AsciiSet::EMPTY).to_string();
     Uri::try_from(encoded).unwrap()
 }
 

@@ -47,3 +47,17 @@ fn name(name: GeneralName) -> Option<CertificateName> {
 fn seconds(time: Time) -> i64 {
     time.to_unix_duration().as_secs().cast_signed()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_our_parser_reads_a_padded_serial_number() {
+        const FIRST_BYTE_OF_SERIAL: usize = 15;
+        let mut der = include_bytes!("../seeds/certificate/client.der").to_vec();
+        der[FIRST_BYTE_OF_SERIAL] = 0;
+        assert!(certificate::parse(&der).is_some());
+        assert!(x509_cert::Certificate::from_der(&der).is_err());
+    }
+}

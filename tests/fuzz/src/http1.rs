@@ -17,6 +17,7 @@ use hyper_util::rt::TokioIo;
 use mandoline_http1::body::BodyReader;
 use mandoline_http1::framing::{self, BodyLength};
 use mandoline_http1::head::{HeadLimits, HeadReader};
+use percent_encoding::{AsciiSet, percent_encode};
 use tokio::io::{self, AsyncReadExt as _, AsyncWriteExt as _};
 
 use crate::common::{block_on, pieces};
@@ -55,10 +56,9 @@ impl Message {
 
     fn request(method: &Method, target: &http::Uri, headers: HeaderMap, body: Bytes) -> Self {
         // Our parser encodes the characters that a client should have encoded.
-        let is_plain = |byte: &u8| byte.is_ascii() && !b"\"<>`".contains(byte);
         let mut start_line = format!("{method} ");
         let target = target.to_string();
-        mandoline_http1::encode::percent_encode(target.as_bytes(), is_plain, &mut start_line);
+        start_line.extend(percent_encode(target.as_bytes(), UNSAFE_IN_TARGET));
         Self::new(start_line, headers, body)
     }
 }
@@ -165,3 +165,6 @@ async fn response_by_hyper(input: &[u8]) -> Option<Message> {
 
 /// Small enough for the fuzzer's inputs to reach them.
 const LIMITS: HeadLimits = HeadLimits { bytes: 1024, headers: 16 };
+
+/// The characters that our parser encodes in a path or in a query.
+const UNSAFE_IN_TARGET: &AsciiSet = &AsciiSet::EMPTY.add(b'"').add(b'<').add(b'>').add(b'`');

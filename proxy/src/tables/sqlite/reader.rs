@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use mandoline_distributor::lock::lock;
-use mandoline_http1::encode::percent_encode;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 use rusqlite::types::ValueRef;
 use rusqlite::{Connection, ErrorCode, OpenFlags};
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -88,8 +88,7 @@ fn is_wal(file: &Path) -> io::Result<bool> {
 /// Returns a URI that declares the file immutable, so that SQLite needs no other files.
 fn immutable_uri(file: &Path) -> String {
     let mut uri = "file:".to_owned();
-    let is_plain = |b: &u8| b.is_ascii_alphanumeric() || b"/.-_".contains(b);
-    percent_encode(file.as_os_str().as_bytes(), is_plain, &mut uri);
+    uri.extend(percent_encode(file.as_os_str().as_bytes(), UNSAFE_IN_PATH));
     uri + "?immutable=1"
 }
 
@@ -276,6 +275,10 @@ impl TableSource for SqliteSource {
         }
     }
 }
+
+/// The characters to encode in the path of a `file:` URI.
+const UNSAFE_IN_PATH: &AsciiSet =
+    &NON_ALPHANUMERIC.remove(b'/').remove(b'.').remove(b'-').remove(b'_');
 
 #[cfg(test)]
 mod tests {
