@@ -6,7 +6,6 @@ pub(crate) mod scripted_task;
 mod load_reports;
 mod slow_tasks;
 
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use self::cluster::{InProcessCluster, default_heartbeat, kv, quick};
@@ -248,20 +247,7 @@ async fn tasks_share_the_keys_and_a_drained_one_leaves_with_nothing() {
         one.owned() > 0 && two.owned() > 0 && share_everything(&[&one, &two])
     })
     .await;
-    let one = Arc::new(one);
-    let served = Arc::new(Mutex::new(true));
-    let leaving = Arc::clone(&one);
-    let shutdown = tokio::spawn(async move { leaving.shutdown().await });
-    let noted = Arc::clone(&served);
-    let everything_is_served = || {
-        // A new owner starts before the old one stops. While the task drains, each key always has
-        // an owner, and for a moment two.
-        let owned = |key_hash| one.owns_at(SliceKey(key_hash)) || two.owns_at(SliceKey(key_hash));
-        *noted.lock().unwrap() &= (0..64_u64).all(|nth| owned(nth << 58));
-        shutdown.is_finished().then_some(())
-    };
-    eventually("an end of the shutdown", everything_is_served).await;
-    assert_eq!(shutdown.await.unwrap(), Shutdown::Drained);
+    assert_eq!(timeout(TEST_TIMEOUT, one.shutdown()).await.unwrap(), Shutdown::Drained);
     until_task(&two, "left with everything", |two| share_everything(&[two])).await;
     let tasks = || cluster.nodes[0].consensus.state().jobs[&kv()].assignment.tasks.len();
     eventually("the end of the drained session", || (tasks() == 1).then_some(())).await;
