@@ -13,11 +13,12 @@ use mandoline::http::rejection::Rejection;
 use mandoline::slicelet::Guard;
 use mandoline::{Generation, SliceKey, Slicelet};
 use mandoline_access::certificate::CertificateName;
+use mandoline_distributor::spans::record_key;
 use mandoline_shield::spelling::plain_path;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::{Code, Status};
-use tracing::{debug, warn};
+use tracing::{Span, debug, warn};
 
 use crate::gate::key_table::NamedKey;
 use crate::gate::release::{KeyUse, LoadedKeys};
@@ -178,9 +179,11 @@ impl AdmissionRules {
         &self,
         head: &Parts,
         caller: Caller<'_>,
+        span: &Span,
     ) -> Result<Admission, GateError> {
         self.check_path(head.uri.path())?;
         let hash = self.key.find(head).map_err(Rejection::NoKey)?;
+        record_key(span, hash, || Some(self.state.slicelet()?.assignment()));
         let deadline = Instant::now() + ADMIT_TIMEOUT;
         let acquire = async || {
             let acquired = timeout_at(deadline, self.acquire(head, hash, caller)).await;

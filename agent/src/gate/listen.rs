@@ -19,12 +19,13 @@ use hyper_util::server::conn::auto;
 use mandoline::http::rejection::is_grpc;
 use mandoline_control_port::connections::{ClientConnection, ConnectionSlot, PortKind, accept};
 use mandoline_distributor::log_throttle::LogThrottle;
+use mandoline_distributor::spans::{record_request_id, request_span};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::transport::server::Connected as _;
-use tracing::{debug, warn};
+use tracing::{Instrument as _, debug, warn};
 
 use crate::gate::admission::{AdmissionRules, Caller, GateError};
 use crate::gate::forward::{GateResponse, STREAM_WINDOW_BYTES, ServerClient};
@@ -140,16 +141,21 @@ impl GatePort {
             self.tls.as_ref().map_or(Ok(None), |it| it.mode.check(is_tls, slot.client_names()));
         let names = names.map_err(|why| GateError::Forbidden(why.to_owned()))?;
         let (head, body) = request.into_parts();
+        let span = request_span(caller);
+        record_request_id(&span, || head.headers.get("x-request-id"));
         let admission = self
             .rules
-            .admit(&head, Caller { address: caller, names })
+            .admit(&head, Caller { address: caller, names }, &span)
+            .instrument(span.clone())
             .await
-            .inspect_err(|why| debug!(%caller, %why, "Request refused"))?;
+            .inspect_err(|why| span.in_scope(|| debug!(%caller, %why, "Request refused")))?;
         let (reply, mut replied) = oneshot::channel();
-        let mut exchange = SpawnOnDrop(Some(Box::pin(async move {
+        let exchange = async move {
+            debug!("Request admitted");
             self.server.exchange(Request::from_parts(head, body), caller, admission, reply).await;
             drop(in_progress);
-        })));
+        };
+        let mut exchange = SpawnOnDrop(Some(Box::pin(exchange.instrument(span))));
         poll_fn(|context| {
             exchange.advance(context);
             Pin::new(&mut replied).poll(context)

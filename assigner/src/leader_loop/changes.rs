@@ -3,8 +3,11 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use mandoline_core::delta::Delta;
+use mandoline_core::hand_off::Transit;
 use mandoline_core::name::JobName;
 use mandoline_distributor::hub::Hub;
+use mandoline_distributor::spans::move_span;
 use tokio::sync::Notify;
 
 use crate::raft::state_machine::{ApplyEvent, ApplyListener};
@@ -65,7 +68,7 @@ pub fn apply_listener(hub: Hub, changes: UnseenChanges) -> ApplyListener {
     Box::new(move |event| match event {
         ApplyEvent::JobChanged { delta, assignment, .. } => {
             changes.note_job(assignment.job.clone());
-            hub.publish(assignment, delta.as_ref());
+            hub.publish(assignment, delta.as_ref().inspect(|delta| log_moves(delta)));
         }
         ApplyEvent::JobDeleted { job } => {
             hub.forget(&job);
@@ -91,4 +94,13 @@ pub fn apply_listener(hub: Hub, changes: UnseenChanges) -> ApplyListener {
             }
         }
     })
+}
+
+fn log_moves(delta: &Delta) {
+    for (slice, assigned) in &delta.slices {
+        if let Some(&Transit { id, from, to, step: phase }) = assigned.transit.as_deref() {
+            let _span = move_span(&delta.job, id).entered();
+            tracing::debug!(%slice, from = from.map(tracing::field::display), %to, %phase, "Phase committed");
+        }
+    }
 }

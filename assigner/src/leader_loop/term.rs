@@ -13,6 +13,7 @@ use mandoline_core::load::Load;
 use mandoline_core::plan::{Edit, Move, Plan};
 use mandoline_core::spec::Ratio;
 use mandoline_core::time::Time;
+use mandoline_distributor::spans::move_span;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
@@ -65,6 +66,11 @@ impl LeadershipTerm {
 
     pub(super) fn propose(&mut self, consensus: &Consensus, command: Command) {
         tracing::debug!(%command, "Leader decided");
+        if let Command::HandOff { job, steps } = &command {
+            for (id, step) in steps {
+                move_span(job, *id).in_scope(|| tracing::debug!(%step, "Step proposed"));
+            }
+        }
         if self.queue.len() < PROPOSAL_QUEUE_MAX {
             self.queue.push_back(command);
             self.start_proposals(consensus);

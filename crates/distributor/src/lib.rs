@@ -11,6 +11,8 @@
 #[doc(hidden)]
 pub mod lock;
 pub mod log_throttle;
+#[doc(hidden)]
+pub mod spans;
 pub mod accept;
 pub mod node_address;
 pub mod hub;

@@ -159,7 +159,7 @@ pub(crate) fn request_id(headers: &HeaderMap, prng: &mut SplitMix64) -> HeaderVa
     HeaderValue::from_bytes(&digits).expect("digits fit a header")
 }
 
-const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
+pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
 /// The longest accepted ID of a client: twice that of common tracers.
 const GIVEN_MAX_BYTES: usize = 128;

@@ -6,12 +6,13 @@ use http::header::{self, HeaderValue};
 use http::request::Parts;
 use mandoline::http::rejection::is_grpc;
 use mandoline_config_values::units::ByteSize;
+use mandoline_distributor::spans::record_request_id;
 
 use crate::config::cors::requested_method;
 use crate::config::headers::TemplateValue;
 use crate::config::route_table::NoMatch;
 use crate::identity::client::Host;
-use crate::identity::header_rewrite::request_id;
+use crate::identity::header_rewrite::{REQUEST_ID, request_id};
 use crate::messages::permit::Permit;
 use crate::metrics::counters::CounterId;
 use crate::own_responses::proxy_error::ProxyError;
@@ -86,6 +87,9 @@ fn enter_route<E: Effects>(
     };
     if let Some(IncomingRequest { exchange, head, .. }) = E::real(request) {
         exchange.set_route(route);
+        record_request_id(&exchange.span, || {
+            if id.is_empty() { head.headers.get(REQUEST_ID) } else { Some(&id) }
+        });
         if route.options().cors.is_some() {
             exchange.origin = head.headers.get(header::ORIGIN).cloned();
         }

@@ -13,10 +13,11 @@ use http::request::Parts;
 use http::{Method, StatusCode};
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::task::Address;
+use mandoline_distributor::spans::record_key;
 use mandoline_proto::external::otlp_traces::any_value::Value;
 use mandoline_upstream::llm::request::{LlmRequest, ReportedOutcome};
 use tokio::time::Instant;
-use tracing::debug;
+use tracing::{Span, debug};
 
 use crate::config::route::RouteOptions;
 use crate::config::shield::ShieldDecision;
@@ -43,6 +44,8 @@ const USUAL_METHODS: [Method; 7] = [
 
 /// A request in progress.
 pub(crate) struct Exchange {
+    /// The request's span in the debug log.
+    pub(crate) span: Span,
     worker: Rc<Worker>,
     // The settings in force when the request began.
     setup: Rc<WorkerSetup>,
@@ -113,6 +116,7 @@ impl Exchange {
             began,
             waits_since: began,
             attempt_began: None,
+            span: Span::none(),
             record: RequestRecord::default(),
             flight: None,
             request_trace,
@@ -152,6 +156,7 @@ impl Exchange {
     /// Records the request's key, and counts the request once in the job's offered load.
     pub(crate) fn set_key(&mut self, key: SliceKey, job: &Rc<WorkerJob>, is_upgrade: bool) {
         self.record.key = Some(key);
+        record_key(&self.span, key, || job.owners.clerk.assignment());
         self.is_uncounted = is_upgrade && self.llm.is_none();
         if !is_upgrade && self.llm.is_none() {
             job.owners.count_offered(key);

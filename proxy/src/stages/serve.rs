@@ -1,13 +1,15 @@
 //! Runs the stages of a request in order. `respond` builds the client's response from their result.
 
 use std::future::poll_fn;
-use std::pin::Pin;
+use std::pin::{Pin, pin};
 use std::rc::Rc;
 
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{Method, Request, Response, StatusCode, Version};
 use http_body::Body as _;
+use mandoline_distributor::spans::request_span;
 use tokio::task::yield_now;
+use tracing::Instrument as _;
 
 use crate::config::script::ScriptStage;
 use crate::config::shield::LimitStage;
@@ -63,11 +65,15 @@ pub(crate) fn serve(
             yield_now().await;
         }
         let stopping = Rc::clone(&request.worker);
+        let span = request_span(request.client.address());
+        request.exchange.span = span.clone();
         let output = match ambiguity {
             Some(reason) => Err(ProxyError::Malformed(reason)),
             None if is_too_long => Err(ProxyError::HeadTooLong),
-            None => stages(&mut request).await,
+            // Pinned first, so that the large future is not moved.
+            None => pin!(stages(&mut request)).instrument(span.clone()).await,
         };
+        let _entered = span.enter();
         let mut response = match output {
             Ok(output) => build_response(request, output),
             Err(refusal) => refuse(request, &refusal),

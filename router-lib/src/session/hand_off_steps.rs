@@ -11,8 +11,10 @@ use mandoline_core::lease::{DepartingSlice, IncomingSlice};
 use mandoline_core::session::SessionEvent;
 use mandoline_core::slice::Slice;
 use mandoline_core::task::SessionId;
+use mandoline_distributor::spans::move_span;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
+use tracing::{Instrument as _, debug};
 
 use crate::owned_slices::OwnedSlices;
 use crate::session::finish_driver::FinishCallback;
@@ -87,6 +89,8 @@ impl HandOffSteps {
     /// Prepares the application for a slice: first by its callback, then by its state.
     pub(crate) fn prepare(&self, me: SessionId, incoming: IncomingSlice, known: &Assignment) {
         let IncomingSlice { id, slice, from } = incoming;
+        let _span = move_span(&known.job, id).entered();
+        debug!(%slice, "Task prepares for a slice");
         // The application has prepared the whole slice, and its pieces may arrive at any moment.
         let transit = known.get(id.first).1.transit.as_deref();
         let is_piece = transit.is_some_and(|it| it.step == HandOffPhase::Finishing);
@@ -136,6 +140,8 @@ impl HandOffSteps {
 
     /// Runs the release callback for a slice without guards, and sends the last pass of its state.
     fn release(&mut self, owned: &Arc<OwnedSlices>, departing: DepartingSlice) {
+        let _span = move_span(&owned.view().assignment().job, departing.id).entered();
+        debug!(slice = %departing.slice, "Task releases a slice");
         let transfers = self.transfers.clone();
         let owned = Arc::clone(owned);
         let call = run_callback(self.calls.release.clone(), departing.slice);
@@ -165,12 +171,14 @@ impl HandOffSteps {
 
     fn run(&self, done: SessionEvent, work: impl Future<Output = ()> + Send + 'static) {
         let sender = self.done.clone();
-        // Ends with the hand-off; the session's runtime drops the rest.
-        drop(tokio::spawn(async move {
+        let step = async move {
             work.await;
+            debug!("Task has finished its step");
             // After the session's end there is no receiver.
             let _sent = sender.send(done);
-        }));
+        };
+        // Ends with the hand-off; the session's runtime drops the rest.
+        drop(tokio::spawn(step.in_current_span()));
     }
 }
 

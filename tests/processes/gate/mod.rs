@@ -11,6 +11,7 @@ mod forwarders;
 mod tls;
 mod local_disks;
 mod answers;
+mod spans;
 
 use std::net::{Ipv4Addr, TcpListener};
 

@@ -17,6 +17,8 @@ use crate::gate::server::{HOOK, HookMode, Server};
 pub(super) struct Scene {
     pub(super) assigner: String,
     pub(super) node: SingleNode,
+    /// The value of `MANDOLINE_LOG` for agents and proxies.
+    log_filter: &'static str,
 }
 
 /// A server and its agent.
@@ -30,18 +32,21 @@ pub(super) struct Task {
 
 impl Scene {
     pub(super) fn start(spec: &str) -> Self {
-        let node = SingleNode::start(&[]);
+        Self::with_node(SingleNode::start(&[]), spec, "info,mandoline::slicelet=debug")
+    }
+
+    pub(super) fn with_node(node: SingleNode, spec: &str, log_filter: &'static str) -> Self {
         let assigner = node.address.to_string();
         let often = "report_every: 500ms\nbalance_every: 1s\n";
         let pace = if spec.contains("report_every") { "" } else { often };
         let spec = format!("name: rooms\n{pace}{spec}");
         apply_job(&assigner, &spec);
-        Self { assigner, node }
+        Self { assigner, node, log_filter }
     }
 
     pub(super) fn process(&self, command: &str, args: &[&str]) -> Process {
         let mut process = mandoline(&[command, "--job", "rooms", "--assigners", &self.assigner]);
-        process.args(args).env("MANDOLINE_LOG", "info,mandoline::slicelet=debug");
+        process.args(args).env("MANDOLINE_LOG", self.log_filter);
         Process::spawn(process)
     }
 
