@@ -1,4 +1,4 @@
-# Runs the gate, one job for each group of .ci/run. There are no recorded traces here, so it leaves
+# Runs CI, one job for each group of .ci/run. There are no recorded traces here, so it leaves
 # out that step.
 name: ci
 on:
@@ -9,7 +9,7 @@ concurrency:
   group: ci-${{ github.ref }}
   cancel-in-progress: true
 jobs:
-  gate:
+  ci:
     strategy:
       fail-fast: false
       matrix: {group: [lint, rust, programs, shipping]}

@@ -1,4 +1,4 @@
-//! Real tasks restart one after another under load, each when the restart gate allows it.
+//! Real tasks restart one after another under load, each when the restart check allows it.
 //! No request fails. `core/src/leader/tests/rollouts.rs` checks how much load moves.
 
 use std::time::Duration;
@@ -27,14 +27,14 @@ fn job() -> JobSpec {
     }
 }
 
-/// Asks the restart gate by HTTP.
+/// Asks the restart check by HTTP.
 fn may_restart(cluster: &Cluster, task: &str) -> (u16, Value) {
     let path = format!("/api/jobs/kv/tasks/{task}/may-restart");
     let response = ask(cluster.nodes[0].client, "GET", &path, "").expect("the node answers");
     (response.status, serde_json::from_str(&response.body).expect("it answers in JSON"))
 }
 
-/// Asks the restart gate by the command line.
+/// Asks the restart check by the command line.
 fn may_restart_command(cluster: &Cluster, task: &str) -> (Option<i32>, String) {
     let assigner = cluster.nodes[0].client.to_string();
     let args = ["task", "may-restart", task, "--job", "kv", "--assigners", &assigner];
@@ -56,7 +56,7 @@ async fn check(spec: &JobSpec) {
         let poll = async |cluster: &Cluster| (may_restart(cluster, &name).0 == 200).then_some(());
         cluster.until("the gate to let the next one go", TEST_TIMEOUT, poll).await.unwrap();
         if index == 0 {
-            check_restart_gate(&cluster);
+            assert_restart_check(&cluster);
         }
         task.process.terminate().unwrap();
         let ended = task.process.wait_ended(TEST_TIMEOUT).await.unwrap();
@@ -70,7 +70,7 @@ async fn check(spec: &JobSpec) {
 }
 
 /// A task got permission a moment ago, so the others get none.
-fn check_restart_gate(cluster: &Cluster) {
+fn assert_restart_check(cluster: &Cluster) {
     assert_eq!(may_restart(cluster, "kv-0").0, 200, "it may ask again");
     let (status, page) = may_restart(cluster, "kv-1");
     assert_eq!((status, &page["may_restart"]), (409, &Value::Bool(false)), "{page}");

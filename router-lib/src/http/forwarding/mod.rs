@@ -2,7 +2,7 @@
 //!
 //! Each has a transport of its own. `head` is for all three. The other modules give hyper's client
 //! what the proxy's own client has built in. `docs/forwarding.md` lists the differences that
-//! remain, and `tests/processes/forwarders` checks them.
+//! remain, and `tests/processes/gate` checks them.
 
 mod head;
 mod expect;
