@@ -147,7 +147,9 @@ impl AdminServer {
         if parameters.is_empty() {
             lookup.flush();
         }
-        parameters.iter().for_each(|(_, key)| lookup.forget(key.as_bytes()));
+        for (_, key) in &parameters {
+            lookup.forget(key.as_bytes());
+        }
         text(StatusCode::OK, "forgotten\n")
     }
 

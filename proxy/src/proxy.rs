@@ -224,7 +224,9 @@ impl Proxy {
         }
         let in_force = self.reloader.in_force();
         let flush = move || {
-            in_force.services.log.iter().for_each(|log| log.flush(LOG_FLUSH_TIMEOUT));
+            if let Some(log) = &in_force.services.log {
+                log.flush(LOG_FLUSH_TIMEOUT);
+            }
         };
         // The closure does not panic, and lines after the timeout are lost.
         drop(spawn_blocking(flush).await);

@@ -225,21 +225,24 @@ pub(crate) fn html(ProxyState(parts): &ProxyState) -> String {
         for row in rows {
             page.push_str("<tr>");
             for (_, value) in row {
-                let text = match value {
-                    Value::Null => "-".to_owned(),
-                    Value::String(text) => text.clone(),
-                    Value::Number(number) if number.is_f64() => {
-                        format!("{:.6}", number.as_f64().unwrap_or_default())
-                    }
-                    other => other.to_string(),
-                };
-                page += &format!("<td>{}</td>", escaped(&text));
+                page += &format!("<td>{}</td>", escaped(&cell_text(value)));
             }
             page.push_str("</tr>\n");
         }
         page.push_str("</table>\n");
     }
     page + FOOT
+}
+
+fn cell_text(value: &Value) -> String {
+    match value {
+        Value::Null => "-".to_owned(),
+        Value::String(text) => text.clone(),
+        Value::Number(number) if number.is_f64() => {
+            format!("{:.6}", number.as_f64().unwrap_or_default())
+        }
+        other => other.to_string(),
+    }
 }
 
 fn escaped(text: &str) -> String {

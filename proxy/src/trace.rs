@@ -70,12 +70,12 @@ impl TraceContext {
         let version = hex(&known[..2])?;
         let is_whole =
             if version == 0 { more.is_empty() } else { more.is_empty() || more[0] == b'-' };
-        let dashes = [known[2], known[35], known[52]].iter().all(|b| *b == b'-');
+        let has_dashes = [known[2], known[35], known[52]].iter().all(|b| *b == b'-');
         let trace = hex(&known[3..35])?;
         let span = hex(&known[36..52])? as u64;
         let flags = hex(&known[53..])? as u8 & (SAMPLED | RANDOM);
-        let good = version != 0xff && is_whole && dashes && trace != 0 && span != 0;
-        good.then_some(Self { trace, span, flags })
+        let is_valid = version != 0xff && is_whole && has_dashes && trace != 0 && span != 0;
+        is_valid.then_some(Self { trace, span, flags })
     }
 
     /// Writes the context to the headers.
@@ -91,8 +91,10 @@ impl TraceContext {
 
 fn hex(digits: &[u8]) -> Option<u128> {
     // The specification does not allow upper case.
-    let good = digits.iter().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f'));
-    let text = str::from_utf8(digits).ok().filter(|_| good)?;
+    if !digits.iter().all(|b| matches!(b, b'0'..=b'9' | b'a'..=b'f')) {
+        return None;
+    }
+    let text = str::from_utf8(digits).ok()?;
     u128::from_str_radix(text, 16).ok()
 }
 
@@ -207,23 +209,23 @@ impl TraceConfig {
         now: Instant,
         prng: &mut SplitMix64,
     ) -> Option<Box<RequestTrace>> {
-        let given = TraceContext::of(headers);
-        let is_recorded = match given {
-            Some(given) => given.is_sampled(),
+        let parent_context = TraceContext::of(headers);
+        let is_recorded = match parent_context {
+            Some(parent_context) => parent_context.is_sampled(),
             None => prng.random_range(0..1_000_000_u32) < self.share.millionths(),
         };
-        let request = match given {
-            Some(given) => TraceContext { span: random_id(prng), ..given },
+        let request = match parent_context {
+            Some(parent_context) => TraceContext { span: random_id(prng), ..parent_context },
             None => {
                 let trace = (u128::from(random_id(prng)) << 64) | u128::from(random_id(prng));
                 TraceContext {
                     trace,
                     span: random_id(prng),
-                    flags: u8::from(is_recorded) * SAMPLED,
+                    flags: if is_recorded { SAMPLED } else { 0 },
                 }
             }
         };
-        if given.is_none() {
+        if parent_context.is_none() {
             // `tracestate` has no meaning without a valid `traceparent`.
             headers.remove(&TRACESTATE);
             request.put(headers);
@@ -234,7 +236,7 @@ impl TraceConfig {
         Some(Box::new(RequestTrace {
             sink: self.sink.clone(),
             request,
-            parent: given.map(|given| given.span),
+            parent: parent_context.map(|parent_context| parent_context.span),
             began: now,
             began_wall: SystemTime::now(),
             attempt: None,

@@ -43,8 +43,8 @@ pub fn is_not_modified(request: &HeaderMap, stored: &HeaderMap) -> bool {
     }
     let date = |value: Option<&HeaderValue>| http_date(value?.as_bytes());
     let since = date(request.get(IF_MODIFIED_SINCE));
-    let changed = date(stored.get(LAST_MODIFIED));
-    since.zip(changed).is_some_and(|(since, changed)| changed <= since)
+    let modified_at = date(stored.get(LAST_MODIFIED));
+    since.zip(modified_at).is_some_and(|(since, modified_at)| modified_at <= since)
 }
 
 /// Returns a tag for the weak comparison.
@@ -66,9 +66,10 @@ pub enum RequestedPart {
 /// Returns the part of a stored response of `length` bytes that a request asks for. Several parts
 /// at once are not served.
 pub fn requested_part(request: &HeaderMap, stored: &HeaderMap, length: usize) -> RequestedPart {
-    let Some(range) = request.get(RANGE).filter(|_| has_same_version(request, stored)) else {
+    let Some(range) = request.get(RANGE) else { return RequestedPart::Whole };
+    if !has_same_version(request, stored) {
         return RequestedPart::Whole;
-    };
+    }
     let Some(range) = range.to_str().ok().and_then(|text| text.trim().strip_prefix("bytes="))
     else {
         return RequestedPart::Whole;

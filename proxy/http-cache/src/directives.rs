@@ -54,20 +54,20 @@ impl Directives {
         if let Some(targeted) = Self::targeted(headers) {
             return targeted;
         }
-        let mut found = Self::default();
+        let mut directives = Self::default();
         for line in headers.get_all(CACHE_CONTROL) {
             for item in Items(line.as_bytes()) {
-                found.add(item);
+                directives.add(item);
             }
         }
-        found
+        directives
     }
 
     /// Reads the header for shared caches. Returns `None` if it is missing, empty or invalid.
     fn targeted(headers: &HeaderMap) -> Option<Self> {
         let text = joined(headers, &CDN_CACHE_CONTROL)?;
         let mut parser = Parser::new(&text);
-        let mut found = Self { is_targeted: true, ..Self::default() };
+        let mut directives = Self { is_targeted: true, ..Self::default() };
         let mut is_empty = true;
         while let Some((name, value)) = parser.parse_dict().ok()? {
             is_empty = false;
@@ -80,14 +80,16 @@ impl Directives {
                 _ => None,
             };
             let seconds = seconds.map(|seconds| Duration::from_secs(seconds.min(SECONDS_MAX)));
-            if let Some((_, time)) = found.times().into_iter().find(|(known, _)| *known == name) {
+            if let Some((_, time)) =
+                directives.times().into_iter().find(|(known, _)| *known == name)
+            {
                 // Of two values the last one counts (RFC 9651, 4.2.2).
                 *time = Some(seconds?);
             } else {
-                found.add(name.as_bytes());
+                directives.add(name.as_bytes());
             }
         }
-        (!is_empty).then_some(found)
+        (!is_empty).then_some(directives)
     }
 
     fn add(&mut self, item: &[u8]) {

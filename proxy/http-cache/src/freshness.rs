@@ -38,16 +38,16 @@ impl Freshness {
         let directives = Directives::of(headers);
         let date = only_date(headers, DATE).unwrap_or(now);
         let lifetime = directives.s_maxage.or(directives.max_age);
-        let expires = headers.get(EXPIRES).filter(|_| !directives.is_targeted);
-        let lifetime = match (lifetime, expires) {
-            (Some(lifetime), _) => lifetime,
+        let uses_expires = headers.contains_key(EXPIRES) && !directives.is_targeted;
+        let lifetime = match lifetime {
+            Some(lifetime) => lifetime,
             // An invalid date is in the past (RFC 9111, 5.3).
-            (None, Some(_)) => {
+            None if uses_expires => {
                 let expires = only_date(headers, EXPIRES).unwrap_or(date);
                 expires.duration_since(date).unwrap_or_default()
             }
-            (None, None) if directives.no_cache => Duration::ZERO,
-            (None, None) => return None,
+            None if directives.no_cache => Duration::ZERO,
+            None => return None,
         };
         let apparent_age = now.duration_since(date).unwrap_or_default();
         let initial_age = apparent_age.max(age(headers) + delay);
@@ -56,12 +56,14 @@ impl Freshness {
             && !directives.must_revalidate
             && !directives.proxy_revalidate
             && directives.s_maxage.is_none();
-        let allowed = |time: Option<Duration>| time.filter(|_| may_be_stale).unwrap_or_default();
+        let stale_window = |time: Option<Duration>| {
+            if may_be_stale { time.unwrap_or_default() } else { Duration::ZERO }
+        };
         Some(Self {
             initial_age,
             lifetime: if directives.no_cache { Duration::ZERO } else { lifetime },
-            while_revalidate: allowed(directives.stale_while_revalidate),
-            if_error: allowed(directives.stale_if_error),
+            while_revalidate: stale_window(directives.stale_while_revalidate),
+            if_error: stale_window(directives.stale_if_error),
         })
     }
 

@@ -118,8 +118,8 @@ impl StoredHead {
         for (name, value) in new.iter().filter(|(name, _)| !survives_revalidation(name)) {
             headers.append(name, value.clone());
         }
-        if let Some(date) =
-            headers.get_mut(header::DATE).filter(|_| !new.contains_key(header::DATE))
+        if let Some(date) = headers.get_mut(header::DATE)
+            && !new.contains_key(header::DATE)
         {
             // The confirmation is from the time of its arrival (RFC 9110, 6.6.1), and not as old as
             // the response.

@@ -137,13 +137,13 @@ impl TokenKey {
 
     fn of(key: &Value, origin: KeySetOrigin) -> Result<Self, KeyFault> {
         let jwk: Jwk = serde_json::from_value(key.clone()).map_err(|_| KeyFault::Malformed)?;
-        let verifying = verifying_key(&jwk, origin)?;
+        let decoding_key = verifying_key(&jwk, origin)?;
         let mut algorithms = match &jwk.algorithm {
             AlgorithmParameters::EllipticCurve(curve) if curve.curve == EllipticCurve::P256 => {
                 vec![Algorithm::ES256]
             }
             AlgorithmParameters::EllipticCurve(_) => vec![Algorithm::ES384],
-            _ => verifying.family().algorithms().to_vec(),
+            _ => decoding_key.family().algorithms().to_vec(),
         };
         if let Some(named) = key.get("alg").and_then(Value::as_str) {
             algorithms.retain(|known| algorithm(named) == Some(*known));
@@ -151,7 +151,7 @@ impl TokenKey {
         if algorithms.is_empty() {
             return Err(KeyFault::Unsupported);
         }
-        Ok(Self { id: id(key), algorithms: algorithms.into(), key: verifying })
+        Ok(Self { id: id(key), algorithms: algorithms.into(), key: decoding_key })
     }
 }
 
@@ -213,7 +213,7 @@ fn id(key: &Value) -> Option<Box<str>> {
 
 /// Returns false for keys that the issuer has for something else, such as encryption.
 fn is_for_signatures(key: &Value) -> bool {
-    key.get("use").and_then(Value::as_str).is_none_or(|for_what| for_what == "sig")
+    key.get("use").and_then(Value::as_str).is_none_or(|usage| usage == "sig")
 }
 
 impl fmt::Display for UnusableKey {

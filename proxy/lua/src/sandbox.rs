@@ -79,14 +79,15 @@ impl Sandbox {
         add: impl FnOnce(&Lua, &Table) -> mlua::Result<()>,
     ) -> Result<Self, ScriptError> {
         let budget = Rc::new(Budget::default());
-        let loaded = Self::state(&budget, limits.bytes, suspending, add)
+        let loaded = Self::new_lua(&budget, limits.bytes, suspending, add)
             .and_then(|lua| Ok((run(&lua, name, text, &budget, limits)?, lua)));
         let (defined, lua) = loaded.map_err(|error| ScriptError::of(name, None, &error))?;
         budget.set_limit(limits.instructions, 1);
         Ok(Self { lua, name: name.into(), defined, budget, limits, idle: RefCell::default() })
     }
 
-    fn state(
+    /// Creates a Lua state with the safe libraries, the host functions and the budget checks.
+    fn new_lua(
         budget: &Rc<Budget>,
         bytes: usize,
         suspending: &[&str],
@@ -104,13 +105,13 @@ impl Sandbox {
         let quick_length =
             |_: &Lua, pattern: LuaString| Ok(strings::quick_length(&pattern.as_bytes()));
         globals.set("quick_length", lua.create_function(quick_length)?)?;
-        let own = Rc::clone(budget);
-        let check = move |_: &Lua, ()| own.check().map_err(mlua::Error::external);
+        let shared_budget = Rc::clone(budget);
+        let check = move |_: &Lua, ()| shared_budget.check().map_err(mlua::Error::external);
         globals.set("check", lua.create_function(check)?)?;
-        let own = Rc::clone(budget);
+        let shared_budget = Rc::clone(budget);
         let spend = move |_: &Lua, instructions: f64| {
             // The conversion has bounds, and a negative number has no cost.
-            own.spend_on_work(instructions as u64).map_err(mlua::Error::external)
+            shared_budget.spend_on_work(instructions as u64).map_err(mlua::Error::external)
         };
         globals.set("spend", lua.create_function(spend)?)?;
         let prelude = lua.load(include_str!("prelude.lua")).set_name("=mandoline");
@@ -119,16 +120,7 @@ impl Sandbox {
             globals.set(*name, suspends.call::<Function>(*name)?)?;
         }
         add(&lua, &globals)?;
-        let own = Rc::clone(budget);
-        lua.set_global_hook(HookTriggers::new().every_nth_instruction(TICK), move |_, at| {
-            own.tick(TICK.into()).map(|()| VmState::Continue).map_err(|exceeded| {
-                let file = at.source().short_src;
-                let line = at.current_line();
-                let file = file.unwrap_or_default();
-                let line = line.map_or_else(String::new, |line| format!(":{line}"));
-                mlua::Error::runtime(format!("{file}{line}: {exceeded}"))
-            })
-        })?;
+        install_budget_hook(&lua, budget)?;
         Ok(lua)
     }
 
@@ -170,6 +162,20 @@ impl Sandbox {
     }
 }
 
+/// Checks the budget every `TICK` instructions. The error names the script's current line.
+fn install_budget_hook(lua: &Lua, budget: &Rc<Budget>) -> mlua::Result<()> {
+    let shared_budget = Rc::clone(budget);
+    lua.set_global_hook(HookTriggers::new().every_nth_instruction(TICK), move |_, at| {
+        shared_budget.tick(TICK.into()).map(|()| VmState::Continue).map_err(|exceeded| {
+            let file = at.source().short_src;
+            let line = at.current_line();
+            let file = file.unwrap_or_default();
+            let line = line.map_or_else(String::new, |line| format!(":{line}"));
+            mlua::Error::runtime(format!("{file}{line}: {exceeded}"))
+        })
+    })
+}
+
 /// Runs the script, and returns what it has defined. From then on its globals cannot be assigned.
 fn run(
     lua: &Lua,
@@ -184,6 +190,11 @@ fn run(
     let script = lua.load(text).set_name(format!("={name}")).set_mode(ChunkMode::Text);
     // A coroutine has the hook, and the main thread does not.
     lua.create_thread(script.into_function()?)?.resume::<()>(())?;
+    freeze_globals(lua)
+}
+
+/// Moves the globals into a new table, and returns it. Scripts can then only read them.
+fn freeze_globals(lua: &Lua) -> mlua::Result<Table> {
     let globals = lua.globals();
     let defined = lua.create_table()?;
     for pair in globals.pairs::<Value, Value>() {

@@ -21,34 +21,34 @@ struct Matcher {
 const PATTERNS_MAX: usize = 1_000;
 
 /// Replaces Lua's own functions, which have no limit.
-pub(crate) fn install(lua: &Lua, budget: &Rc<Budget>, bytes: usize) -> Result<()> {
+pub(crate) fn install(lua: &Lua, budget: &Rc<Budget>, max_bytes: usize) -> Result<()> {
     let strings: Table = lua.globals().get("string")?;
     let matcher = Matcher { budget: Rc::clone(budget), patterns: RefCell::default() };
     let matcher = Rc::new(matcher);
-    let own = Rc::clone(&matcher);
+    let shared_matcher = Rc::clone(&matcher);
     let find = move |lua: &Lua, (text, pattern, init, is_plain): FindArguments| {
-        find(lua, &own, &text, &pattern, init, is_plain.unwrap_or(false))
+        find(lua, &shared_matcher, &text, &pattern, init, is_plain.unwrap_or(false))
     };
     strings.set("find", lua.create_function(find)?)?;
-    let own = Rc::clone(&matcher);
+    let shared_matcher = Rc::clone(&matcher);
     let matches = move |lua: &Lua, (text, pattern, init): (LuaString, LuaString, Option<i64>)| {
         let text = text.as_bytes();
         let Some(from) = start(init, text.len()) else { return Ok(none()) };
-        let found = own.search(&text, &own.pattern(&pattern), from, None)?;
+        let found = shared_matcher.search(&text, &shared_matcher.pattern(&pattern), from, None)?;
         found.map_or_else(|| Ok(none()), |found| captures(lua, &text, &found))
     };
     strings.set("match", lua.create_function(matches)?)?;
-    let own = Rc::clone(&matcher);
+    let shared_matcher = Rc::clone(&matcher);
     let gmatch = move |lua: &Lua, (text, pattern, init): (LuaString, LuaString, Option<i64>)| {
         let next = Cell::new(start(init, text.as_bytes().len()));
         // An empty match may not begin where the last match has ended.
         let last = Cell::new(None);
-        let own = Rc::clone(&own);
-        own.is_long(&pattern.as_bytes());
+        let shared_matcher = Rc::clone(&shared_matcher);
+        shared_matcher.charge_if_long(&pattern.as_bytes());
         let pattern = Pattern::unanchored(&pattern.as_bytes());
         lua.create_function(move |lua, ()| {
             let (Some(from), text) = (next.get(), text.as_bytes()) else { return Ok(none()) };
-            let found = own.search(&text, &pattern, from, last.get())?;
+            let found = shared_matcher.search(&text, &pattern, from, last.get())?;
             next.set(found.as_ref().map(|found| found.range.end));
             last.set(next.get());
             found.map_or_else(|| Ok(none()), |found| captures(lua, &text, &found))
@@ -60,7 +60,7 @@ pub(crate) fn install(lua: &Lua, budget: &Rc<Budget>, bytes: usize) -> Result<()
         replace(
             lua,
             &matcher,
-            bytes,
+            max_bytes,
             &text.as_bytes(),
             &matcher.pattern(&pattern),
             &replacement,
@@ -77,7 +77,9 @@ impl Matcher {
         if let Some(pattern) = known.get(&*text) {
             return Rc::clone(pattern);
         }
-        if self.is_long(&text) {
+        self.charge_if_long(&text);
+        // A long pattern may come from a client, so it is not cached.
+        if text.len() > PATTERN_MAX_BYTES {
             return Rc::new(Pattern::parse(&text));
         }
         if known.len() == PATTERNS_MAX {
@@ -88,14 +90,11 @@ impl Matcher {
         pattern
     }
 
-    /// Returns true for a pattern that is too long to remember, since it may come from a client. To
-    /// read it costs a step for each byte.
-    fn is_long(&self, pattern: &[u8]) -> bool {
-        let is_long = pattern.len() > PATTERN_MAX_BYTES;
-        if is_long {
+    /// Charges the call one step for each byte of a pattern that is too long to cache.
+    fn charge_if_long(&self, pattern: &[u8]) {
+        if pattern.len() > PATTERN_MAX_BYTES {
             self.budget.set_left(self.budget.left().saturating_sub(pattern.len() as u64));
         }
-        is_long
     }
 
     /// Finds the first match from a position on, unless it ends where the `last` one has ended.
@@ -297,7 +296,7 @@ fn fill(
 fn replace(
     lua: &Lua,
     matcher: &Matcher,
-    bytes: usize,
+    max_bytes: usize,
     text: &[u8],
     pattern: &Pattern,
     replacement: &Replacement,
@@ -317,7 +316,7 @@ fn replace(
         at = found.range.end;
         last = Some(found.range.end);
         // The memory limit sees only the finished string.
-        if out.len() > bytes {
+        if out.len() > max_bytes {
             return Err(Error::MemoryError("string.gsub".to_owned()));
         }
     }

@@ -18,8 +18,9 @@ use std::time::Duration;
 #[derive(Debug)]
 pub struct AdaptiveLimit {
     phase: Phase,
+    /// `u32::MAX` until the first window is complete.
     limit: u32,
-    /// The latency without a queue, as far as it is known.
+    /// The latency without a queue. `Duration::MAX` until the first window is complete.
     base_latency: Duration,
     /// Counts consecutive probes in which fewer requests did not lower the latency.
     false_alarms: u32,
@@ -27,6 +28,12 @@ pub struct AdaptiveLimit {
 }
 
 /// The phase of the algorithm.
+///
+/// - `Open` to `Draining`: the task is slow, and a new tick begins.
+/// - `Draining` to `Limited`: the probe lowered the latency, or was a periodic check.
+/// - `Draining` to `Open`: the probe hardly lowered the latency.
+/// - `Limited` to `Draining`: a periodic check, every `CHECK_EVERY` ticks.
+/// - `Limited` to `Open`: no request has reached the limit for `REACHED_WITHIN`.
 #[derive(Clone, Copy, Debug)]
 enum Phase {
     /// The limit is well above the load. If the task is slow, `slow` has the tick in which that
@@ -37,7 +44,7 @@ enum Phase {
     Draining { since: u64, before: Option<SlowTask>, until: Option<Duration> },
     /// The limit follows the latency. It was last reached at this time, and last checked in this
     /// tick.
-    Limited { reached: Duration, checked: u64 },
+    Limited { reached: Duration, checked_tick: u64 },
 }
 
 /// A task that answers slowly.
@@ -142,7 +149,9 @@ impl AdaptiveLimit {
                 let concurrency = slow.rate * self.base_latency.as_secs_f64();
                 self.drain(now, tick, Some(slow), concurrency);
             }
-            Phase::Limited { checked, .. } if tick / CHECK_EVERY != checked / CHECK_EVERY => {
+            Phase::Limited { checked_tick, .. }
+                if tick / CHECK_EVERY != checked_tick / CHECK_EVERY =>
+            {
                 self.drain(now, tick, None, f64::from(self.limit));
             }
             Phase::Draining { since, before, until: Some(until) } => {
@@ -156,7 +165,9 @@ impl AdaptiveLimit {
                 self.conclude(now, tick, before);
             }
             Phase::Open { .. } if is_complete => self.watch(now, tick),
-            Phase::Limited { reached, checked } if is_complete => self.adapt(now, reached, checked),
+            Phase::Limited { reached, checked_tick } if is_complete => {
+                self.adapt(now, reached, checked_tick);
+            }
             _ => return,
         }
         self.window.restart(now);
@@ -211,7 +222,7 @@ impl AdaptiveLimit {
     /// Compares the latency with few requests to that before.
     fn conclude(&mut self, now: Duration, tick: u64, before: Option<SlowTask>) {
         let latency = self.window.latency();
-        let limited = Phase::Limited { reached: now, checked: tick };
+        let limited = Phase::Limited { reached: now, checked_tick: tick };
         match before {
             Some(before) if latency * 10 > before.latency * 6 => {
                 // If the latency fell a little, other proxies may have been late. So probe again.
@@ -237,18 +248,18 @@ impl AdaptiveLimit {
     }
 
     /// Moves the limit to where a task is busy, and has hardly a queue.
-    fn adapt(&mut self, now: Duration, reached: Duration, checked: u64) {
+    fn adapt(&mut self, now: Duration, reached: Duration, checked_tick: u64) {
         let latency = self.window.latency();
         let rate = self.window.rate(now);
         if !self.window.is_full && now.saturating_sub(reached) > REACHED_WITHIN {
             return self.open(rate * latency.as_secs_f64());
         }
         let reached = if self.window.is_full { now } else { reached };
-        self.phase = Phase::Limited { reached, checked };
+        self.phase = Phase::Limited { reached, checked_tick };
         // An eighth of the time may pass in a queue, so that the task does not run dry.
-        let allowed = self.base_latency * 9 / 8 + SLACK / 10;
-        if latency > allowed {
-            let share = allowed.as_secs_f64() / latency.as_secs_f64();
+        let max_latency = self.base_latency * 9 / 8 + SLACK / 10;
+        if latency > max_latency {
+            let share = max_latency.as_secs_f64() / latency.as_secs_f64();
             self.limit = round_limit(f64::from(self.limit) * share.max(0.5));
         } else if self.window.is_full {
             // Less than in proportion, so that proxies with a low limit catch up with others.

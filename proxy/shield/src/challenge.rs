@@ -109,12 +109,21 @@ impl Challenge {
         if !is_current(stamp, now, ANSWER_WAIT) {
             return Err(ProofError::Expired);
         }
+        self.check_answers(challenge, answers)?;
+        Ok(self.keys.sign(Purpose::Pass, stamp, client))
+    }
+
+    /// Checks that there are `ANSWERS` ascending numbers, each with a hash below the bound.
+    fn check_answers(&self, challenge: &str, answers: &str) -> Result<(), ProofError> {
         let mut count = 0;
-        let mut last = None;
+        let mut previous: Option<u64> = None;
         let bound = self.bound();
         for answer in answers.split('.') {
-            let number = answer.parse::<u64>().ok().filter(|number| Some(*number) > last);
-            last = Some(number.ok_or(ProofError::Wrong)?);
+            let number: u64 = answer.parse().map_err(|_| ProofError::Wrong)?;
+            if previous.is_some_and(|previous| number <= previous) {
+                return Err(ProofError::Wrong);
+            }
+            previous = Some(number);
             count += 1;
             let hash = digest(&SHA256, format!("{challenge}.{answer}").as_bytes());
             let first = hash.as_ref().first_chunk().expect("a hash has 32 bytes");
@@ -125,7 +134,7 @@ impl Challenge {
         if count < ANSWERS {
             return Err(ProofError::Wrong);
         }
-        Ok(self.keys.sign(Purpose::Pass, stamp, client))
+        Ok(())
     }
 
     /// Returns true if a client may use this pass.
@@ -170,7 +179,9 @@ impl PassKeys {
     fn sign(&self, purpose: Purpose, stamp: u64, client: &[u8]) -> String {
         let tag = hmac::sign(&self.0[0], &message(purpose, stamp, client));
         let mut text = format!("{stamp:016x}");
-        tag.as_ref().iter().for_each(|byte| text += &format!("{byte:02x}"));
+        for byte in tag.as_ref() {
+            text += &format!("{byte:02x}");
+        }
         text
     }
 

@@ -71,8 +71,8 @@ impl<T> FairQueue<T> {
         self.waiting.len()
     }
 
-    /// Adds a request. If the queue is full, the request of the flow that has had most leaves it,
-    /// which may be the new one: it is dropped.
+    /// Adds a request. If the queue overflows, the request with the highest start tag is dropped.
+    /// That may be the new one.
     pub fn join(&mut self, flows: Flows, has_session: bool, request: T) -> QueuePosition {
         let begin = self.virtual_time - if has_session { SESSION_LEAD } else { LEAD };
         if self.next.len() >= FLOWS_MAX {
@@ -83,9 +83,9 @@ impl<T> FairQueue<T> {
             // Each flow counts for itself. A key does not get the tag of a busy client that asks
             // for it once.
             let next = self.next.entry(flow).or_default();
-            let own = begin.max(*next);
-            *next = own + 1;
-            start_tag = start_tag.max(own);
+            let flow_tag = begin.max(*next);
+            *next = flow_tag + 1;
+            start_tag = start_tag.max(flow_tag);
         }
         self.arrivals += 1;
         let position = (start_tag, self.arrivals);
@@ -107,7 +107,7 @@ impl<T> FairQueue<T> {
                 *next -= 1;
             }
         }
-        self.forget();
+        self.reset_if_empty();
         Some(request)
     }
 
@@ -121,12 +121,12 @@ impl<T> FairQueue<T> {
             self.virtual_time = start_tag.max(self.virtual_time + 1);
             self.served_since_advance = 0;
         }
-        self.forget();
+        self.reset_if_empty();
         Some(request)
     }
 
     /// Makes all flows equal once the queue is empty.
-    fn forget(&mut self) {
+    fn reset_if_empty(&mut self) {
         if self.waiting.is_empty() {
             self.next.clear();
         }

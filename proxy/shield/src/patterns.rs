@@ -189,13 +189,11 @@ impl TextPattern {
             between = &folded;
         }
         // The first place of each piece leaves the most text for those after it.
-        middle.iter().all(|piece| match memmem::find(between, piece) {
-            Some(at) => {
-                between = &between[at + piece.len()..];
-                true
-            }
-            None => false,
-        })
+        for piece in middle {
+            let Some(at) = memmem::find(between, piece) else { return false };
+            between = &between[at + piece.len()..];
+        }
+        true
     }
 }
 

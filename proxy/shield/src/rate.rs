@@ -41,9 +41,11 @@ impl FromStr for RequestRate {
         let count: u64 = if count.is_empty() { 1 } else { count.parse().map_err(|_| refuse())? };
         let unit = UNITS.iter().find(|(_, names)| names.contains(&unit)).ok_or_else(refuse)?.0;
         let period = count.checked_mul(unit).map(Duration::from_secs).ok_or_else(refuse)?;
-        let is_slow = u64::from(requests) <= u64::from(RATE_MAX).saturating_mul(period.as_secs());
-        let rate = Self { requests, period };
-        (is_slow && !period.is_zero() && period <= PERIOD_MAX).then_some(rate).ok_or_else(refuse)
+        let max_requests = u64::from(RATE_MAX).saturating_mul(period.as_secs());
+        if u64::from(requests) > max_requests || period.is_zero() || period > PERIOD_MAX {
+            return Err(refuse());
+        }
+        Ok(Self { requests, period })
     }
 }
 

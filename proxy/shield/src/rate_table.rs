@@ -88,15 +88,15 @@ impl RateTable {
     /// Returns what is left of a client's limit.
     pub fn peek(&self, limit: &RateLimit, id: u64, now: u64) -> RateLeft {
         let (group, _) = self.group_of(id);
-        let known = group.entries.iter().find(|known| known.id == id);
-        limit.peek(known.map_or(0, |known| known.full_at), now)
+        let entry = group.entries.iter().find(|entry| entry.id == id);
+        limit.peek(entry.map_or(0, |entry| entry.full_at), now)
     }
 
     /// Gives a request back.
     pub fn give_back(&self, limit: &RateLimit, id: u64) {
         let (mut group, _) = self.group_of(id);
-        if let Some(known) = group.entries.iter_mut().find(|known| known.id == id) {
-            limit.give_back(&mut known.full_at);
+        if let Some(entry) = group.entries.iter_mut().find(|entry| entry.id == id) {
+            limit.give_back(&mut entry.full_at);
         }
     }
 
@@ -105,16 +105,16 @@ impl RateTable {
     fn entry(&self, id: u64, now: u64) -> (MutexGuard<'_, GroupEntries>, usize) {
         loop {
             let (mut group, groups) = self.group_of(id);
-            if let Some(slot) = group.entries.iter().position(|known| known.id == id) {
+            if let Some(slot) = group.entries.iter().position(|entry| entry.id == id) {
                 return (group, slot);
             }
             let candidates = group.entries.iter().enumerate();
             let (slot, least) =
-                candidates.min_by_key(|(_, known)| known.full_at).expect("it has some");
+                candidates.min_by_key(|(_, entry)| entry.full_at).expect("it has some");
             let is_full = least.full_at > now;
             // Some entries may belong to a new group that has not been filled since the table grew.
             let here = group_index(id, groups);
-            let candidates = group.entries.map(|known| group_index(known.id, groups));
+            let candidates = group.entries.map(|entry| group_index(entry.id, groups));
             match candidates.into_iter().find(|index| *index != here) {
                 Some(other) if is_full => {
                     drop(group);

@@ -57,9 +57,9 @@ impl SlotLeases {
         }
         let leases = part.entry(client).or_default();
         leases.retain(|lease| lease.until > now);
-        let known = leases.iter().position(|lease| lease.proxy == proxy);
-        let known = known.map(|index| leases.swap_remove(index));
-        if let Some(lease) = known.filter(|lease| lease.number > question.number) {
+        let previous = leases.iter().position(|lease| lease.proxy == proxy);
+        let previous = previous.map(|index| leases.swap_remove(index));
+        if let Some(lease) = previous.filter(|lease| lease.number > question.number) {
             leases.push(lease);
             return lease.slots;
         }
@@ -74,16 +74,15 @@ impl SlotLeases {
         slots
     }
 
-    /// Forgets leases that have ended. `is_changed` is true if clients have new owners. Then all
-    /// proxies renew their leases soon, and others may be from a time when this proxy owned the
-    /// client before.
-    pub fn forget_ended(&self, now: u64, is_changed: bool) {
+    /// Forgets leases that have ended. If clients have new owners, it also shortens all leases. The
+    /// proxies then renew theirs soon, and the rest may date from an earlier time as the owner.
+    pub fn forget_ended(&self, now: u64, has_new_owners: bool) {
         for mut part in self.0.parts() {
             part.retain(|_, leases| {
-                if is_changed {
-                    leases.iter_mut().for_each(|lease| {
+                if has_new_owners {
+                    for lease in leases.iter_mut() {
                         lease.until = lease.until.min(now + LEASE_AFTER_OWNER_CHANGE);
-                    });
+                    }
                 }
                 leases.iter().any(|lease| lease.until > now)
             });

@@ -89,7 +89,9 @@ pub enum SlotState {
 pub struct SlotAsk {
     id: u64,
     client: SharedClient,
+    /// True while this request counts in `open_questions`.
     is_asking: bool,
+    /// True if the latest attempt found no free slot.
     is_refused: bool,
 }
 
@@ -123,7 +125,7 @@ impl ClientSlots {
     }
 
     /// Returns an update for the owner if the client has more slots than it needs.
-    fn surplus(&mut self, now: u64) -> Option<(SharedClient, SlotQuestion)> {
+    fn release_surplus(&mut self, now: u64) -> Option<(SharedClient, SlotQuestion)> {
         let client = self.shared?;
         let spare = client.spare();
         // With less, each request would need a message.
@@ -151,7 +153,9 @@ impl SlotTable {
         let mut part = self.0.part(id);
         let slots = part.entry(id).or_default();
         let is_free = slots.used < limit;
-        slots.used += u32::from(is_free);
+        if is_free {
+            slots.used += 1;
+        }
         is_free
     }
 
@@ -189,7 +193,10 @@ impl SlotTable {
     pub fn question(&self, ask: &mut SlotAsk, now: u64) -> SlotQuestion {
         let mut part = self.0.part(ask.id);
         let slots = part.entry(ask.id).or_default();
-        slots.open_questions += u32::from(!std::mem::replace(&mut ask.is_asking, true));
+        if !ask.is_asking {
+            ask.is_asking = true;
+            slots.open_questions += 1;
+        }
         slots.question(&ask.client, ask.client.spare(), now)
     }
 
@@ -198,10 +205,15 @@ impl SlotTable {
     pub fn take_asked(&self, ask: &mut SlotAsk, is_answered: bool, now: u64) -> bool {
         let mut part = self.0.part(ask.id);
         let slots = part.entry(ask.id).or_default();
-        slots.open_questions -= u32::from(std::mem::take(&mut ask.is_asking));
+        if ask.is_asking {
+            ask.is_asking = false;
+            slots.open_questions -= 1;
+        }
         let share = if is_answered { 0 } else { ask.client.share() };
         let is_free = slots.used < slots.lent(now).max(share);
-        slots.used += u32::from(is_free);
+        if is_free {
+            slots.used += 1;
+        }
         ask.is_refused = !is_free;
         is_free
     }
@@ -210,7 +222,9 @@ impl SlotTable {
     /// is free for other proxies.
     pub fn end_ask(&self, ask: &SlotAsk, now: u64) -> Option<(SharedClient, SlotQuestion)> {
         self.end(ask.id, now, |slots| {
-            slots.open_questions -= u32::from(ask.is_asking);
+            if ask.is_asking {
+                slots.open_questions -= 1;
+            }
             slots.pending -= 1;
             if ask.is_refused {
                 slots.refused_until = now + REFUSAL_BACKOFF;
@@ -241,7 +255,7 @@ impl SlotTable {
             }
             slots.shared.get_or_insert(client);
         }
-        let update = slots.surplus(now);
+        let update = slots.release_surplus(now);
         if slots.is_settled(now) {
             part.remove(&id);
         }
@@ -270,16 +284,16 @@ impl SlotTable {
         let slots = entry.get_mut();
         change(slots);
         slots.last_request_end = now;
-        let update = slots.surplus(now);
+        let update = slots.release_surplus(now);
         if slots.is_settled(now) || (slots.is_idle() && is_crowded) {
             entry.remove();
         }
         update
     }
 
-    /// Returns the clients whose owners should learn which slots are still in use. `is_all` is true
-    /// if some may have new owners, which know nothing.
-    pub fn due(&self, now: u64, is_all: bool) -> Vec<u64> {
+    /// Returns the clients whose owners should learn which slots are still in use. With
+    /// `has_new_owners` it returns all shared clients, because a new owner knows nothing.
+    pub fn due(&self, now: u64, has_new_owners: bool) -> Vec<u64> {
         let mut due = Vec::new();
         for mut part in self.0.parts() {
             part.retain(|id, slots| {
@@ -289,7 +303,7 @@ impl SlotTable {
                     return false;
                 }
                 // Without an answer, the owner may not have received the latest question.
-                let is_due = is_all
+                let is_due = has_new_owners
                     || slots.is_idle()
                     || slots.last_answered < slots.last_question
                     || now >= slots.last_question.saturating_add(RENEW_EVERY);
@@ -302,7 +316,7 @@ impl SlotTable {
         due
     }
 
-    /// Returns an update for the owner of such a client.
+    /// Returns an update for the owner of a client that [`Self::due`] has listed.
     pub fn renew(&self, id: u64, now: u64) -> Option<(SharedClient, SlotQuestion)> {
         let mut part = self.0.part(id);
         let slots = part.get_mut(&id)?;

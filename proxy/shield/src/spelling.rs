@@ -64,13 +64,15 @@ fn is_plain_path(path: &[u8]) -> bool {
         let mut block = [0; BLOCK];
         let length = rest.len().min(BLOCK);
         block[..length].copy_from_slice(&rest[..length]);
-        let is_odd =
+        let is_special =
             |byte: u8| (byte == b'%') | (byte == b'\\') | (byte == b';') | !byte.is_ascii();
-        let odd = block.iter().fold(false, |odd, byte| odd | is_odd(*byte));
-        let joined = (1..BLOCK).fold(false, |joined, at| {
-            joined | ((block[at - 1] == b'/') & ((block[at] == b'/') | (block[at] == b'.')))
+        let has_special =
+            block.iter().fold(false, |has_special, byte| has_special | is_special(*byte));
+        let has_slash_sequence = (1..BLOCK).fold(false, |has_slash_sequence, at| {
+            has_slash_sequence
+                | ((block[at - 1] == b'/') & ((block[at] == b'/') | (block[at] == b'.')))
         });
-        if odd | joined {
+        if has_special | has_slash_sequence {
             return false;
         }
         if rest.len() <= BLOCK {
@@ -91,7 +93,9 @@ fn resolved_path(plain: &[u8]) -> Option<Vec<u8>> {
     let mut names: Vec<&[u8]> = Vec::new();
     for name in plain.split(|byte| *byte == b'/') {
         match name {
-            b".." => drop(names.pop()),
+            b".." => {
+                names.pop();
+            }
             b"" => {}
             name => names.push(name),
         }

@@ -150,12 +150,12 @@ impl<T> TaskTurns<T> {
             self.abandoned_until.pop_front();
             self.in_flight -= 1;
         }
-        let usual = self.adaptive.usual_latency().unwrap_or_default();
-        let long = self.fixed.is_none().then(|| LONG_MIN.max(usual * LONG_FACTOR));
+        let usual_latency = self.adaptive.usual_latency().unwrap_or_default();
+        let max_age = self.fixed.is_none().then(|| LONG_MIN.max(usual_latency * LONG_FACTOR));
         while let Some(sent) = self.sent.front() {
-            match (sent, long) {
+            match (sent, max_age) {
                 (None, _) => {}
-                (Some(sent), Some(long)) if *sent + long < now => self.in_flight -= 1,
+                (Some(sent), Some(max_age)) if *sent + max_age < now => self.in_flight -= 1,
                 (Some(_), _) => return,
             }
             self.sent.pop_front();

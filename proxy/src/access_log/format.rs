@@ -77,7 +77,10 @@ const FIELDS: [(&str, FieldReader); 23] = [
     ("reason", |entry| untrusted(entry.request.reason.as_deref()?)),
     ("trace", |entry| trusted(entry.request.trace.as_deref()?)),
     // Names of rules are plain text.
-    ("shield", |entry| trusted(&entry.request.shield).filter(|_| !entry.request.shield.is_empty())),
+    ("shield", |entry| {
+        let decisions = &entry.request.shield;
+        if decisions.is_empty() { None } else { trusted(decisions) }
+    }),
 ];
 
 fn trusted_owned<'a>(text: String) -> Option<FieldValue<'a>> {
@@ -254,7 +257,11 @@ impl LogLineFormat {
         for piece in &pieces {
             let TemplatePart::Value(field) = piece else { continue };
             has_field = true;
-            headers.extend(field.header().filter(|name| !headers.contains(*name)).cloned());
+            if let Some(name) = field.header()
+                && !headers.contains(name)
+            {
+                headers.push(name.clone());
+            }
         }
         if has_field {
             Ok(Self { pieces, is_json, headers })

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
-use std::sync::mpsc::{Receiver, SyncSender, TryRecvError, TrySendError, sync_channel};
+use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::thread;
 use std::time::Duration;
 
@@ -129,29 +129,8 @@ fn run(
     let mut block = Vec::with_capacity(WRITE_BYTES);
     let mut is_error_logged = false;
     while let Ok(first) = messages.recv() {
-        let mut next = Ok(first);
-        let mut lines = 0;
-        let mut control = None;
-        // Write all queued lines together.
-        loop {
-            match next {
-                Ok(LogWriterMessage::Line(line)) => {
-                    state.bytes.fetch_sub(line.len(), Relaxed);
-                    block.extend_from_slice(line.as_bytes());
-                    block.push(b'\n');
-                    lines += 1;
-                    if block.len() >= WRITE_BYTES {
-                        break;
-                    }
-                }
-                Ok(other) => {
-                    control = Some(other);
-                    break;
-                }
-                Err(TryRecvError::Empty | TryRecvError::Disconnected) => break,
-            }
-            next = messages.try_recv();
-        }
+        let Batch { lines, control } = gather(first, messages, state, &mut block);
+
         let written = sink.write_all(&block).and_then(|()| sink.flush());
         block.clear();
         match written {
@@ -161,7 +140,8 @@ fn run(
             }
             Err(error) => {
                 state.lines.failed.fetch_add(lines, Relaxed);
-                if !std::mem::replace(&mut is_error_logged, true) {
+                if !is_error_logged {
+                    is_error_logged = true;
                     error!(%error, "Cannot write the access log: lines are lost until this is fixed");
                 }
             }
@@ -178,6 +158,37 @@ fn run(
             Some(LogWriterMessage::Line(_)) | None => {}
         }
     }
+}
+
+/// The messages that one write covers.
+struct Batch {
+    /// The number of lines in the block.
+    lines: u64,
+    /// The control message that ended the batch. It takes effect after the write.
+    control: Option<LogWriterMessage>,
+}
+
+/// Appends queued lines to `block` until it is full, the queue is empty or a control message comes.
+fn gather(
+    first: LogWriterMessage,
+    messages: &Receiver<LogWriterMessage>,
+    state: &QueueState,
+    block: &mut Vec<u8>,
+) -> Batch {
+    let mut lines = 0;
+    for message in std::iter::once(first).chain(messages.try_iter()) {
+        let LogWriterMessage::Line(line) = message else {
+            return Batch { lines, control: Some(message) };
+        };
+        state.bytes.fetch_sub(line.len(), Relaxed);
+        block.extend_from_slice(line.as_bytes());
+        block.push(b'\n');
+        lines += 1;
+        if block.len() >= WRITE_BYTES {
+            break;
+        }
+    }
+    Batch { lines, control: None }
 }
 
 impl LogOutput {

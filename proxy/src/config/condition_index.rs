@@ -29,8 +29,11 @@ impl ConditionSet {
     /// Returns the positions of the conditions for which `is_in` returns true.
     pub(super) fn of<T>(conditions: &[(usize, T)], is_in: impl Fn(&T) -> bool) -> Self {
         let mut set = Self::default();
-        let found = conditions.iter().filter(|(_, condition)| is_in(condition));
-        found.for_each(|(position, _)| set.insert(*position));
+        for (position, condition) in conditions {
+            if is_in(condition) {
+                set.insert(*position);
+            }
+        }
         set
     }
 
@@ -129,7 +132,7 @@ struct PieceFinder {
 pub(crate) struct ClientFindings {
     agent: LatestText,
     host: LatestText,
-    /// The same for its address, which never changes.
+    /// The result for the client's address. The address never changes, so the text is empty.
     networks: LatestText,
 }
 
@@ -258,10 +261,7 @@ impl ConditionIndex {
     /// Returns the conditions without a path, and those that may match this one.
     fn by_path(&self, path: &[u8]) -> ConditionSet {
         let found = self.by_path[usize::from(path.get(1).map_or(0, u8::to_ascii_lowercase))];
-        match self.path_pieces.finds(path) {
-            true => found.or(self.path_pieces.needing),
-            false => found,
-        }
+        if self.path_pieces.finds(path) { found.or(self.path_pieces.needing) } else { found }
     }
 
     /// Leaves out conditions on headers that the request does not have.
@@ -271,12 +271,12 @@ impl ConditionIndex {
         headers: &HeaderMap,
         findings: &ClientFindings,
     ) -> ConditionSet {
-        let mut names = 0;
+        let mut name_bits = 0;
         let mut has_piece = false;
         let mut agent = None;
         let mut agents = 0;
         for (name, value) in headers {
-            names |= name_bit(name);
+            name_bits |= name_bit(name);
             has_piece = has_piece || self.any_header_pieces.finds(value.as_bytes());
             if *name == header::USER_AGENT {
                 agent = Some(value);
@@ -284,7 +284,7 @@ impl ConditionIndex {
             }
         }
         for (bit, needing) in &self.by_header {
-            if names & bit == 0 {
+            if name_bits & bit == 0 {
                 found = found.without(*needing);
             }
         }
@@ -322,9 +322,12 @@ impl PieceFinder {
 fn by_path(all: &[&RequestConditions]) -> Box<[ConditionSet; 256]> {
     let mut table = Box::new([ConditionSet::default(); 256]);
     for (position, conditions) in all.iter().enumerate() {
-        let Some(paths) = conditions.paths.as_ref().filter(|_| position < LAST_BIT) else {
-            table.iter_mut().for_each(|set| set.insert(position));
-            continue;
+        let paths = match &conditions.paths {
+            Some(paths) if position < LAST_BIT => paths,
+            _ => {
+                table.iter_mut().for_each(|set| set.insert(position));
+                continue;
+            }
         };
         for beginning in paths.beginnings() {
             match beginning.get(1) {

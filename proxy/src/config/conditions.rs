@@ -78,13 +78,7 @@ impl RequestConditions {
         let headers = &input.head.headers;
         (self.methods.is_empty() || self.matches_method(&input.head.method))
             && (self.hosts.is_empty() || any_matches_host(&self.hosts, input.host))
-            && self.paths.as_ref().is_none_or(|paths| match self.needs_plain_path {
-                true => paths.matches(&input.path.plain) && input.is_path_plain(),
-                false => {
-                    paths.matches(&input.path.plain)
-                        || input.path.resolved.as_ref().is_some_and(|path| paths.matches(path))
-                }
-            })
+            && self.paths.as_ref().is_none_or(|paths| self.matches_path(paths, input))
             && self
                 .body_over
                 .is_none_or(|max_bytes| content_length(headers).is_some_and(|own| own > max_bytes))
@@ -93,9 +87,7 @@ impl RequestConditions {
             && (self.networks.is_empty()
                 || self.networks.iter().any(|networks| networks.contains(input.client)))
     }
-}
 
-impl RequestConditions {
     /// Returns true if there are no conditions, so every request matches.
     pub(crate) const fn is_empty(&self) -> bool {
         let Self { hosts, paths, queries, methods, headers, networks, body_over, .. } = self;
@@ -111,6 +103,14 @@ impl RequestConditions {
     /// Returns the values that a header may have. Returns `None` if there is no condition on it.
     pub(super) fn header(&self, wanted: &HeaderCondition) -> Option<&TextPatterns> {
         self.headers.iter().find(|(header, _)| header == wanted).map(|(_, values)| values)
+    }
+
+    fn matches_path(&self, paths: &TextPatterns, input: &ConditionInput<'_>) -> bool {
+        if self.needs_plain_path {
+            return paths.matches(&input.path.plain) && input.is_path_plain();
+        }
+        paths.matches(&input.path.plain)
+            || input.path.resolved.as_ref().is_some_and(|path| paths.matches(path))
     }
 
     /// Some applications read a method in any case.

@@ -63,9 +63,11 @@ impl FromStr for CorsOrigin {
         let default_port = if scheme.eq_ignore_ascii_case("https") { ":443" } else { ":80" };
         let value =
             HeaderValue::try_from(origin.strip_suffix(default_port).unwrap_or(&origin)).ok();
-        let value = value.filter(|_| text == "*" || is_origin);
         let what = "is not an origin: use one such as https://app.example or https://*.app.example, without a path, or *";
-        value.map(Self).ok_or_else(|| InvalidText::new(text, what))
+        match value {
+            Some(value) if text == "*" || is_origin => Ok(Self(value)),
+            _ => Err(InvalidText::new(text, what)),
+        }
     }
 }
 
@@ -85,13 +87,15 @@ impl CorsOrigin {
 impl CorsConfig {
     /// Returns the reason if the settings cannot work.
     pub(super) fn fault(&self) -> Option<&'static str> {
-        match () {
-            () if self.origins.is_empty() => Some("has no origins: name at least one"),
-            () if self.allows_all() && self.credentials => Some(
-                "lets every page use the cookies of its visitors: name the origins, or remove credentials",
-            ),
-            () => None,
+        if self.origins.is_empty() {
+            return Some("has no origins: name at least one");
         }
+        if self.allows_all() && self.credentials {
+            return Some(
+                "lets every page use the cookies of its visitors: name the origins, or remove credentials",
+            );
+        }
+        None
     }
 
     fn allows_all(&self) -> bool {

@@ -39,22 +39,21 @@ impl FromStr for RouteHostPattern {
 
     fn from_str(text: &str) -> Result<Self, InvalidText> {
         let lower = text.to_ascii_lowercase();
-        let (name, below) = match lower.strip_prefix("*.") {
+        let (name, is_wildcard) = match lower.strip_prefix("*.") {
             Some(name) => (name, true),
             None => (lower.as_str(), false),
         };
-        let allowed = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
+        let is_host_byte = |b: u8| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'_' | b'.');
         let is_address = name.starts_with('[') && name.ends_with(']');
-        let good = !name.is_empty()
+        let is_valid = !name.is_empty()
             && name.len() <= HOST_MAX_BYTES
-            && (is_address || name.bytes().all(allowed))
+            && (is_address || name.bytes().all(is_host_byte))
             && !name.starts_with('.')
             && !name.ends_with('.');
-        match (good, below) {
-            (false, _) => Err(InvalidText::new(text, NOT_A_HOST)),
-            (true, false) => Ok(Self::Exact(name.into())),
-            (true, true) => Ok(Self::Below(lower[1..].into())),
+        if !is_valid {
+            return Err(InvalidText::new(text, NOT_A_HOST));
         }
+        Ok(if is_wildcard { Self::Below(lower[1..].into()) } else { Self::Exact(name.into()) })
     }
 }
 
@@ -68,17 +67,17 @@ impl FromStr for RoutePathPattern {
     type Err = InvalidText;
 
     fn from_str(text: &str) -> Result<Self, InvalidText> {
-        let (path, below) = match text.strip_suffix("/*") {
+        let (path, is_wildcard) = match text.strip_suffix("/*") {
             Some(path) => (path, true),
             None => (text, false),
         };
-        let good = (path.starts_with('/') || (below && path.is_empty()))
+        let is_valid = (path.starts_with('/') || (is_wildcard && path.is_empty()))
             && !path.contains(['*', '?', '#'])
             && !path.contains(char::is_control);
-        match (normalize_path(path).filter(|_| good), below) {
-            (None, _) => Err(InvalidText::new(text, NOT_A_PATH)),
-            (Some(path), false) => Ok(Self::Exact(path.into())),
-            (Some(path), true) => Ok(Self::Below(path.into())),
+        match normalize_path(path) {
+            Some(path) if is_valid && is_wildcard => Ok(Self::Below(path.into())),
+            Some(path) if is_valid => Ok(Self::Exact(path.into())),
+            _ => Err(InvalidText::new(text, NOT_A_PATH)),
         }
     }
 }
@@ -159,9 +158,10 @@ pub(super) fn any_matches_host(patterns: &[RouteHostPattern], host: &str) -> boo
 /// Returns a host without its port and without the final dot of a full name.
 pub(crate) fn without_port(host: &str) -> &str {
     // An address of IPv6 has colons, and stands in brackets.
-    let end = match host.starts_with('[') {
-        true => host.bytes().position(|byte| byte == b']').map(|end| end + 1),
-        false => host.bytes().position(|byte| byte == b':'),
+    let end = if host.starts_with('[') {
+        host.bytes().position(|byte| byte == b']').map(|end| end + 1)
+    } else {
+        host.bytes().position(|byte| byte == b':')
     };
     let host = end.map_or(host, |end| &host[..end]);
     host.strip_suffix('.').unwrap_or(host)
@@ -191,8 +191,8 @@ pub(crate) fn normalize_path(path: &str) -> Option<Cow<'_, [u8]>> {
     } else {
         bytes.into()
     };
-    let dotted = decoded.split(|b| *b == b'/').any(|name| matches!(name, b"." | b".."));
-    (!dotted).then_some(decoded)
+    let has_dot_segment = decoded.split(|b| *b == b'/').any(|name| matches!(name, b"." | b".."));
+    (!has_dot_segment).then_some(decoded)
 }
 
 /// The longest host in bytes: that of a DNS name.

@@ -150,7 +150,9 @@ impl RouteConfig {
         let RouteOptions { response_timeout, total_timeout, .. } = *options;
         let timeouts = [("response_timeout", response_timeout), ("total_timeout", total_timeout)];
         for (name, length) in timeouts {
-            length.map_or(Ok(()), |HumanDuration(length)| check_timeout(name, length))?;
+            if let Some(HumanDuration(length)) = length {
+                check_timeout(name, length)?;
+            }
         }
         if let Some(why) = options.cors.as_ref().and_then(CorsConfig::fault) {
             return reject(format!("cors of route {name} {why}"));

@@ -107,18 +107,18 @@ impl Match {
 
     /// Returns true if a request could match both routes and neither is more specific.
     fn conflicts_with(&self, other: &Self) -> bool {
-        let methods = self.methods.is_empty()
+        let has_common_method = self.methods.is_empty()
             || other.methods.is_empty()
             || self.methods.iter().any(|method| other.methods.contains(method));
-        let headers = self
+        let has_compatible_headers = self
             .headers
             .iter()
             .all(|(name, value)| other.headers.get(name).is_none_or(|theirs| theirs == value));
         self.rank() == other.rank()
             && self.host == other.host
             && self.path == other.path
-            && methods
-            && headers
+            && has_common_method
+            && has_compatible_headers
     }
 }
 
@@ -161,7 +161,9 @@ struct MatchInput<'a> {
 /// All routes, the most specific first. Results are positions in the original list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RouteTable {
+    /// Each route's conditions, with its position in the original list.
     entries: Vec<(Match, usize)>,
+    /// True if a route has a path. Otherwise the paths of requests are not normalized.
     reads_paths: bool,
 }
 
@@ -293,7 +295,7 @@ fn first_conflict(entries: &[(Match, usize)]) -> Option<(usize, usize)> {
         let values: Vec<_> = one.headers.values().collect();
         let rivals = group.iter().flat_map(|(headers, by_values)| {
             let is_same = headers.iter().copied().eq(one.headers.keys());
-            let same = by_values.get(&values).filter(|_| is_same);
+            let same = if is_same { by_values.get(&values) } else { None };
             let others = (!is_same).then(|| by_values.values()).into_iter().flatten();
             same.into_iter().chain(others).flatten().copied()
         });

@@ -81,9 +81,10 @@ impl FromStr for SessionCookie {
                 }
                 "path" => {
                     let is_plain = value.bytes().all(|b| b.is_ascii_graphic());
-                    path = Some(value)
-                        .filter(|path| path.starts_with('/') && is_plain)
-                        .ok_or_else(|| bad("Path", "begin it with /, without spaces"))?;
+                    if !value.starts_with('/') || !is_plain {
+                        return Err(bad("Path", "begin it with /, without spaces"));
+                    }
+                    path = value;
                 }
                 "samesite" => {
                     let known = SAME_SITE.into_iter().find(|one| one.eq_ignore_ascii_case(value));

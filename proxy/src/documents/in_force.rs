@@ -106,7 +106,16 @@ impl DocumentsInForce {
             watched.follow(files);
         }
         let (chosen, newest) = built?;
-        let rejected = chosen.rejected.iter().map(|(name, why)| {
+        self.record_rejected(&chosen.rejected, &newest);
+
+        let (settings, mut built) = chosen.built;
+        built.config.set_rejected_documents(chosen.rejected.len());
+        Ok(NextConfig { settings, built, documents: Arc::new(chosen.documents) })
+    }
+
+    /// Replaces the list of rejected documents, and logs each revision that is new on it.
+    fn record_rejected(&mut self, errors: &BTreeMap<DocumentName, UserError>, newest: &Documents) {
+        let rejected = errors.iter().map(|(name, why)| {
             let revision = newest.by_name.get(name).map(|one| one.revision);
             (name.clone(), (revision, why.line()))
         });
@@ -116,9 +125,6 @@ impl DocumentsInForce {
                 error!(document = %name, why, "The newest version of this document was rejected; the old one stays in force");
             }
         }
-        let (settings, mut built) = chosen.built;
-        built.config.set_rejected_documents(chosen.rejected.len());
-        Ok(NextConfig { settings, built, documents: Arc::new(chosen.documents) })
     }
 
     /// Returns the configuration with the chosen documents, and the newest documents.

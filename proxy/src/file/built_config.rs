@@ -181,27 +181,7 @@ impl ProxySettings {
         let mut configs: Vec<RouteConfig> = Vec::with_capacity(routes.len());
         let mut names = HashMap::new();
         for route in routes {
-            let section = &route.value;
-            let mut config = route.build(RouteSection::route)?;
-            if let RouteDestination::Pool(pool) = &config.to
-                && !plan.pools.contains_key(pool)
-            {
-                let failure =
-                    UserError::new(format!("there is no pool {pool}")).at(route.position());
-                let known = plan.pools.keys().map(JobName::as_str);
-                let hint = "add it with its servers under pools";
-                return Err(suggest(failure, pool.as_str(), known, Some(hint)));
-            }
-            config.document = document_name(route.file()).map(Into::into);
-            let lookup = section.lookup.as_ref();
-            config.lookup = lookup.map(|name| known_lookup(name, plan)).transpose()?;
-            if let Some(script) = &section.script {
-                let text = script.build(|script| self.texts.read(script))?.into();
-                let name = script.value.display().to_string().into();
-                config.script = Some(ScriptConfig { name, text });
-            }
-            let auth = section.auth.as_ref();
-            config.auth = auth.map(|names| accepted_auth(names, &plan.auth)).transpose()?;
+            let config = self.route_config(route, plan)?;
             let earlier = *names.entry(config.name.clone()).or_insert(configs.len());
             // Routes for the same requests are duplicates, and their error is not about the names.
             if configs.get(earlier).is_some_and(|earlier| earlier.matches != config.matches) {
@@ -213,6 +193,35 @@ impl ProxySettings {
             configs.push(config);
         }
         Ok(configs)
+    }
+
+    /// Builds one route, and resolves the pool, lookup, script and auth methods that it names.
+    fn route_config(
+        &self,
+        route: &Spanned<RouteSection>,
+        plan: &ServicePlan,
+    ) -> Result<RouteConfig, UserError> {
+        let section = &route.value;
+        let mut config = route.build(RouteSection::route)?;
+        if let RouteDestination::Pool(pool) = &config.to
+            && !plan.pools.contains_key(pool)
+        {
+            let failure = UserError::new(format!("there is no pool {pool}")).at(route.position());
+            let known = plan.pools.keys().map(JobName::as_str);
+            let hint = "add it with its servers under pools";
+            return Err(suggest(failure, pool.as_str(), known, Some(hint)));
+        }
+        config.document = document_name(route.file()).map(Into::into);
+        let lookup = section.lookup.as_ref();
+        config.lookup = lookup.map(|name| known_lookup(name, plan)).transpose()?;
+        if let Some(script) = &section.script {
+            let text = script.build(|script| self.texts.read(script))?.into();
+            let name = script.value.display().to_string().into();
+            config.script = Some(ScriptConfig { name, text });
+        }
+        let auth = section.auth.as_ref();
+        config.auth = auth.map(|names| accepted_auth(names, &plan.auth)).transpose()?;
+        Ok(config)
     }
 
     /// Sets timeouts and limits. Those for held requests are flags, too, and override the sections.
@@ -250,9 +259,10 @@ fn known_lookup(name: &Spanned<String>, plan: &ServicePlan) -> Result<Box<str>, 
     if known.contains(&name.value.as_str()) {
         return Ok(name.value.as_str().into());
     }
-    let why = match known.is_empty() {
-        true => "the file has no lookups".to_owned(),
-        false => format!("the lookups are {}", known.join(", ")),
+    let why = if known.is_empty() {
+        "the file has no lookups".to_owned()
+    } else {
+        format!("the lookups are {}", known.join(", "))
     };
     let failure = UserError::new(format!("there is no lookup {:?}", name.value)).because(why);
     Err(suggest(failure, &name.value, known, None).at(name.position()))

@@ -173,7 +173,8 @@ impl RemoteTexts {
         let mut has_failed = false;
         while let Err(failure) = self.fetch_once(&text).await {
             let why = failure.line();
-            if !std::mem::replace(&mut has_failed, true) {
+            if !has_failed {
+                has_failed = true;
                 warn!(%url, why, "Cannot fetch a text of the configuration; what needs it keeps its former version");
             }
             if let Some(fetch) = self.state().fetches.get_mut(sha256) {
@@ -238,20 +239,26 @@ impl RemoteTexts {
         let before = std::mem::replace(&mut state.in_force, requested.clone());
         drop(state);
         let TextStorage::Folder(folder) = &self.storage else { return };
-        before.difference(&requested).for_each(|sha256| touch(&folder.join(sha256)));
-        for file in fs::read_dir(folder).into_iter().flatten().flatten() {
-            let is_in_force =
-                file.file_name().to_str().is_some_and(|name| requested.contains(name));
-            let used = file.metadata().and_then(|data| data.modified());
-            let is_old = used.is_ok_and(|used| used.elapsed().is_ok_and(|since| since > RETENTION));
-            if is_old && !is_in_force {
-                drop(fs::remove_file(file.path()));
-            }
+        for sha256 in before.difference(&requested) {
+            touch(&folder.join(sha256));
         }
+        remove_expired(folder, &requested);
     }
 
     fn state(&self) -> MutexGuard<'_, TextState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Removes the stored texts that are not in force and were not used for `RETENTION`.
+fn remove_expired(folder: &Path, in_force: &BTreeSet<String>) {
+    for file in fs::read_dir(folder).into_iter().flatten().flatten() {
+        let is_in_force = file.file_name().to_str().is_some_and(|name| in_force.contains(name));
+        let used = file.metadata().and_then(|data| data.modified());
+        let is_old = used.is_ok_and(|used| used.elapsed().is_ok_and(|since| since > RETENTION));
+        if is_old && !is_in_force {
+            drop(fs::remove_file(file.path()));
+        }
     }
 }
 

@@ -121,7 +121,9 @@ impl ProxySettings {
         let remote: Vec<RemoteText> = remote.collect();
         if !remote.is_empty() {
             // This begins all fetches at once.
-            remote.iter().for_each(|text| drop(file.remote.read(text)));
+            for text in &remote {
+                drop(file.remote.read(text));
+            }
             let fetched = file.remote.wait(FETCH_TIMEOUT);
             block_in_place(|| Handle::current().block_on(fetched));
         }
@@ -153,11 +155,12 @@ impl ProxySettings {
 
     /// Returns the first address with a port. It names the proxy in other processes.
     pub(crate) fn listen(&self) -> SocketAddr {
-        let ported = self.listeners().into_iter().find_map(|listener| match listener.address {
-            ListenAddress::Tcp(address) => Some(address),
-            ListenAddress::Unix { .. } => None,
-        });
-        ported.unwrap_or_else(|| local(None, 8080))
+        let tcp_address =
+            self.listeners().into_iter().find_map(|listener| match listener.address {
+                ListenAddress::Tcp(address) => Some(address),
+                ListenAddress::Unix { .. } => None,
+            });
+        tcp_address.unwrap_or_else(|| local(None, 8080))
     }
 
     /// Returns all listeners for requests.
@@ -186,11 +189,14 @@ impl ProxySettings {
         let FileSections { routes: Some(routes), jobs, .. } = &self.args.sections else {
             return [self.job()].into();
         };
-        let routed = routes.iter().filter_map(|route| route.value.job.as_ref());
+        let route_jobs = routes.iter().filter_map(|route| route.value.job.as_ref());
+        let mut names: BTreeSet<JobName> = route_jobs.map(|Text(job)| job.clone()).collect();
         // A script may choose any job that the file names.
         let has_script = routes.iter().any(|route| route.value.script.is_some());
-        let named = jobs.keys().filter(|_| has_script);
-        routed.chain(named).map(|Text(job)| job.clone()).collect()
+        if has_script {
+            names.extend(jobs.keys().map(|Text(job)| job.clone()));
+        }
+        names
     }
 
     /// Returns the job of a proxy without routes.

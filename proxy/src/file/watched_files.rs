@@ -51,17 +51,19 @@ impl WatchedFiles {
 
     /// Returns true if a file has changed since it was read, and is complete: it did not change
     /// between two calls.
-    pub(crate) fn have_changed(&mut self) -> bool {
+    pub(crate) fn poll_changes(&mut self) -> bool {
         // A missing file is being replaced.
         let stamp = |(path, seen): (&PathBuf, &Option<FileStamp>)| {
             (path.clone(), FileStamp::at(path).or(*seen))
         };
-        let now: BTreeMap<_, _> = self.seen.iter().map(stamp).collect();
-        if now == self.seen {
+        let stamps: BTreeMap<_, _> = self.seen.iter().map(stamp).collect();
+        if stamps == self.seen {
             self.changing = None;
             return false;
         }
-        self.changing.replace(now.clone()) == Some(now)
+        let is_stable = self.changing.as_ref() == Some(&stamps);
+        self.changing = Some(stamps);
+        is_stable
     }
 }
 
@@ -85,26 +87,26 @@ mod tests {
         write(&script, "one").unwrap();
         let mut files = WatchedFiles::new(Some(&config));
         files.follow(named(&script));
-        assert!(!files.have_changed());
+        assert!(!files.poll_changes());
 
         write(&script, "two!").unwrap();
-        assert!(!files.have_changed(), "it may still be written");
+        assert!(!files.poll_changes(), "it may still be written");
         write(&script, "two, three").unwrap();
-        assert!(!files.have_changed());
-        assert!(files.have_changed());
+        assert!(!files.poll_changes());
+        assert!(files.poll_changes());
         files.mark_read();
-        assert!(!files.have_changed() && !files.have_changed());
+        assert!(!files.poll_changes() && !files.poll_changes());
 
         remove_file(&config).unwrap();
-        assert!(!files.have_changed() && !files.have_changed());
+        assert!(!files.poll_changes() && !files.poll_changes());
         write(&config, "another").unwrap();
-        assert!(!files.have_changed() && files.have_changed());
+        assert!(!files.poll_changes() && files.poll_changes());
         files.mark_read();
 
         files.follow(named(&other));
         write(&script, "nobody reads this").unwrap();
-        assert!(!files.have_changed() && !files.have_changed());
+        assert!(!files.poll_changes() && !files.poll_changes());
         write(&other, "new").unwrap();
-        assert!(!files.have_changed() && files.have_changed());
+        assert!(!files.poll_changes() && files.poll_changes());
     }
 }

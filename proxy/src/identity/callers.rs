@@ -37,7 +37,7 @@ pub(crate) fn check(
     head: &Parts,
     callers: &KnownCallers,
 ) -> Result<Option<Rc<Caller>>, CheckError> {
-    let mut failed = None;
+    let mut best_error = None;
     let mut keys = Vec::new();
     for method in auth.methods.iter().filter(|method| !is_service(method)) {
         let found = match method.from.find(head) {
@@ -49,14 +49,14 @@ pub(crate) fn check(
         match found {
             Ok(caller) => return Ok(Some(caller)),
             Err(error) => {
-                if let Some(known) = outdated_keys(method, &error) {
-                    keys.push(known.clone());
+                if let Some(token_keys) = outdated_keys(method, &error) {
+                    keys.push(token_keys.clone());
                 }
-                failed = Some(more_specific(failed, error));
+                best_error = Some(more_specific(best_error, error));
             }
         }
     }
-    match failed {
+    match best_error {
         Some(error) => Err(CheckError { error, keys }),
         None if auth.allows_anonymous => Ok(None),
         None => Err(CheckError { error: missing(auth), keys }),
@@ -146,9 +146,10 @@ impl Caller {
 
     /// Returns a claim. The names of headers have no letter case.
     fn claim(&self, name: &str) -> Option<&Value> {
-        match is_service(&self.method) {
-            true => self.claims.get(&*name.to_ascii_lowercase()),
-            false => self.claims.get(name),
+        if is_service(&self.method) {
+            self.claims.get(&*name.to_ascii_lowercase())
+        } else {
+            self.claims.get(name)
         }
     }
 
@@ -210,6 +211,17 @@ impl Caller {
             headers.insert(ASSERTION, signed.value.clone());
             return;
         }
+
+        let claims = self.assertion_claims(verified, job);
+        let assertion =
+            HeaderValue::try_from(signer.sign(claims)).expect("a token is visible text");
+        headers.insert(ASSERTION, assertion.clone());
+        *latest =
+            Some(SignedAssertion { job: job.clone(), value: assertion, signed_at: Instant::now() });
+    }
+
+    /// Returns the claims of an assertion for the tasks of `job`.
+    fn assertion_claims(&self, verified: &VerifiedHeaders, job: &JobName) -> Claims {
         let mut claims = Claims::new();
         let named = verified.claims().iter().map(|(claim, _)| &**claim).chain(["sub"]);
         for claim in named {
@@ -221,11 +233,7 @@ impl Caller {
         {
             claims.insert(claim.to_owned(), value.into());
         }
-        let assertion =
-            HeaderValue::try_from(signer.sign(claims)).expect("a token is visible text");
-        headers.insert(ASSERTION, assertion.clone());
-        *latest =
-            Some(SignedAssertion { job: job.clone(), value: assertion, signed_at: Instant::now() });
+        claims
     }
 }
 
@@ -258,6 +266,7 @@ fn claim_text(value: &Value) -> Option<HeaderValue> {
 #[derive(Default)]
 pub(crate) struct KnownCallers(RefCell<HashMap<Credential, (Rc<Caller>, Instant)>>);
 
+/// The name of an auth method, and the token or API key that a client has sent for it.
 type Credential = (Arc<str>, Box<[u8]>);
 
 /// The most callers to remember. Each takes a few kilobytes, and all of them are forgotten when

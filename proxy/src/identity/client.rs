@@ -82,8 +82,12 @@ impl ClientInfo {
             if index == 0 {
                 let proto = proto.as_ref().and_then(|proto| proto.to_str().ok());
                 let host = host.as_ref().and_then(|host| host.to_str().ok());
-                proto.into_iter().for_each(|proto| prefix.extend([";proto=", proto]));
-                host.into_iter().for_each(|host| prefix.extend([";host=", &*quoted(host)]));
+                if let Some(proto) = proto {
+                    prefix.extend([";proto=", proto]);
+                }
+                if let Some(host) = host {
+                    prefix.extend([";host=", &*quoted(host)]);
+                }
             }
             prefix.push_str(", ");
             write!(x_for, "{hop}, ").expect("writing to a string does not fail");

@@ -94,14 +94,14 @@ fn read_forwarded(headers: &HeaderMap, proxies: &TrustedProxies) -> (ForwardedIn
         let entries = entries.map(<[u8]>::trim_ascii).filter(|entry| !entry.is_empty());
         is_valid &= follow(entries.map(address), proxies, &mut info.hops);
     }
-    for (name, read, to) in [
-        (X_FORWARDED_PROTO, proto as fn(&[u8]) -> _, &mut info.proto),
-        (X_FORWARDED_HOST, host, &mut info.host),
-    ] {
-        if is_trusted(&name) && headers.contains_key(&name) {
-            *to = single(headers, &name).and_then(read);
-            is_valid &= to.is_some();
-        }
+
+    if is_trusted(&X_FORWARDED_PROTO) && headers.contains_key(X_FORWARDED_PROTO) {
+        info.proto = single(headers, &X_FORWARDED_PROTO).and_then(proto);
+        is_valid &= info.proto.is_some();
+    }
+    if is_trusted(&X_FORWARDED_HOST) && headers.contains_key(X_FORWARDED_HOST) {
+        info.host = single(headers, &X_FORWARDED_HOST).and_then(host);
+        is_valid &= info.host.is_some();
     }
     (info, is_valid)
 }
@@ -115,9 +115,12 @@ fn follow(
 ) -> bool {
     let mut is_valid = true;
     for entry in entries {
-        let Some(address) = entry.filter(|_| hops.len() < HOPS_MAX) else {
-            is_valid = false;
-            break;
+        let address = match entry {
+            Some(address) if hops.len() < HOPS_MAX => address,
+            _ => {
+                is_valid = false;
+                break;
+            }
         };
         hops.push(address);
         if !proxies.trusts(address) {
@@ -146,14 +149,16 @@ fn proto(text: &[u8]) -> Option<HeaderValue> {
 }
 
 fn host(text: &[u8]) -> Option<HeaderValue> {
-    let is_valid = !text.is_empty() && is_host(text);
-    HeaderValue::from_bytes(text).ok().filter(|_| is_valid)
+    if text.is_empty() || !is_host(text) {
+        return None;
+    }
+    HeaderValue::from_bytes(text).ok()
 }
 
 /// Returns the value of a header that occurs exactly once.
 fn single<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Option<&'a [u8]> {
     let mut lines = headers.get_all(name).iter();
-    let line = lines.next().filter(|_| lines.next().is_none())?;
+    let (line, None) = (lines.next()?, lines.next()) else { return None };
     Some(line.as_bytes().trim_ascii())
 }
 
@@ -176,7 +181,7 @@ fn pair<'a>(element: &'a [u8], name: &str) -> Option<&'a [u8]> {
         let has_name = pair[..at].trim_ascii().eq_ignore_ascii_case(name.as_bytes());
         has_name.then(|| pair[at + 1..].trim_ascii())
     });
-    let value = values.next().filter(|_| values.next().is_none())?;
+    let (value, None) = (values.next()?, values.next()) else { return None };
     value.strip_prefix(b"\"").map_or(Some(value), |rest| rest.strip_suffix(b"\""))
 }
 

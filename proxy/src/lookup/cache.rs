@@ -41,6 +41,7 @@ pub(crate) struct Cache {
     /// The keys whose last query failed.
     backoffs: HashMap<Box<[u8]>, KeyBackoff>,
     bytes: usize,
+    /// The number for the next cached answer in `order`.
     next: u64,
     stats: LookupStats,
 }
@@ -63,6 +64,7 @@ struct KeyBackoff {
 
 #[derive(Debug)]
 struct PendingQuery {
+    /// When the first request began to wait.
     since: Instant,
     /// The time of the query, once it has begun.
     queried_at: Option<Instant>,
@@ -168,14 +170,15 @@ impl Cache {
         since: Option<Instant>,
         fault: LookupError,
     ) -> Result<Arc<[u8]>, LookupError> {
-        *match fault {
+        let counter = match fault {
             LookupError::NotFound | LookupError::NotCached => return Err(fault),
             LookupError::TwoAnswers => &mut self.stats.two,
             LookupError::BadLength(_) => &mut self.stats.length,
             LookupError::Unavailable(_) => &mut self.stats.down,
             LookupError::TimedOut => &mut self.stats.late,
             LookupError::QueueFull => &mut self.stats.busy,
-        } += 1;
+        };
+        *counter += 1;
         let Some(CachedAnswer { answer: Some(answer), since, .. }) = self.entry(key, since) else {
             return Err(fault);
         };
@@ -231,15 +234,25 @@ impl Cache {
             }
             _ => {}
         }
-        let waiting = self.queries.remove(key).map(|query| query.waiting);
-        for (sender, since) in waiting.into_iter().flatten() {
+        self.finish_query(key, &answer, queried_at);
+        true
+    }
+
+    /// Removes a pending query, and sends its answer to the waiting requests.
+    fn finish_query(
+        &mut self,
+        key: &[u8],
+        answer: &Result<Translation, LookupError>,
+        queried_at: Instant,
+    ) {
+        let Some(query) = self.queries.remove(key) else { return };
+        for (sender, since) in query.waiting {
             // After the last repetition the answer may still be too old for this request.
             let is_late = since.is_some_and(|since| queried_at < since);
             let answer = if is_late { Err(LookupError::TimedOut) } else { answer.clone() };
             // The request may have ended.
             let _unsent = sender.send(answer);
         }
-        true
     }
 
     /// Removes one key. Later requests get a new answer from the table.

@@ -233,9 +233,9 @@ pub struct CounterTotals {
 impl CounterTotals {
     pub(crate) fn new(
         workers: Arc<[Arc<Counters>]>,
-        known: impl Fn() -> ProxyStats + Send + Sync + 'static,
+        config_stats: impl Fn() -> ProxyStats + Send + Sync + 'static,
     ) -> Self {
-        Self { workers, config_stats: Arc::new(known) }
+        Self { workers, config_stats: Arc::new(config_stats) }
     }
 
     /// Adds up all statistics. Each value is correct, but two values may differ by a request in

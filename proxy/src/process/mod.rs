@@ -127,7 +127,11 @@ fn extend_grace_on_interrupt(patient: CancellationToken) -> Result<(), UserError
     let mut interrupt = signal(SignalKind::interrupt())
         .map_err(|error| UserError::new("cannot listen for signals").because(error))?;
     // It ends with the process.
-    drop(tokio::spawn(async move { interrupt.recv().await.inspect(|()| patient.cancel()) }));
+    drop(tokio::spawn(async move {
+        if interrupt.recv().await.is_some() {
+            patient.cancel();
+        }
+    }));
     Ok(())
 }
 

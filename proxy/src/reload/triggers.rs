@@ -72,7 +72,7 @@ impl ConfigReload {
                 () = self.documents.changed() => cause = ReloadCause::Documents,
                 () = self.file.remote.arrived() => cause = ReloadCause::Text,
                 _ = ticks.tick() => {
-                    if !self.watched.have_changed() {
+                    if !self.watched.poll_changes() {
                         continue;
                     }
                 }

@@ -20,10 +20,10 @@ pub(super) struct SeenPurges {
     document: Option<(u64, u64)>,
     /// Counts the purges.
     number: u64,
-    /// The newest of them.
+    /// The newest purges, oldest first.
     recent: VecDeque<Purge>,
     /// The number of purges that finished sweeps have applied.
-    swept: u64,
+    swept_count: u64,
     /// Takes the purges that tasks ask for, so that other proxies learn of them.
     own: Option<mpsc::Sender<Purge>>,
 }
@@ -53,6 +53,12 @@ impl SeenPurges {
         }
     }
 
+    /// Records that purges were missed. They could match any response, so all responses are purged.
+    fn add_unknown(&mut self) {
+        self.number += 1;
+        self.recent.clear();
+    }
+
     /// Returns the purges after the first `number`. Returns `None` if some are not known any more.
     fn since(&self, number: u64) -> Option<impl Iterator<Item = &Purge>> {
         let new = usize::try_from(self.number - number).unwrap_or(usize::MAX);
@@ -66,7 +72,7 @@ impl SeenPurges {
 
     /// Returns true if a response is purged, but the sweep for that purge has not finished.
     pub(super) fn is_purging(&self, key: &[u8], head: &StoredHead) -> bool {
-        self.has_purged_since(self.swept, key, head)
+        self.has_purged_since(self.swept_count, key, head)
     }
 }
 
@@ -89,14 +95,10 @@ impl ResponseCache {
             return;
         }
         let (known_cluster, known) = known.unwrap_or((cluster, 0));
-        let log = text.parse::<PurgeLog>().ok().filter(|_| known_cluster == cluster);
+        let log = if known_cluster == cluster { text.parse::<PurgeLog>().ok() } else { None };
         match log.and_then(|log| log.since(known, *version)) {
             Some(new) => new.into_iter().for_each(|purge| seen.add(purge)),
-            None => {
-                // A missed purge could match any response.
-                seen.number += 1;
-                seen.recent.clear();
-            }
+            None => seen.add_unknown(),
         }
     }
 
@@ -134,10 +136,10 @@ impl ResponseCache {
         let _guard = self.0.sweep_lock.lock().await;
         let (purges, number) = {
             let seen = &self.invalidations().purges;
-            if seen.swept == seen.number {
+            if seen.swept_count == seen.number {
                 return;
             }
-            (seen.since(seen.swept).map(|new| new.cloned().collect::<Vec<_>>()), seen.number)
+            (seen.since(seen.swept_count).map(|new| new.cloned().collect::<Vec<_>>()), seen.number)
         };
         let cache = self.clone();
         // A large cache takes some milliseconds.
@@ -151,7 +153,7 @@ impl ResponseCache {
                 .retain(|key, entry| !entry.variants.iter().any(|stored| is_purged(key, stored)));
         };
         drop(spawn_blocking(sweep).await);
-        self.invalidations().purges.swept = number;
+        self.invalidations().purges.swept_count = number;
     }
 }
 

@@ -30,7 +30,7 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Default)]
 struct Shard {
     numbers: HashMap<Box<[u8]>, Count>,
-    swept: Option<Instant>,
+    swept_at: Option<Instant>,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -52,7 +52,7 @@ impl SharedCounts {
             count.number = count.number.saturating_add(by);
             return count.number;
         }
-        if by > 0 && shard.has_capacity(now) {
+        if by > 0 && shard.try_make_space(now) {
             shard.numbers.insert(name.into(), Count { number: by, expires_at: now + window });
         }
         by
@@ -76,13 +76,14 @@ impl SharedCounts {
 }
 
 impl Shard {
-    fn has_capacity(&mut self, now: Instant) -> bool {
+    /// Removes expired counters if the shard is full. Returns true if a new counter fits.
+    fn try_make_space(&mut self, now: Instant) -> bool {
         let capacity = NAMES_MAX / SHARDS;
         if self.numbers.len() < capacity {
             return true;
         }
-        if self.swept.is_none_or(|swept| now.duration_since(swept) >= SWEEP_INTERVAL) {
-            self.swept = Some(now);
+        if self.swept_at.is_none_or(|swept_at| now.duration_since(swept_at) >= SWEEP_INTERVAL) {
+            self.swept_at = Some(now);
             self.numbers.retain(|_, count| count.expires_at > now);
         }
         self.numbers.len() < capacity

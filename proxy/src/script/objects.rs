@@ -137,17 +137,17 @@ fn request_fields(lua: &Lua, lent: &Rc<LentMessages>, map: &Function) -> Result<
     }
     let headers = headers(lua, lent, Side::Request, map)?;
     getters.set("headers", lua.create_function(move |_, ()| Ok(headers.clone()))?)?;
-    let own = Rc::clone(lent);
+    let messages = Rc::clone(lent);
     let set_job = move |_: &Lua, job: String| {
-        own.request(|request| {
+        messages.request(|request| {
             request.chosen = Some(job);
             Ok(())
         })
     };
     setters.set("job", lua.create_function(set_job)?)?;
-    let own = Rc::clone(lent);
+    let messages = Rc::clone(lent);
     let set_cache_key = move |_: &Lua, key: Option<LuaString>| {
-        own.request(|request| {
+        messages.request(|request| {
             request.cache_key = key.map(|key| key.as_bytes().to_vec());
             Ok(())
         })
@@ -169,13 +169,13 @@ fn response_fields(lua: &Lua, lent: &Rc<LentMessages>, map: &Function) -> Result
     let setters = lua.create_table()?;
     let headers = headers(lua, lent, Side::Response, map)?;
     getters.set("headers", lua.create_function(move |_, ()| Ok(headers.clone()))?)?;
-    let own = Rc::clone(lent);
-    let status = move |_: &Lua, ()| own.response(|response| Ok(response.status.as_u16()));
+    let messages = Rc::clone(lent);
+    let status = move |_: &Lua, ()| messages.response(|response| Ok(response.status.as_u16()));
     getters.set("status", lua.create_function(status)?)?;
-    let own = Rc::clone(lent);
+    let messages = Rc::clone(lent);
     let set_status = move |_: &Lua, status: u16| {
         let status = final_status(status).map_err(Error::runtime)?;
-        own.response(|response| {
+        messages.response(|response| {
             // The body is on its way already.
             if has_body(status) != has_body(response.status) {
                 return Err(Error::runtime(format!(
@@ -248,7 +248,8 @@ fn has_body(status: StatusCode) -> bool {
 
 /// Checks the status of a response, which is no interim one.
 pub(super) fn final_status(status: u16) -> std::result::Result<StatusCode, String> {
-    let valid = StatusCode::from_u16(status).ok().filter(|_| (200..600).contains(&status));
+    let valid =
+        StatusCode::from_u16(status).ok().filter(|code| (200..600).contains(&code.as_u16()));
     valid.ok_or_else(|| format!("{status} is no status of a response: use 200 to 599"))
 }
 

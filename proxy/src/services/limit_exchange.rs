@@ -154,9 +154,9 @@ async fn renew_slots(tables: Weak<LimitTables>) {
         let Some(tables) = tables.upgrade() else { return };
         let Some(peers) = tables.peers() else { return };
         let generation = Some(peers.slicelet.generation());
-        let is_changed = std::mem::replace(&mut known, generation) != generation;
-        if is_changed || Instant::now() >= next {
-            tables.renew_slots(peers, is_changed).await;
+        let has_new_owners = std::mem::replace(&mut known, generation) != generation;
+        if has_new_owners || Instant::now() >= next {
+            tables.renew_slots(peers, has_new_owners).await;
             next = Instant::now() + RENEWAL_INTERVAL;
         }
     }
@@ -219,45 +219,62 @@ async fn run_link(
                     missing.insert(LimitsClient::with_interceptor(channel, connector.authorize()))
                 }
             };
-            let mut request = pb::LendRequest::default();
-            for question in &batch {
-                match &question.query {
-                    LimitQuery::Requests(query, _) => request.questions.push(query.clone()),
-                    LimitQuery::Slots(query, _) => request.slots.push(write_slots(query, number)),
-                }
-            }
+            let request = lend_request(&batch, number);
             Some(client.lend(request).await.ok()?.into_inner())
         };
         match timeout(CALL_TIMEOUT, call).await.ok().flatten() {
             Some(reply) => {
                 backoff.reset();
-                let mut answers = reply.answers.iter();
-                let mut slots = reply.slots.iter();
-                for question in batch.drain(..) {
-                    // If an answer comes late, the request has gone on without it.
-                    match question.query {
-                        LimitQuery::Requests(_, reply) => {
-                            answers.next().map(|answer| {
-                                let pb::LimitAnswer { lent, retry_in_ns, full_in_ns } = *answer;
-                                let retry_in = retry_in_ns;
-                                let full_in = full_in_ns;
-                                reply.send(LoanAnswer { lent, retry_in, full_in })
-                            });
-                        }
-                        LimitQuery::Slots(query, reply) => {
-                            // An owner of an earlier version returns no slots. Then each proxy
-                            // counts for itself, and gets all slots that it wants.
-                            let lent = slots.next().copied().unwrap_or(query.question.wanted);
-                            tables.upgrade().inspect(|tables| tables.note_slots(query, lent));
-                            reply.map(|reply| reply.send(()));
-                        }
-                    }
-                }
+                deliver_answers(&reply, &mut batch, &tables);
             }
             None => {
                 batch.clear();
                 client = None;
                 down_until = Some(Instant::now() + backoff.pause());
+            }
+        }
+    }
+}
+
+/// Builds the call for a batch of questions. `number` identifies this proxy to the owner.
+fn lend_request(batch: &[PeerQuestion], number: u64) -> pb::LendRequest {
+    let mut request = pb::LendRequest::default();
+    for question in batch {
+        match &question.query {
+            LimitQuery::Requests(query, _) => request.questions.push(query.clone()),
+            LimitQuery::Slots(query, _) => request.slots.push(write_slots(query, number)),
+        }
+    }
+    request
+}
+
+/// Empties the batch, and sends each answer to the request that waits for it.
+fn deliver_answers(
+    reply: &pb::LendReply,
+    batch: &mut Vec<PeerQuestion>,
+    tables: &Weak<LimitTables>,
+) {
+    let mut answers = reply.answers.iter();
+    let mut slots = reply.slots.iter();
+    for question in batch.drain(..) {
+        // If an answer comes late, the request has gone on without it.
+        match question.query {
+            LimitQuery::Requests(_, sender) => {
+                if let Some(&pb::LimitAnswer { lent, retry_in_ns, full_in_ns }) = answers.next() {
+                    let answer = LoanAnswer { lent, retry_in: retry_in_ns, full_in: full_in_ns };
+                    sender.send(answer).ok();
+                }
+            }
+            LimitQuery::Slots(query, sender) => {
+                // An owner of an earlier version returns no slots. Then each proxy
+                // counts for itself, and gets all slots that it wants.
+                let lent = slots.next().copied().unwrap_or(query.question.wanted);
+                if let Some(tables) = tables.upgrade() {
+                    tables.note_slots(query, lent);
+                }
+                if let Some(sender) = sender {
+                    sender.send(()).ok();
+                }
             }
         }
     }

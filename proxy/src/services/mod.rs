@@ -239,9 +239,9 @@ impl ProxyServices {
             services.flags = following.follower.flags();
         }
         services.log = only(&started.log);
-        let shared = plan.traces.as_ref().map(|(_, share)| *share);
+        let trace_share = plan.traces.as_ref().map(|(_, share)| *share);
         services.traces =
-            only(&started.spans).zip(shared).map(|(sink, share)| TraceConfig { share, sink });
+            only(&started.spans).zip(trace_share).map(|(sink, share)| TraceConfig { share, sink });
         services.limits = Arc::clone(&self.limits);
         services.llm = Arc::clone(&self.llm);
         services.cache = only(&started.cache);
@@ -306,7 +306,7 @@ impl ProxyServices {
         if self.purge_follower.as_ref().is_some_and(is_followed) {
             return;
         }
-        let followed = cache.clone();
+        let purged_cache = cache.clone();
         let mut newest = documents.clone();
         let assigners = config.assigners.clone();
         let connector = self.connector.clone();
@@ -315,7 +315,7 @@ impl ProxyServices {
         following.spawn(async move {
             loop {
                 let documents = Arc::clone(&newest.borrow_and_update());
-                followed.follow_purges(&documents).await;
+                purged_cache.follow_purges(&documents).await;
                 if newest.changed().await.is_err() {
                     return;
                 }
@@ -351,6 +351,7 @@ impl ProxyServices {
     /// this one.
     pub async fn stop(mut self) {
         if let Some(PurgeFollower { cache, reports, .. }) = self.purge_follower {
+            // Replacing the queue closes the old one, so its task sends the rest and ends.
             drop(cache.own_purges());
             drop(timeout(PURGE_FLUSH_TIMEOUT, reports).await);
         }

@@ -54,6 +54,7 @@ pub struct ServerPool {
 struct PoolHealth {
     pool: JobName,
     servers: PoolServers,
+    /// The generation number of the latest assignment.
     number: u64,
     hub: Hub,
     publish_servers: watch::Sender<Arc<PoolServers>>,
@@ -191,11 +192,19 @@ impl PoolHealth {
             }
             _ => {}
         }
+
         self.number += 1;
+        self.hub.publish(Arc::new(self.assignment()), None);
+        self.publish_servers.send_replace(Arc::new(self.servers.clone()));
+    }
+
+    /// Builds an assignment in which each server that may get requests serves every key.
+    fn assignment(&self) -> Assignment {
+        let PoolServers { servers, is_panic } = &self.servers;
         let generation = |number| Generation { incarnation: 1, number };
         let mut assignment = Assignment::new(self.pool.clone(), generation(self.number));
         let mut replicas = Vec::new();
-        for PoolServer { address, fault } in &*servers {
+        for PoolServer { address, fault } in servers {
             let session = session(&self.pool, address);
             let info = TaskInfo::new(name(address), 1, address.clone());
             assignment.tasks.insert(session, Arc::new(Task::new(session, info)));
@@ -206,8 +215,7 @@ impl PoolHealth {
         let replicas: Replicas = replicas.into_iter().collect();
         assignment.slices =
             SliceMap::uniform(SliceAssignment { replicas, ..SliceAssignment::default() });
-        self.hub.publish(Arc::new(assignment), None);
-        self.publish_servers.send_replace(Arc::new(self.servers.clone()));
+        assignment
     }
 }
 

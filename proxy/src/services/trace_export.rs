@@ -86,7 +86,8 @@ async fn run(
                 }
                 Err(status) => {
                     counts.failed.fetch_add(count, Relaxed);
-                    if !std::mem::replace(&mut is_error_logged, true) {
+                    if !is_error_logged {
+                        is_error_logged = true;
                         warn!(error = chain(&status), "Spans could not be exported");
                     }
                 }

@@ -62,8 +62,8 @@ pub(super) async fn serve<R: RemoteTable>(remote: R, max_connections: usize, que
             lock(&cache).begin_query(&key, Instant::now());
             loop {
                 let attempt = timeout(within, query(&*remote, &idle, &key));
-                let found = attempt.await.unwrap_or(Err(LookupError::TimedOut));
-                let is_complete = lock(&cache).answer(&key, found, Instant::now());
+                let answer = attempt.await.unwrap_or(Err(LookupError::TimedOut));
+                let is_complete = lock(&cache).answer(&key, answer, Instant::now());
                 if is_complete {
                     break;
                 }
@@ -80,25 +80,25 @@ async fn query<R: RemoteTable>(
     idle: &RefCell<Vec<R::Connection>>,
     key: &[u8],
 ) -> TableAnswer {
-    let known = idle.borrow_mut().pop();
-    if let Some(mut connection) = known {
-        let found = remote.query(&mut connection, key).await;
+    let idle_connection = idle.borrow_mut().pop();
+    if let Some(mut connection) = idle_connection {
+        let answer = remote.query(&mut connection, key).await;
         if R::is_usable(&connection) {
             idle.borrow_mut().push(connection);
-            return found;
+            return answer;
         }
-        if !matches!(found, Err(LookupError::Unavailable(_))) {
-            return found;
+        if !matches!(answer, Err(LookupError::Unavailable(_))) {
+            return answer;
         }
         // The other idle connections are as old.
         idle.borrow_mut().clear();
     }
     let mut connection = remote.connect().await?;
-    let found = remote.query(&mut connection, key).await;
+    let answer = remote.query(&mut connection, key).await;
     if R::is_usable(&connection) {
         idle.borrow_mut().push(connection);
     }
-    found
+    answer
 }
 
 /// Returns an error with all its causes.

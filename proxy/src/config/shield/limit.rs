@@ -89,9 +89,10 @@ impl LimitAmount {
         let limit = RateLimit::new(rate, burst);
         // A client compares the quota with its remaining requests, so the quota is at least the
         // burst.
-        let (quota, window) = match burst > rate.requests() {
-            true => (burst, Duration::from_nanos(limit.interval()) * burst),
-            false => (rate.requests(), rate.period()),
+        let (quota, window) = if burst > rate.requests() {
+            (burst, Duration::from_nanos(limit.interval()) * burst)
+        } else {
+            (rate.requests(), rate.period())
         };
         let seconds = window.as_millis().div_ceil(1000);
         let policy = format!("\"{name}\";q={quota};w={seconds}");

@@ -212,8 +212,10 @@ pub(crate) fn accepted_auth(
     }
     let refuse = |what: &str, hint: &str| {
         let failure = UserError::new(what).try_this(hint);
-        // The list may be empty.
-        Err(names.iter().take(1).fold(failure, |failure, first| failure.at(first.position())))
+        match names.first() {
+            Some(first) => Err(failure.at(first.position())),
+            None => Err(failure),
+        }
     };
     let Some((last, others)) = chosen.split_last() else {
         return refuse(

@@ -93,10 +93,11 @@ impl FromStr for FileMode {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let digits = text.strip_prefix('0').unwrap_or(text);
-        let plain = digits.len() == 3 && digits.bytes().all(|b| (b'0'..=b'7').contains(&b));
-        let mode = u32::from_str_radix(digits, 8).ok().filter(|_| plain);
-        mode.map(Self)
-            .ok_or_else(|| format!("{text:?} is no file mode: give octal digits, such as '0660'"))
+        let is_octal = digits.len() == 3 && digits.bytes().all(|b| (b'0'..=b'7').contains(&b));
+        match u32::from_str_radix(digits, 8) {
+            Ok(mode) if is_octal => Ok(Self(mode)),
+            _ => Err(format!("{text:?} is no file mode: give octal digits, such as '0660'")),
+        }
     }
 }
 
@@ -130,7 +131,9 @@ impl ListenerSection {
         if let (Some(http2), Some(streams)) = (&mut listener.http2, self.http2_streams) {
             http2.streams = streams;
         }
-        listener.http2 = listener.http2.filter(|_| self.http2.unwrap_or(true));
+        if self.http2 == Some(false) {
+            listener.http2 = None;
+        }
         listener.tls = self.tls.as_ref().map(|tls| tls.tls(base_dir));
         listener.proxy_protocol.clone_from(&self.proxy_protocol);
         listener

@@ -76,5 +76,8 @@ pub(crate) fn suggest<'a>(
     let known: Vec<&str> = known.into_iter().collect();
     let meant = closest(name, &known).map(|meant| format!("did you mean {meant:?}?"));
     let hint = meant.or_else(|| hint.map(str::to_owned));
-    hint.into_iter().fold(failure, UserError::try_this)
+    match hint {
+        Some(hint) => failure.try_this(hint),
+        None => failure,
+    }
 }

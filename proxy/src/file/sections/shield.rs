@@ -201,7 +201,7 @@ impl ShieldRuleSection {
         // Beyond a limit with this action, a client needs a pass.
         let is_challenge = self.action == Some(ShieldAction(RuleAction::Challenge));
         let is_limit = self.rate.is_some() || self.concurrent.is_some();
-        let action = self.action.filter(|_| !(is_challenge && is_limit));
+        let action = if is_challenge && is_limit { None } else { self.action };
         let amount = match (action, &self.rate, self.concurrent) {
             (Some(ShieldAction(action)), None, None) => {
                 if self.by.is_some() || self.burst.is_some() {
@@ -254,17 +254,7 @@ impl ShieldRuleSection {
         let paths: Vec<String> = paths.collect::<Result<_, _>>()?;
         let mut headers = Vec::new();
         for (name, values) in self.headers.iter().flatten() {
-            let header = match name.as_str() {
-                "*" => HeaderCondition::Any,
-                name if name.eq_ignore_ascii_case("host") => {
-                    return Err(UserError::new("headers: HTTP/2 has no header host")
-                        .try_this("use the condition host beside headers"));
-                }
-                name => HeaderCondition::Named(HeaderName::try_from(name).map_err(|_| {
-                    UserError::new(format!("headers: {name:?} is not a valid header name"))
-                })?),
-            };
-            headers.push((header, patterns(values)));
+            headers.push((header_condition(name)?, patterns(values)));
         }
         let methods = self.methods.iter().flatten().map(standard_method);
         Ok(RequestConditions {
@@ -330,6 +320,20 @@ impl ShieldRuleSection {
     }
 }
 
+/// Reads the name of a header in a rule. `*` stands for any header.
+fn header_condition(name: &str) -> Result<HeaderCondition, UserError> {
+    Ok(match name {
+        "*" => HeaderCondition::Any,
+        name if name.eq_ignore_ascii_case("host") => {
+            return Err(UserError::new("headers: HTTP/2 has no header host")
+                .try_this("use the condition host beside headers"));
+        }
+        name => HeaderCondition::Named(HeaderName::try_from(name).map_err(|_| {
+            UserError::new(format!("headers: {name:?} is not a valid header name"))
+        })?),
+    })
+}
+
 /// Reads a pattern of paths. It may be percent-encoded, as in a route.
 fn path_pattern(path: &str) -> Result<String, UserError> {
     let refuse =
@@ -338,10 +342,10 @@ fn path_pattern(path: &str) -> Result<String, UserError> {
         return refuse("begin it with / or *");
     }
     let pattern = String::from_utf8(percent_decoded(path)).unwrap_or_else(|_| path.to_owned());
-    match *plain_path(&pattern) == *pattern.as_bytes() {
-        true => Ok(pattern),
-        false => refuse("leave out //, /./, ; and \\, since the proxy compares paths without them"),
+    if *plain_path(&pattern) != *pattern.as_bytes() {
+        return refuse("leave out //, /./, ; and \\, since the proxy compares paths without them");
     }
+    Ok(pattern)
 }
 
 /// Returns true for text that is meant as a network, and not as the name of a list.

@@ -47,8 +47,8 @@ impl PlainClient {
 
     pub(super) async fn decide(&self, head: RequestHead) -> Result<AuthVerdict, AuthServiceError> {
         let request = self.request(head);
-        let known = lock(&self.idle).pop();
-        if let Some(mut connection) = known
+        let idle_connection = lock(&self.idle).pop();
+        if let Some(mut connection) = idle_connection
             && connection.ready().await.is_ok()
             && let Ok(response) = connection.send_request(request.clone()).await
         {

@@ -110,8 +110,8 @@ pub(crate) struct SqliteSource {
     /// The changes that may have been missed while the file was closed after an error.
     missed: MissedChanges,
     began: Instant,
-    /// The deadline of the current query, in nanoseconds after `began`.
-    until: Arc<AtomicU64>,
+    /// The deadline of the current query, in nanoseconds after `began`. `u64::MAX` between queries.
+    deadline_nanos: Arc<AtomicU64>,
 }
 
 /// The changes of the table that the proxy may have missed.
@@ -134,22 +134,28 @@ struct OpenDatabase {
 
 impl SqliteSource {
     pub(crate) fn new(table: SqliteTable) -> Self {
-        let until = Arc::new(AtomicU64::new(u64::MAX));
-        Self { table, open: None, missed: MissedChanges::None, began: Instant::now(), until }
+        let deadline_nanos = Arc::new(AtomicU64::new(u64::MAX));
+        Self {
+            table,
+            open: None,
+            missed: MissedChanges::None,
+            began: Instant::now(),
+            deadline_nanos,
+        }
     }
 
     fn inode(&self) -> Option<u64> {
         fs::metadata(&self.table.file).ok().map(|file| file.ino())
     }
 
-    fn opened(&mut self, timeout: Duration) -> Result<&mut OpenDatabase, SqliteOpenError> {
+    fn ensure_open(&mut self, timeout: Duration) -> Result<&mut OpenDatabase, SqliteOpenError> {
         if self.open.is_none() {
             let inode = self.inode().unwrap_or(0);
             let (mut connection, immutable_stamp) =
                 open(&self.table.file, timeout.min(BUSY_TIMEOUT))?;
             let began = self.began;
-            let until = Arc::clone(&self.until);
-            let is_late = move || nanos(began.elapsed()) >= until.load(Relaxed);
+            let deadline_nanos = Arc::clone(&self.deadline_nanos);
+            let is_late = move || nanos(began.elapsed()) >= deadline_nanos.load(Relaxed);
             connection.progress_handler(STEPS, Some(is_late))?;
             let version = version(&connection)?;
             self.open = Some(OpenDatabase { connection, inode, version, immutable_stamp });
@@ -167,14 +173,14 @@ impl SqliteSource {
     }
 
     fn find(&mut self, key: &[u8], timeout: Duration) -> TableAnswer {
-        self.until.store(nanos(self.began.elapsed() + timeout), Relaxed);
+        self.deadline_nanos.store(nanos(self.began.elapsed() + timeout), Relaxed);
         let mut found = self.query(key, timeout);
         if self.has_new_writer() {
             // The result may mix old and new data.
             self.close();
             found = self.query(key, timeout);
         }
-        self.until.store(u64::MAX, Relaxed);
+        self.deadline_nanos.store(u64::MAX, Relaxed);
         found.unwrap_or_else(|error| match error.code() {
             Some(ErrorCode::OperationInterrupted | ErrorCode::DatabaseBusy) => {
                 Err(LookupError::TimedOut)
@@ -188,7 +194,7 @@ impl SqliteSource {
 
     fn query(&mut self, key: &[u8], timeout: Duration) -> Result<TableAnswer, SqliteOpenError> {
         let query = self.table.query.clone();
-        let connection = &self.opened(timeout)?.connection;
+        let connection = &self.ensure_open(timeout)?.connection;
         let mut query = connection.prepare(&query)?;
         // Domains are stored as text, and text never equals a blob.
         let mut rows = match str::from_utf8(key) {
@@ -212,7 +218,7 @@ impl SqliteSource {
     }
 
     /// Returns true if the table may have changed since the last call.
-    fn has_changed(&mut self) -> bool {
+    fn poll_changes(&mut self) -> bool {
         // Without the file, the old answers are the best available.
         let Some(inode) = self.inode() else { return false };
         let has_new_writer = self.has_new_writer();
@@ -260,7 +266,7 @@ impl TableSource for SqliteSource {
                 },
                 _ = ticks.tick() => None,
             };
-            if self.has_changed() {
+            if self.poll_changes() {
                 lock(&queue.cache).flush();
             }
             let Some(key) = key else { continue };
@@ -412,7 +418,7 @@ mod tests {
         let mut reader = as_reader(|| {
             let mut reader = SqliteSource::new(table.clone());
             assert_eq!(reader.find(b"a.org", WITHIN), Ok(Some(b"7".to_vec())));
-            assert!(!reader.has_changed());
+            assert!(!reader.poll_changes());
             reader
         });
         // A writer opens the file and keeps it open.
@@ -422,8 +428,8 @@ mod tests {
         mode(0o555);
         as_reader(|| {
             assert_eq!(reader.find(b"a.org", WITHIN), Ok(Some(b"8".to_vec())));
-            assert!(reader.has_changed(), "what was known before is forgotten");
-            assert!(!reader.has_changed());
+            assert!(reader.poll_changes(), "what was known before is forgotten");
+            assert!(!reader.poll_changes());
         });
         // The reader may not see the writer's additional files.
         for end in ["-shm", "-wal"] {
