@@ -156,10 +156,10 @@ impl WorkerSetup {
         &'a self,
         other: Option<&'a Self>,
     ) -> impl Iterator<Item = &'a Rc<WorkerJob>> {
-        let there = move |job: &Rc<WorkerJob>| {
+        let is_in_other = move |job: &Rc<WorkerJob>| {
             other.is_some_and(|other| other.jobs.values().any(|theirs| Rc::ptr_eq(job, theirs)))
         };
-        self.jobs.values().filter(move |job| !there(job))
+        self.jobs.values().filter(move |job| !is_in_other(job))
     }
 
     /// Returns a job by its name. A pool is none.

@@ -75,21 +75,23 @@ pub async fn dial(
     tls: Option<&UpstreamTls>,
     version: HttpVersion,
 ) -> Result<(Io, bool), ConnectError> {
-    let refused = |error| ConnectError::Refused(endpoint.clone(), error);
+    let connect_error = |error| ConnectError::Refused(endpoint.clone(), error);
     let socket = TaskSocket::from(match endpoint {
         Endpoint::Tcp(address) => {
-            let stream = TcpStream::connect(address.as_str()).await.map_err(refused)?;
-            stream.set_nodelay(true).map_err(refused)?;
+            let stream = TcpStream::connect(address.as_str()).await.map_err(connect_error)?;
+            stream.set_nodelay(true).map_err(connect_error)?;
             Either::Left(stream)
         }
-        Endpoint::Unix(path) => Either::Right(UnixStream::connect(path).await.map_err(refused)?),
+        Endpoint::Unix(path) => {
+            Either::Right(UnixStream::connect(path).await.map_err(connect_error)?)
+        }
     });
     let Some(tls) = tls else { return Ok((Io::Left(socket), version == HttpVersion::Http2)) };
     warn_of_invalid_certificate(tls, endpoint);
-    let failed = |error| ConnectError::Tls(endpoint.clone(), error);
+    let tls_error = |error| ConnectError::Tls(endpoint.clone(), error);
     let name = match &tls.name {
         Some(name) => name.clone(),
-        None => name_of(endpoint).map_err(failed)?,
+        None => name_of(endpoint).map_err(tls_error)?,
     };
     let config = match version {
         HttpVersion::Http1 => &tls.http1,
@@ -97,7 +99,7 @@ pub async fn dial(
         HttpVersion::Negotiated => &tls.either,
     };
     let stream =
-        TlsConnector::from(Arc::clone(config)).connect(name, socket).await.map_err(failed)?;
+        TlsConnector::from(Arc::clone(config)).connect(name, socket).await.map_err(tls_error)?;
     let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
     if version == HttpVersion::Http2 && !is_http2 {
         return Err(ConnectError::NoHttp2(endpoint.clone()));
@@ -122,10 +124,12 @@ fn warn_of_invalid_certificate(tls: &UpstreamTls, endpoint: &Endpoint) {
 
 fn validity_problem(own: &CertificateDer<'_>, now: i64) -> Option<&'static str> {
     let own = certificate::parse(own)?;
-    match (own.not_before > now, own.not_after < now) {
-        (_, true) => Some("has expired"),
-        (true, _) => Some("is not valid yet"),
-        _ => None,
+    if own.not_after < now {
+        Some("has expired")
+    } else if own.not_before > now {
+        Some("is not valid yet")
+    } else {
+        None
     }
 }
 

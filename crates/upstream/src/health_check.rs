@@ -142,7 +142,7 @@ impl HealthCheck {
                 }
                 Self::Http { at: None, path, host } => get(server, tls, path, host.as_ref()).await,
                 Self::Http { at: Some(at), path, host } => get(at, None, path, host.as_ref()).await,
-                Self::Grpc(service) => serving(server, tls, service).await,
+                Self::Grpc(service) => check_grpc(server, tls, service).await,
             }
         };
         timeout(within, checking)
@@ -185,7 +185,7 @@ async fn get(
     }
 }
 
-async fn serving(
+async fn check_grpc(
     address: &Address,
     tls: Option<&Arc<UpstreamTls>>,
     service: &str,

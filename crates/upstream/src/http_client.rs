@@ -38,8 +38,11 @@ impl FromStr for ServiceUrl {
         let what = "is not a URL: use one such as https://login.example.com/keys.json";
         let bad = || InvalidText::new(text, what);
         let (is_secure, endpoint, host, target) = split_url(text).ok_or_else(bad)?;
-        // A fragment is for browsers, and a placeholder such as <tenant> is for its reader.
-        let target = target.parse::<Uri>().ok().filter(|_| !text.contains('#')).ok_or_else(bad)?;
+        // `Uri` rejects a placeholder such as <tenant>, but would silently drop a fragment.
+        if text.contains('#') {
+            return Err(bad());
+        }
+        let target = target.parse::<Uri>().map_err(|_| bad())?;
         Ok(Self { text: text.into(), is_secure, endpoint, host, target })
     }
 }

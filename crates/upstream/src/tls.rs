@@ -50,7 +50,7 @@ pub struct UpstreamTls {
 impl UpstreamTls {
     /// Reads the files. An error names the one that cannot be used.
     pub fn load(files: UpstreamTlsFiles) -> Result<Self, String> {
-        let print = fingerprint(&files)?;
+        let content_hash = fingerprint(&files)?;
         let roots = authorities(&files.authorities)?;
         let provider = Arc::new(crypto::ring::default_provider());
         let builder = ClientConfig::builder_with_provider(provider)
@@ -74,21 +74,21 @@ impl UpstreamTls {
             })
         });
         let name = name.transpose()?;
-        let with = |protocols: &[&[u8]]| {
+        let with_alpn = |protocols: &[&[u8]]| {
             let mut config = config.clone();
             config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
             Arc::new(config)
         };
-        let http1 = with(&[b"http/1.1"]);
-        let http2 = with(&[b"h2"]);
-        let either = with(&[b"h2", b"http/1.1"]);
+        let http1 = with_alpn(&[b"http/1.1"]);
+        let http2 = with_alpn(&[b"h2"]);
+        let either = with_alpn(&[b"h2", b"http/1.1"]);
         let warning_log = LogThrottle::default();
         Ok(Self {
             http1,
             http2,
             either,
             files,
-            fingerprint: print,
+            fingerprint: content_hash,
             name,
             own_certificate,
             warning_log,

@@ -87,13 +87,13 @@ pub fn plain_length(headers: &HeaderMap) -> Option<u64> {
     let mut lines = headers.get_all(header::CONTENT_LENGTH).iter();
     let (Some(length), None) = (lines.next(), lines.next()) else { return None };
     let is_plain = length.len() == 1 || !length.as_bytes().starts_with(b"0");
-    number(length.as_bytes()).filter(|_| is_plain)
+    if is_plain { number(length.as_bytes()) } else { None }
 }
 
 /// Parses digits. `str::parse` would allow a sign.
 pub(crate) fn number(digits: &[u8]) -> Option<u64> {
     let digits = std::str::from_utf8(digits).ok()?;
-    digits.parse().ok().filter(|_| !digits.starts_with('+'))
+    if digits.starts_with('+') { None } else { digits.parse().ok() }
 }
 
 /// Returns true if the connection stays open after this message, by its version and its

@@ -165,7 +165,7 @@ fn head_length(buffer: &[u8]) -> Option<usize> {
 
 /// The end of a line, and an empty line.
 static HEAD_END: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new(b"\n\r\n"));
-/// The same, but the empty line has no carriage return.
+/// The end of a line, and an empty line without a carriage return.
 static BARE_HEAD_END: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new(b"\n\n"));
 
 const BARE_LINE_FEED: &str =
@@ -186,7 +186,10 @@ fn request(head: &Bytes, limits: &HeadLimits) -> Result<Box<RequestHead>, HeadEr
             return Err(HeadError::TooLarge);
         }
         // The caller percent-encodes a target that is not ASCII, and parses the head again.
-        let target = Some(target).filter(|target| target.is_ascii()).ok_or(HeadError::Malformed)?;
+        if !target.is_ascii() {
+            return Err(HeadError::Malformed);
+        }
+
         let version = version(parsed.version);
         let Framing { length, keeps_alive, has_two_lengths } = framing(version, parsed.headers)?;
         let ambiguity = if has_bare_line_feed(head, parsed.headers) {

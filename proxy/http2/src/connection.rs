@@ -201,6 +201,7 @@ impl Connection {
                 buffer.advance(common);
                 self.owes_preface = false;
             }
+
             let Some(head) = FrameHead::read(buffer) else { return Ok(None) };
             if head.length > PAYLOAD_BYTES {
                 return Err(SIZE);
@@ -214,16 +215,20 @@ impl Connection {
             }
             buffer.advance(HEAD_BYTES);
             let payload = buffer.split_to(head.length).freeze();
-            self.frame(head, payload)?;
+            self.receive_frame(head, payload)?;
         }
     }
 
-    fn frame(&mut self, head: FrameHead, mut payload: Bytes) -> Result<(), ConnectionError> {
+    fn receive_frame(
+        &mut self,
+        head: FrameHead,
+        mut payload: Bytes,
+    ) -> Result<(), ConnectionError> {
         if let Some(block) = self.block.take() {
             return self.continuation(block, head, &payload);
         }
         match head.kind {
-            frame::DATA => self.data(head, payload),
+            frame::DATA => self.receive_data(head, payload),
             frame::HEADERS => self.begin_block(head, payload),
             frame::PRIORITY_FRAME if head.length != 5 => Err(SIZE),
             frame::PRIORITY_FRAME if head.stream == 0 => Err(PROTOCOL),
@@ -240,7 +245,7 @@ impl Connection {
                 self.fail(head.stream, StreamError::Reset(ErrorCode(payload.get_u32())));
                 self.count_reset()
             }
-            frame::SETTINGS => self.settings(head, payload),
+            frame::SETTINGS => self.receive_settings(head, payload),
             frame::PING if head.length != 8 => Err(SIZE),
             frame::PING if head.stream != 0 => Err(PROTOCOL),
             frame::PING if head.has(frame::ACK) => {
@@ -251,8 +256,8 @@ impl Connection {
             }
             frame::PING => self.acknowledge(frame::PING, &payload),
             frame::GOAWAY if head.stream != 0 => Err(PROTOCOL),
-            frame::GOAWAY => self.goaway(payload),
-            frame::WINDOW_UPDATE => self.window_update(head, payload),
+            frame::GOAWAY => self.receive_goaway(payload),
+            frame::WINDOW_UPDATE => self.receive_window_update(head, payload),
             // Push is never enabled, and a continuation has to follow its block.
             frame::PUSH_PROMISE | frame::CONTINUATION => Err(PROTOCOL),
             // Unknown frame types are ignored (RFC 9113, 4.1).
@@ -317,7 +322,7 @@ impl Connection {
         matches!(self.side, Side::Server) && self.is_leaving
     }
 
-    fn data(&mut self, head: FrameHead, mut payload: Bytes) -> Result<(), ConnectionError> {
+    fn receive_data(&mut self, head: FrameHead, mut payload: Bytes) -> Result<(), ConnectionError> {
         let length = u32::try_from(head.length).map_err(|_| SIZE)?;
         if self.is_idle(head.stream) {
             return Err(PROTOCOL);
@@ -336,6 +341,7 @@ impl Connection {
                 Err(ConnectionError(ErrorCode::STREAM_CLOSED))
             };
         };
+
         let error = if stream.is_receive_closed {
             Some(StreamError::Closed)
         } else if !stream.receive.receive(length) {
@@ -364,7 +370,11 @@ impl Connection {
         Ok(())
     }
 
-    fn settings(&mut self, head: FrameHead, mut payload: Bytes) -> Result<(), ConnectionError> {
+    fn receive_settings(
+        &mut self,
+        head: FrameHead,
+        mut payload: Bytes,
+    ) -> Result<(), ConnectionError> {
         if head.stream != 0 {
             return Err(PROTOCOL);
         }
@@ -376,6 +386,7 @@ impl Connection {
         if head.has(frame::ACK) {
             return Ok(());
         }
+
         while payload.has_remaining() {
             let setting = payload.get_u16();
             let value = payload.get_u32();
@@ -410,7 +421,7 @@ impl Connection {
         if self.flood.queued_acks > QUEUED_ACKS_MAX { Err(CALM) } else { Ok(()) }
     }
 
-    fn goaway(&mut self, mut payload: Bytes) -> Result<(), ConnectionError> {
+    fn receive_goaway(&mut self, mut payload: Bytes) -> Result<(), ConnectionError> {
         let last = payload.try_get_u32().map_err(|_| SIZE)? & WINDOW_MAX;
         // A client that sends `GOAWAY` still waits for its responses.
         if self.side == Side::Client {
@@ -423,7 +434,7 @@ impl Connection {
         Ok(())
     }
 
-    fn window_update(
+    fn receive_window_update(
         &mut self,
         head: FrameHead,
         mut payload: Bytes,

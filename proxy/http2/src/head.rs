@@ -174,10 +174,13 @@ fn target(
     if let Some(scheme) = scheme {
         let scheme = Scheme::try_from(scheme.as_bytes()).ok()?;
         // Without a host, the target stays a path.
-        parts.scheme = Some(scheme).filter(|_| authority.is_some());
+        parts.scheme = authority.is_some().then_some(scheme);
         let path = path?.as_bytes();
         let is_path = path.starts_with(b"/") || path == b"*";
-        parts.path_and_query = Some(PathAndQuery::try_from(path).ok().filter(|_| is_path)?);
+        if !is_path {
+            return None;
+        }
+        parts.path_and_query = Some(PathAndQuery::try_from(path).ok()?);
     }
     Uri::from_parts(parts).ok()
 }

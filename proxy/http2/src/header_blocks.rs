@@ -71,12 +71,16 @@ impl Connection {
                 Err(PROTOCOL)
             };
         }
-        let late = self.may_come_late(id);
+        let may_be_late = self.may_come_late(id);
         let Some(stream) = self.streams.get_mut(&id) else {
-            return if late { Ok(()) } else { Err(ConnectionError(ErrorCode::STREAM_CLOSED)) };
+            return if may_be_late {
+                Ok(())
+            } else {
+                Err(ConnectionError(ErrorCode::STREAM_CLOSED))
+            };
         };
         if stream.is_receive_closed {
-            if !late {
+            if !may_be_late {
                 self.fail(id, StreamError::Closed);
             }
             return Ok(());

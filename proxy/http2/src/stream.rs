@@ -93,8 +93,10 @@ fn length(headers: &HeaderMap) -> Result<Option<u64>, Http2HeadError> {
     let mut length = None;
     for line in headers.get_all(header::CONTENT_LENGTH) {
         let digits = line.as_bytes();
-        let number =
-            std::str::from_utf8(digits).ok().filter(|_| digits.iter().all(u8::is_ascii_digit));
+        if !digits.iter().all(u8::is_ascii_digit) {
+            return Err(Http2HeadError::Malformed);
+        }
+        let number = std::str::from_utf8(digits).ok();
         let number: u64 =
             number.and_then(|digits| digits.parse().ok()).ok_or(Http2HeadError::Malformed)?;
         if length.replace(number).is_some_and(|other| other != number) {

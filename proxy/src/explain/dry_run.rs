@@ -84,10 +84,10 @@ impl DryRun {
         let DryRequest { head, client, body, response } = request;
         let draft = ExplanationDraft { body, ..ExplanationDraft::default() };
         let mut request = begin(&self.0, head, client, draft);
-        let ended = at_once(run_scripts(&mut request, response));
+        let result = at_once(run_scripts(&mut request, response));
         let mut outcome = request.exchange.outcome.take();
         outcome.headers = request.head.headers;
-        match ended {
+        match result {
             Ok(response) => {
                 outcome.response = response.map(|response| response.map(|()| Bytes::new()));
             }
@@ -104,12 +104,12 @@ impl DryRun {
 pub(crate) async fn explain(
     worker: &Rc<Worker>,
     head: Parts,
-    connected: IpAddr,
+    peer_address: IpAddr,
     is_running: bool,
 ) -> Explanation {
     let request_line = format!("{} {}", head.method, head.uri);
     let draft = ExplanationDraft { is_running, ..ExplanationDraft::default() };
-    let mut request = begin(worker, head, connected, draft);
+    let mut request = begin(worker, head, peer_address, draft);
     let end = match find(&mut request).await {
         Ok(end) => end,
         Err(refusal) => refused(&request.exchange, &refusal),
@@ -124,10 +124,10 @@ pub(crate) async fn explain(
 fn begin(
     worker: &Rc<Worker>,
     head: Parts,
-    connected: IpAddr,
+    peer_address: IpAddr,
     draft: ExplanationDraft,
 ) -> Box<IncomingRequest<ExplanationDraft>> {
-    let peer = Peer { address: Some(connected), is_https: false, identity: None };
+    let peer = Peer { address: Some(peer_address), is_https: false, identity: None };
     let client = Rc::new(ClientInfo::new(&peer));
     let request = Request::from_parts(head, RequestBody::Empty);
     IncomingRequest::begin(
@@ -137,7 +137,7 @@ fn begin(
         ClientLink::default(),
         |_, _, client, _| {
             let client = client.address();
-            let speaks_for = (client != connected).then_some((connected, client));
+            let speaks_for = (client != peer_address).then_some((peer_address, client));
             ExplanationDraft { speaks_for, ..draft }
         },
     )
@@ -146,7 +146,7 @@ fn begin(
 /// Runs a future that waits for nothing, as those of explanations do.
 fn at_once<T>(future: impl Future<Output = T>) -> T {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
-        Poll::Ready(ended) => ended,
+        Poll::Ready(result) => result,
         Poll::Pending => unreachable!("an explanation waits for nothing"),
     }
 }
@@ -254,11 +254,10 @@ fn observe(request: &IncomingRequest<ExplanationDraft>) {
     if let Some(debug) = &config.debug {
         let header = &debug.header;
         let client = request.client.address();
-        draft.add_sentence(match debug.trusts(client) {
-            true => {
-                format!("{client} may use the header {header} to see what became of the request")
-            }
-            false => format!("{client} is not trusted to use the header {header}"),
+        draft.add_sentence(if debug.trusts(client) {
+            format!("{client} may use the header {header} to see what became of the request")
+        } else {
+            format!("{client} is not trusted to use the header {header}")
         });
     }
 }

@@ -70,7 +70,7 @@ impl HoldCapacity {
 
 /// Adds to a counter unless the sum exceeds `limit`.
 fn add(cell: &AtomicUsize, more: usize, limit: usize) -> bool {
-    let sum = |now: usize| now.checked_add(more).filter(|sum| *sum <= limit);
+    let sum = |current: usize| current.checked_add(more).filter(|sum| *sum <= limit);
     cell.fetch_update(Relaxed, Relaxed, sum).is_ok()
 }
 

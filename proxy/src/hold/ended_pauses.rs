@@ -53,7 +53,8 @@ impl EndedPauses {
         self.last_of(facts, |scope, attributes| scope.covers(attributes))
     }
 
-    /// Does the same for a request without a known key, which may belong to any slice.
+    /// Returns the end of the last pause that may have covered a request whose key is unknown, and
+    /// so may belong to any slice.
     pub(crate) fn last_covering_any_key(&self, facts: &RequestFacts) -> Option<Instant> {
         self.last_of(facts, |scope, attributes| match scope.slice {
             None => scope.covers(attributes),

@@ -122,8 +122,8 @@ impl<'a> OwnerWait<'a> {
         // The task knows this assignment, so the clerk's source should have it soon.
         owner_queue.clerk.refresh(task_generation);
         let awaited = (*key, WaitCondition::Settled(task_generation));
-        let waited = waiter.wait(&owner_queue.queue, until, awaited, pending()).await;
-        waited.map_err(|ended| match ended {
+        let result = waiter.wait(&owner_queue.queue, until, awaited, pending()).await;
+        result.map_err(|error| match error {
             WaitError::NoCapacity(_) => ProxyError::OwnerQueueFull,
             WaitError::TimedOut | WaitError::Refused => ProxyError::OwnerTimeout,
             WaitError::ClientGone(refusal) => refusal,
@@ -137,9 +137,9 @@ impl<'a> OwnerWait<'a> {
         lost: Option<SessionId>,
         recovery: impl Future<Output = ()>,
     ) -> Result<bool, ProxyError> {
-        let Self { owner_queue, key, waiter, owner_deadline: owned_by } = self;
+        let Self { owner_queue, key, waiter, owner_deadline } = self;
         let latest = || Instant::now() + owner_queue.wait_max.min(OWNER_WAIT);
-        let until = *owned_by.get_or_insert_with(latest);
+        let until = *owner_deadline.get_or_insert_with(latest);
         let awaited = (*key, WaitCondition::Owner { not: lost });
         match waiter.wait(&owner_queue.queue, until, awaited, recovery).await {
             Ok(()) => Ok(true),
@@ -160,9 +160,9 @@ impl HeldRequest<'_> {
         early_release: impl Future<Output = ()>,
     ) -> Result<(), WaitError> {
         let since = Instant::now();
-        let ended = self.wait_in(queue, until, awaited, early_release).await;
+        let result = self.wait_in(queue, until, awaited, early_release).await;
         self.totals.held += since.elapsed();
-        ended
+        result
     }
 
     async fn wait_in<F>(
@@ -182,7 +182,8 @@ impl HeldRequest<'_> {
         let (mut ticket, signal) =
             queue.enter(&mut self.totals.arrival, bytes, awaited).map_err(WaitError::NoCapacity)?;
         let is_client_deadline = deadline.is_some_and(|deadline| deadline <= until);
-        let end = deadline.filter(|_| is_client_deadline).unwrap_or(until);
+        let end = deadline.map_or(until, |deadline| deadline.min(until));
+
         tokio::select! {
             biased;
             signal = signal => match signal {
@@ -216,7 +217,7 @@ impl HeldRequest<'_> {
             self.presence.wait_for_disconnect().await;
             return ProxyError::ClientLeft;
         }
-        let reads_on = async {
+        let body_error = async {
             if self.expects_continue {
                 return pending().await;
             }
@@ -227,7 +228,7 @@ impl HeldRequest<'_> {
             }
         };
         tokio::select! {
-            refusal = reads_on => refusal,
+            refusal = body_error => refusal,
             () = self.presence.wait_for_disconnect() => ProxyError::ClientLeft,
         }
     }

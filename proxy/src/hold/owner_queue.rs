@@ -56,7 +56,7 @@ pub(crate) struct OwnerQueue {
     /// The longest total wait of a request.
     pub(crate) wait_max: Duration,
     wakeup: Rc<Notify>,
-    retired: Cell<bool>,
+    is_retired: Cell<bool>,
     // The latest assignment that this worker has applied.
     newest: RefCell<Option<Arc<Assignment>>>,
     // Wakes requests in flight when a task has gone.
@@ -74,7 +74,7 @@ impl OwnerQueue {
             queue,
             wait_max,
             wakeup,
-            retired: Cell::default(),
+            is_retired: Cell::default(),
             newest: RefCell::default(),
             departures: Notify::default(),
             all_tasks_lost_at: Cell::default(),
@@ -83,7 +83,7 @@ impl OwnerQueue {
 
     /// Ends the loop once no request can arrive any more.
     pub(crate) fn retire(&self) {
-        self.retired.set(true);
+        self.is_retired.set(true);
         self.wakeup.notify_one();
     }
 
@@ -151,7 +151,7 @@ impl OwnerQueue {
                 let is_ready = |key, awaited: &WaitCondition| awaited.is_met(&newest, key);
                 self.queue.release(Instant::now(), ReleaseSignal::Go, is_ready)
             });
-            if self.retired.get() {
+            if self.is_retired.get() {
                 return;
             }
             tokio::select! {

@@ -101,8 +101,10 @@ impl PauseRegistry {
     /// Returns the oldest version of the flags among all workers.
     pub(crate) fn version(&self) -> Generation {
         let versions = lock(&self.versions);
-        let least = versions.iter().min().filter(|_| versions.len() as u64 == self.workers);
-        least.copied().unwrap_or(Generation::ZERO)
+        if versions.len() as u64 != self.workers {
+            return Generation::ZERO;
+        }
+        versions.iter().min().copied().unwrap_or(Generation::ZERO)
     }
 
     /// Returns a receiver for urgent changes: a new version, or a pause without earlier requests in

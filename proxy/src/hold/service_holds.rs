@@ -63,7 +63,7 @@ impl ServiceHolds {
         }
         let now = Instant::now();
         let mut keys = lock(&self.keys);
-        if keys.last_end <= Some(now) {
+        if keys.last_end.is_none_or(|end| end <= now) {
             *keys = HeldKeys::default();
             self.is_any.store(false, Relaxed);
         }

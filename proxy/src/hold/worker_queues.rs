@@ -99,16 +99,17 @@ impl<F> WaitQueue<F> {
         let ready = |member: &QueuedRequest<F>| {
             member.sender.is_some() && is_ready(member.key, &member.waits_for)
         };
-        let heads = self.members.iter().filter(|(_, member)| ready(member));
+        let ready_arrivals = self.members.iter().filter(|(_, member)| ready(member));
         // One more than the largest burst, to see whether any remain.
-        let heads: Vec<u64> = heads.map(|(arrival, _)| *arrival).take(BURST + 1).collect();
-        let going = self.ramp.tick(now, heads.len());
-        for arrival in &heads[..going] {
+        let ready_arrivals: Vec<u64> =
+            ready_arrivals.map(|(arrival, _)| *arrival).take(BURST + 1).collect();
+        let release_count = self.ramp.tick(now, ready_arrivals.len());
+        for arrival in &ready_arrivals[..release_count] {
             let sender = self.members.get_mut(arrival).and_then(|member| member.sender.take());
             // The request may have left at this moment.
             let _: Option<Result<(), ReleaseSignal>> = sender.map(|sender| sender.send(signal));
         }
-        (heads.len() > going).then(|| self.ramp.deadline())
+        (ready_arrivals.len() > release_count).then(|| self.ramp.deadline())
     }
 }
 

@@ -56,7 +56,7 @@ impl LimitTables {
     ) -> bool {
         let ask = self.slots.ask(id, client);
         let mut pending = PendingSlot { tables: self, peers, id, ask };
-        let mut retries = RETRIES.iter().filter(|_| !is_dry_run);
+        let mut retries = RETRIES.iter();
         loop {
             let question = self.slots.question(&mut pending.ask, self.now());
             let query = SlotsQuery { id, client, question };
@@ -72,7 +72,7 @@ impl LimitTables {
             };
             let is_free = self.slots.take_asked(&mut pending.ask, is_answered, self.now());
             match retries.next() {
-                Some(pause) if !is_free && is_answered => sleep(*pause).await,
+                Some(pause) if !is_free && is_answered && !is_dry_run => sleep(*pause).await,
                 _ => return is_free,
             }
         }
@@ -82,7 +82,10 @@ impl LimitTables {
     pub(crate) fn give_back_slot(&self, id: u64) {
         match self.peers() {
             Some(peers) => self.notify_owner(id, self.slots.give_back(id, self.now()), peers),
-            None => drop(self.slots.give_back(id, 0)),
+            None => {
+                // Without peers there is no owner to notify.
+                let _update = self.slots.give_back(id, 0);
+            }
         }
     }
 
@@ -110,8 +113,8 @@ impl LimitTables {
     /// be new owners.
     pub(crate) async fn renew_slots(&self, peers: &LimitPeers, is_changed: bool) {
         self.leases.forget_ended(self.now(), is_changed);
-        for some in self.slots.due(self.now(), is_changed).chunks(RENEWED_AT_ONCE) {
-            for id in some {
+        for batch in self.slots.due(self.now(), is_changed).chunks(RENEWED_AT_ONCE) {
+            for id in batch {
                 self.notify_owner(*id, self.slots.renew(*id, self.now()), peers);
             }
             sleep(RENEWAL_PAUSE).await;

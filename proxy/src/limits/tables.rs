@@ -65,8 +65,8 @@ const QUESTIONS_MAX: usize = 10_000;
 impl LimitPeers {
     /// Creates the two ends of the queue of questions.
     pub(crate) fn with_queue(slicelet: Slicelet) -> (Self, mpsc::Receiver<PeerQuestion>) {
-        let (questions, query) = mpsc::channel(QUESTIONS_MAX);
-        (Self { slicelet, questions }, query)
+        let (questions, receiver) = mpsc::channel(QUESTIONS_MAX);
+        (Self { slicelet, questions }, receiver)
     }
 
     /// Returns the owner of a client's limit. This counts as load, which moves busy limits to other

@@ -66,11 +66,11 @@ impl TaskQueue {
     /// Lets a request go to the task, or wait.
     pub(crate) fn enter(
         self: &Arc<Self>,
-        fixed: Option<u32>,
+        fixed_limit: Option<u32>,
         flows: impl FnOnce() -> (Flows, bool),
     ) -> Result<TaskTurn, WaitingRequest> {
         let mut turns = lock(&self.turns);
-        turns.set_fixed(fixed);
+        turns.set_fixed(fixed_limit);
         if let Some(number) = turns.begin(self.start.elapsed()) {
             return Ok(TaskTurn::new(self, number));
         }
@@ -81,10 +81,10 @@ impl TaskQueue {
     }
 
     /// Lets a request go to the task in any case. The flag is true if it would have had to wait.
-    pub(crate) fn enter_dry(self: &Arc<Self>, fixed: Option<u32>) -> (TaskTurn, bool) {
+    pub(crate) fn enter_dry(self: &Arc<Self>, fixed_limit: Option<u32>) -> (TaskTurn, bool) {
         let mut turns = lock(&self.turns);
         let now = self.start.elapsed();
-        turns.set_fixed(fixed);
+        turns.set_fixed(fixed_limit);
         let number = turns.begin(now);
         let has_to_wait = number.is_none();
         (TaskTurn::new(self, number.unwrap_or_else(|| turns.send(now))), has_to_wait)

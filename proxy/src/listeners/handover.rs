@@ -81,7 +81,14 @@ struct TemporaryFile(PathBuf);
 pub struct HandoverOffer {
     state: Arc<Mutex<OfferState>>,
     path: PathBuf,
-    file: (u64, u64),
+    file: FileId,
+}
+
+/// Identifies a file, regardless of its name.
+#[derive(Debug, PartialEq, Eq)]
+struct FileId {
+    device: u64,
+    inode: u64,
 }
 
 /// The state of an offer.
@@ -115,7 +122,7 @@ impl PreparedOffer {
         stop: CancellationToken,
     ) -> io::Result<HandoverOffer> {
         let Self { listener, temporary, path } = self;
-        let file = number(&temporary.0)?;
+        let file = file_id(&temporary.0)?;
         let state = Arc::new(Mutex::new(OfferState::Offered(sockets)));
         let offer = HandoverOffer { state: Arc::clone(&state), path, file };
         // The thread waits for other processes until this process ends.
@@ -149,20 +156,23 @@ impl Drop for HandoverOffer {
             // The other process is about to put its own file there. If it fails, later processes
             // find nobody behind this file. The other process continues by itself, so this one does
             // not wait for it.
-            OfferState::Sending => return *state = OfferState::Withdrawn,
+            OfferState::Sending => {
+                *state = OfferState::Withdrawn;
+                return;
+            }
             OfferState::Taken | OfferState::Withdrawn => return,
         }
         // No other process gets the sockets from here on, so a new file there has another origin.
         // The inode stays reserved while the socket is open, that is until this process ends.
-        if number(&self.path).is_ok_and(|file| file == self.file) {
+        if file_id(&self.path).is_ok_and(|file| file == self.file) {
             drop(std::fs::remove_file(&self.path));
         }
     }
 }
 
 /// Returns the device and inode of a file.
-fn number(path: &Path) -> io::Result<(u64, u64)> {
-    std::fs::metadata(path).map(|found| (found.dev(), found.ino()))
+fn file_id(path: &Path) -> io::Result<FileId> {
+    std::fs::metadata(path).map(|found| FileId { device: found.dev(), inode: found.ino() })
 }
 
 /// Offers the sockets to one process after another, until one serves on them.
@@ -188,7 +198,8 @@ fn serve_offer(listener: &UnixListener, state: &Mutex<OfferState>, stop: &[Cance
                 *lock(state) = OfferState::Taken;
                 stop.iter().for_each(CancellationToken::cancel);
                 // Closing the connection confirms the handover to the other process.
-                return drop(stream);
+                drop(stream);
+                return;
             }
             Err(error) => {
                 warn!(%error, "Handover failed: this process keeps serving");

@@ -127,6 +127,7 @@ pub(crate) async fn run(
         let address = peer.map(|peer| peer.ip());
         drop(connections.spawn_local(connection(open, socket, address, shared_listener, stop)));
     };
+
     let mut sweep = interval(SWEEP_EVERY);
     sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
     // The listener to check first: the one after the last that accepted a client.
@@ -149,16 +150,30 @@ pub(crate) async fn run(
             },
         }
     }
+
     worker.stopping.set(true);
     // Accept the clients already connected by the kernel. Closing the port would reset their
     // connections.
     for (shared_listener, listening) in listeners {
-        listening.drain().into_iter().for_each(|client| admit(&shared_listener, client));
+        for client in listening.drain() {
+            admit(&shared_listener, client);
+        }
     }
     connections.close();
+    wait_for_connections(&worker, &connections, &handed_over, &patient).await;
+    worker.pool.close();
+}
+
+/// Waits until the open connections have ended, or the time for the shutdown is over.
+async fn wait_for_connections(
+    worker: &Worker,
+    connections: &TaskTracker,
+    handed_over: &CancellationToken,
+    patient: &CancellationToken,
+) {
     let limit = async {
         let until = Instant::now() + LAST_RESPONSES_TIMEOUT;
-        grace(&worker, &handed_over).await;
+        grace(worker, handed_over).await;
         // The last bytes of a response may still be on their way to its client.
         let mut had_responses = patient.is_cancelled();
         while had_responses && Instant::now() < until {
@@ -176,7 +191,6 @@ pub(crate) async fn run(
             "Closed connections that were still open after the grace period"
         );
     }
-    worker.pool.close();
 }
 
 /// The signals to stop a worker.

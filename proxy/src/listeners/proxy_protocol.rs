@@ -37,6 +37,12 @@ pub(crate) const LENGTH_MAX: usize = 4096;
 const LINE_MAX: usize = 107;
 const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
 const LINE: &[u8; 6] = b"PROXY ";
+// Version 2: the byte with the version and the command.
+const COMMAND_LOCAL: u8 = 0x20;
+const COMMAND_PROXY: u8 = 0x21;
+// Version 2: the byte with the address family and the transport.
+const TCP_V4: u8 = 0x11;
+const TCP_V6: u8 = 0x21;
 
 /// Parses a header at the beginning of the received bytes. Returns `None` if more bytes are needed.
 pub(crate) fn parse(bytes: &[u8]) -> Result<Option<ProxyHeader>, ProxyHeaderError> {
@@ -45,15 +51,15 @@ pub(crate) fn parse(bytes: &[u8]) -> Result<Option<ProxyHeader>, ProxyHeaderErro
         bytes[..common] == with[..common]
     };
     if begins(SIGNATURE) {
-        parse_bytes(bytes)
+        parse_v2(bytes)
     } else if begins(LINE) {
-        parse_line(bytes)
+        parse_v1(bytes)
     } else {
         Err(ProxyHeaderError::Missing)
     }
 }
 
-fn parse_line(bytes: &[u8]) -> Result<Option<ProxyHeader>, ProxyHeaderError> {
+fn parse_v1(bytes: &[u8]) -> Result<Option<ProxyHeader>, ProxyHeaderError> {
     let seen = &bytes[..bytes.len().min(LINE_MAX)];
     let Some(end) = seen.windows(2).position(|window| window == b"\r\n") else {
         let malformed = ProxyHeaderError::Malformed("its line does not end within 107 bytes");
@@ -87,11 +93,12 @@ fn address(family: &str, text: &str) -> Option<IpAddr> {
 
 /// Parses a number without a sign or leading zeros.
 fn port(text: &str) -> Option<u16> {
-    let plain = text.bytes().all(|b| b.is_ascii_digit()) && (text == "0" || !text.starts_with('0'));
-    text.parse().ok().filter(|_| plain)
+    let is_plain =
+        text.bytes().all(|b| b.is_ascii_digit()) && (text == "0" || !text.starts_with('0'));
+    if is_plain { text.parse().ok() } else { None }
 }
 
-fn parse_bytes(bytes: &[u8]) -> Result<Option<ProxyHeader>, ProxyHeaderError> {
+fn parse_v2(bytes: &[u8]) -> Result<Option<ProxyHeader>, ProxyHeaderError> {
     let Some(&[command, family, high, low]) = bytes.get(12..16) else { return Ok(None) };
     let rest = usize::from(u16::from_be_bytes([high, low]));
     let length = 16 + rest;
@@ -99,8 +106,8 @@ fn parse_bytes(bytes: &[u8]) -> Result<Option<ProxyHeader>, ProxyHeaderError> {
         return Err(ProxyHeaderError::TooLong);
     }
     let is_local = match command {
-        0x20 => true,
-        0x21 => false,
+        COMMAND_LOCAL => true,
+        COMMAND_PROXY => false,
         _ => return Err(ProxyHeaderError::Malformed("its version or command is unknown")),
     };
     // For the balancer's own connections, the other fields do not matter.
@@ -111,10 +118,10 @@ fn parse_bytes(bytes: &[u8]) -> Result<Option<ProxyHeader>, ProxyHeaderError> {
     let short = ProxyHeaderError::Malformed("it is shorter than its addresses");
     let source = match family {
         _ if is_local => None,
-        0x11 if rest < 12 => return Err(short),
-        0x21 if rest < 36 => return Err(short),
-        0x11 => body.first_chunk::<4>().map(|octets| IpAddr::V4(Ipv4Addr::from(*octets))),
-        0x21 => body.first_chunk::<16>().map(|octets| IpAddr::V6(Ipv6Addr::from(*octets))),
+        TCP_V4 if rest < 12 => return Err(short),
+        TCP_V6 if rest < 36 => return Err(short),
+        TCP_V4 => body.first_chunk::<4>().map(|octets| IpAddr::V4(Ipv4Addr::from(*octets))),
+        TCP_V6 => body.first_chunk::<16>().map(|octets| IpAddr::V6(Ipv6Addr::from(*octets))),
         _ => None,
     };
     Ok(Some(ProxyHeader { length, source }))

@@ -98,8 +98,8 @@ impl Sockets {
 
     /// Duplicates the descriptors of all sockets, for a handover.
     pub fn share(&self) -> io::Result<Self> {
-        let again = |sockets: &Vec<Socket>| sockets.iter().map(Socket::try_clone).collect();
-        let requests = self.requests.iter().map(again).collect::<Result<_, _>>()?;
+        let duplicate = |sockets: &Vec<Socket>| sockets.iter().map(Socket::try_clone).collect();
+        let requests = self.requests.iter().map(duplicate).collect::<Result<_, _>>()?;
         let admin = self.admin.as_ref().map(Socket::try_clone).transpose()?;
         Ok(Self { requests, admin })
     }
@@ -157,8 +157,8 @@ impl SortedSockets {
         let mut others = Vec::new();
         for socket in given.into_iter().map(Socket::from) {
             let address = socket.local_addr().map_err(SocketsError::NoListener)?;
-            let listens = config.listeners.iter().position(|l| is_at(&l.address, &address));
-            if let Some(index) = listens {
+            let listener_index = config.listeners.iter().position(|l| is_at(&l.address, &address));
+            if let Some(index) = listener_index {
                 requests[index].push(socket);
             } else if admin.is_none() && address.as_socket() == config.admin {
                 admin = Some(socket);

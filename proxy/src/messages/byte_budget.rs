@@ -17,6 +17,11 @@ impl ByteBudget {
         self.0.get() >= signed(bytes)
     }
 
+    /// Returns true if more bytes are in use than the limit allows.
+    pub(crate) const fn is_exceeded(&self) -> bool {
+        self.0.get() < 0
+    }
+
     /// Takes bytes from the budget, even if they do not fit.
     pub(crate) fn take(&self, bytes: usize) {
         self.0.set(self.0.get().saturating_sub(signed(bytes)));
@@ -27,10 +32,10 @@ impl ByteBudget {
         self.0.set(self.0.get().saturating_add(signed(bytes)));
     }
 
-    /// Changes the total from `before` to `now`.
-    pub(crate) fn resize(&self, before: usize, now: usize) {
-        self.take(before);
-        self.give_back(now);
+    /// Changes the total from `old_bytes` to `new_bytes`.
+    pub(crate) fn resize(&self, old_bytes: usize, new_bytes: usize) {
+        self.take(old_bytes);
+        self.give_back(new_bytes);
     }
 }
 

@@ -118,8 +118,8 @@ impl Presence {
         .await;
     }
 
-    /// The same socket by another descriptor; none if the connection has ended or the process has
-    /// no descriptor left.
+    /// Duplicates the descriptor of the socket. Returns `None` if the connection has ended, or the
+    /// process has no descriptor left.
     #[cfg(target_os = "linux")]
     fn duplicate_socket(&self) -> Option<TcpStream> {
         let input = self.0.upgrade()?;

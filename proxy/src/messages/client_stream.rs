@@ -133,9 +133,10 @@ impl BufferedSocket {
 
     /// Puts bytes back, so that the next read returns them first.
     pub(crate) fn unread(&mut self, bytes: Bytes) {
-        self.ahead = match self.ahead.is_empty() {
-            true => bytes,
-            false => [bytes, std::mem::take(&mut self.ahead)].concat().into(),
+        self.ahead = if self.ahead.is_empty() {
+            bytes
+        } else {
+            [bytes, std::mem::take(&mut self.ahead)].concat().into()
         };
     }
 }

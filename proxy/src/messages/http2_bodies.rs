@@ -107,8 +107,8 @@ impl<B: Body<Data = Bytes> + Unpin> OutgoingBody<B> {
             // The last piece carries the end-of-stream flag, so look ahead before sending a piece.
             // But do not read past a piece that must wait for the window: a client that reads
             // nothing must not fill the memory.
-            let leaves = self.piece.as_ref().is_none_or(|piece| piece.len() <= window);
-            if leaves
+            let fits_window = self.piece.as_ref().is_none_or(|piece| piece.len() <= window);
+            if fits_window
                 && matches!(self.next, Next::Unknown)
                 && let Poll::Ready(next) = self.poll_next(context)
             {

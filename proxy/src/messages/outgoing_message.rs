@@ -32,7 +32,7 @@ pub(crate) struct OutgoingMessage<B: Body> {
     failure: Option<B::Error>,
     is_chunked: bool,
     // The headers, if they announce trailers.
-    announcing: Option<HeaderMap>,
+    trailer_announcement: Option<HeaderMap>,
     has_written: bool,
     // True if the socket may hold back some of what was written.
     needs_flush: bool,
@@ -66,7 +66,7 @@ impl<B: Body> Default for OutgoingMessage<B> {
             body: None,
             failure: None,
             is_chunked: false,
-            announcing: None,
+            trailer_announcement: None,
             has_written: false,
             needs_flush: false,
         }
@@ -94,7 +94,8 @@ impl<B: Body<Data = Bytes> + Unpin> OutgoingMessage<B> {
             if is_coded {
                 headers.to_mut().remove(header::TRANSFER_ENCODING);
             }
-            if let Some(length) = length.filter(|_| has_body)
+            if let Some(length) = length
+                && has_body
                 && framing::plain_length(&headers) != Some(length)
             {
                 headers.to_mut().insert(header::CONTENT_LENGTH, length.into());
@@ -107,14 +108,15 @@ impl<B: Body<Data = Bytes> + Unpin> OutgoingMessage<B> {
     /// Begins a response to a request with this method. The version is that of the request.
     pub(crate) fn begin_response(&mut self, method: &Method, mut head: Parts, body: B) {
         let length = body.size_hint().exact();
-        let has_none = head.status.is_informational()
+        let forbids_body = head.status.is_informational()
             || matches!(head.status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
-        let may_have_body = !has_none && *method != Method::HEAD;
+        let may_have_body = !forbids_body && *method != Method::HEAD;
         self.is_chunked = may_have_body && length.is_none() && head.version == Version::HTTP_11;
         if self.is_chunked {
             head.headers.remove(header::CONTENT_LENGTH);
             head.headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
-        } else if let Some(length) = length.filter(|_| may_have_body)
+        } else if let Some(length) = length
+            && may_have_body
             && !head.headers.contains_key(header::CONTENT_LENGTH)
         {
             head.headers.insert(header::CONTENT_LENGTH, length.into());
@@ -129,7 +131,7 @@ impl<B: Body<Data = Bytes> + Unpin> OutgoingMessage<B> {
 
     fn begin_body(&mut self, body: B, headers: &HeaderMap) {
         let announces = self.is_chunked && headers.contains_key(header::TRAILER);
-        self.announcing = announces.then(|| headers.clone());
+        self.trailer_announcement = announces.then(|| headers.clone());
         self.body = Some(body).filter(|body| !body.is_end_stream());
         if self.is_chunked && self.body.is_none() {
             self.end(HeaderMap::new());
@@ -164,11 +166,11 @@ impl<B: Body<Data = Bytes> + Unpin> OutgoingMessage<B> {
                     Ok(0) => Err(io::ErrorKind::WriteZero.into()),
                     written => written,
                 };
-                self.advance(written.map_err(|error| self.failed(error))?);
+                self.advance(written.map_err(|error| self.write_error(error))?);
             }
             if self.is_written() {
                 ready!(Pin::new(&mut *io).poll_flush(context))
-                    .map_err(|error| self.failed(error))?;
+                    .map_err(|error| self.write_error(error))?;
                 self.needs_flush = false;
                 if let Some(failure) = self.failure.take() {
                     return Poll::Ready(Err(SendError::Body(failure)));
@@ -192,7 +194,7 @@ impl<B: Body<Data = Bytes> + Unpin> OutgoingMessage<B> {
         io.poll_write_vectored(context, &pieces)
     }
 
-    const fn failed(&self, error: io::Error) -> SendError<B::Error> {
+    const fn write_error(&self, error: io::Error) -> SendError<B::Error> {
         if self.has_written { SendError::Broken(error) } else { SendError::Untouched(error) }
     }
 
@@ -251,11 +253,13 @@ impl<B: Body<Data = Bytes> + Unpin> OutgoingMessage<B> {
             return;
         }
         self.lines.extend_from_slice(LAST_CHUNK);
-        let announced = self.announcing.take().unwrap_or_default();
+        let announced = self.trailer_announcement.take().unwrap_or_default();
         let is_unknown =
             |name: &&HeaderName| !lists(announced.get_all(header::TRAILER), name.as_str());
         let unknown: Vec<HeaderName> = trailers.keys().filter(is_unknown).cloned().collect();
-        unknown.iter().for_each(|name| drop(trailers.remove(name)));
+        for name in &unknown {
+            trailers.remove(name);
+        }
         encode::header_lines(&trailers, &mut self.lines);
     }
 

@@ -9,7 +9,7 @@ use mandoline_identity::token::AssertionSigner;
 pub const SUBJECT: HeaderName = HeaderName::from_static("mandoline-subject");
 /// The auth method that accepted the request.
 pub const AUTH: HeaderName = HeaderName::from_static("mandoline-auth");
-/// The same for programs: a JSON web token signed by the proxy.
+/// The caller's identity for programs: a JSON web token signed by the proxy.
 pub const ASSERTION: HeaderName = HeaderName::from_static("mandoline-assertion");
 
 /// The headers that tell services who sends a request.

@@ -180,7 +180,9 @@ impl<B: Body<Data = Bytes> + Unpin, S: AsyncWrite + Unpin> QueuedWrite for Messa
         let WriteState::Queued(waker) = self.state.replace(WriteState::Writing) else { return };
         match self.poll(&mut Context::from_waker(&waker)) {
             Poll::Ready(Ok(())) => return,
-            Poll::Ready(Err(error)) => drop(self.state.replace(WriteState::Failed(error))),
+            Poll::Ready(Err(error)) => {
+                self.state.replace(WriteState::Failed(error));
+            }
             Poll::Pending => {}
         }
         waker.wake();

@@ -103,7 +103,7 @@ pub(crate) enum ProxyError {
         "this key is moving between tasks: retry in a second, and if that does not help, check that the proxy and the tasks take the key from the same place"
     )]
     Moving,
-    /// The same, while no assigner can say who owns the key.
+    /// The tasks reject the key, and no assigner can say who owns it.
     #[error(
         "no assigner answers with a lease, so no task may serve this key: retry in a second, and run `mandoline check`"
     )]
@@ -269,7 +269,8 @@ impl ProxyError {
     }
 
     pub(crate) fn status(&self) -> StatusCode {
-        StatusCode::from_u16(self.class().0).expect("each error has a valid status")
+        let (status, ..) = self.class();
+        StatusCode::from_u16(status).expect("each error has a valid status")
     }
 
     pub(crate) fn outcome(&self) -> RequestOutcome {
@@ -287,7 +288,8 @@ impl ProxyError {
 
     /// Returns the value of `Proxy-Status` (RFC 9209).
     pub(crate) fn proxy_status(&self) -> String {
-        match (self, self.class().1) {
+        let (_, error_type, _) = self.class();
+        match (self, error_type) {
             (_, "") => "mandoline".to_owned(),
             // Region names have no quotes: see `Region`.
             (Self::RegionUnreachable(region), error) => {
@@ -402,7 +404,8 @@ impl ProxyError {
         head.status = StatusCode::OK;
         let headers = &mut head.headers;
         headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
-        headers.insert("grpc-status", HeaderValue::from(self.class().2 as i32));
+        let (.., grpc_code) = self.class();
+        headers.insert("grpc-status", HeaderValue::from(grpc_code as i32));
         // Escape `%` and everything except visible ASCII and spaces.
         let mut message = "mandoline: ".to_owned();
         message.extend(percent_encode(self.client_text().as_bytes(), UNSAFE_IN_GRPC_MESSAGE));

@@ -33,6 +33,7 @@ pub(crate) fn admit<E: Effects>(
             cors.preflight_response(&request.head.headers),
         )));
     }
+
     let found = request.setup.route(&request.head, host.as_str());
     request.exchange.explain(|draft| {
         draft.begin_stage("admit");
@@ -43,21 +44,27 @@ pub(crate) fn admit<E: Effects>(
     let IncomingRequest { worker, setup, head, body, exchange, switch, .. } = &*request;
     let body_bytes = || body_bytes(&route, setup, head);
     exchange.explain(|draft| draft.messages(&route, body_bytes()));
+
     // An explanation is for clients of any protocol.
-    let protocol = match switch.is_some() || exchange.explanation().is_some() {
-        true => accepted_upgrade(head, !body.is_empty(), route.options().upgrades())?,
-        false => None,
+    let protocol = if switch.is_some() || exchange.explanation().is_some() {
+        accepted_upgrade(head, !body.is_empty(), route.options().upgrades())?
+    } else {
+        None
     };
     exchange.explain(|draft| draft.upgrade(protocol));
-    let upgrade = match protocol.filter(|_| switch.is_some()) {
-        Some(protocol) => Some((protocol.clone(), tunnel_permit(worker, setup)?)),
-        None => None,
+    let upgrade = match protocol {
+        Some(protocol) if switch.is_some() => {
+            Some((protocol.clone(), tunnel_permit(worker, setup)?))
+        }
+        _ => None,
     };
+
     if !body.is_empty()
         && let Some(max_bytes) = body_bytes()
     {
         body.limit_size(max_bytes, &worker.counters)?;
     }
+
     let accepted = (!route.options().compress.is_empty())
         .then(|| Box::new(AcceptedCoding::of(&head.headers, &route.options().compress)));
     let job = Rc::clone(&route.job);
@@ -81,9 +88,10 @@ fn enter_route<E: Effects>(
     route: &Rc<RouteSetup>,
     host: &Host,
 ) -> HeaderValue {
-    let id = match route.uses(TemplateValue::RequestId) {
-        true => request_id(&request.head.headers, &mut request.worker.prng.borrow_mut()),
-        false => HeaderValue::from_static(""),
+    let id = if route.uses(TemplateValue::RequestId) {
+        request_id(&request.head.headers, &mut request.worker.prng.borrow_mut())
+    } else {
+        HeaderValue::from_static("")
     };
     if let Some(IncomingRequest { exchange, head, .. }) = E::real(request) {
         exchange.set_route(route);

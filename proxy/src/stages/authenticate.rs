@@ -57,9 +57,10 @@ pub(crate) async fn authenticate<E: Effects>(
 }
 
 fn refuse<E: Effects>(request: &IncomingRequest<E>, error: AuthError) -> ProxyError {
-    request.count(match error.is_unavailable() {
-        true => CounterId::AuthUnavailable,
-        false => CounterId::Unauthenticated,
+    request.count(if error.is_unavailable() {
+        CounterId::AuthUnavailable
+    } else {
+        CounterId::Unauthenticated
     });
     ProxyError::NotAuthenticated(error)
 }
@@ -69,27 +70,27 @@ async fn find_caller<E: Effects>(
     auth: &RouteAuth,
 ) -> Result<Option<Rc<Caller>>, AuthError> {
     let callers = &request.setup.callers;
-    let mut failed = match check(auth, &request.head, callers) {
+    let mut failure = match check(auth, &request.head, callers) {
         Ok(caller) => return Ok(caller),
-        Err(failed) => failed,
+        Err(failure) => failure,
     };
-    if failed.keys.is_empty() || request.exchange.explanation().is_some() {
-        return Err(failed.error);
+    if failure.keys.is_empty() || request.exchange.explanation().is_some() {
+        return Err(failure.error);
     }
     // The issuer may have begun to use a new key. It may even have come since the check, which then
     // must be repeated.
-    failed.keys.iter_mut().for_each(TokenKeys::mark_seen);
+    failure.keys.iter_mut().for_each(TokenKeys::mark_seen);
     if let Ok(caller) = check(auth, &request.head, callers) {
         return Ok(caller);
     }
     let mut is_newer = false;
-    for keys in &mut failed.keys {
+    for keys in &mut failure.keys {
         is_newer |= keys.wait_for_newer().await;
     }
     if is_newer {
-        return check(auth, &request.head, callers).map_err(|failed| failed.error);
+        return check(auth, &request.head, callers).map_err(|failure| failure.error);
     }
-    Err(failed.error)
+    Err(failure.error)
 }
 
 /// Lets the route's auth service decide.

@@ -65,7 +65,7 @@ struct Miss {
     /// The stored response, if the task only has to confirm it or may fail.
     stale: Option<Arc<StoredResponse>>,
     /// True if responses to such requests cannot be shared.
-    is_passed: bool,
+    is_uncacheable: bool,
     /// The last part of a [`ResponseSource`].
     spelling: Box<str>,
     /// Set if others wait for the response.
@@ -116,9 +116,10 @@ pub(crate) async fn query_cache(
     let headers = &request.head.headers;
     let has_credentials = admitted.caller.is_some() || headers.contains_key(header::AUTHORIZATION);
     let update = if !may_be_stored(&request.head.method) {
-        match request.head.method.is_safe() {
-            true => CacheUpdate::None,
-            false => CacheUpdate::Invalidate(cache.clone(), key),
+        if request.head.method.is_safe() {
+            CacheUpdate::None
+        } else {
+            CacheUpdate::Invalidate(cache.clone(), key)
         }
     } else if admitted.upgrade.is_some() || !request.body.is_empty() || has_own_hop(headers) {
         CacheUpdate::None
@@ -132,8 +133,8 @@ pub(crate) async fn query_cache(
             Err(miss) => {
                 debug!(route = %admitted.route.counters.name, has_credentials, "Cache miss");
                 request.worker.counters.count(CounterId::CacheMisses);
-                match is_whole(&request.head) {
-                    true => CacheUpdate::Store(Box::new(Fetch {
+                if is_whole(&request.head) {
+                    CacheUpdate::Store(Box::new(Fetch {
                         cache: cache.clone(),
                         key,
                         request: make_shareable(request, &miss),
@@ -142,8 +143,9 @@ pub(crate) async fn query_cache(
                         job: Rc::clone(&admitted.job),
                         sent: Instant::now(),
                         miss,
-                    })),
-                    false => CacheUpdate::None,
+                    }))
+                } else {
+                    CacheUpdate::None
                 }
             }
         }
@@ -167,7 +169,7 @@ async fn find_usable(
     let source = source(&request.head.uri, admitted);
     // The response to another client rarely applies to a client with credentials.
     let mut may_wait = !has_credentials;
-    let (stale, is_passed) = loop {
+    let (stale, is_uncacheable) = loop {
         let (found, waits) = cache.find(key, source, &request.head.headers);
         let usability = found.as_ref().map(|found| found.head.usability(cache.now()));
         match (usability, found) {
@@ -188,7 +190,7 @@ async fn find_usable(
             },
         }
     };
-    Err(Miss { stale, is_passed, spelling: source[2].into(), lead })
+    Err(Miss { stale, is_uncacheable, spelling: source[2].into(), lead })
 }
 
 /// Changes the headers of a request so that others may get its response, too. Returns those of the
@@ -197,7 +199,7 @@ fn make_shareable(request: &mut IncomingRequest, miss: &Miss) -> HeaderMap {
     let headers = &mut request.head.headers;
     let original = headers.clone();
     // A response that is not stored can at least be confirmed to its client.
-    if !miss.is_passed {
+    if !miss.is_uncacheable {
         remove_conditions(headers);
     }
     if let Some(stale) = &miss.stale {
@@ -214,9 +216,11 @@ fn make_shareable(request: &mut IncomingRequest, miss: &Miss) -> HeaderMap {
 /// Explains what the cache of a running proxy has for a request.
 pub(crate) fn explain_cache(request: &IncomingRequest<ExplanationDraft>, admitted: &Admitted) {
     let IncomingRequest { head, exchange: draft, .. } = request;
-    let Some(cache) = admitted.route.cache.as_ref().filter(|_| may_be_stored(&head.method)) else {
+    let Some(cache) = &admitted.route.cache else { return };
+    if !may_be_stored(&head.method) {
         return;
-    };
+    }
+
     draft.begin_stage("cache");
     if let Some(chosen) = &admitted.cache_key {
         let chosen = String::from_utf8_lossy(chosen);
@@ -383,7 +387,7 @@ impl Fetch {
                 renewed
             }
             None => {
-                self.pass();
+                self.mark_uncacheable();
                 stale
             }
         };
@@ -418,7 +422,7 @@ impl Fetch {
                 // After an error, or for a client with credentials, the next response may well be
                 // shared.
                 if head.is_some() || !(status.is_server_error() || self.has_credentials) {
-                    self.pass();
+                    self.mark_uncacheable();
                 }
                 self.end();
                 None
@@ -439,7 +443,7 @@ impl Fetch {
     }
 
     /// Marks the target as uncacheable for a while, so that requests do not wait for each other.
-    fn pass(&self) {
+    fn mark_uncacheable(&self) {
         self.cache.pass(&self.key, self.source(), &self.request);
     }
 }

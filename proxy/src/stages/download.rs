@@ -76,13 +76,13 @@ pub(super) struct Compression {
     /// Absent once its last bytes were taken.
     encoder: Option<Encoder>,
     /// True if the encoder has kept something back.
-    holds_back: bool,
+    needs_flush: bool,
     trailers: Option<Frame<Bytes>>,
 }
 
 impl Compression {
     pub(super) const fn new(encoder: Encoder) -> Self {
-        Self { encoder: Some(encoder), holds_back: false, trailers: None }
+        Self { encoder: Some(encoder), needs_flush: false, trailers: None }
     }
 
     pub(super) const fn is_over(&self) -> bool {
@@ -94,12 +94,12 @@ impl Compression {
         while let Some(encoder) = &mut self.encoder {
             let ready = match source() {
                 // Flush, so that the client does not wait for data that the encoder already has.
-                Poll::Pending if std::mem::take(&mut self.holds_back) => encoder.flush(),
+                Poll::Pending if std::mem::take(&mut self.needs_flush) => encoder.flush(),
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(Some(Err(failure))) => return Poll::Ready(Some(Err(failure))),
                 Poll::Ready(frame) => match frame.and_then(Result::ok).map(Frame::into_data) {
                     Some(Ok(piece)) => {
-                        self.holds_back = true;
+                        self.needs_flush = true;
                         encoder.add(&piece)
                     }
                     end => {
@@ -269,6 +269,7 @@ impl Stream {
             self.recording = None;
             self.checkout = None;
         }
+
         let Some(checkout) = &mut self.checkout else { return Poll::Ready(None) };
         let mut frame = match checkout.poll_frame(context, &mut self.source) {
             Poll::Ready(frame) => frame.map(|frame| frame.map_err(DownloadError::Task)),
@@ -278,26 +279,10 @@ impl Stream {
             }
         };
         self.has_progressed = true;
-        if let Some(Ok(frame)) = &mut frame
-            && let Some(trailers) = frame.trailers_mut()
-        {
-            trailers::strip(trailers);
-            if let Some(checkout) = &mut self.checkout {
-                checkout.record_trailers(trailers);
-            }
+        if let Some(Ok(frame)) = &mut frame {
+            self.inspect_frame(frame);
         }
-        if let (Some(llm), Some(Ok(frame))) = (&mut self.exchange.llm, &frame)
-            && let Some(piece) = frame.data_ref()
-        {
-            llm.record_piece(piece);
-        }
-        if let (Some(recording), Some(Ok(frame))) = (&mut self.recording, &frame) {
-            // A response with trailers would be stored without them.
-            let is_whole = frame.data_ref().is_some_and(|piece| recording.add(piece));
-            if !is_whole {
-                self.recording = None;
-            }
-        }
+
         match frame {
             // The client sees its connection break too: a response must not seem whole when it is
             // not.
@@ -317,6 +302,28 @@ impl Stream {
             _ => self.finish(),
         }
         Poll::Ready(frame)
+    }
+
+    /// Filters trailers, and passes a frame to the task's call, the token count and the cache.
+    fn inspect_frame(&mut self, frame: &mut Frame<Bytes>) {
+        if let Some(trailers) = frame.trailers_mut() {
+            trailers::strip(trailers);
+            if let Some(checkout) = &mut self.checkout {
+                checkout.record_trailers(trailers);
+            }
+        }
+        if let Some(llm) = &mut self.exchange.llm
+            && let Some(piece) = frame.data_ref()
+        {
+            llm.record_piece(piece);
+        }
+        if let Some(recording) = &mut self.recording {
+            // A response with trailers would be stored without them.
+            let is_whole = frame.data_ref().is_some_and(|piece| recording.add(piece));
+            if !is_whole {
+                self.recording = None;
+            }
+        }
     }
 
     /// Ready when the task has sent nothing for too long. The timer is set at the first wait, and

@@ -214,10 +214,12 @@ impl ExplanationDraft {
     /// Explains how much of a limit is left.
     pub(crate) fn limit(&self, limit: &ShieldLimit, may_go_on: bool, left: Option<u32>) {
         let name = &limit.name;
-        let dry = match limit.is_dry_run {
-            true => ", in a dry run",
-            false if may_go_on => ", but the client has a pass to go on",
-            false => "",
+        let dry = if limit.is_dry_run {
+            ", in a dry run"
+        } else if may_go_on {
+            ", but the client has a pass to go on"
+        } else {
+            ""
         };
         let has = left.map_or_else(String::new, |left| format!(", which has {left} left"));
         self.add_sentence(format!("it counts against the limit {name} ({limit}){dry}{has}"));

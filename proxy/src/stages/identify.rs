@@ -29,13 +29,13 @@ pub(crate) fn identify<E: Effects>(request: &mut IncomingRequest<E>) -> Result<H
     exchange.explain(|draft| draft.begin_stage("identify"));
     method(&head.method)?;
     let has = HeaderSet::of(&head.headers);
-    framing(head, has)?;
+    check_framing(head, has)?;
     if has.via {
-        no_loop(&head.headers, &worker.pseudonym)?;
+        check_no_loop(&head.headers, &worker.pseudonym)?;
     }
     let host = host(head)?;
-    origin_form(head)?;
-    count_hops(head)?;
+    convert_to_origin_form(head)?;
+    decrement_max_forwards(head)?;
     join_cookies(head);
     exchange.explain(|draft| draft.host(&host));
     Ok(host)
@@ -81,7 +81,7 @@ fn method(method: &Method) -> Result<(), ProxyError> {
     }
 }
 
-fn framing(head: &mut Parts, has: HeaderSet) -> Result<(), ProxyError> {
+fn check_framing(head: &mut Parts, has: HeaderSet) -> Result<(), ProxyError> {
     // Gateway interfaces such as CGI replace `-` with `_`, so these would look like the real
     // headers.
     if has.lookalike {
@@ -112,20 +112,20 @@ fn framing(head: &mut Parts, has: HeaderSet) -> Result<(), ProxyError> {
     Ok(())
 }
 
-fn no_loop(headers: &HeaderMap, pseudonym: &str) -> Result<(), ProxyError> {
+fn check_no_loop(headers: &HeaderMap, pseudonym: &str) -> Result<(), ProxyError> {
     let mut entries =
         headers.get_all(header::VIA).iter().flat_map(|line| line.as_bytes().split(|b| *b == b','));
     // An entry has a protocol, a pseudonym and an optional comment.
-    let ours = entries.any(|entry| {
+    let has_own_entry = entries.any(|entry| {
         let mut words = entry.split(u8::is_ascii_whitespace).filter(|word| !word.is_empty());
         words.nth(1) == Some(pseudonym.as_bytes())
     });
-    if ours { Err(ProxyError::Loop) } else { Ok(()) }
+    if has_own_entry { Err(ProxyError::Loop) } else { Ok(()) }
 }
 
 /// Decrements `Max-Forwards` of an OPTIONS request, or answers here if it is zero (RFC 9110,
 /// 7.6.2). Other methods do not use it.
-fn count_hops(head: &mut Parts) -> Result<(), ProxyError> {
+fn decrement_max_forwards(head: &mut Parts) -> Result<(), ProxyError> {
     if head.method != Method::OPTIONS {
         return Ok(());
     }
@@ -199,7 +199,7 @@ fn without_usual_port(host: &[u8], is_https: bool) -> &[u8] {
 const BAD_HOST: &str =
     "the request's host is invalid: use a name or an address, with an optional port";
 
-fn origin_form(head: &mut Parts) -> Result<(), ProxyError> {
+fn convert_to_origin_form(head: &mut Parts) -> Result<(), ProxyError> {
     if let Some(scheme) = head.uri.scheme() {
         if *scheme != Scheme::HTTP && *scheme != Scheme::HTTPS {
             return Err(ProxyError::Malformed(
@@ -209,8 +209,8 @@ fn origin_form(head: &mut Parts) -> Result<(), ProxyError> {
         let path = head.uri.path_and_query().cloned();
         head.uri = Uri::from(path.unwrap_or(PathAndQuery::from_static("/")));
     }
-    let asterisk = head.method == Method::OPTIONS && head.uri.path() == "*";
-    if !head.uri.path().starts_with('/') && !asterisk {
+    let is_asterisk = head.method == Method::OPTIONS && head.uri.path() == "*";
+    if !head.uri.path().starts_with('/') && !is_asterisk {
         return Err(ProxyError::Malformed("the request target is not a path: begin it with /"));
     }
     // Servers reject or misinterpret characters outside ASCII. Over HTTP/1.1 they are already

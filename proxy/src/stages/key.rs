@@ -37,13 +37,15 @@ pub(crate) async fn key<E: Effects>(
         client: Some(request.client.address()),
         body: None,
     };
-    let needs_body = match route.is_llm {
-        true => key.needs_body(&input) && !has_no_prompt(request),
-        false => key.reads_body(),
+    let needs_body = if route.is_llm {
+        key.needs_body(&input) && !has_no_prompt(request)
+    } else {
+        key.reads_body()
     };
-    let body = match needs_body {
-        true => Some(Box::pin(read_body(request, &request.head.headers, route.is_llm)).await?),
-        false => None,
+    let body = if needs_body {
+        Some(Box::pin(read_body(request, &request.head.headers, route.is_llm)).await?)
+    } else {
+        None
     };
     // A body in chunks may turn out to be empty.
     let body = body.filter(|body| !route.is_llm || !body.content.is_empty());

@@ -85,12 +85,13 @@ pub(crate) async fn read_body<E: Effects>(
     let limits = &request.setup.config.limits;
     let max_bytes = if is_llm { limits.llm_body_bytes } else { limits.key_body_bytes };
     let max_bytes = max_bytes.min(limits.key_bytes);
-    let too_long = || match is_llm {
-        true => {
+    let too_long = || {
+        if is_llm {
             request.worker.counters.count(CounterId::LongBodies);
             ProxyError::LlmBodyTooLong(max_bytes)
+        } else {
+            ProxyError::Key(KeyError::LongBody(max_bytes).to_string())
         }
-        false => ProxyError::Key(KeyError::LongBody(max_bytes).to_string()),
     };
     let body = match request.exchange.explanation() {
         None => gather(request, max_bytes).await?.ok_or_else(too_long)?,

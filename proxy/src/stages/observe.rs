@@ -148,7 +148,9 @@ impl Exchange {
 
     fn add_hold(&mut self, held: Duration) {
         let lasted = held.saturating_sub(std::mem::replace(&mut self.record.held, held));
-        if let Some(request_trace) = self.request_trace.as_mut().filter(|_| !lasted.is_zero()) {
+        if let Some(request_trace) = &mut self.request_trace
+            && !lasted.is_zero()
+        {
             request_trace.add_hold(lasted, &mut self.worker.prng.borrow_mut());
         }
     }
@@ -313,6 +315,37 @@ impl Exchange {
         HeaderValue::try_from(parts.collect::<Vec<_>>().join("; ")).expect("the text is escaped")
     }
 
+    /// Counts the finished request in its job's load.
+    fn count_load(&mut self) {
+        let record = &self.record;
+        if self.is_uncounted
+            && let (Some(key), Some(job)) = (record.key, &self.job)
+        {
+            job.owners.count_offered(key);
+        }
+        if let Some(llm) = &mut self.llm {
+            match record.outcome {
+                RequestOutcome::Failed => llm.record_outcome(ReportedOutcome::Failed),
+                RequestOutcome::Answered => count_tokens(&self.worker.counters, llm),
+                RequestOutcome::Refused | RequestOutcome::Abandoned => {}
+            }
+        } else if let (Some(key), Some(job), RequestOutcome::Failed) =
+            (record.key, &self.job, record.outcome)
+        {
+            job.owners.count_failed(key);
+        }
+    }
+
+    fn write_access_log(&mut self) {
+        let config = &self.setup.config;
+        if let (Some(info), Some(log), Some(writer)) =
+            (&mut self.info, &config.access_log, &config.services.log)
+        {
+            info.job = self.job.as_ref().map(|job| (*job.name).clone());
+            log.log_request(writer, &self.record, info, &mut self.worker.prng.borrow_mut());
+        }
+    }
+
     /// Finishes the request's trace.
     fn finish_trace(&mut self) {
         let (Some(request_trace), Some(info)) = (self.request_trace.take(), &self.info) else {
@@ -378,40 +411,23 @@ impl Drop for Exchange {
         self.end_attempt();
         self.record.route = self.route.as_ref().map(|route| Arc::clone(&route.counters.name));
         self.record.duration = self.began.elapsed();
-        let record = &self.record;
-        if let (true, Some(key), Some(job)) = (self.is_uncounted, record.key, &self.job) {
-            job.owners.count_offered(key);
-        }
-        if let Some(llm) = &mut self.llm {
-            match record.outcome {
-                RequestOutcome::Failed => llm.record_outcome(ReportedOutcome::Failed),
-                RequestOutcome::Answered => count_tokens(&self.worker.counters, llm),
-                RequestOutcome::Refused | RequestOutcome::Abandoned => {}
-            }
-        } else if let (Some(key), Some(job), RequestOutcome::Failed) =
-            (record.key, &self.job, record.outcome)
-        {
-            job.owners.count_failed(key);
-        }
+
+        self.count_load();
         if let Some(shield) = self.setup.config.shield.as_deref() {
             self.limits.end(&self.worker.limits, shield);
         }
         if let Some(flight) = self.flight.take() {
             self.worker.pauses.in_flight.remove(flight);
         }
+
+        let record = &self.record;
         let route = self.route.as_ref().map(|route| &*route.counters);
         self.worker.counters.record(record, route);
         if let Some(observer) = &self.worker.setup().config.services.observer {
             observer.observe(record);
         }
         self.finish_trace();
-        let config = &self.setup.config;
-        if let (Some(info), Some(log), Some(writer)) =
-            (&mut self.info, &config.access_log, &config.services.log)
-        {
-            info.job = self.job.as_ref().map(|job| (*job.name).clone());
-            log.log_request(writer, &self.record, info, &mut self.worker.prng.borrow_mut());
-        }
+        self.write_access_log();
     }
 }
 

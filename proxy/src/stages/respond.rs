@@ -100,6 +100,7 @@ fn from_task(
     let is_head = request.head.method == Method::HEAD;
     let IncomingRequest { worker, client, mut exchange, switch, head: request_head, .. } = *request;
     recycle(request_head.headers);
+
     let (mut head, body) = response.into_parts();
     if let Some(rules) = &admitted.route.options().response {
         let task = Some(&checkout.upstream.name);
@@ -112,6 +113,7 @@ fn from_task(
     let accepted = admitted.accepted.take();
     let coding = accepted.and_then(|accepted| accepted.begin(&mut head, has_content));
     add_own_headers(&mut admitted, &worker, &mut head);
+
     if head.status == StatusCode::SWITCHING_PROTOCOLS {
         let (switch, (protocol, permit)) = switch
             .zip(admitted.upgrade.take())
@@ -142,9 +144,12 @@ fn from_task(
         RequestOutcome::Answered
     };
     // An event stream never ends, so a shutdown must not wait for it.
-    checkout.under_way.take_if(|_| is_subscription);
+    if is_subscription {
+        checkout.under_way = None;
+    }
     let key_and_task = keyed.key.zip(checkout.upstream.task.as_ref()).filter(|_| is_subscription);
     let socket = key_and_task.and_then(|(key, task)| open_subscription(&admitted, key, task));
+
     let mut stream = Stream::new(body, checkout, worker, exchange, outcome, unread_body, recording);
     if let Some(socket) = socket {
         stream.end_when_moved(socket);
@@ -209,6 +214,7 @@ pub(super) fn refuse(request: Box<IncomingRequest>, refusal: &ProxyError) -> Res
         ProxyError::SlowBody => worker.counters.count(CounterId::SlowBodies),
         _ => {}
     }
+
     let is_grpc = is_grpc(&head.headers);
     let mut response = if is_grpc { refusal.grpc_response() } else { refusal.response() };
     if let Some(texts) = exchange.options().and_then(|options| options.errors.as_ref())

@@ -242,9 +242,10 @@ impl<'a, E: Effects> Call<'a, E> {
                 // The numbers of a running proxy are not those of a test.
                 let counts = &worker.counts;
                 let now = Instant::now();
-                ActionResult::Number(match draft.is_some_and(|draft| draft.is_running) {
-                    true => counts.peek(&name, now).saturating_add(by),
-                    false => counts.add(&name, by, window, now),
+                ActionResult::Number(if draft.is_some_and(|draft| draft.is_running) {
+                    counts.peek(&name, now).saturating_add(by)
+                } else {
+                    counts.add(&name, by, window, now)
                 })
             }
             Action::Lookup { name, key } => {

@@ -58,13 +58,14 @@ pub(crate) fn serve(
     // For HTTP/1.1, the parser checks this.
     let is_too_long =
         is_http2 && headers.len() >= max_headers && count_headers(headers) > max_headers;
+
     async move {
         if may_be_reset {
             // Yield once, so that a request that was reset in the meantime is dropped before it
             // costs a task anything.
             yield_now().await;
         }
-        let stopping = Rc::clone(&request.worker);
+        let worker = Rc::clone(&request.worker);
         let span = request_span(request.client.address());
         request.exchange.span = span.clone();
         let output = match ambiguity {
@@ -83,7 +84,7 @@ pub(crate) fn serve(
             if is_head && let Download::Own(text) = response.body_mut() {
                 text.take();
             }
-        } else if stopping.stopping.get() && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        } else if worker.stopping.get() && response.status() != StatusCode::SWITCHING_PROTOCOLS {
             response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         response
@@ -119,6 +120,7 @@ pub(crate) async fn enter<E: Effects>(
     shield::take_proof(request)?;
     let mut admitted = admit(request, host)?;
     shield::screen(request, &admitted).await?;
+
     if let Some(refresh) = &request.refresh {
         // The headers already say who sends it.
         admitted.caller.clone_from(&refresh.caller);
@@ -135,6 +137,7 @@ pub(crate) async fn enter<E: Effects>(
         }
     }
     shield::limit(request, &admitted, None, LimitStage::Authenticated).await?;
+
     // A request of the proxy itself has the headers that the script left.
     let script = admitted.route.script_at(ScriptStage::Admit).filter(|_| request.refresh.is_none());
     if let Some(script) = script.map(Rc::clone) {
@@ -143,6 +146,7 @@ pub(crate) async fn enter<E: Effects>(
     if let Some(refresh) = &request.refresh {
         admitted.job = Rc::clone(&refresh.job);
     }
+
     if let Some(cookie) = &admitted.route.options().session_cookie {
         let is_https = request.client.is_https();
         admitted.session = NewSession::begin(cookie, &mut request.head, is_https).map(Box::new);
@@ -220,6 +224,7 @@ async fn fetch_through_cache(
             }
         }
     };
+
     let mut headers = stored.head.for_client(cache.now());
     for cookie in cookies {
         headers.append(header::SET_COOKIE, cookie);
@@ -261,15 +266,19 @@ fn refresh(request: &IncomingRequest, admitted: &Admitted, lead: FetchLead) {
     let caller = admitted.caller.clone();
     own.refresh = Some(Refresh { lead, job, caller });
     // Boxed as a trait object, because this future is a part of itself.
-    let renewed: Pin<Box<dyn Future<Output = ()>>> = Box::pin(async move {
+    let renewal: Pin<Box<dyn Future<Output = ()>>> = Box::pin(async move {
         let mut body = match stages(&mut own).await {
             Ok(output) => build_response(own, output).into_body(),
-            Err(refusal) => return drop(refuse(own, &refusal)),
+            Err(refusal) => {
+                // This counts and logs the error. No client waits for the response.
+                refuse(own, &refusal);
+                return;
+            }
         };
         // Read the body only while the cache records it, because there is no client.
         while body.is_recorded() {
             drop(poll_fn(|context| Pin::new(&mut body).poll_frame(context)).await);
         }
     });
-    worker.pool.spawn(renewed);
+    worker.pool.spawn(renewal);
 }

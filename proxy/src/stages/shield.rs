@@ -25,7 +25,10 @@ use crate::stages::taken_limits::{LimitInput, LimitReached, left};
 /// Answers a request that brings a proof of work. It may have any path, and reaches no task.
 pub(crate) fn take_proof<E: Effects>(request: &mut IncomingRequest<E>) -> Result<(), ProxyError> {
     let setup = Rc::clone(&request.setup);
-    let shield = setup.config.shield.as_deref().filter(|_| request.refresh.is_none());
+    if request.refresh.is_some() {
+        return Ok(());
+    }
+    let shield = setup.config.shield.as_deref();
     let Some(challenge) = shield.and_then(ShieldConfig::active_challenge) else { return Ok(()) };
     let IncomingRequest { head, client, exchange, .. } = request;
     let requester = (&*head, client.address());
@@ -44,9 +47,11 @@ pub(crate) async fn screen<E: Effects>(
     admitted: &Admitted,
 ) -> Result<(), ProxyError> {
     let setup = Rc::clone(&request.setup);
-    // A request of the proxy itself, which renews a stored response, has none.
-    let shield = setup.config.shield.as_deref().filter(|_| request.refresh.is_none());
-    let Some(shield) = shield else { return Ok(()) };
+    // A request of the proxy itself, which renews a stored response, is not screened.
+    if request.refresh.is_some() {
+        return Ok(());
+    }
+    let Some(shield) = setup.config.shield.as_deref() else { return Ok(()) };
     let IncomingRequest { head, client, exchange, is_relayed, .. } = request;
     exchange.explain(|draft| draft.begin_stage("shield"));
     let condition_input = ConditionInput::new(head, admitted.host.as_str(), client.address());
@@ -73,6 +78,7 @@ pub(crate) async fn screen<E: Effects>(
         exchange.record_shield(&rule.name, rule.decision());
         !rule.is_dry_run
     };
+
     if let Some(rule) = deciding_rule(shield, &condition_input, &client.findings, decides) {
         return match rule.action {
             RuleAction::Allow => Ok(()),
@@ -142,11 +148,12 @@ pub(crate) async fn limit<E: Effects>(
             LimitStage::Authenticated | LimitStage::Keyed => Instant::now(),
         };
         let now = worker.limits.nanos(now);
-        // Apart from the exchange, which records decisions.
+        // Moved out, because `refuses` borrows the exchange to record decisions.
         let mut taken = std::mem::take(&mut exchange.limits);
         let result = taken.take(tables, stage, &input, now, |limit| refuses(limit, &mut *exchange));
         exchange.limits = taken;
         let Some(question) = result.map_err(refusal)? else { return Ok(()) };
+
         let peers = worker.limits.peers().expect("others were asked");
         let answer = Box::pin(worker.limits.borrow(&question.1, peers)).await;
         let mut taken = std::mem::take(&mut exchange.limits);
@@ -179,7 +186,10 @@ fn explain_limits<E: Effects>(
         if stage == LimitStage::Admitted {
             draft.limit(limit, may_go_on, left.map(|(left, _)| left));
         }
-        if let (Some((0, retry_seconds)), false) = (left, limit.is_dry_run || may_go_on) {
+        if let Some((0, retry_seconds)) = left
+            && !limit.is_dry_run
+            && !may_go_on
+        {
             let reached = LimitReached { limit, retry_seconds };
             return Err(refusal(&shield.challenge, requester, &reached));
         }

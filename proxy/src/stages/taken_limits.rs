@@ -50,7 +50,7 @@ impl<'a> LimitInput<'a> {
         client
     }
 
-    /// Returns a digest of the same, which all proxies have in common.
+    /// Returns a digest that identifies the request's client in all proxies.
     fn digest(&self, limit: &ShieldLimit) -> ClientDigest {
         let mut text = Vec::new();
         text.add(limit.name.as_bytes());
@@ -130,11 +130,19 @@ enum LimitState {
     Passed,
 }
 
+/// A limit that matches a request.
+#[derive(Clone, Copy)]
+struct MatchedLimit {
+    /// The index of the limit in the configuration.
+    limit_index: usize,
+    state: LimitState,
+}
+
 /// What a request has taken from limits.
 #[derive(Default)]
 pub(crate) struct TakenLimits {
-    /// The limits that match the request, by their index in the configuration.
-    limits: Vec<(usize, LimitState)>,
+    /// The limits that match the request.
+    limits: Vec<MatchedLimit>,
     /// True for the stages at which one of them counts.
     stages: [bool; LimitStage::Keyed as usize + 1],
     /// Set if the response should announce a limit.
@@ -161,7 +169,7 @@ impl TakenLimits {
             // Few requests match more.
             self.limits = Vec::with_capacity(8);
         }
-        self.limits.push((limit_index, LimitState::New));
+        self.limits.push(MatchedLimit { limit_index, state: LimitState::New });
     }
 
     /// Returns the limits that match the request.
@@ -169,7 +177,7 @@ impl TakenLimits {
         &self,
         shield: &'a ShieldConfig,
     ) -> impl Iterator<Item = &'a ShieldLimit> {
-        self.limits.iter().map(|(limit_index, _)| &shield.limits[*limit_index])
+        self.limits.iter().map(|limit| &shield.limits[limit.limit_index])
     }
 
     /// Returns true if a limit counts at this stage.
@@ -192,9 +200,9 @@ impl TakenLimits {
         mut refuses: impl FnMut(&ShieldLimit) -> bool,
     ) -> Result<Option<(usize, OwnerQuestion)>, LimitReached<'a>> {
         for match_index in 0..self.limits.len() {
-            let (limit_index, known) = self.limits[match_index];
+            let MatchedLimit { limit_index, state } = self.limits[match_index];
             let limit = &shield.limits[limit_index];
-            if limit.stage != stage || known != LimitState::New {
+            if limit.stage != stage || state != LimitState::New {
                 continue;
             }
             let id = input.client(&limit.by, tables.secret) ^ limit.id;
@@ -202,21 +210,21 @@ impl TakenLimits {
                 LimitAmount::Rate { limit: rate, .. } => match tables.take_rate(rate, id, now) {
                     // Most requests are far from their limits.
                     Ok(Ok(left)) if !rate.is_half_used(left) => Ok(None),
-                    Ok(taken) => Ok(self.note(limit_index, limit, taken)),
+                    Ok(taken) => Ok(self.record_rate(limit_index, limit, taken)),
                     Err(question) => Err(Wanted::Requests(*rate, question)),
                 },
                 LimitAmount::Concurrent(max_slots) => match tables.take_slot(id, *max_slots, now) {
                     SlotState::Taken => Ok(None),
-                    SlotState::Refused => Ok(Some(UNKNOWN)),
+                    SlotState::Refused => Ok(Some(RETRY_TIME_UNKNOWN)),
                     SlotState::Unknown => {
                         Err(Wanted::Slot { max_slots: *max_slots, is_dry_run: limit.is_dry_run })
                     }
                 },
             };
             match retry_in {
-                Ok(None) => self.limits[match_index].1 = LimitState::Taken(id),
+                Ok(None) => self.limits[match_index].state = LimitState::Taken(id),
                 Ok(Some(retry_in)) => {
-                    self.pass(tables, shield, match_index, retry_in, &mut refuses)?;
+                    self.pass_or_refuse(tables, shield, match_index, retry_in, &mut refuses)?;
                 }
                 Err(wants) => {
                     let client = input.digest(limit);
@@ -235,23 +243,27 @@ impl TakenLimits {
         answer: Borrowed,
         mut refuses: impl FnMut(&ShieldLimit) -> bool,
     ) -> Result<(), LimitReached<'a>> {
-        let limit_index = self.limits[*match_index].0;
+        let limit_index = self.limits[*match_index].limit_index;
         let retry_in = match answer {
-            Borrowed::Requests(taken) => self.note(limit_index, &shield.limits[limit_index], taken),
-            Borrowed::Slot(is_free) => (!is_free).then_some(UNKNOWN),
+            Borrowed::Requests(taken) => {
+                self.record_rate(limit_index, &shield.limits[limit_index], taken)
+            }
+            Borrowed::Slot(is_free) => (!is_free).then_some(RETRY_TIME_UNKNOWN),
         };
         match retry_in {
             None => {
-                self.limits[*match_index].1 = LimitState::Taken(question.id);
+                self.limits[*match_index].state = LimitState::Taken(question.id);
                 Ok(())
             }
-            Some(retry_in) => self.pass(tables, shield, *match_index, retry_in, &mut refuses),
+            Some(retry_in) => {
+                self.pass_or_refuse(tables, shield, *match_index, retry_in, &mut refuses)
+            }
         }
     }
 
     /// Lets the request pass a limit that is reached, if it may.
     #[cold]
-    fn pass<'a>(
+    fn pass_or_refuse<'a>(
         &mut self,
         tables: &LimitTables,
         shield: &'a ShieldConfig,
@@ -259,7 +271,7 @@ impl TakenLimits {
         retry_in: u64,
         refuses: &mut impl FnMut(&ShieldLimit) -> bool,
     ) -> Result<(), LimitReached<'a>> {
-        let (limit_index, state) = &mut self.limits[match_index];
+        let MatchedLimit { limit_index, state } = &mut self.limits[match_index];
         let limit = &shield.limits[*limit_index];
         *state = LimitState::Passed;
         if !refuses(limit) {
@@ -271,7 +283,12 @@ impl TakenLimits {
 
     /// Notes what is left of a limit, if the client should know. Returns the time until the next
     /// request if nothing is left.
-    fn note(&mut self, limit_index: usize, limit: &ShieldLimit, taken: RateTaken) -> Option<u64> {
+    fn record_rate(
+        &mut self,
+        limit_index: usize,
+        limit: &ShieldLimit,
+        taken: RateTaken,
+    ) -> Option<u64> {
         let LimitAmount::Rate { limit: rate, .. } = &limit.amount else { return None };
         let (requests, full_in, retry_in) = match taken {
             Ok(left) if !rate.is_half_used(left) => return None,
@@ -288,7 +305,7 @@ impl TakenLimits {
     }
 
     fn give_back(&mut self, tables: &LimitTables, shield: &ShieldConfig) {
-        for (limit_index, state) in &self.limits {
+        for MatchedLimit { limit_index, state } in &self.limits {
             let limit = &shield.limits[*limit_index];
             let (LimitState::Taken(id), LimitAmount::Rate { limit: rate, .. }) =
                 (*state, &limit.amount)
@@ -302,7 +319,7 @@ impl TakenLimits {
 
     /// Ends the request for limits on concurrency.
     pub(crate) fn end(&mut self, tables: &LimitTables, shield: &ShieldConfig) {
-        for (limit_index, state) in self.limits.drain(..) {
+        for MatchedLimit { limit_index, state } in self.limits.drain(..) {
             let limit = &shield.limits[limit_index];
             if let (LimitState::Taken(id), LimitAmount::Concurrent(_)) = (state, &limit.amount) {
                 tables.give_back_slot(id);
@@ -328,7 +345,7 @@ impl TakenLimits {
 }
 
 /// The retry time for a concurrency limit is unknown, because a request may end at any time.
-const UNKNOWN: u64 = 0;
+const RETRY_TIME_UNKNOWN: u64 = 0;
 
 const RATE_LIMIT: HeaderName = HeaderName::from_static("ratelimit");
 const RATE_LIMIT_POLICY: HeaderName = HeaderName::from_static("ratelimit-policy");

@@ -168,7 +168,7 @@ impl OwnerLookup {
         let mut changes = self.clerk.changes();
         loop {
             let known = changes.borrow_and_update().as_ref().map(|known| known.generation);
-            if known >= Some(min_generation) {
+            if known.is_some_and(|generation| generation >= min_generation) {
                 match self.route_except(key, pool, failed) {
                     Some(target)
                         if target.session() == previous.session() && !target.is_releasing => {}
@@ -232,7 +232,10 @@ fn replica_except(
     found: &mandoline::Target<impl Deref<Target = Snapshot>>,
     failed: Option<SessionId>,
 ) -> &Arc<Task> {
-    let has_failed = failed == Some(found.session());
-    let other = || found.replicas().find(|task| Some(task.session) != failed);
-    has_failed.then(other).flatten().unwrap_or_else(|| found.task())
+    if failed == Some(found.session())
+        && let Some(other) = found.replicas().find(|task| Some(task.session) != failed)
+    {
+        return other;
+    }
+    found.task()
 }

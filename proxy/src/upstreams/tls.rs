@@ -70,6 +70,7 @@ pub(crate) fn load(tls: &ListenerTls, http2: bool, now: i64) -> Result<LoadedCer
         by_name.add(&Arc::new(key), &certificate.names);
         valid_until.push((files.chain.clone(), until));
     }
+
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .expect("the provider has both versions");
@@ -90,6 +91,7 @@ pub(crate) fn load(tls: &ListenerTls, http2: bool, now: i64) -> Result<LoadedCer
             builder.with_client_cert_verifier(verifier?)
         }
     };
+
     let mut config = builder.with_cert_resolver(Arc::new(by_name));
     config.alpn_protocols = if http2 { vec![H2.into(), H1.into()] } else { vec![H1.into()] };
     // The ticket keys rotate every six hours. Each change of the files also gets new ones, so that

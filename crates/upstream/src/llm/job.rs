@@ -73,7 +73,11 @@ async fn read_pages(job: Weak<LlmJob>, on_bad_page: impl Fn()) {
         servers = tasks.keys().map(|it| (*it, servers.remove(it).unwrap_or_default())).collect();
         let all = tasks.values().zip(servers.values_mut());
         let are_bad = join_all(all.map(|(task, reads)| reads.read_if_due(&job, task))).await;
-        are_bad.into_iter().filter(|is_bad| *is_bad).for_each(|_| on_bad_page());
+        for is_bad in are_bad {
+            if is_bad {
+                on_bad_page();
+            }
+        }
         drop(job);
         sleep(READ_EVERY).await;
     }

@@ -26,6 +26,12 @@ pub(super) struct FlowDirection {
     written: u64,
 }
 
+/// The state of a direction. A failed write leads straight to `Done`.
+///
+/// ```text
+/// Flowing <-> Unflushed -+- the sender closes -> Ending ----------------> Done
+///                        +- the key moves -----> Closing -> Discarding -> Done
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum FlowState {
     Flowing,
@@ -130,6 +136,7 @@ impl FlowDirection {
                 }
                 FlowState::Discarding => {}
             }
+
             let mut piece = ReadBuf::uninit(&mut buffer);
             let read = Pin::new(&mut *from).poll_read(context, &mut piece);
             match (read.map_err(CopyError::Read)?, self.state) {

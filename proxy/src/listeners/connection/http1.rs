@@ -160,8 +160,8 @@ impl<'a> BusyConnection<'a> {
             let switch =
                 head.headers.contains_key(header::UPGRADE).then(ProtocolSwitch::connection);
             let response = {
-                let served = pin!(busy.serve(*head, switch.clone()));
-                busy.response(served).await?
+                let pending_response = pin!(busy.serve(*head, switch.clone()));
+                busy.response(pending_response).await?
             };
             busy.send(&request, response).await?;
             if let Some(tunnel) = switch.and_then(|switch| switch.take()) {
@@ -192,8 +192,9 @@ impl<'a> BusyConnection<'a> {
                 self.deadline.set(Instant::now() + self.timeouts.header);
             }
             // Skip the poll if the proxy is running and this task's waker is registered.
-            let is_set = self.waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker()));
-            if !is_set || self.stop.is_cancelled() {
+            let has_waker =
+                self.waker.as_ref().is_some_and(|waker| waker.will_wake(context.waker()));
+            if !has_waker || self.stop.is_cancelled() {
                 if stopped.as_mut().poll(context).is_ready() {
                     return Poll::Ready(None);
                 }
@@ -269,11 +270,11 @@ impl<'a> BusyConnection<'a> {
     /// first.
     async fn response(
         &self,
-        mut served: Pin<&mut impl Future<Output = Response<Download>>>,
+        mut pending_response: Pin<&mut impl Future<Output = Response<Download>>>,
     ) -> Option<Response<Download>> {
         poll_fn(|context| {
-            if let Poll::Ready(served) = served.as_mut().poll(context) {
-                return Poll::Ready(Some(served));
+            if let Poll::Ready(response) = pending_response.as_mut().poll(context) {
+                return Poll::Ready(Some(response));
             }
             let written = self.interims.poll_write(context, &mut *self.input.stream.borrow_mut());
             if ready!(written).is_err() {
@@ -286,7 +287,7 @@ impl<'a> BusyConnection<'a> {
 
     /// Sends a response. Returns `None` if it was the last one.
     async fn send(&self, request: &RequestSummary, mut response: Response<Download>) -> Option<()> {
-        let keeps_alive = self.complete(request, &mut response);
+        let keeps_alive = self.add_connection_headers(request, &mut response);
         let (head, body) = response.into_parts();
         // Only the wait for the next request finishes a queued response, so queue only if another
         // request may follow.
@@ -322,11 +323,15 @@ impl<'a> BusyConnection<'a> {
     }
 
     /// Adds the headers that each response has. Returns true if another request may follow it.
-    fn complete(&self, request: &RequestSummary, response: &mut Response<Download>) -> bool {
+    fn add_connection_headers(
+        &self,
+        request: &RequestSummary,
+        response: &mut Response<Download>,
+    ) -> bool {
         *response.version_mut() = request.version;
-        let is_old = request.version == Version::HTTP_10;
+        let is_http10 = request.version == Version::HTTP_10;
         // HTTP/1.0 has no chunks, so that the end of the connection ends the body.
-        let has_end = !is_old || response.body().size_hint().exact().is_some();
+        let has_end = !is_http10 || response.body().size_hint().exact().is_some();
         let has_switched = response.status() == StatusCode::SWITCHING_PROTOCOLS;
         let headers = response.headers_mut();
         if !headers.contains_key(header::DATE) {
@@ -336,7 +341,7 @@ impl<'a> BusyConnection<'a> {
             return true;
         }
         let keeps_alive = request.keeps_alive && has_end && keeps_alive(Version::HTTP_11, headers);
-        if !keeps_alive || is_old {
+        if !keeps_alive || is_http10 {
             let option = if keeps_alive { "keep-alive" } else { "close" };
             headers.insert(header::CONNECTION, HeaderValue::from_static(option));
         }

@@ -63,6 +63,7 @@ pub(super) async fn serve_http2(connection: ClientConnection<'_>, limits: Http2L
         timeouts,
         timers: ConnectionTimers::new(Instant::now()),
     };
+
     let mut stopped = pin!(stop.cancelled());
     let ended = poll_fn(|context| driver.poll(context, stopped.as_mut())).await;
     let failure = match ended {
@@ -178,6 +179,7 @@ impl Http2Driver {
                 // The socket wakes this task when the client reads on.
                 return Poll::Pending;
             }
+
             let Poll::Ready(read) = streams.poll_read(context, &mut self.io, &mut self.received)
             else {
                 return self.poll_quiet(context, streams);
@@ -193,15 +195,21 @@ impl Http2Driver {
                     event => streams.dispatch(event),
                 }
             }
-            let empty = streams.connection.empty_frames();
-            if *empty >= EMPTY_MAX {
-                if now < self.timers.empty_frames_since + EMPTY_WITHIN {
-                    return Poll::Ready(Err(ConnectionError(ErrorCode::ENHANCE_YOUR_CALM).into()));
-                }
-                *empty = 0;
-                self.timers.empty_frames_since = now;
-            }
+            self.check_empty_frames(streams, now)?;
         }
+    }
+
+    /// Fails if the client floods the connection with frames without content.
+    fn check_empty_frames(&mut self, streams: &mut Streams, now: Instant) -> Result<(), Http2End> {
+        let empty = streams.connection.empty_frames();
+        if *empty >= EMPTY_MAX {
+            if now < self.timers.empty_frames_since + EMPTY_WITHIN {
+                return Err(ConnectionError(ErrorCode::ENHANCE_YOUR_CALM).into());
+            }
+            *empty = 0;
+            self.timers.empty_frames_since = now;
+        }
+        Ok(())
     }
 
     /// Begins a request, when it is its turn.
@@ -235,6 +243,22 @@ impl Http2Driver {
         self.timers.close_at = Some(Instant::now() + self.timeouts.header);
     }
 
+    /// Records whether the client has sent bytes or had requests since the last tick.
+    fn record_activity(&mut self, streams: &Streams, now: Instant) {
+        let heads = streams.connection.heads();
+        if std::mem::take(&mut self.timers.has_read) {
+            self.timers.last_read = now;
+            self.timers.awaits_pong = false;
+        } else if self.received.is_empty() {
+            // An idle connection needs no memory for reading.
+            self.received = BytesMut::new();
+        }
+        if std::mem::replace(&mut self.timers.heads, heads) != heads || !streams.inboxes.is_empty()
+        {
+            self.timers.last_busy = now;
+        }
+    }
+
     /// Checks the timeouts while there is nothing to read.
     fn poll_quiet(
         &mut self,
@@ -251,20 +275,11 @@ impl Http2Driver {
             return Poll::Ready(Err(Http2End::Slow));
         }
         self.timers.partial_head = None;
+
         while self.timers.tick.poll(context).is_ready() {
             let now = Instant::now();
-            if std::mem::take(&mut self.timers.has_read) {
-                self.timers.last_read = now;
-                self.timers.awaits_pong = false;
-            } else if self.received.is_empty() {
-                // An idle connection needs no memory for reading.
-                self.received = BytesMut::new();
-            }
-            if std::mem::replace(&mut self.timers.heads, heads) != heads
-                || !streams.inboxes.is_empty()
-            {
-                self.timers.last_busy = now;
-            }
+            self.record_activity(streams, now);
+
             let is_idle = streams.inboxes.is_empty();
             if is_idle && self.timers.close_at.is_some_and(|close_at| close_at <= now) {
                 return Poll::Ready(Ok(()));
@@ -274,6 +289,7 @@ impl Http2Driver {
             {
                 self.leave(streams);
             }
+
             if self.timers.awaits_pong && now >= self.timers.last_read + PING_EVERY + PONG_WAIT {
                 return Poll::Ready(Err(Http2End::Gone));
             }

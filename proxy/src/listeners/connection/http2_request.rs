@@ -68,9 +68,10 @@ pub(crate) async fn serve_stream(
     let is_head = head.method == Method::HEAD;
     let switch = head.protocol.is_some().then(ProtocolSwitch::stream);
     // From here on the request counts, even if its client has ended it already.
-    let mut served = pin!(begin(context, &stream, head, is_end, may_be_reset, switch.as_ref()));
+    let mut pending_response =
+        pin!(begin(context, &stream, head, is_end, may_be_reset, switch.as_ref()));
     let exchange = async {
-        let response = served.as_mut().await;
+        let response = pending_response.as_mut().await;
         let has_switched = switch.as_ref().is_some_and(ProtocolSwitch::is_set);
         let body = begin_response(&context.worker, &stream, response, is_head, has_switched);
         if let Some(mut body) = body
@@ -135,7 +136,8 @@ fn begin_response(
         return None;
     }
     let is_end = is_head || body.is_end_stream();
-    if let Some(length) = body.size_hint().exact().filter(|_| !is_end)
+    if let Some(length) = body.size_hint().exact()
+        && !is_end
         && !head.headers.contains_key(header::CONTENT_LENGTH)
     {
         head.headers.insert(header::CONTENT_LENGTH, HeaderValue::from(length));

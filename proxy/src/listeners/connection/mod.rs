@@ -176,13 +176,13 @@ async fn try_open(
         // A client that has sent no request by then loses nothing.
         () = last_request(&stop) => return None,
     };
-    let explain = |error: &OpenError| {
+    let report_error = |error: &OpenError| {
         if let Some(what) = error.count() {
             worker.counters.count(what);
         }
         debug!(error = error as &dyn Error, ?address, "Client was not served");
     };
-    opened.inspect_err(explain).ok()
+    opened.inspect_err(report_error).ok()
 }
 
 /// Reads the PROXY header, does the TLS handshake, and detects the HTTP version.
@@ -207,8 +207,9 @@ async fn open_stream(
     let permit = Permit::take(&shared_listener.handshakes, shared_listener.listener.handshakes);
     let _permit = permit.ok_or(OpenError::Handshakes)?;
     let loaded = tls.loaded();
-    let accepted = timeout(wait, TlsAcceptor::from(Arc::clone(&loaded.config)).accept(plain)).await;
-    let stream = accepted.map_err(|_| OpenError::SlowHandshake)?.map_err(OpenError::Handshake)?;
+    let handshake =
+        timeout(wait, TlsAcceptor::from(Arc::clone(&loaded.config)).accept(plain)).await;
+    let stream = handshake.map_err(|_| OpenError::SlowHandshake)?.map_err(OpenError::Handshake)?;
     let (_, session) = stream.get_ref();
     let chain = session.peer_certificates().unwrap_or_default();
     let identity = CertificateIdentity::of(chain, &loaded.constrained).map(Rc::new);
@@ -247,7 +248,7 @@ async fn proxy_header(plain: &mut BufferedSocket) -> Result<ProxyHeader, OpenErr
 async fn begins_http2(plain: &mut BufferedSocket, wait: Duration) -> Result<bool, OpenError> {
     let until = Instant::now() + wait;
     let mut read = BytesMut::with_capacity(FIRST_READ_BYTES);
-    let begins = loop {
+    let has_preface = loop {
         let Ok(read_bytes) = timeout_at(until, plain.read_buf(&mut read)).await else {
             return Err(if read.is_empty() {
                 OpenError::Silent
@@ -265,7 +266,7 @@ async fn begins_http2(plain: &mut BufferedSocket, wait: Duration) -> Result<bool
         }
     };
     plain.unread(read.freeze());
-    Ok(begins)
+    Ok(has_preface)
 }
 
 /// Most heads fit, so that the look at the first bytes costs no read of its own.

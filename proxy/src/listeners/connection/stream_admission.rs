@@ -19,7 +19,7 @@ use tokio::time::Instant;
 pub(crate) struct StreamAdmission {
     // The estimated start of the current round, and the number of requests begun in it.
     round_start: Cell<Instant>,
-    begun: Cell<usize>,
+    started_requests: Cell<usize>,
     waiting: RefCell<VecDeque<QueuedRequest>>,
 }
 
@@ -35,7 +35,7 @@ impl StreamAdmission {
     pub(crate) fn new(now: Instant) -> Rc<Self> {
         Rc::new(Self {
             round_start: Cell::new(now),
-            begun: Cell::new(0),
+            started_requests: Cell::new(0),
             waiting: RefCell::default(),
         })
     }
@@ -48,11 +48,11 @@ impl StreamAdmission {
     ) {
         if now >= self.round_start.get() + ROUND {
             self.round_start.set(now);
-            self.begun.set(0);
+            self.started_requests.set(0);
         }
         let mut waiting = self.waiting.borrow_mut();
-        if waiting.is_empty() && self.begun.get() < AT_ONCE {
-            self.begun.set(self.begun.get() + 1);
+        if waiting.is_empty() && self.started_requests.get() < AT_ONCE {
+            self.started_requests.set(self.started_requests.get() + 1);
             drop(spawn_local(request));
             return;
         }
@@ -67,12 +67,14 @@ impl StreamAdmission {
         loop {
             yield_now().await;
             let mut waiting = self.waiting.borrow_mut();
-            let next = AT_ONCE.min(waiting.len());
-            waiting.drain(..next).for_each(|request| drop(spawn_local(request)));
+            let batch_size = AT_ONCE.min(waiting.len());
+            for request in waiting.drain(..batch_size) {
+                spawn_local(request);
+            }
             if waiting.is_empty() {
                 // This batch counts against the current round.
                 self.round_start.set(Instant::now());
-                self.begun.set(next);
+                self.started_requests.set(batch_size);
                 return;
             }
         }
@@ -87,29 +89,29 @@ mod tests {
 
     #[tokio::test(flavor = "current_thread")]
     async fn a_few_begin_in_each_round_in_their_order_and_others_get_on_between() {
-        let begun = Rc::new(RefCell::new(Vec::new()));
+        let started_requests = Rc::new(RefCell::new(Vec::new()));
         LocalSet::new()
             .run_until(async {
                 let admission = StreamAdmission::new(Instant::now());
                 let admit = |number: usize| {
-                    let begun = Rc::clone(&begun);
+                    let started_requests = Rc::clone(&started_requests);
                     let now = admission.round_start.get();
-                    admission.admit(now, async move { begun.borrow_mut().push(number) });
+                    admission.admit(now, async move { started_requests.borrow_mut().push(number) });
                 };
                 (0..103).for_each(admit);
                 let mut before = 0;
-                while begun.borrow().len() < 103 {
+                while started_requests.borrow().len() < 103 {
                     yield_now().await;
-                    let now = begun.borrow().len();
+                    let now = started_requests.borrow().len();
                     assert!(now - before <= 2 * AT_ONCE, "{before}, {now}");
                     before = now;
                 }
                 admit(103);
-                while begun.borrow().len() < 104 {
+                while started_requests.borrow().len() < 104 {
                     yield_now().await;
                 }
             })
             .await;
-        assert_eq!(*begun.borrow(), (0..104).collect::<Vec<_>>());
+        assert_eq!(*started_requests.borrow(), (0..104).collect::<Vec<_>>());
     }
 }

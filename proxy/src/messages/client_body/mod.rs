@@ -26,7 +26,6 @@ pub(crate) mod upload;
 
 use std::cell::RefCell;
 use std::future::poll_fn;
-use std::pin::Pin;
 use std::rc::{Rc, Weak};
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -49,7 +48,9 @@ use crate::own_responses::proxy_error::ProxyError;
 
 /// The body of one request, and the channel for interim responses to its client.
 pub(crate) struct ClientBody {
+    /// `None` if the request has no body, which saves most requests an allocation.
     state: Option<Rc<RefCell<BodyState>>>,
+    /// `None` if the client cannot receive interim responses.
     interims: Option<InterimSender>,
 }
 
@@ -64,7 +65,8 @@ impl ClientBody {
         if source.is_end_stream() {
             return Self { state: None, interims };
         }
-        let source = BodySource::new(source, interims.clone().filter(|_| expects_continue));
+        let continue_sender = if expects_continue { interims.clone() } else { None };
+        let source = BodySource::new(source, continue_sender);
         let state = BodyState::new(source, budget);
         Self { state: Some(Rc::new(RefCell::new(state))), interims }
     }
@@ -83,7 +85,8 @@ impl ClientBody {
         state.is_held_back
     }
 
-    /// Does the same for a body that may be too long to be kept for another attempt.
+    /// Holds the body back until the task sends `100 Continue`, if the body may be too long to keep
+    /// for another attempt. Returns true if it is held back.
     pub(crate) fn hold_back_if_long(&self) -> bool {
         let Some(state) = &self.state else { return false };
         let mut state = state.borrow_mut();
@@ -104,8 +107,9 @@ impl ClientBody {
     /// body that the client has begun is not cancelled, because that would end the connection.
     pub(crate) fn unread_body(&self, is_http2: bool) -> Option<UnreadBody> {
         let state = self.state.as_ref()?;
-        let is_left = !state.borrow().source.is_over() && (is_http2 || state.borrow().is_held_back);
-        is_left.then(|| UnreadBody(Rc::downgrade(state)))
+        let should_cancel =
+            !state.borrow().source.is_over() && (is_http2 || state.borrow().is_held_back);
+        should_cancel.then(|| UnreadBody(Rc::downgrade(state)))
     }
 
     pub(crate) const fn is_empty(&self) -> bool {
@@ -142,24 +146,18 @@ impl ClientBody {
     /// Starts an attempt from the beginning, unless part of the body was sent and not kept. Earlier
     /// attempts get nothing more.
     pub(crate) fn begin_upload(&self) -> Option<Upload> {
-        let Some(state) = &self.state else {
-            return Some(Upload { state: None, attempt: 0, sent: 0, ended: true });
-        };
+        let Some(state) = &self.state else { return Some(Upload::empty()) };
         let mut inner = state.borrow_mut();
         if !inner.replay.is_replayable() {
             return None;
         }
-        inner.attempt += 1;
+
+        inner.cancel_uploads();
         inner.replay.rewind();
         inner.release();
         // The time since the previous attempt was abandoned does not count against the client.
         inner.source.meter.cancel_wait();
-        Some(Upload {
-            state: Some(Rc::clone(state)),
-            attempt: inner.attempt,
-            sent: 0,
-            ended: false,
-        })
+        Some(Upload::new(Rc::clone(state), inner.attempt))
     }
 
     /// Returns true if the body can be sent from its beginning.
@@ -171,11 +169,13 @@ impl ClientBody {
     /// not fit into the budget, the next attempt is the last.
     pub(crate) fn set_replay_limit(&self, max_bytes: usize, budget: &Rc<ByteBudget>) {
         let Some(state) = &self.state else { return };
-        let fits = budget.fits(self.buffered_bytes());
-        if fits {
-            self.set_budget(budget);
+        let replay = &mut state.borrow_mut().replay;
+        if budget.fits(replay.bytes()) {
+            replay.set_budget(budget);
+            replay.max_bytes = max_bytes;
+        } else {
+            replay.make_next_attempt_last();
         }
-        state.borrow_mut().replay.max_bytes = if fits { max_bytes } else { 0 };
     }
 
     /// Stops buffering, because no other attempt will follow.
@@ -247,6 +247,7 @@ impl ClientBody {
             if remaining_bytes == 0 || state.borrow().replay.bytes() > max_bytes {
                 return GatherEnd::Enough;
             }
+
             let next_bytes = PIECE_MAX_BYTES.min(remaining_bytes);
             if !state.borrow().replay.budget().fits(next_bytes) {
                 return GatherEnd::Full;
@@ -257,6 +258,7 @@ impl ClientBody {
                 }
                 reserved_bytes = next_bytes;
             }
+
             let result = poll_fn(|context| state.borrow_mut().poll_gather(context)).await;
             match result {
                 // The piece is longer than expected. It stays in the buffer, but reading stops.
@@ -264,9 +266,9 @@ impl ClientBody {
                     return GatherEnd::Full;
                 }
                 // Other requests have read at the same time, and together they exceed the budget.
-                Ok(_) if !state.borrow().replay.budget().fits(0) => return GatherEnd::Full,
+                Ok(_) if state.borrow().replay.budget().is_exceeded() => return GatherEnd::Full,
                 Ok(length) => reserved_bytes = reserved_bytes.saturating_sub(length),
-                Err(result) => return result,
+                Err(end) => return end,
             }
         }
     }
@@ -288,7 +290,7 @@ impl ClientBody {
         let Some(state) = self.state else { return };
         {
             let mut state = state.borrow_mut();
-            state.attempt += 1;
+            state.cancel_uploads();
             state.replay.clear();
             if state.source.has_ended
                 || matches!(state.source.fault, Some(ProxyError::Malformed(_)))
@@ -296,14 +298,11 @@ impl ClientBody {
                 return;
             }
         }
+
         let mut left = max_bytes;
-        let _closes = UnreadBody(Rc::downgrade(&state));
-        while let Some(Ok(frame)) = poll_fn(|context| {
-            let state = &mut *state.borrow_mut();
-            let Some(source) = &mut state.source.body else { return Poll::Ready(None) };
-            Pin::new(source).poll_frame(context)
-        })
-        .await
+        let _cancel_on_drop = UnreadBody(Rc::downgrade(&state));
+        while let Some(Ok(frame)) =
+            poll_fn(|context| state.borrow_mut().source.poll_unchecked(context)).await
         {
             let length = frame.data_ref().map_or(0, Bytes::len);
             let Some(remaining) = left.checked_sub(length) else { return };
@@ -344,7 +343,7 @@ impl Drop for UnreadBody {
             if state.source.is_over() {
                 return;
             }
-            state.attempt += 1;
+            state.cancel_uploads();
             state.release();
             state.source.body.take()
         };
@@ -357,6 +356,8 @@ const PIECE_MAX_BYTES: usize = 64 << 10;
 
 #[cfg(test)]
 mod tests {
+    use std::pin::Pin;
+
     use bytes::BytesMut;
     use mandoline_http1::framing::BodyLength;
     use tokio::net::UnixStream;

@@ -16,7 +16,7 @@ pub(super) struct ReplayBuffer {
     /// How many of `pieces` the current attempt has sent.
     sent_pieces: usize,
     bytes: usize,
-    /// A longer body is not replayable.
+    /// A longer body is not replayable. Zero makes the next attempt the last.
     pub(super) max_bytes: usize,
     /// With more pieces than this, short ones are joined.
     join_threshold: usize,
@@ -54,6 +54,11 @@ impl ReplayBuffer {
         budget.take(self.bytes);
         let previous = std::mem::replace(&mut self.budget, Rc::clone(budget));
         previous.give_back(self.bytes);
+    }
+
+    /// Keeps the buffered pieces for only one more attempt.
+    pub(super) const fn make_next_attempt_last(&mut self) {
+        self.max_bytes = 0;
     }
 
     /// Starts a replayable body again. If `max_bytes` is zero, this attempt is the last.

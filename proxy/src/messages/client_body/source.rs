@@ -18,6 +18,13 @@ use crate::metrics::counters::{CounterId, Counters};
 use crate::own_responses::proxy_error::ProxyError;
 
 /// The client's side of a body.
+///
+/// Reading ends in one of three ways:
+///
+/// - *Complete*: the end or the trailers were read, which sets `has_ended`. A body with a declared
+///   length is already over with its last byte.
+/// - *Failed*: the body broke off, is malformed or is too long, which sets `fault`.
+/// - *Cancelled*: the proxy does not need the rest, and has dropped `body`.
 pub(super) struct BodySource {
     /// `None` once the rest is not needed. Dropping the body tells the client so.
     pub(super) body: Option<RequestBody>,
@@ -28,6 +35,7 @@ pub(super) struct BodySource {
     pub(super) has_ended: bool,
     /// Woken when the last piece was read.
     pub(super) end_waker: Option<Waker>,
+    /// The filtered trailers, kept for later attempts.
     pub(super) trailers: Option<HeaderMap>,
     pub(super) meter: PaceMeter,
     /// Set if the body failed before its end.
@@ -102,9 +110,7 @@ impl BodySource {
         &mut self,
         context: &mut Context<'_>,
     ) -> Poll<Result<Option<Frame<Bytes>>, UploadError>> {
-        if let Expect::Continue(client) = std::mem::replace(&mut self.expect, Expect::Reading) {
-            client.send(StatusCode::CONTINUE, &HeaderMap::new());
-        }
+        self.start();
         let Some(body) = &mut self.body else {
             return Poll::Ready(Err(UploadError::GivenUp));
         };
@@ -113,6 +119,7 @@ impl BodySource {
             return Poll::Pending;
         };
         self.meter.end_wait();
+
         let mut frame = match polled.transpose() {
             Ok(frame) => frame,
             Err(error) => {
@@ -120,23 +127,48 @@ impl BodySource {
                 return Poll::Ready(Err(UploadError::Client(error)));
             }
         };
+
         if let Some(data) = frame.as_ref().and_then(Frame::data_ref) {
             self.count_bytes(data.len() as u64)?;
         }
         if frame.as_ref().is_none_or(Frame::is_trailers) {
-            if let Some(trailers) = frame.as_mut().and_then(Frame::trailers_mut) {
-                trailers::strip(trailers);
-                if let Some(reserved) = &self.reserved_headers {
-                    reserved.strip(trailers);
-                }
-                self.trailers = Some(trailers.clone());
-            }
-            self.has_ended = true;
+            self.record_end(frame.as_mut().and_then(Frame::trailers_mut));
         }
-        if self.end_waker.is_some() && self.is_over() {
-            self.end_waker.take().into_iter().for_each(Waker::wake);
+        if self.end_waker.is_some()
+            && self.is_over()
+            && let Some(waker) = self.end_waker.take()
+        {
+            waker.wake();
         }
         Poll::Ready(Ok(frame))
+    }
+
+    /// Reads a frame that will be discarded, without `100 Continue`, limits or records.
+    pub(super) fn poll_unchecked(
+        &mut self,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, RequestBodyError>>> {
+        let Some(body) = &mut self.body else { return Poll::Ready(None) };
+        Pin::new(body).poll_frame(context)
+    }
+
+    /// Sends `100 Continue` before the first read, if the client waits for it.
+    fn start(&mut self) {
+        if let Expect::Continue(client) = std::mem::replace(&mut self.expect, Expect::Reading) {
+            client.send(StatusCode::CONTINUE, &HeaderMap::new());
+        }
+    }
+
+    /// Marks the body as complete. Removes forbidden trailers, and keeps a copy of the others.
+    fn record_end(&mut self, trailers: Option<&mut HeaderMap>) {
+        if let Some(trailers) = trailers {
+            trailers::strip(trailers);
+            if let Some(reserved) = &self.reserved_headers {
+                reserved.strip(trailers);
+            }
+            self.trailers = Some(trailers.clone());
+        }
+        self.has_ended = true;
     }
 
     /// Counts received bytes. Fails if they exceed the size limit.

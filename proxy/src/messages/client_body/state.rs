@@ -49,6 +49,11 @@ impl BodyState {
         }
     }
 
+    /// Makes all existing uploads fail at their next read.
+    pub(super) const fn cancel_uploads(&mut self) {
+        self.attempt += 1;
+    }
+
     /// Lets an attempt that is held back read from the client.
     pub(super) fn release(&mut self) {
         self.is_held_back = false;
@@ -105,7 +110,7 @@ impl BodyState {
         self.replay.push(data);
         if self.replay.is_fragmented() {
             // The previous attempt was abandoned, and would lose its position.
-            self.attempt += 1;
+            self.cancel_uploads();
             self.replay.compact();
         }
         Poll::Ready(Ok(data.len()))

@@ -13,10 +13,23 @@ use crate::messages::client_body::state::BodyState;
 
 /// The body of one request, for one attempt.
 pub(crate) struct Upload {
-    pub(super) state: Option<Rc<RefCell<BodyState>>>,
-    pub(super) attempt: u32,
-    pub(super) sent: u64,
-    pub(super) ended: bool,
+    /// `None` if the request has no body.
+    state: Option<Rc<RefCell<BodyState>>>,
+    /// The upload is cancelled once this differs from `BodyState::attempt`.
+    attempt: u32,
+    sent_bytes: u64,
+    has_ended: bool,
+}
+
+impl Upload {
+    /// Creates the upload of a request without a body.
+    pub(super) const fn empty() -> Self {
+        Self { state: None, attempt: 0, sent_bytes: 0, has_ended: true }
+    }
+
+    pub(super) const fn new(state: Rc<RefCell<BodyState>>, attempt: u32) -> Self {
+        Self { state: Some(state), attempt, sent_bytes: 0, has_ended: false }
+    }
 }
 
 impl Body for Upload {
@@ -28,17 +41,18 @@ impl Body for Upload {
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, UploadError>>> {
         let this = &mut *self;
-        let Some(state) = this.state.as_ref().filter(|_| !this.ended) else {
+        if this.has_ended {
             return Poll::Ready(None);
-        };
+        }
+        let Some(state) = &this.state else { return Poll::Ready(None) };
         let state = &mut *state.borrow_mut();
         if state.attempt != this.attempt {
             return Poll::Ready(Some(Err(UploadError::GivenUp)));
         }
         let frame = ready!(state.poll_upload(context))?;
         match frame.as_ref().and_then(Frame::data_ref) {
-            Some(data) => this.sent += data.len() as u64,
-            None => this.ended = true,
+            Some(data) => this.sent_bytes += data.len() as u64,
+            None => this.has_ended = true,
         }
         Poll::Ready(frame.map(Ok))
     }
@@ -47,14 +61,15 @@ impl Body for Upload {
         // With a known length the last byte is the end; the end of a chunked body shows only when
         // it is asked for.
         let Some(state) = &self.state else { return true };
-        self.ended || state.borrow().source.length.is_some_and(|length| self.sent >= length)
+        self.has_ended
+            || state.borrow().source.length.is_some_and(|length| self.sent_bytes >= length)
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.state {
             None => SizeHint::with_exact(0),
             Some(state) => match state.borrow().source.length {
-                Some(length) => SizeHint::with_exact(length.saturating_sub(self.sent)),
+                Some(length) => SizeHint::with_exact(length.saturating_sub(self.sent_bytes)),
                 None => SizeHint::default(),
             },
         }

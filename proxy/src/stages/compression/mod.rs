@@ -30,13 +30,17 @@ impl AcceptedCoding {
     /// route's first.
     pub(crate) fn of(request: &HeaderMap, offered: &[ResponseCoding]) -> Self {
         // Some clients prefer an uncompressed response.
-        let plain = preference(request, "identity");
-        let preference = |one: &ResponseCoding| preference(request, one.coding.as_str());
+        let identity_weight = preference(request, "identity");
+        let preference = |offer: &ResponseCoding| preference(request, offer.coding.as_str());
         let mut best = None;
-        for one in offered.iter().filter(|_| !forbids_transform(request)) {
-            let weight = preference(one);
-            if weight >= plain && weight > best.map_or(0, |(_, best_weight)| best_weight) {
-                best = Some((*one, weight));
+        for offer in offered {
+            if forbids_transform(request) {
+                break;
+            }
+            let weight = preference(offer);
+            if weight >= identity_weight && weight > best.map_or(0, |(_, best_weight)| best_weight)
+            {
+                best = Some((*offer, weight));
             }
         }
         let if_none_match = request.get(header::IF_NONE_MATCH).cloned();
@@ -88,10 +92,10 @@ impl AcceptedCoding {
     /// With another one it would not refresh what it has (RFC 9111, 4.3.4).
     fn weaken_known(&self, headers: &mut HeaderMap) {
         let Some(weak) = headers.get(header::ETAG).and_then(weak) else { return };
-        let if_none_match = self.if_none_match.as_ref().is_some_and(|if_none_match| {
+        let client_has_tag = self.if_none_match.as_ref().is_some_and(|if_none_match| {
             if_none_match.as_bytes().windows(weak.len()).any(|tag| tag == weak.as_bytes())
         });
-        if if_none_match {
+        if client_has_tag {
             headers.insert(header::ETAG, weak);
         }
     }
@@ -177,8 +181,8 @@ const OF_PLAIN_BYTES: [HeaderName; 5] = [
 /// Returns a strong entity tag as a weak one: the meaning is the same, and the bytes differ (RFC
 /// 9110, 8.8.1).
 fn weak(tag: &HeaderValue) -> Option<HeaderValue> {
-    let strong = tag.as_bytes().starts_with(b"\"");
-    strong.then(|| HeaderValue::from_bytes(&[b"W/", tag.as_bytes()].concat()).ok()).flatten()
+    let is_strong = tag.as_bytes().starts_with(b"\"");
+    is_strong.then(|| HeaderValue::from_bytes(&[b"W/", tag.as_bytes()].concat()).ok()).flatten()
 }
 
 /// Compresses one body, piece by piece.

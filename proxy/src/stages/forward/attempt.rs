@@ -58,7 +58,7 @@ pub(crate) async fn exchange(
     let version = http_version(forwarded, upstream);
     let limit = admitted.route.response_timeout;
     let has_broken_before = forwarded.has_broken.get();
-    let mut untouched = 0;
+    let mut untouched_sends = 0;
     loop {
         // After a break, other pooled connections may be dead too, and a second break is the last.
         let may_reuse = !forwarded.has_broken.get();
@@ -66,10 +66,10 @@ pub(crate) async fn exchange(
         // it. Gateways run no requests, so the next one may be asked.
         let may_have_crashed =
             !may_reuse && !has_broken_before && matches!(target.to, NextHop::Task(_));
-        let unreached = |error| match may_have_crashed {
-            true => AttemptError::Broken,
-            false => AttemptError::Unreached(error),
+        let unreached = |error| {
+            if may_have_crashed { AttemptError::Broken } else { AttemptError::Unreached(error) }
         };
+
         // Finding a pooled connection closed is cheap, and the loop ends with a new connection.
         let pooled = if may_reuse { worker.pool.take_pooled(upstream, version) } else { None };
         let mut checkout = match pooled {
@@ -85,6 +85,7 @@ pub(crate) async fn exchange(
         });
         let request = counter.as_ref().and_then(RequestCounter::begin);
         checkout.under_way = Some(worker.pool.begin_response(request));
+
         let began = Instant::now();
         let result = {
             let sent = pin!(send(forwarded, target, trace, &mut checkout, limit));
@@ -94,6 +95,7 @@ pub(crate) async fn exchange(
             record_response(forwarded, target, began, AnswerKind::Failed);
         }
         let result = result.map_err(AttemptError::Final)??;
+
         let (fate, error) = match result {
             // The gate keeps connections to its server, so this counts as the break of a kept one.
             Ok(response) if is_broken(&response) && upstream.is_gate() => {
@@ -105,14 +107,7 @@ pub(crate) async fn exchange(
                 continue;
             }
             Ok(mut response) => {
-                if let Some(load) = message::load(&mut response) {
-                    admitted.job.owners.record_load(target, load);
-                }
-                let cost = message::cost(&mut response);
-                let kind = answer_kind(&response, cost.is_none());
-                if let Some(cost) = cost {
-                    count_cost(forwarded, cost);
-                }
+                let kind = take_reports(forwarded, target, &mut response);
                 if forwarded.has_owner()
                     && let Some(error) = message::refused(&response, forwarded.is_grpc)
                 {
@@ -125,6 +120,7 @@ pub(crate) async fn exchange(
             }
             Err(error) => error,
         };
+
         debug!(%error, ?fate, reused = checkout.reused, "Connection to a task broke");
         if let Some(fault) = body.fault() {
             return Err(AttemptError::Final(fault));
@@ -139,8 +135,8 @@ pub(crate) async fn exchange(
                     "its head cannot be parsed, or is too large",
                 )));
             }
-            (Fate::Untouched, true) if untouched < UNTOUCHED_MAX || !checkout.is_shared() => {
-                untouched += 1;
+            (Fate::Untouched, true) if untouched_sends < UNTOUCHED_MAX || !checkout.is_shared() => {
+                untouched_sends += 1;
             }
             // In a job, the key may have another owner meanwhile.
             (Fate::Untouched, _) if error.is_refusal() && !forwarded.has_owner() => {
@@ -158,6 +154,24 @@ pub(crate) async fn exchange(
             }
         }
     }
+}
+
+/// Removes the task's reports of load and cost from a response, and records them. Returns how the
+/// balancer counts the response.
+fn take_reports(
+    forwarded: &ForwardedRequest<'_>,
+    target: &RequestTarget,
+    response: &mut Response<ResponseBody>,
+) -> AnswerKind {
+    if let Some(load) = message::load(response) {
+        forwarded.admitted.job.owners.record_load(target, load);
+    }
+    let cost = message::cost(response);
+    let kind = answer_kind(response, cost.is_none());
+    if let Some(cost) = cost {
+        count_cost(forwarded, cost);
+    }
+    kind
 }
 
 /// Records a task's response for the balancer. The time counts from the last part of the request,
@@ -225,10 +239,12 @@ async fn send(
 }
 
 fn peer(checkout: &Checkout) -> InterimPeer {
-    match checkout.is_shared() {
-        true => InterimPeer::Http2,
-        false if checkout.upstream.is_gate() => InterimPeer::Gate,
-        false => InterimPeer::Http1,
+    if checkout.is_shared() {
+        InterimPeer::Http2
+    } else if checkout.upstream.is_gate() {
+        InterimPeer::Gate
+    } else {
+        InterimPeer::Http1
     }
 }
 
@@ -271,11 +287,13 @@ pub(crate) async fn attempt(
     if target.is_spilled {
         request.worker.counters.count(CounterId::Spilled);
     }
+
     let turn = request.turn.take();
     let mut result = exchange(request, target, upstream, context).await;
     if let Some(turn) = turn {
         turn.end(reflects_load(&result));
     }
+
     if let Ok((response, checkout)) = &mut result
         && request.is_grpc
         && has_status_in_trailers(response)
@@ -348,14 +366,14 @@ async fn by_gateway(
     }
     let gateways = admitted.job.owners.gateways.as_ref();
     let gateways = gateways.expect("who has no gateways goes straight");
-    let mut tried = Vec::new();
-    while let Some(gateway) = gateways.next(region, *key, &tried) {
+    let mut failed_gateways = Vec::new();
+    while let Some(gateway) = gateways.next(region, *key, &failed_gateways) {
         let upstream = worker.pool.gateway(&gateway.address);
         let result = exchange(request, target, &upstream, context).await;
         match result {
             Err(AttemptError::Unreached(error)) => {
                 gateways.failed(&gateway, &error);
-                tried.push(gateway.address);
+                failed_gateways.push(gateway.address);
                 if !body.is_replayable() {
                     break;
                 }

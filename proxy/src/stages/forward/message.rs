@@ -107,11 +107,11 @@ pub(crate) fn request<'a>(
         trace.put(headers.to_mut());
     }
     // Another proxy rewrites the path itself.
-    let target = match options.rewrite.as_ref().filter(|_| !may_forward) {
-        Some(rewrite) => rewrite
+    let target = match options.rewrite.as_ref() {
+        Some(rewrite) if !may_forward => rewrite
             .apply(&head.uri)
             .map_err(|why| AttemptError::Final(ProxyError::Malformed(why)))?,
-        None => Cow::Borrowed(&head.uri),
+        _ => Cow::Borrowed(&head.uri),
     };
     // The stage `identify` has checked the client's host, but not what a rule makes of it.
     if checkout.is_shared()
@@ -174,10 +174,12 @@ pub(crate) fn accept(
                 return garbled("it switched to another protocol than it was asked to");
             }
             // Behind its head there is another protocol, and no body.
-            Some(_) => drop(response.headers_mut().remove(header::CONTENT_LENGTH)),
+            Some(_) => {
+                response.headers_mut().remove(header::CONTENT_LENGTH);
+            }
         }
     }
-    framing(&mut response)?;
+    normalize_framing(&mut response)?;
     strip_hop_by_hop(response.headers_mut());
     if !checkout.is_shared() {
         *response.version_mut() = Version::HTTP_11;
@@ -192,11 +194,12 @@ fn parse_header<T: FromStr>(headers: &HeaderMap, field: &HeaderName) -> Option<T
 
 /// Makes the response's length unambiguous: removes headers that contradict the framing that the
 /// parser has chosen.
-fn framing(response: &mut Response<ResponseBody>) -> Result<(), AttemptError> {
-    let no_body = matches!(response.status(), StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
+fn normalize_framing(response: &mut Response<ResponseBody>) -> Result<(), AttemptError> {
+    let has_no_body =
+        matches!(response.status(), StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
     let headers = response.headers();
     let mut codings = headers.get_all(header::TRANSFER_ENCODING).iter();
-    let chunked = match (codings.next(), codings.next()) {
+    let is_chunked = match (codings.next(), codings.next()) {
         (None, _) => false,
         (Some(coding), None) if coding.as_bytes().eq_ignore_ascii_case(b"chunked") => true,
         // An older version of HTTP/1.1 uses `identity` for no coding.
@@ -209,7 +212,7 @@ fn framing(response: &mut Response<ResponseBody>) -> Result<(), AttemptError> {
     };
     let length = one_length(headers)?;
     let headers = response.headers_mut();
-    if chunked || no_body {
+    if is_chunked || has_no_body {
         headers.remove(header::CONTENT_LENGTH);
     } else if let Some(length) = length {
         headers.insert(header::CONTENT_LENGTH, length);

@@ -101,12 +101,16 @@ impl OwnerSearch<'_> {
                 let next = self
                     .other_owner(target.session(), after, sleep(CONSENT_RETRY_INTERVAL))
                     .await?;
-                next.ok_or_else(|| match owners.is_cut_off() {
-                    true => ProxyError::NoAssigner,
-                    false => error.refusal(is_idempotent),
+                next.ok_or_else(|| {
+                    if owners.is_cut_off() {
+                        ProxyError::NoAssigner
+                    } else {
+                        error.refusal(is_idempotent)
+                    }
                 })?
             }
         };
+
         let next = self.or_wait_for_owner(next).await?;
         let from = target.session();
         let to = next.session();
@@ -230,6 +234,7 @@ pub(crate) async fn forward(
     let key = keyed.key.unwrap_or(ANY_KEY);
     let is_grpc = is_grpc(&head.headers);
     let options = admitted.route.options();
+
     let request = &ForwardedRequest {
         worker,
         setup,
@@ -245,6 +250,7 @@ pub(crate) async fn forward(
         turn: Cell::new(turn),
         has_broken: Cell::new(false),
     };
+
     let held = HeldRequest { head, body, presence, totals: waits, expects_continue };
     let held = OwnerWait::new(&admitted.job.owner_queue, key, held);
     let mut search = OwnerSearch { request, held, exchange };
@@ -293,11 +299,11 @@ impl OwnerSearch<'_> {
             since: self.exchange.waits_since,
             trace: self.exchange.trace_context(),
         };
-        let mut attempted = pin!(attempt(request, target, attempt_context));
+        let mut pending_attempt = pin!(attempt(request, target, attempt_context));
         let queue = &request.admitted.job.owner_queue;
         let llm = &mut self.exchange.llm;
         let result = poll_fn(|context| {
-            let result = attempted.as_mut().poll(context);
+            let result = pending_attempt.as_mut().poll(context);
             if let Some(llm) = llm
                 && request.body.poll_end(context).is_ready()
             {
@@ -310,16 +316,17 @@ impl OwnerSearch<'_> {
             outcome = result => return self.record_attempt_end(outcome),
             () = queue.task_gone(target.session(), target.generation) => {}
         }
+
         let retries = retries.after_loss(target.session(), request.is_idempotent());
         let Some(retries) = retries.filter(|_| request.body.is_replayable()) else {
             // In an exclusive job its connection ends soon: see `ConnectionPool::cuts`.
-            let outcome = attempted.await;
+            let outcome = pending_attempt.await;
             return self.record_attempt_end(outcome);
         };
         self.exchange.end_attempt();
         debug!(key = %request.key, lost = %target.session(), "Request also goes to the next owner");
         let next = Box::pin(self.send_to_next_owner(target.session(), retries));
-        let (result, is_from_lost_task) = Box::pin(first_response(attempted, next)).await;
+        let (result, is_from_lost_task) = Box::pin(first_response(pending_attempt, next)).await;
         if is_from_lost_task {
             self.exchange.set_answering_task(target);
         }
@@ -373,17 +380,17 @@ async fn first_response(
     mut lost: Pin<&mut impl Future<Output = Result<UpstreamResponse, AttemptError>>>,
     mut next: Pin<Box<impl Future<Output = Result<UpstreamResponse, ProxyError>>>>,
 ) -> (Result<UpstreamResponse, ProxyError>, bool) {
-    let mut has_ended = false;
-    let mut refused = None;
+    let mut has_lost_failed = false;
+    let mut next_error = None;
     loop {
         tokio::select! {
-            result = &mut lost, if !has_ended => match (result, refused.take()) {
+            result = &mut lost, if !has_lost_failed => match (result, next_error.take()) {
                 (Ok(result), _) => return (Ok(result), true),
                 (Err(_), Some(refusal)) => return (Err(refusal), false),
-                (Err(_), None) => has_ended = true,
+                (Err(_), None) => has_lost_failed = true,
             },
-            result = &mut next, if refused.is_none() => match result {
-                Err(refusal) if !has_ended && refusal != ProxyError::ClientLeft => refused = Some(refusal),
+            result = &mut next, if next_error.is_none() => match result {
+                Err(refusal) if !has_lost_failed && refusal != ProxyError::ClientLeft => next_error = Some(refusal),
                 result => return (result, false),
             },
         }

@@ -116,8 +116,8 @@ pub(crate) enum Next {
     /// After this pause, ask another task that serves the key; while there is none, wait for one,
     /// or for the same task to come back.
     AwaitOwner { after: Duration },
-    /// The same for a task that answers, and refuses the key by the newest assignment. It is asked
-    /// again every second.
+    /// Like `AwaitOwner`, for a task that answers but refuses the key by the newest assignment.
+    /// That task is asked again every second.
     AwaitConsent { after: Duration },
 }
 
@@ -135,8 +135,11 @@ pub(crate) struct Retries {
     // since the last hand-off.
     awaited: Option<Generation>,
     has_awaited_assignment: bool,
+    // The waits for another task, which set the backoff.
     unreached: u32,
+    // The refusals by servers of a pool that were at capacity.
     refusals: usize,
+    // The waits for a task that refuses the key, although the newest assignment names it.
     contradictions: usize,
 }
 
@@ -158,9 +161,9 @@ const ATTEMPTS_MAX: usize = 60;
 /// all refuse get there, since the next one is asked at once.
 const CONTRADICTIONS_MAX: usize = 12;
 
-/// The same if the task and the proxy know the same assignment, and assigners answer. That is
-/// enough for a task that has just got its session back. Otherwise the two take the key from
-/// different places, and the client should soon hear of it.
+/// How often a request waits for consent if the task and the proxy know the same assignment, and
+/// assigners answer. That is enough for a task that has just got its session back. Otherwise the
+/// two take the key from different places, and the client should soon get an error.
 const DISAGREEMENTS_MAX: usize = 2;
 
 /// The pause after a second task in a row was not reached, doubled for each one more: of several

@@ -132,7 +132,9 @@ impl Http1Connection {
     /// Gives back the borrowed buffer of an idle connection.
     pub(crate) fn release_buffer(&mut self) {
         debug_assert!(self.received.is_empty(), "an idle connection has nothing to read");
-        if let Some(buffers) = self.buffers.as_ref().filter(|_| self.received.capacity() > 0) {
+        if let Some(buffers) = &self.buffers
+            && self.received.capacity() > 0
+        {
             buffers.give_back(std::mem::take(&mut self.received));
         }
     }

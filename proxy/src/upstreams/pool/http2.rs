@@ -126,7 +126,8 @@ impl Http2Connection {
     /// Begins to send a request. Call this as soon as there is capacity.
     pub(crate) fn send(&self, mut request: TaskRequest<'_, Upload>) -> Http2Request {
         let is_end = request.body.is_end_stream();
-        if let Some(length) = request.body.size_hint().exact().filter(|_| !is_end)
+        if let Some(length) = request.body.size_hint().exact()
+            && !is_end
             && !request.headers.contains_key(header::CONTENT_LENGTH)
         {
             request.headers.to_mut().insert(header::CONTENT_LENGTH, length.into());
@@ -210,7 +211,7 @@ async fn drive(mut io: Io, streams: Rc<RefCell<Streams>>, is_abandoned: Rc<Cell<
 
 /// The bytes of one response that a task may send ahead of the client: the protocol's default.
 const STREAM_WINDOW_BYTES: u32 = 64 << 10;
-/// The same of all responses: a hundred windows, and a little more.
+/// The window of all responses together: a hundred windows, and a little more.
 const CONNECTION_WINDOW_BYTES: u32 = 8 << 20;
 /// What each connection may use.
 pub(crate) const fn limits(limits: &ProxyLimits) -> ConnectionLimits {
@@ -218,6 +219,7 @@ pub(crate) const fn limits(limits: &ProxyLimits) -> ConnectionLimits {
         header_bytes: limits.header_bytes,
         stream_window: STREAM_WINDOW_BYTES,
         connection_window: CONNECTION_WINDOW_BYTES,
+        // Only a server states this limit.
         streams: 0,
     }
 }

@@ -312,11 +312,11 @@ impl ConnectionPool {
         let idle_for = self.timeouts.get().idle;
         self.upstreams.borrow_mut().retain(|session, upstream| {
             let unused_since = upstream.sweep(now, idle_for);
-            let gone = unused_since.is_some_and(|last_used| last_used + FORGET_AFTER <= now);
-            if gone {
+            let is_gone = unused_since.is_some_and(|last_used| last_used + FORGET_AFTER <= now);
+            if is_gone {
                 self.counters.forget(*session);
             }
-            !gone
+            !is_gone
         });
         for gateway in self.gateways.borrow().values() {
             gateway.sweep(now, idle_for);

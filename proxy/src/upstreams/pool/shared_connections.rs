@@ -61,15 +61,15 @@ impl SharedConnections {
     pub(crate) fn slot(&self) -> Option<StreamSlot> {
         let all = self.all.borrow();
         let usable = all.iter().filter(|shared| shared.connection.is_open());
+
+        if let Some(shared) = usable.clone().find(|shared| shared.has_capacity()) {
+            return Some(StreamSlot::on(shared));
+        }
+        if all.len() < CONNECTIONS_MAX {
+            return None;
+        }
         // At the connection limit, further requests queue on the least loaded connection.
-        let is_full = all.len() >= CONNECTIONS_MAX;
-        let least_loaded =
-            || usable.clone().filter(|_| is_full).min_by_key(|shared| shared.streams.get());
-        usable
-            .clone()
-            .find(|shared| shared.has_capacity())
-            .or_else(least_loaded)
-            .map(StreamSlot::on)
+        usable.min_by_key(|shared| shared.streams.get()).map(StreamSlot::on)
     }
 
     /// Adds a connection, and takes its first slot.
