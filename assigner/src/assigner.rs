@@ -120,16 +120,7 @@ impl Assigner {
         stop: CancellationToken,
     ) -> Result<Self, AssignerStartError> {
         config.check()?;
-        if config.access.insecure && !config.access.has_callers() {
-            warn!(listen = %config.listen, "Insecure: callers need neither TLS nor a token, so anyone with access to this port controls the cluster");
-        }
-        if let (Some(operators), Some(token)) = (&config.operator_token, &config.access.token)
-            && operators.overlaps(token)
-        {
-            warn!(
-                "The operators' token is the cluster's token, too, so every task can do what operators can: give --operator-token-file a token of its own"
-            );
-        }
+        warn_of_weak_access(&config);
         let client = listeners.client.local_addr()?;
         let peer = listeners.peer.local_addr()?;
         let advertised = config.advertise.clone().unwrap_or_else(|| node_address(client, peer));
@@ -158,6 +149,7 @@ impl Assigner {
             streams.clone(),
             closing.clone(),
         );
+
         let alarms = AlarmBoard::default();
         let rejected_documents = RejectedDocuments::default();
         let collector = AlarmCollector {
@@ -183,12 +175,12 @@ impl Assigner {
         // This node tells the relay who leads.
         let relaying = relay.clone().run(hub.clone(), vec![advertised.client], connector.clone());
         streams.spawn(closing.clone().run_until_cancelled_owned(relaying));
-        let counted = metrics.clone();
+
         let admin = AdminService::new(
             consensus.clone(),
             node.clone(),
             connector,
-            counted,
+            metrics.clone(),
             alarms.clone(),
             heat,
             security.guard().counts(),
@@ -220,6 +212,7 @@ impl Assigner {
             alarms,
             database: config.data.join(raft::disk::FILE),
         });
+
         let calls = Routes::new(tasks.server(PortKind::Clients))
             .add_service(admin.clone().server())
             .add_service(proxies)
@@ -240,6 +233,7 @@ impl Assigner {
             .add_service(tasks.server(PortKind::Peers))
             .add_service(relayed_proxies);
         let for_peers = PortRoutes { calls, api: axum::Router::new(), pages: axum::Router::new() };
+
         let servers = serve_ports(listeners, for_clients, for_peers, &security, &closing);
         info!(address = %client, peers = %peer, data = %config.data.display(), "Assigner listens");
         let leader = tokio::spawn(leader.run(closing.clone()));
@@ -283,6 +277,7 @@ impl Assigner {
                 Ok(_) | Err(_) => RunError::Panicked,
             }),
         };
+
         info!("Stopping");
         consensus.stop().await;
         closing.cancel();
@@ -303,6 +298,19 @@ impl Assigner {
         }
         info!("Stopped");
         error.map_or(Ok(()), Err)
+    }
+}
+
+fn warn_of_weak_access(config: &AssignerConfig) {
+    if config.access.insecure && !config.access.has_callers() {
+        warn!(listen = %config.listen, "Insecure: callers need neither TLS nor a token, so anyone with access to this port controls the cluster");
+    }
+    if let (Some(operators), Some(token)) = (&config.operator_token, &config.access.token)
+        && operators.overlaps(token)
+    {
+        warn!(
+            "The operators' token is the cluster's token, too, so every task can do what operators can: give --operator-token-file a token of its own"
+        );
     }
 }
 

@@ -72,18 +72,18 @@ impl HeatRecorder {
 
 /// Returns the load of the busiest task over the mean, both relative to capacity. Returns `None` if
 /// there are too few requests.
-pub fn busiest(job: &Job, measured: &BTreeMap<SessionId, TaskMeasurement>) -> Option<Ratio> {
+pub fn busiest(job: &Job, measurements: &BTreeMap<SessionId, TaskMeasurement>) -> Option<Ratio> {
     let mut load = 0.0;
     let mut capacity = 0.0;
     let mut max_relative_load = 0.0_f64;
     for (session, task) in &job.assignment.tasks {
-        let own = measured.get(session).map_or(0.0, |it| it.load.units());
+        let own = measurements.get(session).map_or(0.0, |it| it.load.units());
         let size = f64::from(task.info.capacity.thousandths());
         load += own;
         capacity += size;
         max_relative_load = max_relative_load.max(own / size);
     }
-    let is_significant = load > 0.0 && measured.values().any(|task| !task.too_few_requests);
+    let is_significant = load > 0.0 && measurements.values().any(|task| !task.too_few_requests);
     is_significant
         .then(|| Ratio::from_millionths((max_relative_load * capacity / load * 1e6) as u32))
 }

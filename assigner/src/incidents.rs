@@ -134,11 +134,14 @@ impl IncidentLog {
         let mut jobs = self.lock();
         let JobIncidents { recent, counts } = jobs.entry(end.job.clone()).or_default();
         // Old entries would look like a burst in the metrics after each start.
-        match end.incident.filter(|_| end.at >= self.started) {
-            Some(IncidentKind::TaskLost) => counts.tasks_lost += 1,
-            Some(IncidentKind::LeaseEnded) => counts.leases_ended += 1,
-            None => {}
+        if end.at >= self.started {
+            match end.incident {
+                Some(IncidentKind::TaskLost) => counts.tasks_lost += 1,
+                Some(IncidentKind::LeaseEnded) => counts.leases_ended += 1,
+                None => {}
+            }
         }
+
         let unexpired = recent.partition_point(|older| older.age(end.at) < SHOWN_FOR);
         recent.truncate(unexpired.min(INCIDENTS_MAX - 1));
         recent.push_front(end);

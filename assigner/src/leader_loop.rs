@@ -45,9 +45,10 @@ pub struct LeaderLoop {
     changes: UnseenChanges,
     requests: mpsc::Receiver<LeaderRequest>,
     clock: TokioClock,
-    // The version of each job's spec. Sessions are notified when it changes.
+    /// The version of each job's spec. Sessions are notified when it changes.
     versions: BTreeMap<JobName, u64>,
     stats: Arc<JobStats>,
+    /// `None` while this node does not lead.
     leading: Option<LeadershipTerm>,
 }
 
@@ -62,8 +63,8 @@ impl LeaderLoop {
                 biased;
                 () = stop.cancelled() => break,
                 changed = self.role.changed() => if changed.is_err() { break },
-                touched = self.changes.next() => self.handle_changes(touched),
-                settled = LeadershipTerm::next_completion(&mut self.leading) => self.handle_completion(settled),
+                changes = self.changes.next() => self.handle_changes(changes),
+                completion = LeadershipTerm::next_completion(&mut self.leading) => self.handle_completion(completion),
                 count = self.requests.recv_many(&mut requests, REQUESTS_AT_ONCE) => match count {
                     0 => break,
                     _ => self.handle_requests(requests.drain(..)),
@@ -114,14 +115,14 @@ impl LeaderLoop {
         let measure = |session| {
             let load = leader.load_of(job, session);
             let connected = leader.is_connected(job, session);
-            let offered = leader.caller_totals(job);
-            let suspect = offered.is_some_and(|all| all.suspects.contains(&session));
+            let totals = leader.caller_totals(job);
+            let suspect = totals.is_some_and(|all| all.suspects.contains(&session));
             let avoided_by =
-                offered.and_then(|all| all.outliers.get(&session)).copied().unwrap_or_default();
+                totals.and_then(|all| all.outliers.get(&session)).copied().unwrap_or_default();
             let too_few_requests = leader.has_too_few_requests(job, session);
             let metrics = leader.metrics_of(job, session);
             let sockets = sockets.get(&session).copied().unwrap_or_default();
-            let measured = TaskMeasurement {
+            let measurement = TaskMeasurement {
                 load,
                 connected,
                 suspect,
@@ -131,13 +132,13 @@ impl LeaderLoop {
                 sockets,
                 performance: leader.performance_of(job, session),
             };
-            (session, measured)
+            (session, measurement)
         };
         known.assignment.tasks.keys().copied().map(measure).collect()
     }
 
-    fn handle_changes(&mut self, touched: ChangeSet) {
-        let ChangeSet { jobs, flags } = touched;
+    fn handle_changes(&mut self, changes: ChangeSet) {
+        let ChangeSet { jobs, flags } = changes;
         for job in &jobs {
             let version = self.consensus.state().job(job).map(|job| job.version).ok();
             let known = match version {

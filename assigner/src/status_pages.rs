@@ -53,8 +53,8 @@ async fn ready<P: StatusPages>(State(pages): State<Arc<P>>, RawQuery(query): Raw
     let shown = checks.iter().filter(|check| verbose || !check.passed);
     let mut text: String = shown.map(line).collect();
     text.push_str(if is_ready { "ok\n" } else { "not ready\n" });
-    let cluster =
-        pages.cluster().filter(|_| is_ready).map(|cluster| [(CLUSTER, cluster.to_string())]);
+    let cluster = if is_ready { pages.cluster() } else { None };
+    let cluster = cluster.map(|cluster| [(CLUSTER, cluster.to_string())]);
     (status, cluster, text).into_response()
 }
 

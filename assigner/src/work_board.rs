@@ -91,14 +91,16 @@ impl WorkBoard {
             report.pending = before.report.pending.clone();
             pending_at = before.pending_at;
         }
+
         let before = before.map(|it| it.report.losses);
         // An earlier leader has counted old losses.
         if before.is_some() || report.losses.age < CURRENT_FOR {
             let before = before.unwrap_or_default();
-            let add = |sum: u64, now: u64, then| sum.saturating_add(now.saturating_sub(then));
+            let add = |sum: u64, new: u64, old| sum.saturating_add(new.saturating_sub(old));
             counts.keys = add(counts.keys, report.losses.keys, before.keys);
             counts.answers = add(counts.answers, report.losses.answers, before.answers);
         }
+
         if processes.len() < PROCESSES_MAX {
             let name = task.info.name.clone();
             let work =
@@ -187,7 +189,9 @@ impl WorkBoard {
             if !report.losses.is_empty() && age < SHOWN_FOR {
                 losses.push(loss(report.losses.keys, report.losses.answers, age, false));
             }
-            if let Some(age) = crashes.get(session).filter(|_| report.loaded_keys > 0) {
+            if let Some(age) = crashes.get(session)
+                && report.loaded_keys > 0
+            {
                 losses.push(loss(report.loaded_keys, 0, *age, true));
             }
         }
@@ -219,9 +223,10 @@ impl TaskLoss {
     /// Describes the loss as a sentence.
     pub(crate) fn describe(&self) -> String {
         let Self { task, counts: LossCounts { keys, answers }, .. } = self;
-        match self.is_presumed {
-            true => format!("{task} went away, and may have {}", describe_losses(*keys, 0)),
-            false => format!("{task} {}", describe_losses(*keys, *answers)),
+        if self.is_presumed {
+            format!("{task} went away, and may have {}", describe_losses(*keys, 0))
+        } else {
+            format!("{task} {}", describe_losses(*keys, *answers))
         }
     }
 
@@ -230,10 +235,12 @@ impl TaskLoss {
     pub(crate) fn describe_for(&self, key: SliceKey, was_there: bool) -> Option<String> {
         let all = self.counts.keys.saturating_add(self.counts.answers);
         let is_complete = !self.is_presumed && all <= self.harmed.len() as u64;
-        let verdict = match !self.is_presumed && self.harmed.contains(&key) {
-            true => "this key is among them",
-            false if was_there && !is_complete => "this key may be among them",
-            false => return None,
+        let verdict = if !self.is_presumed && self.harmed.contains(&key) {
+            "this key is among them"
+        } else if was_there && !is_complete {
+            "this key may be among them"
+        } else {
+            return None;
         };
         Some(format!("{} {} s ago, and {verdict}", self.describe(), self.age.as_secs()))
     }

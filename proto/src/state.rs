@@ -48,10 +48,11 @@ fn move_history(
     last: Vec<pb::LastMove>,
 ) -> Result<MoveHistory, WireError> {
     let newest: Vec<PastMove> = read(newest, "history")?;
-    let last = match last.is_empty() {
-        true => SliceMap::uniform(None),
-        false => SliceMap::from_runs(read(last, "last_moves")?)
-            .map_err(|error| WireError::new("last_moves", error))?,
+    let last = if last.is_empty() {
+        SliceMap::uniform(None)
+    } else {
+        SliceMap::from_runs(read(last, "last_moves")?)
+            .map_err(|error| WireError::new("last_moves", error))?
     };
     Ok(MoveHistory::from_parts(newest, last))
 }

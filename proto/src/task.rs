@@ -39,7 +39,7 @@ fn take_secret_digest(labels: &mut BTreeMap<String, String>) -> Option<SecretDig
 }
 
 /// The label with the public key for a task's pulls of state, as 64 lower-case hexadecimal digits.
-/// It is a label for the same reason.
+/// It is a label because assigners of earlier versions would lose an unknown field.
 pub const PULL_KEY_LABEL: &str = "mandoline-pull-key";
 
 /// Takes the key out of the task's labels. Any other text under this name stays a label.

@@ -26,6 +26,7 @@ pub(super) fn access_findings(
         let advice = advice.to_owned();
         findings.push(Finding { kind, about, detail: String::new(), what, advice });
     };
+
     if let Some(problem) = file.problem() {
         let what = format!("the access file of {me} cannot be used: {problem}");
         let advice = "correct it: `mandoline access check FILE` reads it. Until then the callers from before stay in force";
@@ -37,6 +38,7 @@ pub(super) fn access_findings(
             "write the file of --tls-crl anew. Until then the list from before stays in force";
         add(AlarmKind::AccessFileInvalid, me, what, advice);
     }
+
     let reports = status.members.iter().filter(|member| member.node != me);
     let reports = reports.filter_map(|member| Some((member.node, member.report.as_ref()?)));
     for (node, report) in reports.filter(|(_, report)| report.access_file != file.fingerprint()) {
@@ -46,6 +48,7 @@ pub(super) fn access_findings(
         };
         add(AlarmKind::AccessFilesDiffer, node, what, "give all assigners the same --access-file");
     }
+
     let now = certificate::now();
     for (caller, day) in file.active().callers.ending_tokens(now) {
         let ends = if day.is_over(now) { "ended" } else { "ends" };
@@ -53,6 +56,7 @@ pub(super) fn access_findings(
         let advice = "add its next token to the access file, and give it to the caller";
         add(AlarmKind::TokenExpires, me, what, advice);
     }
+
     if let Some((at, client)) = guard.counts().latest_shared_token()
         && at.elapsed() < SHARED_TOKEN_ALARM_FOR
     {

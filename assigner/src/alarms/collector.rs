@@ -1,5 +1,6 @@
 //! Collects a node's findings every two seconds, and publishes its alarms.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -8,6 +9,9 @@ use mandoline_control_port::certificates::ServerTls;
 use mandoline_control_port::guard::AccessGuard;
 use mandoline_control_port::process_metrics::open_files;
 use mandoline_core::feature::Feature;
+use mandoline_core::name::JobName;
+use mandoline_core::state::ClusterState;
+use mandoline_core::task::SessionId;
 use mandoline_distributor::hub::Hub;
 use rustix::process::{Resource, getrlimit};
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -21,7 +25,7 @@ use crate::alarms::node_findings::{DescriptorUsage, DiskSpace, NodeFacts, node_f
 use crate::alarms::rejected_documents::RejectedDocuments;
 use crate::alarms::{AlarmBoard, AlarmWatch, Finding};
 use crate::leader_loop::LeaderHandle;
-use crate::raft::{Consensus, RaftRole};
+use crate::raft::{Consensus, RaftRole, RaftStatus};
 use crate::sessions::Sessions;
 use crate::wall_clock::wall_time;
 
@@ -60,25 +64,45 @@ impl AlarmCollector {
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             tick.tick().await;
-            let findings = self.findings().await;
+            let findings = self.collect().await;
             board.publish(watch.update(Instant::now(), findings));
         }
     }
 
-    async fn findings(&self) -> Vec<Finding> {
+    /// Collects the findings of this moment from all sources.
+    async fn collect(&self) -> Vec<Finding> {
         let unhealthy = self.leader.unhealthy_tasks().await;
         let status = self.consensus.status();
-        let leads = matches!(status.role, RaftRole::Leader { .. });
+        let is_leader = matches!(status.role, RaftRole::Leader { .. });
         let data = self.data.clone();
         // Both read from the system, which may take a moment.
-        let measured = tokio::task::spawn_blocking(move || (disk_space(&data), descriptors()));
-        let (disk, descriptors) = measured.await.unwrap_or_default();
+        let measurements = tokio::task::spawn_blocking(move || (disk_space(&data), descriptors()));
+        let (disk, descriptors) = measurements.await.unwrap_or_default();
         let revocation_problem = self.tls.as_ref().and_then(|tls| tls.revocation_problem());
+
         let mut findings = access_findings(&self.guard, revocation_problem, &status);
         findings.extend(relay_findings(self.sessions.relayed(), &self.consensus.state(), &status));
         let state = self.consensus.state();
+        findings.extend(node_findings(&self.node_facts(status, &state, disk, descriptors)));
+        findings.extend(caller_findings(self.hub.lagging_watchers()));
+        findings.extend(self.collect_task_findings(&state));
+        if is_leader {
+            findings.extend(self.failing_tasks().await);
+            findings.extend(self.rejected_documents.findings());
+            findings.extend(self.findings_of_jobs(&unhealthy));
+        }
+        findings
+    }
+
+    fn node_facts(
+        &self,
+        status: RaftStatus,
+        state: &ClusterState,
+        disk: Option<DiskSpace>,
+        descriptors: Option<DescriptorUsage>,
+    ) -> NodeFacts {
         let exclusive = state.jobs.values().filter(|job| job.assignment.is_exclusive());
-        findings.extend(node_findings(&NodeFacts {
+        NodeFacts {
             status,
             has_leader_contact: self.consensus.has_leader_contact(),
             features: Feature::ALL.iter().map(|feature| feature.number()).collect(),
@@ -87,31 +111,40 @@ impl AlarmCollector {
             disk,
             descriptors,
             shortest_lease: exclusive.map(|job| job.spec.lease).min(),
-        }));
-        findings.extend(caller_findings(self.hub.lagging_watchers()));
-        // Every node reports these, because leases mostly end while leaders come and go.
+        }
+    }
+
+    /// Forgets old work reports, and returns the findings about incidents, work and servers.
+    ///
+    /// Every node reports these, because leases mostly end while leaders come and go.
+    fn collect_task_findings(&self, state: &ClusterState) -> Vec<Finding> {
         let incidents = self.consensus.incidents();
         let work = &self.leader.work;
         work.expire(|job| state.jobs.contains_key(job));
+
+        let mut findings = Vec::new();
         for (name, job) in &state.jobs {
             findings.extend(unstable_tasks(name, incidents, wall_time()));
             let losses = work.losses(name, incidents, wall_time());
             findings.extend(work_findings(job, &losses, &work.pending(name)));
             findings.extend(server_findings(job, &work.server_faults(name)));
         }
-        if leads {
-            findings.extend(self.failing_tasks().await);
-            findings.extend(self.rejected_documents.findings());
-            let brakes = self.leader.brakes();
-            let callers = self.leader.caller_totals();
-            for (name, job) in &self.consensus.state().jobs {
-                let unhealthy = unhealthy.get(name).map_or(&[][..], Vec::as_slice);
-                findings.extend(job_findings(job, brakes.get(name), callers.get(name), unhealthy));
-            }
+        findings
+    }
+
+    /// Returns the leader's findings about all jobs.
+    fn findings_of_jobs(&self, unhealthy: &BTreeMap<JobName, Vec<SessionId>>) -> Vec<Finding> {
+        let brakes = self.leader.brakes();
+        let callers = self.leader.caller_totals();
+        let mut findings = Vec::new();
+        for (name, job) in &self.consensus.state().jobs {
+            let unhealthy = unhealthy.get(name).map_or(&[][..], Vec::as_slice);
+            findings.extend(job_findings(job, brakes.get(name), callers.get(name), unhealthy));
         }
         findings
     }
 
+    /// Returns the findings about tasks that callers avoid or cannot reach.
     async fn failing_tasks(&self) -> Vec<Finding> {
         let mut links = self.broken_links.by_job();
         let mut callers = self.leader.caller_totals();
@@ -123,9 +156,9 @@ impl AlarmCollector {
             if unreached.is_empty() && avoided.is_empty() {
                 continue;
             }
-            let measured = self.leader.measurements(name.clone()).await;
+            let measurements = self.leader.measurements(name.clone()).await;
             let sends_heartbeats = |session: &_| {
-                measured.get(session).is_some_and(|task| task.connected)
+                measurements.get(session).is_some_and(|task| task.connected)
                     && brakes.get(name).is_none_or(|it| !it.hold.missing.contains_key(session))
             };
             findings.extend(failing_tasks(&job.assignment, &unreached, &avoided, sends_heartbeats));

@@ -90,7 +90,10 @@ pub(super) fn failing_tasks(
 ) -> Vec<Finding> {
     let only_avoided = avoided.keys().filter(|session| !unreached.contains_key(session));
     let finding = |session: &SessionId| {
-        let task = &assignment.tasks.get(session).filter(|_| sends_heartbeats(session))?.info;
+        let task = &assignment.tasks.get(session)?.info;
+        if !sends_heartbeats(session) {
+            return None;
+        }
         let (what, advice) = match unreached.get(session) {
             Some(callers) => describe_link(task, callers),
             None => describe_errors(task, avoided[session]),

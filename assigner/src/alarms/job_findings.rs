@@ -49,6 +49,7 @@ pub(super) fn job_findings(
         let about = AlarmSubject::Job(name.clone());
         findings.push(Finding { kind, about, detail, what, advice });
     };
+
     let slices = || assignment.slices.iter();
     let unserved = slices().filter(|(_, it)| it.replicas.as_slice().is_empty()).count();
     // A new job without tasks is no problem yet.
@@ -58,33 +59,26 @@ pub(super) fn job_findings(
             format!("{unserved} of {all} slices have no task, so requests for their keys fail");
         add(AlarmKind::SlicesUnserved, String::new(), what, unserved_advice(job));
     }
+
     if let Some(brake) = brake {
         let missing = brake.hold.missing.len();
         // Tasks that join during a hold can go missing too.
         let all = brake.hold.tasks.max(assignment.tasks.len());
-        let mut verdicts = brake.hold.missing.values().flatten();
-        let are_serving = verdicts.any(|(verdict, _)| *verdict == CallerVerdict::Served);
-        let first = match brake.hold.is_total {
-            true => {
-                "no task is heard, but each keeps its keys. If the servers run, check their agent and their network to the assigners; else start them"
-            }
-            false if are_serving => {
-                "callers still reach missing tasks, so check the network from those to the assigners"
-            }
-            false => "if they run, check their network to the assigners; else start them",
-        };
+        let first = brake_advice(brake);
         let what =
             format!("{missing} of {all} tasks are missing at once, so nothing is reassigned");
         let advice =
             format!("{first}. If you know that they are gone: mandoline task believe-lost {name}");
         add(AlarmKind::TasksMissing, String::new(), what, advice);
     }
+
     for task in unhealthy.iter().map(task) {
         let what =
             format!("{task} fails its health checks, and no healthy task has taken its keys");
         let advice = "check what the servers share, such as a database. The log of each agent names the failure";
         add(AlarmKind::TasksUnhealthy, task, what, advice.to_owned());
     }
+
     for (caller, session) in callers.iter().flat_map(|callers| &callers.misrouting) {
         let task = task(session);
         let what = format!("the caller at {caller} keeps sending {task} the keys of other tasks");
@@ -93,6 +87,7 @@ pub(super) fn job_findings(
         );
         add(AlarmKind::CallersMisroute, caller.to_string(), what, advice);
     }
+
     for quarantine in &job.quarantines {
         let slice = quarantine.slice;
         let keeper = &quarantine.task;
@@ -102,12 +97,14 @@ pub(super) fn job_findings(
         );
         add(AlarmKind::KeysQuarantined, slice.to_string(), what, advice);
     }
+
     for task in assignment.losing_by_drain() {
         let task = task.info.name.to_string();
         let what = format!("other tasks cannot fetch the state of {task}, so a drain loses it");
         let advice = "start tasks with --tls-cert, --tls-key, --tls-ca and --token-file, or with --watch-listen";
         add(AlarmKind::StateLostByDrain, task, what, advice.to_owned());
     }
+
     let moving = slices().filter_map(|(slice, it)| Some((slice, it.transit.as_deref()?)));
     // An owner may take minutes to finish its work.
     let moving = moving.filter(|(_, transit)| transit.step != HandOffPhase::Finishing);
@@ -120,9 +117,21 @@ pub(super) fn job_findings(
         );
         add(AlarmKind::MoveStuck, transit.id.to_string(), what, advice);
     }
+
     findings.extend(homes_without_task(job));
     findings.extend(tasks_without_secret(job));
     findings
+}
+
+fn brake_advice(brake: &ActiveBrake) -> &'static str {
+    let mut verdicts = brake.hold.missing.values().flatten();
+    if brake.hold.is_total {
+        "no task is heard, but each keeps its keys. If the servers run, check their agent and their network to the assigners; else start them"
+    } else if verdicts.any(|(verdict, _)| *verdict == CallerVerdict::Served) {
+        "callers still reach missing tasks, so check the network from those to the assigners"
+    } else {
+        "if they run, check their network to the assigners; else start them"
+    }
 }
 
 fn unserved_advice(job: &Job) -> String {
@@ -171,7 +180,10 @@ pub(super) fn work_findings(
     let recent = losses.iter().filter(|loss| loss.age < LOSS_ALARM_FOR);
     let lost = recent.map(|it| finding(AlarmKind::WorkLost, &it.task, it.describe(), LOSS_ADVICE));
     let failing = |(session, work): (&SessionId, &PendingWork)| {
-        let task = &job.assignment.tasks.get(session).filter(|_| work.unstored_keys > 0)?.info.name;
+        if work.unstored_keys == 0 {
+            return None;
+        }
+        let task = &job.assignment.tasks.get(session)?.info.name;
         let what = format!("{task} cannot store keys that should move, so they stay with it");
         let advice = "check the store and the task's log. Do not stop the task, because it may have the only copy";
         Some(finding(AlarmKind::StoreFailing, task, what, advice))

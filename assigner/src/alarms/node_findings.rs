@@ -55,12 +55,27 @@ pub(super) struct DescriptorUsage {
 
 /// Returns the findings of a node.
 pub(super) fn node_findings(facts: &NodeFacts) -> Vec<Finding> {
-    let mut findings = Vec::new();
     let me = facts.status.node.unwrap_or(NodeId(0));
+    let is_leader = matches!(facts.status.role, RaftRole::Leader { .. });
+    let mut findings = cluster_findings(me, is_leader, facts);
+    findings.extend(resource_findings(me, facts));
+    findings.extend(foreign_cluster(me, &facts.status));
+    if is_leader {
+        findings.extend(clocks_that_differ(me, &facts.status.members));
+        let others = facts.status.members.iter().filter(|member| member.node != me);
+        findings.extend(others.filter_map(|member| member_behind(member, &facts.status)));
+    }
+    findings
+}
+
+/// Finds a missing leader, and members that are unreachable or differ from this node.
+fn cluster_findings(me: NodeId, is_leader: bool, facts: &NodeFacts) -> Vec<Finding> {
+    let mut findings = Vec::new();
     let mut add = |kind, about, what: String, advice: &str| {
         let advice = advice.to_owned();
         findings.push(Finding { kind, about, detail: String::new(), what, advice });
     };
+
     if facts.status.role == (RaftRole::Follower { leader: None }) || !facts.has_leader_contact {
         add(
             AlarmKind::NoLeader,
@@ -69,11 +84,11 @@ pub(super) fn node_findings(facts: &NodeFacts) -> Vec<Finding> {
             "more than half of all nodes must run and reach each other: `mandoline check` asks them all",
         );
     }
-    let leads = matches!(facts.status.role, RaftRole::Leader { .. });
+
     for member in facts.status.members.iter().filter(|member| member.node != me) {
         let node = member.node;
         let about = AlarmSubject::Node(member.node);
-        if leads && !member.reachable {
+        if is_leader && !member.reachable {
             let what = format!("{node} at {} does not answer the leader", member.member.peer);
             let advice = format!(
                 "start it, or check the network to it. If it is gone for good: mandoline cluster remove {}",
@@ -97,6 +112,18 @@ pub(super) fn node_findings(facts: &NodeFacts) -> Vec<Finding> {
             );
         }
     }
+    findings
+}
+
+/// Returns the findings about this node's certificate, disk and file descriptors.
+fn resource_findings(me: NodeId, facts: &NodeFacts) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    let mut add = |kind, what: String, advice: &str| {
+        let about = AlarmSubject::Node(me);
+        let advice = advice.to_owned();
+        findings.push(Finding { kind, about, detail: String::new(), what, advice });
+    };
+
     if let Some(days) = facts.certificate_days.filter(|days| *days < CERTIFICATE_DAYS) {
         let what = match days {
             ..0 => format!("the certificate of {me} has expired"),
@@ -104,46 +131,43 @@ pub(super) fn node_findings(facts: &NodeFacts) -> Vec<Finding> {
         };
         let advice =
             "replace the files of --tls-cert and --tls-key: the node reads them again by itself";
-        add(AlarmKind::CertificateExpires, AlarmSubject::Node(me), what, advice);
+        add(AlarmKind::CertificateExpires, what, advice);
     }
+
     if let Some(DiskSpace { free, total }) = facts.disk
         && free < DISK_FREE_BYTES
         && free < total / 10
     {
         let what = format!("the disk of {me} has {} of {} MiB free", free >> 20, total >> 20);
         let advice = "free some space. A node with a full disk stops";
-        add(AlarmKind::DiskNearlyFull, AlarmSubject::Node(me), what, advice);
+        add(AlarmKind::DiskNearlyFull, what, advice);
     }
+
     let write = facts.status.write_time;
     let hung_for = facts.status.write_hung_for.as_secs();
     if hung_for > 0 {
         let what = format!("the disk of {me} has not finished a write for {hung_for} s");
         let advice = "check the disk of its data directory. Until it works, the node does not count for a majority";
-        add(AlarmKind::DiskSlow, AlarmSubject::Node(me), what, advice);
+        add(AlarmKind::DiskSlow, what, advice);
     } else if write >= SLOW_DISK {
         let what = format!("the disk of {me} takes {:.1} s for a write", write.as_secs_f64());
-        let needed = write * WRITES_PER_LEASE;
+        let min_lease = write * WRITES_PER_LEASE;
         let mut advice = "give its data directory a faster disk".to_owned();
-        if facts.shortest_lease.is_some_and(|lease| lease < needed) {
-            let seconds = needed.as_secs_f64().ceil();
+        if facts.shortest_lease.is_some_and(|lease| lease < min_lease) {
+            let seconds = min_lease.as_secs_f64().ceil();
             advice += &format!(
                 ". If most nodes have such a disk, exclusive jobs need a lease of at least {seconds} s"
             );
         }
-        add(AlarmKind::DiskSlow, AlarmSubject::Node(me), what, &advice);
+        add(AlarmKind::DiskSlow, what, &advice);
     }
+
     if let Some(DescriptorUsage { used, allowed }) = facts.descriptors
         && used > allowed / 5 * 4
     {
         let what = format!("{me} uses {used} of {allowed} file descriptors");
         let advice = "raise its limit (ulimit -n), or let callers watch a distributor";
-        add(AlarmKind::DescriptorsNearlyUsed, AlarmSubject::Node(me), what, advice);
-    }
-    findings.extend(foreign_cluster(me, &facts.status));
-    if leads {
-        findings.extend(clocks_that_differ(me, &facts.status.members));
-        let others = facts.status.members.iter().filter(|member| member.node != me);
-        findings.extend(others.filter_map(|member| member_behind(member, &facts.status)));
+        add(AlarmKind::DescriptorsNearlyUsed, what, advice);
     }
     findings
 }

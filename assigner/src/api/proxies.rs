@@ -61,10 +61,9 @@ impl Proxies for ProxyService {
             return Ok(Response::new(reply.unwrap_or_else(redirect)));
         }
         let (proxy, standing) = pause_report(message.clone())?;
-        let leads = self.consensus.role().borrow().leader_term().is_some();
-        let reply = match leads {
-            false => self.redirect(),
-            true => match self.leader_handle.submit_pause_report(proxy, standing).await {
+        let is_leader = self.consensus.role().borrow().leader_term().is_some();
+        let reply = if is_leader {
+            match self.leader_handle.submit_pause_report(proxy, standing).await {
                 Some(Ok(())) => {
                     self.documents.record(&message);
                     Reply::Heard(pb::Heard {
@@ -79,7 +78,9 @@ impl Proxies for ProxyService {
                 Some(Err(error)) => return Err(Status::invalid_argument(error.to_string())),
                 // This node has lost its leadership, or does not lead yet.
                 None => self.redirect(),
-            },
+            }
+        } else {
+            self.redirect()
         };
         Ok(Response::new(pb::StandingReply { reply: Some(reply) }))
     }

@@ -39,14 +39,15 @@ async fn by_get(
     names: Path<(String, String)>,
     request: Parts,
 ) -> Response {
-    let allowed = match is_browser(&request.headers) {
-        true => Err(Status::permission_denied(
+    let header_check = if is_browser(&request.headers) {
+        Err(Status::permission_denied(
             "a granted restart counts the task as leaving, so browsers may not ask with GET: use `curl -X POST` or \
              `mandoline task may-restart`",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     };
-    may_restart(check, names, request, allowed).await
+    may_restart(check, names, request, header_check).await
 }
 
 async fn by_post(
@@ -54,13 +55,12 @@ async fn by_post(
     names: Path<(String, String)>,
     request: Parts,
 ) -> Response {
-    let allowed = match may_change(&request.headers) {
-        true => Ok(()),
-        false => Err(Status::permission_denied(
-            "send no body, or set the content type to application/json",
-        )),
+    let header_check = if may_change(&request.headers) {
+        Ok(())
+    } else {
+        Err(Status::permission_denied("send no body, or set the content type to application/json"))
     };
-    may_restart(check, names, request, allowed).await
+    may_restart(check, names, request, header_check).await
 }
 
 /// Every browser sends one of these headers. Scripts do not, unless their authors add them.
@@ -73,9 +73,9 @@ async fn may_restart(
     State(check): State<RestartCheck>,
     Path((job, task)): Path<(String, String)>,
     request: Parts,
-    allowed: Result<(), Status>,
+    header_check: Result<(), Status>,
 ) -> Response {
-    let reply = match allowed {
+    let reply = match header_check {
         Ok(()) => check.ask(&job, &task, &request).await,
         Err(status) => Err(status),
     };

@@ -154,8 +154,10 @@ struct UpdateStream {
     page: WebPage,
     caller: Caller,
     job: String,
+    /// The page has the heat map up to this minute.
     heat_after: u64,
     tick: Interval,
+    /// The data of the last event.
     last: Bytes,
     _permit: OwnedSemaphorePermit,
 }

@@ -236,11 +236,11 @@ impl LeaderHandle {
     /// After each request, the loop looks at all jobs for its next deadline. So one request for all
     /// jobs is far cheaper than one for each.
     pub async fn all_measurements(&self) -> BTreeMap<JobName, TaskMeasurements> {
-        let measured = self.ask(|it| {
+        let measurements = self.ask(|it| {
             let state = it.consensus.state();
             state.jobs.keys().map(|job| (job.clone(), it.measurements(job))).collect()
         });
-        measured.await.unwrap_or_default()
+        measurements.await.unwrap_or_default()
     }
 
     /// Asks the leader for its data about a job's tasks. Returns an empty map if this node is not

@@ -40,7 +40,7 @@ pub struct RoundStats {
     pub took: Duration,
     /// The slices in the largest load report of a task.
     pub largest_report_slices: usize,
-    /// The same for the next round, so far.
+    /// The slices in the largest load report since the last round began.
     next_largest_report_slices: usize,
 }
 
@@ -103,12 +103,13 @@ impl JobStats {
             if before == Some(totals) {
                 continue;
             }
-            let known = |session| before.is_some_and(|before| before.suspects.contains(session));
-            for session in totals.suspects.iter().filter(|session| !known(session)) {
+            let was_suspect =
+                |session| before.is_some_and(|before| before.suspects.contains(session));
+            for session in totals.suspects.iter().filter(|session| !was_suspect(session)) {
                 tracing::warn!(%job, %session, "A task reports far more load than its callers sent it; its report counts only as far as the callers confirm it");
             }
-            let avoided = |session| before.is_some_and(|b| b.outliers.contains_key(session));
-            for (session, callers) in totals.outliers.iter().filter(|(s, _)| !avoided(s)) {
+            let was_avoided = |session| before.is_some_and(|b| b.outliers.contains_key(session));
+            for (session, callers) in totals.outliers.iter().filter(|(s, _)| !was_avoided(s)) {
                 tracing::warn!(%job, %session, callers, "Callers avoid a task because their requests to it fail, though it sends heartbeats. `mandoline check` says what to do");
             }
             published.insert(job.clone(), totals.clone());

@@ -36,9 +36,12 @@ pub(super) struct LeadershipTerm {
     pub(super) actions: Vec<LeaderAction>,
     /// The time of the next `tick`, if it is known. It may be too early, but never too late.
     deadline: Option<Time>,
+    /// Commands that wait until fewer proposals are in flight.
     queue: VecDeque<Command>,
+    /// A proposal that fails returns its command.
     proposals: JoinSet<Option<Command>>,
     plans: JoinSet<LeaderEvent>,
+    /// Each returns whether a quorum has confirmed the leadership.
     confirmations: JoinSet<bool>,
 }
 
@@ -103,9 +106,9 @@ impl LeadershipTerm {
         let stats = Arc::clone(stats);
         self.plans.spawn_blocking(move || {
             let began = Instant::now();
-            let planned = plan(&round);
+            let event = plan(&round);
             stats.end_round(&round.assignment.job, prepared_in + began.elapsed());
-            planned
+            event
         });
     }
 
@@ -113,15 +116,15 @@ impl LeadershipTerm {
     /// cancel.
     pub(super) async fn next_completion(leading: &mut Option<Self>) -> Option<LeaderEvent> {
         let Some(leading) = leading else { return std::future::pending().await };
-        let settled = tokio::select! {
+        let completion = tokio::select! {
             Some(failed) = leading.proposals.join_next() => failed.map(|it| it.map(LeaderEvent::ProposalFailed)),
-            Some(planned) = leading.plans.join_next() => planned.map(Some),
+            Some(event) = leading.plans.join_next() => event.map(Some),
             Some(confirmed) = leading.confirmations.join_next() => {
                 Ok(Some(LeaderEvent::LeadershipConfirmed(confirmed.unwrap_or(false))))
             }
             else => std::future::pending().await,
         };
-        settled.unwrap_or_else(|error| {
+        completion.unwrap_or_else(|error| {
             tracing::error!(%error, "A proposal or a planning round failed");
             None
         })

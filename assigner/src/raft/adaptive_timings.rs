@@ -75,7 +75,7 @@ impl AdaptiveTimings {
         slow_write: Duration,
     ) -> bool {
         let heartbeat = self.timings().heartbeat;
-        let next = self.adapted_to(round_trip).filter(|_| slow_write.is_zero());
+        let next = if slow_write.is_zero() { self.adapted_to(round_trip) } else { None };
         round_trip >= heartbeat.max(slow_write)
             || next.is_some_and(|next| next.timings().heartbeat < heartbeat)
     }

@@ -69,9 +69,10 @@ impl AddressBook {
 
 impl PeerAddresses {
     fn current(&self) -> Option<&str> {
-        let (first, second) = match self.prefers_listed {
-            false => (&self.logged, &self.listed),
-            true => (&self.listed, &self.logged),
+        let (first, second) = if self.prefers_listed {
+            (&self.listed, &self.logged)
+        } else {
+            (&self.logged, &self.listed)
         };
         first.as_deref().or(second.as_deref())
     }

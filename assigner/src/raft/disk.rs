@@ -119,9 +119,9 @@ impl RaftDisk {
         };
         let disk = Self { file, db: Mutex::new(Some(Arc::new(db))), snapshot_bytes: 0.into() };
         disk.check_layout()?;
-        let loaded = disk.load()?;
-        let snapshot_bytes = loaded.snapshot.as_ref().map_or(0, |head| head.length).into();
-        Ok((Self { snapshot_bytes, ..disk }, loaded))
+        let contents = disk.load()?;
+        let snapshot_bytes = contents.snapshot.as_ref().map_or(0, |head| head.length).into();
+        Ok((Self { snapshot_bytes, ..disk }, contents))
     }
 
     /// Returns about the size of the newest snapshot, or zero if there is none.
@@ -144,11 +144,13 @@ impl RaftDisk {
                 for change in changes {
                     match change {
                         DiskWrite::Identity(record) => {
-                            drop(meta.insert(IDENTITY_KEY, &record[..])?);
+                            meta.insert(IDENTITY_KEY, &record[..])?;
                         }
-                        DiskWrite::Vote(record) => drop(meta.insert(VOTE_KEY, &record[..])?),
+                        DiskWrite::Vote(record) => {
+                            meta.insert(VOTE_KEY, &record[..])?;
+                        }
                         DiskWrite::Committed(record) => {
-                            drop(meta.insert(COMMITTED_KEY, &record[..])?);
+                            meta.insert(COMMITTED_KEY, &record[..])?;
                         }
                         DiskWrite::Append(entries) => {
                             for (index, record) in entries {
@@ -256,6 +258,7 @@ impl RaftDisk {
                     )),
                 };
             }
+
             let mut transaction = db.begin_write()?;
             transaction.set_two_phase_commit(true);
             transaction.open_table(META)?.insert(LAYOUT_KEY, &LAYOUT.to_le_bytes()[..])?;
@@ -287,6 +290,7 @@ impl RaftDisk {
             let committed = record(COMMITTED_KEY)?
                 .map(|r| log_id(RecordKind::Committed, "the committed mark", r))
                 .transpose()?;
+
             let last = read_log(&transaction.open_table(LOG)?, purged)?;
             let known = last.max(snapshot.as_ref().and_then(|head| head.meta.last_log_id));
             if committed.map(|id| id.index) > known.map(|id| id.index) {
@@ -352,6 +356,7 @@ fn open_in(dir: &Path) -> Result<(String, Database), DiskError> {
         let db = builder().open(&path).map_err(|error| trouble(error.into()))?;
         return Ok((file, db));
     }
+
     // The file has another name until it is complete. So an unfinished file is not mistaken for a
     // damaged one. If two nodes start in one new directory, one of them gets an error, because redb
     // locks the file.

@@ -64,9 +64,9 @@ impl DiskWriter {
         let (queue, requests) = sync_channel(QUEUE_MAX);
         let (failure, failed) = watch::channel(None);
         let times = Arc::new(Mutex::new(WriteTimes::default()));
-        let measured = times.clone();
+        let thread_times = times.clone();
         let thread = std::thread::Builder::new().name("raft-writer".to_owned());
-        let thread = thread.spawn(move || run(&disk, &requests, &measured, &failure))?;
+        let thread = thread.spawn(move || run(&disk, &requests, &thread_times, &failure))?;
         Ok((Self { queue, times, failed }, thread))
     }
 
@@ -151,8 +151,9 @@ fn run(
             None => requests.recv().map_err(|_| RecvTimeoutError::Disconnected),
             Some(_) => requests.recv_timeout(mark_delay),
         };
+
         let mut changes = Vec::new();
-        let mut done = Vec::new();
+        let mut callbacks = Vec::new();
         let mut is_closing = false;
         let first = match next {
             Ok(request) => Some(request),
@@ -160,20 +161,21 @@ fn run(
             // All senders are gone. A killed process would not have written the mark either.
             Err(RecvTimeoutError::Disconnected) => return,
         };
-        let idle = first.is_none();
+        let is_idle = first.is_none();
         for request in first.into_iter().chain(requests.try_iter().take(QUEUE_MAX)) {
             match request {
                 WriterRequest::Write(change, callback) => {
                     changes.push(change);
-                    done.push(callback);
+                    callbacks.push(callback);
                 }
                 WriterRequest::Committed(record) => mark = Some(record),
                 WriterRequest::Close => is_closing = true,
             }
         }
-        if idle || is_closing || !changes.is_empty() {
+        if is_idle || is_closing || !changes.is_empty() {
             changes.extend(mark.take().map(DiskWrite::Committed));
         }
+
         let times = || times.lock().unwrap_or_else(PoisonError::into_inner);
         let began = Instant::now();
         times().began = Some(began);
@@ -184,7 +186,8 @@ fn run(
             times().ended.note(took);
             mark_delay = COMMITTED_DELAY.max(took * COMMITTED_DELAY_WRITES);
         }
-        for callback in done {
+
+        for callback in callbacks {
             callback(result.clone().map_err(|error| io::Error::new(kind(&error), error)));
         }
         if is_closing {

@@ -76,11 +76,15 @@ impl ForeignCalls {
         let file = dir.as_ref().map(|dir| dir.join(FOUNDED));
         let age = match start_kind {
             StartKind::FoundsAlone => {
-                drop(file.map(File::create));
+                if let Some(file) = file {
+                    drop(File::create(file));
+                }
                 Some(Duration::ZERO)
             }
             StartKind::Empty => {
-                drop(file.map(std::fs::remove_file));
+                if let Some(file) = file {
+                    drop(std::fs::remove_file(file));
+                }
                 None
             }
             StartKind::Restart => {

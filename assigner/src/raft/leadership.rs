@@ -44,7 +44,7 @@ pub(crate) async fn step_down(raft: &Raft) {
     }
 }
 
-/// Transfers the leadership to `successor`. Returns true if `successor` took it in time.
+/// Transfers the leadership to `successor`. Returns true if any other node leads in time.
 pub(crate) async fn transfer_leadership(raft: &Raft, successor: u64, within: Duration) -> bool {
     raft.trigger().transfer_leader(successor).await.is_ok()
         && await_other_leader(raft, within).await
@@ -54,7 +54,7 @@ pub(crate) async fn transfer_leadership(raft: &Raft, successor: u64, within: Dur
 async fn await_other_leader(raft: &Raft, within: Duration) -> bool {
     let me = *raft.node_id();
     let wait = raft.wait(Some(within));
-    wait.metrics(|now| now.current_leader.is_some_and(|leader| leader != me), "hand-over")
+    wait.metrics(|metrics| metrics.current_leader.is_some_and(|leader| leader != me), "hand-over")
         .await
         .is_ok()
 }

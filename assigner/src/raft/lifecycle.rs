@@ -141,7 +141,9 @@ async fn open_node(
         Storage::Dir(dir) => Some(dir.clone()),
         Storage::Backend(..) => None,
     };
-    dir.as_deref().map(check_unmarked).transpose()?;
+    if let Some(dir) = &dir {
+        check_unmarked(dir)?;
+    }
     let backup = dir.as_deref().map(backup::pending).transpose()?.flatten();
     // Before the node's own file exists, so that another snapshot can be placed after a failure.
     if let (Some(file), Some(dir)) = (&backup, &dir)
@@ -150,31 +152,37 @@ async fn open_node(
         check_restore(file, &bootstrap, founder)?;
     }
     openraft_config(timings, snapshots).map_err(RaftStartError::Config)?;
-    let opened = tokio::task::spawn_blocking(move || RaftDisk::open(storage)).await;
-    let (disk, loaded) = opened.map_err(|error| RaftStartError::Raft(error.to_string()))??;
-    if loaded.identity.is_none() && bootstrap == Bootstrap::Refuse {
+
+    let open_result = tokio::task::spawn_blocking(move || RaftDisk::open(storage)).await;
+    let (disk, contents) =
+        open_result.map_err(|error| RaftStartError::Raft(error.to_string()))??;
+    if contents.identity.is_none() && bootstrap == Bootstrap::Refuse {
         return Err(RaftStartError::Empty);
     }
     // After the founding, the file has no use.
-    let backup = backup.filter(|_| loaded.last.is_none() && loaded.snapshot.is_none());
+    let is_founded = contents.last.is_some() || contents.snapshot.is_some();
+    let backup = if is_founded { None } else { backup };
     if let Some(file) = &backup {
         check_restore(file, &bootstrap, founder)?;
     }
-    let start_kind = match (&loaded.identity, &bootstrap, &backup) {
+    let start_kind = match (&contents.identity, &bootstrap, &backup) {
         (Some(_), ..) => StartKind::Restart,
         (None, Bootstrap::Alone, None) => StartKind::FoundsAlone,
         (None, ..) => StartKind::Empty,
     };
+
     let disk = Arc::new(disk);
     let (writer, thread) = DiskWriter::start(disk.clone())?;
     let identity = OwnIdentity::default();
-    if let Some(known) = &loaded.identity {
+    if let Some(known) = &contents.identity {
         identity.set(known.clone());
     }
-    let snapshot_store = SnapshotStore::new(disk.clone(), writer.clone(), loaded.snapshot.clone());
+    let snapshot_store =
+        SnapshotStore::new(disk.clone(), writer.clone(), contents.snapshot.clone());
     let machine = StateMachine::new(listener, snapshot_store);
     let state = machine.shared_state();
-    let log = RaftLog::new(disk, writer.clone(), &loaded, snapshots.bytes);
+    let log = RaftLog::new(disk, writer.clone(), &contents, snapshots.bytes);
+
     let address_book = AddressBook::new(&bootstrap);
     let relay_dialer =
         PeerDialer::new(transport.clone(), identity.clone(), AddressBook::new(&bootstrap));
@@ -189,6 +197,7 @@ async fn open_node(
         peer_reports.clone(),
         machine,
     );
+
     let node = Arc::new(RaftNode {
         member,
         bootstrap,
@@ -208,7 +217,7 @@ async fn open_node(
         raft,
         membership_lock: AsyncMutex::new(()),
     });
-    if let Some(identity) = loaded.identity {
+    if let Some(identity) = contents.identity {
         node.adopt_identity(identity).await?;
     }
     Ok((node, thread))

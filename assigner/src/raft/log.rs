@@ -97,15 +97,15 @@ impl RaftLog {
     pub(crate) fn new(
         disk: Arc<RaftDisk>,
         writer: DiskWriter,
-        loaded: &DiskContents,
+        contents: &DiskContents,
         max_growth_bytes: u64,
     ) -> Self {
         let tail = LogTail {
-            vote: loaded.vote,
-            committed: loaded.committed,
-            purged: loaded.purged,
-            last: loaded.last,
-            flushed: next(loaded.last),
+            vote: contents.vote,
+            committed: contents.committed,
+            purged: contents.purged,
+            last: contents.last,
+            flushed: next(contents.last),
             ..LogTail::default()
         };
         Self {

@@ -63,36 +63,47 @@ pub(crate) async fn run(node: Arc<RaftNode>) -> Result<Infallible, RaftStartErro
         };
         let replies = replies.into_iter().collect::<Result<Vec<_>, RaftStartError>>()?;
         node.log_verified.set(()).ok();
+
         let silent = others.iter().zip(&replies).filter(|(_, reply)| reply.is_none());
         let silent: BTreeSet<NodeId> = silent.map(|((id, _), _)| NodeId(*id)).collect();
         leave_slow_disk(&node, &raft, |voter| !silent.contains(&voter)).await;
-        if let Some(missing) = missing.changed(silent) {
+        if let Some(missing) = missing.record_round(silent) {
             report_unreachable(&node, others.len() + 1, &missing);
         }
+
         // The founding of the cluster enables features itself.
-        if let Some(known) = replies.into_iter().collect::<Option<Vec<_>>>()
+        if let Some(peer_features) = replies.into_iter().collect::<Option<Vec<_>>>()
             && node.state.get().cluster.is_some()
         {
-            enable(&node, &raft, &others, &known).await;
+            enable(&node, &raft, &others, &peer_features).await;
         }
-        let addresses: Vec<&str> = others.iter().map(|(_, address)| address.as_str()).collect();
-        if !others.is_empty() {
-            // Before the log names members, the measurements from the founding of the cluster
-            // count.
-            node.dialer.round_trips().keep(&addresses);
-            node.peer_reports.keep(|node| others.iter().any(|(id, _)| *id == node.0));
-        }
-        if node.raft.needs_other_timings() {
-            node.restart_with_timings().await?;
-            let Timings { heartbeat, election_max, .. } = node.raft.timings();
-            tracing::info!(
-                ?heartbeat,
-                ?election_max,
-                "Adjusted the Raft timeouts to the distance and the disks of the nodes"
-            );
-        }
+        forget_former_members(&node, &others);
+        adapt_timings(&node).await?;
         tokio::time::sleep(POLL_EVERY).await;
     }
+}
+
+fn forget_former_members(node: &RaftNode, others: &[(u64, String)]) {
+    let addresses: Vec<&str> = others.iter().map(|(_, address)| address.as_str()).collect();
+    if !others.is_empty() {
+        // Before the log names members, the measurements from the founding of the cluster count.
+        node.dialer.round_trips().keep(&addresses);
+        node.peer_reports.keep(|node| others.iter().any(|(id, _)| *id == node.0));
+    }
+}
+
+/// Restarts Raft if it needs other timeouts.
+async fn adapt_timings(node: &RaftNode) -> Result<(), RaftStartError> {
+    if node.raft.needs_other_timings() {
+        node.restart_with_timings().await?;
+        let Timings { heartbeat, election_max, .. } = node.raft.timings();
+        tracing::info!(
+            ?heartbeat,
+            ?election_max,
+            "Adjusted the Raft timeouts to the distance and the disks of the nodes"
+        );
+    }
+    Ok(())
 }
 
 /// Transfers the leadership to the voter with the fastest disk, if this node leads and its own disk
@@ -141,7 +152,9 @@ async fn poll_member(
     node.peer_reports.note(NodeId(id), PeerReport::new(&reply, wall_time()));
     let acknowledged = reply.acknowledged;
     let newest = node.last_index();
-    if let Some(node) = node.id().filter(|_| acknowledged > newest) {
+    if let Some(node) = node.id()
+        && acknowledged > newest
+    {
         return Err(RaftStartError::OldDisk { node, peer: peer.to_owned(), acknowledged, newest });
     }
     Ok(Some(wire::features(&reply.features)))
@@ -156,8 +169,8 @@ struct UnreachableMembers {
 }
 
 impl UnreachableMembers {
-    /// Returns the missing members, if they have changed.
-    fn changed(&mut self, silent: BTreeSet<NodeId>) -> Option<BTreeSet<NodeId>> {
+    /// Records the silent members of a round. Returns the missing members, if they have changed.
+    fn record_round(&mut self, silent: BTreeSet<NodeId>) -> Option<BTreeSet<NodeId>> {
         let missing: BTreeSet<NodeId> = silent.intersection(&self.last).copied().collect();
         self.last = silent;
         let has_changed = missing != self.reported;
@@ -187,9 +200,10 @@ pub(crate) async fn enable_at_founding(node: &RaftNode, raft: &Raft) {
     let others = others(node, raft);
     let poll_all = join_all(others.iter().map(|(id, address)| poll_member(node, *id, address)));
     let Ok(replies) = timeout(VERIFY_TIMEOUT, poll_all).await else { return };
-    let known: Option<Vec<_>> = replies.into_iter().map(|reply| reply.ok().flatten()).collect();
-    if let Some(known) = known {
-        enable(node, raft, &others, &known).await;
+    let peer_features: Option<Vec<_>> =
+        replies.into_iter().map(|reply| reply.ok().flatten()).collect();
+    if let Some(peer_features) = peer_features {
+        enable(node, raft, &others, &peer_features).await;
     }
 }
 
@@ -198,10 +212,10 @@ async fn enable(
     node: &RaftNode,
     raft: &Raft,
     polled_members: &[(u64, String)],
-    known: &[BTreeSet<Feature>],
+    peer_features: &[BTreeSet<Feature>],
 ) {
     let state = node.state.get();
-    let due = features_to_enable(&state.features, &node.features, known);
+    let due = features_to_enable(&state.features, &node.features, peer_features);
     if due.is_empty() || !raft.is_leader() {
         return;
     }
@@ -229,7 +243,9 @@ fn features_to_enable(
     others: &[BTreeSet<Feature>],
 ) -> BTreeSet<Feature> {
     let disabled = own.difference(enabled).copied();
-    disabled.filter(|feature| others.iter().all(|known| known.contains(feature))).collect()
+    disabled
+        .filter(|feature| others.iter().all(|peer_features| peer_features.contains(feature)))
+        .collect()
 }
 
 #[cfg(test)]
@@ -241,10 +257,10 @@ mod tests {
         let none = BTreeSet::new();
         let two = BTreeSet::from([NodeId(2), NodeId(3)]);
         let mut missing = UnreachableMembers::default();
-        assert_eq!(missing.changed(two.clone()), None, "they may just start");
-        assert_eq!(missing.changed(two.clone()), Some(two.clone()));
-        assert_eq!(missing.changed(two), None);
-        assert_eq!(missing.changed(none.clone()), Some(none));
+        assert_eq!(missing.record_round(two.clone()), None, "they may just start");
+        assert_eq!(missing.record_round(two.clone()), Some(two.clone()));
+        assert_eq!(missing.record_round(two), None);
+        assert_eq!(missing.record_round(none.clone()), Some(none));
     }
 
     #[test]

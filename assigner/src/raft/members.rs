@@ -212,16 +212,17 @@ impl Consensus {
         let started = Instant::now();
         let deadline = started + self.node.raft.timings().election_max;
         loop {
-            let now = raft.metrics().borrow_watched().clone();
+            let metrics = raft.metrics().borrow_watched().clone();
             // Without heartbeats, another node leads and knows better.
-            let Some(acks) = &now.heartbeat else { return Ok(()) };
-            let answered = |id: &u64| {
+            let Some(acks) = &metrics.heartbeat else { return Ok(()) };
+            let has_acked = |id: &u64| {
                 let at = acks.get(id).copied().flatten();
-                *id == now.id
+                *id == metrics.id
                     || at.is_some_and(|at| RaftInstant::elapsed(&*at) <= started.elapsed())
             };
-            let left = now.membership_config.voter_ids().filter(|voter| *voter != node.0);
-            let (reachable, silent): (Vec<u64>, Vec<u64>) = left.partition(answered);
+            let other_voters =
+                metrics.membership_config.voter_ids().filter(|voter| *voter != node.0);
+            let (reachable, silent): (Vec<u64>, Vec<u64>) = other_voters.partition(has_acked);
             if reachable.len() > silent.len() {
                 return Ok(());
             }

@@ -95,8 +95,8 @@ async fn finish_change(raft: &Raft) {
 fn is_half_way(metrics: &RaftMetrics<Types>) -> bool {
     let newest = &metrics.membership_config;
     let committed = &metrics.committed_membership_config;
-    let joint = newest.membership().get_joint_config().len() > 1;
-    joint && newest.log_id() == committed.log_id() && metrics.state.is_leader()
+    let is_joint = newest.membership().get_joint_config().len() > 1;
+    is_joint && newest.log_id() == committed.log_id() && metrics.state.is_leader()
 }
 
 /// Waits until a member has the log up to `index` on disk. Returns false after a timeout, or if
@@ -106,15 +106,15 @@ fn is_half_way(metrics: &RaftMetrics<Types>) -> bool {
 /// entries, and in a young cluster even one that is not there.
 pub(crate) async fn caught_up(raft: &Raft, node: u64, index: u64, within: Duration) -> bool {
     let wait = raft.wait(Some(within));
-    let waited = wait.metrics(
+    let catch_up = wait.metrics(
         |metrics| match &metrics.replication {
             None => true,
-            Some(known) => {
-                let matched = known.get(&node).copied().flatten();
+            Some(replication) => {
+                let matched = replication.get(&node).copied().flatten();
                 matched.is_some_and(|matched| matched.index >= index)
             }
         },
         "a learner to catch up",
     );
-    node == *raft.node_id() || waited.await.is_ok_and(|metrics| metrics.replication.is_some())
+    node == *raft.node_id() || catch_up.await.is_ok_and(|metrics| metrics.replication.is_some())
 }

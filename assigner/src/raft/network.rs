@@ -187,11 +187,12 @@ impl PeerLink {
     async fn request_vote(
         &self,
         rpc: VoteRequest<Types>,
-        pre: bool,
+        is_pre_vote: bool,
         option: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
         let mut client = self.client()?;
-        let request = self.dialer.request(Some(self.target), wire::pb_vote_request(&rpc, pre));
+        let request =
+            self.dialer.request(Some(self.target), wire::pb_vote_request(&rpc, is_pre_vote));
         let within = self.reply_timeout(&option);
         let reply = self.call(RPCTypes::Vote, within, client.vote(request)).await?;
         wire::vote_reply(reply).map_err(|error| self.malformed(error))
@@ -217,8 +218,9 @@ impl PeerLink {
         // The response headers may come only after the first request, if that saturates the
         // connection.
         let head_within = within + extra_timeout(first.len());
-        let unanswered = PendingReplies::default();
-        let noted = unanswered.clone();
+
+        let pending_replies = PendingReplies::default();
+        let sent_requests = pending_replies.clone();
         let (sender, requests) = mpsc::channel::<Bytes>(1);
         let forwarding = AbortOnDropHandle::new(tokio::spawn(async move {
             while let Some(request) = input.next().await {
@@ -229,22 +231,23 @@ impl PeerLink {
         }));
         let requests = stream::once(ready(first)).chain(ReceiverStream::new(requests));
         let outgoing = requests.flat_map(move |bytes| {
-            noted.sent(bytes.len());
+            sent_requests.record_request(bytes.len());
             stream::iter(parts(bytes))
         });
         let call = client.append(self.dialer.request(Some(self.target), outgoing));
         let replies = self.call(RPCTypes::AppendEntries, head_within, call).await?;
+
         let replies = stream::unfold(Some(replies), move |replies| {
             let _ends_with_replies = &forwarding;
-            let unanswered = unanswered.clone();
+            let pending_replies = pending_replies.clone();
             async move {
                 let mut replies = replies?;
                 loop {
-                    let awaited = unanswered.bytes();
-                    let within = within + extra_timeout(awaited.unwrap_or_default());
+                    let pending_bytes = pending_replies.bytes();
+                    let within = within + extra_timeout(pending_bytes.unwrap_or_default());
                     match tokio::time::timeout(within, replies.message()).await {
                         Ok(Ok(Some(reply))) => {
-                            unanswered.answered();
+                            pending_replies.record_reply();
                             let result =
                                 wire::append_reply(reply).map_err(|error| self.malformed(error));
                             let more = matches!(result, Ok(Ok(_))).then_some(replies);
@@ -255,7 +258,7 @@ impl PeerLink {
                             return Some((Err(self.failed(&status)), None));
                         }
                         // No reply was due during the whole wait, so silence is correct.
-                        Err(_) if awaited.is_none() => {}
+                        Err(_) if pending_bytes.is_none() => {}
                         Err(_) => {
                             return Some((
                                 Err(self.timed_out(RPCTypes::AppendEntries, within)),
@@ -275,11 +278,11 @@ impl PeerLink {
 struct PendingReplies(Arc<Mutex<VecDeque<usize>>>);
 
 impl PendingReplies {
-    fn sent(&self, bytes: usize) {
+    fn record_request(&self, bytes: usize) {
         self.sizes().push_back(bytes);
     }
 
-    fn answered(&self) {
+    fn record_reply(&self) {
         self.sizes().pop_front();
     }
 

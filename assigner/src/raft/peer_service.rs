@@ -101,8 +101,8 @@ impl PeerService {
 
     /// Admits a call from a member, and returns Raft.
     fn admit<T>(&self, request: &Request<T>, sender: Sender) -> Result<Raft, Status> {
-        let admitted = self.0.identity.admit(request.metadata());
-        if let Err(PeerRejection::ForeignCluster { theirs, .. }) = &admitted {
+        let admission = self.0.identity.admit(request.metadata());
+        if let Err(PeerRejection::ForeignCluster { theirs, .. }) = &admission {
             self.0.foreign_calls.note(ForeignCall {
                 cluster: theirs.chars().take(CLUSTER_ID_CHARS).collect(),
                 from: request.extensions().get::<ConnectionSlot>().map(ConnectionSlot::peer),
@@ -112,7 +112,7 @@ impl PeerService {
                     && Caller::of(request.extensions()).is_node(),
             });
         }
-        admitted?;
+        admission?;
         self.raft()
     }
 
@@ -200,9 +200,9 @@ async fn reassemble(
 ) -> Result<Option<(Option<pb::RaftSnapshotHead>, Bytes)>, Status> {
     let mut head = None;
     let mut bytes = BytesMut::new();
-    let mut first = true;
+    let mut is_first = true;
     while let Some(part) = parts.message().await? {
-        if first {
+        if is_first {
             head = part.head;
         }
         if bytes.len() + part.data.len() > REASSEMBLED_MAX_BYTES {
@@ -210,16 +210,16 @@ async fn reassemble(
                 "a message in parts is larger than {REASSEMBLED_MAX_BYTES} bytes"
             )));
         }
-        if first && part.last {
+        if is_first && part.last {
             return Ok(Some((head, part.data)));
         }
-        first = false;
+        is_first = false;
         bytes.extend_from_slice(&part.data);
         if part.last {
             return Ok(Some((head, bytes.freeze())));
         }
     }
-    if first {
+    if is_first {
         Ok(None)
     } else {
         Err(Status::invalid_argument("the stream ended in the middle of a message"))
@@ -280,6 +280,7 @@ impl Peer for PeerService {
             reply.cluster = cluster_bytes(identity.cluster);
             reply.node = identity.node.0;
         }
+
         if let Some(raft) = self.0.raft.current() {
             let metrics = raft.metrics();
             let metrics = metrics.borrow_watched();
@@ -327,9 +328,9 @@ impl Peer for PeerService {
         let cluster = state.cluster.ok_or(PeerRejection::NoCluster)?;
         let next = NodeId(state.last_node + 1);
         self.0.check_features(next, &wire::features(&request.get_ref().features))?;
-        let written = raft.client_write(Arc::new(Command::MintNode.into())).await;
-        let written = written.map_err(|error| change_failed(&raft, &error))?;
-        match written.data {
+        let response = raft.client_write(Arc::new(Command::MintNode.into())).await;
+        let response = response.map_err(|error| change_failed(&raft, &error))?;
+        match response.data {
             Some(Ok(applied)) => match applied.reply {
                 CommandReply::Node(node) => Ok(Response::new(pb::RaftJoinReply {
                     cluster: cluster_bytes(cluster),
@@ -352,11 +353,12 @@ impl Peer for PeerService {
         let pb::RaftAdmit { node, member, fresh, features: numbers } = request.into_inner();
         let member = wire::member(need(member, "member")?);
         let peer = member.peer.clone();
-        let minted = self.0.state.get().last_node;
-        if node == 0 || node > minted {
+        let last_node = self.0.state.get().last_node;
+        if node == 0 || node > last_node {
             return Err(Status::invalid_argument(format!("{} has never existed", NodeId(node))));
         }
-        let changing = lock_membership(&self.0).await;
+
+        let membership_guard = lock_membership(&self.0).await;
         self.0.check_features(NodeId(node), &wire::features(&numbers))?;
         let listed = || {
             let metrics = raft.metrics();
@@ -367,8 +369,8 @@ impl Peer for PeerService {
         if known.is_none() && !fresh {
             // Only a confirmed leader may say so: a replaced leader may not know the newest
             // members.
-            let confirmed = raft.ensure_linearizable(ReadPolicy::ReadIndex).await;
-            confirmed.map_err(|_| PeerRejection::NotLeader(leader_address(&raft)))?;
+            let confirmation = raft.ensure_linearizable(ReadPolicy::ReadIndex).await;
+            confirmation.map_err(|_| PeerRejection::NotLeader(leader_address(&raft)))?;
             known = listed();
             // A fresh node got its id and then stopped before it received any log. It is admitted,
             // because it has promised nothing.
@@ -376,37 +378,41 @@ impl Peer for PeerService {
                 return Err(PeerRejection::Removed(NodeId(node)).into());
             }
         }
+
         let is_voter = known.is_some() && raft.voter_ids().any(|voter| voter == node);
-        let moved = known.as_ref().is_some_and(|known| *known != member);
-        if is_voter && !moved && raft.is_leader() {
+        let has_moved = known.as_ref().is_some_and(|known| *known != member);
+        if is_voter && !has_moved && raft.is_leader() {
             return Ok(Response::new(pb::RaftAdmitReply {}));
         }
-        let admitted = async {
-            if moved {
+
+        let admission = async {
+            if has_moved {
                 let change = ChangeMembers::SetNodes([(node, member)].into());
                 return raft.change_membership(change, true).await.map(Some);
             }
             let added = raft.add_learner(node, member, false).await?;
-            drop(changing);
+            drop(membership_guard);
             // Without this wait, a node that leaves again at once would have a vote that it cannot
             // cast.
             if !caught_up(&raft, node, added.log_id.index, CATCH_UP_TIMEOUT).await {
                 return Ok(None);
             }
-            let _changing = lock_membership(&self.0).await;
+            let _membership_guard = lock_membership(&self.0).await;
             let change = ChangeMembers::ReplaceAllVoters(with_successor(&raft, node));
             raft.change_membership(change, false).await.map(Some)
         };
-        let admitted = tokio::time::timeout(ADMIT_TIMEOUT, admitted).await.unwrap_or(Ok(None));
-        let admitted = admitted.map_err(|error| change_failed(&raft, &error))?;
-        if admitted.is_none() {
+        let admission = tokio::time::timeout(ADMIT_TIMEOUT, admission).await.unwrap_or(Ok(None));
+        let admission = admission.map_err(|error| change_failed(&raft, &error))?;
+        if admission.is_none() {
             return Err(Status::deadline_exceeded("the node has not caught up yet"));
         }
+
         let node = NodeId(node);
         let from = address.map_or_else(String::new, |address| format!(" from {address}"));
-        let what = match moved {
-            true => format!("change the address of node {node} to {peer}"),
-            false => format!("add node {node} at {peer}"),
+        let what = if has_moved {
+            format!("change the address of node {node} to {peer}")
+        } else {
+            format!("add node {node} at {peer}")
         };
         self.record_change(&raft, Operator::new(&format!("{node}{from}")), what).await;
         Ok(Response::new(pb::RaftAdmitReply {}))
@@ -473,11 +479,11 @@ impl Peer for PeerService {
         let mut head = need(head, "head")?;
         let vote = need(head.vote.take(), "head.vote").map(wire::vote)?;
         let head = wire::head(head)?;
-        let checked = tokio::task::spawn_blocking(move || {
+        let check = tokio::task::spawn_blocking(move || {
             check_received_snapshot(&head, &snapshot)
                 .map(|()| RaftSnapshot { meta: head.meta, snapshot })
         });
-        let snapshot = checked.await.map_err(stopped)?;
+        let snapshot = check.await.map_err(stopped)?;
         let snapshot = snapshot
             .map_err(|problem| Status::data_loss(format!("the snapshot is invalid: {problem}")))?;
         let reply = raft.install_full_snapshot(vote, snapshot).await.map_err(stopped)?;

@@ -90,10 +90,10 @@ impl Consensus {
                 None => ForwardToLeader::empty(),
                 Some(raft) => {
                     self.add_origin(&mut entry, by.as_ref());
-                    let written = timeout_at(deadline, raft.client_write(entry.clone())).await;
-                    match written.map_err(|_| ProposeError::Unknown)? {
-                        Ok(written) => {
-                            return Ok(written.data.expect("every command has a result")?);
+                    let response = timeout_at(deadline, raft.client_write(entry.clone())).await;
+                    match response.map_err(|_| ProposeError::Unknown)? {
+                        Ok(response) => {
+                            return Ok(response.data.expect("every command has a result")?);
                         }
                         Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
                             forward
@@ -138,7 +138,7 @@ impl Consensus {
                 Err(ProposeError::NotLeader { leader: self.other_leader(&forward) })
             }
             Ok(Ok(Err(_))) => Err(ProposeError::Unknown),
-            Ok(Ok(Ok(written))) => Ok(written.data.expect("every command has a result")?),
+            Ok(Ok(Ok(response))) => Ok(response.data.expect("every command has a result")?),
         }
     }
 
@@ -155,9 +155,9 @@ impl Consensus {
         let raft = self.node.raft.current().ok_or(ProposeError::NotLeader { leader: None })?;
         let read = LinearizerOption::from(ReadPolicy::ReadIndex)
             .with_wait_timeout(self.node.raft.step_down_timeout());
-        let confirmed =
+        let confirmation =
             timeout(self.node.raft.timings().proposal_timeout, raft.ensure_linearizable(read));
-        match confirmed.await {
+        match confirmation.await {
             Err(_) => Err(ProposeError::Unknown),
             Ok(Ok(_)) => Ok(()),
             Ok(Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward)))) => {
@@ -195,8 +195,8 @@ impl Consensus {
     fn is_unnamed(&self, raft: &Raft) -> bool {
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
-        let led_elsewhere = metrics.current_leader.is_some_and(|leader| leader != metrics.id);
-        !led_elsewhere && self.node.state.get().cluster.is_none()
+        let has_other_leader = metrics.current_leader.is_some_and(|leader| leader != metrics.id);
+        !has_other_leader && self.node.state.get().cluster.is_none()
     }
 
     /// Returns the error for a call that Raft did not finish: the node has stopped, or another Raft

@@ -60,22 +60,22 @@ impl fmt::Display for LeaderAddress {
     }
 }
 
-/// Returns the role of a node. A leader without answers from a quorum `quorum_within` that time
-/// does not lead.
-pub(crate) fn role_of(metrics: &RaftMetrics<Types>, quorum_within: Duration) -> RaftRole {
+/// Returns the role of a node. A leader counts as a follower if no quorum has acknowledged it
+/// for longer than `step_down_timeout`.
+pub(crate) fn role_of(metrics: &RaftMetrics<Types>, step_down_timeout: Duration) -> RaftRole {
     let leader = metrics.current_leader;
     if leader != Some(metrics.id) {
         return RaftRole::Follower { leader: leader.and_then(|id| address_of(metrics, id)) };
     }
     let term = metrics.vote.leader_id;
-    let caught_up = metrics.state.is_leader()
+    let has_caught_up = metrics.state.is_leader()
         && metrics.vote.committed
         && metrics.last_applied.is_some_and(|applied| applied.leader_id == term);
-    let alone = metrics.membership_config.voter_ids().nth(1).is_none();
-    let answered = metrics
+    let is_only_voter = metrics.membership_config.voter_ids().count() <= 1;
+    let has_quorum = metrics
         .last_quorum_acked
-        .is_some_and(|at| openraft::Instant::elapsed(&*at) <= quorum_within);
-    if caught_up && (alone || answered) {
+        .is_some_and(|at| openraft::Instant::elapsed(&*at) <= step_down_timeout);
+    if has_caught_up && (is_only_voter || has_quorum) {
         RaftRole::Leader { term: term.term }
     } else {
         RaftRole::Follower { leader: None }
@@ -102,7 +102,7 @@ pub(crate) async fn publish_role(
                 return;
             };
             let raft = raft.expect("`wait_for` found a value");
-            let fatal = follow(&node, &raft, &role).await;
+            let fatal = publish_until_raft_ends(&node, &raft, &role).await;
             // The node ends with its Raft, unless another Raft replaces it.
             if !rafts.has_changed().unwrap_or(false) {
                 // If the disk failed, its own error is reported first.
@@ -114,11 +114,14 @@ pub(crate) async fn publish_role(
         }
     };
     ending.run_until_cancelled(watching).await;
+
     // The new leader is still worth knowing for redirected callers, and the last change may have
     // come with the end.
-    let quorum_within = node.raft.step_down_timeout();
-    let last =
-        node.raft.current().map(|raft| role_of(&raft.metrics().borrow_watched(), quorum_within));
+    let step_down_timeout = node.raft.step_down_timeout();
+    let last = node
+        .raft
+        .current()
+        .map(|raft| role_of(&raft.metrics().borrow_watched(), step_down_timeout));
     role.send_replace(match last {
         Some(follower @ RaftRole::Follower { .. }) => follower,
         Some(RaftRole::Leader { .. }) | None => RaftRole::Follower { leader: None },
@@ -126,45 +129,38 @@ pub(crate) async fn publish_role(
 }
 
 /// Publishes the node's role until this Raft ends. Returns the reason for the end.
-async fn follow(node: &RaftNode, raft: &Raft, role: &watch::Sender<RaftRole>) -> String {
+async fn publish_until_raft_ends(
+    node: &RaftNode,
+    raft: &Raft,
+    role: &watch::Sender<RaftRole>,
+) -> String {
     let heartbeat = node.raft.timings().heartbeat;
-    let mut metrics = raft.metrics();
+    let mut updates = raft.metrics();
     let mut known_membership = None;
-    let mut led_since = None;
     let mut last_ack = None;
-    let mut sends_heartbeats = true;
+    let mut heartbeats = HeartbeatSwitch { led_since: None, is_on: true };
     loop {
         node.raft.stalls.note_awake(heartbeat);
-        let now = metrics.borrow_watched().clone();
-        if let Err(fatal) = &now.running_state {
+        let metrics = updates.borrow_watched().clone();
+        if let Err(fatal) = &metrics.running_state {
             return fatal.to_string();
         }
-        if known_membership != *now.membership_config.log_id() {
-            known_membership = *now.membership_config.log_id();
-            let members = now.membership_config.nodes();
+
+        if known_membership != *metrics.membership_config.log_id() {
+            known_membership = *metrics.membership_config.log_id();
+            let members = metrics.membership_config.nodes();
             node.dialer
                 .address_book()
                 .learn(members.map(|(id, member)| (*id, member.peer.as_str())));
         }
-        if now.last_quorum_acked.is_some() && now.last_quorum_acked != last_ack {
-            last_ack = now.last_quorum_acked;
-            node.raft.stalls.note_contact(NodeId(now.id), heartbeat);
+        if metrics.last_quorum_acked.is_some() && metrics.last_quorum_acked != last_ack {
+            last_ack = metrics.last_quorum_acked;
+            node.raft.stalls.note_contact(NodeId(metrics.id), heartbeat);
         }
+
         let step_down_timeout = node.raft.step_down_timeout();
-        if now.state.is_leader() {
-            let began = *led_since.get_or_insert_with(Instant::now);
-            let answered = now.last_quorum_acked.map(|at| openraft::Instant::elapsed(&*at));
-            let unanswered = answered.unwrap_or_else(|| began.elapsed());
-            let deposed_for = unanswered.checked_sub(step_down_timeout);
-            // Setting the switch wakes Raft, whose metrics wake this loop. So set only changes.
-            if sends_heartbeats != may_send_heartbeats(deposed_for, node.raft.quorum_timeout()) {
-                sends_heartbeats = !sends_heartbeats;
-                raft.runtime_config().heartbeat(sends_heartbeats);
-            }
-        } else {
-            led_since = None;
-        }
-        let current = role_of(&now, step_down_timeout);
+        heartbeats.update(node, raft, &metrics, step_down_timeout);
+        let current = role_of(&metrics, step_down_timeout);
         if current.leader_term().is_some() {
             node.leader_contact.send_replace(Some(Instant::now()));
         }
@@ -173,10 +169,44 @@ async fn follow(node: &RaftNode, raft: &Raft, role: &watch::Sender<RaftRole>) ->
             *previous = current;
             changed
         });
+
         // The timer is needed because the metrics do not change while a leader gets no replies.
         tokio::select! {
-            update = metrics.changed() => if update.is_err() { return "it has ended".to_owned() },
+            update = updates.changed() => if update.is_err() { return "it has ended".to_owned() },
             () = tokio::time::sleep(heartbeat) => {}
+        }
+    }
+}
+
+/// Pauses and resumes the heartbeats of a leader that has no quorum.
+struct HeartbeatSwitch {
+    /// Since when Raft takes this node for the leader.
+    led_since: Option<Instant>,
+    is_on: bool,
+}
+
+impl HeartbeatSwitch {
+    fn update(
+        &mut self,
+        node: &RaftNode,
+        raft: &Raft,
+        metrics: &RaftMetrics<Types>,
+        step_down_timeout: Duration,
+    ) {
+        if !metrics.state.is_leader() {
+            self.led_since = None;
+            return;
+        }
+        let led_since = *self.led_since.get_or_insert_with(Instant::now);
+        let ack_age = metrics.last_quorum_acked.map(|at| openraft::Instant::elapsed(&*at));
+        let silence = ack_age.unwrap_or_else(|| led_since.elapsed());
+        let deposed_for = silence.checked_sub(step_down_timeout);
+        let may_send = may_send_heartbeats(deposed_for, node.raft.quorum_timeout());
+
+        // Setting the switch wakes Raft, whose metrics cause the next update. So set only changes.
+        if self.is_on != may_send {
+            self.is_on = may_send;
+            raft.runtime_config().heartbeat(may_send);
         }
     }
 }

@@ -38,27 +38,28 @@ struct Observations {
 impl Stalls {
     /// Records that this process runs, and that it should run again within a heartbeat.
     pub(crate) fn note_awake(&self, heartbeat: Duration) {
-        let mut seen = self.observations();
-        if let Some(due) = seen.wake_due.replace(Instant::now() + heartbeat) {
-            seen.note_delay(due.elapsed());
+        let mut observations = self.observations();
+        if let Some(due) = observations.wake_due.replace(Instant::now() + heartbeat) {
+            observations.note_delay(due.elapsed());
         }
     }
 
     /// Records a contact. The time between two leaders is an election, and no stall.
     pub(crate) fn note_contact(&self, leader: NodeId, heartbeat: Duration) {
-        let mut seen = self.observations();
-        let before = seen.contact.replace((leader, Instant::now()));
+        let mut observations = self.observations();
+        let before = observations.contact.replace((leader, Instant::now()));
         if let Some((_, at)) = before.filter(|(earlier, _)| *earlier == leader) {
-            seen.note_delay((at + heartbeat).elapsed());
+            observations.note_delay((at + heartbeat).elapsed());
         }
     }
 
     /// Returns how long a silence may last and still be a stall.
     pub(crate) fn tolerance(&self) -> Duration {
-        let seen = self.observations();
+        let observations = self.observations();
         // After a stall, a call may ask before the timer has run.
-        let overdue = seen.wake_due.map(|due| due.elapsed()).filter(|delay| is_stall(*delay));
-        let longest = seen.delays.longest().max(overdue.unwrap_or_default());
+        let overdue =
+            observations.wake_due.map(|due| due.elapsed()).filter(|delay| is_stall(*delay));
+        let longest = observations.delays.longest().max(overdue.unwrap_or_default());
         (longest * STALLS_IN_A_ROW).min(TOLERANCE_MAX)
     }
 

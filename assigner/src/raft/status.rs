@@ -125,7 +125,7 @@ fn member_statuses(
 ) -> Vec<MemberStatus> {
     let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();
     let matched = |id: &u64| metrics.replication.as_ref()?.get(id).copied().flatten();
-    let answered = |id: &u64| {
+    let has_acked = |id: &u64| {
         let known = metrics.heartbeat.as_ref().and_then(|known| known.get(id).copied().flatten());
         known.is_some_and(|at| openraft::Instant::elapsed(&*at) <= reply_timeout(NodeId(*id)))
     };
@@ -135,7 +135,7 @@ fn member_statuses(
         voter: voters.contains(id),
         leader: metrics.current_leader == Some(*id),
         matched: matched(id).map(|entry| entry.index),
-        reachable: *id == metrics.id || answered(id),
+        reachable: *id == metrics.id || has_acked(id),
         report: None,
         change: transition_of(metrics.membership_config.membership(), *id),
     };

@@ -193,7 +193,9 @@ fn drop_oldest(kinds: &mut BTreeMap<(String, String), CallCount>) {
     let busiest = callers.into_iter().max_by_key(|(_, kinds)| *kinds).map(|(caller, _)| caller);
     let of_busiest = kinds.iter().filter(|((caller, _), _)| Some(&**caller) == busiest);
     let oldest = of_busiest.min_by_key(|(_, count)| count.latest).map(|(key, _)| key.clone());
-    oldest.and_then(|key| kinds.remove(&key));
+    if let Some(key) = oldest {
+        kinds.remove(&key);
+    }
 }
 
 /// The most kinds to count. A caller may try a thousand jobs.

@@ -52,15 +52,15 @@ pub struct CallerList {
 impl CallerList {
     /// Checks the callers of a file.
     pub fn new(callers: impl IntoIterator<Item = NamedCaller>) -> Result<Self, CallersError> {
-        let mut known = Self::default();
+        let mut list = Self::default();
         for caller in callers {
-            known.add(Arc::new(caller))?;
+            list.add(Arc::new(caller))?;
         }
-        let may = |need| known.all.values().any(|caller| caller.allows(need));
+        let may = |need| list.all.values().any(|caller| caller.allows(need));
         if !may(Need::Peer) {
             return Err(CallersError::Nobody("peer", "falls apart once the nodes have this file"));
         }
-        Ok(known)
+        Ok(list)
     }
 
     /// Adds a caller.
@@ -200,11 +200,12 @@ impl NamedCaller {
 fn unknown_names(names: &[CertificateName]) -> CallerProofError {
     let counts = |name: &&_| matches!(name, CertificateName::Dns(_) | CertificateName::Uri(_));
     let names: Vec<String> = names.iter().filter(counts).map(ToString::to_string).collect();
-    match names.is_empty() {
-        true => CallerProofError::Certificate(
+    if names.is_empty() {
+        CallerProofError::Certificate(
             "its certificate has neither a host name nor a URI in its subjectAltName: get one that has".to_owned(),
-        ),
-        false => CallerProofError::UnknownNames(names.join(", ")),
+        )
+    } else {
+        CallerProofError::UnknownNames(names.join(", "))
     }
 }
 

@@ -107,9 +107,11 @@ impl std::str::FromStr for LastDay {
         let wrong = || CallersError::Day(text.to_owned());
         let parts: Vec<u16> = text.trim().split('-').map_while(|part| part.parse().ok()).collect();
         let [year, month, day] = parts[..] else { return Err(wrong()) };
-        let month_begins = NaiveDate::from_ymd_opt(year.into(), month.into(), 1)
-            .filter(|_| year <= 9_999 && (1..=31).contains(&day))
-            .ok_or_else(wrong)?;
+        if year > 9_999 || !(1..=31).contains(&day) {
+            return Err(wrong());
+        }
+        let month_begins =
+            NaiveDate::from_ymd_opt(year.into(), month.into(), 1).ok_or_else(wrong)?;
         let ends = month_begins + Days::new(day.into());
         Ok(Self {
             date: [year, month, day],

@@ -82,6 +82,7 @@ pub fn read_token_file(path: &Path) -> io::Result<Vec<u8>> {
     }
     Ok(strip_byte_order_mark(content))
 }
+
 /// The time between two reads of a file. A change has to count within ten seconds.
 const READ_EVERY: Duration = Duration::from_secs(5);
 

@@ -35,11 +35,17 @@ impl ConstrainedRoots {
         own: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
     ) -> Result<Vec<CertificateName>, &'static str> {
-        let valid = proven_names(own)?;
-        let is_free = intermediates.iter().chain([own]).all(|der| self.is_unconstrained(der));
-        let Some(mut read) = certificate::parse(own).filter(|_| is_free) else { return Ok(valid) };
-        read.names.retain(|name| matches!(name, CertificateName::Dns(_)) || valid.contains(name));
-        Ok(read.names)
+        let valid_names = proven_names(own)?;
+        let is_unconstrained =
+            intermediates.iter().chain([own]).all(|der| self.is_unconstrained(der));
+        if !is_unconstrained {
+            return Ok(valid_names);
+        }
+        let Some(mut facts) = certificate::parse(own) else { return Ok(valid_names) };
+        facts
+            .names
+            .retain(|name| matches!(name, CertificateName::Dns(_)) || valid_names.contains(name));
+        Ok(facts.names)
     }
 
     /// Returns true if a certificate has no name constraints, and no root with some has issued it.

@@ -117,10 +117,10 @@ impl std::str::FromStr for Right {
         if words.next().is_some() {
             return Err(CallersError::Words(text.to_owned()));
         }
+        if name.trim_end_matches('*').contains('*') || name.ends_with("**") {
+            return Err(CallersError::ScopeWildcard(name.to_owned()));
+        }
         let scope = match name.strip_suffix('*') {
-            _ if name.trim_end_matches('*').contains('*') || name.ends_with("**") => {
-                return Err(CallersError::ScopeWildcard(name.to_owned()));
-            }
             Some(beginning) => Scope::Beginning(beginning.to_owned()),
             None => Scope::Name(name.to_owned()),
         };

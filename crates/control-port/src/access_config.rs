@@ -102,9 +102,10 @@ impl ClusterTls {
 pub fn read_revocation_lists(path: &Path) -> Result<Vec<u8>, String> {
     let pem = std::fs::read(path).map(strip_byte_order_mark).map_err(|error| error.to_string())?;
     let mut lists = CertificateRevocationListDer::pem_slice_iter(&pem).peekable();
-    match lists.peek().is_some() && lists.all(|list| list.is_ok()) {
-        true => Ok(pem),
-        false => Err("it is empty, truncated or not in PEM format".to_owned()),
+    if lists.peek().is_some() && lists.all(|list| list.is_ok()) {
+        Ok(pem)
+    } else {
+        Err("it is empty, truncated or not in PEM format".to_owned())
     }
 }
 
@@ -130,10 +131,7 @@ impl AccessConfig {
         if self.tls.is_none() {
             return Err(OpenPortError(address, "TLS (certificate, key, authority)"));
         }
-        match self.has_callers() {
-            true => Ok(()),
-            false => Err(OpenPortError(address, "a token")),
-        }
+        if self.has_callers() { Ok(()) } else { Err(OpenPortError(address, "a token")) }
     }
 
     /// Returns true if each caller has to authenticate.

@@ -39,14 +39,14 @@ pub struct PortRoutes {
 }
 
 impl PortRoutes {
-    /// Adds the checks for every request. `known` has the host names of this port, or is `None` if
-    /// callers need a token.
-    pub fn guarded(self, guard: AccessGuard, known: Option<KnownHosts>) -> Routes {
+    /// Adds the checks for every request. `known_hosts` has the host names of this port, or is
+    /// `None` if callers need a token.
+    pub fn guarded(self, guard: AccessGuard, known_hosts: Option<KnownHosts>) -> Routes {
         let Self { mut calls, api, pages } = self;
         let router = std::mem::take(calls.axum_router_mut());
         let mut router = router.layer(from_fn_with_state(guard.clone(), check_call)).merge(api);
-        if let Some(known) = known {
-            router = router.layer(from_fn_with_state(Arc::new(known), check_host));
+        if let Some(known_hosts) = known_hosts {
+            router = router.layer(from_fn_with_state(Arc::new(known_hosts), check_host));
         }
         let router = router.merge(pages).layer(from_fn(check_page));
         let router = router.layer(from_fn_with_state(guard, track_request));
@@ -87,8 +87,8 @@ fn is_json(kind: &[u8]) -> bool {
     kind.strip_prefix(b"application/json").is_some_and(|rest| rest.is_empty() || rest[0] == b';')
 }
 
-/// Returns true if a request of plain HTTP may change the cluster. It needs an empty body, or a
-/// content type that no page can send by itself.
+/// Returns true if a request of plain HTTP may change the cluster. It must have no content type,
+/// or one that no page can send by itself. The body is not checked.
 pub fn may_change(headers: &HeaderMap) -> bool {
     !headers.contains_key(CONTENT_TYPE) || is_call(headers)
 }
@@ -104,14 +104,14 @@ fn not_a_call(uri: &Uri) -> Response {
 }
 
 async fn check_host(
-    State(known): State<Arc<KnownHosts>>,
+    State(known_hosts): State<Arc<KnownHosts>>,
     request: Request,
     next: Next,
 ) -> Response {
     // gRPC clients send a header that no page can set. They may use any host name.
     let is_program = request.headers().contains_key(TE);
-    match known.check(authority(&request)) {
-        Err(foreign) if !is_program => refuse_foreign(request, &foreign),
+    match known_hosts.check(authority(&request)) {
+        Err(error) if !is_program => refuse_foreign(request, &error),
         _ => next.run(request).await,
     }
 }
@@ -120,7 +120,7 @@ async fn check_page(request: Request, next: Next) -> Response {
     let origin = request.headers().get(ORIGIN).map(|origin| origin.to_str().unwrap_or("?"));
     match check_origin(origin, authority(&request)) {
         Ok(()) => next.run(request).await,
-        Err(foreign) => refuse_foreign(request, &foreign),
+        Err(error) => refuse_foreign(request, &error),
     }
 }
 
@@ -130,11 +130,14 @@ fn authority(request: &Request) -> Option<&str> {
     by_uri.or_else(|| request.headers().get(HOST).map(|host| host.to_str().unwrap_or("?")))
 }
 
-fn refuse_foreign(request: Request, foreign: &CrossSiteError) -> Response {
+fn refuse_foreign(request: Request, error: &CrossSiteError) -> Response {
     let speaks_grpc = is_grpc(request.headers());
-    refuse(request, |_| match speaks_grpc {
-        true => Status::permission_denied(foreign.to_string()).into_http(),
-        false => error_response(StatusCode::FORBIDDEN, &foreign.to_string()),
+    refuse(request, |_| {
+        if speaks_grpc {
+            Status::permission_denied(error.to_string()).into_http()
+        } else {
+            error_response(StatusCode::FORBIDDEN, &error.to_string())
+        }
     })
 }
 
@@ -276,8 +279,8 @@ mod tests {
             api: Router::new().route("/api/x", get(async || "x").post(async || "x")),
             pages: Router::new().route("/livez", get(async || "ok\n")),
         };
-        let known = access.token.is_none().then(|| KnownHosts::new(["n1.example.com"]));
-        let mut routes = services.guarded(AccessGuard::new(access), known);
+        let known_hosts = access.token.is_none().then(|| KnownHosts::new(["n1.example.com"]));
+        let mut routes = services.guarded(AccessGuard::new(access), known_hosts);
         let mut words = request.split_whitespace();
         let mut builder =
             Request::builder().method(words.next().unwrap()).uri(words.next().unwrap());

@@ -115,12 +115,14 @@ impl AutoshardingService for Autosharding {
             Status::not_found(format!("the target must be the name of a job: {error}"))
         })?;
         caller.require(Need::Call(job.as_str()))?;
+
         let newest = packed_generation(affinity_assignment(&jobs, &job)?.generation);
         let name = format!("gRPC client {}", printable(&config.client_uuid, UUID_CHARS));
         // The low 32 bits are the number, and this node may lag by a few of those.
         if newest.is_some_and(|newest| config.latest_generation >> 32 > newest >> 32) {
             warn!(%job, client = name, "A client gets no assignment, since it has one of a newer cluster: check its address for assigners, and restart it");
         }
+
         let client = ClientStream {
             subscription: jobs.hub.subscribe_as(&name, &job, None)?,
             service: self.clone(),
@@ -199,6 +201,7 @@ impl ClientStream {
         {
             return Ok(None);
         }
+
         let encoding = self.service.encoding(assignment);
         let chunks = encoding.chunks().await?;
         if let Some(sent) = &mut self.sent
@@ -207,6 +210,7 @@ impl ClientStream {
             sent.last_encoding = encoding;
             return Ok(None);
         }
+
         let chunk = |chunk: &Bytes| ServerMessage { chunk: Some(chunk.clone()), metadata: None };
         let end = ServerMessage { chunk: None, metadata: Some(AssignmentMetadata { generation }) };
         let messages = chunks.iter().map(chunk).chain([end]).collect();

@@ -55,6 +55,7 @@ pub struct ServerTls {
     active: ArcSwap<ActiveCertificate>,
     // The content of the files at the latest read, even if it could not be used.
     last_read: Mutex<PemFiles>,
+    /// The last warning about the expiry, in seconds since 1970. `i64::MIN`: there was none.
     warned_at: AtomicI64,
     /// Why the revocation lists cannot be used now.
     revocation_problem: Mutex<Option<String>>,
@@ -127,7 +128,8 @@ impl ServerTls {
         may_expire: bool,
     ) {
         let began = UnixTime::now();
-        let own = chain.first().filter(|_| may_expire).and_then(|own| certificate::parse(own));
+        let own =
+            if may_expire { chain.first().and_then(|own| certificate::parse(own)) } else { None };
         loop {
             let active = self.active.load_full();
             let at = if may_expire { UnixTime::now() } else { began };
@@ -185,8 +187,8 @@ impl ServerTls {
         let file = self.tls.files.as_ref().map(|files| &files.revoked);
         let Some(file) = file.filter(|file| !file.as_os_str().is_empty()) else { return before };
         let read = read_revocation_lists(file).and_then(|lists| {
-            let usable = lists == before || ClientCertificates::new(authorities, &lists).is_ok();
-            usable
+            let is_usable = lists == before || ClientCertificates::new(authorities, &lists).is_ok();
+            is_usable
                 .then_some(lists)
                 .ok_or_else(|| "it is no revocation list of version 2".to_owned())
         });

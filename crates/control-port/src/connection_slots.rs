@@ -8,9 +8,10 @@ use std::collections::BTreeMap;
 #[derive(Debug)]
 pub struct ConnectionSlots<T> {
     capacity: usize,
-    // Counts events, to order idle connections by the start of their idleness.
+    /// Counts events, to order idle connections by the start of their idleness.
     sequence: u64,
     taken: BTreeMap<SlotId, Occupant<T>>,
+    /// The connections without a request, by their `idle_since`.
     idle: BTreeMap<u64, SlotId>,
 }
 
@@ -22,6 +23,7 @@ pub struct SlotId(u64);
 struct Occupant<T> {
     connection: T,
     requests: usize,
+    /// The value of `sequence` when the connection last became idle.
     idle_since: u64,
 }
 
@@ -49,10 +51,10 @@ impl<T> ConnectionSlots<T> {
         } else {
             Some(self.evict_idle().ok_or(AllConnectionsBusy(self.capacity))?)
         };
-        let now = self.next();
-        let id = SlotId(now);
-        self.taken.insert(id, Occupant { connection, requests: 0, idle_since: now });
-        self.idle.insert(now, id);
+        let sequence = self.next_sequence();
+        let id = SlotId(sequence);
+        self.taken.insert(id, Occupant { connection, requests: 0, idle_since: sequence });
+        self.idle.insert(sequence, id);
         Ok((id, evicted))
     }
 
@@ -71,12 +73,12 @@ impl<T> ConnectionSlots<T> {
 
     /// Records the end of a request.
     pub fn end(&mut self, id: SlotId) {
-        let now = self.next();
+        let sequence = self.next_sequence();
         let Some(taken) = self.taken.get_mut(&id) else { return };
         taken.requests = taken.requests.saturating_sub(1);
         if taken.requests == 0 {
-            taken.idle_since = now;
-            self.idle.insert(now, id);
+            taken.idle_since = sequence;
+            self.idle.insert(sequence, id);
         }
     }
 
@@ -87,7 +89,7 @@ impl<T> ConnectionSlots<T> {
         }
     }
 
-    fn next(&mut self) -> u64 {
+    fn next_sequence(&mut self) -> u64 {
         self.sequence += 1;
         self.sequence
     }

@@ -36,6 +36,7 @@ const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 const BACKLOG: i32 = 65_535;
 /// The interval between two checks of the certificate's files.
 const CERTIFICATE_RELOAD_EVERY: Duration = Duration::from_secs(10);
+
 /// The clients of a port. They decide its limit of connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PortKind {

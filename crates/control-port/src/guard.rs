@@ -148,6 +148,7 @@ impl AccessGuard {
                 Err(why) => problem = Some(why),
             }
         }
+
         let is_operator =
             || self.operators.as_ref().is_some_and(|operators| is_shown(&operators.token, headers));
         let is_admitted = match &self.token {
@@ -162,6 +163,7 @@ impl AccessGuard {
                 None => caller,
             });
         }
+
         let (why, advice) = match problem {
             Some(problem) => return Err(self.refuse_proof(&problem)),
             None if headers.contains_key(AUTHORIZATION) => (

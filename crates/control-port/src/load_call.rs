@@ -72,6 +72,7 @@ fn read(body: &[u8], assignment: &Assignment) -> Result<CallerReport, String> {
     let seconds = fields.remove("seconds").as_ref().and_then(Value::as_f64);
     let seconds = seconds.filter(|seconds| (0.01..=3_600.0).contains(seconds));
     let seconds = seconds.ok_or("seconds: give the time that the report covers, 0.01 to 3600")?;
+
     let keys = table(&mut fields, "keys")?;
     let slice_keys = table(&mut fields, "slice_keys")?;
     if let Some(unknown) = fields.keys().next() {
@@ -82,6 +83,7 @@ fn read(body: &[u8], assignment: &Assignment) -> Result<CallerReport, String> {
     if entries > KEYS_MAX {
         return Err(format!("the report has {entries} keys: send a sample of at most {KEYS_MAX}"));
     }
+
     let mut counts = KeyCounts::default();
     for (key, load) in &keys {
         counts.add(assignment, SliceKey::of(key.as_bytes()), amount(key, load)?);
@@ -92,6 +94,7 @@ fn read(body: &[u8], assignment: &Assignment) -> Result<CallerReport, String> {
         })?;
         counts.add(assignment, slice_key, amount(key, load)?);
     }
+
     let caller = CallerId(SliceKey::of(caller.as_bytes()).0);
     let report = counts.report(caller, Duration::from_secs_f64(seconds), assignment);
     if report.slices.iter().any(|part| part.load.units() > LOAD_MAX_UNITS) {

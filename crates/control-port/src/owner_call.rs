@@ -59,13 +59,13 @@ impl OwnerService {
         let headers = RequestHeaders(&request.headers);
         let parts = RequestParts { path: "", query, host: None, headers: &headers };
         let key = SliceKey::of(&self.key.find(&parts).map_err(no_key)?);
-        let counts = match self.count.find(&parts).as_deref() {
+        let should_count = match self.count.find(&parts).as_deref() {
             Ok(b"1") => true,
             Ok(b"0") | Err(KeyError::NoKey) => false,
             _ => return Err(JobRequestError::invalid("count: give 1 or 0, once")),
         };
         let assignment = self.jobs.assignment(&job)?;
-        if counts {
+        if should_count {
             self.relay.count(&assignment, key);
         }
         let task = self.choose(&assignment, key).ok_or_else(|| {

@@ -30,9 +30,12 @@ pub(crate) struct Endpoints {
     pub(crate) job: Arc<LlmJob>,
     pub(crate) counters: Arc<Counters>,
     pub(crate) max_staleness: Option<Duration>,
+    /// The result of the last check for staleness.
     pub(crate) was_stale: AtomicBool,
     pub(crate) max_queue_tokens: Option<u64>,
+    /// Whether all turns of a session pass this picker. `None`: the router guesses.
     pub(crate) is_alone: Option<bool>,
+    /// The most endpoints to name after the best one.
     pub(crate) fallbacks: usize,
 }
 
@@ -47,12 +50,14 @@ impl Endpoints {
     /// Returns the assignment, if it is fresh enough to route by.
     pub(crate) fn assignment(&self) -> Result<Arc<Assignment>, Refusal> {
         let assignment = self.clerk.assignment().ok_or(Refusal::NoAssignment)?;
-        if self.is_stale() { Err(Refusal::StaleAssignment) } else { Ok(assignment) }
+        if self.update_staleness() { Err(Refusal::StaleAssignment) } else { Ok(assignment) }
     }
 
+    /// Records and returns whether the assignment is stale.
+    ///
     /// A clerk is live once it has connected, and the updates that it has missed arrive after that.
     /// So a stale assignment stays stale a moment longer.
-    fn is_stale(&self) -> bool {
+    fn update_staleness(&self) -> bool {
         let is_too_old =
             self.max_staleness.is_some_and(|limit| self.clerk.check_age(limit).is_err());
         let has_caught_up =
@@ -62,6 +67,7 @@ impl Endpoints {
         is_stale
     }
 
+    /// Chooses the endpoints of a request, and counts its load at the first one.
     pub(crate) fn pick(
         &self,
         key: SliceKey,
@@ -81,12 +87,14 @@ impl Endpoints {
         if self.max_queue_tokens.is_some_and(|limit| choice.load > limit) {
             return Err(Refusal::QueueFull);
         }
+
         request.send(choice.task.session);
         if !matches!(last, LastPart::Head { is_end: false }) {
             request.record_body_end();
         }
         self.counters.routed.fetch_add(1, Relaxed);
         self.counters.spilled.fetch_add(choice.is_spilled.into(), Relaxed);
+
         let mut endpoints = Vec::from_iter(endpoint(&choice.task));
         if self.fallbacks > 0 {
             for other in key_order(&assignment, key).into_iter().filter_map(|task| usable(task)) {
@@ -109,9 +117,10 @@ impl Endpoints {
                     request.send(server);
                 }
                 let status = messages::status(head);
-                request.record_outcome(match status.is_server_error() {
-                    true => ReportedOutcome::Failed,
-                    false => ReportedOutcome::Served,
+                request.record_outcome(if status.is_server_error() {
+                    ReportedOutcome::Failed
+                } else {
+                    ReportedOutcome::Served
                 });
                 if !request.record_head(status, &messages::headers(head)) {
                     self.counters.bad_load_reports.fetch_add(1, Relaxed);
@@ -150,9 +159,10 @@ pub(crate) async fn warn_of_host_names(clerk: Clerk) {
 
 fn why_no_endpoint(assignment: &Assignment) -> Refusal {
     let mut tasks = assignment.tasks.values();
-    match !assignment.tasks.is_empty() && tasks.all(|task| endpoint(task).is_none()) {
-        true => Refusal::HostNames,
-        false => Refusal::NoEndpoint,
+    if !assignment.tasks.is_empty() && tasks.all(|task| endpoint(task).is_none()) {
+        Refusal::HostNames
+    } else {
+        Refusal::NoEndpoint
     }
 }
 

@@ -53,7 +53,7 @@ pub(crate) struct LlmSession {
 impl HeldRequest {
     /// Begins a request, and removes the headers that a client must not set.
     pub(crate) fn new(mut head: Parts, rules: &RequestRules) -> Self {
-        let new_model = head.headers.get(MODEL_REWRITE).filter(|_| rules.model_rewrite);
+        let new_model = if rules.model_rewrite { head.headers.get(MODEL_REWRITE) } else { None };
         let new_model = new_model.and_then(|name| name.to_str().ok()).map(str::to_owned);
         let names = head.headers.keys().map(|name| name.as_str());
         let remove_headers: Vec<String> =
@@ -80,12 +80,13 @@ impl HeldRequest {
     /// body.
     pub(crate) fn prepare(&mut self, rules: &RequestRules) -> Result<LlmSession, Refusal> {
         let has_body = !self.body.as_ref().is_empty();
-        let session = match has_body && rules.key.needs_body(&self.key_input()) {
-            true => self.session_in_body(&rules.key),
-            false => rules.key.find_in(&self.key_input()).map(|key| self.by_head(key, rules)),
+        let session = if has_body && rules.key.needs_body(&self.key_input()) {
+            self.session_in_body(&rules.key)
+        } else {
+            rules.key.find_in(&self.key_input()).map(|key| self.by_head(key, rules))
         };
         let session = session.map_err(Refusal::BadKey)?;
-        if let Some(name) = self.new_model.as_ref().filter(|_| has_body) {
+        if has_body && let Some(name) = &self.new_model {
             self.body.replace_model(name)?;
             let length = self.body.as_ref().len().to_string();
             self.changes.set_headers.push(set_header(CONTENT_LENGTH.as_str(), length));

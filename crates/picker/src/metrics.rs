@@ -71,15 +71,17 @@ const REFUSED: [MetricRow<u64>; 1] =
     })];
 
 const GAUGES: [MetricRow<Gauges>; 3] = [
-    MetricRow::gauge("mandoline_picker_streams", "Requests in progress.", |now| now.streams as i64),
+    MetricRow::gauge("mandoline_picker_streams", "Requests in progress.", |gauges| {
+        gauges.streams as i64
+    }),
     MetricRow::gauge(
         "mandoline_picker_held_bytes",
         "Bytes of the bodies that count against --body-memory.",
-        |now| now.held_bytes as i64,
+        |gauges| gauges.held_bytes as i64,
     ),
     MetricRow::gauge(
         "mandoline_picker_job_generation",
         "Number of the latest generation.",
-        |now| now.generation as i64,
+        |gauges| gauges.generation as i64,
     ),
 ];

@@ -58,9 +58,10 @@ impl Refusal {
         };
         let message = self.to_string();
         let code = self.code();
-        let body = match head.uri.path().contains("/v1/messages") {
-            true => json!({"type": "error", "error": {"type": kind, "message": message}}),
-            false => json!({"error": {"type": kind, "code": code, "message": message}}),
+        let body = if head.uri.path().contains("/v1/messages") {
+            json!({"type": "error", "error": {"type": kind, "message": message}})
+        } else {
+            json!({"error": {"type": kind, "code": code, "message": message}})
         };
         let mut set_headers = vec![
             set_header("content-type", "application/json"),

@@ -83,9 +83,10 @@ impl GatewayStream {
 
     fn pick(&mut self, mut request: HeldRequest, last: LastPart) -> Vec<ProcessingResponse> {
         let Picker { rules, endpoints, .. } = &*self.picker;
-        let session = match request.is_slow_to_prepare() {
-            true => block_in_place(|| request.prepare(rules)),
-            false => request.prepare(rules),
+        let session = if request.is_slow_to_prepare() {
+            block_in_place(|| request.prepare(rules))
+        } else {
+            request.prepare(rules)
         };
         match session.and_then(|it| Ok((endpoints.pick(it.key, &request, last)?, it.token))) {
             Ok((routed, token)) => {

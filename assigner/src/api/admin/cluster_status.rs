@@ -35,6 +35,7 @@ pub(super) async fn status(
 /// Returns the status as this node knows it.
 async fn own_status(context: &AdminContext, caller: &Caller) -> pb::StatusReply {
     let status = context.consensus.status();
+    // In the reply, the id 0 stands for no node.
     let me = status.node.map_or(0, |node| node.0);
     let leader = match &status.role {
         RaftRole::Leader { .. } => me,
@@ -42,14 +43,14 @@ async fn own_status(context: &AdminContext, caller: &Caller) -> pb::StatusReply 
         RaftRole::Follower { .. } if !context.consensus.has_leader_contact() => 0,
         RaftRole::Follower { leader } => leader.as_ref().map_or(0, |leader| leader.node.0),
     };
-    let leads = leader == me && me != 0;
+    let is_leader = leader == me && me != 0;
     let node = |member: &MemberStatus| pb::NodeStatus {
         node: member.node.0,
         client_address: member.member.client.clone(),
         peer_address: member.member.peer.clone(),
         voter: member.voter,
         leader: member.node.0 == leader,
-        reachable: member.node.0 == me || (leads && member.reachable),
+        reachable: member.node.0 == me || (is_leader && member.reachable),
         matched: if member.node.0 == me { status.last_log } else { member.matched }
             .unwrap_or_default(),
         change: member.change.map_or_else(String::new, |change| change.to_string()),
@@ -57,7 +58,7 @@ async fn own_status(context: &AdminContext, caller: &Caller) -> pb::StatusReply 
     let flags = Arc::clone(&context.consensus.state().flags);
     let pauses = flags.pauses.values().filter(|pause| sees_pause(caller, pause));
     let pauses = pauses.map(|pause| pause.id.0).collect();
-    let leader_contact = context.consensus.last_leader_contact().filter(|_| !leads);
+    let leader_contact = if is_leader { None } else { context.consensus.last_leader_contact() };
     pb::StatusReply {
         cluster: status.cluster.map_or_else(String::new, |cluster| cluster.to_string()),
         node: me,
@@ -68,7 +69,7 @@ async fn own_status(context: &AdminContext, caller: &Caller) -> pb::StatusReply 
         nodes: status.members.iter().map(node).collect(),
         jobs: jobs::statuses(context, caller).await,
         pauses,
-        stale: !leads,
+        stale: !is_leader,
         leader_heard_ms: leader_contact.map(|at| millis(at.elapsed())),
     }
 }

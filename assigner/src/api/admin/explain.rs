@@ -44,12 +44,13 @@ pub(super) async fn explain(
     if let Some(reply) = leader_reply.await? {
         return Ok(reply);
     }
+
     let next = context.leader.next_round(name.clone()).await;
     let state = context.consensus.state();
     let losses = context.leader.work.losses(&name, context.consensus.incidents(), wall_time());
     let pending = context.leader.work.pending(&name);
     // The planner may take some milliseconds, and heartbeats run beside this.
-    let explained = spawn_blocking(move || {
+    let explanation = spawn_blocking(move || {
         let job = state.job(&name)?;
         let mut reply = reply(job, key, next.as_deref());
         let was_at = |task: &str| {
@@ -64,8 +65,8 @@ pub(super) async fn explain(
         reply.waits_for = waits_for.unwrap_or_default();
         Ok::<_, CommandError>(reply)
     });
-    let explained = explained.await.map_err(|_| Status::internal("the planner panicked"))?;
-    explained.map_err(|error| refused(&error))
+    let explanation = explanation.await.map_err(|_| Status::internal("the planner panicked"))?;
+    explanation.map_err(|error| refused(&error))
 }
 
 fn reply(job: &Job, key: SliceKey, next: Option<&NextRound>) -> pb::ExplainKeyReply {
@@ -80,16 +81,18 @@ fn reply(job: &Job, key: SliceKey, next: Option<&NextRound>) -> pb::ExplainKeyRe
         since_ms: since(job, key, *replica).map_or(0, WallTime::as_millis),
     };
     let transit = assigned.transit.as_deref();
+
     // The leader's loads are newer than the stored ones.
     let round = next.and_then(|next| next.round.as_ref());
-    let measured = round.map(|round| {
+    let leader_loads = round.map(|round| {
         let total: Load = round.loads.iter().copied().sum();
         (round.loads[round.assignment.slices.index_of(key)], total)
     });
-    let (load, total) = measured.unwrap_or_else(|| {
+    let (load, total) = leader_loads.unwrap_or_else(|| {
         let total = job.assignment.slices.iter().map(|(_, assigned)| assigned.load).sum();
         (assigned.load, total)
     });
+
     let outlook = next.map(|next| {
         let outlook = Outlook::of(job, key, next);
         let limits = next.limits.iter().take(LIMITS_NAMED);
@@ -159,5 +162,5 @@ fn since(job: &Job, key: SliceKey, replica: Replica) -> Option<WallTime> {
     // A task that came back gets its slices without a move. With several replicas, the move may
     // only be forgotten.
     let is_alone = job.assignment.get(key).1.replicas.as_slice().len() == 1;
-    job.began.get(&replica.session).copied().filter(|_| is_alone)
+    if is_alone { job.began.get(&replica.session).copied() } else { None }
 }

@@ -29,38 +29,39 @@ const CURVE_POINTS: usize = 200;
 pub(super) fn describe(
     job: &Job,
     next: Option<&NextRound>,
-    measured: &BTreeMap<SessionId, TaskMeasurement>,
+    measurements: &BTreeMap<SessionId, TaskMeasurement>,
     slices: &[(Slice, Load)],
 ) -> Value {
     let tasks = &job.assignment.tasks;
-    let mut counts: BTreeMap<SessionId, usize> = BTreeMap::new();
-    for (_, assigned) in job.assignment.slices.iter() {
-        for replica in assigned.replicas.as_slice() {
-            *counts.entry(replica.session).or_default() += 1;
-        }
-    }
+    let counts = slice_counts(job);
     let key_shares: BTreeMap<&SessionId, f64> =
         tasks.keys().zip(job.assignment.key_shares()).collect();
+
     let round_ahead = next.and_then(|next| next.round.as_ref());
-    let planned = round_ahead.map(preview);
+    let next_preview = round_ahead.map(preview);
     // The loads before the round are the reason for its moves. Without moves, they stay as they
     // are.
-    let moves = planned.as_ref().map_or(0, |planned| planned.plan.moves().count());
-    let before =
-        round_ahead.filter(|_| moves > 0).map(|it| preview(&it.clone().emergencies_only()));
-    let before = before.as_ref().or(planned.as_ref());
+    let moves = next_preview.as_ref().map_or(0, |next_preview| next_preview.plan.moves().count());
+    let before = if moves > 0 {
+        round_ahead.map(|it| preview(&it.clone().emergencies_only()))
+    } else {
+        None
+    };
+    let before = before.as_ref().or(next_preview.as_ref());
     let of_mean = |session: SessionId| {
         let task = before.and_then(|before| before.task(session));
         task.map_or(0.0, |task| ratio_as_f64(task.of_mean))
     };
+
     let mut order: Vec<(f64, SessionId)> = tasks.keys().map(|it| (of_mean(*it), *it)).collect();
     order.sort_by(|a, b| b.0.total_cmp(&a.0));
-    let points = if planned.is_some() { order.len().min(CURVE_POINTS) } else { 0 };
+    let points = if next_preview.is_some() { order.len().min(CURVE_POINTS) } else { 0 };
     // The first and the last task are always among the points.
     let point = |index: usize| round(order[index * (order.len() - 1) / (points - 1).max(1)].0);
+
     let task = |(ratio, session): &(f64, SessionId)| {
         let task = &tasks[session];
-        let measurement = measured.get(session);
+        let measurement = measurements.get(session);
         json!({
             "name": task.info.name.as_str(),
             "address": task.info.address.as_str(),
@@ -70,13 +71,14 @@ pub(super) fn describe(
             "slices": counts.get(session).copied().unwrap_or_default(),
             "keys": round(key_shares[session]),
             "load": measurement.map(|measurement| round(measurement.load.units())),
-            "of_mean": planned.as_ref().map(|_| round(*ratio)),
+            "of_mean": next_preview.as_ref().map(|_| round(*ratio)),
             "draining": task.phase == TaskPhase::Draining,
             "connected": measurement.is_none_or(|measurement| measurement.connected),
             "avoided_by": measurement.map_or(0, |measurement| measurement.avoided_by),
             "limited": measurement.and_then(|measurement| Some(measurement.performance.limit?.to_string())),
         })
     };
+
     let total: Load = slices.iter().map(|(_, load)| *load).sum();
     json!({
         "name": job.spec.name.as_str(),
@@ -88,9 +90,9 @@ pub(super) fn describe(
         "frozen": job.frozen,
         "load": round(total.units()),
         "hold": next.and_then(|next| next.hold).map(|hold| hold.to_string()),
-        "next_moves": planned.as_ref().map(|_| moves),
-        "next_reasons": planned.as_ref().zip(before).map(|(planned, before)| next_reasons(job, planned, before)),
-        "ceiling": planned.as_ref().map(|planned| ratio_as_f64(planned.ceiling)),
+        "next_moves": next_preview.as_ref().map(|_| moves),
+        "next_reasons": next_preview.as_ref().zip(before).map(|(next_preview, before)| next_reasons(job, next_preview, before)),
+        "ceiling": next_preview.as_ref().map(|next_preview| ratio_as_f64(next_preview.ceiling)),
         "curve": (0..points).map(point).collect::<Value>(),
         "busiest": order.iter().take(TASKS_SHOWN).map(task).collect::<Value>(),
         "idlest": order.iter().rfind(|(_, it)| tasks[it].phase == TaskPhase::Serving).map(task),
@@ -98,6 +100,17 @@ pub(super) fn describe(
         "rounds": past_rounds(job),
         "move_marks": move_marks(job),
     })
+}
+
+/// Counts the slices of each task.
+fn slice_counts(job: &Job) -> BTreeMap<SessionId, usize> {
+    let mut counts: BTreeMap<SessionId, usize> = BTreeMap::new();
+    for (_, assigned) in job.assignment.slices.iter() {
+        for replica in assigned.replicas.as_slice() {
+            *counts.entry(replica.session).or_default() += 1;
+        }
+    }
+    counts
 }
 
 /// Describes the hottest keys and groups. Without any, the leader lists slices, which are left out.
@@ -130,17 +143,17 @@ pub(super) fn unserved(job: &Job) -> usize {
 }
 
 /// Counts the moves of the next round by reason.
-fn next_reasons(job: &Job, planned: &RoundPreview, before: &RoundPreview) -> Value {
+fn next_reasons(job: &Job, next_preview: &RoundPreview, before: &RoundPreview) -> Value {
     let reason = |step: &Move| {
         let from = step.from.and_then(|from| before.task(from));
         // A task within the limit gives slices away for another metric, such as memory.
-        let is_within = from.is_some_and(|from| from.of_mean <= planned.ceiling);
+        let is_within = from.is_some_and(|from| from.of_mean <= next_preview.ceiling);
         match step.reason {
             Reason::Load if is_within && !job.spec.metrics.is_empty() => "metric".to_owned(),
             _ => reason_name(step),
         }
     };
-    counts(planned.plan.moves().map(reason))
+    counts(next_preview.plan.moves().map(reason))
 }
 
 /// Returns the newest rounds that moved slices. Each made one generation.

@@ -27,7 +27,7 @@ pub(super) fn job_status(
     context: &AdminContext,
     caller: &Caller,
     job: &Job,
-    measured: &BTreeMap<SessionId, TaskMeasurement>,
+    measurements: &BTreeMap<SessionId, TaskMeasurement>,
     offered: &CallerTotals,
     brake: Option<&ActiveBrake>,
     hints: Vec<Hint>,
@@ -39,6 +39,7 @@ pub(super) fn job_status(
     let last_requests = leader.work.last_requests(name);
     let losses = leader.work.losses(name, consensus.incidents(), wall_time());
     let shows_keys = sees_private_keys(caller, name.as_str());
+
     let mut task_totals: BTreeMap<SessionId, (u64, Load)> = BTreeMap::new();
     let mut unserved = 0;
     for (_, assigned) in job.assignment.slices.iter() {
@@ -50,9 +51,10 @@ pub(super) fn job_status(
             *load += assigned.load.share(1, replicas.len() as u128);
         }
     }
+
     let task = |((session, task), key_share): ((&SessionId, &Arc<Task>), f64)| {
-        let (slices, stored) = task_totals.get(session).copied().unwrap_or_default();
-        let measure = measured.get(session);
+        let (slices, stored_load) = task_totals.get(session).copied().unwrap_or_default();
+        let measure = measurements.get(session);
         let metrics =
             measure.iter().flat_map(|measure| measure.metrics).take(job.spec.metrics.len());
         let is_draining = task.phase == TaskPhase::Draining;
@@ -64,7 +66,7 @@ pub(super) fn job_status(
         pb::TaskStatus {
             task: Some(task.as_ref().into()),
             slices,
-            load: measure.map_or(stored, |measure| measure.load).milli(),
+            load: measure.map_or(stored_load, |measure| measure.load).milli(),
             connected: measure.is_some_and(|measure| measure.connected),
             suspect: measure.is_some_and(|measure| measure.suspect),
             avoided_by: measure.map_or(0, |measure| measure.avoided_by as u64),
@@ -80,6 +82,7 @@ pub(super) fn job_status(
             limited: performance.limit.map(|limit| limit.to_string()).unwrap_or_default(),
         }
     };
+
     let hint = |Hint { kind, what, advice }| pb::Hint { name: kind.to_string(), what, advice };
     pb::JobStatus {
         hints: hints.into_iter().map(hint).collect(),

@@ -34,10 +34,10 @@ pub(super) async fn apply(
     let if_version = request.get_ref().if_version;
     let by = operator_of(&request);
     let reply: pb::ApplyJobReply = at_leader!(context, request, apply_job, async {
-        if unchanged(context, &spec, if_version).is_some() {
+        if version_if_unchanged(context, &spec, if_version).is_some() {
             // Another leader may have changed the job meanwhile.
             context.consensus.confirm_leadership().await?;
-            if let Some(version) = unchanged(context, &spec, if_version) {
+            if let Some(version) = version_if_unchanged(context, &spec, if_version) {
                 return Ok(pb::ApplyJobReply { version });
             }
         }
@@ -56,7 +56,11 @@ pub(super) async fn apply(
 }
 
 /// Returns the version of the job if it has this spec already.
-fn unchanged(context: &AdminContext, spec: &JobSpec, if_version: Option<u64>) -> Option<u64> {
+fn version_if_unchanged(
+    context: &AdminContext,
+    spec: &JobSpec,
+    if_version: Option<u64>,
+) -> Option<u64> {
     let state = context.consensus.state();
     let job = state.jobs.get(&spec.name)?;
     let is_same = job.spec == *spec && if_version.is_none_or(|version| version == job.version);
@@ -76,11 +80,11 @@ pub(super) async fn get(
     }
     let state = context.consensus.state();
     let job = state.job(&name).map_err(|error| refused(&error))?;
-    let offered = context.leader.caller_totals().remove(&name).unwrap_or_default();
+    let caller_totals = context.leader.caller_totals().remove(&name).unwrap_or_default();
     let brake = context.leader.brakes().remove(&name);
     let hints = context.leader.hints().await.remove(&name).unwrap_or_default();
-    let measured = context.leader.measurements(name).await;
-    Ok(job_status(context, &caller, job, &measured, &offered, brake.as_ref(), hints))
+    let measurements = context.leader.measurements(name).await;
+    Ok(job_status(context, &caller, job, &measurements, &caller_totals, brake.as_ref(), hints))
 }
 
 /// Lists all jobs.
@@ -96,15 +100,23 @@ pub(super) async fn list(
 pub(super) async fn statuses(context: &AdminContext, caller: &Caller) -> Vec<pb::JobStatus> {
     let state = context.consensus.state();
     let mut jobs = Vec::with_capacity(state.jobs.len());
-    let mut offered = context.leader.caller_totals();
+    let mut caller_totals = context.leader.caller_totals();
     let brakes = context.leader.brakes();
-    let mut measured = context.leader.all_measurements().await;
+    let mut measurements = context.leader.all_measurements().await;
     let mut hints = context.leader.hints().await;
     for (name, job) in state.jobs.iter().filter(|(name, _)| sees(caller, name.as_str())) {
-        let offered = offered.remove(name).unwrap_or_default();
-        let measured = measured.remove(name).unwrap_or_default();
+        let caller_totals = caller_totals.remove(name).unwrap_or_default();
+        let measurements = measurements.remove(name).unwrap_or_default();
         let hints = hints.remove(name).unwrap_or_default();
-        jobs.push(job_status(context, caller, job, &measured, &offered, brakes.get(name), hints));
+        jobs.push(job_status(
+            context,
+            caller,
+            job,
+            &measurements,
+            &caller_totals,
+            brakes.get(name),
+            hints,
+        ));
     }
     jobs
 }
@@ -115,9 +127,10 @@ pub(super) async fn freeze(
     request: Request<pb::FreezeJobRequest>,
 ) -> Result<pb::FreezeJobReply, Status> {
     let job = job_name(&request.get_ref().job)?;
-    let command = match request.get_ref().unfreeze {
-        true => Command::Unfreeze { job },
-        false => Command::Freeze { job },
+    let command = if request.get_ref().unfreeze {
+        Command::Unfreeze { job }
+    } else {
+        Command::Freeze { job }
     };
     apply_at_leader!(context, request, freeze_job, command)
 }

@@ -130,7 +130,7 @@ impl LeaderRouter {
             };
             match reply {
                 Ok(reply) => return Ok(reply),
-                Err(LeaderCallError::NotLeader(why)) => search.missed(why),
+                Err(LeaderCallError::NotLeader(why)) => search.record_miss(why),
                 Err(LeaderCallError::Final(status)) => return Err(status),
             }
         }
@@ -222,7 +222,11 @@ impl CallerIdentity {
         let caller = Caller::of(request.extensions());
         let name = caller.name().and_then(|name| name.parse().ok());
         Self {
-            token: request.metadata().get(AUTHORIZATION).filter(|_| name.is_none()).cloned(),
+            token: if name.is_some() {
+                None
+            } else {
+                request.metadata().get(AUTHORIZATION).cloned()
+            },
             name,
             operator: MetadataValue::from_bytes(operator_of(request).as_str().as_bytes()),
         }
@@ -243,8 +247,8 @@ struct LeaderSearch<'a> {
     role: watch::Receiver<RaftRole>,
     was_forwarded: bool,
     deadline: Instant,
-    // The reason why the latest candidate was the wrong one.
-    missed: Option<String>,
+    /// The reason why the latest candidate was the wrong one.
+    last_miss: Option<String>,
     backoff: Backoff,
 }
 
@@ -253,31 +257,24 @@ impl<'a> LeaderSearch<'a> {
         let role = router.consensus.role();
         let was_forwarded = request.metadata().contains_key(FORWARDED);
         let deadline = Instant::now() + LEADER_SEARCH_TIMEOUT;
-        Self { router, role, was_forwarded, deadline, missed: None, backoff: BACKOFF }
+        Self { router, role, was_forwarded, deadline, last_miss: None, backoff: BACKOFF }
     }
 
     /// Finds the leader. Waits while there is none, and after a wrong candidate.
     async fn next(&mut self) -> Result<LeaderLocation, Status> {
         loop {
-            if let Some(why) = self.missed.take() {
-                // Waits for a change of the leader, or for a moment: a new leader may have to learn
-                // first that it leads.
-                let until = self.deadline.min(Instant::now() + self.backoff.pause());
-                let has_stopped =
-                    matches!(timeout_at(until, self.role.changed()).await, Ok(Err(_)));
-                if has_stopped || Instant::now() >= self.deadline {
-                    return Err(no_leader(LEADER_SEARCH_TIMEOUT, &why));
-                }
+            if let Some(why) = self.last_miss.take() {
+                self.back_off(&why).await?;
             }
             let role = self.role.borrow_and_update().clone();
             match role {
                 RaftRole::Leader { .. } => {
-                    let confirmed =
+                    let confirmation =
                         timeout(LEADER_PROBE_TIMEOUT, self.router.consensus.confirm_leadership());
-                    match confirmed.await {
+                    match confirmation.await {
                         Ok(Ok(())) => return Ok(LeaderLocation::Here),
                         Ok(Err(error @ ProposeError::NotLeader { .. })) => {
-                            self.missed(error.to_string());
+                            self.record_miss(error.to_string());
                         }
                         // The other nodes may have a leader by now.
                         Ok(Err(_)) | Err(_) => {
@@ -300,18 +297,29 @@ impl<'a> LeaderSearch<'a> {
                             )));
                         }
                         Ok(Err(_)) | Err(_) => {
-                            self.missed(format!("the leader {leader} does not answer"));
+                            self.record_miss(format!("the leader {leader} does not answer"));
                         }
                     }
                 }
                 RaftRole::Follower { leader: None } => {
-                    self.missed("the cluster has no leader".to_owned());
+                    self.record_miss("the cluster has no leader".to_owned());
                 }
             }
         }
     }
 
-    fn missed(&mut self, why: String) {
-        self.missed = Some(why);
+    /// Waits for a change of the leader, or for a moment: a new leader may have to learn first that
+    /// it leads. Fails with `why` if the search is over.
+    async fn back_off(&mut self, why: &str) -> Result<(), Status> {
+        let until = self.deadline.min(Instant::now() + self.backoff.pause());
+        let has_stopped = matches!(timeout_at(until, self.role.changed()).await, Ok(Err(_)));
+        if has_stopped || Instant::now() >= self.deadline {
+            return Err(no_leader(LEADER_SEARCH_TIMEOUT, why));
+        }
+        Ok(())
+    }
+
+    fn record_miss(&mut self, why: String) {
+        self.last_miss = Some(why);
     }
 }

@@ -44,6 +44,7 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
 const NODE_TIMEOUT: Duration = Duration::from_millis(500);
 /// The rows of the table of hot keys.
 const HOT_SHOWN: usize = 10;
+
 /// Returns the data of a page.
 pub(super) async fn page_data(
     context: &Arc<AdminContext>,
@@ -59,9 +60,10 @@ pub(super) async fn page_data(
     }
     let job = request.get_ref().job.clone();
     let key = (job.clone(), request.get_ref().heat_after);
+
     // The page is rendered even if this caller gives up: the next one can use it.
     let context = Arc::clone(context);
-    let rendered = tokio::spawn(async move {
+    let page = tokio::spawn(async move {
         let render = async {
             match ask_leader!(context, LEADER_TIMEOUT, request, page_data).await? {
                 Some(pb::PageDataReply { json, by_leader }) => {
@@ -72,9 +74,8 @@ pub(super) async fn page_data(
         };
         context.pages.get_or(key.clone(), render).await
     });
-    let rendered =
-        rendered.await.map_err(|_| Status::internal("the page's data could not be made"))?;
-    let RenderedPage { json, by_leader, .. } = rendered?;
+    let page = page.await.map_err(|_| Status::internal("the page's data could not be made"))?;
+    let RenderedPage { json, by_leader, .. } = page?;
     let json = if caller.name().is_some() { readable_by(&caller, &job, &json) } else { json };
     Ok(pb::PageDataReply { json, by_leader })
 }
@@ -115,36 +116,28 @@ async fn own_data(
     if !job.is_empty() {
         let name = job_name(job)?;
         let next = context.leader.next_round(name.clone()).await;
-        let measured = context.leader.measurements(name.clone()).await;
+        let measurements = context.leader.measurements(name.clone()).await;
         let hints = context.leader.hints().await.remove(&name).unwrap_or_default();
         let incidents = incidents(context, &name);
         let gone = context.consensus.incidents().ends(&name, GONE_SHOWN, wall_time());
         let hottest = context.leader.hottest(name.clone(), HOT_SHOWN).await.unwrap_or_default();
         let callers = context.leader.caller_totals().get(&name).map(|totals| totals.callers);
-        let columns = context.heat.columns_after(&name, heat_after);
-        let cells = |loads: &mut dyn Iterator<Item = Load>| -> Value {
-            loads.map(|load| round(load.units())).collect()
-        };
-        let heat: Value = columns
-            .iter()
-            .map(|column| {
-                json!([column.minute, cells(&mut column.loads()), column.busiest.map(ratio_as_f64)])
-            })
-            .collect();
+        let heat = heat_columns(context, &name, heat_after);
+
         // Planning and sorting may take milliseconds, and heartbeats run beside this.
-        let described = spawn_blocking(move || {
+        let job_page = spawn_blocking(move || {
             let job = state.job(&name)?;
             let slices = slice_loads(job, next.as_deref());
             let loads = by_range(&slices, HEAT_RANGES);
-            let mut page = describe(job, next.as_deref(), &measured, &slices);
+            let mut page = describe(job, next.as_deref(), &measurements, &slices);
             page["now"] = loads.into_iter().map(|load| round(load.units())).collect();
-            page["busiest_now"] = busiest(job, &measured).map(ratio_as_f64).into();
+            page["busiest_now"] = busiest(job, &measurements).map(ratio_as_f64).into();
             page["hot"] = hot_keys(job, &hottest);
             page["hints"] = hints.iter().map(hint).collect();
             Ok::<_, CommandError>(page)
         });
-        let described = described.await.map_err(|_| Status::internal("the planner panicked"))?;
-        page["job"] = described.map_err(|error| refused(&error))?;
+        let job_page = job_page.await.map_err(|_| Status::internal("the planner panicked"))?;
+        page["job"] = job_page.map_err(|error| refused(&error))?;
         page["job"]["heat"] = heat;
         page["job"]["callers"] = callers.into();
         page["job"]["gone"] = gone.iter().map(gone_task).collect();
@@ -155,11 +148,25 @@ async fn own_data(
     Ok(RenderedPage { json: page.to_string().into(), by_leader, cost })
 }
 
+/// Returns the columns of a job's heat map after the minute `heat_after`.
+fn heat_columns(context: &AdminContext, name: &JobName, heat_after: u64) -> Value {
+    let columns = context.heat.columns_after(name, heat_after);
+    let cells = |loads: &mut dyn Iterator<Item = Load>| -> Value {
+        loads.map(|load| round(load.units())).collect()
+    };
+    columns
+        .iter()
+        .map(|column| {
+            json!([column.minute, cells(&mut column.loads()), column.busiest.map(ratio_as_f64)])
+        })
+        .collect()
+}
+
 /// Describes the cluster: nodes, pauses, and the alarms of all nodes.
 async fn cluster(context: &AdminContext, state: &Arc<ClusterState>) -> Value {
     let status = context.consensus.status();
     let me = status.node;
-    let leads = matches!(status.role, RaftRole::Leader { .. });
+    let is_leader = matches!(status.role, RaftRole::Leader { .. });
     let leader =
         status.members.iter().find(|it| it.leader && context.consensus.has_leader_contact());
     let leader = leader.map(|member| member.node.0);
@@ -168,11 +175,12 @@ async fn cluster(context: &AdminContext, state: &Arc<ClusterState>) -> Value {
             "node": member.node.0,
             "address": member.member.client,
             "role": if leader == Some(member.node.0) { "leader" } else if member.voter { "follower" } else { "learner" },
-            "answers": Some(member.node) == me || (leads && member.reachable),
+            "answers": Some(member.node) == me || (is_leader && member.reachable),
         })
     };
+
     // The leader skips the members that it knows to be unreachable.
-    let may_answer = |member: &&MemberStatus| member.reachable || !leads;
+    let may_answer = |member: &&MemberStatus| member.reachable || !is_leader;
     let others = status.members.iter().filter(|member| Some(member.node) != me).filter(may_answer);
     let check_call = others.map(async |member| {
         let check_call = context.router.ask_node(&member.member.client);
@@ -185,6 +193,7 @@ async fn cluster(context: &AdminContext, state: &Arc<ClusterState>) -> Value {
             alarms.insert((alarm.name.clone(), about), alarm);
         }
     }
+
     let alarm = |alarm: pb::Alarm| {
         json!({
             "name": alarm.name,
@@ -207,12 +216,12 @@ async fn cluster(context: &AdminContext, state: &Arc<ClusterState>) -> Value {
 }
 
 async fn job_lines(context: &AdminContext, state: &ClusterState) -> Value {
-    let leads = matches!(context.consensus.status().role, RaftRole::Leader { .. });
-    let mut measured = context.leader.all_measurements().await;
+    let is_leader = matches!(context.consensus.status().role, RaftRole::Leader { .. });
+    let mut measurements = context.leader.all_measurements().await;
     let mut jobs = Vec::new();
     for (name, job) in &state.jobs {
-        let measured = measured.remove(name).unwrap_or_default();
-        jobs.push(job_line(name, job, &measured, leads));
+        let measurements = measurements.remove(name).unwrap_or_default();
+        jobs.push(job_line(name, job, &measurements, is_leader));
     }
     jobs.into()
 }
@@ -220,17 +229,17 @@ async fn job_lines(context: &AdminContext, state: &ClusterState) -> Value {
 fn job_line(
     name: &JobName,
     job: &Job,
-    measured: &BTreeMap<SessionId, TaskMeasurement>,
-    leads: bool,
+    measurements: &BTreeMap<SessionId, TaskMeasurement>,
+    is_leader: bool,
 ) -> Value {
-    let load: Load = measured.values().map(|task| task.load).sum();
+    let load: Load = measurements.values().map(|task| task.load).sum();
     json!({
         "name": name.as_str(),
         "exclusive": job.assignment.is_exclusive(),
         "tasks": job.assignment.tasks.len(),
         "slices": job.assignment.slices.count(),
         "unserved": unserved(job),
-        "load": leads.then(|| round(load.units())),
+        "load": is_leader.then(|| round(load.units())),
         "moves": job.churn.moves,
         "frozen": job.frozen,
     })

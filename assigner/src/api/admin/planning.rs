@@ -58,7 +58,8 @@ pub(super) async fn plan(
             let plan = context.plans.add(SavedPlan::new(&state, &preview));
             return Ok(pb::PlanChangeReply { plan, made_at_ms, creates: true, ..reply(&preview) });
         }
-        let change = proposed(state.job(&job)?, change.clone())?;
+
+        let change = parse_change(state.job(&job)?, change.clone())?;
         let needs_tasks = matches!(change, ProposedChange::MoreTasks(_));
         let copy = context.leader.copy_for(job.clone()).await;
         let (now, leader) = *copy.ok_or_else(LeaderCallError::lost_leadership)?;
@@ -68,6 +69,7 @@ pub(super) async fn plan(
             spawn_blocking(move || preview_change(now, leader, &state, &job, change)).await;
         let preview = preview.map_err(|_| Status::internal("the planner panicked"))?;
         let preview = preview.map_err(|error| Status::failed_precondition(error.to_string()))?;
+
         let mut reply = pb::PlanChangeReply { made_at_ms, ..reply(&preview) };
         reply.notes.extend(preview.hold.map(|hold| format!("load is not evened out now: {hold}")));
         if needs_tasks {
@@ -163,7 +165,7 @@ fn unknown_plan(id: &str) -> Status {
 }
 
 /// Reads a change. `job` is the job that it is for.
-fn proposed(job: &Job, change: Change) -> Result<ProposedChange, Status> {
+fn parse_change(job: &Job, change: Change) -> Result<ProposedChange, Status> {
     let name = &job.spec.name;
     match change {
         Change::Spec(spec) => Ok(ProposedChange::Spec(Box::new(checked_spec(spec, name)?))),
@@ -175,20 +177,20 @@ fn proposed(job: &Job, change: Change) -> Result<ProposedChange, Status> {
         Change::MoreTasks(0) => Err(WireError::new("more_tasks", "is zero").into()),
         Change::MoreTasks(count) => Ok(ProposedChange::MoreTasks(count as usize)),
         Change::Drain(pb::DrainTasks { tasks }) => {
-            let mut named = Vec::new();
+            let mut names = Vec::new();
             for text in &tasks {
                 let found = tasks_by(job, text);
                 if found.is_empty() {
                     return Err(no_such_tasks(&job.spec.name, text));
                 }
-                named.extend(
-                    found.into_iter().filter(|name| !named.contains(name)).collect::<Vec<_>>(),
+                names.extend(
+                    found.into_iter().filter(|name| !names.contains(name)).collect::<Vec<_>>(),
                 );
             }
-            if named.is_empty() {
+            if names.is_empty() {
                 return Err(WireError::new("drain", "names no task").into());
             }
-            Ok(ProposedChange::Drain(named))
+            Ok(ProposedChange::Drain(names))
         }
     }
 }
@@ -247,17 +249,19 @@ fn reply(preview: &ChangePreview) -> pb::PlanChangeReply {
         let generation = plan.base.next();
         move_record(job, &PastMove { generation, step: *step, origin: None, from, to })
     };
+
     reply.moves = plan.moves().take(MOVES_SHOWN).map(record).collect();
     reply.moves_total = plan.moves().count() as u64;
     let keys: u128 =
         plan.moves().filter(|step| step.to.is_some()).map(|step| step.slice.width()).sum();
+    // Both shares are in millionths. The two shifts divide by the number of all keys, 2^64.
     reply.moved_keys = (((keys >> 24) * 1_000_000) >> 40) as u64;
     let total = u128::from(plan.total.milli().max(1));
     reply.moved_load = (u128::from(plan.moved().milli()) * 1_000_000 / total) as u64;
     reply.tasks = tasks.iter().map(task).collect();
     reply.imbalance_before = plan.imbalance.0.millionths();
     reply.imbalance_after = plan.imbalance.1.millionths();
-    reply.notes.extend(overloaded(job, tasks));
+    reply.notes.extend(overload_note(job, tasks));
     reply
 }
 
@@ -284,7 +288,7 @@ fn slice_counts(slices: &SliceMap<SliceAssignment>) -> BTreeMap<SessionId, u64> 
 }
 
 /// Returns a note if tasks would have more load than they can take, according to the spec.
-fn overloaded(job: &Job, tasks: &[TaskPreview]) -> Option<String> {
+fn overload_note(job: &Job, tasks: &[TaskPreview]) -> Option<String> {
     let hint = job.spec.max_load_hint?;
     let limit = |task: &Task| {
         Load::from_milli(hint.milli() * u64::from(task.info.capacity.thousandths()) / 1_000)

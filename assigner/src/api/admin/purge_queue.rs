@@ -111,13 +111,13 @@ fn edit(state: &ClusterState, purges: Vec<Purge>) -> Result<DocumentEdit, PurgeE
     let newest = state.documents.newest(&name);
     let last = state.documents.histories.get(&name).and_then(|versions| versions.last());
     let last = last.map_or(0, |last| last.number);
-    let known = newest.and_then(|newest| newest.text.as_ref()?.parse::<PurgeLog>().ok());
+    let log = newest.and_then(|newest| newest.text.as_ref()?.parse::<PurgeLog>().ok());
     // Somebody else may have changed the document. Without the earlier purges, proxies forget all
     // responses.
-    let known = known.filter(|known| known.newest() == Some(last)).unwrap_or_default();
+    let log = log.filter(|log| log.newest() == Some(last)).unwrap_or_default();
     Ok(DocumentEdit {
         name,
-        text: Some(known.with(last + 1, purges)?.to_string().into()),
+        text: Some(log.with(last + 1, purges)?.to_string().into()),
         if_version: Some(newest.map_or(0, |newest| newest.number)),
         set_at_ms: wall_time().as_millis(),
         why: "".into(),

@@ -25,10 +25,10 @@ pub(super) async fn drain(
     let by = operator_of(&request);
     at_leader!(context, request, drain_task, async {
         let state = context.consensus.state();
-        let known = state.job(&job)?;
-        let command = drain_command(known, &task, undrain)?;
+        let job_state = state.job(&job)?;
+        let command = drain_command(job_state, &task, undrain)?;
         // Deploy scripts drain each task that they stop.
-        if known.spec.local_disks.is_some() && !undrain && !without_data {
+        if job_state.spec.local_disks.is_some() && !undrain && !without_data {
             return Err(LeaderCallError::Final(Status::failed_precondition(format!(
                 "job {job} has local_disks, so the keys of {task} would leave their data behind: stop it without a drain, or give --without-data"
             ))));
@@ -40,10 +40,15 @@ pub(super) async fn drain(
 }
 
 /// Returns the command for a drain. An absent task with a local disk still has slices to give up.
-fn drain_command(known: &Job, task: &TaskName, undrain: bool) -> Result<Command, LeaderCallError> {
-    let job = known.spec.name.clone();
-    let present = known.assignment.tasks.values().find(|it| it.info.name == *task);
-    let absent = known.reserved.get(task).filter(|_| known.spec.local_disks.is_some());
+fn drain_command(
+    job_state: &Job,
+    task: &TaskName,
+    undrain: bool,
+) -> Result<Command, LeaderCallError> {
+    let job = job_state.spec.name.clone();
+    let present = job_state.assignment.tasks.values().find(|it| it.info.name == *task);
+    let absent =
+        if job_state.spec.local_disks.is_some() { job_state.reserved.get(task) } else { None };
     match (present.map(|it| it.session), absent) {
         (Some(session), _) if undrain => Ok(Command::Undrain { job, session }),
         (Some(session), _) => Ok(Command::Drain { job, session }),
@@ -94,14 +99,15 @@ pub(super) async fn declare_lost(
     let by = operator_of(&request);
     at_leader!(context, request, believe_lost, async {
         let state = context.consensus.state();
-        let known = state.job(&job)?;
+        let job_state = state.job(&job)?;
         let Some(brake) = context.leader.brakes().remove(&job) else {
             let text = format!("job {job} has no missing tasks to declare lost: its brake is off");
             return Err(LeaderCallError::Final(Status::failed_precondition(text)));
         };
         let sessions: Vec<SessionId> = brake.hold.missing.keys().copied().collect();
-        let name =
-            |session| known.assignment.tasks.get(session).map(|task| task.info.name.to_string());
+        let name = |session| {
+            job_state.assignment.tasks.get(session).map(|task| task.info.name.to_string())
+        };
         let mut tasks: Vec<String> = sessions.iter().filter_map(name).collect();
         tasks.sort_unstable();
         let command = Command::DeclareLost { job: job.clone(), sessions };

@@ -50,11 +50,13 @@ pub(super) struct SessionConnection {
     reply_queue: VecDeque<Reply>,
     /// The time by which the task must read the waiting reply.
     read_deadline: Instant,
+    /// The proposal of the task's drain, while it is in flight.
     draining: Option<PendingProposal>,
     /// Cancelled when the task has to learn the callers of its job again.
     callers_replaced: CancellationToken,
     /// The heartbeats of an agent that has reported no health check yet.
     unchecked_heartbeats: Option<u32>,
+    /// If set, the connection sends its queued replies and then ends.
     ending: Option<DisconnectReason>,
 }
 
@@ -122,7 +124,9 @@ impl SessionConnection {
             {
                 self.send_reply(permit);
             }
-            if let Some(end) = self.ending.take_if(|_| self.reply_queue.is_empty()) {
+            if self.reply_queue.is_empty()
+                && let Some(end) = self.ending.take()
+            {
                 break end;
             }
             let is_open = self.ending.is_none();
@@ -214,8 +218,9 @@ impl SessionConnection {
         }
     }
 
-    async fn role_changed(&mut self, known: bool) {
-        let still_leads = known && self.role.borrow_and_update().leader_term() == Some(self.term);
+    async fn role_changed(&mut self, is_running: bool) {
+        let still_leads =
+            is_running && self.role.borrow_and_update().leader_term() == Some(self.term);
         if !still_leads {
             self.redirect_to_leader().await;
         }
@@ -277,12 +282,13 @@ impl SessionConnection {
     /// Names the new leader to the task. A transfer of leadership takes a moment, and is worth the
     /// wait.
     async fn redirect_to_leader(&mut self) {
-        let known =
+        let next_leader =
             self.role.wait_for(|role| matches!(role, RaftRole::Follower { leader: Some(_) }));
-        let redirect = match timeout(self.context.consensus.next_leader_timeout(), known).await {
-            Ok(Ok(role)) => redirect(&role),
-            Ok(Err(_)) | Err(_) => Reply::Redirect(pb::Redirect::default()),
-        };
+        let redirect =
+            match timeout(self.context.consensus.next_leader_timeout(), next_leader).await {
+                Ok(Ok(role)) => redirect(&role),
+                Ok(Err(_)) | Err(_) => Reply::Redirect(pb::Redirect::default()),
+            };
         self.queue_reply(redirect);
         self.ending = Some(DisconnectReason::Closed);
     }
@@ -336,11 +342,13 @@ impl SessionConnection {
 
     /// Counts a heartbeat, and warns once if the agent's first health check is overdue.
     fn warn_of_old_agent(&mut self) {
-        let overdue = self.unchecked_heartbeats.take_if(|count| {
-            *count += 1;
-            *count == HEALTH_DUE_BY_HEARTBEAT
-        });
-        if overdue.is_some() && self.context.old_agent_log.is_due(Instant::now()) {
+        let Some(count) = &mut self.unchecked_heartbeats else { return };
+        *count += 1;
+        if *count != HEALTH_DUE_BY_HEARTBEAT {
+            return;
+        }
+        self.unchecked_heartbeats = None;
+        if self.context.old_agent_log.is_due(Instant::now()) {
             tracing::warn!(job = %self.session.job(), session = %self.session.id(), "Task reports neither health checks nor crashes, so it counts as healthy; if an agent runs it, update that agent");
         }
     }

@@ -67,9 +67,10 @@ async fn ask_founders(
             missing.push(format!("{id} at {}", other.peer));
             continue;
         };
-        let Some(cluster) = reply.founded.then(|| cluster_id(&reply.cluster).ok()).flatten() else {
+        if !reply.founded {
             continue;
-        };
+        }
+        let Ok(cluster) = cluster_id(&reply.cluster) else { continue };
         // The pledge may have arrived while the question was in flight.
         if node.identity.get().is_none() {
             return Err(RaftStartError::DiskGone { node: me, cluster, peer: other.peer.clone() });
@@ -116,12 +117,12 @@ async fn pledge(
 ) -> Result<(), RaftStartError> {
     let mut log = WaitReporter::default();
     loop {
-        let pledged = async {
+        let call = async {
             let mut client = node.dialer.client(peer)?;
             let message = pb::RaftPledge { identity: Some(wire::pb_identity(identity)) };
             with_timeout(REPLY_TIMEOUT, client.pledge(node.dialer.request(None, message))).await
         };
-        match pledged.await {
+        match call.await {
             Ok(_) => return Ok(()),
             Err(status) if peer::rejection_kind(&status) == Some(PLEDGE) => {
                 return Err(RaftStartError::refused(peer.to_owned(), &status));

@@ -50,7 +50,7 @@ async fn ask_for_id(node: &RaftNode, via: &[String]) -> Result<NodeIdentity, Raf
             {
                 return Err(RaftStartError::refused(peer, &status));
             }
-            Err(status) => peers.refused(&peer, &status).await,
+            Err(status) => peers.handle_failure(&peer, &status).await,
         }
     }
 }
@@ -73,7 +73,7 @@ pub(super) async fn request_admission(
         let (Some(peer), Some(id)) = (peers.next(), node.id()) else {
             return Ok(());
         };
-        let admitted = async {
+        let admission = async {
             let mut client = node.dialer.client(&peer)?;
             let fresh = !node.is_founded().await;
             let member = Some(wire::pb_member(&node.member));
@@ -81,7 +81,7 @@ pub(super) async fn request_admission(
             let message = pb::RaftAdmit { node: id.0, member, fresh, features };
             with_timeout(ADMISSION_TIMEOUT, client.admit(node.dialer.request(None, message))).await
         };
-        match admitted.await {
+        match admission.await {
             Ok(_) => {
                 is_confirmed = true;
                 // The new membership reaches this node's log a moment later.
@@ -106,7 +106,7 @@ pub(super) async fn request_admission(
                 );
                 tokio::time::sleep(REPLY_TIMEOUT).await;
             }
-            Err(status) => peers.refused(&peer, &status).await,
+            Err(status) => peers.handle_failure(&peer, &status).await,
         }
     }
 }
@@ -197,13 +197,16 @@ impl<'a> PeerRotation<'a> {
         self.next >= self.via.len() && self.leader.is_none()
     }
 
-    async fn refused(&mut self, peer: &str, status: &Status) {
+    /// Notes a better peer to ask next if the failure reveals one. Otherwise waits a moment.
+    async fn handle_failure(&mut self, peer: &str, status: &Status) {
         self.leader = peer::leader_hint(status).map(str::to_owned);
         if self.leader.is_some() {
             return;
         }
-        let next = (status.code() == Code::Unimplemented).then(|| port_after(peer)).flatten();
-        if let Some(next) = next.filter(|_| self.via.iter().any(|via| via == peer)) {
+        if status.code() == Code::Unimplemented
+            && let Some(next) = port_after(peer)
+            && self.via.iter().any(|via| via == peer)
+        {
             self.log.report(&format!("{peer} is a client port, not a peer port: trying {next}"));
             self.leader = Some(next);
             return;

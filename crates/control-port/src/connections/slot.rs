@@ -26,7 +26,9 @@ impl PortConnections {
     pub fn acquire(&self, peer: IpAddr) -> Result<ConnectionSlot, AllConnectionsBusy> {
         let eviction = CancellationToken::new();
         let (id, displaced) = self.lock().take(eviction.clone())?;
-        displaced.inspect(CancellationToken::cancel);
+        if let Some(connection) = displaced {
+            connection.cancel();
+        }
         let client_names = OnceLock::new();
         let slot = ConnectionSlotInner { slots: self.clone(), id, eviction, peer, client_names };
         Ok(ConnectionSlot(Arc::new(slot)))
@@ -34,7 +36,9 @@ impl PortConnections {
 
     pub(super) fn evict_idle(&self) {
         let displaced = self.lock().evict_idle();
-        displaced.inspect(CancellationToken::cancel);
+        if let Some(connection) = displaced {
+            connection.cancel();
+        }
     }
 
     fn lock(&self) -> MutexGuard<'_, ConnectionSlots<CancellationToken>> {
