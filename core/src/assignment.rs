@@ -218,8 +218,8 @@ impl Assignment {
     /// and prepare slices, so they have state to move, but no port from which other tasks could
     /// fetch it.
     pub fn losing_by_drain(&self) -> impl Iterator<Item = &Task> {
-        let tasks = self.tasks.values().map(Arc::as_ref).filter(|_| self.is_exclusive());
-        tasks.filter(|task| task.info.prepares && task.info.watch.is_none())
+        let tasks = self.tasks.values().map(Arc::as_ref);
+        tasks.filter(|task| self.is_exclusive() && task.info.prepares && task.info.watch.is_none())
     }
 
     /// Returns true if the job is exclusive: each slice has at most one owner.
@@ -273,17 +273,17 @@ impl Assignment {
         mut slices: impl Iterator<Item = (Slice, &'a SliceAssignment)>,
         is_known: impl Fn(SessionId) -> bool,
     ) -> Option<Slice> {
-        let exclusive = self.is_exclusive();
-        let broken = |slice: Slice, assigned: &SliceAssignment| {
+        let is_exclusive = self.is_exclusive();
+        let is_broken = |slice: Slice, assigned: &SliceAssignment| {
             let replicas = assigned.replicas.as_slice();
             let is_invalid = |transit: &Transit| {
                 !is_known(transit.to)
                     || assigned.settled().is_none()
                     || transit.id.first != slice.first()
-                    || (transit.step != HandOffPhase::Preparing && !exclusive)
+                    || (transit.step != HandOffPhase::Preparing && !is_exclusive)
             };
             if assigned.transit.as_deref().is_some_and(is_invalid)
-                || assigned.replicas.is_exclusive() != exclusive
+                || assigned.replicas.is_exclusive() != is_exclusive
             {
                 return true;
             }
@@ -292,7 +292,7 @@ impl Assignment {
                     || replicas[..index].iter().any(|other| other.session == replica.session)
             })
         };
-        slices.find(|(slice, assigned)| broken(*slice, assigned)).map(|(slice, _)| slice)
+        slices.find(|(slice, assigned)| is_broken(*slice, assigned)).map(|(slice, _)| slice)
     }
 }
 

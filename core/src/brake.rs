@@ -113,6 +113,7 @@ impl Brake {
         if let Some(hold) = &mut self.hold {
             hold.note(now, count);
         }
+
         let unconfirmed = count.missing.len() - confirmed.len();
         // Sessions that are known to be lost say nothing about the others.
         let too_many = self.too_many(count.quiet - confirmed.len(), count.tasks - confirmed.len());
@@ -127,6 +128,7 @@ impl Brake {
                     && (is_mass_loss || hold.last_return.is_some_and(|at| now.since(at) < lease))
             }
         };
+
         if !should_hold {
             self.hold = None;
             self.lost.extend(std::iter::repeat_n(now, unconfirmed));
@@ -158,7 +160,10 @@ impl Brake {
         let trusts_callers = !hold.is_total || self.limits.consistency == Consistency::Affinity;
         for (session, entry) in &mut hold.missing {
             let before = entry.take();
-            *entry = verdicts.get(session).filter(|_| trusts_callers).map(|verdict| match before {
+            if !trusts_callers {
+                continue;
+            }
+            *entry = verdicts.get(session).map(|verdict| match before {
                 Some((same, since)) if same == *verdict => (same, since),
                 _ => (*verdict, now),
             });
@@ -170,7 +175,9 @@ impl Brake {
     fn known_lost(&self, now: Time, count: HeadCount<'_>) -> BTreeSet<SessionId> {
         let fails = |session: &SessionId| {
             let entry = self.hold.as_ref().and_then(|hold| hold.missing.get(session)).copied();
-            matches!(entry.flatten(), Some((CallerVerdict::Failing, since)) if now.since(since) >= self.limits.lease)
+            entry.flatten().is_some_and(|(verdict, since)| {
+                verdict == CallerVerdict::Failing && now.since(since) >= self.limits.lease
+            })
         };
         let known = |session: &&SessionId| count.declared_lost.contains(session) || fails(session);
         count.missing.iter().filter(known).copied().collect()

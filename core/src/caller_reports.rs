@@ -285,6 +285,7 @@ impl CallerReports {
         if slices > SLICES_MAX {
             return Err(CallerLimitError::Slices);
         }
+
         self.slices = slices;
         let known = self.callers.remove(&report.caller);
         let mut sum = known.map(|known| known.since_round).unwrap_or_default();
@@ -312,6 +313,7 @@ impl CallerReports {
         for report in table.newest() {
             totals.misrouting.extend(report.misrouting.iter().map(|it| (*it, report.session)));
         }
+
         let mut corrections = LoadCorrections::default();
         if !reports.is_empty() {
             let sums = OfferedSums::of(assignment, reports.iter());
@@ -342,6 +344,7 @@ impl CallerReports {
                 }
             }
         }
+
         // The remaining tasks can only be compared with each other.
         corrections.other_units = find_unit_mismatches(table.newest());
         corrections.other_units.retain(|session, _| !corrections.suspects.contains(session));
@@ -386,6 +389,7 @@ impl CallerReports {
                 *failed += requests(part.failed, report.window);
             }
         }
+
         let significant = sent.into_iter().filter(|(_, (all, _))| *all >= SIGNIFICANT_REQUESTS);
         significant
             .map(|(session, (all, failed))| {

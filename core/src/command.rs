@@ -318,7 +318,7 @@ impl fmt::Display for Command {
             }
             Self::HandOff { job, steps } => {
                 write!(f, "advance {} hand-offs of {job}", steps.len())?;
-                steps.first().map_or(Ok(()), |(id, act)| write!(f, ", such as {id}: {act}"))
+                steps.first().map_or(Ok(()), |(id, step)| write!(f, ", such as {id}: {step}"))
             }
             Self::EndHoldOff { incarnation } => {
                 write!(f, "end the hold-off after restore {incarnation}")

@@ -101,6 +101,7 @@ impl Delta {
         if let Some(at) = out_of_order(self.slices.iter().map(|(slice, _)| *slice)) {
             return Err(DeltaError::Order(at));
         }
+
         let mut tasks = old.tasks.clone();
         for change in &self.tasks {
             match change {
@@ -111,6 +112,7 @@ impl Delta {
         let job = old.job.clone();
         let slices = old.slices.patched(&self.slices);
         let new = Assignment { job, generation: self.to, tasks, slices, spill: self.spill };
+
         // Any slice may name a task that is gone. Other faults show in a changed slice, or in the
         // one after it.
         let is_one_gone = self.tasks.iter().any(|change| matches!(change, TaskChange::Gone(_)));

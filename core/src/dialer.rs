@@ -124,7 +124,9 @@ impl<A: Clone + PartialEq> Dialer<A> {
 
     /// Returns an attempt at the leader itself, if this process has given up on it.
     pub fn return_attempt(&self) -> Option<Attempt<A>> {
-        let (_, address) = self.leader.as_ref().filter(|_| self.unreached_leader.is_some())?;
+        let (Some(_unreached), Some((_, address))) = (self.unreached_leader, &self.leader) else {
+            return None;
+        };
         Some(Attempt { assigners: vec![address.clone()], unreached_leader: None })
     }
 

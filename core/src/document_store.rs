@@ -141,6 +141,7 @@ impl DocumentStore {
             (Some(newest), text) if newest.text == *text => return Ok((self.clone(), version)),
             _ => {}
         }
+
         let mut store = self.clone();
         store.version = self.version.next();
         let DocumentEdit { name, text, why, set_at_ms, .. } = edit;
@@ -150,6 +151,7 @@ impl DocumentStore {
         if versions.len() > DOCUMENT_VERSIONS_MAX {
             versions.remove(0);
         }
+
         store.limit_names()?;
         store.limit_bytes()?;
         let has_versions = |versions: &Vec<_>| !versions.is_empty();
@@ -181,6 +183,7 @@ impl DocumentStore {
         if bytes <= DOCUMENTS_MAX_BYTES {
             return Ok(());
         }
+
         let earlier = self.histories.values().filter_map(|versions| versions.split_last());
         let mut earlier: Vec<(Generation, usize)> = earlier
             .flat_map(|(_, earlier)| earlier)
@@ -198,6 +201,7 @@ impl DocumentStore {
         if bytes > DOCUMENTS_MAX_BYTES {
             return Err(DocumentError::Full);
         }
+
         for versions in self.histories.values_mut() {
             let newest = versions.len() - 1;
             let old = versions[..newest].partition_point(|version| version.revision < first_kept);

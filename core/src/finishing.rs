@@ -73,6 +73,7 @@ pub enum Demand {
 /// An owner's work, and the keys on which it is finishing that work.
 #[derive(Clone, Debug)]
 pub struct Finisher {
+    /// The time limit for finishing the work on a slice.
     within: Duration,
     may_divide: bool,
     is_draining: bool,
@@ -83,11 +84,13 @@ pub struct Finisher {
     /// The pending calls that store keys. Their keys stay closed even if their hand-off ends.
     stores: BTreeMap<StoreId, (Generation, Vec<Slice>)>,
     last_store: StoreId,
+    /// The sealed ranges, each with the generation of its hand-off.
     sealed: Vec<(Slice, Generation)>,
     /// The time of the next attempt that may close sockets, while the store fails.
     next_trial: Option<Time>,
     /// The ranges that take no work, in order. This is derived from the rest.
     closed: Vec<ClosedRange>,
+    /// Whether `closed` has changed since the last tick.
     has_new_demands: bool,
 }
 
@@ -140,7 +143,7 @@ impl Finisher {
             && self.work.lasting(&self.pieces[index].ranges).next().is_none()
             && self.try_close(now, index)
         {
-            self.find_closed();
+            self.update_closed_ranges();
         }
         self.closed_range(id.key).is_some()
     }
@@ -216,6 +219,7 @@ impl Finisher {
         staying.retain(|it| piece.ranges.iter().any(|range| range.contains(it.key)));
         staying.sort_by_key(|it| it.key);
         staying.dedup_by_key(|it| it.key);
+
         let failed = staying.iter().filter(|it| it.reason == StayReason::Unstored).count();
         if failed > 0 {
             self.next_trial.get_or_insert(now + TRIAL_EVERY);
@@ -223,6 +227,7 @@ impl Finisher {
             // Other pieces may have no state, so their success says nothing about the store.
             self.next_trial = None;
         }
+
         let keys: Vec<SliceKey> = staying.iter().map(|it| it.key).collect();
         piece.staying = staying;
         if failed <= FAILED_KEYS_MAX && self.split_off(index, &keys, |key| key.back_off(now)) {
@@ -249,12 +254,14 @@ impl Finisher {
         // The steps add pieces.
         let mut index = 0;
         while index < self.pieces.len() {
-            while !self.pieces[index].ranges.is_empty() && self.step(now, index, out) {}
+            while !self.pieces[index].ranges.is_empty() && self.advance_piece(now, index, out) {}
             index += 1;
         }
         self.pieces.retain(|piece| !piece.ranges.is_empty());
-        self.next_trial.take_if(|_| self.pieces.is_empty());
-        self.find_closed();
+        if self.pieces.is_empty() {
+            self.next_trial = None;
+        }
+        self.update_closed_ranges();
         std::mem::take(&mut self.has_new_demands)
     }
 
@@ -292,7 +299,7 @@ impl Finisher {
     }
 
     /// Takes the next step of a piece. Returns false if the piece has to wait.
-    fn step(&mut self, now: Time, index: usize, out: &mut Vec<FinishAction>) -> bool {
+    fn advance_piece(&mut self, now: Time, index: usize, out: &mut Vec<FinishAction>) -> bool {
         let piece = &self.pieces[index];
         let is_late = piece.limit.min(self.deadline.unwrap_or(piece.limit)) <= now;
         let must_go = self.is_draining || self.deadline.is_some();
@@ -335,8 +342,8 @@ impl Finisher {
         if awaits_trial || !piece.is_backoff_over(now, has_sockets) || !self.may_close(piece) {
             return false;
         }
-        if has_sockets {
-            self.next_trial = self.next_trial.map(|_| now + TRIAL_EVERY);
+        if has_sockets && self.next_trial.is_some() {
+            self.next_trial = Some(now + TRIAL_EVERY);
         }
         let piece = &mut self.pieces[index];
         piece.had_sockets |= has_sockets;
@@ -440,7 +447,7 @@ impl Finisher {
         // The store of an earlier hand-off may still run.
         let is_apart =
             |(_, ranges): &(_, Vec<Slice>)| intersection(ranges, &piece.ranges).is_empty();
-        self.pieces.iter().filter(counts_to_limit).nth(max_closed - 1).is_none()
+        self.pieces.iter().filter(counts_to_limit).take(max_closed).count() < max_closed
             && self.stores.values().all(is_apart)
     }
 
@@ -451,7 +458,7 @@ impl Finisher {
         out.push(FinishAction::Seal(piece.began, ranges));
     }
 
-    fn find_closed(&mut self) {
+    fn update_closed_ranges(&mut self) {
         let mut closed = Vec::new();
         for piece in &self.pieces {
             let demand = match piece.stage {

@@ -80,8 +80,36 @@ impl Forecast {
         if let Cow::Owned(estimate) = self.estimate_of(assignment) {
             self.estimate = estimate;
         }
-        let smoothing = self.smoothing;
         let window = table.window();
+        let tasks = self.update_estimates(assignment, table);
+        self.hot = self.updated_hot_keys(table, window);
+
+        let errors = RoundErrors::of(&tasks);
+        self.tasks = tasks;
+        // Without measurements there was no forecast to compare with.
+        if self.has_measurements {
+            self.history.note_deviation(errors.deviation);
+        }
+        self.has_measurements = self.has_measurements || has_load(&self.estimate);
+
+        let measurements = self.mean_sample_size();
+        // An early round may have no reports. That makes the estimates no more certain.
+        if !window.is_zero() {
+            self.error = self.uncertainty(assignment, window, measurements);
+            let seconds = window.as_secs_f64() * measurements;
+            self.min_significant_load =
+                Load::from_milli((SIGNIFICANT_REQUESTS * 1_000.0 / seconds).ceil() as u64);
+        }
+        self.history.note_surprise(errors.surprise);
+    }
+
+    /// Blends the measurement of each slice into its estimate. Returns the sums for each task.
+    fn update_estimates(
+        &mut self,
+        assignment: &Assignment,
+        table: &LoadTable,
+    ) -> PerSession<Option<TaskLoads>> {
+        let smoothing = self.smoothing;
         let threshold = smoothing.change_threshold(assignment.slices.count());
         let mut tasks = assignment.per_task::<Option<TaskLoads>>();
         let mut measurements = table.measurements(assignment).into_iter();
@@ -100,39 +128,24 @@ impl Forecast {
                 sum += measured;
                 max_window = max_window.max(window);
             }
+
             if !max_window.is_zero() {
                 let min_load = lower_bound(sum, max_window);
                 let usual = smoothing.drift(estimate.usual, min_load);
-                *estimate = match self.has_measurements {
-                    true => {
-                        Estimate { usual, ..smoothing.blend(*estimate, sum, max_window, threshold) }
-                    }
-                    false => Estimate::new(sum, min_load, 1),
+                *estimate = if self.has_measurements {
+                    Estimate { usual, ..smoothing.blend(*estimate, sum, max_window, threshold) }
+                } else {
+                    Estimate::new(sum, min_load, 1)
                 };
             }
+
             for replica in replicas {
                 if let Some(Some(task)) = tasks.get_mut(replica.session) {
                     task.forecast += estimate.load().each_of(replicas.len());
                 }
             }
         }
-        self.hot = self.updated_hot_keys(table, window);
-        let errors = RoundErrors::of(&tasks);
-        self.tasks = tasks;
-        // Without measurements there was no forecast to compare with.
-        if self.has_measurements {
-            self.history.note_deviation(errors.deviation);
-        }
-        self.has_measurements = self.has_measurements || has_load(&self.estimate);
-        let measurements = self.mean_sample_size();
-        // An early round may have no reports. That makes the estimates no more certain.
-        if !window.is_zero() {
-            self.error = self.uncertainty(assignment, window, measurements);
-            let seconds = window.as_secs_f64() * measurements;
-            self.min_significant_load =
-                Load::from_milli((SIGNIFICANT_REQUESTS * 1_000.0 / seconds).ceil() as u64);
-        }
-        self.history.note_surprise(errors.surprise);
+        tasks
     }
 
     /// Returns the typical error of a task's estimated load. It is the counting noise after
@@ -175,6 +188,7 @@ impl Forecast {
         let is_significant =
             |hot: &HotKey| hot.load.milli() as f64 * seconds >= HOT_REQUESTS_MIN * 1_000.0;
         let reported: Vec<HotKey> = table.hot_keys().into_iter().filter(is_significant).collect();
+
         let faded = self.hot.iter().filter(|hot| find(&reported, hot).is_none());
         let faded = faded.map(|hot| HotKey { load: hot.load.share(1, 2), ..*hot });
         let smoothed = reported.iter().map(|hot| match find(&self.hot, hot) {
@@ -188,6 +202,7 @@ impl Forecast {
             }
             None => *hot,
         });
+
         let mut hot: Vec<HotKey> =
             smoothed.chain(faded).filter(|hot| hot.load > Load::ZERO).collect();
         hot.sort_unstable();

@@ -25,7 +25,8 @@ use crate::time::Time;
 /// How long a task may be away: enough to restart its machine. Later its data is of little use.
 const RETENTION: Duration = Duration::from_secs(3_600);
 
-/// The same without `return_slices`. By then the other tasks have filled their caches.
+/// How long a task may be away in a job without `return_slices`. By then the other tasks have
+/// filled their caches.
 const RECOVERY_RETENTION: Duration = Duration::from_secs(90);
 
 /// The slices that tasks had before they left.
@@ -82,6 +83,7 @@ impl FormerSlices {
         let before = std::mem::replace(&mut self.before, Arc::clone(after));
         let retention = if job.spec.return_slices { RETENTION } else { RECOVERY_RETENTION };
         self.departures.retain(|_, departure| now.since(departure.left_at) < retention);
+
         for task in before.serving_tasks() {
             let phase = after.tasks.get(&task.session).map(|task| task.phase);
             if phase == Some(TaskPhase::Serving) || self.evicted.remove(&task.session) {
@@ -96,6 +98,7 @@ impl FormerSlices {
                 self.departures.insert(task.info.name.clone(), departure);
             }
         }
+
         let returns =
             |task: &Task| job.spec.return_slices || task.info.labels.contains_key(RECOVERED.0);
         for task in
@@ -138,21 +141,21 @@ impl FormerSlices {
             let departure = self.departures.get(&task.info.name);
             let Some(departure) = departure.filter(|it| it.has_just_ended(now)) else { continue };
             for (former, since) in &departure.slices {
-                let steps = self.steps(
+                let moves = self.moves_back(
                     assignment,
                     *former,
                     Replica { session: task.session, since: *since },
                 );
-                due.extend(steps.map(|step| (*since, step)));
+                due.extend(moves.map(|slice_move| (*since, slice_move)));
             }
         }
         due.sort_by_key(|(since, _)| *since);
-        due.into_iter().map(|(_, step)| step).collect()
+        due.into_iter().map(|(_, slice_move)| slice_move).collect()
     }
 
     /// Returns the moves that give a range back. Each replaces the task that was the last to get
     /// the keys.
-    fn steps(
+    fn moves_back(
         &self,
         assignment: &Assignment,
         range: Slice,

@@ -83,7 +83,7 @@ impl HandOffTracker {
             let assigned = assignment.slices.value_at(index);
             let Some(transit) = assigned.transit.as_deref().copied() else { continue };
             let slice = assignment.slices.slice_at(index);
-            let consent = consent_within(assignment, &transit).filter(|_| allows_consent);
+            let consent = if allows_consent { consent_within(assignment, &transit) } else { None };
             let deadline = match transit.step {
                 HandOffPhase::Preparing => now + prepare_timeout,
                 HandOffPhase::Finishing => finishing_deadline(&old, transit.id)
@@ -109,6 +109,7 @@ impl HandOffTracker {
                 due: None,
                 cuts,
             };
+
             let known = old.remove(&transit.id);
             let mut hand_off =
                 known.filter(|it| (it.slice, it.transit) == (slice, transit)).unwrap_or(new);
@@ -120,11 +121,21 @@ impl HandOffTracker {
             }
             self.hand_offs.insert(transit.id, hand_off);
         }
+
+        self.schedule_next_step();
+        self.forget_applied_steps();
+    }
+
+    /// Counts the hand-offs that each batch waits for, and finds the time of the next proposal.
+    fn schedule_next_step(&mut self) {
         self.pending_in_batch.clear();
         for hand_off in self.hand_offs.values().filter(|hand_off| hand_off.due.is_none()) {
             *self.pending_in_batch.entry(hand_off.batch_until).or_default() += 1;
         }
         self.next_step = self.hand_offs.values().map(|hand_off| self.propose_at(hand_off)).min();
+    }
+
+    fn forget_applied_steps(&mut self) {
         let Self { hand_offs, proposed, .. } = self;
         // A step that was applied has changed its hand-off.
         proposed
@@ -231,8 +242,9 @@ impl HandOffTracker {
             let step = step
                 .map(|step| if is_away(hand_off.transit.to) { HandOffStep::Abort } else { step });
             let divides = matches!(step, Some(HandOffStep::Divide { .. }));
-            let cuts = hand_off.cuts.iter().filter(move |_| divides);
-            let steps = step.into_iter().chain(cuts.map(|at| HandOffStep::Divide { at: *at }));
+            let cuts: &[SliceKey] = if divides { &hand_off.cuts } else { &[] };
+            let steps =
+                step.into_iter().chain(cuts.iter().map(|at| HandOffStep::Divide { at: *at }));
             steps.map(|step| (*id, step))
         });
         self.proposed = due.take(STEPS_MAX).collect();

@@ -276,9 +276,9 @@ impl FromStr for KeySource {
         let (source, rest) =
             text.split_once(':').ok_or_else(|| KeySourceError::Source(short(text)))?;
         let name = |source_kind, well_formed: fn(u8) -> bool| {
-            let good =
+            let is_valid =
                 (1..=SOURCE_NAME_MAX_BYTES).contains(&rest.len()) && rest.bytes().all(well_formed);
-            if good {
+            if is_valid {
                 Ok(rest)
             } else {
                 Err(KeySourceError::Name { source_kind, name: short(rest) })

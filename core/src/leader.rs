@@ -211,7 +211,7 @@ impl Leader {
     pub fn balance_now(&mut self, now: Time, job: &JobName) {
         self.with_job(job, |leader| {
             leader.rounds.bring_forward(now);
-            leader.rounds.spike_wait_rounds = 0;
+            leader.rounds.end_spike_wait();
         });
     }
 

@@ -206,12 +206,14 @@ impl Liveness {
             let missing: Vec<SessionId> = self.sessions_where(is_due).collect();
             self.mark(missing.iter(), ConnectionState::Missing);
         }
+
         let missing: BTreeSet<SessionId> =
             self.sessions_where(|health| health.connection == ConnectionState::Missing).collect();
         if missing.is_empty() && self.brake.hold.is_none() {
             self.last_judged = None;
             return Vec::new();
         }
+
         let quiet = self.sessions_where(|health| self.is_quiet(health, now)).count();
         // Sessions reported as lost no longer count.
         let tasks =

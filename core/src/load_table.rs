@@ -71,6 +71,14 @@ pub struct OfferedLoad {
 /// For how long a load was measured, and the load.
 pub(crate) type Measurement = (Duration, Load);
 
+/// A replica whose load is to be found in the reports of its task.
+struct ReplicaLookup {
+    /// The position among all replicas of the assignment.
+    index: usize,
+    slice: Slice,
+    since: Generation,
+}
+
 /// How many reports of a task to keep between rounds. A round is about twice as long as a reporting
 /// period, so this many exist only after a failed round.
 const REPORTS_MAX: usize = 16;
@@ -100,28 +108,32 @@ impl LoadTable {
         // would miss the cache.
         let empty_list =
             |report: &Report| (report.session, Vec::with_capacity(report.slices.len()));
-        let mut lookups: PerSession<Vec<(usize, Slice, Generation)>> =
-            self.newest().map(empty_list).collect();
+        let mut lookups: PerSession<Vec<ReplicaLookup>> = self.newest().map(empty_list).collect();
         let mut served = Vec::with_capacity(assignment.slices.count());
         for (slice, assigned) in assignment.slices.iter() {
             for replica in assigned.replicas.as_slice() {
                 if let Some(lookups) = lookups.get_mut(replica.session) {
-                    lookups.push((served.len(), slice, replica.since));
+                    lookups.push(ReplicaLookup {
+                        index: served.len(),
+                        slice,
+                        since: replica.since,
+                    });
                 }
                 served.push(None);
             }
         }
+
         for ((session, lookups), reports) in lookups.iter().zip(self.reports.values()) {
             let scale = self.corrections.other_units.get(&session);
             let scaled = |(window, load)| (window, scale.map_or(load, |scale| scale.apply(load)));
-            for &(index, slice, since) in lookups {
+            for &ReplicaLookup { index, slice, since } in lookups {
                 served[index] = mean_load(reports, since, slice).map(scaled);
             }
         }
         served
     }
 
-    /// Returns the load of each slice of an assignment, in order, after the corrections by callers.
+    /// Returns the load of each replica of each slice, in order, after the corrections by callers.
     pub(crate) fn measurements(&self, assignment: &Assignment) -> Vec<Option<Measurement>> {
         let mut served = self.served(assignment);
         let LoadCorrections { offered, suspects, silent, .. } = &self.corrections;
@@ -148,12 +160,14 @@ impl LoadTable {
         offered: Option<&OfferedLoad>,
         served: Option<Measurement>,
     ) -> Option<Measurement> {
-        let suspect = self.corrections.suspects.contains(&session);
-        let silent = self.corrections.silent.contains(&session);
-        let Some(offered) = offered else { return served.filter(|_| !suspect && !silent) };
+        let is_suspect = self.corrections.suspects.contains(&session);
+        let is_silent = self.corrections.silent.contains(&session);
+        let Some(offered) = offered else {
+            return if is_suspect || is_silent { None } else { served };
+        };
         match served {
-            Some((window, load)) if suspect => Some((window, load.min(offered.per_replica))),
-            _ if silent => Some((offered.window, offered.per_replica)),
+            Some((window, load)) if is_suspect => Some((window, load.min(offered.per_replica))),
+            _ if is_silent => Some((offered.window, offered.per_replica)),
             Some((window, load)) if !offered.is_beyond(load, window) => Some((window, load)),
             // Callers report only their hottest slices. A missing one says nothing.
             None if offered.per_replica == Load::ZERO => None,

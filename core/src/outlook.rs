@@ -74,9 +74,12 @@ impl Outlook {
         if let Some(hold) = next.hold {
             return Self::Held(hold);
         }
-        Self::by_metric(assigned, round, &preview).unwrap_or_else(|| match round.distrusts_load() {
-            true => Self::TooFewRequests,
-            false => Self::by_load(assigned, &preview),
+        Self::by_metric(assigned, round, &preview).unwrap_or_else(|| {
+            if round.distrusts_load() {
+                Self::TooFewRequests
+            } else {
+                Self::by_load(assigned, &preview)
+            }
         })
     }
 
@@ -114,9 +117,10 @@ impl Outlook {
             return Self::NewExcess(pressure);
         }
         let share = assigned.load.share(1, replicas.len() as u128).max(Load::from_milli(1));
-        match preview.budget_left < share {
-            true => Self::BudgetSpent(pressure),
-            false => Self::NoRoom(pressure),
+        if preview.budget_left < share {
+            Self::BudgetSpent(pressure)
+        } else {
+            Self::NoRoom(pressure)
         }
     }
 

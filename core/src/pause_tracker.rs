@@ -46,6 +46,7 @@ struct TrackedPause {
 
 #[derive(Clone, Debug)]
 struct KnownProxy {
+    /// When the proxy counts as gone, unless it reports again.
     until: Time,
     report: PauseReport,
 }
@@ -158,7 +159,7 @@ impl PauseTracker {
         if report.counts.len() > PAUSES_MAX {
             return Err(PauseReportError::Many(report.counts.len()));
         }
-        self.forget(now);
+        self.forget_silent_proxies(now);
         if self.proxies.len() >= CALLERS_MAX && !self.proxies.contains_key(&proxy) {
             return Err(PauseReportError::Proxies);
         }
@@ -168,11 +169,11 @@ impl PauseTracker {
 
     /// Returns the progress of a pause.
     pub fn progress(&mut self, now: Time, id: PauseId) -> Option<PauseProgress> {
-        self.forget(now);
+        self.forget_silent_proxies(now);
         let known = self.known.get(&id)?;
         let in_force = |proxy: &KnownProxy| {
             let count = proxy.report.counts.get(&id).copied();
-            count.filter(|_| proxy.report.version >= known.version)
+            if proxy.report.version >= known.version { count } else { None }
         };
         let counts: Vec<PauseCounts> = self.proxies.values().filter_map(in_force).collect();
         let add = |sum: PauseCounts, count: &PauseCounts| PauseCounts {
@@ -188,7 +189,7 @@ impl PauseTracker {
         })
     }
 
-    fn forget(&mut self, now: Time) {
+    fn forget_silent_proxies(&mut self, now: Time) {
         self.proxies.retain(|_, proxy| now < proxy.until);
     }
 }

@@ -147,13 +147,14 @@ impl PerformanceMonitor {
             return false;
         }
         // Weights recover by the clock, so a quiet job's long periods count several times.
-        let steps = now.since(self.period_began).min(PERIOD_MAX).div_duration_f64(PERIOD);
+        let elapsed_periods = now.since(self.period_began).min(PERIOD_MAX).div_duration_f64(PERIOD);
         let readings = self.end_period(now, job, tasks_name_costs);
         if !has_weights(job) || job.frozen {
             return false;
         }
+
         let before = self.weights();
-        self.ejection.judge(&readings, steps);
+        self.ejection.judge(&readings, elapsed_periods);
         // The way to another region takes time, so only the tasks of one region are peers.
         let mut regions: BTreeMap<_, Vec<&Reading>> = BTreeMap::new();
         for reading in &readings {
@@ -163,7 +164,8 @@ impl PerformanceMonitor {
         for readings in regions.values() {
             let peers = Peers::of(readings);
             for reading in readings {
-                self.tasks.entry(reading.task).or_default().slowness.update(reading, &peers, steps);
+                let record = self.tasks.entry(reading.task).or_default();
+                record.slowness.update(reading, &peers, elapsed_periods);
             }
         }
         before != self.weights()
@@ -187,6 +189,7 @@ impl PerformanceMonitor {
         self.period_began = now;
         self.generations.push_back(assignment.generation);
         let settled = self.generations.pop_front().expect("one was just added");
+
         let mut readings = Vec::new();
         for task in assignment.tasks.values() {
             let record = self.tasks.entry(task.session).or_default();
@@ -198,6 +201,7 @@ impl PerformanceMonitor {
                 } else {
                     caller_sample
                 };
+
             // No other task can show whether these keys or their task are at fault.
             let pins = job.pins.iter().map(|pin| (&pin.task, pin.slice));
             let fixed = pins.chain(job.quarantines.iter().map(|keys| (&keys.task, keys.slice)));

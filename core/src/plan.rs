@@ -119,31 +119,31 @@ pub const fn never_hands_over(_: &Move, _: &SliceAssignment) -> bool {
 }
 
 impl Edit {
-    /// Applies the edit to `slices`, as of generation `now`. Returns the changed range.
+    /// Applies the edit to `slices`, as of `generation`. Returns the changed range.
     pub fn apply(
         &self,
         slices: &mut SliceMap<SliceAssignment>,
-        now: Generation,
+        generation: Generation,
         hands_over: BeginsHandOff<'_>,
     ) -> Result<Slice, EditError> {
         let mut touched = Vec::new();
-        apply_group(std::slice::from_ref(self), slices, now, hands_over, &mut touched)?;
+        apply_group(std::slice::from_ref(self), slices, generation, hands_over, &mut touched)?;
         Ok(touched[0])
     }
 }
 
-/// Applies edits in order, as of generation `now`. Returns the new slices and the changed range of
+/// Applies edits in order, as of `generation`. Returns the new slices and the changed range of
 /// each edit.
 pub fn apply(
     edits: &[Edit],
     slices: &SliceMap<SliceAssignment>,
-    now: Generation,
+    generation: Generation,
     hands_over: BeginsHandOff<'_>,
 ) -> Result<(SliceMap<SliceAssignment>, Vec<Slice>), EditError> {
     let mut slices = slices.clone();
     let mut touched = Vec::with_capacity(edits.len());
     for group in edits.chunk_by(can_batch) {
-        apply_group(group, &mut slices, now, hands_over, &mut touched)?;
+        apply_group(group, &mut slices, generation, hands_over, &mut touched)?;
     }
     debug_assert_eq!(touched.len(), edits.len(), "each edit has its range");
     Ok((slices, touched))
@@ -164,7 +164,7 @@ fn can_batch(one: &Edit, next: &Edit) -> bool {
 fn apply_group(
     group: &[Edit],
     slices: &mut SliceMap<SliceAssignment>,
-    now: Generation,
+    generation: Generation,
     hands_over: BeginsHandOff<'_>,
     touched: &mut Vec<Slice>,
 ) -> Result<(), EditError> {
@@ -172,7 +172,7 @@ fn apply_group(
     let mut new: BTreeMap<SliceKey, (Slice, SliceAssignment)> = BTreeMap::new();
     for edit in group {
         touched.push(match *edit {
-            Edit::Move(step) => apply_move(slices, step, now, hands_over)?,
+            Edit::Move(slice_move) => apply_move(slices, slice_move, generation, hands_over)?,
             Edit::Merge(whole) => {
                 new.insert(whole.first(), (whole, merged(slices, whole)?));
                 whole
@@ -238,32 +238,40 @@ fn merged(slices: &SliceMap<SliceAssignment>, whole: Slice) -> Result<SliceAssig
 
 fn apply_move(
     slices: &mut SliceMap<SliceAssignment>,
-    step: Move,
-    now: Generation,
+    slice_move: Move,
+    generation: Generation,
     hands_over: BeginsHandOff<'_>,
 ) -> Result<Slice, EditError> {
-    let index = slices.index_of(step.slice.first());
-    if slices.slice_at(index) != step.slice {
-        return Err(EditError::NoSuchSlice(step.slice));
+    let index = slices.index_of(slice_move.slice.first());
+    if slices.slice_at(index) != slice_move.slice {
+        return Err(EditError::NoSuchSlice(slice_move.slice));
     }
     let assigned = slices.value_at_mut(index);
-    check_not_moving(step.slice, assigned)?;
-    if assigned.replicas.is_exclusive() && step.from.is_some() && step.to.is_none() {
-        return Err(EditError::Owned(step.slice));
+    check_not_moving(slice_move.slice, assigned)?;
+    if assigned.replicas.is_exclusive() && slice_move.from.is_some() && slice_move.to.is_none() {
+        return Err(EditError::Owned(slice_move.slice));
     }
-    let new_replica = step.to.map(|session| Replica { session, since: now });
-    let moved = assigned.replicas.moved(step.from, new_replica);
-    let is_no_op = (step.from, step.to) == (None, None);
-    let moved = moved.filter(|_| !is_no_op).ok_or(EditError::Replicas(step.slice))?;
-    match step.to {
-        Some(to) if hands_over(&step, assigned) => {
-            let id = HandOffId { began: now, first: step.slice.first() };
-            let transit = Transit { id, from: step.from, to, step: HandOffPhase::Preparing };
+
+    let new_replica = slice_move.to.map(|session| Replica { session, since: generation });
+    let moved = assigned.replicas.moved(slice_move.from, new_replica);
+    let is_no_op = (slice_move.from, slice_move.to) == (None, None);
+    if is_no_op {
+        return Err(EditError::Replicas(slice_move.slice));
+    }
+    let moved = moved.ok_or(EditError::Replicas(slice_move.slice))?;
+
+    match slice_move.to {
+        Some(to) if hands_over(&slice_move, assigned) => {
+            let id = HandOffId { began: generation, first: slice_move.slice.first() };
+            let transit = Transit { id, from: slice_move.from, to, step: HandOffPhase::Preparing };
             assigned.transit = Some(Arc::new(transit));
         }
-        _ => (assigned.replicas, assigned.token) = (moved, now),
+        _ => {
+            assigned.replicas = moved;
+            assigned.token = generation;
+        }
     }
-    Ok(step.slice)
+    Ok(slice_move.slice)
 }
 
 /// The balancer's decisions in one round.
@@ -286,14 +294,17 @@ pub struct Plan {
 impl Plan {
     /// Iterates over the moves.
     pub fn moves(&self) -> impl Iterator<Item = &Move> {
-        self.edits
-            .iter()
-            .filter_map(|edit| if let Edit::Move(step) = edit { Some(step) } else { None })
+        self.edits.iter().filter_map(|edit| {
+            if let Edit::Move(slice_move) = edit { Some(slice_move) } else { None }
+        })
     }
 
     /// Returns the total load that tasks begin to serve.
     pub fn moved(&self) -> Load {
-        self.moves().filter(|step| step.to.is_some()).map(|step| step.load).sum()
+        self.moves()
+            .filter(|slice_move| slice_move.to.is_some())
+            .map(|slice_move| slice_move.load)
+            .sum()
     }
 }
 

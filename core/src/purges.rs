@@ -55,7 +55,7 @@ pub enum PurgeError {
     TooMany,
 }
 
-/// The newest purges, oldest first.
+/// The newest purges, oldest first, each with the version of the document that brought it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PurgeLog(Vec<(u64, Purge)>);
 

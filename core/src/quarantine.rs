@@ -177,6 +177,7 @@ impl CrashHistory {
         let lifetime = self.lifetimes.entry(task.info.name.clone()).or_insert(new);
         lifetime.last_seen = at;
         let joined = lifetime.joined_at;
+
         let since = |generation: Generation| {
             let known = self.generations.range(generation..).next();
             match known {
@@ -259,6 +260,7 @@ impl CrashHistory {
             edges.insert(slice.first());
             edges.extend(slice.last().next());
         }
+
         let mut suspects: BTreeMap<Vec<usize>, (Vec<Duration>, Vec<Slice>)> = BTreeMap::new();
         let edges: Vec<_> = edges.into_iter().collect();
         for (at, first) in edges.iter().enumerate() {
@@ -309,6 +311,7 @@ impl CrashHistory {
         if names.len() < 2 || slices.len() > QUARANTINES_MAX || width(slices) * 2 > last_width {
             return false;
         }
+
         // The rate of crashes for other reasons.
         let others = (self.crashes.len() - crashes.len()) as f64;
         let observed_seconds = now.since(self.began).min(REMEMBERED).as_secs_f64().max(1.0);

@@ -186,8 +186,11 @@ impl Regions {
                 task = choice[(task.session.0 % choice.len() as u64) as usize];
             }
         }
-        let far = region(task).filter(|_| is_far(task));
-        let Some(far) = far else { return RegionRoute::Straight(task) };
+
+        if !is_far(task) {
+            return RegionRoute::Straight(task);
+        }
+        let Some(far) = region(task) else { return RegionRoute::Straight(task) };
         let known = self.gateways.iter().find(|known| known.region.as_str() == far);
         known.map_or(RegionRoute::Straight(task), |known| RegionRoute::Gateway(&known.region))
     }

@@ -27,10 +27,10 @@ pub use crate::replica_choice::outliers::{
 /// The task label with the zone.
 const ZONE: &str = "zone";
 
-/// A near replica is overloaded if its load is more than this many times that of a farther one,
+/// A near replica is overloaded if its load is more than this many times that of a farther one.
 const OVERLOAD_FACTOR: u64 = 2;
-/// and exceeds it by this many requests, in thousandths. A handful of requests is no load, and a
-/// request across zones costs about a millisecond.
+/// An overloaded replica also has this many more requests than the farther one, in thousandths. A
+/// handful of requests is no load, and a request across zones costs about a millisecond.
 const OVERLOAD_MARGIN: u64 = 4_000;
 
 /// How often to update the estimate of other callers' requests.

@@ -65,9 +65,10 @@ impl HotKey {
 
     /// Returns its range of the key space.
     pub fn slice(&self) -> Slice {
-        match self.is_group {
-            true => Slice::group_around(self.key),
-            false => Slice::new(self.key, self.key).expect("one key is a range"),
+        if self.is_group {
+            Slice::group_around(self.key)
+        } else {
+            Slice::new(self.key, self.key).expect("one key is a range")
         }
     }
 
@@ -283,8 +284,8 @@ impl Deref for CheckedReport {
 
 /// Checks the length of a window.
 pub(crate) fn check_window(window: Duration) -> Result<(), ReportError> {
-    let good = (Duration::from_millis(1)..=Duration::from_secs(3_600)).contains(&window);
-    if good { Ok(()) } else { Err(ReportError::Window(window)) }
+    let is_valid = (Duration::from_millis(1)..=Duration::from_secs(3_600)).contains(&window);
+    if is_valid { Ok(()) } else { Err(ReportError::Window(window)) }
 }
 
 /// Checks the number and the order of hot keys.

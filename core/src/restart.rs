@@ -150,12 +150,14 @@ impl Restarts {
         if let Some(until) = self.permits.unknown_until() {
             return Err(RestartDenied::Unknown(until.since(now)));
         }
+
         let others = self.other_unavailable_tasks(job, task, &is_connected);
         let tasks = job.assignment.tasks.len() + self.absences.tasks().len();
         let limit = job.spec.max_unavailable.of(tasks);
         if others.len() >= limit {
             return Err(RestartDenied::Others { limit, others: others.into_iter().collect() });
         }
+
         let stays_available = |session: SessionId| {
             let other = &job.assignment.tasks[&session];
             other.phase == TaskPhase::Serving
@@ -163,17 +165,18 @@ impl Restarts {
                 && is_connected(session)
                 && !self.permits.contains(&other.info.name)
         };
-        let replicated = job.spec.replicas.min > 1;
+        let is_replicated = job.spec.replicas.min > 1;
         let hands_off =
             job.spec.consistency == Consistency::Exclusive && job.spec.local_disks.is_none();
-        if (replicated || hands_off)
+        if (is_replicated || hands_off)
             && !job.assignment.tasks.keys().any(|other| stays_available(*other))
         {
             return Err(RestartDenied::Alone);
         }
-        if replicated && let Some(slice) = last_replica(job, task, stays_available) {
+        if is_replicated && let Some(slice) = last_replica(job, task, stays_available) {
             return Err(RestartDenied::LastReplica(slice));
         }
+
         if let Some(known) = self.known_tasks.get(task) {
             self.permits.grant(now, task.clone(), known.session);
         }

@@ -101,6 +101,7 @@ impl SavedPlan {
         if !changes.is_empty() {
             return Err(outdated(changes.join(", ")));
         }
+
         let base = job.assignment.generation;
         let version = job.version;
         let mut next = state.clone();
@@ -135,19 +136,20 @@ impl From<&Job> for Basis {
 
 impl Basis {
     /// Describes the differences to a later state of the job.
-    fn changes_to(&self, now: &Self) -> Vec<String> {
+    fn changes_to(&self, later: &Self) -> Vec<String> {
         let mut changes = Vec::new();
-        if self.version != now.version {
-            changes.push(format!("its spec is at version {}, not {}", now.version, self.version));
+        if self.version != later.version {
+            changes.push(format!("its spec is at version {}, not {}", later.version, self.version));
         }
+
         let names = |basis: &Self| -> BTreeSet<TaskName> {
             basis.tasks.values().map(|(name, _)| name.clone()).collect()
         };
         let before = names(self);
-        let after = names(now);
+        let after = names(later);
         changes.extend(after.difference(&before).map(|name| format!("task {name} has joined")));
         changes.extend(before.difference(&after).map(|name| format!("task {name} has left")));
-        for (session, (name, phase)) in &now.tasks {
+        for (session, (name, phase)) in &later.tasks {
             match self.tasks.get(session) {
                 None if before.contains(name) => changes.push(format!("task {name} has restarted")),
                 Some((_, old)) if old != phase => changes.push(match phase {
@@ -157,15 +159,16 @@ impl Basis {
                 _ => {}
             }
         }
-        match (self.frozen, now.frozen) {
+
+        match (self.frozen, later.frozen) {
             (false, true) => changes.push("it is frozen".to_owned()),
             (true, false) => changes.push("it is no longer frozen".to_owned()),
             _ => {}
         }
-        if self.pins != now.pins {
+        if self.pins != later.pins {
             changes.push("it has other pins".to_owned());
         }
-        if self.quarantines != now.quarantines {
+        if self.quarantines != later.quarantines {
             changes.push("it has other quarantines".to_owned());
         }
         changes
@@ -191,24 +194,27 @@ impl RebasedPlan {
             return Self { plan: Some(plan.clone()), ..Self::default() };
         }
         let mut edits = splits(plan, &job.assignment.slices);
-        let now = base.next();
-        let split = plan::apply(&edits, &job.assignment.slices, now, &plan::never_hands_over);
+        let generation = base.next();
+        let split =
+            plan::apply(&edits, &job.assignment.slices, generation, &plan::never_hands_over);
         let (mut slices, _) = split.expect("these slices can be split");
+
         let mut made = Vec::new();
         let mut left_out = Vec::new();
-        for step in plan.moves() {
-            let parts = slices.touching(step.slice);
+        for slice_move in plan.moves() {
+            let parts = slices.touching(slice_move.slice);
             let parts: Vec<(_, bool)> =
-                parts.map(|(part, assigned)| (part, is_done(step, assigned))).collect();
+                parts.map(|(part, assigned)| (part, is_done(slice_move, assigned))).collect();
             for (part, is_done) in parts {
-                let load = step.load.share(part.width(), step.slice.width());
-                let part = Move { slice: part, load: load.min(step.load), ..*step };
+                let load = slice_move.load.share(part.width(), slice_move.slice.width());
+                let part = Move { slice: part, load: load.min(slice_move.load), ..*slice_move };
                 // A slice in a hand-off cannot be split, so it may reach beyond the move.
-                let is_within = part.slice.overlap(step.slice) == Some(part.slice);
+                let is_within = part.slice.overlap(slice_move.slice) == Some(part.slice);
                 let edit = Edit::Move(part);
                 if is_done {
                     made.push(part);
-                } else if is_within && edit.apply(&mut slices, now, &plan::never_hands_over).is_ok()
+                } else if is_within
+                    && edit.apply(&mut slices, generation, &plan::never_hands_over).is_ok()
                 {
                     edits.push(edit);
                 } else {
@@ -216,6 +222,7 @@ impl RebasedPlan {
                 }
             }
         }
+
         let has_moves = edits.iter().any(|edit| matches!(edit, Edit::Move(_)));
         let plan = has_moves.then(|| Plan { base, edits, ..plan.clone() });
         Self { plan, made, left_out }
@@ -223,11 +230,11 @@ impl RebasedPlan {
 }
 
 /// Returns true if the task of a move serves the slice already, or is about to.
-fn is_done(step: &Move, assigned: &SliceAssignment) -> bool {
+fn is_done(slice_move: &Move, assigned: &SliceAssignment) -> bool {
     let settled = assigned.settled();
     let replicas = settled.as_ref().unwrap_or(&assigned.replicas);
     let serves = |session: Option<SessionId>| session.map(|it| replicas.of(it).is_some());
-    serves(step.to) != Some(false) && serves(step.from) != Some(true)
+    serves(slice_move.to) != Some(false) && serves(slice_move.from) != Some(true)
 }
 
 /// Returns the splits that give each move of a plan slices of its own.
@@ -240,8 +247,9 @@ fn splits(plan: &Plan, slices: &SliceMap<SliceAssignment>) -> Vec<Edit> {
             _ => None,
         })
         .collect();
-    let borders =
-        plan.moves().flat_map(|step| [Some(step.slice.first()), step.slice.last().next()]);
+    let borders = plan
+        .moves()
+        .flat_map(|slice_move| [Some(slice_move.slice.first()), slice_move.slice.last().next()]);
     let borders: BTreeSet<SliceKey> = borders.flatten().collect();
     let mut before = SliceKey::MIN;
     let mut edits = Vec::new();

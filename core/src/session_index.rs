@@ -57,12 +57,14 @@ pub(crate) struct PerSession<T> {
 impl<T> PerSession<T> {
     /// Returns the value of a session, if the session is in the set.
     pub(crate) fn get(&self, session: SessionId) -> Option<&T> {
-        Some(&self.values[self.index.find(session)? as usize].1)
+        let (_, value) = &self.values[self.index.find(session)? as usize];
+        Some(value)
     }
 
     /// Like `get`, but returns a mutable reference.
     pub(crate) fn get_mut(&mut self, session: SessionId) -> Option<&mut T> {
-        Some(&mut self.values[self.index.find(session)? as usize].1)
+        let (_, value) = &mut self.values[self.index.find(session)? as usize];
+        Some(value)
     }
 
     /// Iterates over all sessions in order.

@@ -129,10 +129,10 @@ pub fn difference(a: &[Slice], b: &[Slice]) -> Vec<Slice> {
     for slice in a {
         let mut rest = Some(*slice);
         for hole in intersection(&[*slice], b) {
-            let Some(now) = rest else { break };
-            let before = hole.first().previous().and_then(|end| Slice::new(now.first(), end));
+            let Some(remainder) = rest else { break };
+            let before = hole.first().previous().and_then(|end| Slice::new(remainder.first(), end));
             left.extend(before);
-            rest = hole.last().next().and_then(|start| Slice::new(start, now.last()));
+            rest = hole.last().next().and_then(|start| Slice::new(start, remainder.last()));
         }
         left.extend(rest);
     }

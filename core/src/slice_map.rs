@@ -54,24 +54,31 @@ impl<V> SliceMap<V> {
     /// Returns the slice at an index.
     pub fn slice_at(&self, index: usize) -> Slice {
         let last = self.runs.get(index + 1).and_then(|(next, _)| next.previous());
-        Slice::new(self.runs[index].0, last.unwrap_or(SliceKey::MAX))
+        Slice::new(self.first_key_at(index), last.unwrap_or(SliceKey::MAX))
             .expect("runs are strictly sorted")
+    }
+
+    fn first_key_at(&self, index: usize) -> SliceKey {
+        let (first, _) = &self.runs[index];
+        *first
     }
 
     /// Returns the value at an index.
     pub fn value_at(&self, index: usize) -> &V {
-        &self.runs[index].1
+        let (_, value) = &self.runs[index];
+        value
     }
 
     /// Returns the value at an index for changes.
     pub fn value_at_mut(&mut self, index: usize) -> &mut V {
-        &mut self.runs[index].1
+        let (_, value) = &mut self.runs[index];
+        value
     }
 
     /// Returns the slice that contains `key`, with its value.
     pub fn get(&self, key: SliceKey) -> (Slice, &V) {
         let index = self.index_of(key);
-        (self.slice_at(index), &self.runs[index].1)
+        (self.slice_at(index), self.value_at(index))
     }
 
     /// Iterates over all slices in order.
@@ -83,7 +90,7 @@ impl<V> SliceMap<V> {
     pub fn touching(&self, range: Slice) -> impl Iterator<Item = (Slice, &V)> {
         let first = self.index_of(range.first());
         let last = self.index_of(range.last());
-        (first..=last).map(|index| (self.slice_at(index), &self.runs[index].1))
+        (first..=last).map(|index| (self.slice_at(index), self.value_at(index)))
     }
 
     /// Starts to look up slices in ascending order.
@@ -129,8 +136,11 @@ impl<'a, V> SliceCursor<'a, V> {
         while runs.get(self.index + 1).is_some_and(|(next, _)| *next <= slice.first()) {
             self.index += 1;
         }
-        debug_assert!(runs[self.index].0 <= slice.first(), "slices are asked for in order");
-        (self.map.slice_at(self.index) == slice).then(|| &runs[self.index].1)
+        debug_assert!(
+            self.map.first_key_at(self.index) <= slice.first(),
+            "slices are asked for in order"
+        );
+        (self.map.slice_at(self.index) == slice).then(|| self.map.value_at(self.index))
     }
 }
 
@@ -143,15 +153,15 @@ impl<V: Clone> SliceMap<V> {
         // The remainder of the last slice continues after `slice`, unless another slice begins
         // there.
         let rest = next.filter(|next| self.runs.get(to).is_none_or(|(first, _)| first != next));
-        let rest = rest.map(|next| (next, self.runs[to - 1].1.clone()));
+        let rest = rest.map(|next| (next, self.value_at(to - 1).clone()));
         self.runs.splice(from..to, [(slice.first(), value)].into_iter().chain(rest));
     }
 
     /// Splits a slice so that one begins at `at`. Both parts keep the value.
     pub fn split(&mut self, at: SliceKey) {
         let index = self.index_of(at);
-        if self.runs[index].0 != at {
-            let value = self.runs[index].1.clone();
+        if self.first_key_at(index) != at {
+            let value = self.value_at(index).clone();
             self.runs.insert(index + 1, (at, value));
         }
     }
@@ -178,12 +188,12 @@ impl<V: Clone> SliceMap<V> {
         let mut runs = Vec::with_capacity(self.runs.len() + 2 * patches.len());
         let mut old = 0;
         for (index, (patch, value)) in patches.iter().enumerate() {
-            while old < self.runs.len() && self.runs[old].0 < patch.first() {
+            while old < self.runs.len() && self.first_key_at(old) < patch.first() {
                 runs.push(self.runs[old].clone());
                 old += 1;
             }
             runs.push((patch.first(), value.clone()));
-            while old < self.runs.len() && self.runs[old].0 <= patch.last() {
+            while old < self.runs.len() && self.first_key_at(old) <= patch.last() {
                 old += 1;
             }
             // The remainder of the last slice continues after the patch, unless another slice
@@ -192,7 +202,7 @@ impl<V: Clone> SliceMap<V> {
                 && self.runs.get(old).is_none_or(|(first, _)| *first != next)
                 && patches.get(index + 1).is_none_or(|(patch, _)| patch.first() != next)
             {
-                runs.push((next, self.runs[old - 1].1.clone()));
+                runs.push((next, self.value_at(old - 1).clone()));
             }
         }
         runs.extend_from_slice(&self.runs[old..]);

@@ -14,7 +14,8 @@ use crate::task::{SessionId, Task};
 /// The label by which a task asks proxies to close its sockets when their keys move. It is a label
 /// because assigners of earlier versions store labels, and lose fields that they do not know.
 pub const CLOSE_ON_MOVE: (&str, &str) = ("mandoline-on-move", "close");
-/// The label by which a task asks the same for its event streams that answer a GET.
+/// The label by which a task asks proxies to end its event streams when their keys move. It applies
+/// to streams that answer a GET.
 pub const END_STREAMS_ON_MOVE: (&str, &str) = ("mandoline-streams-on-move", "close");
 /// The most counts in one report, 150 KB on the wire. The largest counts are reported.
 pub const SOCKET_COUNTS_MAX: usize = 4_096;

@@ -256,11 +256,13 @@ impl SpillRouter {
         let halfway = (1.0 + self.cap) / 2.0;
         let draw = self.prng.random::<f64>();
         let request = |line: LoadLine| SpillRequest { line, cost, draw };
+
         let holder = self.less_loaded(holders);
         let is_full = self.is_above(holder, request(LoadLine::Holder(self.cap)));
         if !is_full && !self.is_above(holder, request(LoadLine::Holder(halfway))) {
             return self.send(holder, cost, false);
         }
+
         if let Some((task_index, since)) = self.memory.recall(key, now, self.round)
             && !holders.contains(&task_index)
             && self.may_take(task_index, holder)
@@ -274,6 +276,7 @@ impl SpillRouter {
                 return self.send(task_index, cost, true);
             }
         }
+
         if !is_full {
             return self.send(holder, cost, false);
         }
@@ -282,16 +285,17 @@ impl SpillRouter {
         {
             return self.send(other, cost, false);
         }
+
         // Tasks below the mean come first. A task filled to the cap would spill keys of its own.
         let lines = [LoadLine::Plain(1.0), LoadLine::Plain(halfway), LoadLine::Other(self.cap)];
         let below = |line| {
             self.first_in_key_order(key, holder, holders, |it| !self.is_above(it, request(line)))
         };
         let relief = || {
-            let is_needed = self.is_backed_up(holder);
-            is_needed.then(|| {
-                self.first_in_key_order(key, holder, holders, |it| !self.is_backed_up(it))
-            })?
+            if !self.is_backed_up(holder) {
+                return None;
+            }
+            self.first_in_key_order(key, holder, holders, |it| !self.is_backed_up(it))
         };
         match lines.into_iter().find_map(below).or_else(relief) {
             Some(task_index) => {

@@ -160,7 +160,10 @@ impl ClusterState {
         else {
             return None;
         };
-        let job = self.jobs.get(job).filter(|_| self.has(Feature::CancelledMoves))?;
+        if !self.has(Feature::CancelledMoves) {
+            return None;
+        }
+        let job = self.jobs.get(job)?;
         Some(Arc::clone(&job.assignment))
     }
 
@@ -206,10 +209,13 @@ impl ClusterState {
             }
             Command::ApplyJob { spec, if_version } => self.apply_job(spec, if_version, origin),
             Command::DeleteJob { job, force } => self.delete_job(&job, force),
-            Command::RemoveJob { job } => match self.job(&job)?.deleting {
-                true => Ok(self.remove_job(&job)),
-                false => Err(CommandError::JobStays(job)),
-            },
+            Command::RemoveJob { job } => {
+                if self.job(&job)?.deleting {
+                    Ok(self.remove_job(&job))
+                } else {
+                    Err(CommandError::JobStays(job))
+                }
+            }
             Command::Register { job, info, stopped } => {
                 self.register(&job, info, stopped, origin.as_ref())
             }
@@ -295,7 +301,9 @@ impl ClusterState {
         let id = PauseId(self.last_pause);
         debug_assert!(self.flags.pauses.keys().next_back() < Some(&id), "ids of pauses grow");
         let pause = Pause { id, order, phase: PausePhase::Holding };
-        self.change_flags(|pauses| drop(pauses.insert(id, pause)));
+        self.change_flags(|pauses| {
+            pauses.insert(id, pause);
+        });
         Ok(CommandReply::Pause(id).into())
     }
 
@@ -315,7 +323,9 @@ impl ClusterState {
         if !self.flags.pauses.contains_key(&id) {
             return Err(CommandError::NoSuchPause(id));
         }
-        self.change_flags(|pauses| drop(pauses.remove(&id)));
+        self.change_flags(|pauses| {
+            pauses.remove(&id);
+        });
         Ok(CommandReply::Done.into())
     }
 
@@ -373,6 +383,7 @@ impl ClusterState {
         if let Some(kind) = kind.filter(|kind| *kind != asked) {
             return Err(CommandError::Consistency { job: spec.name, kind, asked });
         }
+
         let gets_disks = |job: &Job| job.spec.local_disks.is_none() && spec.local_disks.is_some();
         if known.is_some_and(|job| gets_disks(job) && job.has_forgotten_owners()) {
             return Err(CommandError::DisksUnknown(spec.name));
@@ -382,13 +393,14 @@ impl ClusterState {
         if version == 0 && self.jobs.len() >= JOBS_MAX {
             return Err(CommandError::Limit { what: "jobs of a cluster", max: JOBS_MAX });
         }
+
         let first = Generation { incarnation: self.incarnation, number: self.last_deleted + 1 };
         let job =
             self.jobs.entry(spec.name.clone()).or_insert_with(|| Job::new(spec.clone(), first));
         job.set_spec(spec, origin);
         // Callers learn of the cap only from the assignment.
         let differs = gets_disks || job.assignment.spill != job.spill();
-        let delta = differs.then(|| job.step(vec![], vec![]));
+        let delta = differs.then(|| job.advance_generation(vec![], vec![]));
         Ok(ApplyResult { delta, reply: CommandReply::Version(job.version) })
     }
 
@@ -406,11 +418,13 @@ impl ClusterState {
         if (before.assignment.generation, before.version) != base {
             return Err(CommandError::PlanOutdated(name.clone()));
         }
+
         let before = Arc::clone(&before.assignment);
         let mut next = self.clone();
         for command in commands {
             next.apply_and_label(command, origin.cloned())?;
         }
+
         let job = next.job(name)?;
         let after = Arc::clone(&job.assignment);
         let version = job.version;
@@ -454,12 +468,13 @@ impl ClusterState {
         origin: Option<&EntryOrigin>,
     ) -> Applied {
         info.check()?;
-        let minted = SessionId(self.last_session + 1);
-        let resumes = self.has(Feature::Resume);
+        let new_session = SessionId(self.last_session + 1);
+        let may_resume = self.has(Feature::Resume);
         let job = self.job_mut(job)?;
         if job.deleting {
             return Err(CommandError::JobIsDeleted(job.spec.name.clone()));
         }
+
         let same_process =
             |task: &Task| task.info.name == info.name && task.info.incarnation == info.incarnation;
         // A process that declares its own session stopped has lost its lease and needs a new
@@ -468,6 +483,7 @@ impl ClusterState {
         if let Some(same) = job.find(is_still_running) {
             return Ok(CommandReply::Session(same.session).into());
         }
+
         // Only a session of the same name can be declared stopped. An owner's session can only be
         // declared stopped by its own process, because nobody else knows that it has stopped
         // serving.
@@ -476,6 +492,7 @@ impl ClusterState {
             Some(_) => same_process(task),
         };
         let stopped = stopped.filter(|session| job.task(*session).is_ok_and(may_declare_stopped));
+
         let conflicts = |task: &&Task| Some(task.session) != stopped;
         if let Some(other) = job.find(|task| task.info.name == info.name).filter(conflicts) {
             let session = other.session;
@@ -490,16 +507,19 @@ impl ClusterState {
         if job.assignment.tasks.len() >= TASKS_MAX {
             return Err(CommandError::Limit { what: "tasks of a job", max: TASKS_MAX });
         }
-        let task = Task { lease: job.spec.owner_lease(), ..Task::new(minted, info) };
-        let delta = match stopped.filter(|_| resumes && task.lease.is_some()) {
-            Some(stopped) => job.resume_session(task, stopped),
-            None => job.begin_session(task, stopped),
+
+        let task = Task { lease: job.spec.owner_lease(), ..Task::new(new_session, info) };
+        let delta = match stopped {
+            Some(stopped) if may_resume && task.lease.is_some() => {
+                job.resume_session(task, stopped)
+            }
+            _ => job.begin_session(task, stopped),
         };
         if let Some(origin) = origin {
-            job.began.insert(minted, origin.at);
+            job.began.insert(new_session, origin.at);
         }
-        self.last_session = minted.0;
-        Ok(ApplyResult { delta: Some(delta), reply: CommandReply::Session(minted) })
+        self.last_session = new_session.0;
+        Ok(ApplyResult { delta: Some(delta), reply: CommandReply::Session(new_session) })
     }
 
     fn set_frozen(&mut self, job: &JobName, frozen: bool) -> Applied {
@@ -514,7 +534,7 @@ impl ClusterState {
             return Ok(CommandReply::Done.into());
         }
         let task = Arc::new(Task { phase, ..task.clone() });
-        let delta = job.step(vec![TaskChange::Set(task)], vec![]);
+        let delta = job.advance_generation(vec![TaskChange::Set(task)], vec![]);
         Ok(ApplyResult { delta: Some(delta), reply: CommandReply::Done })
     }
 }

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 /// Parses a number that consists of digits. `parse` alone accepts a sign too.
 pub fn parse_digits<T: FromStr>(text: &str) -> Option<T> {
-    text.parse().ok().filter(|_| text.bytes().all(|b| b.is_ascii_digit()))
+    if text.bytes().all(|b| b.is_ascii_digit()) { text.parse().ok() } else { None }
 }
 
 /// Decodes UTF-16 with a byte-order mark, as PowerShell writes it. Returns `None` for other bytes.

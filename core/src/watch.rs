@@ -231,17 +231,17 @@ impl Watcher {
     /// Handles an event.
     pub fn handle(&mut self, now: Time, event: WatchEvent, out: &mut Vec<WatchAction>) {
         match event {
-            WatchEvent::Seen(generation) => self.seen(now, generation),
-            WatchEvent::Opened(stream) if self.is_current(stream) => self.opened(now),
+            WatchEvent::Seen(generation) => self.on_generation_seen(now, generation),
+            WatchEvent::Opened(stream) if self.is_current(stream) => self.on_opened(now),
             WatchEvent::Full(stream, full) if self.is_current(stream) => {
                 let result = self.copy.take_full(full);
-                self.updated(now, result, None, out);
+                self.on_update(now, result, None, out);
             }
             WatchEvent::Delta(stream, delta) if self.is_current(stream) => {
                 let result = self.copy.apply(&delta);
-                self.updated(now, result, Some(delta), out);
+                self.on_update(now, result, Some(delta), out);
             }
-            WatchEvent::Unknown(stream) if self.is_current(stream) => self.unknown(now),
+            WatchEvent::Unknown(stream) if self.is_current(stream) => self.on_unknown_job(now),
             WatchEvent::Leaderless(stream) if self.is_current(stream) => {
                 self.contact.note_leaderless(now, stream, self.sources.current);
             }
@@ -283,7 +283,7 @@ impl Watcher {
         out.push(WatchAction::Ask { stream: self.stream, source: self.sources.current, known });
     }
 
-    fn opened(&mut self, now: Time) {
+    fn on_opened(&mut self, now: Time) {
         if !matches!(self.phase, StreamPhase::Opening { .. }) {
             return;
         }
@@ -298,12 +298,12 @@ impl Watcher {
         self.phase = StreamPhase::Open { since: now, deadlines };
         self.limit_lag(now);
         if !needs_full {
-            self.live(now);
+            self.mark_live(now);
         }
     }
 
     /// Handles the result of a full assignment or a delta.
-    fn updated(
+    fn on_update(
         &mut self,
         now: Time,
         result: UpdateResult,
@@ -321,15 +321,15 @@ impl Watcher {
             UpdateResult::Confirmed => self.settle(now),
             UpdateResult::Outdated => {}
             UpdateResult::NeedsFull(why) => {
-                self.not_live(now, why);
+                self.mark_not_live(now, why);
                 self.ask(now, out);
             }
             UpdateResult::Rejected(why) => self.fail(now, why, out),
         }
     }
 
-    fn unknown(&mut self, now: Time) {
-        self.opened(now);
+    fn on_unknown_job(&mut self, now: Time) {
+        self.on_opened(now);
         let has_others = self.sources.count > 1;
         let until = has_others.then(|| now + jitter(&mut self.prng, UNKNOWN_JOB_TIMEOUT));
         if let StreamPhase::Open { deadlines, .. } = &mut self.phase {
@@ -337,10 +337,10 @@ impl Watcher {
         }
         let job = &self.copy.job;
         let why = format!("the source does not know job {job}: `mandoline job apply` makes one");
-        self.not_live(now, WatchProblem::UnknownJob(why.into()));
+        self.mark_not_live(now, WatchProblem::UnknownJob(why.into()));
     }
 
-    fn seen(&mut self, now: Time, generation: Generation) {
+    fn on_generation_seen(&mut self, now: Time, generation: Generation) {
         let known = self.copy.generation();
         let sources = self.sources.count;
         // If there is no other source, another stream would not help.
@@ -366,7 +366,7 @@ impl Watcher {
 
     /// Clears the deadlines, because the source and the watcher have the same assignment.
     fn settle(&mut self, now: Time) {
-        self.opened(now);
+        self.on_opened(now);
         let is_current = self.lag.note_known(self.copy.generation());
         if let StreamPhase::Open { deadlines, .. } = &mut self.phase {
             deadlines.full = None;
@@ -375,7 +375,7 @@ impl Watcher {
                 deadlines.behind = None;
             }
         }
-        self.live(now);
+        self.mark_live(now);
     }
 
     /// Leaves the source. The next one is asked after a pause.
@@ -393,12 +393,12 @@ impl Watcher {
         let pause = self.sources.advance(&mut self.prng);
         self.phase = StreamPhase::Waiting { until: now + jitter(&mut self.prng, pause) };
         if !(may_go_back && matches!(self.state, WatchState::Live { .. })) {
-            self.not_live(self.contact.ended_at.unwrap_or(now), why);
+            self.mark_not_live(self.contact.ended_at.unwrap_or(now), why);
         }
         out.push(WatchAction::Close);
     }
 
-    fn live(&mut self, now: Time) {
+    fn mark_live(&mut self, now: Time) {
         let source = self.sources.current;
         let since = match self.state {
             WatchState::Live { since, .. } => since,
@@ -407,7 +407,7 @@ impl Watcher {
         self.state = WatchState::Live { since, source };
     }
 
-    fn not_live(&mut self, since: Time, why: impl Into<WatchProblem>) {
+    fn mark_not_live(&mut self, since: Time, why: impl Into<WatchProblem>) {
         let why = why.into();
         self.state = match self.state {
             WatchState::Live { .. } => WatchState::Stale { since, why },

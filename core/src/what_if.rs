@@ -84,11 +84,13 @@ pub fn preview_change(
             notify(LeaderEvent::Connected { job: job.clone(), session });
         }
     }
+
     let after = state.job(job)?.clone();
     let can_serve = |job: &Job| job.assignment.serving_tasks().next().is_some();
     if can_serve(before) && !can_serve(&after) {
         return Err(ChangePreviewError::NobodyLeft(job.clone()));
     }
+
     let next = leader.next_round(now, &state, job);
     let (round, hold) = next.map_or((None, None), |next| (next.round, next.hold));
     // A drain does not wait for a round, and moves only the slices of its tasks.

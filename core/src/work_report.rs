@@ -93,9 +93,11 @@ impl PendingWork {
     /// `shows_texts`, keys are named by their hashes.
     pub fn describe(&self, shows_texts: bool) -> Option<String> {
         let part = |(count, reason, one, many): (u64, StayReason, &str, &str)| {
-            let name = |it: &StayingKey| match it.text.as_ref().filter(|_| shows_texts) {
-                Some(text) => String::from_utf8_lossy(text.as_bytes()).escape_debug().to_string(),
-                None => it.key.to_string(),
+            let name = |it: &StayingKey| match &it.text {
+                Some(text) if shows_texts => {
+                    String::from_utf8_lossy(text.as_bytes()).escape_debug().to_string()
+                }
+                _ => it.key.to_string(),
             };
             let named = self.named.iter().filter(|it| it.reason == reason);
             let names = named.map(name).collect::<Vec<_>>().join(", ");

@@ -95,23 +95,27 @@ impl<'a> Draft<'a> {
         );
         debug_assert!(round.hot.is_sorted_by_key(|hot| hot.key), "hot keys are in order");
         debug_assert!(round.ongoing.returns.is_sorted(), "returned slices are in order");
+
         let totals = LoadTotals::new(round, tuning);
         let mut holders = Holders::new(round);
         let capacity = holders.capacities(round);
         let mean = scale(totals.weight(), 1_000, capacity.iter().sum());
         let budget = ChurnBudget::new(round, totals.load, mean, capacity.len());
+
         let heavy_above = match round.policy.spec.replicas.max {
             1 => u64::MAX,
             _ => tuning.split_above.of(mean),
         };
         let scan = SliceScan::new(round, &holders, &totals, heavy_above);
         holders.begin(&scan.held, &capacity);
+
         let limits =
             PressureLimits::of_load(round, tuning, holders.serving_count(), budget.is_free, mean);
         let held = scan.held.iter().map(|tally| tally.weight).collect();
         let main = LoadMeter::new(limits, scan.weights, held, capacity.clone());
         let metric = |metric| LoadMeter::of_metric(metric, tuning, &scan.replicas, &capacity);
         let meters = Meters::new(main, round.metrics.iter().map(metric));
+
         let mut draft = Self {
             round,
             tuning,
@@ -219,6 +223,7 @@ impl Draft<'_> {
             let below = part_share(weight, lower, whole);
             meter.cut(part, [below, weight - below], &holders);
         }
+
         self.replicas.push(holders);
         let new = self.slices.cut(part, [lower, upper]);
         self.fixed.copy(part, new);

@@ -41,6 +41,7 @@ pub(super) fn level(draft: &mut Draft<'_>) {
     if draft.round.idle && !draft.holders.has_newcomer() {
         return;
     }
+
     let share = even_share(draft);
     let mut takers = takers(draft, share);
     if takers.is_empty() {
@@ -51,6 +52,7 @@ pub(super) fn level(draft: &mut Draft<'_>) {
     }
     draft.holders.sort_by_space();
     draft.replicas.list_parts(|holder| draft.holders[holder].scaled_space() > share);
+
     let mut offers = BTreeMap::new();
     while let Some((_, to)) = takers.pop_first() {
         if let Some((part, from)) = next_move(draft, &mut offers, to, share) {

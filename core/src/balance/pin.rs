@@ -10,6 +10,11 @@ use crate::slice::Slice;
 
 /// Moves pinned keys to their task if it serves, and keys outside their home region back home.
 pub(super) fn pin(draft: &mut Draft<'_>) {
+    move_pinned_keys(draft);
+    move_keys_home(draft);
+}
+
+fn move_pinned_keys(draft: &mut Draft<'_>) {
     let round = draft.round;
     for pin in &round.policy.pins {
         let task = round.assignment.tasks.values().find(|task| task.info.name == pin.task);
@@ -22,6 +27,10 @@ pub(super) fn pin(draft: &mut Draft<'_>) {
             draft.fixed.pin(part);
         }
     }
+}
+
+fn move_keys_home(draft: &mut Draft<'_>) {
+    let round = draft.round;
     for home in &round.policy.spec.homes {
         for part in parts_within(draft, home.slice) {
             let holders: Vec<HolderId> = draft.replicas.of(part).to_vec();

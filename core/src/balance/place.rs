@@ -28,6 +28,7 @@ pub(super) fn place(draft: &mut Draft<'_>) {
         vacant.extend(key_space::cut_wide(draft, cold));
     }
     vacant.sort_by_key(|part| Reverse(draft.share(LOAD, *part)));
+
     let runs = if vacant.is_empty() { Vec::new() } else { leaving_runs(draft) };
     for part in vacant {
         let holders = draft.replicas.of(part).iter().copied();
@@ -39,20 +40,24 @@ pub(super) fn place(draft: &mut Draft<'_>) {
                 take_along(draft, run.clone(), part, from);
             }
         }
+
         // A pinned part is served by that one task, however many replicas the spec asks for.
-        let wanted = match draft.fixed.has(part) {
-            true => 1,
-            false => wanted.max(replicas_for_unserved(draft, part)),
+        let wanted =
+            if draft.fixed.has(part) { 1 } else { wanted.max(replicas_for_unserved(draft, part)) };
+        add_replicas(draft, part, wanted);
+    }
+}
+
+/// Adds replicas until a part has `wanted` of them, or no other task can take it.
+fn add_replicas(draft: &mut Draft<'_>, part: PartId, wanted: usize) {
+    while draft.replicas.of(part).len() < wanted {
+        let reason = match draft.replicas.of(part) {
+            [] if draft.slices.was_held(part) => Reason::Lost,
+            [] => Reason::First,
+            _ => Reason::Replicate,
         };
-        while draft.replicas.of(part).len() < wanted {
-            let reason = match draft.replicas.of(part) {
-                [] if draft.slices.was_held(part) => Reason::Lost,
-                [] => Reason::First,
-                _ => Reason::Replicate,
-            };
-            let Some(to) = choose_taker(draft, part, None) else { break };
-            draft.shift(part, None, Some(to), reason);
-        }
+        let Some(to) = choose_taker(draft, part, None) else { break };
+        draft.shift(part, None, Some(to), reason);
     }
 }
 

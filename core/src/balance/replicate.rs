@@ -20,6 +20,7 @@ pub(super) fn replicate(draft: &mut Draft<'_>) {
     let mean = draft.meters[LOAD].limits.mean;
     let tuning = draft.tuning;
     let has_newcomer = draft.holders.has_newcomer();
+
     let cuts = draft.slices.added();
     let mut heavy: Vec<PartId> = draft.heavy.iter().copied().chain(cuts).collect();
     heavy.sort_by_key(|part| Reverse(draft.meters[LOAD].weight(*part)));
@@ -30,6 +31,7 @@ pub(super) fn replicate(draft: &mut Draft<'_>) {
         if replicas == 0 || draft.fixed.has(part) {
             continue;
         }
+
         // When a task joins without slices, another has probably left together with its replicas.
         // This makes up for them.
         let is_eager = has_newcomer && replicas > 1;
@@ -37,14 +39,16 @@ pub(super) fn replicate(draft: &mut Draft<'_>) {
         // may carry more than `to`.
         let replicas_for = |weight: u64, above: Ratio, to: Ratio| {
             let above = if is_eager { to } else { above };
-            match weight / replicas as u64 > above.of(mean) {
-                true => usize::try_from(weight.div_ceil(to.of(mean).max(1))).unwrap_or(usize::MAX),
-                false => replicas,
+            if weight / replicas as u64 > above.of(mean) {
+                usize::try_from(weight.div_ceil(to.of(mean).max(1))).unwrap_or(usize::MAX)
+            } else {
+                replicas
             }
         };
         let needed_now = replicas_for(weight, tuning.grow_above, tuning.grow_to);
         let needed_usually = replicas_for(usual, tuning.split_above, tuning.split_to);
         let wanted = needed_now.max(needed_usually).min(max_replicas);
+
         let below = tuning.shrink_below.of(mean).max(1);
         let carried = weight.max(usual);
         if replicas > max_replicas || (replicas > min && carried / (replicas as u64 - 1) < below) {

@@ -31,6 +31,7 @@ fn relieve(draft: &mut Draft<'_>, meter: MeterId) {
     if draft.budget.left() == 0 || draft.meters[meter].peak() <= limit {
         return;
     }
+
     let was_overloaded: Vec<bool> =
         draft.holders.all().map(|holder| draft.meters[meter].pressure(holder) > limit).collect();
     // Only the next report tells which of the new pieces are heavy, so their holders wait for it.
@@ -40,6 +41,7 @@ fn relieve(draft: &mut Draft<'_>, meter: MeterId) {
     };
     draft.replicas.list_parts(|holder| was_overloaded[holder.index()]);
     draft.meters[meter].sort();
+
     let mut unsplittable = None;
     // Each step gives load away, displaces a part, or gives up on a task. More steps than this
     // would go in circles.
@@ -112,7 +114,8 @@ fn give_piece(draft: &mut Draft<'_>, meter: MeterId, hot: HolderId) {
     if draft.slices.count() >= max_parts || meter != LOAD {
         return;
     }
-    let whole = |draft: &Draft<'_>, part: &PartId| {
+
+    let can_be_cut = |draft: &Draft<'_>, part: &PartId| {
         draft.replicas.of(*part).len() == 1
             && draft.slices.of(*part).width() > 1
             && !draft.fixed.has(*part)
@@ -120,9 +123,10 @@ fn give_piece(draft: &mut Draft<'_>, meter: MeterId, hot: HolderId) {
     let parts = draft.replicas.parts_of(hot);
     let heaviest = parts
         .into_iter()
-        .filter(|part| whole(draft, part))
+        .filter(|part| can_be_cut(draft, part))
         .max_by_key(|part| (draft.share(meter, *part), Reverse(*part)));
     let Some(part) = heaviest else { return };
+
     let weight = draft.share(meter, part);
     let Some((_, to)) = draft.meters[meter].ordered().next() else { return };
     let headroom = draft.meters[meter].headroom(to, limits.ceiling);
@@ -130,6 +134,7 @@ fn give_piece(draft: &mut Draft<'_>, meter: MeterId, hot: HolderId) {
     if piece == 0 || piece >= weight {
         return;
     }
+
     let slice = draft.slices.of(part);
     let below = u128::from(piece) * (slice.width() >> 1) / u128::from(weight) * 2;
     let Some(at) = u64::try_from(below).ok().and_then(|below| slice.first().0.checked_add(below))
@@ -165,6 +170,7 @@ fn displace(draft: &mut Draft<'_>, hot: HolderId, cache: &mut Option<Vec<u64>>) 
     if candidates.is_empty() {
         return false;
     }
+
     let unsplittable = cache.get_or_insert_with(|| unsplittable_loads(draft));
     candidates.sort_unstable();
     // Tries the smallest part that is enough, then larger ones, then smaller ones from the largest
@@ -172,6 +178,7 @@ fn displace(draft: &mut Draft<'_>, hot: HolderId, cache: &mut Option<Vec<u64>>) 
     let enough = candidates.partition_point(|(share, _)| *share < excess - excess / 10);
     candidates[..enough].reverse();
     candidates.rotate_left(enough);
+
     for (share, part) in candidates {
         let pressure = draft.meters[LOAD].pressure(hot);
         // The part must be better off there than here, and the taker must be able to make room for

@@ -152,7 +152,7 @@ impl LoadComparisons {
     }
 }
 
-/// A task is suspect if it reports more than this multiple of the mean of the others,
+/// A task is suspect if it reports more than this multiple of the mean of the others.
 const SUSPECT_TIMES: u64 = 100;
-/// and more than this multiple of the load offered by callers.
+/// A suspect task must also report more than this multiple of the load offered by callers.
 const SUSPECT_OVER_OFFERED: u64 = 10;

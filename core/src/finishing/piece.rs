@@ -19,7 +19,7 @@ const SOCKET_PAUSE: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StoreId(pub(super) u64);
 
-/// The steps of an attempt. Only an open piece takes new work.
+/// The stages of an attempt, in order. Only an open piece takes new work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
     Open,
@@ -31,6 +31,7 @@ pub(super) enum Stage {
     Ending {
         until: Time,
     },
+    /// The application stores the keys.
     Storing(StoreId),
 }
 
@@ -40,6 +41,7 @@ pub(super) struct Piece {
     pub(super) began: Generation,
     /// Sorted, without overlap. A piece without keys is done.
     pub(super) ranges: Vec<Slice>,
+    /// When the move is declined, or a drain cuts the work.
     pub(super) limit: Time,
     pub(super) stage: Stage,
     /// The time at which the last attempt ended.
@@ -108,9 +110,10 @@ impl Piece {
     /// Returns true if the pause after the last failed attempt is over.
     pub(super) fn is_backoff_over(&self, now: Time, has_sockets: bool) -> bool {
         let Some(pauses) = self.failures.checked_sub(1) else { return true };
-        let pause = match has_sockets {
-            true => SOCKET_PAUSE * 3_u32.pow(pauses.min(3)),
-            false => BACKOFF.after(pauses),
+        let pause = if has_sockets {
+            SOCKET_PAUSE * 3_u32.pow(pauses.min(3))
+        } else {
+            BACKOFF.after(pauses)
         };
         self.opened + pause <= now
     }

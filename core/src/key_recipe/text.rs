@@ -225,12 +225,12 @@ pub fn group_and_member(text: &str) -> Option<(&str, &str)> {
 fn separators(text: &str, separator: u8) -> (Vec<usize>, bool) {
     let mut found = Vec::new();
     let mut depth = 0_usize;
-    let mut quoted = false;
+    let mut is_quoted = false;
     let mut is_balanced = true;
     for (at, byte) in text.bytes().enumerate() {
         match byte {
-            b'\'' => quoted = !quoted,
-            _ if quoted => {}
+            b'\'' => is_quoted = !is_quoted,
+            _ if is_quoted => {}
             b'(' => depth += 1,
             b')' => {
                 is_balanced &= depth > 0;
@@ -240,7 +240,7 @@ fn separators(text: &str, separator: u8) -> (Vec<usize>, bool) {
             _ => {}
         }
     }
-    (found, is_balanced && depth == 0 && !quoted)
+    (found, is_balanced && depth == 0 && !is_quoted)
 }
 
 /// Parses the maximum length of a key: `512B`, `2KiB`.
@@ -289,8 +289,8 @@ fn pointer(text: &str) -> Result<JsonPointer, RecipeError> {
     let names = text.strip_prefix('/').unwrap_or(text).split('/');
     let names = names.map(|name| name.replace("~1", "/").replace("~0", "~").into());
     let names: Box<[Box<str>]> = names.collect();
-    let good = names.iter().all(|name| !name.is_empty()) && names.len() <= POINTER_MAX;
-    if good { Ok(JsonPointer(names)) } else { Err(RecipeError::Pointer(text.to_owned())) }
+    let is_valid = names.iter().all(|name| !name.is_empty()) && names.len() <= POINTER_MAX;
+    if is_valid { Ok(JsonPointer(names)) } else { Err(RecipeError::Pointer(text.to_owned())) }
 }
 
 /// The deepest field.

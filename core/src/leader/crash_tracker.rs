@@ -53,6 +53,12 @@ impl CrashTracker {
         self.survivors.extend(self.history.forget_survivors(&job.assignment));
         let evidence = || job.quarantines.iter().flat_map(|quarantine| &quarantine.crashes);
         self.survivors.retain(|session| evidence().any(|crash| crash.session == *session));
+
+        self.sync_keepers(now, job);
+        self.sync_ranges(job);
+    }
+
+    fn sync_keepers(&mut self, now: Time, job: &Job) {
         let mut old = std::mem::take(&mut self.keepers);
         for quarantine in &job.quarantines {
             let name = &quarantine.task;
@@ -65,6 +71,9 @@ impl CrashTracker {
                 KeeperStatus { away_since: away, ..keeper }
             });
         }
+    }
+
+    fn sync_ranges(&mut self, job: &Job) {
         let ranges = job.quarantines.iter();
         let ranges: Vec<_> = ranges.map(|range| (range.slice, range.task.clone())).collect();
         self.has_new_quarantine |= ranges.iter().any(|range| !self.ranges.contains(range));

@@ -11,7 +11,8 @@ use crate::time::Time;
 /// How long a slice stays after a declined move: twice as long as an owner may take by default. So
 /// a key that is always busy spends most of its time outside of hand-offs.
 const BACKOFF: Duration = Duration::from_secs(600);
-/// The same for a task that drains. An owner that declines at once must not fill the log.
+/// How long a slice stays after a declined move if its task drains. An owner that declines at once
+/// must not fill the log.
 const BACKOFF_IN_DRAIN: Duration = Duration::from_secs(5);
 
 /// The declined moves of a job, the oldest first.

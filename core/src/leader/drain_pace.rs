@@ -14,11 +14,11 @@ use crate::task::{SessionId, TaskPhase};
 use crate::time::Time;
 
 /// The time between two turns. Each turn costs a generation.
-const STEP: Duration = Duration::from_millis(250);
+const TURN_INTERVAL: Duration = Duration::from_millis(250);
 /// A turn closes at least this many sockets, which any server takes at once.
-const STEP_SOCKETS: u64 = 50;
+const TURN_SOCKETS_MIN: u64 = 50;
 /// The most turns. They take 10 s, which leaves most of the default grace of 25 s for the clients.
-const STEPS_MAX: u64 = 40;
+const TURNS_MAX: u64 = 40;
 
 /// The turns of the slices of draining tasks.
 #[derive(Clone, Debug, Default)]
@@ -89,12 +89,12 @@ fn schedule(
     let own = slices.filter(|((_, assigned), _)| assigned.replicas.of(session).is_some());
     let own: Vec<(Slice, u64)> = own.map(|((slice, _), count)| (slice, *count)).collect();
     let total: u64 = own.iter().map(|(_, count)| count).sum();
-    let per_step = total.div_ceil(STEPS_MAX).max(STEP_SOCKETS);
+    let per_turn = total.div_ceil(TURNS_MAX).max(TURN_SOCKETS_MIN);
     let mut turns = Vec::new();
     let mut closed = 0;
     for (slice, count) in own.into_iter().filter(|(_, count)| *count > 0) {
-        if closed >= per_step {
-            turns.push((slice, now + STEP * (closed / per_step) as u32));
+        if closed >= per_turn {
+            turns.push((slice, now + TURN_INTERVAL * (closed / per_turn) as u32));
         }
         closed += count;
     }

@@ -88,7 +88,7 @@ impl FailureDetector {
     }
 
     /// Returns newly lost sessions, once each.
-    pub(super) fn lost_sessions(
+    pub(super) fn take_lost_sessions(
         &mut self,
         now: Time,
         job: &Job,
@@ -134,7 +134,7 @@ impl FailureDetector {
     }
 
     /// Returns the sessions whose end is due to be proposed again.
-    pub(super) fn ends_to_retry(&mut self, now: Time) -> Vec<SessionId> {
+    pub(super) fn take_ends_to_retry(&mut self, now: Time) -> Vec<SessionId> {
         let due = self.end_retries.extract_if(.., |_, at| *at <= now);
         due.map(|(session, _)| session).collect()
     }

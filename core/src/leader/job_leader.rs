@@ -147,8 +147,11 @@ impl JobLeader {
         if let Some(next) = self.next_removal {
             return next;
         }
-        let next_plan = self.drain_pace.deadline().into_iter().chain(self.next_eviction).min();
-        let next_plan = next_plan.filter(|_| self.rounds.is_idle());
+        let next_plan = if self.rounds.is_idle() {
+            self.drain_pace.deadline().into_iter().chain(self.next_eviction).min()
+        } else {
+            None
+        };
         let timers = [
             self.failures.deadline(),
             self.hand_offs.deadline(),
@@ -177,6 +180,7 @@ impl JobLeader {
         self.drain_pace.sync(now, assignment, || self.loads.closed_by_moves(now, assignment));
         self.served.sync(assignment);
         self.rounds.sync(now, job);
+
         for session in self.drain_notices.due(assignment) {
             out.push(LeaderAction::Drained { job: job.spec.name.clone(), session });
         }
@@ -318,8 +322,8 @@ impl JobLeader {
         out: &mut Actions,
     ) {
         let end = |session| end_as_lost(job, session);
-        out.extend(self.failures.ends_to_retry(now).into_iter().map(end));
-        for session in self.failures.lost_sessions(now, job, &self.loads.caller_reports) {
+        out.extend(self.failures.take_ends_to_retry(now).into_iter().map(end));
+        for session in self.failures.take_lost_sessions(now, job, &self.loads.caller_reports) {
             if !leases.is_over(now, session) {
                 // The task may still believe that it owns its slices.
                 self.failures.liveness.undo_loss(now, session);
@@ -343,7 +347,8 @@ impl JobLeader {
 
     /// Asks for a plan if healthy tasks can take the slices of unhealthy ones.
     fn evict_unhealthy(&mut self, now: Time, job: &Job, out: &mut Actions) {
-        self.next_eviction = self.health.unhealthy().next().map(|_| now + JUDGE_HEALTH_EVERY);
+        self.next_eviction =
+            self.health.unhealthy().next().is_some().then(|| now + JUDGE_HEALTH_EVERY);
         if !self.judge_health(job).evicted.is_empty() {
             self.plan(now, job, false, out);
         }
@@ -353,7 +358,9 @@ impl JobLeader {
         let is_connected = |session| self.failures.liveness.is_connected(session);
         let is_keeper = |task: &Task| job.quarantines.iter().any(|it| it.task == task.info.name);
         let mut verdict = self.health.judge(&job.assignment, is_connected, is_keeper);
-        verdict.evicted.retain(|_| job.spec.local_disks.is_none());
+        if job.spec.local_disks.is_some() {
+            verdict.evicted.clear();
+        }
         verdict
     }
 
@@ -380,13 +387,15 @@ impl JobLeader {
         if let Some(until) = self.standby.holds_until(now) {
             self.rounds.bring_forward(until);
         }
+
         let overrides = self.failures.withdraw_declaration(job).into_iter();
         let overrides = overrides.chain(self.crashes.due_commands(now, job, &self.loads));
         out.extend(overrides.map(LeaderAction::Propose));
+
         self.loads.update_forecast(now, &job.assignment);
         if self.performance.judge(now, job, self.loads.caller_reports.totals.tasks_name_costs) {
             // A weight changes only after several periods, so the excess is no spike.
-            self.rounds.spike_wait_rounds = 0;
+            self.rounds.end_spike_wait();
         }
         self.loads.update_hints(job, &self.performance);
         if self.rounds.is_idle() {
@@ -411,6 +420,7 @@ impl JobLeader {
         if due.is_zero() || is_complete {
             ahead.loads.update_forecast(now, &job.assignment);
         }
+
         ahead.rounds.count_round(ahead.are_all_connected(&job.assignment));
         let mut round = ahead.round(now, job);
         if !due.is_zero() && job.spec.balance_every >= job.spec.report_every * 2 {
@@ -418,14 +428,21 @@ impl JobLeader {
             // them.
             round.iter_mut().for_each(|round| round.ongoing.recent_moves.clear());
         }
-        let hold = match () {
-            () if job.deleting => Some(BalanceHold::Deleting),
-            () if self.hold_off => Some(BalanceHold::Restored),
-            () if job.missing_disks() > 0 => Some(BalanceHold::DisksMissing),
-            () if round.is_none() => Some(BalanceHold::NoTasks),
-            () if job.is_on_disks() => Some(BalanceHold::LocalDisks),
-            () if job.frozen => Some(BalanceHold::Frozen),
-            () => ahead.balance_hold(now, job),
+
+        let hold = if job.deleting {
+            Some(BalanceHold::Deleting)
+        } else if self.hold_off {
+            Some(BalanceHold::Restored)
+        } else if job.missing_disks() > 0 {
+            Some(BalanceHold::DisksMissing)
+        } else if round.is_none() {
+            Some(BalanceHold::NoTasks)
+        } else if job.is_on_disks() {
+            Some(BalanceHold::LocalDisks)
+        } else if job.frozen {
+            Some(BalanceHold::Frozen)
+        } else {
+            ahead.balance_hold(now, job)
         };
         let round = round.map(|round| match hold {
             Some(_) if !round.fresh => round.emergencies_only(),
@@ -483,6 +500,7 @@ impl JobLeader {
         if job.spec.local_disks.is_some() && !job.is_on_disks() {
             return Some(first_placement(now, job));
         }
+
         let (assignment, mut moving) = after_hand_offs(job, &self.hand_offs);
         let HealthVerdict { evicted, avoided } = self.judge_health(job);
         let assignment = as_draining(assignment, &evicted);
@@ -503,9 +521,10 @@ impl JobLeader {
                     .chain(avoided)
                     .collect(),
                 returns: self.returning.slices_to_return(now, &assignment),
-                former_slices: match measured.policy.frozen {
-                    true => Vec::new(),
-                    false => self.former_slices.due(now, &assignment),
+                former_slices: if measured.policy.frozen {
+                    Vec::new()
+                } else {
+                    self.former_slices.due(now, &assignment)
                 },
             },
             // Until something was measured, moves lose nothing. So a new job becomes even at once,

@@ -59,10 +59,11 @@ impl LoadMonitor {
     /// Takes a task's report.
     pub(super) fn receive(&mut self, report: CheckedReport) {
         self.hottest.note(&report);
-        match report.sockets.is_empty() {
-            true => self.task_sockets.remove(&report.session),
-            false => self.task_sockets.insert(report.session, report.sockets.clone()),
-        };
+        if report.sockets.is_empty() {
+            self.task_sockets.remove(&report.session);
+        } else {
+            self.task_sockets.insert(report.session, report.sockets.clone());
+        }
         self.table.receive(report);
     }
 

@@ -53,6 +53,11 @@ impl RoundSchedule {
         self.next_round = self.next_round.min(to);
     }
 
+    /// Lets the next plan move excess load at once, without waiting for a spike to pass.
+    pub(super) const fn end_spike_wait(&mut self) {
+        self.spike_wait_rounds = 0;
+    }
+
     /// Begins a round, and sets the time of the next one.
     pub(super) fn begin_round(&mut self, now: Time, job: &Job) {
         self.next_round = now + job.spec.balance_every;
@@ -61,7 +66,7 @@ impl RoundSchedule {
 
     /// Returns true if a session has joined since the last round.
     pub(super) fn is_new(&self, session: SessionId) -> bool {
-        Some(session) > self.newest_session
+        self.newest_session.is_none_or(|newest| session > newest)
     }
 
     /// Counts a round in which load could be evened out.
@@ -112,10 +117,13 @@ impl RoundSchedule {
         self.bring_forward(now + job.spec.balance_every);
         // An excess that comes from a new spec is no spike.
         if std::mem::replace(&mut self.spec_version, job.version) != job.version {
-            self.spike_wait_rounds = 0;
+            self.end_spike_wait();
         }
-        let is_applied = |change: &mut PendingChange| matches!(change, PendingChange::Proposed(base) if *base < job.assignment.generation);
-        self.pending.take_if(is_applied);
+        if let Some(PendingChange::Proposed(base)) = self.pending
+            && base < job.assignment.generation
+        {
+            self.pending = None;
+        }
     }
 }
 

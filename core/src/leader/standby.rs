@@ -50,9 +50,10 @@ impl Standby {
         }
         let is_restart = self.last_stop.is_some_and(|stop| now.since(stop) < RESTART_WITHIN);
         // Until a task reports on its returned slices, they also count at the tasks that stood in.
-        let wait = match is_restart || job.spec.return_slices {
-            true => (job.spec.balance_every * WAIT_ROUNDS).min(WAIT_MAX),
-            false => Duration::ZERO,
+        let wait = if is_restart || job.spec.return_slices {
+            (job.spec.balance_every * WAIT_ROUNDS).min(WAIT_MAX)
+        } else {
+            Duration::ZERO
         };
         self.waiting.extend(serving.difference(&self.serving).map(|new| (*new, now + wait)));
         self.serving = serving;

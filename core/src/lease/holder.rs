@@ -145,7 +145,7 @@ struct PendingRelease {
     since: Generation,
     /// When the right to the slice ends: with the last grant before the release.
     until: Option<Time>,
-    acknowledged: bool,
+    is_acknowledged: bool,
 }
 
 impl LeaseHolder {
@@ -170,11 +170,11 @@ impl LeaseHolder {
     pub fn handle(&mut self, now: Time, event: LeaseEvent, out: &mut Vec<LeaseAction>) {
         self.tick(now, out);
         match event {
-            LeaseEvent::Connected { session, lease } => self.attached(session, lease, out),
+            LeaseEvent::Connected { session, lease } => self.on_connected(session, lease, out),
             LeaseEvent::Granted { session, request, generation } => {
-                self.granted(now, session, request, generation, out);
+                self.on_grant(now, session, request, generation, out);
             }
-            LeaseEvent::Assigned(assignment) => self.assigned(now, assignment, out),
+            LeaseEvent::Assigned(assignment) => self.on_assignment(now, assignment, out),
             LeaseEvent::Prepared(id) => {
                 if self.incoming.contains_key(&id) && self.ready.insert(id) {
                     out.push(LeaseAction::Ready(id));
@@ -182,8 +182,9 @@ impl LeaseHolder {
             }
             LeaseEvent::Released(id) => {
                 if let Some(release) = self.releases.get_mut(&id)
-                    && !std::mem::replace(&mut release.acknowledged, true)
+                    && !release.is_acknowledged
                 {
+                    release.is_acknowledged = true;
                     out.push(LeaseAction::Acknowledge(id));
                 }
             }
@@ -247,7 +248,7 @@ impl LeaseHolder {
     pub fn believes_it_owns(&self, now: Time, key: SliceKey) -> bool {
         self.held(now, key).is_some_and(|held| match held.release {
             None => true,
-            Some((id, until)) => now < until && !self.releases[&id].acknowledged,
+            Some((id, until)) => now < until && !self.releases[&id].is_acknowledged,
         })
     }
 
@@ -257,10 +258,10 @@ impl LeaseHolder {
             return None;
         }
         let (slice, assigned) = self.known.as_ref()?.get(key);
-        self.hold(slice, assigned)
+        self.held_slice(slice, assigned)
     }
 
-    fn hold(&self, slice: Slice, assigned: &SliceAssignment) -> Option<HeldSlice> {
+    fn held_slice(&self, slice: Slice, assigned: &SliceAssignment) -> Option<HeldSlice> {
         let session = self.session?;
         let Replica { since, .. } = assigned.replicas.of(session)?;
         let release = assigned.transit.as_deref().filter(|transit| is_release(transit, session));
@@ -271,7 +272,7 @@ impl LeaseHolder {
         Some(HeldSlice { slice, since, token: assigned.token, release })
     }
 
-    fn attached(&mut self, session: SessionId, lease: Option<Duration>, out: &mut Actions) {
+    fn on_connected(&mut self, session: SessionId, lease: Option<Duration>, out: &mut Actions) {
         if self.session != Some(session) {
             self.end(out);
             self.session = Some(session);
@@ -283,11 +284,11 @@ impl LeaseHolder {
     /// Repeats messages that the leader may have missed. The leader ignores duplicates.
     fn repeat(&self, out: &mut Actions) {
         out.extend(self.ready.iter().copied().map(LeaseAction::Ready));
-        let done = self.releases.iter().filter(|(_, release)| release.acknowledged);
+        let done = self.releases.iter().filter(|(_, release)| release.is_acknowledged);
         out.extend(done.map(|(id, _)| LeaseAction::Acknowledge(*id)));
     }
 
-    fn granted(
+    fn on_grant(
         &mut self,
         now: Time,
         session: SessionId,
@@ -295,7 +296,10 @@ impl LeaseHolder {
         generation: Generation,
         out: &mut Actions,
     ) {
-        let Some(lease) = self.lease.filter(|_| self.session == Some(session)) else { return };
+        if self.session != Some(session) {
+            return;
+        }
+        let Some(lease) = self.lease else { return };
         let Some(index) = self.sent.iter().position(|(number, _)| *number == request) else {
             return;
         };
@@ -318,11 +322,21 @@ impl LeaseHolder {
         }
     }
 
-    fn assigned(&mut self, now: Time, assignment: Arc<Assignment>, out: &mut Actions) {
+    fn on_assignment(&mut self, now: Time, assignment: Arc<Assignment>, out: &mut Actions) {
         let Some(session) = self.session else { return };
         if self.known.as_ref().is_some_and(|known| assignment.generation <= known.generation) {
             return;
         }
+
+        self.sync_hand_offs(session, &assignment, out);
+        let newest = assignment.generation;
+        self.known = Some(assignment);
+        out.push(LeaseAction::Hold(self.all_held()));
+        self.apply_pending_grants(now, newest, out);
+    }
+
+    /// Begins and ends the session's releases and arrivals, as a new assignment shows them.
+    fn sync_hand_offs(&mut self, session: SessionId, assignment: &Assignment, out: &mut Actions) {
         let mut releases = BTreeMap::new();
         let mut arrivals = BTreeMap::new();
         for (slice, assigned) in assignment.slices.iter() {
@@ -331,7 +345,8 @@ impl LeaseHolder {
                 // The last grant that counts for this slice. Grants with or after this assignment
                 // extend only the other slices.
                 let Some(Replica { since, .. }) = assigned.replicas.of(session) else { continue };
-                let first = PendingRelease { slice, since, until: self.until, acknowledged: false };
+                let first =
+                    PendingRelease { slice, since, until: self.until, is_acknowledged: false };
                 let known = self.releases.get(&transit.id).copied();
                 releases.insert(transit.id, known.unwrap_or(first));
                 if known.is_none() {
@@ -349,7 +364,7 @@ impl LeaseHolder {
                     self.ready.remove(&transit.id);
                     out.push(LeaseAction::Discard(transit.id));
                 }
-                let before = before.map(|(_, step)| *step);
+                let before = before.map(|(_, phase)| *phase);
                 if before.is_none() {
                     out.push(LeaseAction::Prepare(arrival));
                 }
@@ -360,6 +375,7 @@ impl LeaseHolder {
                 }
             }
         }
+
         let own = |slice: Slice| assignment.get(slice.first()).1.replicas.of(session);
         for (id, release) in &self.releases {
             let is_still_held = own(release.slice).is_some_and(|own| own.since == release.since);
@@ -378,22 +394,26 @@ impl LeaseHolder {
                 });
             }
         }
+
         self.ready.retain(|id| arrivals.contains_key(id));
         self.releases = releases;
         self.incoming = arrivals;
-        let newest = assignment.generation;
-        self.known = Some(assignment);
-        let all = std::mem::take(&mut self.pending);
+    }
+
+    /// Extends the lease by the grants that have waited for a generation up to `newest`.
+    fn apply_pending_grants(&mut self, now: Time, newest: Generation, out: &mut Actions) {
+        let grants = std::mem::take(&mut self.pending);
         let (due, pending): (VecDeque<_>, _) =
-            all.into_iter().partition(|(_, generation)| *generation <= newest);
+            grants.into_iter().partition(|(_, generation)| *generation <= newest);
         self.pending = pending;
-        out.push(LeaseAction::Hold(self.all_held()));
-        due.into_iter().for_each(|(until, _)| self.extend(now, until, out));
+        for (until, _) in due {
+            self.extend(now, until, out);
+        }
     }
 
     fn all_held(&self) -> Vec<HeldSlice> {
         let known = self.known.iter().flat_map(|known| known.slices.iter());
-        known.filter_map(|(slice, assigned)| self.hold(slice, assigned)).collect()
+        known.filter_map(|(slice, assigned)| self.held_slice(slice, assigned)).collect()
     }
 
     /// Ends the session, if there is one. All slices are given up.

@@ -26,6 +26,7 @@ pub struct LeaseTable {
     leases: BTreeMap<SessionId, Lease>,
     /// Renewals that arrived after the current confirmation began, and so wait for the next one.
     waiting: Vec<Renewal>,
+    /// The renewals of the confirmation in progress. `None` if there is no such confirmation.
     confirming: Option<Vec<Renewal>>,
 }
 
@@ -36,7 +37,7 @@ struct Lease {
     renewed: Time,
     /// Whether the end of the session was proposed. It is granted nothing after that, whatever
     /// happens to the proposal.
-    denied: bool,
+    is_denied: bool,
 }
 
 impl LeaseTable {
@@ -48,7 +49,7 @@ impl LeaseTable {
     /// Adds a session as if it had just renewed its lease, because the previous leader may have
     /// granted it a renewal just now.
     pub fn admit(&mut self, now: Time, session: SessionId, length: Duration) {
-        self.leases.entry(session).or_insert(Lease { length, renewed: now, denied: false });
+        self.leases.entry(session).or_insert(Lease { length, renewed: now, is_denied: false });
     }
 
     /// Removes a session that has ended.
@@ -59,7 +60,7 @@ impl LeaseTable {
     /// Adds a renewal, unless the session is being ended. Returns true if leadership must be
     /// confirmed.
     pub fn request(&mut self, now: Time, renewal: Renewal) -> bool {
-        let Some(lease) = self.leases.get_mut(&renewal.session).filter(|lease| !lease.denied)
+        let Some(lease) = self.leases.get_mut(&renewal.session).filter(|lease| !lease.is_denied)
         else {
             return false;
         };
@@ -67,20 +68,20 @@ impl LeaseTable {
         // Only the newest renewal of a session counts.
         self.waiting.retain(|other| other.session != renewal.session);
         self.waiting.push(renewal);
-        self.begin()
+        self.begin_confirmation()
     }
 
     /// Takes the result of a confirmation. Returns the renewals to grant, and true if another
     /// confirmation must begin.
-    pub fn confirmed(&mut self, leads: bool) -> (Vec<Renewal>, bool) {
+    pub fn confirmed(&mut self, is_leader: bool) -> (Vec<Renewal>, bool) {
         let mut granted = self.confirming.take().unwrap_or_default();
         granted.retain(|renewal| {
-            leads && self.leases.get(&renewal.session).is_some_and(|lease| !lease.denied)
+            is_leader && self.leases.get(&renewal.session).is_some_and(|lease| !lease.is_denied)
         });
-        (granted, self.begin())
+        (granted, self.begin_confirmation())
     }
 
-    fn begin(&mut self) -> bool {
+    fn begin_confirmation(&mut self) -> bool {
         if self.confirming.is_some() || self.waiting.is_empty() {
             return false;
         }
@@ -101,13 +102,13 @@ impl LeaseTable {
 
     /// Returns true if a session is denied renewals.
     pub fn is_denied(&self, session: SessionId) -> bool {
-        self.leases.get(&session).is_some_and(|lease| lease.denied)
+        self.leases.get(&session).is_some_and(|lease| lease.is_denied)
     }
 
     /// Denies further renewals to a session, before its end is proposed.
     pub fn deny(&mut self, session: SessionId) {
         if let Some(lease) = self.leases.get_mut(&session) {
-            lease.denied = true;
+            lease.is_denied = true;
         }
     }
 }

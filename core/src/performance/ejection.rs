@@ -36,11 +36,11 @@ impl Ejection {
         }
     }
 
-    /// Takes the readings of a period that was `steps` times as long as usual.
-    pub(super) fn judge(&mut self, readings: &[Reading], steps: f64) {
+    /// Takes the readings of a period that was `elapsed_periods` times as long as usual.
+    pub(super) fn judge(&mut self, readings: &[Reading], elapsed_periods: f64) {
         if let Stage::Ejected { task, weight } = self.stage {
             let own = readings.iter().find(|reading| reading.task == task);
-            let weight = own.map_or(1.0, |own| next_weight(weight, own, steps));
+            let weight = own.map_or(1.0, |own| next_weight(weight, own, elapsed_periods));
             self.stage = if weight < 1.0 { Stage::Ejected { task, weight } } else { Stage::Clear };
             return;
         }
@@ -91,12 +91,12 @@ fn fails_alone(own: &Reading, all: &[Reading]) -> bool {
 }
 
 /// Returns the weight of an ejected task after a period.
-fn next_weight(weight: f64, own: &Reading, steps: f64) -> f64 {
+fn next_weight(weight: f64, own: &Reading, elapsed_periods: f64) -> f64 {
     let failed = failure_rate([own]);
     match own.votes {
-        0 => weight * GROWTH_WHILE_IDLE.powf(steps),
-        _ if failed <= SHARED_ABOVE => weight * GROWTH.powf(steps),
-        _ if own.failing_keys.len() < KEYS_MIN => weight * GROWTH_IN_DOUBT.powf(steps),
+        0 => weight * GROWTH_WHILE_IDLE.powf(elapsed_periods),
+        _ if failed <= SHARED_ABOVE => weight * GROWTH.powf(elapsed_periods),
+        _ if own.failing_keys.len() < KEYS_MIN => weight * GROWTH_IN_DOUBT.powf(elapsed_periods),
         _ => PROBE_WEIGHT.max(weight * (1.0 - failed)),
     }
 }

@@ -24,8 +24,8 @@ impl Default for Slowness {
 }
 
 impl Slowness {
-    /// Takes the reading of a period that was `steps` times as long as usual.
-    pub(super) fn update(&mut self, reading: &Reading, peers: &Peers, steps: f64) {
+    /// Takes the reading of a period that was `elapsed_periods` times as long as usual.
+    pub(super) fn update(&mut self, reading: &Reading, peers: &Peers, elapsed_periods: f64) {
         // A task without responses has to get some keys again, or its recovery would never show.
         let measured = peers.ratio_of(reading).unwrap_or(1.0);
         let is_slower = measured > self.times * SLOWER_ABOVE && peers.is_outlier(reading);
@@ -36,7 +36,7 @@ impl Slowness {
         if self.slower_for >= SLOWER_PERIODS && self.slower_for.is_multiple_of(2) {
             self.times = (self.times * (measured / self.times).sqrt().min(RISE_MAX)).min(TIMES_MAX);
         } else if self.faster_for >= FASTER_PERIODS {
-            self.times = (self.times / FALL.powf(steps)).max(1.0);
+            self.times = (self.times / FALL.powf(elapsed_periods)).max(1.0);
         }
     }
 

@@ -76,6 +76,7 @@ pub struct Ejection {
 #[derive(Clone, Debug, Default)]
 pub struct OutlierDetector {
     tasks: BTreeMap<SessionId, EjectionHistory>,
+    /// When the current window for success rates began.
     window: Time,
 }
 
@@ -111,6 +112,7 @@ impl OutlierDetector {
                 self.tasks.entry(*session).or_default().before = *tally;
             }
         }
+
         let mut ejected: BTreeSet<SessionId> =
             self.tasks.iter().filter(|(_, task)| now < task.until).map(|(s, _)| *s).collect();
         let max_ejected = ejections_max(tallies.len());
@@ -143,6 +145,7 @@ impl OutlierDetector {
         if rates.len() < RATED_TASKS {
             return vec![];
         }
+
         let count = rates.len() as f64;
         let mean = rates.iter().map(|(_, rate)| rate).sum::<f64>() / count;
         let variance = rates.iter().map(|(_, rate)| (rate - mean).powi(2)).sum::<f64>() / count;

@@ -45,21 +45,24 @@ impl Departures {
         let mut answers = Vec::new();
         for (slice, assigned) in assignment.slices.iter() {
             let own = assigned.transit.as_deref().filter(|transit| transit.from == Some(me));
-            let Some(&Transit { id, step, .. }) = own else { continue };
-            let is_finishing = step == HandOffPhase::Finishing;
+            let Some(&Transit { id, step: phase, .. }) = own else { continue };
+            let is_finishing = phase == HandOffPhase::Finishing;
             let mut departure =
                 Departure { slice, is_finishing, sealed: Vec::new(), is_declined: false };
             match before.whole_of(id) {
                 Some(whole) => {
                     departure.sealed = intersection(&[slice], &whole.sealed);
                     departure.is_declined = whole.is_declined;
-                    answers.extend(departure.answer(id).filter(|_| slice != whole.slice));
+                    if slice != whole.slice {
+                        answers.extend(departure.answer(id));
+                    }
                 }
                 None if is_finishing => begun.push(SessionAction::Finish(id.began, slice)),
                 None => continue,
             }
             self.0.insert(id, departure);
         }
+
         for (id, old) in before.0 {
             let left: Vec<Slice> =
                 self.within(id.began, old.slice).map(|(_, it)| it.slice).collect();
@@ -126,11 +129,15 @@ impl Departures {
 }
 
 impl Departure {
+    /// Returns the answer for the leader, if one is due.
+    ///
     /// Sealed keys come first, because their requests wait. So a declined slice is divided, and
     /// only its busy pieces stay.
     fn answer(&self, id: HandOffId) -> Option<TaskMessage> {
+        if !self.is_finishing {
+            return None;
+        }
         let answer = match self.sealed[..] {
-            _ if !self.is_finishing => return None,
             [] => self.is_declined.then_some(OwnerAnswer::Decline)?,
             [all] if all == self.slice => OwnerAnswer::Clear,
             _ => {

@@ -10,7 +10,9 @@ const UNANSWERED_MAX: u64 = 16;
 /// The heartbeats of one connection, sent and granted.
 #[derive(Clone, Debug)]
 pub(super) struct Heartbeats {
+    /// The number of the last heartbeat that was sent.
     sent: u64,
+    /// The number of the last heartbeat that was granted.
     granted: u64,
     answered_at: Time,
     is_paused: bool,

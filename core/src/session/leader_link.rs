@@ -99,13 +99,19 @@ impl LeaderLink {
     pub(super) fn dial(&mut self, now: Time) -> Option<(StreamId, Attempt<Address>)> {
         let attempt = match self.connection.as_mut().filter(|connection| !connection.needs_detour) {
             Some(Connection { return_at, .. }) => {
-                *return_at.as_mut().filter(|at| **at <= now)? = now + RETURN_EVERY;
+                if return_at.is_none_or(|at| now < at) {
+                    return None;
+                }
+                *return_at = Some(now + RETURN_EVERY);
                 self.dialer.return_attempt()?
             }
-            None => {
-                let attempt = self.dialer.next_attempt();
-                attempt.inspect_err(|pause| self.paused_until = Some(now + *pause)).ok()?
-            }
+            None => match self.dialer.next_attempt() {
+                Ok(attempt) => attempt,
+                Err(pause) => {
+                    self.paused_until = Some(now + pause);
+                    return None;
+                }
+            },
         };
         self.last_stream.0 += 1;
         self.attempt = Some(self.last_stream);

@@ -94,7 +94,7 @@ impl Registration {
             Self::New | Self::Restarted { .. } | Self::StandsIn(_) => register(None),
         };
         // The predecessor's assignment may be from another cluster.
-        let counts = known.generation > Generation::ZERO && !self.stands_in();
-        Opening { job: known.job.clone(), known: counts.then_some(known.generation), request }
+        let is_usable = known.generation > Generation::ZERO && !self.stands_in();
+        Opening { job: known.job.clone(), known: is_usable.then_some(known.generation), request }
     }
 }

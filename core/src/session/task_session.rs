@@ -129,7 +129,7 @@ impl TaskSession {
             SessionEvent::LeaseFoundExpired => {
                 if let Some(session) = self.holder.session() {
                     self.notify_holder(now, LeaseEvent::Ended, out);
-                    self.lapsed(session, out);
+                    self.on_lapsed(session, out);
                 }
             }
             SessionEvent::Drain { hurry, has_slices } => self.drain(now, hurry, has_slices, out),
@@ -251,7 +251,7 @@ impl TaskSession {
             (
                 StreamRole::Attempt | StreamRole::Detour,
                 StreamEvent::Message(LeaderMessage::Attached(settings)),
-            ) => self.attached(now, assigner, settings, out),
+            ) => self.on_attached(now, assigner, settings, out),
             (StreamRole::Detour, event) => {
                 // Ignore a refusal here, because the connection will get it too.
                 if let StreamEvent::Message(LeaderMessage::Redirect(leader)) = event {
@@ -271,7 +271,7 @@ impl TaskSession {
                 self.link.redirected(leader);
             }
             (_, StreamEvent::Message(LeaderMessage::Refused(refusal))) => {
-                self.refused(now, assigner, refusal, out);
+                self.on_refused(now, assigner, refusal, out);
             }
             (StreamRole::Attempt, _) => {
                 let broke = StreamEvent::Broke("its first reply was unexpected".to_owned());
@@ -292,7 +292,7 @@ impl TaskSession {
         }
     }
 
-    fn attached(
+    fn on_attached(
         &mut self,
         now: Time,
         assigner: Address,
@@ -317,7 +317,7 @@ impl TaskSession {
         }
     }
 
-    fn refused(&mut self, now: Time, by: Address, refusal: Refusal, out: &mut Actions) {
+    fn on_refused(&mut self, now: Time, by: Address, refusal: Refusal, out: &mut Actions) {
         self.link.hang_up(out);
         let cause = match (refusal.code, self.id()) {
             (RefusalCode::NoSuchSession, Some(session)) => {
@@ -424,7 +424,9 @@ impl TaskSession {
         self.notify_holder(now, LeaseEvent::Assigned(Arc::clone(&next)), out);
         if !self.holder.has_lease() {
             out.push(SessionAction::Install(self.registration.served_session(), next));
-        } else if let Some(me) = self.id().filter(|_| finish_within(&self.info).is_some()) {
+        } else if let Some(me) = self.id()
+            && finish_within(&self.info).is_some()
+        {
             // After the holder's actions, so that a key that has moved does not open here.
             let answers = self.departures.follow(me, &next, out);
             self.send_all(answers, out);
@@ -448,7 +450,7 @@ impl TaskSession {
                 LeaseAction::Renew(request) => self.send(TaskMessage::Heartbeat(request), out),
                 LeaseAction::Ready(id) => self.send(TaskMessage::Ready(id), out),
                 LeaseAction::Acknowledge(id) => self.send(TaskMessage::Acknowledge(id), out),
-                LeaseAction::LeaseExpired(session) => self.lapsed(session, out),
+                LeaseAction::LeaseExpired(session) => self.on_lapsed(session, out),
                 // `DropSlices` follows, and says what becomes of the slices.
                 LeaseAction::Hold(_) if self.holder.session().is_none() => {}
                 action => out.push(SessionAction::Lease(action)),
@@ -482,7 +484,7 @@ impl TaskSession {
 
     /// Handles the end of the lease. No other task owns the slices before the leader ends this
     /// session too, so this task may get them back.
-    fn lapsed(&mut self, session: SessionId, out: &mut Actions) {
+    fn on_lapsed(&mut self, session: SessionId, out: &mut Actions) {
         self.link.hang_up(out);
         self.registration = Registration::Lapsed(session);
         let stays = self.drain == DrainStage::Serving;

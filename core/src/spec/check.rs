@@ -34,6 +34,7 @@ pub(super) fn check(spec: &JobSpec) -> Checked {
     ratio("fill_rate", spec.fill_rate, TINY..=ALL, part)?;
     ratio("reservation", spec.reservation, NONE..=ALL, "give 0% to 100%")?;
     load_hint(spec)?;
+
     let ReplicaBounds { min, max } = spec.replicas;
     let is_range = (1..=max).contains(&min) && max <= ReplicaBounds::ALL;
     let value = format_args!("min {min}, max {max}");
@@ -49,6 +50,7 @@ pub(super) fn check(spec: &JobSpec) -> Checked {
         let hint = "give more than 100% and at most 1000%, such as 115%";
         ratio("spill.cap", spill.cap, above..=TEN_TIMES, hint)?;
     }
+
     duration("heartbeat", spec.heartbeat, MOMENT..=HOUR, "give 100ms to 1h")?;
     duration("report_every", spec.report_every, MOMENT..=HOUR, "give 100ms to 1h")?;
     duration("balance_every", spec.balance_every, MOMENT..=HOUR, "give 100ms to 1h")?;
@@ -57,15 +59,17 @@ pub(super) fn check(spec: &JobSpec) -> Checked {
     duration("lease", spec.lease, LEASES, "give 2s to 60s")?;
     duration("prepare_within", spec.prepare_within, Duration::ZERO..=HOUR, "give 0s to 1h")?;
     duration("grace", spec.grace, Duration::ZERO..=HOUR, "give 0s to 1h")?;
-    let is_some = match spec.max_unavailable {
+
+    let is_valid_limit = match spec.max_unavailable {
         MaxUnavailable::Tasks(count) => (1..=TASKS_MAX).contains(&(count as usize)),
         MaxUnavailable::Share(share) => (TINY..=ALL).contains(&share),
     };
     let hint = "give 1 to 10000 tasks, or more than 0% and at most 100%";
-    require(is_some, "max_unavailable", format_args!("{}", spec.max_unavailable), hint)?;
+    require(is_valid_limit, "max_unavailable", format_args!("{}", spec.max_unavailable), hint)?;
     let after = spec.confine_after;
     let hint = "give 1 to 1000, or 0 for never";
     require(after <= CONFINE_AFTER_MAX, "confine_after", format_args!("{after}"), hint)?;
+
     local_disks(spec)?;
     match spec.consistency {
         Consistency::Affinity => Ok(()),

@@ -17,7 +17,7 @@ pub(super) struct LoadWindow {
     // The requests in this window: sent by this caller, and by all callers as far as known.
     pub(super) own: u64,
     pub(super) load: u64,
-    // The same for the previous window.
+    // The requests in the previous window: sent by this caller, and by all callers.
     own_before: u64,
     load_before: u64,
     // The load of a task of capacity 1: in the previous window, scaled to the length of this one;

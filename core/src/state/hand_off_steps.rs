@@ -1,4 +1,19 @@
 //! Applies the steps of hand-offs to a job.
+//!
+//! A hand-off is always in one *phase* (the field `Transit::step`). A *step* is a transition, which
+//! the leader proposes. In an exclusive job, the steps are:
+//!
+//! ```text
+//!                          Divide
+//!                          +----+
+//!             AskConsent   v    |   Release               Acknowledged, Lapsed
+//! Preparing ------------> Finishing -------> Releasing ------------------------> moved
+//!     |                                          ^
+//!     +----------------- Release ----------------+
+//! ```
+//!
+//! In an affinity job, `Switch` moves the slice straight from `Preparing`. In any job and phase,
+//! `Abort` ends the hand-off and leaves the slice where it is.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,53 +28,79 @@ use crate::slice::Slice;
 use crate::state::job::{Job, after_switch};
 use crate::state::{Applied, ApplyResult, CommandError, CommandReply};
 
+/// The new state of each slice that a command changes.
+type ChangedSlices = BTreeMap<Slice, SliceAssignment>;
+/// The keys at which each slice is to be divided.
+type Divisions = BTreeMap<Slice, BTreeSet<SliceKey>>;
+
 impl Job {
-    /// Advances the hand-offs whose state matches the given steps. Each advances by one step at
-    /// most, because tasks can only react to a state that an assignment has shown. The divisions
+    /// Advances the hand-offs whose phase matches the given steps. Each advances by one step at
+    /// most, because tasks can only react to a phase that an assignment has shown. The divisions
     /// of a slice count as one step. `allows_consent` tells whether `Feature::Consent` is on.
     pub(super) fn hand_off(
         &mut self,
         steps: &[(HandOffId, HandOffStep)],
         allows_consent: bool,
     ) -> Applied {
-        let now = self.assignment.generation.next();
-        let mut changed: BTreeMap<Slice, SliceAssignment> = BTreeMap::new();
-        let mut cuts: BTreeMap<Slice, BTreeSet<SliceKey>> = BTreeMap::new();
+        let Some(&(first_id, first_step)) = steps.first() else {
+            return Ok(CommandReply::Done.into());
+        };
+
+        let changed = self.slices_after_steps(steps, allows_consent);
+        if changed.is_empty() {
+            let job = self.spec.name.clone();
+            return Err(CommandError::StaleHandOff { job, id: first_id, act: first_step });
+        }
+
+        let delta = self.advance_generation(vec![], changed.into_iter().collect());
+        Ok(ApplyResult { delta: Some(delta), reply: CommandReply::Done })
+    }
+
+    /// Returns the slices that the steps change. Steps that do not fit their hand-off are skipped.
+    fn slices_after_steps(
+        &self,
+        steps: &[(HandOffId, HandOffStep)],
+        allows_consent: bool,
+    ) -> ChangedSlices {
+        let generation = self.assignment.generation.next();
+        let mut changed = ChangedSlices::new();
+        let mut divisions = Divisions::new();
         for (id, step) in steps {
             let (slice, old) = self.assignment.get(id.first);
             let Some(transit) = old.transit.as_deref().filter(|it| it.id == *id) else { continue };
             let needs_consent =
                 allows_consent && consent_within(&self.assignment, transit).is_some();
-            if let (HandOffStep::Divide { at }, HandOffPhase::Finishing) = (*step, transit.step) {
+            let phase = transit.step;
+            if let HandOffStep::Divide { at } = *step
+                && phase == HandOffPhase::Finishing
+            {
                 if slice.split_at(at).is_some() {
-                    cuts.entry(slice).or_default().insert(at);
+                    divisions.entry(slice).or_default().insert(at);
                 }
-            } else if let Some(new) = after_step(old, transit, *step, now, needs_consent) {
+            } else if let Some(new) = after_step(old, transit, *step, generation, needs_consent) {
                 changed.entry(slice).or_insert(new);
             }
         }
-        cuts.retain(|slice, _| !changed.contains_key(slice));
+
+        // Any other step of a hand-off takes precedence over its division.
+        divisions.retain(|slice, _| !changed.contains_key(slice));
+        self.divide_or_abort(divisions, &mut changed);
+        changed
+    }
+
+    /// Divides slices as long as the job stays within `SLICES_MAX`. Beyond that limit it aborts the
+    /// hand-off, because the keys that the owner has sealed would keep waiting for the division.
+    fn divide_or_abort(&self, divisions: Divisions, changed: &mut ChangedSlices) {
         let mut slices_left = SLICES_MAX.saturating_sub(self.assignment.slices.count());
-        for (slice, cuts) in cuts {
+        for (slice, cuts) in divisions {
             let (_, old) = self.assignment.get(slice.first());
-            match slices_left.checked_sub(cuts.len()) {
-                Some(left) => {
-                    slices_left = left;
-                    changed.extend(divide(slice, old, cuts));
-                }
-                // The owner's sealed keys would otherwise wait for the division.
-                None => drop(changed.insert(slice, aborted(old))),
+            if cuts.len() <= slices_left {
+                slices_left -= cuts.len();
+                changed.extend(divide(slice, old, cuts));
+            } else {
+                changed.insert(slice, aborted(old));
             }
         }
-        if changed.is_empty() {
-            let job = self.spec.name.clone();
-            let Some((id, act)) = steps.first().copied() else {
-                return Ok(CommandReply::Done.into());
-            };
-            return Err(CommandError::StaleHandOff { job, id, act });
-        }
-        let delta = self.step(vec![], changed.into_iter().collect());
-        Ok(ApplyResult { delta: Some(delta), reply: CommandReply::Done })
     }
 }
 
@@ -68,30 +109,45 @@ fn after_step(
     old: &SliceAssignment,
     transit: &Transit,
     step: HandOffStep,
-    now: Generation,
+    generation: Generation,
     needs_consent: bool,
 ) -> Option<SliceAssignment> {
     use HandOffPhase::{Finishing, Preparing, Releasing};
-    let exclusive = old.replicas.is_exclusive();
-    let in_phase = |step| SliceAssignment {
-        transit: Some(Arc::new(Transit { step, ..*transit })),
+    let is_exclusive = old.replicas.is_exclusive();
+    let in_phase = |phase| SliceAssignment {
+        transit: Some(Arc::new(Transit { step: phase, ..*transit })),
         ..old.clone()
     };
-    // The pieces of a slice arrive one by one, and can merge again only with equal tokens. The
-    // old owner's token is smaller, unless the plan that began the hand-off also gave it the slice.
-    let began = transit.id.began;
-    let token = if needs_consent && old.token < began { began } else { now };
-    Some(match (step, transit.step) {
+    let token = next_token(old, transit, generation, needs_consent);
+
+    let phase = transit.step;
+    Some(match (step, phase) {
         (HandOffStep::Abort, _) => aborted(old),
         (HandOffStep::AskConsent, Preparing) if needs_consent => in_phase(Finishing),
-        (HandOffStep::Release, Preparing | Finishing) if exclusive => in_phase(Releasing),
-        (HandOffStep::Switch, Preparing) if !exclusive => after_switch(old, transit, token),
+        (HandOffStep::Release, Preparing | Finishing) if is_exclusive => in_phase(Releasing),
+        (HandOffStep::Switch, Preparing) if !is_exclusive => after_switch(old, transit, token),
         (HandOffStep::Acknowledged { by }, Releasing) if transit.from == Some(by) => {
             after_switch(old, transit, token)
         }
         (HandOffStep::Lapsed, Releasing) => after_switch(old, transit, token),
         _ => return None,
     })
+}
+
+/// Returns the fencing token for the next task. Usually that is the generation of the switch.
+///
+/// A hand-off with consent may be divided. Its pieces switch in different generations, but can
+/// merge again only if their tokens are equal. So they all get the generation in which the hand-off
+/// began. But a token must grow. If one plan both gave the old owner the slice and began the
+/// hand-off, the old owner has that token already, and the usual rule applies.
+fn next_token(
+    old: &SliceAssignment,
+    transit: &Transit,
+    generation: Generation,
+    needs_consent: bool,
+) -> Generation {
+    let began = transit.id.began;
+    if needs_consent && old.token < began { began } else { generation }
 }
 
 fn aborted(old: &SliceAssignment) -> SliceAssignment {

@@ -145,10 +145,11 @@ impl Job {
 
     /// Returns the number of tasks that the first placement on local disks still waits for.
     pub fn missing_disks(&self) -> usize {
-        let wanted = self.spec.local_disks.filter(|_| !self.is_on_disks());
-        let missing =
-            |it: u32| (it as usize).saturating_sub(self.assignment.serving_tasks().count());
-        wanted.map_or(0, missing)
+        let Some(wanted) = self.spec.local_disks else { return 0 };
+        if self.is_on_disks() {
+            return 0;
+        }
+        (wanted as usize).saturating_sub(self.assignment.serving_tasks().count())
     }
 
     /// Returns all reserved slices.
@@ -197,13 +198,12 @@ impl Job {
                 self.reserved.extend(reserved.map(|reserved| (task.info.name.clone(), reserved)));
             }
         }
+
         let mut assignment = self.assignment.as_ref().clone();
         assignment.generation = first;
         for assigned in assignment.slices.values_mut() {
-            let replicas = match is_exclusive {
-                true => assigned.replicas.nobody(),
-                false => assigned.replicas.clone(),
-            };
+            let replicas =
+                if is_exclusive { assigned.replicas.nobody() } else { assigned.replicas.clone() };
             *assigned = SliceAssignment { replicas, token: first, transit: None, ..*assigned };
         }
         if is_exclusive {
@@ -216,7 +216,7 @@ impl Job {
     }
 
     /// Advances the assignment by one generation.
-    pub(super) fn step(
+    pub(super) fn advance_generation(
         &mut self,
         tasks: Vec<TaskChange>,
         slices: Vec<(Slice, SliceAssignment)>,
@@ -226,7 +226,7 @@ impl Job {
         let spill = self.spill();
         let delta = Delta { job, from, to: from.next(), tasks, slices, spill };
         self.assignment =
-            Arc::new(delta.apply_to(&self.assignment).expect("a step is made for what there is"));
+            Arc::new(delta.apply_to(&self.assignment).expect("the delta fits this assignment"));
         // A declaration of loss ends with its session.
         self.declared_lost.retain(|session| self.assignment.tasks.contains_key(session));
         for change in &delta.tasks {

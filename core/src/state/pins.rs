@@ -16,7 +16,7 @@ impl Job {
         // Pins are sorted and do not overlap, so only the pin at this position can overlap the new
         // one.
         let index = self.pins.partition_point(|pin| pin.slice.last() < slice.first());
-        let full = self.pins.len() >= PINS_MAX;
+        let is_full = self.pins.len() >= PINS_MAX;
         match self.pins.get_mut(index) {
             Some(pin) if pin.slice == slice => pin.task = task,
             Some(pin) if pin.slice.overlap(slice).is_some() => {
@@ -24,7 +24,9 @@ impl Job {
                 let task = pin.task.clone();
                 return Err(CommandError::Pinned { slice, pinned, task });
             }
-            _ if full => return Err(CommandError::Limit { what: "pins of a job", max: PINS_MAX }),
+            _ if is_full => {
+                return Err(CommandError::Limit { what: "pins of a job", max: PINS_MAX });
+            }
             _ => self.pins.insert(index, Pin { slice, task }),
         }
         let are_apart = |one: &Pin, next: &Pin| one.slice.last() < next.slice.first();
@@ -77,7 +79,10 @@ impl Job {
         let are_apart = |one: &Quarantine, next: &Quarantine| one.slice.last() < next.slice.first();
         debug_assert!(after.is_sorted_by(are_apart), "ranges are in order, without overlap");
         self.quarantines = after;
-        Ok(ApplyResult { delta: Some(self.step(vec![], vec![])), reply: CommandReply::Done })
+        Ok(ApplyResult {
+            delta: Some(self.advance_generation(vec![], vec![])),
+            reply: CommandReply::Done,
+        })
     }
 
     pub(super) fn end_quarantine(&mut self, slice: Slice) -> Applied {

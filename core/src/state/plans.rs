@@ -20,38 +20,43 @@ impl Job {
         origin: Option<&EntryOrigin>,
     ) -> Applied {
         self.check_generation(plan.base)?;
-        let mut takes = plan.moves().filter_map(|step| Some((step.slice, step.to?)));
+        let mut takes =
+            plan.moves().filter_map(|slice_move| Some((slice_move.slice, slice_move.to?)));
         if let Some((slice, session)) = takes.find(|(_, session)| !self.may_take(*session)) {
             return Err(CommandError::BadTaker(slice, session));
         }
         if hold_off
             && self.spec.consistency == Consistency::Exclusive
-            && plan.moves().any(|step| step.to.is_some())
+            && plan.moves().any(|slice_move| slice_move.to.is_some())
         {
             return Err(CommandError::HoldOff(self.spec.name.clone()));
         }
-        let now = plan.base.next();
-        let hands_over = |step: &Move, assigned: &SliceAssignment| self.hands_over(step, assigned);
+
+        let generation = plan.base.next();
+        let hands_over =
+            |slice_move: &Move, assigned: &SliceAssignment| self.hands_over(slice_move, assigned);
         let (slices, touched) =
-            plan::apply(&plan.edits, &self.assignment.slices, now, &hands_over)?;
+            plan::apply(&plan.edits, &self.assignment.slices, generation, &hands_over)?;
         if slices.count() > SLICES_MAX {
             return Err(CommandError::Limit { what: "slices of a job", max: SLICES_MAX });
         }
+
         self.churn.add(plan);
         let before = &self.assignment;
         Arc::make_mut(&mut self.history).record(
             plan,
-            now,
+            generation,
             origin,
             |session| Some(before.tasks.get(&session)?.info.name.clone()),
             |slice| !before.get(slice.first()).1.replicas.as_slice().is_empty(),
         );
+
         // Without overlap, so that each slice is in the delta only once.
         let touched = union(touched);
         self.reserved.retain(|_, reserved| reserved.release(&touched));
         let changed = touched.into_iter().flat_map(|range| slices.touching(range));
         let changed = changed.map(|(slice, assigned)| (slice, assigned.clone())).collect();
-        let delta = self.step(vec![], changed);
+        let delta = self.advance_generation(vec![], changed);
         debug_assert_eq!(self.assignment.slices, slices, "a delta leads where the edits lead");
         Ok(ApplyResult { delta: Some(delta), reply: CommandReply::Done })
     }
@@ -80,10 +85,10 @@ impl Job {
 
     /// Returns true if a move begins a hand-off, because the owner must let go first or the next
     /// task must prepare.
-    pub(super) fn hands_over(&self, step: &Move, assigned: &SliceAssignment) -> bool {
-        let Some(to) = step.to.and_then(|to| self.task(to).ok()) else { return false };
+    pub(super) fn hands_over(&self, slice_move: &Move, assigned: &SliceAssignment) -> bool {
+        let Some(to) = slice_move.to.and_then(|to| self.task(to).ok()) else { return false };
         match self.spec.consistency {
-            Consistency::Exclusive => step.from.is_some(),
+            Consistency::Exclusive => slice_move.from.is_some(),
             Consistency::Affinity => {
                 let is_served = !assigned.replicas.as_slice().is_empty();
                 to.info.prepares && is_served && !self.spec.prepare_within.is_zero()
@@ -95,8 +100,11 @@ impl Job {
 impl Churn {
     pub(super) fn add(&mut self, plan: &Plan) {
         self.moves += plan.moves().count() as u64;
-        let keys: u128 =
-            plan.moves().filter(|step| step.to.is_some()).map(|step| step.slice.width()).sum();
+        let keys: u128 = plan
+            .moves()
+            .filter(|slice_move| slice_move.to.is_some())
+            .map(|slice_move| slice_move.slice.width())
+            .sum();
         // In millionths of 2^64 keys.
         self.keys += (((keys >> 24) * 1_000_000) >> 40) as u64;
         let total = u128::from(plan.total.milli()).max(1);

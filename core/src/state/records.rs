@@ -135,8 +135,10 @@ impl MoveHistory {
     pub fn of(&self, key: SliceKey) -> Vec<&PastMove> {
         let recent = self.iter().rev().filter(|past| past.step.slice.contains(key));
         let mut moves: Vec<&PastMove> = recent.collect();
-        let last = self.last.get(key).1.as_deref();
-        if let Some(last) = last.filter(|_| moves.is_empty()) {
+        let (_, last) = self.last.get(key);
+        if moves.is_empty()
+            && let Some(last) = last.as_deref()
+        {
             moves.push(last);
         }
         moves

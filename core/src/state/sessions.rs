@@ -33,7 +33,10 @@ impl Job {
         }
         let left = stopped.map_or_else(Vec::new, |session| self.without(session));
         let slices = self.give_back(left, reserved.as_ref(), task.session);
-        self.step(gone.into_iter().chain([TaskChange::Set(Arc::new(task))]).collect(), slices)
+        self.advance_generation(
+            gone.into_iter().chain([TaskChange::Set(Arc::new(task))]).collect(),
+            slices,
+        )
     }
 
     /// Begins a session for an owner whose previous session has stopped. Both belong to the same
@@ -57,14 +60,14 @@ impl Job {
             }
         }
         let tasks = vec![TaskChange::Gone(old), TaskChange::Set(Arc::new(Task { phase, ..task }))];
-        self.step(tasks, slices.into_iter().collect())
+        self.advance_generation(tasks, slices.into_iter().collect())
     }
 
     pub(super) fn end_session(&mut self, session: SessionId) -> Delta {
         let left = self.without(session);
         self.departed.push_back(self.assignment.tasks[&session].info.name.clone());
         self.departed.drain(..self.departed.len().saturating_sub(DEPARTED_MAX));
-        self.step(vec![TaskChange::Gone(session)], left)
+        self.advance_generation(vec![TaskChange::Gone(session)], left)
     }
 
     /// Declares sessions lost on behalf of an operator.
@@ -92,7 +95,10 @@ impl Job {
         }
         self.reserved.remove(task);
         // A new generation invalidates plans made while the slices were reserved.
-        Ok(ApplyResult { delta: Some(self.step(vec![], vec![])), reply: CommandReply::Done })
+        Ok(ApplyResult {
+            delta: Some(self.advance_generation(vec![], vec![])),
+            reply: CommandReply::Done,
+        })
     }
 
     /// Returns the slices that would be reserved if a session ended now. With local disks those are
@@ -126,7 +132,9 @@ impl Job {
             let (whole, known) = self.assignment.get(slice.first());
             let old = slices.get(slice).unwrap_or(known);
             let to = Replica { session, since: token };
-            if let Some(replicas) = old.replicas.moved(None, Some(to)).filter(|_| whole == *slice) {
+            if let Some(replicas) = old.replicas.moved(None, Some(to))
+                && whole == *slice
+            {
                 slices.insert(*slice, SliceAssignment { replicas, token, ..old.clone() });
             }
         }
@@ -142,7 +150,7 @@ impl Job {
 
     /// Returns the slices that `session` serves or is about to get, in their state without it.
     pub(super) fn without(&self, session: SessionId) -> Vec<(Slice, SliceAssignment)> {
-        let now = self.assignment.generation.next();
+        let token = self.assignment.generation.next();
         let without = |old: &SliceAssignment| {
             let transit = old.transit.as_deref();
             if transit.is_some_and(|transit| transit.to == session) {
@@ -153,19 +161,14 @@ impl Job {
             let left = old.replicas.moved(Some(session), None).expect("it serves the slice");
             let was_last = left.as_slice().is_empty();
             match transit {
-                Some(to) if to.from == Some(session) || was_last => {
-                    if self.may_take(to.to) {
-                        let to = Transit { from: Some(session), ..*to };
-                        return Some(after_switch(old, &to, now));
+                Some(transit) if transit.from == Some(session) || was_last => {
+                    if self.may_take(transit.to) {
+                        let transit = Transit { from: Some(session), ..*transit };
+                        return Some(after_switch(old, &transit, token));
                     }
-                    Some(SliceAssignment {
-                        replicas: left,
-                        token: now,
-                        transit: None,
-                        load: old.load,
-                    })
+                    Some(SliceAssignment { replicas: left, token, transit: None, load: old.load })
                 }
-                _ => Some(SliceAssignment { replicas: left, token: now, ..old.clone() }),
+                _ => Some(SliceAssignment { replicas: left, token, ..old.clone() }),
             }
         };
         let slices = self.assignment.slices.iter();

@@ -23,7 +23,7 @@ impl ClusterState {
     ) -> Applied {
         // Other commands that affect the labels have a delta, which names the job. Stored loads
         // bring the labels to a balanced job whose pins are older than the feature.
-        let named = match &command {
+        let named_job = match &command {
             Command::Pin { job, .. }
             | Command::Unpin { job, .. }
             | Command::EndQuarantine { job, .. }
@@ -31,9 +31,10 @@ impl ClusterState {
             _ => None,
         };
         let mut result = self.apply_command(command, origin)?;
-        let changed = result.delta.as_ref().map(|delta| &delta.job);
+        let changed_job = result.delta.as_ref().map(|delta| &delta.job);
         if self.has(Feature::SpillExemptions)
-            && let Some(job) = named.as_ref().or(changed).and_then(|job| self.jobs.get_mut(job))
+            && let Some(job) =
+                named_job.as_ref().or(changed_job).and_then(|job| self.jobs.get_mut(job))
         {
             job.update_labels(&mut result.delta);
         }
@@ -49,7 +50,8 @@ impl Job {
         let changed: Vec<Arc<Task>> =
             tasks.filter_map(|task| relabel(task, labels.get(&task.info.name))).collect();
         for task in changed {
-            let changes = &mut delta.get_or_insert_with(|| self.step(vec![], vec![])).tasks;
+            let changes =
+                &mut delta.get_or_insert_with(|| self.advance_generation(vec![], vec![])).tasks;
             changes.retain(|it| !matches!(it, TaskChange::Set(set) if set.session == task.session));
             changes.push(TaskChange::Set(Arc::clone(&task)));
             Arc::make_mut(&mut self.assignment).tasks.insert(task.session, task);

@@ -13,10 +13,10 @@ pub(super) struct LocalCopy {
     pub(super) job: JobName,
     pub(super) assignment: Option<Arc<Assignment>>,
     /// Whether an update did not fit the assignment, so that a full one is needed.
-    resync: bool,
+    needs_resync: bool,
     /// Whether a resync was needed since the last valid delta. A source gets a second chance only
     /// once.
-    resynced: bool,
+    has_resynced: bool,
 }
 
 /// The result of an update.
@@ -40,7 +40,7 @@ pub(super) enum UpdateResult {
 impl LocalCopy {
     /// Starts with an assignment from before, if there is one.
     pub(super) const fn new(job: JobName, assignment: Option<Arc<Assignment>>) -> Self {
-        Self { job, assignment, resync: false, resynced: false }
+        Self { job, assignment, needs_resync: false, has_resynced: false }
     }
 
     /// Returns the generation of the assignment.
@@ -50,7 +50,7 @@ impl LocalCopy {
 
     /// Returns true if the next update must be a full assignment.
     pub(super) const fn needs_full(&self) -> bool {
-        self.resync || self.assignment.is_none()
+        self.needs_resync || self.assignment.is_none()
     }
 
     /// Takes a full assignment.
@@ -65,7 +65,9 @@ impl LocalCopy {
                     format!("the source lags behind: it has {}, not {known}", full.generation);
                 UpdateResult::Rejected(why)
             }
-            Some(known) if full.generation == known && !self.resync => UpdateResult::Confirmed,
+            Some(known) if full.generation == known && !self.needs_resync => {
+                UpdateResult::Confirmed
+            }
             _ => self.install(full),
         }
     }
@@ -73,7 +75,7 @@ impl LocalCopy {
     /// Applies a delta.
     pub(super) fn apply(&mut self, delta: &Delta) -> UpdateResult {
         let known = match &self.assignment {
-            Some(known) if !self.resync => known,
+            Some(known) if !self.needs_resync => known,
             _ => return UpdateResult::Rejected("a delta came before the full assignment".into()),
         };
         if delta.job == self.job && delta.to <= known.generation {
@@ -81,12 +83,12 @@ impl LocalCopy {
         }
         match delta.apply_to(known) {
             Ok(next) => {
-                self.resynced = false;
+                self.has_resynced = false;
                 self.install(Arc::new(next))
             }
             Err(error) => {
-                self.resync = true;
-                if std::mem::replace(&mut self.resynced, true) {
+                self.needs_resync = true;
+                if std::mem::replace(&mut self.has_resynced, true) {
                     UpdateResult::Rejected(error.to_string())
                 } else {
                     UpdateResult::NeedsFull(error.to_string())
@@ -99,7 +101,7 @@ impl LocalCopy {
         debug_assert!(Some(assignment.generation) >= self.generation(), "the copy never goes back");
         let is_newer = Some(assignment.generation) > self.generation();
         self.assignment = Some(Arc::clone(&assignment));
-        self.resync = false;
+        self.needs_resync = false;
         UpdateResult::Installed { assignment, is_newer }
     }
 }

@@ -7,8 +7,5 @@ use crate::queues::{OWNER, Queues};
 
 /// Chooses the server for a prompt of `tokens` tokens.
 pub(crate) fn choose(queues: &Queues, cap: f64, tokens: u64) -> usize {
-    match queues.is_worth_waiting(OWNER, cap, tokens) {
-        true => OWNER,
-        false => queues.first_below_mean(),
-    }
+    if queues.is_worth_waiting(OWNER, cap, tokens) { OWNER } else { queues.first_below_mean() }
 }

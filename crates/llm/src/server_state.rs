@@ -35,6 +35,7 @@ pub(crate) struct ServerState {
     /// The requests of other routers at the last report.
     others_waiting: u64,
     others_in_flight: u64,
+    /// When the last report expires.
     report_ends: Time,
     /// If the last response was an error, the server counts as failing until this time.
     failing_until: Time,
@@ -42,6 +43,7 @@ pub(crate) struct ServerState {
     rejections: u32,
     /// The requests in a row that it could not serve.
     failures: u32,
+    /// Until this time, even the server's own sessions go elsewhere.
     avoided_until: Time,
 }
 

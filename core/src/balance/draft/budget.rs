@@ -26,10 +26,12 @@ impl ChurnBudget {
     pub(super) fn new(round: &Round, measured: u64, mean: u64, holders: usize) -> Self {
         let policy = &round.policy;
         let is_free = round.fresh && !policy.frozen && policy.spec.churn_budget.millionths() > 0;
-        let left = match policy.frozen {
-            true => 0,
-            false if is_free => u64::MAX,
-            false => policy.spec.churn_budget.of(measured),
+        let left = if policy.frozen {
+            0
+        } else if is_free {
+            u64::MAX
+        } else {
+            policy.spec.churn_budget.of(measured)
         };
         Self {
             meter: LOAD,
@@ -73,9 +75,10 @@ impl ChurnBudget {
 
     /// Returns the load that an empty holder may still be given.
     pub(crate) fn fill_left(&self, holder: HolderId) -> u64 {
-        match self.is_free {
-            true => u64::MAX,
-            false => self.given_max.saturating_sub(self.given[holder.index()]),
+        if self.is_free {
+            u64::MAX
+        } else {
+            self.given_max.saturating_sub(self.given[holder.index()])
         }
     }
 }

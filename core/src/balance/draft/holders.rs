@@ -77,10 +77,8 @@ impl<'a> Holders<'a> {
     /// Lists the tasks, as yet without load.
     pub(super) fn new(round: &'a Round) -> Self {
         let policy = &round.policy;
-        let regions = match policy.spec.homes.is_empty() {
-            true => Vec::new(),
-            false => label_values(round, REGION),
-        };
+        let regions =
+            if policy.spec.homes.is_empty() { Vec::new() } else { label_values(round, REGION) };
         let zones =
             policy.spec.spread.as_ref().map_or_else(Vec::new, |spread| label_values(round, spread));
         let is_keeper =

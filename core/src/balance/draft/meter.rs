@@ -27,6 +27,7 @@ pub(crate) struct LoadMeter {
     capacity: Vec<u64>,
     /// Serving holders by pressure, computed on first use.
     order: Option<BTreeSet<(u64, HolderId)>>,
+    /// The holder that `detach` has taken out of `order`.
     detached: Option<HolderId>,
 }
 

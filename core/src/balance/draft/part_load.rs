@@ -14,7 +14,7 @@ pub(super) struct LoadTotals {
     pub(super) load: u64,
     /// The load that is assumed to lie evenly over all keys.
     reserve: u64,
-    /// The same for the load in the long run.
+    /// The long-run load that is assumed to lie evenly over all keys.
     usual_reserve: u64,
     /// The cost of moving the whole key space, in load.
     space_cost: u64,
@@ -74,13 +74,13 @@ impl Draft<'_> {
 
     /// Returns the weight of a part in the long run.
     pub(crate) fn usual(&self, part: PartId) -> u64 {
-        let now = self.meters[LOAD].weight(part);
+        let weight = self.meters[LOAD].weight(part);
         let origin = self.slices.origin(part).index();
-        let Some(usual) = self.round.usual.get(origin) else { return now };
+        let Some(usual) = self.round.usual.get(origin) else { return weight };
         if self.slices.is_whole(part) {
             return usual.milli();
         }
-        scale(now, usual.milli(), self.round.loads[origin].milli())
+        scale(weight, usual.milli(), self.round.loads[origin].milli())
     }
 
     /// Returns true if a part has no load, and in the long run less than the reserve assumes
@@ -122,9 +122,10 @@ impl Draft<'_> {
     pub(crate) fn sockets(&self, part: PartId) -> u64 {
         let origin = self.slices.origin(part).index();
         let Some(sockets) = self.round.sockets.get(origin) else { return 0 };
-        match self.slices.is_whole(part) {
-            true => *sockets,
-            false => scale(*sockets, self.load(part), self.round.loads[origin].milli().max(1)),
+        if self.slices.is_whole(part) {
+            *sockets
+        } else {
+            scale(*sockets, self.load(part), self.round.loads[origin].milli().max(1))
         }
     }
 

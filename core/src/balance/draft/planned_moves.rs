@@ -30,8 +30,9 @@ impl EditLog {
 
     /// Records the moves of a part for a piece cut off it, too.
     pub(super) fn copy_moves(&mut self, part: PartId, piece: PartId) {
-        let moves = self.moves.iter().filter(|step| step.part == part);
-        let copies: Vec<_> = moves.map(|step| DraftMove { part: piece, ..*step }).collect();
+        let moves = self.moves.iter().filter(|draft_move| draft_move.part == part);
+        let copies: Vec<_> =
+            moves.map(|draft_move| DraftMove { part: piece, ..*draft_move }).collect();
         self.moves.extend(copies);
     }
 }
@@ -79,21 +80,21 @@ impl<'a> PlannedMoves<'a> {
     /// Appends the moves to `edits`, by part. A part that moved and came back is no move.
     pub(super) fn append(
         draft: &'a Draft<'a>,
-        mut steps: Vec<DraftMove>,
+        mut draft_moves: Vec<DraftMove>,
         edits: &'a mut Vec<Edit>,
     ) {
         let loads = draft.holders.iter().map(|holder| holder.start).collect();
         let mut moves = Self { draft, loads, edits };
-        steps.sort_by_key(|step| step.part); // stable, so the last reason counts
-        for steps in steps.chunk_by(|a, b| a.part == b.part) {
-            moves.add_part(steps);
+        draft_moves.sort_by_key(|draft_move| draft_move.part); // stable, so the last reason counts
+        for draft_moves in draft_moves.chunk_by(|a, b| a.part == b.part) {
+            moves.add_part(draft_moves);
         }
     }
 
     /// Adds the moves of one part: each new holder takes over from one that left, if any remains.
-    fn add_part(&mut self, steps: &[DraftMove]) {
+    fn add_part(&mut self, draft_moves: &[DraftMove]) {
         let draft = self.draft;
-        let part = steps[0].part;
+        let part = draft_moves[0].part;
         let old = draft.slices.before(part).replicas.as_slice();
         let new = draft.replicas.of(part);
         let session = |holder: &HolderId| draft.holders[*holder].session;
@@ -103,14 +104,14 @@ impl<'a> PlannedMoves<'a> {
         let mut removed = old.iter().map(|replica| replica.session).filter(|old| !stays(old));
         let added = new.iter().filter(|holder| !was_holder(holder));
         for (at, holder) in added.enumerate() {
-            self.push(part, removed.next(), Some(*holder), reason(steps, Some(*holder)));
+            self.push(part, removed.next(), Some(*holder), reason(draft_moves, Some(*holder)));
             // A slice can only be in one hand-off, so any other change waits for a later round.
             if (at > 0 || !old.is_empty()) && draft.needs_hand_off(part, *holder) {
                 return;
             }
         }
         for from in removed {
-            self.push(part, Some(from), None, reason(steps, None));
+            self.push(part, Some(from), None, reason(draft_moves, None));
         }
     }
 
@@ -148,7 +149,7 @@ impl<'a> PlannedMoves<'a> {
 }
 
 /// Returns the last reason for which a part came to a holder, or else the reason of its last move.
-fn reason(steps: &[DraftMove], to: Option<HolderId>) -> Reason {
-    let found = steps.iter().rev().find(|step| step.to == to);
-    found.unwrap_or_else(|| steps.last().expect("a part that changed has steps")).reason
+fn reason(draft_moves: &[DraftMove], to: Option<HolderId>) -> Reason {
+    let found = draft_moves.iter().rev().find(|draft_move| draft_move.to == to);
+    found.unwrap_or_else(|| draft_moves.last().expect("a part that changed has steps")).reason
 }

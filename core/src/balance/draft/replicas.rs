@@ -112,22 +112,22 @@ impl PartReplicas {
     /// Appends a part.
     pub(super) fn push(&mut self, holders: Vec<HolderId>) {
         let part = PartId::at(self.owners.len());
-        self.note(part, &holders);
-        let owner = self.owner(holders);
-        self.owners.push(owner);
+        self.add_to_lists(part, &holders);
+        let owners = self.store_owners(holders);
+        self.owners.push(owners);
     }
 
     /// Replaces the holders of a part.
     pub(super) fn set(&mut self, part: PartId, holders: Vec<HolderId>) {
         self.of(part).to_vec().iter().for_each(|old| self.changed[old.index()] = true);
-        self.note(part, &holders);
-        self.owners[part.index()] = self.owner(holders);
+        self.add_to_lists(part, &holders);
+        self.owners[part.index()] = self.store_owners(holders);
     }
 
     /// Replaces one holder of a part.
     pub(super) fn replace(&mut self, part: PartId, from: HolderId, to: HolderId) {
         self.changed[from.index()] = true;
-        self.note(part, &[to]);
+        self.add_to_lists(part, &[to]);
         match &mut self.owners[part.index()] {
             Owners::Group(index) => {
                 let group = &mut self.groups[*index as usize];
@@ -139,7 +139,7 @@ impl PartReplicas {
     }
 
     /// Adds a part to the lists of its new holders.
-    fn note(&mut self, part: PartId, holders: &[HolderId]) {
+    fn add_to_lists(&mut self, part: PartId, holders: &[HolderId]) {
         for holder in holders {
             if let Some(list) = &mut self.lists[holder.index()] {
                 list.push(part);
@@ -148,7 +148,7 @@ impl PartReplicas {
         }
     }
 
-    fn owner(&mut self, holders: Vec<HolderId>) -> Owners {
+    fn store_owners(&mut self, holders: Vec<HolderId>) -> Owners {
         match holders[..] {
             [] => Owners::Nobody,
             [one] => Owners::One(one),

@@ -14,8 +14,14 @@ pub(crate) struct PartSlices<'a> {
     slices: &'a SliceMap<SliceAssignment>,
     /// The remaining ranges of slices that were cut.
     cut: BTreeMap<PartId, Slice>,
-    /// Parts added by cuts, each with the slice of the assignment it was cut from.
-    added: Vec<(Slice, PartId)>,
+    /// Parts added by cuts.
+    added: Vec<AddedPart>,
+}
+
+struct AddedPart {
+    slice: Slice,
+    /// The slice of the assignment that it was cut from.
+    origin: PartId,
 }
 
 impl<'a> PartSlices<'a> {
@@ -43,7 +49,7 @@ impl<'a> PartSlices<'a> {
     #[inline]
     pub(crate) fn of(&self, part: PartId) -> Slice {
         if let Some(added) = self.added_index(part) {
-            return self.added[added].0;
+            return self.added[added].slice;
         }
         match self.cut.get(&part) {
             Some(slice) => *slice,
@@ -62,13 +68,13 @@ impl<'a> PartSlices<'a> {
         if self.of(base).contains(key) {
             return base;
         }
-        let index = self.added.iter().rposition(|(slice, _)| slice.contains(key));
+        let index = self.added.iter().rposition(|added| added.slice.contains(key));
         PartId::at(self.slices.count() + index.expect("cuts leave no gap"))
     }
 
     /// Returns the slice of the assignment that a part belongs to.
     pub(super) fn origin(&self, part: PartId) -> PartId {
-        self.added_index(part).map_or(part, |added| self.added[added].1)
+        self.added_index(part).map_or(part, |added| self.added[added].origin)
     }
 
     /// Returns the state of that slice before the round.
@@ -86,11 +92,12 @@ impl<'a> PartSlices<'a> {
         debug_assert_eq!(lower.last().next(), Some(upper.first()), "a cut leaves no gap");
         let new = PartId::at(self.count());
         let origin = self.origin(part);
-        match self.added_index(part) {
-            Some(added) => self.added[added].0 = lower,
-            None => drop(self.cut.insert(part, lower)),
+        if let Some(added) = self.added_index(part) {
+            self.added[added].slice = lower;
+        } else {
+            self.cut.insert(part, lower);
         }
-        self.added.push((upper, origin));
+        self.added.push(AddedPart { slice: upper, origin });
         new
     }
 
