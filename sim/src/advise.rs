@@ -275,8 +275,9 @@ impl Advice {
             ring.p50,
             ring.p99
         );
-        let spilling = of("mandoline+spill").filter(|_| self.choose(outcomes).spill);
-        if let Some((spilling, churn)) = spilling {
+        if let Some((spilling, churn)) = of("mandoline+spill")
+            && self.choose(outcomes).spill
+        {
             let _ = writeln!(
                 text,
                 "The remaining peaks come faster than a planner can react. If every task can serve every key, even if slower, as\n\
@@ -287,7 +288,9 @@ impl Advice {
                 churn * 100.0
             );
         }
-        if let Some((one, churn)) = of("mandoline, one task a key").filter(|_| self.replicas > 1) {
+        if let Some((one, churn)) = of("mandoline, one task a key")
+            && self.replicas > 1
+        {
             let _ = writeln!(
                 text,
                 "If each key may be served by one task only, the busiest task is at {:.2} and {:.2}, and {:.3} % of the load moves.",

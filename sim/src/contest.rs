@@ -31,9 +31,9 @@ pub struct IntervalFigures {
     pub imbalance: Option<f64>,
     /// The share of the load on tasks that did not hold its keys before.
     pub load_churn: f64,
-    /// The same by key range.
+    /// The share of the key space on tasks that did not hold it before.
     pub key_churn: f64,
-    /// The part of it that every even plan must move, because tasks came or went.
+    /// The share of the load that every even plan must move, because tasks came or went.
     pub forced_churn: f64,
     /// Replicas that came, went or moved.
     pub moves: u64,
@@ -50,21 +50,21 @@ pub struct IntervalFigures {
 pub struct PolicyOutcome {
     /// Its name.
     pub policy: String,
-    /// Over the intervals with load; `None` if there were none.
+    /// The imbalance of the intervals with load; `None` if there were none.
     pub imbalance: Option<Percentiles>,
-    /// The mean share of an interval.
+    /// The mean share of the load that moved in an interval.
     pub load_churn: f64,
-    /// The mean share of an interval.
+    /// The mean share of the key space that moved in an interval.
     pub key_churn: f64,
     /// The mean share of an interval that every even plan must move, because tasks came or went.
     pub forced_churn: f64,
     /// All moves of all seeds.
     pub moves: u64,
-    /// Over the intervals.
+    /// The CPU time for planning an interval, in milliseconds.
     pub plan_ms: Option<Percentiles>,
-    /// At the end of the first seed's run.
+    /// The number of slices at the end of the first seed's run.
     pub slices: usize,
-    /// The mean share of an interval.
+    /// The mean share of an interval's load without a task.
     pub unserved: f64,
     /// All intervals, with those of the warm-up, seed by seed.
     pub series: Vec<IntervalFigures>,
@@ -113,19 +113,19 @@ impl Contest<'_> {
         let mut previous = None;
         let mut next = intervals.next();
         let mut interval = 0;
-        while let Some(now) = next {
+        while let Some(current) = next {
             let members = &fleet.members(interval)[..];
             let silent = &fleet.silent(interval)[..];
             let round = PolicyRound {
                 members,
                 previous: previous.as_deref(),
                 silent,
-                next: &now,
+                next: &current,
                 interval,
             };
             let forced = fleet.forced(interval);
             next = self.run_round(&mut runs, &round, forced, || intervals.next());
-            previous = Some(now);
+            previous = Some(current);
             interval += 1;
         }
         runs
@@ -149,7 +149,9 @@ impl Contest<'_> {
             }
         };
         std::thread::scope(|scope| {
-            (0..helpers).for_each(|_| drop(scope.spawn(work)));
+            for _ in 0..helpers {
+                scope.spawn(work);
+            }
             let next_interval = next();
             work();
             next_interval
@@ -171,18 +173,18 @@ impl PolicyRun {
         let began = clock();
         policy.plan(round);
         let took = clock().saturating_sub(began);
-        let served = policy.serve(round.members, round.next);
+        let result = policy.serve(round.members, round.next);
         self.points.push(IntervalFigures {
             seed: self.seed,
             interval: round.interval,
-            imbalance: imbalance(&served, round.members, round.next),
-            load_churn: served.churn.load,
-            key_churn: served.churn.keys,
+            imbalance: imbalance(&result, round.members, round.next),
+            load_churn: result.churn.load,
+            key_churn: result.churn.keys,
             forced_churn,
-            moves: served.churn.moves,
+            moves: result.churn.moves,
             plan_ms: took.as_secs_f64() * 1_000.0,
             slices: policy.slices(),
-            unserved: served.unserved,
+            unserved: result.unserved,
         });
     }
 }
@@ -190,13 +192,13 @@ impl PolicyRun {
 /// Returns the highest load over capacity, in relation to the even one. Unserved load counts into
 /// the even one.
 pub fn imbalance(
-    served: &IntervalResult,
+    result: &IntervalResult,
     members: &[FleetMember],
     interval: &Interval,
 ) -> Option<f64> {
     let capacity: u64 = members.iter().map(|member| u64::from(member.capacity)).sum();
     let even = interval.total() as f64 / capacity as f64;
-    let each = served.loads.iter().zip(members);
+    let each = result.loads.iter().zip(members);
     let max_load = each.map(|(load, member)| load / f64::from(member.capacity)).fold(0.0, f64::max);
     (interval.total() > 0).then(|| max_load / even)
 }
@@ -305,11 +307,11 @@ mod tests {
         let events = FleetEvents { hetero: vec![1.0, 3.0], ..FleetEvents::default() };
         let fleet = Fleet::new(2, events).unwrap();
         let members = fleet.members(0);
-        let served = IntervalResult { loads: vec![1.0, 3.0], ..IntervalResult::default() };
-        assert_eq!(imbalance(&served, &members, &interval(1, 3)), Some(1.0));
-        let served = IntervalResult { loads: vec![2.0, 2.0], ..IntervalResult::default() };
-        assert_eq!(imbalance(&served, &members, &interval(2, 2)), Some(2.0));
-        assert_eq!(imbalance(&served, &members, &Interval::default()), None);
+        let result = IntervalResult { loads: vec![1.0, 3.0], ..IntervalResult::default() };
+        assert_eq!(imbalance(&result, &members, &interval(1, 3)), Some(1.0));
+        let result = IntervalResult { loads: vec![2.0, 2.0], ..IntervalResult::default() };
+        assert_eq!(imbalance(&result, &members, &interval(2, 2)), Some(2.0));
+        assert_eq!(imbalance(&result, &members, &Interval::default()), None);
     }
 
     #[test]

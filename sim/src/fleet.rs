@@ -120,7 +120,7 @@ impl Fleet {
     /// Returns the tasks of an interval, sorted by id. Never empty.
     pub fn members(&self, interval: usize) -> Vec<FleetMember> {
         let failed = self.failed(interval);
-        let scale = self.events.scale.filter(|_| SCALE.contains(&interval));
+        let scale = if SCALE.contains(&interval) { self.events.scale } else { None };
         let slots = self.tasks * scale.unwrap_or(1);
         let alive = (0..slots).filter(|slot| failed.binary_search(slot).is_err());
         let mut members: Vec<FleetMember> = alive.map(|slot| self.member(slot, interval)).collect();
@@ -131,7 +131,10 @@ impl Fleet {
     /// Returns the tasks without a report of the interval before, sorted: it is missing, or too
     /// late for this plan.
     pub fn silent(&self, interval: usize) -> Vec<u32> {
-        let Some(late) = self.events.late.filter(|_| interval > 0) else { return Vec::new() };
+        if interval == 0 {
+            return Vec::new();
+        }
+        let Some(late) = self.events.late else { return Vec::new() };
         let mut prng = SplitMix64::seed_from_u64(mix(self.seed ^ LATE_STREAM, interval as u64));
         let mut members = self.members(interval);
         members.retain(|_| prng.random::<f64>() < late);
@@ -143,25 +146,28 @@ impl Fleet {
     pub fn forced(&self, interval: usize) -> f64 {
         let Some(before) = interval.checked_sub(1) else { return 0.0 };
         let before = self.members(before);
-        let now = self.members(interval);
-        moved_out(&before, &now).max(moved_out(&now, &before))
+        let after = self.members(interval);
+        moved_out(&before, &after).max(moved_out(&after, &before))
     }
 
     fn member(&self, slot: u32, interval: usize) -> FleetMember {
         let capacity = self.capacities[slot as usize % self.capacities.len()];
         // Tasks added by scaling out stay as they are.
-        let replaced = self.events.rolling
+        let is_replaced = self.events.rolling
             && slot < self.tasks
             && interval >= ROLLING_FROM + slot as usize * ROLLING_OVER / self.tasks as usize;
-        let id = if replaced { slot + self.tasks * self.events.scale.unwrap_or(1) } else { slot };
-        FleetMember { id, capacity, revision: u32::from(replaced) }
+        let id =
+            if is_replaced { slot + self.tasks * self.events.scale.unwrap_or(1) } else { slot };
+        FleetMember { id, capacity, revision: u32::from(is_replaced) }
     }
 
     /// Returns the slots that have failed in an interval, sorted.
     fn failed(&self, interval: usize) -> Vec<u32> {
-        let Some(share) = self.events.fail.filter(|_| FAIL.contains(&interval)) else {
+        if !FAIL.contains(&interval) {
             return Vec::new();
-        };
+        }
+        let Some(share) = self.events.fail else { return Vec::new() };
+
         let count = ((f64::from(self.tasks) * share).round() as u32).max(1);
         // In a fleet of one the task never fails: no other task could take over.
         let count = count.min(self.tasks - 1) as usize;

@@ -47,7 +47,7 @@ pub type Layout = SliceMap<Holders>;
 pub struct LayoutChurn {
     /// The share of the interval's load on tasks that did not hold its keys before.
     pub load: f64,
-    /// The same by key range: the share of all possible keys.
+    /// The share of all possible keys on tasks that did not hold them before.
     pub keys: f64,
     /// Replicas that came, went, or moved from one member to another.
     pub moves: u64,

@@ -28,6 +28,7 @@ pub(crate) struct LogReader<P: LogPart> {
     pub(crate) lines: InputLines,
     line: InputLine,
     parser: AccessLogParser<P>,
+    /// The number of lines so far, without comments.
     read: u64,
     timeline: Timeline<(P::Value, LoggedResponse)>,
     at_end: bool,
@@ -122,7 +123,10 @@ impl<P: LogPart> LogReader<P> {
     fn mostly_far_off(&self) -> Option<InputError> {
         let far_off = self.notes().skipped.far_off;
         let lines = self.read;
-        let first = self.notes().first_far_off.filter(|_| far_off * 2 > lines)?;
+        if far_off * 2 <= lines {
+            return None;
+        }
+        let first = self.notes().first_far_off?;
         Some(self.lines.error(None, InputProblem::FarOff { far_off, lines, first }))
     }
 }

@@ -21,7 +21,7 @@ pub struct LoadReplay {
     source: RequestReader,
     // The time of the first request. All others count from it.
     origin: Option<Duration>,
-    ended: bool,
+    has_ended: bool,
 }
 
 enum RequestReader {
@@ -54,7 +54,7 @@ impl LoadReplay {
             None if key.is_some() => return Err(lines.error(None, InputProblem::KeyOfTrace)),
             None => RequestReader::Trace(Box::new(TraceReader::new(lines))),
         };
-        Ok(Self { source, origin: None, ended: false })
+        Ok(Self { source, origin: None, has_ended: false })
     }
 
     /// Skips malformed lines of a trace and corrects times that run backwards, where it would
@@ -114,11 +114,11 @@ impl Iterator for LoadReplay {
     type Item = Result<TimedRequest, InputError>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.ended {
+        if self.has_ended {
             return None;
         }
         let next = self.read().transpose();
-        self.ended = !matches!(next, Some(Ok(_)));
+        self.has_ended = !matches!(next, Some(Ok(_)));
         next
     }
 }

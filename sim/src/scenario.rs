@@ -155,13 +155,14 @@ impl FromStr for ScenarioSpec {
             keys: law.parse()?,
             requests: rate,
             intervals: 60,
-            warmup: usize::MAX,
+            warmup: 0,
             drift: None,
             flash: false,
             diurnal: false,
             growing: false,
             alternating: false,
         };
+        let mut warmup = None;
         let mut events = FleetEvents::default();
         for (word, value) in words(rest) {
             match word {
@@ -171,7 +172,7 @@ impl FromStr for ScenarioSpec {
                 }
                 "rate" => shape.requests = number(word, value, None, 0.001..=RATE_MAX)?,
                 "intervals" => shape.intervals = number(word, value, None, 1..=INTERVALS_MAX)?,
-                "warmup" => shape.warmup = number(word, value, None, 0..=INTERVALS_MAX)?,
+                "warmup" => warmup = Some(number(word, value, None, 0..=INTERVALS_MAX)?),
                 "drift" => shape.drift = Some(number(word, value, Some(0.02), 0.0..=1.0)?),
                 "flash" => shape.flash = flag(word, value)?,
                 "diurnal" => shape.diurnal = flag(word, value)?,
@@ -182,9 +183,8 @@ impl FromStr for ScenarioSpec {
                 _ => return Err(unknown(word, WORDS)),
             }
         }
-        if shape.warmup == usize::MAX {
-            shape.warmup = (shape.intervals / 6).min(10);
-        }
+
+        shape.warmup = warmup.unwrap_or_else(|| (shape.intervals / 6).min(10));
         if shape.warmup >= shape.intervals {
             let warmup = shape.warmup;
             let intervals = shape.intervals;

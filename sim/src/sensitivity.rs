@@ -243,9 +243,10 @@ fn idle(findings: &[VariantFigures]) -> (Vec<&str>, Vec<&str>) {
     let usual = findings.iter().find(|finding| finding.knob == USUAL);
     let changes = |finding: &VariantFigures| {
         let usual = usual.map_or(&[][..], |usual| &usual.outcomes);
-        finding.outcomes.iter().zip(usual).any(|(now, usual)| {
+        finding.outcomes.iter().zip(usual).any(|(figures, usual)| {
             let apart = |a: f64, b: f64, min: f64| a.max(b).max(min) / a.min(b).max(min);
-            apart(now.p99, usual.p99, 1.0) > 1.03 || apart(now.churn, usual.churn, 1e-3) > 1.1
+            apart(figures.p99, usual.p99, 1.0) > 1.03
+                || apart(figures.churn, usual.churn, 1e-3) > 1.1
         })
     };
     let change =

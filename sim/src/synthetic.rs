@@ -56,6 +56,7 @@ pub struct SyntheticLoad {
     shape: LoadShape,
     prng: SplitMix64,
     sampler: Sampler,
+    // The number of the next interval, from 0.
     number: usize,
     // The keys, sorted; the share of the load of each; and the index of the key with the load of
     // each rank.
@@ -78,6 +79,7 @@ impl SyntheticLoad {
         let mut ranked: Vec<(SliceKey, u32)> =
             (0..count).map(|rank| (SliceKey(stream.next_u64()), rank)).collect();
         ranked.sort_unstable();
+
         let mut index_by_rank = vec![0; count as usize];
         let mut shares = vec![0.0; count as usize];
         for (index, (_, rank)) in (0..).zip(&ranked) {
@@ -87,6 +89,7 @@ impl SyntheticLoad {
         // Summed from the smallest on, because the tail is long.
         let sum: f64 = index_by_rank.iter().rev().map(|index| shares[*index as usize]).sum();
         shares.iter_mut().for_each(|share| *share /= sum);
+
         let keys = ranked.into_iter().map(|(key, _)| key).collect();
         let sampler = shape.keys.sampler();
         let sets = Vec::new();
@@ -143,7 +146,9 @@ impl SyntheticLoad {
 
     fn change(&mut self) {
         let LoadShape { intervals, warmup, .. } = self.shape;
-        if let (Some(share), 1..) = (self.shape.drift, self.number) {
+        if self.number > 0
+            && let Some(share) = self.shape.drift
+        {
             self.drift(share);
         }
         let counted = intervals.saturating_sub(warmup);
@@ -168,6 +173,7 @@ impl SyntheticLoad {
         let regions: [f64; REGIONS] = std::array::from_fn(|region| {
             requests * (1.0 - in_flash) * if self.shape.diurnal { day(region) } else { 1.0 }
         });
+
         let mut poisson = Poisson { prng: self.prng.clone(), spare: None };
         let mut flash = self.flash.iter().peekable();
         let mut loads = Vec::with_capacity(self.keys.len());

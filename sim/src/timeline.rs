@@ -42,10 +42,17 @@ pub(crate) struct Timeline<T> {
     newest: Duration,
     /// Requests far from all before: either the log goes on there, or their clock is wrong. Fewer
     /// than `JUMP_CONFIRMATIONS`.
-    doubtful: Vec<(Duration, u64, T)>,
+    doubtful: Vec<DoubtfulRequest<T>>,
     last_returned: Duration,
     /// Notes about all lines. The timeline adds those about times.
     pub(crate) notes: ReadingNotes,
+}
+
+/// A request whose time the next lines have to confirm.
+struct DoubtfulRequest<T> {
+    at: Duration,
+    line: u64,
+    request: T,
 }
 
 impl<T> Timeline<T> {
@@ -69,10 +76,10 @@ impl<T> Timeline<T> {
         } else if at < self.newest && self.accepted >= JUMP_CONFIRMATIONS as u64 {
             self.leave_out(line);
         } else {
-            if self.doubtful.last().is_some_and(|last| at + FAR < last.0) {
+            if self.doubtful.last().is_some_and(|last| at + FAR < last.at) {
                 self.leave_doubtful_out();
             }
-            self.doubtful.push((at, line, request));
+            self.doubtful.push(DoubtfulRequest { at, line, request });
             if self.doubtful.len() == JUMP_CONFIRMATIONS {
                 self.accept_jump();
             }
@@ -84,19 +91,19 @@ impl<T> Timeline<T> {
         let ((earliest, _), _) = self.window.first_key_value()?;
         let is_ready =
             self.newest.saturating_sub(*earliest) > WINDOW || self.window.len() >= WINDOW_REQUESTS;
-        is_ready.then(|| self.pop_earliest()).flatten()
+        if is_ready { self.pop_earliest() } else { None }
     }
 
     /// Returns the next request after the end of the log.
     pub(crate) fn pop_at_end(&mut self) -> Option<(Duration, T)> {
         // A quiet log may end with a request or two after a long pause.
-        let goes_on = |(at, ..): &(Duration, u64, T)| {
-            *at > self.newest && at.saturating_sub(self.newest) < YEARS
+        let goes_on = |last: &DoubtfulRequest<T>| {
+            last.at > self.newest && last.at.saturating_sub(self.newest) < YEARS
         };
         if self.accepted > 0 && !self.doubtful.last().is_none_or(goes_on) {
             self.leave_doubtful_out();
         }
-        for (at, line, request) in std::mem::take(&mut self.doubtful) {
+        for DoubtfulRequest { at, line, request } in std::mem::take(&mut self.doubtful) {
             self.take(at, line, request);
         }
         self.pop_earliest()
@@ -118,7 +125,7 @@ impl<T> Timeline<T> {
     /// Accepts the doubtful requests: with enough of them in a row, the log does go on there.
     fn accept_jump(&mut self) {
         let after_jump = std::mem::take(&mut self.doubtful);
-        let jump = after_jump.iter().map(|waiting| waiting.0.abs_diff(self.newest)).min();
+        let jump = after_jump.iter().map(|waiting| waiting.at.abs_diff(self.newest)).min();
         // Then the few requests before them had the wrong clock. None was returned yet, because no
         // newer one had come.
         if self.accepted < JUMP_CONFIRMATIONS as u64 && jump.is_some_and(|jump| jump >= YEARS) {
@@ -127,12 +134,15 @@ impl<T> Timeline<T> {
             self.accepted = 0;
             self.newest = Duration::ZERO;
         }
-        after_jump.into_iter().for_each(|(at, line, request)| self.take(at, line, request));
+        for DoubtfulRequest { at, line, request } in after_jump {
+            self.take(at, line, request);
+        }
     }
 
     fn leave_doubtful_out(&mut self) {
-        let odd = std::mem::take(&mut self.doubtful);
-        odd.into_iter().for_each(|(_, line, _)| self.leave_out(line));
+        for request in std::mem::take(&mut self.doubtful) {
+            self.leave_out(request.line);
+        }
     }
 
     fn leave_out(&mut self, line: u64) {

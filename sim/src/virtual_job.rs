@@ -58,8 +58,8 @@ pub struct VirtualJob {
 struct ReportWindow {
     began: Time,
     generation: Generation,
-    offered: Vec<ReporterCounts<CallerAnswers>>,
-    served: BTreeMap<SessionId, ReporterCounts<TaskAnswers>>,
+    by_caller: Vec<ReporterCounts<CallerAnswers>>,
+    by_task: BTreeMap<SessionId, ReporterCounts<TaskAnswers>>,
 }
 
 /// The requests and responses that one caller or task has counted.
@@ -74,8 +74,8 @@ impl ReportWindow {
         Self {
             began,
             generation,
-            offered: vec![Default::default(); callers],
-            served: BTreeMap::new(),
+            by_caller: vec![Default::default(); callers],
+            by_task: BTreeMap::new(),
         }
     }
 }
@@ -106,7 +106,7 @@ impl VirtualJob {
     /// Sets the number of callers, at least one. They take turns at the requests.
     #[must_use]
     pub fn with_callers(mut self, callers: usize) -> Self {
-        self.window.offered.resize_with(callers, Default::default);
+        self.window.by_caller.resize_with(callers, Default::default);
         self
     }
 
@@ -151,14 +151,17 @@ impl VirtualJob {
     pub fn request(&mut self, key: SliceKey, cost: Load) -> Option<SessionId> {
         let assignment = &self.state.jobs[&self.name].assignment;
         if self.reporters != Reporters::Tasks {
-            let caller = self.requests % self.window.offered.len();
-            self.window.offered[caller].counts.add(assignment, key, cost);
+            let caller = self.requests % self.window.by_caller.len();
+            self.window.by_caller[caller].counts.add(assignment, key, cost);
         }
         self.requests += 1;
         let replicas = assignment.get(key).1.replicas.as_slice();
-        let session = replicas[self.requests.checked_rem(replicas.len())?].session;
+        if replicas.is_empty() {
+            return None;
+        }
+        let session = replicas[self.requests % replicas.len()].session;
         if self.reporters != Reporters::Callers {
-            self.window.served.entry(session).or_default().counts.add(assignment, key, cost);
+            self.window.by_task.entry(session).or_default().counts.add(assignment, key, cost);
         }
         Some(session)
     }
@@ -167,10 +170,10 @@ impl VirtualJob {
     pub fn answer(&mut self, answer: Answer, caller: usize, delay: Duration) {
         if self.reporters != Reporters::Tasks {
             let took = answer.took + delay;
-            self.window.offered[caller].answers.add(Answer { took, ..answer }, 1);
+            self.window.by_caller[caller].answers.add(Answer { took, ..answer }, 1);
         }
         if self.reporters != Reporters::Callers {
-            self.window.served.entry(answer.task).or_default().answers.add(answer, 1);
+            self.window.by_task.entry(answer.task).or_default().answers.add(answer, 1);
         }
     }
 
@@ -184,9 +187,10 @@ impl VirtualJob {
             self.serial += 1;
             let job = self.name.clone();
             let request = self.serial;
-            self.handle(match assignment.is_exclusive() {
-                true => LeaderEvent::RenewalRequested { job, session, request },
-                false => LeaderEvent::Heartbeat { job, session },
+            self.handle(if assignment.is_exclusive() {
+                LeaderEvent::RenewalRequested { job, session, request }
+            } else {
+                LeaderEvent::Heartbeat { job, session }
             });
         }
         if self.now.since(self.window.began) >= self.spec().report_every {
@@ -220,18 +224,21 @@ impl VirtualJob {
     /// Ends the window. Each task reports all its slices, also if it counts nothing.
     fn report(&mut self) {
         let assignment = Arc::clone(self.assignment());
-        let next = ReportWindow::new(self.now, assignment.generation, self.window.offered.len());
-        let ReportWindow { began, generation, offered, mut served } =
+        let next = ReportWindow::new(self.now, assignment.generation, self.window.by_caller.len());
+        let ReportWindow { began, generation, by_caller, mut by_task } =
             std::mem::replace(&mut self.window, next);
         let window = self.now.since(began);
-        let offered = offered.into_iter().filter(|_| self.reporters != Reporters::Tasks);
-        for (caller, ReporterCounts { counts, answers }) in (1..).map(CallerId).zip(offered) {
-            let report = CallerReport { answers, ..counts.report(caller, window, &assignment) };
-            let report = report.try_into().expect("the report is well made");
-            self.leader.receive_caller_report(self.now, &self.name, report);
+
+        if self.reporters != Reporters::Tasks {
+            for (caller, ReporterCounts { counts, answers }) in (1..).map(CallerId).zip(by_caller) {
+                let report = CallerReport { answers, ..counts.report(caller, window, &assignment) };
+                let report = report.try_into().expect("the report is well made");
+                self.leader.receive_caller_report(self.now, &self.name, report);
+            }
         }
+
         for (session, mut loads) in idle_slices(&assignment) {
-            let ReporterCounts { counts, answers } = served.remove(&session).unwrap_or_default();
+            let ReporterCounts { counts, answers } = by_task.remove(&session).unwrap_or_default();
             let counted = counts.report(CallerId(session.0), window, &assignment);
             loads.extend(counted.slices.iter().map(|part| (part.slice, part.load)));
             let mut report = Report::new(session, generation, window, loads.into_iter().collect());

@@ -50,9 +50,9 @@ pub(super) fn parse<'a>(
 
 /// Checks for a valid HTTP status, so a line of another format is not mistaken for this one.
 pub(super) fn check_status(status: &str) -> Result<(), LogProblem> {
-    let known =
+    let is_valid =
         status.len() == 3 && status.bytes().all(|b| b.is_ascii_digit()) && !status.starts_with('0');
-    if known { Ok(()) } else { Err(LogProblem::Status(status.to_owned())) }
+    if is_valid { Ok(()) } else { Err(LogProblem::Status(status.to_owned())) }
 }
 
 /// Reads a size; `-` means an empty response.

@@ -23,9 +23,9 @@ pub(super) fn parse<'a>(line: &'a str, header: Option<&str>) -> Result<JsonLine<
     let begin = line.find('{').ok_or(LogProblem::Json)?;
     let mut json = serde_json::Deserializer::from_str(&line[begin..]);
     let value = Value::deserialize(&mut json).map_err(|_| LogProblem::Json)?;
-    let mut found = JsonFields::default();
-    found.take_all(value.into_fields(), header, false);
-    found.into_line()
+    let mut json_fields = JsonFields::default();
+    json_fields.take_all(value.into_fields(), header, false);
+    json_fields.into_line()
 }
 
 /// The values found in an object. Of several values for one field, the one nearest to the client's
@@ -34,9 +34,10 @@ pub(super) fn parse<'a>(line: &'a str, header: Option<&str>) -> Result<JsonLine<
 struct JsonFields<'a> {
     /// The request, without its target.
     request: LoggedRequest<'a>,
+    /// A time that could not be read. It is an error unless another field has a valid one.
     bad_time: Option<String>,
     /// The path and query as the client sent them.
-    sent: Option<Cow<'a, str>>,
+    raw_target: Option<Cow<'a, str>>,
     /// `GET /path HTTP/1.1`.
     request_line: Option<Cow<'a, str>>,
     /// The path; the server may have rewritten it.
@@ -93,7 +94,7 @@ impl<'a> JsonFields<'a> {
                 request.method = value.text();
             }
             "server_name" if request.site.is_empty() => request.site = value.text(),
-            "request_uri" | "RequestPath" | "requestUrl" => self.sent = value.into_text(),
+            "request_uri" | "RequestPath" | "requestUrl" => self.raw_target = value.into_text(),
             "request" => self.request_line = value.into_text(),
             "path" | "uri" | "url" | "resourcePath" => self.path = value.into_text(),
             "query" | "args" | "query_string" => request.query = value.into_text(),
@@ -126,22 +127,27 @@ impl<'a> JsonFields<'a> {
             Value::Object(_) | Value::Nothing => None,
         };
         match at {
-            Some(at) => _ = self.request.at.get_or_insert(at),
+            Some(at) => self.request.at = self.request.at.or(Some(at)),
             None => self.bad_time = value.into_text().map(Cow::into_owned),
         }
     }
 
     fn into_line(self) -> Result<JsonLine<'a>, LogProblem> {
         let mut request = self.request;
-        if let Some(line) = self.request_line.as_deref().filter(|_| request.method.is_empty()) {
+        if request.method.is_empty()
+            && let Some(line) = self.request_line.as_deref()
+        {
             request.method = method_of(line).to_owned().into();
         }
-        match (self.sent.or_else(|| self.request_line.map(target_of)).or(self.path), self.line) {
+        match (
+            self.raw_target.or_else(|| self.request_line.map(target_of)).or(self.path),
+            self.line,
+        ) {
             (None, Some(line)) => Ok(JsonLine::Wrapped(line)),
             (None, None) => Err(LogProblem::Missing("the path")),
-            (Some(target), _) => match self.bad_time.filter(|_| request.at.is_none()) {
-                Some(time) => Err(LogProblem::Time(time)),
-                None => Ok(JsonLine::Request(LoggedRequest { target, ..request })),
+            (Some(target), _) => match self.bad_time {
+                Some(time) if request.at.is_none() => Err(LogProblem::Time(time)),
+                _ => Ok(JsonLine::Request(LoggedRequest { target, ..request })),
             },
         }
     }
@@ -256,11 +262,11 @@ impl<'de> Visitor<'de> for JsonValueVisitor {
     /// counts.
     fn visit_seq<S: SeqAccess<'de>>(self, mut list: S) -> Result<Value<'de>, S::Error> {
         let first = list.next_element()?.unwrap_or(Value::Nothing);
-        let mut more = false;
+        let mut has_more = false;
         while list.next_element::<IgnoredAny>()?.is_some() {
-            more = true;
+            has_more = true;
         }
-        Ok(if more { Value::Nothing } else { first })
+        Ok(if has_more { Value::Nothing } else { first })
     }
 
     fn visit_map<M: MapAccess<'de>>(self, mut map: M) -> Result<Value<'de>, M::Error> {

@@ -17,27 +17,27 @@ pub(super) fn amazon<'a>(
     header: Option<&str>,
 ) -> Result<LoggedRequest<'a>, LogProblem> {
     let (first, rest) = word(line).ok_or(LogProblem::Missing("the time"))?;
-    let (text, mut rest) = match time::rfc3339(first) {
+    let (text, rest) = match time::rfc3339(first) {
         Some(_) => (first, rest),
         None => word(rest).ok_or(LogProblem::Missing("the time"))?,
     };
     let at = time::rfc3339(text).ok_or_else(|| LogProblem::Time(text.to_owned()))?;
-    // The name, client, target, three times, two statuses, and the bytes received and sent.
-    let mut words = [""; 10];
-    for slot in &mut words {
-        (*slot, rest) = word(rest).ok_or(LogProblem::Missing("a field before \"the request\""))?;
-    }
-    check_status(words[6])?;
+
+    let (words, rest) = leading_words::<10>(rest)?;
+    // The others are the target, two more times, the target's status and the bytes received.
+    let [_name, client, _, _, target_seconds, _, status, _, _, bytes_sent] = words;
+    check_status(status)?;
+
     let (request, rest) = quoted(rest).ok_or(LogProblem::Missing("\"the request\""))?;
     let agent = || quoted(rest).map(|(agent, _)| unescape(agent));
     Ok(LoggedRequest {
         at: Some(at),
-        client: without_port(words[1]).into(),
+        client: without_port(client).into(),
         method: method_of(request).into(),
         target: target_of(request.into()),
-        header: header.filter(|name| *name == "user-agent").and_then(|_| agent()),
-        bytes: parse_bytes(words[9])?,
-        took: time::span(words[4], 1.0),
+        header: if header == Some("user-agent") { agent() } else { None },
+        bytes: parse_bytes(bytes_sent)?,
+        took: time::span(target_seconds, 1.0),
         ..LoggedRequest::default()
     })
 }
@@ -53,13 +53,10 @@ pub(super) fn haproxy<'a>(line: &'a str, _: Option<&str>) -> Result<LoggedReques
     let (text, rest) = rest.split_once(']').ok_or(LogProblem::Missing("the end of [the time]"))?;
     let at = time::haproxy(text).ok_or_else(|| LogProblem::Time(text.to_owned()))?;
     let client = head.rsplit(' ').next().unwrap_or_default();
-    // The frontend, backend and server, the times, the status and the bytes.
-    let mut rest = rest;
-    let mut words = [""; 5];
-    for slot in &mut words {
-        (*slot, rest) = word(rest).ok_or(LogProblem::Missing("a field before \"the request\""))?;
-    }
-    check_status(words[3])?;
+
+    let ([_frontend, _server, timers, status, bytes], rest) = leading_words::<5>(rest)?;
+    check_status(status)?;
+
     // Captured headers may contain quotes. The request comes last.
     let request = rest.trim_ascii_end().strip_suffix('"').and_then(|rest| rest.rsplit_once('"'));
     let (_, request) = request.ok_or(LogProblem::Missing("\"the request\""))?;
@@ -68,8 +65,8 @@ pub(super) fn haproxy<'a>(line: &'a str, _: Option<&str>) -> Result<LoggedReques
         client: without_port(client).into(),
         method: method_of(request).into(),
         target: target_of(request.into()),
-        bytes: parse_bytes(words[4].trim_start_matches('+'))?,
-        took: words[2].split('/').nth(3).and_then(|response| time::span(response, 1e-3)),
+        bytes: parse_bytes(bytes.trim_start_matches('+'))?,
+        took: timers.split('/').nth(3).and_then(|response| time::span(response, 1e-3)),
         ..LoggedRequest::default()
     })
 }
@@ -92,6 +89,7 @@ pub(super) fn envoy<'a>(
     if status != "0" {
         check_status(status)?;
     }
+
     let (_flags, rest) = word(rest).ok_or(LogProblem::Missing("the response flags"))?;
     let (mut received, mut rest) = word(rest).ok_or(LogProblem::Missing("the size"))?;
     if received.parse::<u64>().is_err() {
@@ -103,6 +101,7 @@ pub(super) fn envoy<'a>(
     }
     parse_bytes(received)?;
     let (sent, rest) = word(rest).ok_or(LogProblem::Missing("the size"))?;
+
     let mut quotes = rest.split_once('"').map_or("", |(before, _)| &rest[before.len()..]);
     let mut next = || {
         let (text, rest) = quoted(quotes)?;
@@ -115,7 +114,7 @@ pub(super) fn envoy<'a>(
     let authority = next();
     // The first address of the list is the client; proxies add theirs after it.
     let client = forwarded.and_then(|list| list.split(',').next()).unwrap_or_default();
-    let agent = agent.filter(|_| header == Some("user-agent"));
+    let agent = if header == Some("user-agent") { agent } else { None };
     Ok(LoggedRequest {
         at: Some(at),
         client: client.trim_ascii().into(),
@@ -127,6 +126,15 @@ pub(super) fn envoy<'a>(
         took: rest.split_ascii_whitespace().nth(1).and_then(|it| time::span(it, 1e-3)),
         ..LoggedRequest::default()
     })
+}
+
+/// Splits off the `N` words before the request.
+fn leading_words<const N: usize>(mut rest: &str) -> Result<([&str; N], &str), LogProblem> {
+    let mut words = [""; N];
+    for slot in &mut words {
+        (*slot, rest) = word(rest).ok_or(LogProblem::Missing("a field before \"the request\""))?;
+    }
+    Ok((words, rest))
 }
 
 fn without_port(address: &str) -> &str {

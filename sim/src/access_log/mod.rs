@@ -176,7 +176,8 @@ impl<P: LogPart> AccessLogParser<P> {
         let parsers =
             AccessLogFormat::KNOWN.into_iter().map(|(_, format)| Self::new(format, part.clone()));
         parsers.into_iter().find(|parser| {
-            !matches!(parser.parse(line), Err(problem) if !matches!(problem, LogProblem::Key(_)))
+            // A line whose key is too long still has the format.
+            matches!(parser.parse(line), Ok(_) | Err(LogProblem::Key(_)))
         })
     }
 
@@ -211,10 +212,10 @@ impl<P: LogPart> AccessLogParser<P> {
             AccessLogFormat::Envoy => load_balancer::envoy(line, header),
             AccessLogFormat::Template(template) => template.parse(line, header),
         }?;
-        self.wanted(&request)
+        self.extract(&request)
     }
 
-    fn wanted(&self, request: &LoggedRequest<'_>) -> Result<LogLine<P::Value>, LogProblem> {
+    fn extract(&self, request: &LoggedRequest<'_>) -> Result<LogLine<P::Value>, LogProblem> {
         Ok(LogLine {
             at: request.at,
             part: self.part.find(request)?,
@@ -229,7 +230,7 @@ impl<P: LogPart> AccessLogParser<P> {
         let inner = Self::new(AccessLogFormat::Common, self.part.clone());
         match inner.parse(line) {
             Err(LogProblem::Missing(_)) => match json::parse(line, self.part.header())? {
-                JsonLine::Request(request) => self.wanted(&request),
+                JsonLine::Request(request) => self.extract(&request),
                 JsonLine::Wrapped(_) => Err(LogProblem::Missing("the path")),
             },
             read => read,

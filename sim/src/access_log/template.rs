@@ -41,31 +41,31 @@ impl LogTemplate {
         let mut rest = text;
         while let Some(first) = rest.chars().next() {
             let after = &rest[first.len_utf8()..];
-            let ends = fields.last_mut().map_or(&mut before, |(_, ends)| ends);
+            let literal = fields.last_mut().map_or(&mut before, |(_, literal)| literal);
             if matches!(first, '{' | '}') {
                 if let Some(after) = after.strip_prefix(first) {
-                    ends.push(first);
+                    literal.push(first);
                     rest = after;
                     continue;
                 }
-                let (name, after) = after
-                    .split_once('}')
-                    .filter(|_| first == '{')
-                    .ok_or(LogTemplateError::Brace)?;
-                if ends.is_empty() && !fields.is_empty() {
+                if first == '}' {
+                    return Err(LogTemplateError::Brace);
+                }
+                let (name, after) = after.split_once('}').ok_or(LogTemplateError::Brace)?;
+                if literal.is_empty() && !fields.is_empty() {
                     return Err(LogTemplateError::Together);
                 }
                 fields.push((name.to_ascii_lowercase().into(), String::new()));
                 rest = after;
             } else {
-                ends.push(first);
+                literal.push(first);
                 rest = after;
             }
         }
         if !fields.iter().any(|(name, _)| **name == *"path") {
             return Err(LogTemplateError::NoPath);
         }
-        let fields = fields.into_iter().map(|(name, ends)| (name, ends.into())).collect();
+        let fields = fields.into_iter().map(|(name, literal)| (name, literal.into())).collect();
         Ok(Self { before: before.into(), fields })
     }
 
@@ -77,10 +77,10 @@ impl LogTemplate {
     ) -> Result<LoggedRequest<'a>, LogProblem> {
         let mut request = LoggedRequest::default();
         let mut rest = line.strip_prefix(&*self.before).ok_or(LogProblem::Template)?;
-        for (name, ends) in &self.fields {
-            let (value, after) = match &**ends {
+        for (name, literal) in &self.fields {
+            let (value, after) = match &**literal {
                 "" => (rest, ""),
-                ends => rest.split_once(ends).ok_or(LogProblem::Template)?,
+                literal => rest.split_once(literal).ok_or(LogProblem::Template)?,
             };
             rest = after;
             let text = || unescape(value);

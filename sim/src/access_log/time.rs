@@ -8,7 +8,10 @@ use chrono::{DateTime, NaiveDateTime, Utc};
 /// got no response. A value above a day is ignored, too.
 pub(super) fn span(text: &str, unit: f64) -> Option<Duration> {
     let seconds = text.parse::<f64>().ok()? * unit;
-    Duration::try_from_secs_f64(seconds).ok().filter(|_| seconds <= 86_400.0)
+    if seconds > 86_400.0 {
+        return None;
+    }
+    Duration::try_from_secs_f64(seconds).ok()
 }
 
 /// Reads `10/Oct/2000:13:55:36 -0700`, the form of Apache and nginx.

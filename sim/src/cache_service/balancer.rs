@@ -131,6 +131,7 @@ impl Balancer for JobBalancer {
 struct RingBalancer {
     ring: HashRing,
     members: Vec<FleetMember>,
+    /// `None` if loads are not bounded.
     recent: Option<RecentLoad>,
 }
 

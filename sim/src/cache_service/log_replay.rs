@@ -47,7 +47,7 @@ pub struct ReplayOutcome {
     pub hit_rate: f64,
     /// The load of the busiest task over the mean: the median of the intervals with requests.
     pub busiest: f64,
-    /// The same by the time spent on requests, if the log has their times.
+    /// The busiest task's time on requests over the mean, as a median, if the log has such times.
     pub busiest_by_time: Option<f64>,
 }
 

@@ -114,7 +114,7 @@ impl RequestTally {
         self.over_mean(self.loads.values().max(), tasks)
     }
 
-    /// Returns the same by the time spent on requests, if any is known.
+    /// Returns the busiest task's time on requests over the mean, if any time is known.
     pub fn busiest_by_time(&self, tasks: u32) -> Option<f64> {
         let max = self.times.values().max().filter(|max| !max.is_zero())?;
         Some(max.div_duration_f64(self.times.values().sum()) * f64::from(tasks))
@@ -122,8 +122,11 @@ impl RequestTally {
 
     /// Returns the load of the idlest of this many tasks, over the mean.
     pub fn idlest(&self, tasks: u32) -> f64 {
-        let all_had_requests = self.loads.len() >= tasks as usize;
-        self.over_mean(self.loads.values().min().filter(|_| all_had_requests), tasks)
+        if self.loads.len() < tasks as usize {
+            // Some task had no request.
+            return 0.0;
+        }
+        self.over_mean(self.loads.values().min(), tasks)
     }
 
     fn over_mean(&self, load: Option<&u64>, tasks: u32) -> f64 {

@@ -24,13 +24,13 @@ pub struct ChangeFigures {
     pub policy: &'static str,
     /// The load of the busiest task over the mean, in minutes 2 to 10; in a rollout 4 to 12.
     pub busiest: f64,
-    /// The same of the idlest task.
+    /// The load of the idlest task over the mean, in the minutes of `busiest`.
     pub idlest: f64,
     /// The share of the requests that were hits, in the first 10 minutes.
     pub hit_rate: f64,
     /// The least key space of a task over the even share, after 5 minutes.
     pub keys_least: f64,
-    /// The same of the task with the most.
+    /// The largest key space of a task over the even share, after 5 minutes.
     pub keys_most: f64,
     /// The share of the key space that moved in the first 5 minutes.
     pub moved: f64,

@@ -17,13 +17,16 @@ pub(super) fn requests(case: &ChangeCase, rate: f64, seed: u64) -> Vec<Vec<Slice
     let requests_in = |second: u32| {
         let (usual, hot) = load_at(case, second, delay);
         let count = arrivals(rate * (usual + hot), &mut prng);
-        let request = |_| match prng.random_bool(hot / (usual + hot)) {
-            true if matches!(case.event, Some(CaseEvent::Tenant(_))) => {
+        let request = |_| {
+            let is_hot = prng.random_bool(hot / (usual + hot));
+            if !is_hot {
+                next_key(&mut prng)
+            } else if matches!(case.event, Some(CaseEvent::Tenant(_))) {
                 let member: u64 = prng.random_range(0..1_000);
                 SliceKey::grouped(&salt.to_le_bytes(), &member.to_le_bytes())
+            } else {
+                hash(salt, u64::MAX)
             }
-            true => hash(salt, u64::MAX),
-            false => next_key(&mut prng),
         };
         (0..count).map(request).collect()
     };

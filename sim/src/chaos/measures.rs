@@ -53,20 +53,20 @@ pub(in crate::chaos) fn measure(
     let mut tasks: BTreeMap<SessionId, u64> =
         after.tasks.keys().map(|session| (*session, 0)).collect();
     let mut total = 0;
-    let mut moved = 0;
+    let mut moved_load = 0;
     for (run, load) in loads.iter() {
         total += load.milli();
-        for (slice, now) in after.slices.touching(run) {
+        for (slice, current) in after.slices.touching(run) {
             let range = slice.overlap(run).expect("it touches the run");
             for (slice, earlier) in before.slices.touching(range) {
                 let piece = slice.overlap(range).expect("it touches the range");
-                let replicas = now.replicas.as_slice();
+                let replicas = current.replicas.as_slice();
                 let load = load.share(piece.width(), run.width()).milli();
                 let each = load / (replicas.len() as u64).max(1);
                 for replica in replicas {
                     *tasks.entry(replica.session).or_default() += each;
                     if earlier.replicas.of(replica.session).is_none() {
-                        moved += each;
+                        moved_load += each;
                     }
                 }
             }
@@ -79,7 +79,7 @@ pub(in crate::chaos) fn measure(
     Measures {
         over: (max_load as f64 - mean).max(0.0) / hint,
         under: (mean - min_load as f64).max(0.0) / hint,
-        churn: moved as f64 / (total as f64).max(1.0),
+        churn: moved_load as f64 / (total as f64).max(1.0),
         ms,
     }
 }

@@ -38,7 +38,7 @@ pub struct ChaosReport {
     pub rounds: usize,
     /// Our planner, on the load maps given.
     pub mandoline: PlannerSummary,
-    /// The same plans on the load with the reservation added, in relation to the hint or the
+    /// Our plans on the load with the reservation added, in relation to the hint or the
     /// mean, whichever is greater. The recorded means show that Dicer's figures are computed in
     /// this way.
     pub reserved: PlannerSummary,
@@ -46,8 +46,12 @@ pub struct ChaosReport {
     pub dicer: PlannerSummary,
 }
 
-/// The measures of one round, in the order of `ChaosReport`.
-type RoundMeasures = [Measures<f64>; 3];
+/// The measures of one round. `ChaosReport` describes the fields.
+struct RoundMeasures {
+    mandoline: Measures<f64>,
+    reserved: Measures<f64>,
+    dicer: Measures<f64>,
+}
 
 /// Replays a recording, plain or zstd. `clock` returns the CPU time of this thread; `done` is
 /// called after each round.
@@ -62,8 +66,8 @@ pub fn replay(
     let mut rounds: Vec<RoundMeasures> = Vec::new();
     while lines.next_into(&mut line)? {
         let recorded = RecordedRound::parse(&line.bytes);
-        let measured = recorded.and_then(|recorded| Ok(service.replay_round(&recorded, clock)?));
-        rounds.push(measured.map_err(|problem| {
+        let measures = recorded.and_then(|recorded| Ok(service.replay_round(&recorded, clock)?));
+        rounds.push(measures.map_err(|problem| {
             lines.error(Some(line.number), InputProblem::Round(Box::new(problem)))
         })?);
         done();
@@ -71,11 +75,16 @@ pub fn replay(
     if rounds.is_empty() {
         return Err(lines.error(None, InputProblem::NoRound));
     }
-    let side = |side: usize| {
-        PlannerSummary::of(&rounds.iter().map(|measured| measured[side]).collect::<Vec<_>>())
+
+    let summarize = |field: fn(&RoundMeasures) -> Measures<f64>| {
+        PlannerSummary::of(&rounds.iter().map(field).collect::<Vec<_>>())
     };
-    let [mandoline, reserved, dicer] = [0, 1, 2].map(side);
-    Ok(ChaosReport { rounds: rounds.len(), mandoline, reserved, dicer })
+    Ok(ChaosReport {
+        rounds: rounds.len(),
+        mandoline: summarize(|round| round.mandoline),
+        reserved: summarize(|round| round.reserved),
+        dicer: summarize(|round| round.dicer),
+    })
 }
 
 /// The job of the recording, kept from round to round.
@@ -83,7 +92,7 @@ pub fn replay(
 struct ReplayedJob {
     state: ClusterState,
     /// The number of registrations. Each is a new process.
-    registered: u64,
+    registrations: u64,
 }
 
 impl ReplayedJob {
@@ -108,7 +117,7 @@ impl ReplayedJob {
         let mandoline = measure(&recorded.loads, &before, &after, ms, |_| hint);
         let loads = with_reservation(recorded);
         let reserved = measure(&loads, &before, &after, ms, |mean| hint.max(mean));
-        Ok([mandoline, reserved, recorded.dicer])
+        Ok(RoundMeasures { mandoline, reserved, dicer: recorded.dicer })
     }
 
     fn assignment(&self) -> Result<Arc<Assignment>, CommandError> {
@@ -125,9 +134,9 @@ impl ReplayedJob {
             self.state.apply(Command::EndSession { job: job(), session, reason })?;
         }
         for name in tasks.iter().filter(|name| !known(name)) {
-            self.registered += 1;
+            self.registrations += 1;
             let address = format!("{name}:1").parse().expect("a task's name is a host's");
-            let info = TaskInfo::new(name.clone(), self.registered, address);
+            let info = TaskInfo::new(name.clone(), self.registrations, address);
             self.state.apply(Command::Register { job: job(), info, stopped: None })?;
         }
         Ok(())
@@ -141,9 +150,9 @@ impl ReplayedJob {
         clock: &mut dyn FnMut() -> Duration,
     ) -> Result<Duration, CommandError> {
         let round = self.round(recorded)?;
-        let begun = clock();
+        let started_at = clock();
         let plan = balance::plan(&round);
-        let took = clock().saturating_sub(begun);
+        let took = clock().saturating_sub(started_at);
         self.state.apply(Command::ApplyPlan { job: job(), plan })?;
         Ok(took)
     }

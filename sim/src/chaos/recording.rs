@@ -131,8 +131,8 @@ fn number(field: &'static str, value: f64, min: f64, max: f64) -> Result<f64, Ro
         "tolerance" | "reservation_ratio" => "a share from 0 to 10",
         _ => "a number from 0",
     };
-    let good = (min..=max).contains(&value);
-    if good { Ok(value) } else { Err(RoundProblem::Range { field, value, allowed }) }
+    let is_in_range = (min..=max).contains(&value);
+    if is_in_range { Ok(value) } else { Err(RoundProblem::Range { field, value, allowed }) }
 }
 
 fn units(units: f64) -> Load {
@@ -188,12 +188,12 @@ fn slice_key_of(bytes: &[u8]) -> Option<SliceKey> {
 }
 
 fn hex(text: &str) -> Option<Vec<u8>> {
-    let digits = text.is_ascii() && text.len().is_multiple_of(2);
+    let has_whole_pairs = text.is_ascii() && text.len().is_multiple_of(2);
     let pairs = text.as_bytes().chunks(2).map(|pair| {
         let digit = |byte: u8| char::from(byte).to_digit(16);
         Some((digit(pair[0])? * 16 + digit(pair[1])?) as u8)
     });
-    if digits { pairs.collect() } else { None }
+    if has_whole_pairs { pairs.collect() } else { None }
 }
 
 #[cfg(test)]

@@ -21,17 +21,17 @@ pub(crate) struct Fencing {
     /// The newest generation so far.
     newest: Generation,
     /// The last owner of each key, and its token.
-    owned: SliceMap<(Option<SessionId>, Generation)>,
+    owners: SliceMap<(Option<SessionId>, Generation)>,
     /// The greatest token of a read or write in storage.
-    used: SliceMap<Generation>,
+    storage_tokens: SliceMap<Generation>,
 }
 
 impl Default for Fencing {
     fn default() -> Self {
         Self {
             newest: Generation::ZERO,
-            owned: SliceMap::uniform((None, Generation::ZERO)),
-            used: SliceMap::uniform(Generation::ZERO),
+            owners: SliceMap::uniform((None, Generation::ZERO)),
+            storage_tokens: SliceMap::uniform(Generation::ZERO),
         }
     }
 }
@@ -42,14 +42,14 @@ impl Fencing {
         match observation {
             Observation::Holds { assignment, .. } if assignment.generation > self.newest => {
                 self.newest = assignment.generation;
-                self.changed(assignment)
+                self.check_assignment(assignment)
             }
             Observation::Read { slice, token } => {
                 self.raise(*slice, *token);
                 Ok(())
             }
             Observation::Wrote { key, token } => {
-                let known = *self.used.get(*key).1;
+                let known = *self.storage_tokens.get(*key).1;
                 let slice = Slice::new(*key, *key).expect("a key is a slice");
                 if *token < known {
                     let message = format!(
@@ -67,34 +67,34 @@ impl Fencing {
     fn raise(&mut self, slice: Slice, token: Generation) {
         let first = |part: Slice| part.first().max(slice.first());
         let lower: Vec<(SliceKey, SliceKey)> = self
-            .used
+            .storage_tokens
             .touching(slice)
             .filter(|(_, known)| **known < token)
             .map(|(part, _)| (first(part), part.last().min(slice.last())))
             .collect();
         for (first, last) in lower {
             let part = Slice::new(first, last).expect("what two have in common is not empty");
-            self.used.set(part, token);
+            self.storage_tokens.set(part, token);
         }
     }
 
-    fn changed(&mut self, assignment: &Arc<Assignment>) -> CheckResult {
+    fn check_assignment(&mut self, assignment: &Arc<Assignment>) -> CheckResult {
         if !assignment.is_exclusive() {
             return Ok(());
         }
-        let mut owned = Vec::with_capacity(assignment.slices.count());
+        let mut owners = Vec::with_capacity(assignment.slices.count());
         for (slice, assigned) in assignment.slices.iter() {
             let owner = assigned.replicas.as_slice().first().map(|replica| replica.session);
             let mut newest = Generation::ZERO;
             let mut last = owner;
-            for (_, (before, token)) in self.owned.touching(slice) {
+            for (_, (before, token)) in self.owners.touching(slice) {
                 newest = newest.max(*token);
-                let grows = if *before == owner {
+                let is_token_valid = if *before == owner {
                     *token <= assigned.token
                 } else {
                     *token < assigned.token
                 };
-                if owner.is_some() && !grows {
+                if owner.is_some() && !is_token_valid {
                     let message = format!(
                         "the token went from {token} to {} at a change of owner",
                         assigned.token
@@ -104,9 +104,9 @@ impl Fencing {
                 last = owner.or(*before);
             }
             // A key without an owner keeps its last owner and token here.
-            owned.push((slice.first(), (last, newest.max(assigned.token))));
+            owners.push((slice.first(), (last, newest.max(assigned.token))));
         }
-        self.owned = SliceMap::from_runs(owned).expect("an assignment's slices are in order");
+        self.owners = SliceMap::from_runs(owners).expect("an assignment's slices are in order");
         Ok(())
     }
 }

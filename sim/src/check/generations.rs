@@ -36,13 +36,16 @@ impl Generations {
     }
 
     fn holds(&mut self, process: usize, assignment: &Arc<Assignment>) -> CheckResult {
-        let now = assignment.generation;
-        let before = self.newest.insert(process, now);
-        if let Some(before) = before.filter(|before| *before > now) {
-            return Err((format!("process {process} went from {before} back to {now}"), None));
+        let generation = assignment.generation;
+        let before = self.newest.insert(process, generation);
+        if let Some(before) = before.filter(|before| *before > generation) {
+            return Err((
+                format!("process {process} went from {before} back to {generation}"),
+                None,
+            ));
         }
-        let Some(known) = self.known.get(&now) else {
-            self.known.insert(now, Arc::clone(assignment));
+        let Some(known) = self.known.get(&generation) else {
+            self.known.insert(generation, Arc::clone(assignment));
             if self.known.len() > HISTORY_MAX {
                 self.known.pop_first();
             }
@@ -66,7 +69,9 @@ impl Generations {
             return Ok(());
         }
         Err((
-            format!("generation {now} has two assignments: process {process} holds another one"),
+            format!(
+                "generation {generation} has two assignments: process {process} holds another one"
+            ),
             differs,
         ))
     }

@@ -26,6 +26,7 @@ pub(crate) struct AppliedState {
     pub(crate) state: ClusterState,
     /// The number of applied entries.
     pub(crate) count: usize,
+    /// `count` and `state` at the newest snapshot.
     snapshot: (usize, ClusterState),
     /// Aborted hand-offs, for the flaw `AcknowledgedAfterAbort`.
     aborted: BTreeMap<HandOffId, Transit>,
@@ -66,7 +67,7 @@ impl AppliedState {
         command: &Command,
     ) -> Result<ApplyResult, CommandError> {
         // Only flaws need the assignment from before the command.
-        let before = self.assignment().filter(|_| flaw.is_some()).cloned();
+        let before = if flaw.is_some() { self.assignment().cloned() } else { None };
         let applied = self.state.apply(command.clone());
         if let Some(job) = self.state.jobs.get_mut(&self.job) {
             let before = before.as_deref();
@@ -103,13 +104,13 @@ fn generation_twice(job: &mut Job, before: Option<&Assignment>) {
 
 /// Splits a slice in the middle while its owner releases it.
 fn split_while_releasing(job: &mut Job) {
-    let releasing = |assigned: &SliceAssignment| {
+    let is_releasing = |assigned: &SliceAssignment| {
         assigned.transit.as_deref().is_some_and(|transit| transit.step == HandOffPhase::Releasing)
     };
     let slices = &job.assignment.slices;
-    let wide = |slice: &Slice| slice.width() > 1 << 40;
+    let is_wide = |slice: &Slice| slice.width() > 1 << 40;
     let Some((slice, _)) =
-        slices.iter().find(|(slice, assigned)| releasing(assigned) && wide(slice))
+        slices.iter().find(|(slice, assigned)| is_releasing(assigned) && is_wide(slice))
     else {
         return;
     };
@@ -127,36 +128,38 @@ fn acknowledged_after_abort(
     before: Option<&Assignment>,
 ) {
     if let Command::HandOff { steps, .. } = command {
-        for (id, act) in steps {
-            let Some(transit) =
-                aborted.get(id).filter(|_| matches!(act, HandOffStep::Acknowledged { .. }))
-            else {
-                continue;
-            };
-            switch(job, transit);
+        for (id, step) in steps {
+            if matches!(step, HandOffStep::Acknowledged { .. })
+                && let Some(transit) = aborted.get(id)
+            {
+                complete_hand_off(job, transit);
+            }
         }
     }
     // If the hand-off has gone and the owner is the same, it was aborted.
     let Some(before) = before else { return };
-    for (slice, was) in before.slices.iter() {
-        let Some(transit) = was.transit.as_deref() else { continue };
-        let now = job.assignment.get(slice.first()).1;
-        if now.transit.is_none() && now.replicas == was.replicas {
+    for (slice, previous) in before.slices.iter() {
+        let Some(transit) = previous.transit.as_deref() else { continue };
+        let current = job.assignment.get(slice.first()).1;
+        if current.transit.is_none() && current.replicas == previous.replicas {
             aborted.insert(transit.id, *transit);
         }
     }
 }
 
-fn switch(job: &mut Job, transit: &Transit) {
-    let now = job.assignment.generation.next();
+fn complete_hand_off(job: &mut Job, transit: &Transit) {
+    let generation = job.assignment.generation.next();
     let (slice, assigned) = job.assignment.get(transit.id.first);
-    let lives = job.assignment.tasks.contains_key(&transit.to);
+    if !job.assignment.tasks.contains_key(&transit.to) {
+        return;
+    }
     let to = Replica { session: transit.to, since: transit.id.began };
-    let Some(replicas) = assigned.replicas.moved(transit.from, Some(to)).filter(|_| lives) else {
+    let Some(replicas) = assigned.replicas.moved(transit.from, Some(to)) else {
         return;
     };
-    let assigned = SliceAssignment { replicas, token: now, transit: None, load: assigned.load };
+    let assigned =
+        SliceAssignment { replicas, token: generation, transit: None, load: assigned.load };
     let assignment = Arc::make_mut(&mut job.assignment);
     assignment.slices.set(slice, assigned);
-    assignment.generation = now;
+    assignment.generation = generation;
 }

@@ -204,6 +204,7 @@ impl SimulatedAssigner {
         if self.leading.is_some() {
             self.drive_leader(env, |leader, now, state, out| leader.tick(now, state, out));
         }
+
         if self.log.is_dirty() && !self.is_syncing {
             self.is_syncing = true;
             let duration = jitter(&mut env.prng, env.machines[env.machine_id].disk);
@@ -213,6 +214,7 @@ impl SimulatedAssigner {
             let cluster = env.cluster;
             env.send_datagram(to, Datagram::Log { cluster, packet });
         }
+
         let deadline = self.leading.as_ref().and_then(|leading| leading.leader.deadline());
         env.wake_at(self.log.deadline());
         if let Some(deadline) = deadline {

@@ -17,6 +17,10 @@ use crate::cluster::key_counters;
 use crate::cluster::messages::{Datagram, StreamMessage, machine_at};
 use crate::cluster::network::SimulatedStreamId;
 
+/// The clerk's side of a stream.
+const CLERK_SIDE: usize = 0;
+/// The side of the assigner that the clerk watches.
+const SOURCE_SIDE: usize = 1;
 /// The mean time between two requests of a clerk.
 const REQUEST_EVERY: Duration = Duration::from_millis(500);
 /// The silence before a ping and the timeout for its answer, as in the real connection.
@@ -30,14 +34,14 @@ pub(crate) struct SimulatedClerk {
     watcher: Watcher,
     stream: Option<(Ask, SimulatedStreamId)>,
     /// When the source of the stream last answered a ping.
-    pinged: Time,
+    last_pong_at: Time,
 }
 
 impl SimulatedClerk {
     /// Makes a clerk that has never run, for this number of assigners.
     pub(crate) fn new(job: JobName, sources: usize) -> Self {
         let watcher = watcher(&job, sources, Time::ZERO, 0);
-        Self { job, sources, watcher, stream: None, pinged: Time::ZERO }
+        Self { job, sources, watcher, stream: None, last_pong_at: Time::ZERO }
     }
 
     /// Starts the clerk without an assignment.
@@ -106,8 +110,8 @@ impl SimulatedClerk {
                     self.hang_up(env);
                     let id = env.open(source);
                     self.stream = Some((ask, id));
-                    self.pinged = now;
-                    env.send(id, 0, StreamMessage::Watch(known));
+                    self.last_pong_at = now;
+                    env.send(id, CLERK_SIDE, StreamMessage::Watch(known));
                 }
                 WatchAction::Close => self.hang_up(env),
                 WatchAction::Install { assignment, .. } => {
@@ -126,17 +130,18 @@ impl SimulatedClerk {
 
     /// Fails a stream whose source has not answered pings for a while.
     fn ping(&mut self, env: &Environment, out: &mut Vec<WatchAction>) {
-        let (Some((ask, id)), now) = (self.stream, env.clock()) else { return };
-        if env.network.machine_id(id, 1).is_some_and(|source| env.connects(source)) {
-            self.pinged = now;
-        } else if now.since(self.pinged) >= PING_TIMEOUT {
+        let Some((ask, id)) = self.stream else { return };
+        let now = env.clock();
+        if env.network.machine_id(id, SOURCE_SIDE).is_some_and(|source| env.connects(source)) {
+            self.last_pong_at = now;
+        } else if now.since(self.last_pong_at) >= PING_TIMEOUT {
             self.watcher.handle(now, WatchEvent::Failed(ask, "no ping was answered".into()), out);
         }
     }
 
     fn hang_up(&mut self, env: &mut Environment) {
         if let Some((_, id)) = self.stream.take() {
-            env.close(id, 0);
+            env.close(id, CLERK_SIDE);
         }
     }
 

@@ -117,33 +117,33 @@ pub struct AssignmentTracker(Option<Arc<Assignment>>);
 
 impl AssignmentTracker {
     /// Counts the changes, if this assignment is newer than all before.
-    pub fn observe(&mut self, now: &Arc<Assignment>, tally: &mut EventCounts) {
+    pub fn observe(&mut self, current: &Arc<Assignment>, tally: &mut EventCounts) {
         let Some(before) = &self.0 else {
-            self.0 = Some(Arc::clone(now));
+            self.0 = Some(Arc::clone(current));
             return;
         };
-        if now.generation <= before.generation {
+        if current.generation <= before.generation {
             return;
         }
         tally.count(CountedEvent::Changes);
         let old = transits(before);
-        let new = transits(now);
+        let new = transits(current);
         for _ in new.keys().filter(|id| !old.contains_key(id)) {
             tally.count(CountedEvent::HandOffsBegun);
         }
         for (id, (slice, transit)) in old.iter().filter(|(id, _)| !new.contains_key(id)) {
-            let took = now.get(slice.first()).1.replicas.of(transit.to);
-            let done = took.is_some_and(|replica| replica.since == id.began);
-            tally.count(if done {
+            let new_replica = current.get(slice.first()).1.replicas.of(transit.to);
+            let is_done = new_replica.is_some_and(|replica| replica.since == id.began);
+            tally.count(if is_done {
                 CountedEvent::HandOffsDone
             } else {
                 CountedEvent::HandOffsAborted
             });
         }
-        for _ in before.tasks.keys().filter(|session| !now.tasks.contains_key(session)) {
+        for _ in before.tasks.keys().filter(|session| !current.tasks.contains_key(session)) {
             tally.count(CountedEvent::Ends);
         }
-        self.0 = Some(Arc::clone(now));
+        self.0 = Some(Arc::clone(current));
     }
 }
 

@@ -43,7 +43,7 @@ impl FaultSchedule {
     }
 
     /// Returns true if this fault still happens, and draws the next one of its kind.
-    pub(crate) fn strikes(&self, kind: FaultKind, env: &mut Environment) -> bool {
+    pub(crate) fn admit_and_reschedule(&self, kind: FaultKind, env: &mut Environment) -> bool {
         // A restored cluster first waits out its hold-off: the calm period begins after that.
         let ends_at = if kind == FaultKind::Restore { env.now + HOLD_OFF } else { env.now };
         if ends_at >= self.until {
@@ -58,17 +58,17 @@ impl FaultSchedule {
         true
     }
 
-    /// Draws the length of a fault: mostly around `usual`, sometimes up to ten times as long, never
-    /// past the end.
-    pub(crate) fn draw_length(&self, usual: Duration, env: &mut Environment) -> Duration {
+    /// Draws the length of a fault: mostly around `usual_length`, sometimes up to ten times as
+    /// long, never past the end.
+    pub(crate) fn draw_length(&self, usual_length: Duration, env: &mut Environment) -> Duration {
         let scale = if env.prng.random_range(0..6_u64) == 0 { 10.0 } else { 1.0 };
-        let length = usual.mul_f64(scale * (0.02 + env.prng.random::<f64>()));
+        let length = usual_length.mul_f64(scale * (0.02 + env.prng.random::<f64>()));
         length.min(self.until.since(env.now))
     }
 
     /// Draws the length of a pause: mostly short, sometimes longer than any lease, rarely ten
     /// minutes.
-    pub(crate) fn pause(&self, env: &mut Environment) -> Duration {
+    pub(crate) fn draw_pause(&self, env: &mut Environment) -> Duration {
         let max_millis = match env.prng.random_range(0..20_u64) {
             0 => 600_000,
             1..=5 => 30_000,
@@ -93,48 +93,58 @@ impl FaultSchedule {
         }
     }
 
-    /// Begins a fault of the network, the disk or a clock.
+    /// Begins a fault of the network or of the disks, and schedules its end.
     pub(crate) fn begin(&mut self, kind: FaultKind, env: &mut Environment) {
-        let usual = match kind {
+        let usual_length = match kind {
             FaultKind::Partition | FaultKind::OneWay => {
-                let all = (1_u32 << env.machines.len()) - 1;
-                let assigner = 1_u32 << env.prng.random_range(0..self.setup.assigners as u64);
-                let some = match env.prng.random_range(0..5_u64) {
-                    0 => 1 << env.prng.random_range(0..env.machines.len() as u64),
-                    1 => assigner,
-                    2 => env.prng.next_u64() as u32 & all,
-                    // One assigner, perhaps the leader, together with some tasks and clerks that
-                    // still take it for the leader.
-                    _ => {
-                        assigner
-                            | (env.prng.next_u64() as u32 & all) >> self.setup.assigners
-                                << self.setup.assigners
-                    }
-                };
-                env.record_at(0, None, || format!("{} cuts {some:b}", kind.as_str()));
-                env.network.cut(some, all & !some);
-                if kind == FaultKind::Partition {
-                    env.network.cut(all & !some, some);
-                }
+                self.partition(kind, env);
                 Duration::from_secs(6)
             }
             FaultKind::Stall => {
-                let slow = 1 + env.prng.random_range(0..(1_u64 << self.setup.assigners) - 1);
-                let disk = Duration::from_millis(100 + env.prng.random_range(0..1_400));
-                env.record_at(0, None, || format!("disks {slow:b} take {disk:?} for a write"));
-                for machine_id in
-                    (0..self.setup.assigners).filter(|machine_id| slow >> machine_id & 1 == 1)
-                {
-                    env.machines[machine_id].disk = disk;
-                }
+                self.slow_down_disks(env);
                 Duration::from_secs(5)
             }
             _ => Duration::from_secs(10),
         };
         self.active[kind as usize] += 1;
         self.update_conditions(env);
-        let duration = self.draw_length(usual, env);
+        let duration = self.draw_length(usual_length, env);
         env.schedule(duration, ClusterEvent::FaultEnds(kind));
+    }
+
+    /// Draws a group of machines, as a bit mask, and cuts it off from the others.
+    fn partition(&self, kind: FaultKind, env: &mut Environment) {
+        let all = (1_u32 << env.machines.len()) - 1;
+        let assigner = 1_u32 << env.prng.random_range(0..self.setup.assigners as u64);
+        let group = match env.prng.random_range(0..5_u64) {
+            0 => 1 << env.prng.random_range(0..env.machines.len() as u64),
+            1 => assigner,
+            2 => env.prng.next_u64() as u32 & all,
+            // One assigner, perhaps the leader, together with some tasks and clerks that
+            // still take it for the leader.
+            _ => {
+                assigner
+                    | (env.prng.next_u64() as u32 & all) >> self.setup.assigners
+                        << self.setup.assigners
+            }
+        };
+        env.record_at(0, None, || format!("{} cuts {group:b}", kind.as_str()));
+        env.network.cut(group, all & !group);
+        if kind == FaultKind::Partition {
+            env.network.cut(all & !group, group);
+        }
+    }
+
+    /// Slows down the disks of some assigners, at least one.
+    fn slow_down_disks(&self, env: &mut Environment) {
+        let slow_mask = 1 + env.prng.random_range(0..(1_u64 << self.setup.assigners) - 1);
+        let disk = Duration::from_millis(100 + env.prng.random_range(0..1_400));
+        env.record_at(0, None, || format!("disks {slow_mask:b} take {disk:?} for a write"));
+        for machine_id in
+            (0..self.setup.assigners).filter(|machine_id| slow_mask >> machine_id & 1 == 1)
+        {
+            env.machines[machine_id].disk = disk;
+        }
     }
 
     /// Breaks other links in place of those before, until the next change. Now and then they flap.
@@ -157,7 +167,10 @@ impl FaultSchedule {
         let Some(FlappingLinks { links, are_up }) = &mut self.flapping else { return };
         *are_up = !*are_up;
         env.network.heal();
-        for (these, those) in links.iter().filter(|_| !*are_up) {
+        if *are_up {
+            return;
+        }
+        for (these, those) in &*links {
             env.network.separate(*these, *those);
         }
     }
@@ -189,6 +202,7 @@ impl FaultSchedule {
 
     fn update_conditions(&self, env: &mut Environment) {
         let mut conditions = NetworkConditions::FAIR;
+        // Only the calm scenario has just two kinds of event: drains and shifts of load.
         if self.setup.every.len() > 2 {
             conditions.lost = 2;
             conditions.twice = 5;

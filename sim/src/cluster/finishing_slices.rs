@@ -70,6 +70,7 @@ impl FinishingSlices {
             if is_late && is_draining {
                 (0..guards.cut(left)).for_each(|_| env.tally.count(CountedEvent::GuardsLost));
             }
+
             let quiet = difference(left, &guards.busy_keys());
             if !quiet.is_empty() {
                 *left = difference(left, &quiet);
@@ -78,7 +79,11 @@ impl FinishingSlices {
                 }
                 events.push(SessionEvent::Sealed(*began, quiet));
             }
-            for key in left.extract_if(.., |_| is_late) {
+
+            if !is_late {
+                continue;
+            }
+            for key in left.drain(..) {
                 env.tally.count(CountedEvent::KeysDeclined);
                 events.push(SessionEvent::Declined(*began, key));
             }

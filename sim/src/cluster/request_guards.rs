@@ -79,7 +79,8 @@ impl RequestGuards {
     pub(crate) fn retain_held(&mut self, held: &[HeldSlice]) -> usize {
         let before = self.open.len();
         self.open.retain(|_, guard| {
-            held.iter().any(|now| now.since == guard.since && now.slice.contains(guard.key))
+            held.iter()
+                .any(|current| current.since == guard.since && current.slice.contains(guard.key))
         });
         before - self.open.len()
     }

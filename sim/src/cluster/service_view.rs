@@ -56,7 +56,11 @@ impl Processes<'_> {
         let tasks = || live().map(|machine_id| &self.tasks[machine_id - self.assigners.len()]);
         let drains = |name| tasks().any(|task| task.name() == name && task.is_draining());
         let has_taker = tasks().any(|task| !drains(task.name()));
-        let Some(exempt) = self.exempt_slices(leader).filter(|_| has_taker) else {
+        if !has_taker {
+            return Vec::new();
+        }
+
+        let Some(exempt) = self.exempt_slices(leader) else {
             return Vec::new();
         };
         let clerks = (self.task_machines().end..).zip(self.clerks);
@@ -75,12 +79,16 @@ impl Processes<'_> {
     fn exempt_slices(&self, leader: usize) -> Option<Vec<Slice>> {
         let node = &self.assigners[leader];
         let job = &self.job;
-        let known = node.state().job(job).ok().filter(|_| !node.state().hold_off)?;
+        if node.state().hold_off {
+            return None;
+        }
+        let known = node.state().job(job).ok()?;
         let assignment = &known.assignment;
         let hold = node.leader()?.brake_hold(job);
         if hold.is_some() && assignment.is_exclusive() {
             return None;
         }
+
         // Simulated clerks send no reports that would end the hold of a dead task.
         let held = hold.into_iter().flat_map(|hold| hold.missing.keys());
         let dead = held
@@ -94,7 +102,10 @@ impl Processes<'_> {
     /// Returns the slices for which an assignment names a task that accepts their requests.
     fn served_by(&self, assignment: &Assignment) -> Vec<Slice> {
         let of_task = assignment.tasks.values().filter_map(|named| {
-            let machine_id = Some(machine_at(&named.info.address)).filter(|it| self.is_up(*it))?;
+            let machine_id = machine_at(&named.info.address);
+            if !self.is_up(machine_id) {
+                return None;
+            }
             let task = &self.tasks[machine_id - self.assigners.len()];
             let accepted = union(task.served_slices(self.env.local_time(machine_id)));
             let sent = assignment.of(named.session).map(|(slice, _)| slice);

@@ -110,6 +110,7 @@ impl SimulatedCluster {
         let network = SimulatedNetwork::new(machines.len(), NetworkConditions::FAIR);
         let checks = Checks::new(scenario == FaultScenario::Drift);
         let mut env = Environment::new(machines, network, prng, trace, flaw, checks);
+
         let end = Time::ZERO + setup.length;
         let until = Time::ZERO + (setup.length - setup.calm);
         let faults = FaultSchedule::new(setup, until, &mut env);
@@ -117,6 +118,7 @@ impl SimulatedCluster {
             let drift = faults.drift(&mut env.prng);
             env.machines[machine_id].clock.set_drift(Time::ZERO, drift);
         }
+
         let founding_commands = founding_commands(&job, lease, flaw);
         let node = |machine_id| {
             SimulatedAssigner::new(machine_id, assigners, job.clone(), &founding_commands)
@@ -179,12 +181,12 @@ impl SimulatedCluster {
             _ if machine_id < clerks => {
                 let task = &mut self.tasks[machine_id - tasks];
                 task.handle(env, &self.load, input);
-                let gained = task.take_gained();
-                let gone = task.is_gone();
-                if gained {
+                let has_gained = task.take_gained();
+                let is_gone = task.is_gone();
+                if has_gained {
                     self.check_single_owner(machine_id);
                 }
-                if gone {
+                if is_gone {
                     self.replace_task(machine_id);
                 }
             }
@@ -211,11 +213,12 @@ impl SimulatedCluster {
             self.tasks[machine_id - first].claimed_slices(self.environment.local_time(machine_id))
         };
         // A dead process owns nothing. A paused one owns its slices until its clock says otherwise.
-        let lives = |machine_id: &usize| {
+        let is_alive = |machine_id: &usize| {
             self.environment.machines[*machine_id].health != ProcessHealth::Down
         };
-        let others =
-            (first..self.first_clerk()).filter(|machine_id| *machine_id != process).filter(lives);
+        let others = (first..self.first_clerk())
+            .filter(|machine_id| *machine_id != process)
+            .filter(is_alive);
         let others: Vec<(usize, Vec<Slice>)> =
             others.map(|machine_id| (machine_id, slices(machine_id))).collect();
         let slices = slices(process);
@@ -230,8 +233,9 @@ impl SimulatedCluster {
             }
             ClusterEvent::InProcess { machine_id, .. } => Some(machine_id),
             ClusterEvent::Fault(kind) => {
-                let strikes = self.faults.strikes(kind, &mut self.environment);
-                strikes.then(|| self.inject_fault(kind));
+                if self.faults.admit_and_reschedule(kind, &mut self.environment) {
+                    self.inject_fault(kind);
+                }
                 return;
             }
             ClusterEvent::FaultEnds(kind) => {
@@ -279,16 +283,18 @@ impl SimulatedCluster {
             },
             ClusterEvent::StreamBreaks(id, side) => {
                 let was_open = self.environment.network.drop_end(id, side);
-                was_open.then(|| self.handle(machine_id, ProcessInput::StreamClosed(id)));
+                if was_open {
+                    self.handle(machine_id, ProcessInput::StreamClosed(id));
+                }
             }
             ClusterEvent::InProcess { incarnation, process_event, .. }
                 if incarnation == self.environment.machines[machine_id].incarnation =>
             {
-                let due = match process_event {
+                let is_due = match process_event {
                     ProcessEvent::Wake => self.environment.take_wake(machine_id),
                     _ => true,
                 };
-                if due {
+                if is_due {
                     self.handle(machine_id, ProcessInput::Event(process_event));
                 }
             }
@@ -314,22 +320,12 @@ impl SimulatedCluster {
             }
             FaultKind::Pause => {
                 if let Some(machine_id) = faults.pick(0..env.machines.len(), env) {
-                    let length = faults.pause(env);
+                    let length = faults.draw_pause(env);
                     self.pause_process(machine_id, length);
                 }
             }
             FaultKind::ShortStalls => faults.stall_assigners(env),
-            FaultKind::Break => {
-                let machine_id = env.prng.random_range(0..env.machines.len() as u64) as usize;
-                let streams = env.network.streams_of(machine_id);
-                if !streams.is_empty() {
-                    let (id, side) =
-                        streams[env.prng.random_range(0..streams.len() as u64) as usize];
-                    env.schedule(Duration::ZERO, ClusterEvent::StreamBreaks(id, side));
-                    let later = Duration::from_millis(env.prng.random_range(0..5_000));
-                    env.schedule(later, ClusterEvent::StreamBreaks(id, 1 - side));
-                }
-            }
+            FaultKind::Break => break_random_stream(env),
             FaultKind::Rate => {
                 let machine_id = env.prng.random_range(0..env.machines.len() as u64) as usize;
                 let drift = faults.drift(&mut env.prng);
@@ -361,8 +357,8 @@ impl SimulatedCluster {
             .iter()
             .map(SimulatedAssigner::state)
             .max_by_key(|state| state.last_session);
-        let now = known.cloned();
-        let Some(backup) = std::mem::replace(&mut self.backup, now) else { return };
+        let next_backup = known.cloned();
+        let Some(backup) = std::mem::replace(&mut self.backup, next_backup) else { return };
         let env = &mut self.environment;
         env.cluster += 1;
         let id = ClusterId(u128::from(env.cluster));
@@ -375,6 +371,7 @@ impl SimulatedCluster {
         if env.flaw == Some(Flaw::NoHoldOff) {
             state.hold_off = false;
         }
+
         let nodes = self.assigners.len();
         for machine_id in 0..nodes {
             self.environment.reset_streams(machine_id, false);
@@ -474,6 +471,13 @@ impl SimulatedCluster {
             let held_off = if holds_off { HOLD_OFF } else { Duration::ZERO };
             self.environment.check(&Observation::Calm(held_off));
         }
+
+        let inspection = self.inspection();
+        self.environment.check(&Observation::Inspected(&inspection));
+    }
+
+    /// Collects the assignments and the served slices of the running processes.
+    fn inspection(&self) -> Inspection {
         let first_task = self.first_task();
         let mut inspection = Inspection::default();
         let is_up =
@@ -483,6 +487,7 @@ impl SimulatedCluster {
         let clerks = self.clerks.iter().map(|clerk| clerk.known().cloned());
         let all = nodes.chain(tasks).chain(clerks).enumerate();
         inspection.holds = all.filter(|(machine_id, _)| is_up(*machine_id)).collect();
+
         // A twin gets no session while the task with its name lives, so it holds no assignment.
         let twins = self.faults.setup.twins;
         inspection.holds.retain(|(machine_id, _)| {
@@ -494,13 +499,26 @@ impl SimulatedCluster {
             let is_twin = twins > 0 && (n == 0 || n + 1 == self.tasks.len());
             !task.is_gone() && (task.has_session() || !is_twin)
         });
+
         let tasks = (first_task..).zip(&self.tasks).filter(|(machine_id, _)| is_up(*machine_id));
         let served = tasks.flat_map(|(machine_id, task)| {
             task.served_slices(self.environment.local_time(machine_id))
         });
         inspection.served = served.collect();
         inspection.served.sort_unstable();
-        self.environment.check(&Observation::Inspected(&inspection));
+        inspection
+    }
+}
+
+/// Breaks a stream of a random machine. The other side notices later.
+fn break_random_stream(env: &mut Environment) {
+    let machine_id = env.prng.random_range(0..env.machines.len() as u64) as usize;
+    let streams = env.network.streams_of(machine_id);
+    if !streams.is_empty() {
+        let (id, side) = streams[env.prng.random_range(0..streams.len() as u64) as usize];
+        env.schedule(Duration::ZERO, ClusterEvent::StreamBreaks(id, side));
+        let later = Duration::from_millis(env.prng.random_range(0..5_000));
+        env.schedule(later, ClusterEvent::StreamBreaks(id, 1 - side));
     }
 }
 

@@ -34,6 +34,7 @@ pub(crate) struct SliceImports {
 #[derive(Clone, Debug)]
 struct SliceImport {
     slice: Slice,
+    /// The machine and the session of the old owner; `None` if the slice begins without state.
     from: Option<(usize, SessionId)>,
     requested_at: Time,
     resend_at: Time,
@@ -85,8 +86,11 @@ impl SliceImports {
         by: SessionId,
         data: KeyCounters,
     ) -> bool {
-        let import = self.running.get_mut(&id).filter(|import| import.is_by(by));
-        import.map(|import| import.final_state = Some(data)).is_some()
+        let Some(import) = self.running.get_mut(&id).filter(|import| import.is_by(by)) else {
+            return false;
+        };
+        import.final_state = Some(data);
+        true
     }
 
     /// Ends an import because the slice has arrived.
@@ -138,16 +142,16 @@ impl SliceImports {
             import.state != ImportStage::ReportedReady
         };
         for (id, import) in self.running.iter_mut().filter(unreported) {
-            let waits = import.state == ImportStage::Requested
+            let is_waiting = import.state == ImportStage::Requested
                 && now.since(import.requested_at) < BULK_STATE_TIMEOUT;
-            let Some((from, _)) = import.from.filter(|_| waits) else {
+            if is_waiting && let Some((from, _)) = import.from {
+                if import.resend_at <= now {
+                    import.resend_at = now + RESEND_AFTER;
+                    env.send_datagram(from, Datagram::Pull(*id));
+                }
+            } else {
                 import.state = ImportStage::ReportedReady;
                 ready.push(*id);
-                continue;
-            };
-            if import.resend_at <= now {
-                import.resend_at = now + RESEND_AFTER;
-                env.send_datagram(from, Datagram::Pull(*id));
             }
         }
         ready

@@ -105,7 +105,12 @@ impl SliceWorker {
     }
 
     /// Finishes the request of a guard. It writes to storage if the guard is still valid.
-    pub(crate) fn done(&mut self, env: &mut Environment, holder: &LeaseHolder, guard: u64) {
+    pub(crate) fn finish_request(
+        &mut self,
+        env: &mut Environment,
+        holder: &LeaseHolder,
+        guard: u64,
+    ) {
         let now = env.clock();
         let Some(guard) = self.guards.close(guard) else { return };
         if self.guards.is_valid(&guard, holder, now) {
@@ -131,6 +136,7 @@ impl SliceWorker {
             let lost = self.retained.reclaim(session, assignment, &held);
             lost.into_iter().for_each(|slice| self.data.forget(slice));
         }
+
         let before = std::mem::replace(&mut self.held, held);
         let held = self.held.clone();
         for HeldSlice { slice, since, token, .. } in &held {
@@ -141,19 +147,21 @@ impl SliceWorker {
             }
         }
         self.imports.forget_arrived();
-        let holds = |slice, since| enclosing(&held, slice).is_some_and(|now| now.since == since);
+
+        let holds =
+            |slice, since| enclosing(&held, slice).is_some_and(|current| current.since == since);
         for old in &before {
             let lost = difference(&[old.slice], &held_since(&held, old.slice, old.since));
             lost.into_iter().for_each(|slice| self.data.forget(slice));
         }
         self.resumed.retain(|(slice, since)| holds(*slice, *since));
         self.opening.retain(|opening| {
-            enclosing(&held, opening.slice).is_some_and(|now| now.token == opening.token)
+            enclosing(&held, opening.slice).is_some_and(|current| current.token == opening.token)
         });
         let lost = self.guards.retain_held(&held);
         (0..lost).for_each(|_| env.tally.count(CountedEvent::GuardsLost));
         self.exports.retain(|id, export| {
-            let release = enclosing(&held, export.slice).and_then(|now| now.release);
+            let release = enclosing(&held, export.slice).and_then(|current| current.release);
             release.is_some_and(|(release, _)| release == *id)
         });
     }
@@ -162,7 +170,8 @@ impl SliceWorker {
     /// state, unless the task is releasing them.
     pub(crate) fn serve(&mut self, env: &mut Environment) {
         let held = &self.held;
-        let accepts = |slice| enclosing(held, slice).is_some_and(|now| now.release.is_none());
+        let accepts =
+            |slice| enclosing(held, slice).is_some_and(|current| current.release.is_none());
         for (slice, _) in self.resumed.extract_if(.., |(slice, _)| accepts(*slice)) {
             env.check(&Observation::UsesRetainedState { process: env.machine_id, slice });
         }
@@ -217,7 +226,7 @@ impl SliceWorker {
     }
 
     /// Notes that a grant came.
-    pub(crate) fn granted(&mut self, env: &Environment) {
+    pub(crate) fn record_grant(&mut self, env: &Environment) {
         self.guards.ignores_release = env.flaw == Some(Flaw::GrantGivesBack);
     }
 
@@ -235,7 +244,7 @@ impl SliceWorker {
             Datagram::Pull(id) => {
                 // A request that comes before this task knows of the hand-off is repeated later.
                 let is_known = self.held.iter().any(|held| held.slice.contains(id.first));
-                if let Some(by) = session.filter(|_| is_known) {
+                if is_known && let Some(by) = session {
                     env.send_datagram(from, Datagram::BulkState { id, by });
                 }
             }
@@ -263,10 +272,17 @@ impl SliceWorker {
 
     /// Does the work that is due, and returns the progress of hand-offs for the session.
     pub(crate) fn tick(&mut self, env: &mut Environment, is_draining: bool) -> Vec<SessionEvent> {
-        let now = env.clock();
         let prepared = self.imports.tick(env).into_iter();
         let mut events: Vec<SessionEvent> = prepared.map(SessionEvent::Prepared).collect();
         events.extend(self.finishing.tick(env, &mut self.guards, is_draining));
+        self.advance_exports(env, &mut events);
+        self.advance_fences(env);
+        events
+    }
+
+    /// Moves each export through its stages, and adds an event for each released slice.
+    fn advance_exports(&mut self, env: &mut Environment, events: &mut Vec<SessionEvent>) {
+        let now = env.clock();
         for (id, export) in &mut self.exports {
             if export.state == ExportStage::Draining {
                 let early = env.flaw == Some(Flaw::AcknowledgesEarly);
@@ -279,6 +295,7 @@ impl SliceWorker {
                 export.state =
                     ExportStage::Sending { since: now, resend_at: now, is_received: false };
             }
+
             let ExportStage::Sending { since, resend_at, is_received } = &mut export.state else {
                 continue;
             };
@@ -299,6 +316,11 @@ impl SliceWorker {
                 env.send_datagram(export.to, last);
             }
         }
+    }
+
+    /// Asks storage to confirm the owner of each new slice, if that request is due.
+    fn advance_fences(&mut self, env: &mut Environment) {
+        let now = env.clock();
         for SliceOpening { slice, token, resend_at } in &mut self.opening {
             if *resend_at <= now {
                 *resend_at = now + RESEND_AFTER;
@@ -306,7 +328,6 @@ impl SliceWorker {
                 env.send_datagram(env.store(), advance);
             }
         }
-        events
     }
 
     /// Returns the time of the next tick.

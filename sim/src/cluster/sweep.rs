@@ -93,7 +93,7 @@ impl SeedSweep {
         done: &(dyn Fn() + Sync),
     ) -> SweepReport {
         let next = AtomicU64::new(self.seeds.start);
-        let all = Mutex::new(SweepReport::default());
+        let report = Mutex::new(SweepReport::default());
         std::thread::scope(|scope| {
             for _ in 0..threads.get() {
                 scope.spawn(|| {
@@ -102,17 +102,17 @@ impl SeedSweep {
                         if !self.seeds.contains(&seed) {
                             break;
                         }
-                        let ran =
+                        let seed_run =
                             simulated_cluster::run(self.scenario, seed, self.length, false, None);
-                        all.lock().expect("adding up does not panic").add(seed, ran);
+                        report.lock().expect("adding up does not panic").add(seed, seed_run);
                         done();
                     }
                 });
             }
         });
-        let mut all = all.into_inner().expect("adding up does not panic");
-        all.failed_seeds.sort_unstable_by_key(|violation| violation.seed);
-        all
+        let mut report = report.into_inner().expect("adding up does not panic");
+        report.failed_seeds.sort_unstable_by_key(|violation| violation.seed);
+        report
     }
 }
 
@@ -120,18 +120,21 @@ impl SeedSweep {
 /// the violation.
 pub fn hunt(flaw: Flaw, seeds: u64, stop: &AtomicBool) -> Option<FailedSeed> {
     (1..=seeds).take_while(|_| !stop.load(Ordering::Relaxed)).find_map(|seed| {
-        let ran = simulated_cluster::run(flaw.scenario(), seed, HUNT_LENGTH, false, Some(flaw));
-        let breach = ran.violation.filter(|breach| flaw.caught_by().contains(&breach.check))?;
+        let seed_run =
+            simulated_cluster::run(flaw.scenario(), seed, HUNT_LENGTH, false, Some(flaw));
+        let breach =
+            seed_run.violation.filter(|breach| flaw.caught_by().contains(&breach.check))?;
         Some(FailedSeed { seed, violation: breach })
     })
 }
 
 impl SweepReport {
-    fn add(&mut self, seed: u64, ran: simulated_cluster::SeedRun) {
+    fn add(&mut self, seed: u64, seed_run: simulated_cluster::SeedRun) {
         self.seeds += 1;
-        self.simulated += ran.lasted;
-        self.tally += &ran.tally;
-        self.failed_seeds.extend(ran.violation.map(|violation| FailedSeed { seed, violation }));
+        self.simulated += seed_run.lasted;
+        self.tally += &seed_run.tally;
+        self.failed_seeds
+            .extend(seed_run.violation.map(|violation| FailedSeed { seed, violation }));
     }
 }
 

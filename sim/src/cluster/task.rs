@@ -47,7 +47,7 @@ pub(crate) struct SimulatedTask {
     streams: TaskStreams,
     work: SliceWorker,
     /// True if the task may own more than at the last check.
-    gained: bool,
+    has_gained: bool,
     next_report: Time,
     has_left: bool,
     /// The newest acknowledged hand-offs.
@@ -84,7 +84,7 @@ impl SimulatedTask {
             config,
             streams: TaskStreams::default(),
             work: SliceWorker::default(),
-            gained: false,
+            has_gained: false,
             next_report: Time::ZERO,
             has_left: false,
             acknowledged: BTreeSet::new(),
@@ -130,7 +130,7 @@ impl SimulatedTask {
 
     /// Returns true if the task may own more than at the last call.
     pub(crate) const fn take_gained(&mut self) -> bool {
-        std::mem::replace(&mut self.gained, false)
+        std::mem::replace(&mut self.has_gained, false)
     }
 
     /// Returns the keys that the task believes to own, by its own clock: its slices, and the keys
@@ -170,7 +170,7 @@ impl SimulatedTask {
                 self.streams.timed_out(env.clock())
             }
             ProcessInput::Event(ProcessEvent::GuardDone(guard)) => {
-                self.work.done(env, self.session.holder(), guard);
+                self.work.finish_request(env, self.session.holder(), guard);
                 None
             }
             ProcessInput::Datagram(from, datagram) => {
@@ -179,7 +179,10 @@ impl SimulatedTask {
             }
             ProcessInput::Event(_) => None,
         };
-        event.into_iter().for_each(|event| self.notify_session(env, event));
+        if let Some(event) = event {
+            self.notify_session(env, event);
+        }
+
         for event in self.work.tick(env, self.is_draining()) {
             self.notify_session(env, event);
         }
@@ -198,13 +201,13 @@ impl SimulatedTask {
         if !self.work.request(env, self.session.holder(), key) {
             env.send_datagram(from, Datagram::Misdirected(self.known().generation));
         }
-        self.gained |= env.flaw == Some(Flaw::GrantGivesBack);
+        self.has_gained |= env.flaw == Some(Flaw::GrantGivesBack);
     }
 
     fn notify_session(&mut self, env: &mut Environment, event: SessionEvent) {
         if let SessionEvent::Stream(_, _, StreamEvent::Message(LeaderMessage::Grant { .. })) = event
         {
-            self.work.granted(env);
+            self.work.record_grant(env);
         }
         self.drive(env, |session, now, out| session.handle(now, event, out));
     }
@@ -266,9 +269,9 @@ impl SimulatedTask {
 
     fn perform_on_slices(&mut self, env: &mut Environment, action: LeaseAction) {
         match (action, self.session.id()) {
-            (LeaseAction::Extend(_), _) => self.gained = true,
+            (LeaseAction::Extend(_), _) => self.has_gained = true,
             (LeaseAction::Hold(held), Some(session)) => {
-                self.gained = true;
+                self.has_gained = true;
                 self.work.hold(env, session, self.session.known(), held);
             }
             (LeaseAction::Prepare(incoming), _) => {

@@ -67,7 +67,10 @@ impl LlmTrace {
         let mut copies = Vec::new();
         for request in &self.requests {
             size.add(request.blocks.len())?;
-            for _ in 0..if heavy.contains(&request.session) { HEAVY_COPIES } else { 0 } {
+            if !heavy.contains(&request.session) {
+                continue;
+            }
+            for _ in 0..HEAVY_COPIES {
                 size.add(request.blocks.len())?;
                 let mut copy = request.clone();
                 copy.at += HEAVY_WITHIN.mul_f64(prng.random());

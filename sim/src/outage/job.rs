@@ -66,7 +66,7 @@ struct SimulatedJob {
     size: WireSize,
     /// The size of the whole assignment at the first restart. It changes little, and encoding it is
     /// slow.
-    whole_bytes: u64,
+    whole_bytes: Option<u64>,
 }
 
 enum JobEvent {
@@ -105,7 +105,7 @@ impl SimulatedJob {
             log_idle_at: Time::ZERO,
             is_notified: false,
             size,
-            whole_bytes: 0,
+            whole_bytes: None,
         }
     }
 
@@ -213,7 +213,9 @@ impl SimulatedJob {
     }
 
     fn handle(&mut self, event: LeaderEvent, second: u64) {
-        self.is_notified &= !matches!(event, LeaderEvent::Applied { .. });
+        if matches!(event, LeaderEvent::Applied { .. }) {
+            self.is_notified = false;
+        }
         let mut out = Vec::new();
         self.leader.handle(self.now, &self.state, event, &mut out);
         self.act(out, second);
@@ -261,13 +263,15 @@ impl SimulatedJob {
             (&command, applied.reply)
             && self.processes.attach(info, session)
         {
-            if self.whole_bytes == 0 {
-                self.whole_bytes = (self.size)(&self.job().assignment, None) as u64;
-            }
-            cost.task_bytes += self.whole_bytes;
+            let bytes = self
+                .whole_bytes
+                .unwrap_or_else(|| (self.size)(&self.job().assignment, None) as u64);
+            self.whole_bytes = Some(bytes);
+            cost.task_bytes += bytes;
         }
         // The leader's loop takes all commands together that were applied while it was busy.
-        if !std::mem::replace(&mut self.is_notified, true) {
+        if !self.is_notified {
+            self.is_notified = true;
             let applied = LeaderEvent::Applied { job: self.name.clone() };
             self.schedule(self.now + self.cost(NOTICE_EACH), JobEvent::Leader(applied));
         }

@@ -43,6 +43,7 @@ impl Processes {
 
     /// Records the session of a registration, unless its process has ended since.
     pub(super) fn attach(&mut self, info: &TaskInfo, session: SessionId) -> bool {
+        // `Process::describe` packs both numbers into the incarnation.
         let index = info.incarnation as u32 as usize;
         let starts = info.incarnation >> 32;
         let process = &mut self.all[index];
@@ -74,7 +75,9 @@ impl Processes {
     /// Ends all processes of the first region until a second.
     pub(super) fn fail_region(&mut self, until: u64) {
         for process in self.all.iter_mut().step_by(self.regions as usize) {
-            process.session.take().map(|session| self.living.remove(&session));
+            if let Some(session) = process.session.take() {
+                self.living.remove(&session);
+            }
             process.starts_at = Some(until);
         }
     }

@@ -31,7 +31,8 @@ use crate::policy::{CompetingPolicy, IntervalResult, PolicyRound};
 pub struct BoundedRing {
     ring: HashRing,
     // The state of the last interval; `None` before the first.
-    before: Option<PreviousInterval>,
+    previous: Option<PreviousInterval>,
+    /// A task is full at this multiple of its share: the `c` of the paper.
     bound: f64,
     prng: SplitMix64,
 }
@@ -44,13 +45,82 @@ struct PreviousInterval {
     pairs: Vec<(SliceKey, u32)>,
 }
 
+/// A chunk of requests and the task that served it. Placements sort by key, then by task.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Placement {
+    /// The index of the key in the interval.
+    key_index: u32,
+    task_id: u32,
+    cost: u64,
+}
+
 impl BoundedRing {
     /// Makes the policy. `virtual_nodes` are for a task of capacity 1. `bound` is at least 1, and
     /// 1.15 in most comparisons. `seed` decides on the order of requests.
     pub fn new(virtual_nodes: u32, bound: f64, seed: u64) -> Self {
         let ring = HashRing::new(virtual_nodes);
         let prng = SplitMix64::seed_from_u64(seed);
-        Self { ring, before: None, bound: bound.max(1.0), prng }
+        Self { ring, previous: None, bound: bound.max(1.0), prng }
+    }
+
+    /// Sends each chunk of requests to a task. Returns the load of each member, and the placement
+    /// of each chunk.
+    fn route(
+        &mut self,
+        members: &[FleetMember],
+        interval: &Interval,
+    ) -> (Vec<f64>, Vec<Placement>) {
+        let points = &self.ring.points;
+        let capacity: f64 = members.iter().map(|member| f64::from(member.capacity)).sum();
+        let max_shares: Vec<f64> = members
+            .iter()
+            .map(|member| self.bound * f64::from(member.capacity) / capacity)
+            .collect();
+        let task_index = |(_, task_id): &(u64, u32)| {
+            fleet::index_of(members, *task_id).expect("only members stand on the ring")
+        };
+        let point_tasks: Vec<usize> = points.iter().map(task_index).collect();
+        let starts: Vec<usize> =
+            interval.loads().iter().map(|(key, _)| self.ring.next(*key)).collect();
+
+        let mut loads = vec![0.0; members.len()];
+        let mut placements = Vec::new();
+        let mut load_so_far = 0.0;
+        for RequestChunk { key_index, cost } in chunks(interval, members.len(), &mut self.prng) {
+            load_so_far += cost as f64;
+            let start = starts[key_index as usize];
+            let clockwise = point_tasks[start..].iter().chain(&point_tasks[..start]);
+            // All bounds together exceed the load, so some task is below its own. If rounding hides
+            // it, the key's own task takes the chunk.
+            let taker = clockwise
+                .copied()
+                .find(|task_index| loads[*task_index] < max_shares[*task_index] * load_so_far);
+            let taker = taker.unwrap_or(point_tasks[start]);
+            loads[taker] += cost as f64;
+            placements.push(Placement { key_index, task_id: members[taker].id, cost });
+        }
+        (loads, placements)
+    }
+
+    /// Remembers which tasks served each key. Returns the load on tasks that did not serve its key
+    /// in the previous interval.
+    fn record_placements(&mut self, interval: &Interval, mut placements: Vec<Placement>) -> u64 {
+        placements.sort_unstable();
+        let mut pairs = Vec::with_capacity(placements.len());
+        let mut moved_load = 0;
+        for group in
+            placements.chunk_by(|a, b| a.key_index == b.key_index && a.task_id == b.task_id)
+        {
+            let Placement { key_index, task_id, .. } = group[0];
+            let (key, _) = interval.loads()[key_index as usize];
+            if self.previous.as_ref().is_some_and(|previous| !previous.has_served(key, task_id)) {
+                moved_load += group.iter().map(|placement| placement.cost).sum::<u64>();
+            }
+            pairs.push((key, task_id));
+        }
+
+        self.previous = Some(PreviousInterval { ring: self.ring.clone(), pairs });
+        moved_load
     }
 }
 
@@ -65,48 +135,9 @@ impl CompetingPolicy for BoundedRing {
 
     fn serve(&mut self, members: &[FleetMember], interval: &Interval) -> IntervalResult {
         self.ring.set_members(members);
-        let points = &self.ring.points;
-        let capacity: f64 = members.iter().map(|member| f64::from(member.capacity)).sum();
-        let max_shares: Vec<f64> = members
-            .iter()
-            .map(|member| self.bound * f64::from(member.capacity) / capacity)
-            .collect();
-        let task_index = |point: &(u64, u32)| {
-            fleet::index_of(members, point.1).expect("only members stand on the ring")
-        };
-        let point_tasks: Vec<usize> = points.iter().map(task_index).collect();
-        let starts: Vec<usize> =
-            interval.loads().iter().map(|(key, _)| self.ring.next(*key)).collect();
+        let (loads, placements) = self.route(members, interval);
+        let moved_load = self.record_placements(interval, placements);
 
-        let mut loads = vec![0.0; members.len()];
-        let mut served = Vec::new();
-        let mut load_so_far = 0.0;
-        for RequestChunk { key_index, cost } in chunks(interval, members.len(), &mut self.prng) {
-            load_so_far += cost as f64;
-            let start = starts[key_index as usize];
-            let clockwise = point_tasks[start..].iter().chain(&point_tasks[..start]);
-            // All bounds together exceed the load, so some task is below its own. If rounding hides
-            // it, the key's own task takes the chunk.
-            let taker = clockwise
-                .copied()
-                .find(|task_index| loads[*task_index] < max_shares[*task_index] * load_so_far);
-            let taker = taker.unwrap_or(point_tasks[start]);
-            loads[taker] += cost as f64;
-            served.push(((key_index, members[taker].id), cost));
-        }
-
-        served.sort_unstable();
-        let mut pairs = Vec::with_capacity(served.len());
-        let mut moved_load = 0;
-        for chunks in served.chunk_by(|a, b| a.0 == b.0) {
-            let (key_index, id) = chunks[0].0;
-            let key = interval.loads()[key_index as usize].0;
-            if self.before.as_ref().is_some_and(|before| !before.served(key, id)) {
-                moved_load += chunks.iter().map(|chunk| chunk.1).sum::<u64>();
-            }
-            pairs.push((key, id));
-        }
-        self.before = Some(PreviousInterval { ring: self.ring.clone(), pairs });
         // There is no plan, so there are no moves and no churn by key range.
         let load = moved_load as f64 / interval.total().max(1) as f64;
         let churn = LayoutChurn { load, ..LayoutChurn::default() };
@@ -120,7 +151,7 @@ impl CompetingPolicy for BoundedRing {
 
 impl PreviousInterval {
     /// Returns true if the task served the key, or would have served it without any request.
-    fn served(&self, key: SliceKey, id: u32) -> bool {
+    fn has_served(&self, key: SliceKey, id: u32) -> bool {
         let first = self.pairs.partition_point(|pair| pair.0 < key);
         match self.pairs.get(first) {
             Some(pair) if pair.0 == key => self.pairs[first..].binary_search(&(key, id)).is_ok(),
@@ -186,7 +217,7 @@ mod tests {
         // of its own.
         let mut ring = ring();
         ring.serve(&members(10), &skewed(10_000));
-        let pairs = &ring.before.as_ref().unwrap().pairs;
+        let pairs = &ring.previous.as_ref().unwrap().pairs;
         let servers = pairs.iter().filter(|pair| pair.0 == SliceKey::of(b"hot")).count();
         assert!(servers >= 5, "{servers}");
     }

@@ -27,7 +27,7 @@ pub(super) struct DraftSlice {
     pub(super) previous: Option<u32>,
     next: Option<u32>,
     /// True if it was joined to its left neighbour, and exists no more.
-    pub(super) joined: bool,
+    pub(super) is_joined: bool,
 }
 
 impl DraftSlice {
@@ -68,11 +68,19 @@ impl DraftTask {
 pub(super) struct DraftLayout {
     pieces: Vec<DraftSlice>,
     tasks: Vec<DraftTask>,
-    // Invariant: one entry for each task. Equally full tasks are sorted by their number of slices,
-    // so they fill evenly before loads are known.
-    order: BTreeSet<(u64, usize, u32)>,
+    // Invariant: one entry for each task.
+    order: BTreeSet<TaskRank>,
     pub(super) slices: usize,
     pub(super) replicas: usize,
+}
+
+/// The sort key of a task. Equally full tasks are sorted by their number of slices, so they fill
+/// evenly before loads are known.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct TaskRank {
+    fullness_bits: u64,
+    slices: usize,
+    task: u32,
 }
 
 /// A change to a slice of the fullest task.
@@ -107,7 +115,7 @@ impl DraftLayout {
                 holders: living.map(|index| index as u32).collect(),
                 previous: at.checked_sub(1).map(|at| at as u32),
                 next: (at + 1 < layout.count()).then_some(at as u32 + 1),
-                joined: false,
+                is_joined: false,
             };
             replicas += piece.holders.len();
             for holder in &piece.holders {
@@ -159,12 +167,12 @@ impl DraftLayout {
 
     /// Returns the tasks, fullest first.
     pub(super) fn hottest(&self) -> impl Iterator<Item = u32> {
-        self.order.iter().rev().map(|(_, _, task)| *task)
+        self.order.iter().rev().map(|rank| rank.task)
     }
 
     /// Returns the tasks, emptiest first.
     pub(super) fn coldest(&self) -> impl Iterator<Item = u32> {
-        self.order.iter().map(|(_, _, task)| *task)
+        self.order.iter().map(|rank| rank.task)
     }
 
     /// Returns the emptiest task that does not hold the slice.
@@ -278,7 +286,7 @@ impl DraftLayout {
         for task in &right.holders {
             self.update_task(*task, |task| task.pieces.retain(|held| *held != next));
         }
-        self.pieces[next as usize].joined = true;
+        self.pieces[next as usize].is_joined = true;
         let left = &mut self.pieces[piece as usize];
         left.last = right.last;
         left.next = right.next;
@@ -298,10 +306,10 @@ impl DraftLayout {
         self.order.insert(rank);
     }
 
-    fn rank(&self, task: u32) -> (u64, usize, u32) {
+    fn rank(&self, task: u32) -> TaskRank {
         let held = self.task(task);
         // The bits of non-negative floating-point numbers sort like the numbers.
-        (held.fullness().to_bits(), held.pieces.len(), task)
+        TaskRank { fullness_bits: held.fullness().to_bits(), slices: held.pieces.len(), task }
     }
 }
 
@@ -366,7 +374,7 @@ pub(super) mod tests {
         assert_eq!(slices(&board), cut);
         assert_eq!((board.slices, board.task(0).pieces.len()), (3, 2));
         board.join(0);
-        assert!(board.piece(right).joined);
+        assert!(board.piece(right).is_joined);
         assert_eq!(slices(&board), [(0.0, 6.0, vec![0]), (64.0, 4.0, vec![1])]);
         let (written, loads) = board.layout();
         assert_eq!(written, layout(&[(0, 6.0, &[0]), (64, 4.0, &[1])]));

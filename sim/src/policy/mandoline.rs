@@ -107,6 +107,7 @@ impl Mandoline {
         if gone.is_empty() && new.is_empty() {
             return;
         }
+
         let mut assignment = Assignment::clone(&self.assignment);
         assignment.generation = assignment.generation.next();
         for (id, session) in gone {
@@ -119,6 +120,7 @@ impl Mandoline {
             let stay = replicas.filter(|replica| tasks.contains_key(&replica.session));
             SliceAssignment { replicas: stay.collect(), ..assigned.clone() }
         });
+
         for member in new {
             self.last_session += 1;
             let session = SessionId(self.last_session);
@@ -142,6 +144,7 @@ impl Mandoline {
         };
         let reporters = self.sessions.iter().filter(|(id, _)| !silent.contains(id));
         let mut reports: BTreeMap<SessionId, Report> = reporters.map(report).collect();
+
         let each = |load: u64, replicas: usize| {
             let milli = load.saturating_mul(self.count_milli) / replicas.max(1) as u64;
             Load::from_milli((milli as f64 / self.window.as_secs_f64()) as u64)
@@ -154,6 +157,7 @@ impl Mandoline {
                 }
             }
         }
+
         for (key, load) in hot {
             let (_, assigned) = self.assignment.get(key);
             let replicas = assigned.replicas.as_slice();
@@ -165,6 +169,7 @@ impl Mandoline {
                 }
             }
         }
+
         let mut table = LoadTable::default();
         // Tasks without slices have nothing to report.
         for mut report in reports.into_values().filter(|report| !report.slices.is_empty()) {
@@ -223,13 +228,13 @@ impl Planner for Mandoline {
         if plan.edits.is_empty() {
             return;
         }
-        let now = self.assignment.generation.next();
+        let generation = self.assignment.generation.next();
         let (slices, _) =
-            plan::apply(&plan.edits, &self.assignment.slices, now, &plan::never_hands_over)
+            plan::apply(&plan.edits, &self.assignment.slices, generation, &plan::never_hands_over)
                 .expect("the plan fits");
         let assignment = Arc::make_mut(&mut self.assignment);
         assignment.slices = slices;
-        assignment.generation = now;
+        assignment.generation = generation;
     }
 
     fn layout(&self) -> Layout {

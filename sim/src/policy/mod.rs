@@ -110,11 +110,12 @@ impl<P: Planner> CompetingPolicy for PlannerPolicy<P> {
     }
 
     fn serve(&mut self, members: &[FleetMember], interval: &Interval) -> IntervalResult {
-        let now = self.planner.layout();
-        let (loads, unserved) = layout::task_loads(&now, interval, members);
+        let current = self.planner.layout();
+        let (loads, unserved) = layout::task_loads(&current, interval, members);
         let before = self.layout.as_ref();
-        let churn = before.map(|before| layout::churn(before, &now, interval)).unwrap_or_default();
-        self.layout = Some(now);
+        let churn =
+            before.map(|before| layout::churn(before, &current, interval)).unwrap_or_default();
+        self.layout = Some(current);
         IntervalResult { loads, churn, unserved: unserved / interval.total().max(1) as f64 }
     }
 

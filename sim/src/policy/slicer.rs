@@ -116,10 +116,10 @@ impl Planner for Slicer {
         let layout = self.layout.take().unwrap_or_else(|| even(&self.config, round.members));
         self.loads.resize(layout.count(), 0.0);
         let mut board = DraftLayout::new(round.members, &layout, &self.loads);
-        redundancy(&self.config, &mut board);
+        repair_replicas(&self.config, &mut board);
         if round.previous.is_some() {
             merge(&self.config, &mut board);
-            moves(&self.config, &mut board);
+            make_moves(&self.config, &mut board);
             split(&self.config, &mut board);
         }
         let (layout, loads) = board.layout();
@@ -139,7 +139,7 @@ fn even(config: &SlicerConfig, members: &[FleetMember]) -> Layout {
 }
 
 /// Repairs slices without a task, or with too few or too many.
-fn redundancy(config: &SlicerConfig, board: &mut DraftLayout) {
+fn repair_replicas(config: &SlicerConfig, board: &mut DraftLayout) {
     let max_replicas = config.replicas_max.map_or(usize::MAX, |max_replicas| max_replicas as usize);
     // The heaviest slices come first, so the light ones even out the rest.
     let mut pieces: Vec<u32> = board.chain().collect();
@@ -156,6 +156,7 @@ fn merge(config: &SlicerConfig, board: &mut DraftLayout) {
     if board.slices <= floor {
         return;
     }
+
     let mut pairs: BinaryHeap<Reverse<MergeCandidate>> =
         board.chain().filter_map(|piece| MergeCandidate::of(board, piece)).map(Reverse).collect();
     let mut spent = 0.0;
@@ -164,11 +165,12 @@ fn merge(config: &SlicerConfig, board: &mut DraftLayout) {
             break;
         }
         // Pairs that changed were added again.
-        if board.piece(pair.left).joined
+        if board.piece(pair.left).is_joined
             || MergeCandidate::of(board, pair.left).as_ref() != Some(&pair)
         {
             continue;
         }
+
         let right = board.next(pair.left).expect("a pair has a right half");
         let a = board.piece(pair.left);
         let b = board.piece(right);
@@ -176,24 +178,26 @@ fn merge(config: &SlicerConfig, board: &mut DraftLayout) {
         if load >= total / board.slices as f64 {
             continue;
         }
-        if pair.costs {
-            let (moves, to) = if a.load <= b.load { (pair.left, b) } else { (right, a) };
-            let moved = board.piece(moves);
+
+        if pair.has_cost {
+            let (moved_piece, to) = if a.load <= b.load { (pair.left, b) } else { (right, a) };
+            let moved = board.piece(moved_piece);
             let new_holders = to.holders.iter().filter(|task| !moved.holds(**task)).count();
             let churn = moved.width() * new_holders as f64 / to.holders.len() as f64;
             let fullest = board.hottest().next().map_or(0.0, |task| board.task(task).fullness());
             let gain = moved.load / to.holders.len() as f64;
-            let overfull = |task: &u32| {
+            let is_overfull = |task: &u32| {
                 let held = board.task(*task);
                 !moved.holds(*task) && (held.load + gain) / held.capacity > fullest
             };
-            if spent + churn > config.merge_budget || to.holders.iter().any(overfull) {
+            if spent + churn > config.merge_budget || to.holders.iter().any(is_overfull) {
                 continue;
             }
             spent += churn;
             let holders = to.holders.clone();
-            board.assign(moves, holders);
+            board.assign(moved_piece, holders);
         }
+
         board.join(pair.left);
         let left = board.piece(pair.left).previous;
         pairs.extend(
@@ -209,7 +213,7 @@ fn merge(config: &SlicerConfig, board: &mut DraftLayout) {
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct MergeCandidate {
     // Pairs without cost come first: false sorts before true.
-    costs: bool,
+    has_cost: bool,
     load_bits: u64,
     left: u32,
     last: u64,
@@ -219,24 +223,24 @@ impl MergeCandidate {
     fn of(board: &DraftLayout, left: u32) -> Option<Self> {
         let a = board.piece(left);
         let b = board.piece(board.next(left)?);
-        let free =
+        let is_free =
             a.holders.len() == b.holders.len() && a.holders.iter().all(|task| b.holds(*task));
         let load_bits = (a.load + b.load).to_bits();
-        Some(Self { costs: !free, load_bits, left, last: b.last })
+        Some(Self { has_cost: !is_free, load_bits, left, last: b.last })
     }
 }
 
 /// Makes the moves with the most gain for the keys they move, each time from the fullest task.
-fn moves(config: &SlicerConfig, board: &mut DraftLayout) {
+fn make_moves(config: &SlicerConfig, board: &mut DraftLayout) {
     let mean = board.tasks().iter().map(|task| task.load).sum::<f64>() / board.tasks().len() as f64;
     let steps = board.tasks().len() * STEPS_PER_TASK;
     let mut spent = 0.0;
     for _ in 0..steps {
         let hottest = board.hottest().next().expect("there are tasks");
         let fullness = board.task(hottest).fullness();
-        let calm = config.band.is_some_and(|band| fullness <= (1.0 + band) * mean)
+        let is_balanced = config.band.is_some_and(|band| fullness <= (1.0 + band) * mean)
             || config.suppress_below.is_some_and(|threshold| fullness < threshold);
-        if calm || mean <= 0.0 {
+        if is_balanced || mean <= 0.0 {
             return;
         }
         let Some(best) = best_move(config, board, hottest, mean, config.move_budget - spent) else {
@@ -274,7 +278,7 @@ fn best_move(
         let coldest = board.coldest_without(piece);
         let changes = [
             coldest.map(SliceChange::Reassign),
-            coldest.filter(|_| replicas < max_replicas).map(SliceChange::Replicate),
+            if replicas < max_replicas { coldest.map(SliceChange::Replicate) } else { None },
             (replicas > 1).then_some(SliceChange::Remove),
         ];
         for change in changes.into_iter().flatten() {
@@ -290,11 +294,11 @@ fn best_move(
             }
             let weight = relief.everyone / churn.max(narrow);
             // On a tie, the lower slice wins, then its first change.
-            let better = best.is_none_or(|best| {
+            let is_better = best.is_none_or(|best| {
                 let lower = held.first < board.piece(best.piece).first;
                 weight > best.weight || weight == best.weight && lower
             });
-            if better {
+            if is_better {
                 best = Some(WeightedMove { piece, change, churn, weight });
             }
         }
@@ -323,16 +327,17 @@ fn relief(
         SliceChange::Replicate(to) => (held.load / (replicas + 1) as f64, None, Some(to)),
         SliceChange::Remove => (held.load / (replicas - 1) as f64, Some(hottest), None),
     };
+
     let mut worst = 0.0_f64;
     let mut worst_after = 0.0_f64;
     let mut everyone = 0.0;
     let mut affect = |task: u32, gain: f64| {
         let task = board.task(task);
-        let now = task.fullness();
-        let then = (task.load + gain) / task.capacity;
-        worst = worst.max(now);
-        worst_after = worst_after.max(then);
-        everyone += (now - mean).max(0.0) - (then - mean).max(0.0);
+        let fullness_before = task.fullness();
+        let fullness_after = (task.load + gain) / task.capacity;
+        worst = worst.max(fullness_before);
+        worst_after = worst_after.max(fullness_after);
+        everyone += (fullness_before - mean).max(0.0) - (fullness_after - mean).max(0.0);
     };
     for task in &held.holders {
         if leaves == Some(*task) {
@@ -403,12 +408,15 @@ mod tests {
         // pays for one and 13 % for two.
         for (budget, after) in [(0.09, [70.0, 26.0]), (0.13, [60.0, 36.0]), (0.0, [80.0, 16.0])] {
             let mut board = lopsided();
-            moves(&SlicerConfig { move_budget: budget, ..config() }, &mut board);
+            make_moves(&SlicerConfig { move_budget: budget, ..config() }, &mut board);
             assert_eq!(loads(&board), after, "budget {budget}");
         }
         // Without a limit on keys, three slices move. A fourth would turn 50 and 46 into 40 and 56.
         let mut board = lopsided();
-        moves(&SlicerConfig { move_budget: 1.0, replicas_max: Some(1), ..config() }, &mut board);
+        make_moves(
+            &SlicerConfig { move_budget: 1.0, replicas_max: Some(1), ..config() },
+            &mut board,
+        );
         assert_eq!(loads(&board), [50.0, 46.0]);
     }
 
@@ -422,7 +430,7 @@ mod tests {
         // From 90 and 0 to 60 and 30: a gain of 30 in 45 for a 16th of the keys.
         assert_eq!((best.piece, best.change, best.churn), (1, SliceChange::Reassign(1), 0.0625));
         assert!((best.weight - 30.0 / 45.0 * 16.0).abs() < 1e-9);
-        moves(&config(), &mut board);
+        make_moves(&config(), &mut board);
         assert_eq!(loads(&board), [60.0, 30.0], "and no other fits into what is left of 9 %");
     }
 
@@ -430,10 +438,10 @@ mod tests {
     fn a_slice_too_hot_for_one_task_is_replicated_and_let_go_again() {
         let hot: [(u64, f64, &[u32]); 2] = [(0, 90.0, &[0]), (1, 10.0, &[1])];
         let mut a = board(2, &hot);
-        moves(&config(), &mut a);
+        make_moves(&config(), &mut a);
         assert_eq!(slices(&a)[0].2, [0, 1]);
         let mut a = board(2, &hot);
-        moves(&SlicerConfig { replicas_max: Some(1), ..config() }, &mut a);
+        make_moves(&SlicerConfig { replicas_max: Some(1), ..config() }, &mut a);
         assert_eq!(slices(&a)[0].2, [0], "unless the job has one replica");
         // The tasks have 50 + 40 and 50. Without the replica they would have 40 and 100, which is
         // worse. With 10 in place of 100 it is better.
@@ -528,7 +536,7 @@ mod tests {
         // The loads are 80 and 16, with a mean of 48: 80 is 1.67 of it.
         let still = |config: SlicerConfig| {
             let mut board = lopsided();
-            moves(&config, &mut board);
+            make_moves(&config, &mut board);
             loads(&board) == [80.0, 16.0]
         };
         assert!(still(SlicerConfig { suppress_below: Some(0.25 * 321.0), ..config() }));

@@ -68,15 +68,16 @@ impl<P: Planner> CompetingPolicy for SpillPolicy<P> {
         let holder_indexes = holder_indexes(&layout, members);
         let slices: Vec<usize> =
             interval.loads().iter().map(|(key, _)| layout.index_of(*key)).collect();
+
         let chunks = chunks(interval, members.len(), &mut self.prng);
-        let began = self.model.round.as_nanos() as u64 * u64::from(self.interval);
-        let step = self.model.round.as_nanos() as f64 / chunks.len().max(1) as f64;
-        let mut served =
+        let start_nanos = self.model.round.as_nanos() as u64 * u64::from(self.interval);
+        let gap_nanos = self.model.round.as_nanos() as f64 / chunks.len().max(1) as f64;
+        let mut result =
             IntervalResult { loads: vec![0.0; members.len()], ..IntervalResult::default() };
         let mut cost_by_key_and_task: HashMap<(u32, u32), u64> = HashMap::new();
         let mut unserved = 0;
         for (number, chunk) in chunks.iter().enumerate() {
-            let now = Time::from_nanos(began + (number as f64 * step) as u64);
+            let now = Time::from_nanos(start_nanos + (number as f64 * gap_nanos) as u64);
             let holders = &holder_indexes[slices[chunk.key_index as usize]];
             if holders.is_empty() {
                 unserved += chunk.cost;
@@ -84,7 +85,7 @@ impl<P: Planner> CompetingPolicy for SpillPolicy<P> {
             }
             let key = interval.loads()[chunk.key_index as usize].0;
             let task_index = self.callers.send(now, key, holders, chunk.cost);
-            served.loads[task_index as usize] += chunk.cost as f64;
+            result.loads[task_index as usize] += chunk.cost as f64;
             *cost_by_key_and_task.entry((chunk.key_index, task_index)).or_default() += chunk.cost;
         }
 
@@ -100,15 +101,17 @@ impl<P: Planner> CompetingPolicy for SpillPolicy<P> {
                 moved_load += cost;
             }
         }
+
         let total = interval.total().max(1) as f64;
         if let Some(before) = &self.before {
             let moved = layout::churn(&before.layout, &layout, interval);
-            served.churn = LayoutChurn { load: moved_load as f64 / total, ..moved };
+            result.churn = LayoutChurn { load: moved_load as f64 / total, ..moved };
         }
-        served.unserved = unserved as f64 / total;
+        result.unserved = unserved as f64 / total;
+
         self.interval += 1;
         self.before = Some(PreviousRound { layout, spilled });
-        served
+        result
     }
 
     fn slices(&self) -> usize {

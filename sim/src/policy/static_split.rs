@@ -4,18 +4,38 @@
 //! When tasks come or go, only the necessary keys move. The ranges of lost tasks, and the excess of
 //! the others over their new share, go to tasks below theirs.
 
+use std::ops::Range;
+
 use mandoline_core::key_hash::SliceKey;
 
 use crate::fleet::{self, FleetMember};
 use crate::layout::{Holders, Layout};
 use crate::policy::{Planner, PolicyRound};
 
+/// The number of possible keys.
+const KEY_COUNT: u128 = 1 << 64;
+
 /// The planner `static`.
 #[derive(Clone, Debug, Default)]
 pub struct StaticSplit {
-    // The start and the holder of each run of keys. Empty before the first plan.
-    runs: Vec<(SliceKey, u32)>,
+    /// Sorted by key. Empty before the first plan.
+    runs: Vec<Run>,
+    /// The tasks of the last plan.
     members: Vec<FleetMember>,
+}
+
+/// The keys of one task, from `start` up to the start of the next run.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Run {
+    start: SliceKey,
+    task_id: u32,
+}
+
+/// A range of keys during planning.
+struct Piece {
+    keys: Range<u128>,
+    /// The id of the task that keeps the keys; `None` if they are free.
+    owner: Option<u32>,
 }
 
 impl Planner for StaticSplit {
@@ -31,80 +51,87 @@ impl Planner for StaticSplit {
     }
 
     fn layout(&self) -> Layout {
-        let runs = self.runs.iter().map(|(start, id)| (*start, Holders::from(*id)));
+        let runs = self.runs.iter().map(|run| (run.start, Holders::from(run.task_id)));
         Layout::from_runs(runs.collect()).expect("runs tile the key space from its first key on")
     }
 }
 
 /// Splits the key space again, with as few moves as an even split allows.
-fn split(runs: &[(SliceKey, u32)], members: &[FleetMember]) -> Vec<(SliceKey, u32)> {
-    let mut quota = quotas(members);
-    // Each task keeps its keys up to its share. The rest is free.
-    let mut pieces: Vec<(SliceKey, u128, Option<u32>)> = Vec::new();
-    let whole = [(SliceKey::MIN, u32::MAX)];
-    let runs = if runs.is_empty() { &whole[..] } else { runs };
-    for (index, (start, id)) in runs.iter().enumerate() {
-        let end = runs.get(index + 1).map_or(1 << 64, |(next, _)| u128::from(next.0));
-        let width = end - u128::from(start.0);
-        let retained_width = fleet::index_of(members, *id).map_or(0, |task_index| {
-            let retained_width = width.min(quota[task_index]);
-            quota[task_index] -= retained_width;
-            retained_width
-        });
-        if retained_width > 0 {
-            pieces.push((*start, retained_width, Some(*id)));
+fn split(runs: &[Run], members: &[FleetMember]) -> Vec<Run> {
+    let mut quotas = quotas(members);
+    let pieces = keep_within_quotas(runs, members, &mut quotas);
+    let mut new_runs = assign_free_keys(pieces, members, quotas);
+    // Neighbours with the same task become one run.
+    new_runs.dedup_by_key(|run| run.task_id);
+    new_runs
+}
+
+/// Lets each task keep its keys up to its quota, and frees all other keys. Subtracts the kept keys
+/// from `quotas`.
+fn keep_within_quotas(runs: &[Run], members: &[FleetMember], quotas: &mut [u128]) -> Vec<Piece> {
+    if runs.is_empty() {
+        return vec![Piece { keys: 0..KEY_COUNT, owner: None }];
+    }
+
+    let mut pieces = Vec::new();
+    for (index, run) in runs.iter().enumerate() {
+        let start = u128::from(run.start.0);
+        let end = runs.get(index + 1).map_or(KEY_COUNT, |next| u128::from(next.start.0));
+
+        let mut free_from = start;
+        if let Some(task_index) = fleet::index_of(members, run.task_id) {
+            let kept_width = (end - start).min(quotas[task_index]);
+            quotas[task_index] -= kept_width;
+            free_from += kept_width;
         }
-        if retained_width < width {
-            pieces.push((
-                SliceKey((u128::from(start.0) + retained_width) as u64),
-                width - retained_width,
-                None,
-            ));
+
+        if start < free_from {
+            pieces.push(Piece { keys: start..free_from, owner: Some(run.task_id) });
+        }
+        if free_from < end {
+            pieces.push(Piece { keys: free_from..end, owner: None });
         }
     }
-    // Free keys go to the tasks below their share, in order.
-    let mut takers = members.iter().zip(quota).filter(|(_, quota)| *quota > 0).peekable();
-    let mut split: Vec<(SliceKey, u32)> = Vec::new();
-    let mut give = |start: SliceKey, id: u32| {
-        if split.last().is_none_or(|(_, last)| *last != id) {
-            split.push((start, id));
-        }
-    };
-    for (start, width, owner) in pieces {
-        let mut start = u128::from(start.0);
-        let mut width = width;
-        if let Some(id) = owner {
-            give(SliceKey(start as u64), id);
+    pieces
+}
+
+/// Gives the free keys to the tasks that have some quota left, in order. Returns all runs.
+fn assign_free_keys(pieces: Vec<Piece>, members: &[FleetMember], quotas: Vec<u128>) -> Vec<Run> {
+    let mut takers = members.iter().zip(quotas).filter(|(_, quota)| *quota > 0).peekable();
+    let mut runs = Vec::new();
+    for Piece { mut keys, owner } in pieces {
+        if let Some(task_id) = owner {
+            runs.push(Run { start: SliceKey(keys.start as u64), task_id });
             continue;
         }
-        while width > 0 {
+        while !keys.is_empty() {
             let (member, quota) = takers.peek_mut().expect("quotas add up to the key space");
-            let taken = width.min(*quota);
-            give(SliceKey(start as u64), member.id);
-            start += taken;
-            width -= taken;
-            *quota -= taken;
+            runs.push(Run { start: SliceKey(keys.start as u64), task_id: member.id });
+
+            let width = (keys.end - keys.start).min(*quota);
+            keys.start += width;
+            *quota -= width;
             if *quota == 0 {
                 takers.next();
             }
         }
     }
-    split
+    runs
 }
 
-/// Returns the share of each task in the 2^64 keys. The shares add up exactly.
+/// Returns the number of keys that each task should have. They add up to exactly `KEY_COUNT`.
 fn quotas(members: &[FleetMember]) -> Vec<u128> {
-    let total: u128 = members.iter().map(|member| u128::from(member.capacity)).sum();
-    let mut before = 0;
-    let mut sum = 0;
-    let quota = |member: &FleetMember| {
-        sum += u128::from(member.capacity);
-        let until = (sum << 64) / total.max(1);
-        let quota = until - before;
-        before = until;
-        quota
-    };
-    members.iter().map(quota).collect()
+    let total_capacity: u128 = members.iter().map(|member| u128::from(member.capacity)).sum();
+    let mut quotas = Vec::with_capacity(members.len());
+    let mut capacity_so_far = 0;
+    let mut start = 0;
+    for member in members {
+        capacity_so_far += u128::from(member.capacity);
+        let end = KEY_COUNT * capacity_so_far / total_capacity.max(1);
+        quotas.push(end - start);
+        start = end;
+    }
+    quotas
 }
 
 #[cfg(test)]
@@ -120,8 +147,8 @@ mod tests {
         ids.iter().map(member).collect()
     }
 
-    fn at(runs: &[(u64, u32)]) -> Vec<(SliceKey, u32)> {
-        runs.iter().map(|(start, id)| (SliceKey(*start), *id)).collect()
+    fn at(runs: &[(u64, u32)]) -> Vec<Run> {
+        runs.iter().map(|(start, id)| Run { start: SliceKey(*start), task_id: *id }).collect()
     }
 
     #[test]
@@ -155,7 +182,8 @@ mod tests {
         for count in [7, 3, 10, 1, 9] {
             let ids: Vec<u32> = (0..count).collect();
             runs = split(&runs, &members(&ids));
-            assert!(SliceMap::from_runs(runs.clone()).is_ok());
+            let pairs = runs.iter().map(|run| (run.start, run.task_id)).collect();
+            assert!(SliceMap::from_runs(pairs).is_ok());
         }
     }
 }

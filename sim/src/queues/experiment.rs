@@ -160,18 +160,21 @@ impl<'a> CaseRun<'a> {
         let Some(task) = self.balancer.route(key, 1) else {
             return self.count(now, None, Outcome::Failure);
         };
+
         let at = now - f64::from(CHANGE_AT);
         let history =
             self.keys.entry(rank).or_insert(KeyHistory { task, task_at_change: task, moves: 0 });
         let has_moved = std::mem::replace(&mut history.task, task) != task;
         history.moves += u64::from(has_moved);
-        match at < 0.0 {
-            true => history.task_at_change = task,
-            false => self.tally.moves += f64::from(has_moved),
+        if at < 0.0 {
+            history.task_at_change = task;
+        } else {
+            self.tally.moves += f64::from(has_moved);
         }
+
         let former_task = history.task_at_change;
         let request = Request { at, key: rank, task, former_task, caller, size, luck };
-        let trouble = (self.case.trouble)(&request).filter(|_| at >= 0.0);
+        let trouble = if at >= 0.0 { (self.case.trouble)(&request) } else { None };
         // The owner of an exclusive key has to load it again after it was away.
         let entry = match self.experiment.spec.consistency {
             Consistency::Affinity => rank,
@@ -179,6 +182,7 @@ impl<'a> CaseRun<'a> {
         };
         let server = self.servers.get_mut(&task).expect("only running tasks get requests");
         let (outcome, took) = server.serve(&request, entry, trouble);
+
         let delay = if let Some(Trouble::Link(delay)) = trouble { delay } else { 0.0 };
         self.responses.entry((now + took + delay) as u32).or_default().push(TaskResponse {
             key,
@@ -196,8 +200,10 @@ impl<'a> CaseRun<'a> {
             self.tally.last_at_first_task += f64::from(task == Some(0));
             self.tally.last_at_mean_task += 1.0 / self.servers.len() as f64;
         }
+        if now < f64::from(self.case.counts_from()) {
+            return;
+        }
         match outcome {
-            _ if now < f64::from(self.case.counts_from()) => {}
             Outcome::Hit => self.tally.hits += 1.0,
             Outcome::Miss => self.tally.misses += 1.0,
             Outcome::Failure => self.tally.failures += 1.0,

@@ -22,8 +22,13 @@ impl SimulatedAssigner {
         term: u64,
         command: Arc<Command>,
     ) {
-        let lost = matches!(*command, Command::EndSession { reason: EndReason::Lost, .. });
-        if self.log.leading_term().is_none_or(|now| lost && now != term) {
+        let ends_lost_session =
+            matches!(*command, Command::EndSession { reason: EndReason::Lost, .. });
+        if self
+            .log
+            .leading_term()
+            .is_none_or(|current_term| ends_lost_session && current_term != term)
+        {
             return self.fail_proposal(env, &command);
         }
         let origin = ProposalOrigin::Leader(Arc::clone(&command));
@@ -66,12 +71,12 @@ impl SimulatedAssigner {
                 self.applied.count += 1;
                 continue;
             };
-            let before = self.assignment().map(|now| now.generation);
+            let before = self.assignment().map(|current| current.generation);
             let applied = self.applied.apply(env.flaw, &command);
             if let Err(why) = &applied {
                 env.record(None, || format!("refuses {index}: {command}: {why}"));
             }
-            if self.assignment().map(|now| now.generation) != before {
+            if self.assignment().map(|current| current.generation) != before {
                 let assignment = Arc::clone(self.assignment().expect("it has just changed"));
                 env.record(None, || {
                     format!("applies {index}: {command} -> {}", assignment.generation)

@@ -262,8 +262,8 @@ impl SimulatedAssigner {
         session: SessionId,
         id: HandOffId,
     ) -> HandOffId {
-        let Some(now) = self.assignment() else { return id };
-        let transit = now.get(id.first).1.transit.as_deref();
+        let Some(assignment) = self.assignment() else { return id };
+        let transit = assignment.get(id.first).1.transit.as_deref();
         match (env.flaw, transit) {
             (Some(Flaw::StaleAcknowledgement), Some(other))
                 if other.step == HandOffPhase::Releasing && other.from == Some(session) =>

@@ -40,6 +40,8 @@ impl<Q> SimulatedLog<Q> {
         self.outbox.push((to, message));
     }
 
+    /// Appends the leader's entries, and returns the number of entries that match the leader's. If
+    /// this log does not contain `after`, the error is the index from which to send again.
     pub(super) fn append(
         &mut self,
         after: LogEnd,
@@ -47,10 +49,10 @@ impl<Q> SimulatedLog<Q> {
         committed: usize,
     ) -> Result<usize, usize> {
         let LogEnd { term, count } = after;
-        let known = count.checked_sub(1).map(|last| self.memory.entries.get(last).map(|e| e.term));
-        if known.is_some_and(|known| known != Some(term)) {
+        if count > 0 && self.memory.entries.get(count - 1).is_none_or(|last| last.term != term) {
             return Err(count.saturating_sub(1).min(self.memory.entries.len()));
         }
+
         let matched = count + entries.len();
         for (index, entry) in (count..).zip(entries) {
             if self.memory.entries.get(index).is_some_and(|known| known.term == entry.term) {
@@ -82,10 +84,10 @@ impl<Q> SimulatedLog<Q> {
             Ok(matched) => {
                 node.matched = node.matched.max(matched);
                 node.next = node.next.max(matched);
-                let more = node.next < self.memory.entries.len()
+                let has_full_batch = node.next < self.memory.entries.len()
                     && matched + BATCH_ENTRIES_MAX <= self.memory.entries.len();
                 self.advance_commit();
-                if more {
+                if has_full_batch {
                     self.send(from);
                 }
             }

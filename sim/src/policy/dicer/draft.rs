@@ -135,7 +135,7 @@ impl<'a> DicerDraft<'a> {
             let Some(top) = coldest.pop() else { break };
             let Reverse((.., left)) = top;
             // Pairs that changed were added again.
-            if self.board.piece(left).joined || pair(&self.board, left).as_ref() != Some(&top) {
+            if self.board.piece(left).is_joined || pair(&self.board, left).as_ref() != Some(&top) {
                 continue;
             }
             self.join(left);
@@ -144,44 +144,50 @@ impl<'a> DicerDraft<'a> {
         }
     }
 
-    /// Joins a slice with the next one. It goes to the tasks that keep most of its load, then to
-    /// the coldest.
+    /// Joins a slice with the next one. It gets the home of the hotter half.
     fn join(&mut self, left: u32) {
         let right = self.board.next(left).expect("a pair has a right half");
+
+        let holders = self.holders_after_join(left, right);
+
         let a = self.board.piece(left);
         let b = self.board.piece(right);
-        let mut load_by_holder: Vec<(f64, u32)> = Vec::new();
-        for held in [a, b] {
-            for task in &held.holders {
-                match load_by_holder.iter_mut().find(|entry| entry.1 == *task) {
-                    Some(entry) => entry.0 += held.load_per_replica(),
-                    None => load_by_holder.push((held.load_per_replica(), *task)),
-                }
-            }
-        }
-        load_by_holder.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
-        let mut holders: Vec<u32> = load_by_holder.into_iter().map(|(_, task)| task).collect();
-        holders.truncate(self.replicas_min());
-        let more = self.replicas_min() - holders.len();
-        let coldest = self.board.coldest().filter(|task| !holders.contains(task));
-        let coldest: Vec<u32> = coldest.take(more).collect();
-        holders.extend(coldest);
-
-        let widths = (a.width(), b.width());
-        let load = (a.load, b.load);
         let at = left as usize;
         let other = right as usize;
-        let uniform = self.density[at] * widths.0 + self.density[other] * widths.1;
-        self.density[at] = uniform / (widths.0 + widths.1);
-        if load.1 > load.0 {
+        let uniform = self.density[at] * a.width() + self.density[other] * b.width();
+        self.density[at] = uniform / (a.width() + b.width());
+        if b.load > a.load {
             self.home[at] = std::mem::take(&mut self.home[other]);
         }
+
         for piece in [left, right] {
             if self.board.piece(piece).holders != holders {
                 self.board.assign(piece, holders.clone());
             }
         }
         self.board.join(left);
+    }
+
+    /// Chooses the tasks that have most of the load of two slices, then the coldest ones.
+    fn holders_after_join(&self, left: u32, right: u32) -> Vec<u32> {
+        let mut load_by_holder: Vec<(f64, u32)> = Vec::new();
+        for held in [self.board.piece(left), self.board.piece(right)] {
+            for task in &held.holders {
+                match load_by_holder.iter_mut().find(|(_, holder)| *holder == *task) {
+                    Some((load, _)) => *load += held.load_per_replica(),
+                    None => load_by_holder.push((held.load_per_replica(), *task)),
+                }
+            }
+        }
+        load_by_holder.sort_by(|a, b| b.0.total_cmp(&a.0).then(a.1.cmp(&b.1)));
+
+        let mut holders: Vec<u32> = load_by_holder.into_iter().map(|(_, task)| task).collect();
+        holders.truncate(self.replicas_min());
+        let more = self.replicas_min() - holders.len();
+        let coldest = self.board.coldest().filter(|task| !holders.contains(task));
+        let coldest: Vec<u32> = coldest.take(more).collect();
+        holders.extend(coldest);
+        holders
     }
 
     /// Makes the best change to the fullest task, until no change lowers the objective.

@@ -80,7 +80,7 @@ pub(super) fn find_even_cut(
     best
 }
 
-/// A task reports a key by itself if that has at least this share of its slice's load,
+/// A task reports a key by itself only if the key has at least this share of its slice's load.
 const TOP_KEY_OF_SLICE: f64 = 0.05;
-/// and at least this share of the task's load.
+/// A top key also needs at least this share of the task's load.
 const TOP_KEY_OF_TASK: f64 = 0.01;
