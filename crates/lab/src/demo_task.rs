@@ -252,6 +252,7 @@ impl DemoTask {
         let local_address = listener.local_addr().map_err(|e| failed(&e))?;
         let address =
             setup.advertise.as_ref().map_or_else(|| local_address.to_string(), Address::to_string);
+
         let ByteSize(bytes) = setup.memory;
         let store = Arc::new(Store::new(usize::try_from(bytes).unwrap_or(usize::MAX)));
         let shared_store = Arc::clone(&store);
@@ -275,14 +276,12 @@ impl DemoTask {
         for Label { key, value } in &setup.labels {
             builder = builder.label(key, value);
         }
+
         // When slices move, the new owner fetches their values here.
         let TransferAccess { tls, client_authority, own, insecure, .. } = &setup.peering;
         let watch = setup.watch.or_else(|| {
-            setup
-                .peering
-                .check(local_address.ip())
-                .ok()
-                .map(|()| SocketAddr::new(local_address.ip(), 0))
+            let is_protected = setup.peering.check(local_address.ip()).is_ok();
+            is_protected.then(|| SocketAddr::new(local_address.ip(), 0))
         });
         if let Some(watch) = watch {
             builder = builder.watch_address(&watch.to_string());
@@ -299,12 +298,13 @@ impl DemoTask {
         if *insecure {
             builder = builder.peer_plain();
         }
-        let advertised = setup.advertise.as_ref().filter(|_| watch.is_some_and(is_wildcard));
-        if let Some((host, _)) =
-            advertised.and_then(|advertised| advertised.as_str().rsplit_once(':'))
+        if watch.is_some_and(is_wildcard)
+            && let Some(address) = &setup.advertise
+            && let Some((host, _)) = address.as_str().rsplit_once(':')
         {
             builder = builder.watch_host(host);
         }
+
         let slicelet = Arc::new(builder.start().map_err(|e| failed(&e))?);
         let stop = CancellationToken::new();
         let crash_on = setup.crash_on.map(|key| SliceKey::of(key.as_bytes()));
@@ -360,6 +360,7 @@ async fn run_task(mut args: TaskArgs) -> Result<ExitCode, UserError> {
     if let Some(Text(address)) = args.watch_listen {
         check_watch(address, &peering)?;
     }
+
     let token = shutdown_signal::on_signal()?;
     let job = args.job.map_or_else(default_job, |Text(job)| job);
     let setup = DemoTaskConfig {
@@ -381,6 +382,7 @@ async fn run_task(mut args: TaskArgs) -> Result<ExitCode, UserError> {
         connector: connector(&access),
         peering,
     };
+
     let name = setup.name.clone();
     let job = setup.job.clone();
     let task = DemoTask::start(setup)?;
@@ -395,6 +397,7 @@ async fn run_task(mut args: TaskArgs) -> Result<ExitCode, UserError> {
             token.cancelled().await;
         }
     }
+
     match task.drain().await {
         Shutdown::Drained => eprintln!("task {name} is drained and stops"),
         Shutdown::GraceOver { slices } => {

@@ -53,40 +53,45 @@ pub(crate) async fn run(args: BackhaulArgs) -> Result<ExitCode, UserError> {
     };
     let worst = results.costs.iter().map(|cost| cost.more_kib).max().unwrap_or(0);
     if args.json {
-        let mut page = Map::new();
-        for ForwardingCost { what, more_kib, seconds } in &results.costs {
-            let mib_s = f64::from(args.mib) / seconds;
-            page.insert(
-                (*what).to_owned(),
-                json!({ "more_kib": more_kib, "mib_s": mib_s.round() }),
-            );
-        }
-        let ms = |delays: &[(&'static str, Duration)]| -> Map<String, Value> {
-            let ms = |took: &Duration| json!((took.as_secs_f64() * 1e4).round() / 10.0);
-            delays.iter().map(|(what, took)| ((*what).to_owned(), ms(took))).collect()
-        };
-        println!(
-            "{}",
-            json!({
-                "mib": args.mib, "bodies": page, "more_kib_max": worst,
-                "owner_hears_ms": ms(&results.owner_delays), "client_hears_ms": ms(&results.client_delays),
-            })
-        );
+        print_json(&args, &results, worst);
     } else {
-        for ForwardingCost { what, more_kib, seconds } in &results.costs {
-            let mib_s = f64::from(args.mib) / seconds;
-            println!("{what}: {} MiB at {mib_s:.0} MiB/s took {more_kib} KiB of memory", args.mib);
-        }
-        for (delays, event) in [
-            (&results.owner_delays, "the client disconnected, and the owner noticed"),
-            (&results.client_delays, "the owner died, and the client noticed"),
-        ] {
-            for (what, took) in delays {
-                println!("{what}: {event} after {:.1} ms", took.as_secs_f64() * 1e3);
-            }
-        }
+        print_text(&args, &results);
     }
     Ok(if worst <= 1_024 { ExitCode::SUCCESS } else { ExitCode::from(1) })
+}
+
+fn print_json(args: &BackhaulArgs, results: &BackhaulResults, worst: u64) {
+    let mut page = Map::new();
+    for ForwardingCost { what, more_kib, seconds } in &results.costs {
+        let mib_s = f64::from(args.mib) / seconds;
+        page.insert((*what).to_owned(), json!({ "more_kib": more_kib, "mib_s": mib_s.round() }));
+    }
+    let ms = |delays: &[(&'static str, Duration)]| -> Map<String, Value> {
+        let ms = |took: &Duration| json!((took.as_secs_f64() * 1e4).round() / 10.0);
+        delays.iter().map(|(what, took)| ((*what).to_owned(), ms(took))).collect()
+    };
+    println!(
+        "{}",
+        json!({
+            "mib": args.mib, "bodies": page, "more_kib_max": worst,
+            "owner_hears_ms": ms(&results.owner_delays), "client_hears_ms": ms(&results.client_delays),
+        })
+    );
+}
+
+fn print_text(args: &BackhaulArgs, results: &BackhaulResults) {
+    for ForwardingCost { what, more_kib, seconds } in &results.costs {
+        let mib_s = f64::from(args.mib) / seconds;
+        println!("{what}: {} MiB at {mib_s:.0} MiB/s took {more_kib} KiB of memory", args.mib);
+    }
+    for (delays, event) in [
+        (&results.owner_delays, "the client disconnected, and the owner noticed"),
+        (&results.client_delays, "the owner died, and the client noticed"),
+    ] {
+        for (what, took) in delays {
+            println!("{what}: {event} after {:.1} ms", took.as_secs_f64() * 1e3);
+        }
+    }
 }
 
 #[derive(Default)]
@@ -326,47 +331,61 @@ async fn kill_owner(
 ) -> anyhow::Result<Duration> {
     eprintln!("{}: killing the owner", if is_upload { client.upload } else { client.download });
     let took = if is_upload {
-        let (body, parts) = endless();
-        let uri = format!("http://{}/take", setup.near.address);
-        let request = Request::post(uri).header(KEY_HEADER, &setup.key).body(body)?;
-        let mut upload = std::pin::pin!(client.client.request(request));
-        tokio::select! {
-            response = &mut upload => bail!("the task answered {:?} in the middle of a body", response?.status()),
-            sent = parts.sent(PARTS) => sent?,
-        }
-        setup.far.process.kill();
-        let since = Instant::now();
-        // Either the near task answers with a failure, or the request fails. It must not hang or
-        // succeed.
-        let response = timeout(WITHIN, upload)
-            .await
-            .context("the client did not notice that the owner died")?;
-        ensure!(
-            !response.is_ok_and(|response| response.status().is_success()),
-            "an incomplete body was accepted"
-        );
-        since.elapsed()
+        kill_during_upload(setup, client).await?
     } else {
-        let path = format!("/give/{}", 1_u64 << 40);
-        let mut response =
-            setup.send(client, &setup.near, &path, &setup.key, filler_body(0)).await?;
-        response.body_mut().frame().await.context("the body ended")??;
-        setup.far.process.kill();
-        let since = Instant::now();
-        let ends = async {
-            loop {
-                match response.body_mut().frame().await {
-                    None => bail!("an incomplete body ended without an error"),
-                    Some(Err(_)) => return Ok(since.elapsed()),
-                    Some(Ok(_)) => {}
-                }
-            }
-        };
-        timeout(WITHIN, ends).await.context("the client did not notice that the owner died")??
+        kill_during_download(setup, client).await?
     };
     // Starts afresh: the restarted owner would have a new session.
     *setup = BackhaulCluster::start().await?;
     Ok(took)
+}
+
+/// Kills the owner while it reads a body. Returns the time until the client noticed.
+async fn kill_during_upload(
+    setup: &mut BackhaulCluster,
+    client: &VersionedClient,
+) -> anyhow::Result<Duration> {
+    let (body, parts) = endless();
+    let uri = format!("http://{}/take", setup.near.address);
+    let request = Request::post(uri).header(KEY_HEADER, &setup.key).body(body)?;
+    let mut upload = std::pin::pin!(client.client.request(request));
+    tokio::select! {
+        response = &mut upload => bail!("the task answered {:?} in the middle of a body", response?.status()),
+        sent = parts.sent(PARTS) => sent?,
+    }
+    setup.far.process.kill();
+    let since = Instant::now();
+    // Either the near task answers with a failure, or the request fails. It must not hang or
+    // succeed.
+    let response =
+        timeout(WITHIN, upload).await.context("the client did not notice that the owner died")?;
+    ensure!(
+        !response.is_ok_and(|response| response.status().is_success()),
+        "an incomplete body was accepted"
+    );
+    Ok(since.elapsed())
+}
+
+/// Kills the owner while it sends a body. Returns the time until the client noticed.
+async fn kill_during_download(
+    setup: &mut BackhaulCluster,
+    client: &VersionedClient,
+) -> anyhow::Result<Duration> {
+    let path = format!("/give/{}", 1_u64 << 40);
+    let mut response = setup.send(client, &setup.near, &path, &setup.key, filler_body(0)).await?;
+    response.body_mut().frame().await.context("the body ended")??;
+    setup.far.process.kill();
+    let since = Instant::now();
+    let ends = async {
+        loop {
+            match response.body_mut().frame().await {
+                None => bail!("an incomplete body ended without an error"),
+                Some(Err(_)) => return Ok(since.elapsed()),
+                Some(Ok(_)) => {}
+            }
+        }
+    };
+    timeout(WITHIN, ends).await.context("the client did not notice that the owner died")?
 }
 
 /// Returns an endless body, and a counter of its parts.

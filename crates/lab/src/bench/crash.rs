@@ -129,9 +129,9 @@ async fn measure(args: &CrashArgs) -> anyhow::Result<CrashResults> {
             }
         }
         let leader = cluster.leader(START_WITHIN).await?;
-        let killed = Instant::now();
+        let killed_at = Instant::now();
         tasks[victim].process.kill();
-        let outage = outage(other, keys[victim].clone(), killed).await?;
+        let outage = outage(other, keys[victim].clone(), killed_at).await?;
         eprintln!(
             "kill {}: {} keys served elsewhere after {:.2} s, the first after {:.2} s",
             kill + 1,
@@ -139,9 +139,10 @@ async fn measure(args: &CrashArgs) -> anyhow::Result<CrashResults> {
             outage.last.as_secs_f64(),
             outage.first.as_secs_f64()
         );
-        match cluster.leader(START_WITHIN).await? == leader {
-            true => results.outages.push(outage),
-            false => results.under_new_leader.push(outage),
+        if cluster.leader(START_WITHIN).await? == leader {
+            results.outages.push(outage);
+        } else {
+            results.under_new_leader.push(outage);
         }
         set_frozen(&cluster, false).await?;
         let name = tasks[victim].name.clone();
@@ -208,23 +209,24 @@ async fn until_both_own(
 async fn outage(
     other: &mut RawClient,
     mut keys: Vec<String>,
-    killed: Instant,
+    killed_at: Instant,
 ) -> anyhow::Result<Outage> {
     let mut first = None;
     loop {
         let mut unserved = Vec::new();
         for key in keys {
-            match other.is_served(&key).await {
-                true => first = first.or_else(|| Some(killed.elapsed())),
-                false => unserved.push(key),
+            if other.is_served(&key).await {
+                first = first.or_else(|| Some(killed_at.elapsed()));
+            } else {
+                unserved.push(key);
             }
         }
         keys = unserved;
         if keys.is_empty() {
-            let last = killed.elapsed();
+            let last = killed_at.elapsed();
             return Ok(Outage { first: first.unwrap_or(last), last });
         }
-        if killed.elapsed() > START_WITHIN {
+        if killed_at.elapsed() > START_WITHIN {
             bail!("{} keys have no owner {START_WITHIN:?} after the kill", keys.len());
         }
         sleep(REQUEST_EVERY).await;

@@ -142,26 +142,29 @@ impl EchoApp {
             })));
         }
         let text = match path {
-            "/take" => {
-                let mut counter = BrokenBodyCounter(Some(self.broken_bodies));
-                let mut body = Box::pin(request.into_body());
-                let mut bytes = 0;
-                loop {
-                    match body.frame().await {
-                        Some(Ok(frame)) => bytes += frame.data_ref().map_or(0, Bytes::len),
-                        Some(Err(_)) => break,
-                        None => {
-                            counter.0 = None;
-                            break;
-                        }
-                    }
-                }
-                bytes.to_string()
-            }
+            "/take" => self.count_bytes(request.into_body()).await.to_string(),
             "/left" => self.broken_bodies.load(Ordering::Relaxed).to_string(),
             _ => self.name.to_string(),
         };
         Ok(Response::new(any_body(Full::new(Bytes::from(text)))))
+    }
+
+    /// Reads a body until it ends or breaks off, and returns the number of bytes read.
+    async fn count_bytes<B: Body<Data = Bytes>>(self, body: B) -> usize {
+        let mut counter = BrokenBodyCounter(Some(self.broken_bodies));
+        let mut body = Box::pin(body);
+        let mut bytes = 0;
+        loop {
+            match body.frame().await {
+                Some(Ok(frame)) => bytes += frame.data_ref().map_or(0, Bytes::len),
+                Some(Err(_)) => break,
+                None => {
+                    counter.mark_complete();
+                    break;
+                }
+            }
+        }
+        bytes
     }
 
     async fn echo_grpc<B>(self, request: Request<B>) -> Response<AnyBody>
@@ -180,6 +183,13 @@ impl EchoApp {
 
 /// Counts a body when it is dropped before its end.
 struct BrokenBodyCounter(Option<Arc<AtomicU64>>);
+
+impl BrokenBodyCounter {
+    /// Records that the body has reached its end, so that it is not counted.
+    fn mark_complete(&mut self) {
+        self.0 = None;
+    }
+}
 
 impl Drop for BrokenBodyCounter {
     fn drop(&mut self) {
@@ -209,7 +219,7 @@ impl Body for FillerBody {
         _: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
         if self.left == 0 {
-            self.counter.0 = None;
+            self.counter.mark_complete();
             return Poll::Ready(None);
         }
         let bytes = self.left.min(PART_BYTES as u64);

@@ -73,19 +73,19 @@ pub(crate) async fn run(args: FailoverArgs) -> Result<ExitCode, UserError> {
     } else {
         print!("{}", results.text());
     }
-    let good = results.failed == 0 && results.lost.is_empty();
-    Ok(if good { ExitCode::SUCCESS } else { ExitCode::from(1) })
+    let has_passed = results.failed == 0 && results.lost.is_empty();
+    Ok(if has_passed { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
 async fn measure(args: &FailoverArgs) -> anyhow::Result<FailoverResults> {
-    let mut loaded = LoadedCluster::start(args).await?;
+    let mut cluster_under_load = LoadedCluster::start(args).await?;
     let mut results = FailoverResults::default();
     for (exit, times) in [(LeaderExit::Kill, args.kills), (LeaderExit::Stop, args.polite)] {
         for round in 1..=times {
-            loaded.measure_round(exit, round, &mut results).await?;
+            cluster_under_load.measure_round(exit, round, &mut results).await?;
         }
     }
-    loaded.finish(results).await
+    cluster_under_load.finish(results).await
 }
 
 /// A cluster under load. It records the accepted changes and the published assignments.
@@ -95,7 +95,7 @@ struct LoadedCluster {
     _proxy: ProxyProcess,
     _clerk: Clerk,
     changes: AcceptedChanges,
-    published: GenerationMonitor,
+    generations: GenerationMonitor,
     driver: Driver,
     stop: CancellationToken,
 }
@@ -117,7 +117,7 @@ impl LoadedCluster {
         cluster.settled(SETTLE_WITHIN).await?;
         let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await?;
         let clerk = Clerk::builder("kv").sources(cluster.addresses()).named("bench").start()?;
-        let published = GenerationMonitor::begin(&clerk);
+        let generations = GenerationMonitor::begin(&clerk);
         tokio::time::timeout(CHANGE_WITHIN, clerk.ready()).await?;
 
         let load =
@@ -130,7 +130,16 @@ impl LoadedCluster {
             tasks.len(),
             args.rate
         );
-        Ok(Self { cluster, tasks, _proxy: proxy, _clerk: clerk, changes, published, driver, stop })
+        Ok(Self {
+            cluster,
+            tasks,
+            _proxy: proxy,
+            _clerk: clerk,
+            changes,
+            generations,
+            driver,
+            stop,
+        })
     }
 
     /// Ends the leader once, and adds the times until its successor works.
@@ -145,7 +154,7 @@ impl LoadedCluster {
             replace_leader(&mut self.cluster, exit, round, &mut self.changes).await?;
         let settled = self.cluster.settled(SETTLE_WITHIN).await?;
         // This comes first, because the job may change between the two readings.
-        let newest = self.published.newest();
+        let newest = self.generations.newest();
         let generation = self.changes.generation(&self.cluster, settled.index).await?;
         if Some(generation) < newest {
             results.lost.push(format!("generation {generation} came after {newest:?}"));
@@ -180,7 +189,7 @@ impl LoadedCluster {
         }
         let generation = self.changes.generation(&self.cluster, settled.index).await?;
         results.generation = generation.to_string();
-        let (regressions, newest) = self.published.end().await;
+        let (regressions, newest) = self.generations.end().await;
         results.lost.extend(regressions);
         if newest.is_none_or(|newest| newest > generation) {
             results.lost.push(format!(
@@ -226,12 +235,12 @@ async fn replace_leader(
     }
     // Each round has its own job, and all jobs must be there at the end.
     let mut spec = JobSpec::new(format!("{}-{round}", exit.name()).parse()?);
-    let leads = AtomicBool::new(false);
+    let has_new_leader = AtomicBool::new(false);
     let (leader, change) = {
         let cluster = &*cluster;
         let leader = async {
             cluster.leader(CHANGE_WITHIN).await?;
-            leads.store(true, Ordering::Relaxed);
+            has_new_leader.store(true, Ordering::Relaxed);
             anyhow::Ok(began.elapsed())
         };
         // The old leader may accept some changes before it ends. So changes go on, and the longest
@@ -240,7 +249,7 @@ async fn replace_leader(
             let mut accepted_at = began;
             let mut longest = Duration::ZERO;
             loop {
-                let is_last = leads.load(Ordering::Relaxed);
+                let is_last = has_new_leader.load(Ordering::Relaxed);
                 let band = spec.band.ratio().millionths();
                 spec.band = Band::Adaptive(Ratio::from_millionths(band + 1));
                 changes.apply(cluster, &(&spec).into(), CHANGE_WITHIN).await?;
@@ -291,12 +300,12 @@ impl AcceptedChanges {
         let status = cluster.status(index).await?;
         let mut lost = vec![];
         for (name, (version, spec)) in &self.versions {
-            let stored =
+            let stored_job =
                 status.jobs.iter().find(|job| job.spec.as_ref().is_some_and(|s| s.name == *name));
             // A retried change may have been applied twice, so the version may be higher.
-            let good = stored
+            let is_intact = stored_job
                 .is_some_and(|job| job.version >= *version && job.spec.as_ref() == Some(spec));
-            if !good {
+            if !is_intact {
                 lost.push(format!("job {name} at version {version}, on node {}", index + 1));
             }
         }
@@ -327,7 +336,7 @@ impl AcceptedChanges {
 struct GenerationMonitor {
     changes: watch::Receiver<Option<Arc<Assignment>>>,
     stop: CancellationToken,
-    watching: JoinHandle<Vec<String>>,
+    watcher: JoinHandle<Vec<String>>,
 }
 
 impl GenerationMonitor {
@@ -335,8 +344,8 @@ impl GenerationMonitor {
         let changes = clerk.changes();
         let stop = CancellationToken::new();
         let mut receiver = changes.clone();
-        let ending = stop.clone();
-        let watching = tokio::spawn(async move {
+        let watcher_stop = stop.clone();
+        let watcher = tokio::spawn(async move {
             let mut newest = None;
             let mut regressions = vec![];
             loop {
@@ -347,11 +356,11 @@ impl GenerationMonitor {
                 newest = newest.max(generation);
                 tokio::select! {
                     changed = receiver.changed() => if changed.is_err() { return regressions },
-                    () = ending.cancelled() => return regressions,
+                    () = watcher_stop.cancelled() => return regressions,
                 }
             }
         });
-        Self { changes, stop, watching }
+        Self { changes, stop, watcher }
     }
 
     fn newest(&self) -> Option<Generation> {
@@ -362,7 +371,7 @@ impl GenerationMonitor {
     async fn end(self) -> (Vec<String>, Option<Generation>) {
         self.stop.cancel();
         let regressions =
-            self.watching.await.expect("the monitor does not panic, and nobody aborts it");
+            self.watcher.await.expect("the monitor does not panic, and nobody aborts it");
         let newest = self.changes.borrow().as_ref().map(|assignment| assignment.generation);
         (regressions, newest)
     }

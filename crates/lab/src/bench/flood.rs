@@ -72,10 +72,10 @@ struct FloodEffect {
     /// of the rounds.
     p99_ratio: f64,
     p99_ms: f64,
-    /// The same ratio while another proxy was flooded.
+    /// That percentile while another proxy was flooded, divided by that without a flood.
     p99_ratio_elsewhere: f64,
     /// Number of connections that the proxy closed.
-    ended: u64,
+    closed_connections: u64,
 }
 
 struct FloodResults {
@@ -100,7 +100,7 @@ pub(crate) async fn run(args: FloodArgs) -> Result<ExitCode, UserError> {
                 let of = json!({
                     "more_kib": effect.more_kib, "p99_ratio": rounded(effect.p99_ratio),
                     "p99_ms": rounded(effect.p99_ms),
-                    "p99_ratio_elsewhere": rounded(effect.p99_ratio_elsewhere), "ended": effect.ended,
+                    "p99_ratio_elsewhere": rounded(effect.p99_ratio_elsewhere), "ended": effect.closed_connections,
                 });
                 (effect.name.to_owned(), of)
             })
@@ -164,6 +164,7 @@ async fn measure(args: &FloodArgs) -> anyhow::Result<FloodResults> {
     others.during(sleep(2 * window)).await?;
     let rest_kib = memory_kib(cluster.proxy.process.id(), "VmRSS:")?;
     eprintln!("{rest_kib} KiB at rest");
+
     let mut effects = Vec::new();
     let mut requests = 0;
     let mut failed = 0;
@@ -171,37 +172,39 @@ async fn measure(args: &FloodArgs) -> anyhow::Result<FloodResults> {
         |kind: &FloodKind| args.only.is_empty() || args.only.iter().any(|name| name == kind.name);
     for kind in KINDS.into_iter().filter(is_wanted) {
         let mut peak = 0;
-        let mut ended = 0;
+        let mut closed_connections = 0;
         let mut ratios = Vec::new();
         let mut p99s = Vec::new();
         let mut elsewhere = Vec::new();
         for _ in 0..args.rounds {
             let calm = others.during(sleep(window)).await?;
             let flooding = flood(&cluster.elsewhere, &kind, window);
-            let (flooded, bystanders) = others.during_with(flooding).await?;
-            flooded?;
+            let (flood_result, bystanders) = others.during_with(flooding).await?;
+            flood_result?;
             elsewhere.push(bystanders.p99() / calm.p99());
             requests += bystanders.requests();
             failed += bystanders.failed;
             sleep(window / 4).await;
+
             let flooding = flood(&cluster.proxy, &kind, window);
-            let (flooded, bystanders) = others.during_with(flooding).await?;
-            let (round_peak, closed) = flooded?;
+            let (flood_result, bystanders) = others.during_with(flooding).await?;
+            let (round_peak, closed) = flood_result?;
             sleep(window / 4).await;
             peak = peak.max(round_peak);
-            ended += closed;
+            closed_connections += closed;
             ratios.push(bystanders.p99() / calm.p99());
             p99s.push(bystanders.p99());
             requests += calm.requests() + bystanders.requests();
             failed += calm.failed + bystanders.failed;
         }
+
         let effect = FloodEffect {
             name: kind.name,
             more_kib: peak.saturating_sub(rest_kib),
             p99_ratio: upper_median(&mut ratios),
             p99_ms: upper_median(&mut p99s),
             p99_ratio_elsewhere: upper_median(&mut elsewhere),
-            ended,
+            closed_connections,
         };
         eprintln!(
             "{}: {} KiB more, p99 {:.2} times as long ({:.2} ms; {:.2} times while another proxy is flooded), {} connections closed",
@@ -210,7 +213,7 @@ async fn measure(args: &FloodArgs) -> anyhow::Result<FloodResults> {
             effect.p99_ratio,
             effect.p99_ms,
             effect.p99_ratio_elsewhere,
-            effect.ended
+            effect.closed_connections
         );
         effects.push(effect);
     }
@@ -224,12 +227,12 @@ async fn flood(
     kind: &FloodKind,
     window: Duration,
 ) -> anyhow::Result<(u64, u64)> {
-    let ended = Arc::new(AtomicU64::new(0));
+    let closed_connections = Arc::new(AtomicU64::new(0));
     let mut connections = JoinSet::new();
     for index in 0..kind.connections {
         let address = proxy.address;
         let kind = *kind;
-        let ended = Arc::clone(&ended);
+        let closed_connections = Arc::clone(&closed_connections);
         // Connections start one after another, since a burst of them would be another flood.
         let first = window.mul_f64(0.5 * index as f64 / kind.connections as f64);
         connections.spawn(async move {
@@ -237,18 +240,19 @@ async fn flood(
             loop {
                 // Reopens a closed connection after a pause.
                 drop(send(address, &kind).await);
-                ended.fetch_add(1, Relaxed);
+                closed_connections.fetch_add(1, Relaxed);
                 sleep(TICK).await;
             }
         });
     }
+
     let end = Instant::now() + window;
     let mut peak = 0;
     while Instant::now() < end {
         peak = peak.max(memory_kib(proxy.process.id(), "VmRSS:")?);
         sleep(POLL_EVERY).await;
     }
-    Ok((peak, ended.load(Relaxed)))
+    Ok((peak, closed_connections.load(Relaxed)))
 }
 
 /// Sends a flood's data until the proxy closes the connection.
@@ -328,7 +332,7 @@ impl BystanderClients {
         // On a busy machine, a short window may end without a response. Then the next response
         // counts.
         let end = Instant::now() + WITHIN;
-        while samples.iter().flatten().next().is_none() && Instant::now() < end {
+        while samples.iter().all(Option::is_none) && Instant::now() < end {
             sleep(POLL_EVERY).await;
             samples.extend(self.receiver.try_iter());
         }

@@ -51,7 +51,7 @@ pub(crate) async fn run(args: HandoffArgs) -> Result<ExitCode, UserError> {
     let Some(results) = until_stopped(measure(&args)).await? else {
         return Ok(ExitCode::from(STOPPED));
     };
-    let HandOffResults { mut dark, both, requests } = results;
+    let HandOffResults { mut dark, double_responses, requests } = results;
     dark.sort_unstable();
     let ms = |share| nearest_index(&dark, share).as_secs_f64() * 1e3;
     let p50 = ms(0.5);
@@ -61,21 +61,22 @@ pub(crate) async fn run(args: HandoffArgs) -> Result<ExitCode, UserError> {
         let dark_ms = json!({ "p50": p50, "p99": p99, "max": max });
         println!(
             "{}",
-            json!({ "moves": dark.len(), "both": both, "asked": requests, "dark_ms": dark_ms })
+            json!({ "moves": dark.len(), "both": double_responses, "asked": requests, "dark_ms": dark_ms })
         );
     } else {
         println!(
-            "{} moves: no owner for {p50:.1} ms (median), {p99:.1} ms (p99), {max:.1} ms at most; answers of two owners at once: {both}",
+            "{} moves: no owner for {p50:.1} ms (median), {p99:.1} ms (p99), {max:.1} ms at most; answers of two owners at once: {double_responses}",
             dark.len()
         );
     }
-    Ok(if both == 0 { ExitCode::SUCCESS } else { ExitCode::from(1) })
+    Ok(if double_responses == 0 { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
 struct HandOffResults {
+    /// The dark time of each move.
     dark: Vec<Duration>,
     /// Responses of an old owner to requests that were sent after the new owner's first response.
-    both: u64,
+    double_responses: u64,
     requests: u64,
 }
 
@@ -89,6 +90,7 @@ async fn measure(args: &HandoffArgs) -> anyhow::Result<HandOffResults> {
     cluster.apply(&(&spec).into(), START_WITHIN).await?;
     let tasks = [cluster.start_task("kv-0")?, cluster.start_task("kv-1")?];
     cluster.served("kv", tasks.len(), START_WITHIN).await?;
+
     // All keys lie in one slice, narrower than any other. The first one is asked for, and the
     // others hold the state.
     let block = SliceKey::of(b"key-0").0 & !(WIDTH - 1);
@@ -98,39 +100,36 @@ async fn measure(args: &HandoffArgs) -> anyhow::Result<HandOffResults> {
         .filter(|key| slice.contains(SliceKey::of(key.as_bytes())));
     let key = keys.next().context("a key")?;
     let state: Vec<String> = keys.take(args.state_kib.div_ceil(VALUE_KIB) as usize).collect();
+
     let mut callers = [RawClient::new(tasks[0].address), RawClient::new(tasks[1].address)];
     let leader = cluster.leader(START_WITHIN).await?;
-    let mut results = HandOffResults { dark: Vec::new(), both: 0, requests: 0 };
+    let mut results = HandOffResults { dark: Vec::new(), double_responses: 0, requests: 0 };
     let mut owner = 0;
     pin(&cluster, leader.index, slice, &tasks[owner].name).await?;
     until_served(&mut callers[owner], &key).await?;
-    let mut left = args.state_kib;
-    for large in &state {
-        let value = vec![b'x'; left.min(VALUE_KIB) as usize * 1_024];
-        let put = callers[owner].send("PUT", large, &value).await?;
-        if put.status != 204 {
-            bail!("the task did not store the state: {put:?}");
-        }
-        left -= left.min(VALUE_KIB);
-    }
+    write_state(&mut callers[owner], &state, args.state_kib).await?;
+
     for nth in 0..args.moves {
         let next = 1 - owner;
         let pinned = pin(&cluster, leader.index, slice, &tasks[next].name);
-        let moved = watch(&mut callers, owner, &key, &mut results);
-        let both = async { tokio::try_join!(pinned, moved) };
-        timeout(START_WITHIN, both)
+        let moved = measure_dark_time(&mut callers, owner, &key, &mut results);
+        let hand_off = async { tokio::try_join!(pinned, moved) };
+        timeout(START_WITHIN, hand_off)
             .await
             .with_context(|| format!("move {nth} took longer than {START_WITHIN:?}"))??;
+
         for _ in 0..CHECKS_AFTER_MOVE {
-            results.both += u64::from(callers[owner].send("GET", &key, &[]).await?.is_served());
+            results.double_responses +=
+                u64::from(callers[owner].send("GET", &key, &[]).await?.is_served());
             if !callers[next].send("GET", &key, &[]).await?.is_served() {
                 bail!("move {nth}: the new owner stopped serving the key");
             }
             results.requests += 2;
         }
+
         owner = next;
-        for large in &state {
-            let response = callers[owner].send("GET", large, &[]).await?;
+        for state_key in &state {
+            let response = callers[owner].send("GET", state_key, &[]).await?;
             if response.status != 200 {
                 bail!("move {nth} lost a part of the state: {response:?}");
             }
@@ -142,23 +141,37 @@ async fn measure(args: &HandoffArgs) -> anyhow::Result<HandOffResults> {
     Ok(results)
 }
 
+/// Stores `state_kib` of values under these keys.
+async fn write_state(owner: &mut RawClient, keys: &[String], state_kib: u32) -> anyhow::Result<()> {
+    let mut left = state_kib;
+    for key in keys {
+        let value = vec![b'x'; left.min(VALUE_KIB) as usize * 1_024];
+        let put = owner.send("PUT", key, &value).await?;
+        if put.status != 204 {
+            bail!("the task did not store the state: {put:?}");
+        }
+        left -= left.min(VALUE_KIB);
+    }
+    Ok(())
+}
+
 /// Asks for the key until the other task serves it, and records the dark time.
-async fn watch(
+async fn measure_dark_time(
     callers: &mut [RawClient; 2],
     owner: usize,
     key: &str,
     results: &mut HandOffResults,
 ) -> anyhow::Result<()> {
     let mut last = None;
-    let mut at = owner;
+    let mut task_index = owner;
     loop {
         results.requests += 1;
-        let served = callers[at].send("GET", key, &[]).await?.is_served();
-        match (served, at == owner) {
+        let is_served = callers[task_index].send("GET", key, &[]).await?.is_served();
+        match (is_served, task_index == owner) {
             (true, true) => last = Some(Instant::now()),
             (true, false) => break,
             // After a refusal, ask the other task.
-            (false, _) => at = 1 - at,
+            (false, _) => task_index = 1 - task_index,
         }
     }
     let last = last.context("the old owner never served the key")?;

@@ -119,18 +119,10 @@ async fn measure(args: &LimitsArgs) -> anyhow::Result<[PhaseCounts; 2]> {
     cluster.apply(&(&JobSpec::new("kv".parse()?)).into(), START_WITHIN).await?;
     let _task = cluster.start_task("kv-0")?;
     cluster.served("kv", 1, START_WITHIN).await?;
+
     let file = cluster.dir().join("shield.yaml");
     let (slow, address) = SlowService::start().await?;
-    let config = format!(
-        "pools: {{slow: {{servers: ['{address}']}}}}
-routes: [{{path: /kv/slow/*, pool: slow}}, {{job: kv}}]
-shield:
-  rules:
-    - {{name: at-a-time, path: /kv/slow/*, concurrent: {IN_FLIGHT_MAX}, by: 'path:2'}}
-    - {{name: each-key, path: /kv/client-*, rate: {RATE}/m, burst: {BURST}, by: key}}
-"
-    );
-    fs::write(&file, config)?;
+    fs::write(&file, proxy_config(address))?;
     let flags = vec!["--config".to_owned(), file.display().to_string()];
     let mut proxies = Vec::new();
     for n in 0..args.proxies {
@@ -140,12 +132,14 @@ shield:
     cluster.served(LIMITS_JOB, proxies.len(), START_WITHIN).await?;
     // All proxies have to know each other.
     sleep(Duration::from_secs(1)).await;
+
     let addresses: Vec<SocketAddr> = proxies.iter().map(|proxy| proxy.address).collect();
     let counts = Arc::new(LoadCounts::default());
     let _slow_load = slow_service::start_load(&addresses);
     // At first, the proxies connect to each other.
     sleep(Duration::from_secs(1)).await;
-    slow.take(Duration::ZERO);
+    slow.reset();
+
     let _load = start_load(&addresses, args.clients, &counts);
     let length = Duration::from_secs(args.seconds.into());
     let clients = f64::from(args.clients);
@@ -157,6 +151,7 @@ shield:
     let allowed = clients * (f64::from(BURST) + rate * elapsed.as_secs_f64());
     let in_flight = slow.take(elapsed);
     let first = PhaseCounts { sent, admitted, allowed, in_flight };
+
     let began = Instant::now();
     proxies.pop().context("there are proxies")?.process.kill();
     eprintln!("killed a proxy");
@@ -166,6 +161,19 @@ shield:
     let allowed = clients * rate * elapsed.as_secs_f64();
     let in_flight = slow.take(elapsed);
     Ok([first, PhaseCounts { sent, admitted, allowed, in_flight }])
+}
+
+/// Returns a configuration with both limits. `address` is that of the slow service.
+fn proxy_config(address: SocketAddr) -> String {
+    format!(
+        "pools: {{slow: {{servers: ['{address}']}}}}
+routes: [{{path: /kv/slow/*, pool: slow}}, {{job: kv}}]
+shield:
+  rules:
+    - {{name: at-a-time, path: /kv/slow/*, concurrent: {IN_FLIGHT_MAX}, by: 'path:2'}}
+    - {{name: each-key, path: /kv/client-*, rate: {RATE}/m, burst: {BURST}, by: key}}
+"
+    )
 }
 
 /// The requests since the last call of `take`.

@@ -88,6 +88,7 @@ async fn measure(args: &MovingArgs) -> anyhow::Result<MovingResults> {
     cluster.apply(&(&spec).into(), START_WITHIN).await?;
     let tasks = cluster.start_tasks(args.tasks.into())?;
     cluster.served("kv", tasks.len(), START_WITHIN).await?;
+
     let clerks: Vec<Clerk> = (0..args.clients)
         .map(|client| {
             let named = format!("client-{client}");
@@ -101,6 +102,7 @@ async fn measure(args: &MovingArgs) -> anyhow::Result<MovingResults> {
     for clerk in &clerks {
         timeout(START_WITHIN, clerk.ready()).await.context("a client received no assignment")?;
     }
+
     let mut mover = SliceMover::new(&clerks[0], args.moves);
     let tally = Arc::<Mutex<RequestCounts>>::default();
     let mut clients = BenchClients::start(&clerks, args.rate, &tally);
@@ -109,6 +111,7 @@ async fn measure(args: &MovingArgs) -> anyhow::Result<MovingResults> {
     // By then, all requests from the start have ended.
     sleep(REQUEST_TIMEOUT).await;
     drop(take(&tally));
+
     let mut results =
         MovingResults { tasks: tasks.len(), clients: clerks.len(), ..MovingResults::default() };
     let began = Instant::now();
@@ -141,18 +144,20 @@ async fn measure(args: &MovingArgs) -> anyhow::Result<MovingResults> {
 /// Waits until no task owns more than twice its part, and no hand-off is running.
 async fn until_all_own(clerk: &Clerk, tasks: usize) -> anyhow::Result<()> {
     let mut changes = clerk.changes();
-    let even = |newest: &Option<Arc<Assignment>>| {
+    let is_even = |newest: &Option<Arc<Assignment>>| {
         let Some(assignment) = newest else { return false };
         let mut owned: BTreeMap<SessionId, f64> = BTreeMap::new();
         for (slice, assigned) in assignment.slices.iter() {
-            let owner = assigned.replicas.as_slice().first();
-            let Some(owner) = owner.filter(|_| assigned.transit.is_none()) else { return false };
+            if assigned.transit.is_some() {
+                return false;
+            }
+            let Some(owner) = assigned.replicas.as_slice().first() else { return false };
             *owned.entry(owner.session).or_default() += width(slice);
         }
         let max_share = owned.values().fold(0.0_f64, |max_share, width| max_share.max(*width));
         owned.len() == tasks && max_share * tasks as f64 <= 2.0
     };
-    timeout(EVEN_WITHIN, changes.wait_for(even))
+    timeout(EVEN_WITHIN, changes.wait_for(is_even))
         .await
         .with_context(|| format!("the load was still uneven after {EVEN_WITHIN:?}"))?
         .context("the clerk ended")?;

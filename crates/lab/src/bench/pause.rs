@@ -116,11 +116,11 @@ async fn measure(args: &PauseArgs) -> anyhow::Result<PauseResults> {
     let load = SteadyWrites::start(proxies.each_ref().map(|proxy| proxy.address), every);
     sleep(WARM_UP).await;
 
-    let began = Instant::now();
+    let paused_at = Instant::now();
     let pause = begin(&cluster).await?;
     until_quiet(&cluster, pause).await?;
-    let quiet = began.elapsed();
-    let stopped = Instant::now();
+    let quiet = paused_at.elapsed();
+    let stopped_at = Instant::now();
     eprintln!("pause p{pause}: no request in flight after {quiet:.1?}; stopping every task");
     let down = async {
         for task in &tasks {
@@ -129,10 +129,10 @@ async fn measure(args: &PauseArgs) -> anyhow::Result<PauseResults> {
         for task in &mut tasks {
             task.process.wait_ended(WITHIN).await?;
         }
-        sleep(Duration::from_secs(args.down.into()).saturating_sub(stopped.elapsed())).await;
+        sleep(Duration::from_secs(args.down.into()).saturating_sub(stopped_at.elapsed())).await;
         let tasks = cluster.start_tasks(TASKS)?;
         cluster.served("kv", tasks.len(), WITHIN).await?;
-        anyhow::Ok((tasks, stopped.elapsed()))
+        anyhow::Ok((tasks, stopped_at.elapsed()))
     };
     let (down, left) = tokio::try_join!(down, disconnect_clients(&proxies[0], pause, args.leaves))?;
     let (_tasks, down) = down;
@@ -144,15 +144,15 @@ async fn measure(args: &PauseArgs) -> anyhow::Result<PauseResults> {
     );
 
     let over = Duration::from_secs(args.over.into());
-    let ended = Instant::now();
+    let released_at = Instant::now();
     end(&cluster, pause, over).await?;
     let responses = timeout(over + WITHIN, requests.responses()).await;
     let responses = responses.context("the last answers did not arrive")?;
-    let mut late: Vec<Instant> =
-        responses.iter().map(|response| response.at).filter(|at| *at > ended).collect();
-    late.sort_unstable();
-    let first = late.first().context("an answer")?;
-    let last = late.last().context("an answer")?;
+    let mut release_times: Vec<Instant> =
+        responses.iter().map(|response| response.at).filter(|at| *at > released_at).collect();
+    release_times.sort_unstable();
+    let first = release_times.first().context("an answer")?;
+    let last = release_times.last().context("an answer")?;
     Ok(PauseResults {
         held,
         failed: responses.iter().filter(|response| !response.is_good).count(),
@@ -161,7 +161,7 @@ async fn measure(args: &PauseArgs) -> anyhow::Result<PauseResults> {
         down,
         left,
         target_rate: held as f64 / over.as_secs_f64(),
-        rates: rates(&late, *first, args.over),
+        rates: rates(&release_times, *first, args.over),
         took: *last - *first,
         out_of_order: out_of_order(&responses),
     })
@@ -291,19 +291,19 @@ async fn end(cluster: &Cluster, id: u64, over: Duration) -> anyhow::Result<()> {
 
 /// Waits until all requests have reached the proxies, and returns the number of held ones.
 async fn until_held(proxies: &[ProxyProcess; 2], pause: u64) -> anyhow::Result<usize> {
-    let held = async || {
+    let count_held = async || {
         let [one, two] = proxies.each_ref().map(|proxy| number(proxy, "pause_held", pause));
         anyhow::Ok(one.await? + two.await?)
     };
-    let mut before = held().await?;
+    let mut previous_count = count_held().await?;
     loop {
         // Requests need far less time than this through loopback.
         sleep(Duration::from_millis(200)).await;
-        let now = held().await?;
-        if now == before {
-            return Ok(usize::try_from(now)?);
+        let count = count_held().await?;
+        if count == previous_count {
+            return Ok(usize::try_from(count)?);
         }
-        before = now;
+        previous_count = count;
     }
 }
 

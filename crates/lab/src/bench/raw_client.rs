@@ -81,16 +81,9 @@ impl RawClient {
     ) -> anyhow::Result<RawResponse> {
         let mut stream = match self.stream.take() {
             Some(stream) => stream,
-            None => {
-                let socket = TcpSocket::new_v4()?;
-                if let Some(from) = self.from {
-                    socket.bind((from, 0).into())?;
-                }
-                let stream = socket.connect(self.address).await?;
-                stream.set_nodelay(true)?;
-                stream
-            }
+            None => self.connect().await?,
         };
+
         let length = body.len();
         let head = format!(
             "{method} /kv/{key} HTTP/1.1\r\nhost: task\r\ncontent-length: {length}\r\n\r\n"
@@ -99,6 +92,7 @@ impl RawClient {
         if !body.is_empty() {
             stream.write_all(body).await?;
         }
+
         self.buffer.clear();
         let (response, total_bytes) = loop {
             if stream.read_buf(&mut self.buffer).await? == 0 {
@@ -115,6 +109,16 @@ impl RawClient {
         }
         self.stream = Some(stream);
         Ok(response)
+    }
+
+    async fn connect(&self) -> std::io::Result<TcpStream> {
+        let socket = TcpSocket::new_v4()?;
+        if let Some(from) = self.from {
+            socket.bind((from, 0).into())?;
+        }
+        let stream = socket.connect(self.address).await?;
+        stream.set_nodelay(true)?;
+        Ok(stream)
     }
 }
 

@@ -222,12 +222,14 @@ impl BalanceWatch {
         began: Instant,
     ) -> Option<Duration> {
         // Drops the responses from before.
-        drivers.iter().for_each(|driver| drop(driver.window()));
+        for driver in drivers {
+            drop(driver.take_window());
+        }
         self.recent.clear();
         while began.elapsed() < limit {
             sleep(SAMPLE_EVERY).await;
             let mut served: BTreeMap<Box<str>, u64> = BTreeMap::new();
-            for (task, cost) in drivers.iter().flat_map(|driver| driver.window().by_task) {
+            for (task, cost) in drivers.iter().flat_map(|driver| driver.take_window().by_task) {
                 *served.entry(task).or_default() += cost;
             }
             self.recent.push_back(served);

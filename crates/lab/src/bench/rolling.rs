@@ -69,8 +69,8 @@ pub(crate) async fn run(args: RollingArgs) -> Result<ExitCode, UserError> {
             println!("{kind:<10} {}", results.text());
         }
     }
-    let good = results.iter().all(|(_, results)| results.failed == 0);
-    Ok(if good { ExitCode::SUCCESS } else { ExitCode::from(1) })
+    let has_passed = results.iter().all(|(_, results)| results.failed == 0);
+    Ok(if has_passed { ExitCode::SUCCESS } else { ExitCode::from(1) })
 }
 
 async fn measure(args: &RollingArgs, consistency: Consistency) -> anyhow::Result<RollingResults> {
@@ -85,8 +85,8 @@ async fn measure(args: &RollingArgs, consistency: Consistency) -> anyhow::Result
     let (totals, _) = cache.driver.finished().await;
     Ok(RollingResults {
         tasks: cache.tasks.len(),
-        restarted: restarts.lasted,
-        filled: restarts.filled,
+        restart_time: restarts.duration,
+        is_last_filled: restarts.is_last_filled,
         requests: totals.requests - from.requests,
         failed: totals.failed + totals.refused,
         errors: totals.errors.clone(),
@@ -144,13 +144,13 @@ impl WarmCache {
 
 /// The restarts of all tasks.
 struct Restarts {
-    lasted: Duration,
+    duration: Duration,
     /// The requests until the last task was back.
     totals: RunTotals,
     /// Total load of the tasks when each was stopped.
     must_move: f64,
     /// True if the last task had its part again within `FILL_WITHIN`.
-    filled: bool,
+    is_last_filled: bool,
     /// The job afterwards.
     job: pb::JobStatus,
 }
@@ -167,17 +167,17 @@ async fn restart_all(
     for task in tasks {
         must_move += restart(cluster, task, count).await?;
     }
-    let lasted = began.elapsed();
+    let duration = began.elapsed();
     let totals = driver.totals();
     // The moves of balancing count for this run. If they take too long, the other results are still
     // valid.
     let job = timeout(FILL_WITHIN, until_all_have_load(cluster, count)).await;
-    let filled = job.is_ok_and(|job| job.is_ok());
+    let is_last_filled = job.is_ok_and(|job| job.is_ok());
     Ok(Restarts {
-        lasted,
+        duration,
         totals,
         must_move,
-        filled,
+        is_last_filled,
         job: cluster.served("kv", count, WITHIN).await?,
     })
 }
@@ -186,18 +186,18 @@ async fn restart_all(
 async fn with_lowest_hit_rate<T>(driver: &Driver, work: impl Future<Output = T>) -> (T, f64) {
     let mut work = std::pin::pin!(work);
     let mut ticks = interval(HITS_WINDOW);
-    let mut last = driver.totals();
+    let mut previous_totals = driver.totals();
     let mut lowest = 1.0_f64;
     ticks.tick().await;
     loop {
         tokio::select! {
             done = &mut work => return (done, lowest),
             _ = ticks.tick() => {
-                let now = driver.totals();
-                if let Some(hits) = hit_rate(&last, &now) {
+                let totals = driver.totals();
+                if let Some(hits) = hit_rate(&previous_totals, &totals) {
                     lowest = lowest.min(hits);
                 }
-                last = now;
+                previous_totals = totals;
             }
         }
     }
@@ -229,9 +229,9 @@ async fn restart(cluster: &Cluster, task: &mut TaskProcess, count: usize) -> any
     });
     let load_share = task_status.context("the task is registered")?.load as f64 / all.max(1) as f64;
     task.process.terminate()?;
-    let ended = task.process.wait_ended(WITHIN).await?;
-    if !ended.success() {
-        bail!("{name} ended with {ended}:\n{}", task.process.log_tail());
+    let exit_status = task.process.wait_ended(WITHIN).await?;
+    if !exit_status.success() {
+        bail!("{name} ended with {exit_status}:\n{}", task.process.log_tail());
     }
     *task = cluster.start_task(&name)?;
     cluster.served("kv", count, WITHIN).await?;
@@ -255,16 +255,16 @@ async fn until_all_have_load(cluster: &Cluster, count: usize) -> anyhow::Result<
 async fn until_warm(driver: &Driver) -> anyhow::Result<f64> {
     let warm = async {
         let mut ticks = interval(WARM_WINDOW);
-        let mut last = driver.totals();
+        let mut previous_totals = driver.totals();
         ticks.tick().await;
         loop {
             ticks.tick().await;
-            let now = driver.totals();
-            let hits = hit_rate(&last, &now).unwrap_or(0.0);
+            let totals = driver.totals();
+            let hits = hit_rate(&previous_totals, &totals).unwrap_or(0.0);
             if hits >= WARM {
                 return hits;
             }
-            last = now;
+            previous_totals = totals;
         }
     };
     timeout(WARM_WITHIN, warm).await.with_context(|| {
@@ -284,9 +284,9 @@ fn hit_rate(before: &RunTotals, after: &RunTotals) -> Option<f64> {
 struct RollingResults {
     tasks: usize,
     /// Duration of all restarts.
-    restarted: Duration,
+    restart_time: Duration,
     /// True if the last task had its part again within `FILL_WITHIN`.
-    filled: bool,
+    is_last_filled: bool,
     requests: u64,
     failed: u64,
     errors: Vec<String>,
@@ -309,8 +309,8 @@ impl RollingResults {
     fn json(&self) -> Value {
         json!({
             "tasks": self.tasks,
-            "seconds": self.restarted.as_secs_f64(),
-            "last_is_filled": self.filled,
+            "seconds": self.restart_time.as_secs_f64(),
+            "last_is_filled": self.is_last_filled,
             "requests": self.requests,
             "failed": self.failed,
             "errors": self.errors,
@@ -334,7 +334,7 @@ impl RollingResults {
             "{} tasks restarted within {:.0} s: {} of {} requests failed, {:.2} % took over 100 ms; \
              {:.2} of all load moved, {:.2} of what had to; hits {:.2} % before, {:.2} % in the worst second",
             self.tasks,
-            self.restarted.as_secs_f64(),
+            self.restart_time.as_secs_f64(),
             self.failed,
             self.requests,
             self.slow * 100.0,

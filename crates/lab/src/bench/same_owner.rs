@@ -232,20 +232,9 @@ async fn measure(args: &SameArgs) -> anyhow::Result<SameOwnerResults> {
     };
     cluster.apply(&(&spec).into(), START_WITHIN).await?;
     let clerk = Clerk::builder("kv").sources(cluster.addresses()).start()?;
-    let mut tasks = Vec::new();
-    for n in 0..TASKS {
-        let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let name = format!("kv-{n}");
-        let address = listener.local_addr()?.to_string();
-        let assigners = cluster.addresses().into_iter().map(|address| address.to_string());
-        let slicelet = Slicelet::builder("kv", &name, &address).assigners(assigners);
-        let slicelet = Arc::new(slicelet.start()?);
-        let app =
-            EchoApp::new(&name).forwarding(&slicelet, clerk.clone(), KeyFrom::header(KEY_HEADER));
-        let serving = tokio::spawn(serve(listener, app));
-        tasks.push(LocalTask { session: SessionId(0), address, slicelet, serving });
-    }
+    let mut tasks = start_tasks(&cluster, &clerk).await?;
     cluster.served("kv", TASKS, START_WITHIN).await?;
+
     let many = async |_: &Cluster| {
         clerk.assignment().filter(|known| known.slices.count() >= SLICES_MIN).map(drop)
     };
@@ -259,6 +248,7 @@ async fn measure(args: &SameArgs) -> anyhow::Result<SameOwnerResults> {
         task.session =
             *known.with_context(|| format!("{} is not a registered task", task.address))?.0;
     }
+
     let mut mismatches = OwnerMismatches::default();
     compare_routing(args, &assignment, &clerk, &tasks, &mut mismatches).await?;
     compare_calls(args, &cluster, &clerk, &tasks, &mut mismatches).await?;
@@ -266,6 +256,7 @@ async fn measure(args: &SameArgs) -> anyhow::Result<SameOwnerResults> {
         clerk.assignment().is_some_and(|known| known.generation == assignment.generation),
         "the assignment changed during the comparison"
     );
+
     if let Some(dir) = &args.write {
         write_fixtures(dir, args, &cluster, &assignment, &tasks).await?;
     }
@@ -277,6 +268,24 @@ async fn measure(args: &SameArgs) -> anyhow::Result<SameOwnerResults> {
         generation: assignment.generation.to_string(),
         mismatches,
     })
+}
+
+/// Starts the tasks. Their `session` is a placeholder until the caller has the assignment.
+async fn start_tasks(cluster: &Cluster, clerk: &Clerk) -> anyhow::Result<Vec<LocalTask>> {
+    let mut tasks = Vec::new();
+    for n in 0..TASKS {
+        let listener = TcpListener::bind("127.0.0.1:0").await?;
+        let name = format!("kv-{n}");
+        let address = listener.local_addr()?.to_string();
+        let assigners = cluster.addresses().into_iter().map(|address| address.to_string());
+        let slicelet = Slicelet::builder("kv", &name, &address).assigners(assigners);
+        let slicelet = Arc::new(slicelet.start()?);
+        let app =
+            EchoApp::new(&name).forwarding(&slicelet, clerk.clone(), KeyFrom::header(KEY_HEADER));
+        let serving = tokio::spawn(serve(listener, app));
+        tasks.push(LocalTask { session: SessionId(0), address, slicelet, serving });
+    }
+    Ok(tasks)
 }
 
 /// Waits until the cluster, the clerk and all tasks have the same generation. A round that began
@@ -325,18 +334,18 @@ async fn compare_routing(
         let chosen = stub.call(request.clone()).await?.into_body();
         mismatches.note(|mismatches| &mut mismatches.stub, chosen == session, &random_key);
         let chosen = proxy.first(request.clone().into_parts().0);
-        let same = chosen == Ok((session, assignment.generation));
-        mismatches.note(|mismatches| &mut mismatches.proxy, same, &random_key);
+        let is_same = chosen == Ok((session, assignment.generation));
+        mismatches.note(|mismatches| &mut mismatches.proxy, is_same, &random_key);
         // Without hops left, a task either serves the request or names the owner.
         let mut request = request;
         request.headers_mut().insert(HOPS, HeaderValue::from_static("0"));
-        let served = layers[owner].send(request.clone()).await;
-        let refused = layers[other].send(request).await;
-        let named = refused.headers().get(OWNER).map(HeaderValue::as_bytes);
-        let same = served.status() == StatusCode::OK
-            && refused.status() == StatusCode::MISDIRECTED_REQUEST
-            && named == Some(tasks[owner].address.as_bytes());
-        mismatches.note(|mismatches| &mut mismatches.backhaul, same, &random_key);
+        let owner_response = layers[owner].send(request.clone()).await;
+        let other_response = layers[other].send(request).await;
+        let named_owner = other_response.headers().get(OWNER).map(HeaderValue::as_bytes);
+        let is_same = owner_response.status() == StatusCode::OK
+            && other_response.status() == StatusCode::MISDIRECTED_REQUEST
+            && named_owner == Some(tasks[owner].address.as_bytes());
+        mismatches.note(|mismatches| &mut mismatches.backhaul, is_same, &random_key);
         if (nth + 1).is_multiple_of(100_000) {
             eprintln!("{} of {} keys", nth + 1, args.keys);
         }

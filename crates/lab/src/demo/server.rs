@@ -49,7 +49,7 @@ pub(crate) trait KeyOwnership: Send + Sync + 'static {
     /// Returns true if the task has owned the key without a break. Called just before the response.
     fn still_owned(guard: &Self::Guard) -> bool;
 
-    /// Does the same as `acquire` for a request that its caller has spilled to this task.
+    /// Checks and counts a request that its caller has spilled to this task.
     fn claim_spilled(&self, key: &[u8], cost: f64) -> Result<Claim, CostError>;
 
     /// Returns the load that this task has served.
@@ -202,36 +202,47 @@ impl<S: KeyOwnership> DemoService<S> {
             let why = "not found: use /kv/KEY\n";
             return Err(DemoRefusal(StatusCode::NOT_FOUND, why.to_owned()));
         }
+
         let (parts, body) = request.into_parts();
         // The proxy finds the key with the same code, so both get the same one.
         let target =
             RequestParts { path: parts.uri.path(), query: None, host: None, headers: &NoHeaders };
         let key = KeySource::Path(1).key(&target)?;
         let cost = cost_of(&parts.headers)?;
+
         if parts.headers.contains_key(SPILL) && self.shard.claim_spilled(&key, cost)? == Claim::Mine
         {
             return self.act(&key, parts.method, body).await;
         }
         if parts.method == Method::PUT {
-            // A slow sender must not delay a hand-off, so the guard is taken again after the body.
-            return match self.shard.acquire(&key, cost) {
-                Ok(_) => {
-                    let value = read_value(body).await?;
-                    match self.shard.acquire(&key, 0.0) {
-                        Ok(guard) => {
-                            self.store.write_if(|| S::still_owned(&guard), &key, &value);
-                            self.reply(&key, &guard, empty(StatusCode::NO_CONTENT))
-                        }
-                        Err(why) => not_owner(why),
-                    }
-                }
-                Err(why) => not_owner(why),
-            };
+            return self.put(&key, cost, body).await;
         }
         match self.shard.acquire(&key, cost) {
             Ok(guard) => {
                 let reply = self.act(&key, parts.method, body).await?;
                 self.reply(&key, &guard, reply)
+            }
+            Err(why) => not_owner(why),
+        }
+    }
+
+    /// Stores a value if the task owns its key.
+    async fn put(
+        &self,
+        key: &[u8],
+        cost: f64,
+        body: Incoming,
+    ) -> Result<DemoResponse, DemoRefusal> {
+        // A slow sender must not delay a hand-off, so the guard is taken again after the body.
+        let _first_guard = match self.shard.acquire(key, cost) {
+            Ok(guard) => guard,
+            Err(why) => return not_owner(why),
+        };
+        let value = read_value(body).await?;
+        match self.shard.acquire(key, 0.0) {
+            Ok(guard) => {
+                self.store.write_if(|| S::still_owned(&guard), key, &value);
+                self.reply(key, &guard, empty(StatusCode::NO_CONTENT))
             }
             Err(why) => not_owner(why),
         }
@@ -276,9 +287,10 @@ impl<S: KeyOwnership> DemoService<S> {
                 self.store.write(key, &value);
                 Ok(empty(StatusCode::NO_CONTENT))
             }
-            Method::DELETE => Ok(match self.store.delete(key) {
-                true => empty(StatusCode::NO_CONTENT),
-                false => text(StatusCode::NOT_FOUND, "no such key\n"),
+            Method::DELETE => Ok(if self.store.delete(key) {
+                empty(StatusCode::NO_CONTENT)
+            } else {
+                text(StatusCode::NOT_FOUND, "no such key\n")
             }),
             _ => {
                 let mut reply = text(StatusCode::METHOD_NOT_ALLOWED, "use GET, PUT or DELETE\n");

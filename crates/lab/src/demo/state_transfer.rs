@@ -58,8 +58,10 @@ struct StagedTransfer {
 /// Received records of one pass: entries, and the hashes of deleted keys.
 #[derive(Default)]
 struct StagedPass {
+    /// `None` stands for a deleted key.
     entries: BTreeMap<SliceKey, Option<StoreEntry>>,
     bytes: usize,
+    /// Size of the staged records of all passes. Dropping this pass subtracts its `bytes`.
     all: Arc<AtomicUsize>,
 }
 

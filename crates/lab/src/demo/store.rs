@@ -28,11 +28,19 @@ struct StoredValues {
     by_hash: BTreeMap<SliceKey, StoredValue>,
     // The hand is at the front. Invariant: each value is in the clock once, under its own arrival.
     // Entries of deleted and replaced values are skipped, and `tidy_clock` limits their number.
-    clock: VecDeque<(SliceKey, u64)>,
+    clock: VecDeque<ClockEntry>,
+    // The number of inserts so far. Each value has the number of its insert as its `arrival`.
     arrivals: u64,
     bytes: usize,
     // Changes in slices that are moving to another task, since the start of their copy.
     changes: BTreeMap<HandOffId, StoreChanges>,
+}
+
+/// A value's position in the clock. It is stale once the value is deleted or replaced.
+#[derive(Debug)]
+struct ClockEntry {
+    key_hash: SliceKey,
+    arrival: u64,
 }
 
 /// Key hashes of written and deleted values. Values dropped for lack of room are not included,
@@ -62,6 +70,7 @@ struct StoredValue {
     key: Box<[u8]>,
     value: Bytes,
     arrival: u64,
+    /// Set by a read, and cleared when the hand passes.
     is_referenced: bool,
 }
 
@@ -96,15 +105,15 @@ impl Store {
         self.write_if(|| true, key, value);
     }
 
-    /// Does the same if the task still owns the key. Nothing is written after [`Store::forget`] has
-    /// dropped the slice.
+    /// Stores a value if `is_owned` returns true. That check runs under the lock, so nothing is
+    /// written after [`Store::forget`] has dropped the slice.
     pub(crate) fn write_if(&self, is_owned: impl FnOnce() -> bool, key: &[u8], value: &[u8]) {
         let mut values = self.lock();
         if !is_owned() {
             return;
         }
         let key_hash = SliceKey::of(key);
-        values.changed(key_hash);
+        values.record_change(key_hash);
         // Copied, because the request's buffer can be much larger.
         let entry = StoreEntry { key: key.into(), value: Bytes::copy_from_slice(value) };
         values.insert(key_hash, entry, self.bytes_max);
@@ -114,28 +123,28 @@ impl Store {
     pub(crate) fn delete(&self, key: &[u8]) -> bool {
         let mut values = self.lock();
         let key_hash = SliceKey::of(key);
-        let is_there = values.by_hash.get(&key_hash).is_some_and(|value| *value.key == *key);
+        let is_stored = values.by_hash.get(&key_hash).is_some_and(|value| *value.key == *key);
         // Recorded even if the key is missing here. It may have been dropped for lack of room after
         // it was copied to the other task.
-        values.changed(key_hash);
-        if is_there {
+        values.record_change(key_hash);
+        if is_stored {
             values.remove(key_hash);
             values.tidy_clock();
         }
-        is_there
+        is_stored
     }
 
     /// Drops the values of a slice that another task owns. Returns their number.
     pub(crate) fn forget(&self, slice: Slice) -> usize {
         let mut values = self.lock();
-        let gone: Vec<StoredValue> = values
+        let removed_values: Vec<StoredValue> = values
             .by_hash
             .extract_if(slice.first()..=slice.last(), |_, _| true)
             .map(|(_, value)| value)
             .collect();
-        values.bytes -= gone.iter().map(StoredValue::bytes).sum::<usize>();
+        values.bytes -= removed_values.iter().map(StoredValue::bytes).sum::<usize>();
         values.tidy_clock();
-        gone.len()
+        removed_values.len()
     }
 
     /// Starts recording changes in a slice that is about to move. Drops earlier records for the
@@ -168,7 +177,8 @@ impl Store {
     ) -> Vec<(SliceKey, StoreEntry)> {
         let first = after.map_or_else(|| Bound::Included(slice.first()), Bound::Excluded);
         let values = self.lock();
-        let batch = values.by_hash.range((first, Bound::Included(slice.last()))).take(AT_ONCE);
+        let batch =
+            values.by_hash.range((first, Bound::Included(slice.last()))).take(BATCH_ENTRIES);
         batch.map(|(key_hash, value)| (*key_hash, value.entry())).collect()
     }
 
@@ -215,15 +225,15 @@ impl StoredValues {
         if let Some(before) = self.by_hash.insert(key_hash, value) {
             self.bytes -= before.bytes();
         }
-        self.clock.push_back((key_hash, arrival));
+        self.clock.push_back(ClockEntry { key_hash, arrival });
         while self.bytes > bytes_max {
-            self.drop_one();
+            self.advance_hand();
         }
         self.tidy_clock();
     }
 
     /// Records a change for every hand-off whose slice contains this key hash.
-    fn changed(&mut self, key_hash: SliceKey) {
+    fn record_change(&mut self, key_hash: SliceKey) {
         for changes in self.changes.values_mut() {
             if changes.slice.contains(key_hash) && changes.key_hashes.len() < CHANGES_MAX {
                 changes.key_hashes.insert(key_hash);
@@ -238,15 +248,15 @@ impl StoredValues {
     }
 
     /// Advances the hand by one value: clears its bit, or drops it if the bit was clear.
-    fn drop_one(&mut self) {
-        let (key_hash, arrival) = self
+    fn advance_hand(&mut self) {
+        let ClockEntry { key_hash, arrival } = self
             .clock
             .pop_front()
             .expect("while there are bytes there are values, each in the clock");
         match self.by_hash.get_mut(&key_hash).filter(|value| value.arrival == arrival) {
             Some(value) if value.is_referenced => {
                 value.is_referenced = false;
-                self.clock.push_back((key_hash, arrival));
+                self.clock.push_back(ClockEntry { key_hash, arrival });
             }
             Some(_) => self.remove(key_hash),
             None => {}
@@ -257,7 +267,7 @@ impl StoredValues {
     fn tidy_clock(&mut self) {
         if self.clock.len() > 2 * self.by_hash.len() + CLOCK_SLACK {
             let by_hash = &self.by_hash;
-            self.clock.retain(|(key_hash, arrival)| {
+            self.clock.retain(|ClockEntry { key_hash, arrival }| {
                 by_hash.get(key_hash).is_some_and(|value| value.arrival == *arrival)
             });
         }
@@ -270,7 +280,7 @@ const VALUE_OVERHEAD_BYTES: usize = 128;
 /// in part.
 const CHANGES_MAX: usize = 1_000_000;
 /// Entries copied at once. Requests wait some 10 us for that.
-const AT_ONCE: usize = 64;
+const BATCH_ENTRIES: usize = 64;
 /// Avoids a sweep at each write while there are few values.
 const CLOCK_SLACK: usize = 64;
 

@@ -189,6 +189,7 @@ async fn run_cluster(args: DevArgs) -> Result<ExitCode, UserError> {
         () = stop.cancelled() => return Ok(ExitCode::SUCCESS),
     };
     print_line(cluster.describe(began.elapsed()));
+
     let driver = match args.load.driver_load() {
         Some(load) => {
             let length = args.length.map(|HumanDuration(length)| length);
@@ -204,16 +205,18 @@ async fn run_cluster(args: DevArgs) -> Result<ExitCode, UserError> {
         }
         None => None,
     };
+
     let mut report = RunReport::new(&cluster);
-    let ended = watch(&args, &mut cluster, driver, &mut report, &stop, &print_line).await;
+    let run_result = watch(&args, &mut cluster, driver, &mut report, &stop, &print_line).await;
     if stop.is_cancelled() {
         print_line("stopping".to_owned());
     }
+
     let summary = report.finish(&cluster);
-    let stopping = Instant::now();
+    let stop_began_at = Instant::now();
     cluster.stop().await;
-    print_line(format!("stopped in {:.1} s", stopping.elapsed().as_secs_f64()));
-    ended?;
+    print_line(format!("stopped in {:.1} s", stop_began_at.elapsed().as_secs_f64()));
+    run_result?;
     if args.json {
         println!("{summary}");
     }
@@ -248,7 +251,7 @@ async fn watch(
             () = tokio::time::sleep_until(drain_at) => DevEvent::Drain,
         };
         match (next, &driver) {
-            (DevEvent::Second, Some(driver)) => print_line(report.second(cluster, driver)),
+            (DevEvent::Second, Some(driver)) => print_line(report.add_second(cluster, driver)),
             (DevEvent::Second, None) => {}
             (DevEvent::Add, _) => {
                 add_at = start + FOREVER;

@@ -73,9 +73,10 @@ impl NewestAssignment {
                 loop {
                     let received = changes.borrow_and_update().clone();
                     sender.send_if_modified(|known: &mut Option<Arc<Assignment>>| {
-                        let newer = |a: &Arc<Assignment>| a.generation;
-                        let is_newer = received.as_ref().map(newer) > known.as_ref().map(newer);
-                        if let Some(received) = received.filter(|_| is_newer) {
+                        let generation_of = |a: &Arc<Assignment>| a.generation;
+                        let is_newer = received.as_ref().map(generation_of)
+                            > known.as_ref().map(generation_of);
+                        if is_newer && let Some(received) = received {
                             lock(&history).add(Arc::clone(&received));
                             *known = Some(received);
                         }
@@ -97,14 +98,14 @@ impl NewestAssignment {
 
     /// Waits until every slice is served and `tasks` tasks are registered.
     pub(crate) async fn served_by(&self, tasks: usize) {
-        let served = |assignment: &Option<Arc<Assignment>>| {
+        let is_served = |assignment: &Option<Arc<Assignment>>| {
             assignment.as_ref().is_some_and(|assignment| {
                 let mut slices = assignment.slices.iter();
                 assignment.tasks.len() >= tasks
                     && slices.all(|(_, assigned)| !assigned.replicas.as_slice().is_empty())
             })
         };
-        self.wait_for(served).await;
+        self.wait_for(is_served).await;
     }
 
     /// Waits until every task has left.

@@ -38,6 +38,7 @@ pub(crate) async fn start(count: u16, base: u16, data: &Path) -> Result<Vec<DevN
     }
     let node_addresses: Vec<NodeAddress> =
         sockets.iter().map(node_address).collect::<Result<_, _>>()?;
+
     let mut starting = vec![];
     for (index, listeners) in sockets.into_iter().enumerate() {
         let local = |listener: &TcpListener| {
@@ -57,6 +58,7 @@ pub(crate) async fn start(count: u16, base: u16, data: &Path) -> Result<Vec<DevN
         };
         starting.push(spawn(index, config, listeners, node_addresses[index].clone())?);
     }
+
     let mut nodes = vec![];
     for node in starting {
         nodes.push(node.await?);
@@ -74,27 +76,27 @@ fn check_founded(count: u16, data: &Path) -> Result<(), UserError> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(read_error(error)),
     };
-    let mut founded: u16 = 0;
+    let mut founders: u16 = 0;
     for entry in entries {
         let entry = entry.map_err(read_error)?;
         let name = entry.file_name();
         let number = name.to_str().and_then(|name| name.strip_prefix(NODE)?.parse::<u16>().ok());
         // An empty directory is left from a failed start.
-        let begun =
+        let has_files =
             || std::fs::read_dir(entry.path()).is_ok_and(|mut files| files.next().is_some());
-        founded += u16::from(number.is_some() && begun());
+        founders += u16::from(number.is_some() && has_files());
     }
-    if founded == 0 || founded == count {
+    if founders == 0 || founders == count {
         return Ok(());
     }
     let what = format!(
-        "{} holds a cluster of {founded} assigners, but --assigners is {count}",
+        "{} holds a cluster of {founders} assigners, but --assigners is {count}",
         data.display()
     );
     Err(UserError::new(what)
         .because("a cluster restarts with the number of assigners that founded it")
         .try_this(format!(
-            "--assigners {founded}, another --data-dir, or delete that one to start afresh"
+            "--assigners {founders}, another --data-dir, or delete that one to start afresh"
         )))
 }
 
@@ -146,6 +148,7 @@ fn spawn(
         .enable_all()
         .build()
         .map_err(|error| failed(error.to_string()))?;
+
     let (started_sender, started) = oneshot::channel();
     let (ended_sender, ended) = oneshot::channel();
     let stop = CancellationToken::new();
@@ -154,7 +157,10 @@ fn spawn(
         let run = async {
             let assigner = match Assigner::start(config, listeners, token).await {
                 Ok(assigner) => assigner,
-                Err(error) => return drop(started_sender.send(Err(chain(&error)))),
+                Err(error) => {
+                    drop(started_sender.send(Err(chain(&error))));
+                    return;
+                }
             };
             let parts = (assigner.hub().clone(), assigner.consensus().clone());
             drop(started_sender.send(Ok(parts)));
@@ -165,6 +171,7 @@ fn spawn(
         // Connections that are still open must not hold the thread.
         runtime.shutdown_timeout(Duration::from_millis(200));
     };
+
     let thread = std::thread::Builder::new()
         .name(format!("assigner-{}", index + 1))
         .spawn(body)
@@ -178,10 +185,10 @@ fn spawn(
 
 /// Waits until the cluster is founded and has a leader.
 pub(crate) async fn wait_for_leader(nodes: &[DevNode]) {
-    let leads = |DevNode { consensus, .. }: &DevNode| {
+    let is_leader = |DevNode { consensus, .. }: &DevNode| {
         consensus.role().borrow().leader_term().is_some() && consensus.state().cluster.is_some()
     };
-    while !nodes.iter().any(leads) {
+    while !nodes.iter().any(is_leader) {
         tokio::time::sleep(CHECK_LEADER_EVERY).await;
     }
 }

@@ -24,13 +24,23 @@ pub(crate) struct RunReport {
     seconds: usize,
     churn_before: Churn,
     totals: RunTotals,
+    /// All requests until a second ago, and those that succeeded at the first attempt.
     right_before: (u64, u64),
-    /// The latest seconds, for the line: the load of each, and the number of serving tasks.
-    recent: VecDeque<(RunWindow, usize)>,
+    /// The latest seconds, for the line.
+    recent: VecDeque<ServedLoad>,
     /// The seconds of the current window, for the summary.
-    gathered: Vec<(RunWindow, usize)>,
+    current_window: Vec<ServedLoad>,
+    /// The imbalance of each full window.
     imbalances: Vec<f64>,
+    /// The imbalance that a good plan would have had in each full window.
     best: Vec<f64>,
+}
+
+/// The load of one or more seconds, and the number of tasks that served it.
+#[derive(Debug)]
+struct ServedLoad {
+    window: RunWindow,
+    tasks: usize,
 }
 
 impl RunReport {
@@ -42,25 +52,25 @@ impl RunReport {
             totals: RunTotals::default(),
             right_before: (0, 0),
             recent: VecDeque::new(),
-            gathered: vec![],
+            current_window: vec![],
             imbalances: vec![],
             best: vec![],
         }
     }
 
     /// Adds the last second, and returns a line about it.
-    pub(crate) fn second(&mut self, cluster: &DevCluster, driver: &Driver) -> String {
+    pub(crate) fn add_second(&mut self, cluster: &DevCluster, driver: &Driver) -> String {
         self.seconds += 1;
         let newest = cluster.newest();
         let tasks = newest.as_deref().map_or(0, serving);
         let totals = driver.totals();
-        let window = driver.window();
+        let window = driver.take_window();
         self.gather(&window, tasks);
-        self.recent.push_back((window, tasks));
+        self.recent.push_back(ServedLoad { window, tasks });
         if self.recent.len() > WINDOW_SECONDS {
             self.recent.pop_front();
         }
-        let (recent, tasks) = merge(&self.recent);
+        let ServedLoad { window: recent, tasks } = merge(&self.recent);
         let (all, right) = cluster.first_attempts();
         let (all_before, right_before) = std::mem::replace(&mut self.right_before, (all, right));
         let churn = since(cluster.churn(), self.churn_before);
@@ -86,12 +96,12 @@ impl RunReport {
         if self.seconds <= SETTLE_SECONDS {
             return;
         }
-        self.gathered.push((second.clone(), tasks));
-        if self.gathered.len() < WINDOW_SECONDS {
+        self.current_window.push(ServedLoad { window: second.clone(), tasks });
+        if self.current_window.len() < WINDOW_SECONDS {
             return;
         }
-        let (window, tasks) = merge(&self.gathered);
-        self.gathered.clear();
+        let ServedLoad { window, tasks } = merge(&self.current_window);
+        self.current_window.clear();
         self.imbalances.push(window.imbalance(tasks));
         self.best.push(window.best_imbalance(tasks));
     }
@@ -125,25 +135,25 @@ impl RunReport {
 
 /// Merges several seconds into one window. If a task came or went meanwhile, the greater number of
 /// tasks counts. That can make imbalance look greater, never smaller.
-fn merge<'a>(seconds: impl IntoIterator<Item = &'a (RunWindow, usize)>) -> (RunWindow, usize) {
+fn merge<'a>(seconds: impl IntoIterator<Item = &'a ServedLoad>) -> ServedLoad {
     let mut window = RunWindow::default();
     let mut tasks = 1;
-    for (second, serving) in seconds {
-        window.add(second);
-        tasks = tasks.max(*serving);
+    for second in seconds {
+        window.add(&second.window);
+        tasks = tasks.max(second.tasks);
     }
-    (window, tasks)
+    ServedLoad { window, tasks }
 }
 
 fn serving(assignment: &Assignment) -> usize {
     assignment.tasks.values().filter(|task| task.phase == TaskPhase::Serving).count()
 }
 
-const fn since(now: Churn, before: Churn) -> Churn {
+const fn since(current: Churn, before: Churn) -> Churn {
     Churn {
-        moves: now.moves - before.moves,
-        keys: now.keys - before.keys,
-        load: now.load - before.load,
+        moves: current.moves - before.moves,
+        keys: current.keys - before.keys,
+        load: current.load - before.load,
     }
 }
 

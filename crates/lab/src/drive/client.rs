@@ -99,9 +99,9 @@ impl DriverClient {
                 Err(error) => error,
             };
             // An idle connection had been closed. Try another one.
-            match error.take_message().filter(|_| !is_fresh) {
-                Some(unsent) => request = unsent,
-                None => return Err(format!("no answer: {}", with_source(&error.into_error()))),
+            match error.take_message() {
+                Some(unsent) if !is_fresh => request = unsent,
+                _ => return Err(format!("no answer: {}", with_source(&error.into_error()))),
             }
         }
     }

@@ -82,7 +82,7 @@ impl EventFeed {
                 while ahead.is_empty() {
                     let Some(batch) = batches.recv().await else { return Ok(None) };
                     let batch = batch?;
-                    stats.pass(batch.pass, batch.skipped);
+                    stats.record_pass(batch.pass, batch.skipped);
                     ahead.extend(batch.events);
                 }
                 Ok(ahead.pop_front())
@@ -124,10 +124,10 @@ fn read(
         let mut last = Duration::ZERO;
         let mut count = 0_u32;
         let mut spread = TimeSpreader::default();
-        let mut at_end = false;
-        while !at_end {
+        let mut is_at_end = false;
+        while !is_at_end {
             let mut events = Vec::with_capacity(BATCH_EVENTS);
-            while events.len() < BATCH_EVENTS && !at_end {
+            while events.len() < BATCH_EVENTS && !is_at_end {
                 match replay.next().transpose()? {
                     Some(event) => {
                         last = event.at;
@@ -136,7 +136,7 @@ fn read(
                     }
                     None => {
                         spread.finish(&mut events);
-                        at_end = true;
+                        is_at_end = true;
                     }
                 }
             }

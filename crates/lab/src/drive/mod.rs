@@ -191,7 +191,7 @@ impl Driver {
     }
 
     /// Returns the load since the last call, by task and by key.
-    pub(crate) fn window(&self) -> RunWindow {
+    pub(crate) fn take_window(&self) -> RunWindow {
         self.stats.take_window()
     }
 
@@ -276,7 +276,7 @@ async fn send_all(
         }
         let permit =
             Arc::clone(&permits).acquire_owned().await.expect("the semaphore is never closed");
-        sender.stats.sent(Instant::now() - due);
+        sender.stats.record_sent(Instant::now() - due);
         let sender = Arc::clone(sender);
         tasks.spawn(async move {
             sender.serve(event).await;
@@ -312,7 +312,7 @@ impl RequestSender {
                 .bytes
                 .map_or(FILL_BYTES, |bytes| usize::try_from(bytes).unwrap_or(usize::MAX));
             let value = self.value.slice(..bytes.min(self.value.len()));
-            self.stats.sent(Duration::ZERO);
+            self.stats.record_sent(Duration::ZERO);
             self.exchange(Method::PUT, &path, 0, value, key_hash).await;
         }
     }
@@ -331,7 +331,7 @@ impl RequestSender {
             biased;
             reply = timeout(self.timeout, request) => reply,
             () = self.abandon.cancelled() => {
-                self.stats.abandoned();
+                self.stats.record_abandoned();
                 return None;
             }
         };
@@ -427,8 +427,8 @@ mod tests {
         assert_eq!((totals.cost, part.counted()), (17, 17.0));
         assert_eq!(totals.by_task["t1"], run_stats::TaskTotals { requests: 7, cost: 17 });
         assert!(totals.elapsed >= Duration::from_millis(25), "{:?}", totals.elapsed);
-        assert_eq!(driver.window().by_task["t1"], 17);
-        assert!(driver.window().by_task.is_empty(), "a window is taken once");
+        assert_eq!(driver.take_window().by_task["t1"], 17);
+        assert!(driver.take_window().by_task.is_empty(), "a window is taken once");
     }
 
     /// Waits until the totals fulfil a condition.

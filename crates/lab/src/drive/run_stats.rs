@@ -185,7 +185,7 @@ pub(crate) struct RunStats {
 struct RunSums {
     totals: RunTotals,
     window: RunWindow,
-    ended: bool,
+    has_ended: bool,
 }
 
 impl RunStats {
@@ -198,7 +198,7 @@ impl RunStats {
     }
 
     /// Records that a request was sent, `late` after its due time.
-    pub(crate) fn sent(&self, late: Duration) {
+    pub(crate) fn record_sent(&self, late: Duration) {
         let totals = &mut self.lock().totals;
         totals.in_flight += 1;
         totals.late += u64::from(late >= LATE);
@@ -212,6 +212,7 @@ impl RunStats {
         totals.in_flight -= 1;
         totals.requests += 1;
         totals.latency.record(outcome.took);
+
         let error = match outcome.reply {
             Ok(reply) if reply.status.is_server_error() => Some(reply.to_string()),
             Ok(_) => None,
@@ -227,6 +228,7 @@ impl RunStats {
                     .push(format!("{} {path} after {after:.1} s: {error}", outcome.method));
             }
         }
+
         let Ok(reply) = outcome.reply else { return };
         match (outcome.method, reply.status) {
             (_, status) if status.is_server_error() => {}
@@ -235,6 +237,7 @@ impl RunStats {
             (_, status) if status.is_success() => totals.fills += 1,
             (_, _) => totals.refused += 1,
         }
+
         totals.cost += outcome.cost;
         window.count_key(outcome.key_hash, outcome.cost);
         let Some(task) = &reply.task else { return };
@@ -248,13 +251,14 @@ impl RunStats {
     }
 
     /// Records that a request was given up because the run was stopped.
-    pub(crate) fn abandoned(&self) {
+    pub(crate) fn record_abandoned(&self) {
         let totals = &mut self.lock().totals;
         totals.in_flight -= 1;
         totals.abandoned += 1;
     }
 
-    pub(crate) fn pass(&self, passes: u64, skipped: SkippedLines) {
+    /// Records the current pass over the recording, and the lines that were skipped.
+    pub(crate) fn record_pass(&self, passes: u64, skipped: SkippedLines) {
         let totals = &mut self.lock().totals;
         totals.passes = passes;
         totals.skipped = skipped;
@@ -264,12 +268,12 @@ impl RunStats {
     pub(crate) fn end(&self) {
         let mut sums = self.lock();
         sums.totals.elapsed = self.start.elapsed();
-        sums.ended = true;
+        sums.has_ended = true;
     }
 
     pub(crate) fn totals(&self) -> RunTotals {
         let sums = self.lock();
-        let elapsed = if sums.ended { sums.totals.elapsed } else { self.start.elapsed() };
+        let elapsed = if sums.has_ended { sums.totals.elapsed } else { self.start.elapsed() };
         RunTotals { elapsed, ..sums.totals.clone() }
     }
 

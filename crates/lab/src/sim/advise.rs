@@ -87,9 +87,11 @@ pub(crate) fn run(args: &AdviseArgs) -> Result<ExitCode, UserError> {
     let mut replay = LogReplay::new(args.tasks);
     let mut take = |request: &TimedRequest| {
         survey.take(request);
-        replay.iter_mut().for_each(|replay| replay.take(request));
+        if let Some(replay) = &mut replay {
+            replay.take(request);
+        }
     };
-    let reading = RecordedLoadFile {
+    let log_file = RecordedLoadFile {
         path: &args.log,
         key: args.key.as_ref(),
         format: args.format.as_ref(),
@@ -97,12 +99,12 @@ pub(crate) fn run(args: &AdviseArgs) -> Result<ExitCode, UserError> {
     };
     let (intervals, interval, remarks) = match args.interval {
         Some(HumanDuration(interval)) => {
-            let read = reading.intervals(interval, None, &mut take)?;
+            let read = log_file.intervals(interval, None, &mut take)?;
             (read.intervals, interval, read.remarks)
         }
         None => {
             let mut gathered = LoadSurvey::gather();
-            let remarks = reading.events(&mut |event| {
+            let remarks = log_file.events(&mut |event| {
                 take(event);
                 gathered.take(event);
             })?;
@@ -147,7 +149,9 @@ fn cache_text(caches: Option<&CacheResults>, survey: &LoadSurvey) -> String {
         return format!("Caches are simulated for up to {} tasks.\n", log_replay::TASKS_MAX);
     };
     let mut heading = vec!["POLICY", "HITS%", "BUSIEST"];
-    heading.extend(policies[0].busiest_by_time.map(|_| "BUSIEST BY TIME"));
+    if policies[0].busiest_by_time.is_some() {
+        heading.push("BUSIEST BY TIME");
+    }
     let mut table = TextTable::new(&heading);
     for ReplayOutcome { policy, hit_rate, busiest, busiest_by_time } in policies {
         let hits = format!("{:.1}", 100.0 * hit_rate);
@@ -163,13 +167,13 @@ fn cache_text(caches: Option<&CacheResults>, survey: &LoadSurvey) -> String {
 
 /// Runs the policies that a user might choose. Returns nothing if the log has no intervals after
 /// the warm-up.
-fn contest(scenario: &Scenario, with_one: bool) -> Vec<PolicyOutcome> {
+fn contest(scenario: &Scenario, adds_single_replica_run: bool) -> Vec<PolicyOutcome> {
     if scenario.count() <= scenario.warmup() {
         return vec![];
     }
     let name = |text: &str| -> PolicyName { text.parse().expect("it is a policy's name") };
     let mut entries = vec![("mandoline", name("mandoline"), None)];
-    if with_one {
+    if adds_single_replica_run {
         entries.push(("mandoline, one task a key", name("mandoline"), Some(1)));
     }
     let others = ["mandoline+spill", "slicer+band", "dicer", "ring", "bounded-ring", "static"];
@@ -186,8 +190,9 @@ fn contest(scenario: &Scenario, with_one: bool) -> Vec<PolicyOutcome> {
         progress: &|| progress.add(1),
     }
     .run();
-    let named = outcomes.iter_mut().zip(&entries);
-    named.for_each(|(outcome, (name, ..))| outcome.policy = (*name).to_owned());
+    for (outcome, (name, ..)) in outcomes.iter_mut().zip(&entries) {
+        outcome.policy = (*name).to_owned();
+    }
     outcomes
 }
 

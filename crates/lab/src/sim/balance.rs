@@ -159,9 +159,11 @@ impl FromStr for Seeds {
     fn from_str(text: &str) -> Result<Self, SeedsError> {
         let bad = || SeedsError(text.to_owned());
         let number = |text: &str| text.trim().parse::<u64>().map_err(|_| bad());
-        let seeds: Vec<u64> = match text.strip_suffix(',').unwrap_or(text).split(',') {
-            _ if !text.contains(',') => (1..=number(text)?.min(SEEDS_MAX as u64 + 1)).collect(),
-            list => list.map(number).collect::<Result<_, _>>()?,
+        let seeds: Vec<u64> = if text.contains(',') {
+            let list = text.strip_suffix(',').unwrap_or(text);
+            list.split(',').map(number).collect::<Result<_, _>>()?
+        } else {
+            (1..=number(text)?.min(SEEDS_MAX as u64 + 1)).collect()
         };
         if (1..=SEEDS_MAX).contains(&seeds.len()) { Ok(Self(seeds)) } else { Err(bad()) }
     }
@@ -178,13 +180,8 @@ pub(crate) fn run(args: &BalanceArgs) -> Result<ExitCode, UserError> {
             "more --intervals, a smaller warmup=N in --workload, or a shorter --interval",
         ));
     }
-    let all = || registry::ALL.iter().map(|(name, _)| *name).collect();
-    let mut names: Vec<PolicyName> = if args.policies.is_empty() { all() } else { vec![] };
-    args.policies.iter().for_each(|name| {
-        if !names.contains(name) {
-            names.push(*name);
-        }
-    });
+
+    let names = chosen_policies(args);
     let policies: Vec<PolicyFactory<'_>> =
         names.iter().map(|name| name.factory(args.replicas_max)).collect();
     let Seeds(seeds) = &args.seeds;
@@ -201,7 +198,9 @@ pub(crate) fn run(args: &BalanceArgs) -> Result<ExitCode, UserError> {
     .run();
     drop(progress);
     // Uses the names as the user wrote them.
-    outcomes.iter_mut().zip(&names).for_each(|(outcome, name)| outcome.policy = name.to_string());
+    for (outcome, name) in outcomes.iter_mut().zip(&names) {
+        outcome.policy = name.to_string();
+    }
 
     if let Some(path) = &args.plot {
         let title = format!("{}, {} tasks", scenario.name(), args.tasks);
@@ -223,6 +222,20 @@ pub(crate) fn run(args: &BalanceArgs) -> Result<ExitCode, UserError> {
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns each policy of `--policy` once, or all if none is named.
+fn chosen_policies(args: &BalanceArgs) -> Vec<PolicyName> {
+    if args.policies.is_empty() {
+        return registry::ALL.iter().map(|(name, _)| *name).collect();
+    }
+    let mut names = Vec::new();
+    for name in &args.policies {
+        if !names.contains(name) {
+            names.push(*name);
+        }
+    }
+    names
 }
 
 fn scenario(args: &BalanceArgs) -> Result<Scenario, UserError> {

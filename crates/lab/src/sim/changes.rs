@@ -143,7 +143,11 @@ fn chosen_cases(args: &ChangesArgs) -> Result<Vec<ChangeCase>, UserError> {
         None => ChangeCase::generated(),
     };
     keep_named(&mut cases, &args.cases, |case| case.name)?;
-    cases.iter_mut().for_each(|case| case.cache_keys = args.cache.unwrap_or(case.cache_keys));
+    if let Some(cache_keys) = args.cache {
+        for case in &mut cases {
+            case.cache_keys = cache_keys;
+        }
+    }
     Ok(cases)
 }
 

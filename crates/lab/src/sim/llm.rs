@@ -185,9 +185,10 @@ fn advice(outcomes: &[LlmOutcome]) -> Option<String> {
     let of = |policy| outcomes.iter().filter(|it| it.policy == policy).max_by_key(|it| it.routers);
     let ours = of(LlmPolicy::Mandoline)?;
     let plain = of(LlmPolicy::RoundRobin)?;
-    let verdict = match ours.hits - plain.hits >= HITS_WORTH_ROUTING {
-        true => "Session routing saves work here",
-        false => "Session routing saves little work here",
+    let verdict = if ours.hits - plain.hits >= HITS_WORTH_ROUTING {
+        "Session routing saves work here"
+    } else {
+        "Session routing saves little work here"
     };
     let [hits, plain_hits] = [ours, plain].map(|outcome| outcome.hits * 100.0);
     let [p99, plain_p99] = [ours, plain].map(|outcome| outcome.first_token.p99);

@@ -51,7 +51,7 @@ pub fn run(SimArgs { command }: SimArgs) -> CommandFuture {
 
 async fn run_command(command: SimCommand) -> Result<ExitCode, UserError> {
     // A sweep prints its results so far when it is interrupted.
-    let sweeps = matches!(command, SimCommand::Cluster(_));
+    let is_sweep = matches!(command, SimCommand::Cluster(_));
     let mut work = tokio::task::spawn_blocking(|| match command {
         SimCommand::Balance(args) => balance::run(&args),
         SimCommand::DicerChaos(args) => dicer_chaos::run(&args),
@@ -68,7 +68,7 @@ async fn run_command(command: SimCommand) -> Result<ExitCode, UserError> {
         interrupted = tokio::signal::ctrl_c() => {
             interrupted.map_err(|error| UserError::new("cannot listen for Ctrl-C").because(error))?;
             mandoline_cli_support::progress::clear();
-            if sweeps {
+            if is_sweep {
                 cluster::stop();
                 return work.await.expect("the simulator does not panic");
             }

@@ -41,9 +41,9 @@ pub(crate) fn svg(title: &str, outcomes: &[PolicyOutcome], warmup: usize) -> Str
     let highest = outcomes.iter().filter_map(|outcome| outcome.imbalance).map(|i| i.max);
     let highest = highest.fold(1.1, f64::max) * 1.05;
     let imbalance = |top: f64| Axis { min: 1.0, max: highest, from: top + 320.0, to: top };
-    against_churn(&mut svg, outcomes, &imbalance(60.0));
-    over_time(&mut svg, outcomes, warmup, &imbalance(470.0));
-    legend(&mut svg, outcomes);
+    draw_against_churn(&mut svg, outcomes, &imbalance(60.0));
+    draw_over_time(&mut svg, outcomes, warmup, &imbalance(470.0));
+    draw_legend(&mut svg, outcomes);
     svg.push_str("</svg>\n");
     svg
 }
@@ -79,7 +79,7 @@ impl Axis {
 const LEFT: f64 = 70.0;
 const RIGHT: f64 = 740.0;
 
-fn frame(svg: &mut String, y: &Axis, caption: &str) {
+fn draw_frame(svg: &mut String, y: &Axis, caption: &str) {
     for tick in y.ticks() {
         let at = y.at(tick);
         let _ = writeln!(
@@ -105,14 +105,18 @@ fn frame(svg: &mut String, y: &Axis, caption: &str) {
     );
 }
 
-fn against_churn(svg: &mut String, outcomes: &[PolicyOutcome], y: &Axis) {
+fn draw_against_churn(svg: &mut String, outcomes: &[PolicyOutcome], y: &Axis) {
     let churns = || outcomes.iter().map(|outcome| outcome.load_churn);
     let min = churns().filter(|churn| *churn >= CHURN_MIN).fold(1e-3, f64::min);
     let min = 10f64.powf(min.log10().floor());
     let max = (churns().fold(1e-2, f64::max) * 1.5).min(1.0);
     let x = Axis { min, max, from: LEFT + 60.0, to: RIGHT };
     let x_of = |churn: f64| if churn < CHURN_MIN { NONE_AT } else { x.at(churn) };
-    frame(svg, y, "load that changes tasks in an interval (mean), and imbalance: p50 (dot) to p99");
+    draw_frame(
+        svg,
+        y,
+        "load that changes tasks in an interval (mean), and imbalance: p50 (dot) to p99",
+    );
     let ticks =
         x.ticks().into_iter().map(|tick| (x.at(tick), format!("{} %", short(tick * 100.0))));
     for (at, label) in [(NONE_AT, "none".to_owned())].into_iter().chain(ticks) {
@@ -152,7 +156,7 @@ fn against_churn(svg: &mut String, outcomes: &[PolicyOutcome], y: &Axis) {
     }
 }
 
-fn over_time(svg: &mut String, outcomes: &[PolicyOutcome], warmup: usize, y: &Axis) {
+fn draw_over_time(svg: &mut String, outcomes: &[PolicyOutcome], warmup: usize, y: &Axis) {
     let first = outcomes.first().and_then(|outcome| outcome.series.first()).map(|point| point.seed);
     let last =
         outcomes.iter().flat_map(|outcome| &outcome.series).map(|point| point.interval).max();
@@ -165,7 +169,7 @@ fn over_time(svg: &mut String, outcomes: &[PolicyOutcome], warmup: usize, y: &Ax
         x(warmup.min(last as usize)) - LEFT,
         y.from - y.to
     );
-    frame(svg, y, "interval (the shaded ones are for warming up; the first seed)");
+    draw_frame(svg, y, "interval (the shaded ones are for warming up; the first seed)");
     for quarter in 0..=4 {
         let interval = (last * f64::from(quarter) / 4.0).round() as usize;
         let _ = writeln!(
@@ -183,12 +187,12 @@ fn over_time(svg: &mut String, outcomes: &[PolicyOutcome], warmup: usize, y: &Ax
             .filter_map(|point| Some((point.interval, point.imbalance?)))
             .collect();
         // Of several points at the same place, only the highest is drawn.
-        let together = points.len().div_ceil(POINTS_MAX).max(1);
+        let chunk_size = points.len().div_ceil(POINTS_MAX).max(1);
         let highest = |chunk: &[(usize, f64)]| {
             chunk.iter().copied().max_by(|a, b| a.1.total_cmp(&b.1)).expect("chunks are not empty")
         };
         let mut path = String::new();
-        for (interval, value) in points.chunks(together).map(highest) {
+        for (interval, value) in points.chunks(chunk_size).map(highest) {
             let _ = write!(path, "{:.1},{:.1} ", x(interval), y.at(value));
         }
         let _ = writeln!(
@@ -203,7 +207,7 @@ fn over_time(svg: &mut String, outcomes: &[PolicyOutcome], warmup: usize, y: &Ax
     }
 }
 
-fn legend(svg: &mut String, outcomes: &[PolicyOutcome]) {
+fn draw_legend(svg: &mut String, outcomes: &[PolicyOutcome]) {
     for (number, outcome) in outcomes.iter().enumerate() {
         let y = 70.0 + 22.0 * number as f64;
         let _ = writeln!(

@@ -46,7 +46,7 @@ impl RecordedLoadFile<'_> {
         let mut replay = self.open()?;
         let progress = ProgressLine::new("requests", None);
         for event in replay.by_ref() {
-            each(&event.map_err(|error| refuse(&error.into()))?);
+            each(&event.map_err(|error| explain_error(&error.into()))?);
             progress.add(1);
         }
         Ok(remarks(&replay))
@@ -69,7 +69,7 @@ impl RecordedLoadFile<'_> {
             }
         });
         let intervals = interval::cut(events, length, count.unwrap_or(usize::MAX))
-            .map_err(|error| refuse(&error))?;
+            .map_err(|error| explain_error(&error))?;
         Ok(RecordedLoad { intervals, remarks: remarks(&replay) })
     }
 
@@ -80,14 +80,14 @@ impl RecordedLoadFile<'_> {
     }
 }
 
-fn refuse(error: &FoldError) -> UserError {
-    let refused = failure(error);
+fn explain_error(error: &FoldError) -> UserError {
+    let user_error = failure(error);
     match error {
         FoldError::Input(InputError {
             problem: InputProblem::Trace(_) | InputProblem::Unsorted { .. },
             ..
-        }) => refused.try_this("--lenient skips malformed lines and counts them"),
-        _ => refused,
+        }) => user_error.try_this("--lenient skips malformed lines and counts them"),
+        _ => user_error,
     }
 }
 
@@ -168,8 +168,10 @@ mod tests {
     #[test]
     fn a_broken_line_ends_the_reading_or_is_counted() {
         let text = "0 a\n1 b x\n15 a\n14 b\n39 c\n";
-        let refused = read(text, false).unwrap_err().to_string();
-        assert!(refused.contains(":2: the weight \"x\"") && refused.contains("try: --lenient"));
+        let user_error = read(text, false).unwrap_err().to_string();
+        assert!(
+            user_error.contains(":2: the weight \"x\"") && user_error.contains("try: --lenient")
+        );
         let read = read(text, true).unwrap();
         assert_eq!((read.intervals.len(), read.keys()), (3, 2));
         let remarks = read.remarks;

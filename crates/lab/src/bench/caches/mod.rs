@@ -73,9 +73,10 @@ pub(crate) async fn run(args: CachesArgs) -> Result<ExitCode, UserError> {
     let pairs = CASES.iter().flat_map(|case| BalancerKind::ALL.map(|kind| (case, kind)));
     let trials = try_join_all(pairs.map(|(case, kind)| trial(&args, case, kind)));
     let Some(rows) = until_stopped(trials).await? else { return Ok(ExitCode::from(STOPPED)) };
-    match args.json {
-        true => println!("{}", json!({ "trials": rows })),
-        false => print!("{}", TextTable::of(&rows.into(), &COLUMNS)),
+    if args.json {
+        println!("{}", json!({ "trials": rows }));
+    } else {
+        print!("{}", TextTable::of(&rows.into(), &COLUMNS));
     }
     Ok(ExitCode::SUCCESS)
 }

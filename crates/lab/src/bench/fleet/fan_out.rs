@@ -62,7 +62,7 @@ pub(super) struct WatcherCounts {
 }
 
 /// Measures changes of 32 slices each, one at a time.
-pub(super) async fn changes(
+pub(super) async fn measure_changes(
     program: &Path,
     kind: WatchKind,
     WatcherCounts { reading: watchers, stalled }: WatcherCounts,
@@ -70,56 +70,69 @@ pub(super) async fn changes(
 ) -> anyhow::Result<FanOutCost> {
     let server = Server::start(program, JobSize::of(TASKS)).await?;
     let memory_before = server.memory_kib("VmRSS:")?;
-    let mut all = Watchers::default();
+    let mut clients = Watchers::default();
     let port = WatchPort { address: server.address, metric: "mandoline_assigner_watchers" };
-    all.connect(&port, kind, server.generation, watchers).await?;
-    for _ in 0..stalled {
-        let socket = connect(server.address).await?;
-        all.stalled.push(Watcher::open(socket, kind, None, STALLED_WINDOW_BYTES)?);
-    }
-    all.wait_until_counted(&port).await?;
-    let used_before = server.cpu_time()?;
-    let mut times = Vec::new();
-    let mut session = 1;
-    for change in 1..=changes {
-        let began = Instant::now();
-        session = restart_task(&server, session).await?;
-        all.wait_for(change).await?;
-        times.push(began.elapsed());
-    }
-    let used = server.cpu_time()? - used_before;
+    clients.connect(&port, kind, server.generation, watchers).await?;
+    clients.connect_stalled(&port, kind, stalled).await?;
+
+    let cpu_before = server.cpu_time()?;
+    let mut times = time_changes(&server, &mut clients, changes).await?;
+    let cpu_time = server.cpu_time()? - cpu_before;
     times.sort_unstable();
-    // The session of the last change reads nothing either, until the assigner has noticed its end.
-    let has_no_session = async |_: &Cluster| {
-        let metrics = server.metrics().await.ok()?;
-        (metrics.value("mandoline_assigner_sessions") == Some(0.0)).then_some(metrics)
-    };
-    let metrics = server.cluster.until("all sessions to end", START_WITHIN, has_no_session).await?;
+
+    let metrics = metrics_after_sessions_end(&server).await?;
     let memory = server.memory_kib("VmRSS:")?.saturating_sub(memory_before);
     Ok(FanOutCost {
         kind,
         watchers,
         stalled,
         changes,
-        us_per_watcher_and_change: used.as_secs_f64() * 1e6 / (watchers * changes) as f64,
+        us_per_watcher_and_change: cpu_time.as_secs_f64() * 1e6 / (watchers * changes) as f64,
         kib_per_watcher: memory as f64 / watchers as f64,
         reach_all_ms: times[times.len() / 2].as_secs_f64() * 1e3,
         lagging: metrics.value("mandoline_assigner_watchers_lagging"),
     })
 }
 
+/// Makes the changes in turn. Returns how long each one took to reach all reading watchers.
+async fn time_changes(
+    server: &Server,
+    clients: &mut Watchers,
+    changes: usize,
+) -> anyhow::Result<Vec<Duration>> {
+    let mut times = Vec::new();
+    let mut session = 1;
+    for change in 1..=changes {
+        let started_at = Instant::now();
+        session = restart_task(server, session).await?;
+        clients.wait_for_updates(change).await?;
+        times.push(started_at.elapsed());
+    }
+    Ok(times)
+}
+
+/// Waits until the assigner has no session, and returns its metrics. Until then, the session of the
+/// last change could count as a lagging watcher, because it does not read either.
+async fn metrics_after_sessions_end(server: &Server) -> anyhow::Result<MetricsPage> {
+    let has_no_session = async |_: &Cluster| {
+        let metrics = server.metrics().await.ok()?;
+        (metrics.value("mandoline_assigner_sessions") == Some(0.0)).then_some(metrics)
+    };
+    server.cluster.until("all sessions to end", START_WITHIN, has_no_session).await
+}
+
 /// Replaces the session of the first task, and returns the new one. That is one delta with the
 /// task's slices.
-async fn restart_task(server: &Server, stopped: u64) -> anyhow::Result<u64> {
-    let mut session = Session::register(connect(server.address).await?, 1, stopped, None);
+async fn restart_task(server: &Server, old_session: u64) -> anyhow::Result<u64> {
+    let mut session = Session::register(connect(server.address).await?, 1, old_session, None);
     let mut scratch = scratch();
-    let end = Instant::now() + START_WITHIN;
+    let deadline = Instant::now() + START_WITHIN;
     loop {
         session.exchange(&mut scratch, &mut Traffic::default())?;
         if let Some(id) = session.id {
             return Ok(id);
         }
-        ensure!(Instant::now() < end, "a task could not register within {START_WITHIN:?}");
+        ensure!(Instant::now() < deadline, "a task could not register within {START_WITHIN:?}");
         sleep(VISIT_EVERY).await;
     }
 }
@@ -156,7 +169,7 @@ pub(super) struct ConnectCost {
 }
 
 /// Measures watchers from their connects until each has the full assignment.
-pub(super) async fn connects(
+pub(super) async fn measure_connects(
     program: &Path,
     kind: WatchKind,
     watchers: usize,
@@ -164,23 +177,27 @@ pub(super) async fn connects(
     let server = Server::start(program, JobSize::of(TASKS)).await?;
     let opened = |page: MetricsPage| page.value("mandoline_assigner_watchers_opened_total");
     let opened_before = opened(server.metrics().await?);
-    let used_before = server.cpu_time()?;
-    let began = Instant::now();
+    let cpu_before = server.cpu_time()?;
+
+    let started_at = Instant::now();
     let sockets = try_join_all((0..watchers).map(|_| connect(server.address))).await?;
-    let connected = began.elapsed();
+    let connect_time = started_at.elapsed();
     let open = |socket| Watcher::open(socket, kind, None, WINDOW_MAX_BYTES);
     let reading = sockets.into_iter().map(open).collect::<Result<_, _>>()?;
-    let mut all = Watchers { reading, ..Watchers::default() };
-    all.wait_for(1).await?;
-    let used = server.cpu_time()? - used_before;
+    let mut clients = Watchers { reading, ..Watchers::default() };
+    clients.wait_for_updates(1).await?;
+    let cpu_time = server.cpu_time()? - cpu_before;
+
     Ok(ConnectCost {
         kind,
         watchers,
-        connected_ms: connected.as_secs_f64() * 1e3,
-        served_ms: began.elapsed().as_secs_f64() * 1e3,
-        us_per_watcher: used.as_secs_f64() * 1e6 / watchers as f64,
+        connected_ms: connect_time.as_secs_f64() * 1e3,
+        served_ms: started_at.elapsed().as_secs_f64() * 1e3,
+        us_per_watcher: cpu_time.as_secs_f64() * 1e6 / watchers as f64,
         peak_mib: server.memory_kib("VmHWM:")? >> 10,
-        opened: opened(server.metrics().await?).zip(opened_before).map(|(now, then)| now - then),
+        opened: opened(server.metrics().await?)
+            .zip(opened_before)
+            .map(|(after, before)| after - before),
     })
 }
 
@@ -208,6 +225,7 @@ pub(super) struct WatchPort {
 pub(super) struct Watchers {
     reading: Vec<Watcher>,
     stalled: Vec<Watcher>,
+    /// When `read_now_and_then` last read from all watchers.
     all_read_at: Option<Instant>,
 }
 
@@ -230,6 +248,20 @@ impl Watchers {
         Ok(())
     }
 
+    /// Adds watchers that never read their updates.
+    async fn connect_stalled(
+        &mut self,
+        port: &WatchPort,
+        kind: WatchKind,
+        count: usize,
+    ) -> anyhow::Result<()> {
+        for _ in 0..count {
+            let socket = connect(port.address).await?;
+            self.stalled.push(Watcher::open(socket, kind, None, STALLED_WINDOW_BYTES)?);
+        }
+        self.wait_until_counted(port).await
+    }
+
     /// Lets all watchers read, often enough to answer pings.
     pub(super) fn read_now_and_then(&mut self) -> anyhow::Result<()> {
         if self.all_read_at.is_some_and(|at| at.elapsed() < READ_ALL_EVERY) {
@@ -244,31 +276,34 @@ impl Watchers {
     async fn wait_until_counted(&mut self, port: &WatchPort) -> anyhow::Result<()> {
         let count = self.reading.len() + self.stalled.len();
         let mut scratch = scratch();
-        let end = Instant::now() + START_WITHIN;
+        let deadline = Instant::now() + START_WITHIN;
         loop {
             self.read_now_and_then()?;
             let newest = self.reading.len().saturating_sub(AT_ONCE);
             self.reading[newest..].iter_mut().try_for_each(|watcher| watcher.read(&mut scratch))?;
             let metrics = MetricsPage(page(port.address, "/metrics").await.unwrap_or_default());
-            if metrics.value(port.metric) >= Some(count as f64) {
+            if metrics.value(port.metric).is_some_and(|watchers| watchers >= count as f64) {
                 return Ok(());
             }
-            ensure!(Instant::now() < end, "{} does not accept {count} watchers", port.address);
+            ensure!(Instant::now() < deadline, "{} does not accept {count} watchers", port.address);
             sleep(VISIT_EVERY).await;
         }
     }
 
     /// Waits until each reading watcher has this number of updates.
-    async fn wait_for(&mut self, updates: usize) -> anyhow::Result<()> {
+    async fn wait_for_updates(&mut self, updates: usize) -> anyhow::Result<()> {
         let mut scratch = scratch();
-        let end = Instant::now() + START_WITHIN;
+        let deadline = Instant::now() + START_WITHIN;
         for watcher in &mut self.stalled {
             watcher.answer_pings(&mut scratch)?;
         }
         let mut waiting: Vec<&mut Watcher> = self.reading.iter_mut().collect();
         while !waiting.is_empty() {
             let left = waiting.len();
-            ensure!(Instant::now() < end, "{left} watchers lack an update after {START_WITHIN:?}");
+            ensure!(
+                Instant::now() < deadline,
+                "{left} watchers lack an update after {START_WITHIN:?}"
+            );
             sleep(VISIT_EVERY).await;
             waiting.iter_mut().try_for_each(|watcher| watcher.read(&mut scratch))?;
             waiting.retain(|watcher| watcher.updates < updates);

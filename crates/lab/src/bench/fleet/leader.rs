@@ -52,13 +52,14 @@ pub(super) async fn at_rest(
     fleet.during(server.use_defaults()).await?;
     // The first round stores the loads, and later ones do that once a minute.
     fleet.during(pause(window.min(default_spec().balance_every * 3 / 2))).await?;
+
     eprintln!("  measuring for {window:?}");
     let before = fleet.traffic;
-    let used_before = server.cpu_time()?;
-    let began = Instant::now();
+    let cpu_before = server.cpu_time()?;
+    let started_at = Instant::now();
     let mut rounds = Vec::new();
     let mut largest_report_slices = None;
-    while let Some(left) = window.checked_sub(began.elapsed()) {
+    while let Some(left) = window.checked_sub(started_at.elapsed()) {
         fleet.during(pause(left.min(default_spec().balance_every))).await?;
         let metrics = fleet.during(server.metrics()).await?;
         rounds.extend(
@@ -66,15 +67,16 @@ pub(super) async fn at_rest(
         );
         largest_report_slices = metrics.value("mandoline_assigner_job_largest_report_slices");
     }
-    let used = server.cpu_time()? - used_before;
+
+    let cpu_time = server.cpu_time()? - cpu_before;
     let after = fleet.traffic;
     let heartbeats = after.heartbeats - before.heartbeats;
     rounds.sort_by(f64::total_cmp);
     Ok(LeaderCost {
         tasks: size.tasks,
         slices: size.slices(),
-        core_percent: used.div_duration_f64(began.elapsed()) * 100.0,
-        us_per_heartbeat: used.as_secs_f64() * 1e6 / heartbeats.max(1) as f64,
+        core_percent: cpu_time.div_duration_f64(started_at.elapsed()) * 100.0,
+        us_per_heartbeat: cpu_time.as_secs_f64() * 1e6 / heartbeats.max(1) as f64,
         peak_mib: server.memory_kib("VmHWM:")? >> 10,
         round_ms: rounds.get(rounds.len() / 2).map(|seconds| seconds * 1e3),
         largest_report_slices,
@@ -92,8 +94,8 @@ pub(super) async fn attach(server: &Server, size: JobSize) -> anyhow::Result<Fle
     let end = Instant::now() + START_WITHIN;
     for task in 1..=tasks {
         let mut session = Session::attach(connect(server.address).await?, task, server.generation);
-        let own = (0..size.slices_each).map(|nth| nth * tasks + task - 1);
-        session.report = report(server.generation, own, size.slices(), SLICE_LOAD);
+        let own_slices = (0..size.slices_each).map(|nth| nth * tasks + task - 1);
+        session.report = report(server.generation, own_slices, size.slices(), SLICE_LOAD);
         fleet.sessions.push(session);
         while (task.is_multiple_of(AT_ONCE) || task == tasks) && fleet.traffic.attached < task {
             ensure!(Instant::now() < end, "only {task} tasks attached within {START_WITHIN:?}");
@@ -138,28 +140,33 @@ pub(super) async fn registrations(program: &Path, tasks: u64) -> anyhow::Result<
     let server = Server::start(program, JobSize::of(0)).await?;
     server.use_defaults().await?;
     let mut fleet = Fleet::new(tasks as usize);
-    let used_before = server.cpu_time()?;
-    let began = Instant::now();
+    let cpu_before = server.cpu_time()?;
+    let started_at = Instant::now();
     let sockets = try_join_all((0..tasks).map(|_| connect(server.address))).await?;
     let register = |(socket, task)| Session::register(socket, task, 0, None);
     fleet.sessions.extend(sockets.into_iter().zip(1..).map(register));
+
     let mut updates = 0;
-    let mut last_update = began;
-    let mut used = used_before;
+    let mut last_update = started_at;
+    let mut cpu_time = cpu_before;
     while fleet.traffic.attached < tasks || last_update.elapsed() < QUIET {
-        ensure!(began.elapsed() < START_WITHIN, "the job is not at rest after {START_WITHIN:?}");
+        ensure!(
+            started_at.elapsed() < START_WITHIN,
+            "the job is not at rest after {START_WITHIN:?}"
+        );
         fleet.visit(|_| true)?;
         if fleet.traffic.updates > updates {
             updates = fleet.traffic.updates;
             last_update = Instant::now();
-            used = server.cpu_time()?;
+            cpu_time = server.cpu_time()?;
         }
         fleet.during(pause(VISIT_EVERY)).await?;
     }
+
     Ok(RegistrationCost {
         tasks,
-        seconds: (last_update - began).as_secs_f64(),
-        processor_seconds: (used - used_before).as_secs_f64(),
+        seconds: (last_update - started_at).as_secs_f64(),
+        processor_seconds: (cpu_time - cpu_before).as_secs_f64(),
         peak_mib: server.memory_kib("VmHWM:")? >> 10,
         updates,
         update_mib: fleet.traffic.update_bytes >> 20,

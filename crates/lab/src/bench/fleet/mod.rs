@@ -155,9 +155,10 @@ async fn measure(args: &FleetArgs) -> anyhow::Result<Map<String, Value>> {
         let mut rows = Vec::new();
         eprintln!("{name}: starting an assigner");
         let mut show = |(text, row): (String, Value)| {
-            match args.json {
-                true => eprintln!("{name}: {text}"),
-                false => println!("{name}: {text}"),
+            if args.json {
+                eprintln!("{name}: {text}");
+            } else {
+                println!("{name}: {text}");
             }
             rows.push(row);
         };
@@ -181,7 +182,9 @@ async fn measure(args: &FleetArgs) -> anyhow::Result<Map<String, Value>> {
                         let stalled = if is_slow { watchers.div_ceil(100) } else { 0 };
                         let counts = WatcherCounts { reading: watchers, stalled };
                         let changes = args.changes.into();
-                        show(row(&fan_out::changes(program, *kind, counts, changes).await?));
+                        let cost =
+                            fan_out::measure_changes(program, *kind, counts, changes).await?;
+                        show(row(&cost));
                     }
                 }
             }
@@ -194,7 +197,9 @@ async fn measure(args: &FleetArgs) -> anyhow::Result<Map<String, Value>> {
             }
             FleetCase::Connects => {
                 for kind in kinds {
-                    show(row(&fan_out::connects(program, *kind, args.at_once.into()).await?));
+                    let cost =
+                        fan_out::measure_connects(program, *kind, args.at_once.into()).await?;
+                    show(row(&cost));
                 }
             }
         }

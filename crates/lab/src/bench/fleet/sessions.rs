@@ -74,8 +74,8 @@ impl Session {
         scratch: &mut [u8],
         traffic: &mut Traffic,
     ) -> anyhow::Result<()> {
-        let mut other = None;
-        let exchanged = self.stream.exchange(scratch, |message| match message.first() {
+        let mut unexpected_reply = None;
+        let result = self.stream.exchange(scratch, |message| match message.first() {
             Some(&GRANT_TAG) => self.unanswered_since = None,
             Some(&UPDATE_TAG) => {
                 traffic.updates += 1;
@@ -85,10 +85,10 @@ impl Session {
                 Ok(Some(Reply::Attached(attached))) => {
                     traffic.attached += u64::from(self.id.replace(attached.session).is_none());
                 }
-                reply => other = Some(reply),
+                reply => unexpected_reply = Some(reply),
             },
         });
-        exchanged.with_context(|| format!("a session ended; its last reply: {other:?}"))
+        result.with_context(|| format!("a session ended; its last reply: {unexpected_reply:?}"))
     }
 }
 
@@ -137,9 +137,9 @@ impl Fleet {
     }
 
     /// Lets some sessions read and send out of turn.
-    pub(super) fn visit(&mut self, wanted: impl Fn(&Session) -> bool) -> anyhow::Result<()> {
+    pub(super) fn visit(&mut self, is_selected: impl Fn(&Session) -> bool) -> anyhow::Result<()> {
         for index in 0..self.sessions.len() {
-            if wanted(&self.sessions[index]) {
+            if is_selected(&self.sessions[index]) {
                 self.sessions[index].exchange(&mut self.scratch, &mut self.traffic)?;
                 // Reading the assignments of all sessions takes seconds.
                 self.send_due()?;
@@ -171,7 +171,7 @@ impl Fleet {
         // After a stall of this process, each session gets one turn, as a real task would.
         let turns = self.turns.max((due as usize).saturating_sub(self.size))..due as usize;
         self.turns = turns.end;
-        let late = spec.heartbeat.mul_f64(0.9);
+        let grant_timeout = spec.heartbeat.mul_f64(0.9);
         for turn in turns {
             let beat = turn / self.size;
             let index = turn % self.size;
@@ -184,7 +184,8 @@ impl Fleet {
             self.traffic.heartbeats += 1;
             // After a stall of this process, two turns may be close together.
             let previous = session.unanswered_since.replace(now);
-            self.traffic.unanswered += u64::from(previous.is_some_and(|sent| now - sent > late));
+            self.traffic.unanswered +=
+                u64::from(previous.is_some_and(|sent| now - sent > grant_timeout));
             session.stream.queue(&self.heartbeat);
             let reports = (beat + index).is_multiple_of(beats_per_report);
             if reports && !session.report.is_empty() {

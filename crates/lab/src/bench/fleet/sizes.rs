@@ -73,19 +73,24 @@ pub(super) async fn measure(
     let followers = [server.add_follower(2).await?, server.add_follower(3).await?];
     let (distributor, _process) = server.start_distributor().await?;
     let proxy = server.cluster.start_proxy("proxy", ProxyOptions::default()).await?;
+
     let mut fleet = attach(&server, size.job).await?;
     fleet.during(pause(default_spec().heartbeat * 2)).await?;
     fleet.during(server.use_defaults()).await?;
+
     let mut watchers = Watchers::default();
     let port = WatchPort { address: distributor, metric: "mandoline_distributor_watchers" };
     let connected = watchers.connect(&port, WatchKind::Grpc, server.generation, size.callers);
     fleet.during(connected).await?;
     let mut reporters = JoinSet::new();
     reporters.spawn(report_load(server.address, size));
-    let addresses = [server.address, followers[0].0, distributor, proxy.admin];
+
+    let [(follower, _), _] = &followers;
+    let addresses = [server.address, *follower, distributor, proxy.admin];
     let mut work = Work { server: &server, fleet, watchers, size, addresses, changes: 0 };
     // The first round stores the loads.
     work.run(window.min(default_spec().balance_every * 3 / 2)).await?;
+
     eprintln!("  measuring for {window:?}");
     let bytes_before = wire_bytes();
     let began = Instant::now();
@@ -95,16 +100,17 @@ pub(super) async fn measure(
     if let Some(ended) = reporters.try_join_next() {
         ended??;
     }
+
     let usage = |process: usize| ProcessUsage::of(&samples, process);
     let disk = server.metrics().await?.value("mandoline_assigner_disk_bytes");
     Ok(ClusterUsage {
         size,
-        leader: usage(0)?,
-        follower: usage(1)?,
-        distributor: usage(2)?,
-        proxy: usage(3)?,
-        updates_per_second: rate(&samples, 0, "mandoline_assigner_job_generation")?,
-        moves_per_second: rate(&samples, 0, "mandoline_assigner_job_moves")?,
+        leader: usage(LEADER)?,
+        follower: usage(FOLLOWER)?,
+        distributor: usage(DISTRIBUTOR)?,
+        proxy: usage(PROXY)?,
+        updates_per_second: rate(&samples, LEADER, "mandoline_assigner_job_generation")?,
+        moves_per_second: rate(&samples, LEADER, "mandoline_assigner_job_moves")?,
         disk_mib: disk.unwrap_or_default() / MIB,
         sent_kib_per_second: (bytes.sent - bytes_before.sent) as f64 / 1_024.0 / seconds,
         received_kib_per_second: (bytes.received - bytes_before.received) as f64
@@ -113,6 +119,7 @@ pub(super) async fn measure(
     })
 }
 
+/// The tasks and watchers that keep the cluster busy.
 struct Work<'a> {
     server: &'a Server,
     fleet: Fleet,
@@ -124,7 +131,10 @@ struct Work<'a> {
 }
 
 /// The metrics of all processes at one moment.
-type Sample = (Instant, Vec<MetricsPage>);
+struct Sample {
+    at: Instant,
+    pages: Vec<MetricsPage>,
+}
 
 impl Work<'_> {
     /// Makes the changes that are due, and lets the watchers read.
@@ -142,17 +152,23 @@ impl Work<'_> {
             }
             let due = elapsed.as_secs_f64() * self.size.changes_per_second;
             if self.changes - changes_before < due.round() as usize {
-                let socket = connect(self.server.address).await?;
-                let index = self.changes % self.size.job.tasks as usize;
-                let first = self.server.generation;
-                // The previous change may be on its way. Then the task gets one delta more.
-                let number = first.number + self.changes.saturating_sub(1) as u64;
-                self.fleet.renew(index, socket, Generation { number, ..first })?;
-                self.changes += 1;
+                self.renew_next_session().await?;
             }
             self.watchers.read_now_and_then()?;
             self.fleet.during(pause(STEP_EVERY)).await?;
         }
+    }
+
+    /// Makes one change: gives the next task in turn a new session.
+    async fn renew_next_session(&mut self) -> anyhow::Result<()> {
+        let socket = connect(self.server.address).await?;
+        let index = self.changes % self.size.job.tasks as usize;
+        let first = self.server.generation;
+        // The previous change may be on its way. Then the task gets one delta more.
+        let number = first.number + self.changes.saturating_sub(1) as u64;
+        self.fleet.renew(index, socket, Generation { number, ..first })?;
+        self.changes += 1;
+        Ok(())
     }
 }
 
@@ -162,7 +178,7 @@ async fn sample(addresses: [SocketAddr; 4]) -> anyhow::Result<Sample> {
         let text = page(address, "/metrics").await;
         pages.push(MetricsPage(text.with_context(|| format!("{address} shows no metrics"))?));
     }
-    Ok((Instant::now(), pages))
+    Ok(Sample { at: Instant::now(), pages })
 }
 
 /// Sends the load reports of one caller in ten, until an error. They name little load, so nothing
@@ -204,11 +220,13 @@ fn rate(samples: &[Sample], process: usize, metric: &str) -> anyhow::Result<f64>
     let first = &samples[0];
     let last = &samples[samples.len() - 1];
     let growth = read(last, process, metric)? - read(first, process, metric)?;
-    Ok(growth / (last.0 - first.0).as_secs_f64())
+    Ok(growth / (last.at - first.at).as_secs_f64())
 }
 
-fn read((_, pages): &Sample, process: usize, metric: &str) -> anyhow::Result<f64> {
-    pages[process].value(metric).with_context(|| format!("the program has no metric {metric}"))
+fn read(sample: &Sample, process: usize, metric: &str) -> anyhow::Result<f64> {
+    sample.pages[process]
+        .value(metric)
+        .with_context(|| format!("the program has no metric {metric}"))
 }
 
 impl fmt::Display for ClusterUsage {
@@ -236,6 +254,12 @@ impl fmt::Display for ClusterUsage {
         )
     }
 }
+
+// The index of each process in `Work::addresses` and `Sample::pages`.
+const LEADER: usize = 0;
+const FOLLOWER: usize = 1;
+const DISTRIBUTOR: usize = 2;
+const PROXY: usize = 3;
 
 const CPU_SECONDS: &str = "process_cpu_seconds_total";
 const MEMORY: &str = "process_resident_memory_bytes";

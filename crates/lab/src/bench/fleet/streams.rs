@@ -108,8 +108,8 @@ impl GrpcStream {
         scratch: &mut [u8],
         mut on_message: impl FnMut(&[u8]),
     ) -> anyhow::Result<()> {
-        let is_open = read_available(&mut self.socket, scratch, &mut self.received);
-        let parsed = self.take_frames();
+        let read_result = read_available(&mut self.socket, scratch, &mut self.received);
+        let parse_result = self.process_frames();
         let mut at = 0;
         while let Some([_, a, b, c, d]) = self.message.get(at..at + 5) {
             let end = at + 5 + u32::from_be_bytes([*a, *b, *c, *d]) as usize;
@@ -118,11 +118,11 @@ impl GrpcStream {
             at = end;
         }
         consume(&mut self.message, at);
-        parsed.and(is_open)?;
+        parse_result.and(read_result)?;
         self.flush()
     }
 
-    fn take_frames(&mut self) -> anyhow::Result<()> {
+    fn process_frames(&mut self) -> anyhow::Result<()> {
         let mut at = 0;
         while let Some([a, b, c, kind, flags, _, _, _, stream]) = self.received.get(at..at + 9) {
             let end = at + 9 + u32::from_be_bytes([0, *a, *b, *c]) as usize;

@@ -86,6 +86,12 @@ impl SlowService {
         }
     }
 
+    /// Forgets the requests so far.
+    pub(super) fn reset(&self) {
+        self.served.store(0, Relaxed);
+        self.over_limit.store(0, Relaxed);
+    }
+
     /// Returns the requests in flight since the last call.
     pub(super) fn take(&self, elapsed: Duration) -> InFlight {
         let served = self.served.swap(0, Relaxed) as f64;

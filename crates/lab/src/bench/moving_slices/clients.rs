@@ -114,47 +114,18 @@ impl BenchClient {
     async fn send(&self, key: u64, due: Instant) {
         let key = format!("key-{key}");
         let late = due.elapsed();
-        let mut attempt_count = 0;
-        let mut error = None;
-        let mut attempts =
-            Attempts::new(&self.clerk, SliceKey::of(key.as_bytes()), REQUEST_TIMEOUT);
-        loop {
-            let target = match attempts.next().await {
-                Ok(target) => target,
-                Err(gave_up) => {
-                    error = Some(gave_up.to_string().replace(&key, "KEY"));
-                    break;
-                }
-            };
-            attempt_count += 1;
-            let address: Result<SocketAddr, _> = target.address().as_str().parse();
-            drop(target);
-            let Ok(address) = address else {
-                error = Some("a task's address is not IP:PORT".to_owned());
-                break;
-            };
-            match self.send_attempt(address, &key).await {
-                Err(_) => attempts.unreached(),
-                Ok(response) if response.is_served() => break,
-                Ok(response) => match response.refusal() {
-                    Some(refusal) => attempts.refused(refusal),
-                    None => {
-                        error = Some(format!("status {}", response.status));
-                        break;
-                    }
-                },
-            }
-        }
+        let outcome = self.attempt_until_served(&key).await;
         let took = due.elapsed();
+
         let mut tally = self.tally.lock().unwrap_or_else(PoisonError::into_inner);
         tally.requests += 1;
         tally.late.record(late);
-        match error {
-            Some(error) => {
+        match outcome {
+            Err(error) => {
                 tally.failed += 1;
                 *tally.errors.entry(error).or_default() += 1;
             }
-            None => {
+            Ok(attempt_count) => {
                 let first_attempt = attempt_count == 1;
                 let in_time = took <= LATENCY_GOAL;
                 tally.first_attempt += u64::from(first_attempt);
@@ -164,6 +135,37 @@ impl BenchClient {
                 if !first_attempt {
                     tally.retry_latency.record(took);
                 }
+            }
+        }
+    }
+
+    /// Returns the number of attempts until a task served the key, or the reason for giving up.
+    async fn attempt_until_served(&self, key: &str) -> Result<u32, String> {
+        let mut attempt_count = 0;
+        let mut attempts =
+            Attempts::new(&self.clerk, SliceKey::of(key.as_bytes()), REQUEST_TIMEOUT);
+        loop {
+            let target = match attempts.next().await {
+                Ok(target) => target,
+                Err(gave_up) => {
+                    return Err(gave_up.to_string().replace(key, "KEY"));
+                }
+            };
+            attempt_count += 1;
+            let address: Result<SocketAddr, _> = target.address().as_str().parse();
+            drop(target);
+            let Ok(address) = address else {
+                return Err("a task's address is not IP:PORT".to_owned());
+            };
+            match self.send_attempt(address, key).await {
+                Err(_) => attempts.unreached(),
+                Ok(response) if response.is_served() => return Ok(attempt_count),
+                Ok(response) => match response.refusal() {
+                    Some(refusal) => attempts.refused(refusal),
+                    None => {
+                        return Err(format!("status {}", response.status));
+                    }
+                },
             }
         }
     }

@@ -20,6 +20,7 @@ use crate::bench::processes::Cluster;
 /// Moves slices to other tasks, one after another.
 pub(super) struct SliceMover {
     clerk: Clerk,
+    /// The interval of moves. `None` for a run without moves.
     every: Option<Duration>,
     due: Instant,
     // The last position, as a share of the key space. Steps by the golden ratio spread evenly, for
@@ -49,8 +50,8 @@ impl SliceMover {
                 self.due += every;
                 // An election or a slow leader reduces the number of moves, and the figures show
                 // that.
-                let ordered = timeout(ORDER_WITHIN, self.order(cluster)).await;
-                match ordered {
+                let result = timeout(ORDER_WITHIN, self.order(cluster)).await;
+                match result {
                     Ok(Ok(())) => {}
                     Ok(Err(error)) => eprintln!("a pin failed: {error:#}"),
                     Err(_) => eprintln!("a pin took longer than {ORDER_WITHIN:?}"),
@@ -142,11 +143,11 @@ fn moved_between(before: &Assignment, after: &Assignment) -> MovedSlices {
     let owner = |replicas: &[Replica]| replicas.first().map(|r| r.session);
     let mut moved = MovedSlices::default();
     for (slice, assigned) in after.slices.iter() {
-        let now = owner(assigned.replicas.as_slice());
+        let new_owner = owner(assigned.replicas.as_slice());
         let other = before
             .slices
             .touching(slice)
-            .filter(|(_, was)| now.is_some() && owner(was.replicas.as_slice()) != now)
+            .filter(|(_, was)| new_owner.is_some() && owner(was.replicas.as_slice()) != new_owner)
             .filter_map(|(was, _)| was.overlap(slice));
         let share: f64 = other.map(width).sum();
         moved.slices += u64::from(share > 0.0);

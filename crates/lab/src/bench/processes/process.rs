@@ -42,8 +42,8 @@ impl Process {
             .with_context(|| format!("cannot write {}", log.display()))?;
         for (variable, _) in std::env::vars_os() {
             // The user may set the log level.
-            let ours = variable.to_string_lossy().starts_with("MANDOLINE_");
-            if ours && variable != "MANDOLINE_LOG" {
+            let is_ours = variable.to_string_lossy().starts_with("MANDOLINE_");
+            if is_ours && variable != "MANDOLINE_LOG" {
                 command.env_remove(variable);
             }
         }

@@ -248,6 +248,7 @@ impl ContenderSetup {
         let file = self.dir.join(format!("{contender}.conf"));
         fs::write(&file, text)?;
         let file = file.display().to_string();
+
         let command = match contender.program() {
             ProxyProgram::Haproxy => on_core(PROXY_CORE, Path::new(HAPROXY), ["-db", "-f", &file]),
             ProxyProgram::Nginx => {
@@ -255,12 +256,15 @@ impl ContenderSetup {
                 on_core(PROXY_CORE, Path::new(NGINX), args)
             }
             ProxyProgram::Ours => {
-                let other = self.other.as_ref().filter(|_| contender == ProxyContender::Other);
-                let program = other.unwrap_or(&self.program);
+                let program = match &self.other {
+                    Some(other) if contender == ProxyContender::Other => other,
+                    _ => &self.program,
+                };
                 on_core(PROXY_CORE, program, ["proxy", "--config", &file])
             }
         };
         let mut process = Process::spawn(command, &contender.to_string(), &self.dir)?;
+
         let end = Instant::now() + START_WITHIN;
         loop {
             let is_serving = match contender.program() {

@@ -22,11 +22,11 @@ pub(crate) const CONNECTIONS: u16 = 64;
 pub(crate) enum LoadKind {
     /// Responses of 512 bytes, on kept connections.
     Small,
-    /// The same by TLS.
+    /// Responses of 512 bytes, on kept connections with TLS.
     Tls,
-    /// The same, each request on a connection of its own.
+    /// Responses of 512 bytes, each on a connection of its own.
     New,
-    /// The same on kept connections, with a browser's headers, the key in a cookie and some POSTs.
+    /// Like `Small`, but with a browser's headers, the key in a cookie and some POSTs.
     /// `deploy/counts` must not train on it, since it shows the cost of an unforeseen load.
     Browser,
     /// Responses of 64 KiB.
@@ -124,53 +124,52 @@ async fn run_once(
         | LoadKind::Large
         | LoadKind::Text
         | LoadKind::Cached
-        | LoadKind::CachedMedium => {
-            let scheme = if kind == LoadKind::Tls { "https" } else { "http" };
-            let script = dir.join("requests.lua");
-            let url = format!("{scheme}://{address}");
-            let script = script.to_str().context("the directory's name is not valid UTF-8")?;
-            let connections = format!("-c{}", kind.connections());
-            let time = format!("-d{seconds}s");
-            let [path, connection] = kind.requests();
-            let timeout_flag = format!("--timeout={SILENCE_MAX_SECONDS}s");
-            let args = [
-                "-t1",
-                &connections,
-                &time,
-                &timeout_flag,
-                "-s",
-                script,
-                &url,
-                "--",
-                path,
-                connection,
-            ];
-            let stdout = output("wrk", &args, seconds).await?;
-            let figure =
-                |name| figure(&stdout, name).with_context(|| format!("wrk said: {stdout}"));
-            Ok(LoadResult { requests: figure("requests=")?, failed: figure("failed=")? })
-        }
-        LoadKind::Grpc => {
-            let message = dir.join("message");
-            let message = message.to_str().context("the directory's name is not valid UTF-8")?;
-            let time = format!("-D{seconds}");
-            let kind = format!("content-type: {GRPC}");
-            let urls = urls(address);
-            let mut args =
-                vec!["-c8", "-m8", &time, "-d", message, "-H", &kind, "-H", "te: trailers"];
-            args.extend(urls.iter().map(String::as_str));
-            let stdout = output("h2load", &args, seconds).await?;
-            let line = stdout.lines().find(|line| line.starts_with("requests: "));
-            let line = line.with_context(|| format!("h2load said: {stdout}"))?;
-            let number = |what| {
-                let part = line.split(", ").find(|part| part.ends_with(what));
-                part.and_then(|part| part.split(' ').next()?.parse::<u64>().ok()).unwrap_or(0)
-            };
-            let [done, failed, errored, late] =
-                ["succeeded", "failed", "errored", "timeout"].map(number);
-            Ok(LoadResult { requests: done, failed: failed + errored + late })
-        }
+        | LoadKind::CachedMedium => run_wrk(kind, address, dir, seconds).await,
+        LoadKind::Grpc => run_h2load(address, dir, seconds).await,
     }
+}
+
+/// Sends HTTP/1.1 requests.
+async fn run_wrk(
+    kind: LoadKind,
+    address: SocketAddr,
+    dir: &Path,
+    seconds: u16,
+) -> anyhow::Result<LoadResult> {
+    let scheme = if kind == LoadKind::Tls { "https" } else { "http" };
+    let script = dir.join("requests.lua");
+    let url = format!("{scheme}://{address}");
+    let script = script.to_str().context("the directory's name is not valid UTF-8")?;
+    let connections = format!("-c{}", kind.connections());
+    let time = format!("-d{seconds}s");
+    let [path, connection] = kind.requests();
+    let timeout_flag = format!("--timeout={SILENCE_MAX_SECONDS}s");
+    let args =
+        ["-t1", &connections, &time, &timeout_flag, "-s", script, &url, "--", path, connection];
+    let stdout = output("wrk", &args, seconds).await?;
+    let figure = |name| figure(&stdout, name).with_context(|| format!("wrk said: {stdout}"));
+    Ok(LoadResult { requests: figure("requests=")?, failed: figure("failed=")? })
+}
+
+/// Makes gRPC calls.
+async fn run_h2load(address: SocketAddr, dir: &Path, seconds: u16) -> anyhow::Result<LoadResult> {
+    let message = dir.join("message");
+    let message = message.to_str().context("the directory's name is not valid UTF-8")?;
+    let time = format!("-D{seconds}");
+    let kind = format!("content-type: {GRPC}");
+    let urls = urls(address);
+    let mut args = vec!["-c8", "-m8", &time, "-d", message, "-H", &kind, "-H", "te: trailers"];
+    args.extend(urls.iter().map(String::as_str));
+    let stdout = output("h2load", &args, seconds).await?;
+
+    let line = stdout.lines().find(|line| line.starts_with("requests: "));
+    let line = line.with_context(|| format!("h2load said: {stdout}"))?;
+    let number = |what| {
+        let part = line.split(", ").find(|part| part.ends_with(what));
+        part.and_then(|part| part.split(' ').next()?.parse::<u64>().ok()).unwrap_or(0)
+    };
+    let [done, failed, errored, late] = ["succeeded", "failed", "errored", "timeout"].map(number);
+    Ok(LoadResult { requests: done, failed: failed + errored + late })
 }
 
 /// Measures the latency of requests: one after another from one client, or at half of the proxy's
@@ -202,6 +201,7 @@ pub(crate) async fn latency(
     let urls = urls(address);
     args.extend(urls.iter().map(String::as_str));
     output("h2load", &args, seconds).await?;
+
     let lines = fs::read_to_string(&log).context("h2load wrote no log")?;
     let parse_micros = |line: &str| line.split('\t').nth(2)?.parse::<u64>().ok();
     let mut micros: Vec<u64> = lines.lines().filter_map(parse_micros).collect();
@@ -224,12 +224,16 @@ async fn output(tool: &str, args: &[&str], seconds: u16) -> anyhow::Result<Strin
     let mut command = Command::from(command);
     command.stdin(Stdio::null()).stderr(Stdio::piped()).kill_on_drop(true);
     let within = Duration::from_secs(u64::from(seconds)) + HANG_MARGIN;
-    let ended = timeout(within, command.output()).await;
-    let ended = ended.with_context(|| format!("{tool} took more than {within:?}"))?;
-    let ended = ended.with_context(|| format!("cannot start {tool}"))?;
-    let stdout = String::from_utf8_lossy(&ended.stdout).into_owned();
-    let stderr = String::from_utf8_lossy(&ended.stderr);
-    ensure!(ended.status.success(), "{tool} ended with {}: {stdout}{stderr}", ended.status);
+    let tool_output = timeout(within, command.output()).await;
+    let tool_output = tool_output.with_context(|| format!("{tool} took more than {within:?}"))?;
+    let tool_output = tool_output.with_context(|| format!("cannot start {tool}"))?;
+    let stdout = String::from_utf8_lossy(&tool_output.stdout).into_owned();
+    let stderr = String::from_utf8_lossy(&tool_output.stderr);
+    ensure!(
+        tool_output.status.success(),
+        "{tool} ended with {}: {stdout}{stderr}",
+        tool_output.status
+    );
     Ok(stdout)
 }
 

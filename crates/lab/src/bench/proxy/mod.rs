@@ -136,6 +136,7 @@ async fn measure(
     let other = args.beside.clone();
     let setup = ContenderSetup { dir: cluster.dir().to_owned(), ports, assigner, program, other };
     setup.write()?;
+
     let mut running = start(&setup, contenders).await?;
     let mut results = ProxyBenchResults {
         rounds: RoundCosts::default(),
@@ -166,6 +167,7 @@ async fn measure(
         eprintln!("round {} of {rounds}: {}", round + 1, ratios::line(&costs));
         results.rounds.0.push(costs);
     }
+
     let timed = [ProxyContender::Bare, ProxyContender::HaproxyMap, ProxyContender::Nginx];
     let timed: Vec<&RunningContender> =
         running.iter().filter(|one| timed.contains(&one.contender)).collect();
@@ -176,6 +178,7 @@ async fn measure(
             results.idle.push(idle::measure(one).await?);
         }
     }
+
     if let Err(error) = end(running).await {
         eprintln!("a proxy did not shut down: {error:#}");
     }
@@ -278,6 +281,7 @@ async fn start_tasks(
     );
     let process = Process::spawn(command, "tasks", cluster.dir())?;
     cluster.served("kv", ports.len(), START_WITHIN).await?;
+
     let leader = cluster.leader(START_WITHIN).await?;
     let pins = (0..SLICES).map(|n| {
         let mut admin = cluster.admin(leader.index);
@@ -293,6 +297,7 @@ async fn start_tasks(
         }
     });
     stream::iter(pins).buffer_unordered(PINS_AT_ONCE).try_collect::<()>().await?;
+
     let settled = async |cluster: &Cluster| {
         let job = cluster.served("kv", 4, START_WITHIN).await.ok()?;
         (job.slices >= SLICES).then_some(())

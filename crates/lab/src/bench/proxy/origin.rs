@@ -48,18 +48,18 @@ pub(crate) async fn run(args: OriginArgs) -> Result<ExitCode, UserError> {
     let stop = shutdown_signal::on_signal()?;
     let failed =
         |error: &dyn std::error::Error| UserError::new("the tasks did not start").because(error);
-    let served = stop.clone();
+    let server_stop = stop.clone();
     let listen = args.listen.clone();
-    let serving = tokio::task::spawn_blocking(move || serve(&listen, &served));
+    let serving = tokio::task::spawn_blocking(move || serve(&listen, &server_stop));
     let mut slicelets = Vec::new();
     for (nth, address) in args.listen.iter().enumerate() {
         let builder = Slicelet::builder("kv", &name(nth), &address.to_string());
         let started = builder.assigners([args.assigner.to_string()]).start();
         slicelets.push(started.map_err(|error| failed(&error))?);
     }
-    let served = serving.await.map_err(|error| failed(&error))?;
+    let result = serving.await.map_err(|error| failed(&error))?;
     drop(slicelets);
-    served.map(|()| ExitCode::SUCCESS).map_err(|error| failed(&error))
+    result.map(|()| ExitCode::SUCCESS).map_err(|error| failed(&error))
 }
 
 /// Serves all tasks from this thread.
@@ -113,13 +113,17 @@ async fn respond(request: Request<Incoming>) -> Result<Response<OriginBody>, hyp
         }
         return Ok(response);
     }
+    Ok(grpc_response())
+}
+
+fn grpc_response() -> Response<OriginBody> {
     let mut trailers = HeaderMap::new();
     trailers.insert("grpc-status", HeaderValue::from_static("0"));
     let message = Frame::data(Bytes::from_static(MESSAGE));
     let pieces = [Ok(message), Ok(Frame::trailers(trailers))];
     let mut response = Response::new(Either::Right(StreamBody::new(stream::iter(pieces))));
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(GRPC));
-    Ok(response)
+    response
 }
 
 /// The longest response.

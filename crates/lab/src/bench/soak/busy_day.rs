@@ -111,10 +111,11 @@ impl BusyDay {
             self.tasks.push_back(start_task(client, &self.job, self.counts.tasks)?);
         }
         let oldest = self.tasks.pop_front().expect("the loop has added tasks");
-        match self.counts.tasks.is_multiple_of(4) {
-            true => self.leaving.spawn(oldest.end()),
-            false => self.leaving.spawn(async { _ = oldest.drain().await }),
-        };
+        if self.counts.tasks.is_multiple_of(4) {
+            self.leaving.spawn(oldest.end());
+        } else {
+            self.leaving.spawn(async { _ = oldest.drain().await });
+        }
         while self.leaving.try_join_next().is_some() {}
         Ok(())
     }
@@ -127,8 +128,10 @@ impl BusyDay {
         edge: &Edge,
     ) -> Result<(), UserError> {
         self.counts.callers += 1;
-        let distributor = edge.distributor.as_ref().map(|it| it.address);
-        let distributor = distributor.filter(|_| self.counts.callers.is_multiple_of(2));
+        let distributor = match &edge.distributor {
+            Some(process) if self.counts.callers.is_multiple_of(2) => Some(process.address),
+            _ => None,
+        };
         let sources = distributor.map_or_else(|| client.addresses.clone(), |at| vec![address(at)]);
         let clerk = Clerk::builder(&self.job)
             .sources(sources)

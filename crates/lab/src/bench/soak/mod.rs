@@ -70,16 +70,16 @@ pub(crate) async fn run(args: SoakArgs) -> Result<ExitCode, UserError> {
     let stop = shutdown_signal::on_signal()?;
     let servers = Servers::connect(&args.assigners, &args.access).await?;
     let mut day = BusyDay::new(&servers).await?;
-    let measured = stop.run_until_cancelled(Box::pin(measure(length, &servers, &mut day)));
-    let measured = measured.await;
+    let measurement = stop.run_until_cancelled(Box::pin(measure(length, &servers, &mut day)));
+    let measurement = measurement.await;
     let counts = day.counts.clone();
     // The cluster may be the user's, so this also follows a signal or an error.
-    let cleaned = day.clean_up(&servers).await;
-    let code = match measured.transpose()? {
+    let cleanup_result = day.clean_up(&servers).await;
+    let code = match measurement.transpose()? {
         Some((log, requests)) => report(&args, &log, &requests, &counts),
         None => ExitCode::from(STOPPED),
     };
-    cleaned.map(|()| code)
+    cleanup_result.map(|()| code)
 }
 
 /// Prints the results, and returns the exit code.
@@ -87,15 +87,18 @@ fn report(args: &SoakArgs, log: &UsageLog, requests: &RunTotals, counts: &EventC
     let trends = log.trends();
     let is_long = args.length.0 >= JUDGED_FROM;
     let RunTotals { requests, failed, .. } = *requests;
-    let doubt = match () {
-        () if failed * 10 >= requests => Some("over a tenth of the requests failed".to_owned()),
-        () if counts.have_often_failed() => Some("over a tenth of the changes failed".to_owned()),
-        () => log.doubt(),
+    let doubt = if failed * 10 >= requests {
+        Some("over a tenth of the requests failed".to_owned())
+    } else if counts.have_often_failed() {
+        Some("over a tenth of the changes failed".to_owned())
+    } else {
+        log.doubt()
     };
     let too_short = || "histories and buffers take half an hour to fill".to_owned();
     let no_verdict = doubt.or_else(|| (!is_long).then(too_short));
     let growing: Vec<String> =
         trends.iter().filter(|trend| trend.grows).map(ToString::to_string).collect();
+
     if args.json {
         let results = json!({
             "seconds": args.length.0.as_secs(), "no_verdict": no_verdict, "requests": requests,
@@ -131,6 +134,7 @@ async fn measure(
     let limits = RunLimits { value_max_bytes: 16, ..RunLimits::default() };
     let driver = Driver::start(edge.proxy.address, load, limits, &CancellationToken::new()).await;
     let driver = driver.map_err(|error| failed(error.into()))?;
+
     let mut log = UsageLog::default();
     let began = Instant::now();
     let mut seconds = interval(Duration::from_secs(1));
