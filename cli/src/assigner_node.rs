@@ -119,9 +119,10 @@ impl AssignerArgs {
     fn load(mut self) -> Result<AssignerConfig, UserError> {
         if let Some(path) = &self.config {
             let from_file: Self = yaml_file::read(path).map_err(|error| {
-                match error.line().contains("field \"operator_token_file\"") {
-                    true => error.try_this("write operator_token_file beside access, not in it"),
-                    false => error,
+                if error.line().contains("field \"operator_token_file\"") {
+                    error.try_this("write operator_token_file beside access, not in it")
+                } else {
+                    error
                 }
             })?;
             // These three exclude each other, so a flag for one of them overrides all three in the
@@ -133,6 +134,7 @@ impl AssignerArgs {
             overlay!(self, from_file; autosharding);
             self.access.overlay(from_file.access);
         }
+
         let start = match (self.peers, self.init == Some(true), self.join) {
             (Some(peers), false, None) => {
                 StartMode::Peers(peers.into_iter().map(|Text(address)| address).collect())
@@ -146,15 +148,17 @@ impl AssignerArgs {
                     .try_this("set only one"));
             }
         };
+
         let has_data_dir = self.data_dir.as_ref().is_some_and(|dir| !dir.as_os_str().is_empty());
         let data = self.data_dir.unwrap_or_else(|| PathBuf::from("mandoline-data"));
-        if let Some(file) = self.config.filter(|_| !has_data_dir) {
+        if !has_data_dir && let Some(file) = self.config {
             let folder = std::env::current_dir().unwrap_or_default().join(&data);
             let warning = UserError::new("data_dir is empty or missing")
                 .because(format!("so the node keeps its data in {}", folder.display()))
                 .try_this("name the folder, so that it does not depend on the working directory");
             yaml_file::log_warning(&warning.at(file.display()));
         }
+
         let local = |given: Option<Text<SocketAddr>>, port| {
             given.map_or_else(|| SocketAddr::from(([127, 0, 0, 1], port)), |Text(address)| address)
         };
@@ -182,6 +186,7 @@ pub(crate) async fn run(args: AssignerArgs) -> Result<ExitCode, UserError> {
         return Err(UserError::new(format!("the data directory {file} is a file"))
             .try_this("--data-dir mandoline-data"));
     }
+
     if config.start == StartMode::Init
         && let Some(warning) = data_dir_warning(&config.data)
     {
@@ -193,6 +198,7 @@ pub(crate) async fn run(args: AssignerArgs) -> Result<ExitCode, UserError> {
             config.listen
         );
     }
+
     // The Raft log holds all commands of operators and the names of all tasks, so only this
     // process's user may read its files.
     rustix::process::umask(Mode::RWXG | Mode::RWXO);
@@ -200,6 +206,7 @@ pub(crate) async fn run(args: AssignerArgs) -> Result<ExitCode, UserError> {
         let dir = config.data.display();
         tracing::warn!(%dir, "Every user of this machine can read the node's data; run `chmod -R go= {dir}`");
     }
+
     let stop = shutdown_signal::on_signal()?;
     let listeners = Listeners {
         client: ports::bind(config.listen, "callers of the assigner", "--listen")?,

@@ -160,9 +160,10 @@ fn show_command(job: &JobName) -> String {
 async fn freeze(job: &JobName, frozen: bool, ask: &AdminArgs) -> Result<(), UserError> {
     let request = pb::FreezeJobRequest { job: job.to_string(), unfreeze: !frozen };
     ask.client()?.change(request, &show_command(job), AdminStub::freeze_job).await?;
-    let text = match frozen {
-        true => format!("job {job} is frozen: slices move only if their task is lost or drained\n"),
-        false => format!("job {job} is balanced again\n"),
+    let text = if frozen {
+        format!("job {job} is frozen: slices move only if their task is lost or drained\n")
+    } else {
+        format!("job {job} is balanced again\n")
     };
     ask.output.print(&json!({ "job": job.as_str(), "frozen": frozen }), text);
     Ok(())

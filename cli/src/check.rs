@@ -159,21 +159,7 @@ impl ClusterCheck {
 
     /// Returns the result as text.
     pub(crate) fn text(&self) -> String {
-        let mut table = TextTable::new(&["NODE", "ADDRESS", "VERSION", "ROUND-TRIP", "CLOCK"]);
-        for (node, reply) in &self.nodes {
-            let check = reply.as_ref().ok();
-            let timing = check.and_then(|check| check.timing);
-            table.row([
-                format!("n{}", node.node),
-                node.client_address.clone(),
-                check.map_or_else(String::new, |check| check.version.clone()),
-                timing.map_or_else(String::new, |it| format!("{:.1}ms", it.round_trip_ms)),
-                timing.map_or_else(String::new, |it| {
-                    format!("{:+.1}s", it.clock_ahead_ms as f64 / 1e3)
-                }),
-            ]);
-        }
-        let mut text = format!("{table}\n");
+        let mut text = format!("{}\n", self.node_table());
         if self.is_stale() {
             text += &stale_warning(&self.status);
         }
@@ -196,6 +182,32 @@ impl ClusterCheck {
         }
         text += &incidents(&self.status.jobs);
         text += &hints(&self.status.jobs);
+
+        if self.calls().next().is_some() {
+            text += &format!("\n{}", self.call_table());
+        }
+        text
+    }
+
+    fn node_table(&self) -> TextTable {
+        let mut table = TextTable::new(&["NODE", "ADDRESS", "VERSION", "ROUND-TRIP", "CLOCK"]);
+        for (node, reply) in &self.nodes {
+            let check = reply.as_ref().ok();
+            let timing = check.and_then(|check| check.timing);
+            table.row([
+                format!("n{}", node.node),
+                node.client_address.clone(),
+                check.map_or_else(String::new, |check| check.version.clone()),
+                timing.map_or_else(String::new, |it| format!("{:.1}ms", it.round_trip_ms)),
+                timing.map_or_else(String::new, |it| {
+                    format!("{:+.1}s", it.clock_ahead_ms as f64 / 1e3)
+                }),
+            ]);
+        }
+        table
+    }
+
+    fn call_table(&self) -> TextTable {
         let mut calls = TextTable::new(&["NODE", "CALLER", "SINCE ITS START", "TIMES", "LATEST"]);
         for (node, pb::CallCount { caller, what, count, before_ms }) in self.calls() {
             let latest = format!("{} ago", age(Duration::from_millis(*before_ms)));
@@ -207,10 +219,7 @@ impl ClusterCheck {
                 latest,
             ]);
         }
-        if self.calls().next().is_some() {
-            text += &format!("\n{calls}");
-        }
-        text
+        calls
     }
 }
 

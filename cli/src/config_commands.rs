@@ -120,10 +120,11 @@ pub(crate) async fn run(command: ConfigCommand) -> Result<ExitCode, UserError> {
             let reply = get(&ask.client()?, &name, at.unwrap_or_default()).await?;
             let pb::GetDocumentReply { version, text, .. } = reply;
             let json = json!({ "name": name.as_str(), "version": version, "text": text });
-            match ask.output.is_json() {
+            if ask.output.is_json() {
+                ask.output.print(&json, "");
+            } else {
                 // The text goes into files, so it stays as it is.
-                false => print_text(&text),
-                true => ask.output.print(&json, ""),
+                print_text(&text);
             }
         }
         ConfigCommand::List(ask) => {

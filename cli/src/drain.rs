@@ -104,7 +104,8 @@ impl<'a> DrainWait<'a> {
             if self.started_at.elapsed() >= within || (state.is_finished() && has_lingered) {
                 return Ok(state);
             }
-            if state.task.slices == 0 && !std::mem::replace(&mut has_lingered, true) {
+            if state.task.slices == 0 && !has_lingered {
+                has_lingered = true;
                 // Losses come with the next heartbeat, and proxies report their last requests.
                 let heartbeat = self.before.spec.as_ref().map_or(0, |spec| spec.heartbeat_ms);
                 let heartbeat = finish_within.map(|_| Duration::from_millis(heartbeat));
@@ -133,21 +134,26 @@ impl<'a> DrainWait<'a> {
         if label(&task, GATE.0).is_some() {
             task.last_requests = 0;
         }
+
         let is_own = |it: &&pb::TaskLosses| it.task == self.task.as_str();
         let is_new =
             |it: &&pb::TaskLosses| u128::from(it.before_ms) < self.started_at.elapsed().as_millis();
-        let Some(now) = job.losses.iter().filter(is_own).find(is_new) else {
+        let Some(losses) = job.losses.iter().filter(is_own).find(is_new) else {
             return Ok(DrainState { task, ..DrainState::default() });
         };
         // Larger counts are those of an earlier process of this name.
         let is_baseline = |it: &&pb::TaskLosses| {
-            it.keys <= now.keys
-                && it.answers <= now.answers
-                && (it.keys, it.answers) != (now.keys, now.answers)
+            it.keys <= losses.keys
+                && it.answers <= losses.answers
+                && (it.keys, it.answers) != (losses.keys, losses.answers)
         };
         let baseline = self.before.losses.iter().find(is_own).filter(is_baseline);
         let (keys, answers) = baseline.map_or((0, 0), |baseline| (baseline.keys, baseline.answers));
-        Ok(DrainState { task, lost_keys: now.keys - keys, cut_responses: now.answers - answers })
+        Ok(DrainState {
+            task,
+            lost_keys: losses.keys - keys,
+            cut_responses: losses.answers - answers,
+        })
     }
 }
 

@@ -232,12 +232,13 @@ async fn rollback(name: &JobName, to: Option<u64>, ask: &AdminArgs) -> Result<Ex
     let request = pb::ApplyJobRequest { spec: target.spec.clone(), if_version: Some(newest) };
     let version = client.change(request, &check_command, AdminStub::apply_job).await?.version;
     let json = json!({ "name": name.as_str(), "version": version, "from": target.version });
-    let text = match version == newest {
-        true => format!("job {name} has that spec already, at version {version}\n"),
-        false => format!(
+    let text = if version == newest {
+        format!("job {name} has that spec already, at version {version}\n")
+    } else {
+        format!(
             "job {name} has the spec of version {} again, and is at version {version}\n",
             target.version
-        ),
+        )
     };
     ask.output.print(&json, text);
     Ok(ExitCode::SUCCESS)

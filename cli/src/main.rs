@@ -154,9 +154,8 @@ impl CliCommand {
 /// Makes a command and its subcommands ignore environment variables that are set but empty.
 /// Deployment templates set a variable even if they have no value for it.
 fn without_empty_variables(command: clap::Command, is_empty: fn(&OsStr) -> bool) -> clap::Command {
-    let command = command.mut_args(|arg| match arg.get_env().is_some_and(is_empty) {
-        true => arg.env(Resettable::Reset),
-        false => arg,
+    let command = command.mut_args(|arg| {
+        if arg.get_env().is_some_and(is_empty) { arg.env(Resettable::Reset) } else { arg }
     });
     command.mut_subcommands(|subcommand| without_empty_variables(subcommand, is_empty))
 }
@@ -188,7 +187,9 @@ fn without_wrong_tip(
         _ => return error,
     };
     let is_unknown = |arg: &OsString| arg.to_string_lossy().starts_with(&unknown);
-    if let Some(at) = args.iter().position(is_unknown).filter(|_| unknown.starts_with('-')) {
+    if unknown.starts_with('-')
+        && let Some(at) = args.iter().position(is_unknown)
+    {
         let mut tip = args.to_vec();
         tip.insert(at, "--".into());
         if command.try_get_matches_from(tip).is_err() {

@@ -355,7 +355,7 @@ fn table(entries: &[PauseEntry]) -> TextTable {
         ["PAUSE", "STATE", "LEFT", "PROXIES", "IN_FLIGHT", "HELD", "THEN", "SCOPE", "WHY"];
     let mut table = TextTable::new(&heading);
     for entry in entries {
-        let active_progress = entry.progress.filter(|_| entry.is_in_force());
+        let active_progress = if entry.is_in_force() { entry.progress } else { None };
         // Whole seconds: milliseconds would be outdated before anyone reads them.
         let left = |progress: pb::PauseProgress| {
             HumanDuration(Duration::from_secs(progress.left_ms.div_ceil(1_000))).to_string()

@@ -64,9 +64,12 @@ pub(crate) struct ChangeArgs {
 /// Reads `+5` or `5`.
 fn parse_added_tasks(text: &str) -> Result<u32, String> {
     let count = text.strip_prefix('+').unwrap_or(text).parse().ok();
-    count.filter(|count| (1..=1_000).contains(count)).ok_or_else(|| match text.starts_with('-') {
-        true => "to take tasks away, name them with --drain".to_owned(),
-        false => format!("{text:?} is no number of tasks: give +1 to +1000"),
+    count.filter(|count| (1..=1_000).contains(count)).ok_or_else(|| {
+        if text.starts_with('-') {
+            "to take tasks away, name them with --drain".to_owned()
+        } else {
+            format!("{text:?} is no number of tasks: give +1 to +1000")
+        }
     })
 }
 
@@ -100,8 +103,9 @@ pub(crate) async fn show_plan(
     };
     let request = pb::PlanChangeRequest { job: job.to_string(), change: Some(change) };
     let mut plan = client.ask(request, AdminStub::plan_change).await?;
-    plan.notes
-        .extend(is_noisy.then(|| "too few requests to judge: the loads may be chance".to_owned()));
+    if is_noisy {
+        plan.notes.push("too few requests to judge: the loads may be chance".to_owned());
+    }
     ask.output.print(&as_json(job, &plan, &changes), as_text(job, &plan, &changes));
     Ok(ExitCode::SUCCESS)
 }

@@ -109,7 +109,10 @@ async fn save(file: &Path, ask: &AdminArgs) -> Result<(), UserError> {
 /// that was lost.
 fn keep_other_cluster(file: &Path, new: &Backup) -> Result<(), UserError> {
     // A pipe or a device would make the read wait.
-    let Some(Ok((content, old))) = file.is_file().then(|| read(file)) else { return Ok(()) };
+    if !file.is_file() {
+        return Ok(());
+    }
+    let Ok((content, old)) = read(file) else { return Ok(()) };
     let Some(cluster) = old.state.cluster.filter(|old| Some(*old) != new.state.cluster) else {
         return Ok(());
     };

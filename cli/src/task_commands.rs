@@ -4,7 +4,6 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use futures_util::future::OptionFuture;
 use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient};
 use mandoline_cli_support::status_output::{self, job_name, task_named};
 use mandoline_config_values::units::HumanDuration;
@@ -188,10 +187,14 @@ async fn drain_task(
     let client = ask.client()?;
     let name = &which.name;
     let job = which.job(&client).await?;
-    let drain_wait = OptionFuture::from(wait.then(|| DrainWait::prepare(&client, &job, name)));
-    let drain_wait = drain_wait.await.transpose()?;
+
+    let drain_wait = if wait { Some(DrainWait::prepare(&client, &job, name).await?) } else { None };
     set_phase(&client, &job, name, request).await?;
-    let state = OptionFuture::from(drain_wait.map(|it| it.run(within))).await.transpose()?;
+    let state = match drain_wait {
+        Some(drain_wait) => Some(drain_wait.run(within).await?),
+        None => None,
+    };
+
     let state = state.as_ref();
     let json = json!({
         "job": job,
@@ -217,9 +220,10 @@ async fn may_restart(which: &TaskSelector, ask: &AdminArgs) -> Result<ExitCode, 
     let pb::MayRestartReply { yes, reason } = client.ask(request, AdminStub::may_restart).await?;
     let refusal = (!yes).then_some(&reason);
     let json = json!({ "job": job, "task": task, "may_restart": yes, "reason": refusal });
-    let text = match yes {
-        true => format!("task {task} may restart\n"),
-        false => format!("task {task} may not restart now: {reason}\n"),
+    let text = if yes {
+        format!("task {task} may restart\n")
+    } else {
+        format!("task {task} may not restart now: {reason}\n")
     };
     ask.output.print(&json, text);
     Ok(if yes { ExitCode::SUCCESS } else { ExitCode::from(1) })

@@ -121,17 +121,7 @@ impl TopPage {
                 (format!("job {}", job_name(job)), rows.collect())
             }
             None => {
-                let row = |job: &pb::JobStatus| TopRow {
-                    name: job_name(job).to_owned(),
-                    load: job.tasks.iter().map(|task| task.load).sum(),
-                    slices: job.slices,
-                    state: match job.unserved {
-                        _ if job.stale => "unknown".to_owned(),
-                        0 => String::new(),
-                        unserved => format!("{unserved} without a task"),
-                    },
-                };
-                (format!("{} jobs", status.jobs.len()), status.jobs.iter().map(row).collect())
+                (format!("{} jobs", status.jobs.len()), status.jobs.iter().map(job_row).collect())
             }
         };
         rows.sort_by(|a, b| b.load.cmp(&a.load).then_with(|| a.name.cmp(&b.name)));
@@ -163,6 +153,19 @@ impl TopPage {
             lines.push(truncate(&format!("and {} more", self.rows.len() - max_rows), width));
         }
         lines
+    }
+}
+
+fn job_row(job: &pb::JobStatus) -> TopRow {
+    TopRow {
+        name: job_name(job).to_owned(),
+        load: job.tasks.iter().map(|task| task.load).sum(),
+        slices: job.slices,
+        state: match job.unserved {
+            _ if job.stale => "unknown".to_owned(),
+            0 => String::new(),
+            unserved => format!("{unserved} without a task"),
+        },
     }
 }
 

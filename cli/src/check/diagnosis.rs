@@ -62,13 +62,10 @@ fn cut_off(alarm: &pb::Alarm, node: &pb::NodeStatus, leader: &pb::NodeStatus) ->
 
 /// Returns the alarm for a cluster in which no node that answers has a leader.
 fn no_leader(alarm: &pb::Alarm, has_majority: bool) -> pb::Alarm {
-    let advice = match has_majority {
-        true => {
-            "more than half of the nodes run: check their disks, and the network between their peer addresses"
-        }
-        false => {
-            "start the missing nodes: more than half of all must run. Only if their disks are lost, restore a snapshot"
-        }
+    let advice = if has_majority {
+        "more than half of the nodes run: check their disks, and the network between their peer addresses"
+    } else {
+        "start the missing nodes: more than half of all must run. Only if their disks are lost, restore a snapshot"
     };
     let what = "the cluster has no leader, so changes wait and exclusive jobs stop".to_owned();
     pb::Alarm { what, advice: advice.to_owned(), ..alarm.clone() }

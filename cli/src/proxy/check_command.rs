@@ -35,22 +35,26 @@ pub(crate) fn run(args: &CheckArgs) -> Result<ExitCode, UserError> {
             "note: the documents are not checked; give the folder with them: --documents DIR"
         );
     }
-    let checked = settings.build()?.config;
-    for listener in &checked.listeners {
+
+    let config = settings.build()?.config;
+    for listener in &config.listeners {
         tls::check(listener).map_err(|error| {
             UserError::new(format!("cannot use TLS at {}", listener.address)).because(error)
         })?;
     }
     if let Some((last, others)) = settings.warnings().split_last() {
-        others.iter().for_each(|warning| eprintln!("{warning}"));
+        for warning in others {
+            eprintln!("{warning}");
+        }
         return Err(last.clone());
     }
-    for note in misspelt_stages(&checked).into_iter().chain(unreachable_preflights(&checked)) {
+    for note in misspelt_stages(&config).into_iter().chain(unreachable_preflights(&config)) {
         eprintln!("note: {}", note.line());
     }
+
     let mut table = TextTable::new(&["#", "ROUTE", "TAKES", "TO", "KEY"]);
-    for (rank, index) in checked.table().order().enumerate() {
-        let route = &checked.routes[index];
+    for (rank, index) in config.table().order().enumerate() {
+        let route = &config.routes[index];
         let (to, key) = route.describe();
         let rank = (rank + 1).to_string();
         let conditions = route.matches.to_string();

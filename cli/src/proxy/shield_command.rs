@@ -109,6 +109,7 @@ fn test(args: &ShieldTestArgs) -> Result<TrialReport, UserError> {
         report.add(&trial, at, &request);
     }
     drop(progress);
+
     let notes = log.notes();
     let SkippedLines { malformed, far_off, late, .. } = notes.skipped;
     if let Some((line, problem)) = &notes.first_malformed {
@@ -119,7 +120,9 @@ fn test(args: &ShieldTestArgs) -> Result<TrialReport, UserError> {
     let untested = trial.untested().collect::<Vec<_>>().join(", ");
     let is_coarse = !notes.is_timeless && !report.has_fractions;
     let mut note = |applies: bool, text: &str| {
-        report.notes.extend(applies.then(|| text.to_owned()));
+        if applies {
+            report.notes.push(text.to_owned());
+        }
     };
     note(!has_agents, "the log has no user agents, so rules about them match nothing");
     note(!has_clients, "the log has no addresses, so all requests count as one client's");
@@ -231,7 +234,9 @@ impl TrialReport {
             }
             text += &format!("\n{table}");
         }
-        self.notes.iter().for_each(|note| text += &format!("note: {note}\n"));
+        for note in &self.notes {
+            text += &format!("note: {note}\n");
+        }
         text
     }
 }

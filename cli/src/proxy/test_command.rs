@@ -127,6 +127,7 @@ pub(crate) fn run(args: &TestArgs) -> Result<ExitCode, UserError> {
     let path = folder.join(&file.config);
     let documents = file.documents.as_ref().map(|documents| folder.join(documents));
     let settings = ProxySettings::of_file(path, documents.as_deref())?;
+
     let mut failed = 0;
     for spanned in &file.tests {
         let test = &spanned.value;
@@ -233,6 +234,7 @@ impl ExpectSection {
             mismatches
                 .push("these tests do not count limits: see `mandoline shield test`".to_owned());
         }
+
         if let Some(key) = &self.key {
             let key = key.as_bytes();
             let expected = match &self.group {
@@ -256,7 +258,9 @@ impl ExpectSection {
             response.map(Response::headers),
             &mut mismatches,
         );
-        if let Some(reason) = outcome.reason.as_ref().filter(|_| !mismatches.is_empty()) {
+        if !mismatches.is_empty()
+            && let Some(reason) = &outcome.reason
+        {
             mismatches.push(format!("the proxy answered: {reason}"));
         }
         mismatches

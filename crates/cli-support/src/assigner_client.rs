@@ -178,19 +178,19 @@ impl AssignerClient {
                 return (address, Err(failure));
             }
         };
-        let reached = async {
+        let connection = async {
             let channel = endpoint.connect().await?;
             check_responds(&channel).await.map(|()| channel)
         };
-        let reached = match tokio::time::timeout(self.timeout, reached).await {
-            Ok(reached) => reached.map_err(|error| describe(&error)),
+        let connection = match tokio::time::timeout(self.timeout, connection).await {
+            Ok(connection) => connection.map_err(|error| describe(&error)),
             Err(_) => Err(self.timeout_message()),
         };
-        if reached.is_err() && speaks_only_http1(address).await {
+        if connection.is_err() && speaks_only_http1(address).await {
             let why = "the port answers HTTP/1.1 but not gRPC, like a proxy's admin port";
             return (address, Ok(Err(why.to_owned())));
         }
-        (address, Ok(reached))
+        (address, Ok(connection))
     }
 
     fn timeout_message(&self) -> String {

@@ -140,9 +140,10 @@ pub fn parse(text: &str, name: &str) -> Result<JobSpec, UserError> {
     // `job get --json` prints the spec in the field `spec`, next to the job's status.
     let is_output = yaml_file::parse(text, name)
         .is_ok_and(|file: Value| file.get("spec").is_some() && file.get("version").is_some());
-    let file = match is_output {
-        true => yaml_file::parse::<JobGetOutput>(text, name)?.spec,
-        false => yaml_file::parse(text, name)?,
+    let file = if is_output {
+        yaml_file::parse::<JobGetOutput>(text, name)?.spec
+    } else {
+        yaml_file::parse(text, name)?
     };
     let spec = file.into_spec().map_err(|problem| UserError::new(format!("{name}: {problem}")))?;
     spec.check().map_err(|error| UserError::new(format!("{name}: {error}")))?;

@@ -23,9 +23,10 @@ impl OutputArgs {
 
     /// Prints to stdout: one JSON value for programs, or a text for people.
     pub fn print(self, json: &Value, text: impl std::fmt::Display) {
-        match self.is_json() {
-            false => print_text(&printable(&text.to_string())),
-            true => print_text(&printable_json(&format!("{json:#}\n"))),
+        if self.is_json() {
+            print_text(&printable_json(&format!("{json:#}\n")));
+        } else {
+            print_text(&printable(&text.to_string()));
         }
     }
 }

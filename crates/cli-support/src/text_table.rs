@@ -36,15 +36,33 @@ impl TextTable {
     /// Adds a row. An empty cell becomes a dash, so each row has the same number of words. Line
     /// feeds in cells are escaped.
     pub fn row(&mut self, cells: impl IntoIterator<Item = String>) {
-        let escape = |cell: String| match cell.is_empty() {
-            true => "-".to_owned(),
+        let escape = |cell: String| {
+            if cell.is_empty() {
+                return "-".to_owned();
+            }
             // Escaping changes the width, so it comes first.
-            false => printable(&cell).replace('\n', "\\n").replace('\t', "\\t"),
+            printable(&cell).replace('\n', "\\n").replace('\t', "\\t")
         };
         let row: Vec<String> = cells.into_iter().map(escape).collect();
         debug_assert_eq!(row.len(), self.heading.len(), "a cell for every column");
         self.rows.push(row);
     }
+
+    fn layout(&self, column: usize) -> ColumnLayout {
+        let widths = self.rows.iter().map(|row| row[column].chars().count());
+        let is_number =
+            |row: &Vec<String>| row[column] == "-" || row[column].parse::<f64>().is_ok();
+        ColumnLayout {
+            width: widths.chain([self.heading[column].len()]).max().unwrap_or_default(),
+            is_numeric: !self.rows.is_empty() && self.rows.iter().all(is_number),
+        }
+    }
+}
+
+struct ColumnLayout {
+    width: usize,
+    /// Numeric columns are aligned to the right.
+    is_numeric: bool,
 }
 
 /// Writes a JSON value for people. Numbers with a fraction are loads.
@@ -60,25 +78,16 @@ fn cell(value: &Value) -> String {
 
 impl fmt::Display for TextTable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let width = |column: usize| {
-            let cells = self.rows.iter().map(|row| row[column].chars().count());
-            cells.chain([self.heading[column].len()]).max().unwrap_or_default()
-        };
-        let numeric = |column: usize| {
-            let is_number =
-                |row: &Vec<String>| row[column] == "-" || row[column].parse::<f64>().is_ok();
-            !self.rows.is_empty() && self.rows.iter().all(is_number)
-        };
-        let columns: Vec<(usize, bool)> =
-            (0..self.heading.len()).map(|column| (width(column), numeric(column))).collect();
+        let columns: Vec<ColumnLayout> =
+            (0..self.heading.len()).map(|column| self.layout(column)).collect();
         let mut line = |cells: &mut dyn Iterator<Item = &str>| {
             let mut text = String::new();
-            for (cell, (width, right)) in cells.zip(&columns) {
+            for (cell, ColumnLayout { width, is_numeric }) in cells.zip(&columns) {
                 if !text.is_empty() {
                     text.push_str("  ");
                 }
                 let padded =
-                    if *right { format!("{cell:>width$}") } else { format!("{cell:<width$}") };
+                    if *is_numeric { format!("{cell:>width$}") } else { format!("{cell:<width$}") };
                 text.push_str(&padded);
             }
             writeln!(f, "{}", text.trim_end())

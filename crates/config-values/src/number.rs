@@ -37,9 +37,12 @@ fn split_sign(text: &str) -> (bool, &str) {
 fn without_separators(digits: &str) -> Option<Cow<'_, str>> {
     let is_valid =
         !digits.starts_with(['_', '+', '-']) && !digits.ends_with('_') && !digits.contains("__");
-    let plain = || match digits.contains('_') {
-        true => Cow::Owned(digits.replace('_', "")),
-        false => Cow::Borrowed(digits),
+    let plain = || {
+        if digits.contains('_') {
+            Cow::Owned(digits.replace('_', ""))
+        } else {
+            Cow::Borrowed(digits)
+        }
     };
     is_valid.then(plain)
 }

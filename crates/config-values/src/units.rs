@@ -90,9 +90,10 @@ fn read_percentage(text: &str) -> Option<Percentage> {
 
 fn read_factor(text: &str) -> Option<Factor> {
     let is_bare = text.bytes().all(|b| b.is_ascii_digit() || b == b'.');
-    let millionths = match is_bare {
-        true => number::parse_float(text)? * 1_000_000.0,
-        false => parse_with_unit(text, PERCENT)?,
+    let millionths = if is_bare {
+        number::parse_float(text)? * 1_000_000.0
+    } else {
+        parse_with_unit(text, PERCENT)?
     };
     ratio(millionths).map(Factor)
 }

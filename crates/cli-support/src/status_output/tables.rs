@@ -100,7 +100,7 @@ const JOB_COLUMNS: [&str; 11] = [
 pub fn job_table(jobs: &[pb::JobStatus]) -> TextTable {
     let mut table = TextTable::new(&JOB_COLUMNS);
     for job in jobs {
-        let idlest = idlest(job).filter(|_| !has_too_few_requests(job));
+        let idlest = if has_too_few_requests(job) { None } else { idlest(job) };
         table.row([
             job_name(job).to_owned(),
             job.version.to_string(),
@@ -129,15 +129,20 @@ pub fn task_table<'a>(jobs: impl IntoIterator<Item = &'a pb::JobStatus>) -> Text
     let has_metrics = tasks.iter().any(|(_, task)| !task.metrics.is_empty());
     let mut heading =
         vec!["TASK", "JOB", "SESSION", "ADDRESS", "PHASE", "CONNECTED", "SLICES", "LOAD", "KEYS%"];
-    heading.extend(has_metrics.then_some("METRICS"));
+    if has_metrics {
+        heading.push("METRICS");
+    }
     let has_responses = tasks.iter().any(|(_, task)| task.failure_share.is_some());
-    heading.extend(has_responses.then_some(["LATENCY", "FAILED%"]).into_iter().flatten());
+    if has_responses {
+        heading.extend(["LATENCY", "FAILED%"]);
+    }
+
     let mut table = TextTable::new(&heading);
     for (job, task) in tasks {
         let Registration { session, info, phase } = registration(task);
         let metrics: Vec<String> =
             metrics(job, task).map(|(name, value)| format!("{name}={value:.1}")).collect();
-        let cells = [
+        let mut cells = vec![
             info.name,
             job_name(job).to_owned(),
             format!("s{session}"),
@@ -148,12 +153,19 @@ pub fn task_table<'a>(jobs: impl IntoIterator<Item = &'a pb::JobStatus>) -> Text
             format!("{:.1}", units(task.load)),
             task.key_share.map_or_else(String::new, |share| format!("{:.1}", share * 100.0)),
         ];
-        let response_cells = [
-            task.latency_seconds.map_or_else(String::new, |it| format!("{:.1}ms", it * 1_000.0)),
-            task.failure_share.map_or_else(String::new, |share| format!("{:.0}", share * 100.0)),
-        ];
-        let cells = cells.into_iter().chain(has_metrics.then(|| metrics.join(",")));
-        table.row(cells.chain(response_cells.into_iter().filter(|_| has_responses)));
+
+        if has_metrics {
+            cells.push(metrics.join(","));
+        }
+        if has_responses {
+            cells.extend([
+                task.latency_seconds
+                    .map_or_else(String::new, |it| format!("{:.1}ms", it * 1_000.0)),
+                task.failure_share
+                    .map_or_else(String::new, |share| format!("{:.0}", share * 100.0)),
+            ]);
+        }
+        table.row(cells);
     }
     table
 }

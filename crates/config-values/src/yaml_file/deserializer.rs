@@ -167,8 +167,11 @@ impl<'a> NodeDeserializer<'a> {
     /// Adds this value's position and field to an error, and shortens the value in its message.
     fn locate(self, problem: FileProblem) -> FileProblem {
         let value = self.node.text().unwrap_or_default();
-        let problem = problem.shorten_value(value);
-        self.field.into_iter().fold(problem, FileProblem::within).at(self.node.at)
+        let mut problem = problem.shorten_value(value);
+        if let Some(field) = self.field {
+            problem = problem.within(field);
+        }
+        problem.at(self.node.at)
     }
 
     /// Warns of a field without a value, unless that is common.
@@ -279,10 +282,11 @@ fn empty_field() -> FileProblem {
 /// Replaces `~` at the start of a path with the user's home folder, as a shell does. If a folder
 /// named `~` has this path, the path stays.
 fn expand_home(text: &str) -> Cow<'_, str> {
-    let home = || std::env::home_dir().filter(|_| !Path::new(text).exists());
-    let Some((rest, home)) = text.strip_prefix("~/").and_then(|rest| Some((rest, home()?))) else {
+    let Some(rest) = text.strip_prefix("~/") else { return Cow::Borrowed(text) };
+    let Some(home) = std::env::home_dir() else { return Cow::Borrowed(text) };
+    if Path::new(text).exists() {
         return Cow::Borrowed(text);
-    };
+    }
     home.join(rest).to_str().map_or(Cow::Borrowed(text), |path| Cow::Owned(path.to_owned()))
 }
 
@@ -365,12 +369,11 @@ impl<'de> Deserializer<'de> for NodeDeserializer<'_> {
     }
 
     fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, FileProblem> {
-        match self.node.is_null() {
-            true => {
-                self.warn_of_absence();
-                visitor.visit_none()
-            }
-            false => visitor.visit_some(self),
+        if self.node.is_null() {
+            self.warn_of_absence();
+            visitor.visit_none()
+        } else {
+            visitor.visit_some(self)
         }
     }
 
@@ -399,12 +402,12 @@ impl<'de> Deserializer<'de> for NodeDeserializer<'_> {
         if self.node.is_empty() {
             self.warn(empty_field());
         }
-        let names = text.split(',').map(str::trim).filter(|_| !self.node.is_null());
+        let names = text.split(',').map(str::trim);
         let nodes = names.map(|name| YamlNode {
             at: self.node.at,
             value: YamlValue::Text { text: name.to_owned(), is_quoted: true },
         });
-        let nodes: Vec<YamlNode> = nodes.collect();
+        let nodes: Vec<YamlNode> = if self.node.is_null() { Vec::new() } else { nodes.collect() };
         visitor.visit_seq(ListAccess(nodes.iter().map(|node| NodeDeserializer { node, ..self })))
     }
 

@@ -80,9 +80,14 @@ impl FileProblem {
         };
         let position = position
             .map_or_else(|| name.to_owned(), |at| format!("{name}:{}:{}", at.line, at.column));
-        let failure = UserError::new(what).at(position);
-        let failure = why.into_iter().fold(failure, UserError::because);
-        try_this.into_iter().fold(failure, UserError::try_this)
+        let mut failure = UserError::new(what).at(position);
+        if let Some(why) = why {
+            failure = failure.because(why);
+        }
+        if let Some(hint) = try_this {
+            failure = failure.try_this(hint);
+        }
+        failure
     }
 
     /// Keeps the name of the enclosing field out of the message.

@@ -68,9 +68,10 @@ pub fn decode_text(bytes: &[u8]) -> Result<String, UserError> {
 fn utf8(bytes: &[u8]) -> Result<String, UserError> {
     let text = std::str::from_utf8(bytes).map_err(|error| {
         let line = bytes[..error.valid_up_to()].iter().filter(|byte| **byte == b'\n').count() + 1;
-        let what = match bytes.contains(&0) {
-            true => "this is not a text file".to_owned(),
-            false => format!("line {line} is not valid UTF-8"),
+        let what = if bytes.contains(&0) {
+            "this is not a text file".to_owned()
+        } else {
+            format!("line {line} is not valid UTF-8")
         };
         UserError::new(what).try_this("name a text file, saved as UTF-8")
     })?;

@@ -40,6 +40,8 @@ const VALUE_BYTES: usize = 32;
 /// The limit on the nesting of a repeated value, which keeps readers within their stack. The parser
 /// has the same limit for values without aliases.
 const DEPTH_MAX: usize = 255;
+/// The parser's anchor id for a value without an anchor.
+const NO_ANCHOR: usize = 0;
 
 impl FilePosition {
     fn of(span: &Span) -> Self {
@@ -136,7 +138,7 @@ impl<'a> TreeBuilder<'a> {
                 (YamlValue::Text { text: text.into_owned(), is_quoted }, anchor)
             }
             Event::UnresolvedAlias(name) => {
-                (YamlValue::Text { text: format!("*{name}"), is_quoted: true }, 0)
+                (YamlValue::Text { text: format!("*{name}"), is_quoted: true }, NO_ANCHOR)
             }
             Event::Alias(anchor) => {
                 let target = self.anchors.get(&anchor).cloned();
@@ -150,7 +152,7 @@ impl<'a> TreeBuilder<'a> {
             _ => return Err(FileProblem::new("a value must stand here").at(at)),
         };
         let node = Rc::new(YamlNode { at, value });
-        if anchor != 0 {
+        if anchor != NO_ANCHOR {
             self.anchors.insert(anchor, Rc::clone(&node));
         }
         Ok(node)
@@ -236,10 +238,13 @@ impl<'a> TreeBuilder<'a> {
                 if self.merged_fields > VALUES_MAX {
                     return Err(too_many_values().at(from.at));
                 }
-                let is_new = |YamlField { name, .. }: &&YamlField| {
-                    name.text().is_some_and(|text| names.insert(text.into(), name.at).is_none())
-                };
-                fields.extend(more.iter().filter(is_new).cloned());
+                for field in more {
+                    if let Some(text) = field.name.text()
+                        && names.insert(text.into(), field.name.at).is_none()
+                    {
+                        fields.push(field.clone());
+                    }
+                }
                 Ok(())
             }
         }
