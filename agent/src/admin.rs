@@ -33,9 +33,10 @@ pub(crate) async fn serve_admin(listener: TcpListener, agent: Arc<AgentContext>)
 }
 
 async fn liveness(State(agent): State<Arc<AgentContext>>) -> (StatusCode, &'static str) {
-    match agent.is_silent.load(Relaxed) {
-        true => (StatusCode::SERVICE_UNAVAILABLE, "the server has answered nothing for a minute\n"),
-        false => (StatusCode::OK, "ok\n"),
+    if agent.is_silent.load(Relaxed) {
+        (StatusCode::SERVICE_UNAVAILABLE, "the server has answered nothing for a minute\n")
+    } else {
+        (StatusCode::OK, "ok\n")
     }
 }
 

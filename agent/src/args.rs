@@ -130,15 +130,18 @@ impl AgentArgs {
         if self.gate.gate.is_some() {
             return self.check_gate();
         }
-        let of_one = [
+        let single_server_options = [
             ("--name", self.name.is_some()),
             ("--advertise", self.advertise.is_some()),
             ("--then-stop", self.then_stop.is_some()),
             ("--finish-answers", self.finish_answers.is_some()),
             ("a command", !self.command.is_empty()),
         ];
-        match of_one.iter().find(|(_, given)| *given && self.servers.server.is_none()) {
-            Some((what, _)) => Err(UserError::new(format!("{what} goes with one server"))
+        match single_server_options
+            .iter()
+            .find(|(_, is_given)| *is_given && self.servers.server.is_none())
+        {
+            Some((option, _)) => Err(UserError::new(format!("{option} goes with one server"))
                 .because("--tasks, --dns, --file and --endpoint-slices can have several servers")
                 .try_this("--for http://127.0.0.1:9000")),
             None => Ok(()),

@@ -93,11 +93,27 @@ impl AgentContext {
                 .revision(&self.info.revision)
                 .grace(self.info.grace.0)
                 .probe(tokio::runtime::Handle::current());
+        for (key, value) in self.labels(entry, has_recovered) {
+            builder = builder.label(key, value);
+        }
+        let slicelet = match &self.gate {
+            Some(gate) => gate.register(builder),
+            None => builder.start().map(Arc::new),
+        };
+        slicelet.map_err(|error| not_registered(entry, &error))
+    }
+
+    /// Returns a task's labels: the user's, and as many of the agent's own as fit.
+    fn labels<'a>(
+        &'a self,
+        entry: &'a ServerEntry,
+        has_recovered: bool,
+    ) -> BTreeMap<&'a str, &'a str> {
         let labels = self.info.label.iter().chain(&entry.labels);
         let mut labels: BTreeMap<&str, &str> = labels.map(|it| (&*it.key, &*it.value)).collect();
         let on_move = self.info.on_move;
         let has_gate = self.gate.is_some();
-        let wanted = [
+        let agent_labels = [
             (CLOSE_ON_MOVE, on_move != SocketsOnMove::Keep),
             (END_STREAMS_ON_MOVE, on_move == SocketsOnMove::CloseAll),
             (RECOVERED, has_recovered),
@@ -107,21 +123,14 @@ impl AgentContext {
         // The last labels are reserved for the task's secret, and for a gate's time to finish its
         // work.
         let max_labels = LABELS_MAX - 1 - usize::from(has_gate);
-        for ((label, value), _) in wanted.into_iter().filter(|(_, is_wanted)| *is_wanted) {
+        for ((label, value), _) in agent_labels.into_iter().filter(|(_, is_wanted)| *is_wanted) {
             if labels.len() < max_labels {
                 labels.insert(label, value);
             } else {
                 warn!(task = %entry.name, label, "Task has too many labels, so it lacks one of the agent's");
             }
         }
-        for (key, value) in labels {
-            builder = builder.label(key, value);
-        }
-        let started = match &self.gate {
-            Some(gate) => gate.register(builder),
-            None => builder.start().map(Arc::new),
-        };
-        started.map_err(|error| not_registered(entry, &error))
+        labels
     }
 
     /// Returns a client for calls to the assigners.

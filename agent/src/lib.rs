@@ -70,18 +70,20 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
     let server = args.servers.server.as_ref().map(|server| server.address.clone());
     let model_server = server.clone().zip(args.finish_answers);
     let is_waiting = model_server.is_some();
-    let port = gate.as_ref().map(|it| it.gate.clone());
+    let gate_to_close = gate.as_ref().map(|it| it.gate.clone());
     let server_end = ServerEnd::default();
+
     // Callers may send requests until they learn of the drain.
     let last_requests = async {
         tokio::time::sleep(LINGER).await;
-        if let Some(gate) = port {
+        if let Some(gate) = gate_to_close {
             gate.close_connections().await;
         }
         if let Some((server, HumanDuration(within))) = model_server {
             server_end.ended.run_until_cancelled(wait_for_responses(&server, within)).await;
         }
     };
+
     let agent = Arc::new(AgentContext {
         job: args.job,
         assigners: args.assigners.unwrap_or_else(default_assigners),
@@ -99,10 +101,14 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
         serving: Mutex::default(),
     });
     if let Some(address) = args.admin {
-        let served = serve_admin(ports::bind(address, "metrics", "--admin")?, Arc::clone(&agent));
+        let admin_server =
+            serve_admin(ports::bind(address, "metrics", "--admin")?, Arc::clone(&agent));
         // It ends with the process.
-        drop(tokio::spawn(served.inspect_err(|error| error!(%error, "Port for metrics failed"))));
+        drop(tokio::spawn(
+            admin_server.inspect_err(|error| error!(%error, "Port for metrics failed")),
+        ));
     }
+
     let then_stop = args.then_stop.map(find_process).transpose()?;
     let (servers, entries) =
         ServerSource::open(args.servers, args.kubernetes, args.name, &agent.health)?;
@@ -111,6 +117,7 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
         ServerSource::EndpointSlices(_) => MIN_INTERVAL,
         _ => args.list_every.0.max(MIN_INTERVAL),
     };
+
     if args.command.is_empty() {
         let stop = shutdown_signal::on_signal()?;
         if let Some(mut hangups) = Hangups::listen()? {
@@ -133,6 +140,7 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
         info!("Agent stopped");
         return Ok(exit_code(&agent, ExitCode::SUCCESS));
     }
+
     let server = server.expect("a command goes with one server");
     let signals = signals()?;
     let chosen = gate.as_ref().and_then(|gate| gate.chosen.as_ref());
@@ -149,15 +157,16 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
         descriptors::raise();
         gate.run(listener, tree, agent.server_end.ended.clone()).await
     };
+
     let stop = agent.server_end.ended.child_token();
-    let registered =
+    let registration =
         register_all(Arc::clone(&agent), servers, entries, every, stop.clone()).map_ok(drop);
     let stop_within = args.stop_within.0;
     let finish_answers = args.finish_answers.map_or(Duration::ZERO, |within| within.0);
     let supervisor =
         Supervisor { agent: &agent, child, server, signals, stop, stop_within, finish_answers };
     let code = tokio::select! {
-        ran = supervisor.run(registered, last_requests) => ran?,
+        result = supervisor.run(registration, last_requests) => result?,
         failure = gate => return Err(failure),
     };
     Ok(exit_code(&agent, code))

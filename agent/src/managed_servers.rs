@@ -39,7 +39,8 @@ pub(crate) async fn register_all(
         () = stop.cancelled() => return Ok(TasksAtEnd::Drained),
         open = wait_for_job(&agent) => open?,
     }
-    let (failures, mut failed) = mpsc::channel(1);
+
+    let (failures, mut failure_receiver) = mpsc::channel(1);
     let mut managed = ManagedServers {
         agent,
         is_list_complete: !matches!(list, ServerSource::Dns(_)),
@@ -49,6 +50,7 @@ pub(crate) async fn register_all(
         last_error: None,
     };
     managed.reconcile(entries);
+
     let mut tick = interval(every);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let failure = loop {
@@ -58,10 +60,11 @@ pub(crate) async fn register_all(
         };
         tokio::select! {
             () = stop.cancelled() => break None,
-            failure = failed.recv() => break failure,
+            failure = failure_receiver.recv() => break failure,
             read = read => managed.update(read),
         }
     };
+
     if failure.is_none() && matches!(list, ServerSource::EndpointSlices(_)) {
         return Ok(TasksAtEnd::Registered);
     }
@@ -149,11 +152,11 @@ impl ManagedServers {
     /// Applies a list that was read again. If one entry is invalid, all servers stay as they are,
     /// so a typo in a file takes no task down.
     fn update(&mut self, read: Result<Option<Vec<ServerEntry>>, String>) {
-        let checked = read.and_then(|entries| {
+        let valid_list = read.and_then(|entries| {
             self.agent.check(entries.iter().flatten()).map_err(|failure| failure.line())?;
             Ok(entries)
         });
-        match checked {
+        match valid_list {
             Ok(None) => {}
             Ok(Some(entries)) => {
                 self.last_error = None;
@@ -182,6 +185,7 @@ impl ManagedServers {
             }
         }
         self.agent.listed.store(listed.len(), Ordering::Relaxed);
+
         let gone =
             self.servers.extract_if(.., |name, server| listed.get(name) != Some(&server.entry));
         let mut gone: BTreeMap<TaskName, ManagedServer> = gone.collect();
@@ -189,6 +193,7 @@ impl ManagedServers {
             debug!(%task, is_replaced = listed.contains_key(task), "Server leaves the list");
             server.stop.cancel();
         }
+
         for (name, entry) in listed {
             if !self.servers.contains_key(&name) {
                 debug!(task = %name, "Server joins the list");
@@ -204,13 +209,13 @@ impl ManagedServers {
     fn start(&self, entry: ServerEntry, predecessor: Option<JoinHandle<()>>) -> ManagedServer {
         let stop = CancellationToken::new();
         let failures = self.failures.clone();
-        let registered = keep_registered(Arc::clone(&self.agent), entry.clone(), stop.clone());
+        let registration = keep_registered(Arc::clone(&self.agent), entry.clone(), stop.clone());
         let handle = tokio::spawn(async move {
             if let Some(predecessor) = predecessor {
                 // Whether the old task ended or panicked, its name is free.
                 drop(predecessor.await);
             }
-            if let Err(failure) = registered.await {
+            if let Err(failure) = registration.await {
                 // The first failure ends the agent, so a second one can be dropped.
                 drop(failures.try_send(failure));
             }

@@ -43,7 +43,7 @@ pub(crate) async fn keep_registered(
     let mut tick = interval(registrar.agent.health.every);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        let checked = async {
+        let next_check = async {
             tick.tick().await;
             let began = Instant::now();
             registrar.check(began).await.map(|outcome| (began, outcome))
@@ -51,27 +51,13 @@ pub(crate) async fn keep_registered(
         tokio::select! {
             biased;
             () = stop.cancelled() => break,
-            checked = checked => {
-                let (began, outcome) = checked?;
+            result = next_check => {
+                let (began, outcome) = result?;
                 registrar.handle_check(began, outcome).await?;
             }
         }
     }
-    // A restart would only cut the stop short.
-    registrar.agent.is_silent.store(false, Ordering::Relaxed);
-    if let Some(gate) = &registrar.agent.gate {
-        gate.begin_stop();
-        if registrar.agent.server_end.ended.is_cancelled() {
-            gate.note_server_end();
-        } else if registrar.slicelet.is_none() {
-            // In an affinity job, answers go on after an unhealthy server has left.
-            gate.release_rest(Instant::now() + registrar.agent.info.grace.0.min(GRACE.0)).await;
-        }
-    }
-    match registrar.agent.server_end.is_crash() {
-        true => registrar.report_crash().await,
-        false => registrar.drain(DrainCause::Stopped).await,
-    }
+    registrar.leave().await;
     Ok(())
 }
 
@@ -168,23 +154,29 @@ impl Registrar {
     ) -> Result<(), UserError> {
         let task = self.entry.name.clone();
         let address = self.entry.address.clone();
-        let healthy = self.health.record(outcome.is_ok());
-        self.agent.gate.iter().for_each(|gate| gate.note_check(began, outcome.is_ok(), !healthy));
+        let is_healthy = self.health.record(outcome.is_ok());
+        if let Some(gate) = &self.agent.gate {
+            gate.note_check(began, outcome.is_ok(), !is_healthy);
+        }
         if let Err(why) = &outcome {
             self.log_failure(why);
         }
+
         let has_recovered = self.was_healthy;
-        self.was_healthy |= healthy;
-        let last = if outcome.is_ok() { LastCheck::Passed } else { LastCheck::Failed };
-        self.agent.serving().entry(task.clone()).and_modify(|task| task.check = last);
-        if healthy && self.slicelet.is_none() {
-            self.agent.gate.iter().try_for_each(Gate::check_exposure)?;
-            let started = self.slicelet.insert(self.agent.start(&self.entry, has_recovered)?);
-            let slicelet = Arc::downgrade(started);
-            self.agent.serving().insert(task.clone(), ServingTask { check: last, slicelet });
+        self.was_healthy |= is_healthy;
+        let last_check = if outcome.is_ok() { LastCheck::Passed } else { LastCheck::Failed };
+        self.agent.serving().entry(task.clone()).and_modify(|task| task.check = last_check);
+        if is_healthy && self.slicelet.is_none() {
+            if let Some(gate) = &self.agent.gate {
+                gate.check_exposure()?;
+            }
+            let new_slicelet = self.slicelet.insert(self.agent.start(&self.entry, has_recovered)?);
+            let slicelet = Arc::downgrade(new_slicelet);
+            self.agent.serving().insert(task.clone(), ServingTask { check: last_check, slicelet });
             info!(%task, %address, "Server is healthy; registering it");
         }
-        let health = match (healthy, last) {
+
+        let health = match (is_healthy, last_check) {
             (true, LastCheck::Passed) => Health::Passing,
             (false, LastCheck::Failed) => Health::Unhealthy,
             _ => Health::Doubtful,
@@ -266,6 +258,26 @@ impl Registrar {
             }
         }
         Ok(())
+    }
+
+    /// Ends the registration for good: drains the task, or reports the crash of its server.
+    async fn leave(&mut self) {
+        // A restart would only cut the stop short.
+        self.agent.is_silent.store(false, Ordering::Relaxed);
+        if let Some(gate) = &self.agent.gate {
+            gate.begin_stop();
+            if self.agent.server_end.ended.is_cancelled() {
+                gate.note_server_end();
+            } else if self.slicelet.is_none() {
+                // In an affinity job, answers go on after an unhealthy server has left.
+                gate.release_rest(Instant::now() + self.agent.info.grace.0.min(GRACE.0)).await;
+            }
+        }
+        if self.agent.server_end.is_crash() {
+            self.report_crash().await;
+        } else {
+            self.drain(DrainCause::Stopped).await;
+        }
     }
 
     async fn report_crash(&mut self) {

@@ -68,9 +68,10 @@ impl FromStr for ServerEntry {
 /// Splits a word into its labels. Commas may separate labels, as on the command line. A comma
 /// inside a value is part of the value.
 fn labels_of(word: &str) -> Vec<&str> {
-    match word.split(',').all(|label| label.contains('=')) {
-        true => word.split(',').collect(),
-        false => vec![word],
+    if word.split(',').all(|label| label.contains('=')) {
+        word.split(',').collect()
+    } else {
+        vec![word]
     }
 }
 

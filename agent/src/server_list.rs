@@ -106,14 +106,17 @@ pub(crate) fn default_name(address: &Address) -> Result<TaskName, UserError> {
 
 /// Checks that no two tasks share a name or an address. The assigner would refuse that.
 fn check_distinct(entries: &[ServerEntry]) -> Result<(), String> {
-    let mut taken = BTreeMap::new();
-    entries.iter().try_for_each(|entry| take_names(&mut taken, entry))
+    let mut used_names = BTreeMap::new();
+    entries.iter().try_for_each(|entry| take_names(&mut used_names, entry))
 }
 
 /// Adds a task to the names and addresses in use, each with its task.
-fn take_names(taken: &mut BTreeMap<String, String>, entry: &ServerEntry) -> Result<(), String> {
+fn take_names(
+    used_names: &mut BTreeMap<String, String>,
+    entry: &ServerEntry,
+) -> Result<(), String> {
     for (what, text) in [("name", entry.name.as_str()), ("address", entry.address.as_str())] {
-        if let Some(other) = taken.insert(text.to_owned(), entry.to_string()) {
+        if let Some(other) = used_names.insert(text.to_owned(), entry.to_string()) {
             return Err(format!("{entry} has the {what} of {other}"));
         }
     }
@@ -124,7 +127,7 @@ fn take_names(taken: &mut BTreeMap<String, String>, entry: &ServerEntry) -> Resu
 /// after `#`.
 fn parse_file(text: &str, name: &str) -> Result<Vec<ServerEntry>, UserError> {
     let mut entries = Vec::new();
-    let mut taken = BTreeMap::new();
+    let mut used_names = BTreeMap::new();
     for (index, line) in text.lines().flat_map(|line| line.split('\r')).enumerate() {
         let line = line.split_once('#').map_or(line, |(before, _)| before).trim();
         if line.is_empty() {
@@ -136,7 +139,7 @@ fn parse_file(text: &str, name: &str) -> Result<Vec<ServerEntry>, UserError> {
             )
         };
         let entry = line.parse().map_err(bad)?;
-        take_names(&mut taken, &entry).map_err(bad)?;
+        take_names(&mut used_names, &entry).map_err(bad)?;
         entries.push(entry);
     }
     if entries.is_empty() {
@@ -177,8 +180,8 @@ impl ServerSource {
             return Ok((Self::Fixed, entries));
         }
         if let Some(path) = servers.file {
-            let (watched, entries) = ServerFile::open(&path)?;
-            return Ok((Self::File(watched), entries));
+            let (server_file, entries) = ServerFile::open(&path)?;
+            return Ok((Self::File(server_file), entries));
         }
         if let Some(service) = servers.endpoint_slices {
             let pods = ServicePods::new(service, kubernetes, api_server()?);
@@ -194,8 +197,8 @@ impl ServerSource {
     pub(crate) async fn poll(&mut self) -> Result<Option<Vec<ServerEntry>>, String> {
         match self {
             Self::Fixed => std::future::pending().await,
-            Self::File(watched) => watched.poll().map_err(|failure| failure.line()),
-            Self::Dns(resolved) => resolved.poll().await.map(Some),
+            Self::File(server_file) => server_file.poll().map_err(|failure| failure.line()),
+            Self::Dns(dns_servers) => dns_servers.poll().await.map(Some),
             Self::EndpointSlices(pods) => Ok(Some(pods.poll().await)),
         }
     }
@@ -222,10 +225,10 @@ impl ServerFile {
     /// Reads the file again. Returns the list if the text is the same as at the last read.
     fn poll(&mut self) -> Result<Option<Vec<ServerEntry>>, UserError> {
         let text = yaml_file::read_text(&self.path)?;
-        let same = text == self.last;
+        let is_unchanged = text == self.last;
         self.last.clone_from(&text);
         let entries = parse_file(&text, &self.path.display().to_string())?;
-        Ok(same.then_some(entries))
+        Ok(is_unchanged.then_some(entries))
     }
 }
 
@@ -347,45 +350,48 @@ mod tests {
         let path = dir.path().join("tasks.txt");
         let write = |text: &str| std::fs::write(&path, text).unwrap();
         write("a=c:1\n");
-        let (mut watched, first) = ServerFile::open(&path).unwrap();
+        let (mut server_file, first) = ServerFile::open(&path).unwrap();
         assert_eq!(first.len(), 1);
         write("a=c:1\nb=c:2");
-        assert_eq!(watched.poll().unwrap(), None, "it may be half written");
+        assert_eq!(server_file.poll().unwrap(), None, "it may be half written");
         write("a=c:1\nb=c:22\n");
-        assert_eq!(watched.poll().unwrap(), None);
-        let entries = watched.poll().unwrap().unwrap();
+        assert_eq!(server_file.poll().unwrap(), None);
+        let entries = server_file.poll().unwrap().unwrap();
         assert_eq!(entries[1].address.as_str(), "c:22");
         for text in ["", "a=c:1\nb"] {
             write(text);
-            assert!(watched.poll().is_err() && watched.poll().is_err(), "{text:?} changes nothing");
+            assert!(
+                server_file.poll().is_err() && server_file.poll().is_err(),
+                "{text:?} changes nothing"
+            );
         }
         std::fs::remove_file(&path).unwrap();
-        assert!(watched.poll().is_err());
+        assert!(server_file.poll().is_err());
     }
 
-    fn resolved(name: &str) -> DnsServers {
+    fn dns_servers(name: &str) -> DnsServers {
         let choice = FamilyChooser::new(HealthCheck::Connect, Duration::from_secs(5));
         DnsServers { name: name.parse().unwrap(), known: BTreeMap::new(), choice }
     }
 
     #[test]
     fn an_address_is_listed_until_it_was_missing_three_times() {
-        let mut resolved = resolved("kv:9000");
+        let mut dns_servers = dns_servers("kv:9000");
         let [a, b] = ["10.0.0.1:9000", "10.0.0.2:9000"].map(|text| text.parse().unwrap());
-        assert_eq!(resolved.update(&[a, b, a]), [a, b]);
-        assert_eq!(resolved.update(&[b]), [a, b]);
-        assert_eq!(resolved.update(&[b]), [a, b]);
-        assert_eq!(resolved.update(&[a, b]), [a, b], "it is back");
-        assert_eq!((resolved.update(&[b]), resolved.update(&[b])).1, [a, b]);
-        assert_eq!(resolved.update(&[b]), [b]);
+        assert_eq!(dns_servers.update(&[a, b, a]), [a, b]);
+        assert_eq!(dns_servers.update(&[b]), [a, b]);
+        assert_eq!(dns_servers.update(&[b]), [a, b]);
+        assert_eq!(dns_servers.update(&[a, b]), [a, b], "it is back");
+        assert_eq!((dns_servers.update(&[b]), dns_servers.update(&[b])).1, [a, b]);
+        assert_eq!(dns_servers.update(&[b]), [b]);
     }
 
     #[tokio::test]
     async fn a_name_that_does_not_resolve_changes_nothing() {
         // A part of a name has at most 63 bytes, so the resolver asks nobody.
-        let nobody = resolved(&format!("{}:9000", "x".repeat(64))).poll().await.unwrap_err();
+        let nobody = dns_servers(&format!("{}:9000", "x".repeat(64))).poll().await.unwrap_err();
         assert!(nobody.starts_with("cannot resolve x"), "{nobody}");
-        let mut local = resolved("localhost:9000");
+        let mut local = dns_servers("localhost:9000");
         let names = local.poll().await.unwrap();
         assert_eq!(names.len(), 1, "{names:?}");
     }

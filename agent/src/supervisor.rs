@@ -30,17 +30,17 @@ pub(crate) struct Supervisor<'a> {
 }
 
 impl Supervisor<'_> {
-    /// Runs until the server has no process left, and returns its exit code. `registered` ends when
-    /// the task has left, and `last_requests` follows it.
+    /// Runs until the server has no process left, and returns its exit code. `registration` ends
+    /// when the task has left, and `last_requests` follows it.
     ///
     /// The second signal cuts the drain short. If the server has ended, the first one does not: it
     /// may have gone to the whole control group and ended the server too.
     pub(crate) async fn run(
         mut self,
-        registered: impl Future<Output = Result<(), UserError>>,
+        registration: impl Future<Output = Result<(), UserError>>,
         last_requests: impl Future<Output = ()>,
     ) -> Result<ExitCode, UserError> {
-        let mut registered = pin!(registered);
+        let mut registration = pin!(registration);
         let mut last_requests = pin!(last_requests);
         let mut has_stop_signal = false;
         let mut drained_at = None;
@@ -48,7 +48,7 @@ impl Supervisor<'_> {
         let finish_time = loop {
             let has_ended = self.agent.server_end.status().is_some();
             tokio::select! {
-                result = &mut registered, if drained_at.is_none() => {
+                result = &mut registration, if drained_at.is_none() => {
                     outcome = outcome.and(result);
                     // A gate outlasts its server. Its own end would break the retries of callers.
                     if outcome.is_err() || (has_ended && self.agent.gate.is_none()) {
@@ -57,8 +57,10 @@ impl Supervisor<'_> {
                     drained_at = Some(Instant::now());
                 }
                 () = &mut last_requests, if drained_at.is_some() => {
-                    let waited = drained_at.filter(|_| !has_ended).map(|at| at.elapsed());
-                    break self.finish_answers.saturating_sub(waited.unwrap_or(Duration::MAX));
+                    break match drained_at {
+                        Some(at) if !has_ended => self.finish_answers.saturating_sub(at.elapsed()),
+                        _ => Duration::ZERO,
+                    };
                 }
                 status = self.child.ended(), if !has_ended => {
                     outcome = self.handle_end(status).await;

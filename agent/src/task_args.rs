@@ -95,10 +95,8 @@ impl HealthArgs {
     /// Returns the schedule. A gRPC server answers its own health check, if the user names no
     /// other.
     pub(crate) fn schedule(&self, is_grpc: bool) -> HealthCheckSchedule {
-        let default_check = match is_grpc {
-            true => HealthCheck::Grpc(String::new()),
-            false => HealthCheck::Connect,
-        };
+        let default_check =
+            if is_grpc { HealthCheck::Grpc(String::new()) } else { HealthCheck::Connect };
         let check =
             self.health.clone().unwrap_or(default_check).with_host(self.host_header.clone());
         let within = if check == HealthCheck::Connect { CONNECT_TIMEOUT } else { RESPONSE_TIMEOUT };

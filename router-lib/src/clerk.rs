@@ -263,7 +263,9 @@ impl Clerk {
     pub fn open_socket(&self, key: SliceKey, task: Arc<Task>, closes_on_move: bool) -> OpenSocket {
         let offered = self.inner.offered.clone();
         self.inner.sockets.open(key, Some(task), closes_on_move, move |rest| {
-            offered.iter().for_each(|offered| offered.offer(key, rest));
+            if let Some(offered) = &offered {
+                offered.offer(key, rest);
+            }
         })
     }
 
@@ -375,6 +377,7 @@ impl ClerkInner {
         let (contacts, leaderless) = watch::channel(None);
         let clock = TokioClock::start();
         let sockets = SocketTable::default();
+
         let publisher = ClerkPublisher {
             sockets: sockets.clone(),
             snapshot: Arc::clone(&snapshot),
@@ -386,6 +389,7 @@ impl ClerkInner {
             leaderless: contacts,
             clock,
         };
+
         let inner = Self {
             job,
             snapshot,

@@ -147,7 +147,7 @@ pub(crate) async fn save_newest<T: CacheContent>(
     stop: CancellationToken,
 ) {
     let Some(path) = path else { return };
-    let mut failing = false;
+    let mut is_failing = false;
     loop {
         let keeps_running = tokio::select! {
             () = stop.cancelled() => false,
@@ -161,7 +161,9 @@ pub(crate) async fn save_newest<T: CacheContent>(
             let to = path.clone();
             let result = tokio::task::spawn_blocking(move || save(&to, &*newest)).await;
             let result = result.unwrap_or_else(|panic| Err(io::Error::other(panic)));
-            if let (Err(error), false) = (&result, failing) {
+            if let Err(error) = &result
+                && !is_failing
+            {
                 let what = T::NAME;
                 let file = path.display();
                 let without = T::WITHOUT;
@@ -169,7 +171,7 @@ pub(crate) async fn save_newest<T: CacheContent>(
                     "the {what} cannot be cached in {file}, so a start without assigners {without}: {error}"
                 ));
             }
-            failing = result.is_err();
+            is_failing = result.is_err();
         }
         if !keeps_running {
             return;

@@ -155,11 +155,12 @@ impl Guard {
     ) -> Result<Self, NotOwner> {
         let (_, assigned) = view.assignment().get(key);
         let own = view.session.and_then(|session| assigned.replicas.of(session));
-        let Some(own) = own.filter(|_| view.holds(key)) else {
-            if view.lacks_lease_for(key) {
+        let own = match own {
+            Some(own) if view.holds(key) => own,
+            _ if view.lacks_lease_for(key) => {
                 return Err(NotOwner::NoLease { generation: view.assignment().generation });
             }
-            return Err(owned_elsewhere(view, key));
+            _ => return Err(owned_elsewhere(view, key)),
         };
         view.count(view.index_of(key), key, thousandths);
         let session = own.session;
@@ -221,7 +222,7 @@ impl Guard {
     pub fn is_leaving(&self) -> bool {
         !self.still_owned()
             || self.is_released()
-            || self.owned.demand(self.key) >= Some(Demand::End)
+            || self.owned.demand(self.key).is_some_and(|demand| demand >= Demand::End)
     }
 
     fn is_released(&self) -> bool {

@@ -61,7 +61,7 @@ struct SketchLane {
     samples: u32,
 }
 
-/// The same samples by key, and by the first key of their group.
+/// Counts each sample twice: by its key, and by the first key of its group.
 struct Sketches {
     keys: Sketch,
     groups: Sketch,
@@ -190,7 +190,7 @@ impl HotKeySample {
         self.counts().into_iter().map(rate).collect()
     }
 
-    /// Returns the same with counts in place of rates.
+    /// Returns the heaviest keys and groups, sorted. Their loads are counts, not rates.
     fn counts(&self) -> Vec<HotKey> {
         let count = |heavy: HeavyKey| Load::from_milli(heavy.at_least());
         let keys = self.reportable().into_iter().map(|it| HotKey::new(it.key, count(it)));

@@ -23,7 +23,6 @@ use tokio::sync::Notify;
 
 use crate::answer_log::AnswerLog;
 use crate::owned_slices::current_view::CurrentView;
-use crate::owned_slices::holdings::Holdings;
 use crate::owned_slices::key_work::{KeyWork, WorkLedger};
 use crate::owned_slices::lease_end::LeaseEnd;
 use crate::owned_slices::misrouting::Misrouting;
@@ -150,6 +149,7 @@ impl OwnedSlices {
         let staged = lock(&self.pending).settle_arrived(new.assignment().generation, &new.held());
         let change = slice_changes(&old, &new);
         drop(old);
+
         // A slice may come back while others fetch its last changes.
         let is_returning = !intersection(&lock(&self.lost), &change.added).is_empty();
         if is_returning || !(change.removed.is_empty() && change.regained.is_empty()) {
@@ -158,10 +158,13 @@ impl OwnedSlices {
             self.publish(&remaining);
             transfer(TransferStep::Export(&remaining));
         }
+
         // A slice that was lost and came back in between is first removed, then added.
         self.announce_removed(&change.regained);
         self.release_returning(&change.added);
-        staged.into_iter().for_each(|staged| transfer(TransferStep::Settle(staged)));
+        for action in staged {
+            transfer(TransferStep::Settle(action));
+        }
         self.announce_added(&change.added);
         self.publish(&new);
         transfer(TransferStep::Export(&new));
@@ -256,7 +259,9 @@ impl OwnedSlices {
     pub(crate) fn announce_changes(&self, transfer: impl Fn(TransferStep<'_>)) {
         while let Some(Announcement { removed, staged, added }) = self.take_announcement() {
             self.announce_removed(&removed);
-            staged.into_iter().for_each(|staged| transfer(TransferStep::Settle(staged)));
+            for action in staged {
+                transfer(TransferStep::Settle(action));
+            }
             self.announce_added(&union(added.iter().map(|held| held.slice)));
             let mut pending = lock(&self.pending);
             pending.make_ready(&added);
@@ -283,7 +288,9 @@ impl OwnedSlices {
             lease_end.end();
         }
         // A guard that outlives the session must not become valid in the next one.
-        self.view().holdings().into_iter().for_each(Holdings::revoke);
+        if let Some(holdings) = self.view().holdings() {
+            holdings.revoke();
+        }
         self.replace_holdings(None, assignment, Vec::new(), after);
     }
 

@@ -125,12 +125,12 @@ impl PortGuard {
         &self,
         headers: &HeaderMap,
         extensions: &Extensions,
-        is_secured: bool,
+        is_tls: bool,
     ) -> Result<Admitted, Status> {
         let access = self.access.load();
         let authorization = headers.get(AUTHORIZATION).map(HeaderValue::as_bytes);
         let caller = match &access.callers {
-            None if !is_secured => None,
+            None if !is_tls => None,
             None => {
                 self.token.check(authorization)?;
                 None

@@ -135,6 +135,11 @@ impl TaskHealthTable {
         }
     }
 
+    /// Lets the next call of `judge` run, however recent the last one was.
+    fn make_judgement_due(&self) {
+        self.judge_at.store(0, Relaxed);
+    }
+
     /// Compares all tasks after a failure, and ejects outliers.
     fn judge(&self) {
         let now = self.clock.now();
@@ -216,11 +221,11 @@ impl TaskHealth {
                 self.failed.fetch_add(1, Relaxed);
                 let consecutive_failures =
                     self.consecutive_failures.fetch_add(1, Relaxed).saturating_add(1);
-                let Some(all) = self.table.upgrade() else { return };
+                let Some(table) = self.table.upgrade() else { return };
                 if consecutive_failures == CONSECUTIVE_FAILURES {
-                    all.judge_at.store(0, Relaxed);
+                    table.make_judgement_due();
                 }
-                all.judge();
+                table.judge();
             }
         }
     }

@@ -176,8 +176,8 @@ impl<'a> Attempts<'a> {
         self.policy.next(AttemptFailure::Broken { task, is_idempotent }, self.routed_by).is_some()
     }
 
-    /// Does the same for a task that was declared lost. It had accepted the request, so the timeout
-    /// starts anew.
+    /// Records that the task was declared lost, and returns false if no retry is allowed. The task
+    /// had accepted the request, so the timeout starts anew.
     pub(crate) fn lost(&mut self, is_idempotent: bool) -> bool {
         let Some(task) = self.last_task else { return is_idempotent };
         let timeout = self.deadline - self.began;
@@ -213,10 +213,11 @@ impl<'a> Attempts<'a> {
 
     /// Finds the task for a retry, and waits until the retry can succeed.
     async fn after(&mut self, refusal: Refusal) -> Result<Target<SnapshotGuard>, AttemptsError> {
-        let failed = self.last_task.filter(|_| refusal == Refusal::Unreached);
+        let failed_task = if refusal == Refusal::Unreached { self.last_task } else { None };
         let has_time = Instant::now() < self.deadline;
         if has_time
-            && let Some(second) = failed.and_then(|task| self.clerk.second_choice(self.key, task))
+            && let Some(second) =
+                failed_task.and_then(|task| self.clerk.second_choice(self.key, task))
             && self.policy.may_use_second_choice(second.replicas().len())
         {
             return Ok(second);
@@ -228,7 +229,7 @@ impl<'a> Attempts<'a> {
             return Err(AttemptsError::TimedOut { key: self.key, waited, last: refusal });
         }
         let owner = self.clerk.route_to_holder(self.key)?;
-        Ok(if failed == Some(owner.session()) { owner.or_other_replica() } else { owner })
+        Ok(if failed_task == Some(owner.session()) { owner.or_other_replica() } else { owner })
     }
 
     /// Waits until a retry can succeed. Returns false after the caller's timeout.

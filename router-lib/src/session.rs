@@ -163,7 +163,9 @@ impl Session {
     }
 
     fn finish_work(&mut self) {
-        self.finisher.tick(&self.protocol).into_iter().for_each(|event| self.handle(event));
+        for event in self.finisher.tick(&self.protocol) {
+            self.handle(event);
+        }
     }
 
     fn drain(&mut self) {
@@ -250,7 +252,9 @@ impl Session {
         self.protocol.set_hung(self.probe.as_ref().is_some_and(|probe| probe.is_hung(timeout)));
         let mut actions = Vec::new();
         call(&mut self.protocol, self.config.clock.now(), &mut actions);
-        actions.into_iter().for_each(|action| self.perform(action));
+        for action in actions {
+            self.perform(action);
+        }
         if self.ownership.take_failed_extension() {
             self.handle(SessionEvent::LeaseFoundExpired);
         }
@@ -266,7 +270,11 @@ impl Session {
             }
             SessionAction::Send(message) => self.link.send(message),
             SessionAction::Close(stream) => self.link.close(stream),
-            SessionAction::ProbeApplication => self.probe.iter_mut().for_each(RuntimeProbe::send),
+            SessionAction::ProbeApplication => {
+                if let Some(probe) = &mut self.probe {
+                    probe.send();
+                }
+            }
             SessionAction::Attached(assigner, settings) => self.attached(assigner, &settings),
             SessionAction::SettingsChanged(settings) => {
                 self.reports.set_interval(settings.report_every, Instant::now());
@@ -280,8 +288,9 @@ impl Session {
                 self.config.control.serves_for_predecessor.store(true, Ordering::Relaxed);
             }
             SessionAction::WatchOthers => {
-                self.fallback =
-                    self.fallback.take().or_else(|| FallbackWatch::begin(&self.config, known));
+                if self.fallback.is_none() {
+                    self.fallback = FallbackWatch::begin(&self.config, known);
+                }
             }
             SessionAction::BeginLease(session) => {
                 self.ownership.begin_lease(session, self.config.clock.clone(), known);

@@ -183,7 +183,7 @@ impl Slicelet {
         self.claim_thousandths(key_hash, ONE_UNIT)
     }
 
-    /// Does the same for a slice key and another cost than one unit.
+    /// Like [`Slicelet::claim`], for a slice key and another cost than one unit.
     pub fn claim_at(&self, key: SliceKey, cost: f64) -> Result<Claim, CostError> {
         Ok(self.claim_thousandths(key, thousandths(cost)?))
     }
@@ -210,7 +210,7 @@ impl Slicelet {
         self.claim_spilled_thousandths(SliceKey::of(key), ONE_UNIT)
     }
 
-    /// Does the same for a slice key and another cost than one unit.
+    /// Like [`Slicelet::claim_spilled`], for a slice key and another cost than one unit.
     pub fn claim_spilled_at(&self, key: SliceKey, cost: f64) -> Result<Claim, CostError> {
         Ok(self.claim_spilled_thousandths(key, thousandths(cost)?))
     }
@@ -227,7 +227,7 @@ impl Slicelet {
         self.claim_thousandths(key, thousandths)
     }
 
-    /// These are two more atomics, so only jobs with spill count here.
+    /// Adds a request to the totals. That costs two atomic writes, so only jobs with spill do it.
     fn add_to_totals(&self, view: &OwnershipView, thousandths: u64) {
         if view.lets_spill() {
             self.totals.add(thousandths);
@@ -317,7 +317,7 @@ impl Slicelet {
         }
     }
 
-    /// Does the same if the text must be looked up first.
+    /// Records the text of a slice key. Calls `text` only for the requests that are sampled.
     pub(crate) fn name_by(&self, key: SliceKey, text: impl FnOnce() -> Option<Vec<u8>>) {
         if key_texts::is_due()
             && let Some(text) = text()

@@ -79,9 +79,10 @@ impl OpenSocket {
 impl Drop for OpenSocket {
     fn drop(&mut self) {
         let entry = lock(&self.table.0).open.remove(&self.id);
-        let rest = match self.state.opened.elapsed() < WARM_UP {
-            true => ONE_UNIT + self.state.early_traffic.load(Ordering::Relaxed),
-            false => entry.map_or(0, |mut entry| entry.take_load(Instant::now())),
+        let rest = if self.state.opened.elapsed() < WARM_UP {
+            ONE_UNIT + self.state.early_traffic.load(Ordering::Relaxed)
+        } else {
+            entry.map_or(0, |mut entry| entry.take_load(Instant::now()))
         };
         (self.count_rest)(rest);
     }
@@ -188,8 +189,10 @@ impl SocketTable {
 
 impl SocketState {
     fn check(&self, assignment: &Assignment) {
-        let task = self.task.as_ref().filter(|_| self.closes_on_move);
-        if task.is_some_and(|task| has_moved(assignment, self.key, task)) {
+        if self.closes_on_move
+            && let Some(task) = &self.task
+            && has_moved(assignment, self.key, task)
+        {
             self.has_moved.store(true, Ordering::Release);
             self.moved.notify_waiters();
         }

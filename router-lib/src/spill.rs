@@ -68,7 +68,7 @@ impl FromStr for Utilisation {
             for field in text.split(',') {
                 match field.trim().split_once('=')? {
                     ("requests", number) => requests = Some(parse_digits(number)?),
-                    ("units", number) => thousandths = Some(fixed(number)?),
+                    ("units", number) => thousandths = Some(parse_thousandths(number)?),
                     // A field of a later version.
                     _ => {}
                 }
@@ -79,7 +79,7 @@ impl FromStr for Utilisation {
     }
 }
 
-fn fixed(text: &str) -> Option<u64> {
+fn parse_thousandths(text: &str) -> Option<u64> {
     let (units, fraction) = text.split_once('.').unwrap_or((text, "0"));
     if !(1..=3).contains(&fraction.len()) {
         return None;
@@ -105,12 +105,20 @@ pub(crate) struct CallerSpill {
     generation: Generation,
     clock: TokioClock,
     lane: u16,
+    /// The number and the total cost of recent requests, for their mean cost.
     requests: u64,
     thousandths: u64,
     /// The last load of each task.
-    last_loads: Vec<(SessionId, Utilisation)>,
+    last_loads: Vec<TaskLoad>,
     /// The task whose requests under way were read last, in turn.
     polled: u32,
+}
+
+/// The load in a task's last response. It is zero before the first one.
+#[derive(Debug)]
+struct TaskLoad {
+    session: SessionId,
+    utilisation: Utilisation,
 }
 
 impl CallerSpill {
@@ -147,20 +155,23 @@ impl CallerSpill {
         if spill.generation != snapshot.assignment().generation {
             spill.follow(snapshot);
         }
+
         let holders = snapshot.holders(key)?;
         spill.read_in_flight(snapshot, holders);
         let now = spill.clock.now();
         let must_stay =
             holders.iter().any(|task_index| is_exempt(&snapshot.tasks[*task_index as usize], key));
-        let mut choice = match must_stay {
-            true => spill.router.choose_holder(now, holders),
-            false => spill.router.choose(now, key, holders, 1),
+        let mut choice = if must_stay {
+            spill.router.choose_holder(now, holders)
+        } else {
+            spill.router.choose(now, key, holders, 1)
         };
         // A failing task is avoided even below the load cap.
         if snapshot.is_avoided(choice.seat) {
             let turn = || (choice.seat + 1).wrapping_mul(TURN_STEP);
             choice = SpillChoice { seat: snapshot.find(key, turn)?, spilled: false, ..choice };
         }
+
         let session = snapshot.tasks[choice.seat as usize].session;
         if choice.spilled {
             debug!(job = %snapshot.assignment().job, %key, %session, "Request spills, because its owner is above the cap");
@@ -184,7 +195,7 @@ impl CallerSpill {
 
     /// Records the load in a response.
     pub(crate) fn record(&mut self, sent: SendReceipt, utilisation: Utilisation) {
-        let position = self.last_loads.binary_search_by_key(&sent.session, |(session, _)| *session);
+        let position = self.last_loads.binary_search_by_key(&sent.session, |load| load.session);
         // The task has left.
         let Ok(task_index) = position else { return };
         self.update_cost(task_index, utilisation);
@@ -198,7 +209,7 @@ impl CallerSpill {
 
     /// Updates the mean cost of a request from the loads in two responses.
     fn update_cost(&mut self, task_index: usize, utilisation: Utilisation) {
-        let before = std::mem::replace(&mut self.last_loads[task_index].1, utilisation);
+        let before = std::mem::replace(&mut self.last_loads[task_index].utilisation, utilisation);
         if before == Utilisation::default() {
             return;
         }
@@ -218,11 +229,17 @@ impl CallerSpill {
         let tasks = &snapshot.tasks;
         self.router.set_tasks(&tasks.iter().map(|task| SpillTask::of(task)).collect::<Vec<_>>());
         let known = |session| {
-            let position = self.last_loads.binary_search_by_key(&session, |(session, _)| *session);
-            position.map_or_else(|_| Utilisation::default(), |position| self.last_loads[position].1)
+            let position = self.last_loads.binary_search_by_key(&session, |load| load.session);
+            position.map_or_else(
+                |_| Utilisation::default(),
+                |position| self.last_loads[position].utilisation,
+            )
         };
         // Tasks are sorted by session.
-        self.last_loads = tasks.iter().map(|task| (task.session, known(task.session))).collect();
+        self.last_loads = tasks
+            .iter()
+            .map(|task| TaskLoad { session: task.session, utilisation: known(task.session) })
+            .collect();
         self.generation = snapshot.assignment().generation;
         self.router
             .set_request_cost(self.thousandths.checked_div(self.requests).unwrap_or(ONE_UNIT));

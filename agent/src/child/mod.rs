@@ -83,13 +83,13 @@ impl Child {
             None => send_input(&agent_end, io::stdin().as_fd())?,
         }
         reap_children()?;
-        let started = reaper.stdin(OwnedFd::from(reaper_end)).spawn()?;
+        let reaper_process = reaper.stdin(OwnedFd::from(reaper_end)).spawn()?;
         drop(reaper);
         agent_end.set_nonblocking(true)?;
         let mut reports = BufReader::new(tokio::net::UnixStream::from_std(agent_end)?).lines();
         let main = reports.next_line().await?.and_then(|line| Pid::from_raw(line.parse().ok()?));
         Ok(main.map(|main| Self {
-            tree: ProcessTree { reaper: Pid::from_child(&started), main },
+            tree: ProcessTree { reaper: Pid::from_child(&reaper_process), main },
             program,
             reports: Some(reports),
             status: None,

@@ -43,8 +43,15 @@ pub(crate) struct PortWatch {
     port: u16,
     /// Whether the agent chose the port.
     is_chosen: bool,
-    /// Since when the server has been idle at other ports, and its CPU time then.
-    idle_since: Option<(Instant, Duration)>,
+    /// Set while the server listens only at other ports.
+    idle_since: Option<CpuSample>,
+}
+
+/// The CPU time that a server had used at some moment.
+#[derive(Clone, Copy)]
+struct CpuSample {
+    at: Instant,
+    cpu_time: Duration,
 }
 
 /// A server that listens only at other ports.
@@ -64,23 +71,31 @@ impl PortWatch {
         let Self { tree, port, .. } = *self;
         let idle_since = self.idle_since.take();
         let (ports, cpu_time) = spawn_blocking(move || listening(tree)).await.ok()??;
-        let usual = ports.iter().find(|port| USUAL_PORTS.contains(port));
-        let other = usual.or_else(|| ports.first()).filter(|_| !ports.contains(&port))?;
-        let is_idle = |(_, before): &(Instant, Duration)| cpu_time <= *before + IDLE_CPU_MAX;
-        let idle_since = idle_since.filter(is_idle).unwrap_or_else(|| (Instant::now(), cpu_time));
+        if ports.contains(&port) {
+            return None;
+        }
+        let usual_port = ports.iter().find(|port| USUAL_PORTS.contains(port));
+        let other_port = usual_port.or_else(|| ports.first())?;
+
+        let is_idle = |before: &CpuSample| cpu_time <= before.cpu_time + IDLE_CPU_MAX;
+        let idle_since = idle_since
+            .filter(is_idle)
+            .unwrap_or_else(|| CpuSample { at: Instant::now(), cpu_time });
         self.idle_since = Some(idle_since);
+
         let error =
-            UserError::new(format!("the server listens at port {other}, and not at {port}"));
-        let given = format!("--for http://127.0.0.1:{other}");
-        let error = match self.is_chosen {
-            true => error.because("it seems to ignore the variable PORT").try_this(format!(
-                "name the port in its command, such as `--port {PLACEHOLDER}`, or give {given}. If it only starts slowly, give --healthy-within"
-            )),
-            false => error.try_this(given),
+            UserError::new(format!("the server listens at port {other_port}, and not at {port}"));
+        let for_option = format!("--for http://127.0.0.1:{other_port}");
+        let error = if self.is_chosen {
+            error.because("it seems to ignore the variable PORT").try_this(format!(
+                "name the port in its command, such as `--port {PLACEHOLDER}`, or give {for_option}. If it only starts slowly, give --healthy-within"
+            ))
+        } else {
+            error.try_this(for_option)
         };
         Some(WrongPort {
             error,
-            is_final: self.is_chosen && usual.is_some() && idle_since.0.elapsed() >= IDLE_FOR,
+            is_final: self.is_chosen && usual_port.is_some() && idle_since.at.elapsed() >= IDLE_FOR,
         })
     }
 }

@@ -56,17 +56,18 @@ impl ReaperArgs {
         if let Some(parent) = self.child_of {
             return Err(self.become_server(parent));
         }
-        let failed = |error| UserError::new("cannot watch the server's processes").because(error);
-        let (mut agent, input) = connect().map_err(failed)?;
+        let watch_error =
+            |error| UserError::new("cannot watch the server's processes").because(error);
+        let (mut agent, input) = connect().map_err(watch_error)?;
         let mut server = if self.tied { self.tied_server()? } else { self.server() };
-        let started = server.stdin(input).process_group(0).spawn();
+        let spawn_result = server.stdin(input).process_group(0).spawn();
         drop(server);
-        let main = Pid::from_child(&started.map_err(|error| self.cannot_start(&error))?);
+        let main = Pid::from_child(&spawn_result.map_err(|error| self.cannot_start(&error))?);
         // If the agent has ended, the loop notices that.
         writeln!(agent, "{main}").ok();
         let tree = ProcessTree { reaper: getpid(), main };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime.and_then(|it| it.block_on(reap(agent, tree, self.tied))).map_err(failed)?;
+        runtime.and_then(|it| it.block_on(reap(agent, tree, self.tied))).map_err(watch_error)?;
         Ok(ExitCode::SUCCESS)
     }
 
@@ -98,12 +99,14 @@ impl ReaperArgs {
 
     fn cannot_start(&self, error: &io::Error) -> UserError {
         let has_spaces = self.command[0].as_encoded_bytes().contains(&b' ');
+        let advice = if has_spaces {
+            "write the command after `--` without quotes around it"
+        } else {
+            "check the command after `--`"
+        };
         UserError::new(format!("cannot start {}", self.command[0].display()))
             .because(error)
-            .try_this(match has_spaces {
-                true => "write the command after `--` without quotes around it",
-                false => "check the command after `--`",
-            })
+            .try_this(advice)
     }
 }
 
@@ -155,7 +158,7 @@ async fn reap(mut reports: UnixStream, tree: ProcessTree, is_tied: bool) -> io::
     for kind in [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2] {
         drop(signal(SignalKind::from_raw(kind.as_raw()))?);
     }
-    let mut ended = signal(SignalKind::child())?;
+    let mut child_exits = signal(SignalKind::child())?;
     reports.set_nonblocking(true)?;
     let mut agent = tokio::net::UnixStream::from_std(reports.try_clone()?)?;
     let mut must_kill = false;
@@ -169,10 +172,10 @@ async fn reap(mut reports: UnixStream, tree: ProcessTree, is_tied: bool) -> io::
             Err(error) => return Err(error.into()),
             Ok(None) if must_kill => {
                 tree.kill();
-                timeout(KILL_EVERY, ended.recv()).await.ok();
+                timeout(KILL_EVERY, child_exits.recv()).await.ok();
             }
             Ok(None) => tokio::select! {
-                _ = ended.recv() => {}
+                _ = child_exits.recv() => {}
                 // The agent sends nothing more, so this is the end of its socket.
                 _ = agent.read_u8() => {
                     if !is_tied {

@@ -153,7 +153,9 @@ impl Admission {
 
     /// Records that the gate waits no longer for the request's handler.
     pub(super) fn abandon(&self) {
-        self.key_use.iter().for_each(KeyUse::abandon);
+        if let Some(key_use) = &self.key_use {
+            key_use.abandon();
+        }
     }
 
     /// Returns the refusal that makes the caller send the request again.
@@ -184,12 +186,14 @@ impl AdmissionRules {
         self.check_path(head.uri.path())?;
         let hash = self.key.find(head).map_err(Rejection::NoKey)?;
         record_key(span, hash, || Some(self.state.slicelet()?.assignment()));
+
         let deadline = Instant::now() + ADMIT_TIMEOUT;
         let acquire = async || {
             let acquired = timeout_at(deadline, self.acquire(head, hash, caller)).await;
             acquired.unwrap_or(Err(GateError::Unloading))
         };
         let Some(keys) = &self.keys else { return acquire().await };
+
         let text = self.key.bytes(head).map_err(Rejection::NoKey)?;
         let text = str::from_utf8(&text).map_err(|_| GateError::KeyEncoding)?.into();
         let key = NamedKey { hash, text };
@@ -199,7 +203,9 @@ impl AdmissionRules {
             // waited for.
             let admission = acquire().await?;
             // If the key was lost in between, the table has missed that.
-            if let Some(key_use) = keys.enter(&key).filter(|_| admission.guard.still_owned()) {
+            if let Some(key_use) = keys.enter(&key)
+                && admission.guard.still_owned()
+            {
                 return Ok(Admission { key_use: Some(key_use), ..admission });
             }
             debug!(key = %hash, "Request waits until the server has unloaded its key");
@@ -240,6 +246,7 @@ impl AdmissionRules {
                 _ => GateError::Forbidden(refusal.message().to_owned()),
             });
         }
+
         // The cost is counted with the response.
         let acquired = slicelet.acquire_when_open(key, 0.0).await;
         let guard = acquired.map_err(Rejection::from).inspect_err(|why| {
@@ -254,10 +261,12 @@ impl AdmissionRules {
                 );
             }
         })?;
+
         let request = self.state.requests.token();
         if self.state.conditions().pressure() != Pressure::None {
             return Err(Rejection::NoLease { generation: slicelet.generation() }.into());
         }
+
         // Other parts of a request often hold secrets.
         if self.key.is_public()
             && let Ok(text) = self.key.bytes(head)
@@ -265,6 +274,7 @@ impl AdmissionRules {
             slicelet.name_at(key, &text);
             guard.name(&text);
         }
+
         let is_exclusive = slicelet.assignment().is_exclusive();
         let state = Arc::clone(&self.state);
         Ok(Admission {

@@ -41,6 +41,7 @@ enum BodyEnd {
     Plain,
     /// A cut call of gRPC ends with `UNAVAILABLE`, as one whose server has gone.
     OwesStatus,
+    /// The trailers with the gRPC status were sent.
     HasStatus,
 }
 
@@ -56,7 +57,7 @@ pub(super) enum RequestKind {
     Other,
 }
 
-/// The writing side of an [`ResponseBody`].
+/// The writing side of a [`ResponseBody`].
 pub(super) struct BodyWriter {
     frames: mpsc::Sender<Option<Frame<Bytes>>>,
     kind: BodyKind,
@@ -133,10 +134,15 @@ impl BodyWriter {
             while let Some(frame) = body.next().await {
                 admission.state.note_response();
                 let permit = frames.reserve().await.ok()?;
-                permit.send(Some(frame.ok().filter(|_| admission.may_respond())?));
+                let frame = frame.ok()?;
+                if !admission.may_respond() {
+                    return None;
+                }
+                permit.send(Some(frame));
             }
             // The caller may have gone with the last byte.
-            frames.send(None).await.ok().or(Some(()))
+            frames.send(None).await.ok();
+            Some(())
         };
         let is_overdue = tokio::select! {
             biased;
@@ -152,6 +158,7 @@ impl BodyWriter {
             admission.state.note_cut_response(admission.key);
         }
         drop(frames);
+
         // A lost key will not be stored, so this wait delays no store.
         let is_lost = !admission.may_respond();
         let discard_rest = async { while let Some(Ok(_)) = body.next().await {} };

@@ -110,12 +110,14 @@ impl ServerClient {
         let (mut head, body) = request.into_parts();
         let is_socket = asked_upgrade(&head).is_some() && is_websocket(&head.headers);
         self.rewrite(&mut head, !body.is_end_stream(), is_socket, caller, &admission);
+
         let cut = CancellationToken::new();
         // The server sees the end of a call only when its upload ends, too.
         let is_call = matches!(kind, RequestKind::Call | RequestKind::Subscription);
         let _call = is_call.then(|| cut.clone().drop_guard());
         let mut request = Request::from_parts(head, Upload::new(body, cut.clone()));
         let upgrade = is_socket.then(|| hyper::upgrade::on(&mut request));
+
         let clock = request.body().clock();
         let response = self.send(request, kind, cut, &admission, &mut reply).await;
         report_outcome(&admission, kind, response.as_ref(), clock.elapsed());
@@ -156,7 +158,7 @@ impl ServerClient {
         let may_repeat = kind == RequestKind::Get && self.repeats_gets && admission.is_exclusive;
         let is_subscription = kind == RequestKind::Subscription;
         let mut pending_response = self.client.request(hold_body(request));
-        let given_up = async {
+        let poll_given_up = async {
             sleep(POLL_AFTER).await;
             admission.leaving_responsive_server().await;
         };
@@ -166,7 +168,7 @@ impl ServerClient {
                 sleep(ABANDONED_WAIT).await;
             }
         };
-        let late = tokio::select! {
+        let late_response = tokio::select! {
             biased;
             response = &mut pending_response => {
                 let response = response.map_err(|error| self.failure(&error, kind, admission))?;
@@ -176,11 +178,12 @@ impl ServerClient {
                 }
                 Some(response)
             }
-            () = given_up, if may_repeat => None,
+            () = poll_given_up, if may_repeat => None,
             () = admission.leaving(), if is_subscription => None,
             () = admission.overdue() => None,
             () = caller_gone => None,
         };
+
         cut.cancel();
         if is_subscription {
             admission.abandon();
@@ -191,6 +194,7 @@ impl ServerClient {
             admission.abandon();
             return Err(admission.refusal().into());
         }
+
         // The end of a server may show before the break of its connections.
         let error = if has_server_ended { self.broken(kind) } else { GateError::Cut };
         if std::mem::replace(reply, oneshot::channel().0).send(Err(error)).is_ok() {
@@ -198,13 +202,13 @@ impl ServerClient {
         }
         // A lost key will not be stored, so there is time to let its handler finish before the hook
         // is called.
-        let late = match late {
+        let late_response = match late_response {
             None if !admission.may_respond() => {
                 timeout(ABANDONED_WAIT, pending_response).await.ok().and_then(Result::ok)
             }
-            late => late,
+            late_response => late_response,
         };
-        late.ok_or(GateError::Cut).inspect_err(|_| admission.abandon())
+        late_response.ok_or(GateError::Cut).inspect_err(|_| admission.abandon())
     }
 
     fn rewrite(
@@ -219,6 +223,7 @@ impl ServerClient {
         let upgrade = is_socket.then_some(&WEBSOCKET);
         let next = if self.is_http2 { NextHop::Http2 } else { NextHop::Http1(upgrade) };
         prepare_request(head, has_body, next);
+
         let Parts { headers, uri, version, .. } = head;
         // Trailers could carry the gate's headers. Without this header, none are sent.
         remove_rare(headers, &header::TRAILER);
@@ -229,18 +234,8 @@ impl ServerClient {
         {
             headers.remove(header::EXPECT);
         }
-        while let Some(forged) = headers.keys().find(|name| is_gate_header(name)).cloned() {
-            headers.remove(forged);
-        }
-        if let Some(host) = uri.authority() {
-            headers.insert(header::HOST, value(host));
-        }
-        let token = u128::from_be_bytes(admission.guard.fencing_token().to_be_bytes());
-        headers.insert(FENCING_TOKEN, value(format_args!("{token:032x}")));
-        headers.insert(SINCE, value(admission.guard.since()));
-        // Servers trust this header from loopback, and some read only one of its lines.
-        headers.append(FORWARDED_FOR, value(caller.to_canonical()));
-        join_lines(headers, FORWARDED_FOR, ", ");
+        set_trusted_headers(headers, uri, caller, admission);
+
         let mut target = std::mem::take(uri).into_parts();
         target.scheme = Some(Scheme::HTTP);
         target.authority = Some(self.authority.clone());
@@ -269,6 +264,22 @@ impl ServerClient {
     }
 }
 
+/// Sets the headers that the server relies on, and removes a caller's forgeries of them.
+fn set_trusted_headers(headers: &mut HeaderMap, uri: &Uri, caller: IpAddr, admission: &Admission) {
+    while let Some(forged) = headers.keys().find(|name| is_gate_header(name)).cloned() {
+        headers.remove(forged);
+    }
+    if let Some(host) = uri.authority() {
+        headers.insert(header::HOST, value(host));
+    }
+    let token = u128::from_be_bytes(admission.guard.fencing_token().to_be_bytes());
+    headers.insert(FENCING_TOKEN, value(format_args!("{token:032x}")));
+    headers.insert(SINCE, value(admission.guard.since()));
+    // Servers trust this header from loopback, and some read only one of its lines.
+    headers.append(FORWARDED_FOR, value(caller.to_canonical()));
+    join_lines(headers, FORWARDED_FOR, ", ");
+}
+
 async fn pass_on_body(
     response: Response<Incoming>,
     kind: RequestKind,
@@ -284,13 +295,16 @@ async fn pass_on_body(
     }
     head.version = Version::HTTP_11;
     if body.is_end_stream() {
-        return drop(reply.send(Ok(Response::from_parts(head, Either::Left(Full::default())))));
+        reply.send(Ok(Response::from_parts(head, Either::Left(Full::default())))).ok();
+        return;
     }
+
     // Most bodies have arrived with their head, and need no channel.
     let first = match body.frame().now_or_never().flatten() {
         Some(Ok(frame)) if frame.is_data() && body.is_end_stream() && admission.may_respond() => {
             let whole = Full::new(frame.into_data().unwrap_or_default());
-            return drop(reply.send(Ok(Response::from_parts(head, Either::Left(whole)))));
+            reply.send(Ok(Response::from_parts(head, Either::Left(whole)))).ok();
+            return;
         }
         first => first,
     };
@@ -306,8 +320,12 @@ async fn pass_on_socket(
     reply: Reply,
 ) {
     // Requests inside another protocol would pass unchecked.
-    let Some(caller) = caller.filter(|_| is_websocket(response.headers())) else {
-        return drop(reply.send(Err(GateError::InvalidResponse)));
+    let caller = match caller {
+        Some(caller) if is_websocket(response.headers()) => caller,
+        _ => {
+            reply.send(Err(GateError::InvalidResponse)).ok();
+            return;
+        }
     };
     let server = hyper::upgrade::on(&mut response);
     strip_hop_by_hop(response.headers_mut());

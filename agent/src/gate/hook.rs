@@ -57,7 +57,10 @@ impl FromStr for HookTarget {
             && !path.contains(['?', '#'])
             && !path.contains("..")
             && plain_path(path).eq_ignore_ascii_case(path.as_bytes());
-        Ok(Self { at, path: path.parse().ok().filter(|_| is_plain).ok_or(advice)? })
+        if !is_plain {
+            return Err(advice.to_owned());
+        }
+        Ok(Self { at, path: path.parse().map_err(|_| advice)? })
     }
 }
 
@@ -183,7 +186,9 @@ impl Hook {
         };
         let keys: Vec<&str> = keys.iter().map(|key| &*key.text).collect();
         let mut request = Request::post(format!("http://{address}{path}"));
-        if let Some(host) = host.as_ref().filter(|_| !self.is_http2) {
+        if let Some(host) = host
+            && !self.is_http2
+        {
             request = request.header(header::HOST, host.as_str());
         }
         let request = request
@@ -224,9 +229,10 @@ fn busy_keys(
         serde_json::from_slice(body).ok().filter(|it: &BusyResponse| !it.busy.is_empty());
     let names = response.ok_or(r#"name the busy keys in its body, as {"busy": ["KEY"]}"#)?.busy;
     let busy: Vec<_> = requested.iter().filter(|key| names.contains(&*key.text)).cloned().collect();
-    match busy.len() == names.len() {
-        true => Ok(busy),
-        false => Err("it names keys that it was not asked for; spell them as the call does"),
+    if busy.len() == names.len() {
+        Ok(busy)
+    } else {
+        Err("it names keys that it was not asked for; spell them as the call does")
     }
 }
 

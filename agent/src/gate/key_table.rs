@@ -92,8 +92,18 @@ struct KeyEntry {
     is_wanted: bool,
 }
 
+/// The state of a key. These are the usual paths:
+///
+/// ```text
+/// Loaded -> Due -> Calling -> (removed)   the server has forgotten the key
+///                          -> Loaded      the key is busy or the call failed, and the key stays
+///                          -> Due         the call has to be repeated
+///                          -> Stale       an abandoned handler may still run
+/// Stale  -> Due -> Calling -> Cleared -> Loaded
+/// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum KeyState {
+    /// The key's requests are admitted.
     Loaded,
     /// The hook is called when the key has no users.
     Due(UnloadReason),
@@ -118,7 +128,9 @@ impl KeyTable {
                 entry.reload(now);
             }
             let is_loaded = entry.state == KeyState::Loaded;
-            entry.users += u32::from(is_loaded);
+            if is_loaded {
+                entry.users += 1;
+            }
             return is_loaded;
         }
         let has_capacity = self.keys.len() < self.limit;
@@ -172,7 +184,9 @@ impl KeyTable {
                     Due(reason)
                 }
             };
-            self.lost.extend((reason == Lost).then_some(key.hash));
+            if reason == Lost {
+                self.lost.push(key.hash);
+            }
         }
     }
 
@@ -181,7 +195,7 @@ impl KeyTable {
     /// that are not stored.
     pub(super) fn unload_idle(&mut self, now: Instant, idle_after: Duration) -> usize {
         let in_state = |state| self.keys.values().filter(move |entry| entry.state == state);
-        let mut used_by = now.checked_sub(idle_after);
+        let mut idle_cutoff = now.checked_sub(idle_after);
         let count = in_state(KeyState::Loaded).count();
         let is_full = count + in_state(KeyState::Stale).count() >= self.limit - self.limit / 10;
         if is_full {
@@ -189,12 +203,13 @@ impl KeyTable {
             let mut times: Vec<Instant> = unused.map(|entry| entry.last_used).collect();
             let surplus = count.saturating_sub(self.limit / 10 * 7).min(times.len());
             if let Some(last) = surplus.checked_sub(1) {
-                used_by = used_by.max(Some(*times.select_nth_unstable(last).1));
+                idle_cutoff = idle_cutoff.max(Some(*times.select_nth_unstable(last).1));
             }
         }
+
         for (key, entry) in &mut self.keys {
             match entry.state {
-                KeyState::Loaded if entry.users == 0 && Some(entry.last_used) <= used_by => {
+                KeyState::Loaded if entry.users == 0 && Some(entry.last_used) <= idle_cutoff => {
                     entry.state = KeyState::Due(UnloadReason::Idle);
                 }
                 KeyState::Stale | KeyState::Cleared if is_full || !entry.may_run_on(now) => {
@@ -216,15 +231,16 @@ impl KeyTable {
     ) -> Option<HookCall> {
         let mut call = None::<HookCall>;
         let mut bytes = 0;
-        let mut settled = Vec::new();
+        let mut reloaded_keys = Vec::new();
         for key in &self.due {
             let entry = self.keys.get_mut(key).expect("due keys are in the table");
             let KeyState::Due(reason) = entry.state else { continue };
             if !reason.applies_with(right(key.hash)) {
                 entry.reload(now);
-                settled.push(key.clone());
+                reloaded_keys.push(key.clone());
                 continue;
             }
+
             // One bad key fails a whole call. So every other attempt has a key alone.
             let is_alone = entry.failures % 2 == 1;
             let fits = call.as_ref().is_none_or(|call| call.reason == reason && !is_alone);
@@ -242,7 +258,8 @@ impl KeyTable {
                 break;
             }
         }
-        for key in settled.iter().chain(call.iter().flat_map(|call| &call.keys)) {
+
+        for key in reloaded_keys.iter().chain(call.iter().flat_map(|call| &call.keys)) {
             self.due.remove(key);
         }
         call

@@ -74,9 +74,9 @@ impl GatePort {
     /// Serves callers. Connections and requests end by themselves, or with the process.
     pub(super) async fn serve(self: Arc<Self>, listener: TcpListener) -> io::Result<()> {
         listener.set_nonblocking(true)?;
-        let (arrivals, mut arrived) = mpsc::channel(ARRIVALS_MAX);
+        let (arrivals, mut incoming) = mpsc::channel(ARRIVALS_MAX);
         let serve = async {
-            while let Some(Ok(connection)) = arrived.recv().await {
+            while let Some(Ok(connection)) = incoming.recv().await {
                 drop(self.connections.spawn(Arc::clone(&self).serve_connection(connection)));
             }
         };
@@ -99,13 +99,14 @@ impl GatePort {
             .max_concurrent_streams(STREAMS_MAX)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-        let mut served =
+
+        let mut http_connection =
             pin!(builder.serve_connection_with_upgrades(TokioIo::new(connection), service));
-        let result = match self.closing.run_until_cancelled(served.as_mut()).await {
+        let result = match self.closing.run_until_cancelled(http_connection.as_mut()).await {
             Some(result) => result,
             None => {
-                served.as_mut().graceful_shutdown();
-                served.await
+                http_connection.as_mut().graceful_shutdown();
+                http_connection.await
             }
         };
         if let Err(error) = result {
@@ -140,6 +141,7 @@ impl GatePort {
         let names =
             self.tls.as_ref().map_or(Ok(None), |it| it.mode.check(is_tls, slot.client_names()));
         let names = names.map_err(|why| GateError::Forbidden(why.to_owned()))?;
+
         let (head, body) = request.into_parts();
         let span = request_span(caller);
         record_request_id(&span, || head.headers.get("x-request-id"));
@@ -149,7 +151,8 @@ impl GatePort {
             .instrument(span.clone())
             .await
             .inspect_err(|why| span.in_scope(|| debug!(%caller, %why, "Request refused")))?;
-        let (reply, mut replied) = oneshot::channel();
+
+        let (reply, mut response) = oneshot::channel();
         let exchange = async move {
             debug!("Request admitted");
             self.server.exchange(Request::from_parts(head, body), caller, admission, reply).await;
@@ -158,7 +161,7 @@ impl GatePort {
         let mut exchange = SpawnOnDrop(Some(Box::pin(exchange.instrument(span))));
         poll_fn(|context| {
             exchange.advance(context);
-            Pin::new(&mut replied).poll(context)
+            Pin::new(&mut response).poll(context)
         })
         .await
         .unwrap_or(Err(GateError::InvalidResponse))
@@ -172,13 +175,18 @@ struct SpawnOnDrop(Option<BoxFuture<'static, ()>>);
 impl SpawnOnDrop {
     fn advance(&mut self, context: &mut Context<'_>) {
         // Taken out meanwhile, so that it is not spawned after a panic.
-        self.0 =
-            self.0.take().and_then(|mut it| it.as_mut().poll(context).is_pending().then_some(it));
+        if let Some(mut exchange) = self.0.take()
+            && exchange.as_mut().poll(context).is_pending()
+        {
+            self.0 = Some(exchange);
+        }
     }
 }
 
 impl Drop for SpawnOnDrop {
     fn drop(&mut self) {
-        drop(self.0.take().map(tokio::spawn));
+        if let Some(exchange) = self.0.take() {
+            tokio::spawn(exchange);
+        }
     }
 }

@@ -83,10 +83,11 @@ impl Gate {
         access: &AccessConfig,
     ) -> Result<Self, UserError> {
         check_address("--for", &server.address)?;
-        args.hook
-            .iter()
-            .flat_map(|hook| &hook.at)
-            .try_for_each(|at| check_address("--hook", at))?;
+        if let Some(hook) = &args.hook
+            && let Some(address) = &hook.at
+        {
+            check_address("--hook", address)?;
+        }
         let tls = args.gate_tls.map(|mode| GateTls::new(mode, access)).transpose()?;
         let state = Arc::<GateState>::default();
         // So `wait` returns whenever no request is under way.
@@ -126,10 +127,10 @@ impl Gate {
             self.note_server_end();
             pending::<()>().await;
         };
-        let failed = UserError::new("the gate cannot accept connections");
+        let port_error = UserError::new("the gate cannot accept connections");
         tokio::select! {
-            Err(error) = Arc::clone(&self.port).serve(listener) => failed.because(error),
-            () = with_server => failed,
+            Err(error) = Arc::clone(&self.port).serve(listener) => port_error.because(error),
+            () = with_server => port_error,
         }
     }
 
@@ -144,15 +145,15 @@ impl Gate {
     pub(crate) fn check_exposure(&self) -> Result<(), UserError> {
         let mut addresses =
             [&self.server].into_iter().chain(self.keys().map(|it| &it.hook.address));
-        let checked = addresses.try_for_each(check_is_private);
-        self.state().change_faults(|faults| faults.is_exposed = checked.is_err());
-        if let Err(error) = &checked
+        let result = addresses.try_for_each(check_is_private);
+        self.state().change_faults(|faults| faults.is_exposed = result.is_err());
+        if let Err(error) = &result
             && self.port.tls.as_ref().is_none_or(|tls| tls.mode != TlsMode::Mutual)
         {
             warn!(why = error.line(), "Callers can go around the gate");
             return Ok(());
         }
-        checked
+        result
     }
 
     /// Records the result of a health check that `began` at this time.
@@ -163,19 +164,19 @@ impl Gate {
     /// Starts the server's slicelet, and admits requests by it.
     pub(crate) fn register(&self, mut builder: Builder) -> Result<Arc<Slicelet>, StartError> {
         if let Some(keys) = self.keys() {
-            let [stored, released, removed] = [keys; 3].map(Arc::clone);
-            let [first, second] = [(); 2].map(|()| Handle::current());
+            let [finish_keys, release_keys, remove_keys] = [keys; 3].map(Arc::clone);
+            let [finish_runtime, release_runtime] = [(); 2].map(|()| Handle::current());
             builder = builder
                 // Keys that the hook could not store outlast an outage of the assigners.
                 .keep_memory()
-                .on_finish(move |ranges| Ok(first.block_on(stored.store(ranges))))
-                .on_release(move |slice| second.block_on(released.release(slice)))
-                .on_removed(move |slices| removed.remove(slices));
+                .on_finish(move |ranges| Ok(finish_runtime.block_on(finish_keys.store(ranges))))
+                .on_release(move |slice| release_runtime.block_on(release_keys.release(slice)))
+                .on_removed(move |slices| remove_keys.remove(slices));
         }
         let slicelet = Arc::new(builder.finish_within(self.finish_within).start()?);
         self.state().change(|conditions| conditions.last_release = Pressure::None);
         self.state().slicelet.send_replace(Some(Arc::clone(&slicelet)));
-        self.state().change_faults(|_| ());
+        self.state().report_faults();
         Ok(slicelet)
     }
 
@@ -191,7 +192,9 @@ impl Gate {
             conditions.server = ServerState::GivenUp;
             conditions.has_server_ended = true;
         });
-        self.keys().inspect(|keys| keys.lose_all());
+        if let Some(keys) = self.keys() {
+            keys.lose_all();
+        }
     }
 
     /// Lets the last responses finish until `cut_at`, and stores the keys that no other task has

@@ -108,7 +108,7 @@ pub(crate) struct GateArgs {
 impl GateArgs {
     /// Checks that the options fit each other.
     pub(crate) fn check(&self) -> Result<(), UserError> {
-        let Some(key) = self.key.as_ref().filter(|_| self.gate.is_some()) else {
+        let (Some(_), Some(key)) = (self.gate, &self.key) else {
             let options = if self.key.is_some() || self.hook.is_some() {
                 "--key and --hook"
             } else if self.gate_tls.is_some() || !self.subscriptions.is_empty() {

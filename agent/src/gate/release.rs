@@ -128,10 +128,7 @@ impl LoadedKeys {
 
     /// Returns the number of keys that the server has not stored, and still may.
     pub(super) fn storable(&self) -> usize {
-        match self.is_given_up() {
-            true => 0,
-            false => self.table().storable(|key| self.state.right_to(key)),
-        }
+        if self.is_given_up() { 0 } else { self.table().storable(|key| self.state.right_to(key)) }
     }
 
     /// Unloads the slices that the task has lost. A released slice has no keys left.
@@ -155,13 +152,14 @@ impl LoadedKeys {
             let pressure = self.state.conditions().pressure();
             tokio::select! {
                 () = self.has_work.notified() => {}
-                () = self.state.until(|now| now.pressure() != pressure) => {}
+                () = self.state.until(|conditions| conditions.pressure() != pressure) => {}
                 _ = sweep.tick() => self.sweep(),
-                Some(Ok(ended)) = calls.join_next() => self.end_call(ended, &mut last_problem),
+                Some(Ok(result)) = calls.join_next() => self.end_call(result, &mut last_problem),
             }
-            while let Some(Ok(ended)) = calls.try_join_next() {
-                self.end_call(ended, &mut last_problem);
+            while let Some(Ok(result)) = calls.try_join_next() {
+                self.end_call(result, &mut last_problem);
             }
+
             self.unload_released();
             while calls.len() < CALLS_MAX
                 && let Some(call) = self.next_call()
@@ -177,7 +175,9 @@ impl LoadedKeys {
     fn sweep(&self) {
         let loaded = self.table().unload_idle(Instant::now(), self.idle_after);
         self.state.counts.loaded_keys.store(loaded as u64, Ordering::Relaxed);
-        self.state.slicelet().inspect(|slicelet| slicelet.report_loaded_keys(loaded));
+        if let Some(slicelet) = self.state.slicelet() {
+            slicelet.report_loaded_keys(loaded);
+        }
     }
 
     fn unload(&self, slices: &[Slice], reason: UnloadReason) {

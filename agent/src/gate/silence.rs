@@ -88,9 +88,10 @@ impl SilenceWatch {
             sleep(PROBE_EVERY).await;
             if must_leave || server != ServerState::Responsive {
                 let began = Instant::now();
-                match self.probe(hook).await {
-                    true => state.note_response(),
-                    false => self.note_silence(state, began),
+                if self.probe(hook).await {
+                    state.note_response();
+                } else {
+                    self.note_silence(state, began);
                 }
             }
         }

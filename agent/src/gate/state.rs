@@ -103,7 +103,14 @@ impl GateState {
     pub(super) fn change_faults(&self, change: impl FnOnce(&mut ServerFaults)) {
         let mut faults = self.faults.lock().expect("no holder of this lock panics");
         change(&mut faults);
-        self.slicelet().inspect(|slicelet| slicelet.report_server(*faults));
+        if let Some(slicelet) = self.slicelet() {
+            slicelet.report_server(*faults);
+        }
+    }
+
+    /// Lets a new slicelet report the server's faults.
+    pub(super) fn report_faults(&self) {
+        self.change_faults(|_| ());
     }
 
     /// Waits until the conditions pass a test.
@@ -135,7 +142,9 @@ impl GateState {
         }
         warn!(keys = keys.len(), "Server lost keys without storing them");
         self.count_losses(&self.counts.lost_keys, keys.len() as u64);
-        self.slicelet().inspect(|slicelet| slicelet.report_lost_keys(keys));
+        if let Some(slicelet) = self.slicelet() {
+            slicelet.report_lost_keys(keys);
+        }
     }
 
     /// Records a response that its caller did not get whole.
@@ -145,7 +154,9 @@ impl GateState {
         if count.is_power_of_two() {
             warn!(%key, so_far = count, "Answer was cut, because its key had to leave");
         }
-        self.slicelet().inspect(|slicelet| slicelet.report_cut_answers(1, &[key]));
+        if let Some(slicelet) = self.slicelet() {
+            slicelet.report_cut_answers(1, &[key]);
+        }
     }
 
     /// Adds to a count, and returns the sum.

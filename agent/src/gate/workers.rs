@@ -76,21 +76,24 @@ fn count_workers(tree: ProcessTree, server: &Address) -> Option<u32> {
     std::thread::sleep(ACCEPT_WITHIN);
     let mut sockets = TcpSocket::all();
     sockets.retain(|socket| socket.local.port() == port_of(server));
-    let held: Vec<_> = processes.iter().map(|process| (process, process.sockets())).collect();
+    let process_sockets: Vec<_> =
+        processes.iter().map(|process| (process, process.sockets())).collect();
     drop(probe);
 
-    let accepted = sockets.iter().find(|it| it.peer.is_some_and(|peer| peer.port() == own_port))?;
-    let (worker, own) = held.iter().find(|(_, inodes)| inodes.contains(&accepted.inode))?;
+    let server_socket =
+        sockets.iter().find(|it| it.peer.is_some_and(|peer| peer.port() == own_port))?;
+    let (worker, worker_inodes) =
+        process_sockets.iter().find(|(_, inodes)| inodes.contains(&server_socket.inode))?;
     let listens = |inodes: &BTreeSet<u64>| {
         sockets.iter().any(|socket| socket.peer.is_none() && inodes.contains(&socket.inode))
     };
     let is_alike = |(other, inodes): &&(&ServerProcess, BTreeSet<u64>)| {
         other.parent == worker.parent
-            && if listens(own) {
+            && if listens(worker_inodes) {
                 listens(inodes)
             } else {
                 other.command_line() == worker.command_line()
             }
     };
-    u32::try_from(held.iter().filter(is_alike).count()).ok()
+    u32::try_from(process_sockets.iter().filter(is_alike).count()).ok()
 }

@@ -143,10 +143,8 @@ impl EndpointSlice {
 
 /// Returns the address of a host and a port. An IPv6 address gets brackets.
 pub(crate) fn address_of(host: &str, port: impl std::fmt::Display) -> Result<Address, String> {
-    let address = match host.contains(':') {
-        true => format!("[{host}]:{port}"),
-        false => format!("{host}:{port}"),
-    };
+    let address =
+        if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
     address.parse().map_err(|error| format!("{error}"))
 }
 

@@ -37,15 +37,29 @@ impl PodTasks {
     pub(crate) fn update(
         &mut self,
         now: Instant,
-        mut pods: Vec<Pod>,
+        pods: Vec<Pod>,
         unusable: &[UnusablePod],
     ) -> Vec<ServerEntry> {
+        self.update_known(now, pods, unusable);
+        self.choose_address_type();
+        self.choose_tasks();
+
+        let tasks =
+            self.known.iter().filter(|((kind, _), pod)| *kind == self.address_type && pod.is_task);
+        tasks.map(|(_, pod)| pod.entry.clone()).collect()
+    }
+
+    /// Records the listed pods, and forgets those that have been missing for too long.
+    fn update_known(&mut self, now: Instant, mut pods: Vec<Pod>, unusable: &[UnusablePod]) {
         let names: BTreeSet<&str> = unusable.iter().filter_map(|pod| pod.name.as_deref()).collect();
         let may_be_any = pods.is_empty() && unusable.iter().any(|pod| pod.name.is_none());
         for pod in self.known.values_mut() {
             let is_there = may_be_any || names.contains(pod.entry.name.as_str());
-            pod.missing_since = pod.missing_since.filter(|_| !is_there).or(Some(now));
+            if is_there || pod.missing_since.is_none() {
+                pod.missing_since = Some(now);
+            }
         }
+
         pods.sort_by_key(|pod| pod.phase);
         for Pod { entry, address_type, phase } in pods {
             let key = (address_type, entry.name.clone());
@@ -53,11 +67,15 @@ impl PodTasks {
                 self.known.get(&key).is_some_and(|known| known.is_task && known.entry == entry);
             self.known.insert(key, KnownPod { entry, phase, is_task, missing_since: None });
         }
+
         self.known.retain(|_, pod| {
             let may_return = |since| pod.phase != PodPhase::Leaving && now < since + FORGET_AFTER;
             pod.missing_since.is_none_or(may_return)
         });
-        self.choose_address_type();
+    }
+
+    /// Decides for each known pod whether it is a task.
+    fn choose_tasks(&mut self) {
         // If all probes fail at once, a fault that the pods share is likely. The tasks go on
         // serving.
         let is_ready = |pod: &KnownPod| pod.phase == PodPhase::Ready && pod.missing_since.is_none();
@@ -70,9 +88,6 @@ impl PodTasks {
                 PodPhase::Terminating => false,
             };
         }
-        let tasks =
-            self.known.iter().filter(|((kind, _), pod)| *kind == self.address_type && pod.is_task);
-        tasks.map(|(_, pod)| pod.entry.clone()).collect()
     }
 
     /// Keeps the type of the addresses while the service has any, because each change moves all

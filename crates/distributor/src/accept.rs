@@ -33,7 +33,8 @@ impl Acceptor {
         self.accept_with(|_| ()).await
     }
 
-    /// Does the same, and calls `on_error` before each pause, so that it can free a descriptor.
+    /// Waits for the next connection. Calls `on_error` before each pause, so that the caller can
+    /// free a descriptor.
     pub async fn accept_with(&mut self, on_error: impl Fn(&io::Error)) -> (TcpStream, SocketAddr) {
         loop {
             if let Some(until) = self.paused_until {

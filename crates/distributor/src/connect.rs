@@ -270,12 +270,13 @@ const REFUSAL_EXPIRY: Duration = Duration::from_secs(60);
 
 impl RefusalLog {
     fn note(&self, server: &Address, why: &str) {
-        if self.is_new(why) {
+        if self.record_reason(why) {
             warn!(%server, why, "A server refuses this process: it tries again until it is admitted");
         }
     }
 
-    fn is_new(&self, why: &str) -> bool {
+    /// Returns true if the reason is new.
+    fn record_reason(&self, why: &str) -> bool {
         let mut latest = lock(&self.0);
         latest.retain(|_, at| at.elapsed() < REFUSAL_EXPIRY);
         latest.insert(why.to_owned(), Instant::now()).is_none()
@@ -329,12 +330,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_refusal_is_logged_once_while_it_goes_on() {
         let log = RefusalLog::default();
-        assert!(log.is_new("no right") && log.is_new("no token"));
+        assert!(log.record_reason("no right") && log.record_reason("no token"));
         for _ in 0..9 {
             tokio::time::advance(REFUSAL_EXPIRY / 2).await;
-            assert!(!log.is_new("no right"));
+            assert!(!log.record_reason("no right"));
         }
-        assert!(log.is_new("no token"), "it was over in between");
+        assert!(log.record_reason("no token"), "it was over in between");
     }
 
     #[test]

@@ -107,7 +107,7 @@ impl<S: Subject> SubjectFollower<S> {
             Ok(connection) => connection,
             Err(error) => return describe(&error),
         };
-        let broken = |mut status: Status| {
+        let record_failure = |mut status: Status| {
             if is_access_refusal(&status) {
                 let why = format!("{}; until then, {}", status.message(), S::IF_REFUSED);
                 status = Status::new(status.code(), why);
@@ -118,14 +118,14 @@ impl<S: Subject> SubjectFollower<S> {
         let watching = self.subject.watch(connection.channel.clone(), self.watcher.clone());
         let mut messages = match timeout(FIRST_MESSAGE_TIMEOUT, watching).await {
             Ok(Ok(messages)) => messages,
-            Ok(Err(status)) => return broken(status),
+            Ok(Err(status)) => return record_failure(status),
             Err(_) => return format!("no answer within {FIRST_MESSAGE_TIMEOUT:?}"),
         };
-        let mut first = true;
+        let mut is_first_message = true;
         loop {
             let message = tokio::select! {
                 message = messages.message() => message,
-                () = sleep(FIRST_MESSAGE_TIMEOUT), if first => {
+                () = sleep(FIRST_MESSAGE_TIMEOUT), if is_first_message => {
                     return format!("it sent nothing within {FIRST_MESSAGE_TIMEOUT:?}");
                 }
                 () = wait_until_lagging(&mut self.newest, self.subject.version(), S::LAG_TIMEOUT) => {
@@ -139,12 +139,12 @@ impl<S: Subject> SubjectFollower<S> {
                     connection.retire();
                     return "it ended the stream".to_owned();
                 }
-                Err(status) => return broken(status),
+                Err(status) => return record_failure(status),
             };
             if let Err(error) = self.subject.take(message) {
                 return format!("it sent an invalid message: {error}");
             }
-            first = false;
+            is_first_message = false;
             *has_received = true;
         }
     }

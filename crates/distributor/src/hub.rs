@@ -128,15 +128,15 @@ impl Hub {
         let topic = get_or_insert_topic(&mut topics, &assignment.job);
         let mut log = lock(&topic.log);
         let known = log.latest.as_ref().map(|encoded| encoded.assignment.generation);
-        if known >= Some(assignment.generation) {
+        if known.is_some_and(|known| known >= assignment.generation) {
             return;
         }
-        match delta.filter(|step| Some(step.from) == known && step.to == assignment.generation) {
-            Some(step) => {
+        match delta.filter(|delta| Some(delta.from) == known && delta.to == assignment.generation) {
+            Some(delta) => {
                 if log.deltas.len() == DELTAS_MAX {
                     log.deltas.pop_front();
                 }
-                log.deltas.push_back(step);
+                log.deltas.push_back(delta);
             }
             None => log.deltas.clear(),
         }
@@ -147,7 +147,7 @@ impl Hub {
     /// Publishes newer flags. Quick, and never waits. Flags that are not newer change nothing.
     pub fn publish_flags(&self, flags: Arc<Flags>) {
         let known = |known: &Option<EncodedFlags>| known.as_ref().map(|e| e.flags.version);
-        if known(&self.inner.flags.borrow()) >= Some(flags.version) {
+        if known(&self.inner.flags.borrow()).is_some_and(|version| version >= flags.version) {
             return;
         }
         let frame = Frame::new(&encode_flags(&flags));
@@ -178,7 +178,9 @@ impl Hub {
         self.inner.documents.send_if_modified(|current| {
             let newer = PublishedDocuments::after(current.as_deref(), documents);
             let is_newer = newer.is_some();
-            *current = newer.map(Arc::new).or_else(|| current.take());
+            if let Some(newer) = newer {
+                *current = Some(Arc::new(newer));
+            }
             is_newer
         });
     }

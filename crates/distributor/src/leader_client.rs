@@ -71,7 +71,7 @@ impl LeaderClient {
         self.send_offer(caller_report_message(job, report)).await
     }
 
-    /// Does the same for a report in wire format.
+    /// Sends a load report in wire format. The result is that of [`Self::report_load`].
     pub async fn send_offer(&mut self, message: pb::Offer) -> Option<Duration> {
         let send = |channel, request| async move {
             Ok(match TasksClient::new(channel).offer(request).await?.into_inner().reply {

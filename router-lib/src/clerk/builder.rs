@@ -106,12 +106,13 @@ impl Builder {
     /// [`Clerk::ready`].
     pub fn start(mut self) -> Result<Clerk, StartError> {
         let job = JobName::new(&self.job).map_err(|error| StartError::Job(self.job, error))?;
-        let parsed = |given: &[String]| given.iter().map(|text| text.parse()).collect();
-        let sources: Result<Vec<Address>, AddressError> = parsed(&self.sources);
-        let peers: Result<Vec<Address>, AddressError> = parsed(&self.peers);
+        let parse_all = |given: &[String]| given.iter().map(|text| text.parse()).collect();
+        let sources: Result<Vec<Address>, AddressError> = parse_all(&self.sources);
+        let peers: Result<Vec<Address>, AddressError> = parse_all(&self.peers);
         let connector = self.connector;
         let watcher = self.name;
         let upstream = WatchUpstreams { sources: sources?, peers: peers?, connector, watcher };
+
         let known = load_at_start(&mut self.cache, |path| load_assignment(path, &job));
         if let (Some(hub), Some(known)) = (&self.hub, &known) {
             hub.publish(Arc::clone(known), None);
@@ -120,6 +121,7 @@ impl Builder {
         let state = initial_state(known.is_some());
         let (mut inner, mut publisher, seen) =
             ClerkInner::new(job.clone(), known.clone(), state, self.locality);
+
         let report = self.report_offered.then(|| {
             let snapshot = Arc::clone(&inner.snapshot.load());
             let offered = Arc::new(OfferCounters::new(snapshot, inner.sockets.clone()));
@@ -130,8 +132,9 @@ impl Builder {
             let reporter = OfferReporter::new(job.clone(), random_seed(), sources, connector);
             reporter.run(offered, Arc::clone(&publisher.task_health), inner.stop.clone())
         });
-        let first = upstream.sources.iter().chain(&upstream.peers).next().cloned();
-        let problem = startup_problem(job.clone(), first, inner.state.clone());
+
+        let first_source = upstream.sources.iter().chain(&upstream.peers).next().cloned();
+        let problem = startup_problem(job.clone(), first_source, inner.state.clone());
         let follower = AssignmentFollower::new(job, upstream, known, seen, inner.clock)?;
         let on_event = {
             let hub = self.hub.map(|hub| (hub.leader_contact().feed(), hub));
@@ -148,6 +151,7 @@ impl Builder {
                 }
             }
         };
+
         let follow = follower.run(on_event, inner.stop.clone());
         let save =
             save_newest(self.cache, saved, inner.current.clone(), SAVE_EVERY, inner.stop.clone());
@@ -171,7 +175,9 @@ fn startup_problem(
         let mut warning = format!("requests of job {job} find no task yet: {why}");
         // The message about an unknown job names the command that creates it.
         let is_job_unknown = matches!(why, WatchProblem::UnknownJob(_));
-        if let Some(source) = source.as_ref().filter(|_| !is_job_unknown) {
+        if let Some(source) = &source
+            && !is_job_unknown
+        {
             warning += &format!("; run `mandoline status --assigners {source}` to see the cluster");
         }
         Some((is_job_unknown, warning))

@@ -138,7 +138,7 @@ impl OfferCounters {
     }
 
     /// Waits until a drained task has requests, and is not among those that were `reported`.
-    async fn has_new_last_requests(&self, reported: &[pb::RequestCount]) {
+    async fn wait_for_new_last_requests(&self, reported: &[pb::RequestCount]) {
         loop {
             self.has_drained_task.notified().await;
             // Most requests are over by then.
@@ -167,6 +167,7 @@ impl OfferCounters {
         };
         let parts = (0..slices.count()).map(part).filter(|part| part.load > Load::ZERO);
         let slices = heaviest(parts.collect());
+
         let hot = self.hot.take().hot_keys(window);
         let mut keys: Vec<_> = hot.iter().filter(|hot| !hot.is_group).collect();
         keys.sort_unstable_by_key(|hot| Reverse(hot.load));
@@ -214,7 +215,7 @@ impl OfferReporter {
         stop: CancellationToken,
     ) {
         let mut began = Instant::now();
-        let mut skipped = 0_u32;
+        let mut periods_to_skip = 0_u32;
         let mut reported = Vec::new();
         let mut pause = Duration::MAX;
         loop {
@@ -223,8 +224,9 @@ impl OfferReporter {
             pause = tokio::select! {
                 () = stop.cancelled() => return,
                 () = sleep(self.every.min(pause)) => pause.saturating_mul(2),
-                () = offered.has_new_last_requests(&reported) => LAST_REQUESTS_AFTER * 2,
+                () = offered.wait_for_new_last_requests(&reported) => LAST_REQUESTS_AFTER * 2,
             };
+
             let now = Instant::now();
             let window = now.duration_since(began);
             began = now;
@@ -237,8 +239,8 @@ impl OfferReporter {
                 && offer.avoided.is_empty()
                 && unreached.is_empty();
             // After a suspend longer than the longest window, there is nothing useful to report.
-            if skipped > 0 && (is_idle || self.leader.is_refused) || window > WINDOW_MAX {
-                skipped = skipped.saturating_sub(1);
+            if periods_to_skip > 0 && (is_idle || self.leader.is_refused) || window > WINDOW_MAX {
+                periods_to_skip = periods_to_skip.saturating_sub(1);
                 continue;
             }
             if is_idle {
@@ -246,6 +248,7 @@ impl OfferReporter {
                 // without a report.
                 offer.window = (self.every * PERIODS_SKIPPED).min(WINDOW_MAX);
             }
+
             let unreached = unreached.iter().take(AVOIDED_MAX).map(|session| session.0).collect();
             let offer = pb::Offer {
                 unreached,
@@ -259,7 +262,7 @@ impl OfferReporter {
             }
             // With a new interval, the window of this report does not cover the pause.
             let may_rest = is_idle && self.every == every;
-            skipped = if may_rest || self.leader.is_refused { PERIODS_SKIPPED } else { 0 };
+            periods_to_skip = if may_rest || self.leader.is_refused { PERIODS_SKIPPED } else { 0 };
         }
     }
 

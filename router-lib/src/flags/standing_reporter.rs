@@ -78,14 +78,14 @@ impl StandingReporter {
                     break;
                 },
             }
-            let now = standing.borrow_and_update().clone();
+            let report = standing.borrow_and_update().clone();
             let outcome = tokio::select! {
                 () = stop.cancelled() => break,
-                outcome = self.report(Some(&now)) => outcome,
+                outcome = self.report(Some(&report)) => outcome,
             };
             reported_at = Instant::now();
             if outcome.is_ok() {
-                last_report = now;
+                last_report = report;
             }
             due = reported_at + outcome.unwrap_or_else(|pause| pause);
         }
@@ -121,11 +121,11 @@ impl StandingReporter {
 
 /// Returns true if an operator may wait for this change: a new version, a new or ended pause, or
 /// the first or last request in flight.
-fn is_urgent(last_report: &PauseReport, now: &PauseReport) -> bool {
+fn is_urgent(last_report: &PauseReport, report: &PauseReport) -> bool {
     let is_quiet = |count: &PauseCounts| count.in_flight == 0;
-    last_report.version != now.version
-        || last_report.counts.len() != now.counts.len()
-        || now.counts.iter().any(|(id, count)| {
+    last_report.version != report.version
+        || last_report.counts.len() != report.counts.len()
+        || report.counts.iter().any(|(id, count)| {
             last_report.counts.get(id).is_none_or(|before| is_quiet(before) != is_quiet(count))
         })
 }

@@ -84,7 +84,7 @@ impl BackhaulLayer {
         Self::routed(name, slicelet, Routing::new(clerk, key))
     }
 
-    /// Does the same with your own [`Routing`], such as one with another timeout or with gateways.
+    /// Makes a layer with your own [`Routing`], such as one with another timeout or with gateways.
     pub fn routed(name: &str, slicelet: Arc<Slicelet>, routing: Routing) -> Self {
         let route = RouteLayer::from(routing).layer(TaskClients::new());
         Self(Arc::new(Backhaul { name: name.to_owned(), slicelet, route }))
@@ -168,7 +168,7 @@ impl Backhaul {
         &self,
         request: Request<ForwardBody>,
     ) -> Result<Response<Incoming>, ForwardError> {
-        if via_names(request.headers(), &self.name) {
+        if is_in_via(request.headers(), &self.name) {
             return Err(ForwardError::Loop);
         }
         let (mut head, body) = request.into_parts();
@@ -211,7 +211,7 @@ impl Backhaul {
     }
 }
 
-fn via_names(headers: &HeaderMap, name: &str) -> bool {
+fn is_in_via(headers: &HeaderMap, name: &str) -> bool {
     let entries = headers.get_all(header::VIA).iter().filter_map(|line| line.to_str().ok());
     let mut entries = entries.flat_map(|line| line.split(','));
     entries.any(|entry| entry.split_ascii_whitespace().nth(1) == Some(name))

@@ -258,9 +258,9 @@ async fn close_with_their_tasks(open: Weak<OpenChannels>, clerk: Clerk) {
     drop(clerk);
     while changes.changed().await.is_ok() {
         let Some(open) = open.upgrade() else { return };
-        let Some(now) = changes.borrow_and_update().clone() else { continue };
+        let Some(assignment) = changes.borrow_and_update().clone() else { continue };
         let mut channels = lock(&open.channels);
-        channels.retain(|session, _| now.tasks.contains_key(session));
+        channels.retain(|session, _| assignment.tasks.contains_key(session));
         if channels.is_empty() {
             return;
         }

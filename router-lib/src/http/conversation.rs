@@ -59,8 +59,8 @@ impl<'de> Visitor<'de> for RequestVisitor {
                 fields.next_value::<IgnoredAny>()?;
                 continue;
             };
-            let mut digest =
-                Digest { hash: None, bytes_left: PROMPT_FIELDS[index].1, is_user: false };
+            let (_, max_bytes) = PROMPT_FIELDS[index];
+            let mut digest = Digest { hash: None, bytes_left: max_bytes, is_user: false };
             fields.next_value_seed(&mut digest)?;
             has_duplicate |= digests[index].replace(digest.hash).is_some();
         }
@@ -135,9 +135,10 @@ impl<'de> Visitor<'de> for &mut Digest {
     }
 
     fn visit_str<E: Error>(self, text: &str) -> Result<(), E> {
-        let text = match text.starts_with(BILLING_LINE) {
-            true => text.split_once('\n').map_or("", |(_, rest)| rest),
-            false => text,
+        let text = if text.starts_with(BILLING_LINE) {
+            text.split_once('\n').map_or("", |(_, rest)| rest)
+        } else {
+            text
         };
         self.add(text.as_bytes());
         Ok(())

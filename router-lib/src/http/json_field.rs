@@ -58,14 +58,14 @@ impl<'de> Visitor<'de> for FieldSeed<'_> {
             return Err(A::Error::invalid_type(Unexpected::Map, &self));
         };
         let mut found = None;
-        let mut seen = false;
+        let mut has_seen_name = false;
         while let Some(key) = map.next_key::<std::borrow::Cow<'de, str>>()? {
             if *key != **name {
                 let _: IgnoredAny = map.next_value()?;
-            } else if seen {
+            } else if has_seen_name {
                 return Err(A::Error::custom(TWICE));
             } else {
-                seen = true;
+                has_seen_name = true;
                 found = map.next_value_seed(FieldSeed(rest))?;
             }
         }
@@ -122,7 +122,7 @@ impl FieldSeed<'_> {
 /// Parses an array index: from 0, without leading zeros (RFC 6901, 4).
 fn array_index(name: &str) -> Option<usize> {
     let is_canonical = name == "0" || !name.starts_with(['0', '+']);
-    name.parse().ok().filter(|_| is_canonical)
+    if is_canonical { name.parse().ok() } else { None }
 }
 
 #[cfg(test)]

@@ -131,8 +131,8 @@ impl RequestCost {
         key: SliceKey,
         head: &mut request::Parts,
     ) -> Option<Self> {
-        let first = head.extensions.insert(AlreadyCounted).is_none();
-        first.then(|| Self {
+        let is_first_layer = head.extensions.insert(AlreadyCounted).is_none();
+        is_first_layer.then(|| Self {
             slicelet: Arc::clone(slicelet),
             key,
             cost: 1.0,
@@ -144,9 +144,9 @@ impl RequestCost {
     /// Takes the cost from the handler's response. Then adds the task's total load to the response,
     /// so that callers of a job with spill know it.
     pub(crate) fn finish<R>(mut self, response: &mut Response<R>) {
-        let named = response.extensions().get().map(|Cost(cost)| *cost);
-        self.cost = named.unwrap_or(self.cost);
-        let kind = answer_kind(response, named.is_none() && !self.is_upload);
+        let handler_cost = response.extensions().get().map(|Cost(cost)| *cost);
+        self.cost = handler_cost.unwrap_or(self.cost);
+        let kind = answer_kind(response, handler_cost.is_none() && !self.is_upload);
         self.slicelet.note_answer(self.key, self.began.elapsed(), kind);
         let slicelet = Arc::clone(&self.slicelet);
         drop(self); // the total includes this request

@@ -97,10 +97,8 @@ pub(crate) fn accept(
     let key = find_key(slicelet, key, head).map_err(Rejection::NoKey)?;
     // The cost is counted at the end of the request.
     let is_spilled = head.headers.contains_key(SPILL) && slicelet.takes_spilled();
-    let guard = match is_spilled {
-        true => None,
-        false => Some(KeyGuard(Arc::new(slicelet.acquire_at(key, 0.0)?))),
-    };
+    let guard =
+        if is_spilled { None } else { Some(KeyGuard(Arc::new(slicelet.acquire_at(key, 0.0)?))) };
     if let Some(guard) = &guard {
         head.extensions.insert(guard.clone());
     }

@@ -145,14 +145,14 @@ impl Rejection {
 }
 
 impl From<&Rejection> for Status {
-    fn from(refused: &Rejection) -> Self {
-        let (code, reason) = match refused {
+    fn from(rejection: &Rejection) -> Self {
+        let (code, reason) = match rejection {
             Rejection::NotOwner { .. } => (Code::FailedPrecondition, "NOT_OWNER"),
             Rejection::InTransit { .. } => (Code::Unavailable, "IN_TRANSIT"),
             Rejection::NoLease { .. } => (Code::Unavailable, "NO_LEASE"),
             Rejection::NoKey(_) => (Code::InvalidArgument, "NO_KEY"),
         };
-        let fields = refused.fields();
+        let fields = rejection.fields();
         let text = |(name, value): (&HeaderName, &HeaderValue)| {
             Some((name.as_str().to_owned(), value.to_str().ok()?.to_owned()))
         };
@@ -163,7 +163,7 @@ impl From<&Rejection> for Status {
         };
         let details = rpc_status::Status {
             code: code as i32,
-            message: refused.to_string(),
+            message: rejection.to_string(),
             details: vec![Any {
                 type_url: "type.googleapis.com/google.rpc.ErrorInfo".to_owned(),
                 value: info.encode_to_vec().into(),
@@ -171,7 +171,7 @@ impl From<&Rejection> for Status {
         };
         let details = details.encode_to_vec();
         let fields = MetadataMap::from_headers(fields);
-        let message = refused.to_string();
+        let message = rejection.to_string();
         let mut status = Self::with_details_and_metadata(code, message, details.into(), fields);
         status.set_source(Arc::new(LocalRejection));
         status

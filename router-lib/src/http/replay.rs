@@ -33,18 +33,22 @@ pub(crate) struct BodyBuffer<B>(Arc<Mutex<BufferState<B>>>);
 pub struct ReplayBody<B> {
     inner: Arc<Mutex<BufferState<B>>>,
     attempt: u64,
+    /// The index of the next frame in the buffer.
     position: usize,
 }
 
 struct BufferState<B> {
     source: Pin<Box<B>>,
     buffered: Vec<BufferedFrame>,
+    /// The bytes of data that were buffered.
     bytes: usize,
     /// True if the buffer has everything read so far.
     is_whole: bool,
     /// True if another attempt may follow.
     may_repeat: bool,
+    /// True if `source` was read to its end.
     has_ended: bool,
+    /// The number of the only attempt that may read.
     attempt: u64,
 }
 
@@ -70,7 +74,7 @@ impl<B> BodyBuffer<B> {
     /// Starts an attempt, from the beginning of the body if that is buffered.
     pub(crate) fn start_attempt(&self) -> ReplayBody<B> {
         let mut inner = lock(&self.0);
-        inner.attempt += 1;
+        inner.cancel_attempt();
         ReplayBody { inner: Arc::clone(&self.0), attempt: inner.attempt, position: 0 }
     }
 
@@ -79,7 +83,9 @@ impl<B> BodyBuffer<B> {
     /// would start in the middle.
     pub(crate) fn rewind(&self) -> bool {
         let mut inner = lock(&self.0);
-        inner.attempt += u64::from(inner.is_whole);
+        if inner.is_whole {
+            inner.cancel_attempt();
+        }
         inner.is_whole
     }
 }
@@ -88,6 +94,13 @@ impl<B> BodyBuffer<B> {
 impl<B> Drop for BodyBuffer<B> {
     fn drop(&mut self) {
         lock(&self.0).may_repeat = false;
+    }
+}
+
+impl<B> BufferState<B> {
+    /// Makes the current [`ReplayBody`] fail at its next read.
+    const fn cancel_attempt(&mut self) {
+        self.attempt += 1;
     }
 }
 

@@ -101,7 +101,7 @@ impl Routing {
         Self::with_timeout(clerk, key, DEFAULT_TIMEOUT)
     }
 
-    /// Does the same with another timeout for the search for a task.
+    /// Like [`Self::new`], with another timeout for the search for a task.
     pub fn with_timeout(clerk: Clerk, key: KeyFrom, timeout: Duration) -> Self {
         let max_staleness = None;
         let budget = Arc::new(RetryBudget::new());
@@ -161,20 +161,22 @@ impl Routing {
             RoutedRequest { routing: &self, client, key, body: BodyBuffer::new(body), head };
         let mut attempts = Attempts::new(clerk, key, *timeout);
         budget.deposit();
-        let mut failure = None;
-        let mut failed = None;
+
+        let mut last_error = None;
+        let mut failed_task = None;
         loop {
             let target = match attempts.next().await {
                 Ok(target) => target,
                 Err(AttemptsError::NoTask(_)) if attempts.wait_for_task().await => continue,
                 // The last failure says more than the timeout does.
-                Err(error) => return Err(failure.unwrap_or_else(|| error.into())),
+                Err(error) => return Err(last_error.unwrap_or_else(|| error.into())),
             };
             if let Some(max_age) = max_staleness {
                 clerk.check_age(*max_age)?;
             }
-            failure = None;
-            let next = self.destination(&target, failed.take());
+
+            last_error = None;
+            let next = self.destination(&target, failed_task.take());
             let generation = target.generation();
             drop(target);
             let (session, response) = match next {
@@ -186,6 +188,7 @@ impl Routing {
                     (None, routed.send_to_gateway(&region, generation).await)
                 }
             };
+
             let (error, may_retry) = match response {
                 Ok(response) => return Ok(response),
                 Err(SendError::Final(error)) => return Err(error),
@@ -205,20 +208,20 @@ impl Routing {
             if !may_retry {
                 return Err(error);
             }
-            failure = Some(error);
-            failed = session;
+            last_error = Some(error);
+            failed_task = session;
         }
     }
 
-    /// Returns the next hop for a target. `failed` is a task that just did not answer.
+    /// Returns the next hop for a target. `failed_task` is a task that just did not answer.
     fn destination(
         &self,
         target: &Target<SnapshotGuard>,
-        failed: Option<SessionId>,
+        failed_task: Option<SessionId>,
     ) -> Destination {
         let task = match &self.0.gateways {
             None => target.task(),
-            Some(gateways) => match gateways.way_of(target, failed) {
+            Some(gateways) => match gateways.way_of(target, failed_task) {
                 RegionRoute::Straight(task) => task,
                 RegionRoute::Gateway(region) => return Destination::Region(region.clone()),
             },
@@ -229,7 +232,7 @@ impl Routing {
         Destination::Task(NextTask {
             to: ToTask { session, address, generation: target.generation() },
             call: is_target.then(|| target.begin()),
-            receipt: target.sent().filter(|_| is_target),
+            receipt: if is_target { target.sent() } else { None },
             is_spilled: is_target && target.is_spilled(),
         })
     }

@@ -34,10 +34,12 @@ pub fn verdict<B>(response: &Response<B>) -> Verdict {
 pub fn answer_kind<B>(response: &Response<B>, may_time: bool) -> AnswerKind {
     let is_served = (200..400).contains(&response.status().as_u16())
         && !response.headers().contains_key(&GRPC_STATUS);
-    match is_served {
-        true if may_time => AnswerKind::Timed,
-        false if verdict(response) == Verdict::Failed => AnswerKind::Failed,
-        _ => AnswerKind::Untimed,
+    if is_served && may_time {
+        AnswerKind::Timed
+    } else if !is_served && verdict(response) == Verdict::Failed {
+        AnswerKind::Failed
+    } else {
+        AnswerKind::Untimed
     }
 }
 

@@ -46,12 +46,12 @@ impl CurrentView {
     /// Returns the counts since the last call, by the slices of the current view.
     pub(super) fn take_counts(&self) -> (Arc<OwnershipView>, Vec<u64>) {
         let mut retired = lock(&self.retired);
-        let now = self.current.load_full();
-        merge_retired(&mut retired, &now);
+        let view = self.current.load_full();
+        merge_retired(&mut retired, &view);
         drop(retired);
-        let slices = now.assignment().slices.count();
-        let counted = (0..slices).map(|index| now.slices.counts.take(index)).collect();
-        (now, counted)
+        let slices = view.assignment().slices.count();
+        let counts = (0..slices).map(|index| view.slices.counts.take(index)).collect();
+        (view, counts)
     }
 
     /// Counts the replaced counters that are still in use.
@@ -62,26 +62,28 @@ impl CurrentView {
 }
 
 /// Moves the counts of replaced counters into the current view, and drops unused counters.
-fn merge_retired(retired: &mut Vec<Arc<CountedSlices>>, now: &OwnershipView) {
-    retired.retain(|old| !Arc::ptr_eq(old, &now.slices));
+fn merge_retired(retired: &mut Vec<Arc<CountedSlices>>, view: &OwnershipView) {
+    retired.retain(|old| !Arc::ptr_eq(old, &view.slices));
     if retired.is_empty() {
         return;
     }
-    let slices = &now.assignment().slices;
-    let mut counted = vec![0; slices.count()];
+    let slices = &view.assignment().slices;
+    let mut counts = vec![0; slices.count()];
     // Read only if a slice was split, mostly around a hot key.
-    let hot = LazyCell::new(|| now.hot.so_far());
+    let hot = LazyCell::new(|| view.hot.so_far());
     retired.retain(|old| {
         // Check this before the counts are taken. Without a view, no thread can add to them
         // afterwards.
-        let in_use = Arc::strong_count(old) > 1;
-        for (slice, late) in old.take_counts() {
-            let split = slices.index_of(slice.first()) < slices.index_of(slice.last());
-            redistribute(late, slice, slices, if split { &hot } else { &[] }, &mut counted);
+        let is_in_use = Arc::strong_count(old) > 1;
+        for (slice, late_count) in old.take_counts() {
+            let is_split = slices.index_of(slice.first()) < slices.index_of(slice.last());
+            redistribute(late_count, slice, slices, if is_split { &hot } else { &[] }, &mut counts);
         }
-        in_use
+        is_in_use
     });
-    for (index, late) in counted.into_iter().enumerate().filter(|(_, late)| *late > 0) {
-        now.slices.counts.add(index, late);
+    for (index, late_count) in
+        counts.into_iter().enumerate().filter(|(_, late_count)| *late_count > 0)
+    {
+        view.slices.counts.add(index, late_count);
     }
 }

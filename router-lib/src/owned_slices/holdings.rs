@@ -137,10 +137,11 @@ impl Holdings {
             holding.guards.supersede();
         }
         for holding in self.iter() {
-            match holding.release {
+            if holding.release.is_some() {
                 // The waiting release checks if the counter has drained.
-                Some(_) => drop(holding.guards.close()),
-                None => holding.guards.reopen(),
+                let _is_drained = holding.guards.close();
+            } else {
+                holding.guards.reopen();
             }
         }
     }

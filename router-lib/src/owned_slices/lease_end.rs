@@ -26,7 +26,7 @@ impl LeaseEnd {
         Self::leased_by(LeaseClock::default(), session)
     }
 
-    /// Does the same with another clock.
+    /// Makes the lease of a new session, measured by `clock`.
     pub(crate) const fn leased_by(clock: LeaseClock, session: SessionId) -> Self {
         Self { session, until: AtomicU64::new(0), clock }
     }

@@ -60,24 +60,27 @@ impl ReportPeriod {
         if window < Duration::from_millis(1) {
             return None;
         }
-        let (view, mut counted) = owned.view.take_counts();
+
+        let (view, mut slice_counts) = owned.view.take_counts();
         for (key, thousandths) in owned.sockets.take_loads() {
-            counted[view.index_of(key)] += thousandths;
+            slice_counts[view.index_of(key)] += thousandths;
             view.hot.note_sum(key, thousandths);
         }
-        let found = view.hot.take();
+        let sample = view.hot.take();
         let generation = std::mem::replace(&mut self.generation, view.assignment().generation);
         self.began = now;
+
         let session = view.session?;
-        let slices = (0..counted.len())
-            .filter(|index| view.mine[*index] || counted[*index] > 0)
+        let slices = (0..slice_counts.len())
+            .filter(|index| view.mine[*index] || slice_counts[*index] > 0)
             .map(|index| {
-                (view.assignment().slices.slice_at(index), per_second(counted[index], window))
+                (view.assignment().slices.slice_at(index), per_second(slice_counts[index], window))
             })
             .collect();
         let mut report =
             Report::new(session, generation, window, merge_neighbours(slices, REPORT_MAX_SLICES));
-        let mut hot = found.hot_keys(window);
+
+        let mut hot = sample.hot_keys(window);
         hot.retain(|hot| hot.is_group || view.owns(hot.key));
         hot.retain(|hot| report.load_around(hot.slice()).is_some());
         report.texts =
@@ -86,6 +89,7 @@ impl ReportPeriod {
         // Samples are estimates, and a request between the two reads is counted in only one of
         // them.
         report.clamp();
+
         report.sockets = owned.sockets.counts(view.assignment(), Some(session));
         report.misrouting = lock(&owned.misrouting).callers(now);
         report.answers = owned.answers.take();

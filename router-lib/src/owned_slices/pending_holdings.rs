@@ -72,22 +72,27 @@ impl PendingHoldings {
     ) {
         let before = self.ready.take().unwrap_or_else(|| SliceMap::uniform(None));
         let leases = lease_end.as_ref().zip(self.lease_end.as_ref());
-        let same_lease = leases.is_some_and(|(new, old)| Arc::ptr_eq(new, old));
-        let ready = if same_lease { still_held(&before, &held) } else { SliceMap::uniform(None) };
+        let is_same_lease = leases.is_some_and(|(new, old)| Arc::ptr_eq(new, old));
+        let ready =
+            if is_same_lease { still_held(&before, &held) } else { SliceMap::uniform(None) };
         match after {
             AfterSession::Release => {
                 self.removed.extend(difference(&announced(&before), &announced(&ready)));
             }
             AfterSession::Retain => {
                 for (slice, since) in before.iter() {
-                    since.iter().for_each(|since| self.retained.insert(slice, *since));
+                    if let Some(since) = since {
+                        self.retained.insert(slice, *since);
+                    }
                 }
             }
         }
-        if let Some(lease_end) = lease_end.as_ref().filter(|_| same_lease) {
+        if let Some(lease_end) = &lease_end
+            && is_same_lease
+        {
             self.removed.extend(self.retained.reclaim(lease_end.session, assignment, &held));
         }
-        if !same_lease {
+        if !is_same_lease {
             // They came to an ended session. The next session may start with lower generations.
             self.arrived.iter_mut().for_each(|arrival| arrival.known = Generation::ZERO);
         }

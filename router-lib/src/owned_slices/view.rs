@@ -173,8 +173,10 @@ impl OwnershipView {
     pub(crate) fn refusing_generation(&self, key: SliceKey) -> Generation {
         let (_, assigned) = self.assignment().get(key);
         let own = self.session.and_then(|session| assigned.replicas.of(session));
-        own.filter(|_| !self.holds(key))
-            .map_or(self.assignment().generation, |own| before(own.since))
+        match own {
+            Some(own) if !self.holds(key) => before(own.since),
+            _ => self.assignment().generation,
+        }
     }
 
     /// Counts the owned slices.

@@ -57,7 +57,9 @@ impl ClusterCheck {
 
     /// Warns of a conflict that the check before this one did not find.
     pub(super) fn warn_of_new_conflict(&self, before: &Self) {
-        if let Some((one, other)) = self.conflict().filter(|_| before.conflict().is_none()) {
+        if let Some((one, other)) = self.conflict()
+            && before.conflict().is_none()
+        {
             tracing::warn!(
                 %one, %other,
                 "These assigners belong to different clusters: give all tasks and callers the addresses of one cluster"

@@ -20,7 +20,8 @@ use crate::owned_slices::OwnedSlices;
 /// The time between two ticks, which check the finisher's timeouts and find guards that begin to
 /// listen. It is short beside the half second that keys wait for a neighbour.
 const TICK_EVERY: Duration = Duration::from_millis(50);
-/// The same after a change. A tick reads all work that moves wait for, so changes are batched.
+/// The time from a change to the next tick. A tick reads all work that moves wait for, so changes
+/// are batched.
 const TICK_SOON: Duration = Duration::from_millis(2);
 
 /// The application's callback that stores ranges of keys, and returns the keys that have to stay.
@@ -92,6 +93,7 @@ impl FinishDriver {
         let mut actions = Vec::new();
         let mut finisher = work.finisher();
         finisher.set_draining(now, task.is_some_and(|task| task.phase == TaskPhase::Draining));
+
         if !self.to_unseal.is_empty() {
             finisher.unseal(&union(self.to_unseal.drain(..)));
         }
@@ -105,6 +107,7 @@ impl FinishDriver {
                 Err(_) => finisher.store_failed(now, id),
             }
         }
+
         let has_changed = finisher.tick(now, &mut actions);
         let has_work = finisher.is_finishing() || !self.to_finish.is_empty();
         self.next_tick = has_work.then(|| Instant::now() + TICK_EVERY);

@@ -65,7 +65,9 @@ impl HandOffSteps {
     pub(crate) fn update_outgoing(&self, owned: &OwnedSlices, newest: &Assignment) {
         let view = owned.view();
         let is_affinity = view.session.is_some() && view.holdings().is_none();
-        if let Some(transfers) = self.transfers.as_ref().filter(|_| !is_affinity) {
+        if let Some(transfers) = &self.transfers
+            && !is_affinity
+        {
             transfers.update_outgoing(&view, newest);
         }
     }
@@ -94,17 +96,19 @@ impl HandOffSteps {
         // The application has prepared the whole slice, and its pieces may arrive at any moment.
         let transit = known.get(id.first).1.transit.as_deref();
         let is_piece = transit.is_some_and(|it| it.step == HandOffPhase::Finishing);
-        let call = run_callback(self.calls.prepare.clone().filter(|_| !is_piece), slice);
+        let callback = if is_piece { None } else { self.calls.prepare.clone() };
+        let call = run_callback(callback, slice);
+
         let is_exclusive = known.is_exclusive();
         let old = from.and_then(|from| known.tasks.get(&from));
         let has_whole_state = is_exclusive || old.is_none_or(|task| moves_last_changes(task));
-        match self.transfers.as_ref().filter(|_| from.is_some() && has_whole_state) {
-            Some(transfers) => {
+        match &self.transfers {
+            Some(transfers) if from.is_some() && has_whole_state => {
                 let origin = old.and_then(|task| Origin::of(task));
                 let prepared = transfers.prepare(me, &incoming, origin, is_exclusive, call);
                 self.run(SessionEvent::Prepared(id), prepared);
             }
-            None => self.run(SessionEvent::Prepared(id), call),
+            _ => self.run(SessionEvent::Prepared(id), call),
         }
     }
 

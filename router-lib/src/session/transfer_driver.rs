@@ -134,8 +134,8 @@ impl TransferDriver {
         idle.retain(|id| outgoing.hand_offs.contains_key(id));
         drop(idle);
         let PendingExports { known, hand_offs, .. } = &mut outgoing;
-        hand_offs.retain(|id, leaving| {
-            let is_ready = view.holds(leaving.slice.first());
+        hand_offs.retain(|id, export| {
+            let is_ready = view.holds(export.slice.first());
             if !is_ready {
                 // This hand-off is not over, but has yet to start.
                 *known = before(id.began).min(*known);
@@ -152,14 +152,14 @@ impl TransferDriver {
     /// needs the last one.
     fn switched(&self, view: &OwnershipView) -> BTreeMap<HandOffId, PendingExport> {
         let mut switched = self.0.outgoing.borrow().hand_offs.clone();
-        switched.retain(|id, leaving| {
+        switched.retain(|id, export| {
             let (_, assigned) = view.assignment().get(id.first);
-            let new = assigned.replicas.of(leaving.to.session);
-            let fetches = view.assignment().tasks.get(&leaving.to.session);
-            leaving.due = Pass::Last;
+            let new = assigned.replicas.of(export.to.session);
+            let new_owner = view.assignment().tasks.get(&export.to.session);
+            export.due = Pass::Last;
             new.is_some_and(|new| new.since == id.began)
                 && view.session.is_none_or(|me| assigned.replicas.of(me).is_none())
-                && fetches.is_some_and(|task| moves_last_changes(task))
+                && new_owner.is_some_and(|task| moves_last_changes(task))
                 && self.0.exports.has_sent_bulk(*id)
         });
         switched
@@ -178,7 +178,7 @@ impl TransferDriver {
     /// false if `hurry` was cancelled before. Blocks, so it needs a thread of its own.
     pub(crate) fn finish_switched(&self, hurry: &CancellationToken) -> bool {
         let mut switched = self.0.outgoing.borrow().hand_offs.clone();
-        switched.retain(|_, leaving| leaving.due == Pass::Last);
+        switched.retain(|_, export| export.due == Pass::Last);
         if switched.is_empty() {
             return true;
         }
@@ -220,7 +220,7 @@ impl TransferDriver {
         let id = incoming.id;
         let slice = incoming.slice;
         let mut import = self.0.puller.begin(self.party(me), from, HandOff { id, slice });
-        let (goal, mut wanted) = watch::channel(PullGoal::Bulk);
+        let (goal, mut goal_receiver) = watch::channel(PullGoal::Bulk);
         let (bulk_done, prepared) = tokio::sync::oneshot::channel();
         let switch_timeout = self.0.switch_timeout;
         let task = self.0.runtime.get_or_init(Handle::current).spawn(async move {
@@ -230,7 +230,7 @@ impl TransferDriver {
             };
             let bulk = tokio::select! {
                 moved = bulk => moved,
-                _ = wanted.wait_for(|goal| *goal != PullGoal::Bulk) => {
+                _ = goal_receiver.wait_for(|goal| *goal != PullGoal::Bulk) => {
                     tracing::warn!(%id, %slice, "The slice moved before its bulk pass was complete, so it starts empty");
                     return None;
                 }
@@ -238,7 +238,7 @@ impl TransferDriver {
             let _gone = bulk_done.send(());
             // The import logs why a pass has failed. The slice starts empty then.
             bulk.ok()?;
-            let goal = *wanted.wait_for(|goal| *goal != PullGoal::Bulk).await.ok()?;
+            let goal = *goal_receiver.wait_for(|goal| *goal != PullGoal::Bulk).await.ok()?;
             let pass_timeout = match (goal, is_exclusive) {
                 (PullGoal::Done, true) => return Some(import),
                 (_, true) => PASS_TIMEOUT,

@@ -36,7 +36,9 @@ impl BackgroundWork {
             let peers = spawn_thread("mandoline-peers", CALLBACKS_MAX, async move {
                 tokio::join!(serve, session_ended.cancelled());
             })?;
-            self.session.transfers.iter().for_each(|transfers| transfers.pull_on(&peers));
+            if let Some(transfers) = &self.session.transfers {
+                transfers.pull_on(&peers);
+            }
         }
         let session = async move {
             Box::pin(self.run()).await;

@@ -317,6 +317,7 @@ impl Builder {
         if assigners.is_empty() {
             return Err(StartError::NoAssigners);
         }
+
         let mut info = self.task_info(task)?;
         let secret = TaskSecret::random();
         // The digest and the key travel as labels. Earlier versions refuse a task with more labels
@@ -354,6 +355,7 @@ impl Builder {
             hub: hub.clone(),
             exports: transfers.as_ref().map(|transfers| transfers.exports().clone()),
         });
+
         let start = Assignment::new(job.clone(), Generation::ZERO);
         let calls = [self.added, self.removed];
         let [added, removed] = calls.map(|call| call.unwrap_or_else(|| Box::new(|_| ())));
@@ -363,6 +365,7 @@ impl Builder {
         let may_divide = self.movable.is_none();
         owned.work =
             self.finish_within.map(|within| KeyWork::new(within, may_divide, self.clock.clone()));
+
         let session = SessionConfig {
             job,
             info,

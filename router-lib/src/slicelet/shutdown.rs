@@ -116,7 +116,7 @@ impl Slicelet {
     }
 
     /// Ends the session after its drain, or in the middle of it.
-    async fn end(&self, drained: bool) -> Shutdown {
+    async fn end(&self, is_drained: bool) -> Shutdown {
         let slices = self.owned();
         self.control.stop.cancel();
         if tokio::time::timeout(END_TIMEOUT, self.stopped()).await.is_err() {
@@ -125,7 +125,7 @@ impl Slicelet {
             );
         }
         match self.control.unclaimed_slices.load(Ordering::Relaxed) {
-            0 if drained || slices == 0 => Shutdown::Drained,
+            0 if is_drained || slices == 0 => Shutdown::Drained,
             0 => Shutdown::GraceOver { slices },
             slices => Shutdown::GraceOver { slices },
         }

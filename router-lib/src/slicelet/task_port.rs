@@ -30,6 +30,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::server::NamedService;
+use tonic::transport::server::Router;
 use tonic::transport::{Certificate, Server, ServerTlsConfig};
 use tower::Service;
 
@@ -76,20 +77,22 @@ impl TaskPort {
     /// Serves until `stop`, and a moment longer.
     pub(crate) async fn serve(self, stop: CancellationToken) {
         let Self { listener, tls, client_authority, accepts_plain, guard, hub, exports } = self;
-        let guarded = exports.clone().map(|exports| exports.with_token(guard.token().clone()));
-        let ports = PortServices { hub, guard, exports: guarded };
-        let served = async {
+        let guarded_exports =
+            exports.clone().map(|exports| exports.with_token(guard.token().clone()));
+        let services = PortServices { hub, guard, exports: guarded_exports };
+        let server = async {
             let listener = Acceptor::new(tokio::net::TcpListener::from_std(listener)?);
             match tls {
-                None => ports.serve_plain(listener, &stop).await,
+                None => services.serve_plain(listener, &stop).await,
                 Some(tls) => {
                     let mutual_tls = client_authority.map(|authority| {
                         tls.clone().client_ca_root(authority).client_auth_optional(true)
                     });
-                    ports.serve_both(listener, tls, mutual_tls, accepts_plain, &stop).await
+                    services.serve_both(listener, tls, mutual_tls, accepts_plain, &stop).await
                 }
             }
         };
+
         // An open connection must not keep the thread alive.
         let cutoff = async {
             stop.cancelled().await;
@@ -102,13 +105,14 @@ impl TaskPort {
         };
         tokio::select! {
             () = clear => {}
-            Err(error) = served => tracing::error!(%error, "The port for other tasks has failed: a drain of this task would lose its state"),
+            Err(error) = server => tracing::error!(%error, "The port for other tasks has failed: a drain of this task would lose its state"),
             () = cutoff => {}
             else => {}
         }
     }
 }
 
+/// The services that each server of the port offers.
 struct PortServices {
     hub: Hub,
     guard: PortGuard,
@@ -118,57 +122,59 @@ struct PortServices {
 impl PortServices {
     async fn serve_plain(&self, listener: Acceptor, stop: &CancellationToken) -> io::Result<()> {
         let incoming = listener.into_stream();
-        let served = self.plain().serve_with_incoming_shutdown(incoming, stop.cancelled());
-        served.await.map_err(io::Error::other)
+        let server = self.plain_router().serve_with_incoming_shutdown(incoming, stop.cancelled());
+        server.await.map_err(io::Error::other)
     }
 
-    /// Serves TLS, and plain connections too if they are accepted. The second configuration asks
-    /// clients for certificates.
+    /// Serves TLS, and plain connections too if they are accepted. `mutual_tls` asks clients for
+    /// certificates.
     async fn serve_both(
         &self,
         listener: Acceptor,
         tls: ServerTlsConfig,
         mutual_tls: Option<ServerTlsConfig>,
-        plain: bool,
+        accepts_plain: bool,
         stop: &CancellationToken,
     ) -> io::Result<()> {
-        let (by_tls, secured) = mpsc::channel(QUEUE_MAX);
-        let (by_certificate, certified) = mpsc::channel(QUEUE_MAX);
-        let (by_plain_text, bare) = mpsc::channel(QUEUE_MAX);
+        let (tls_queue, tls_incoming) = mpsc::channel(QUEUE_MAX);
+        let (mutual_tls_queue, mutual_tls_incoming) = mpsc::channel(QUEUE_MAX);
+        let (plain_queue, plain_incoming) = mpsc::channel(QUEUE_MAX);
         let queues = PortQueues {
-            by_tls,
-            by_certificate: mutual_tls.is_some().then_some(by_certificate),
-            by_plain_text: plain.then_some(by_plain_text),
+            tls: tls_queue,
+            mutual_tls: mutual_tls.is_some().then_some(mutual_tls_queue),
+            plain: accepts_plain.then_some(plain_queue),
+        };
+
+        let serve = |router: Router, incoming: mpsc::Receiver<io::Result<TcpStream>>| {
+            router.serve_with_incoming_shutdown(ReceiverStream::new(incoming), stop.cancelled())
         };
         let mutual_tls = mutual_tls.unwrap_or_else(|| tls.clone());
-        let certified = self
-            .secured(mutual_tls)?
-            .serve_with_incoming_shutdown(ReceiverStream::new(certified), stop.cancelled());
-        let secured = self
-            .secured(tls)?
-            .serve_with_incoming_shutdown(ReceiverStream::new(secured), stop.cancelled());
-        let bare =
-            self.plain().serve_with_incoming_shutdown(ReceiverStream::new(bare), stop.cancelled());
+        let mutual_tls_server = serve(self.tls_router(mutual_tls)?, mutual_tls_incoming);
+        let tls_server = serve(self.tls_router(tls)?, tls_incoming);
+        let plain_server = serve(self.plain_router(), plain_incoming);
+
         tokio::select! {
             () = queues.fill(listener, &self.guard) => Ok(()),
-            served = async { tokio::try_join!(secured, certified, bare) } => served.map(drop).map_err(io::Error::other),
+            result = async { tokio::try_join!(tls_server, mutual_tls_server, plain_server) } => {
+                result.map(drop).map_err(io::Error::other)
+            }
         }
     }
 
-    fn plain(&self) -> tonic::transport::server::Router {
+    fn plain_router(&self) -> Router {
         self.add_to(Server::builder(), false)
     }
 
-    fn secured(&self, tls: ServerTlsConfig) -> io::Result<tonic::transport::server::Router> {
+    fn tls_router(&self, tls: ServerTlsConfig) -> io::Result<Router> {
         let server = Server::builder().tls_config(tls).map_err(io::Error::other)?;
         Ok(self.add_to(server, true))
     }
 
-    fn add_to(&self, mut server: Server, is_secured: bool) -> tonic::transport::server::Router {
+    fn add_to(&self, mut server: Server, is_tls: bool) -> Router {
         let hub = self.hub.clone();
         let guard = self.guard.clone();
         let exports = self.exports.as_ref().map(Exports::service);
-        server.add_service(GuardedWatch { hub, guard, is_secured }).add_optional_service(exports)
+        server.add_service(GuardedWatch { hub, guard, is_tls }).add_optional_service(exports)
     }
 }
 
@@ -177,7 +183,7 @@ impl PortServices {
 struct GuardedWatch {
     hub: Hub,
     guard: PortGuard,
-    is_secured: bool,
+    is_tls: bool,
 }
 
 impl NamedService for GuardedWatch {
@@ -194,7 +200,7 @@ impl Service<Request<Body>> for GuardedWatch {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        match self.guard.admit(request.headers(), request.extensions(), self.is_secured) {
+        match self.guard.admit(request.headers(), request.extensions(), self.is_tls) {
             Ok(Admitted { caller, until }) => {
                 if let Some(caller) = caller {
                     request.extensions_mut().insert(caller);
@@ -210,32 +216,34 @@ type ConnectionQueue = mpsc::Sender<io::Result<TcpStream>>;
 
 /// The connections for each server of the port.
 struct PortQueues {
-    by_tls: ConnectionQueue,
+    tls: ConnectionQueue,
     /// For TLS that asks clients for certificates.
-    by_certificate: Option<ConnectionQueue>,
-    by_plain_text: Option<ConnectionQueue>,
+    mutual_tls: Option<ConnectionQueue>,
+    plain: Option<ConnectionQueue>,
 }
 
 impl PortQueues {
     /// Passes each connection to its server, by its first byte. A connection of an unserved kind is
     /// closed.
     async fn fill(&self, mut listener: Acceptor, guard: &PortGuard) {
-        let mut silent = JoinSet::new();
+        let mut silent_connections = JoinSet::new();
         loop {
+            let may_accept = silent_connections.len() < MAX_SILENT_CONNECTIONS;
             let (stream, _) = tokio::select! {
-                Some(_) = silent.join_next() => continue,
-                accepted = listener.accept(), if silent.len() < MAX_SILENT_CONNECTIONS => accepted,
+                Some(_) = silent_connections.join_next() => continue,
+                accepted = listener.accept(), if may_accept => accepted,
             };
-            let by_certificate = self.by_certificate.as_ref();
-            let by_certificate = by_certificate.filter(|_| guard.knows_certificates());
-            let by_tls = by_certificate.unwrap_or(&self.by_tls).clone();
-            let by_plain_text = self.by_plain_text.clone();
-            silent.spawn(async move {
+            let tls_queue = match &self.mutual_tls {
+                Some(queue) if guard.knows_certificates() => queue.clone(),
+                _ => self.tls.clone(),
+            };
+            let plain_queue = self.plain.clone();
+            silent_connections.spawn(async move {
                 let mut first = [0];
-                let peeked = timeout(FIRST_BYTE_TIMEOUT, stream.peek(&mut first)).await;
-                let queue = match (peeked, first) {
-                    (Ok(Ok(1)), [TLS_HANDSHAKE]) => Some(by_tls),
-                    (Ok(Ok(1)), _) => by_plain_text,
+                let peek_result = timeout(FIRST_BYTE_TIMEOUT, stream.peek(&mut first)).await;
+                let queue = match (peek_result, first) {
+                    (Ok(Ok(1)), [TLS_HANDSHAKE]) => Some(tls_queue),
+                    (Ok(Ok(1)), _) => plain_queue,
                     _ => None,
                 };
                 if let Some(queue) = queue {

@@ -31,7 +31,9 @@ async fn serve(plane: Arc<ControlPlane>, mut caller: InProcessSession) {
     let Some(first) = caller.requests.recv().await else { return };
     match TestConnection::open(plane, first) {
         Ok(connection) => connection.run(caller).await,
-        Err(refusal) => drop(caller.replies.send(refusal.into()).await),
+        Err(refusal) => {
+            caller.replies.send(refusal.into()).await.ok();
+        }
     }
 }
 

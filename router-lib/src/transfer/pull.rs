@@ -99,7 +99,7 @@ impl Puller {
         Self::with_limits(job, state, connector, Limits::default())
     }
 
-    /// Does the same with other timeouts.
+    /// Like [`Self::new`], with other timeouts.
     pub fn with_limits(
         job: JobName,
         state: Arc<dyn State>,
@@ -153,6 +153,7 @@ pub struct Import {
     hand_off: HandOff,
     stage: Option<Arc<SharedStage>>,
     channel: Option<Channel>,
+    /// The number of the current attempt. Each start of a pass is a new attempt.
     attempt: u32,
     /// The attempt of the complete bulk pass.
     bulk: Option<u32>,
@@ -165,19 +166,19 @@ impl Import {
     pub async fn bulk(&mut self, until: Instant) -> Result<PassStats, PullError> {
         self.bulk = None;
         self.is_complete = false;
-        let moved = self.pass(PassRequest::Bulk, until).await?;
+        let pass_stats = self.pass(PassRequest::Bulk, until).await?;
         self.bulk = Some(self.attempt);
-        Ok(moved)
+        Ok(pass_stats)
     }
 
     /// Pulls the changes since the bulk pass, after the other side has stopped serving. If this
     /// fails for good, the bulk pass is useless too.
     pub async fn last(&mut self, until: Instant) -> Result<PassStats, PullError> {
         let after = self.bulk.take().ok_or(PullError::NoBulk)?;
-        let moved = self.pass(PassRequest::Last { after }, until).await?;
+        let pass_stats = self.pass(PassRequest::Last { after }, until).await?;
         self.bulk = Some(after);
         self.is_complete = true;
-        Ok(moved)
+        Ok(pass_stats)
     }
 
     /// Commits the staged state, once the assignment names this task as the owner. The last pass
@@ -202,17 +203,18 @@ impl Import {
     /// Pulls a pass, and logs a failure.
     async fn pass(&mut self, wanted: PassRequest, until: Instant) -> Result<PassStats, PullError> {
         let mut problem = "no connection was opened".to_owned();
-        let pulled = timeout_at(until, Box::pin(self.connections(wanted, &mut problem))).await;
-        let pulled = pulled.unwrap_or(Err(PullError::TimedOut(problem)));
+        let result =
+            timeout_at(until, Box::pin(self.pull_with_retries(wanted, &mut problem))).await;
+        let result = result.unwrap_or(Err(PullError::TimedOut(problem)));
         let hand_off = self.hand_off;
         let pass = wanted.pass();
         let mut stats = lock(&self.shared.stats);
-        match &pulled {
-            Ok(moved) => {
+        match &result {
+            Ok(pass_stats) => {
                 stats.passes += 1;
-                stats.bytes += moved.bytes;
-                stats.resumed += u64::from(moved.resumed);
-                tracing::debug!(%hand_off, %pass, bytes = moved.bytes, "State received");
+                stats.bytes += pass_stats.bytes;
+                stats.resumed += u64::from(pass_stats.resumed);
+                tracing::debug!(%hand_off, %pass, bytes = pass_stats.bytes, "State received");
             }
             Err(PullError::Refused(refusal)) if refusal.code == RefusalCode::Over => {
                 tracing::debug!(%hand_off, %pass, "State is not needed: the hand-off is over");
@@ -223,12 +225,12 @@ impl Import {
                 tracing::warn!(%hand_off, %pass, error, "The slice's state could not be moved, so the slice starts empty");
             }
         }
-        pulled
+        result
     }
 
     /// Pulls over as many connections as needed. The pass starts again only if the other side no
     /// longer has the missing bytes.
-    async fn connections(
+    async fn pull_with_retries(
         &mut self,
         wanted: PassRequest,
         problem: &mut String,
@@ -239,13 +241,14 @@ impl Import {
             Pass::Last => &shared.last,
         };
         let _permit = semaphore.acquire().await.expect("the semaphore is never closed");
+
         let mut failures = 0;
         let mut backoff = Backoff::new(PAUSE_FIRST, PAUSE_MAX);
         let mut incoming = self.start_pass(wanted);
         let mut resumed = 0;
         loop {
             let before = incoming.offset;
-            let (broke, must_restart) = match self.connection(wanted, &mut incoming).await {
+            let (broke, must_restart) = match self.pull_once(wanted, &mut incoming).await {
                 Ok(()) => return Ok(PassStats { bytes: incoming.offset, resumed }),
                 Err(StreamError::Fatal(error)) => return Err(error),
                 Err(StreamError::Restart(why)) => (why, true),
@@ -280,7 +283,7 @@ impl Import {
     }
 
     /// Pulls over one connection until the import is complete.
-    async fn connection(
+    async fn pull_once(
         &mut self,
         wanted: PassRequest,
         incoming: &mut IncomingPass,
@@ -301,6 +304,7 @@ impl Import {
             Some(key) => pull.signed(key),
             None => pull,
         };
+
         let (requests, queue) = mpsc::channel(REQUESTS_MAX);
         requests
             .try_send(pb::PullRequest::from(&PullRequest::Pull(pull)))
@@ -309,6 +313,7 @@ impl Import {
         let mut client = TransfersClient::with_interceptor(channel, authorize);
         let replies = client.pull(ReceiverStream::new(queue)).await;
         let mut replies = replies.map_err(|status| self.stream_error(&status))?.into_inner();
+
         let mut has_begun = false;
         loop {
             let reply = match replies.message().await {
@@ -384,9 +389,10 @@ impl Drop for Import {
     /// Discards the staged state on a thread that may block.
     fn drop(&mut self) {
         let Some(stage) = self.stage.take() else { return };
-        match Handle::try_current() {
-            Ok(runtime) => drop(runtime.spawn_blocking(move || drop(stage))),
-            Err(_) => drop(stage),
+        if let Ok(runtime) = Handle::try_current() {
+            runtime.spawn_blocking(move || drop(stage));
+        } else {
+            drop(stage);
         }
     }
 }

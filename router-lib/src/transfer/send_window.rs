@@ -82,9 +82,7 @@ impl SendWindow {
             return None;
         }
         inner.acknowledge(offset);
-        inner.reader += 1;
-        inner.unread_since = None;
-        let number = inner.reader;
+        let number = inner.replace_reader();
         drop(inner);
         self.writable.notify_one();
         self.readable.notify_waiters();
@@ -149,6 +147,13 @@ impl SendWindow {
 }
 
 impl WindowState {
+    /// Invalidates the current reader, and returns the number of the next one.
+    const fn replace_reader(&mut self) -> u64 {
+        self.reader += 1;
+        self.unread_since = None;
+        self.reader
+    }
+
     fn held(&self) -> usize {
         (self.end - self.start) as usize
     }

@@ -80,7 +80,7 @@ impl Exports {
         Self::with_limits(job, state, outgoing, Limits::default())
     }
 
-    /// Does the same with other timeouts.
+    /// Like [`Self::new`], with other timeouts.
     pub fn with_limits(
         job: JobName,
         state: Option<Arc<dyn State>>,
@@ -146,8 +146,8 @@ impl Exports {
     pub async fn clear(&self) {
         let mut outgoing = self.shared.outgoing.clone();
         loop {
-            let gone = outgoing.changed().await.is_err();
-            for slot in self.shared.take_finished(gone) {
+            let is_stopping = outgoing.changed().await.is_err();
+            for slot in self.shared.take_finished(is_stopping) {
                 let Some(state) = self.shared.state.clone() else { continue };
                 // Nothing joins the thread: a blocking application must not delay the slicelet.
                 drop(tokio::task::spawn_blocking(move || {
@@ -158,7 +158,7 @@ impl Exports {
                     }
                 }));
             }
-            if gone {
+            if is_stopping {
                 return;
             }
         }
@@ -231,23 +231,23 @@ impl ExportsInner {
                 format!("the pull is for {} of job {}, but this is {me}", pull.server, pull.job);
             return Err(refusal(RefusalCode::WrongServer, why));
         }
-        let Some(leaving) = outgoing.hand_offs.get(&id) else {
+        let Some(export) = outgoing.hand_offs.get(&id) else {
             return if id.began > outgoing.known {
                 Ok(None)
             } else {
                 Err(refusal(RefusalCode::Over, format!("hand-off {id} is over")))
             };
         };
-        if leaving.to != pull.puller {
-            let why = format!("hand-off {id} is to {}, not to {}", leaving.to, pull.puller);
+        if export.to != pull.puller {
+            let why = format!("hand-off {id} is to {}, not to {}", export.to, pull.puller);
             return Err(refusal(RefusalCode::NotThePeer, why));
         }
-        match (pull.wanted.pass(), leaving.due) {
+        match (pull.wanted.pass(), export.due) {
             (Pass::Last, Pass::Bulk) => Ok(None),
             (Pass::Bulk, Pass::Last) => {
                 Err(refusal(RefusalCode::Over, format!("the bulk pass of hand-off {id} is over")))
             }
-            _ => Ok(Some(HandOff { id, slice: leaving.slice })),
+            _ => Ok(Some(HandOff { id, slice: export.slice })),
         }
     }
 
@@ -255,10 +255,10 @@ impl ExportsInner {
     /// prove nothing, since every watcher reads them.
     fn check_puller(&self, pull: &PullStart, has_token: bool) -> Result<(), PullRefusal> {
         let id = pull.hand_off;
-        let Some(leaving) = self.outgoing.borrow().hand_offs.get(&id).copied() else {
+        let Some(export) = self.outgoing.borrow().hand_offs.get(&id).copied() else {
             return Err(refusal(RefusalCode::Over, format!("hand-off {id} is over")));
         };
-        let why = match leaving.key {
+        let why = match export.key {
             Some(key) if !pull.is_signed_by(key) => {
                 format!("the pull lacks the signature of {}", pull.puller)
             }

@@ -76,8 +76,8 @@ impl LeaderContact {
     fn change(&self, change: impl FnOnce(&mut BTreeMap<u64, Option<Instant>>)) {
         let mut feeds = lock(&self.0.feeds);
         change(&mut feeds);
-        let all_lost = feeds.values().all(Option::is_some);
-        let lost_at = feeds.values().flatten().max().copied().filter(|_| all_lost);
+        let are_all_lost = feeds.values().all(Option::is_some);
+        let lost_at = if are_all_lost { feeds.values().flatten().max().copied() } else { None };
         // Each change wakes all streams.
         self.0.lost_at.send_if_modified(|known| std::mem::replace(known, lost_at) != lost_at);
     }

@@ -147,14 +147,14 @@ impl Subscription {
         };
         self.has_sent_unknown = false;
         // A watcher with a newer generation waits until the hub has caught up.
-        if self.sent_generation >= Some(encoded.assignment.generation) {
+        if self.sent_generation.is_some_and(|sent| sent >= encoded.assignment.generation) {
             return NextMessage::Nothing;
         }
         // Most watchers lack only the newest delta.
-        match log.deltas.iter().rfind(|step| Some(step.from) == self.sent_generation) {
-            Some(step) => {
-                self.record_sent(Some(step.to));
-                NextMessage::Delta(step.frame.clone(), step.text.clone())
+        match log.deltas.iter().rfind(|delta| Some(delta.from) == self.sent_generation) {
+            Some(delta) => {
+                self.record_sent(Some(delta.to));
+                NextMessage::Delta(delta.frame.clone(), delta.text.clone())
             }
             None => NextMessage::Full(Arc::clone(encoded)),
         }

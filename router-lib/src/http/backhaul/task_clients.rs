@@ -23,8 +23,8 @@ use crate::http::route::ToGateway;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// The time for which an idle HTTP/1.1 connection is kept.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The same for a connection to a gateway. If the link drops packets, an idle connection does not
-/// notice.
+/// The time for which an idle connection to a gateway is kept. It is short, because an idle
+/// connection does not notice that the link drops packets.
 const GATEWAY_IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
 pub(super) type ForwardBody = UnsyncBoxBody<Bytes, BoxError>;

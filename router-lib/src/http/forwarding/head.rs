@@ -66,7 +66,7 @@ pub fn join_cookies(head: &mut Parts) {
 
 /// Joins the lines of a field into one.
 pub fn join_lines(headers: &mut HeaderMap, name: HeaderName, separator: &str) {
-    if headers.get_all(&name).iter().nth(1).is_some() {
+    if headers.get_all(&name).iter().count() > 1 {
         let lines: Vec<&[u8]> = headers.get_all(&name).iter().map(HeaderValue::as_bytes).collect();
         let whole = HeaderValue::from_bytes(&lines.join(separator.as_bytes()));
         headers.insert(name, whole.expect("joined header values are a valid value"));

@@ -35,11 +35,15 @@ use crate::spill::Utilisation;
 
 /// The reason why one attempt failed.
 pub(super) enum SendError {
+    /// The task rejected the request, and has done nothing.
     Refused(Refusal),
+    /// The request reached no task.
     Unreached(RouteError),
     /// The leader declared the task lost before it answered.
     Lost(RouteError),
+    /// The exchange broke, and the request may have had an effect.
     BrokeOff(RouteError),
+    /// No retry is possible.
     Final(RouteError),
 }
 
@@ -63,19 +67,11 @@ where
     // Takes `&mut`, because the client need not be `Sync`.
     pub(super) async fn send_to_task(&mut self, task: NextTask) -> Result<Response<R>, SendError> {
         let NextTask { to, mut call, receipt, is_spilled } = task;
-        let mut request = self.request(&to.address)?;
-        if let Some(left) = request.headers_mut().get_mut(HOPS) {
-            *left = HeaderValue::from_static("0");
-        }
-        if is_spilled {
-            let generation = HeaderValue::try_from(to.generation.to_string());
-            let generation = generation.expect("a generation is two numbers and a dot");
-            request.headers_mut().insert(SPILL, generation);
-        }
-        request.extensions_mut().insert(to.clone());
+        let request = self.task_request(&to, is_spilled)?;
         if let (Some(call), Some(limit)) = (&mut call, grpc_timeout::of(&self.head.headers)) {
             call.set_timeout(limit);
         }
+
         let client = self.client.clone();
         let mut sending = pin!(async { client.oneshot(request).await.map_err(S::Error::into) });
         let result = tokio::select! {
@@ -89,10 +85,13 @@ where
                 sending.await
             }
         };
+
         match result {
             Ok(response) => {
                 if let Some(utilisation) = load_header(&response) {
-                    call.iter().for_each(|call| call.record_served(utilisation.requests));
+                    if let Some(call) = &call {
+                        call.record_served(utilisation.requests);
+                    }
                     if let Some(receipt) = receipt {
                         self.routing.clerk().record_utilisation(receipt, utilisation);
                     }
@@ -102,6 +101,7 @@ where
                 {
                     call.finish(verdict(&response));
                 }
+
                 if is_broken(&response) && self.is_idempotent() && self.body.rewind() {
                     let source = "the server behind its gate broke off".into();
                     return Err(SendError::BrokeOff(RouteError::Task {
@@ -109,18 +109,21 @@ where
                         source,
                     }));
                 }
-                let Some(refusal) = self.refusal(&response) else { return Ok(response) };
+                let Some(refusal) = self.rewind_if_refused(&response) else { return Ok(response) };
                 debug!(key = %self.key, task = %to.address, ?refusal, "Request was not taken");
                 Err(SendError::Refused(refusal))
             }
             Err(error) => {
-                if let Some(call) = call.filter(|_| !is_caller_error(&*error)) {
-                    match is_unreached(&*error) {
-                        true => call.finish_unreached(),
-                        false => call.finish(Verdict::Failed),
+                if let Some(call) = call
+                    && !is_caller_error(&*error)
+                {
+                    if is_unreached(&*error) {
+                        call.finish_unreached();
+                    } else {
+                        call.finish(Verdict::Failed);
                     }
                 }
-                Err(self.failed(to.address, error))
+                Err(self.rewind_after_error(to.address, error))
             }
         }
     }
@@ -138,6 +141,7 @@ where
                 generation,
             }));
         }
+
         let gateways =
             self.routing.0.gateways.as_ref().expect("a route through a gateway has gateways");
         let mut tried = Vec::new();
@@ -148,7 +152,7 @@ where
             let error: BoxError = match self.client.clone().oneshot(request).await {
                 Ok(response) => {
                     gateways.answered(&gateway);
-                    return match self.refusal(&response) {
+                    return match self.rewind_if_refused(&response) {
                         None => Ok(response),
                         // The gateway has our assignment, and still does not consider itself a
                         // gateway of the region.
@@ -161,7 +165,7 @@ where
                 Err(error) => error.into(),
             };
             if !is_unreached(&*error) {
-                return Err(self.failed(gateway.address, error));
+                return Err(self.rewind_after_error(gateway.address, error));
             }
             gateways.failed(&gateway, &*error);
             tried.push(gateway.address);
@@ -173,15 +177,35 @@ where
         Err(SendError::Final(RouteError::Lost(region.clone())))
     }
 
+    /// Starts an attempt, with the headers for the last hop.
+    fn task_request(
+        &mut self,
+        to: &ToTask,
+        is_spilled: bool,
+    ) -> Result<Request<ReplayBody<B>>, SendError> {
+        let mut request = self.request(&to.address)?;
+        if let Some(left) = request.headers_mut().get_mut(HOPS) {
+            *left = HeaderValue::from_static("0");
+        }
+        if is_spilled {
+            let generation = HeaderValue::try_from(to.generation.to_string());
+            let generation = generation.expect("a generation is two numbers and a dot");
+            request.headers_mut().insert(SPILL, generation);
+        }
+        request.extensions_mut().insert(to.clone());
+        Ok(request)
+    }
+
     fn request(&mut self, address: &Address) -> Result<Request<ReplayBody<B>>, SendError> {
         let mut request = Request::from_parts(self.head.clone(), self.body.start_attempt());
         set_destination(&mut request, address).map_err(SendError::Final)?;
         Ok(request)
     }
 
-    /// Reads a refusal from a response, if the request can be sent again.
-    fn refusal(&mut self, response: &Response<R>) -> Option<Refusal> {
-        Rejection::read(response).filter(|_| self.body.rewind())
+    /// Returns the refusal in a response, if the body could be rewound for another attempt.
+    fn rewind_if_refused(&mut self, response: &Response<R>) -> Option<Refusal> {
+        let refusal = Rejection::read(response)?;
+        if self.body.rewind() { Some(refusal) } else { None }
     }
 
     /// Returns true if the request is idempotent.
@@ -190,14 +214,17 @@ where
         method.is_idempotent() || extensions.get::<Idempotent>().is_some()
     }
 
-    fn failed(&mut self, address: Address, source: BoxError) -> SendError {
+    /// Classifies an error. It is final if the body cannot be rewound.
+    fn rewind_after_error(&mut self, address: Address, source: BoxError) -> SendError {
         let unreached = is_unreached(&*source);
         debug!(key = %self.key, %address, error = %source, unreached, "No answer");
         let error = RouteError::Task { address, source };
-        match unreached {
-            _ if !self.body.rewind() => SendError::Final(error),
-            true => SendError::Unreached(error),
-            false => SendError::BrokeOff(error),
+        if !self.body.rewind() {
+            SendError::Final(error)
+        } else if unreached {
+            SendError::Unreached(error)
+        } else {
+            SendError::BrokeOff(error)
         }
     }
 }

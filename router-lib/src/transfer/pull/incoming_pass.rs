@@ -68,7 +68,7 @@ impl IncomingPass {
         self.offset += bytes.len() as u64;
         if feed.send(SourcePart::Chunk(bytes)).await.is_err() {
             // The import returned too early.
-            return Err(match self.imported().await {
+            return Err(match self.join_import().await {
                 Ok(()) => PullError::Import(std::io::Error::other("the import left bytes unread")),
                 Err(error) => error,
             });
@@ -97,14 +97,14 @@ impl IncomingPass {
         // If the receiver is gone, the import has returned, and its result says why.
         drop(feed.send(SourcePart::End).await);
         drop(feed);
-        self.imported().await
+        self.join_import().await
     }
 
-    async fn imported(&mut self) -> Result<(), PullError> {
+    async fn join_import(&mut self) -> Result<(), PullError> {
         let import = self.import.as_mut().expect("it is awaited once, at the end or at an error");
-        let imported = import.await;
+        let outcome = import.await;
         self.import = None;
-        match imported {
+        match outcome {
             Ok(result) => result.map_err(PullError::Import),
             Err(_) => Err(PullError::Panicked),
         }
