@@ -15,7 +15,7 @@ static IS_OVER: AtomicBool = AtomicBool::new(false);
 
 /// How long the interpreter's end waits for a callback. A callback that waits for the main thread
 /// would never return.
-const PATIENCE: Duration = Duration::from_secs(5);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 const LOOK_EVERY: Duration = Duration::from_millis(1);
 
 /// Calls Python, unless the interpreter is ending.
@@ -34,7 +34,7 @@ pub(crate) fn _end_calls(py: Python<'_>) {
     IS_OVER.store(true, SeqCst);
     py.detach(|| {
         let began = Instant::now();
-        while RUNNING.load(SeqCst) > 0 && began.elapsed() < PATIENCE {
+        while RUNNING.load(SeqCst) > 0 && began.elapsed() < EXIT_TIMEOUT {
             sleep(LOOK_EVERY);
         }
     });

@@ -148,9 +148,9 @@ impl Clerk {
     ) -> PyResult<Py<PyAny>> {
         let clerk = self.clerk.clone();
         let wanted = generation.0;
-        let patience = patience(timeout)?;
+        let limit = wait_limit(timeout)?;
         let reached = async move {
-            let reached = clerk.wait_for(wanted, patience).await;
+            let reached = clerk.wait_for(wanted, limit).await;
             let newest = reached.map_err(|error| Failure::TimedOut(error.to_string()))?;
             Ok(Generation(newest.generation))
         };
@@ -167,11 +167,11 @@ impl Clerk {
         done: Done,
     ) -> PyResult<Py<PyAny>> {
         let clerk = self.clerk.clone();
-        let told = generation.0;
+        let task_generation = generation.0;
         let key = SliceKey(slice_key);
-        let patience = patience(timeout)?;
+        let limit = wait_limit(timeout)?;
         let moved = async move {
-            match clerk.wait_moved(key, told, patience).await {
+            match clerk.wait_moved(key, task_generation, limit).await {
                 Ok(target) => Ok(Target::of(&target)),
                 Err(WaitMovedError::NoTask(why)) => Err(Failure::NoTask(why)),
                 Err(error @ WaitMovedError::TimedOut { .. }) => {
@@ -216,7 +216,7 @@ fn state(clerk: &mandoline::Clerk) -> (&'static str, f64, Option<String>) {
 /// Used without a timeout: some thirty years, the longest time that timers support.
 const FOR_EVER: Duration = Duration::from_secs(1 << 30);
 
-fn patience(seconds: Option<f64>) -> PyResult<Duration> {
+fn wait_limit(seconds: Option<f64>) -> PyResult<Duration> {
     Ok(seconds.map(length).transpose()?.unwrap_or(FOR_EVER))
 }
 

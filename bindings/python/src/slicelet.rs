@@ -91,24 +91,31 @@ impl Slicelet {
         for (key, value) in &labels {
             builder = builder.label(key, value);
         }
-        let told = |builder: Builder, call, tell: fn(Builder, Py<PyAny>) -> Builder| match call {
-            Some(call) => tell(builder, call),
-            None => builder,
-        };
+        let with_callback =
+            |builder: Builder, call, tell: fn(Builder, Py<PyAny>) -> Builder| match call {
+                Some(call) => tell(builder, call),
+                None => builder,
+            };
         builder = match watch_address {
             Some(address) => builder.watch_address(address),
             None => builder,
         };
-        builder = told(builder, on_added, |b, call| b.on_added(move |all| tell_all(&call, all)));
         builder =
-            told(builder, on_removed, |b, call| b.on_removed(move |all| tell_all(&call, all)));
+            with_callback(builder, on_added, |b, call| b.on_added(move |all| tell_all(&call, all)));
+        builder = with_callback(builder, on_removed, |b, call| {
+            b.on_removed(move |all| tell_all(&call, all))
+        });
+        builder = with_callback(builder, on_prepare, |b, call| {
+            b.on_prepare(move |one| tell(&call, Slice(one)))
+        });
+        builder = with_callback(builder, on_release, |b, call| {
+            b.on_release(move |one| tell(&call, Slice(one)))
+        });
+        builder = with_callback(builder, on_resume, |b, call| {
+            b.on_resume(move |one| tell(&call, Slice(one)))
+        });
         builder =
-            told(builder, on_prepare, |b, call| b.on_prepare(move |one| tell(&call, Slice(one))));
-        builder =
-            told(builder, on_release, |b, call| b.on_release(move |one| tell(&call, Slice(one))));
-        builder =
-            told(builder, on_resume, |b, call| b.on_resume(move |one| tell(&call, Slice(one))));
-        builder = told(builder, on_finish, |b, call| b.on_finish(move |all| store(&call, all)));
+            with_callback(builder, on_finish, |b, call| b.on_finish(move |all| store(&call, all)));
         if let Some(limit) = finish_within {
             builder = builder.finish_within(length(limit)?);
         }
@@ -274,7 +281,9 @@ fn store(call: &Py<PyAny>, ranges: &[mandoline::Slice]) -> io::Result<Vec<Stayin
 /// Reads a key, or a slice key such as a grouped one.
 fn busy_key(key: &Bound<'_, PyAny>) -> PyResult<StayingKey> {
     match key.extract() {
-        Ok(place) => Ok(StayingKey { key: SliceKey(place), text: None, reason: StayReason::Busy }),
+        Ok(key_hash) => {
+            Ok(StayingKey { key: SliceKey(key_hash), text: None, reason: StayReason::Busy })
+        }
         Err(_) => Ok(StayingKey::new(key::bytes(key)?, StayReason::Busy)),
     }
 }

@@ -50,11 +50,11 @@ where
     T: for<'py> IntoPyObject<'py> + Send + 'static,
 {
     let runtime = runtime()?;
-    let patience = seconds.map(length).transpose()?;
+    let limit = seconds.map(length).transpose()?;
     let future = async move {
-        match patience {
+        match limit {
             None => future.await,
-            Some(patience) => match timeout(patience, future).await {
+            Some(limit) => match timeout(limit, future).await {
                 Ok(done) => done,
                 Err(_) => Err(Failure::TimedOut(late())),
             },
@@ -68,11 +68,11 @@ where
         let output = future.await;
         calls::call(|py| {
             let result = output.map_err(PyErr::from).and_then(|value| value.into_py_any(py));
-            let told = match result {
+            let delivery = match result {
                 Ok(value) => done.call1(py, (value, PyNone::get(py))),
                 Err(error) => done.call1(py, (PyNone::get(py), error)),
             };
-            if let Err(error) = told {
+            if let Err(error) = delivery {
                 error.write_unraisable(py, None);
             }
         });

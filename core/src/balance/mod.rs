@@ -29,7 +29,7 @@ mod pin;
 mod merge;
 mod place;
 mod replicate;
-mod patience;
+mod spike_wait;
 mod shed;
 mod fill;
 mod preview;
@@ -65,7 +65,7 @@ fn draft<'a>(round: &'a Round, tuning: &'a Tuning) -> draft::Draft<'a> {
     pin::give_back(&mut draft); // returns slices to tasks that are back
     place::place(&mut draft); // finds tasks for unserved slices
     replicate::replicate(&mut draft); // sets the replicas of hot slices
-    draft.spike_wait = patience::decide(&draft); // lets a spike pass
+    draft.spike_wait = spike_wait::decide(&draft); // lets a spike pass
     if !draft.spike_wait.waits {
         key_space::level(&mut draft); // evens out key space
         shed::shed(&mut draft); // moves load off hot tasks
