@@ -234,10 +234,9 @@ impl<S: KeyOwnership> DemoService<S> {
         body: Incoming,
     ) -> Result<DemoResponse, DemoRefusal> {
         // A slow sender must not delay a hand-off, so the guard is taken again after the body.
-        let _first_guard = match self.shard.acquire(key, cost) {
-            Ok(guard) => guard,
-            Err(why) => return not_owner(why),
-        };
+        if let Err(why) = self.shard.acquire(key, cost) {
+            return not_owner(why);
+        }
         let value = read_value(body).await?;
         match self.shard.acquire(key, 0.0) {
             Ok(guard) => {
