@@ -80,11 +80,10 @@ fn directives(wanted: &str, quiet: &str) -> String {
             _ => directives.push(directive),
         }
     }
-    // Of two directives for one target, the later one wins. So a crate comes before its modules,
-    // and released names before today's.
+    // Of two directives for one target, the later one wins. So a crate comes before its modules.
     let mut by_depth = directives.clone();
     by_depth.sort_by_key(|directive| directive.matches("::").count());
-    let mut text: String = by_depth.iter().flat_map(|it| for_moved_targets(it)).collect();
+    let mut text: String = by_depth.iter().flat_map(|it| for_moved_targets(it, wanted)).collect();
     text += &directives.join(",");
     if !wanted.contains(quiet) {
         text = format!("{text},{quiet}=off");
@@ -94,9 +93,13 @@ fn directives(wanted: &str, quiet: &str) -> String {
 
 /// Returns directives, each with a comma, for the moved modules that this one matched in released
 /// versions. A directive matches each target that begins with its name.
-fn for_moved_targets(directive: &str) -> impl Iterator<Item = String> {
+fn for_moved_targets(directive: &str, filter: &str) -> impl Iterator<Item = String> {
     let (name, rest) = directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len()));
-    MOVED_TARGETS.iter().filter_map(move |(old, new)| match name.strip_prefix(old) {
+    // A filter that names today's crate was written for today's targets.
+    let names_crate_of =
+        move |target: &str| target.split("::").next().is_some_and(|it| filter.contains(it));
+    let moved = MOVED_TARGETS.iter().filter(move |(_, new)| !names_crate_of(new));
+    moved.filter_map(move |(old, new)| match name.strip_prefix(old) {
         Some(module) => Some(format!("{new}{module}{rest},")),
         None => (old.starts_with(name) && !new.starts_with(name)).then(|| format!("{new}{rest},")),
     })
@@ -123,6 +126,7 @@ mod tests {
             ("mandoline_proxy=warn", "mandoline_upstream::llm=warn,mandoline_upstream::dial=warn,"),
             ("mandoline_proxy::stages=warn", ""),
             ("mandoline=warn", ""),
+            ("mandoline_proxy=warn,mandoline_upstream=debug", ""),
         ] {
             assert_eq!(directives(wanted, "RAFT"), format!("{added}{wanted},RAFT=off"));
         }

@@ -130,7 +130,7 @@ impl Tunnel {
             end = carrying => end,
             () = shutdown_deadline(&worker, stop) => TunnelEnd::Stopped,
         };
-        debug!(error = &end as &dyn Error, "Tunnel ended");
+        debug!(parent: &exchange.span, error = &end as &dyn Error, "Tunnel ended");
         match end {
             TunnelEnd::Silent(_) => worker.counters.count(CounterId::TunnelsSilent),
             TunnelEnd::Moved => worker.counters.count(CounterId::TunnelsMoved),

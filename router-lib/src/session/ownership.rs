@@ -6,6 +6,7 @@ use mandoline_core::assignment::Assignment;
 use mandoline_core::lease::LeaseAction;
 use mandoline_core::session::{AfterSession, TaskSession};
 use mandoline_core::task::SessionId;
+use mandoline_distributor::spans::move_span;
 
 use crate::boot_clock::LeaseClock;
 use crate::owned_slices::OwnedSlices;
@@ -77,7 +78,10 @@ impl Ownership {
                 self.owned.arrived(id, known);
             }
             LeaseAction::Release(departing) => self.steps.release_when_drained(departing),
-            LeaseAction::Resume(id) => self.steps.resume(id, known.get(id.first).0),
+            LeaseAction::Resume(id) => {
+                move_span(&known.job, id).in_scope(|| tracing::debug!("Task keeps its slice"));
+                self.steps.resume(id, known.get(id.first).0);
+            }
             // An affinity job installs whole assignments, and the session handles the others.
             LeaseAction::Hold(_)
             | LeaseAction::Renew(_)

@@ -22,6 +22,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
+use tracing::Instrument as _;
 
 use crate::owned_slices::pending_holdings::StagedAction;
 use crate::owned_slices::view::{OwnershipView, before};
@@ -223,7 +224,7 @@ impl TransferDriver {
         let (goal, mut goal_receiver) = watch::channel(PullGoal::Bulk);
         let (bulk_done, prepared) = tokio::sync::oneshot::channel();
         let switch_timeout = self.0.switch_timeout;
-        let task = self.0.runtime.get_or_init(Handle::current).spawn(async move {
+        let pull = async move {
             let bulk = async {
                 ready.await;
                 import.bulk(Instant::now() + PASS_TIMEOUT).await
@@ -246,7 +247,8 @@ impl TransferDriver {
             };
             import.last(Instant::now() + pass_timeout).await.ok()?;
             Some(import)
-        });
+        };
+        let task = self.0.runtime.get_or_init(Handle::current).spawn(pull.in_current_span());
         let task = AbortOnDropHandle::new(task);
         lock(&self.0.pulls).insert(id, RunningPull { goal, task });
         async move {
