@@ -92,7 +92,7 @@ async fn measure(args: &StubArgs) -> anyhow::Result<StubResults> {
     let task_args = [task_args.as_slice(), &[address.to_string()]].concat();
     let mut task = Process::start(&std::env::current_exe()?, "kv-0", &task_args, dir.path())?;
     let is_listening = task.wait_listening(address, WITHIN).await;
-    ensure!(is_listening, "the task did not start within {WITHIN:?}");
+    ensure!(is_listening, "the task has ended, or did not listen within {WITHIN:?}");
     let pairs = args.pairs;
     let calls = args.calls;
     // One thread runs the channels and everything that they spawn.
