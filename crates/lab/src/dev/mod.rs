@@ -4,6 +4,7 @@
 
 mod nodes;
 mod newest_assignment;
+mod first_attempts;
 mod data_dir;
 mod tasks;
 mod proxy;

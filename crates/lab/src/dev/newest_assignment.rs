@@ -1,7 +1,6 @@
-//! The newest assignment that the cluster has committed, and how many requests followed it.
+//! The newest assignment that the cluster has committed, and a short history of earlier ones.
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use mandoline_core::assignment::Assignment;
@@ -9,7 +8,6 @@ use mandoline_core::key_hash::SliceKey;
 use mandoline_core::name::JobName;
 use mandoline_core::task::SessionId;
 use mandoline_distributor::hub::Hub;
-use mandoline_proxy::request_record::{RequestObserver, RequestOutcome, RequestRecord};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -18,13 +16,13 @@ use tokio::time::Instant;
 #[derive(Debug)]
 pub(crate) struct NewestAssignment {
     assignment: watch::Receiver<Option<Arc<Assignment>>>,
-    history: Arc<Mutex<AssignmentHistory>>,
+    pub(super) history: Arc<Mutex<AssignmentHistory>>,
     _feeders: JoinSet<()>,
 }
 
 /// The latest assignments, each with the time when it became the newest.
 #[derive(Debug, Default)]
-struct AssignmentHistory {
+pub(super) struct AssignmentHistory {
     // Oldest first; the last is the newest.
     assignments: VecDeque<(Instant, Arc<Assignment>)>,
 }
@@ -42,7 +40,7 @@ impl AssignmentHistory {
 
     /// Returns true if the task was a replica for `key` in an assignment that was the newest at any
     /// time since `began`.
-    fn was_replica(&self, key: SliceKey, session: SessionId, began: Instant) -> bool {
+    pub(super) fn was_replica(&self, key: SliceKey, session: SessionId, began: Instant) -> bool {
         let is_replica =
             |assignment: &Assignment| assignment.get(key).1.replicas.of(session).is_some();
         for (since, assignment) in self.assignments.iter().rev() {
@@ -120,44 +118,8 @@ impl NewestAssignment {
 }
 
 /// Ignores poisoning: no change here can panic half-way.
-fn lock(history: &Mutex<AssignmentHistory>) -> MutexGuard<'_, AssignmentHistory> {
+pub(super) fn lock(history: &Mutex<AssignmentHistory>) -> MutexGuard<'_, AssignmentHistory> {
     history.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Counts requests, and those that succeeded at the first attempt. Such a request went to a task
-/// that the newest committed assignment named for its key while the request was running, and the
-/// task answered neither 421 nor 503.
-#[derive(Debug, Default)]
-pub(crate) struct FirstAttemptCounter {
-    all: AtomicU64,
-    right: AtomicU64,
-}
-
-impl FirstAttemptCounter {
-    /// Creates the observer that a proxy calls for each request.
-    pub(crate) fn observer(self: &Arc<Self>, newest: &NewestAssignment) -> RequestObserver {
-        let tally = Arc::clone(self);
-        let history = Arc::clone(&newest.history);
-        RequestObserver::new(move |record| tally.count(record, &history))
-    }
-
-    fn count(&self, record: &RequestRecord, history: &Mutex<AssignmentHistory>) {
-        // Without a key there is no right task, and without a caller there is no response.
-        let Some(key) = record.key else { return };
-        if record.outcome == RequestOutcome::Abandoned {
-            return;
-        }
-        let began = Instant::now() - record.duration;
-        let was_replica = |first| lock(history).was_replica(key, first, began);
-        let right = record.first_try_right && record.first.is_some_and(was_replica);
-        self.all.fetch_add(1, Ordering::Relaxed);
-        self.right.fetch_add(u64::from(right), Ordering::Relaxed);
-    }
-
-    /// Returns the number of all requests, and of those that succeeded at the first attempt.
-    pub(crate) fn sums(&self) -> (u64, u64) {
-        (self.all.load(Ordering::Relaxed), self.right.load(Ordering::Relaxed))
-    }
 }
 
 #[cfg(test)]

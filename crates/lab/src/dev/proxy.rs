@@ -19,7 +19,8 @@ use mandoline_proxy::proxy::{Proxy, ProxyStartError};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
-use crate::dev::newest_assignment::{FirstAttemptCounter, NewestAssignment};
+use crate::dev::first_attempts::FirstAttemptCounter;
+use crate::dev::newest_assignment::NewestAssignment;
 
 /// A proxy for one job.
 pub(crate) struct DevProxy {
