@@ -97,10 +97,10 @@ impl Planner for Dicer {
         }
         let min_replicas = draft.replicas_min();
         let max_replicas = draft.replicas_max();
-        let pieces: Vec<u32> = draft.board.chain().collect();
-        pieces
+        let slices: Vec<u32> = draft.draft_layout.chain().collect();
+        slices
             .into_iter()
-            .for_each(|piece| draft.board.clamp_replicas(piece, min_replicas, max_replicas));
+            .for_each(|slice| draft.draft_layout.clamp_replicas(slice, min_replicas, max_replicas));
         if round.previous.is_some() {
             // No replica of a slice may have more load than the tolerance, and there must be 32
             // replicas a task.
@@ -108,12 +108,12 @@ impl Planner for Dicer {
             let replicas = draft.total_replicas_min();
             draft.cut_hottest(|_, each| each > tolerance);
             draft.merge();
-            draft.cut_hottest(|board, _| board.replicas < replicas);
+            draft.cut_hottest(|draft_layout, _| draft_layout.replica_count < replicas);
             draft.move_replicas();
             draft.merge();
         }
-        let (layout, _) = draft.board.layout();
-        self.loads = draft.board.chain().map(|piece| draft.measured_load(piece)).collect();
+        let (layout, _) = draft.draft_layout.layout();
+        self.loads = draft.draft_layout.chain().map(|slice| draft.measured_load(slice)).collect();
         self.known_tasks = round.members.iter().map(|member| member.id).collect();
         self.layout = Some(layout);
     }

@@ -1,13 +1,14 @@
 //! The working state of the Slicer and Dicer algorithms: slices in a chain for cuts and joins, and
 //! tasks sorted by fullness.
 //!
-//! Both algorithms ask often for the fullest task, its slices and the emptiest tasks. An answer
+//! Both algorithms ask often for the hottest task, its slices and the coldest tasks. An answer
 //! takes the logarithm of the number of tasks, or the slices of one task, so even a thousand tasks
 //! are cheap. Loads are floating-point numbers, as in the originals. The order of every sum is
 //! fixed, so a round always gives the same result.
 //!
-//! A *piece* is a slice of the draft. Pieces and tasks are named by their indexes. The *fullness*
-//! of a task is its load over its capacity.
+//! Slices and tasks are named by their indexes. The *holders* of a slice are the tasks with a
+//! replica of it. The *fullness* of a task is its load over its capacity. The *hottest* task has
+//! the highest fullness, and the *coldest* task the lowest.
 
 use std::collections::BTreeSet;
 
@@ -53,7 +54,7 @@ pub(super) struct DraftTask {
     /// Its capacity in relation to the mean.
     pub(super) capacity: f64,
     pub(super) load: f64,
-    pub(super) pieces: Vec<u32>,
+    pub(super) slices: Vec<u32>,
 }
 
 impl DraftTask {
@@ -66,12 +67,12 @@ impl DraftTask {
 /// Slices and tasks, always consistent with each other.
 #[derive(Debug)]
 pub(super) struct DraftLayout {
-    pieces: Vec<DraftSlice>,
+    slices: Vec<DraftSlice>,
     tasks: Vec<DraftTask>,
     // Invariant: one entry for each task.
     order: BTreeSet<TaskRank>,
-    pub(super) slices: usize,
-    pub(super) replicas: usize,
+    pub(super) slice_count: usize,
+    pub(super) replica_count: usize,
 }
 
 /// The sort key of a task. Equally full tasks are sorted by their number of slices, so they fill
@@ -79,11 +80,11 @@ pub(super) struct DraftLayout {
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct TaskRank {
     fullness_bits: u64,
-    slices: usize,
+    slice_count: usize,
     task: u32,
 }
 
-/// A change to a slice of the fullest task.
+/// A change to a slice of the hottest task.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) enum SliceChange {
     Reassign(u32),
@@ -101,46 +102,46 @@ impl DraftLayout {
             id: member.id,
             capacity: f64::from(member.capacity) / mean,
             load: 0.0,
-            pieces: Vec::new(),
+            slices: Vec::new(),
         };
         let mut tasks: Vec<DraftTask> = members.iter().map(task).collect();
-        let mut pieces = Vec::with_capacity(layout.count() * 2);
-        let mut replicas = 0;
-        for (at, (slice, holders)) in layout.iter().enumerate() {
+        let mut slices = Vec::with_capacity(layout.count() * 2);
+        let mut replica_count = 0;
+        for (at, (range, holders)) in layout.iter().enumerate() {
             let living = holders.iter().filter_map(|id| fleet::index_of(members, *id));
-            let piece = DraftSlice {
-                first: slice.first().0,
-                last: slice.last().0,
+            let slice = DraftSlice {
+                first: range.first().0,
+                last: range.last().0,
                 load: loads[at],
                 holders: living.map(|index| index as u32).collect(),
                 previous: at.checked_sub(1).map(|at| at as u32),
                 next: (at + 1 < layout.count()).then_some(at as u32 + 1),
                 is_joined: false,
             };
-            replicas += piece.holders.len();
-            for holder in &piece.holders {
+            replica_count += slice.holders.len();
+            for holder in &slice.holders {
                 let task = &mut tasks[*holder as usize];
-                task.load += piece.load_per_replica();
-                task.pieces.push(at as u32);
+                task.load += slice.load_per_replica();
+                task.slices.push(at as u32);
             }
-            pieces.push(piece);
+            slices.push(slice);
         }
-        let slices = pieces.len();
-        let mut board = Self { pieces, tasks, order: BTreeSet::new(), slices, replicas };
-        board.order = (0..board.tasks.len() as u32).map(|task| board.rank(task)).collect();
-        board
+        let slice_count = slices.len();
+        let mut draft = Self { slices, tasks, order: BTreeSet::new(), slice_count, replica_count };
+        draft.order = (0..draft.tasks.len() as u32).map(|task| draft.rank(task)).collect();
+        draft
     }
 
     /// Returns the layout and the load of each slice.
     pub(super) fn layout(&self) -> (Layout, Vec<f64>) {
-        let runs = self.chain().map(|piece| {
-            let piece = self.piece(piece);
-            let ids: Holders = piece.holders.iter().map(|task| self.task(*task).id).collect();
-            (SliceKey(piece.first), ids)
+        let runs = self.chain().map(|slice| {
+            let slice = self.slice(slice);
+            let ids: Holders = slice.holders.iter().map(|task| self.task(*task).id).collect();
+            (SliceKey(slice.first), ids)
         });
         let layout = Layout::from_runs(runs.collect());
         let layout = layout.expect("the chain is in order and begins at the first key");
-        (layout, self.chain().map(|piece| self.piece(piece).load).collect())
+        (layout, self.chain().map(|slice| self.slice(slice).load).collect())
     }
 
     pub(super) fn tasks(&self) -> &[DraftTask] {
@@ -151,99 +152,99 @@ impl DraftLayout {
         &self.tasks[task as usize]
     }
 
-    pub(super) fn piece(&self, piece: u32) -> &DraftSlice {
-        &self.pieces[piece as usize]
+    pub(super) fn slice(&self, slice: u32) -> &DraftSlice {
+        &self.slices[slice as usize]
     }
 
     /// Returns the next slice, if any.
-    pub(super) fn next(&self, piece: u32) -> Option<u32> {
-        self.piece(piece).next
+    pub(super) fn next(&self, slice: u32) -> Option<u32> {
+        self.slice(slice).next
     }
 
     /// Returns all slices in order of their keys.
     pub(super) fn chain(&self) -> impl Iterator<Item = u32> {
-        std::iter::successors((!self.pieces.is_empty()).then_some(0), |piece| self.next(*piece))
+        std::iter::successors((!self.slices.is_empty()).then_some(0), |slice| self.next(*slice))
     }
 
-    /// Returns the tasks, fullest first.
+    /// Returns the tasks, hottest first.
     pub(super) fn hottest(&self) -> impl Iterator<Item = u32> {
         self.order.iter().rev().map(|rank| rank.task)
     }
 
-    /// Returns the tasks, emptiest first.
+    /// Returns the tasks, coldest first.
     pub(super) fn coldest(&self) -> impl Iterator<Item = u32> {
         self.order.iter().map(|rank| rank.task)
     }
 
-    /// Returns the emptiest task that does not hold the slice.
-    pub(super) fn coldest_without(&self, piece: u32) -> Option<u32> {
-        self.coldest().find(|task| !self.piece(piece).holds(*task))
+    /// Returns the coldest task that does not hold the slice.
+    pub(super) fn coldest_without(&self, slice: u32) -> Option<u32> {
+        self.coldest().find(|task| !self.slice(slice).holds(*task))
     }
 
     /// Brings the number of a slice's replicas within bounds.
-    pub(super) fn clamp_replicas(&mut self, piece: u32, min: usize, max: usize) {
-        while self.piece(piece).holders.len() < min {
-            let coldest = self.coldest_without(piece).expect("there are more tasks than holders");
-            self.attach(piece, coldest);
+    pub(super) fn clamp_replicas(&mut self, slice: u32, min: usize, max: usize) {
+        while self.slice(slice).holders.len() < min {
+            let coldest = self.coldest_without(slice).expect("there are more tasks than holders");
+            self.attach(slice, coldest);
         }
-        while self.piece(piece).holders.len() > max {
-            let hottest = self.hottest().find(|task| self.piece(piece).holds(*task));
-            self.detach(piece, hottest.expect("it has holders"));
+        while self.slice(slice).holders.len() > max {
+            let hottest = self.hottest().find(|task| self.slice(slice).holds(*task));
+            self.detach(slice, hottest.expect("it has holders"));
         }
     }
 
     /// Changes a slice of the task `from`.
-    pub(super) fn apply(&mut self, piece: u32, from: u32, change: SliceChange) {
+    pub(super) fn apply(&mut self, slice: u32, from: u32, change: SliceChange) {
         match change {
-            SliceChange::Reassign(to) => self.move_replica(piece, from, to),
-            SliceChange::Replicate(to) => self.attach(piece, to),
-            SliceChange::Remove => self.detach(piece, from),
+            SliceChange::Reassign(to) => self.move_replica(slice, from, to),
+            SliceChange::Replicate(to) => self.attach(slice, to),
+            SliceChange::Remove => self.detach(slice, from),
         }
     }
 
     /// Adds a replica on a task.
-    pub(super) fn attach(&mut self, piece: u32, task: u32) {
-        debug_assert!(!self.piece(piece).holds(task), "a task holds a slice once");
-        let holders = self.piece(piece).holders.iter().copied().chain([task]).collect();
-        self.assign(piece, holders);
+    pub(super) fn attach(&mut self, slice: u32, task: u32) {
+        debug_assert!(!self.slice(slice).holds(task), "a task holds a slice once");
+        let holders = self.slice(slice).holders.iter().copied().chain([task]).collect();
+        self.assign(slice, holders);
     }
 
     /// Removes the replica of a task.
-    pub(super) fn detach(&mut self, piece: u32, task: u32) {
-        let holders = &self.piece(piece).holders;
+    pub(super) fn detach(&mut self, slice: u32, task: u32) {
+        let holders = &self.slice(slice).holders;
         let holders = holders.iter().copied().filter(|holder| *holder != task).collect();
-        self.assign(piece, holders);
+        self.assign(slice, holders);
     }
 
     /// Moves a replica from one task to another, at the same position among the holders.
-    pub(super) fn move_replica(&mut self, piece: u32, from: u32, to: u32) {
-        let holders = &self.piece(piece).holders;
+    pub(super) fn move_replica(&mut self, slice: u32, from: u32, to: u32) {
+        let holders = &self.slice(slice).holders;
         let swap = |holder: &u32| if *holder == from { to } else { *holder };
         let holders = holders.iter().map(swap).collect();
-        self.assign(piece, holders);
+        self.assign(slice, holders);
     }
 
     /// Sets the holders of a slice.
-    pub(super) fn assign(&mut self, piece: u32, holders: Vec<u32>) {
-        let each = self.piece(piece).load_per_replica();
-        let before = std::mem::replace(&mut self.pieces[piece as usize].holders, holders.clone());
-        let gain = self.piece(piece).load_per_replica() - each;
-        self.replicas = self.replicas + holders.len() - before.len();
+    pub(super) fn assign(&mut self, slice: u32, holders: Vec<u32>) {
+        let each = self.slice(slice).load_per_replica();
+        let before = std::mem::replace(&mut self.slices[slice as usize].holders, holders.clone());
+        let gain = self.slice(slice).load_per_replica() - each;
+        self.replica_count = self.replica_count + holders.len() - before.len();
         for task in &before {
             if holders.contains(task) {
                 self.update_task(*task, |task| task.load = (task.load + gain).max(0.0));
             } else {
                 self.update_task(*task, |task| {
-                    task.pieces.retain(|held| *held != piece);
+                    task.slices.retain(|held| *held != slice);
                     // A task without slices has no load; this removes rounding errors.
                     task.load =
-                        if task.pieces.is_empty() { 0.0 } else { (task.load - each).max(0.0) };
+                        if task.slices.is_empty() { 0.0 } else { (task.load - each).max(0.0) };
                 });
             }
         }
         for task in holders.iter().filter(|task| !before.contains(task)) {
             self.update_task(*task, |task| {
-                task.pieces.push(piece);
+                task.slices.push(slice);
                 task.load += each + gain;
             });
         }
@@ -251,51 +252,51 @@ impl DraftLayout {
 
     /// Cuts a slice before `at`. It keeps the left part with `left` of its load. The rest becomes a
     /// new slice with the same holders.
-    pub(super) fn cut(&mut self, piece: u32, at: u64, left: f64) -> u32 {
-        let new = self.pieces.len() as u32;
-        let old = &mut self.pieces[piece as usize];
+    pub(super) fn cut(&mut self, slice: u32, at: u64, left: f64) -> u32 {
+        let new = self.slices.len() as u32;
+        let old = &mut self.slices[slice as usize];
         debug_assert!(old.first < at && at <= old.last, "a cut leaves a key on both sides");
         let mut right = old.clone();
         right.first = at;
         right.load = (old.load - left).max(0.0);
-        right.previous = Some(piece);
+        right.previous = Some(slice);
         old.last = at - 1;
         old.load = left;
         old.next = Some(new);
         if let Some(next) = right.next {
-            self.pieces[next as usize].previous = Some(new);
+            self.slices[next as usize].previous = Some(new);
         }
-        self.slices += 1;
-        self.replicas += right.holders.len();
+        self.slice_count += 1;
+        self.replica_count += right.holders.len();
         for task in right.holders.clone() {
-            self.update_task(task, |task| task.pieces.push(new));
+            self.update_task(task, |task| task.slices.push(new));
         }
-        self.pieces.push(right);
+        self.slices.push(right);
         new
     }
 
     /// Joins a slice with the next one. Both have the same holders.
-    pub(super) fn join(&mut self, piece: u32) {
-        let next = self.next(piece).expect("there is a slice to join");
-        let right = self.pieces[next as usize].clone();
+    pub(super) fn join(&mut self, slice: u32) {
+        let next = self.next(slice).expect("there is a slice to join");
+        let right = self.slices[next as usize].clone();
         debug_assert!(
-            right.holders.iter().all(|task| self.piece(piece).holds(*task))
-                && right.holders.len() == self.piece(piece).holders.len(),
+            right.holders.iter().all(|task| self.slice(slice).holds(*task))
+                && right.holders.len() == self.slice(slice).holders.len(),
             "slices with the same holders join"
         );
         for task in &right.holders {
-            self.update_task(*task, |task| task.pieces.retain(|held| *held != next));
+            self.update_task(*task, |task| task.slices.retain(|held| *held != next));
         }
-        self.pieces[next as usize].is_joined = true;
-        let left = &mut self.pieces[piece as usize];
+        self.slices[next as usize].is_joined = true;
+        let left = &mut self.slices[slice as usize];
         left.last = right.last;
         left.next = right.next;
         left.load += right.load;
         if let Some(after) = right.next {
-            self.pieces[after as usize].previous = Some(piece);
+            self.slices[after as usize].previous = Some(slice);
         }
-        self.slices -= 1;
-        self.replicas -= right.holders.len();
+        self.slice_count -= 1;
+        self.replica_count -= right.holders.len();
     }
 
     fn update_task(&mut self, task: u32, change: impl FnOnce(&mut DraftTask)) {
@@ -309,7 +310,7 @@ impl DraftLayout {
     fn rank(&self, task: u32) -> TaskRank {
         let held = self.task(task);
         // The bits of non-negative floating-point numbers sort like the numbers.
-        TaskRank { fullness_bits: held.fullness().to_bits(), slices: held.pieces.len(), task }
+        TaskRank { fullness_bits: held.fullness().to_bits(), slice_count: held.slices.len(), task }
     }
 }
 
@@ -327,7 +328,7 @@ pub(super) mod tests {
 
     /// Makes a state from the start (in 256ths of the key space), the load and the holders of each
     /// slice.
-    pub(in crate::policy) fn board(count: u32, slices: &[(u64, f64, &[u32])]) -> DraftLayout {
+    pub(in crate::policy) fn draft(count: u32, slices: &[(u64, f64, &[u32])]) -> DraftLayout {
         let loads: Vec<f64> = slices.iter().map(|slice| slice.1).collect();
         DraftLayout::new(&members(count), &layout(slices), &loads)
     }
@@ -339,44 +340,44 @@ pub(super) mod tests {
         Layout::from_runs(runs.collect()).unwrap()
     }
 
-    /// Returns the slices in the form that `board` takes.
-    pub(in crate::policy) fn slices(board: &DraftLayout) -> Vec<(f64, f64, Vec<u32>)> {
-        let slice = |piece| {
-            let held = board.piece(piece);
+    /// Returns the slices in the form that `draft` takes.
+    pub(in crate::policy) fn slices(draft: &DraftLayout) -> Vec<(f64, f64, Vec<u32>)> {
+        let describe = |slice| {
+            let held = draft.slice(slice);
             (held.first as f64 / PART as f64, held.load, held.holders.clone())
         };
-        board.chain().map(slice).collect()
+        draft.chain().map(describe).collect()
     }
 
-    fn loads(board: &DraftLayout) -> Vec<f64> {
-        board.tasks().iter().map(|task| task.load).collect()
+    fn loads(draft: &DraftLayout) -> Vec<f64> {
+        draft.tasks().iter().map(|task| task.load).collect()
     }
 
     #[test]
     fn loads_follow_who_holds_what() {
-        let mut board = board(3, &[(0, 6.0, &[0]), (64, 4.0, &[1]), (128, 0.0, &[9])]);
-        assert_eq!((loads(&board), board.replicas), (vec![6.0, 4.0, 0.0], 2), "9 is gone");
-        assert_eq!(board.hottest().collect::<Vec<_>>(), [0, 1, 2]);
-        board.attach(0, 2);
-        assert_eq!(loads(&board), [3.0, 4.0, 3.0]);
-        board.move_replica(0, 0, 1);
-        assert_eq!(loads(&board), [0.0, 7.0, 3.0]);
-        assert_eq!(board.coldest_without(0), Some(0));
-        board.detach(0, 1);
-        assert_eq!((loads(&board), board.replicas), (vec![0.0, 4.0, 6.0], 2));
+        let mut draft = draft(3, &[(0, 6.0, &[0]), (64, 4.0, &[1]), (128, 0.0, &[9])]);
+        assert_eq!((loads(&draft), draft.replica_count), (vec![6.0, 4.0, 0.0], 2), "9 is gone");
+        assert_eq!(draft.hottest().collect::<Vec<_>>(), [0, 1, 2]);
+        draft.attach(0, 2);
+        assert_eq!(loads(&draft), [3.0, 4.0, 3.0]);
+        draft.move_replica(0, 0, 1);
+        assert_eq!(loads(&draft), [0.0, 7.0, 3.0]);
+        assert_eq!(draft.coldest_without(0), Some(0));
+        draft.detach(0, 1);
+        assert_eq!((loads(&draft), draft.replica_count), (vec![0.0, 4.0, 6.0], 2));
     }
 
     #[test]
     fn what_was_cut_can_be_joined_again() {
-        let mut board = board(2, &[(0, 6.0, &[0]), (64, 4.0, &[1])]);
-        let right = board.cut(0, 32 * PART, 5.0);
+        let mut draft = draft(2, &[(0, 6.0, &[0]), (64, 4.0, &[1])]);
+        let right = draft.cut(0, 32 * PART, 5.0);
         let cut = [(0.0, 5.0, vec![0]), (32.0, 1.0, vec![0]), (64.0, 4.0, vec![1])];
-        assert_eq!(slices(&board), cut);
-        assert_eq!((board.slices, board.task(0).pieces.len()), (3, 2));
-        board.join(0);
-        assert!(board.piece(right).is_joined);
-        assert_eq!(slices(&board), [(0.0, 6.0, vec![0]), (64.0, 4.0, vec![1])]);
-        let (written, loads) = board.layout();
+        assert_eq!(slices(&draft), cut);
+        assert_eq!((draft.slice_count, draft.task(0).slices.len()), (3, 2));
+        draft.join(0);
+        assert!(draft.slice(right).is_joined);
+        assert_eq!(slices(&draft), [(0.0, 6.0, vec![0]), (64.0, 4.0, vec![1])]);
+        let (written, loads) = draft.layout();
         assert_eq!(written, layout(&[(0, 6.0, &[0]), (64, 4.0, &[1])]));
         assert_eq!(loads, [6.0, 4.0]);
     }

@@ -115,14 +115,14 @@ impl Planner for Slicer {
     fn plan(&mut self, round: &PolicyRound<'_>) {
         let layout = self.layout.take().unwrap_or_else(|| even(&self.config, round.members));
         self.loads.resize(layout.count(), 0.0);
-        let mut board = DraftLayout::new(round.members, &layout, &self.loads);
-        repair_replicas(&self.config, &mut board);
+        let mut draft = DraftLayout::new(round.members, &layout, &self.loads);
+        repair_replicas(&self.config, &mut draft);
         if round.previous.is_some() {
-            merge(&self.config, &mut board);
-            make_moves(&self.config, &mut board);
-            split(&self.config, &mut board);
+            merge(&self.config, &mut draft);
+            make_moves(&self.config, &mut draft);
+            split(&self.config, &mut draft);
         }
-        let (layout, loads) = board.layout();
+        let (layout, loads) = draft.layout();
         self.layout = Some(layout);
         self.loads = loads;
     }
@@ -139,55 +139,55 @@ fn even(config: &SlicerConfig, members: &[FleetMember]) -> Layout {
 }
 
 /// Repairs slices without a task, or with too few or too many.
-fn repair_replicas(config: &SlicerConfig, board: &mut DraftLayout) {
+fn repair_replicas(config: &SlicerConfig, draft: &mut DraftLayout) {
     let max_replicas = config.replicas_max.map_or(usize::MAX, |max_replicas| max_replicas as usize);
     // The heaviest slices come first, so the light ones even out the rest.
-    let mut pieces: Vec<u32> = board.chain().collect();
-    pieces.retain(|piece| !(1..=max_replicas).contains(&board.piece(*piece).holders.len()));
-    pieces.sort_by(|a, b| board.piece(*b).load.total_cmp(&board.piece(*a).load));
-    pieces.into_iter().for_each(|piece| board.clamp_replicas(piece, 1, max_replicas));
+    let mut slices: Vec<u32> = draft.chain().collect();
+    slices.retain(|slice| !(1..=max_replicas).contains(&draft.slice(*slice).holders.len()));
+    slices.sort_by(|a, b| draft.slice(*b).load.total_cmp(&draft.slice(*a).load));
+    slices.into_iter().for_each(|slice| draft.clamp_replicas(slice, 1, max_replicas));
 }
 
 /// Joins cold neighbours.
-fn merge(config: &SlicerConfig, board: &mut DraftLayout) {
-    let tasks = board.tasks().len();
-    let total: f64 = board.tasks().iter().map(|task| task.load).sum();
+fn merge(config: &SlicerConfig, draft: &mut DraftLayout) {
+    let tasks = draft.tasks().len();
+    let total: f64 = draft.tasks().iter().map(|task| task.load).sum();
     let floor = config.slices_min as usize * tasks;
-    if board.slices <= floor {
+    if draft.slice_count <= floor {
         return;
     }
 
     let mut pairs: BinaryHeap<Reverse<MergeCandidate>> =
-        board.chain().filter_map(|piece| MergeCandidate::of(board, piece)).map(Reverse).collect();
+        draft.chain().filter_map(|slice| MergeCandidate::of(draft, slice)).map(Reverse).collect();
     let mut spent = 0.0;
     while let Some(Reverse(pair)) = pairs.pop() {
-        if board.slices <= floor {
+        if draft.slice_count <= floor {
             break;
         }
         // Pairs that changed were added again.
-        if board.piece(pair.left).is_joined
-            || MergeCandidate::of(board, pair.left).as_ref() != Some(&pair)
+        if draft.slice(pair.left).is_joined
+            || MergeCandidate::of(draft, pair.left).as_ref() != Some(&pair)
         {
             continue;
         }
 
-        let right = board.next(pair.left).expect("a pair has a right half");
-        let a = board.piece(pair.left);
-        let b = board.piece(right);
+        let right = draft.next(pair.left).expect("a pair has a right half");
+        let a = draft.slice(pair.left);
+        let b = draft.slice(right);
         let load = a.load + b.load;
-        if load >= total / board.slices as f64 {
+        if load >= total / draft.slice_count as f64 {
             continue;
         }
 
         if pair.has_cost {
-            let (moved_piece, to) = if a.load <= b.load { (pair.left, b) } else { (right, a) };
-            let moved = board.piece(moved_piece);
+            let (moved_slice, to) = if a.load <= b.load { (pair.left, b) } else { (right, a) };
+            let moved = draft.slice(moved_slice);
             let new_holders = to.holders.iter().filter(|task| !moved.holds(**task)).count();
             let churn = moved.width() * new_holders as f64 / to.holders.len() as f64;
-            let fullest = board.hottest().next().map_or(0.0, |task| board.task(task).fullness());
+            let fullest = draft.hottest().next().map_or(0.0, |task| draft.task(task).fullness());
             let gain = moved.load / to.holders.len() as f64;
             let is_overfull = |task: &u32| {
-                let held = board.task(*task);
+                let held = draft.task(*task);
                 !moved.holds(*task) && (held.load + gain) / held.capacity > fullest
             };
             if spent + churn > config.merge_budget || to.holders.iter().any(is_overfull) {
@@ -195,16 +195,16 @@ fn merge(config: &SlicerConfig, board: &mut DraftLayout) {
             }
             spent += churn;
             let holders = to.holders.clone();
-            board.assign(moved_piece, holders);
+            draft.assign(moved_slice, holders);
         }
 
-        board.join(pair.left);
-        let left = board.piece(pair.left).previous;
+        draft.join(pair.left);
+        let left = draft.slice(pair.left).previous;
         pairs.extend(
             [left, Some(pair.left)]
                 .into_iter()
                 .flatten()
-                .filter_map(|piece| MergeCandidate::of(board, piece).map(Reverse)),
+                .filter_map(|slice| MergeCandidate::of(draft, slice).map(Reverse)),
         );
     }
 }
@@ -220,9 +220,9 @@ struct MergeCandidate {
 }
 
 impl MergeCandidate {
-    fn of(board: &DraftLayout, left: u32) -> Option<Self> {
-        let a = board.piece(left);
-        let b = board.piece(board.next(left)?);
+    fn of(draft: &DraftLayout, left: u32) -> Option<Self> {
+        let a = draft.slice(left);
+        let b = draft.slice(draft.next(left)?);
         let is_free =
             a.holders.len() == b.holders.len() && a.holders.iter().all(|task| b.holds(*task));
         let load_bits = (a.load + b.load).to_bits();
@@ -231,29 +231,29 @@ impl MergeCandidate {
 }
 
 /// Makes the moves with the most gain for the keys they move, each time from the fullest task.
-fn make_moves(config: &SlicerConfig, board: &mut DraftLayout) {
-    let mean = board.tasks().iter().map(|task| task.load).sum::<f64>() / board.tasks().len() as f64;
-    let steps = board.tasks().len() * STEPS_PER_TASK;
+fn make_moves(config: &SlicerConfig, draft: &mut DraftLayout) {
+    let mean = draft.tasks().iter().map(|task| task.load).sum::<f64>() / draft.tasks().len() as f64;
+    let steps = draft.tasks().len() * STEPS_PER_TASK;
     let mut spent = 0.0;
     for _ in 0..steps {
-        let hottest = board.hottest().next().expect("there are tasks");
-        let fullness = board.task(hottest).fullness();
+        let hottest = draft.hottest().next().expect("there are tasks");
+        let fullness = draft.task(hottest).fullness();
         let is_balanced = config.band.is_some_and(|band| fullness <= (1.0 + band) * mean)
             || config.suppress_below.is_some_and(|threshold| fullness < threshold);
         if is_balanced || mean <= 0.0 {
             return;
         }
-        let Some(best) = best_move(config, board, hottest, mean, config.move_budget - spent) else {
+        let Some(best) = best_move(config, draft, hottest, mean, config.move_budget - spent) else {
             return;
         };
         spent += best.churn;
-        board.apply(best.piece, hottest, best.change);
+        draft.apply(best.slice, hottest, best.change);
     }
 }
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct WeightedMove {
-    piece: u32,
+    slice: u32,
     change: SliceChange,
     churn: f64,
     weight: f64,
@@ -262,20 +262,20 @@ struct WeightedMove {
 /// Finds the change with the most gain for the keys it moves, among the slices of the fullest task.
 fn best_move(
     config: &SlicerConfig,
-    board: &DraftLayout,
+    draft: &DraftLayout,
     hottest: u32,
     mean: f64,
     budget: f64,
 ) -> Option<WeightedMove> {
-    let tasks = board.tasks().len();
+    let tasks = draft.tasks().len();
     let max_replicas =
         config.replicas_max.map_or(usize::MAX, |max_replicas| max_replicas as usize).min(tasks);
     let narrow = 1.0 / (config.slices_max as usize * tasks) as f64;
     let mut best: Option<WeightedMove> = None;
-    for &piece in &board.task(hottest).pieces {
-        let held = board.piece(piece);
+    for &slice in &draft.task(hottest).slices {
+        let held = draft.slice(slice);
         let replicas = held.holders.len();
-        let coldest = board.coldest_without(piece);
+        let coldest = draft.coldest_without(slice);
         let changes = [
             coldest.map(SliceChange::Reassign),
             if replicas < max_replicas { coldest.map(SliceChange::Replicate) } else { None },
@@ -287,7 +287,7 @@ fn best_move(
                 SliceChange::Replicate(_) => held.width() / (replicas + 1) as f64,
                 SliceChange::Remove => 0.0,
             };
-            let relief = relief(board, piece, change, hottest, mean);
+            let relief = relief(draft, slice, change, hottest, mean);
             // The fullest affected task must become less full, too.
             if relief.fullest < GAIN_MIN || relief.everyone < GAIN_MIN || churn > budget {
                 continue;
@@ -295,11 +295,11 @@ fn best_move(
             let weight = relief.everyone / churn.max(narrow);
             // On a tie, the lower slice wins, then its first change.
             let is_better = best.is_none_or(|best| {
-                let lower = held.first < board.piece(best.piece).first;
+                let lower = held.first < draft.slice(best.slice).first;
                 weight > best.weight || weight == best.weight && lower
             });
             if is_better {
-                best = Some(WeightedMove { piece, change, churn, weight });
+                best = Some(WeightedMove { slice, change, churn, weight });
             }
         }
     }
@@ -313,13 +313,13 @@ struct ImbalanceDrop {
 }
 
 fn relief(
-    board: &DraftLayout,
-    piece: u32,
+    draft: &DraftLayout,
+    slice: u32,
     change: SliceChange,
     hottest: u32,
     mean: f64,
 ) -> ImbalanceDrop {
-    let held = board.piece(piece);
+    let held = draft.slice(slice);
     let replicas = held.holders.len();
     let each = held.load_per_replica();
     let (after, leaves, joins) = match change {
@@ -332,7 +332,7 @@ fn relief(
     let mut worst_after = 0.0_f64;
     let mut everyone = 0.0;
     let mut affect = |task: u32, gain: f64| {
-        let task = board.task(task);
+        let task = draft.task(task);
         let fullness_before = task.fullness();
         let fullness_after = (task.load + gain) / task.capacity;
         worst = worst.max(fullness_before);
@@ -353,21 +353,21 @@ fn relief(
 }
 
 /// Cuts hot slices in the middle.
-fn split(config: &SlicerConfig, board: &mut DraftLayout) {
-    let total: f64 = board.tasks().iter().map(|task| task.load).sum();
-    let hot = config.split_factor * total / board.slices as f64;
-    let max_slices = config.slices_max as usize * board.tasks().len();
-    let mut pieces: Vec<u32> = board.chain().collect();
-    pieces.retain(|piece| {
-        let piece = board.piece(*piece);
-        piece.load > 0.0 && piece.load >= hot && piece.first < piece.last
+fn split(config: &SlicerConfig, draft: &mut DraftLayout) {
+    let total: f64 = draft.tasks().iter().map(|task| task.load).sum();
+    let hot = config.split_factor * total / draft.slice_count as f64;
+    let max_slices = config.slices_max as usize * draft.tasks().len();
+    let mut slices: Vec<u32> = draft.chain().collect();
+    slices.retain(|slice| {
+        let slice = draft.slice(*slice);
+        slice.load > 0.0 && slice.load >= hot && slice.first < slice.last
     });
-    pieces.sort_by(|a, b| board.piece(*b).load.total_cmp(&board.piece(*a).load));
-    for piece in pieces.into_iter().take(max_slices.saturating_sub(board.slices)) {
-        let held = board.piece(piece);
+    slices.sort_by(|a, b| draft.slice(*b).load.total_cmp(&draft.slice(*a).load));
+    for slice in slices.into_iter().take(max_slices.saturating_sub(draft.slice_count)) {
+        let held = draft.slice(slice);
         let middle = held.first + (held.last - held.first) / 2 + 1;
         let half = held.load / 2.0;
-        board.cut(piece, middle, half);
+        draft.cut(slice, middle, half);
     }
 }
 
@@ -384,7 +384,7 @@ mod tests {
 
     use super::*;
     use crate::interval::Interval;
-    use crate::policy::draft_layout::tests::{PART, board, layout, members, slices};
+    use crate::policy::draft_layout::tests::{PART, draft, layout, members, slices};
     use crate::policy::planned;
 
     fn config() -> SlicerConfig {
@@ -395,11 +395,11 @@ mod tests {
     fn lopsided() -> DraftLayout {
         let slice =
             |at: u64| if at < 8 { (at * 16, 10.0, &[0][..]) } else { (at * 16, 2.0, &[1][..]) };
-        board(2, &(0..16).map(slice).collect::<Vec<_>>())
+        draft(2, &(0..16).map(slice).collect::<Vec<_>>())
     }
 
-    fn loads(board: &DraftLayout) -> Vec<f64> {
-        board.tasks().iter().map(|task| task.load).collect()
+    fn loads(draft: &DraftLayout) -> Vec<f64> {
+        draft.tasks().iter().map(|task| task.load).collect()
     }
 
     #[test]
@@ -407,17 +407,17 @@ mod tests {
         // The loads are 80 and 16, with a mean of 48. One slice is 6.25 % of the key space, so 9 %
         // pays for one and 13 % for two.
         for (budget, after) in [(0.09, [70.0, 26.0]), (0.13, [60.0, 36.0]), (0.0, [80.0, 16.0])] {
-            let mut board = lopsided();
-            make_moves(&SlicerConfig { move_budget: budget, ..config() }, &mut board);
-            assert_eq!(loads(&board), after, "budget {budget}");
+            let mut draft = lopsided();
+            make_moves(&SlicerConfig { move_budget: budget, ..config() }, &mut draft);
+            assert_eq!(loads(&draft), after, "budget {budget}");
         }
         // Without a limit on keys, three slices move. A fourth would turn 50 and 46 into 40 and 56.
-        let mut board = lopsided();
+        let mut draft = lopsided();
         make_moves(
             &SlicerConfig { move_budget: 1.0, replicas_max: Some(1), ..config() },
-            &mut board,
+            &mut draft,
         );
-        assert_eq!(loads(&board), [50.0, 46.0]);
+        assert_eq!(loads(&draft), [50.0, 46.0]);
     }
 
     #[test]
@@ -425,27 +425,27 @@ mod tests {
         // Both slices would gain as much, but the second is an eighth as wide.
         let slices_before: [(u64, f64, &[u32]); 4] =
             [(0, 30.0, &[0]), (128, 30.0, &[0]), (144, 30.0, &[0]), (160, 0.0, &[1])];
-        let mut board = board(2, &slices_before);
-        let best = best_move(&config(), &board, 0, 45.0, 1.0).unwrap();
+        let mut draft = draft(2, &slices_before);
+        let best = best_move(&config(), &draft, 0, 45.0, 1.0).unwrap();
         // From 90 and 0 to 60 and 30: a gain of 30 in 45 for a 16th of the keys.
-        assert_eq!((best.piece, best.change, best.churn), (1, SliceChange::Reassign(1), 0.0625));
+        assert_eq!((best.slice, best.change, best.churn), (1, SliceChange::Reassign(1), 0.0625));
         assert!((best.weight - 30.0 / 45.0 * 16.0).abs() < 1e-9);
-        make_moves(&config(), &mut board);
-        assert_eq!(loads(&board), [60.0, 30.0], "and no other fits into what is left of 9 %");
+        make_moves(&config(), &mut draft);
+        assert_eq!(loads(&draft), [60.0, 30.0], "and no other fits into what is left of 9 %");
     }
 
     #[test]
     fn a_slice_too_hot_for_one_task_is_replicated_and_let_go_again() {
         let hot: [(u64, f64, &[u32]); 2] = [(0, 90.0, &[0]), (1, 10.0, &[1])];
-        let mut a = board(2, &hot);
+        let mut a = draft(2, &hot);
         make_moves(&config(), &mut a);
         assert_eq!(slices(&a)[0].2, [0, 1]);
-        let mut a = board(2, &hot);
+        let mut a = draft(2, &hot);
         make_moves(&SlicerConfig { replicas_max: Some(1), ..config() }, &mut a);
         assert_eq!(slices(&a)[0].2, [0], "unless the job has one replica");
         // The tasks have 50 + 40 and 50. Without the replica they would have 40 and 100, which is
         // worse. With 10 in place of 100 it is better.
-        let both = |hot: f64| board(2, &[(0, hot, &[0, 1]), (1, 40.0, &[0])]);
+        let both = |hot: f64| draft(2, &[(0, hot, &[0, 1]), (1, 40.0, &[0])]);
         let best = |hot: f64| best_move(&config(), &both(hot), 0, (hot + 40.0) / 2.0, 0.0);
         assert_eq!(best(100.0), None);
         assert_eq!(best(10.0).map(|best| best.change), Some(SliceChange::Remove));
@@ -457,11 +457,11 @@ mod tests {
         // 0 still counts.
         let slices_before: [(u64, f64, &[u32]); 4] =
             [(0, 20.0, &[0, 1]), (1, 90.0, &[0]), (128, 90.0, &[1]), (192, 0.0, &[2])];
-        let board = board(3, &slices_before);
-        let moved = relief(&board, 0, SliceChange::Reassign(2), 0, 100.0 * 2.0 / 3.0);
+        let draft = draft(3, &slices_before);
+        let moved = relief(&draft, 0, SliceChange::Reassign(2), 0, 100.0 * 2.0 / 3.0);
         assert!((moved.fullest - 0.15).abs() < 1e-9 && (moved.everyone - 0.15).abs() < 1e-9);
         // A replica on task 2 helps both by 10 - 20/3 each.
-        let replica = relief(&board, 0, SliceChange::Replicate(2), 0, 100.0 * 2.0 / 3.0);
+        let replica = relief(&draft, 0, SliceChange::Replicate(2), 0, 100.0 * 2.0 / 3.0);
         assert!((replica.fullest - 0.05).abs() < 1e-9 && (replica.everyone - 0.1).abs() < 1e-9);
     }
 
@@ -469,7 +469,7 @@ mod tests {
     /// 0, and 40 on task 1.
     fn joinable(middle: [f64; 2], right: u64) -> DraftLayout {
         let middle_at = 128;
-        board(
+        draft(
             2,
             &[
                 (0, 50.0, &[0]),
@@ -483,9 +483,9 @@ mod tests {
     #[test]
     fn cold_neighbours_join_on_all_four_conditions() {
         let one = SlicerConfig { slices_min: 1, ..config() };
-        let join = |config: &SlicerConfig, mut board: DraftLayout| {
-            merge(config, &mut board);
-            slices(&board)
+        let join = |config: &SlicerConfig, mut draft: DraftLayout| {
+            merge(config, &mut draft);
+            slices(&draft)
         };
         // The mean slice load is 24. The colder of the pair, with 2, moves to task 1.
         let joined = [(0.0, 50.0, vec![0]), (128.0, 6.0, vec![1]), (130.0, 40.0, vec![1])];
@@ -507,9 +507,9 @@ mod tests {
 
     #[test]
     fn neighbours_with_one_task_join_at_no_cost() {
-        let mut board = board(2, &[(0, 1.0, &[0]), (128, 2.0, &[0]), (192, 97.0, &[1])]);
-        merge(&SlicerConfig { slices_min: 1, merge_budget: 0.0, ..config() }, &mut board);
-        assert_eq!(slices(&board), [(0.0, 3.0, vec![0]), (192.0, 97.0, vec![1])]);
+        let mut draft = draft(2, &[(0, 1.0, &[0]), (128, 2.0, &[0]), (192, 97.0, &[1])]);
+        merge(&SlicerConfig { slices_min: 1, merge_budget: 0.0, ..config() }, &mut draft);
+        assert_eq!(slices(&draft), [(0.0, 3.0, vec![0]), (192.0, 97.0, vec![1])]);
     }
 
     #[test]
@@ -517,17 +517,17 @@ mod tests {
         // The mean is 15.
         let slices_before: [(u64, f64, &[u32]); 4] =
             [(0, 30.0, &[0]), (64, 10.0, &[0]), (128, 10.0, &[1]), (192, 10.0, &[1])];
-        let mut a = board(2, &slices_before);
+        let mut a = draft(2, &slices_before);
         split(&config(), &mut a);
         assert_eq!(slices(&a)[..2], [(0.0, 15.0, vec![0]), (32.0, 15.0, vec![0])]);
-        assert_eq!(a.slices, 5);
+        assert_eq!(a.slice_count, 5);
         for full in [
             SlicerConfig { slices_max: 2, ..config() },
             SlicerConfig { split_factor: 2.1, ..config() },
         ] {
-            let mut a = board(2, &slices_before);
+            let mut a = draft(2, &slices_before);
             split(&full, &mut a);
-            assert_eq!(a.slices, 4);
+            assert_eq!(a.slice_count, 4);
         }
     }
 
@@ -535,9 +535,9 @@ mod tests {
     fn nothing_moves_below_a_quarter_of_the_hint_or_within_the_band() {
         // The loads are 80 and 16, with a mean of 48: 80 is 1.67 of it.
         let still = |config: SlicerConfig| {
-            let mut board = lopsided();
-            make_moves(&config, &mut board);
-            loads(&board) == [80.0, 16.0]
+            let mut draft = lopsided();
+            make_moves(&config, &mut draft);
+            loads(&draft) == [80.0, 16.0]
         };
         assert!(still(SlicerConfig { suppress_below: Some(0.25 * 321.0), ..config() }));
         assert!(!still(SlicerConfig { suppress_below: Some(0.25 * 320.0), ..config() }));

@@ -11,7 +11,7 @@ use crate::policy::dicer::draft::ScoredChange;
 use crate::policy::dicer::objective::LoadBounds;
 use crate::policy::dicer::top_keys::find_even_cut;
 use crate::policy::draft_layout::SliceChange;
-use crate::policy::draft_layout::tests::{PART, board, layout, members};
+use crate::policy::draft_layout::tests::{PART, draft, layout, members};
 use crate::policy::planned;
 
 fn round<'a>(members: &'a [FleetMember], previous: &'a Interval) -> PolicyRound<'a> {
@@ -67,7 +67,7 @@ fn a_change_costs_moved_load_and_replicas_too() {
         DicerConfig { replicas_per_task: 1, replicas_max: Some(2), ..DicerConfig::default() };
     let draft = DicerDraft {
         config: &config,
-        board: board(2, &slices),
+        draft_layout: draft(2, &slices),
         tops: &[],
         density: vec![0.0; 3],
         home: vec![vec![0], vec![0], vec![1]],
@@ -78,8 +78,8 @@ fn a_change_costs_moved_load_and_replicas_too() {
     };
     let saved =
         16.0 * (1.3_f64 / 1.1).powi(2) * 20.0 + 4.0 * (1.0 + 20.0_f64 / 90.0).powi(2) * 20.0;
-    let ScoredChange { delta, piece, change } = draft.best_change(0).unwrap();
-    assert_eq!((piece, change), (0, SliceChange::Reassign(1)));
+    let ScoredChange { delta, slice, change } = draft.best_change(0).unwrap();
+    assert_eq!((slice, change), (0, SliceChange::Reassign(1)));
     assert!((delta - (0.25 * 20.0 - saved)).abs() < 1e-9, "{delta}");
     // Load that has left its home already moves again without cost.
     let moved = DicerDraft { home: vec![vec![], vec![0], vec![1]], ..draft };
