@@ -235,7 +235,7 @@ impl Connection {
             frame::PRIORITY_FRAME => {
                 self.flood.empty += 1;
                 if payload.get_u32() & WINDOW_MAX == head.stream {
-                    self.fail(head.stream, StreamError::Rule);
+                    self.fail(head.stream, StreamError::Protocol);
                 }
                 Ok(())
             }
@@ -409,7 +409,7 @@ impl Connection {
                 _ => {}
             }
         }
-        self.events.push_back(Event::Room);
+        self.events.push_back(Event::SendCapacity);
         self.acknowledge(frame::SETTINGS, b"")
     }
 
@@ -428,7 +428,7 @@ impl Connection {
             self.is_leaving = true;
             let untouched = self.streams.keys().copied().filter(|id| *id > last);
             for id in untouched.collect::<Vec<_>>() {
-                self.fail(id, StreamError::Untouched);
+                self.fail(id, StreamError::Unprocessed);
             }
         }
         Ok(())
@@ -454,12 +454,12 @@ impl Connection {
             return Err(PROTOCOL);
         } else if let Some(stream) = self.streams.get_mut(&head.stream) {
             if increment == 0 {
-                self.fail(head.stream, StreamError::Rule);
+                self.fail(head.stream, StreamError::Protocol);
             } else if !stream.send.grow(increment) {
                 self.fail(head.stream, StreamError::Window);
             }
         }
-        self.events.push_back(Event::Room);
+        self.events.push_back(Event::SendCapacity);
         Ok(())
     }
 }

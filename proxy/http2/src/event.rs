@@ -1,4 +1,7 @@
 //! The events of a connection, and the errors that end streams and connections.
+//!
+//! A stream's *id* is its stream identifier on the wire. Its *token* is a number that the caller
+//! chooses when it opens or accepts the stream, to find its own state for that stream.
 
 use bytes::Bytes;
 use http::header::HeaderMap;
@@ -11,7 +14,7 @@ use crate::head::{Http2HeadError, Http2RequestHead, Http2ResponseHead};
 pub enum Event {
     /// A request. The caller has to [accept](crate::connection::Connection::accept) it.
     Request {
-        /// Its stream.
+        /// The stream identifier. The stream gets its token when the caller accepts it.
         id: u32,
         /// The head, or `None` if it is too large.
         head: Option<Box<Http2RequestHead>>,
@@ -50,8 +53,8 @@ pub enum Event {
         /// The cause.
         error: StreamError,
     },
-    /// The other side allows more than before: more bytes, or more streams.
-    Room,
+    /// The peer sent `WINDOW_UPDATE` or `SETTINGS`, which may allow more bytes or more streams.
+    SendCapacity,
 }
 
 /// The reason why a stream ended early.
@@ -60,9 +63,9 @@ pub enum StreamError {
     /// The other side ended it.
     #[error("the other side reset the stream with code {}", .0.0)]
     Reset(ErrorCode),
-    /// The server closes the connection, and has not processed the request.
+    /// The server sent `GOAWAY`, and has not processed the request.
     #[error("the server closes the connection and has not looked at the request")]
-    Untouched,
+    Unprocessed,
     /// The head cannot be used.
     #[error(transparent)]
     Head(#[from] Http2HeadError),
@@ -75,17 +78,17 @@ pub enum StreamError {
     /// A frame arrived after the end of the stream.
     #[error("something came behind the end of the stream")]
     Closed,
-    /// A frame has an invalid value.
+    /// A frame has an invalid value: a `PROTOCOL_ERROR`.
     #[error("a frame broke a rule of HTTP/2")]
-    Rule,
+    Protocol,
 }
 
 impl StreamError {
     /// Returns the code for `RST_STREAM`, or `None` if no reset is needed.
     pub(crate) const fn reason(self) -> Option<ErrorCode> {
         match self {
-            Self::Reset(_) | Self::Untouched => None,
-            Self::Head(_) | Self::Body | Self::Rule => Some(ErrorCode::PROTOCOL_ERROR),
+            Self::Reset(_) | Self::Unprocessed => None,
+            Self::Head(_) | Self::Body | Self::Protocol => Some(ErrorCode::PROTOCOL_ERROR),
             Self::Window => Some(ErrorCode::FLOW_CONTROL_ERROR),
             Self::Closed => Some(ErrorCode::STREAM_CLOSED),
         }

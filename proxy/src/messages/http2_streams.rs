@@ -106,7 +106,7 @@ impl Streams {
     /// Delivers an event to the inbox of its stream.
     pub(crate) fn dispatch(&mut self, event: Event) {
         let (token, frame, is_end) = match event {
-            Event::Room => return self.wake_blocked(),
+            Event::SendCapacity => return self.wake_blocked(),
             // The caller opens streams for requests, and wants no interim responses.
             Event::Request { .. } => return,
             Event::Head { head, .. } if head.status.is_informational() => return,

@@ -136,7 +136,7 @@ impl Streams {
                 self.set(token, Stage::Closed, false);
                 connection.close(token as u32, 0, None);
             }
-            Event::Room => {}
+            Event::SendCapacity => {}
         }
     }
 

@@ -70,7 +70,7 @@ impl Http2Error {
         match self {
             Self::Untouched
             | Self::Stream(StreamFailure::Stream(
-                StreamError::Untouched | StreamError::Reset(ErrorCode::REFUSED_STREAM),
+                StreamError::Unprocessed | StreamError::Reset(ErrorCode::REFUSED_STREAM),
             )) => Fate::Untouched,
             Self::Upload(_)
             | Self::Stream(

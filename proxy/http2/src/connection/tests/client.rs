@@ -147,7 +147,7 @@ fn a_client_sends_what_the_server_allows() {
     client.send(id, &mut body, true);
     assert_eq!((&body[..], written(&mut client)), (&b"abc"[..], vec![(frame::DATA, 1)]));
     frame::frame(frame::WINDOW_UPDATE, 0, 1, &[0, 0, 0, 5], &mut buffer);
-    assert_eq!(read(&mut client, &mut buffer).unwrap(), ["Room"]);
+    assert_eq!(read(&mut client, &mut buffer).unwrap(), ["SendCapacity"]);
     client.send(id, &mut body, true);
     assert!(body.is_empty());
     assert_eq!(written(&mut client), [(frame::DATA, 1)]);
@@ -158,7 +158,7 @@ fn a_server_that_leaves_says_which_requests_it_has_not_seen() {
     let mut client = client(3);
     let mut buffer = BytesMut::new();
     frame::frame(frame::GOAWAY, 0, 0, &[0, 0, 0, 3, 0, 0, 0, 0], &mut buffer);
-    assert_eq!(read(&mut client, &mut buffer).unwrap(), ["Ended { token: 2, error: Untouched }"]);
+    assert_eq!(read(&mut client, &mut buffer).unwrap(), ["Ended { token: 2, error: Unprocessed }"]);
     assert!(client.is_leaving() && client.stream_capacity() == 0);
     head(1, &[(":status", b"200")], &mut buffer);
     assert_eq!(read(&mut client, &mut buffer).unwrap().len(), 1);

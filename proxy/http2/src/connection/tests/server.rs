@@ -19,7 +19,7 @@ fn server() -> Connection {
     let mut server = Connection::server(LIMITS);
     let mut buffer = BytesMut::from(PREFACE);
     frame::settings(&[], &mut buffer);
-    assert!(matches!(server.read(&mut buffer), Ok(Some(Event::Room))));
+    assert!(matches!(server.read(&mut buffer), Ok(Some(Event::SendCapacity))));
     server.output().clear();
     server
 }
