@@ -35,8 +35,10 @@ impl RecentTimes {
         self.0.len() == SAMPLES_MAX
     }
 
-    /// Returns the longest duration of the last seconds. If there was none, returns the shortest
-    /// one.
+    /// Returns the longest duration that ended within [`OUTLIER_COUNTS_FOR`].
+    ///
+    /// If all samples are older, returns the shortest one. An old outlier should be forgotten, but
+    /// a delay that every sample shows, as on a slow disk, is likely to last.
     pub(crate) fn longest(&self) -> Option<Duration> {
         let lately = self.0.iter().filter(|(ended, _)| ended.elapsed() < OUTLIER_COUNTS_FOR);
         lately.map(|(_, took)| *took).max().max(self.shortest())

@@ -19,7 +19,7 @@ pub struct NetworkSet {
 /// The reasons to reject a list of networks.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NetworkListError {
-    /// The text that begins like this is not a network. It is in this line, from 1.
+    /// An entry is not a network. Holds its line number, from 1, and its first 80 characters.
     #[error(
         "line {0}: {1:?} is not a network: write an address, a prefix such as 10.0.0.0/8, or a range such as 10.0.0.1-10.0.0.9; begin comments with #"
     )]
@@ -58,14 +58,11 @@ impl NetworkSet {
         let mut v4 = Vec::new();
         let mut v6 = Vec::new();
         for (line, network) in networks {
-            let range = address_range(network);
-            match range
-                .map(|(first, last)| ((first.to_canonical(), last.to_canonical()), (first, last)))
-            {
-                Some(((IpAddr::V4(first), IpAddr::V4(last)), _)) if first <= last => {
+            match address_range(network).map(canonical_range) {
+                Some((IpAddr::V4(first), IpAddr::V4(last))) if first <= last => {
                     v4.push((first.to_bits(), last.to_bits()));
                 }
-                Some((_, (IpAddr::V6(first), IpAddr::V6(last)))) if first <= last => {
+                Some((IpAddr::V6(first), IpAddr::V6(last))) if first <= last => {
                     v6.push((first.to_bits(), last.to_bits()));
                 }
                 _ => {
@@ -108,6 +105,13 @@ fn address_range(text: &str) -> Option<(IpAddr, IpAddr)> {
     Some((network.network(), network.broadcast()))
 }
 
+/// Converts a range to IPv4 if both ends are IPv4 addresses, in either notation. An IPv6 range with
+/// only one IPv4-mapped end stays IPv6.
+const fn canonical_range((first, last): (IpAddr, IpAddr)) -> (IpAddr, IpAddr) {
+    let canonical = (first.to_canonical(), last.to_canonical());
+    if canonical.0.is_ipv4() && canonical.1.is_ipv4() { canonical } else { (first, last) }
+}
+
 /// Parses `ADDRESS/BITS`, or a single address. The parser of `ipnet` would also accept leading
 /// zeros in an address, which other programs read as octal.
 pub fn parse_network(text: &str) -> Option<IpNet> {
@@ -134,12 +138,13 @@ fn join_ranges<T: Copy + Ord>(ranges: &mut Vec<(T, T)>, next: impl Fn(T) -> Opti
 struct Ipv4Ranges {
     firsts: Box<[u32]>,
     lasts: Box<[u32]>,
-    /// The number of ranges that begin before each 65,536th of all addresses. It leaves a few
-    /// ranges to search, which are near each other in memory. Empty for a short list.
+    /// An index by /16 prefix, the upper 16 bits of an address. `index[p]` counts the ranges that
+    /// begin before prefix `p`, so a lookup searches only `firsts[index[p]..index[p + 1]]`: a few
+    /// ranges that are adjacent in memory. Empty for a short list.
     index: Box<[u32]>,
 }
 
-/// A shorter list lies in the processor's cache as a whole.
+/// A shorter list needs no index, because it fits in the CPU cache.
 const INDEX_FROM_RANGES: usize = 4096;
 
 impl Ipv4Ranges {
@@ -149,8 +154,8 @@ impl Ipv4Ranges {
         let mut index = Vec::new();
         if firsts.len() >= INDEX_FROM_RANGES {
             let mut before = 0;
-            for part in 0..=1_u64 << 16 {
-                while firsts.get(before).is_some_and(|first| u64::from(*first) < part << 16) {
+            for prefix in 0..=1_u64 << 16 {
+                while firsts.get(before).is_some_and(|first| u64::from(*first) < prefix << 16) {
                     before += 1;
                 }
                 index.push(u32::try_from(before).expect("there are fewer ranges than addresses"));
@@ -160,8 +165,8 @@ impl Ipv4Ranges {
     }
 
     fn contains(&self, address: u32) -> bool {
-        let part = (address >> 16) as usize;
-        let (from, to) = match self.index.get(part..part + 2) {
+        let prefix = (address >> 16) as usize;
+        let (from, to) = match self.index.get(prefix..prefix + 2) {
             Some(bounds) => (bounds[0] as usize, bounds[1] as usize),
             None => (0, self.firsts.len()),
         };

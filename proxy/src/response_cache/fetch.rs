@@ -46,7 +46,7 @@ impl ResponseCache {
         fetches.insert(key.into(), PendingFetch { has_ended, began: Instant::now() });
         let cache = self.clone();
         let key = key.into();
-        let purges = purges.number();
+        let purges = purges.count();
         Ok(FetchLead { cache, key, has_ended: sender, purges })
     }
 }

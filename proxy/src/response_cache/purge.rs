@@ -18,14 +18,14 @@ use crate::response_cache::{ResponseCache, StoredResponse};
 pub(super) struct SeenPurges {
     /// The incarnation of the cluster, and the version of its document with purges.
     document: Option<(u64, u64)>,
-    /// Counts the purges.
-    number: u64,
+    /// The number of purges so far. A gap of missed purges counts as one.
+    count: u64,
     /// The newest purges, oldest first.
     recent: VecDeque<Purge>,
     /// The number of purges that finished sweeps have applied.
     swept_count: u64,
-    /// Takes the purges that tasks ask for, so that other proxies learn of them.
-    own: Option<mpsc::Sender<Purge>>,
+    /// Queues the purges that tasks ask for, for an assigner, so that other proxies learn of them.
+    report_sender: Option<mpsc::Sender<Purge>>,
 }
 
 /// The most groups that a task can make invalid by one response, and the longest name of one.
@@ -33,7 +33,7 @@ const GROUPS_MAX: usize = 128;
 const GROUP_MAX_BYTES: usize = 128;
 
 /// The most purges that wait until an assigner takes them.
-const OWN_MAX: usize = 1_000;
+const PENDING_REPORTS_MAX: usize = 1_000;
 
 /// The most purges to remember: more than the document of all proxies has. With more at a time, all
 /// responses are forgotten.
@@ -41,12 +41,12 @@ const RECENT_MAX: usize = 8_192;
 
 impl SeenPurges {
     /// Returns the number of purges so far.
-    pub(super) const fn number(&self) -> u64 {
-        self.number
+    pub(super) const fn count(&self) -> u64 {
+        self.count
     }
 
     fn add(&mut self, purge: Purge) {
-        self.number += 1;
+        self.count += 1;
         self.recent.push_back(purge);
         if self.recent.len() > RECENT_MAX {
             self.recent.pop_front();
@@ -55,19 +55,19 @@ impl SeenPurges {
 
     /// Records that purges were missed. They could match any response, so all responses are purged.
     fn add_unknown(&mut self) {
-        self.number += 1;
+        self.count += 1;
         self.recent.clear();
     }
 
-    /// Returns the purges after the first `number`. Returns `None` if some are not known any more.
-    fn since(&self, number: u64) -> Option<impl Iterator<Item = &Purge>> {
-        let new = usize::try_from(self.number - number).unwrap_or(usize::MAX);
+    /// Returns the purges after the first `count`. Returns `None` if some are not known any more.
+    fn since(&self, count: u64) -> Option<impl Iterator<Item = &Purge>> {
+        let new = usize::try_from(self.count - count).unwrap_or(usize::MAX);
         Some(self.recent.range(self.recent.len().checked_sub(new)?..))
     }
 
-    /// Returns true if a response was purged after the first `number` purges.
-    pub(super) fn has_purged_since(&self, number: u64, key: &[u8], head: &StoredHead) -> bool {
-        number != self.number && self.since(number).is_none_or(|new| is_purged(new, key, head))
+    /// Returns true if a response was purged after the first `count` purges.
+    pub(super) fn has_purged_since(&self, count: u64, key: &[u8], head: &StoredHead) -> bool {
+        count != self.count && self.since(count).is_none_or(|new| is_purged(new, key, head))
     }
 
     /// Returns true if a response is purged, but the sweep for that purge has not finished.
@@ -90,13 +90,13 @@ impl ResponseCache {
     fn record_purges(&self, Document { version, revision, text }: &Document) {
         let seen = &mut self.invalidations().purges;
         let cluster = revision.incarnation;
-        let known = seen.document.replace((cluster, *version));
-        if known == seen.document {
+        let previous = seen.document.replace((cluster, *version));
+        if previous == seen.document {
             return;
         }
-        let (known_cluster, known) = known.unwrap_or((cluster, 0));
-        let log = if known_cluster == cluster { text.parse::<PurgeLog>().ok() } else { None };
-        match log.and_then(|log| log.since(known, *version)) {
+        let (previous_cluster, previous_version) = previous.unwrap_or((cluster, 0));
+        let log = if previous_cluster == cluster { text.parse::<PurgeLog>().ok() } else { None };
+        match log.and_then(|log| log.since(previous_version, *version)) {
             Some(new) => new.into_iter().for_each(|purge| seen.add(purge)),
             None => seen.add_unknown(),
         }
@@ -109,8 +109,8 @@ impl ResponseCache {
         for purge in groups.take(GROUPS_MAX).filter_map(|group| purge(group).ok()) {
             let seen = &mut self.invalidations().purges;
             // If the queue is full, the other proxies keep the responses until they are stale.
-            if let Some(own) = &seen.own {
-                drop(own.try_send(purge.clone()));
+            if let Some(report_sender) = &seen.report_sender {
+                drop(report_sender.try_send(purge.clone()));
             }
             seen.add(purge);
         }
@@ -119,8 +119,8 @@ impl ResponseCache {
 
     /// Returns the purges that tasks ask for, from now on. An earlier receiver gets no more.
     pub(crate) fn own_purges(&self) -> mpsc::Receiver<Purge> {
-        let (sender, receiver) = mpsc::channel(OWN_MAX);
-        self.invalidations().purges.own = Some(sender);
+        let (sender, receiver) = mpsc::channel(PENDING_REPORTS_MAX);
+        self.invalidations().purges.report_sender = Some(sender);
         receiver
     }
 
@@ -134,12 +134,12 @@ impl ResponseCache {
     /// Applies the purges since the last sweep. Only one sweep runs at a time.
     async fn sweep_once(&self) {
         let _guard = self.0.sweep_lock.lock().await;
-        let (purges, number) = {
+        let (purges, count) = {
             let seen = &self.invalidations().purges;
-            if seen.swept_count == seen.number {
+            if seen.swept_count == seen.count {
                 return;
             }
-            (seen.since(seen.swept_count).map(|new| new.cloned().collect::<Vec<_>>()), seen.number)
+            (seen.since(seen.swept_count).map(|new| new.cloned().collect::<Vec<_>>()), seen.count)
         };
         let cache = self.clone();
         // A large cache takes some milliseconds.
@@ -153,7 +153,7 @@ impl ResponseCache {
                 .retain(|key, entry| !entry.variants.iter().any(|stored| is_purged(key, stored)));
         };
         drop(spawn_blocking(sweep).await);
-        self.invalidations().purges.swept_count = number;
+        self.invalidations().purges.swept_count = count;
     }
 }
 
@@ -163,6 +163,8 @@ fn is_purged<'a>(
     key: &[u8],
     head: &StoredHead,
 ) -> bool {
+    // The format of `cache_key`: one byte for the scheme, then `HOST FORWARDED_HOST TARGET`. The
+    // forwarded host may be empty.
     let mut parts = key[1..].splitn(3, |byte| *byte == b' ');
     let mut part = || parts.next().unwrap_or_default();
     let hosts = [part(), part()];
@@ -170,7 +172,7 @@ fn is_purged<'a>(
     let groups = head.groups();
     purges.into_iter().any(|purge| match &purge.what {
         PurgedResponses::Group(group) => {
-            groups.iter().any(|own| **own == **group) && purge.matches_host(&hosts)
+            groups.iter().any(|name| **name == **group) && purge.matches_host(&hosts)
         }
         PurgedResponses::Path(_) => purge.matches_target(&hosts, target),
     })

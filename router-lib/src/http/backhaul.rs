@@ -132,6 +132,7 @@ where
         let (mut head, body) = request.into_parts();
         let is_grpc = is_grpc(&head.headers);
         let refused = match accept(slicelet, route.routing().key(), &mut head) {
+            // This task owns the key, so it serves the request.
             Ok(accepted) => {
                 let response = self.inner.call(Request::from_parts(head, body));
                 return Box::pin(async move {
@@ -140,19 +141,24 @@ where
             }
             Err(refused) => refused,
         };
+        // A request without a key, or with no hops left, cannot be forwarded and is rejected.
         if matches!(refused, Rejection::NoKey(_)) || hops(&head.headers) == Some(0) {
             let response = ResponseBody::refused(&refused, is_grpc).map(Either::Left);
             return Box::pin(std::future::ready(Ok(response)));
         }
+        // Any other request goes to the owner of its key.
         let backhaul = Arc::clone(&self.backhaul);
         let reads_status = is_grpc && head.version == Version::HTTP_2;
         let request = Request::from_parts(head, body.map_err(Into::into).boxed_unsync());
         Box::pin(async move {
             Ok(match backhaul.forward(request).await {
+                // The gRPC status is still to come. This task adds one if the body breaks off.
                 Ok(response) if reads_status && grpc_end::is_in_trailers(response.headers()) => {
                     response.map(GrpcBody::new).map(ResponseBody::forwarded).map(Either::Left)
                 }
+                // Any other body passes through unchanged.
                 Ok(response) => response.map(Either::Right),
+                // Forwarding failed, so this task writes the error response.
                 Err(error) => {
                     debug!(error = %error, "Request was not forwarded");
                     let response = error.into_response(is_grpc, &backhaul.name);

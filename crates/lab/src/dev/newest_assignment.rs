@@ -64,27 +64,11 @@ impl NewestAssignment {
         let history = Arc::new(Mutex::new(AssignmentHistory::default()));
         let mut feeders = JoinSet::new();
         for hub in hubs {
-            let sender = Arc::clone(&sender);
-            let history = Arc::clone(&history);
-            let mut changes = hub.watch_changes(job);
-            feeders.spawn(async move {
-                loop {
-                    let received = changes.borrow_and_update().clone();
-                    sender.send_if_modified(|known: &mut Option<Arc<Assignment>>| {
-                        let generation_of = |a: &Arc<Assignment>| a.generation;
-                        let is_newer = received.as_ref().map(generation_of)
-                            > known.as_ref().map(generation_of);
-                        if is_newer && let Some(received) = received {
-                            lock(&history).add(Arc::clone(&received));
-                            *known = Some(received);
-                        }
-                        is_newer
-                    });
-                    if changes.changed().await.is_err() {
-                        return;
-                    }
-                }
-            });
+            feeders.spawn(follow_hub(
+                hub.watch_changes(job),
+                Arc::clone(&sender),
+                Arc::clone(&history),
+            ));
         }
         Self { assignment, history, _feeders: feeders }
     }
@@ -114,6 +98,30 @@ impl NewestAssignment {
     async fn wait_for(&self, holds: impl FnMut(&Option<Arc<Assignment>>) -> bool) {
         // `self` holds the feeders, so the channel stays open.
         drop(self.assignment.clone().wait_for(holds).await);
+    }
+}
+
+/// Publishes and records each assignment of one hub, unless another hub has delivered it or a newer
+/// one.
+async fn follow_hub(
+    mut changes: watch::Receiver<Option<Arc<Assignment>>>,
+    sender: Arc<watch::Sender<Option<Arc<Assignment>>>>,
+    history: Arc<Mutex<AssignmentHistory>>,
+) {
+    loop {
+        let received = changes.borrow_and_update().clone();
+        sender.send_if_modified(|newest| {
+            let Some(received) = received else { return false };
+            let is_newer = newest.as_ref().is_none_or(|old| received.generation > old.generation);
+            if is_newer {
+                lock(&history).add(Arc::clone(&received));
+                *newest = Some(received);
+            }
+            is_newer
+        });
+        if changes.changed().await.is_err() {
+            return;
+        }
     }
 }
 

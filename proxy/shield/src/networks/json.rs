@@ -24,7 +24,7 @@ pub(super) fn json_networks(text: &str) -> Option<Vec<(usize, String)>> {
             b':' => field = latest,
             b',' => field = "",
             _ => {
-                (latest, rest) = string(rest)?;
+                (latest, rest) = split_at_closing_quote(rest)?;
                 if JSON_FIELDS.contains(&field) {
                     found.push((line, latest.replace("\\/", "/")));
                 }
@@ -34,8 +34,9 @@ pub(super) fn json_networks(text: &str) -> Option<Vec<(usize, String)>> {
     (depth == 0).then_some(found)
 }
 
-/// Splits a text at the end of the string that it begins with.
-fn string(text: &str) -> Option<(&str, &str)> {
+/// Takes the text after an opening quote. Returns the content of the string, still escaped, and the
+/// text after its closing quote.
+fn split_at_closing_quote(text: &str) -> Option<(&str, &str)> {
     let mut is_escaped = false;
     let end = text.bytes().position(|byte| {
         let is_end = byte == b'"' && !is_escaped;
