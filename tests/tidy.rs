@@ -120,10 +120,19 @@ fn comments_wrap_at_100_columns() {
 #[test]
 fn the_architecture_names_only_files_that_exist() {
     let page = read(&root().join("ARCHITECTURE.md"));
-    let paths = page.split('`').skip(1).step_by(2).filter(|code| code.contains('/'));
-    let exists =
-        |path: &&str| ["", "proxy/src"].iter().any(|it| root().join(it).join(path).exists());
-    let missing: Vec<String> = paths.filter(|path| !exists(path)).map(str::to_owned).collect();
+    let mut folder = "proxy/src";
+    let mut missing = Vec::new();
+    for line in page.lines() {
+        // In the code map, a heading names the folder of the files below it.
+        if let Some(heading) = line.strip_prefix("### `") {
+            folder = heading.trim_end_matches('`');
+        }
+        let codes = line.split('`').skip(1).step_by(2);
+        let paths = codes.filter(|code| code.contains('/') || code.ends_with(".rs"));
+        let exists =
+            |path: &&str| ["", folder].iter().any(|it| root().join(it).join(path).exists());
+        missing.extend(paths.filter(|path| !exists(path)).map(str::to_owned));
+    }
     report("ARCHITECTURE.md names only files that exist", &missing);
 }
 
@@ -183,11 +192,11 @@ fn check_order(file: &Path, folder: &Path, prefix: &str, broken: &mut Vec<String
             }
             for (number, line) in product_lines(&read(source)) {
                 for used in uses(line, prefix) {
-                    let place = list.iter().position(|other| *other == used);
-                    let allowed = place.is_some_and(|place| place <= index)
-                        || (place.is_none() && prefix != "crate::");
+                    let position = list.iter().position(|other| *other == used);
+                    let allowed = position.is_some_and(|position| position <= index)
+                        || (position.is_none() && prefix != "crate::");
                     if !allowed {
-                        let why = if place.is_some() {
+                        let why = if position.is_some() {
                             "stands below it"
                         } else {
                             "is no module: no use through the root"
