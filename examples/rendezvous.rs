@@ -101,20 +101,16 @@ async fn join(
     let mut topics = topics.lock().expect("nobody panics in here");
     topics.retain(|_, sender| sender.receiver_count() > 0); // drops topics without listeners
     let sender = topics.entry(topic).or_insert_with(|| broadcast::channel(BACKLOG_MAX).0);
-    let messages = sender.subscribe();
-    upgrade.on_upgrade(move |socket| forward_messages(socket, messages, guard))
+    let inbox = sender.subscribe();
+    upgrade.on_upgrade(move |socket| forward(socket, inbox, guard))
 }
 
 /// Sends messages to one listener until the topic leaves this task.
-async fn forward_messages(
-    mut socket: WebSocket,
-    mut messages: broadcast::Receiver<String>,
-    guard: Arc<Guard>,
-) {
+async fn forward(mut socket: WebSocket, mut inbox: broadcast::Receiver<String>, guard: Arc<Guard>) {
     loop {
         let sent = tokio::select! {
             () = guard.leaving() => break,
-            message = messages.recv() => match message {
+            message = inbox.recv() => match message {
                 Ok(message) => socket.send(Message::Text(message.into())).await,
                 Err(_) => break, // the listener was too slow
             },

@@ -103,14 +103,13 @@ async fn front(address: &str, assigners: &[&str]) -> Result<(), Box<dyn Error>> 
     clerk.ready().await;
     let client = Client::builder(TokioExecutor::new()).build_http();
     let client = RouteLayer::new(clerk, KeyFrom::path(1)).layer(client);
-    let app =
-        Router::new().fallback(async |request: Request| match client.oneshot(request).await {
-            Ok(response) => response.map(Body::new),
-            Err(error) => (StatusCode::BAD_GATEWAY, format!("{error}\n")).into_response(),
-        });
+    let forward = async |request: Request| match client.oneshot(request).await {
+        Ok(response) => response.map(Body::new),
+        Err(error) => (StatusCode::BAD_GATEWAY, format!("{error}\n")).into_response(),
+    };
     let listener = TcpListener::bind(address).await?;
     println!("the front end is at {}", listener.local_addr()?);
-    Ok(axum::serve(listener, app).await?)
+    Ok(axum::serve(listener, Router::new().fallback(forward)).await?)
 }
 
 /// The most recently used pages, each with its last use.
