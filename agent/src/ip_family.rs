@@ -25,7 +25,7 @@ pub(crate) struct FamilyChooser {
 }
 
 impl FamilyChooser {
-    /// Creates a chooser. It probes servers with `check`, and each has the time `timeout` to answer.
+    /// Creates a chooser. It probes servers with `check`, and each has `timeout` to answer.
     pub(crate) const fn new(check: HealthCheck, timeout: Duration) -> Self {
         Self { check, timeout, is_v6: false, last: Vec::new(), other_family_streak: 0 }
     }

@@ -1,7 +1,7 @@
 //! Measures the time to find the task for a key of 16 bytes, in nanoseconds:
 //! `cargo bench -p mandoline-lab`.
 //!
-//! Slices begin at random slice keys and belong to 50 tasks. Keys are drawn evenly from a set larger
+//! Slices begin at random keys and belong to 50 tasks. Keys are drawn evenly from a set larger
 //! than the first-level cache. For comparison, it measures the hash alone, a binary search instead
 //! of the table, and a simple solution: a `BTreeMap` behind an `RwLock`, with the standard
 //! library's hash.

@@ -29,8 +29,8 @@ impl Connection {
         if self.is_leaving() { 0 } else { self.peer.max_streams.saturating_sub(self.open_streams) }
     }
 
-    /// Sends the head of a request, and returns its stream. [`Self::stream_capacity`] must be above zero. If
-    /// the target is a path, `Host` names the host (RFC 9113, 8.3.1).
+    /// Sends the head of a request, and returns its stream. [`Self::stream_capacity`] must be above
+    /// zero. If the target is a path, `Host` names the host (RFC 9113, 8.3.1).
     pub fn open(
         &mut self,
         token: usize,
