@@ -30,7 +30,10 @@ const FORBIDDEN: &[(&str, &[&str])] = &[
     ),
     ("mandoline-assigner", &["mandoline"]),
     ("mandoline-proxy", &["mandoline-assigner", "mandoline-sim"]),
-    ("mandoline-agent", &["mandoline-assigner", "mandoline-sim", "mandoline-proxy"]),
+    (
+        "mandoline-agent",
+        &["mandoline-assigner", "mandoline-sim", "mandoline-proxy", "mandoline-shield"],
+    ),
     ("mandoline-picker", &["mandoline-assigner", "mandoline-sim", "mandoline-proxy"]),
 ];
 

@@ -14,7 +14,7 @@ use mandoline::slicelet::Guard;
 use mandoline::{Generation, SliceKey, Slicelet};
 use mandoline_access::certificate::CertificateName;
 use mandoline_distributor::spans::record_key;
-use mandoline_shield::spelling::plain_path;
+use mandoline_upstream::spelling::plain_path;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::{Code, Status};

@@ -14,7 +14,7 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::TokioExecutor;
 use mandoline_core::task::{Address, AddressError};
 use mandoline_core::user_error::chain;
-use mandoline_shield::spelling::plain_path;
+use mandoline_upstream::spelling::plain_path;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::time::{Instant, timeout};

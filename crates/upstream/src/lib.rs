@@ -1,6 +1,7 @@
 //! How the proxy, the agent and the picker talk to the servers behind them: connections with TLS,
-//! health checks, tunnels, and requests to model servers.
+//! health checks, tunnels, requests to model servers, and the ways in which servers read a path.
 
+pub mod spelling;
 pub mod descriptors;
 pub mod tls;
 pub mod transport;

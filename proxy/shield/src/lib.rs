@@ -2,7 +2,6 @@
 //! and times.
 
 pub mod networks;
-pub mod spelling;
 pub mod patterns;
 pub mod client_hash;
 pub mod rate;

@@ -10,7 +10,7 @@ use http::request::Parts;
 use http::{HeaderMap, Method};
 use mandoline_shield::networks::NetworkSet;
 use mandoline_shield::patterns::TextPatterns;
-use mandoline_shield::spelling::{PathForms, plain_query};
+use mandoline_upstream::spelling::{PathForms, plain_query};
 
 use crate::config::pattern::{RouteHostPattern, any_matches_host, normalize_path};
 

@@ -12,7 +12,7 @@ use http::uri::PathAndQuery;
 use mandoline_config_values::invalid_text::InvalidText;
 use mandoline_config_values::read_from_text;
 use mandoline_config_values::text_form::TextForm;
-use mandoline_shield::spelling::encoded_byte;
+use mandoline_upstream::spelling::encoded_byte;
 use serde::Deserialize;
 
 /// Another beginning for the path of requests on their way to a task. Keys and conditions see the

@@ -7,7 +7,7 @@ use std::str::FromStr;
 
 use mandoline_config_values::invalid_text::InvalidText;
 use mandoline_config_values::text_form::TextForm;
-use mandoline_shield::spelling::encoded_byte;
+use mandoline_upstream::spelling::encoded_byte;
 
 /// A host pattern: `shop.example.com`, or `*.example.com` for all subdomains.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]

@@ -18,7 +18,7 @@ use mandoline_core::user_error::UserError;
 use mandoline_shield::networks::NetworkSet;
 use mandoline_shield::patterns::{LetterCase, TextPatterns};
 use mandoline_shield::rate::RequestRate;
-use mandoline_shield::spelling::{percent_decoded, plain_path, plain_query};
+use mandoline_upstream::spelling::{percent_decoded, plain_path, plain_query};
 use serde::Deserialize;
 
 use crate::config::conditions::{HeaderCondition, RequestConditions};
