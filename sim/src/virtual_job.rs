@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline_core::answers::{Answer, CallerAnswers, TaskAnswers};
-use mandoline_core::assignment::Assignment;
+use mandoline_core::assignment::{Assignment, Replica, SliceAssignment};
 use mandoline_core::balance;
 use mandoline_core::caller_reports::key_counts::KeyCounts;
 use mandoline_core::caller_reports::{CallerId, CallerReport};
@@ -22,10 +22,14 @@ use mandoline_core::load::Load;
 use mandoline_core::name::JobName;
 use mandoline_core::report::Report;
 use mandoline_core::slice::Slice;
+use mandoline_core::slice_map::SliceMap;
 use mandoline_core::spec::JobSpec;
-use mandoline_core::state::ClusterState;
+use mandoline_core::state::{Churn, ClusterState};
 use mandoline_core::task::{SessionId, TaskInfo};
 use mandoline_core::time::Time;
+
+/// A tenth of the time between the reports of `mandoline dev`.
+const SHORT_STEP: Duration = Duration::from_millis(50);
 
 /// The processes that count requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -110,6 +114,26 @@ impl VirtualJob {
         self
     }
 
+    /// Replaces the owners of all slices, such as by those of a real job. A new leader takes over,
+    /// and the tasks report `lag` after each of its rounds.
+    #[must_use]
+    pub fn with_layout(mut self, layout: &SliceMap<SessionId>, lag: Duration) -> Self {
+        let job = self.state.jobs.get_mut(&self.name).expect("the job is never deleted");
+        let assignment = Arc::make_mut(&mut job.assignment);
+        let since = assignment.generation.next();
+        assignment.generation = since;
+        assignment.slices = layout.map(|_, session| SliceAssignment {
+            replicas: [Replica { session: *session, since }].into_iter().collect(),
+            ..SliceAssignment::default()
+        });
+        self.window = ReportWindow::new(self.now + lag, since, self.window.by_caller.len());
+        self.leader = Leader::new(self.now, &self.state);
+        for session in Arc::clone(self.assignment()).tasks.keys().copied() {
+            self.handle(LeaderEvent::Connected { job: self.name.clone(), session });
+        }
+        self
+    }
+
     /// Returns the time on the virtual clock.
     pub const fn now(&self) -> Time {
         self.now
@@ -123,6 +147,11 @@ impl VirtualJob {
     /// Returns the newest assignment.
     pub fn assignment(&self) -> &Arc<Assignment> {
         &self.state.jobs[&self.name].assignment
+    }
+
+    /// Returns the churn of all plans together.
+    pub fn churn(&self) -> Churn {
+        self.state.jobs[&self.name].churn
     }
 
     /// Registers a new process of the task with this number.
@@ -200,6 +229,13 @@ impl VirtualJob {
             let mut actions = Vec::new();
             self.leader.tick(self.now, &self.state, &mut actions);
             self.carry_out(actions);
+        }
+    }
+
+    /// Takes short steps up to a time.
+    pub fn advance(&mut self, to: Time) {
+        while self.now + SHORT_STEP <= to {
+            self.step(SHORT_STEP);
         }
     }
 
@@ -291,3 +327,6 @@ fn idle_slices(assignment: &Assignment) -> BTreeMap<SessionId, BTreeMap<Slice, L
     }
     tasks
 }
+
+#[cfg(test)]
+mod tests;

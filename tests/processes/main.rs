@@ -82,6 +82,5 @@ mod gate;
 mod endpoint_slices;
 mod replica_choice;
 mod distributor;
-mod simulated_job;
 mod benches;
 mod figures;

@@ -1,16 +1,17 @@
 //! Plays a load to a simulated service as `mandoline dev` plays it to a real one, with the same
 //! windows and sums. So the simulation can be compared with reality.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mandoline_core::key_hash::SliceKey;
+use mandoline_core::load::Load;
 use mandoline_core::slice_map::SliceMap;
 use mandoline_core::spec::JobSpec;
 use mandoline_core::task::SessionId;
 use mandoline_sim::percentile::Percentiles;
 use mandoline_sim::timed_request::TimedRequest;
-
-use crate::simulated_job::SimulatedJob;
+use mandoline_sim::virtual_job::{Reporters, VirtualJob};
 
 /// The settings of a rehearsal.
 #[derive(Clone, Debug)]
@@ -18,17 +19,17 @@ pub(crate) struct Rehearsal {
     /// The spec of the job.
     pub(crate) spec: JobSpec,
     /// The number of tasks.
-    pub(crate) tasks: usize,
-    /// The assignment when the load begins; by default the one that results when the tasks join.
-    pub(crate) layout: Option<SliceMap<SessionId>>,
-    /// With a layout: how long after a balancing round the tasks report.
+    pub(crate) tasks: u32,
+    /// The assignment when the load begins.
+    pub(crate) layout: SliceMap<SessionId>,
+    /// How long after a balancing round the tasks report.
     pub(crate) lag: Duration,
     /// How long the tasks have been up when the first request comes.
     pub(crate) idle: Duration,
     /// The time after the first request when one more task joins.
-    pub(crate) join_at: Option<Duration>,
+    pub(crate) join_at: Duration,
     /// The time when a task drains, and its session.
-    pub(crate) drain_at: Option<(Duration, SessionId)>,
+    pub(crate) drain_at: (Duration, SessionId),
     /// Requests per second. Like `dev --rate`, it replaces the times of the recording.
     pub(crate) rate: f64,
     /// How long to play. The recording is repeated until then.
@@ -42,8 +43,6 @@ pub(crate) struct RehearsalFigures {
     pub imbalance_p50: f64,
     /// The moved load, as a share of one round's load.
     pub(crate) load_churn: f64,
-    /// The number of moves.
-    pub(crate) moves: u64,
 }
 
 /// The windows of `dev`.
@@ -53,57 +52,47 @@ const SETTLE: Duration = Duration::from_secs(20);
 impl Rehearsal {
     /// Plays the events.
     pub(crate) fn play(&self, events: &[TimedRequest]) -> RehearsalFigures {
-        let mut service = match &self.layout {
-            Some(layout) => {
-                SimulatedJob::with_layout(self.spec.clone(), self.tasks, layout, self.lag)
-            }
-            None => SimulatedJob::new(self.spec.clone(), self.tasks),
-        };
-        let start = service.now() + self.idle;
-        service.advance(start);
-        let churn = service.churn();
-        let mut before = service.totals();
-        let mut next = SETTLE;
-        let mut found = vec![];
-        let mut join_at = self.join_at;
-        let mut drain_at = self.drain_at;
+        let mut job = VirtualJob::new(self.spec.clone(), Reporters::Tasks);
+        for task in 0..self.tasks {
+            job.join(task);
+        }
+        let mut job = job.with_layout(&self.layout, self.lag);
+        let start = job.now() + self.idle;
+        job.advance(start);
+        let churn = job.churn();
+
+        let mut loads = BTreeMap::<SessionId, f64>::new();
+        let mut window_end = SETTLE;
+        let mut imbalances = vec![];
+        let mut join_at = Some(self.join_at);
+        let mut drain_at = Some(self.drain_at);
         for (number, event) in events.iter().cycle().enumerate() {
             let at = Duration::from_secs_f64(number as f64 / self.rate);
-            if let Some(due) = join_at.filter(|due| *due <= at) {
-                service.advance(start + due);
-                service.add_task();
-                join_at = None;
-            }
-            if let Some((due, session)) = drain_at.filter(|(due, _)| *due <= at) {
-                service.advance(start + due);
-                service.drain_task(session);
-                drain_at = None;
-            }
-            while next <= at && next < self.length {
-                service.advance(start + next);
-                let totals = service.totals();
-                if next > SETTLE {
-                    let loads = totals
-                        .iter()
-                        .map(|(task, total)| total - before.get(task).copied().unwrap_or_default());
-                    let (sum, max) = loads.fold((0.0, 0.0_f64), |(s, m), l| (s + l, m.max(l)));
-                    found.push(if sum > 0.0 { max * service.serving() as f64 / sum } else { 1.0 });
-                }
-                before = totals;
-                next += WINDOW;
-            }
             // `dev` does not count a window that closes at the very end.
             if at >= self.length {
                 break;
             }
-            service.advance(start + at);
-            service.request(SliceKey::of(event.key.as_bytes()), event.weight as f64);
+            job.advance(start + at);
+            if join_at.take_if(|due| *due <= at).is_some() {
+                job.join(self.tasks);
+            }
+            if let Some((_, session)) = drain_at.take_if(|(due, _)| *due <= at) {
+                job.drain(session);
+            }
+            if window_end <= at {
+                let loads = std::mem::take(&mut loads);
+                let highest = loads.values().copied().fold(0.0, f64::max);
+                let mean = loads.values().sum::<f64>() / f64::from(self.tasks);
+                imbalances.extend((window_end > SETTLE).then(|| highest / mean));
+                window_end += WINDOW;
+            }
+            let cost = Load::from_milli(event.weight * 1_000);
+            let task = job.request(SliceKey::of(event.key.as_bytes()), cost).unwrap();
+            *loads.entry(task).or_default() += cost.units();
         }
-        let now = service.churn();
         RehearsalFigures {
-            imbalance_p50: Percentiles::of(found).map_or(1.0, |found| found.p50),
-            load_churn: (now.load - churn.load) as f64 / 1e6,
-            moves: now.moves - churn.moves,
+            imbalance_p50: Percentiles::of(imbalances).unwrap().p50,
+            load_churn: (job.churn().load - churn.load) as f64 / 1e6,
         }
     }
 }

@@ -86,12 +86,12 @@ fn simulated(events: &[TimedRequest], Start { layout, leaves }: &Start) -> Vec<R
     let play = |idle, lag| {
         let rehearsal = Rehearsal {
             spec: spec.clone(),
-            tasks: TASKS,
-            layout: Some(layout.clone()),
+            tasks: TASKS as u32,
+            layout: layout.clone(),
             lag: Duration::from_millis(lag),
             idle: Duration::from_millis(idle),
-            join_at: Some(JOIN_AT),
-            drain_at: Some((DRAIN_AT, *leaves)),
+            join_at: JOIN_AT,
+            drain_at: (DRAIN_AT, *leaves),
             rate: RATE,
             length: LENGTH,
         };
