@@ -2,7 +2,6 @@
 
 import gc
 import json
-import os
 import re
 import subprocess
 import sys
@@ -16,6 +15,7 @@ from typing import IO
 
 from client import connect
 from cluster import DEADLINE, JOBS, Server, ShardedJobs
+from harness import cpu_seconds
 
 ROUNDS = 20
 # Many keys, so that lookups reach all parts of the assignment.
@@ -127,17 +127,12 @@ def owner_call(cluster: ShardedJobs, server: Server) -> None:
     command.append(f"http://{server.address}/api/v1/jobs/large/owner")
     costs = []
     for _ in range(ROUNDS):
-        before = cpu_time(server.pid)
+        before = cpu_seconds(server.pid)
         output = subprocess.run(command, capture_output=True, text=True, check=True, timeout=DEADLINE).stdout
-        spent = cpu_time(server.pid) - before
+        spent = cpu_seconds(server.pid) - before
         assert "Non-2xx" not in output and "Socket errors" not in output, output
         costs.append(spent / int(re.findall(r"(\d+) requests in", output)[0]))
     report(server, "CPU time for one owner call, large job", costs, "us")
-
-
-def cpu_time(pid: int) -> float:
-    user, system = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]
-    return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
 
 
 def report(server: Server, what: str, seconds: list[float], unit: str = "ms") -> None:

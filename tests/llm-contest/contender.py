@@ -3,11 +3,10 @@
 import asyncio
 import gc
 import signal
-import tempfile
 import time
+from contextlib import closing
 from dataclasses import dataclass
 from multiprocessing.connection import Connection
-from pathlib import Path
 
 from changes import conditions, disturb, turn_rows
 from driver import Clock, replay
@@ -33,8 +32,7 @@ def compete(name: str, plan: Plan, ports: PortBlock, parent: Connection) -> None
     signal.signal(signal.SIGINT, lambda *_: None)
     # A full collection that walks the trace would stall the engines.
     gc.freeze()
-    with tempfile.TemporaryDirectory(prefix="llm-contest-") as folder:
-        processes = Processes(Path(folder))
+    with closing(Processes()) as processes:
         try:
             parent.send(asyncio.run(measure(name, plan, processes, ports, parent)))
         except ContestError as error:
@@ -43,7 +41,6 @@ def compete(name: str, plan: Plan, ports: PortBlock, parent: Connection) -> None
             pass
         finally:
             signal.signal(signal.SIGTERM, signal.SIG_IGN)
-            processes.kill_all()
 
 
 async def measure(name: str, plan: Plan, processes: Processes, ports: PortBlock, parent: Connection) -> Result:

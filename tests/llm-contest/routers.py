@@ -1,7 +1,6 @@
 """Starts the real routers: Mandoline and its rivals."""
 
 import asyncio
-import http.client
 import importlib.util
 import json
 import re
@@ -12,11 +11,14 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from harness import fetch
 from processes import ContestError, PortBlock, Processes
 from server import TOKENS_PER_RENDERED_ID, Server
 from wire import HOST
 
 UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600}
+# A probe that takes longer counts as "not ready", and the wait goes on.
+PROBE_SECONDS = 5
 
 
 @dataclass(frozen=True)
@@ -37,7 +39,7 @@ class Mandoline:
     async def start(self, servers: list[Server], routers: int) -> list[int]:
         """Returns the ports of the proxies."""
         listen = ["--listen", self.assigner, "--peer-listen", f"{HOST}:{self.ports.take()}"]
-        self.processes.start("assigner", [self.settings.program, "assigner", "--init", "--data-dir", "data", *listen])
+        self.processes.spawn("assigner", self.settings.program, "assigner", "--init", "--data-dir", "data", *listen)
         await self.processes.until("the assigner answers", self.assigner_answers)
         await self.apply_job()
         for server in servers:
@@ -61,7 +63,7 @@ class Mandoline:
         # A closed port fails a check at once. The long timeout keeps a slow machine from failing a healthy engine.
         health = ["--health", "/health", "--every", self.scaled(1), "--within", "10s"]
         command = self.command("agent", "--job", "chat", "--for", server.url, "--name", server.name, *health)
-        self.processes.start(f"agent-{server.name}", command)
+        self.processes.spawn(f"agent-{server.name}", *command)
 
     async def stop_agent(self, server: Server) -> None:
         await self.processes.terminate(f"agent-{server.name}")
@@ -69,10 +71,10 @@ class Mandoline:
     async def start_proxy(self, name: str) -> int:
         port, admin = self.ports.take(), self.ports.take()
         listen = ["--listen", f"{HOST}:{port}", "--admin", f"{HOST}:{admin}"]
-        self.processes.start(name, self.command("proxy", "--job", "chat", "--key", self.settings.key, *listen))
+        self.processes.spawn(name, *self.command("proxy", "--job", "chat", "--key", self.settings.key, *listen))
 
         async def ready() -> bool:
-            return await asyncio.to_thread(fetch, admin, "/readyz") is not None
+            return await asyncio.to_thread(fetch, admin, "/readyz", PROBE_SECONDS) is not None
 
         await self.processes.until(f"{name} is ready", ready)
         return port
@@ -138,27 +140,14 @@ class Rival(NamedTuple):
             f"--eviction-interval-secs {max(1, round(self.package.eviction_seconds / speed))} "
             "--worker-startup-check-interval 1 --log-level error --worker-urls"
         )
-        processes.start(name, [*self.package.command(), *options.split(), *(server.url for server in servers)])
+        processes.spawn(name, *self.package.command(), *options.split(), *(server.url for server in servers))
         await processes.until(f"{name} has all engines", partial(has_workers, port, len(servers)))
         return port
 
 
 async def has_workers(port: int, count: int) -> bool:
-    body = await asyncio.to_thread(fetch, port, "/readiness")
+    body = await asyncio.to_thread(fetch, port, "/readiness", PROBE_SECONDS)
     return body is not None and json.loads(body)["healthy_workers"] == count
-
-
-def fetch(port: int, path: str) -> bytes | None:
-    """Returns the body of a 200."""
-    connection = http.client.HTTPConnection(HOST, port, timeout=5)
-    try:
-        connection.request("GET", path)
-        response = connection.getresponse()
-        return response.read() if response.status == 200 else None
-    except (OSError, http.client.HTTPException):
-        return None
-    finally:
-        connection.close()
 
 
 VLLM = Package("vllm-router", "0.1.17", [], 120)

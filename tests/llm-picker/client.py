@@ -2,18 +2,20 @@
 
 import json
 import secrets
-import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from email.message import Message
 from http.client import HTTPConnection, HTTPResponse
 from typing import Any, NamedTuple
 
+from harness import Waiter
 from servers import DEADLINE, EVENTS, RECEIVED, RESUME, Received
 
 DESTINATION = "x-gateway-destination-endpoint"
 CHAT_PATH = "/v1/chat/completions"
 Headers = dict[str, str]
+WAITER = Waiter(DEADLINE, poll_seconds=0.02)
+until = WAITER.until
 
 
 def chat(text: str = "hello") -> bytes:
@@ -103,10 +105,3 @@ class Gateway(NamedTuple):
 
 def read(response: HTTPResponse, test: str) -> Answer:
     return Answer(response.status, response.headers, response.read(), test)
-
-
-def until(what: str, is_true: Callable[[], object]) -> None:
-    deadline = time.monotonic() + DEADLINE
-    while not is_true():
-        assert time.monotonic() < deadline, f"timed out waiting until {what}"
-        time.sleep(0.02)

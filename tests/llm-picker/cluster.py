@@ -1,29 +1,24 @@
 """An assigner, agents, pickers and Envoy, as real processes on 127.0.0.1."""
 
 import json
-import os
 import secrets
 import socket
-import subprocess
-from contextlib import ExitStack, suppress
-from pathlib import Path
+from contextlib import suppress
 from typing import Any
 
 import yaml
-from client import Gateway, until
+from client import WAITER, Gateway, until
 from envoy_config import Variant, bootstrap
-from picker import ROOT, Picker, fetch
+from harness import REPOSITORY, Cluster, fetch
+from picker import Picker
 from servers import DEADLINE, ModelServer
 
 
-class PickerStack:
-    def __init__(self, program: str, folder: Path, cleanup: ExitStack, port_base: int) -> None:
-        self.program, self.folder, self.cleanup = program, folder, cleanup
+class PickerStack(Cluster):
+    def __init__(self, program: str, port_base: int) -> None:
         self.ports = iter(range(port_base, port_base + 200))
-        self.token = secrets.token_hex(16)
-        self.env = {name: value for name, value in os.environ.items() if not name.startswith("MANDOLINE_")}
-        self.env["MANDOLINE_TOKEN"] = self.token
-        self.processes: dict[str, subprocess.Popen[bytes]] = {}
+        super().__init__(program, WAITER)
+        self.token = self.env["MANDOLINE_TOKEN"] = secrets.token_hex(16)
         # A picker and its listener in Envoy have the same name.
         self.pickers: dict[str, Picker] = {}
         self.gateways: dict[str, Gateway] = {}
@@ -32,23 +27,18 @@ class PickerStack:
 
     def start_job(self) -> None:
         """Starts the assigner, and the job chat with its servers."""
-        port, peers = self.free_port(), f"127.0.0.1:{self.free_port()}"
-        self.env["MANDOLINE_ASSIGNERS"] = f"127.0.0.1:{port}"
-        self.spawn("assigner", "assigner", "--init", "--listen", f"127.0.0.1:{port}", "--peer-listen", peers)
-        until("the assigner is ready", lambda: fetch(port, "/readyz"))
-        self.apply("chat")
+        self.start_assigner()
+        self.create_job("chat")
         self.list_servers(self.servers)
         self.start_agent("chat", "--health", "/health")
 
-    def apply(self, job: str) -> None:
-        spec = yaml.safe_load((ROOT / "examples/llm/job.yaml").read_text())
-        spec |= {"name": job, "report_every": "250ms", "balance_every": "250ms"}
-        (self.folder / f"{job}.json").write_text(json.dumps(spec))
-        self.mandoline("job", "apply", f"{job}.json")
+    def create_job(self, job: str) -> None:
+        spec = yaml.safe_load((REPOSITORY / "examples/llm/job.yaml").read_text())
+        self.apply(spec | {"name": job, "report_every": "250ms", "balance_every": "250ms"})
 
     def start_agent(self, job: str, *options: str) -> None:
         often = ["--every", "100ms", "--list-every", "100ms", "--within", "20s"]
-        self.spawn(f"agent-{job}", "agent", "--job", job, "--file", f"{job}.txt", *often, *options)
+        self.start(f"agent-{job}", "agent", "--job", job, "--file", f"{job}.txt", *often, *options)
 
     def list_servers(self, servers: list[ModelServer]) -> None:
         self.write_list("chat", [f"{server.name}={server.address}" for server in servers])
@@ -58,20 +48,20 @@ class PickerStack:
         (self.folder / "new.txt").replace(self.folder / f"{job}.txt")
 
     def start_distributor(self) -> None:
-        upstream, listen = self.env["MANDOLINE_ASSIGNERS"], f"127.0.0.1:{self.distributor_port}"
-        self.spawn("distributor", "distributor", "--job", "chat", "--upstream", upstream, "--listen", listen)
+        listen = f"127.0.0.1:{self.distributor_port}"
+        self.start("distributor", "distributor", "--job", "chat", "--upstream", self.assigner, "--listen", listen)
 
     def start_picker(self, name: str, *options: str, job: str = "chat") -> Variant:
         picker = self.pickers[name] = Picker(self.free_port(), self.token)
         self.gateways[name] = Gateway(self.free_port())
-        self.spawn(name, "picker", "--job", job, "--listen", f"127.0.0.1:{picker.port}", *options)
-        until(f"picker {name} listens", lambda: fetch(picker.port, "/livez"))
+        self.start(name, "picker", "--job", job, "--listen", f"127.0.0.1:{picker.port}", *options)
+        until(f"picker {name} listens", lambda: fetch(picker.port, "/livez", DEADLINE))
         return Variant(name, self.gateways[name].port, picker.port, self.token)
 
     def start_envoy(self, variants: list[Variant]) -> None:
         (self.folder / "envoy.json").write_text(json.dumps(bootstrap(variants)))
         options = ["--concurrency", "1", "--disable-hot-restart", "--log-level", "warn"]
-        self.spawn("envoy", "-c", "envoy.json", *options, program="envoy")
+        self.spawn("envoy", "envoy", "-c", "envoy.json", *options)
         for gateway in self.gateways.values():
             self.wait_for_port("envoy", gateway.port)
 
@@ -103,25 +93,6 @@ class PickerStack:
         self.mandoline("assignment", "unfreeze", "chat")
         until("the servers share the sessions", lambda: set(gateway.owners()) == wanted == set(self.tasks()))
         self.settle("a", *pickers)
-
-    def mandoline(self, *words: str) -> Any:
-        command = [self.program, *words, "--json"]
-        done = subprocess.run(
-            command, cwd=self.folder, env=self.env, capture_output=True, timeout=DEADLINE, check=False
-        )
-        assert done.returncode == 0, f"{words}: {done.stderr.decode()}"
-        return json.loads(done.stdout)
-
-    def spawn(self, name: str, *words: str, program: str | None = None) -> None:
-        with (self.folder / f"{name}.log").open("a") as log:
-            command = [program or self.program, *words]
-            process = subprocess.Popen(command, cwd=self.folder, env=self.env, stdout=log, stderr=log)
-        self.processes[name] = process
-        self.cleanup.callback(process.wait)
-        self.cleanup.callback(process.kill)
-
-    def log(self, name: str) -> str:
-        return (self.folder / f"{name}.log").read_text(errors="replace")
 
     def free_port(self) -> int:
         for port in self.ports:

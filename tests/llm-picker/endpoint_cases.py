@@ -20,7 +20,7 @@ STALE_AFTER = 3
 
 def m6(c: PickerStack) -> str:
     c.gateways["empty"].ask().refusal(503, "no_assignment")
-    c.apply("rpc")
+    c.create_job("rpc")
     until("the picker is ready", lambda: c.pickers["empty"].health("readiness") == "SERVING")
     c.gateways["empty"].ask().refusal(503, "no_endpoint")
     return "ready with the first list, though it is empty; servers of another job do not count"

@@ -4,7 +4,7 @@ from typing import Any
 
 import yaml
 from client import DESTINATION
-from picker import ROOT
+from harness import REPOSITORY
 
 TYPES = "type.googleapis.com/envoy.extensions"
 # Makes the gateway's list of candidates from a header of the test.
@@ -29,7 +29,7 @@ class Variant:
     """The example, with its own ports, names of clusters, and the token of the test's cluster."""
 
     def __init__(self, name: str, port: int, picker_port: int, token: str) -> None:
-        text = (ROOT / "examples/llm-picker/envoy.yaml").read_text()
+        text = (REPOSITORY / "examples/llm-picker/envoy.yaml").read_text()
         changes = {"8000": port, "9002": picker_port, "models": f"models-{name}", "pickers": f"pickers-{name}"}
         for old, new in changes.items():
             text = text.replace(f": {old}", f": {new}")

@@ -1,12 +1,11 @@
 """Compares the CPU time of `mandoline proxy` with that of Envoy and a picker together."""
 
-import os
 import statistics
 from contextlib import closing
-from pathlib import Path
 
 from client import CHAT_PATH, Gateway, chat, session, until
 from cluster import PickerStack
+from harness import cpu_seconds
 from servers import EVENTS
 
 # A token has four bytes.
@@ -22,7 +21,7 @@ def measure(c: PickerStack) -> None:
     c.start_envoy([c.start_picker("a")])
     proxy = Gateway(c.free_port())
     ports = ["--listen", f"127.0.0.1:{proxy.port}", "--admin", f"127.0.0.1:{c.free_port()}"]
-    c.spawn("proxy", "proxy", "--job", "chat", "--key", "llm-session", "--workers", "1", *ports)
+    c.start("proxy", "proxy", "--job", "chat", "--key", "llm-session", "--workers", "1", *ports)
     c.wait_for_port("proxy", proxy.port)
     until("both route", lambda: proxy.ask().status == c.gateways["a"].ask().status == 200)
     c.spread(c.servers)
@@ -46,8 +45,3 @@ def run_round(c: PickerStack, gateway: Gateway, processes: list[str]) -> list[fl
             connection.request("POST", CHAT_PATH, BODY, session(number % 50))
             assert connection.getresponse().read() == b"".join(EVENTS)
     return [(cpu_seconds(pid) - start) * 1000 / REQUESTS for pid, start in zip(pids, before, strict=True)]
-
-
-def cpu_seconds(pid: int) -> float:
-    user, system = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()[11:13]
-    return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")

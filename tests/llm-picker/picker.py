@@ -4,21 +4,18 @@ import runpy
 import subprocess
 import sys
 import tempfile
-from contextlib import closing, suppress
-from http.client import HTTPConnection
-from pathlib import Path
 from typing import Any, NamedTuple
 
 import grpc
+from harness import REPOSITORY, fetch
 from servers import DEADLINE
 
-ROOT = Path(__file__).resolve().parent.parent.parent
 PROCESSOR = "envoy.service.ext_proc.v3.ExternalProcessor"
 
 
 def compile_schema(name: str) -> dict[str, Any]:
     with tempfile.TemporaryDirectory() as folder:
-        options = [f"--proto_path={ROOT / 'proto/external'}", f"--python_out={folder}"]
+        options = [f"--proto_path={REPOSITORY / 'proto/external'}", f"--python_out={folder}"]
         subprocess.run([sys.executable, "-m", "grpc_tools.protoc", *options, f"{name}.proto"], check=True)
         return runpy.run_path(f"{folder}/{name}_pb2.py")
 
@@ -48,16 +45,6 @@ def echoed(answers: list[Any], kind: str) -> list[tuple[bytes, bool]]:
     return [(one.body, one.end_of_stream) for one in pieces]
 
 
-def fetch(port: int, path: str) -> str | None:
-    """Returns the text of a page, if its status is 200."""
-    with suppress(OSError), closing(HTTPConnection("127.0.0.1", port, timeout=DEADLINE)) as connection:
-        connection.request("GET", path)
-        response = connection.getresponse()
-        if response.status == 200:
-            return response.read().decode()
-    return None
-
-
 class Picker(NamedTuple):
     port: int
     token: str
@@ -82,5 +69,5 @@ class Picker(NamedTuple):
             return str(SCHEMA["ServingStatus"].Name(response.status))
 
     def metric(self, name: str) -> float:
-        lines = (fetch(self.port, "/metrics") or "").splitlines()
+        lines = (fetch(self.port, "/metrics", DEADLINE) or "").splitlines()
         return sum(float(line.split()[-1]) for line in lines if line.startswith(f"mandoline_picker_{name} "))

@@ -7,7 +7,8 @@ from collections.abc import Callable
 
 from client import Headers, chat, session
 from cluster import PickerStack
-from picker import fetch
+from harness import fetch
+from servers import DEADLINE
 
 SESSIONS = range(15)
 
@@ -96,7 +97,7 @@ def a7(c: PickerStack) -> str:
 
 def privacy(c: PickerStack) -> str:
     texts = [c.log(name) for name in c.pickers] + [json.dumps(c.mandoline("hot", "chat"))]
-    pages = [fetch(picker.port, "/metrics") or "" for picker in c.pickers.values()]
+    pages = [fetch(picker.port, "/metrics", DEADLINE) or "" for picker in c.pickers.values()]
     assert all("mandoline_picker_" in page for page in pages)
     texts += pages
     assert not any(secret in text for text in texts for secret in ("session-", "claude-", "hello"))

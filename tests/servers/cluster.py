@@ -7,22 +7,16 @@ import os
 import shlex
 import subprocess
 import threading
-import time
-from collections.abc import Callable
 from pathlib import Path
+
+from harness import Waiter
 
 HERE = Path(__file__).resolve().parent
 # Only a test that hangs reaches this limit.
 TIMEOUT_SECONDS = 120
 # The network is the test's own, and the system gives out higher ports.
 PORTS = itertools.count(10_000)
-
-
-def until(what: str, holds: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while not holds():
-        assert time.monotonic() < deadline, f"waited in vain for {what}"
-        time.sleep(0.1)
+until = Waiter(TIMEOUT_SECONDS).until
 
 
 def ask(port: int, path: str, method: str = "GET") -> tuple[int, str]:

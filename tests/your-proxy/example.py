@@ -1,13 +1,11 @@
 """A running example, as its user sees it: the output of `examples/your-proxy/run`, the proxy, and the command line."""
 
 import ctypes
-import json
 import os
 import re
 import signal
 import subprocess
 import threading
-import time
 from bisect import bisect_right
 from collections import Counter
 from collections.abc import Callable, Iterator
@@ -17,9 +15,12 @@ from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
-RUN = Path(__file__).resolve().parents[2] / "examples/your-proxy/run"
+from harness import REPOSITORY, Waiter, clean_environment, run_json
+
+RUN = REPOSITORY / "examples/your-proxy/run"
 # Only a failure waits this long, in seconds.
 DEADLINE = 120
+until = Waiter(DEADLINE).until
 
 xxh3 = ctypes.CDLL("libxxhash.so.0").XXH3_64bits
 xxh3.argtypes, xxh3.restype = [ctypes.c_char_p, ctypes.c_size_t], ctypes.c_uint64
@@ -27,13 +28,6 @@ xxh3.argtypes, xxh3.restype = [ctypes.c_char_p, ctypes.c_size_t], ctypes.c_uint6
 
 def slice_key(key: bytes) -> int:
     return int(xxh3(key, len(key)))
-
-
-def until(what: str, holds: Callable[[], object]) -> None:
-    deadline = time.monotonic() + DEADLINE
-    while not holds():
-        assert time.monotonic() < deadline, f"timed out waiting until {what}"
-        time.sleep(0.1)
 
 
 class Answer(NamedTuple):
@@ -113,8 +107,7 @@ class Example:
         self.pids = {process: int(pid) for process, _, pid in rows}
         self.folder = Path(re.findall(r"logs are in (.+)", output)[0])
         self.curl: str = re.findall(r"curl .+", output)[0]
-        self.env = {name: value for name, value in os.environ.items() if not name.startswith("MANDOLINE_")}
-        self.env |= dict(re.findall(r"(MANDOLINE_\w+)=(\S+)", output))
+        self.env = clean_environment() | dict(re.findall(r"(MANDOLINE_\w+)=(\S+)", output))
         self.token = Path(self.env["MANDOLINE_TOKEN_FILE"]).read_text()
 
     def client(self) -> Client:
@@ -124,10 +117,7 @@ class Example:
         return Load(self.ports["proxy"], request)
 
     def mandoline(self, *arguments: str) -> Any:
-        command = [self.program, *arguments, "-o", "json", "--timeout", f"{DEADLINE}s"]
-        result = subprocess.run(command, env=self.env, capture_output=True, text=True, check=False)
-        assert result.returncode == 0, f"{command}: {result.stderr}"
-        return json.loads(result.stdout)
+        return run_json([self.program, *arguments, "--timeout", f"{DEADLINE}s"], self.env, DEADLINE)
 
     def owners(self) -> Owners:
         slices = self.mandoline("assignment", "show", "web")["slices"]

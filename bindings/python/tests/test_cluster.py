@@ -69,14 +69,14 @@ class Answers(Cases):
         # There are more slices than tasks.
         pins = {f"{n:x}1{'0' * 14}": f"t{n % 3}" for n in range(16)}
         for first, task in pins.items():
-            self.cluster.run("assignment", "pin", job, f"{first}..{first[:2]}{'f' * 14}", task)
+            self.cluster.mandoline("assignment", "pin", job, f"{first}..{first[:2]}{'f' * 14}", task)
 
         def in_force() -> bool:
             tasks = {one["slice"][:16]: one["replicas"][0]["task"] for one in self.cluster.shown(job)["slices"]}
             return all(tasks.get(first) == task for first, task in pins.items())
 
         until("the pins to be in force", in_force)
-        self.cluster.run("assignment", "freeze", job)
+        self.cluster.mandoline("assignment", "freeze", job)
 
         chance = random.Random(7)
         keys = [chance.randbytes(chance.randrange(1, 40)) for _ in range(KEYS)]
@@ -183,7 +183,7 @@ class Exclusive(Cases):
                 mandoline.leaving(guard, timeout=0.01)
             first = guard.fencing_token
             place = f"{slice_key(key):016x}"
-            self.cluster.run("assignment", "pin", "own", f"{place}..{place}", "b")
+            self.cluster.mandoline("assignment", "pin", "own", f"{place}..{place}", "b")
             mandoline.leaving(guard, timeout=60)
             self.assertTrue(guard.is_leaving())
 
@@ -212,7 +212,7 @@ class Exclusive(Cases):
         old, new = self.pair("finish", finish_within=60, on_finish=lambda slices: busy)
         key = self.key_of(old)
         busy.append(key)
-        self.cluster.run("task", "drain", "a", "--job", "finish")
+        self.cluster.mandoline("task", "drain", "a", "--job", "finish")
         until("the other keys to move", lambda: old.owned == 1 and old.owns(key))
         busy.clear()
         until("the key to follow", lambda: new.owns(key))
@@ -225,7 +225,7 @@ class Exclusive(Cases):
         guard = task.acquire("x")
         with self.assertRaises(TimeoutError):
             mandoline.lost(guard, timeout=0.01)
-        cluster.node.kill()
+        cluster.processes["assigner"].kill()
         mandoline.lost(guard, timeout=60)
         self.assertFalse(guard.still_owned())
         with self.assertRaises(mandoline.NotOwner):
@@ -266,7 +266,7 @@ class Outage(Cases):
             clerk = Clerk("gone", [cluster.assigner], cache=cache)
             generation = clerk.wait_for(task.generation, timeout=60)
             until("the cache to be written", cache.exists)
-            cluster.node.kill()
+            cluster.processes["assigner"].kill()
             until("the clerk to notice", lambda: clerk.state.state == "stale")
             self.assertEqual(clerk.route("x").task, "a")
             self.assertTrue(task.owns("x"))
@@ -274,7 +274,7 @@ class Outage(Cases):
             late = Clerk("gone", [cluster.assigner], cache=str(cache))
             self.assertEqual(late.ready(timeout=60), generation)
             self.assertEqual(late.route("x").task, "a")
-            cluster.start_node()
+            cluster.start_assigner()
             until("the clerk to be told again", lambda: clerk.state.state == "live")
 
 

@@ -87,7 +87,7 @@ class AnotherLanguage(unittest.TestCase):
             cluster.demo_task("kv", task)
         cluster.serve("kv", {"a", "b"})
         for n in range(8):
-            cluster.run("assignment", "pin", "kv", f"{n:x}7{'0' * 14}..{n:x}7{'f' * 14}", "ab"[n % 2])
+            cluster.mandoline("assignment", "pin", "kv", f"{n:x}7{'0' * 14}..{n:x}7{'f' * 14}", "ab"[n % 2])
 
         def in_force() -> bool:
             slices = {one["slice"][:2]: one["replicas"][0]["task"] for one in cluster.shown("kv")["slices"]}

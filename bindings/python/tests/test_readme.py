@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import signal
 import subprocess
@@ -9,7 +10,7 @@ import sys
 import unittest
 from pathlib import Path
 
-from cluster import PATIENCE, Cluster, free_ports
+from cluster import PATIENCE, Cluster
 
 
 class Readme(unittest.TestCase):
@@ -19,7 +20,7 @@ class Readme(unittest.TestCase):
         cluster.make_job("hello")
         page = (Path(__file__).parents[1] / "README.md").read_text().replace("127.0.0.1:7400", cluster.assigner)
         programs = dict(re.findall(r"```python\n# (\w+)\.py\n(.*?)```", page, re.DOTALL))
-        task = [sys.executable, "-c", programs["task"], "hello-0", f"127.0.0.1:{free_ports(1)[0]}"]
+        task = [sys.executable, "-c", programs["task"], "hello-0", f"127.0.0.1:{cluster.free_port()}"]
         with subprocess.Popen(task, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True) as server:
             self.addCleanup(server.kill)
             assert server.stdout
@@ -33,7 +34,7 @@ class Readme(unittest.TestCase):
             cluster.serve("hello", {"hello-0", "hello-1"})
             server.send_signal(signal.SIGTERM)
             self.assertEqual(server.wait(PATIENCE), 0)
-            reasons = cluster.run("moves", "hello", "-o", "json")
+            reasons = json.dumps(cluster.mandoline("moves", "hello"))
             self.assertIn('"drain"', reasons)
 
 

@@ -4,7 +4,8 @@ import json
 import shutil
 
 from api import Object
-from installation import REPOSITORY, Installation, page_commands, until
+from harness import REPOSITORY
+from installation import Installation, page_commands, until
 
 RELEASED = "a80eeecd1e171a7c16ba3caf5a01af916e320b13"
 UPGRADE = "helm upgrade mandoline deploy/chart --reuse-values"

@@ -3,16 +3,14 @@
 import json
 import re
 import subprocess
-import time
-from collections.abc import Callable
-from pathlib import Path
 
 from api import Object
+from harness import REPOSITORY, Waiter
 from kubelet import POLL_SECONDS, Kubelet
 
-REPOSITORY = Path(__file__).resolve().parents[3]
 # Only a test that hangs reaches this limit.
 TIMEOUT_SECONDS = 300
+until = Waiter(TIMEOUT_SECONDS, POLL_SECONDS).until
 
 
 def page_commands(word: str) -> str:
@@ -21,13 +19,6 @@ def page_commands(word: str) -> str:
     blocks: list[str] = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
     (block,) = (block for block in blocks if word in block)
     return block
-
-
-def until(what: str, holds: Callable[[], object]) -> None:
-    deadline = time.monotonic() + TIMEOUT_SECONDS
-    while not holds():
-        assert time.monotonic() < deadline, f"waited in vain for {what}"
-        time.sleep(POLL_SECONDS)
 
 
 class Installation:
