@@ -57,7 +57,7 @@ fn recorded_load_stays_even_for_little_churn() {
         println!("{tasks} tasks: median {median:.3}, {moved} millionths of the load moved");
         assert!(median <= 1.25, "{tasks} tasks: {median}");
         // Twice the measured churn with 5 tasks.
-        assert!(moved <= 800_000, "{tasks} tasks: {moved} millionths");
+        assert!(moved <= 600_000, "{tasks} tasks: {moved} millionths");
     }
 }
 
