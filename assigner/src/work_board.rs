@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mandoline_core::caller_reports::{AVOIDED_MAX, CALLERS_MAX};
+use mandoline_core::consent::carries;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::origin::WallTime;
@@ -45,6 +46,8 @@ struct JobWork {
 struct ProcessWork {
     task: TaskName,
     session: SessionId,
+    /// Whether other tasks give it their memory, which may have come after its last report.
+    takes_memory: bool,
     report: WorkReport,
     received: Instant,
     /// When the task last named the pending work of `report`.
@@ -102,9 +105,14 @@ impl WorkBoard {
         }
 
         if processes.len() < PROCESSES_MAX {
-            let name = task.info.name.clone();
-            let work =
-                ProcessWork { task: name, session: task.session, report, received, pending_at };
+            let work = ProcessWork {
+                task: task.info.name.clone(),
+                session: task.session,
+                takes_memory: carries(&task.info),
+                report,
+                received,
+                pending_at,
+            };
             processes.insert(task.info.incarnation, work);
         }
     }
@@ -190,9 +198,9 @@ impl WorkBoard {
                 losses.push(loss(report.losses.keys, report.losses.answers, age, false));
             }
             if let Some(age) = crashes.get(session)
-                && report.loaded_keys > 0
+                && (report.loaded_keys > 0 || process.takes_memory)
             {
-                losses.push(loss(report.loaded_keys, 0, *age, true));
+                losses.push(loss(report.loaded_keys.max(1), 0, *age, true));
             }
         }
         losses.sort_by_key(|loss| loss.age);

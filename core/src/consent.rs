@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use crate::assignment::Assignment;
+use crate::assignment::{Assignment, SliceAssignment};
 use crate::hand_off::Transit;
 use crate::key_hash::SliceKey;
 use crate::task::TaskInfo;
@@ -16,6 +16,9 @@ pub const FINISH_WITHIN: &str = "mandoline-finish-within";
 /// The label of a gate. A gate always answers `Expect: 100-continue`, once it has admitted the
 /// request.
 pub const GATE: (&str, &str) = ("mandoline-gate", "yes");
+/// The label of a gate that carries its server's memory to the next owner, and takes the memory of
+/// others. Its value says how other gates connect: `plain` or `tls`.
+pub const CARRY: &str = "mandoline-carry";
 /// The most cuts in one answer, 36 KB on the wire. An owner asks for the rest afterwards.
 pub const CUTS_MAX: usize = 4_096;
 
@@ -41,9 +44,36 @@ pub fn is_gate(task: &TaskInfo) -> bool {
     task.labels.contains_key(GATE.0)
 }
 
+/// Returns true if a task has the label [`CARRY`].
+pub fn carries(task: &TaskInfo) -> bool {
+    task.labels.contains_key(CARRY)
+}
+
 /// Returns how long the owner may take, if a hand-off needs its consent. The next owner must have
 /// the label too, because earlier versions cannot follow a slice that is divided on its way.
 pub fn consent_within(assignment: &Assignment, transit: &Transit) -> Option<Duration> {
     let limit = |session| finish_within(&assignment.tasks.get(&session)?.info);
     limit(transit.to).and(limit(transit.from?)).filter(|_| assignment.is_exclusive())
+}
+
+/// Returns true if a slice's hand-off would lose memory that its owner has to carry.
+///
+/// The owner carries it before it consents, and the next owner has to take it. That task uses the
+/// memory only if its token is the generation in which the hand-off began, because that proves the
+/// consent. So the owner's token must be lower. `allows_consent` tells whether `Feature::Consent`
+/// is on.
+pub(crate) fn loses_memory(
+    assignment: &Assignment,
+    assigned: &SliceAssignment,
+    allows_consent: bool,
+) -> bool {
+    let Some(transit) = assigned.transit.as_deref() else { return false };
+    let is_carrier = |session| assignment.tasks.get(&session).is_some_and(|it| carries(&it.info));
+    let can_carry = || {
+        is_carrier(transit.to)
+            && allows_consent
+            && consent_within(assignment, transit).is_some()
+            && assigned.token < transit.id.began
+    };
+    transit.from.is_some_and(is_carrier) && !can_carry()
 }

@@ -59,6 +59,26 @@ pub enum FinishAction {
     Decline(Generation, Slice),
 }
 
+/// The result of a store that has not failed as a whole.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StoreOutcome {
+    /// The keys that the application has kept back.
+    pub staying: Vec<StayingKey>,
+    /// The first key for which it had no time or memory left: see [`Finisher::postpone`].
+    pub rest: Option<SliceKey>,
+}
+
+/// How the state of an owner's keys reaches their next owner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StatePath {
+    /// The application stores it, before or during the release.
+    Store,
+    /// The next owner pulls it for a fixed slice, so no slice is divided.
+    Transfer,
+    /// The application carries it there before the seal, so no key is sealed without that.
+    Carry,
+}
+
 /// What a move asks of the work on a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Demand {
@@ -75,7 +95,7 @@ pub enum Demand {
 pub struct Finisher {
     /// The time limit for finishing the work on a slice.
     within: Duration,
-    may_divide: bool,
+    state_path: StatePath,
     is_draining: bool,
     /// The time at which a task that stops cuts its work.
     deadline: Option<Time>,
@@ -104,12 +124,11 @@ struct ClosedRange {
 }
 
 impl Finisher {
-    /// Creates a finisher that may take `within` for a slice. Without `may_divide`, a slice waits
-    /// until all its keys are quiet.
-    pub fn new(within: Duration, may_divide: bool) -> Self {
+    /// Creates a finisher that may take `within` for a slice.
+    pub fn new(within: Duration, state_path: StatePath) -> Self {
         Self {
             within,
-            may_divide,
+            state_path,
             is_draining: false,
             deadline: None,
             work: WorkTable::default(),
@@ -201,6 +220,15 @@ impl Finisher {
     /// Sets the time at which all moves cut their work, because the task stops.
     pub const fn set_deadline(&mut self, deadline: Time) {
         self.deadline = Some(deadline);
+    }
+
+    /// Takes the keys from `rest` on out of a store, because it had too much to do. They open
+    /// again, as pieces of a size that it can manage. Call this before [`Self::stored`].
+    pub fn postpone(&mut self, now: Time, id: StoreId, rest: SliceKey) {
+        if let Some(piece) = self.pieces.iter_mut().find(|it| it.stage == Stage::Storing(id)) {
+            let mut parts = piece.split_rest(now, rest);
+            self.pieces.append(&mut parts);
+        }
     }
 
     /// Takes the result of a store: the keys that the application has kept back.
@@ -410,7 +438,7 @@ impl Finisher {
             piece.stage = Stage::Storing(self.last_store);
             self.stores.insert(self.last_store, (piece.began, piece.ranges.clone()));
             out.push(FinishAction::Store(self.last_store, piece.ranges.clone()));
-        } else if piece.is_cut && self.deadline.is_some() {
+        } else if piece.is_cut && self.deadline.is_some() && self.state_path != StatePath::Carry {
             // The keys cannot stay, and their release gives the work one more lease.
             self.seal(index, out);
         } else {
@@ -435,7 +463,8 @@ impl Finisher {
 
     fn may_split_off(&self, keys: usize) -> bool {
         let alone = || self.pieces.iter().filter(|piece| piece.only_key().is_some()).count();
-        keys == 0 || (self.may_divide && alone() + keys <= SPLIT_KEYS_MAX)
+        let may_divide = self.state_path != StatePath::Transfer;
+        keys == 0 || (may_divide && alone() + keys <= SPLIT_KEYS_MAX)
     }
 
     fn may_close(&self, piece: &Piece) -> bool {

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use crate::assignment::Assignment;
 use crate::command::Command;
-use crate::consent::{OwnerAnswer, consent_within};
+use crate::consent::{OwnerAnswer, consent_within, loses_memory};
 use crate::hand_off::{HandOffId, HandOffPhase, HandOffStep, Transit};
 use crate::key_hash::SliceKey;
 use crate::lease::Margin;
@@ -69,6 +69,9 @@ impl HandOffTracker {
     /// owner's right to the slice has certainly ended: one lease from when this leader first saw
     /// the phase. That is no earlier than the start of its leadership, and no earlier than the
     /// release was applied. `allows_consent` tells whether `Feature::Consent` is on.
+    ///
+    /// A hand-off that would lose its owner's memory is aborted. Returns the slice and the owner of
+    /// each hand-off that this call has aborted for that reason.
     pub(crate) fn sync(
         &mut self,
         now: Time,
@@ -76,7 +79,8 @@ impl HandOffTracker {
         prepare_timeout: Duration,
         margin: Margin,
         allows_consent: bool,
-    ) {
+    ) -> Vec<(Slice, SessionId)> {
+        let mut refused = Vec::new();
         let mut old = std::mem::take(&mut self.hand_offs);
         // From the end, so that the pieces of a divided slice still find it.
         for index in (0..assignment.slices.count()).rev() {
@@ -118,12 +122,17 @@ impl HandOffTracker {
             };
             if leaves(transit.to) {
                 hand_off.due = Some(HandOffStep::Abort);
+            } else if loses_memory(assignment, assigned, allows_consent)
+                && hand_off.due.replace(HandOffStep::Abort) != Some(HandOffStep::Abort)
+            {
+                refused.extend(transit.from.map(|owner| (slice, owner)));
             }
             self.hand_offs.insert(transit.id, hand_off);
         }
 
         self.schedule_next_step();
         self.forget_applied_steps();
+        refused
     }
 
     /// Counts the hand-offs that each batch waits for, and finds the time of the next proposal.

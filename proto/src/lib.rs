@@ -45,6 +45,7 @@ pub mod task;
 pub mod session;
 pub mod work_report;
 pub mod transfer;
+pub mod carry;
 pub mod job;
 pub mod update;
 pub mod autosharding;

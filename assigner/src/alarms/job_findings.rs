@@ -6,12 +6,13 @@ use std::time::Duration;
 use mandoline_core::brake::CallerVerdict;
 use mandoline_core::caller_reports::CallerTotals;
 use mandoline_core::command::NodeId;
+use mandoline_core::consent::carries;
 use mandoline_core::hand_off::HandOffPhase;
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::origin::WallTime;
 use mandoline_core::region::REGION;
 use mandoline_core::state::{ClusterState, Job};
-use mandoline_core::task::SessionId;
+use mandoline_core::task::{SessionId, TaskPhase};
 use mandoline_core::work_report::{PendingWork, ServerFaults};
 use mandoline_distributor::hub::watcher_list::LaggingWatcher;
 
@@ -118,6 +119,7 @@ pub(super) fn job_findings(
         add(AlarmKind::MoveStuck, transit.id.to_string(), what, advice);
     }
 
+    findings.extend(drains_without_carrier(job));
     findings.extend(homes_without_task(job));
     findings.extend(tasks_without_secret(job));
     findings
@@ -223,6 +225,31 @@ pub(super) fn server_findings(
         }
     }
     findings
+}
+
+/// Returns a finding for each gate with `--carry` that drains, while other tasks would not take its
+/// memory.
+fn drains_without_carrier(job: &Job) -> Vec<Finding> {
+    let assignment = &job.assignment;
+    let others = assignment.serving_tasks().filter(|task| !carries(&task.info));
+    let others: Vec<&str> = others.map(|task| task.info.name.as_str()).collect();
+    let draining = assignment.tasks.values().filter(|task| {
+        task.phase == TaskPhase::Draining
+            && carries(&task.info)
+            && !others.is_empty()
+            && !assignment.has_nothing_for(task.session)
+    });
+    let finding = |task: &TaskName| {
+        let others = task_list(others.iter().copied());
+        Finding {
+            kind: AlarmKind::StoreFailing,
+            about: AlarmSubject::Job(job.spec.name.clone()),
+            detail: format!("{task} carry"),
+            what: format!("keys of {task} cannot move to {others} without --carry, so they stay"),
+            advice: format!("restart {others} with --carry, or drain. Do not stop {task} before"),
+        }
+    };
+    draining.map(|task| finding(&task.info.name)).collect()
 }
 
 /// Returns a finding for each region that is the home of keys and has no task, while other regions

@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::backoff::Backoff;
 use crate::generation::Generation;
 use crate::key_hash::SliceKey;
-use crate::slice::{Slice, difference};
+use crate::slice::{Slice, difference, intersection};
 use crate::time::Time;
 use crate::work_report::StayingKey;
 
@@ -14,6 +14,8 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_sec
 /// The pause before a second attempt that closes sockets. It triples with each failure, so clients
 /// reconnect at most five times within five minutes.
 const SOCKET_PAUSE: Duration = Duration::from_secs(5);
+/// The most parts that a piece's rest is split into at once. Each adds a slice to the job.
+const REST_PARTS_MAX: u64 = 16;
 
 /// The number of a call that stores keys.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -94,6 +96,31 @@ impl Piece {
             Self { ranges: vec![range], staying, ..*self }
         };
         ranges.into_iter().map(one).collect()
+    }
+
+    /// Makes open pieces of the keys from `rest` on. Hashes spread evenly, so a part of half the
+    /// width before `rest` is likely to fit into one store.
+    pub(super) fn split_rest(&mut self, now: Time, rest: SliceKey) -> Vec<Self> {
+        let first = self.ranges[0].first();
+        let last = self.ranges[self.ranges.len() - 1].last();
+        let narrowest = last.0.saturating_sub(rest.0) / REST_PARTS_MAX + 1;
+        let width = narrowest.max(rest.0.saturating_sub(first.0) / 2);
+
+        let mut parts = Vec::new();
+        let mut next = Some(rest);
+        while let Some(start) = next.filter(|start| *start <= last) {
+            let end = SliceKey(start.0.saturating_add(width - 1));
+            let part = Slice::new(start, end).expect("the width is not zero");
+            let ranges = intersection(&self.ranges, &[part]);
+            self.ranges = difference(&self.ranges, &ranges);
+            // If the attempt has cut work, the part gets an attempt of its own for that.
+            let mut piece = Self { ranges, is_cut: false, staying: Vec::new(), ..*self };
+            piece.open(now);
+            parts.push(piece);
+            next = end.next();
+        }
+        parts.retain(|part| !part.ranges.is_empty());
+        parts
     }
 
     pub(super) const fn open(&mut self, now: Time) {

@@ -26,8 +26,8 @@ fn show(ranges: &[Slice]) -> String {
 
 impl Owner {
     /// Makes an owner that may take a minute.
-    fn new(may_divide: bool) -> Self {
-        let finisher = Finisher::new(Duration::from_secs(60), may_divide);
+    fn new(state_path: StatePath) -> Self {
+        let finisher = Finisher::new(Duration::from_secs(60), state_path);
         Self { finisher, now: Time::ZERO, work: Vec::new(), stores: Vec::new(), seen: Vec::new() }
     }
 
@@ -63,6 +63,7 @@ impl Owner {
                 self.finisher.stored(self.now, self.stores.remove(0), staying, &mut out);
                 self.perform(out);
             }
+            "rest" => self.finisher.postpone(self.now, self.stores[0], SliceKey(numbers[0])),
             "error" => self.finisher.store_failed(self.now, self.stores.remove(0)),
             "demand" => {
                 let demands = keys.map(|key| format!("{:?}", self.finisher.demand(key)));
@@ -107,7 +108,7 @@ impl Owner {
 
 #[track_caller]
 fn check(transcript: &[(&str, &str)]) {
-    let mut owner = Owner::new(true);
+    let mut owner = Owner::new(StatePath::Store);
     for (steps, expected) in transcript {
         assert_eq!(owner.run(steps), *expected, "{steps}");
     }
@@ -134,7 +135,7 @@ fn a_busy_key_is_served_with_its_sockets_and_follows_when_it_is_quiet() {
 
 #[test]
 fn a_key_closes_before_the_request_that_follows_its_last_one() {
-    let mut owner = Owner::new(true);
+    let mut owner = Owner::new(StatePath::Store);
     owner.run("ask 5, wait 1, move 0, ok");
     owner.act("end", &[5]);
     assert_eq!(owner.run("ask 5"), "5 waits, store 5");
@@ -190,7 +191,7 @@ fn while_the_store_fails_only_one_piece_at_a_time_closes_its_sockets() {
 
 #[test]
 fn a_few_slices_close_at_a_time() {
-    let mut owner = Owner::new(true);
+    let mut owner = Owner::new(StatePath::Store);
     assert_eq!(owner.run("move 0 1 2 3 4 5 6 7 8 9, ask 800").matches("store").count(), 8);
     assert_eq!(owner.run("end 800, ok, demand 900"), "seal 0-99, store 800-899, None");
 }
@@ -205,11 +206,32 @@ fn keys_stay_closed_while_the_store_of_an_aborted_hand_off_runs() {
 
 #[test]
 fn slices_wait_whole_and_are_served_if_they_cannot_be_divided() {
-    let mut owner = Owner::new(false);
+    let mut owner = Owner::new(StatePath::Transfer);
     assert_eq!(owner.run("ask 5, wait 1, move 0, wait 9, demand 6, end 5"), "None, store 0-99");
 
-    let mut owner = Owner::new(true);
+    let mut owner = Owner::new(StatePath::Store);
     owner.act("ask", &(0..1_200).filter(|key| key % 100 > 0).collect::<Vec<_>>());
     owner.run("wait 1, move 0 1 2 3 4 5 6 7 8 9 10, ok, ok, ok, ok, ok, ok, ok, ok, ok, ok");
     assert_eq!(owner.run("wait 1, demand 1000"), "None");
+}
+
+#[test]
+fn the_rest_of_a_large_store_goes_in_smaller_pieces() {
+    check(&[
+        ("move 0, rest 60, ok", "store 0-99, seal 0-59, store 60-89, store 90-99"),
+        ("ok, ok", "seal 60-89, seal 90-99"),
+    ]);
+
+    // Only eight pieces are closed at a time, so the others are served meanwhile.
+    let mut owner = Owner::new(StatePath::Carry);
+    assert_eq!(owner.run("move 0, rest 4, ok").matches("store").count(), 1 + 8);
+    assert_eq!(owner.run("demand 3 4 99"), "Some(Cut), Some(End), None");
+}
+
+#[test]
+fn an_owner_that_carries_seals_no_key_without_a_store() {
+    for (state_path, is_sealed) in [(StatePath::Store, true), (StatePath::Carry, false)] {
+        let seen = Owner::new(state_path).run("ask 5, move 0, wait 1, ok, stop 0, wait 7");
+        assert_eq!(seen.contains("seal 5"), is_sealed, "{seen}");
+    }
 }

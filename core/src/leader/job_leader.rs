@@ -106,13 +106,16 @@ impl JobLeader {
         self.hold_off = state.hold_off && job.spec.consistency == Consistency::Exclusive;
         self.next_removal = job.deleting.then(|| self.next_removal.unwrap_or(now));
         let allows_consent = state.has(Feature::Consent);
-        self.hand_offs.sync(
+        let refused = self.hand_offs.sync(
             now,
             &job.assignment,
             job.spec.prepare_within,
             self.margin,
             allows_consent,
         );
+        for (slice, owner) in refused {
+            self.declined.note(now, slice, owner);
+        }
     }
 
     /// Does all work that is due.

@@ -3,7 +3,7 @@
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use mandoline_core::finishing::Finisher;
+use mandoline_core::finishing::{Finisher, StatePath};
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::time::Time;
 use mandoline_core::work_report::{Losses, PendingWork, ServerFaults, WorkReport};
@@ -20,8 +20,8 @@ pub(crate) struct KeyWork {
 }
 
 impl KeyWork {
-    pub(crate) fn new(within: Duration, may_divide: bool, clock: LeaseClock) -> Self {
-        Self { finisher: Mutex::new(Finisher::new(within, may_divide)), clock }
+    pub(crate) fn new(within: Duration, state_path: StatePath, clock: LeaseClock) -> Self {
+        Self { finisher: Mutex::new(Finisher::new(within, state_path)), clock }
     }
 
     pub(crate) fn finisher(&self) -> MutexGuard<'_, Finisher> {

@@ -6,12 +6,11 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::finishing::{FinishAction, StoreId};
+use mandoline_core::finishing::{FinishAction, StoreId, StoreOutcome};
 use mandoline_core::generation::Generation;
 use mandoline_core::session::{SessionEvent, TaskSession};
 use mandoline_core::slice::{Slice, union};
 use mandoline_core::task::TaskPhase;
-use mandoline_core::work_report::StayingKey;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
@@ -26,7 +25,7 @@ const TICK_SOON: Duration = Duration::from_millis(2);
 
 /// The application's callback that stores ranges of keys, and returns the keys that have to stay.
 pub(crate) type FinishCallback = Arc<dyn Fn(&[Slice]) -> StoreResult + Send + Sync>;
-type StoreResult = io::Result<Vec<StayingKey>>;
+type StoreResult = io::Result<StoreOutcome>;
 
 /// The driver of a task's finisher. It does nothing for a task without one.
 pub(super) struct FinishDriver {
@@ -101,11 +100,15 @@ impl FinishDriver {
         for (began, slice) in self.to_finish.extract_if(.., |(_, slice)| view.holds_whole(*slice)) {
             finisher.finish(now, began, slice);
         }
-        for (id, staying) in self.stored.drain(..) {
-            match staying {
-                Ok(staying) => finisher.stored(now, id, staying, &mut actions),
-                Err(_) => finisher.store_failed(now, id),
+        for (id, result) in self.stored.drain(..) {
+            let Ok(StoreOutcome { staying, rest }) = result else {
+                finisher.store_failed(now, id);
+                continue;
+            };
+            if let Some(rest) = rest {
+                finisher.postpone(now, id, rest);
             }
+            finisher.stored(now, id, staying, &mut actions);
         }
 
         let has_changed = finisher.tick(now, &mut actions);
@@ -128,7 +131,7 @@ impl FinishDriver {
                 self.stores.spawn_blocking(move || (id, call_store(&store, &ranges)));
             }
             (FinishAction::Store(id, _), None) => {
-                self.stored.push((id, Ok(Vec::new())));
+                self.stored.push((id, Ok(StoreOutcome::default())));
                 self.wake();
             }
         }
@@ -138,8 +141,8 @@ impl FinishDriver {
 
 /// Calls the application. Its panic counts as a failure.
 fn call_store(store: &FinishCallback, ranges: &[Slice]) -> StoreResult {
-    let result = catch_unwind(AssertUnwindSafe(|| store(ranges)));
-    let result = result.unwrap_or_else(|_| Err(io::Error::other("it panicked")));
-    result
-        .inspect_err(|error| tracing::warn!(%error, "The callback on_finish failed; its keys stay"))
+    catch_unwind(AssertUnwindSafe(|| store(ranges))).unwrap_or_else(|_| {
+        tracing::error!("The callback on_finish panicked; its keys stay");
+        Err(io::Error::other("it panicked"))
+    })
 }

@@ -8,12 +8,13 @@ use std::time::Duration;
 
 use mandoline_core::assignment::Assignment;
 use mandoline_core::consent::FINISH_WITHIN;
+use mandoline_core::finishing::{StatePath, StoreOutcome};
 use mandoline_core::generation::Generation;
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::report::Size;
 use mandoline_core::session::AfterSession;
 use mandoline_core::slice::Slice;
-use mandoline_core::task::{Address, Capacity, LABELS_MAX, TaskInfo};
+use mandoline_core::task::{Address, Capacity, LABELS_MAX, PullKey, TaskInfo};
 use mandoline_core::work_report::StayingKey;
 use mandoline_distributor::connect::Connector;
 use mandoline_distributor::dial::random_seed;
@@ -73,6 +74,8 @@ pub struct Builder {
     connector: Connector,
     calls: HandOffCallbacks,
     movable: Option<Arc<dyn Movable>>,
+    /// The key of a gate that carries state itself.
+    carry_key: Option<PullKey>,
     cache: Option<PathBuf>,
     keeps_memory: bool,
 }
@@ -230,8 +233,26 @@ impl Builder {
         mut self,
         call: impl Fn(&[Slice]) -> io::Result<Vec<StayingKey>> + Send + Sync + 'static,
     ) -> Self {
-        self.calls.finish = Some(Arc::new(call));
+        self.calls.finish = Some(Arc::new(move |ranges| {
+            let staying = call(ranges).inspect_err(
+                |error| tracing::warn!(%error, "The callback on_finish failed; its keys stay"),
+            )?;
+            Ok(StoreOutcome { staying, rest: None })
+        }));
         self.finish_within.get_or_insert(DEFAULT_FINISH_WITHIN);
+        self
+    }
+
+    /// Replaces [`Builder::on_finish`] for a gate that carries state to the next owner in this
+    /// call. `key` signs the gate's own pulls.
+    #[doc(hidden)]
+    pub fn on_carry(
+        mut self,
+        key: PullKey,
+        call: impl Fn(&[Slice]) -> io::Result<StoreOutcome> + Send + Sync + 'static,
+    ) -> Self {
+        self.calls.finish = Some(Arc::new(call));
+        self.carry_key = Some(key);
         self
     }
 
@@ -324,8 +345,8 @@ impl Builder {
         // than this.
         let free = LABELS_MAX - info.labels.len();
         info.secret_digest = (free > 0).then(|| secret.digest());
-        info.pull_key =
-            (free > 1 && self.movable.is_some()).then(|| secret.pull_key_pair().public());
+        let own_key = || self.movable.is_some().then(|| secret.pull_key_pair().public());
+        info.pull_key = self.carry_key.or_else(own_key).filter(|_| free > 1);
         let listener = self.listen()?;
         info.watch = listener.as_ref().map(|(address, _)| address.clone());
         if self.movable.is_some() && info.watch.is_none() {
@@ -361,10 +382,13 @@ impl Builder {
         let [added, removed] = calls.map(|call| call.unwrap_or_else(|| Box::new(|_| ())));
         let mut owned = OwnedSlices::new(start, added, removed);
         owned.meter = self.meter;
-        // A transfer of state is about one fixed slice.
-        let may_divide = self.movable.is_none();
+        let state_path = match (&self.movable, self.carry_key) {
+            (Some(_), _) => StatePath::Transfer,
+            (None, Some(_)) => StatePath::Carry,
+            (None, None) => StatePath::Store,
+        };
         owned.work =
-            self.finish_within.map(|within| KeyWork::new(within, may_divide, self.clock.clone()));
+            self.finish_within.map(|within| KeyWork::new(within, state_path, self.clock.clone()));
 
         let session = SessionConfig {
             job,

@@ -132,6 +132,7 @@ impl Puller {
             attempt: 0,
             bulk: None,
             is_complete: false,
+            if_failed: IfFailed::StartsEmpty,
         }
     }
 
@@ -159,9 +160,26 @@ pub struct Import {
     bulk: Option<u32>,
     /// Whether the last pass after it is complete too.
     is_complete: bool,
+    if_failed: IfFailed,
+}
+
+/// What becomes of the keys if their state does not arrive.
+#[derive(Clone, Copy)]
+enum IfFailed {
+    StartsEmpty,
+    /// They stay with their owner, which reports the cause.
+    Stays,
 }
 
 impl Import {
+    /// Pulls state that a gate offers while it still owns the keys, and commits it.
+    #[doc(hidden)]
+    pub async fn take_offered(mut self, until: Instant) -> Result<(), PullError> {
+        self.if_failed = IfFailed::Stays;
+        self.bulk(until).await?;
+        self.keep_bulk().await
+    }
+
     /// Pulls the whole state while the other side still serves. It may be repeated from the start.
     pub async fn bulk(&mut self, until: Instant) -> Result<PassStats, PullError> {
         self.bulk = None;
@@ -222,7 +240,12 @@ impl Import {
             Err(error) => {
                 stats.empty_starts += 1;
                 let error: &dyn std::error::Error = error;
-                tracing::warn!(%hand_off, %pass, error, "The slice's state could not be moved, so the slice starts empty");
+                match self.if_failed {
+                    IfFailed::StartsEmpty => {
+                        tracing::warn!(%hand_off, %pass, error, "The slice's state could not be moved, so the slice starts empty");
+                    }
+                    IfFailed::Stays => tracing::debug!(%hand_off, error, "Pull failed"),
+                }
             }
         }
         result

@@ -5,7 +5,7 @@ use rand_xoshiro::SplitMix64;
 
 use super::exclusive_job::{Stage, spec};
 use super::*;
-use crate::consent::{FINISH_WITHIN, OwnerAnswer};
+use crate::consent::{CARRY, FINISH_WITHIN, OwnerAnswer};
 use crate::feature::Feature;
 
 const A: SessionId = SessionId(1);
@@ -188,6 +188,29 @@ fn a_drain_asks_again_for_a_declined_slice_but_not_at_once() {
     assert_eq!(stage.transits(), []);
     stage.pass(MINUTE, &[]);
     assert!(stage.transits().iter().any(|transit| transit.from == Some(A)));
+}
+
+#[test]
+fn memory_that_has_to_be_carried_goes_only_to_a_task_that_takes_it() {
+    let carrier = &[(FINISH_WITHIN, "300"), (CARRY, "plain")][..];
+    for (features, next, moves) in [
+        (&[Feature::Consent][..], carrier, true),
+        (&[Feature::Consent], &carrier[..1], false),
+        (&[Feature::Consent], &[], false),
+        (&[], carrier, false),
+    ] {
+        let mut stage = job(features, &[]);
+        for (task, labels) in [(1, carrier), (2, next)] {
+            let labels = labels.iter().map(|&(name, value)| (name.to_owned(), value.to_owned()));
+            stage.register_with(task, labels.collect());
+        }
+        stage.hand_over_all();
+        stage.drain(A);
+        stage.hand_over_all();
+        assert_eq!(stage.assignment().has_nothing_for(A), moves, "{features:?} {next:?}");
+        let stayed = stage.assignment().of(B).next().is_none();
+        assert_eq!(stayed, !moves, "{features:?} {next:?}");
+    }
 }
 
 #[test]

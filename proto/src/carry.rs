@@ -1,0 +1,115 @@
+//! The messages by which a gate carries its server's memory to the next owner.
+
+use std::io::{self, Write};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mandoline_core::hand_off::HandOffId;
+use mandoline_core::key_hash::SliceKey;
+use mandoline_core::slice::Slice;
+use prost::Message as _;
+
+use crate::error::WireError;
+use crate::field::{Field, message, values};
+use crate::pb;
+
+/// An owner's request that the next owner pulls a batch.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CarryOffer {
+    /// The id for the pull. It has the generation in which the keys' hand-off began.
+    pub batch: HandOffId,
+    /// The batch has the state of all keys in these ranges, and replaces earlier batches for them.
+    pub ranges: Vec<Slice>,
+    /// The most bytes that the encoded batch has.
+    pub bytes: u64,
+}
+
+/// The state of all keys in some ranges.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CarriedBatch {
+    /// The keys that have state, in the order of their hashes.
+    pub keys: Vec<CarriedKey>,
+}
+
+/// A key with its state.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CarriedKey {
+    /// The slice key.
+    pub hash: SliceKey,
+    /// The key as the server knows it.
+    pub text: Arc<str>,
+    /// The bytes that the server gave.
+    pub state: Bytes,
+}
+
+/// What the next owner has done with a batch.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct CarryReceipt {
+    /// The number of keys that it has tried. It had no time for the others.
+    pub tried: u32,
+    /// The keys among them that it has not taken.
+    pub refused: Vec<CarryRefusal>,
+}
+
+/// A key that the next owner has not taken.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct CarryRefusal {
+    /// Its index in the batch.
+    pub index: u32,
+    /// The cause, and what to do.
+    pub why: String,
+}
+
+impl CarriedBatch {
+    /// Writes the batch key by key, so that it is never in memory twice. Messages that follow each
+    /// other read as one.
+    pub fn write_to(&self, out: &mut impl Write) -> io::Result<()> {
+        for key in &self.keys {
+            out.write_all(&pb::CarriedBatch { keys: vec![key.into()] }.encode_to_vec())?;
+        }
+        Ok(())
+    }
+
+    /// Reads a batch. The states share the memory of `bytes`.
+    pub fn read(bytes: Bytes) -> Result<Self, WireError> {
+        pb::CarriedBatch::decode(bytes).map_err(|error| WireError::new("batch", error))?.try_into()
+    }
+}
+
+impl CarriedKey {
+    /// Returns the most bytes that the key takes in an encoded batch.
+    pub fn wire_bytes(&self) -> usize {
+        // The hash takes nine, and three tags with their lengths take at most six each.
+        self.text.len() + self.state.len() + 27
+    }
+}
+
+values! {
+    Bytes as Bytes: it => it.clone(), it => Ok(it);
+}
+message!(CarryOffer = CarryOffer { batch, ranges, bytes });
+message!(CarriedBatch = CarriedBatch { keys });
+message!(CarriedKey = CarriedKey { hash, text, state });
+message!(CarryReceipt = CarryReceipt { tried, refused });
+message!(CarryRefusal = CarryRefusal { index, why });
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_batch_that_is_written_key_by_key_reads_as_one() {
+        let key = |length: usize| CarriedKey {
+            hash: SliceKey(u64::MAX - length as u64),
+            text: "ä".repeat(length.min(500)).into(),
+            state: vec![0xff; length].into(),
+        };
+        for lengths in [&[][..], &[0], &[1, 0, 3 << 20]] {
+            let batch = CarriedBatch { keys: lengths.iter().copied().map(key).collect() };
+            let mut bytes = Vec::new();
+            batch.write_to(&mut bytes).unwrap();
+            assert!(bytes.len() <= batch.keys.iter().map(CarriedKey::wire_bytes).sum());
+            assert!(CarriedBatch::read(bytes.into()).unwrap() == batch, "{lengths:?}");
+        }
+    }
+}
