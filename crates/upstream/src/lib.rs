@@ -2,6 +2,7 @@
 //! health checks, tunnels, requests to model servers, and the ways in which servers read a path.
 
 pub mod spelling;
+pub mod new_key;
 pub mod descriptors;
 pub mod tls;
 pub mod transport;

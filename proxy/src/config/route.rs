@@ -52,6 +52,9 @@ pub struct RouteOptions {
     /// A cookie to make for new clients, as in `Set-Cookie` without a value. It is `HttpOnly`,
     /// `Secure` over HTTPS, and by default `Path=/; SameSite=Lax`.
     pub session_cookie: Option<SessionCookie>,
+    /// Whether a request without a key gets a random one, in the header `Mandoline-New-Key`. The
+    /// server takes it as the id of what it creates.
+    pub new_key: bool,
     /// Changes to the headers of requests.
     pub request: Option<HeaderRules>,
     /// Changes to the headers of responses.
@@ -167,6 +170,11 @@ impl RouteConfig {
                 "route {name} has llm and a pool, but sessions need a job: register the servers with `mandoline agent`"
             ));
         }
+        if options.new_key && !self.has_plain_key() {
+            return reject(format!(
+                "route {name} has new_key, so its key must be one part of the request, such as path:1: remove its pool, group, lookup or key script"
+            ));
+        }
         if self.lookup.is_none() {
             return Ok(());
         }
@@ -176,6 +184,13 @@ impl RouteConfig {
             None => "a pool, but pools have no keys",
         };
         reject(format!("route {name} has a lookup and {why}: remove one of them"))
+    }
+
+    /// Returns true if a text in the request is the key, so that a new key can become an id.
+    fn has_plain_key(&self) -> bool {
+        self.to.key().is_some_and(|key| key.is_whole())
+            && self.lookup.is_none()
+            && !self.script.as_ref().is_some_and(ScriptConfig::finds_key)
     }
 }
 

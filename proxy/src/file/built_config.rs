@@ -176,7 +176,9 @@ impl ProxySettings {
             let key = self.args.key.clone().map_or_else(|| KeyFrom::path(1), |Text(key)| key);
             let name = job.as_str().into();
             let to = RouteDestination::Job { job, key };
-            return Ok(vec![RouteConfig { name, ..RouteConfig::new(Match::default(), to) }]);
+            let mut route = RouteConfig { name, ..RouteConfig::new(Match::default(), to) };
+            route.options.new_key = self.args.new_key.unwrap_or_default();
+            return Ok(vec![route]);
         };
         let mut configs: Vec<RouteConfig> = Vec::with_capacity(routes.len());
         let mut names = HashMap::new();

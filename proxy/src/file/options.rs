@@ -62,6 +62,11 @@ pub struct ProxyArgs {
     #[cfg_attr(test, schemars(with = "Option<Text<crate::file::schema::KeyForm>>"))]
     #[cfg_attr(test, schemars(extend("default" = "path:1")))]
     pub key: Option<Text<KeyFrom>>,
+    /// Give a request without a key a random one, in the header Mandoline-New-Key; with `routes`,
+    /// set it there [default: false]
+    #[arg(long, env = "MANDOLINE_NEW_KEY", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[cfg_attr(test, schemars(extend("default" = false)))]
+    pub new_key: Option<bool>,
     /// Addresses of the assigners, or of distributors [default: 127.0.0.1:7400]
     #[arg(long, env = "MANDOLINE_ASSIGNERS", value_name = "HOST:PORT,..", value_delimiter = ',')]
     #[cfg_attr(test, schemars(extend("default" = ["127.0.0.1:7400"])))]

@@ -79,7 +79,7 @@ impl ProxyFile {
             }
             overlay!(
                 args, from_file;
-                listen, admin, job, key, assigners, watch_peers, watch_listen, region, gateways, cache, workers,
+                listen, admin, job, key, new_key, assigners, watch_peers, watch_listen, region, gateways, cache, workers,
                 hold_wait, hold_requests, hold_bytes, zone, max_staleness, llm_alone, id, handover, cache_dir,
             );
             args.access.overlay(from_file.access);
@@ -269,10 +269,14 @@ impl ProxySettings {
 
 /// Refuses settings that contradict each other about the listeners or the routes.
 fn check_conflicts(args: &ProxyArgs) -> Result<(), UserError> {
-    let ProxyArgs { job, key, cache, listen, sections, .. } = args;
+    let ProxyArgs { job, key, new_key, cache, listen, sections, .. } = args;
     if listen.is_some() && sections.listeners.is_some() {
         return Err(UserError::new("both listen and listeners are given")
             .try_this("move the address to listeners"));
+    }
+    if *new_key == Some(true) && sections.routes.is_some() {
+        return Err(UserError::new("both routes and new_key are given")
+            .try_this("set `new_key: true` in the route for the requests that create something"));
     }
     let single = [("job", job.is_some()), ("key", key.is_some()), ("cache", cache.is_some())];
     match (&sections.routes, single.iter().find(|(_, given)| *given)) {

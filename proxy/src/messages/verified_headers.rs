@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use http::header::{HeaderMap, HeaderName};
 use mandoline_identity::token::AssertionSigner;
+use mandoline_upstream::new_key::{NEW_KEY, NEW_KEY_SEED};
 
 /// The caller's name.
 pub const SUBJECT: HeaderName = HeaderName::from_static("mandoline-subject");
@@ -79,7 +80,7 @@ impl VerifiedHeaders {
     }
 }
 
-static ALWAYS: [HeaderName; 3] = [SUBJECT, AUTH, ASSERTION];
+static ALWAYS: [HeaderName; 5] = [SUBJECT, AUTH, ASSERTION, NEW_KEY, NEW_KEY_SEED];
 
 const fn length_bit(name: &str) -> u64 {
     1 << (name.len() & 63)

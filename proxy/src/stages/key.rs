@@ -7,6 +7,7 @@ use mandoline_core::key_hash::SliceKey;
 use mandoline_core::key_source::KeyError;
 use mandoline_core::name::JobName;
 use mandoline_upstream::llm::request::{LlmRequest, is_upload};
+use mandoline_upstream::new_key::{NewKey, is_absent};
 
 use crate::config::script::ScriptStage;
 use crate::hold::in_flight::RequestFacts;
@@ -51,6 +52,7 @@ pub(crate) async fn key<E: Effects>(
     let body = body.filter(|body| !route.is_llm || !body.content.is_empty());
     // The key may have been elsewhere.
     let fault = body.as_ref().and_then(|body| body.fault.as_ref()).map(ToString::to_string);
+    let may_draw = route.options().new_key && fault.is_none();
     let refusal = |miss: KeyError| {
         ProxyError::Key(fault.unwrap_or_else(|| format!("{miss}; the key is {}", key.describe())))
     };
@@ -64,7 +66,10 @@ pub(crate) async fn key<E: Effects>(
                 }),
                 Some(body) => Box::pin(body.search(key, input, KeyFrom::find_in)).await,
             };
-            (found.map_err(refusal)?, None)
+            match found {
+                Err(miss) if is_absent(&miss) && may_draw => (draw_key(request), None),
+                found => (found.map_err(refusal)?, None),
+            }
         }
         Some(lookup) => {
             let looked_up = match body {
@@ -78,6 +83,16 @@ pub(crate) async fn key<E: Effects>(
         }
     };
     Ok(found(request, admitted, key, translated))
+}
+
+/// Gives a request a random key.
+fn draw_key<E: Effects>(request: &mut IncomingRequest<E>) -> SliceKey {
+    request.exchange.explain(|draft| {
+        draft.add_sentence("it has none, so the proxy draws one for the header Mandoline-New-Key");
+    });
+    let key = NewKey::draw();
+    key.add_with_seed(&mut request.head.headers);
+    SliceKey::of(key.as_str().as_bytes())
 }
 
 /// Returns true if a request to a model server has no JSON body, such as that for the list of

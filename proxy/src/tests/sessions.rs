@@ -1,4 +1,4 @@
-//! Sessions that begin with a client's first request: the proxy makes their cookie.
+//! Sessions that begin with a client's first request: the proxy makes their cookie or their key.
 
 use std::collections::BTreeSet;
 
@@ -58,4 +58,27 @@ async fn a_task_that_sets_the_cookie_itself_is_left_alone() {
     );
     let response = fixture.talk(&get("").replace("/k/a", "/k/b")).await;
     assert_eq!(response.matches("set-cookie").count(), 2, "{response}");
+}
+
+#[tokio::test]
+async fn only_a_request_without_a_key_gets_a_new_one_and_its_task_owns_that() {
+    let (owners, _tasks) = halves().await;
+    let fixture = Fixture::with(owners, |config| {
+        config.routes[0].options.new_key = true;
+        key_at(config, "header:x-id");
+    });
+    let forged =
+        "mandoline-new-key: mine\r\nMandoline_New_Key: mine\r\nmandoline-new-key-seed: mine\r\n";
+    let mut seen = BTreeSet::new();
+    for _ in 0..32 {
+        let first = fixture.talk(&get(forged)).await;
+        let id = &first.split("mandoline-new-key: ").nth(1).expect("it has a new key")[..32];
+        assert!(seen.insert(id.to_owned()) && !first.contains("mine"), "{first}");
+        assert!(first.contains(&format!("\r\n\r\n{} ", owner(id.as_bytes()))), "{first}");
+    }
+    let chosen = fixture.talk(&get(&format!("x-id: a\r\n{forged}"))).await;
+    assert!(chosen.starts_with("HTTP/1.1 200") && !chosen.contains("mine"), "{chosen}");
+    assert!(!chosen.contains("mandoline-new-key"), "{chosen}");
+    let twice = fixture.talk(&get("x-id: a\r\nx-id: b\r\n")).await;
+    assert!(twice.starts_with("HTTP/1.1 400"), "{twice}");
 }

@@ -42,6 +42,8 @@ pub(super) const GOOD: &[&str] = &[
     "{pools: {web: {servers: ['a:80'], health: {check: /livez, every: 1s, within: 500ms, good: 2, bad: 1}}}}",
     "{routes: [{job: kv, protocol: http1, response_timeout: 5s, total_timeout: 1m}]}",
     "{routes: [{job: kv, session_cookie: cart; Max-Age=60}]}",
+    "{routes: [{job: kv, new_key: true}]}",
+    "{new_key: true}",
     "{auth: {a: {jwt: {keys: keys.json}, from: 'cookie:s'}, b: {api_keys: partners.keys}}, routes: [{job: kv, auth: [a, b, anonymous]}]}",
     "{auth: {a: {jwt: {keys: keys.json, subject: client_id}}}}",
     "{auth: {a: {service: {url: 'grpc://127.0.0.1:9', timeout: 2s}}}}",
