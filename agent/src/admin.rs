@@ -82,7 +82,7 @@ const SERVERS: [MetricRow<AgentContext>; 2] = [
     ),
 ];
 
-const GATE: [MetricRow<GateCounts>; 4] = [
+const GATE: [MetricRow<GateCounts>; 5] = [
     MetricRow::gauge("mandoline_agent_keys_loaded", "Keys that the server has loaded.", |gate| {
         gate.loaded_keys.load(Relaxed) as i64
     }),
@@ -90,6 +90,11 @@ const GATE: [MetricRow<GateCounts>; 4] = [
         "mandoline_agent_keys_lost",
         "Keys that the server did not store.",
         |gate| gate.lost_keys.load(Relaxed),
+    ),
+    MetricRow::counter(
+        "mandoline_agent_keys_carried",
+        "Keys that have arrived with their memory.",
+        |gate| gate.carried_keys.load(Relaxed),
     ),
     MetricRow::counter("mandoline_agent_answers_cut", "Answers that the gate has cut.", |gate| {
         gate.cut_responses.load(Relaxed)

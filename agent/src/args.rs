@@ -183,7 +183,8 @@ impl AgentArgs {
         }
         let server = self.servers.server.as_ref().expect("it was given or chosen");
         let health = self.health.schedule(server.grpc);
-        let gate = Gate::new(&self.gate, server, health, self.health.host_header.clone(), access)?;
+        let host = self.health.host_header.clone();
+        let gate = Gate::new(&self.gate, &self.job, server, health, host, access)?;
         Ok(Some(GateSetup { gate, listener, chosen }))
     }
 }
@@ -292,6 +293,8 @@ pub(crate) mod tests {
             ("--gate 127.0.0.1:0 --key path:0 --gate-tls mutual -- x", "--tls-cert"),
             ("--gate 127.0.0.1:1 --key path:0 --subscriptions Watch -- x", "SERVICE/METHOD"),
             ("--gate 127.0.0.1:1 --key path:0 --host-header a/b -- x", "--host-header"),
+            ("--gate 127.0.0.1:1 --key path:0 --hook /h --carry -- x", "--idle-after"),
+            ("--gate 127.0.0.1:1 --key path:0 --carry --idle-after 1h -- x", "and --hook"),
             ("--for a:1 --gate-tls required", "go with --gate"),
             ("--for a:1 --hook /h", "--key and --hook go with --gate"),
         ] {

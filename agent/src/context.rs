@@ -121,8 +121,12 @@ impl AgentContext {
             (GATE, has_gate),
         ];
         // The last labels are reserved for the task's secret, and for a gate's time to finish its
-        // work.
-        let max_labels = LABELS_MAX - 1 - usize::from(has_gate);
+        // work. A gate that carries needs two more.
+        let carries = self.gate.as_ref().is_some_and(Gate::carries);
+        let max_labels = LABELS_MAX - 1 - usize::from(has_gate) - 2 * usize::from(carries);
+        if carries && labels.len() > max_labels {
+            warn!(task = %entry.name, max_labels, "Task has too many labels for --carry, so no key can move; remove some");
+        }
         for ((label, value), _) in agent_labels.into_iter().filter(|(_, is_wanted)| *is_wanted) {
             if labels.len() < max_labels {
                 labels.insert(label, value);

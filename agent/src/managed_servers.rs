@@ -92,6 +92,13 @@ async fn wait_for_job(agent: &AgentContext) -> Result<(), UserError> {
                 return Err(exclusive_job_error(job));
             }
             Ok(Some(pb::Consistency::Affinity))
+                if agent.gate.as_ref().is_some_and(Gate::carries) =>
+            {
+                return Err(UserError::new(format!("--carry needs job {job} to be exclusive"))
+                    .because("otherwise a key moves before its memory has arrived")
+                    .try_this("set `consistency: exclusive` in the job's spec"));
+            }
+            Ok(Some(pb::Consistency::Affinity))
                 if agent.gate.as_ref().is_some_and(Gate::has_hook) =>
             {
                 warn!(%job, "Job is not exclusive, so a key moves before it is stored, and is lost if the hook fails; set `consistency: exclusive` to prevent that");

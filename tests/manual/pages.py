@@ -121,6 +121,12 @@ def rooms(reader: Reader) -> None:
     expect(reader.run("curl -fsS 127.0.0.1:8080/visits"), "^2$")
 
 
+def carry(reader: Reader) -> None:
+    reader.follow("createServer")
+    expect(reader.follow("--carry"), "^1$")
+    expect(reader.follow("task drain"), "is drained", "^2$")
+
+
 def proxy(reader: Reader) -> None:
     start_dev(reader)
     reader.follow("routes:")
@@ -178,6 +184,7 @@ TESTS: list[tuple[Callable[[Reader], None], str, list[str]]] = [
     (operations, "manual", ["docs/operations.md"]),
     (agent, "manual", ["docs/agent.md"]),
     (rooms, "rooms", ["docs/rooms.md"]),
+    (carry, "rooms", ["docs/carry.md"]),
     (proxy, "manual", ["docs/proxy.md"]),
     (llm_and_picker, "llm", ["docs/llm.md", "docs/picker.md"]),
     (regions, "manual", ["docs/regions.md"]),

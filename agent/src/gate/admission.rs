@@ -14,6 +14,7 @@ use mandoline::slicelet::Guard;
 use mandoline::{Generation, SliceKey, Slicelet};
 use mandoline_access::certificate::CertificateName;
 use mandoline_distributor::spans::record_key;
+use mandoline_upstream::new_key::{NewKey, is_absent};
 use mandoline_upstream::spelling::plain_path;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::task_tracker::TaskTrackerToken;
@@ -100,6 +101,8 @@ pub(super) struct Caller<'a> {
 /// The right of a request to reach the server. A move of its key waits until it is dropped.
 pub(super) struct Admission {
     pub(super) key: SliceKey,
+    /// The key that a proxy has drawn, if the request has none of its own.
+    pub(super) new_key: Option<NewKey>,
     pub(super) guard: Guard,
     pub(super) slicelet: Arc<Slicelet>,
     pub(super) state: Arc<GateState>,
@@ -184,18 +187,24 @@ impl AdmissionRules {
         span: &Span,
     ) -> Result<Admission, GateError> {
         self.check_path(head.uri.path())?;
-        let hash = self.key.find(head).map_err(Rejection::NoKey)?;
+        let (hash, new_key) = self.find_key(head)?;
         record_key(span, hash, || Some(self.state.slicelet()?.assignment()));
 
         let deadline = Instant::now() + ADMIT_TIMEOUT;
         let acquire = async || {
             let acquired = timeout_at(deadline, self.acquire(head, hash, caller)).await;
-            acquired.unwrap_or(Err(GateError::Unloading))
+            let admission = acquired.unwrap_or(Err(GateError::Unloading))?;
+            Ok(Admission { new_key: new_key.clone(), ..admission })
         };
         let Some(keys) = &self.keys else { return acquire().await };
 
-        let text = self.key.bytes(head).map_err(Rejection::NoKey)?;
-        let text = str::from_utf8(&text).map_err(|_| GateError::KeyEncoding)?.into();
+        let text = match &new_key {
+            Some(key) => key.as_str().into(),
+            None => {
+                let text = self.key.bytes(head).map_err(Rejection::NoKey)?;
+                str::from_utf8(&text).map_err(|_| GateError::KeyEncoding)?.into()
+            }
+        };
         let key = NamedKey { hash, text };
         loop {
             let changed = keys.changed();
@@ -212,6 +221,17 @@ impl AdmissionRules {
             drop(admission);
             timeout_at(deadline, changed).await.map_err(|_| GateError::Unloading)?;
         }
+    }
+
+    /// Returns the request's own key, or else the one that a proxy has drawn for it.
+    fn find_key(&self, head: &Parts) -> Result<(SliceKey, Option<NewKey>), Rejection> {
+        let miss = match self.key.find(head) {
+            Ok(hash) => return Ok((hash, None)),
+            Err(miss) => miss,
+        };
+        let drawn = NewKey::from_seed(&head.headers).filter(|_| is_absent(&miss));
+        let key = drawn.ok_or(Rejection::NoKey(miss))?;
+        Ok((SliceKey::of(key.as_str().as_bytes()), Some(key)))
     }
 
     fn check_path(&self, path: &str) -> Result<(), GateError> {
@@ -279,6 +299,7 @@ impl AdmissionRules {
         let state = Arc::clone(&self.state);
         Ok(Admission {
             key,
+            new_key: None,
             guard,
             slicelet,
             state,

@@ -34,21 +34,16 @@ use tracing::debug;
 
 use crate::gate::admission::{Admission, GateError};
 use crate::gate::answer::{RequestKind, ResponseBody, carry_socket};
+use crate::gate::hook::POOL_IDLE_TIMEOUT;
+use crate::gate::key_headers::{remove_forged, set_ownership, value};
 use crate::gate::options::GateArgs;
 use crate::gate::state::{Conditions, ServerState};
 use crate::gate::upload::Upload;
 use crate::server_list::ServerUrl;
 
-/// The key's fencing token, as 32 hexadecimal digits. So tokens sort as texts.
-const FENCING_TOKEN: HeaderName = HeaderName::from_static("mandoline-fencing-token");
-/// The generation since which no other task has had the key.
-const SINCE: HeaderName = HeaderName::from_static("mandoline-since");
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 static WEBSOCKET: HeaderValue = HeaderValue::from_static("websocket");
 
-/// How long a connection to the server is kept. Some servers close theirs after two seconds, and a
-/// request that meets the close could not be repeated.
-const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long the gate waits for a response that goes to no caller. Until then the server may load or
 /// change the key, so the hook has to wait, too.
 const ABANDONED_WAIT: Duration = Duration::from_secs(60);
@@ -62,7 +57,8 @@ pub(super) const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 const SERVER_WINDOW_BYTES: u32 = u32::MAX >> 1;
 
 /// A response to a caller.
-pub(super) type GateResponse = Response<Either<Full<Bytes>, ResponseBody>>;
+pub(super) type GateResponse = Response<GateBody>;
+pub(super) type GateBody = Either<Full<Bytes>, ResponseBody>;
 /// Takes the head of the response to the caller, if the caller still waits.
 pub(super) type Reply = oneshot::Sender<Result<GateResponse, GateError>>;
 
@@ -266,15 +262,14 @@ impl ServerClient {
 
 /// Sets the headers that the server relies on, and removes a caller's forgeries of them.
 fn set_trusted_headers(headers: &mut HeaderMap, uri: &Uri, caller: IpAddr, admission: &Admission) {
-    while let Some(forged) = headers.keys().find(|name| is_gate_header(name)).cloned() {
-        headers.remove(forged);
-    }
+    remove_forged(headers);
     if let Some(host) = uri.authority() {
         headers.insert(header::HOST, value(host));
     }
-    let token = u128::from_be_bytes(admission.guard.fencing_token().to_be_bytes());
-    headers.insert(FENCING_TOKEN, value(format_args!("{token:032x}")));
-    headers.insert(SINCE, value(admission.guard.since()));
+    set_ownership(headers, admission.guard.since(), admission.guard.fencing_token());
+    if let Some(key) = &admission.new_key {
+        key.add_to(headers);
+    }
     // Servers trust this header from loopback, and some read only one of its lines.
     headers.append(FORWARDED_FOR, value(caller.to_canonical()));
     join_lines(headers, FORWARDED_FOR, ", ");
@@ -360,13 +355,6 @@ fn count(admission: &Admission, cost: Option<&HeaderValue>) {
     }
 }
 
-/// Returns true if a server might take a header for one of the gate's. CGI-style servers do not
-/// distinguish `-` from other punctuation.
-fn is_gate_header(name: &HeaderName) -> bool {
-    let plain = || name.as_str().chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' });
-    [FENCING_TOKEN, SINCE].iter().any(|own| plain().eq(own.as_str().chars()))
-}
-
 fn is_websocket(headers: &HeaderMap) -> bool {
     lists(headers.get_all(header::UPGRADE), "websocket")
         && lists(headers.get_all(header::CONNECTION), "upgrade")
@@ -375,8 +363,4 @@ fn is_websocket(headers: &HeaderMap) -> bool {
 fn set_websocket(headers: &mut HeaderMap) {
     headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
     headers.insert(header::UPGRADE, WEBSOCKET.clone());
-}
-
-fn value(text: impl ToString) -> HeaderValue {
-    HeaderValue::try_from(text.to_string()).expect("numbers and addresses fit a header")
 }

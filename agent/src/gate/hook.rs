@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::uri::{Authority, PathAndQuery};
-use http::{Request, Response, StatusCode, header};
+use http::{Method, Request, Response, StatusCode, header, request};
 use http_body_util::{BodyExt as _, Full};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioExecutor;
+use hyper_util::rt::{TokioExecutor, TokioTimer};
 use mandoline_core::task::{Address, AddressError};
 use mandoline_core::user_error::chain;
 use mandoline_upstream::spelling::plain_path;
@@ -24,7 +24,10 @@ use crate::gate::key_table::{NamedKey, UnloadReason};
 use crate::server_list::ServerUrl;
 
 /// The longest wait for the hook.
-const HOOK_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const HOOK_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a connection to the server is kept. Some servers close theirs after two seconds, and a
+/// request that meets the close could not be repeated.
+pub(super) const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most bytes of a response that are kept. That is enough to name all keys of a call.
 const RESPONSE_MAX_BYTES: usize = 128 << 10;
 /// A hook counts as failing for this long after a failed call. Most calls are repeated sooner.
@@ -81,12 +84,15 @@ struct BusyResponse {
 /// The client of the hook.
 pub(super) struct Hook {
     pub(super) address: Address,
-    path: PathAndQuery,
+    pub(super) path: PathAndQuery,
     host: Option<Authority>,
     /// Whether the requests of callers go to the same port.
     shares_port: bool,
     is_http2: bool,
+    /// The client for POSTs. They are rare, and a kept connection may be closing at that moment.
     client: Client<HttpConnector, Full<Bytes>>,
+    /// The client for the calls of `--carry`. With a connection for each key, ports would run out.
+    pooled_client: Client<HttpConnector, Full<Bytes>>,
     /// When the last call ended, if it failed.
     failed_at: Mutex<Option<Instant>>,
 }
@@ -98,9 +104,13 @@ impl Hook {
         let shares_port = port_of(&address) == port_of(&server.address);
         let is_http2 = server.grpc && shares_port;
         let mut builder = Client::builder(TokioExecutor::new());
-        // Calls are rare, and a kept connection may be closing at that moment.
-        let client = builder.pool_max_idle_per_host(0).http2_only(is_http2).build_http();
-        Self { address, path, host, shares_port, is_http2, client, failed_at: Mutex::default() }
+        builder.http2_only(is_http2).pool_timer(TokioTimer::new());
+        let mut connector = HttpConnector::new();
+        connector.set_nodelay(true);
+        let pooled_client = builder.pool_idle_timeout(POOL_IDLE_TIMEOUT).build(connector);
+        let client = builder.pool_max_idle_per_host(0).build_http();
+        let failed_at = Mutex::default();
+        Self { address, path, host, shares_port, is_http2, client, pooled_client, failed_at }
     }
 
     /// Returns true if a server might take a caller's path for the hook's. Servers differ in case,
@@ -178,29 +188,43 @@ impl Hook {
         reason: UnloadReason,
         keys: &[NamedKey],
     ) -> Result<Response<Vec<u8>>, String> {
-        let Self { address, path, host, client, .. } = self;
         let reason = match reason {
             UnloadReason::Idle => "idle",
             UnloadReason::Moved | UnloadReason::Left => "moved",
             UnloadReason::Lost => "lost",
         };
         let keys: Vec<&str> = keys.iter().map(|key| &*key.text).collect();
-        let mut request = Request::post(format!("http://{address}{path}"));
-        if let Some(host) = host
-            && !self.is_http2
-        {
-            request = request.header(header::HOST, host.as_str());
+        let head = self.request(Method::POST, "").header(header::CONTENT_TYPE, "application/json");
+        let body = json!({"reason": reason, "keys": keys}).to_string();
+        self.send(head, body.into(), RESPONSE_MAX_BYTES).await
+    }
+
+    /// Begins a request for the hook's path. A `query` starts with its question mark.
+    pub(super) fn request(&self, method: Method, query: &str) -> request::Builder {
+        let Self { address, path, host, .. } = self;
+        let head = Request::builder().method(method).uri(format!("http://{address}{path}{query}"));
+        match host {
+            Some(host) if !self.is_http2 => head.header(header::HOST, host.as_str()),
+            _ => head,
         }
-        let request = request
-            .header(header::CONTENT_TYPE, "application/json")
-            .body(json!({"reason": reason, "keys": keys}).to_string().into())
-            .expect("the address and the path were checked");
+    }
+
+    /// Sends a request, and returns the response with the first `max_bytes` of its body.
+    pub(super) async fn send(
+        &self,
+        head: request::Builder,
+        body: Bytes,
+        max_bytes: usize,
+    ) -> Result<Response<Vec<u8>>, String> {
+        let request = head.body(body.into()).map_err(|error| chain(&error))?;
+        let is_post = request.method() == Method::POST;
+        let client = if is_post { &self.client } else { &self.pooled_client };
         let mut response = client.request(request).await.map_err(|error| chain(&error))?;
         let mut body = Vec::new();
         // A server may send the head before its work is done.
         while let Some(frame) = response.frame().await {
             let data = frame.map_err(|error| chain(&error))?.into_data().unwrap_or_default();
-            body.extend(data.iter().take(RESPONSE_MAX_BYTES - body.len()));
+            body.extend_from_slice(&data[..data.len().min(max_bytes - body.len())]);
         }
         Ok(response.map(|_| body))
     }

@@ -7,14 +7,18 @@
 //! A *user* of a key is a request or socket in progress. A handler is *abandoned* if the gate has
 //! stopped waiting for it, although it may still run in the server.
 
+mod staging;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline::slicelet::StayReason;
-use mandoline::{Slice, SliceKey};
+use mandoline::{Generation, Slice, SliceKey};
 use tokio::time::Instant;
+
+pub(super) use crate::gate::key_table::staging::{MoveEnd, StageError};
 
 /// The most keys in one call, and the most bytes of their texts. Even with escapes, its body stays
 /// below the 100 KB that servers accept by default.
@@ -70,6 +74,8 @@ pub(super) struct KeyTable {
     keys: BTreeMap<NamedKey, KeyEntry>,
     /// The keys in the state `Due`.
     due: BTreeSet<NamedKey>,
+    /// The keys in the state `Staged`, each with the generation in which its hand-off began.
+    staged: BTreeMap<NamedKey, Generation>,
     limit: usize,
     /// The keys that were lost with their state, until [`KeyTable::take_lost`].
     lost: Vec<SliceKey>,
@@ -100,6 +106,8 @@ struct KeyEntry {
 ///                          -> Due         the call has to be repeated
 ///                          -> Stale       an abandoned handler may still run
 /// Stale  -> Due -> Calling -> Cleared -> Loaded
+/// Staged -> Loaded                        the key has arrived
+///        -> Due                           its move was called off
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum KeyState {
@@ -114,11 +122,19 @@ enum KeyState {
     Stale,
     /// The server has forgotten a stale key for a request. The handler may still run.
     Cleared,
+    /// The server has the memory of a key that another task still owns: see `staging`.
+    Staged,
 }
 
 impl KeyTable {
     pub(super) const fn new(limit: usize) -> Self {
-        Self { keys: BTreeMap::new(), due: BTreeSet::new(), limit, lost: Vec::new() }
+        Self {
+            keys: BTreeMap::new(),
+            due: BTreeSet::new(),
+            staged: BTreeMap::new(),
+            limit,
+            lost: Vec::new(),
+        }
     }
 
     /// Adds a user of a key. Returns false if the key is being unloaded, or the table is full.
@@ -171,7 +187,7 @@ impl KeyTable {
         for (key, entry) in keys.take_while(|(key, _)| key.hash <= slice.last()) {
             entry.is_wanted = false;
             entry.state = match entry.state {
-                Due(Lost) | Calling(Lost) | Stale => continue,
+                Due(Lost) | Calling(Lost) | Stale | Staged => continue,
                 Cleared => {
                     entry.state = Stale;
                     continue;
@@ -191,9 +207,9 @@ impl KeyTable {
     }
 
     /// Begins to unload the keys without a user for `idle_after`. If the table is nine tenths full,
-    /// it also unloads the least recently used, down to seven tenths. Returns the number of keys
-    /// that are not stored.
-    pub(super) fn unload_idle(&mut self, now: Instant, idle_after: Duration) -> usize {
+    /// it also unloads the least recently used, down to seven tenths. Returns those that were not
+    /// idle yet.
+    pub(super) fn unload_idle(&mut self, now: Instant, idle_after: Duration) -> Vec<SliceKey> {
         let in_state = |state| self.keys.values().filter(move |entry| entry.state == state);
         let mut idle_cutoff = now.checked_sub(idle_after);
         let count = in_state(KeyState::Loaded).count();
@@ -207,10 +223,12 @@ impl KeyTable {
             }
         }
 
+        let mut displaced = Vec::new();
         for (key, entry) in &mut self.keys {
             match entry.state {
                 KeyState::Loaded if entry.users == 0 && Some(entry.last_used) <= idle_cutoff => {
                     entry.state = KeyState::Due(UnloadReason::Idle);
+                    displaced.extend((now - entry.last_used < idle_after).then_some(key.hash));
                 }
                 KeyState::Stale | KeyState::Cleared if is_full || !entry.may_run_on(now) => {
                     entry.state = KeyState::Due(UnloadReason::Lost);
@@ -220,7 +238,7 @@ impl KeyTable {
             }
             self.due.insert(key.clone());
         }
-        self.unstored(Slice::FULL).count()
+        displaced
     }
 
     /// Returns the next call, with keys of one reason.
@@ -384,7 +402,7 @@ impl KeyEntry {
 }
 
 /// Returns the range of keys from the first of a slice on.
-fn range_from(slice: Slice) -> (Bound<NamedKey>, Bound<NamedKey>) {
+pub(super) fn range_from(slice: Slice) -> (Bound<NamedKey>, Bound<NamedKey>) {
     (Bound::Included(NamedKey { hash: slice.first(), text: Arc::default() }), Bound::Unbounded)
 }
 

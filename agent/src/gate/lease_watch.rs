@@ -22,16 +22,17 @@ const FAST_POLL: Duration = Duration::from_millis(50);
 /// end.
 const SLOW_POLL: Duration = Duration::from_secs(1);
 
-/// Sets the pressure of the lease, for as long as the gate runs.
-pub(super) async fn watch_lease(state: &GateState) {
+/// Sets the pressure of the lease, for as long as the gate runs. A gate that `carries` waits for a
+/// leader until its lease runs out, because only a move saves its memory.
+pub(super) async fn watch_lease(state: &GateState, carries: bool) {
     loop {
         let before = state.conditions();
         let slicelet = state.slicelet();
         let lease = slicelet.as_ref().and_then(|slicelet| slicelet.lease());
         let is_alone = slicelet.is_some_and(|it| matches!(it.state(), State::Alone { .. }));
-        let pressure =
-            lease.map_or(Pressure::None, |it| pressure(it, before.is_stopping && is_alone));
-        if before.lease == Pressure::None && pressure != Pressure::None {
+        let is_stranded = before.is_stopping && is_alone && !carries;
+        let pressure = lease.map_or(Pressure::None, |it| pressure(it, is_stranded));
+        if before.lease == Pressure::None && pressure != Pressure::None && !carries {
             warn!("No leader renews the lease, so the server stores its keys while it still may");
         }
         state.change(|conditions| conditions.lease = pressure);

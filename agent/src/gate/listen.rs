@@ -10,13 +10,14 @@ use std::task::Context;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use http::Request;
+use http::{Request, Response};
 use http_body_util::{Either, Full};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use mandoline::http::rejection::is_grpc;
+use mandoline_access::certificate::CertificateName;
 use mandoline_control_port::connections::{ClientConnection, ConnectionSlot, PortKind, accept};
 use mandoline_distributor::log_throttle::LogThrottle;
 use mandoline_distributor::spans::{record_request_id, request_span};
@@ -24,11 +25,13 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tonic::service::Routes;
 use tonic::transport::server::Connected as _;
+use tower::ServiceExt as _;
 use tracing::{Instrument as _, debug, warn};
 
 use crate::gate::admission::{AdmissionRules, Caller, GateError};
-use crate::gate::forward::{GateResponse, STREAM_WINDOW_BYTES, ServerClient};
+use crate::gate::forward::{GateBody, GateResponse, STREAM_WINDOW_BYTES, ServerClient};
 use crate::gate::tls::GateTls;
 
 /// The most connections that wait for the loop, which takes them at once.
@@ -40,23 +43,33 @@ const BUFFER_MAX_BYTES: usize = 128 << 10;
 const STREAMS_MAX: u32 = 10_000;
 /// The most bytes of uploads that wait on such a connection. It takes 64 stalled ones to fill it.
 const CONNECTION_WINDOW_BYTES: u32 = 64 * STREAM_WINDOW_BYTES;
+/// The beginning of the paths that other gates call.
+const PEER_PATHS: &str = "/mandoline.v1.";
 
 /// The state that all connections of the port share.
 pub(super) struct GatePort {
     pub(super) rules: AdmissionRules,
     pub(super) tls: Option<GateTls>,
     server: ServerClient,
+    /// The services for other gates, with `--carry`.
+    peers: Option<Routes>,
     refusal_log: LogThrottle,
     connections: TaskTracker,
     closing: CancellationToken,
 }
 
 impl GatePort {
-    pub(super) fn new(rules: AdmissionRules, server: ServerClient, tls: Option<GateTls>) -> Self {
+    pub(super) fn new(
+        rules: AdmissionRules,
+        server: ServerClient,
+        peers: Option<Routes>,
+        tls: Option<GateTls>,
+    ) -> Self {
         Self {
             rules,
             tls,
             server,
+            peers,
             refusal_log: LogThrottle::default(),
             connections: TaskTracker::new(),
             closing: CancellationToken::new(),
@@ -119,29 +132,37 @@ impl GatePort {
         request: Request<Incoming>,
         slot: ConnectionSlot,
         is_tls: bool,
-    ) -> Result<GateResponse, Infallible> {
+    ) -> Result<Response<Either<GateBody, tonic::body::Body>>, Infallible> {
         let is_grpc = is_grpc(request.headers());
-        let caller = slot.peer();
-        Ok(Arc::clone(&self).forward(request, slot, is_tls).await.unwrap_or_else(|why| {
+        let names =
+            self.tls.as_ref().map_or(Ok(None), |it| it.mode.check(is_tls, slot.client_names()));
+        let peers = self.peers.as_ref().filter(|_| request.uri().path().starts_with(PEER_PATHS));
+        let response = match (names, peers) {
+            (Err(why), _) => Err(GateError::Forbidden(why.to_owned())),
+            // Gates need no right to call the job, because they sign their pulls.
+            (Ok(_), Some(peers)) => {
+                let _in_progress = slot.begin_request();
+                return Ok(Box::pin(peers.clone().oneshot(request)).await?.map(Either::Right));
+            }
+            (Ok(names), None) => Arc::clone(&self).forward(request, &slot, names).await,
+        };
+        let response = response.unwrap_or_else(|why| {
             if matches!(why, GateError::Forbidden(_)) && self.refusal_log.is_due(Instant::now()) {
-                warn!(%caller, %why, "Gate refuses a caller");
+                warn!(caller = %slot.peer(), %why, "Gate refuses a caller");
             }
             why.response(is_grpc).map(Full::new).map(Either::Left)
-        }))
+        });
+        Ok(response.map(Either::Left))
     }
 
     async fn forward(
         self: Arc<Self>,
         request: Request<Incoming>,
-        slot: ConnectionSlot,
-        is_tls: bool,
+        slot: &ConnectionSlot,
+        names: Option<&[CertificateName]>,
     ) -> Result<GateResponse, GateError> {
         let in_progress = slot.begin_request();
         let caller = slot.peer();
-        let names =
-            self.tls.as_ref().map_or(Ok(None), |it| it.mode.check(is_tls, slot.client_names()));
-        let names = names.map_err(|why| GateError::Forbidden(why.to_owned()))?;
-
         let (head, body) = request.into_parts();
         let span = request_span(caller);
         record_request_id(&span, || head.headers.get("x-request-id"));

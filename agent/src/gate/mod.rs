@@ -2,9 +2,11 @@
 //!
 //! So a server of any language can own keys exclusively. `admission` lets a request in, `forward`
 //! sends it to the server, and `answer` lets the response out while the key is owned. `release`
-//! takes keys out of the server's memory.
+//! takes keys out of the server's memory, and `carry` brings that memory to their next owner.
 
 mod key_table;
+mod copies;
+mod key_headers;
 pub(crate) mod hook;
 mod tls;
 pub(crate) mod options;
@@ -14,6 +16,7 @@ mod lease_watch;
 mod silence;
 mod workers;
 mod release;
+mod carry;
 mod admission;
 mod upload;
 mod answer;
@@ -26,10 +29,12 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::future::OptionFuture;
 use http::uri::Authority;
 use mandoline::Slicelet;
 use mandoline::slicelet::{Builder, StartError};
 use mandoline_control_port::access_config::AccessConfig;
+use mandoline_core::name::JobName;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use mandoline_upstream::health_check::HealthCheckSchedule;
@@ -40,6 +45,7 @@ use tracing::warn;
 
 use crate::child::tree::ProcessTree;
 use crate::gate::admission::AdmissionRules;
+use crate::gate::carry::Carrier;
 use crate::gate::exposure::{check_address, check_is_private};
 use crate::gate::forward::ServerClient;
 use crate::gate::hook::Hook;
@@ -70,6 +76,7 @@ pub(crate) struct Gate {
     server: Address,
     port: Arc<GatePort>,
     silence: Arc<SilenceWatch>,
+    carrier: Option<Carrier>,
     finish_within: Duration,
 }
 
@@ -77,6 +84,7 @@ impl Gate {
     /// Makes a gate that admits nothing yet. `host` is the header of the hook's calls.
     pub(crate) fn new(
         args: &GateArgs,
+        job: &JobName,
         server: &ServerUrl,
         health: HealthCheckSchedule,
         host: Option<Authority>,
@@ -93,17 +101,25 @@ impl Gate {
         // So `wait` returns whenever no request is under way.
         state.requests.close();
         let key = args.key.clone().expect("clap requires --key with --gate");
+        let copies = args.carry.then(Arc::default);
         let keys = args.hook.clone().map(|target| {
             let hook = Hook::new(target, server, host);
             let table = KeyTable::new(args.max_keys.get());
             let state = Arc::clone(&state);
-            Arc::new(LoadedKeys::new(hook, table, args.idle_after.0, key.is_public(), state))
+            let copies = copies.clone();
+            let idle_after = args.idle_after.0;
+            Arc::new(LoadedKeys::new(hook, table, copies, idle_after, key.is_public(), state))
         });
+        let carrier = keys.clone().zip(copies).map(|(keys, copies)| {
+            Carrier::new(job, Arc::clone(&state), keys, copies, access, tls.is_some())
+        });
+        let peers = carrier.as_ref().map(Carrier::services);
         let rules = AdmissionRules { key, state, keys };
         Ok(Self {
             server: server.address.clone(),
-            port: Arc::new(GatePort::new(rules, ServerClient::new(server, args), tls)),
+            port: Arc::new(GatePort::new(rules, ServerClient::new(server, args), peers, tls)),
             silence: Arc::new(SilenceWatch::new(server.address.clone(), health)),
+            carrier,
             finish_within: args.finish_within.0,
         })
     }
@@ -117,7 +133,8 @@ impl Gate {
     ) -> UserError {
         let hook_calls = async {
             let Some(keys) = self.keys() else { return };
-            tokio::join!(Arc::clone(keys).run(), watch_lease(self.state()));
+            let carry = OptionFuture::from(self.carrier.as_ref().map(Carrier::run));
+            tokio::join!(Arc::clone(keys).run(), watch_lease(self.state(), self.carries()), carry);
         };
         let silence = self.silence.run(self.state(), self.keys().map(|keys| &keys.hook));
         let with_server = async {
@@ -137,7 +154,11 @@ impl Gate {
     /// Calls the hook without keys. A server whose hook does not work must get no keys.
     pub(crate) async fn try_hook(&self) -> Result<(), String> {
         let Some(keys) = self.keys() else { return Ok(()) };
-        keys.hook.call(UnloadReason::Lost, &[]).await.map(drop).map_err(|error| error.why)
+        keys.hook.call(UnloadReason::Lost, &[]).await.map_err(|error| error.why)?;
+        match &self.carrier {
+            Some(carrier) => carrier.try_handlers().await,
+            None => Ok(()),
+        }
     }
 
     /// Checks that callers cannot reach the running server directly. That is an error only for a
@@ -173,6 +194,9 @@ impl Gate {
                 .on_release(move |slice| release_runtime.block_on(release_keys.release(slice)))
                 .on_removed(move |slices| remove_keys.remove(slices));
         }
+        if let Some(carrier) = &self.carrier {
+            builder = carrier.configure(builder);
+        }
         let slicelet = Arc::new(builder.finish_within(self.finish_within).start()?);
         self.state().change(|conditions| conditions.last_release = Pressure::None);
         self.state().slicelet.send_replace(Some(Arc::clone(&slicelet)));
@@ -192,6 +216,9 @@ impl Gate {
             conditions.server = ServerState::GivenUp;
             conditions.has_server_ended = true;
         });
+        if let Some(carrier) = &self.carrier {
+            carrier.note_server_end();
+        }
         if let Some(keys) = self.keys() {
             keys.lose_all();
         }
@@ -239,6 +266,10 @@ impl Gate {
 
     pub(crate) fn has_hook(&self) -> bool {
         self.keys().is_some()
+    }
+
+    pub(crate) const fn carries(&self) -> bool {
+        self.carrier.is_some()
     }
 
     pub(crate) fn is_hook_failing(&self) -> bool {

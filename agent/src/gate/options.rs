@@ -65,6 +65,14 @@ pub(crate) struct GateArgs {
     /// server has answered, or after a minute. Only then does the gate admit the key again.
     #[arg(long, env = "MANDOLINE_GATE_HOOK", value_name = "/PATH")]
     pub(crate) hook: Option<HookTarget>,
+    /// Move the server's memory along with its keys; a crash still loses it
+    ///
+    /// The server answers GET HOOK?key=KEY with the key's bytes, or with 204 if it has none. PUT
+    /// HOOK?key=KEY replaces the key's state. A key moves only after the next server has taken its
+    /// bytes, of which it may have 16 MiB. The job must be exclusive, and all its gates need this
+    /// option. Without a store the server loses an idle key, so --idle-after has no default here.
+    #[arg(long, env = "MANDOLINE_GATE_CARRY", requires_if("true", "idle_after"))]
+    pub(crate) carry: bool,
     /// The gRPC methods whose clients call again by themselves, such as chat.Chat/Watch
     ///
     /// A move ends their calls at once, with UNAVAILABLE. It waits for all other calls.
@@ -108,6 +116,10 @@ pub(crate) struct GateArgs {
 impl GateArgs {
     /// Checks that the options fit each other.
     pub(crate) fn check(&self) -> Result<(), UserError> {
+        if self.carry && self.hook.is_none() {
+            return Err(UserError::new("--carry goes with --gate and --hook")
+                .because("the server gives and takes the bytes of its keys at the hook's path"));
+        }
         let (Some(_), Some(key)) = (self.gate, &self.key) else {
             let options = if self.key.is_some() || self.hook.is_some() {
                 "--key and --hook"

@@ -8,22 +8,23 @@
 //! * [`Pressure`] on all keys.
 //!
 //! Then each key goes to the hook as soon as it has no users, again and again while the task has
-//! it.
+//! it. With `--carry` that loses the key's memory, so a gate does it only if it is leaving.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use mandoline::Slice;
-use mandoline::slicelet::StayingKey;
+use mandoline::slicelet::{StayReason, StayingKey};
+use mandoline::{Generation, Slice};
 use mandoline_core::key_hash::KeyText;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tracing::{debug, warn};
 
+use crate::gate::copies::Copies;
 use crate::gate::hook::{Hook, HookError};
-use crate::gate::key_table::{HookCall, KeyRight, KeyTable, NamedKey, UnloadReason};
+use crate::gate::key_table::{HookCall, KeyRight, KeyTable, NamedKey, StageError, UnloadReason};
 use crate::gate::state::{GateState, Pressure, ServerState};
 use crate::problems::is_new;
 
@@ -42,6 +43,8 @@ pub(super) struct LoadedKeys {
     has_public_keys: bool,
     state: Arc<GateState>,
     table: Mutex<KeyTable>,
+    /// Only a gate with `--carry` has them.
+    copies: Option<Arc<Copies>>,
     /// Wakes the loop of `run`.
     has_work: Notify,
     /// Wakes those that wait for a change of the table.
@@ -55,6 +58,10 @@ pub(super) struct KeyUse {
 }
 
 impl KeyUse {
+    pub(super) const fn key(&self) -> &NamedKey {
+        &self.key
+    }
+
     /// Records that the gate waits no longer for the request's handler, which may still run.
     pub(super) fn abandon(&self) {
         self.keys.table().abandon(Instant::now(), &self.key);
@@ -75,17 +82,24 @@ impl LoadedKeys {
     pub(super) fn new(
         hook: Hook,
         table: KeyTable,
+        copies: Option<Arc<Copies>>,
         idle_after: Duration,
         has_public_keys: bool,
         state: Arc<GateState>,
     ) -> Self {
         let table = Mutex::new(table);
-        let has_work = Notify::new();
-        Self { hook, idle_after, has_public_keys, state, table, has_work, changed: Notify::new() }
+        let [has_work, changed] = [(); 2].map(|()| Notify::new());
+        Self { hook, idle_after, has_public_keys, state, table, copies, has_work, changed }
     }
 
-    /// Adds a user of a key, unless the key is being unloaded or the table is full.
+    /// Adds a user of a key, unless the key is being unloaded or put back, or the table is full.
     pub(super) fn enter(self: &Arc<Self>, key: &NamedKey) -> Option<KeyUse> {
+        let awaits_copy = self.copies.as_ref().is_some_and(|copies| copies.get(key).is_some());
+        if awaits_copy { None } else { self.enter_to_restore(key) }
+    }
+
+    /// Does the same for the call that puts a key's copy back.
+    pub(super) fn enter_to_restore(self: &Arc<Self>, key: &NamedKey) -> Option<KeyUse> {
         let mut table = self.table();
         if table.wake_stale(key) {
             self.has_work.notify_one();
@@ -93,6 +107,27 @@ impl LoadedKeys {
         table
             .enter(Instant::now(), key)
             .then(|| KeyUse { keys: Arc::clone(self), key: key.clone() })
+    }
+
+    /// Adds a user that gives the server the memory of a key on its way here.
+    pub(super) fn stage(
+        self: &Arc<Self>,
+        key: &NamedKey,
+        began: Generation,
+    ) -> Result<KeyUse, StageError> {
+        let mut table = self.table();
+        if table.wake_stale(key) {
+            self.has_work.notify_one();
+        }
+        table.stage(Instant::now(), key, began)?;
+        Ok(KeyUse { keys: Arc::clone(self), key: key.clone() })
+    }
+
+    /// Acts on a change of the table or of the copies.
+    pub(super) fn note_change(&self) {
+        self.report_losses();
+        self.has_work.notify_one();
+        self.changed.notify_waiters();
     }
 
     /// Waits until the table may have changed, and for a quarter of a second at most.
@@ -111,11 +146,13 @@ impl LoadedKeys {
         }
         let table = self.table();
         let unstored = ranges.iter().flat_map(|range| table.unstored(*range));
-        let staying = |(key, reason): (&NamedKey, _)| {
-            let text = self.has_public_keys.then(|| KeyText::new(key.text.as_bytes()));
-            StayingKey { key: key.hash, text, reason }
-        };
-        unstored.map(staying).collect()
+        unstored.map(|(key, reason)| self.staying(key, reason)).collect()
+    }
+
+    /// Describes a key that cannot move, for operators.
+    pub(super) fn staying(&self, key: &NamedKey, reason: StayReason) -> StayingKey {
+        let text = self.has_public_keys.then(|| KeyText::new(key.text.as_bytes()));
+        StayingKey { key: key.hash, text, reason }
     }
 
     /// Waits until the server has stored the keys of a slice, or until its release is over.
@@ -133,12 +170,18 @@ impl LoadedKeys {
 
     /// Unloads the slices that the task has lost. A released slice has no keys left.
     pub(super) fn remove(&self, slices: &[Slice]) {
+        if let Some(copies) = &self.copies {
+            copies.remove_within(slices);
+        }
         let is_affinity = self.state.slicelet().is_some_and(|it| !it.assignment().is_exclusive());
         self.unload(slices, if is_affinity { UnloadReason::Left } else { UnloadReason::Lost });
     }
 
     /// Counts all keys that are not stored as lost. The hook is then called for them.
     pub(super) fn lose_all(&self) {
+        if let Some(copies) = &self.copies {
+            self.state.note_lost_keys(&copies.remove_within(&[Slice::FULL]));
+        }
         self.unload(&[Slice::FULL], UnloadReason::Lost);
     }
 
@@ -173,10 +216,15 @@ impl LoadedKeys {
     }
 
     fn sweep(&self) {
-        let loaded = self.table().unload_idle(Instant::now(), self.idle_after);
+        let displaced = self.table().unload_idle(Instant::now(), self.idle_after);
+        if self.copies.is_some() && !displaced.is_empty() {
+            warn!("Server has to forget keys to make room; raise --max-keys");
+            self.state.note_lost_keys(&displaced);
+        }
+        let loaded = self.table().unstored(Slice::FULL).count();
         self.state.counts.loaded_keys.store(loaded as u64, Ordering::Relaxed);
         if let Some(slicelet) = self.state.slicelet() {
-            slicelet.report_loaded_keys(loaded);
+            slicelet.report_loaded_keys(loaded + self.copies.as_ref().map_or(0, |it| it.count()));
         }
     }
 
@@ -184,15 +232,16 @@ impl LoadedKeys {
         for slice in slices {
             self.table().unload(*slice, reason);
         }
-        self.report_losses();
-        self.has_work.notify_one();
-        self.changed.notify_waiters();
+        self.note_change();
     }
 
     fn unload_released(&self) {
         let Some(slicelet) = self.state.slicelet() else { return };
         let unload = |slice| self.table().unload(slice, UnloadReason::Moved);
-        if self.state.conditions().pressure() != Pressure::None && !self.is_given_up() {
+        let conditions = self.state.conditions();
+        let is_leaving = conditions.is_stopping || conditions.last_release != Pressure::None;
+        let may_unload_all = self.copies.is_none() || is_leaving;
+        if conditions.pressure() != Pressure::None && may_unload_all && !self.is_given_up() {
             return unload(Slice::FULL);
         }
         for (slice, assigned) in slicelet.assignment().slices.iter() {
@@ -223,7 +272,17 @@ impl LoadedKeys {
         if result.as_ref().err().is_none_or(|error| error.has_responded) {
             self.state.note_response();
         }
-        self.table().end_call(Instant::now(), call, result.ok().as_deref());
+        let busy = result.ok();
+        if let (Some(copies), UnloadReason::Moved) = (&self.copies, reason) {
+            copies.note_call(&call.keys, busy.as_deref());
+            if let Some(busy) = &busy {
+                // No other task has the memory of a key that left without a copy.
+                let is_lost = |key: &&NamedKey| !busy.contains(key) && copies.get(key).is_none();
+                let lost = call.keys.iter().filter(is_lost).map(|key| key.hash);
+                self.state.note_lost_keys(&lost.collect::<Vec<_>>());
+            }
+        }
+        self.table().end_call(Instant::now(), call, busy.as_deref());
         self.report_losses();
     }
 
@@ -242,11 +301,11 @@ impl LoadedKeys {
         }
     }
 
-    fn is_given_up(&self) -> bool {
+    pub(super) fn is_given_up(&self) -> bool {
         self.state.conditions().server == ServerState::GivenUp
     }
 
-    fn table(&self) -> MutexGuard<'_, KeyTable> {
+    pub(super) fn table(&self) -> MutexGuard<'_, KeyTable> {
         self.table.lock().expect("no holder of this lock panics")
     }
 }

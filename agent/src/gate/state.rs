@@ -75,6 +75,7 @@ pub(super) struct GateState {
 pub(crate) struct GateCounts {
     pub(crate) loaded_keys: AtomicU64,
     pub(crate) lost_keys: AtomicU64,
+    pub(crate) carried_keys: AtomicU64,
     pub(crate) cut_responses: AtomicU64,
     pub(crate) failed_hook_calls: AtomicU64,
     /// The lost keys and cut responses since the agent began to stop.

@@ -8,6 +8,8 @@ mod stops;
 #[cfg(target_os = "linux")]
 mod process_tree;
 mod forwarders;
+mod carry;
+mod new_keys;
 mod tls;
 mod local_disks;
 mod answers;
@@ -29,6 +31,7 @@ use crate::gate::server::{HOOK, HookMode, Server};
 
 const EXCLUSIVE: &str = "consistency: exclusive\n";
 const SHORT_LEASE: &str = "consistency: exclusive\nlease: 2s\nheartbeat: 250ms\n";
+const CARRY: &[&str] = &["--carry", "--idle-after", "1h"];
 const CLOSE: &str = "connection: close";
 
 /// Returns the events of a server since the last of its ordinary requests.

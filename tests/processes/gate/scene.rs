@@ -3,7 +3,8 @@
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
-use mandoline_tests::command::{mandoline, run_with, text};
+use mandoline_core::key_hash::SliceKey;
+use mandoline_tests::command::{json, mandoline, run_with, text};
 use mandoline_tests::http::{HttpResponse, ask, until_ready};
 use mandoline_tests::jobs::apply_job;
 use mandoline_tests::nodes::SingleNode;
@@ -77,14 +78,31 @@ impl Scene {
 
     /// Does the same, with options for the first.
     pub(super) fn two_gates_with(&self, more: &[&str]) -> (Task, Task) {
-        let mut a = self.start_gate("a", HookMode::Works, more);
-        let mut b = self.start_gate("b", HookMode::Works, &[]);
+        self.two_different_gates(more, &[])
+    }
+
+    /// Does the same, with options for each.
+    pub(super) fn two_different_gates(&self, first: &[&str], second: &[&str]) -> (Task, Task) {
+        let mut a = self.start_gate("a", HookMode::Works, first);
+        let mut b = self.start_gate("b", HookMode::Works, second);
         for task in [&mut a, &mut b] {
             task.agent.event("Task is registered", &[]);
         }
         self.pin(&a);
+        // The join may still be taking the key away, and then the pin brings it back.
+        until("the key to rest", || self.rests_at(&a).then_some(()));
         a.until_served();
         (a, b)
+    }
+
+    /// Returns true if a task has the key `ann`, and that key does not move.
+    fn rests_at(&self, task: &Task) -> bool {
+        let shown =
+            json(&["assignment", "show", "rooms", "-o", "json", "--assigners", &self.assigner]);
+        let key = SliceKey::of(b"ann").to_string();
+        let mut slices = shown["slices"].as_array().unwrap().iter();
+        let slice = slices.rfind(|it| it["slice"].as_str().unwrap()[..16] <= *key).unwrap();
+        slice["replicas"][0]["task"] == task.name && slice["transit"].is_null()
     }
 
     /// Starts a proxy, and returns its address.
@@ -134,7 +152,7 @@ impl Caller {
         Self::send_head(address, &format!("POST {path}"), &headers)
     }
 
-    fn send_head(address: SocketAddr, start: &str, headers: &str) -> Self {
+    pub(super) fn send_head(address: SocketAddr, start: &str, headers: &str) -> Self {
         let mut stream = TcpStream::connect(address).unwrap();
         stream.set_read_timeout(Some(TEST_TIMEOUT)).unwrap();
         let request = format!("{start} HTTP/1.1\r\nhost: a\r\n{headers}\r\n\r\n");

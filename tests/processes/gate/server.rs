@@ -1,19 +1,21 @@
 //! A server that knows nothing of Mandoline but the hook. It records what it sees.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
 use axum::Router;
 use axum::body::{Body, Bytes};
-use axum::extract::{Path, Request, State};
+use axum::extract::{DefaultBodyLimit, Path, RawQuery, Request, State};
 use axum::response::Response;
 use axum::routing::{any, post};
 use futures_util::{StreamExt as _, stream};
 use http::{HeaderMap, StatusCode};
 use hyper_util::rt::TokioIo;
 use mandoline_tests::wait::until;
+use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio::sync::{Semaphore, watch};
@@ -34,6 +36,20 @@ pub(super) enum HookMode {
     Missing,
 }
 
+/// What the handlers of `--carry` do.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CarryMode {
+    Works,
+    /// A PUT gets 422.
+    Refuses,
+    /// A PUT is answered when the mode changes.
+    Hangs,
+    /// A GET gets 409 for each key with memory.
+    Busy,
+    /// A GET gets 200 for every key, as from a route for all paths.
+    Missing,
+}
+
 /// The running server.
 pub(super) struct Server {
     shared: Arc<Shared>,
@@ -43,6 +59,10 @@ pub(super) struct Server {
 struct Shared {
     events: Mutex<Vec<String>>,
     hook: watch::Sender<HookMode>,
+    carry: watch::Sender<CarryMode>,
+    memory: Mutex<BTreeMap<String, Vec<u8>>>,
+    /// The gate's headers of the last PUT.
+    put_headers: Mutex<String>,
     slow_requests: Semaphore,
     is_healthy: AtomicBool,
     checks: AtomicU64,
@@ -61,12 +81,17 @@ impl Server {
         let shared = Arc::new(Shared {
             events: Mutex::default(),
             hook,
+            carry: watch::Sender::new(CarryMode::Works),
+            memory: Mutex::default(),
+            put_headers: Mutex::default(),
             slow_requests,
             is_healthy: true.into(),
             checks: 0.into(),
         });
         let routes = Router::new()
-            .route(HOOK, post(unload))
+            .route(HOOK, post(unload).get(give).put(take).layer(DefaultBodyLimit::disable()))
+            .route("/", post(create))
+            .route("/{key}/add", post(add))
             .route(HEALTH, any(health))
             .route("/{key}", any(headers))
             .route("/{key}/checked", post(|shared, _: Bytes| health(shared)))
@@ -86,6 +111,18 @@ impl Server {
 
     pub(super) fn set_hook(&self, mode: HookMode) {
         self.shared.hook.send_replace(mode);
+    }
+
+    pub(super) fn set_carry(&self, mode: CarryMode) {
+        self.shared.carry.send_replace(mode);
+    }
+
+    pub(super) fn memory(&self) -> MutexGuard<'_, BTreeMap<String, Vec<u8>>> {
+        self.shared.memory.lock().unwrap()
+    }
+
+    pub(super) fn put_headers(&self) -> String {
+        self.shared.put_headers.lock().unwrap().clone()
     }
 
     pub(super) fn set_healthy(&self, is_healthy: bool) {
@@ -135,7 +172,58 @@ async fn unload(State(shared): State<Arc<Shared>>, body: Bytes) -> (StatusCode, 
         HookMode::Fails if reason == "moved" => StatusCode::INTERNAL_SERVER_ERROR,
         _ => StatusCode::OK,
     };
+    // A hook that fails may have forgotten its keys.
+    for key in call["keys"].as_array().unwrap().iter().filter(|_| status != StatusCode::CONFLICT) {
+        shared.memory.lock().unwrap().remove(key.as_str().unwrap());
+    }
     (status, json!({"busy": call["keys"]}).to_string())
+}
+
+async fn give(State(shared): State<Arc<Shared>>, query: RawQuery) -> (StatusCode, Vec<u8>) {
+    let memory = shared.memory.lock().unwrap().get(&key_of(query)).cloned();
+    match (*shared.carry.borrow(), memory) {
+        (CarryMode::Missing, _) => (StatusCode::OK, Vec::new()),
+        (_, None) => (StatusCode::NO_CONTENT, Vec::new()),
+        (CarryMode::Busy, Some(_)) => (StatusCode::CONFLICT, Vec::new()),
+        (_, Some(memory)) => (StatusCode::OK, memory),
+    }
+}
+
+async fn take(
+    State(shared): State<Arc<Shared>>,
+    query: RawQuery,
+    all: HeaderMap,
+    body: Bytes,
+) -> StatusCode {
+    let key = key_of(query);
+    shared.note(format!("put {key}"));
+    let mut mode = shared.carry.subscribe();
+    if *mode.wait_for(|mode| *mode != CarryMode::Hangs).await.unwrap() == CarryMode::Refuses {
+        return StatusCode::UNPROCESSABLE_ENTITY;
+    }
+    *shared.put_headers.lock().unwrap() = gate_headers(&all);
+    shared.memory.lock().unwrap().insert(key, body.into());
+    StatusCode::NO_CONTENT
+}
+
+fn key_of(RawQuery(query): RawQuery) -> String {
+    let query = query.unwrap();
+    percent_decode_str(query.strip_prefix("key=").unwrap()).decode_utf8().unwrap().into()
+}
+
+/// Appends the body to a key's memory, and answers with all of it.
+async fn add(State(shared): State<Arc<Shared>>, Path(key): Path<String>, body: Bytes) -> Vec<u8> {
+    let mut all = shared.memory.lock().unwrap();
+    let memory = all.entry(key).or_default();
+    memory.extend(body);
+    memory.clone()
+}
+
+/// Makes the memory of a new key, and answers with that key.
+async fn create(State(shared): State<Arc<Shared>>, all: HeaderMap) -> String {
+    let key = all["mandoline-new-key"].to_str().unwrap().to_owned();
+    shared.memory.lock().unwrap().insert(key.clone(), b"new".into());
+    key
 }
 
 /// Answers with the headers whose names begin with `mandoline`.
@@ -145,6 +233,10 @@ async fn headers(
     all: HeaderMap,
 ) -> String {
     shared.note(format!("request {key}"));
+    gate_headers(&all)
+}
+
+fn gate_headers(all: &HeaderMap) -> String {
     let ours = all.iter().filter(|(name, _)| name.as_str().starts_with("mandoline"));
     ours.map(|(name, value)| format!("{name}: {}\n", value.to_str().unwrap())).collect()
 }

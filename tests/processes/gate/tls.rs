@@ -10,12 +10,14 @@ use mandoline_tests::paths::{path_in, tls_file};
 use mandoline_tests::ports::{free_addresses, free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
+use rustix::process::Signal;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use tempfile::TempDir;
 
-use crate::gate::server::{HookMode, Server};
+use crate::gate::CARRY;
+use crate::gate::server::{HOOK, HookMode, Server};
 
 const ACCESS: &str = "callers:
   nodes: {certificates: localhost, may: [peer, admin]}
@@ -33,6 +35,10 @@ struct GuardedCluster {
 
 impl GuardedCluster {
     fn start() -> Self {
+        Self::with_job("name: rooms")
+    }
+
+    fn with_job(spec: &str) -> Self {
         let folder = tempfile::tempdir().unwrap();
         let path = |name: &str| path_in(folder.path(), name);
         let authorities =
@@ -54,12 +60,16 @@ impl GuardedCluster {
         let node = Process::start(&words(&["assigner", "--init"], &[&options[..], &own].concat()));
         options.push(format!("--assigners={}", local(ports[0])));
         let apply = words(&["job", "apply", "-"], &options);
-        until("the job", || run_with(&apply, "name: rooms").status.success().then_some(()));
+        until("the job", || run_with(&apply, spec).status.success().then_some(()));
         Self { options, folder, _node: node }
     }
 
     /// Starts a gate. Returns it with its address, and with that of its server.
     fn gate(&self, mode: &str) -> (Process, SocketAddr, SocketAddr) {
+        self.gate_with(mode, &[])
+    }
+
+    fn gate_with(&self, mode: &str, more: &[&str]) -> (Process, SocketAddr, SocketAddr) {
         let [gate, server] = free_addresses();
         let own = [
             format!("--gate={gate}"),
@@ -69,7 +79,7 @@ impl GuardedCluster {
         ];
         let options = [&self.options[..], &own].concat();
         let agent = words(&["agent", "--job=rooms", "--key=path:0", "--every=100ms"], &options);
-        let mut agent = Process::start(&[&agent[..], &["--", "sleep", "600"]].concat());
+        let mut agent = Process::start(&[&agent[..], more, &["--", "sleep", "600"]].concat());
         agent.event("Health check failed", &[]);
         (agent, gate, server)
     }
@@ -149,7 +159,7 @@ fn a_gate_takes_plain_callers_only_while_tls_is_optional() {
         let _server = Server::start(server, HookMode::Works);
         until_served(gate, None);
         assert_eq!(ask(gate, "GET", "/ann", "").unwrap().status, status);
-        agent.signal(rustix::process::Signal::TERM);
+        agent.signal(Signal::TERM);
         assert_eq!(agent.ended(), Some(0));
     }
 }
@@ -162,4 +172,22 @@ fn a_gate_that_checks_its_callers_refuses_a_server_on_all_addresses() {
     let _listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, server.port())).unwrap();
     assert_eq!(agent.ended(), Some(2));
     assert!(agent.stderr().contains("listens on all addresses"), "{}", agent.stderr());
+}
+
+#[test]
+fn memory_moves_between_gates_that_demand_certificates() {
+    let cluster = GuardedCluster::with_job("{name: rooms, consistency: exclusive}");
+    let start = || {
+        let (agent, gate, server) =
+            cluster.gate_with("mutual", &[&["--hook", HOOK], CARRY].concat());
+        (agent, gate, Server::start(server, HookMode::Works))
+    };
+    let (mut old_agent, old_gate, old_server) = start();
+    until_served(old_gate, Some("ann"));
+    old_server.memory().insert("ann".to_owned(), b"secret".into());
+    let (mut new_agent, _, new_server) = start();
+    new_agent.event("Task is registered", &[]);
+    old_agent.signal(Signal::TERM);
+    assert_eq!(old_agent.ended(), Some(0));
+    assert_eq!(new_server.memory()["ann"], b"secret");
 }

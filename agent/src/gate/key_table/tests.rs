@@ -9,6 +9,7 @@ fn run(limit: usize, steps: &str) -> String {
     let mut right = KeyRight::Owned;
     let mut calls = Vec::<HookCall>::new();
     let mut seen = Vec::new();
+    let mut displaced = Vec::new();
     let key =
         |name: &str| NamedKey { hash: SliceKey(name.as_bytes()[0].into()), text: name.into() };
     for step in steps.split(", ") {
@@ -35,14 +36,23 @@ fn run(limit: usize, steps: &str) -> String {
             ("lapse", _) => right = KeyRight::Gone,
             ("own", _) => right = KeyRight::Owned,
             ("idle", seconds) => {
-                table.unload_idle(now, Duration::from_secs(seconds.parse().unwrap()));
+                displaced = table.unload_idle(now, Duration::from_secs(seconds.parse().unwrap()));
             }
+            ("put", name) => {
+                table.wake_stale(&key(name));
+                let refusal = table.stage(now, &key(name), Generation::ZERO).err();
+                seen.extend(refusal.map(|why| format!("{name} {why:?}")));
+            }
+            ("arrived", _) => drop(table.settle(now, |_, _| Some(MoveEnd::Arrived))),
+            ("off", _) => drop(table.settle(now, |_, _| Some(MoveEnd::Unneeded))),
+            ("outdated", _) => drop(table.settle(now, |_, _| Some(MoveEnd::Lost))),
             ("abandon", name) => table.abandon(now, &key(name)),
             ("ok", _) => table.end_call(now, calls.remove(0), Some(&[])),
             ("busy", name) => table.end_call(now, calls.remove(0), Some(&[key(name)])),
             ("fail", _) => table.end_call(now, calls.remove(0), None),
             ("ack?", _) => seen.push(format!("ack {}", table.unstored(Slice::FULL).count() == 0)),
             ("lost?", _) => seen.push(format!("{} lost", table.take_lost().len())),
+            ("displaced?", _) => seen.push(format!("{} displaced", displaced.len())),
             ("wait", _) => {}
             _ => panic!("no step {step}"),
         }
@@ -120,4 +130,25 @@ fn a_key_that_left_an_affinity_job_is_not_admitted_before_the_server_forgot_it()
 fn a_full_table_unloads_the_least_recently_used_keys() {
     let steps = "open a, ask b c d e f g h i j, ask b, ask k, idle 600, ok, ask k";
     assert_eq!(run(10, steps), "k waits, Idle c d e");
+    assert!(run(10, &format!("{steps}, idle 1, displaced?")).ends_with("0 displaced"));
+    assert!(run(10, "ask a b c d e f g h i, idle 600, displaced?").ends_with("2 displaced"));
+}
+
+#[test]
+fn a_staged_key_gets_no_request_and_no_call_until_its_move_has_ended() {
+    let staged = "put a, put a, close a, put a, close a, ask a, idle 1, release, removed, own";
+    let seen = "a InUse, a waits";
+    assert_eq!(run(9, &format!("{staged}, arrived, ask a, lost?")), format!("{seen}, 0 lost"));
+    assert_eq!(run(9, &format!("{staged}, off, lost?")), format!("{seen}, Lost a, 0 lost"));
+    let outdated = format!("{staged}, outdated, ask a, ok, ask a, lost?");
+    assert_eq!(run(9, &outdated), format!("{seen}, Lost a, a waits, 1 lost"));
+    assert_eq!(run(9, "put a, off, ask b"), "", "the hook waits for the PUT");
+}
+
+#[test]
+fn a_key_is_staged_only_after_the_server_forgot_it_and_never_displaces_another() {
+    assert_eq!(run(9, "ask a, removed, put a, ok, put a"), "Lost a, a InUse");
+    let stale = "open a, abandon a, release, close a, ok, put a, ok, put a";
+    assert_eq!(run(9, stale), "Moved a, a InUse, Lost a");
+    assert_eq!(run(10, "ask a b c d e f, put h, close h, put i, arrived, idle 600"), "i Full");
 }

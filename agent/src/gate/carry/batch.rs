@@ -1,0 +1,62 @@
+//! The limits of a batch: the keys that one offer carries.
+//!
+//! All keys of a batch are closed until it is done. So it ends after a short time or a few bytes,
+//! and the other keys are served meanwhile.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use mandoline::SliceKey;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, timeout};
+
+use crate::gate::carry::handlers::KEY_MAX_BYTES;
+
+/// The time after which a server gets no further call of a batch.
+const CALLS_FOR: Duration = Duration::from_millis(500);
+/// The bytes after which a batch gets no further key.
+const FULL_BYTES: usize = 4 << 20;
+/// The most bytes of a batch. Its last key may be the largest, and have a long text.
+pub(super) const BATCH_MAX_BYTES: usize = FULL_BYTES + KEY_MAX_BYTES + (64 << 10);
+/// How long a batch waits for memory. Its keys are closed meanwhile, and other batches end sooner.
+const MEMORY_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The time and the bytes that a batch has used on one side.
+pub(super) struct BatchMeter {
+    began: Instant,
+    pub(super) bytes: usize,
+    last_key: Option<SliceKey>,
+}
+
+impl BatchMeter {
+    pub(super) fn start() -> Self {
+        Self { began: Instant::now(), bytes: 0, last_key: None }
+    }
+
+    /// Returns true if the batch has room for the next key. The first key always fits. Keys with
+    /// one hash stay together, because they can only move together.
+    pub(super) fn admits(&mut self, key: SliceKey) -> bool {
+        let has_room = self.bytes < FULL_BYTES && self.began.elapsed() < CALLS_FOR;
+        self.last_key.replace(key).is_none_or(|last| last == key || has_room)
+    }
+}
+
+/// The memory for the batches of one direction.
+pub(super) struct MemoryBudget(Arc<Semaphore>);
+
+impl MemoryBudget {
+    pub(super) fn new(bytes: usize) -> Self {
+        Self(Arc::new(Semaphore::new(bytes)))
+    }
+
+    /// Waits until a batch of this size fits.
+    pub(super) async fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, String> {
+        if bytes > BATCH_MAX_BYTES {
+            return Err(format!("a batch of {bytes} bytes is above the limit"));
+        }
+        match timeout(MEMORY_TIMEOUT, Arc::clone(&self.0).acquire_many_owned(bytes as u32)).await {
+            Ok(permit) => Ok(permit.expect("the semaphore is never closed")),
+            Err(_) => Err("the gate's memory for moves is in use by earlier keys".to_owned()),
+        }
+    }
+}

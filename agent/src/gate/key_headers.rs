@@ -1,0 +1,36 @@
+//! The headers in which the server learns about its key. Only the gate sets them.
+
+use http::header::{HeaderMap, HeaderName, HeaderValue};
+use mandoline::Generation;
+use mandoline_upstream::new_key::{NEW_KEY, NEW_KEY_SEED};
+
+/// The key's fencing token, as 32 hexadecimal digits. So tokens sort as texts.
+const FENCING_TOKEN: HeaderName = HeaderName::from_static("mandoline-fencing-token");
+/// The generation since which no other task has had the key.
+const SINCE: HeaderName = HeaderName::from_static("mandoline-since");
+static RESERVED: [HeaderName; 4] = [FENCING_TOKEN, SINCE, NEW_KEY, NEW_KEY_SEED];
+
+/// Sets the headers that say since when, and with which token, the server has a key.
+pub(super) fn set_ownership(headers: &mut HeaderMap, since: Generation, token: Generation) {
+    let token = u128::from_be_bytes(token.to_be_bytes());
+    headers.insert(FENCING_TOKEN, value(format_args!("{token:032x}")));
+    headers.insert(SINCE, value(since));
+}
+
+/// Removes all headers that a server might take for one of the gate's.
+pub(super) fn remove_forged(headers: &mut HeaderMap) {
+    while let Some(forged) = headers.keys().find(|name| is_reserved(name)).cloned() {
+        headers.remove(forged);
+    }
+}
+
+/// Converts a number or an address.
+pub(super) fn value(text: impl ToString) -> HeaderValue {
+    HeaderValue::try_from(text.to_string()).expect("numbers and addresses fit a header")
+}
+
+/// CGI-style servers do not distinguish `-` from other punctuation.
+fn is_reserved(name: &HeaderName) -> bool {
+    let plain = || name.as_str().chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' });
+    RESERVED.iter().any(|own| plain().eq(own.as_str().chars()))
+}
