@@ -1,0 +1,55 @@
+"""The server of counter.mjs, in Python."""
+
+import json
+import os
+import uuid
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
+from urllib.parse import parse_qs, urlsplit
+
+states: dict[str, Any] = {}
+
+
+class Handler(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+
+    def do_GET(self) -> None:
+        state = states.get(self.queried_key())
+        self.answer("" if state is None else json.dumps(state))
+
+    def do_PUT(self) -> None:
+        states[self.queried_key()] = self.read_json()
+        self.answer("")
+
+    def do_POST(self) -> None:
+        if self.path == "/_keys":
+            for key in self.read_json()["keys"]:
+                states.pop(key, None)
+            self.answer("")
+            return
+        _, key, size = self.path.split("/")
+        state = states.setdefault(key, {"id": str(uuid.uuid4()), "count": 0, "padding": "x" * int(size)})
+        state["count"] += 1
+        self.answer(f"{state['id']} {state['count']}")
+
+    def queried_key(self) -> str:
+        return parse_qs(urlsplit(self.path).query).get("key", [""])[0]
+
+    def read_json(self) -> Any:
+        return json.loads(self.rfile.read(int(self.headers["content-length"])))
+
+    def answer(self, text: str) -> None:
+        self.send_response_only(200 if text else 204)
+        if text:
+            self.send_header("content-length", str(len(text)))
+        self.end_headers()
+        self.wfile.write(text.encode())
+
+
+class Server(ThreadingHTTPServer):
+    # With the default of 5, the kernel would drop connections of a gate that moves several slices.
+    request_queue_size = 128
+
+
+Server((os.environ["HOST"], int(os.environ["PORT"])), Handler).serve_forever()
