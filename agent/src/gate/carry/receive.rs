@@ -27,8 +27,6 @@ use crate::gate::state::Pressure;
 
 /// The memory for batches on their way to the server: three of the largest.
 const BATCHES_MAX_BYTES: usize = 64 << 20;
-/// How long an offer may come before the assignment with its move.
-const MOVE_WAIT: Duration = Duration::from_secs(1);
 /// The time between two searches for keys whose move was called off. No request waits for that.
 const SWEEP_EVERY: Duration = Duration::from_millis(250);
 
@@ -69,7 +67,7 @@ impl Receiver {
     }
 
     async fn receive(self, offer: CarryOffer) -> Result<CarryReceipt, String> {
-        let hand_off = self.wait_for_move(&offer).await?;
+        let hand_off = self.check_offer(&offer)?;
         {
             let mut receiving = self.receiving();
             if !intersection(&receiving, &offer.ranges).is_empty() {
@@ -85,19 +83,14 @@ impl Receiver {
     }
 
     /// Checks that the offered keys are on their way here.
-    async fn wait_for_move(&self, offer: &CarryOffer) -> Result<Move, String> {
+    fn check_offer(&self, offer: &CarryOffer) -> Result<Move, String> {
         let began = offer.batch.began;
-        let slicelet = self.handlers.state.slicelet().ok_or("it is not registered")?;
-        let deadline = Instant::now() + MOVE_WAIT;
-        while slicelet.generation() < began && Instant::now() < deadline {
-            sleep(MOVE_WAIT / 100).await;
-        }
         if self.handlers.state.conditions().pressure() != Pressure::None {
             return Err("its server or its lease is ending".to_owned());
         }
         let hand_off = offer.ranges.first().and_then(|range| self.peers.move_of(range.first()));
         let hand_off = hand_off.filter(|it| it.id.began == began && self.peers.is_me(&it.to));
-        hand_off.ok_or_else(|| "the move is over".to_owned())
+        hand_off.ok_or_else(|| "it knows of no such move".to_owned())
     }
 
     async fn take_batch(
