@@ -10,8 +10,8 @@ use mandoline::SliceKey;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
-use crate::gate::carry::handlers::KEY_MAX_BYTES;
-
+/// The most bytes of one key.
+pub(super) const KEY_MAX_BYTES: usize = 16 << 20;
 /// The time after which a server gets no further call of a batch.
 const CALLS_FOR: Duration = Duration::from_millis(500);
 /// The bytes after which a batch gets no further key.

@@ -11,14 +11,13 @@ use mandoline_distributor::dial::random_seed;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::time::timeout;
 
+use crate::gate::carry::batch::KEY_MAX_BYTES;
 use crate::gate::copies::KeyMemory;
 use crate::gate::hook::HOOK_TIMEOUT;
 use crate::gate::key_headers::set_ownership;
 use crate::gate::release::{KeyUse, LoadedKeys};
 use crate::gate::state::GateState;
 
-/// The most bytes of one key.
-pub(super) const KEY_MAX_BYTES: usize = 16 << 20;
 /// How long a move waits for one call. The batch's keys are closed meanwhile, and their requests
 /// fail after 10 s.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_secs(5);

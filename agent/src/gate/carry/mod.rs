@@ -13,9 +13,9 @@
 //! The owner releases a key only after a store in which the next owner has answered, and does not
 //! serve the key in between. So the staged memory of a released key is the newest.
 
+mod batch;
 mod handlers;
 mod peers;
-mod batch;
 mod outbox;
 mod send;
 mod pull;
