@@ -271,6 +271,8 @@ fn message_for(call: &str, pause: u64, plan: &str) -> Vec<u8> {
             pb::GetDocumentRequest { name: "routes/sessions".into(), version: 0 }.encode_to_vec()
         }
         "Admin/ListDocuments" => pb::ListDocumentsRequest { name: String::new() }.encode_to_vec(),
+        // It names no job, and the gate that takes it gets the bytes only from the keys' owner.
+        "Carry/Offer" => vec![],
         // Any message of a peer will do: the port refuses it before it is read.
         peer if peer.starts_with("Peer/") => vec![],
         unknown => panic!("{unknown} is new: say here what it asks about another team's job"),
@@ -448,13 +450,15 @@ fn teams_are_apart() {
                 .and_then(|rest| rest.split('"').next());
             let status = status.unwrap_or_else(|| panic!("{path} at {port}: {received}"));
             let home = match path.split('/').next() {
-                Some("Peer") => 1,
-                Some("Limits") => 7,
-                Some("Transfers") => 8,
-                _ => 0,
+                Some("Peer") => Some(1),
+                Some("Limits") => Some(7),
+                Some("Transfers") => Some(8),
+                // Only gates have it.
+                Some("Carry") => None,
+                _ => Some(0),
             };
             let is_refused = status == PERMISSION_DENIED
-                || (status == UNIMPLEMENTED && port != home)
+                || (status == UNIMPLEMENTED && Some(port) != home)
                 || OTHER_STATUSES.contains(&(path, status));
             assert!(is_refused && is_silent(&received), "{path} at {port}: {received}");
         }
