@@ -5,11 +5,10 @@ import tomllib
 from collections.abc import Callable
 from textwrap import indent
 
+from gated_examples import chat, game, mcp, work_list
 from markdown import ROOT, blocks
-from reader import Reader, expect
+from reader import ASK, Reader, expect
 
-# Waits for a port to open, and for an answer other than 503.
-ASK = "curl -fsS --retry 30 --retry-connrefused"
 CHAT = """-H 'x-session-id: ann' --json '{"messages": [{"role": "user", "content": "hi"}], "max_tokens": 2}'"""
 
 
@@ -189,4 +188,8 @@ TESTS: list[tuple[Callable[[Reader], None], str, list[str]]] = [
     (llm_and_picker, "llm", ["docs/llm.md", "docs/picker.md"]),
     (regions, "manual", ["docs/regions.md"]),
     (testing, "manual", ["docs/testing.md"]),
+    (chat, "llm", ["examples/chat/README.md"]),
+    (game, "rooms", ["examples/game/README.md"]),
+    (work_list, "rooms", ["examples/work-list/README.md"]),
+    (mcp, "rooms", ["examples/mcp/README.md"]),
 ]

@@ -9,6 +9,8 @@ from pathlib import Path
 from markdown import Block, blocks
 from others import OTHERS
 
+# Waits for a port to open, and for an answer other than 503.
+ASK = "curl -fsS --retry 30 --retry-connrefused"
 FILE_NAME = re.compile(r"(?:#|//) ([\w-]+\.\w+)\n")
 
 

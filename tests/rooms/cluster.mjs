@@ -91,9 +91,10 @@ export class Cluster {
   }
 
   /** Starts a proxy, and returns its process with its `address`. */
-  async proxy(key) {
+  async proxy(key, ...options) {
     const [address, admin] = [await freeAddress(), await freeAddress()];
-    const proxy = this.spawn(["proxy", "--job", "rooms", "--key", key, "--listen", address, "--admin", admin]);
+    const ports = ["--listen", address, "--admin", admin];
+    const proxy = this.spawn(["proxy", "--job", "rooms", "--key", key, ...ports, ...options]);
     await until("the proxy", async () => (await fetch(`http://${admin}/readyz`)).ok);
     return Object.assign(proxy, { address });
   }

@@ -1,0 +1,128 @@
+"""What a reader does with the examples that have a README, and what these promise."""
+
+import json
+import re
+from itertools import groupby
+
+from markdown import ROOT
+from reader import ASK, Reader, expect
+
+STATUS = "curl -s -o /dev/null -w '%{http_code}\\n'"
+
+
+def enter(reader: Reader, example: str) -> None:
+    """Copies an example, as a user would. The step has installed its packages."""
+    reader.run(f"cp -a '{ROOT}/examples/{example}/.' . && export npm_config_offline=true PIP_NO_INDEX=1")
+
+
+def stop_with_memory(reader: Reader) -> None:
+    """The last gate exits with 1. The shell lists a job that has ended only once."""
+    reader.follow("kill")
+    assert "Agent ends with keys that were not stored" in reader.log.read_text(errors="replace")
+    reader.run("jobs")
+
+
+def chat(reader: Reader) -> None:
+    enter(reader, "chat")
+    reader.follow("pip install")
+    expect(reader.follow("hello there"), '^data: "hello "$', '^data: "there "$', r"^data: \[DONE]$")
+    # The drain waits for the answer.
+    answers = '"answer":"hello there "', '"answer":"1 2 .* 50 "'
+    expect(reader.follow("task drain"), '^data: "1 "$', r"^data: \[DONE]$", "is drained", *answers)
+    expect(reader.run("mandoline explain chat $id"), "^task +new ")
+
+    # The server refuses a session that exists, bytes of a later format, and a long question.
+    refusals = reader.run(f"""
+        server=127.0.0.1:$(pgrep -naf 'uvicorn server:app --port [0-9]' | grep -oP -- '--port \\K[0-9]+')
+        {STATUS} -X POST -H "mandoline-new-key: $id" $server/sessions
+        {STATUS} -X PUT -d '{{"format": 2}}' "$server/_keys?key=$id"
+        seq 30000 | {STATUS} --data-binary @- 127.0.0.1:8080/sessions/$id""")
+    assert refusals.split() == ["409", "422", "413"], refusals
+
+    # The next version asks a real model, which is away at first.
+    reader.run("""
+        MODEL=tiny OPENAI_API_KEY=none OPENAI_BASE_URL=http://127.0.0.1:8001/v1 serve newer 3
+        mandoline task drain new --wait""")
+    ask = "curl -fsSN -d 'and now' 127.0.0.1:8080/sessions/$id"
+    expect(reader.run(ask), '^event: error\ndata: "the model failed: ')
+    output = reader.run(f"""
+        python3 '{ROOT}/examples/llm/tiny_model.py' ../tiny.gguf
+        llama-server --model ../tiny.gguf --threads 1 --predict 8 --host 127.0.0.1 --port 8001 &
+        {ASK} -o /dev/null 127.0.0.1:8001/health
+        {ask}
+        curl -fsS 127.0.0.1:8080/sessions/$id""")
+    pieces = [json.loads(piece) for piece in re.findall('(?m)^data: (".*")$', output)]
+    turns = json.loads(output.rpartition("\n")[2])["turns"]
+    assert pieces and turns[2:] == [{"question": "and now", "answer": "".join(pieces)}], output
+    stop_with_memory(reader)
+
+
+def game(reader: Reader) -> None:
+    def play(player: str, cell: int, board: str) -> None:
+        reader.run(f"echo {cell} >{player}.in")
+        reader.wait_until(f"grep -q '{board}' first.out && grep -q '{board}' second.out")
+
+    def count_boards() -> list[int]:
+        return [(reader.folder / f"{player}.out").read_text().count(" is next") for player in ("first", "second")]
+
+    enter(reader, "game")
+    reader.follow("npm install")
+    for player in "first", "second":
+        reader.run(f"mkfifo {player}.in; node --import tsx play.ts lobby {player} <>{player}.in >{player}.out &")
+        reader.wait_until(f"grep -qs 'X is next' {player}.out")
+    play("first", 5, "123 4X6 789: O is next")
+    play("second", 1, "O23 4X6 789: X is next")
+
+    first, second = count_boards()
+    expect(reader.follow("task drain"), "is drained")
+    reader.wait_until(f"[ $(wc -l <first.out) -gt {first} ] && [ $(wc -l <second.out) -gt {second} ]")
+    play("first", 2, "OX3 4X6 789: O is next")
+    play("second", 3, "OXO 4X6 789: X is next")
+    play("first", 8, "OXO 4X6 7X9: X has won")
+    stop_with_memory(reader)
+
+
+def work_list(reader: Reader) -> None:
+    costs: dict[str, int] = json.loads((ROOT / "examples/work-list/items.json").read_text())
+
+    def steps() -> list[list[str]]:
+        """The time, the worker and the item of each whole line."""
+        return [line.split() for line in (reader.folder / "work.log").read_text().split("\n")[:-1]]
+
+    def until_share_of_first_is(low: float, high: float) -> None:
+        while True:
+            reader.run("sleep .5")
+            workers = {item: worker for _, worker, item in steps()}
+            share = sum(costs[item] for item in workers if workers[item] == "worker-1") / sum(costs.values())
+            if workers.keys() == costs.keys() and low <= share <= high:
+                return
+
+    enter(reader, "work-list")
+    reader.follow("scheduler.mjs")
+    until_share_of_first_is(0.45, 0.55)
+    reader.run("gate=$(pgrep -of -- '--name worker-1'); kill -STOP $gate")
+    until_share_of_first_is(0, 0)
+    reader.run("kill -CONT $gate")
+    until_share_of_first_is(0.1, 1)
+    expect(reader.follow("task drain"), "is drained")
+    until_share_of_first_is(0, 0)
+    reader.follow("kill")
+
+    # Two workers of one item would take turns with each step. No planned move returns that soon.
+    for item in costs:
+        runs = groupby((step for step in steps() if step[2] == item), key=lambda step: step[1])
+        starts = [int(next(run)[0]) for _, run in runs]
+        assert all(later - earlier > 600 for earlier, later in zip(starts, starts[2:], strict=False)), (item, starts)
+
+
+def mcp(reader: Reader) -> None:
+    """tests/rooms/mcp.test.mjs has the SDK's client."""
+    hello = {"protocolVersion": "2025-06-18", "capabilities": {}, "clientInfo": {"name": "test", "version": "1"}}
+    message = json.dumps({"jsonrpc": "2.0", "id": 1, "method": "initialize", "params": hello})
+    url = "127.0.0.1:8080/mcp"
+    enter(reader, "mcp")
+    reader.follow("npm install")
+    output = reader.run(f"{ASK} -i -H 'accept: text/event-stream, application/json' --json '{message}' {url}")
+    (header,) = re.findall("mcp-session-id: [0-9a-f]{32}", output)
+    reader.run(f"curl -fsS -X DELETE -H '{header}' {url}")
+    reader.follow("kill")
