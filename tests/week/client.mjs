@@ -77,6 +77,14 @@ export class Client {
     this.#record("cut", isSilent ? "it ended like a whole answer" : "it broke off", isSilent);
   }
 
+  /**
+   * The key was served with an older state. No fault excuses that.
+   * @param {string} detail
+   */
+  wentBack(detail) {
+    this.#record("lost", detail, true);
+  }
+
   /** A socket or a session has ended, and the client opens another. */
   reconnected() {
     this.#record("reconnected", "");

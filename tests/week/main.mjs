@@ -1,4 +1,4 @@
-// An ordinary week of three real applications. Start it by `tests/week/run`, whose namespaces end
+// An ordinary week of real applications. Start it by `tests/week/run`, whose namespaces end
 // all processes when this one ends.
 
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
@@ -7,6 +7,7 @@ import { join, resolve } from "node:path";
 import { fileURLToPath } from "node:url";
 import { parseArgs } from "node:util";
 import { chat } from "./applications/chat.mjs";
+import { counters } from "./applications/counters.mjs";
 import { documents } from "./applications/documents.mjs";
 import { rooms } from "./applications/rooms.mjs";
 import { printHeading, printMisses, printMissingWrites, printOutcome } from "./report.mjs";
@@ -15,7 +16,7 @@ import { Ring } from "./routers/ring.mjs";
 import { STEPS } from "./steps.mjs";
 import { Week } from "./week.mjs";
 
-const APPLICATIONS = [chat, documents, rooms];
+const APPLICATIONS = [chat, documents, rooms, counters];
 const USAGE = `usage: tests/week/run PROGRAM [OPTIONS]   tests a build of mandoline
        tests/week/run --ring [OPTIONS]    measures nginx's hash ring, and demands nothing
 

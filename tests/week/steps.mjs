@@ -1,7 +1,7 @@
 // What happens in the week. To add a step, add it to `STEPS`.
 //
 // After each step the week demands that no request failed, no answer was cut and no write was lost,
-// except for the step's `victims`.
+// except for the step's `victims`. A stop of all servers may also lose what is only in memory.
 
 /** @import { Week } from "./week.mjs" */
 
@@ -14,9 +14,9 @@ export const STEPS = [
   { name: "deploy", run: deploy, check: (week) => week.router.checkAlarm(false) },
   { name: "store-away", run: drainWithoutStore, check: (week) => week.router.checkAlarm(false) },
   { name: "crash", run: crash, check: checkCrash },
-  { name: "stop-in-order", run: stopInOrder },
+  { name: "stop-in-order", run: stopInOrder, stopsAllServers: true },
   // Without assigners a gate has only its lease, and must cut answers that take longer.
-  { name: "stop-at-once", run: stopAtOnce, hasOnlyShortAnswers: true },
+  { name: "stop-at-once", run: stopAtOnce, stopsAllServers: true, hasOnlyShortAnswers: true },
 ];
 
 /** @param {Week} week */
@@ -64,7 +64,12 @@ function crash(week) {
 /** @param {Week} week */
 async function checkCrash(week) {
   // This shows that the zeros of the other steps mean something.
-  if (!week.events.some(({ kind }) => kind === "lost")) throw new Error("the audit saw no loss after a crash");
+  const losers = week.events.filter(({ kind }) => kind === "lost").map(({ client }) => client.application);
+  for (const { name, isOnlyInMemory } of week.applications) {
+    // One that has just stored its keys loses nothing, so any other with a store will do.
+    const hasLost = losers.some((it) => it.isOnlyInMemory === isOnlyInMemory);
+    if (!hasLost) throw new Error(`the audit saw no loss after the crash of ${name}`);
+  }
   await week.router.checkAlarm(true);
 }
 

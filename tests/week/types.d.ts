@@ -11,6 +11,8 @@ export interface Application {
   port: number;
   /** Where a request has its key: for `--key`, and as a variable of nginx. */
   key: { mandoline: string; nginx: string };
+  /** If set, it has no store. Its gates carry its memory, and a stop of all servers loses that. */
+  isOnlyInMemory?: boolean;
   /** The server also gets `HOST`, `PORT` and the folder `STORE` as variables. */
   command(port: number): string[];
   variables?: Record<string, string>;
@@ -51,6 +53,7 @@ export interface Step {
   name: string;
   /** If set, no long answer is under way during the step. */
   hasOnlyShortAnswers?: boolean;
+  stopsAllServers?: boolean;
   run(week: Week): Promise<void>;
   /** Further demands, when all clients are served again. */
   check?(week: Week): Promise<void>;

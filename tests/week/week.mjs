@@ -59,7 +59,7 @@ export class Week {
     await this.#audit();
     await step.check?.(this);
     const events = this.events.splice(0);
-    const misses = [...events.filter((it) => this.#isMiss(it)).map(describe), ...this.router.misses.splice(0)];
+    const misses = [...events.filter((it) => this.#isMiss(step, it)).map(describe), ...this.router.misses.splice(0)];
     return { step: step.name, seconds: (performance.now() - beganAt) / 1000, events, misses };
   }
 
@@ -94,9 +94,13 @@ export class Week {
     await Promise.all(this.clients.map((client) => client.audit()));
   }
 
-  /** @param {Event} event */
-  #isMiss({ kind, client, isSilent }) {
-    return isSilent || (["failed", "cut", "lost"].includes(kind) && !this.victims.has(client));
+  /**
+   * @param {Step} step
+   * @param {Event} event
+   */
+  #isMiss(step, { kind, client, isSilent }) {
+    const mustLose = kind === "lost" && step.stopsAllServers && client.application.isOnlyInMemory;
+    return isSilent || (["failed", "cut", "lost"].includes(kind) && !mustLose && !this.victims.has(client));
   }
 }
 

@@ -58,20 +58,22 @@ export class Mandoline {
 
   /** The order of the units. */
   async stopInOrder() {
-    for (const group of [[...this.#gates.values()], this.#proxies, this.#assigners]) await this.#stop(group);
+    await this.#stopAllGates();
+    for (const group of [this.#proxies, this.#assigners]) await this.#stop(group);
   }
 
-  stopAtOnce() {
-    return this.#stop([...this.#assigners, ...this.#proxies, ...this.#gates.values()]);
+  async stopAtOnce() {
+    await Promise.all([this.#stop([...this.#assigners, ...this.#proxies]), this.#stopAllGates()]);
   }
 
   /** @param {Server} server */
   async startServer(server) {
     const { application, name, port, variables } = server;
+    const hook = application.isOnlyInMemory ? ["/_keys", "--carry", "--idle-after", "24h"] : ["/_unload"];
     const words = [
       ...["agent", "--job", application.name, "--name", name, "--assigners", ASSIGNERS],
       ...["--for", `127.0.0.1:${port}`, "--gate", `127.0.0.1:${port + PORT_OFFSET}`],
-      ...["--key", application.key.mandoline, "--hook", "/_unload", "--", ...application.command(port)],
+      ...["--key", application.key.mandoline, "--hook", ...hook, "--", ...application.command(port)],
     ];
     const former = this.#sessions.get(server);
     this.#gates.set(server, this.#spawn("mandoline-gate@", name, words, variables));
@@ -165,6 +167,16 @@ export class Mandoline {
     const gate = this.#gates.get(server);
     if (!gate) throw new Error(`${server.name} was never started`);
     return gate;
+  }
+
+  /** The last memory of an application without a store is lost, and an exit code has to say so. */
+  async #stopAllGates() {
+    const gatesOf = (/** @type {boolean} */ isOnlyInMemory) =>
+      [...this.#gates].filter(([it]) => !!it.application.isOnlyInMemory === isOnlyInMemory).map(([, gate]) => gate);
+    const [codes] = await Promise.all([Promise.all(gatesOf(true).map((it) => it.stop())), this.#stop(gatesOf(false))]);
+    if (codes.length > 0 && Math.max(...codes.map(Number)) !== 1) {
+      this.misses.push(`the gates without a store ended with ${codes.join(", ")} after SIGTERM`);
+    }
   }
 
   /** @param {Process[]} processes */
