@@ -1,6 +1,7 @@
 //! Commands of the binary that run to their end, and their output.
 
 use std::io::Write;
+use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 use serde_json::Value;
@@ -9,7 +10,12 @@ use crate::paths::program;
 
 /// Returns the binary's command with these arguments, without our environment variables.
 pub fn mandoline(args: &[&str]) -> Command {
-    let mut command = Command::new(program());
+    command_of(program(), args)
+}
+
+/// Does the same for another build of the program.
+pub fn command_of(program: &Path, args: &[&str]) -> Command {
+    let mut command = Command::new(program);
     let ours = std::env::vars().map(|(name, _)| name).filter(|name| name.starts_with("MANDOLINE_"));
     ours.for_each(|name| {
         command.env_remove(name);

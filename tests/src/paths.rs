@@ -26,6 +26,13 @@ pub fn needed_path(variable: &str) -> PathBuf {
     path
 }
 
+/// Returns the binary of a released commit.
+pub fn released_program(commit: &str) -> PathBuf {
+    let path = needed_path("MANDOLINE_RELEASED").join(commit).join("mandoline");
+    assert!(path.exists(), "build {commit}, and copy its program to {}", path.display());
+    path
+}
+
 /// Returns the full path for one that is relative to the root of the repository.
 pub fn repository_path(relative: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).with_file_name(relative)

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use mandoline_core::key_hash::SliceKey;
 use mandoline_tests::http::ask;
+use mandoline_tests::paths::released_program;
 use mandoline_tests::wait::until;
 use rustix::process::Signal;
 
@@ -220,6 +221,20 @@ fn no_key_goes_to_a_gate_without_the_option() {
     assert_eq!(a.agent.ended(), Some(1));
     assert_eq!(recent_events(&a), ["moved ann"]);
     assert!(scene.run("status").contains("a lost the state of 1 key"));
+}
+
+#[test]
+#[ignore = "needs the program of a80eeecd"]
+fn no_key_goes_to_a_gate_from_a80eeecd() {
+    let mut scene = Scene::start(EXCLUSIVE);
+    let a = scene.start_gate("a", HookMode::Works, CARRY);
+    assert_eq!(add(a.address, "ann", "1"), "1");
+    scene.program = released_program("a80eeecd");
+    let b = scene.start_gate("b", HookMode::Works, &[]);
+    until_shown(&scene, "task list", &b.address.to_string());
+    scene.run("task drain a");
+    until_shown(&scene, "check", "keys of a cannot move to b without --carry");
+    assert_eq!(add(a.address, "ann", "2"), "12");
 }
 
 #[test]

@@ -2,12 +2,14 @@
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
+use std::path::PathBuf;
 
 use mandoline_core::key_hash::SliceKey;
-use mandoline_tests::command::{json, mandoline, run_with, text};
+use mandoline_tests::command::{command_of, json, run_with, text};
 use mandoline_tests::http::{HttpResponse, ask, until_ready};
 use mandoline_tests::jobs::apply_job;
 use mandoline_tests::nodes::SingleNode;
+use mandoline_tests::paths::program;
 use mandoline_tests::ports::{free_addresses, free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
@@ -18,6 +20,8 @@ use crate::gate::server::{HOOK, HookMode, Server};
 pub(super) struct Scene {
     pub(super) assigner: String,
     pub(super) node: SingleNode,
+    /// The build of the next agents and proxies.
+    pub(super) program: PathBuf,
     /// The value of `MANDOLINE_LOG` for agents and proxies.
     log_filter: &'static str,
 }
@@ -42,11 +46,12 @@ impl Scene {
         let pace = if spec.contains("report_every") { "" } else { often };
         let spec = format!("name: rooms\n{pace}{spec}");
         apply_job(&assigner, &spec);
-        Self { assigner, node, log_filter }
+        Self { assigner, node, program: program().to_owned(), log_filter }
     }
 
     pub(super) fn process(&self, command: &str, args: &[&str]) -> Process {
-        let mut process = mandoline(&[command, "--job", "rooms", "--assigners", &self.assigner]);
+        let words = [command, "--job", "rooms", "--assigners", &self.assigner];
+        let mut process = command_of(&self.program, &words);
         process.args(args).env("MANDOLINE_LOG", self.log_filter);
         Process::spawn(process)
     }

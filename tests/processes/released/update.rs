@@ -10,7 +10,7 @@ use std::time::Duration;
 use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_lab::bench::processes::{Cluster, ClusterAccess, Process, ProxyOptions};
 use mandoline_tests::command::{assert_success, text};
-use mandoline_tests::paths::{needed_path, program};
+use mandoline_tests::paths::{program, released_program};
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use serde_json::Value;
 use tokio::sync::Mutex;
@@ -175,12 +175,7 @@ async fn update_from(commit: &str, kind: TaskKind) {
     // A released leader keeps a core busy, so two clusters at a time would starve each other.
     static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
     let _turn = ONE_AT_A_TIME.lock().await;
-    let old = needed_path("MANDOLINE_RELEASED").join(commit).join("mandoline");
-    assert!(
-        old.exists(),
-        "{} is missing: build {commit}, and copy its program there",
-        old.display()
-    );
+    let old = released_program(commit);
     let consistencies: &[_] = match kind {
         TaskKind::Library => &[Consistency::Affinity, Consistency::Exclusive],
         TaskKind::Agent => &[Consistency::Affinity],
