@@ -12,7 +12,7 @@ jobs:
   ci:
     strategy:
       fail-fast: false
-      matrix: {group: [lint, rust, programs, shipping]}
+      matrix: {group: [lint, rust, programs, shipping, extended]}
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     # The steps install Debian's packages, and start containers and network namespaces.
