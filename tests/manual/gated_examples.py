@@ -27,8 +27,8 @@ def chat(reader: Reader) -> None:
     reader.follow("pip install")
     expect(reader.follow("hello there"), '^data: "hello "$', '^data: "there "$', r"^data: \[DONE]$")
     # The drain waits for the answer.
-    answers = '"answer":"hello there "', '"answer":"1 2 .* 50 "'
-    expect(reader.follow("task drain"), '^data: "1 "$', r"^data: \[DONE]$", "is drained", *answers)
+    answers = '"answer":"hello there "', '"answer":"1 2 .* 150 "'
+    expect(reader.follow("task drain"), '^data: "150 "$', r"^data: \[DONE]$", "is drained", *answers)
     expect(reader.run("mandoline explain chat $id"), "^task +new ")
 
     # The server refuses a session that exists, bytes of a later format, and a long question.
