@@ -51,6 +51,8 @@ pub enum Feature {
     LocalDisks = 11,
     /// The field `balance_by` of a job's spec.
     BalanceBy = 12,
+    /// Several sessions of a task that reloads, and the reason of the moves between them.
+    Reload = 13,
 }
 
 impl Feature {
@@ -66,6 +68,7 @@ impl Feature {
         Self::Consent,
         Self::LocalDisks,
         Self::BalanceBy,
+        Self::Reload,
     ];
 
     /// The features that a node with an operators' token announces.
@@ -80,6 +83,7 @@ impl Feature {
         Self::Consent,
         Self::LocalDisks,
         Self::BalanceBy,
+        Self::Reload,
         Self::OperatorToken,
     ];
 

@@ -135,6 +135,14 @@ impl HandOffTracker {
         refused
     }
 
+    /// Calls off the hand-offs to tasks that should get no slices.
+    pub(crate) fn abort_to(&mut self, is_unwanted: impl Fn(SessionId) -> bool) {
+        for hand_off in self.hand_offs.values_mut().filter(|it| is_unwanted(it.transit.to)) {
+            hand_off.due = Some(HandOffStep::Abort);
+        }
+        self.schedule_next_step();
+    }
+
     /// Counts the hand-offs that each batch waits for, and finds the time of the next proposal.
     fn schedule_next_step(&mut self) {
         self.pending_in_batch.clear();

@@ -109,6 +109,11 @@ impl HealthTable {
         self.0.retain(|session, _| assignment.tasks.contains_key(session));
     }
 
+    /// Returns the latest report of a task, if it has sent one.
+    pub(crate) fn of(&self, session: SessionId) -> Option<Health> {
+        self.0.get(&session).filter(|task| task.checked_at.is_some()).map(|task| task.health)
+    }
+
     /// Iterates over the unhealthy tasks.
     pub(crate) fn unhealthy(&self) -> impl Iterator<Item = SessionId> {
         let unhealthy = self.0.iter().filter(|(_, task)| task.health == Health::Unhealthy);

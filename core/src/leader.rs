@@ -17,6 +17,7 @@
 //! | `drain_notices` | which leaving tasks can stop? |
 //! | `declined_moves` | which slices stay because their owners could not finish? |
 //! | `round_schedule` | when is the next round due? |
+//! | `reloads` | which session of a task that reloads gets its slices? |
 //!
 //! Each job has at most one plan or change in progress. Events in the meantime are handled after
 //! that.
@@ -32,6 +33,7 @@ mod drain_notices;
 mod drain_pace;
 mod round_schedule;
 mod standby;
+mod reloads;
 mod next_round;
 mod job_leader;
 
@@ -131,8 +133,10 @@ impl Leader {
             }
             LeaderEvent::HealthChecked { job, session, report } => {
                 // A late report of an ended session must not stay.
-                if state.job(&job).is_ok_and(|it| it.assignment.tasks.contains_key(&session)) {
-                    self.with_job(&job, |leader| leader.on_health_report(now, session, report));
+                if let (Some(leader), Ok(job)) = (self.jobs.get_mut(&job), state.job(&job))
+                    && job.assignment.tasks.contains_key(&session)
+                {
+                    leader.on_health_report(now, job, session, report, out);
                 }
             }
             LeaderEvent::Crashed { job, session } => {

@@ -33,6 +33,7 @@ pub mod sketch;
 pub mod hand_off;
 pub mod assignment;
 pub mod consent;
+pub mod reload;
 pub mod work_report;
 pub mod finishing;
 pub mod sockets;

@@ -47,6 +47,8 @@ named_enum! {
         /// The slice was cheap to move and lay between two slices of another task, so that the
         /// three can merge.
         Merge = "merge",
+        /// The slice passes to another server of its task.
+        Reload = "reload",
     }
 }
 

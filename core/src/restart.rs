@@ -152,7 +152,7 @@ impl Restarts {
         }
 
         let others = self.other_unavailable_tasks(job, task, &is_connected);
-        let tasks = job.assignment.tasks.len() + self.absences.tasks().len();
+        let tasks = self.known_tasks.len() + self.absences.tasks().len();
         let limit = job.spec.max_unavailable.of(tasks);
         if others.len() >= limit {
             return Err(RestartDenied::Others { limit, others: others.into_iter().collect() });

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 use crate::assignment::Assignment;
 use crate::closest::closest;
-use crate::command::{ClusterId, Command, EndReason, LogEntry, NodeId};
+use crate::command::{ClusterId, Command, LogEntry, NodeId};
 use crate::delta::{Delta, TaskChange};
 use crate::document_store::{DocumentEdit, DocumentError, DocumentStore};
 use crate::feature::Feature;
@@ -29,6 +29,7 @@ use crate::name::JobName;
 use crate::origin::EntryOrigin;
 use crate::pause_flags::PausePhase;
 use crate::pause_flags::{Flags, PAUSES_MAX, Pause, PauseId, PauseOrder, check_release};
+use crate::reload::{SIBLINGS_MAX, may_join};
 use crate::spec::JobSpec;
 use crate::task::{SessionId, TASKS_MAX, Task, TaskInfo, TaskPhase};
 
@@ -227,10 +228,8 @@ impl ClusterState {
             Command::EndSession { job, session, reason } => {
                 let job = self.job_mut(&job)?;
                 job.task(session)?;
-                if reason == EndReason::Lost || job.spec.local_disks.is_some() {
-                    job.reserve_slices(session);
-                }
-                Ok(ApplyResult { delta: Some(job.end_session(session)), reply: CommandReply::Done })
+                let delta = job.end_session(session, reason);
+                Ok(ApplyResult { delta: Some(delta), reply: CommandReply::Done })
             }
             Command::ApplyPlan { job, plan } => {
                 let hold_off = self.hold_off;
@@ -470,6 +469,7 @@ impl ClusterState {
         info.check()?;
         let new_session = SessionId(self.last_session + 1);
         let may_resume = self.has(Feature::Resume);
+        let may_reload = self.has(Feature::Reload);
         let job = self.job_mut(job)?;
         if job.deleting {
             return Err(CommandError::JobIsDeleted(job.spec.name.clone()));
@@ -493,19 +493,24 @@ impl ClusterState {
         };
         let stopped = stopped.filter(|session| job.task(*session).is_ok_and(may_declare_stopped));
 
-        let conflicts = |task: &&Task| Some(task.session) != stopped;
-        if let Some(other) = job.find(|task| task.info.name == info.name).filter(conflicts) {
+        let is_sibling = |task: &Task| may_reload && may_join(&task.info, &info);
+        let conflicts = |task: &Task| Some(task.session) != stopped && !is_sibling(task);
+        if let Some(other) = job.find(|task| task.info.name == info.name && conflicts(task)) {
             let session = other.session;
             let address = other.info.address.clone();
             return Err(CommandError::NameTaken { name: info.name, session, address });
         }
-        if let Some(other) = job.find(|task| task.info.address == info.address).filter(conflicts) {
+        if let Some(other) = job.find(|task| task.info.address == info.address && conflicts(task)) {
             let session = other.session;
             let name = other.info.name.clone();
             return Err(CommandError::AddressTaken { address: info.address, session, name });
         }
         if job.assignment.tasks.len() >= TASKS_MAX {
             return Err(CommandError::Limit { what: "tasks of a job", max: TASKS_MAX });
+        }
+        let siblings = job.assignment.tasks.values().filter(|task| is_sibling(task));
+        if siblings.count() >= SIBLINGS_MAX {
+            return Err(CommandError::Limit { what: "servers of a task", max: SIBLINGS_MAX });
         }
 
         let task = Task { lease: job.spec.owner_lease(), ..Task::new(new_session, info) };

@@ -128,14 +128,19 @@ fn commands(job: &Job, change: ProposedChange) -> Result<Vec<Command>, CommandEr
             Ok(vec![Command::ApplyJob { spec: *spec, if_version: Some(job.version) }])
         }
         ProposedChange::Drain(tasks) => {
-            let drain = |task: TaskName| {
-                let mut known = job.assignment.tasks.values();
-                match known.find(|known| known.info.name == task) {
-                    Some(known) => Ok(Command::Drain { job: name(), session: known.session }),
-                    None => Err(CommandError::NoSuchTask(name(), task)),
+            let mut drains = Vec::new();
+            for task in tasks {
+                // A task that reloads has several sessions.
+                let known = job.assignment.tasks.values().filter(|known| known.info.name == task);
+                let before = drains.len();
+                drains.extend(
+                    known.map(|known| Command::Drain { job: name(), session: known.session }),
+                );
+                if drains.len() == before {
+                    return Err(CommandError::NoSuchTask(name(), task));
                 }
-            };
-            tasks.into_iter().map(drain).collect()
+            }
+            Ok(drains)
         }
         ProposedChange::MoreTasks(count) => {
             let register = |info| Command::Register { job: name(), info, stopped: None };

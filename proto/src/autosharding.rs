@@ -30,12 +30,21 @@ pub fn packed_generation(Generation { incarnation, number }: Generation) -> Opti
 
 /// Encodes an assignment as chunks: first the endpoints, then the slices.
 pub fn encode_chunks(assignment: &Assignment) -> Vec<Bytes> {
-    let indices: BTreeMap<SessionId, i32> = assignment.tasks.keys().copied().zip(0..).collect();
-    let addresses = assignment.tasks.values().map(|task| task.info.address.to_string());
-    let endpoints = addresses.map(|endpoint| pb::EndpointState { endpoint });
+    // The sessions of a task that reloads are one endpoint.
+    let mut endpoints = Vec::new();
+    let mut by_address = BTreeMap::new();
+    let mut indices = BTreeMap::new();
+    for (session, task) in &assignment.tasks {
+        let next = by_address.len() as i32;
+        let index = by_address.entry(&task.info.address).or_insert_with(|| {
+            endpoints.push(pb::EndpointState { endpoint: task.info.address.to_string() });
+            next
+        });
+        indices.insert(*session, *index);
+    }
     let slices = assignment.slices.iter().map(|(slice, to)| slice_assignment(slice, to, &indices));
-    let endpoints =
-        chunks(endpoints).map(|endpoints| pb::AssignmentChunk { endpoints, ..Default::default() });
+    let endpoints = chunks(endpoints.into_iter())
+        .map(|endpoints| pb::AssignmentChunk { endpoints, ..Default::default() });
     let slices = chunks(slices)
         .map(|slice_assignments| pb::AssignmentChunk { slice_assignments, ..Default::default() });
     endpoints.chain(slices).map(|chunk| chunk.encode_to_vec().into()).collect()

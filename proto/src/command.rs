@@ -175,6 +175,7 @@ numbered!(
         Replicate,
         Dereplicate,
         Merge,
+        Reload,
     }
 );
 

@@ -6,6 +6,7 @@ use ring::rand::{SecureRandom, SystemRandom};
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};
 
 /// The secret of a task. Never printed.
+#[derive(Clone)]
 pub struct TaskSecret([u8; 32]);
 
 impl TaskSecret {

@@ -1,7 +1,6 @@
 //! The leader of one job. `tick` lists all that it does on its own, and `on_applied` all that
 //! follows from a change.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -21,6 +20,7 @@ use crate::leader::event::LeaderAction;
 use crate::leader::failure_detector::FailureDetector;
 use crate::leader::load_monitor::LoadMonitor;
 use crate::leader::next_round::{BalanceHold, NextRound};
+use crate::leader::reloads::Reloads;
 use crate::leader::round_schedule::{RoundSchedule, is_urgent};
 use crate::leader::served_generations::ServedGenerations;
 use crate::leader::standby::Standby;
@@ -29,6 +29,7 @@ use crate::load::Load;
 use crate::name::{JobName, TaskName};
 use crate::performance::PerformanceMonitor;
 use crate::plan::Plan;
+use crate::reload::{may_join, siblings};
 use crate::report::CheckedReport;
 use crate::restart::{RestartDenied, Restarts};
 use crate::returning_tasks::ReturningTasks;
@@ -45,6 +46,9 @@ const JUDGE_HEALTH_AFTER: Duration = Duration::from_millis(50);
 /// The time until an unhealthy task is judged again: the default interval of the other tasks'
 /// checks. Its own next report may be late, if its server hangs.
 const JUDGE_HEALTH_EVERY: Duration = Duration::from_secs(1);
+/// How long reloads stop balancing: twice as long as an answer may take by default. A key that stays
+/// busy for hours must not keep the load uneven.
+const RELOAD_HOLD_MAX: Duration = Duration::from_secs(600);
 
 /// The leader's soft state for one job.
 #[derive(Clone, Debug)]
@@ -60,6 +64,9 @@ pub(super) struct JobLeader {
     former_slices: FormerSlices,
     restarts: Restarts,
     standby: Standby,
+    reloads: Reloads,
+    /// Since when some task has been reloading.
+    reloading_since: Option<Time>,
     pub(super) hand_offs: HandOffTracker,
     pub(super) declined: DeclinedMoves,
     drain_notices: DrainNotices,
@@ -87,6 +94,8 @@ impl JobLeader {
             former_slices: FormerSlices::new(job),
             restarts: Restarts::new(now, job),
             standby: Standby::new(now, assignment),
+            reloads: Reloads::default(),
+            reloading_since: None,
             hand_offs: HandOffTracker::default(),
             declined: DeclinedMoves::default(),
             drain_notices: DrainNotices::default(),
@@ -105,6 +114,7 @@ impl JobLeader {
         self.failures.liveness.set_limits(job.spec.heartbeat, (&job.spec).into());
         self.hold_off = state.hold_off && job.spec.consistency == Consistency::Exclusive;
         self.next_removal = job.deleting.then(|| self.next_removal.unwrap_or(now));
+        self.sync_reloads(now, job);
         let allows_consent = state.has(Feature::Consent);
         let refused = self.hand_offs.sync(
             now,
@@ -130,7 +140,10 @@ impl JobLeader {
             self.remove_deleted(now, job, leases, out);
             return;
         }
+        // The state may be ahead of the last event.
+        self.sync_reloads(now, job);
         self.end_lost_sessions(now, job, leases, out);
+        self.advance_reloads(now, job, out);
         self.advance_hand_offs(now, &job.spec.name, out);
         self.release_reserved(now, job, out);
         if self.rounds.next_round <= now {
@@ -180,13 +193,15 @@ impl JobLeader {
         self.standby.sync(now, job);
         self.loads.sync(assignment);
         self.performance.sync(job);
-        self.drain_pace.sync(now, assignment, || self.loads.closed_by_moves(now, assignment));
+        let leaving = as_draining(Arc::clone(assignment), self.reloads.givers());
+        self.drain_pace.sync(now, &leaving, || self.loads.closed_by_moves(now, assignment));
         self.served.sync(assignment);
         self.rounds.sync(now, job);
 
         for session in self.drain_notices.due(assignment) {
             out.push(LeaderAction::Drained { job: job.spec.name.clone(), session });
         }
+        self.advance_reloads(now, job, out);
         self.advance_hand_offs(now, &job.spec.name, out);
         if self.rounds.is_idle() && (self.crashes.has_new_quarantine || is_urgent(job)) {
             let even_out = self.has_only_new_tasks(assignment);
@@ -221,8 +236,20 @@ impl JobLeader {
     }
 
     /// Handles a task's report of a health check.
-    pub(super) fn on_health_report(&mut self, now: Time, session: SessionId, report: HealthReport) {
+    pub(super) fn on_health_report(
+        &mut self,
+        now: Time,
+        job: &Job,
+        session: SessionId,
+        report: HealthReport,
+        out: &mut Actions,
+    ) {
         self.health.note(now, session, report);
+        if self.reloads.has(session) && !job.deleting {
+            self.sync_reloads(now, job);
+            self.advance_reloads(now, job, out);
+            self.advance_hand_offs(now, &job.spec.name, out);
+        }
         match report.health {
             Health::Passing => {
                 if self.former_slices.note_recovery(now, session) {
@@ -282,8 +309,11 @@ impl JobLeader {
         let predecessor = job.assignment.tasks.values().find(|task| task.info.name == info.name);
         // An owner serves until its lease ends, unless its own process declares that it has
         // stopped.
-        let is_replaceable =
-            |task: &&Arc<Task>| task.lease.is_none() && task.info.incarnation != info.incarnation;
+        let is_replaceable = |task: &&Arc<Task>| {
+            task.lease.is_none()
+                && task.info.incarnation != info.incarnation
+                && !may_join(&task.info, info)
+        };
         let Some(predecessor) = predecessor.filter(is_replaceable) else { return stopped };
         if !self.failures.liveness.is_away(predecessor.session) {
             // It is connected, so it keeps the name.
@@ -340,7 +370,10 @@ impl JobLeader {
 
     /// Records a crashed task, and proposes a quarantine if certain keys seem to cause crashes.
     fn note_crash(&mut self, now: Time, session: SessionId, job: &Job, out: &mut Actions) {
-        if self.failures.liveness.has_lost_relay(session) || job.spec.local_disks.is_some() {
+        // A crash during a reload is most likely the fault of the new version, and not of a key.
+        let is_reloading = siblings(&job.assignment, session).next().is_some();
+        let has_lost_relay = self.failures.liveness.has_lost_relay(session);
+        if has_lost_relay || job.spec.local_disks.is_some() || is_reloading {
             return;
         }
         let at = self.failures.liveness.last_alive(session).unwrap_or(now);
@@ -364,7 +397,39 @@ impl JobLeader {
         if job.spec.local_disks.is_some() {
             verdict.evicted.clear();
         }
+        verdict.evicted.retain(|session| !self.reloads.is_giver(*session));
         verdict
+    }
+
+    fn sync_reloads(&mut self, now: Time, job: &Job) {
+        self.reloads = Reloads::find(&job.assignment, &self.health);
+        self.reloading_since =
+            self.reloading_since.or(Some(now)).filter(|_| !self.reloads.is_empty());
+    }
+
+    /// Proposes to pass the slices of givers to their receivers, once these pass their checks.
+    fn advance_reloads(&mut self, now: Time, job: &Job, out: &mut Actions) {
+        let ready = self.reloads.filtered(|receiver| {
+            self.failures.liveness.is_connected(receiver)
+                && self.health.of(receiver) == Some(Health::Passing)
+        });
+        if ready.is_empty() {
+            return;
+        }
+        self.hand_offs.abort_to(|session| ready.is_giver(session));
+        if !self.rounds.is_idle() {
+            return;
+        }
+        let leaving = as_draining(Arc::clone(&job.assignment), ready.givers());
+        let mut staying = self.declined.staying(now, &leaving);
+        staying.extend(self.drain_pace.waiting(now, &leaving));
+        if let Some(plan) = ready.plan(&job.assignment, staying) {
+            self.rounds.note_proposed(plan.base);
+            out.push(LeaderAction::Propose(Command::ApplyPlan {
+                job: job.spec.name.clone(),
+                plan,
+            }));
+        }
     }
 
     /// Proposes the next steps of the job's hand-offs, if any are due.
@@ -461,6 +526,8 @@ impl JobLeader {
         // While the brake holds, it is unknown which tasks will be there.
         if !all_connected && self.failures.liveness.hold().is_some() {
             Some(BalanceHold::Brake)
+        } else if self.reloading_since.is_some_and(|since| now < since + RELOAD_HOLD_MAX) {
+            Some(BalanceHold::Reload)
         } else if self.judge_health(job).avoids_a_staying_task(&job.assignment) {
             Some(BalanceHold::Unhealthy)
         } else if !all_connected && self.rounds.may_wait(has_empty_task) {
@@ -482,6 +549,7 @@ impl JobLeader {
         let is_new = |session| self.rounds.is_new(session) && !liveness.is_away(session);
         assignment.tasks.keys().all(|session| is_new(*session))
             && self.health.unhealthy().next().is_none()
+            && self.reloads.is_empty()
     }
 
     /// Asks for a plan. Without `even_out` it handles only emergencies.
@@ -501,12 +569,13 @@ impl JobLeader {
             return None;
         }
         if job.spec.local_disks.is_some() && !job.is_on_disks() {
-            return Some(first_placement(now, job));
+            // Two sessions of one task would count as two disks.
+            return self.reloads.is_empty().then(|| first_placement(now, job));
         }
 
         let (assignment, mut moving) = after_hand_offs(job, &self.hand_offs);
         let HealthVerdict { evicted, avoided } = self.judge_health(job);
-        let assignment = as_draining(assignment, &evicted);
+        let assignment = self.reloads.after_passes(as_draining(assignment, evicted), &mut moving);
         let are_all_healthy = avoided.is_empty();
         moving.extend(self.drain_pace.waiting(now, &assignment));
         moving.extend(self.declined.staying(now, &assignment));
@@ -532,7 +601,10 @@ impl JobLeader {
             },
             // Until something was measured, moves lose nothing. So a new job becomes even at once,
             // if its tasks are connected.
-            fresh: measured.fresh && are_all_healthy && liveness.hold().is_none(),
+            fresh: measured.fresh
+                && are_all_healthy
+                && liveness.hold().is_none()
+                && self.reloads.is_empty(),
             patience: self.rounds.spike_wait_rounds,
             weights: self.performance.weights(),
             sockets: self.loads.closed_by_moves(now, &assignment),
@@ -548,9 +620,12 @@ fn end_as_lost(job: &Job, session: SessionId) -> LeaderAction {
 
 /// Returns the assignment as if these tasks drained. Only the planner sees that, so nothing has to
 /// be undone if they recover.
-fn as_draining(mut assignment: Arc<Assignment>, tasks: &BTreeSet<SessionId>) -> Arc<Assignment> {
+fn as_draining(
+    mut assignment: Arc<Assignment>,
+    tasks: impl IntoIterator<Item = SessionId>,
+) -> Arc<Assignment> {
     for session in tasks {
-        let task = Arc::make_mut(&mut assignment).tasks.get_mut(session);
+        let task = Arc::make_mut(&mut assignment).tasks.get_mut(&session);
         Arc::make_mut(task.expect("the session is of this assignment")).phase = TaskPhase::Draining;
     }
     assignment

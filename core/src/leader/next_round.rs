@@ -44,6 +44,8 @@ pub enum BalanceHold {
     Unhealthy,
     /// A restarted task stands by for the slices of the next one.
     Rollout,
+    /// A task passes its slices to a new server.
+    Reload,
 }
 
 impl BalanceHold {
@@ -60,6 +62,7 @@ impl BalanceHold {
             Self::TaskAway => "task_away",
             Self::Unhealthy => "unhealthy",
             Self::Rollout => "rollout",
+            Self::Reload => "reload",
         }
     }
 }
@@ -81,6 +84,7 @@ impl fmt::Display for BalanceHold {
             Self::TaskAway => "a task is not connected, and may come back",
             Self::Unhealthy => "tasks fail their health checks: `mandoline check` names them",
             Self::Rollout => "a task has just joined, and the next one may be about to restart",
+            Self::Reload => "a task is reloading",
         })
     }
 }

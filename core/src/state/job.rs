@@ -11,6 +11,7 @@ use crate::hand_off::Transit;
 use crate::name::TaskName;
 use crate::origin::{EntryOrigin, WallTime};
 use crate::quarantine::Quarantine;
+use crate::reload::siblings;
 use crate::reserved_slices::ReservedSlices;
 use crate::slice::Slice;
 use crate::spec::{Consistency, JobSpec, Pin, Ratio};
@@ -193,7 +194,10 @@ impl Job {
             self.reserved.clear();
         } else if is_exclusive {
             for task in self.assignment.tasks.values() {
-                let slices = self.assignment.of(task.session).map(|(slice, _)| slice).collect();
+                let sessions = siblings(&self.assignment, task.session).chain([task.as_ref()]);
+                let held = sessions.flat_map(|it| self.assignment.of(it.session));
+                let mut slices: Vec<Slice> = held.map(|(slice, _)| slice).collect();
+                slices.sort();
                 let reserved = ReservedSlices::new(task.session, slices);
                 self.reserved.extend(reserved.map(|reserved| (task.info.name.clone(), reserved)));
             }

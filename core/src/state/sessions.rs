@@ -4,21 +4,23 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use crate::assignment::{Replica, SliceAssignment};
+use crate::command::EndReason;
 use crate::delta::{Delta, TaskChange};
 use crate::hand_off::Transit;
 use crate::name::TaskName;
+use crate::reload::{may_join, reload_number, siblings};
 use crate::reserved_slices::ReservedSlices;
 use crate::slice::Slice;
 use crate::state::job::{Job, after_switch};
 use crate::state::{Applied, ApplyResult, CommandError, CommandReply};
-use crate::task::{SessionId, TASKS_MAX, Task};
+use crate::task::{SessionId, TASKS_MAX, Task, TaskPhase};
 
 /// How many departed tasks to remember. No more tasks than this restart at once, and removed tasks
 /// do not come back.
 const DEPARTED_MAX: usize = 100;
 
 impl Job {
-    pub(super) fn begin_session(&mut self, task: Task, stopped: Option<SessionId>) -> Delta {
+    pub(super) fn begin_session(&mut self, mut task: Task, stopped: Option<SessionId>) -> Delta {
         let newest = self.assignment.tasks.keys().next_back();
         debug_assert!(
             newest < Some(&task.session),
@@ -28,8 +30,14 @@ impl Job {
         let gone = stopped.map(TaskChange::Gone);
         let reserved = self.reserved.remove(&task.info.name);
         let reserved = stopped.and_then(|session| self.reservable_slices(session)).or(reserved);
-        if stopped.is_none() {
-            self.note_arrival(&task.info.name);
+        let is_sibling = |known: &Task| may_join(&known.info, &task.info);
+        if self.find(is_sibling).is_none() {
+            if stopped.is_none() {
+                self.note_arrival(&task.info.name);
+            }
+        } else if self.find(|it| is_sibling(it) && it.phase == TaskPhase::Serving).is_none() {
+            // An operator's drain is meant for the task, whichever server it runs.
+            task.phase = TaskPhase::Draining;
         }
         let left = stopped.map_or_else(Vec::new, |session| self.without(session));
         let slices = self.give_back(left, reserved.as_ref(), task.session);
@@ -63,8 +71,19 @@ impl Job {
         self.advance_generation(tasks, slices.into_iter().collect())
     }
 
-    pub(super) fn end_session(&mut self, session: SessionId) -> Delta {
+    /// Ends a session. If it has a sibling, the task lives on, and keeps its slices.
+    pub(super) fn end_session(&mut self, session: SessionId, reason: EndReason) -> Delta {
         let left = self.without(session);
+        let rank = |task: &&Task| (task.phase == TaskPhase::Serving, reload_number(&task.info));
+        if let Some(heir) = siblings(&self.assignment, session).max_by_key(rank) {
+            let slices = self.assignment.of(session).map(|(slice, _)| slice).collect();
+            let slices =
+                self.give_back(left, ReservedSlices::new(session, slices).as_ref(), heir.session);
+            return self.advance_generation(vec![TaskChange::Gone(session)], slices);
+        }
+        if reason == EndReason::Lost || self.spec.local_disks.is_some() {
+            self.reserve_slices(session);
+        }
         self.departed.push_back(self.assignment.tasks[&session].info.name.clone());
         self.departed.drain(..self.departed.len().saturating_sub(DEPARTED_MAX));
         self.advance_generation(vec![TaskChange::Gone(session)], left)
@@ -80,7 +99,7 @@ impl Job {
     }
 
     /// Reserves the slices of a session that is about to end for its task.
-    pub(super) fn reserve_slices(&mut self, session: SessionId) {
+    fn reserve_slices(&mut self, session: SessionId) {
         let Some(reserved) = self.reservable_slices(session) else { return };
         let name = self.assignment.tasks[&session].info.name.clone();
         if self.reserved.len() < TASKS_MAX {

@@ -8298,6 +8298,7 @@ pub enum Reason {
     Pin = 10,
     Home = 11,
     Confine = 20,
+    Reload = 21,
 }
 impl Reason {
     /// String value of the enum field names used in the ProtoBuf definition.
@@ -8319,6 +8320,7 @@ impl Reason {
             Self::Pin => "REASON_PIN",
             Self::Home => "REASON_HOME",
             Self::Confine => "REASON_CONFINE",
+            Self::Reload => "REASON_RELOAD",
         }
     }
     /// Creates an enum from field names used in the ProtoBuf definition.
@@ -8337,6 +8339,7 @@ impl Reason {
             "REASON_PIN" => Some(Self::Pin),
             "REASON_HOME" => Some(Self::Home),
             "REASON_CONFINE" => Some(Self::Confine),
+            "REASON_RELOAD" => Some(Self::Reload),
             _ => None,
         }
     }

@@ -2,6 +2,7 @@
 
 use mandoline_core::command::Command;
 use mandoline_core::name::TaskName;
+use mandoline_core::reload::siblings;
 use mandoline_core::state::Job;
 use mandoline_core::task::SessionId;
 use mandoline_proto::assignment::{job_name, task_name};
@@ -50,6 +51,11 @@ fn drain_command(
     let absent =
         if job_state.spec.local_disks.is_some() { job_state.reserved.get(task) } else { None };
     match (present.map(|it| it.session), absent) {
+        (Some(session), _) if siblings(&job_state.assignment, session).next().is_some() => {
+            Err(LeaderCallError::Final(Status::failed_precondition(format!(
+                "task {task} is reloading: wait until its old server has ended, or stop its gate"
+            ))))
+        }
         (Some(session), _) if undrain => Ok(Command::Undrain { job, session }),
         (Some(session), _) => Ok(Command::Drain { job, session }),
         (None, Some(reservation)) if !undrain => {

@@ -24,6 +24,7 @@ const WORDS = {
   replicate: "more replicas",
   dereplicate: "fewer replicas",
   merge: "to merge with neighbours",
+  reload: "task reloads",
 };
 
 /** Returns a reason in words.

@@ -22,7 +22,7 @@ use mandoline_core::spec::{
     BalanceBy, Band, BandOf, Consistency, Home, JobSpec, Metric, Ratio, ReplicaBounds, Spill,
 };
 use mandoline_core::state::{ClusterState, CommandReply};
-use mandoline_core::task::{SessionId, TaskInfo};
+use mandoline_core::task::{SecretDigest, SessionId, TaskInfo};
 use mandoline_proto::pb;
 use prost::Message;
 
@@ -197,6 +197,29 @@ fn snapshots_are_written_and_read_as_ever() {
     let spec = JobSpec { balance_by: BalanceBy::Counts, ..JobSpec::new(job("f")) };
     state.apply(Command::ApplyJob { spec, if_version: None }).unwrap();
     check_snapshot(&state, "snapshot-balance-by");
+    state.apply(Command::EnableFeature { feature: Feature::Reload }).unwrap();
+    pass_to_a_sibling(&mut state);
+    check_snapshot(&state, "snapshot-reload");
+}
+
+/// Gives a task two sessions, and moves a slice from one to the other.
+fn pass_to_a_sibling(state: &mut ClusterState) {
+    let mut from = None;
+    for reload in 0..2 {
+        let mut info = TaskInfo::new("gate".parse().unwrap(), reload, "gate:1".parse().unwrap());
+        info.secret_digest = Some(SecretDigest(7));
+        info.labels.insert("mandoline-reload".into(), reload.to_string());
+        state.apply(Command::Register { job: job("f"), info, stopped: None }).unwrap();
+        let to = Some(SessionId(state.last_session));
+        let mut plan = move_all(state.jobs[&job("f")].assignment.generation, from, to);
+        if let [Edit::Move(pass)] = &mut plan.edits[..] {
+            pass.reason = Reason::Reload;
+        }
+        let origin = Some(EntryOrigin { at: WallTime::from_millis(1_798_000_000_000), by: None });
+        let command = Command::ApplyPlan { job: job("f"), plan };
+        state.apply(LogEntry { command, origin }).unwrap();
+        from = to;
+    }
 }
 
 /// Makes a job with two pieces of a slice that wait for their owner's consent.

@@ -22,6 +22,7 @@ mod last_tasks;
 mod sockets;
 mod health;
 mod answers;
+mod reloads;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
