@@ -15,7 +15,8 @@ use mandoline::clerk::is_settled;
 use mandoline_core::assignment::Assignment;
 use mandoline_core::generation::Generation;
 use mandoline_core::key_hash::SliceKey;
-use mandoline_core::task::SessionId;
+use mandoline_core::reload::may_join;
+use mandoline_core::task::{SessionId, Task};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
@@ -59,6 +60,9 @@ pub(crate) struct OwnerQueue {
     is_retired: Cell<bool>,
     // The latest assignment that this worker has applied.
     newest: RefCell<Option<Arc<Assignment>>>,
+    // Sessions that a reload has ended, one for each reload of a gate that still runs. The gate may
+    // have given a request on their connections to the next server.
+    replaced: RefCell<Vec<Arc<Task>>>,
     // Wakes requests in flight when a task has gone.
     departures: Notify,
     // The time at which the job lost its last task, while it has none.
@@ -76,6 +80,7 @@ impl OwnerQueue {
             wakeup,
             is_retired: Cell::default(),
             newest: RefCell::default(),
+            replaced: RefCell::default(),
             departures: Notify::default(),
             all_tasks_lost_at: Cell::default(),
         }
@@ -129,13 +134,19 @@ impl OwnerQueue {
             (_, false) => self.all_tasks_lost_at.set(None),
             (true, true) => {}
         }
-        let is_gone = |session: &&SessionId| !newest.tasks.contains_key(session);
-        let mut gone = before.tasks.keys().filter(is_gone).peekable();
-        if gone.peek().is_some() {
-            self.departures.notify_waiters();
+        let is_gone = |task: &&Arc<Task>| !newest.tasks.contains_key(&task.session);
+        let mut gone = before.tasks.values().filter(is_gone).peekable();
+        if gone.peek().is_none() {
+            return;
         }
+        self.departures.notify_waiters();
         if newest.is_exclusive() {
-            gone.copied().for_each(on_lease_end);
+            let mut replaced = self.replaced.borrow_mut();
+            replaced.extend(gone.cloned());
+            let has_ended = |task: &mut Arc<Task>| {
+                !newest.tasks.values().any(|other| may_join(&task.info, &other.info))
+            };
+            replaced.extract_if(.., has_ended).for_each(|task| on_lease_end(task.session));
         }
     }
 

@@ -150,6 +150,28 @@ async fn in_an_exclusive_job_a_begun_answer_ends_with_its_owners_lease() {
 }
 
 #[tokio::test]
+async fn an_answer_outlasts_a_reload_and_ends_with_the_gates_last_lease() {
+    let (gate, mut at_gate) = Backend::manual().await;
+    let fixture = Fixture::new(Owners::none());
+    fixture.owners.assign_to_sibling(1, 1, gate.address).await;
+    let mut client = fixture.connect().await;
+    client.send(GET).await;
+    let mut answer = at_gate().await;
+    answer.head().await;
+    answer.send("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n4\r\npart\r\n").await;
+    client.read_to("part").await;
+
+    fixture.owners.assign_to_sibling(2, 2, gate.address).await;
+    // An ended lease cuts the connections after a second.
+    tokio::time::sleep(std::time::Duration::from_millis(1_500)).await;
+    answer.send("4\r\nmore\r\n").await;
+    client.read_to("more").await;
+
+    fixture.owners.assign_exclusively(3, 3, Backend::unused_address().await).await;
+    assert!(!client.rest().await.contains("0\r\n\r\n"));
+}
+
+#[tokio::test]
 async fn requests_for_a_task_that_is_gone_wait_for_the_next_owner() {
     let gone = Backend::unused_address().await;
     let new = Backend::echo("new").await;

@@ -105,11 +105,18 @@ impl Owners {
 
     /// Assigns every key of an exclusive job to one session.
     pub(crate) async fn assign_exclusively(&self, number: u64, session: u64, address: SocketAddr) {
-        let mut assignment = build_assignment(number, &[(0, session, address)]);
-        let owner = Replica { session: SessionId(session), since: assignment.generation };
-        let replicas = Replicas::Owner(Some(owner));
-        assignment.slices =
-            SliceMap::uniform(SliceAssignment { replicas, ..SliceAssignment::default() });
+        self.publish(exclusive_assignment(number, session, address)).await;
+    }
+
+    /// Does the same for a session of a gate. All such sessions are siblings.
+    pub(crate) async fn assign_to_sibling(&self, number: u64, session: u64, address: SocketAddr) {
+        let mut info =
+            TaskInfo::new("gate".parse().unwrap(), session, address.to_string().parse().unwrap());
+        info.secret_digest = Some(mandoline_core::task::SecretDigest(1));
+        info.labels.insert(mandoline_core::reload::RELOAD.to_owned(), session.to_string());
+        let mut assignment = exclusive_assignment(number, session, address);
+        let session = SessionId(session);
+        assignment.tasks.insert(session, Arc::new(Task::new(session, info)));
         self.publish(assignment).await;
     }
 
@@ -196,4 +203,13 @@ fn build_in_regions(number: u64, runs: &[(u64, u64, SocketAddr, &str)]) -> Assig
 
 fn job() -> JobName {
     "kv".parse().unwrap()
+}
+
+fn exclusive_assignment(number: u64, session: u64, address: SocketAddr) -> Assignment {
+    let mut assignment = build_assignment(number, &[(0, session, address)]);
+    let owner = Replica { session: SessionId(session), since: assignment.generation };
+    let replicas = Replicas::Owner(Some(owner));
+    assignment.slices =
+        SliceMap::uniform(SliceAssignment { replicas, ..SliceAssignment::default() });
+    assignment
 }
