@@ -21,8 +21,11 @@ use crate::context::{AgentContext, LastCheck, ServingTask};
 use crate::gate::Gate;
 use crate::gate::state::GateCounts;
 
+/// Returns the settings and state to show. A reload replaces them.
+pub(crate) type CurrentAgent = Arc<dyn Fn() -> Arc<AgentContext> + Send + Sync>;
+
 /// Serves `/livez`, `/readyz` and `/metrics`, until the port fails.
-pub(crate) async fn serve_admin(listener: TcpListener, agent: Arc<AgentContext>) -> io::Result<()> {
+pub(crate) async fn serve_admin(listener: TcpListener, agent: CurrentAgent) -> io::Result<()> {
     listener.set_nonblocking(true)?;
     let pages = Router::new()
         .route("/livez", get(liveness))
@@ -32,7 +35,8 @@ pub(crate) async fn serve_admin(listener: TcpListener, agent: Arc<AgentContext>)
     axum::serve(tokio::net::TcpListener::from_std(listener)?, pages).await
 }
 
-async fn liveness(State(agent): State<Arc<AgentContext>>) -> (StatusCode, &'static str) {
+async fn liveness(State(current): State<CurrentAgent>) -> (StatusCode, &'static str) {
+    let agent = current();
     if agent.is_silent.load(Relaxed) {
         (StatusCode::SERVICE_UNAVAILABLE, "the server has answered nothing for a minute\n")
     } else {
@@ -40,13 +44,17 @@ async fn liveness(State(agent): State<Arc<AgentContext>>) -> (StatusCode, &'stat
     }
 }
 
-async fn readiness(State(agent): State<Arc<AgentContext>>) -> (StatusCode, String) {
+async fn readiness(State(current): State<CurrentAgent>) -> (StatusCode, String) {
+    let agent = current();
     let is_registered = |task: &ServingTask| {
         let state = task.slicelet.upgrade().map(|slicelet| slicelet.state());
         task.check == LastCheck::Passed && matches!(state, Some(SessionState::Attached { .. }))
     };
     let why = if agent.gate.as_ref().is_some_and(Gate::is_hook_failing) {
         "the server's hook fails"
+    } else if agent.gate.as_ref().is_some_and(Gate::refuses_memory) {
+        // A rollout has to stop here, or the last old server would find nobody to take its keys.
+        "the server refuses the memory of other servers"
     } else if healthy_servers(&agent) == 0 {
         "no server is healthy, or all leave"
     } else if !agent.serving().values().any(is_registered) {
@@ -57,12 +65,13 @@ async fn readiness(State(agent): State<Arc<AgentContext>>) -> (StatusCode, Strin
     (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: {why}\n"))
 }
 
-async fn metrics(State(agent): State<Arc<AgentContext>>) -> impl IntoResponse {
+async fn metrics(State(current): State<CurrentAgent>) -> impl IntoResponse {
+    let agent = current();
     let page = OpenMetricsRecorder::default();
     let labels = labels!("job" => agent.job.to_string());
     record(&page, &SERVERS, &[(labels.clone(), &*agent)]);
     if let Some(gate) = &agent.gate {
-        record(&page, &GATE, &[(labels, gate.counts())]);
+        record(&page, &GATE, &[(labels, &*gate.setup().counts)]);
     }
     ([(CONTENT_TYPE, open_metrics::CONTENT_TYPE)], with_process_metrics(&page.text()))
 }

@@ -2,6 +2,7 @@
 
 use std::ffi::OsString;
 use std::net::{SocketAddr, TcpListener};
+use std::sync::Arc;
 
 use clap::Args;
 use mandoline_cli_support::access_args::AccessArgs;
@@ -14,6 +15,7 @@ use mandoline_core::user_error::UserError;
 
 use crate::gate::Gate;
 use crate::gate::options::{GateArgs, address_of, free_address};
+use crate::gate::setup::GateSetup;
 use crate::kubernetes::KubernetesArgs;
 use crate::server_list::{ServerArgs, ServerUrl, default_name};
 use crate::task_args::{HealthArgs, SocketsOnMove, TaskInfoArgs};
@@ -108,7 +110,7 @@ pub struct AgentArgs {
     /// and SIGUSR2, but it drains if its terminal closes.
     ///
     /// If an agent with --gate gets SIGKILL, all processes of its server end. Without --gate they
-    /// run on.
+    /// run on. `mandoline reload` makes a gate start a new version beside the old one.
     #[arg(last = true, value_name = "COMMAND")]
     pub(crate) command: Vec<OsString>,
     #[command(flatten)]
@@ -169,32 +171,34 @@ impl AgentArgs {
     pub(crate) fn open_gate(
         &mut self,
         access: &AccessConfig,
-    ) -> Result<Option<GateSetup>, UserError> {
+    ) -> Result<Option<OpenGate>, UserError> {
         let Some(address) = self.gate.gate else { return Ok(None) };
         let listener = ports::bind(address, "callers", "--gate")?;
-        let bound = address_of(listener.local_addr().unwrap_or(address));
-        let advertised = self.advertise.get_or_insert(bound);
-        if self.name.is_none() {
-            self.name = Some(default_name(advertised)?);
-        }
-        let chosen = self.servers.server.is_none().then(free_address).transpose()?;
-        if let Some(address) = chosen.clone() {
-            self.servers.server = Some(ServerUrl { address, grpc: false, tls: false });
-        }
-        let server = self.servers.server.as_ref().expect("it was given or chosen");
+        let bound = listener.local_addr().unwrap_or(address);
+        let advertised = self.advertise.get_or_insert_with(|| address_of(bound)).clone();
+        let task = self.name.clone().map_or_else(|| default_name(&advertised), Ok)?;
+        self.name = Some(task.clone());
+        let server = match self.servers.server.clone() {
+            Some(given) => given,
+            None => ServerUrl { address: free_address()?, grpc: false, tls: false },
+        };
+        self.servers.server = Some(server.clone());
         let health = self.health.schedule(server.grpc);
         let host = self.health.host_header.clone();
-        let gate = Gate::new(&self.gate, &self.job, server, health, host, access)?;
-        Ok(Some(GateSetup { gate, listener, chosen }))
+        let (args, job) = (self.gate.clone(), self.job.clone());
+        let setup = GateSetup::new(args, job, advertised, health, host, access.clone())?;
+        let gate = Gate::new(Arc::new(setup), server, 0)?;
+        Ok(Some(OpenGate { gate, listener, bound, task }))
     }
 }
 
-/// A gate before its server starts.
-pub(crate) struct GateSetup {
+/// A gate before its first server starts.
+pub(crate) struct OpenGate {
     pub(crate) gate: Gate,
     pub(crate) listener: TcpListener,
-    /// The server's address, if the agent chose it.
-    pub(crate) chosen: Option<Address>,
+    /// The listener's address.
+    pub(crate) bound: SocketAddr,
+    pub(crate) task: TaskName,
 }
 
 #[cfg(test)]

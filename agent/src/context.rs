@@ -1,6 +1,8 @@
 //! The settings that all servers of an agent share, and the slicelet that they make of a server.
+//! A server that a reload starts gets a copy of its own.
 
 use std::collections::BTreeMap;
+use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
 use std::time::Duration;
@@ -10,12 +12,13 @@ use mandoline_cli_support::assigner_client::AssignerClient;
 use mandoline_core::consent::GATE;
 use mandoline_core::hot_keys::PRIVATE_KEY_TEXTS;
 use mandoline_core::name::{JobName, TaskName};
+use mandoline_core::reload::RELOAD;
 use mandoline_core::sockets::{CLOSE_ON_MOVE, END_STREAMS_ON_MOVE};
 use mandoline_core::task::{Address, Capacity, LABELS_MAX, RECOVERED, TaskInfo};
 use mandoline_core::user_error::UserError;
 use mandoline_distributor::connect::Connector;
 use mandoline_upstream::health_check::HealthCheckSchedule;
-use tracing::warn;
+use tracing::{error, warn};
 
 use crate::child::ServerEnd;
 use crate::child::tree::ProcessTree;
@@ -74,6 +77,26 @@ pub(crate) enum LastCheck {
 }
 
 impl AgentContext {
+    /// Returns the settings for a further server of the same gate.
+    pub(crate) fn with_gate(&self, gate: Gate) -> Self {
+        Self {
+            job: self.job.clone(),
+            assigners: self.assigners.clone(),
+            connector: self.connector.clone(),
+            advertise: self.advertise.clone(),
+            info: self.info.clone(),
+            health: self.health.clone(),
+            healthy_within: self.healthy_within,
+            gate: Some(gate),
+            started: OnceLock::new(),
+            is_silent: AtomicBool::default(),
+            server_end: ServerEnd::default(),
+            cut_requests: AtomicU64::default(),
+            listed: AtomicUsize::new(1),
+            serving: Mutex::default(),
+        }
+    }
+
     /// Registers a server. One that `has_recovered` from failed checks asks for its former slices.
     pub(crate) fn start(
         &self,
@@ -93,7 +116,9 @@ impl AgentContext {
                 .revision(&self.info.revision)
                 .grace(self.info.grace.0)
                 .probe(tokio::runtime::Handle::current());
-        for (key, value) in self.labels(entry, has_recovered) {
+        let reload = self.gate.as_ref().map(Gate::reload).filter(|number| *number > 0);
+        let reload = reload.map(|number| number.to_string());
+        for (key, value) in self.labels(entry, has_recovered, reload.as_deref()) {
             builder = builder.label(key, value);
         }
         let slicelet = match &self.gate {
@@ -108,6 +133,7 @@ impl AgentContext {
         &'a self,
         entry: &'a ServerEntry,
         has_recovered: bool,
+        reload: Option<&'a str>,
     ) -> BTreeMap<&'a str, &'a str> {
         let labels = self.info.label.iter().chain(&entry.labels);
         let mut labels: BTreeMap<&str, &str> = labels.map(|it| (&*it.key, &*it.value)).collect();
@@ -119,6 +145,7 @@ impl AgentContext {
             (RECOVERED, has_recovered),
             (PRIVATE_KEY_TEXTS, has_gate),
             (GATE, has_gate),
+            ((RELOAD, reload.unwrap_or_default()), reload.is_some()),
         ];
         // The last labels are reserved for the task's secret, and for a gate's time to finish its
         // work. A gate that carries needs two more.
@@ -164,6 +191,20 @@ impl AgentContext {
     /// Returns the servers that are registered and not leaving.
     pub(crate) fn serving(&self) -> MutexGuard<'_, BTreeMap<TaskName, ServingTask>> {
         self.serving.lock().expect("no holder of this lock panics")
+    }
+
+    /// Returns the agent's exit code: that of its server, or 1 if the stop has lost work.
+    pub(crate) fn exit_code(&self, of_server: ExitCode) -> ExitCode {
+        let mut losses = self.cut_requests.load(Ordering::Relaxed);
+        if let Some(gate) = &self.gate {
+            // A second signal skips the last release.
+            gate.note_server_end();
+            losses += gate.losses_in_stop();
+        }
+        if losses > 0 {
+            error!(losses, "Agent ends with keys that were not stored, or answers that were cut");
+        }
+        if losses > 0 && of_server == ExitCode::SUCCESS { ExitCode::from(1) } else { of_server }
     }
 
     /// Returns true if an unhealthy server may leave under a leader that takes no health reports.

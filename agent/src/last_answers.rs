@@ -1,15 +1,33 @@
-//! Waits until a model server has ended its responses. Most model servers cut their streams when
-//! they get SIGTERM.
+//! Waits for the last requests of a drained server, and until a model server has ended its
+//! responses. Most model servers cut their streams when they get SIGTERM.
 
 use std::time::Duration;
 
+use mandoline_cli_support::server_defaults::LINGER;
 use mandoline_core::task::Address;
 use mandoline_upstream::llm::server_load::MetricsPage;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
+use crate::context::AgentContext;
+
+/// Returns when a drained server may stop. `model_server` has the time for its responses.
+pub(crate) async fn wait_for_last_requests(
+    agent: &AgentContext,
+    model_server: Option<(Address, Duration)>,
+) {
+    // Callers may send requests until they learn of the drain.
+    sleep(LINGER).await;
+    if let Some(gate) = &agent.gate {
+        gate.close_connections().await;
+    }
+    if let Some((server, within)) = model_server {
+        agent.server_end.ended.run_until_cancelled(wait_for_responses(&server, within)).await;
+    }
+}
+
 /// Returns when the server's metrics page shows no request, or cannot be used, or after `within`.
-pub(crate) async fn wait_for_responses(server: &Address, within: Duration) {
+async fn wait_for_responses(server: &Address, within: Duration) {
     match timeout(within, until_idle(server)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => {

@@ -18,14 +18,15 @@ use mandoline_core::name::JobName;
 use mandoline_core::user_error::UserError;
 use mandoline_distributor::log_throttle::LogThrottle;
 use mandoline_upstream::health_check::{CheckFailure, HealthCheckSchedule, HealthTracker};
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
 use crate::child::port::{PortWatch, WrongPort};
 use crate::context::{AgentContext, LastCheck, ServingTask, StartedServer};
-use crate::gate::Gate;
 use crate::gate::hook::HOST_ADVICE;
+use crate::gate::state::Standing;
+use crate::gate::{Gate, is_relieved};
 use crate::registrar::drain::{DrainCause, drain_task};
 use crate::server_entry::ServerEntry;
 
@@ -110,7 +111,7 @@ impl Registrar {
         self.note_response(!matches!(outcome, Err(CheckFailure::Unanswered(_))));
         Ok(match outcome {
             Ok(()) => match &self.agent.gate {
-                Some(gate) if self.slicelet.is_none() => gate.try_hook().await,
+                Some(gate) if self.slicelet.is_none() => self.try_hook(gate).await,
                 _ => Ok(()),
             },
             Err(CheckFailure::Unhealthy(why)) => Err(why),
@@ -120,6 +121,17 @@ impl Registrar {
             }
             Err(why) => Err(self.wrong_port().await?.unwrap_or_else(|| why.to_string())),
         })
+    }
+
+    /// Tries the hook. One that hangs must not outlast `--healthy-within`.
+    async fn try_hook(&self, gate: &Gate) -> Result<(), String> {
+        let Some(limit) = self.agent.healthy_within.filter(|_| !self.was_healthy) else {
+            return gate.try_hook().await;
+        };
+        let left = limit.saturating_sub(self.began.elapsed()).max(self.agent.health.timeout);
+        timeout(left, gate.try_hook())
+            .await
+            .unwrap_or_else(|_| Err("its hook gives no answer".to_owned()))
     }
 
     /// Decides `/livez`. A server that has never answered is starting, which may take any time.
@@ -154,7 +166,7 @@ impl Registrar {
     ) -> Result<(), UserError> {
         let task = self.entry.name.clone();
         let address = self.entry.address.clone();
-        let is_healthy = self.health.record(outcome.is_ok());
+        let is_healthy = self.health.record(outcome.is_ok()) && !self.is_rejected();
         if let Some(gate) = &self.agent.gate {
             gate.note_check(began, outcome.is_ok(), !is_healthy);
         }
@@ -203,6 +215,10 @@ impl Registrar {
     /// Reports a check of a registered server. An unhealthy one leaves once its slices have moved.
     async fn report_health(&mut self, health: Health, began: Instant) {
         let Some(slicelet) = &self.slicelet else { return };
+        if self.is_rejected() {
+            // The server is stopped once its keys have passed back.
+            return slicelet.report_health(Health::Unhealthy, began);
+        }
         slicelet.report_health(health, began);
         if health != Health::Unhealthy {
             return;
@@ -218,6 +234,10 @@ impl Registrar {
         } else if self.unhealthy_log.is_due(Instant::now()) {
             warn!(%task, "Task stays registered until a healthy task has taken its slices");
         }
+    }
+
+    fn is_rejected(&self) -> bool {
+        self.agent.gate.as_ref().is_some_and(|gate| gate.standing() == Standing::Rejected)
     }
 
     fn check_startup_deadline(&self, outcome: &Result<(), String>) -> Result<(), UserError> {
@@ -299,14 +319,6 @@ impl Registrar {
         drain_task(&self.agent, &self.entry.name, &slicelet, cause).await;
         self.last_session = None;
     }
-}
-
-/// Returns true if the leader has left a task no slice. A task whose lease has lapsed owns none
-/// either, but may get them back.
-fn is_relieved(slicelet: &Slicelet) -> bool {
-    let State::Attached { session, .. } = slicelet.state() else { return false };
-    let assignment = slicelet.assignment();
-    assignment.tasks.contains_key(&session) && assignment.has_nothing_for(session)
 }
 
 /// How long a task may be without an assigner before the agent says so. Most starts and elections

@@ -7,6 +7,10 @@ use tokio::sync::mpsc;
 
 use crate::hangup::{Hangup, Hangups};
 
+/// More than one slot for each kind of signal. If the queue is full, the system merges further
+/// signals of a kind.
+pub(crate) const SIGNALS_MAX: usize = 8;
+
 /// A signal to the agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum AgentSignal {
@@ -20,9 +24,7 @@ pub(crate) enum AgentSignal {
 
 /// Listens for signals, for as long as the process lives.
 pub(crate) fn signals() -> Result<mpsc::Receiver<AgentSignal>, UserError> {
-    // More than one slot for each kind of signal. If the queue is full, the system merges further
-    // signals of a kind.
-    let (sender, receiver) = mpsc::channel(8);
+    let (sender, receiver) = mpsc::channel(SIGNALS_MAX);
     let mappings = [
         (SignalKind::terminate(), AgentSignal::Stop),
         (SignalKind::interrupt(), AgentSignal::Stop),

@@ -1,7 +1,8 @@
-//! The life of an agent with `-- COMMAND`: the task leaves first, and then the server stops.
+//! The life of a server of `-- COMMAND`: the task leaves first, and then the server stops.
 
 use std::pin::pin;
 use std::process::{ExitCode, ExitStatus};
+use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline_core::task::Address;
@@ -17,8 +18,8 @@ use crate::context::AgentContext;
 use crate::signals::AgentSignal;
 
 /// The owner of the running server.
-pub(crate) struct Supervisor<'a> {
-    pub(crate) agent: &'a AgentContext,
+pub(crate) struct Supervisor {
+    pub(crate) agent: Arc<AgentContext>,
     pub(crate) child: Child,
     pub(crate) server: Address,
     pub(crate) signals: mpsc::Receiver<AgentSignal>,
@@ -29,7 +30,7 @@ pub(crate) struct Supervisor<'a> {
     pub(crate) finish_answers: Duration,
 }
 
-impl Supervisor<'_> {
+impl Supervisor {
     /// Runs until the server has no process left, and returns its exit code. `registration` ends
     /// when the task has left, and `last_requests` follows it.
     ///

@@ -18,7 +18,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What assigners learn of the tasks.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 pub(crate) struct TaskInfoArgs {
     /// Capacity of each server, as a multiple of an ordinary task; in a file, a task can have its
     /// own: capacity=3

@@ -104,6 +104,7 @@ enum CliCommand {
     Assigner(Box<assigner_node::AssignerArgs>),
     Proxy(Box<proxy::ProxyCommand>),
     Agent(Box<mandoline_agent::AgentArgs>),
+    Reload(mandoline_agent::ReloadArgs),
     #[command(name = mandoline_agent::REAPER_COMMAND, hide = true)]
     Reaper(mandoline_agent::ReaperArgs),
     #[command(hide = true)]
@@ -270,6 +271,7 @@ fn start(cli: Cli) -> Result<ExitCode, UserError> {
             CliCommand::Proxy(args) => Box::pin(proxy::run(*args)).await,
             CliCommand::Reaper(_) => unreachable!("it has run without a runtime"),
             CliCommand::Agent(args) => Box::pin(mandoline_agent::run(*args)).await,
+            CliCommand::Reload(args) => Box::pin(args.run()).await,
             CliCommand::Probe(args) => Box::pin(args.run()).await,
             CliCommand::Distributor(args) => {
                 Box::pin(mandoline_distributor_process::run(*args)).await
@@ -379,6 +381,7 @@ mod tests {
             "proxy test",
             "proxy schema",
             "agent",
+            "reload",
             "probe",
             "distributor",
             "picker",

@@ -2,15 +2,16 @@
 //! line.
 
 use std::net::SocketAddr;
+use std::path::Path;
 use std::process::Output;
 
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::command::{assert_success, json, run};
+use crate::command::{assert_success, command_of, json, run};
 use crate::http::until_ready;
 use crate::jobs::{apply_job, demo_task};
-use crate::paths::path_in;
+use crate::paths::{path_in, program};
 use crate::ports::{free_addresses, free_ports, local};
 use crate::process::Process;
 use crate::wait::until;
@@ -37,13 +38,25 @@ impl SingleNode {
         node
     }
 
+    /// Does the same with another build.
+    pub fn start_program(program: &Path) -> Self {
+        let node = Self::spawn_program(program, &[]);
+        until_ready(node.address);
+        node
+    }
+
     /// Starts the node, and returns at once.
     pub fn spawn(flags: &[&str]) -> Self {
+        Self::spawn_program(program(), flags)
+    }
+
+    fn spawn_program(program: &Path, flags: &[&str]) -> Self {
         let data = tempfile::tempdir().unwrap();
         let [address, peer] = free_addresses();
-        let dir = data.path().to_str().unwrap();
-        let flags = [&["--init"], flags].concat();
-        let process = spawn_node(&address.to_string(), &peer.to_string(), dir, &flags);
+        let mut node = command_of(program, &["assigner", "--init", "--data-dir"]);
+        node.arg(data.path()).args(flags);
+        node.args(["--listen", &address.to_string(), "--peer-listen", &peer.to_string()]);
+        let process = Process::spawn(node);
         Self { process, address, data }
     }
 }

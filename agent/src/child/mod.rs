@@ -6,6 +6,7 @@
 pub(crate) mod tree;
 pub(crate) mod reaper;
 pub(crate) mod port;
+pub(crate) mod output;
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -15,13 +16,14 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::ExitStatusExt as _;
 use std::pin::pin;
 use std::process::{Command, ExitCode, ExitStatus};
-use std::sync::{Arc, OnceLock};
+use std::sync::{Arc, LazyLock, Once, OnceLock};
 use std::time::Duration;
 
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use rustix::process::{
-    Pid, Signal, WaitOptions, kill_process, kill_process_group, test_kill_process, wait,
+    Pid, Resource, Signal, WaitOptions, getrlimit, kill_process, kill_process_group,
+    test_kill_process, wait,
 };
 use tokio::io::{AsyncBufReadExt as _, BufReader, Lines};
 use tokio::signal::unix::{SignalKind, signal};
@@ -29,6 +31,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
+use crate::child::output::OutputTail;
 use crate::child::reaper::{KILL_EVERY, reaper_command, send_input};
 use crate::child::tree::ProcessTree;
 
@@ -60,8 +63,13 @@ impl Child {
         command: &[OsString],
         listen: Option<&Address>,
         is_tied: bool,
+        tail: Option<&OutputTail>,
     ) -> Result<Option<Self>, UserError> {
         let mut reaper = reaper_command()?;
+        // A gate raises its own limit once its first server runs.
+        static OPEN_FILES: LazyLock<Option<u64>> =
+            LazyLock::new(|| getrlimit(Resource::Nofile).current);
+        reaper.args(OPEN_FILES.map(|limit| format!("--open-files={limit}")));
         reaper.args(is_tied.then_some("--tied")).arg("--").args(command);
         // The token gives control over the cluster, and the server does not need it.
         reaper.env_remove("MANDOLINE_TOKEN");
@@ -70,10 +78,17 @@ impl Child {
         }
         let program = command[0].to_string_lossy().into_owned();
         let cannot = UserError::new(format!("cannot start {program}"));
-        Self::start(reaper, program).await.map_err(|error| cannot.because(error))
+        Self::start(reaper, program, tail).await.map_err(|error| cannot.because(error))
     }
 
-    async fn start(mut reaper: Command, program: String) -> io::Result<Option<Self>> {
+    async fn start(
+        mut reaper: Command,
+        program: String,
+        tail: Option<&OutputTail>,
+    ) -> io::Result<Option<Self>> {
+        if let Some(tail) = tail {
+            reaper.stdout(tail.pipe_to(io::stdout())?).stderr(tail.pipe_to(io::stderr())?);
+        }
         let (agent_end, reaper_end) = UnixStream::pair()?;
         // A server must not take the keystrokes of a shell. Development servers exit at the end of
         // their input, so this one has no end.
@@ -231,12 +246,14 @@ impl Drop for Child {
 /// Reaps the agent's children, for as long as it lives. As the first process of a container, it
 /// also gets the orphans of `docker exec`.
 fn reap_children() -> io::Result<()> {
+    static STARTED: Once = Once::new();
     let mut ended = signal(SignalKind::child())?;
-    drop(tokio::spawn(async move {
+    let reap = async move {
         while ended.recv().await.is_some() {
             while let Ok(Some(_)) = wait(WaitOptions::NOHANG) {}
         }
-    }));
+    };
+    STARTED.call_once(|| drop(tokio::spawn(reap)));
     Ok(())
 }
 

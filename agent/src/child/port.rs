@@ -1,7 +1,7 @@
 //! Tells a command its port, and notices a server that listens at another one.
 
 use std::collections::BTreeSet;
-use std::ffi::OsString;
+use std::ffi::{OsStr, OsString};
 use std::time::Duration;
 
 use mandoline_core::task::Address;
@@ -25,16 +25,25 @@ pub(crate) fn port_of(address: &Address) -> u16 {
     port.expect("an address has a port")
 }
 
-/// Replaces `{port}` in the arguments of a command. An argument with a space or a quote is a
-/// script, which may mean something else by the braces.
+/// Replaces `{port}` in the arguments of a command.
 pub(crate) fn with_port(command: &[OsString], server: &Address) -> Vec<OsString> {
     let port = port_of(server).to_string();
-    let is_script = |arg: &str| arg.contains(|c: char| c.is_whitespace() || "\"'`$".contains(c));
-    let fill = |arg: &OsString| match arg.to_str() {
-        Some(arg) if !is_script(arg) => arg.replace(PLACEHOLDER, &port).into(),
-        _ => arg.clone(),
+    let fill = |arg: &OsString| match with_placeholder(arg) {
+        Some(arg) => arg.replace(PLACEHOLDER, &port).into(),
+        None => arg.clone(),
     };
     command.iter().map(fill).collect()
+}
+
+/// Returns true if a command takes its port from `{port}`.
+pub(crate) fn names_port(command: &[OsString]) -> bool {
+    command.iter().any(|arg| with_placeholder(arg).is_some())
+}
+
+/// An argument with a space or a quote is a script, which may mean something else by the braces.
+fn with_placeholder(arg: &OsStr) -> Option<&str> {
+    let is_script = |arg: &str| arg.contains(|c: char| c.is_whitespace() || "\"'`$".contains(c));
+    arg.to_str().filter(|arg| arg.contains(PLACEHOLDER) && !is_script(arg))
 }
 
 /// Watches a server that has not opened its port yet.

@@ -14,6 +14,7 @@ use std::mem::MaybeUninit;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt as _;
+use std::path::Path;
 use std::process::{Command, ExitCode};
 use std::time::Duration;
 
@@ -24,7 +25,9 @@ use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
-use rustix::process::{Pid, Signal, WaitOptions, getpid, setsid, wait};
+use rustix::process::{
+    Pid, Resource, Rlimit, Signal, WaitOptions, getpid, getrlimit, setrlimit, setsid, wait,
+};
 use tokio::io::AsyncReadExt as _;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
@@ -45,6 +48,9 @@ pub struct ReaperArgs {
     /// Do not reap, but become the server, and die with this process
     #[arg(long, value_name = "PID")]
     child_of: Option<u32>,
+    /// The server's limit of open files
+    #[arg(long, value_name = "FILES")]
+    open_files: Option<u64>,
     /// The command
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
@@ -59,6 +65,10 @@ impl ReaperArgs {
         let watch_error =
             |error| UserError::new("cannot watch the server's processes").because(error);
         let (mut agent, input) = connect().map_err(watch_error)?;
+        if let current @ Some(_) = self.open_files {
+            // If an operator has lowered the hard limit since, the server gets the agent's.
+            setrlimit(Resource::Nofile, Rlimit { current, ..getrlimit(Resource::Nofile) }).ok();
+        }
         let mut server = if self.tied { self.tied_server()? } else { self.server() };
         let spawn_result = server.stdin(input).process_group(0).spawn();
         drop(server);
@@ -114,8 +124,9 @@ impl ReaperArgs {
 pub(super) fn reaper_command() -> Result<Command, UserError> {
     let own = std::env::current_exe()
         .map_err(|error| UserError::new("cannot find this program's file").because(error))?;
-    let mut command = Command::new(own);
-    command.arg(REAPER_COMMAND);
+    // A reload may come after an update of the package has replaced the file.
+    let mut command = Command::new(if own.exists() { &own } else { Path::new("/proc/self/exe") });
+    command.arg0(own).arg(REAPER_COMMAND);
     Ok(command)
 }
 

@@ -13,6 +13,7 @@ use mandoline::http::rejection::Rejection;
 use mandoline::slicelet::Guard;
 use mandoline::{Generation, SliceKey, Slicelet};
 use mandoline_access::certificate::CertificateName;
+use mandoline_core::task::Address;
 use mandoline_distributor::spans::record_key;
 use mandoline_upstream::new_key::{NewKey, is_absent};
 use mandoline_upstream::spelling::plain_path;
@@ -26,7 +27,7 @@ use crate::gate::release::{KeyUse, LoadedKeys};
 use crate::gate::state::{GateState, Pressure, ServerState};
 
 /// The longest wait for the hook, or for space in the key table. A proxy holds a request as long.
-const ADMIT_TIMEOUT: Duration = Duration::from_secs(10);
+pub(super) const ADMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why the gate answers a request itself.
 #[derive(Debug, thiserror::Error)]
@@ -170,27 +171,40 @@ impl Admission {
     }
 }
 
+/// The key of a request.
+pub(super) struct RequestKey {
+    pub(super) hash: SliceKey,
+    /// The key that a proxy has drawn, if the request has none of its own.
+    drawn: Option<NewKey>,
+}
+
 /// The settings and state by which the gate admits requests.
 pub(super) struct AdmissionRules {
     pub(super) key: KeyFrom,
+    /// The gate's address for callers.
+    pub(super) address: Address,
     pub(super) state: Arc<GateState>,
     /// Only a server with a hook needs them.
     pub(super) keys: Option<Arc<LoadedKeys>>,
 }
 
 impl AdmissionRules {
-    /// Admits a request for a key of this task. It waits while the key is being stored.
+    /// Checks a request's path, and finds its key.
+    pub(super) fn read_key(&self, head: &Parts, span: &Span) -> Result<RequestKey, GateError> {
+        self.check_path(head.uri.path())?;
+        let (hash, drawn) = self.find_key(head)?;
+        record_key(span, hash, || Some(self.state.slicelet()?.assignment()));
+        Ok(RequestKey { hash, drawn })
+    }
+
+    /// Admits a request for a key of this server. It waits while the key is being stored.
     pub(super) async fn admit(
         &self,
         head: &Parts,
+        &RequestKey { hash, drawn: ref new_key }: &RequestKey,
         caller: Caller<'_>,
-        span: &Span,
+        deadline: Instant,
     ) -> Result<Admission, GateError> {
-        self.check_path(head.uri.path())?;
-        let (hash, new_key) = self.find_key(head)?;
-        record_key(span, hash, || Some(self.state.slicelet()?.assignment()));
-
-        let deadline = Instant::now() + ADMIT_TIMEOUT;
         let acquire = async || {
             let acquired = timeout_at(deadline, self.acquire(head, hash, caller)).await;
             let admission = acquired.unwrap_or(Err(GateError::Unloading))?;
@@ -198,7 +212,7 @@ impl AdmissionRules {
         };
         let Some(keys) = &self.keys else { return acquire().await };
 
-        let text = match &new_key {
+        let text = match new_key {
             Some(key) => key.as_str().into(),
             None => {
                 let text = self.key.bytes(head).map_err(Rejection::NoKey)?;
@@ -271,7 +285,7 @@ impl AdmissionRules {
         let acquired = slicelet.acquire_when_open(key, 0.0).await;
         let guard = acquired.map_err(Rejection::from).inspect_err(|why| {
             // A caller has no better task for a key without an owner, and it spills on purpose.
-            let is_misrouted = matches!(why, Rejection::NotOwner { owner: Some(_), .. })
+            let is_misrouted = matches!(why, Rejection::NotOwner { owner: Some(owner), .. } if *owner != self.address)
                 && !head.headers.contains_key(SPILL);
             if is_misrouted && slicelet.note_misrouted(caller.address) {
                 warn!(

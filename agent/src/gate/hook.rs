@@ -31,7 +31,7 @@ pub(super) const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// The most bytes of a response that are kept. That is enough to name all keys of a call.
 const RESPONSE_MAX_BYTES: usize = 128 << 10;
 /// A hook counts as failing for this long after a failed call. Most calls are repeated sooner.
-const FAILING_FOR: Duration = Duration::from_secs(30);
+pub(super) const FAILING_FOR: Duration = Duration::from_secs(30);
 /// What to do about a server that answers 400.
 pub(crate) const HOST_ADVICE: &str = "if it accepts only its own name, give --host-header NAME";
 

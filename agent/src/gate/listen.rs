@@ -30,8 +30,9 @@ use tonic::transport::server::Connected as _;
 use tower::ServiceExt as _;
 use tracing::{Instrument as _, debug, warn};
 
-use crate::gate::admission::{AdmissionRules, Caller, GateError};
-use crate::gate::forward::{GateBody, GateResponse, STREAM_WINDOW_BYTES, ServerClient};
+use crate::gate::admission::{Caller, GateError};
+use crate::gate::backends::{Backends, Dispatch};
+use crate::gate::forward::{GateBody, GateResponse, STREAM_WINDOW_BYTES};
 use crate::gate::tls::GateTls;
 
 /// The most connections that wait for the loop, which takes them at once.
@@ -48,9 +49,8 @@ const PEER_PATHS: &str = "/mandoline.v1.";
 
 /// The state that all connections of the port share.
 pub(super) struct GatePort {
-    pub(super) rules: AdmissionRules,
+    pub(super) backends: Arc<Backends>,
     pub(super) tls: Option<GateTls>,
-    server: ServerClient,
     /// The services for other gates, with `--carry`.
     peers: Option<Routes>,
     refusal_log: LogThrottle,
@@ -60,15 +60,13 @@ pub(super) struct GatePort {
 
 impl GatePort {
     pub(super) fn new(
-        rules: AdmissionRules,
-        server: ServerClient,
+        backends: Arc<Backends>,
         peers: Option<Routes>,
         tls: Option<GateTls>,
     ) -> Self {
         Self {
-            rules,
+            backends,
             tls,
-            server,
             peers,
             refusal_log: LogThrottle::default(),
             connections: TaskTracker::new(),
@@ -144,7 +142,7 @@ impl GatePort {
                 let _in_progress = slot.begin_request();
                 return Ok(Box::pin(peers.clone().oneshot(request)).await?.map(Either::Right));
             }
-            (Ok(names), None) => Arc::clone(&self).forward(request, &slot, names).await,
+            (Ok(names), None) => self.forward(request, &slot, names).await,
         };
         let response = response.unwrap_or_else(|why| {
             if matches!(why, GateError::Forbidden(_)) && self.refusal_log.is_due(Instant::now()) {
@@ -156,7 +154,7 @@ impl GatePort {
     }
 
     async fn forward(
-        self: Arc<Self>,
+        &self,
         request: Request<Incoming>,
         slot: &ConnectionSlot,
         names: Option<&[CertificateName]>,
@@ -166,8 +164,8 @@ impl GatePort {
         let (head, body) = request.into_parts();
         let span = request_span(caller);
         record_request_id(&span, || head.headers.get("x-request-id"));
-        let admission = self
-            .rules
+        let Dispatch { backend, admission, unanswered: _unanswered } = self
+            .backends
             .admit(&head, Caller { address: caller, names }, &span)
             .instrument(span.clone())
             .await
@@ -176,7 +174,10 @@ impl GatePort {
         let (reply, mut response) = oneshot::channel();
         let exchange = async move {
             debug!("Request admitted");
-            self.server.exchange(Request::from_parts(head, body), caller, admission, reply).await;
+            backend
+                .client
+                .exchange(Request::from_parts(head, body), caller, admission, reply)
+                .await;
             drop(in_progress);
         };
         let mut exchange = SpawnOnDrop(Some(Box::pin(exchange.instrument(span))));

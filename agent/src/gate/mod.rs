@@ -3,6 +3,7 @@
 //! So a server of any language can own keys exclusively. `admission` lets a request in, `forward`
 //! sends it to the server, and `answer` lets the response out while the key is owned. `release`
 //! takes keys out of the server's memory, and `carry` brings that memory to their next owner.
+//! During a reload, several servers share the gate's port: see `backends`.
 
 mod key_table;
 mod copies;
@@ -21,23 +22,20 @@ mod admission;
 mod upload;
 mod answer;
 mod forward;
+mod backends;
+mod peer_services;
 mod listen;
+pub(crate) mod setup;
 
-use std::future::pending;
-use std::net::TcpListener;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use http::uri::Authority;
 use mandoline::Slicelet;
-use mandoline::slicelet::{Builder, StartError};
-use mandoline_control_port::access_config::AccessConfig;
-use mandoline_core::name::JobName;
+use mandoline::slicelet::{Builder, Health, SessionProblem, StartError, State};
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
-use mandoline_upstream::health_check::HealthCheckSchedule;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -45,18 +43,18 @@ use tracing::warn;
 
 use crate::child::tree::ProcessTree;
 use crate::gate::admission::AdmissionRules;
+use crate::gate::backends::Backend;
 use crate::gate::carry::Carrier;
 use crate::gate::exposure::{check_address, check_is_private};
 use crate::gate::forward::ServerClient;
-use crate::gate::hook::Hook;
+use crate::gate::hook::{FAILING_FOR, Hook};
 use crate::gate::key_table::{KeyTable, UnloadReason};
 use crate::gate::lease_watch::watch_lease;
-use crate::gate::listen::GatePort;
-use crate::gate::options::GateArgs;
 use crate::gate::release::LoadedKeys;
+use crate::gate::setup::GateSetup;
 use crate::gate::silence::SilenceWatch;
-use crate::gate::state::{GateCounts, GateState, Pressure, ServerState};
-use crate::gate::tls::{GateTls, TlsMode};
+use crate::gate::state::{GateState, Pressure, ServerState, Standing};
+use crate::gate::tls::TlsMode;
 use crate::gate::workers::watch_workers;
 use crate::server_list::ServerUrl;
 
@@ -73,37 +71,26 @@ const COUNT_EVERY: Duration = Duration::from_millis(20);
 /// The gate of one server. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Gate {
-    server: Address,
-    port: Arc<GatePort>,
+    setup: Arc<GateSetup>,
+    server: ServerUrl,
+    backend: Arc<Backend>,
     silence: Arc<SilenceWatch>,
-    carrier: Option<Carrier>,
-    finish_within: Duration,
 }
 
 impl Gate {
-    /// Makes a gate that admits nothing yet. `host` is the header of the hook's calls.
+    /// Makes a gate that admits nothing yet. `reload` is 0 for the first server.
     pub(crate) fn new(
-        args: &GateArgs,
-        job: &JobName,
-        server: &ServerUrl,
-        health: HealthCheckSchedule,
-        host: Option<Authority>,
-        access: &AccessConfig,
+        setup: Arc<GateSetup>,
+        server: ServerUrl,
+        reload: u64,
     ) -> Result<Self, UserError> {
         check_address("--for", &server.address)?;
-        if let Some(hook) = &args.hook
-            && let Some(address) = &hook.at
-        {
-            check_address("--hook", address)?;
-        }
-        let tls = args.gate_tls.map(|mode| GateTls::new(mode, access)).transpose()?;
-        let state = Arc::<GateState>::default();
-        // So `wait` returns whenever no request is under way.
-        state.requests.close();
+        let GateSetup { args, job, address, health, host, access, counts, .. } = &*setup;
+        let state = Arc::new(GateState::new(Arc::clone(counts)));
         let key = args.key.clone().expect("clap requires --key with --gate");
         let copies = args.carry.then(Arc::default);
         let keys = args.hook.clone().map(|target| {
-            let hook = Hook::new(target, server, host);
+            let hook = Hook::new(target, &server, host.clone());
             let table = KeyTable::new(args.max_keys.get());
             let state = Arc::clone(&state);
             let copies = copies.clone();
@@ -111,51 +98,49 @@ impl Gate {
             Arc::new(LoadedKeys::new(hook, table, copies, idle_after, key.is_public(), state))
         });
         let carrier = keys.clone().zip(copies).map(|(keys, copies)| {
-            Carrier::new(job, Arc::clone(&state), keys, copies, access, tls.is_some())
+            Carrier::new(job, Arc::clone(&state), keys, copies, access, args.gate_tls.is_some())
         });
-        let peers = carrier.as_ref().map(Carrier::services);
-        let rules = AdmissionRules { key, state, keys };
-        Ok(Self {
-            server: server.address.clone(),
-            port: Arc::new(GatePort::new(rules, ServerClient::new(server, args), peers, tls)),
-            silence: Arc::new(SilenceWatch::new(server.address.clone(), health)),
+        let backend = Arc::new(Backend {
+            reload,
+            rules: AdmissionRules { key, address: address.clone(), state, keys },
+            client: ServerClient::new(&server, args),
             carrier,
-            finish_within: args.finish_within.0,
-        })
+            unanswered: Mutex::default(),
+        });
+        let silence = Arc::new(SilenceWatch::new(server.address.clone(), health.clone()));
+        Ok(Self { setup, server, backend, silence })
     }
 
-    /// Serves callers and calls the hook, until the port fails.
-    pub(crate) async fn run(
-        self,
-        listener: TcpListener,
-        tree: ProcessTree,
-        server_ended: CancellationToken,
-    ) -> UserError {
+    /// Lets the port give requests to this server.
+    pub(crate) fn join_port(&self) {
+        self.setup.port.backends.add(Arc::clone(&self.backend));
+    }
+
+    /// Takes a server that has ended off the port.
+    pub(crate) fn leave_port(&self) {
+        self.setup.port.backends.remove(self.reload());
+        self.state().note_loaded_keys(0);
+    }
+
+    /// Watches the server and calls its hook, until the server has ended.
+    pub(crate) async fn run(&self, tree: ProcessTree, server_ended: &CancellationToken) {
         let hook_calls = async {
             let Some(keys) = self.keys() else { return };
-            let carry = OptionFuture::from(self.carrier.as_ref().map(Carrier::run));
+            let carry = OptionFuture::from(self.carrier().map(Carrier::run));
             tokio::join!(Arc::clone(keys).run(), watch_lease(self.state(), self.carries()), carry);
         };
         let silence = self.silence.run(self.state(), self.keys().map(|keys| &keys.hook));
-        let with_server = async {
-            let workers = watch_workers(tree, &self.server, self.state());
-            let all = Box::pin(async { tokio::join!(hook_calls, silence, workers) });
-            server_ended.run_until_cancelled(all).await;
-            self.note_server_end();
-            pending::<()>().await;
-        };
-        let port_error = UserError::new("the gate cannot accept connections");
-        tokio::select! {
-            Err(error) = Arc::clone(&self.port).serve(listener) => port_error.because(error),
-            () = with_server => port_error,
-        }
+        let workers = watch_workers(tree, self.server(), self.state());
+        let all = Box::pin(async { tokio::join!(hook_calls, silence, workers) });
+        server_ended.run_until_cancelled(all).await;
+        self.note_server_end();
     }
 
     /// Calls the hook without keys. A server whose hook does not work must get no keys.
     pub(crate) async fn try_hook(&self) -> Result<(), String> {
         let Some(keys) = self.keys() else { return Ok(()) };
         keys.hook.call(UnloadReason::Lost, &[]).await.map_err(|error| error.why)?;
-        match &self.carrier {
+        match self.carrier() {
             Some(carrier) => carrier.try_handlers().await,
             None => Ok(()),
         }
@@ -165,11 +150,11 @@ impl Gate {
     /// gate that checks its callers, and otherwise an alarm.
     pub(crate) fn check_exposure(&self) -> Result<(), UserError> {
         let mut addresses =
-            [&self.server].into_iter().chain(self.keys().map(|it| &it.hook.address));
+            [self.server()].into_iter().chain(self.keys().map(|it| &it.hook.address));
         let result = addresses.try_for_each(check_is_private);
         self.state().change_faults(|faults| faults.is_exposed = result.is_err());
         if let Err(error) = &result
-            && self.port.tls.as_ref().is_none_or(|tls| tls.mode != TlsMode::Mutual)
+            && self.setup.args.gate_tls != Some(TlsMode::Mutual)
         {
             warn!(why = error.line(), "Callers can go around the gate");
             return Ok(());
@@ -194,17 +179,19 @@ impl Gate {
                 .on_release(move |slice| release_runtime.block_on(release_keys.release(slice)))
                 .on_removed(move |slices| remove_keys.remove(slices));
         }
-        if let Some(carrier) = &self.carrier {
+        if let Some(carrier) = self.carrier() {
             builder = carrier.configure(builder);
         }
-        let slicelet = Arc::new(builder.finish_within(self.finish_within).start()?);
+        let builder = builder.secret(self.setup.secret.clone());
+        let slicelet = Arc::new(builder.finish_within(self.setup.args.finish_within.0).start()?);
         self.state().change(|conditions| conditions.last_release = Pressure::None);
         self.state().slicelet.send_replace(Some(Arc::clone(&slicelet)));
+        self.state().was_registered.store(true, Ordering::Relaxed);
         self.state().report_faults();
         Ok(slicelet)
     }
 
-    /// Records that the agent stops. From here on, losses count for its exit code.
+    /// Records that the server has to stop. From here on, losses count for the exit code.
     pub(crate) fn begin_stop(&self) {
         self.state().change(|conditions| conditions.is_stopping = true);
     }
@@ -216,7 +203,7 @@ impl Gate {
             conditions.server = ServerState::GivenUp;
             conditions.has_server_ended = true;
         });
-        if let Some(carrier) = &self.carrier {
+        if let Some(carrier) = self.carrier() {
             carrier.note_server_end();
         }
         if let Some(keys) = self.keys() {
@@ -250,12 +237,15 @@ impl Gate {
     }
 
     /// Waits until callers have read the last bytes of their responses. Those that have not are cut
-    /// when the process ends.
+    /// when the process ends. If the port has another server, it stays open.
     pub(crate) async fn close_connections(&self) {
-        let open = self.port.close(LAST_READS_TIMEOUT).await as u64;
+        if self.setup.port.backends.remove(self.reload()) {
+            return;
+        }
+        let open = self.setup.port.close(LAST_READS_TIMEOUT).await as u64;
         if open > 0 {
             warn!(connections = open, "Callers have not read the end of their answers");
-            self.counts().losses_in_stop.fetch_add(open, Ordering::Relaxed);
+            self.state().losses_in_stop.fetch_add(open, Ordering::Relaxed);
         }
     }
 
@@ -268,12 +258,20 @@ impl Gate {
         self.keys().is_some()
     }
 
-    pub(crate) const fn carries(&self) -> bool {
-        self.carrier.is_some()
+    pub(crate) fn carries(&self) -> bool {
+        self.carrier().is_some()
     }
 
     pub(crate) fn is_hook_failing(&self) -> bool {
         self.keys().is_some_and(|keys| keys.hook.is_failing())
+    }
+
+    pub(crate) fn refuses_memory(&self) -> bool {
+        self.state()
+            .last_refusal
+            .borrow()
+            .as_ref()
+            .is_some_and(|(at, _)| at.elapsed() < FAILING_FOR)
     }
 
     /// Returns when the server last sent the gate something.
@@ -281,15 +279,122 @@ impl Gate {
         self.silence.last_response()
     }
 
-    pub(crate) fn counts(&self) -> &GateCounts {
-        &self.state().counts
+    /// Returns the lost keys and cut responses since the agent began to stop the server.
+    pub(crate) fn losses_in_stop(&self) -> u64 {
+        self.state().losses_in_stop.load(Ordering::Relaxed)
+    }
+
+    pub(crate) const fn setup(&self) -> &Arc<GateSetup> {
+        &self.setup
+    }
+
+    pub(crate) const fn server(&self) -> &Address {
+        &self.server.address
     }
 
     fn state(&self) -> &GateState {
-        &self.port.rules.state
+        &self.backend.rules.state
     }
 
     fn keys(&self) -> Option<&Arc<LoadedKeys>> {
-        self.port.rules.keys.as_ref()
+        self.backend.rules.keys.as_ref()
     }
+
+    fn carrier(&self) -> Option<&Carrier> {
+        self.backend.carrier.as_ref()
+    }
+}
+
+/// The server's part in a reload.
+impl Gate {
+    /// Makes the gate of a further server at the same port.
+    pub(crate) fn sibling(&self, address: &Address, reload: u64) -> Result<Self, UserError> {
+        let server = ServerUrl { address: address.clone(), ..self.server };
+        Self::new(Arc::clone(&self.setup), server, reload)
+    }
+
+    /// Returns the number of the reload that has started the server.
+    pub(crate) fn reload(&self) -> u64 {
+        self.backend.reload
+    }
+
+    pub(crate) fn standing(&self) -> Standing {
+        self.state().conditions().standing
+    }
+
+    pub(crate) fn set_standing(&self, standing: Standing) {
+        self.state().change(|conditions| conditions.standing = standing);
+        if let (Standing::Rejected, Some(slicelet)) = (standing, self.state().slicelet()) {
+            slicelet.report_health(Health::Unhealthy, Instant::now());
+        }
+    }
+
+    /// Returns the state of the server's session, once the server is healthy.
+    pub(crate) fn session(&self) -> Option<State> {
+        Some(self.state().slicelet()?.state())
+    }
+
+    /// Returns true if the server is registered and healthy.
+    pub(crate) fn takes_keys(&self) -> bool {
+        matches!(self.session(), Some(State::Attached { .. })) && !self.silence.is_unhealthy()
+    }
+
+    pub(crate) fn has_become_unhealthy(&self) -> bool {
+        self.state().was_registered.load(Ordering::Relaxed) && self.silence.is_unhealthy()
+    }
+
+    /// Returns why the server has last failed to take a key's memory.
+    pub(crate) fn refusal(&self) -> Option<String> {
+        self.state().last_refusal.borrow().as_ref().map(|(_, why)| why.clone())
+    }
+
+    /// Returns true if the leader has left the server no key. One without a leader may get its keys
+    /// back.
+    pub(crate) fn has_no_keys(&self) -> bool {
+        let Some(slicelet) = self.state().slicelet() else { return true };
+        match slicelet.state() {
+            State::Alone { why, .. } => is_refusal(&why),
+            State::Attached { .. } | State::Stopped => is_relieved(&slicelet),
+        }
+    }
+
+    /// Returns the number of hashes that the server owns.
+    pub(crate) fn key_space(&self) -> u128 {
+        let Some(slicelet) = self.state().slicelet() else { return 0 };
+        let State::Attached { session, .. } = slicelet.state() else { return 0 };
+        slicelet.assignment().of(session).map(|(slice, _)| slice.width()).sum()
+    }
+
+    /// Describes the work that holds the server's keys up.
+    pub(crate) fn waits_for(&self) -> Option<String> {
+        let work = self.state().slicelet()?.waits_for();
+        match (work, self.carrier().and_then(Carrier::last_problem)) {
+            (Some(work), Some(why)) => Some(format!("{work}; the last failure: {why}")),
+            (None, Some(why)) => Some(format!("keys; the last failure: {why}")),
+            (work, None) => work,
+        }
+    }
+
+    /// Waits until no caller needs the server or its session any more.
+    pub(crate) async fn until_answered(&self) {
+        if self.state().was_registered.load(Ordering::Relaxed) {
+            timeout(self.setup.args.finish_within.0, self.backend.until_answered()).await.ok();
+            // In an affinity job, answers go on after their key has passed.
+            self.state().requests.wait().await;
+        }
+    }
+}
+
+/// Returns true if the leader has refused a registration, and another attempt is of no use.
+pub(crate) const fn is_refusal(why: &SessionProblem) -> bool {
+    use SessionProblem::{AddressTaken, NameTaken, NoSuchJob, Refused};
+    matches!(why, NameTaken(_) | AddressTaken(_) | NoSuchJob(_) | Refused(_))
+}
+
+/// Returns true if the leader has left a task no slice. A task whose lease has lapsed owns none
+/// either, but may get them back.
+pub(crate) fn is_relieved(slicelet: &Slicelet) -> bool {
+    let State::Attached { session, .. } = slicelet.state() else { return false };
+    let assignment = slicelet.assignment();
+    assignment.tasks.contains_key(&session) && assignment.has_nothing_for(session)
 }

@@ -19,7 +19,7 @@ const FINISH_WITHIN_RANGE: RangeInclusive<Duration> =
     Duration::from_secs(1)..=Duration::from_secs(24 * 3_600);
 
 /// The gate.
-#[derive(Debug, Args)]
+#[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "The gate")]
 pub(crate) struct GateArgs {
     /// Take the server's requests at this address, and pass on only those for keys that it owns
@@ -114,6 +114,11 @@ pub(crate) struct GateArgs {
 }
 
 impl GateArgs {
+    /// Returns the hook's address, if it is not the server's.
+    pub(crate) fn hook_address(&self) -> Option<&Address> {
+        self.hook.as_ref()?.at.as_ref()
+    }
+
     /// Checks that the options fit each other.
     pub(crate) fn check(&self) -> Result<(), UserError> {
         if self.carry && self.hook.is_none() {

@@ -222,7 +222,7 @@ impl LoadedKeys {
             self.state.note_lost_keys(&displaced);
         }
         let loaded = self.table().unstored(Slice::FULL).count();
-        self.state.counts.loaded_keys.store(loaded as u64, Ordering::Relaxed);
+        self.state.note_loaded_keys(loaded as u64);
         if let Some(slicelet) = self.state.slicelet() {
             slicelet.report_loaded_keys(loaded + self.copies.as_ref().map_or(0, |it| it.count()));
         }

@@ -64,6 +64,10 @@ impl SilenceWatch {
         }
     }
 
+    pub(super) fn is_unhealthy(&self) -> bool {
+        self.record().is_unhealthy
+    }
+
     /// Returns when the server last sent something, to the second.
     pub(super) fn last_response(&self) -> Option<Instant> {
         self.record().last_response
@@ -101,7 +105,7 @@ impl SilenceWatch {
     /// could stay instead.
     fn must_leave(&self, state: &GateState) -> bool {
         let is_evicted = |slicelet: &Slicelet| {
-            slicelet.is_finishing() && (self.record().is_unhealthy || is_draining(slicelet))
+            slicelet.is_finishing() && (self.is_unhealthy() || is_draining(slicelet))
         };
         state.conditions().last_release != Pressure::None
             || state.slicelet().is_some_and(|slicelet| is_evicted(&slicelet))

@@ -1,4 +1,4 @@
-//! What all parts of a gate share: its slicelet, the pressure to let all keys go, and its losses.
+//! What a gate knows of one server: its slicelet, the pressure to let all keys go, and its losses.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex};
 use mandoline::{SliceKey, Slicelet};
 use mandoline_core::work_report::ServerFaults;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::task::TaskTracker;
 use tracing::warn;
 
@@ -25,7 +26,7 @@ pub(super) enum Pressure {
 /// The causes of pressure. Each has one writer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Conditions {
-    /// Whether the agent stops.
+    /// Whether the agent stops this server.
     pub(super) is_stopping: bool,
     /// The pressure of the last release, after the drain.
     pub(super) last_release: Pressure,
@@ -34,6 +35,18 @@ pub(super) struct Conditions {
     pub(super) server: ServerState,
     /// Whether the server's process has ended. One that was only given up may still work.
     pub(super) has_server_ended: bool,
+    pub(super) standing: Standing,
+}
+
+/// What reloads have made of a server.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Standing {
+    #[default]
+    Current,
+    /// Its reload has failed. It counts as unhealthy, so the leader passes its keys back.
+    Rejected,
+    /// Another server has its keys, and it stops.
+    Replaced,
 }
 
 /// Whether the server answers.
@@ -56,21 +69,28 @@ impl Conditions {
     }
 }
 
-/// The shared state of a gate.
+/// The state of one server.
 #[derive(Default)]
 pub(super) struct GateState {
     /// There is none before the server is healthy, and after its drain.
     pub(super) slicelet: watch::Sender<Option<Arc<Slicelet>>>,
+    pub(super) was_registered: AtomicBool,
     conditions: watch::Sender<Conditions>,
     /// The admitted requests. In an affinity job they may outlive their slicelet.
     pub(super) requests: TaskTracker,
     /// Set by each byte of the server, and taken by the watch for its silence.
     pub(super) has_responded: AtomicBool,
     faults: Mutex<ServerFaults>,
-    pub(super) counts: GateCounts,
+    /// When and why the server has last failed to take a key's memory.
+    pub(super) last_refusal: watch::Sender<Option<(Instant, String)>>,
+    pub(super) counts: Arc<GateCounts>,
+    /// This server's part of `GateCounts::loaded_keys`.
+    loaded_keys: AtomicU64,
+    /// The lost keys and cut responses since the agent began to stop the server.
+    pub(super) losses_in_stop: AtomicU64,
 }
 
-/// The gate's metrics.
+/// The gate's metrics, over all its servers.
 #[derive(Debug, Default)]
 pub(crate) struct GateCounts {
     pub(crate) loaded_keys: AtomicU64,
@@ -78,11 +98,16 @@ pub(crate) struct GateCounts {
     pub(crate) carried_keys: AtomicU64,
     pub(crate) cut_responses: AtomicU64,
     pub(crate) failed_hook_calls: AtomicU64,
-    /// The lost keys and cut responses since the agent began to stop.
-    pub(crate) losses_in_stop: AtomicU64,
 }
 
 impl GateState {
+    pub(super) fn new(counts: Arc<GateCounts>) -> Self {
+        let state = Self { counts, ..Self::default() };
+        // So `wait` returns whenever no request is under way.
+        state.requests.close();
+        state
+    }
+
     pub(super) fn slicelet(&self) -> Option<Arc<Slicelet>> {
         self.slicelet.borrow().clone()
     }
@@ -136,6 +161,11 @@ impl GateState {
         self.has_responded.store(true, Ordering::Relaxed);
     }
 
+    pub(super) fn note_loaded_keys(&self, count: u64) {
+        let before = self.loaded_keys.swap(count, Ordering::Relaxed);
+        self.counts.loaded_keys.fetch_add(count.wrapping_sub(before), Ordering::Relaxed);
+    }
+
     /// Records keys that the server had, and has not stored.
     pub(super) fn note_lost_keys(&self, keys: &[SliceKey]) {
         if keys.is_empty() {
@@ -163,7 +193,7 @@ impl GateState {
     /// Adds to a count, and returns the sum.
     fn count_losses(&self, count: &AtomicU64, more: u64) -> u64 {
         if self.conditions().is_stopping {
-            self.counts.losses_in_stop.fetch_add(more, Ordering::Relaxed);
+            self.losses_in_stop.fetch_add(more, Ordering::Relaxed);
         }
         count.fetch_add(more, Ordering::Relaxed) + more
     }

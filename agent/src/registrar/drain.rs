@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 use crate::context::AgentContext;
+use crate::gate::state::Standing;
 use crate::last_traffic::{LEADER_WAIT, wait_for_traffic};
 
 /// Why a task leaves.
@@ -30,7 +31,11 @@ pub(super) async fn drain_task(
     cause: DrainCause,
 ) {
     agent.serving().remove(task);
-    info!(%task, ?cause, "Task is leaving; moving its slices to other tasks");
+    // After a reload only a session ends, and the task stays.
+    let is_replaced = agent.gate.as_ref().is_some_and(|it| it.standing() == Standing::Replaced);
+    if !is_replaced {
+        info!(%task, ?cause, "Task is leaving; moving its slices to other tasks");
+    }
     if cause == DrainCause::Unhealthy {
         slicelet.hurry_drain();
     }
@@ -80,6 +85,7 @@ pub(super) async fn drain_task(
         gate.unregister();
     }
     match shutdown {
+        Shutdown::Drained if is_replaced => {}
         Shutdown::Drained => info!(%task, "Task is drained"),
         Shutdown::GraceOver { slices } if has_local_disks(agent).await => {
             info!(%task, slices, "Task has stopped; its slices wait for its return");

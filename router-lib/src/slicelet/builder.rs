@@ -76,6 +76,7 @@ pub struct Builder {
     movable: Option<Arc<dyn Movable>>,
     /// The key of a gate that carries state itself.
     carry_key: Option<PullKey>,
+    secret: Option<TaskSecret>,
     cache: Option<PathBuf>,
     keeps_memory: bool,
 }
@@ -256,6 +257,13 @@ impl Builder {
         self
     }
 
+    /// Sets the secret of a gate. All its sessions show the same, so they can share its name.
+    #[doc(hidden)]
+    pub fn secret(mut self, secret: TaskSecret) -> Self {
+        self.secret = Some(secret);
+        self
+    }
+
     /// Calls this with an outgoing slice of an exclusive job, once no request is using it: write
     /// its data to storage. No task serves the slice meanwhile. If the hand-off is aborted,
     /// requests come again at once, even before this has returned.
@@ -340,7 +348,7 @@ impl Builder {
         }
 
         let mut info = self.task_info(task)?;
-        let secret = TaskSecret::random();
+        let secret = self.secret.take().unwrap_or_else(TaskSecret::random);
         // The digest and the key travel as labels. Earlier versions refuse a task with more labels
         // than this.
         let free = LABELS_MAX - info.labels.len();

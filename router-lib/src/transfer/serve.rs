@@ -108,6 +108,42 @@ impl Exports {
         TransfersServer::new(self.clone())
     }
 
+    /// Answers a pull at a port that several sessions share. They must have the same token.
+    #[doc(hidden)]
+    pub async fn answer_among(
+        all: &[Self],
+        request: Request<Streaming<pb::PullRequest>>,
+    ) -> Result<Response<<Self as Transfers>::PullStream>, Status> {
+        let any = all.first().ok_or_else(|| Status::unavailable("this port has no task"))?;
+        let shown = request.metadata().get("authorization").map(|shown| shown.as_bytes());
+        let token = any.token.check(shown);
+        let mut requests = request.into_inner();
+        let first = timeout(any.shared.limits.stall, requests.message()).await;
+        let first = first.map_err(|_| Status::deadline_exceeded("no pull came"))??;
+        let first = first.ok_or_else(|| Status::invalid_argument("the stream was empty"))?;
+        let pull = match PullRequest::try_from(first) {
+            Ok(PullRequest::Pull(pull)) => pull,
+            Ok(_) => return Err(Status::invalid_argument("a stream begins with a pull")),
+            Err(error) => return Err(Status::invalid_argument(error.to_string())),
+        };
+        if pull.signature.is_none() {
+            token.clone()?;
+        }
+        let is_meant = |it: &&Self| it.shared.outgoing.borrow().me == Some(pull.server);
+        let exports = all.iter().find(is_meant).unwrap_or(any);
+        let began = exports.shared.begin(&pull, token.is_ok(), requests).await;
+        let replies: <Self as Transfers>::PullStream = match began {
+            Ok(connection) => Box::pin(stream::unfold(connection, |mut connection| async {
+                connection.next().await.map(|reply| (reply, connection))
+            })),
+            Err(refusal) => {
+                tracing::debug!(hand_off = %pull.hand_off, from = %pull.puller, %refusal, "Pull refused");
+                Box::pin(stream::iter([Ok(PullReply::Refused(refusal).into())]))
+            }
+        };
+        Ok(Response::new(replies))
+    }
+
     /// Waits until the other side has imported the last pass, or cannot. Then the release may be
     /// acknowledged. Without a complete bulk pass this returns at once. Otherwise it waits as long
     /// as the hand-off lasts, so add a timeout.
@@ -398,31 +434,7 @@ impl Transfers for Exports {
         &self,
         request: Request<Streaming<pb::PullRequest>>,
     ) -> Result<Response<Self::PullStream>, Status> {
-        let shown = request.metadata().get("authorization").map(|shown| shown.as_bytes());
-        let token = self.token.check(shown);
-        let mut requests = request.into_inner();
-        let first = timeout(self.shared.limits.stall, requests.message()).await;
-        let first = first.map_err(|_| Status::deadline_exceeded("no pull came"))??;
-        let first = first.ok_or_else(|| Status::invalid_argument("the stream was empty"))?;
-        let pull = match PullRequest::try_from(first) {
-            Ok(PullRequest::Pull(pull)) => pull,
-            Ok(_) => return Err(Status::invalid_argument("a stream begins with a pull")),
-            Err(error) => return Err(Status::invalid_argument(error.to_string())),
-        };
-        if pull.signature.is_none() {
-            token.clone()?;
-        }
-        let began = self.shared.begin(&pull, token.is_ok(), requests).await;
-        let replies: Self::PullStream = match began {
-            Ok(connection) => Box::pin(stream::unfold(connection, |mut connection| async {
-                connection.next().await.map(|reply| (reply, connection))
-            })),
-            Err(refusal) => {
-                tracing::debug!(hand_off = %pull.hand_off, from = %pull.puller, %refusal, "Pull refused");
-                Box::pin(stream::iter([Ok(PullReply::Refused(refusal).into())]))
-            }
-        };
-        Ok(Response::new(replies))
+        Self::answer_among(std::slice::from_ref(self), request).await
     }
 }
 

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use mandoline_core::key_hash::SliceKey;
 use mandoline_tests::http::ask;
 use mandoline_tests::paths::released_program;
+use mandoline_tests::ports::free_address;
 use mandoline_tests::wait::until;
 use rustix::process::Signal;
 
@@ -16,7 +17,7 @@ use crate::gate::{CARRY, EXCLUSIVE, SHORT_LEASE, header, recent_events};
 const STAYS: &str = "Keys stay, because their memory cannot be carried";
 
 /// Appends to a key's memory once the key is served there, and returns that memory.
-fn add(address: SocketAddr, key: &str, text: &str) -> String {
+pub(super) fn add(address: SocketAddr, key: &str, text: &str) -> String {
     let add = || ask(address, "POST", &format!("/{key}/add"), text);
     until(&format!("{key} to be served"), || add().filter(|it| it.status == 200)).body
 }
@@ -117,10 +118,15 @@ fn a_slice_of_many_bytes_moves_in_batches_and_a_key_above_the_limit_stays() {
 
 #[test]
 fn a_key_that_the_next_server_refuses_or_that_is_busy_stays_whole() {
-    let (scene, mut a, b) = carriers(EXCLUSIVE);
+    let scene = Scene::start(EXCLUSIVE);
+    let admin = free_address();
+    let (mut a, b) =
+        scene.two_different_gates(CARRY, &[CARRY, &["--admin", &admin.to_string()]].concat());
+    assert_eq!(add(a.address, "ann", "1"), "1");
     b.server.set_carry(CarryMode::Refuses);
     scene.pin(&b);
     a.agent.event(STAYS, &[("why", "at task b, PUT /_unload?key=KEY got 422")]);
+    assert!(ask(admin, "GET", "/readyz", "").unwrap().body.contains("refuses the memory"));
     b.server.until_seen("lost ann");
     assert_eq!(add(a.address, "ann", "2"), "12");
 

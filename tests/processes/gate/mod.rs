@@ -9,6 +9,8 @@ mod stops;
 mod process_tree;
 mod forwarders;
 mod carry;
+#[cfg(target_os = "linux")]
+mod reload;
 mod new_keys;
 mod tls;
 mod local_disks;
@@ -50,8 +52,14 @@ pub(crate) fn child_of(agent: &Process) -> i32 {
 }
 
 fn first_child(parent: i32) -> i32 {
-    let list = format!("/proc/{parent}/task/{parent}/children");
-    until("a child", || std::fs::read_to_string(&list).ok()?.split(' ').next()?.parse().ok())
+    until("a child", || children(parent).first().copied())
+}
+
+/// Returns the children of all threads of a process.
+pub(crate) fn children(parent: i32) -> Vec<i32> {
+    let threads = std::fs::read_dir(format!("/proc/{parent}/task")).into_iter().flatten().flatten();
+    let lists = threads.filter_map(|it| std::fs::read_to_string(it.path().join("children")).ok());
+    lists.collect::<String>().split_whitespace().map(|pid| pid.parse().unwrap()).collect()
 }
 
 #[test]

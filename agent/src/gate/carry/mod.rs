@@ -25,12 +25,13 @@ use std::io;
 use std::sync::Arc;
 
 use mandoline::slicelet::Builder;
+use mandoline::transfer::serve::Exports;
 use mandoline_control_port::access_config::AccessConfig;
 use mandoline_core::consent::CARRY;
 use mandoline_core::name::JobName;
-use mandoline_proto::pb::carry_server::CarryServer;
+use mandoline_core::slice::union;
+use mandoline_proto::carry::{CarryOffer, CarryReceipt};
 use tokio::runtime::Handle;
-use tonic::service::Routes;
 
 use crate::gate::carry::handlers::Handlers;
 use crate::gate::carry::outbox::Outbox;
@@ -68,10 +69,27 @@ impl Carrier {
         Self { handlers, peers, sender, receiver, has_tls }
     }
 
-    /// Returns the services that other gates call.
-    pub(super) fn services(&self) -> Routes {
-        let offers = CarryServer::new(self.receiver.clone());
-        Routes::new(offers).add_service(self.sender.outbox.exports.service()).prepare()
+    /// Passes an offer to the carrier whose server is the next owner of its keys.
+    pub(super) async fn receive_among(
+        all: &[Self],
+        mut offer: CarryOffer,
+    ) -> Result<CarryReceipt, String> {
+        offer.ranges = union(offer.ranges);
+        let meant = all.iter().find_map(|it| Some((&it.receiver, it.receiver.move_of(&offer)?)));
+        let (receiver, hand_off) = meant.ok_or("it knows of no such move")?;
+        // It has to run to its end, even if the owner stops waiting.
+        let receipt = tokio::spawn(receiver.clone().receive(hand_off, offer)).await;
+        receipt.map_err(|error| error.to_string())?
+    }
+
+    /// Returns the batches that next owners may pull.
+    pub(super) fn exports(&self) -> Exports {
+        self.sender.outbox.exports.clone()
+    }
+
+    /// Returns the latest reason why a key's memory could not leave.
+    pub(super) fn last_problem(&self) -> Option<String> {
+        self.sender.last_problem().clone()
     }
 
     /// Checks that the server has a handler for the bytes of its keys.

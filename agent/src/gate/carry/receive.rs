@@ -11,10 +11,7 @@ use mandoline_core::assignment::Assignment;
 use mandoline_core::slice::{difference, intersection, union};
 use mandoline_distributor::spans::move_span;
 use mandoline_proto::carry::{CarriedBatch, CarriedKey, CarryOffer, CarryReceipt, CarryRefusal};
-use mandoline_proto::pb;
-use mandoline_proto::pb::carry_server::Carry;
 use tokio::time::{Instant, sleep, timeout};
-use tonic::{Request, Response, Status};
 use tracing::Instrument as _;
 
 use crate::gate::carry::batch::{BatchMeter, MemoryBudget};
@@ -66,8 +63,21 @@ impl Receiver {
         }
     }
 
-    async fn receive(self, offer: CarryOffer) -> Result<CarryReceipt, String> {
-        let hand_off = self.check_offer(&offer)?;
+    /// Returns the hand-off of the offered keys, if they are on their way here.
+    pub(super) fn move_of(&self, offer: &CarryOffer) -> Option<Move> {
+        let hand_off = self.peers.move_of(offer.ranges.first()?.first());
+        hand_off.filter(|it| it.id.began == offer.batch.began && self.peers.is_me(&it.to))
+    }
+
+    /// Gives the server the keys of an offer.
+    pub(super) async fn receive(
+        self,
+        hand_off: Move,
+        offer: CarryOffer,
+    ) -> Result<CarryReceipt, String> {
+        if self.handlers.state.conditions().pressure() != Pressure::None {
+            return Err("its server or its lease is ending".to_owned());
+        }
         {
             let mut receiving = self.receiving();
             if !intersection(&receiving, &offer.ranges).is_empty() {
@@ -80,17 +90,6 @@ impl Receiver {
         let mut receiving = self.receiving();
         *receiving = difference(&receiving, &offer.ranges);
         receipt
-    }
-
-    /// Checks that the offered keys are on their way here.
-    fn check_offer(&self, offer: &CarryOffer) -> Result<Move, String> {
-        let began = offer.batch.began;
-        if self.handlers.state.conditions().pressure() != Pressure::None {
-            return Err("its server or its lease is ending".to_owned());
-        }
-        let hand_off = offer.ranges.first().and_then(|range| self.peers.move_of(range.first()));
-        let hand_off = hand_off.filter(|it| it.id.began == began && self.peers.is_me(&it.to));
-        hand_off.ok_or_else(|| "it knows of no such move".to_owned())
     }
 
     async fn take_batch(
@@ -111,7 +110,13 @@ impl Receiver {
             let key = NamedKey { hash, text };
             match self.take_key(&key, state, hand_off.id.began).await {
                 Ok(()) => drop(taken.insert(key)),
-                Err(why) => receipt.refused.push(CarryRefusal { index: receipt.tried, why }),
+                Err(why) => {
+                    self.handlers
+                        .state
+                        .last_refusal
+                        .send_replace(Some((Instant::now(), why.clone())));
+                    receipt.refused.push(CarryRefusal { index: receipt.tried, why });
+                }
             }
             receipt.tried += 1;
         }
@@ -195,21 +200,5 @@ impl Receiver {
 
     fn receiving(&self) -> MutexGuard<'_, Vec<Slice>> {
         self.receiving.lock().expect("no holder of this lock panics")
-    }
-}
-
-#[tonic::async_trait]
-impl Carry for Receiver {
-    async fn offer(
-        &self,
-        request: Request<pb::CarryOffer>,
-    ) -> Result<Response<pb::CarryReceipt>, Status> {
-        let offer = CarryOffer::try_from(request.into_inner());
-        let mut offer = offer.map_err(|error| Status::invalid_argument(error.to_string()))?;
-        offer.ranges = union(offer.ranges);
-        // It has to run to its end, even if the owner stops waiting.
-        let receipt = tokio::spawn(self.clone().receive(offer)).await;
-        let receipt = receipt.map_err(|error| Status::internal(error.to_string()))?;
-        Ok(Response::new((&receipt.map_err(Status::failed_precondition)?).into()))
     }
 }

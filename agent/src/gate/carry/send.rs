@@ -1,7 +1,7 @@
 //! The old owner's side: packs closed keys, and lets them go once the next server has them.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
@@ -225,7 +225,11 @@ impl Sender {
     }
 
     fn is_new(&self, problem: &str) -> bool {
-        is_new(&mut self.last_problem.lock().expect("no holder of this lock panics"), problem)
+        is_new(&mut self.last_problem(), problem)
+    }
+
+    pub(super) fn last_problem(&self) -> MutexGuard<'_, Option<String>> {
+        self.last_problem.lock().expect("no holder of this lock panics")
     }
 }
 

@@ -1,0 +1,70 @@
+//! What all servers of a gate share: its options, its port, its secret and its metrics.
+
+use std::net::TcpListener;
+use std::sync::Arc;
+
+use http::uri::Authority;
+use mandoline_control_port::access_config::AccessConfig;
+use mandoline_core::name::JobName;
+use mandoline_core::task::Address;
+use mandoline_core::user_error::UserError;
+use mandoline_proto::task_secret::TaskSecret;
+use mandoline_upstream::health_check::HealthCheckSchedule;
+
+use crate::gate::backends::Backends;
+use crate::gate::exposure::check_address;
+use crate::gate::listen::GatePort;
+use crate::gate::options::GateArgs;
+use crate::gate::peer_services::peer_services;
+use crate::gate::state::GateCounts;
+use crate::gate::tls::GateTls;
+
+/// The parts of a gate that outlast a reload.
+pub(crate) struct GateSetup {
+    pub(super) args: GateArgs,
+    pub(super) job: JobName,
+    /// The gate's address for callers.
+    pub(super) address: Address,
+    pub(super) health: HealthCheckSchedule,
+    /// The header `Host` of the hook's calls.
+    pub(super) host: Option<Authority>,
+    pub(super) access: AccessConfig,
+    pub(super) port: Arc<GatePort>,
+    /// Proves to the leader that the sessions of all servers are of one process.
+    pub(super) secret: TaskSecret,
+    pub(crate) counts: Arc<GateCounts>,
+}
+
+impl GateSetup {
+    pub(crate) fn new(
+        args: GateArgs,
+        job: JobName,
+        address: Address,
+        health: HealthCheckSchedule,
+        host: Option<Authority>,
+        access: AccessConfig,
+    ) -> Result<Self, UserError> {
+        if let Some(address) = args.hook_address() {
+            check_address("--hook", address)?;
+        }
+        let tls = args.gate_tls.map(|mode| GateTls::new(mode, &access)).transpose()?;
+        let backends = Arc::new(Backends::new(address.clone()));
+        let peers = args.carry.then(|| peer_services(&backends));
+        let port = Arc::new(GatePort::new(backends, peers, tls));
+        let secret = TaskSecret::random();
+        Ok(Self { args, job, address, health, host, access, port, secret, counts: Arc::default() })
+    }
+
+    pub(crate) const fn args(&self) -> &GateArgs {
+        &self.args
+    }
+
+    /// Serves callers, until the port fails.
+    pub(crate) async fn serve(&self, listener: TcpListener) -> UserError {
+        let failure = UserError::new("the gate cannot accept connections");
+        match Arc::clone(&self.port).serve(listener).await {
+            Ok(()) => failure,
+            Err(error) => failure.because(error),
+        }
+    }
+}

@@ -1,0 +1,79 @@
+//! The command `mandoline reload`.
+
+use std::io::{self, Write as _};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::process::ExitCode;
+
+use clap::Args;
+use mandoline_config_values::text::printable;
+use mandoline_config_values::units::HumanDuration;
+use mandoline_core::user_error::UserError;
+
+use crate::reload::socket::{Connection, ReloadOrder, ReloadReport};
+
+/// Replaces the server of a gate by a new version, key by key
+///
+/// The gate starts its command again, on a new port. Once the new server is healthy, each key
+/// passes to it after its answers have ended: by the hook, or with its memory. Then the old server
+/// stops. No key leaves the machine.
+///
+/// If the new server does not become healthy, ends or refuses a key's memory, the old one serves
+/// on. The command then prints the new server's last lines, and exits with 1.
+///
+/// Run it on the gate's machine, as the gate's user or as root. Ctrl-C does not end the reload.
+///
+/// Example: mandoline reload 127.0.0.1:9001
+#[derive(Debug, Args)]
+pub struct ReloadArgs {
+    /// The gate's address, as in its --gate
+    #[arg(env = "MANDOLINE_GATE", value_name = "IP:PORT")]
+    gate: SocketAddr,
+    /// Version of the new server, for `mandoline status` [default: that of the old one]
+    #[arg(long, env = "MANDOLINE_REVISION")]
+    revision: Option<String>,
+    /// Fail if the new server is not healthy within this time [default: as for the gate, else 1m]
+    #[arg(long, value_name = "DURATION")]
+    healthy_within: Option<HumanDuration>,
+}
+
+impl ReloadArgs {
+    /// Orders the reload, and prints the gate's reports until it has ended.
+    pub async fn run(self) -> Result<ExitCode, UserError> {
+        let Self { gate, revision, healthy_within } = self;
+        let mut connection = connect(gate).await?;
+        let order = ReloadOrder { revision, healthy_within: healthy_within.map(|it| it.0) };
+        // A gate that refuses this user closes early, and its report says why.
+        connection.send(&order).await.ok();
+        loop {
+            let Ok(ReloadReport { text, exit_code }) = connection.receive().await else {
+                let failure = UserError::new("the gate has ended during the reload");
+                eprintln!("{}", failure.try_this("read its log"));
+                return Ok(ExitCode::FAILURE);
+            };
+            let text = printable(&text);
+            match exit_code {
+                // A reader that has left is no reason for another exit code.
+                None | Some(0) => drop(writeln!(io::stdout(), "{text}")),
+                Some(_) => eprintln!("{text}"),
+            }
+            if let Some(code) = exit_code {
+                return Ok(code.into());
+            }
+        }
+    }
+}
+
+/// Connects to the gate at an address. It may listen on all addresses.
+async fn connect(gate: SocketAddr) -> Result<Connection, UserError> {
+    let all: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
+    // A reload of the wrong machine would pass for success.
+    let is_local = std::net::UdpSocket::bind((gate.ip(), 0)).is_ok();
+    for ip in [gate.ip()].into_iter().chain(all).filter(|_| is_local) {
+        if let Ok(connection) = Connection::open(SocketAddr::new(ip, gate.port())).await {
+            return Ok(connection);
+        }
+    }
+    Err(UserError::new(format!("no gate of this machine takes reloads at {gate}")).try_this(
+        "run this where the gate runs, with the address of its --gate; `mandoline status` lists the tasks. A gate of an earlier version needs a restart",
+    ))
+}

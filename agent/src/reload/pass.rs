@@ -1,0 +1,258 @@
+//! Follows one reload, from the start of the new server to the end of one of the two.
+//!
+//! The leader moves the keys, and `StartedServers` stops a server that has none. This module only
+//! decides when the new server is rejected, and tells the operator. So if a key holds the reload up
+//! beyond its limit, the command ends, and the rest still happens.
+
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use mandoline::slicelet::{SessionProblem, State};
+use mandoline_core::user_error::UserError;
+use mandoline_core::work_report::describe_losses;
+use tokio::time::{Instant, sleep};
+
+use crate::child::output::OutputTail;
+use crate::gate::is_refusal;
+use crate::gate::state::{GateCounts, Standing};
+use crate::reload::socket::{Connection, ReloadReport};
+use crate::started_servers::{POLL_EVERY, RunningServer, StartedServers};
+
+/// How much longer than `--finish-within` the command waits for the next key, as a drain does.
+const STALL_SLACK: Duration = Duration::from_secs(60);
+/// The least time between two lines of progress.
+const REPORT_EVERY: Duration = Duration::from_secs(2);
+
+/// A reload whose new server has started.
+pub(super) struct Pass<'a> {
+    servers: &'a StartedServers,
+    old: Vec<Arc<RunningServer>>,
+    new: Arc<RunningServer>,
+    operator: &'a mut Connection,
+    /// The gate's lost keys and cut answers before the reload.
+    losses_before: (u64, u64),
+    last_line: String,
+    reported_at: Instant,
+}
+
+/// Why a reload has failed.
+enum Failure {
+    /// The new server is bad.
+    Rejected(UserError),
+    /// Both servers stay as they are.
+    Unfinished(UserError),
+}
+
+impl<'a> Pass<'a> {
+    pub(super) fn new(
+        servers: &'a StartedServers,
+        new: Arc<RunningServer>,
+        operator: &'a mut Connection,
+    ) -> Self {
+        let losses_before = losses(&new.gate().setup().counts);
+        let reported_at = Instant::now();
+        let mut old = servers.all();
+        old.retain(|server| !Arc::ptr_eq(server, &new));
+        Self { servers, old, new, operator, losses_before, last_line: String::new(), reported_at }
+    }
+
+    /// Returns the last words to the operator.
+    pub(super) async fn run(mut self, output: &OutputTail) -> Result<String, String> {
+        let began = Instant::now();
+        self.report(format!("started the new server at {}", self.new.gate().server())).await;
+        let failure = match self.pass_keys().await {
+            Ok(()) => return self.judge(began.elapsed()).map_err(|failure| failure.to_string()),
+            Err(Failure::Unfinished(failure)) => return Err(failure.to_string()),
+            Err(Failure::Rejected(failure)) => failure,
+        };
+        let outcome = self.go_back().await;
+        Err(format!("{}{failure}\n{outcome}", quote(output)))
+    }
+
+    /// Judges a reload after which only the new server is left.
+    fn judge(&self, took: Duration) -> Result<String, UserError> {
+        let crashed = self.old.iter().find(|server| server.agent.server_end.is_crash());
+        let what = match (crashed, self.losses()) {
+            (None, None) => return Ok(format!("reloaded in {:.1} s", took.as_secs_f64())),
+            (None, Some(losses)) => format!("the reload has {losses}"),
+            (Some(_), None) => "the old server has crashed".to_owned(),
+            (Some(_), Some(losses)) => format!("the old server has crashed, and {losses}"),
+        };
+        Err(UserError::new(format!("the new server serves, but {what}"))
+            .try_this("read the gate's log"))
+    }
+
+    async fn pass_keys(&mut self) -> Result<(), Failure> {
+        while !self.new.gate().takes_keys() {
+            self.check_new_server().await?;
+            let line = self.missing_leader();
+            self.report_at_times(line.unwrap_or_else(|| "waiting until it is healthy".to_owned()))
+                .await;
+            sleep(POLL_EVERY).await;
+        }
+        self.report("the new server is healthy, and takes over the keys".to_owned()).await;
+        let mut stall = StallWatch::new(self.stall_limit());
+        loop {
+            self.check_new_server().await?;
+            let mut old = self.old.clone();
+            old.retain(|server| !server.gone.is_cancelled());
+            if old.is_empty() {
+                return Ok(());
+            }
+            if let Some(rest) = self.follow("old", &old, &mut stall).await {
+                let failure = UserError::new("the reload is not complete").because(rest);
+                return Err(Failure::Unfinished(failure.try_this(
+                    "both servers run on, and no key is lost. The old one stops once its last key has passed",
+                )));
+            }
+        }
+    }
+
+    /// Lets the keys of a rejected server pass back, and describes how that has ended.
+    async fn go_back(&mut self) -> String {
+        let mut stall = StallWatch::new(self.stall_limit());
+        loop {
+            if self.servers.stopping.is_cancelled() {
+                return "the gate is stopping".to_owned();
+            } else if self.old.iter().all(|server| !server.is_in_service()) {
+                return "the old server has ended, so there is no way back".to_owned();
+            } else if self.new.gone.is_cancelled() {
+                break;
+            } else if self.new.gate().standing() == Standing::Current {
+                self.new.gate().set_standing(Standing::Rejected);
+            }
+            if let Some(rest) = self.follow("new", &[Arc::clone(&self.new)], &mut stall).await {
+                return format!(
+                    "both servers run on, because {rest}. A reload takes over from both"
+                );
+            }
+        }
+        match self.losses() {
+            Some(losses) => format!("the old server serves on, but the reload has {losses}"),
+            None => "the old server serves on, and nothing is lost".to_owned(),
+        }
+    }
+
+    async fn check_new_server(&self) -> Result<(), Failure> {
+        let RunningServer { agent, stop, gone, failure, .. } = &*self.new;
+        let gate = self.new.gate();
+        if self.servers.stopping.is_cancelled() {
+            let failure = UserError::new("the gate was told to stop during the reload");
+            return Err(Failure::Unfinished(failure.because("both servers drain, as in any stop")));
+        }
+        let failure = if stop.is_cancelled() {
+            gone.cancelled().await;
+            let status = agent.server_end.status().map(|it| it.to_string()).unwrap_or_default();
+            let ended = || UserError::new("the new server has ended").because(status);
+            failure.get().cloned().unwrap_or_else(ended)
+        } else if let Some(why) = gate.refusal() {
+            UserError::new("the new server does not take a key's memory").because(why)
+        } else if gate.has_become_unhealthy() {
+            UserError::new("the new server has become unhealthy").try_this("read the gate's log")
+        } else {
+            match gate.session() {
+                Some(State::Alone { why: SessionProblem::NameTaken(_), .. }) => {
+                    UserError::new("the leader gives the task no second session").try_this(
+                        "update all assigners. If they are up to date, remove labels of the task",
+                    )
+                }
+                Some(State::Alone { why, .. }) if is_refusal(&why) => {
+                    UserError::new("the leader refuses the new server").because(why)
+                }
+                _ => return Ok(()),
+            }
+        };
+        Err(Failure::Rejected(failure))
+    }
+
+    /// Reports what some servers still have, and pauses. Returns that text once no key has left
+    /// them for too long.
+    async fn follow(
+        &mut self,
+        which: &str,
+        givers: &[Arc<RunningServer>],
+        stall: &mut StallWatch,
+    ) -> Option<String> {
+        let space: u128 = givers.iter().map(|server| server.gate().key_space()).sum();
+        let line = if let Some(line) = self.missing_leader() {
+            stall.restart();
+            line
+        } else if space == 0 {
+            format!("waiting for the last answers, and for the end of the {which} server")
+        } else {
+            match givers.iter().find_map(|server| server.gate().waits_for()) {
+                Some(work) => format!("the {which} server still has {work}"),
+                None => format!("the {which} server still has keys"),
+            }
+        };
+        self.report_at_times(line.clone()).await;
+        sleep(POLL_EVERY).await;
+        stall.is_over(space).then_some(line)
+    }
+
+    fn missing_leader(&self) -> Option<String> {
+        let Some(State::Alone { why, .. }) = self.new.gate().session() else { return None };
+        Some(format!("waiting for a leader: {why}"))
+    }
+
+    fn stall_limit(&self) -> Duration {
+        self.new.gate().setup().args().finish_within.0 + STALL_SLACK
+    }
+
+    fn losses(&self) -> Option<String> {
+        let (keys, answers) = losses(&self.new.gate().setup().counts);
+        let new = (keys - self.losses_before.0, answers - self.losses_before.1);
+        (new != (0, 0)).then(|| describe_losses(new.0, new.1))
+    }
+
+    async fn report_at_times(&mut self, line: String) {
+        if line != self.last_line && self.reported_at.elapsed() >= REPORT_EVERY {
+            self.report(line).await;
+        }
+    }
+
+    async fn report(&mut self, text: String) {
+        self.last_line.clone_from(&text);
+        self.reported_at = Instant::now();
+        // The reload goes on without its operator.
+        self.operator.send(&ReloadReport { text, exit_code: None }).await.ok();
+    }
+}
+
+/// Notices that a server's share of the keys has stopped shrinking.
+struct StallWatch {
+    limit: Duration,
+    least_space: u128,
+    since: Instant,
+}
+
+impl StallWatch {
+    fn new(limit: Duration) -> Self {
+        Self { limit, least_space: u128::MAX, since: Instant::now() }
+    }
+
+    fn restart(&mut self) {
+        self.since = Instant::now();
+    }
+
+    fn is_over(&mut self, space: u128) -> bool {
+        if space < self.least_space {
+            self.least_space = space;
+            self.restart();
+        }
+        self.since.elapsed() >= self.limit
+    }
+}
+
+fn losses(counts: &GateCounts) -> (u64, u64) {
+    (counts.lost_keys.load(Ordering::Relaxed), counts.cut_responses.load(Ordering::Relaxed))
+}
+
+/// Formats a server's last lines, to stand before an error.
+pub(super) fn quote(output: &OutputTail) -> String {
+    match output.last_lines() {
+        lines if lines.is_empty() => "the new server has printed nothing\n".to_owned(),
+        lines => format!("the last lines of the new server:\n  | {}\n", lines.join("\n  | ")),
+    }
+}

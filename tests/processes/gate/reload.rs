@@ -1,0 +1,288 @@
+//! `mandoline reload`: a new server takes over key by key, or the old one serves on.
+
+use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use mandoline_tests::command::assert_fails;
+use mandoline_tests::http::ask;
+use mandoline_tests::nodes::SingleNode;
+use mandoline_tests::paths::{program, released_program, write_file};
+use mandoline_tests::ports::{free_address, free_addresses};
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
+use rustix::process::{Pid, Signal, kill_process};
+use tempfile::TempDir;
+
+use crate::gate::carry::add;
+use crate::gate::scene::{Caller, Scene};
+use crate::gate::server::{CarryMode, HEALTH, HOOK, HookMode, Server};
+use crate::gate::{CARRY, CLOSE, EXCLUSIVE, SHORT_LEASE, header};
+
+/// A command that only waits. Its server starts inside the test, at the port that it prints.
+const GOOD: &str = "echo \"at $HOST:$PORT runs $$\"; exec sleep 600";
+
+/// The gate of the task `a`, whose command is a script that the test can change.
+struct Gate {
+    address: SocketAddr,
+    agent: Process,
+    dir: TempDir,
+}
+
+/// A running `mandoline reload`, and the address of its new server.
+struct Reload {
+    command: Process,
+    address: SocketAddr,
+}
+
+impl Gate {
+    /// Starts the gate. Its server has the keys `ann` and `bob`, with the memory `1`.
+    fn start(scene: &Scene, more: &[&str]) -> (Self, Server) {
+        let dir = tempfile::tempdir().unwrap();
+        let script = write_file(dir.path(), "version", GOOD);
+        let address = free_address();
+        let args = ["--name", "a", "--gate", &address.to_string(), "--key", "path:0"];
+        let checks = ["--hook", HOOK, "--health", HEALTH, "--every", "100ms", "--within", "60s"];
+        let command = ["--", "sh", &script];
+        let mut agent = scene.process("agent", &[&args, &checks[..], more, &command].concat());
+        let first = agent.line("at ").split(' ').next().unwrap().parse().unwrap();
+        let server = Server::start(first, HookMode::Works);
+        assert_eq!(["ann", "bob"].map(|key| add(address, key, "1")), ["1"; 2]);
+        (Self { address, agent, dir }, server)
+    }
+
+    fn reload(&self, script: &str, more: &[&str]) -> Reload {
+        write_file(self.dir.path(), "version", script);
+        let mut command = Process::start(&[&["reload", &self.address.to_string()], more].concat());
+        let address = command.line("started the new server at").parse().unwrap();
+        Reload { command, address }
+    }
+
+    /// Begins a reload in which `bob` has passed, and `ann` stays for an answer of the old server.
+    fn reload_halfway(&self) -> (Reload, Server, Caller) {
+        let mut talk = Caller::post(self.address, "/ann/talk", 0);
+        assert_eq!(talk.status(), 200);
+        let reload = self.reload(GOOD, &[]);
+        let new = Server::start(reload.address, HookMode::Works);
+        until("bob to pass", || {
+            self.headers("bob");
+            new.events().contains(&"request bob".to_owned()).then_some(())
+        });
+        (reload, new, talk)
+    }
+
+    /// Returns a key's `mandoline-since` and token. No request may fail meanwhile.
+    fn headers(&self, key: &str) -> [String; 2] {
+        let response = ask(self.address, "GET", &format!("/{key}"), "").unwrap();
+        assert_eq!(response.status, 200, "{}", response.body);
+        ["mandoline-since", "mandoline-fencing-token"]
+            .map(|it| header(&response.body, it).to_owned())
+    }
+
+    fn process_at(&mut self, address: SocketAddr) -> Pid {
+        Pid::from_raw(self.agent.line(&format!("at {address} runs")).parse().unwrap()).unwrap()
+    }
+}
+
+impl Reload {
+    #[track_caller]
+    fn ends(mut self, code: i32, texts: &[&str]) {
+        let ended = self.command.ended();
+        let printed = self.command.stdout() + &self.command.stderr();
+        assert!(ended == Some(code) && texts.iter().all(|it| printed.contains(it)), "{printed}");
+    }
+}
+
+#[track_caller]
+fn assert_grown(before: &[String; 2], after: &[String; 2]) {
+    assert!(before[0] != after[0] && before[1] < after[1], "{before:?} {after:?}");
+}
+
+/// Reloads twice, while clients write through a proxy and straight to the gate.
+fn check_reloads_under_load(scene: &Scene, gate: &Gate, first: Server) {
+    let (_proxy, front) = scene.proxy();
+    let is_done = AtomicBool::new(false);
+    let write = |address: SocketAddr| {
+        let mut expected = String::new();
+        while !is_done.load(Ordering::Relaxed) {
+            expected.push('x');
+            for key in (0..30).map(|n| format!("{}.{n}", address.port())) {
+                let response = ask(address, "POST", &format!("/{key}/add"), "x").unwrap();
+                assert_eq!((response.status, &response.body), (200, &expected), "{key}");
+            }
+        }
+    };
+    let mut servers = vec![first];
+    let codes = std::thread::scope(|scope| {
+        let _writers = [front, gate.address].map(|address| scope.spawn(move || write(address)));
+        until("all keys", || (servers[0].memory().len() == 62).then_some(()));
+        let codes = ["v2", "v3"].map(|revision| {
+            let mut reload = gate.reload(GOOD, &["--revision", revision]);
+            servers.push(Server::start(reload.address, HookMode::Works));
+            reload.command.ended()
+        });
+        is_done.store(true, Ordering::Relaxed);
+        codes
+    });
+    assert_eq!(codes, [Some(0); 2]);
+    assert_eq!(servers.iter().map(|it| it.memory().len()).collect::<Vec<_>>(), [0, 0, 62]);
+    assert!(scene.run("task list -o json").contains("\"v3\""));
+    assert!(scene.run("check").contains("no alarms"));
+}
+
+#[test]
+fn reloads_under_load_fail_no_request_and_lose_no_write() {
+    let scene = Scene::start(EXCLUSIVE);
+    let (gate, first) = Gate::start(&scene, CARRY);
+    check_reloads_under_load(&scene, &gate, first);
+}
+
+#[test]
+#[ignore = "needs the program of a80eeecd"]
+fn a_proxy_from_a80eeecd_follows_a_reload_and_its_assigner_refuses_one() {
+    let mut scene = Scene::start(EXCLUSIVE);
+    let (gate, first) = Gate::start(&scene, CARRY);
+    scene.program = released_program("a80eeecd");
+    check_reloads_under_load(&scene, &gate, first);
+
+    let mut scene = Scene::with_node(SingleNode::start_program(&scene.program), EXCLUSIVE, "info");
+    scene.program = program().to_owned();
+    let (gate, _old) = Gate::start(&scene, &[]);
+    let reload = gate.reload(GOOD, &[]);
+    let _new = Server::start(reload.address, HookMode::Works);
+    reload.ends(1, &["update all assigners", "nothing is lost"]);
+    assert_eq!(add(gate.address, "ann", "2"), "12");
+}
+
+#[test]
+fn a_key_passes_after_its_answer_and_other_changes_are_refused_meanwhile() {
+    let scene = Scene::start(EXCLUSIVE);
+    let (mut gate, old) = Gate::start(&scene, CARRY);
+    let old_process = gate.agent.line("at ").rsplit(' ').next().unwrap().to_owned();
+    let before = gate.headers("ann");
+    let (mut reload, new, mut talk) = gate.reload_halfway();
+    reload.command.line("the old server still has 1 answer (ann)");
+    assert_eq!(gate.headers("ann"), before);
+    assert_fails(&["reload", &gate.address.to_string()], 2, "a reload is under way");
+    assert!(scene.run("task drain a").contains("task a is reloading"));
+
+    // Its caller may have chosen the old session, and would give up when that ends.
+    let mut slow = Caller::post(gate.address, "/bob/slow", 0);
+    new.until_seen("slow bob");
+    old.finish_slow_request();
+    assert!(talk.rest().ends_with(b"data: done\n\n\r\n0\r\n\r\n"));
+    reload.command.line("waiting for the last answers");
+    new.finish_slow_request();
+    assert_eq!(slow.status(), 200);
+
+    reload.ends(0, &["reloaded in"]);
+    assert_grown(&before, &gate.headers("ann"));
+    assert_eq!(add(gate.address, "ann", "2"), "12");
+    assert!(!std::path::Path::new("/proc").join(old_process).exists());
+}
+
+#[test]
+fn keys_pass_by_the_hook_and_stay_with_their_task_in_any_job() {
+    for spec in ["consistency: exclusive\nlocal_disks: 1\n", ""] {
+        let scene = Scene::start(spec);
+        let (gate, old) = Gate::start(&scene, &[]);
+        let mut socket = Caller::socket(gate.address, "ann");
+        let reload = gate.reload(GOOD, &[]);
+        let new = Server::start(reload.address, HookMode::Works);
+        socket.rest();
+        drop(socket);
+        reload.ends(0, &[]);
+        assert!(["moved ann", "moved bob"].iter().all(|it| old.events().contains(&(*it).into())));
+        gate.headers("ann");
+        assert_eq!(new.events(), ["request ann"]);
+    }
+}
+
+#[test]
+fn a_version_that_exits_hangs_or_refuses_the_bytes_loses_nothing() {
+    let scene = Scene::start(EXCLUSIVE);
+    let (gate, old) = Gate::start(&scene, CARRY);
+    let before = gate.headers("ann");
+    let exits = gate.reload("echo 'no such module' >&2; exit 3", &[]);
+    exits.ends(1, &["| no such module", "exit status: 3", "nothing is lost"]);
+    let hangs = gate.reload("echo connecting; exec sleep 600", &["--healthy-within", "1s"]);
+    hangs.ends(1, &["| connecting", "not healthy within 1s", "nothing is lost"]);
+    assert_eq!(old.events(), ["request ann"]);
+
+    let refuses = gate.reload(GOOD, &[]);
+    let new = Server::start(refuses.address, HookMode::Missing);
+    new.set_carry(CarryMode::Refuses);
+    new.set_hook(HookMode::Works);
+    refuses.ends(1, &["PUT /_unload?key=KEY got 422", "nothing is lost"]);
+    assert_eq!(gate.headers("ann"), before);
+    assert_eq!(["ann", "bob"].map(|key| add(gate.address, key, "2")), ["12"; 2]);
+    assert!(!scene.run("status").contains("work_lost"));
+}
+
+#[test]
+fn a_new_server_that_becomes_unhealthy_gives_its_keys_back() {
+    let scene = Scene::start(EXCLUSIVE);
+    let (gate, old) = Gate::start(&scene, CARRY);
+    let (reload, new, _talk) = gate.reload_halfway();
+    assert_eq!(add(gate.address, "bob", "2"), "12");
+    let at_new = gate.headers("bob");
+    new.set_healthy(false);
+    reload.ends(1, &["has become unhealthy", "nothing is lost"]);
+    assert_grown(&at_new, &gate.headers("bob"));
+    assert_eq!(old.memory()["bob"], b"12");
+}
+
+#[test]
+fn a_crash_of_the_new_server_costs_only_its_own_keys() {
+    let scene = Scene::start(EXCLUSIVE);
+    let (mut gate, old) = Gate::start(&scene, CARRY);
+    let (reload, new, mut talk) = gate.reload_halfway();
+    let at_new = gate.headers("bob");
+    drop(new);
+    kill_process(gate.process_at(reload.address), Signal::KILL).unwrap();
+    reload.ends(1, &["SIGKILL", "the old server serves on", "lost the state of 1 key"]);
+    assert_eq!(["ann", "bob"].map(|key| add(gate.address, key, "2")), ["12", "2"]);
+    assert_grown(&at_new, &gate.headers("bob"));
+    until("the alarm", || scene.run("status").contains("work_lost").then_some(()));
+    old.finish_slow_request();
+    assert!(talk.rest().ends_with(b"0\r\n\r\n"));
+}
+
+#[test]
+fn a_stop_during_a_reload_drains_both_servers() {
+    let scene = Scene::start(EXCLUSIVE);
+    let (mut gate, old) = Gate::start(&scene, CARRY);
+    let (reload, _new, _talk) = gate.reload_halfway();
+    let mut other = scene.start_gate("b", HookMode::Works, CARRY);
+    other.agent.event("Task is registered", &[]);
+    gate.agent.signal(Signal::TERM);
+    reload.ends(1, &["told to stop"]);
+    old.finish_slow_request();
+    assert_eq!(gate.agent.ended(), Some(0));
+    assert_eq!(["ann", "bob"].map(|key| add(other.address, key, "2")), ["12"; 2]);
+}
+
+#[test]
+fn a_reload_outlasts_an_outage_of_the_assigners() {
+    let scene = Scene::start(SHORT_LEASE);
+    let (gate, old) = Gate::start(&scene, CARRY);
+    scene.node.process.signal(Signal::STOP);
+    let mut reload = gate.reload(GOOD, &[]);
+    let new = Server::start(reload.address, HookMode::Works);
+    reload.command.line("waiting for a leader");
+    gate.agent.until_logged("lease has expired");
+    assert_eq!((old.memory().len(), new.memory().len()), (2, 0));
+    scene.node.process.signal(Signal::CONT);
+    reload.ends(0, &[]);
+    assert_eq!(["ann", "bob"].map(|key| add(gate.address, key, "2")), ["12"; 2]);
+}
+
+#[test]
+fn a_server_with_a_fixed_port_is_not_reloaded() {
+    let scene = Scene::start(EXCLUSIVE);
+    let a = scene.start_gate("a", HookMode::Works, &[]);
+    a.until_served();
+    assert_fails(&["reload", &a.address.to_string()], 2, "--for names the port");
+    assert_eq!(Caller::send(a.address, "/ann", CLOSE).status(), 200);
+    let [nobody] = free_addresses();
+    assert_fails(&["reload", &nobody.to_string()], 2, "no gate of this machine");
+}
