@@ -121,6 +121,11 @@ spec:
     - from:
         - podSelector:
             matchLabels: {app: proxy}
+        {{- if has "--carry" (.args | default list) }}
+        # Gates pull the memory of keys from each other.
+        - podSelector:
+            matchLabels: {app: {{ .job }}}
+        {{- end }}
         {{- with .networkPolicy.from }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
