@@ -1,5 +1,6 @@
 """A job of counters behind gates with `--carry`, at default settings, and clients that check each answer."""
 
+import re
 import signal
 import sys
 import time
@@ -12,7 +13,7 @@ from http.client import HTTPConnection
 from pathlib import Path
 from threading import Event
 
-from harness import Cluster, Waiter
+from harness import Cluster, Waiter, fetch
 
 HERE = Path(__file__).resolve().parent
 SERVERS = {"node": ["node", str(HERE / "counter.mjs")], "python": [sys.executable, str(HERE / "counter.py")]}
@@ -20,22 +21,30 @@ CLIENTS = 4
 
 
 class Service(Cluster):
-    def __init__(self, program: str) -> None:
+    def __init__(self, program: str, key: str = "path:0") -> None:
         super().__init__(program, Waiter(timeout_seconds=300))
+        self.key = key
+        self.gates: dict[str, str] = {}
+        self.admin_ports: dict[str, int] = {}
         self.start_assigner()
         self.apply({"name": "counters", "consistency": "exclusive"})
         self.port, admin = self.free_port(), self.free_port()
         ports = ["--listen", f"127.0.0.1:{self.port}", "--admin", f"127.0.0.1:{admin}"]
-        self.start("proxy", "proxy", "--job", "counters", "--key", "path:0", *ports)
+        self.start("proxy", "proxy", "--job", "counters", "--key", key, "--new-key", *ports)
         self.until("the proxy is ready", lambda: self.is_ready(admin))
 
-    def start_gate(self, name: str) -> None:
-        """The name of a gate begins with the language of its server."""
-        admin = self.free_port()
-        options = ["--job", "counters", "--name", name, "--key", "path:0", "--hook", "/_keys"]
-        ports = ["--gate", f"127.0.0.1:{self.free_port()}", "--admin", f"127.0.0.1:{admin}"]
-        self.start(name, "agent", *options, *ports, "--carry", "--idle-after", "24h", "--", *SERVERS[name[:-2]])
+    def start_gate(self, name: str, command: list[str] | None = None) -> None:
+        """Without a command, the name of a gate begins with the language of its server."""
+        admin = self.admin_ports[name] = self.free_port()
+        address = self.gates[name] = f"127.0.0.1:{self.free_port()}"
+        options = ["--job", "counters", "--name", name, "--key", self.key, "--hook", "/_keys"]
+        options += ["--gate", address, "--admin", f"127.0.0.1:{admin}", "--carry", "--idle-after", "24h"]
+        self.start(name, "agent", *options, "--", *(command or SERVERS[name[:-2]]))
         self.until(f"{name} is ready", lambda: self.is_ready(admin))
+
+    def reload(self, *names: str) -> list[int]:
+        """Reloads gates at the same time, and returns the exit codes."""
+        return [command.wait() for command in [self.start("reload", "reload", self.gates[name]) for name in names]]
 
     def stop_gate(self, name: str) -> int:
         self.processes[name].send_signal(signal.SIGTERM)
@@ -47,6 +56,10 @@ class Service(Cluster):
         self.mandoline("task", "drain", name)
         self.until(f"{name} is drained", lambda: self.slices(name) == 0)
         return time.monotonic() - began
+
+    def metric(self, gate: str, name: str) -> int:
+        page = fetch(self.admin_ports[gate], "/metrics", self.waiter.timeout_seconds) or ""
+        return int(re.findall(rf"(?m)^mandoline_agent_{name}_total\S* (\d+)", page)[0])
 
     def slices(self, name: str) -> int:
         slices = self.mandoline("assignment", "show", "counters")["slices"]

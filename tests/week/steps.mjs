@@ -12,6 +12,7 @@ const STORE_AWAY_SECONDS = 8;
 export const STEPS = [
   { name: "join", run: join, check: (week) => week.router.checkAlarm(false) },
   { name: "deploy", run: deploy, check: (week) => week.router.checkAlarm(false) },
+  { name: "reload", run: reload, check: (week) => week.router.checkAlarm(false) },
   { name: "store-away", run: drainWithoutStore, check: (week) => week.router.checkAlarm(false) },
   { name: "crash", run: crash, check: checkCrash },
   { name: "stop-in-order", run: stopInOrder, stopsAllServers: true },
@@ -36,6 +37,11 @@ function deploy(week) {
       await week.router.startServer(server);
     }
   });
+}
+
+/** @param {Week} week */
+function reload(week) {
+  return week.forEachApplication((servers) => week.router.reload(servers));
 }
 
 /** @param {Week} week */

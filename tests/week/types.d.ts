@@ -37,6 +37,8 @@ export interface Router {
   stopAtOnce(): Promise<void>;
   startServer(server: Server): Promise<void>;
   stopServer(server: Server): Promise<void>;
+  /** Replaces all these servers by a new version. */
+  reload(servers: Server[]): Promise<void>;
   drain(server: Server): Promise<void>;
   undrain(server: Server): Promise<void>;
   /** Kills the server's own process, and returns the keys that it had. */

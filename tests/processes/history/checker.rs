@@ -3,7 +3,11 @@
 //!
 //! Each increment returns the new value, so the results fix that order. The check is exact, and
 //! needs no search.
+//!
+//! A counter that is only in memory begins anew after a crash, with a *state* of another id. Then
+//! each state must be linearizable, and none may come back.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// An operation that may have had an effect. Times count from the start of the run.
@@ -14,10 +18,33 @@ pub(super) struct Operation {
     /// The time of the answer, and the value. An increment without one may take effect at any later
     /// time, or never.
     pub(super) answer: Option<(Duration, u64)>,
+    /// The state that has given the answer. A stored counter has only one.
+    pub(super) state: u64,
 }
 
-/// Returns the first fault in the history of one counter, which begins at zero.
-pub(super) fn check(history: &[Operation]) -> Result<(), String> {
+/// Returns the first fault in the history of one counter, or else the number of its states.
+pub(super) fn check(history: &[Operation]) -> Result<usize, String> {
+    // The first answer and the last call of each state.
+    let mut spans: BTreeMap<u64, (Duration, Duration)> = BTreeMap::new();
+    for Operation { called, answer, state, .. } in history {
+        let Some((at, _)) = *answer else { continue };
+        let span = spans.entry(*state).or_insert((at, *called));
+        *span = (span.0.min(at), span.1.max(*called));
+    }
+    for (state, (first_answer, last_call)) in &spans {
+        let own = history.iter().filter(|it| it.answer.is_none() || it.state == *state);
+        check_state(&own.copied().collect::<Vec<_>>())?;
+        let mut others = spans.range(..state).map(|(_, span)| span);
+        if let Some(other) = others.find(|(answer, call)| answer < last_call && first_answer < call)
+        {
+            return Err(format!("two states were in use: {other:?} and {:?}", spans[state]));
+        }
+    }
+    Ok(spans.len())
+}
+
+/// Returns the first fault in the history of one state, which begins at zero.
+fn check_state(history: &[Operation]) -> Result<(), String> {
     let answered = history.iter().filter_map(|it| Some((it.answer?, it)));
     let mut answered: Vec<_> =
         answered.map(|((at, value), it)| (value, !it.increments, at, it)).collect();
@@ -57,8 +84,9 @@ pub(super) fn check(history: &[Operation]) -> Result<(), String> {
 #[test]
 fn faults_are_found_and_concurrency_is_none() {
     // `+2:3-5` is an increment from second 3 to 5 that returned 2, `=` is a read, and `+?:3` has no
-    // answer.
+    // answer. An operation of a second state ends in `b`.
     let operation = |word: &str| {
+        let (word, state) = word.strip_suffix('b').map_or((word, 0), |word| (word, 1));
         let (value, times) = word[1..].split_once(':').unwrap();
         let mut times = times.split('-').map(|time| Duration::from_secs(time.parse().unwrap()));
         let called = times.next().unwrap();
@@ -66,6 +94,7 @@ fn faults_are_found_and_concurrency_is_none() {
             increments: word.starts_with('+'),
             called,
             answer: times.next().zip(value.parse().ok()),
+            state,
         }
     };
     for (history, fault) in [
@@ -78,6 +107,9 @@ fn faults_are_found_and_concurrency_is_none() {
         ("+1:0-1 =0:2-3", "answered before"),
         ("+2:0-1 +1:2-3", "answered before"),
         ("=1:0-1 +?:2", "answered before"),
+        ("+1:0-1 +2:2-7 +1:3-4b +2:5-6b", ""),
+        ("+1:0-1 +1:2-3b +1:4-5b", "lost"),
+        ("+1:0-1 +1:2-3b +2:4-5", "two states"),
     ] {
         let operations: Vec<Operation> = history.split(' ').map(operation).collect();
         let found = check(&operations).err().unwrap_or_default();

@@ -6,6 +6,7 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use mandoline_core::key_hash::SliceKey;
 use mandoline_tests::http::ask;
 use rand::{RngExt as _, SeedableRng as _};
 use rand_xoshiro::SplitMix64;
@@ -30,16 +31,19 @@ pub(super) struct Clients {
 
 struct Shared {
     proxy: SocketAddr,
+    /// Whether the servers are those of `tests/carry`, which count each request.
+    is_in_memory: bool,
     began: Instant,
     stop: AtomicBool,
     histories: [Mutex<Vec<Operation>>; COUNTERS],
 }
 
 impl Clients {
-    pub(super) fn start(proxy: SocketAddr, seed: u64) -> Self {
+    pub(super) fn start(proxy: SocketAddr, is_in_memory: bool, seed: u64) -> Self {
         let began = Instant::now();
         let stop = AtomicBool::new(false);
-        let shared = Arc::new(Shared { proxy, began, stop, histories: Default::default() });
+        let shared =
+            Arc::new(Shared { proxy, is_in_memory, began, stop, histories: Default::default() });
         let mut seeds = SplitMix64::seed_from_u64(seed);
         let client = |number| {
             let shared = Arc::clone(&shared);
@@ -47,7 +51,7 @@ impl Clients {
             thread::spawn(move || {
                 while !shared.stop.load(Ordering::Relaxed) {
                     let shared = Arc::clone(&shared);
-                    let increments = prng.random_bool(0.8);
+                    let increments = prng.random_bool(0.8) || is_in_memory;
                     let (done, ended) = mpsc::channel();
                     thread::spawn(move || {
                         shared.call(number % COUNTERS, increments);
@@ -70,15 +74,17 @@ impl Clients {
         self.shared.histories.each_ref().map(answers)
     }
 
-    /// Checks the histories so far. Returns the number of increments without an answer.
-    pub(super) fn check(&self) -> Result<usize, String> {
-        let mut unanswered = 0;
+    /// Checks the histories so far. Returns the number of increments without an answer, and how
+    /// often a counter began anew.
+    pub(super) fn check(&self) -> Result<(usize, usize), String> {
+        let (mut unanswered, mut restarts) = (0, 0);
         for (counter, history) in self.shared.histories.iter().enumerate() {
             let history = history.lock().unwrap();
-            check(&history).map_err(|fault| format!("counter {counter}: {fault}"))?;
+            let states = check(&history).map_err(|fault| format!("counter {counter}: {fault}"))?;
+            restarts += states.saturating_sub(1);
             unanswered += history.iter().filter(|it| it.increments && it.answer.is_none()).count();
         }
-        Ok(unanswered)
+        Ok((unanswered, restarts))
     }
 }
 
@@ -94,15 +100,28 @@ impl Shared {
         let history = || self.histories[counter].lock().unwrap();
         let index = {
             let mut history = history();
-            history.push(Operation { increments, called: self.began.elapsed(), answer: None });
+            history.push(Operation {
+                increments,
+                called: self.began.elapsed(),
+                answer: None,
+                state: 0,
+            });
             history.len() - 1
         };
         let method = if increments { "POST" } else { "GET" };
-        let Some(answer) = ask(self.proxy, method, &format!("/counters/{counter}"), "") else {
+        // The gates find the key in the second segment, and the servers of `tests/carry` in the first.
+        let first = if self.is_in_memory { counter.to_string() } else { "counters".to_owned() };
+        let Some(answer) = ask(self.proxy, method, &format!("/{first}/{counter}"), "") else {
             return;
         };
         let answered = self.began.elapsed();
         match answer.status {
+            200 if answer.body.contains(' ') => {
+                let (state, value) = answer.body.split_once(' ').unwrap();
+                let operation = &mut history()[index];
+                operation.answer = Some((answered, value.parse().unwrap()));
+                operation.state = SliceKey::of(state.as_bytes()).0;
+            }
             // An answer can be cut after its head.
             200 if answer.body.ends_with('\n') => {
                 history()[index].answer = Some((answered, answer.body.trim().parse().unwrap()));

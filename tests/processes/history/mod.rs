@@ -1,5 +1,5 @@
 //! Counters of an exclusive job in PostgreSQL, under faults that a seed draws. Each history must be
-//! linearizable.
+//! linearizable. Gates also reload meanwhile, and one run has counters that are only in memory.
 //!
 //! `MANDOLINE_HISTORY_SEED` and `MANDOLINE_HISTORY_MINUTES` choose a run. The seed fixes the
 //! faults, but not their timing.
@@ -14,7 +14,7 @@ use std::thread::sleep;
 use std::time::Duration;
 
 use mandoline_tests::command::mandoline;
-use mandoline_tests::paths::{needed_path, program};
+use mandoline_tests::paths::{needed_path, program, repository_path};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use rand::{RngExt as _, SeedableRng as _};
@@ -23,7 +23,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tokio::time::Instant;
 
 use crate::callers::number;
-use crate::gate::child_of;
+use crate::gate::children;
 use crate::history::clients::Clients;
 use crate::history::database::Database;
 use crate::history::stalls::stall;
@@ -45,6 +45,8 @@ enum Counters {
     Rust,
     /// A server in Node behind a gate. The task's process is the agent.
     Gated,
+    /// A server without a store, behind a gate with `--carry`.
+    Carried,
 }
 
 /// A fault, with its hosts.
@@ -52,6 +54,8 @@ enum Counters {
 enum Fault {
     /// All nodes stand still for moments.
     Stalls,
+    /// All gates reload. The next faults come this much later.
+    Reloads(Duration),
     Kill(usize),
     Pause(usize),
     /// A task gets SIGTERM, as in a deploy.
@@ -67,6 +71,9 @@ struct Scene {
     counters: Counters,
     clients: Clients,
     _proxy: Process,
+    /// The commands of all reloads so far.
+    reloads: Vec<Process>,
+    paused_server: Option<Pid>,
     tasks: Vec<Option<Process>>,
     database: Database,
     cluster: HostedCluster,
@@ -79,8 +86,19 @@ impl Scene {
         cluster.apply(SPEC);
         let tasks = TASKS.map(|host| Some(start_task(counters, &cluster, &database, host))).into();
         let (proxy, address) = cluster.proxy("counters", 8080);
-        let clients = cluster.hosts.within(CALLERS, || Clients::start(address, seed));
-        let scene = Self { counters, clients, _proxy: proxy, tasks, database, cluster };
+        let clients = cluster
+            .hosts
+            .within(CALLERS, || Clients::start(address, counters == Counters::Carried, seed));
+        let scene = Self {
+            counters,
+            clients,
+            _proxy: proxy,
+            reloads: Vec::new(),
+            paused_server: None,
+            tasks,
+            database,
+            cluster,
+        };
         scene.until_served();
         scene
     }
@@ -93,8 +111,18 @@ impl Scene {
                 Fault::Kill(host) | Fault::LoseDisk(host) => *self.process(*host) = None,
                 Fault::Pause(host) => self.signal(*host, Signal::STOP),
                 Fault::Stop(host) => self.signal(*host, Signal::TERM),
-                Fault::KillServer(host) => self.signal_server(*host, Signal::KILL),
-                Fault::PauseServer(host) => self.signal_server(*host, Signal::STOP),
+                Fault::KillServer(host) => _ = self.signal_server(*host, Signal::KILL),
+                Fault::PauseServer(host) => {
+                    self.paused_server = Some(self.signal_server(*host, Signal::STOP));
+                }
+                Fault::Reloads(lead) => {
+                    for host in TASKS {
+                        let command = mandoline(&["reload", &port_of(host, 9000).to_string()]);
+                        self.reloads
+                            .push(self.cluster.hosts.within(host, || Process::spawn(command)));
+                    }
+                    sleep(*lead);
+                }
                 Fault::Cut(these, those) => self.cluster.hosts.cut(these, those),
                 Fault::Stalls => {}
             }
@@ -113,14 +141,31 @@ impl Scene {
                     let task = start_task(self.counters, &self.cluster, &self.database, host);
                     *self.process(host) = Some(task);
                 }
-                Fault::PauseServer(host) => self.signal_server(host, Signal::CONT),
+                // A reload may have replaced it.
+                Fault::PauseServer(_) => {
+                    _ = self.paused_server.map(|it| kill_process(it, Signal::CONT))
+                }
                 Fault::LoseDisk(host) => self.cluster.lose_disk(host),
                 Fault::Pause(host) => self.signal(host, Signal::CONT),
                 Fault::Cut(ref these, ref those) => self.cluster.hosts.mend(these, those),
-                Fault::Stalls => {}
+                Fault::Stalls | Fault::Reloads(_) => {}
             }
         }
         self.cluster.until_whole();
+        self.until_served();
+    }
+
+    /// Demands that no fault has left a gate unable to reload.
+    fn reload_in_peace(&mut self) {
+        self.reloads.iter_mut().for_each(|reload| _ = reload.ended());
+        for host in TASKS {
+            // It may just have been restarted.
+            self.process(host).as_mut().expect("each task runs").event("Task is registered", &[]);
+        }
+        self.suffer(&[Fault::Reloads(Duration::ZERO)], Duration::ZERO);
+        for reload in self.reloads.iter_mut().rev().take(TASKS.len()) {
+            assert_eq!(reload.ended(), Some(0), "{}", reload.stderr());
+        }
         self.until_served();
     }
 
@@ -147,9 +192,17 @@ impl Scene {
         self.process(host).as_ref().expect("a process has one fault at a time").signal(signal);
     }
 
-    fn signal_server(&mut self, host: usize, signal: Signal) {
+    /// Signals a server of a gate. During a reload, the old and the new one take turns.
+    fn signal_server(&mut self, host: usize, signal: Signal) -> Pid {
+        let turn = self.reloads.len() / TASKS.len();
         let agent = self.process(host).as_ref().expect("a task has one fault at a time");
-        kill_process(Pid::from_raw(child_of(agent)).unwrap(), signal).unwrap();
+        until("a server", || {
+            let reapers = children(agent.id().cast_signed());
+            let mut servers: Vec<i32> = reapers.into_iter().flat_map(children).collect();
+            servers.sort_unstable();
+            let server = Pid::from_raw(servers[turn.checked_rem(servers.len())?])?;
+            kill_process(server, signal).is_ok().then_some(server)
+        })
     }
 }
 
@@ -177,6 +230,13 @@ fn start_task(
             task.envs([("PGUSER", "counters"), ("PGDATABASE", "postgres")]);
             task
         }
+        Counters::Carried => {
+            let mut task = mandoline(&["agent", "--job", "counters", "--name", &name]);
+            task.args(["--gate", &address, "--key", "path:1", "--hook", "/_keys", "--carry"]);
+            task.args(["--idle-after", "24h", "--", "node"]);
+            task.arg(repository_path("tests/carry/counter.mjs"));
+            task
+        }
     };
     task.env("MANDOLINE_ASSIGNERS", &cluster.list);
     cluster.hosts.within(host, || Process::spawn(task))
@@ -189,7 +249,11 @@ fn draw(prng: &mut SplitMix64, counters: Counters, leader: usize) -> Vec<Fault> 
     let (these, those) = ALL.iter().partition(|_| prng.random());
     let of_node = [Fault::Kill(node), Fault::Pause(node), Fault::LoseDisk(node), Fault::Stalls];
     let mut of_task = vec![Fault::Kill(task), Fault::Pause(task), Fault::Pause(task)];
-    if counters == Counters::Gated {
+    let mut faults = Vec::new();
+    if counters != Counters::Rust {
+        // A new server is found healthy after a second, and then its keys pass.
+        let lead = Duration::from_millis(prng.random_range(1_000..1_800));
+        faults.extend(prng.random_bool(0.6).then_some(Fault::Reloads(lead)));
         of_task.extend([
             Fault::Stop(task),
             Fault::Stop(task),
@@ -205,7 +269,8 @@ fn draw(prng: &mut SplitMix64, counters: Counters, leader: usize) -> Vec<Fault> 
         Fault::Cut(these, those),
     ];
     let kinds = [&of_node[..], &of_task, &of_network].into_iter();
-    kinds.filter_map(|faults| faults.get(prng.random_range(0..faults.len() + 2)).cloned()).collect()
+    faults.extend(kinds.filter_map(|kind| kind.get(prng.random_range(0..kind.len() + 2)).cloned()));
+    faults
 }
 
 #[test]
@@ -220,6 +285,12 @@ fn no_increment_is_lost_or_doubled_behind_gates() {
     check_under_faults(Counters::Gated);
 }
 
+#[test]
+#[ignore = "needs PostgreSQL, Node, and the right to create network namespaces"]
+fn carried_memory_is_never_older_and_never_at_two_servers() {
+    check_under_faults(Counters::Carried);
+}
+
 fn check_under_faults(counters: Counters) {
     let seed = number("MANDOLINE_HISTORY_SEED", 1);
     let minutes = number("MANDOLINE_HISTORY_MINUTES", 1);
@@ -232,10 +303,20 @@ fn check_under_faults(counters: Counters) {
         scene.suffer(&faults, Duration::from_millis(prng.random_range(500..6_000)));
         rounds += 1;
     }
-    let unanswered = scene.clients.check().unwrap_or_else(|fault| panic!("seed {seed}: {fault}"));
+    let check = |scene: &Scene| {
+        scene.clients.check().unwrap_or_else(|fault| panic!("seed {seed}: {fault}"))
+    };
+    let (unanswered, restarts) = check(&scene);
+    if counters != Counters::Rust {
+        scene.reload_in_peace();
+        assert_eq!(check(&scene).1, restarts, "seed {seed}: a reload without a fault lost memory");
+    }
     let answers: usize = scene.clients.answers().iter().sum();
+    let reloaded = scene.reloads.iter().filter(|it| it.stdout().contains("reloaded in")).count();
     println!(
-        "seed {seed}: {rounds} rounds of faults, {answers} answers, {unanswered} increments without one"
+        "seed {seed}: {rounds} rounds of faults, {answers} answers, {unanswered} increments without one; \
+         {reloaded} of {} reloads complete; a counter began anew {restarts} times",
+        scene.reloads.len()
     );
 }
 

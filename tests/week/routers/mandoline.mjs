@@ -5,7 +5,7 @@ import { execFile } from "node:child_process";
 import { writeFileSync } from "node:fs";
 import { KEYS } from "../client.mjs";
 import { ENVIRONMENT, Process } from "../process.mjs";
-import { until, untilListens, waitFor } from "../wait.mjs";
+import { until, waitFor } from "../wait.mjs";
 import { unitVariables } from "./units.mjs";
 
 /** @import { Application, Router, Server } from "../types.js" */
@@ -13,7 +13,7 @@ import { unitVariables } from "./units.mjs";
 const NODES = [7400, 7410, 7420];
 const ASSIGNERS = NODES.map((port) => `127.0.0.1:${port}`).join(",");
 const PEERS = NODES.map((port) => `127.0.0.1:${port}/${port + 1}`).join(",");
-/** A gate listens this far above its server, and a proxy's admin port above the proxy. */
+/** The admin port of a gate or a proxy lies this far above its port. */
 const PORT_OFFSET = 50;
 
 /** @implements {Router} */
@@ -26,8 +26,6 @@ export class Mandoline {
   #proxies = [];
   /** @type {Map<Server, Process>} */
   #gates = new Map();
-  /** A task stays in the list for a while after its end, so only a new session shows a restart. */
-  #sessions = /** @type {Map<Server, number>} */ (new Map());
   #program;
   #units;
 
@@ -48,12 +46,7 @@ export class Mandoline {
     if (isFirstStart) await Promise.all(applications.map(({ name }) => this.#createJob(name)));
     this.#proxies = applications.map((application) => this.#spawnProxy(application));
     await Promise.all(servers.map((server) => this.startServer(server)));
-    for (const { name, port } of applications) {
-      await until(
-        `the proxy of ${name}`,
-        async () => (await fetch(`http://127.0.0.1:${port + PORT_OFFSET}/readyz`)).ok,
-      );
-    }
+    for (const { name, port } of applications) await untilReady(`the proxy of ${name}`, port);
   }
 
   /** The order of the units. */
@@ -72,20 +65,17 @@ export class Mandoline {
     const hook = application.isOnlyInMemory ? ["/_keys", "--carry", "--idle-after", "24h"] : ["/_unload"];
     const words = [
       ...["agent", "--job", application.name, "--name", name, "--assigners", ASSIGNERS],
-      ...["--for", `127.0.0.1:${port}`, "--gate", `127.0.0.1:${port + PORT_OFFSET}`],
-      ...["--key", application.key.mandoline, "--hook", ...hook, "--", ...application.command(port)],
+      ...["--gate", `127.0.0.1:${port}`, "--admin", `127.0.0.1:${port + PORT_OFFSET}`],
+      ...["--key", application.key.mandoline, "--hook", ...hook, "--"],
+      ...application.command(port).map((word) => (word === String(port) ? "{port}" : word)),
     ];
-    const former = this.#sessions.get(server);
     this.#gates.set(server, this.#spawn("mandoline-gate@", name, words, variables));
-    // This look is much cheaper than the next, which would slow down the start that it waits for.
-    await untilListens(port);
-    await until(`${name} to serve`, async () => {
-      /** @type {{name: string, phase: string, connected: boolean, session: number}[]} */
-      const tasks = JSON.parse((await this.#command("task", "list", "--json")).output);
-      const task = tasks.find((it) => it.name === name && it.phase === "serving" && it.connected);
-      if (task) this.#sessions.set(server, task.session);
-      return task && task.session !== former;
-    });
+    await untilReady(name, port);
+  }
+
+  /** @param {Server[]} servers */
+  async reload(servers) {
+    await Promise.all(servers.map(({ port }) => this.#demand("reload", `127.0.0.1:${port}`)));
   }
 
   /** @param {Server} server */
@@ -203,6 +193,14 @@ export class Mandoline {
       execFile(this.#program, words, { env }, (error, output) => resolve({ error, output }));
     });
   }
+}
+
+/**
+ * @param {string} name
+ * @param {number} port
+ */
+function untilReady(name, port) {
+  return until(`${name} to be ready`, async () => (await fetch(`http://127.0.0.1:${port + PORT_OFFSET}/readyz`)).ok);
 }
 
 /** @param {Server} server */

@@ -51,14 +51,22 @@ export class Ring {
     this.#processes.set(server, new Process(name, application.command(port), { ...variables, ...STORE_ON_SIGTERM }));
     await untilListens(port);
     this.#members.add(server);
-    await this.#reload(application);
+    await this.#configure(application);
   }
 
   /** @param {Server} server */
   async stopServer(server) {
     this.#members.delete(server);
-    await this.#reload(server.application);
+    await this.#configure(server.application);
     await this.#processes.get(server)?.stop();
+  }
+
+  /** A ring cannot pass keys to a new version, so its servers restart in turn. @param {Server[]} servers */
+  async reload(servers) {
+    for (const server of servers) {
+      await this.stopServer(server);
+      await this.startServer(server);
+    }
   }
 
   /** Only a stop makes a server store its keys. @param {Server} server */
@@ -86,7 +94,7 @@ export class Ring {
   async checkAlarm() {}
 
   /** @param {Application} application */
-  async #reload(application) {
+  async #configure(application) {
     const ports = [...this.#members].filter((it) => it.application === application).map((it) => it.port);
     writeFileSync(`${application.name}.conf`, configuration(application, ports));
     const proxy = this.#proxies.get(application);
