@@ -26,10 +26,9 @@ def chat(reader: Reader) -> None:
     enter(reader, "chat")
     reader.follow("pip install")
     expect(reader.follow("hello there"), '^data: "hello "$', '^data: "there "$', r"^data: \[DONE]$")
-    # The drain waits for the answer.
+    # The reload waits for the answer.
     answers = '"answer":"hello there "', '"answer":"1 2 .* 150 "'
-    expect(reader.follow("task drain"), '^data: "150 "$', r"^data: \[DONE]$", "is drained", *answers)
-    expect(reader.run("mandoline explain chat $id"), "^task +new ")
+    expect(reader.follow("reload"), '^data: "150 "$', r"^data: \[DONE]$", "^reloaded in", *answers)
 
     # The server refuses a session that exists, bytes of a later format, and a long question.
     refusals = reader.run(f"""
@@ -40,9 +39,12 @@ def chat(reader: Reader) -> None:
     assert refusals.split() == ["409", "422", "413"], refusals
 
     # The next version asks a real model, which is away at first.
-    reader.run("""
-        MODEL=tiny OPENAI_API_KEY=none OPENAI_BASE_URL=http://127.0.0.1:8001/v1 serve newer 3
-        mandoline task drain new --wait""")
+    reader.run(f"""
+        MODEL=tiny OPENAI_API_KEY=none OPENAI_BASE_URL=http://127.0.0.1:8001/v1 \\
+          mandoline agent --job chat --gate 127.0.0.1:9002 --admin 127.0.0.1:9102 --key path:1 \\
+          --hook /_keys --carry --idle-after 24h -- uvicorn server:app --port {{port}} &
+        {ASK} 127.0.0.1:9102/readyz
+        mandoline task drain 127.0.0.1-9001 --wait""")
     ask = "curl -fsSN -d 'and now' 127.0.0.1:8080/sessions/$id"
     expect(reader.run(ask), '^event: error\ndata: "the model failed: ')
     output = reader.run(f"""

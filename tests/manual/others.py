@@ -17,6 +17,7 @@ KUBERNETES = "docs/kubernetes.md"
 
 OTHERS = [
     Other("README.md", "cargo test --workspace", ".ci/steps/tests"),
+    Other("docs/deploy.md", "gates:", "tests/manual/pages.py"),
     # The step `library`.
     Other(PROGRAM, "# Cargo.toml", "tests/program/build"),
     Other(PROGRAM, "src/bin/task.rs", "tests/program/build"),

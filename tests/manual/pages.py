@@ -76,6 +76,10 @@ def kubernetes(reader: Reader) -> None:
     expect(manifests, "--endpoint-slices.*my-server")
     expect(manifests, "^kind: StatefulSet\nmetadata:\n  name: rooms$")
 
+    (values,) = (block for block in blocks("docs/deploy.md") if "gates:" in block.text)
+    (reader.folder / "values.yaml").write_text(values.text + "    networkPolicy: {enabled: true}\n")
+    expect(reader.run(render), "- --carry$", "name: counters-gate$", "ingress:", r"matchLabels: \{app: counters}")
+
     (values,) = (block for block in blocks("docs/picker.md") if "pickers:" in block.text)
     (reader.folder / "values.yaml").write_text(values.text)
     expect(reader.run(render), "^kind: InferencePool\nmetadata:\n  name: chat$", "name: chat-picker")
@@ -124,6 +128,15 @@ def carry(reader: Reader) -> None:
     reader.follow("createServer")
     expect(reader.follow("--carry"), "^1$")
     expect(reader.follow("task drain"), "is drained", "^2$")
+
+
+def deploy(reader: Reader) -> None:
+    (counter,) = (block for block in blocks("docs/carry.md") if "createServer" in block.text)
+    (reader.folder / "counter.mjs").write_text(counter.text)
+    expect(reader.follow("--carry"), "^1$")
+    expect(reader.follow("sed"), "^started the new server", "^the new server is healthy", "^reloaded in", "^visit 2$")
+    expect(reader.follow("oops"), "^visit 3$")
+    expect(reader.log.read_text(), r"^  \| Error: oops$", "^the old server serves on, and nothing is lost$")
 
 
 def proxy(reader: Reader) -> None:
@@ -184,6 +197,7 @@ TESTS: list[tuple[Callable[[Reader], None], str, list[str]]] = [
     (agent, "manual", ["docs/agent.md"]),
     (rooms, "rooms", ["docs/rooms.md"]),
     (carry, "rooms", ["docs/carry.md"]),
+    (deploy, "rooms", ["docs/deploy.md"]),
     (proxy, "manual", ["docs/proxy.md"]),
     (llm_and_picker, "llm", ["docs/llm.md", "docs/picker.md"]),
     (regions, "manual", ["docs/regions.md"]),
