@@ -46,8 +46,8 @@ const JUDGE_HEALTH_AFTER: Duration = Duration::from_millis(50);
 /// The time until an unhealthy task is judged again: the default interval of the other tasks'
 /// checks. Its own next report may be late, if its server hangs.
 const JUDGE_HEALTH_EVERY: Duration = Duration::from_secs(1);
-/// How long reloads stop balancing: twice as long as an answer may take by default. A key that stays
-/// busy for hours must not keep the load uneven.
+/// How long reloads stop balancing: twice as long as an answer may take by default. A key that
+/// stays busy for hours must not keep the load uneven.
 const RELOAD_HOLD_MAX: Duration = Duration::from_secs(600);
 
 /// The leader's soft state for one job.

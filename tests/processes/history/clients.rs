@@ -109,7 +109,7 @@ impl Shared {
             history.len() - 1
         };
         let method = if increments { "POST" } else { "GET" };
-        // The gates find the key in the second segment, and the servers of `tests/carry` in the first.
+        // Gates find the key in the second segment, and the servers of `tests/carry` in the first.
         let first = if self.is_in_memory { counter.to_string() } else { "counters".to_owned() };
         let Some(answer) = ask(self.proxy, method, &format!("/{first}/{counter}"), "") else {
             return;
