@@ -22,7 +22,9 @@ export class Process {
   constructor(name, [program, ...words], variables = {}) {
     const log = openSync(`${name}.log`, "a");
     this.name = name;
-    this.#child = spawn(program, words, { env: { ...ENVIRONMENT, ...variables }, stdio: ["ignore", log, log] });
+    const env = { ...ENVIRONMENT, ...variables };
+    // A session of its own, as under systemd. Linux divides the CPU among sessions, and each server has one.
+    this.#child = spawn(program, words, { env, stdio: ["ignore", log, log], detached: true });
     this.#ended = once(this.#child, "exit");
     closeSync(log);
   }

@@ -39,9 +39,9 @@ function deploy(week) {
   });
 }
 
-/** @param {Week} week */
-function reload(week) {
-  return week.forEachApplication((servers) => week.router.reload(servers));
+/** All servers of an application at once. Twelve starts would take both cores of CI for seconds. @param {Week} week */
+async function reload(week) {
+  for (const application of week.applications) await week.router.reload(week.serversOf(application));
 }
 
 /** @param {Week} week */

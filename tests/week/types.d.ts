@@ -50,7 +50,7 @@ export interface Router {
   misses: string[];
 }
 
-/** Something that happens to all applications at once, under traffic. */
+/** Something that happens to all applications, under traffic. */
 export interface Step {
   name: string;
   /** If set, no long answer is under way during the step. */
