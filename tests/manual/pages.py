@@ -78,7 +78,7 @@ def kubernetes(reader: Reader) -> None:
 
     (values,) = (block for block in blocks("docs/deploy.md") if "gates:" in block.text)
     (reader.folder / "values.yaml").write_text(values.text + "    networkPolicy: {enabled: true}\n")
-    expect(reader.run(render), "- --carry$", "name: counters-gate$", "ingress:", r"matchLabels: \{app: counters}")
+    expect(reader.run(render), r"^ {8}- podSelector:\n +matchLabels: \{app: counters}", "- --carry$")
 
     (values,) = (block for block in blocks("docs/picker.md") if "pickers:" in block.text)
     (reader.folder / "values.yaml").write_text(values.text)
