@@ -143,7 +143,7 @@ impl Scene {
                 }
                 // A reload may have replaced it.
                 Fault::PauseServer(_) => {
-                    _ = self.paused_server.map(|it| kill_process(it, Signal::CONT))
+                    _ = self.paused_server.map(|it| kill_process(it, Signal::CONT));
                 }
                 Fault::LoseDisk(host) => self.cluster.lose_disk(host),
                 Fault::Pause(host) => self.signal(host, Signal::CONT),
