@@ -1,7 +1,7 @@
 //! The servers that an agent has started from `-- COMMAND`: one, and more during a reload.
 //!
-//! Each has a supervisor of its own. The newest one that no reload has rejected is the *heir*: it
-//! gets the keys of the others, and these stop once they have none. The agent ends with its last
+//! Each has a supervisor of its own. The newest one that no reload has rejected is the *receiver*:
+//! it gets the keys of the others, and these stop once they have none. The agent ends with its last
 //! server.
 
 use std::convert::Infallible;
@@ -194,7 +194,7 @@ impl StartedServers {
         pending().await
     }
 
-    /// Waits until the heir has all keys of a server, and the server's last answer has ended.
+    /// Waits until the receiver has all keys of a server, and the server's last answer has ended.
     async fn until_replaced(&self, server: &Arc<RunningServer>) {
         let gate = server.gate();
         loop {
@@ -219,9 +219,9 @@ impl StartedServers {
     }
 
     fn is_replaced(&self, server: &Arc<RunningServer>) -> bool {
-        let heir = self.in_service().pop().filter(|heir| !Arc::ptr_eq(heir, server));
+        let receiver = self.in_service().pop().filter(|receiver| !Arc::ptr_eq(receiver, server));
         let is_rejected = server.gate().standing() == Standing::Rejected;
-        heir.is_some_and(|heir| is_rejected || heir.gate().takes_keys())
+        receiver.is_some_and(|receiver| is_rejected || receiver.gate().takes_keys())
             && server.gate().has_no_keys()
     }
 

@@ -26,7 +26,7 @@ use crate::reload::socket::{Connection, ReloadOrder, ReloadReport};
 #[derive(Debug, Args)]
 pub struct ReloadArgs {
     /// The gate's address, as in its --gate
-    #[arg(env = "MANDOLINE_GATE", value_name = "IP:PORT")]
+    #[arg(env = "MANDOLINE_GATE", value_name = "IP:PORT", value_parser = parse_gate)]
     gate: SocketAddr,
     /// Version of the new server, for `mandoline status` [default: that of the old one]
     #[arg(long, env = "MANDOLINE_REVISION")]
@@ -61,6 +61,10 @@ impl ReloadArgs {
             }
         }
     }
+}
+
+fn parse_gate(text: &str) -> Result<SocketAddr, &'static str> {
+    text.parse().map_err(|_| "give the IP address and port of --gate, such as 127.0.0.1:9001")
 }
 
 /// Connects to the gate at an address. It may listen on all addresses.
