@@ -205,6 +205,10 @@ impl StartedServers {
                 gate.set_standing(Standing::Current);
             }
             sleep(POLL_EVERY).await;
+            // A key can hold a reload up for longer than its command waits.
+            if gate.has_become_unhealthy() && self.can_go_back_from(server) {
+                gate.set_standing(Standing::Rejected);
+            }
             if !self.is_replaced(server) {
                 continue;
             }
@@ -216,6 +220,13 @@ impl StartedServers {
                 return gate.set_standing(Standing::Replaced);
             }
         }
+    }
+
+    /// Returns true if a server is the receiver, and an older one could take its keys back.
+    fn can_go_back_from(&self, server: &Arc<RunningServer>) -> bool {
+        let mut older = self.in_service();
+        older.pop().is_some_and(|receiver| Arc::ptr_eq(&receiver, server))
+            && older.iter().any(|other| other.gate().takes_keys())
     }
 
     fn is_replaced(&self, server: &Arc<RunningServer>) -> bool {
@@ -234,7 +245,7 @@ impl StartedServers {
         }
         self.list.send_modify(|list| {
             list.retain(|other| !Arc::ptr_eq(other, server));
-            if list.is_empty() || self.stopping.is_cancelled() {
+            if list.iter().all(|other| other.stop.is_cancelled()) || self.stopping.is_cancelled() {
                 let result = result.map(|code| server.agent.exit_code(code));
                 let mut exit = self.exit.lock().expect("no holder of this lock panics");
                 if *exit == Ok(ExitCode::SUCCESS) {

@@ -15,7 +15,7 @@ pub(crate) const MIN_INTERVAL: Duration = Duration::from_millis(10);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// A short timeout would take the keys from the busiest server, although it is alive. SGLang's
 /// check always takes over a second, and vLLM's takes several under load.
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What assigners learn of the tasks.
 #[derive(Clone, Debug, Args)]

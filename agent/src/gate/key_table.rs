@@ -18,7 +18,7 @@ use mandoline::slicelet::StayReason;
 use mandoline::{Generation, Slice, SliceKey};
 use tokio::time::Instant;
 
-pub(super) use crate::gate::key_table::staging::{MoveEnd, StageError};
+pub(super) use crate::gate::key_table::staging::{KeyOrigin, MoveEnd, StageError};
 
 /// The most keys in one call, and the most bytes of their texts. Even with escapes, its body stays
 /// below the 100 KB that servers accept by default.

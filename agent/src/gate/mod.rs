@@ -36,6 +36,7 @@ use mandoline::Slicelet;
 use mandoline::slicelet::{Builder, Health, SessionProblem, StartError, State};
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
+use mandoline_upstream::health_check::{CheckFailure, HealthCheck};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -57,6 +58,7 @@ use crate::gate::state::{GateState, Pressure, ServerState, Standing};
 use crate::gate::tls::TlsMode;
 use crate::gate::workers::watch_workers;
 use crate::server_list::ServerUrl;
+use crate::task_args::RESPONSE_TIMEOUT;
 
 /// How long the last release waits for a hook that stores no further key, once the time for
 /// responses is over. The agent gives its server as long to stop.
@@ -138,11 +140,27 @@ impl Gate {
 
     /// Calls the hook without keys. A server whose hook does not work must get no keys.
     pub(crate) async fn try_hook(&self) -> Result<(), String> {
-        let Some(keys) = self.keys() else { return Ok(()) };
+        let Some(keys) = self.keys() else { return self.try_request().await };
         keys.hook.call(UnloadReason::Lost, &[]).await.map_err(|error| error.why)?;
         match self.carrier() {
             Some(carrier) => carrier.try_handlers().await,
             None => Ok(()),
+        }
+    }
+
+    /// Demands any response of a reload's new server, if no other check does. The kernel accepts
+    /// connections even for a server that hangs.
+    async fn try_request(&self) -> Result<(), String> {
+        let GateSetup { health, host, .. } = &*self.setup;
+        if self.reload() == 0 || self.server.grpc || health.check != HealthCheck::Connect {
+            return Ok(());
+        }
+        let check = HealthCheck::Http { at: None, path: "/".to_owned(), host: host.clone() };
+        match check.probe(self.server(), RESPONSE_TIMEOUT).await {
+            Err(CheckFailure::Unanswered(why)) => {
+                Err(format!("GET / at {why}; to ask for another path, give the gate --health"))
+            }
+            _ => Ok(()),
         }
     }
 
@@ -266,12 +284,12 @@ impl Gate {
         self.keys().is_some_and(|keys| keys.hook.is_failing())
     }
 
+    /// Returns true if the server has lately refused a key's memory, or has refused all so far.
+    /// The next offer may be minutes away.
     pub(crate) fn refuses_memory(&self) -> bool {
-        self.state()
-            .last_refusal
-            .borrow()
-            .as_ref()
-            .is_some_and(|(at, _)| at.elapsed() < FAILING_FOR)
+        let has_taken_none = self.setup.counts.carried_keys.load(Ordering::Relaxed) == 0;
+        let refusal = self.state().last_refusal.borrow();
+        refusal.as_ref().is_some_and(|(at, _)| has_taken_none || at.elapsed() < FAILING_FOR)
     }
 
     /// Returns when the server last sent the gate something.

@@ -24,7 +24,9 @@ use tracing::{debug, warn};
 
 use crate::gate::copies::Copies;
 use crate::gate::hook::{Hook, HookError};
-use crate::gate::key_table::{HookCall, KeyRight, KeyTable, NamedKey, StageError, UnloadReason};
+use crate::gate::key_table::{
+    HookCall, KeyOrigin, KeyRight, KeyTable, NamedKey, StageError, UnloadReason,
+};
 use crate::gate::state::{GateState, Pressure, ServerState};
 use crate::problems::is_new;
 
@@ -114,12 +116,13 @@ impl LoadedKeys {
         self: &Arc<Self>,
         key: &NamedKey,
         began: Generation,
+        origin: KeyOrigin,
     ) -> Result<KeyUse, StageError> {
         let mut table = self.table();
         if table.wake_stale(key) {
             self.has_work.notify_one();
         }
-        table.stage(Instant::now(), key, began)?;
+        table.stage(Instant::now(), key, began, origin)?;
         Ok(KeyUse { keys: Arc::clone(self), key: key.clone() })
     }
 

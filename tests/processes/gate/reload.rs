@@ -1,7 +1,6 @@
 //! `mandoline reload`: a new server takes over key by key, or the old one serves on.
 
-use std::net::SocketAddr;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::net::{SocketAddr, TcpListener};
 
 use mandoline_tests::command::assert_fails;
 use mandoline_tests::http::ask;
@@ -12,6 +11,7 @@ use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
+use tokio_util::sync::CancellationToken;
 
 use crate::gate::carry::add;
 use crate::gate::scene::{Caller, Scene};
@@ -37,13 +37,17 @@ struct Reload {
 impl Gate {
     /// Starts the gate. Its server has the keys `ann` and `bob`, with the memory `1`.
     fn start(scene: &Scene, more: &[&str]) -> (Self, Server) {
+        let checks = ["--hook", HOOK, "--health", HEALTH, "--every", "100ms", "--within", "60s"];
+        Self::without_checks(scene, &[&checks, more].concat())
+    }
+
+    fn without_checks(scene: &Scene, more: &[&str]) -> (Self, Server) {
         let dir = tempfile::tempdir().unwrap();
         let script = write_file(dir.path(), "version", GOOD);
         let address = free_address();
         let args = ["--name", "a", "--gate", &address.to_string(), "--key", "path:0"];
-        let checks = ["--hook", HOOK, "--health", HEALTH, "--every", "100ms", "--within", "60s"];
         let command = ["--", "sh", &script];
-        let mut agent = scene.process("agent", &[&args, &checks[..], more, &command].concat());
+        let mut agent = scene.process("agent", &[&args, more, &command].concat());
         let first = agent.line("at ").split(' ').next().unwrap().parse().unwrap();
         let server = Server::start(first, HookMode::Works);
         assert_eq!(["ann", "bob"].map(|key| add(address, key, "1")), ["1"; 2]);
@@ -100,10 +104,10 @@ fn assert_grown(before: &[String; 2], after: &[String; 2]) {
 /// Reloads twice, while clients write through a proxy and straight to the gate.
 fn check_reloads_under_load(scene: &Scene, gate: &Gate, first: Server) {
     let (_proxy, front) = scene.proxy();
-    let is_done = AtomicBool::new(false);
+    let done = CancellationToken::new();
     let write = |address: SocketAddr| {
         let mut expected = String::new();
-        while !is_done.load(Ordering::Relaxed) {
+        while !done.is_cancelled() {
             expected.push('x');
             for key in (0..30).map(|n| format!("{}.{n}", address.port())) {
                 let response = ask(address, "POST", &format!("/{key}/add"), "x").unwrap();
@@ -113,15 +117,14 @@ fn check_reloads_under_load(scene: &Scene, gate: &Gate, first: Server) {
     };
     let mut servers = vec![first];
     let codes = std::thread::scope(|scope| {
+        let _ends_writers = done.clone().drop_guard();
         let _writers = [front, gate.address].map(|address| scope.spawn(move || write(address)));
         until("all keys", || (servers[0].memory().len() == 62).then_some(()));
-        let codes = ["v2", "v3"].map(|revision| {
+        ["v2", "v3"].map(|revision| {
             let mut reload = gate.reload(GOOD, &["--revision", revision]);
             servers.push(Server::start(reload.address, HookMode::Works));
             reload.command.ended()
-        });
-        is_done.store(true, Ordering::Relaxed);
-        codes
+        })
     });
     assert_eq!(codes, [Some(0); 2]);
     assert_eq!(servers.iter().map(|it| it.memory().len()).collect::<Vec<_>>(), [0, 0, 62]);
@@ -219,6 +222,31 @@ fn a_version_that_exits_hangs_or_refuses_the_bytes_loses_nothing() {
 }
 
 #[test]
+fn a_version_that_listens_but_answers_nothing_gets_no_key() {
+    for options in [&[][..], &["--hook", HOOK]] {
+        let scene = Scene::start(EXCLUSIVE);
+        let (gate, _old) = Gate::without_checks(&scene, options);
+        let hangs = gate.reload(GOOD, &["--healthy-within", "2s"]);
+        let _silent = TcpListener::bind(hangs.address).unwrap();
+        hangs.ends(1, &["not healthy within 2s", "nothing is lost"]);
+        assert_eq!(add(gate.address, "ann", "2"), "12");
+    }
+}
+
+#[test]
+fn a_gate_that_is_too_full_for_keys_of_other_tasks_reloads() {
+    let scene = Scene::start(EXCLUSIVE);
+    let (gate, _old) = Gate::start(&scene, &[CARRY, &["--max-keys", "10"]].concat());
+    for key in 0..6 {
+        add(gate.address, &key.to_string(), "1");
+    }
+    let reload = gate.reload(GOOD, &[]);
+    let new = Server::start(reload.address, HookMode::Works);
+    reload.ends(0, &[]);
+    assert_eq!(new.memory().len(), 8);
+}
+
+#[test]
 fn a_new_server_that_becomes_unhealthy_gives_its_keys_back() {
     let scene = Scene::start(EXCLUSIVE);
     let (gate, old) = Gate::start(&scene, CARRY);
@@ -237,8 +265,8 @@ fn a_crash_of_the_new_server_costs_only_its_own_keys() {
     let (mut gate, old) = Gate::start(&scene, CARRY);
     let (reload, new, mut talk) = gate.reload_halfway();
     let at_new = gate.headers("bob");
-    drop(new);
     kill_process(gate.process_at(reload.address), Signal::KILL).unwrap();
+    drop(new);
     reload.ends(1, &["SIGKILL", "the old server serves on", "lost the state of 1 key"]);
     assert_eq!(["ann", "bob"].map(|key| add(gate.address, key, "2")), ["12", "2"]);
     assert_grown(&at_new, &gate.headers("bob"));

@@ -18,7 +18,7 @@ use crate::gate::carry::batch::{BatchMeter, MemoryBudget};
 use crate::gate::carry::handlers::{CALL_TIMEOUT, Handlers};
 use crate::gate::carry::peers::{Move, Peers};
 use crate::gate::carry::pull::pull;
-use crate::gate::key_table::{MoveEnd, NamedKey, StageError};
+use crate::gate::key_table::{KeyOrigin, MoveEnd, NamedKey, StageError};
 use crate::gate::release::KeyUse;
 use crate::gate::state::Pressure;
 
@@ -108,15 +108,9 @@ impl Receiver {
                 break;
             }
             let key = NamedKey { hash, text };
-            match self.take_key(&key, state, hand_off.id.began).await {
+            match self.take_key(&key, state, hand_off).await {
                 Ok(()) => drop(taken.insert(key)),
-                Err(why) => {
-                    self.handlers
-                        .state
-                        .last_refusal
-                        .send_replace(Some((Instant::now(), why.clone())));
-                    receipt.refused.push(CarryRefusal { index: receipt.tried, why });
-                }
+                Err(why) => receipt.refused.push(CarryRefusal { index: receipt.tried, why }),
             }
             receipt.tried += 1;
         }
@@ -130,27 +124,29 @@ impl Receiver {
         Ok(receipt)
     }
 
-    async fn take_key(
-        &self,
-        key: &NamedKey,
-        bytes: Bytes,
-        began: Generation,
-    ) -> Result<(), String> {
-        let key_use = timeout(CALL_TIMEOUT, self.stage(key, began)).await;
+    async fn take_key(&self, key: &NamedKey, bytes: Bytes, hand_off: &Move) -> Result<(), String> {
+        let began = hand_off.id.began;
+        let key_use = timeout(CALL_TIMEOUT, self.stage(key, hand_off)).await;
         let key_use = key_use.map_err(|_| "the server has yet to answer a call for the key")??;
         // The call goes on after the timeout, so that the next call for the key cannot overtake it.
         let handlers = self.handlers.clone();
         let put = tokio::spawn(async move { handlers.put(&key_use, bytes, began, began).await });
-        match timeout(CALL_TIMEOUT, put).await {
+        let result = match timeout(CALL_TIMEOUT, put).await {
             Ok(Ok(result)) => result,
             _ => Err(format!("the server takes over {CALL_TIMEOUT:?} for the PUT of a key")),
+        };
+        if let Err(why) = &result {
+            self.handlers.state.last_refusal.send_replace(Some((Instant::now(), why.clone())));
         }
+        result
     }
 
-    async fn stage(&self, key: &NamedKey, began: Generation) -> Result<KeyUse, &'static str> {
+    async fn stage(&self, key: &NamedKey, hand_off: &Move) -> Result<KeyUse, &'static str> {
+        let is_sibling = hand_off.from.info.name == hand_off.to.info.name;
+        let origin = if is_sibling { KeyOrigin::Sibling } else { KeyOrigin::OtherTask };
         loop {
             let changed = self.handlers.keys.changed();
-            match self.handlers.keys.stage(key, began) {
+            match self.handlers.keys.stage(key, hand_off.id.began, origin) {
                 Ok(key_use) => return Ok(key_use),
                 Err(StageError::InUse) => changed.await,
                 Err(StageError::Full) => return Err("the server is full: raise --max-keys"),

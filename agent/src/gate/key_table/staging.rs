@@ -5,12 +5,20 @@ use tokio::time::Instant;
 
 use crate::gate::key_table::{KeyEntry, KeyState, KeyTable, NamedKey, UnloadReason};
 
+/// Where a key comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::gate) enum KeyOrigin {
+    OtherTask,
+    /// Another server of this gate, in a reload.
+    Sibling,
+}
+
 /// Why the server cannot get a key's memory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::gate) enum StageError {
     /// It has yet to forget the key, or to answer an earlier call for it.
     InUse,
-    /// It has seven tenths of its limit.
+    /// It has too many keys.
     Full,
 }
 
@@ -32,9 +40,14 @@ impl KeyTable {
         now: Instant,
         key: &NamedKey,
         began: Generation,
+        origin: KeyOrigin,
     ) -> Result<(), StageError> {
-        // This leaves room for new keys, which would otherwise displace others.
-        let is_full = self.keys.len() >= self.limit.saturating_mul(7) / 10;
+        let limit = match origin {
+            // This leaves room for new keys, which would otherwise displace others.
+            KeyOrigin::OtherTask => self.limit.saturating_mul(7) / 10,
+            KeyOrigin::Sibling => self.limit,
+        };
+        let is_full = self.keys.len() >= limit;
         let entry = match self.keys.get_mut(key) {
             Some(entry) => entry,
             None if is_full => return Err(StageError::Full),

@@ -40,7 +40,8 @@ fn run(limit: usize, steps: &str) -> String {
             }
             ("put", name) => {
                 table.wake_stale(&key(name));
-                let refusal = table.stage(now, &key(name), Generation::ZERO).err();
+                let refusal =
+                    table.stage(now, &key(name), Generation::ZERO, KeyOrigin::OtherTask).err();
                 seen.extend(refusal.map(|why| format!("{name} {why:?}")));
             }
             ("arrived", _) => drop(table.settle(now, |_, _| Some(MoveEnd::Arrived))),
