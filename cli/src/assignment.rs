@@ -179,20 +179,17 @@ async fn show(
 ) -> Result<ExitCode, UserError> {
     let Some((client, status)) = ask.find_job(job).await? else { return Ok(ExitCode::from(1)) };
     let assignment = fetch(&client, job).await?;
-    let mut session = None;
-    if let Some(task) = task {
-        let known = assignment.tasks.values().find(|known| known.info.name == task);
-        let Some(known) = known else {
-            eprintln!("job {job} has no task {task}: `mandoline task list {job}` shows its tasks");
-            return Ok(ExitCode::from(1));
-        };
-        session = Some(known.session);
+    if let Some(task) = &task
+        && !assignment.tasks.values().any(|known| known.info.name == *task)
+    {
+        eprintln!("job {job} has no task {task}: `mandoline task list {job}` shows its tasks");
+        return Ok(ExitCode::from(1));
     }
     let pins = status.pins.into_iter();
     let page = AssignmentPage {
         assignment,
         key: key.map(|key| SliceKey::of(key.as_bytes())),
-        session,
+        task,
         sort,
         frozen: status.frozen,
         pins: pins.filter_map(|pin| Some((pin.slice?.try_into().ok()?, pin.task))).collect(),
@@ -231,7 +228,7 @@ struct AssignmentPage {
     /// Show only the slice of this key.
     key: Option<SliceKey>,
     /// Show only the slices of this task.
-    session: Option<SessionId>,
+    task: Option<TaskName>,
     sort: Sort,
     frozen: bool,
     pins: Vec<(Slice, String)>,
@@ -242,7 +239,13 @@ impl AssignmentPage {
     fn slices(&self) -> Vec<(Slice, &SliceAssignment)> {
         let is_selected = |(slice, assigned): &(Slice, &SliceAssignment)| {
             self.key.is_none_or(|key| slice.contains(key))
-                && self.session.is_none_or(|session| assigned.replicas.of(session).is_some())
+                && self.task.as_ref().is_none_or(|task| {
+                    assigned
+                        .replicas
+                        .as_slice()
+                        .iter()
+                        .any(|it| self.name(it.session) == task.as_str())
+                })
         };
         let mut slices: Vec<_> = self.assignment.slices.iter().filter(is_selected).collect();
         if self.sort == Sort::Load {
@@ -384,7 +387,7 @@ mod tests {
         AssignmentPage {
             assignment,
             key: None,
-            session: None,
+            task: None,
             sort: Sort::Keys,
             frozen: true,
             pins,
@@ -413,7 +416,7 @@ SLICE                               TASKS  LOAD  SINCE    PINNED
 8000000000000000..ffffffffffffffff  a,b     1.5  1.3,1.4  -
 ";
         assert_eq!(page().table(), expected);
-        let of_b = AssignmentPage { session: Some(SessionId(2)), ..page() }.table();
+        let of_b = AssignmentPage { task: "b".parse().ok(), ..page() }.table();
         assert!(of_b.contains("a,b") && !of_b.contains("7fffffffffffffff"), "{of_b}");
     }
 
