@@ -11,6 +11,7 @@ createServer(async (request, response) => {
     const [, key, bytes] = url.pathname.split("/");
     if (!states.has(key)) states.set(key, { id: randomUUID(), count: 0, padding: "x".repeat(Number(bytes) || 0) });
     const state = states.get(key);
+    response.setHeader("since", request.headers["mandoline-since"] ?? "");
     return response.end(`${state.id} ${++state.count}`);
   }
   const key = url.searchParams.get("key");

@@ -61,6 +61,10 @@ class Service(Cluster):
         page = fetch(self.admin_ports[gate], "/metrics", self.waiter.timeout_seconds) or ""
         return int(re.findall(rf"(?m)^mandoline_agent_{name}_total\S* (\d+)", page)[0])
 
+    def incidents(self, name: str) -> int:
+        page = fetch(self.assigner_port, "/metrics", self.waiter.timeout_seconds) or ""
+        return int(re.findall(rf"(?m)^mandoline_assigner_job_{name}\S* (\d+)", page)[0])
+
     def slices(self, name: str) -> int:
         slices = self.mandoline("assignment", "show", "counters")["slices"]
         return sum(replica["task"] == name for one in slices for replica in one["replicas"])
@@ -92,7 +96,6 @@ class Clients:
         self.port, self.key_bytes = port, key_bytes
         self.histories = [History() for _ in range(keys)]
         self.verdicts: list[str] = []
-        self.seconds: list[float] = []
 
     def visit_all(self) -> None:
         with ThreadPoolExecutor(CLIENTS) as pool:
@@ -102,7 +105,6 @@ class Clients:
     def busy(self) -> Iterator[None]:
         """Visits all keys before and after the block, and in rounds meanwhile."""
         self.visit_all()
-        self.seconds.clear()
         stop = Event()
 
         def visit_in_rounds(client: int) -> None:
@@ -116,26 +118,36 @@ class Clients:
             finally:
                 stop.set()
             list(running)
-        during = list(self.seconds)
         self.visit_all()
-        self.seconds = during
 
     def visit_share(self, client: int, stop: Event) -> None:
         connection = HTTPConnection("127.0.0.1", self.port, timeout=120)
         for key in range(client, len(self.histories), CLIENTS):
             if stop.is_set():
                 break
-            began = time.monotonic()
             connection.request("POST", f"/k{key}/{self.key_bytes}")
             response = connection.getresponse()
             state_id, _, count = response.read().decode().partition(" ")
-            self.seconds.append(time.monotonic() - began)
             if response.status == 200:
                 self.verdicts.append(self.histories[key].judge(state_id, int(count)))
             else:
                 self.histories[key].doubts += 1
                 self.verdicts.append("failed")
         connection.close()
+
+    def time_passes(self, key: int, stop: Event) -> list[float]:
+        """Keeps asking for a key. Returns the seconds of each request that was the first at a new server."""
+        connection = HTTPConnection("127.0.0.1", self.port, timeout=120)
+        waits: dict[str, float] = {}
+        while not stop.wait(0.005):
+            began = time.monotonic()
+            connection.request("POST", f"/k{key}/{self.key_bytes}")
+            response = connection.getresponse()
+            state_id, count = response.read().decode().split()
+            waits.setdefault(response.headers["since"], time.monotonic() - began)
+            self.verdicts.append(self.histories[key].judge(state_id, int(count)))
+        connection.close()
+        return list(waits.values())[1:]
 
     def summary(self) -> dict[str, int]:
         return dict(Counter(self.verdicts))
