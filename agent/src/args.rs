@@ -2,11 +2,13 @@
 
 use std::ffi::OsString;
 use std::net::{SocketAddr, TcpListener};
+use std::path::PathBuf;
 use std::sync::Arc;
 
-use clap::Args;
+use clap::{ArgGroup, Args};
 use mandoline_cli_support::access_args::AccessArgs;
 use mandoline_cli_support::ports;
+use mandoline_config_values::text::Text;
 use mandoline_config_values::units::HumanDuration;
 use mandoline_control_port::access_config::AccessConfig;
 use mandoline_core::name::{JobName, TaskName};
@@ -18,6 +20,7 @@ use crate::gate::options::{GateArgs, address_of, free_address};
 use crate::gate::setup::GateSetup;
 use crate::kubernetes::KubernetesArgs;
 use crate::server_list::{ServerArgs, ServerUrl, default_name};
+use crate::service::Service;
 use crate::task_args::{HealthArgs, SocketsOnMove, TaskInfoArgs};
 
 /// Registers unchanged HTTP or gRPC servers as tasks, while they pass a health check
@@ -28,6 +31,7 @@ use crate::task_args::{HealthArgs, SocketsOnMove, TaskInfoArgs};
 ///
 /// One server that owns its keys, such as rooms or counters. Its callers use the gate:
 ///   mandoline agent --job rooms --gate 127.0.0.1:9001 --key path:0 --hook /_unload -- node server.js
+///   mandoline agent --service service.yaml --gate 127.0.0.1:9001
 ///
 /// Several servers:
 ///   mandoline agent --job kv --tasks kv-0=10.0.0.7:9000,kv-1=10.0.0.8:9000 --health /livez
@@ -51,10 +55,16 @@ use crate::task_args::{HealthArgs, SocketsOnMove, TaskInfoArgs};
 ///   mandoline agent --job docs --gate 127.0.0.1:9001 --key path:0 -- uvicorn main:app --port {port}
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
+#[command(group = ArgGroup::new("has_key").args(["key", "service"]).multiple(true))]
+#[command(group = ArgGroup::new("has_command").args(["command", "service"]).multiple(true))]
 pub struct AgentArgs {
+    /// A YAML file with the job, key, command, hook and health check of a gate's server; flags and
+    /// environment variables override it
+    #[arg(long, env = "MANDOLINE_SERVICE_FILE", value_name = "FILE", requires = "gate")]
+    service: Option<PathBuf>,
     /// The job of the servers
-    #[arg(long, env = "MANDOLINE_JOB")]
-    pub(crate) job: JobName,
+    #[arg(long, env = "MANDOLINE_JOB", required_unless_present = "service")]
+    job: Option<JobName>,
     #[command(flatten)]
     pub(crate) servers: ServerArgs,
     #[command(flatten)]
@@ -120,6 +130,28 @@ pub struct AgentArgs {
 }
 
 impl AgentArgs {
+    /// Takes the options that are not set from the service file, if there is one.
+    pub(crate) fn read_service(&mut self) -> Result<(), UserError> {
+        let Some(path) = &self.service else { return Ok(()) };
+        let service = Service::read(path)?;
+        let Self { job, command, gate, health, .. } = self;
+        job.get_or_insert(service.job.name);
+        if command.is_empty() {
+            command.extend(service.command.0.into_iter().map(OsString::from));
+        }
+        gate.key.get_or_insert(service.key);
+        gate.carry |= service.carry;
+        gate.idle_after = gate.idle_after.or(service.idle_after);
+        fill(&mut gate.hook, service.hook);
+        fill(&mut health.health, service.health);
+        fill(&mut health.host_header, service.host_header);
+        Ok(())
+    }
+
+    pub(crate) fn job(&self) -> JobName {
+        self.job.clone().expect("clap requires a job or a service file")
+    }
+
     /// Checks that options for one server come with `--for`, and `--port` with `--endpoint-slices`.
     /// `requires` of clap does not do this: clap ignores it if the required option conflicts with a
     /// given one.
@@ -185,10 +217,16 @@ impl AgentArgs {
         self.servers.server = Some(server.clone());
         let health = self.health.schedule(server.grpc);
         let host = self.health.host_header.clone();
-        let (args, job) = (self.gate.clone(), self.job.clone());
+        let (args, job) = (self.gate.clone(), self.job());
         let setup = GateSetup::new(args, job, advertised, health, host, access.clone())?;
         let gate = Gate::new(Arc::new(setup), server, 0)?;
         Ok(Some(OpenGate { gate, listener, bound, task }))
+    }
+}
+
+fn fill<T>(option: &mut Option<T>, from_file: Option<Text<T>>) {
+    if option.is_none() {
+        *option = from_file.map(|Text(value)| value);
     }
 }
 
@@ -230,7 +268,7 @@ pub(crate) mod tests {
     pub(crate) fn context(line: &str) -> AgentContext {
         let args = parse(line).unwrap();
         AgentContext {
-            job: args.job,
+            job: args.job(),
             assigners: Vec::new(),
             connector: Connector::default(),
             advertise: None,
@@ -281,7 +319,7 @@ pub(crate) mod tests {
     fn a_gate_that_could_not_work_is_refused() {
         for (line, expected_error) in [
             ("--gate 127.0.0.1:1 -- x", "--key <KEY>"),
-            ("--gate 127.0.0.1:1 --key path:0", "<COMMAND>"),
+            ("--gate 127.0.0.1:1 --key path:0", "COMMAND|--service"),
             ("--gate 127.0.0.1:1 --key path:0 --dns b:1 -- x", "cannot be used with"),
             ("--gate 127.0.0.1:1 --key path:0 --hook / -- x", "give a plain path"),
             ("--gate 127.0.0.1:1 --key path:0 --hook /a/../b -- x", "give a plain path"),
@@ -310,6 +348,23 @@ pub(crate) mod tests {
             let error = opened.err().unwrap();
             assert!(error.contains(expected_error), "{line}: {error}");
         }
+    }
+
+    #[test]
+    fn a_service_file_gives_the_options_that_no_flag_sets() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let text = "{job: a, key: host, command: run it, hook: /h, carry: true, idle_after: 1h}";
+        std::fs::write(&file, text).unwrap();
+        let read = |flags: &str| {
+            let line = format!("--service {} --gate 127.0.0.1:1 {flags}", file.path().display());
+            let mut args = parse(&line).unwrap();
+            args.read_service().and_then(|()| args.check_combination()).unwrap();
+            assert!(args.gate.carry);
+            let key = args.gate.key.as_ref().unwrap();
+            format!("{} {key} {:?} {:?}", args.job(), args.gate.idle_after(), args.command)
+        };
+        assert_eq!(read("--"), r#"a host 3600s ["run", "it"]"#);
+        assert_eq!(read("--job b --key path:0 --idle-after 1s -- go"), r#"b path:0 1s ["go"]"#);
     }
 
     #[test]

@@ -18,6 +18,8 @@ mod task_args;
 mod gate;
 mod hangup;
 mod signals;
+mod command_words;
+pub mod service;
 mod context;
 mod args;
 mod admin;
@@ -65,7 +67,9 @@ pub use crate::reload::command::ReloadArgs;
 
 /// Runs until a signal stops the process, or until the command has ended.
 pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
+    args.read_service()?;
     args.check_combination()?;
+    let job = args.job();
     let access = args.access.load()?;
     let chooses_port = args.gate.gate.is_some() && args.servers.server.is_none();
     let gate = args.open_gate(&access)?;
@@ -77,7 +81,7 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
     let started = Arc::new(StartedServers::new(launch));
 
     let agent = Arc::new(AgentContext {
-        job: args.job,
+        job,
         assigners: args.assigners.unwrap_or_else(default_assigners),
         connector: connector(&access),
         advertise: args.advertise,

@@ -28,7 +28,7 @@ use crate::server_entry::{ServerEntry, name_from_address};
 pub(crate) struct ServerArgs {
     /// One server: http://HOST:PORT, https://HOST:PORT, grpc://HOST:PORT, tcp://HOST:PORT or
     /// HOST:PORT
-    #[arg(long = "for", env = "MANDOLINE_FOR", value_name = "URL", required_unless_present_any = ["tasks", "dns", "file", "endpoint_slices", "gate"])]
+    #[arg(long = "for", env = "MANDOLINE_FOR", value_name = "URL", required_unless_present_any = ["tasks", "dns", "file", "endpoint_slices", "gate", "service"])]
     pub(crate) server: Option<ServerUrl>,
     /// A list of servers
     #[arg(long, env = "MANDOLINE_TASKS", value_name = "NAME=HOST:PORT,..", value_delimiter = ',')]

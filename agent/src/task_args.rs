@@ -63,7 +63,7 @@ pub(crate) struct HealthArgs {
     /// answers 2xx), grpc or grpc:SERVICE (grpc.health.v1 returns SERVING) [default: grpc for a
     /// grpc:// server, else tcp]
     #[arg(long, env = "MANDOLINE_HEALTH", value_name = "CHECK")]
-    health: Option<HealthCheck>,
+    pub(crate) health: Option<HealthCheck>,
     /// The header Host of health checks and of the hook, for a server that accepts only its own
     /// name [default: the server's address]
     #[arg(long, env = "MANDOLINE_HOST_HEADER", value_name = "NAME")]

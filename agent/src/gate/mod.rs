@@ -89,14 +89,14 @@ impl Gate {
         check_address("--for", &server.address)?;
         let GateSetup { args, job, address, health, host, access, counts, .. } = &*setup;
         let state = Arc::new(GateState::new(Arc::clone(counts)));
-        let key = args.key.clone().expect("clap requires --key with --gate");
+        let key = args.key.clone().expect("clap requires a key with --gate");
         let copies = args.carry.then(Arc::default);
         let keys = args.hook.clone().map(|target| {
             let hook = Hook::new(target, &server, host.clone());
             let table = KeyTable::new(args.max_keys.get());
             let state = Arc::clone(&state);
             let copies = copies.clone();
-            let idle_after = args.idle_after.0;
+            let idle_after = args.idle_after();
             Arc::new(LoadedKeys::new(hook, table, copies, idle_after, key.is_public(), state))
         });
         let carrier = keys.clone().zip(copies).map(|(keys, copies)| {

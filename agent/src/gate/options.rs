@@ -40,7 +40,7 @@ pub(crate) struct GateArgs {
         long,
         env = "MANDOLINE_GATE",
         value_name = "IP:PORT",
-        requires_all = ["key", "command"],
+        requires_all = ["has_key", "has_command"],
         conflicts_with_all = ["tasks", "dns", "file", "endpoint_slices"]
     )]
     pub(crate) gate: Option<SocketAddr>,
@@ -71,7 +71,7 @@ pub(crate) struct GateArgs {
     /// HOOK?key=KEY replaces the key's state. A key moves only after the next server has taken its
     /// bytes, of which it may have 16 MiB. The job must be exclusive, and all its gates need this
     /// option. Without a store the server loses an idle key, so --idle-after has no default here.
-    #[arg(long, env = "MANDOLINE_GATE_CARRY", requires_if("true", "idle_after"))]
+    #[arg(long, env = "MANDOLINE_GATE_CARRY")]
     pub(crate) carry: bool,
     /// The gRPC methods whose clients call again by themselves, such as chat.Chat/Watch
     ///
@@ -101,9 +101,9 @@ pub(crate) struct GateArgs {
     /// its caller repeats it at the key's next owner. So it does after the server has broken off.
     #[arg(long, env = "MANDOLINE_GATE_FINISH_GETS")]
     pub(crate) finish_gets: bool,
-    /// Tell the hook of keys that had no request or socket for this long
-    #[arg(long, env = "MANDOLINE_GATE_IDLE_AFTER", default_value = "5m", value_name = "DURATION")]
-    pub(crate) idle_after: HumanDuration,
+    /// Tell the hook of keys that had no request or socket for this long [default: 5m]
+    #[arg(long, env = "MANDOLINE_GATE_IDLE_AFTER", value_name = "DURATION")]
+    pub(crate) idle_after: Option<HumanDuration>,
     /// The most keys that the server has loaded; near this limit, the hook gets the least recently
     /// used
     ///
@@ -119,11 +119,19 @@ impl GateArgs {
         self.hook.as_ref()?.at.as_ref()
     }
 
+    pub(crate) fn idle_after(&self) -> Duration {
+        self.idle_after.map_or(Duration::from_secs(5 * 60), |given| given.0)
+    }
+
     /// Checks that the options fit each other.
     pub(crate) fn check(&self) -> Result<(), UserError> {
         if self.carry && self.hook.is_none() {
             return Err(UserError::new("--carry goes with --gate and --hook")
                 .because("the server gives and takes the bytes of its keys at the hook's path"));
+        }
+        if self.carry && self.idle_after.is_none() {
+            return Err(UserError::new("--carry needs --idle-after, such as 24h")
+                .because("a server without a store loses an idle key"));
         }
         let (Some(_), Some(key)) = (self.gate, &self.key) else {
             let options = if self.key.is_some() || self.hook.is_some() {
@@ -140,17 +148,22 @@ impl GateArgs {
             return Err(UserError::new(format!("--finish-within is {}", self.finish_within))
                 .try_this("give 1s to 24h"));
         }
-        if key.reads_body() || reads_client(key) {
-            return Err(UserError::new(format!("the gate cannot use --key {key}"))
-                .because("it reads no bodies, and does not know the address of a proxy's client")
-                .try_this("send the key in the path, the query or a header"));
-        }
-        if self.hook.is_some() && !key.is_whole() {
-            return Err(UserError::new(format!("--hook cannot name the grouped key {key}"))
-                .try_this("use one part of the request as the key"));
-        }
-        Ok(())
+        check_key(key, self.hook.is_some())
     }
+}
+
+/// Checks that a gate can find this key, and name it to a hook.
+pub(crate) fn check_key(key: &KeyFrom, has_hook: bool) -> Result<(), UserError> {
+    if key.reads_body() || reads_client(key) {
+        return Err(UserError::new(format!("the gate cannot use the key {key}"))
+            .because("it reads no bodies, and does not know the address of a proxy's client")
+            .try_this("send the key in the path, the query or a header"));
+    }
+    if has_hook && !key.is_whole() {
+        return Err(UserError::new(format!("the hook cannot name the grouped key {key}"))
+            .try_this("use one part of the request as the key"));
+    }
+    Ok(())
 }
 
 /// Returns the path of a gRPC method.

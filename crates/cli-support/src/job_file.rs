@@ -12,7 +12,7 @@ mod field_form;
 use std::collections::BTreeMap;
 
 use mandoline_core::name::JobName;
-use mandoline_core::spec::JobSpec;
+use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_core::user_error::UserError;
 use serde_json::{Map, Value, json};
 
@@ -145,8 +145,32 @@ pub fn parse(text: &str, name: &str) -> Result<JobSpec, UserError> {
     } else {
         yaml_file::parse(text, name)?
     };
-    let spec = file.into_spec().map_err(|problem| UserError::new(format!("{name}: {problem}")))?;
-    spec.check().map_err(|error| UserError::new(format!("{name}: {error}")))?;
+    checked_spec(file).map_err(|error| error.at(name))
+}
+
+/// The field `job` of a service file: a name, or a whole spec.
+#[derive(Debug, serde::Deserialize)]
+#[serde(transparent)]
+pub struct ServiceJob(TextOr<JobName, JobSpecFile>);
+
+impl ServiceJob {
+    /// Returns the spec. The job is exclusive, unless the file says otherwise.
+    pub fn into_spec(self) -> Result<JobSpec, UserError> {
+        match self.0 {
+            TextOr::Text(name) => {
+                Ok(JobSpec { consistency: Consistency::Exclusive, ..JobSpec::new(name) })
+            }
+            TextOr::Fields(mut file) => {
+                file.consistency.get_or_insert(ConsistencyField::Exclusive);
+                checked_spec(file)
+            }
+        }
+    }
+}
+
+fn checked_spec(file: JobSpecFile) -> Result<JobSpec, UserError> {
+    let spec = file.into_spec().map_err(UserError::new)?;
+    spec.check().map_err(UserError::new)?;
     Ok(spec)
 }
 

@@ -1,0 +1,128 @@
+//! The file that describes a service, for the agent, `dev` and `setup` (docs/service-file.md).
+
+use std::num::{NonZeroU8, NonZeroU16};
+use std::path::{Path, PathBuf};
+
+use http::uri::Authority;
+use mandoline::http::key::KeyFrom;
+use mandoline_cli_support::job_file::ServiceJob;
+use mandoline_config_values::text::{Text, from_text};
+use mandoline_config_values::units::HumanDuration;
+use mandoline_config_values::yaml_file;
+use mandoline_core::spec::{Consistency, JobSpec};
+use mandoline_core::user_error::UserError;
+use mandoline_upstream::health_check::HealthCheck;
+use serde::Deserialize;
+use serde::de::{Deserializer, Error as _};
+
+use crate::command_words::CommandWords;
+use crate::gate::hook::HookTarget;
+use crate::gate::options::check_key;
+
+/// A server behind gates, with its job and its key.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Service {
+    /// The job.
+    #[serde(deserialize_with = "job_spec")]
+    pub job: JobSpec,
+    /// The place of the key in a request, for gates and proxies.
+    #[serde(deserialize_with = "from_text")]
+    pub key: KeyFrom,
+    pub(crate) command: CommandWords,
+    pub(crate) hook: Option<Text<HookTarget>>,
+    pub(crate) health: Option<Text<HealthCheck>>,
+    pub(crate) host_header: Option<Text<Authority>>,
+    /// Whether memory moves along with its keys.
+    #[serde(default)]
+    pub carry: bool,
+    pub(crate) idle_after: Option<HumanDuration>,
+    /// Whether proxies draw a key for a request without one.
+    #[serde(default)]
+    pub new_key: bool,
+    /// The settings that only `setup` reads.
+    pub each_host: Option<HostSettings>,
+}
+
+/// How a service runs on each host.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct HostSettings {
+    /// The working directory of the servers.
+    pub directory: Option<PathBuf>,
+    /// The number of servers.
+    pub servers: Option<NonZeroU8>,
+    /// The proxy's port.
+    pub port: Option<NonZeroU16>,
+}
+
+impl Service {
+    /// Reads a file, and checks that its fields fit each other.
+    pub fn read(path: &Path) -> Result<Self, UserError> {
+        Self::parse(&yaml_file::read_text(path)?, &path.display().to_string())
+    }
+
+    /// Reads the text of the file `name`.
+    pub fn parse(text: &str, name: &str) -> Result<Self, UserError> {
+        let service: Self = yaml_file::parse(text, name)?;
+        service.check().map_err(|error| error.at(name))?;
+        Ok(service)
+    }
+
+    fn check(&self) -> Result<(), UserError> {
+        check_key(&self.key, self.hook.is_some())?;
+        let (need, why) = if self.new_key && !self.key.is_whole() {
+            ("new_key needs a key without a group", "the server takes the whole key as its id")
+        } else if self.carry && self.hook.is_none() {
+            ("carry needs a hook", "the server gives and takes its memory at the hook's path")
+        } else if self.carry && self.idle_after.is_none() {
+            ("carry needs idle_after, such as 24h", "a server without a store loses an idle key")
+        } else if self.carry && self.job.consistency != Consistency::Exclusive {
+            ("carry needs an exclusive job", "the next server has to wait for a key's memory")
+        } else {
+            return Ok(());
+        };
+        Err(UserError::new(need).because(why))
+    }
+}
+
+fn job_spec<'de, D: Deserializer<'de>>(from: D) -> Result<JobSpec, D::Error> {
+    ServiceJob::deserialize(from)?.into_spec().map_err(|error| D::Error::custom(error.line()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(fields: &str) -> Result<Service, UserError> {
+        Service::parse(&format!("{{command: run, {fields}}}"), "a.yaml")
+    }
+
+    #[test]
+    fn the_job_is_exclusive_unless_the_file_says_otherwise() {
+        for (job, expected) in [
+            ("a", Consistency::Exclusive),
+            ("{name: a, lease: 9s}", Consistency::Exclusive),
+            ("{name: a, consistency: affinity}", Consistency::Affinity),
+        ] {
+            assert_eq!(parse(&format!("key: host, job: {job}")).unwrap().job.consistency, expected);
+        }
+    }
+
+    #[test]
+    fn a_mistake_is_named_with_its_file() {
+        for (fields, expected) in [
+            ("job: a", "\"key\" is missing"),
+            ("job: a, key: host, hok: /h", "did you mean \"hook\""),
+            ("job: {name: a, leese: 9s}, key: host", "did you mean \"lease\""),
+            ("job: a, key: json(/id)", "it reads no bodies"),
+            ("job: a, key: host, hook: h", "give a plain path"),
+            ("job: a, key: host, carry: true", "needs a hook"),
+            ("job: a, key: host, carry: true, hook: /h", "needs idle_after"),
+            ("job: a, key: host, each_host: {servers: 0}", "servers"),
+        ] {
+            let error = parse(fields).unwrap_err().line();
+            assert!(error.starts_with("a.yaml") && error.contains(expected), "{error}");
+        }
+    }
+}
