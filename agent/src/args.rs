@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use clap::{ArgGroup, Args};
+use clap::{ArgGroup, Args, Command, FromArgMatches as _};
 use mandoline_cli_support::access_args::AccessArgs;
 use mandoline_cli_support::ports;
 use mandoline_config_values::text::Text;
@@ -97,6 +97,9 @@ pub struct AgentArgs {
     /// Send SIGTERM to this process after the drain
     #[arg(long, value_name = "PID", conflicts_with = "command")]
     pub(crate) then_stop: Option<u32>,
+    /// End at once when this process is no longer the parent
+    #[arg(long, value_name = "PID", hide = true)]
+    pub(crate) child_of: Option<u32>,
     /// After the drain, wait this long at most until a model server has ended its answers, by its
     /// /metrics
     ///
@@ -130,6 +133,18 @@ pub struct AgentArgs {
 }
 
 impl AgentArgs {
+    /// Checks the arguments for an agent that gets none of its options from the environment.
+    pub fn check_words(words: &[OsString]) -> Result<(), UserError> {
+        let command = Self::augment_args(Command::new("agent").no_binary_name(true));
+        let matches = command.mut_args(|arg| arg.env(None)).try_get_matches_from(words);
+        let mut args = matches.and_then(|it| Self::from_arg_matches(&it)).map_err(|error| {
+            let text = error.to_string();
+            UserError::new(text.trim_start_matches("error: ").lines().next().unwrap_or_default())
+        })?;
+        args.read_service()?;
+        args.check_combination()
+    }
+
     /// Takes the options that are not set from the service file, if there is one.
     pub(crate) fn read_service(&mut self) -> Result<(), UserError> {
         let Some(path) = &self.service else { return Ok(()) };

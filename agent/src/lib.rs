@@ -38,8 +38,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use futures_util::TryFutureExt as _;
+use mandoline_cli_support::ports;
 use mandoline_cli_support::server_defaults::default_assigners;
-use mandoline_cli_support::{ports, shutdown_signal};
 use mandoline_config_values::units::HumanDuration;
 use mandoline_control_port::access_config::connector;
 use mandoline_core::user_error::UserError;
@@ -51,12 +51,11 @@ use crate::admin::serve_admin;
 use crate::args::OpenGate;
 use crate::child::{ServerEnd, find_process};
 use crate::context::AgentContext;
-use crate::hangup::Hangups;
 use crate::last_answers::wait_for_last_requests;
 use crate::managed_servers::{TasksAtEnd, register_all};
 use crate::reload::serve_reloads;
 use crate::server_list::ServerSource;
-use crate::signals::signals;
+use crate::signals::{exit_with_parent, signals};
 use crate::started_servers::{Launch, StartedServers};
 use crate::task_args::MIN_INTERVAL;
 
@@ -64,11 +63,15 @@ pub use crate::args::AgentArgs;
 pub use crate::child::reaper::{REAPER_COMMAND, ReaperArgs};
 pub use crate::probe::ProbeArgs;
 pub use crate::reload::command::ReloadArgs;
+pub use crate::signals::on_signal_or_hangup;
 
 /// Runs until a signal stops the process, or until the command has ended.
 pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
     args.read_service()?;
     args.check_combination()?;
+    if let Some(parent) = args.child_of {
+        drop(tokio::spawn(exit_with_parent(parent)));
+    }
     let job = args.job();
     let access = args.access.load()?;
     let chooses_port = args.gate.gate.is_some() && args.servers.server.is_none();
@@ -118,11 +121,7 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
     };
 
     if started.launch.command.is_empty() {
-        let stop = shutdown_signal::on_signal()?;
-        if let Some(mut hangups) = Hangups::listen()? {
-            let stop = stop.clone();
-            drop(tokio::spawn(async move { hangups.next().await.inspect(|_| stop.cancel()) }));
-        }
+        let stop = on_signal_or_hangup()?;
         if register_all(Arc::clone(&agent), servers, entries, every, stop).await?
             == TasksAtEnd::Registered
         {

@@ -1,15 +1,22 @@
-//! The signals of an agent that has started its server.
+//! The signals and other events that stop an agent.
 
+use std::os::unix::process::parent_id;
+use std::time::Duration;
+
+use mandoline_cli_support::shutdown_signal;
 use mandoline_core::user_error::UserError;
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
 
 use crate::hangup::{Hangup, Hangups};
 
 /// More than one slot for each kind of signal. If the queue is full, the system merges further
 /// signals of a kind.
 pub(crate) const SIGNALS_MAX: usize = 8;
+/// The gate's port is free again before a person can repeat the parent's command.
+const CHECK_PARENT_EVERY: Duration = Duration::from_millis(200);
 
 /// A signal to the agent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,4 +59,22 @@ pub(crate) fn signals() -> Result<mpsc::Receiver<AgentSignal>, UserError> {
         }));
     }
     Ok(receiver)
+}
+
+/// Returns a token that Ctrl-C, SIGTERM or SIGHUP cancels.
+pub fn on_signal_or_hangup() -> Result<CancellationToken, UserError> {
+    let stop = shutdown_signal::on_signal()?;
+    if let Some(mut hangups) = Hangups::listen()? {
+        let stop = stop.clone();
+        drop(tokio::spawn(async move { hangups.next().await.inspect(|_| stop.cancel()) }));
+    }
+    Ok(stop)
+}
+
+/// Ends the process once its parent has ended. The reaper then kills a gate's server.
+pub(crate) async fn exit_with_parent(parent: u32) {
+    while parent_id() == parent {
+        tokio::time::sleep(CHECK_PARENT_EVERY).await;
+    }
+    std::process::exit(1);
 }

@@ -25,9 +25,9 @@ use crate::reload::socket::{Connection, ReloadOrder, ReloadReport};
 /// Example: mandoline reload 127.0.0.1:9001
 #[derive(Debug, Args)]
 pub struct ReloadArgs {
-    /// The gate's address, as in its --gate
-    #[arg(env = "MANDOLINE_GATE", value_name = "IP:PORT", value_parser = parse_gate)]
-    gate: SocketAddr,
+    /// The gate's address, as in its --gate; several gates reload in turn, until one fails
+    #[arg(env = "MANDOLINE_GATE", value_name = "IP:PORT", value_parser = parse_gate, required = true)]
+    gates: Vec<SocketAddr>,
     /// Version of the new server, for `mandoline status` [default: that of the old one]
     #[arg(long, env = "MANDOLINE_REVISION")]
     revision: Option<String>,
@@ -37,11 +37,23 @@ pub struct ReloadArgs {
 }
 
 impl ReloadArgs {
-    /// Orders the reload, and prints the gate's reports until it has ended.
+    /// Reloads the gates.
     pub async fn run(self) -> Result<ExitCode, UserError> {
-        let Self { gate, revision, healthy_within } = self;
+        for gate in &self.gates {
+            let code = self.reload(*gate).await?;
+            if code != ExitCode::SUCCESS {
+                return Ok(code);
+            }
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+
+    /// Orders a reload, and prints the gate's reports until it has ended.
+    async fn reload(&self, gate: SocketAddr) -> Result<ExitCode, UserError> {
+        let prefix = if self.gates.len() > 1 { format!("{gate}: ") } else { String::new() };
         let mut connection = connect(gate).await?;
-        let order = ReloadOrder { revision, healthy_within: healthy_within.map(|it| it.0) };
+        let healthy_within = self.healthy_within.map(|it| it.0);
+        let order = ReloadOrder { revision: self.revision.clone(), healthy_within };
         // A gate that refuses this user closes early, and its report says why.
         connection.send(&order).await.ok();
         loop {
@@ -53,8 +65,8 @@ impl ReloadArgs {
             let text = printable(&text);
             match exit_code {
                 // A reader that has left is no reason for another exit code.
-                None | Some(0) => drop(writeln!(io::stdout(), "{text}")),
-                Some(_) => eprintln!("{text}"),
+                None | Some(0) => drop(writeln!(io::stdout(), "{prefix}{text}")),
+                Some(_) => eprintln!("{prefix}{text}"),
             }
             if let Some(code) = exit_code {
                 return Ok(code.into());

@@ -1,41 +1,52 @@
 //! `mandoline dev`: a whole cluster in one process on loopback: assigner nodes, a job, tasks of the
 //! sample service, a proxy, and optionally load. All parts talk over sockets, as they do on many
-//! machines.
+//! machines. With a command, the tasks are the user's own servers instead (`own_server`).
 
 mod nodes;
 mod newest_assignment;
 mod first_attempts;
 mod data_dir;
+mod control_plane;
 mod tasks;
 mod proxy;
 mod cluster;
 mod report;
+mod own_server;
 
+use std::fmt::Display;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::str::FromStr;
 use std::time::Duration;
 
-use clap::Args;
+use clap::builder::ArgPredicate::IsPresent;
+use clap::{ArgGroup, Args};
 use mandoline_cli_support::command_future::CommandFuture;
-use mandoline_cli_support::server_defaults::default_job;
 use mandoline_cli_support::{job_file, shutdown_signal};
 use mandoline_config_values::units::HumanDuration;
 use mandoline_config_values::yaml_file;
 use mandoline_core::spec::JobSpec;
 use mandoline_core::user_error::UserError;
-use mandoline_sim::access_log::{AccessLogFormat, KeyPart};
+use mandoline_sim::access_log::AccessLogFormat;
 use mandoline_sim::workload::Workload;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::dev::cluster::DevCluster;
+use crate::dev::own_server::options::OwnServerArgs;
 use crate::dev::report::RunReport;
 use crate::drive::{Driver, DriverLoad, Rate, ReplayPace, RunLimits, Speed};
 
-/// Starts assigners, tasks and a proxy in one process on loopback, with load if you ask for it
+/// Runs your own server, or a sample cache, as a sharded service on this machine
 ///
-/// Examples:
+/// Your own server runs three times behind gates, in an exclusive job. It listens at the address in
+/// its variables HOST and PORT, or at {port} in its command:
+///   mandoline dev --key path:0 -- npm start
+///   mandoline dev --key header:x-user --hook /_keys --shuffle -- uvicorn main:app --port {port}
+///   mandoline dev --service service.yaml
+///
+/// The sample cache runs in one process with the assigners and the proxy:
 ///   mandoline dev                                        # then try the commands that it prints
 ///   mandoline dev --load zipf:0.99 --rate 2000           # a skewed load, and how evenly it is spread
 ///   mandoline dev --replay access.log --key path --speed 60 --for 2m --json
@@ -46,11 +57,21 @@ use crate::drive::{Driver, DriverLoad, Rate, ReplayPace, RunLimits, Speed};
 /// and keys moved so far, and the generation.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
+#[command(group = ArgGroup::new("has_keys").args(["replay", "command", "service"]).multiple(true))]
 pub struct DevArgs {
-    /// Number of tasks
+    /// Where a request has its key, such as path:0, query:NAME, header:NAME or cookie:NAME
+    ///
+    /// With --replay it is a part of an access log's line: one of these, or path, target, host (the
+    /// client), site, user, referer or agent.
+    #[arg(long, value_name = "PART", requires = "has_keys")]
+    key: Option<String>,
+    /// Number of tasks; 3 for your own server
+    #[arg(default_value_ifs = [("command", IsPresent, "3"), ("service", IsPresent, "3")])]
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=200))]
     tasks: u16,
-    /// Number of assigner nodes; 3 tolerate the loss of one, 5 the loss of two
+    /// Number of assigner nodes; 3 tolerate the loss of one, 5 the loss of two; 1 for your own
+    /// server
+    #[arg(default_value_ifs = [("command", IsPresent, "1"), ("service", IsPresent, "1")])]
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
     assigners: u16,
     /// Directory for the assigners' logs; a restart with the same directory continues [default: a
@@ -80,6 +101,8 @@ pub struct DevArgs {
     /// Drain and stop a task after this time
     #[arg(long, value_name = "DURATION")]
     drain_task_at: Option<HumanDuration>,
+    #[command(flatten)]
+    own_server: OwnServerArgs,
 }
 
 /// The load. Without any of these options, there is none.
@@ -92,10 +115,6 @@ struct LoadArgs {
     /// or zstd; - reads standard input
     #[arg(long, value_name = "FILE")]
     replay: Option<PathBuf>,
-    /// The part of an access log's line that is the key: path, path:N, query:NAME, header:NAME,
-    /// cookie:NAME, target, host (the client), site, user, referer, agent
-    #[arg(long, value_name = "PART", requires = "replay")]
-    key: Option<KeyPart>,
     /// Format of the access log: common, json, w3c, cloudfront, alb, haproxy, envoy, or the proxy's
     /// access_log.format [default: detected from the first lines]
     #[arg(long, value_name = "FORMAT", requires = "replay")]
@@ -113,7 +132,7 @@ struct LoadArgs {
 
 impl LoadArgs {
     /// Returns the load, if one was asked for.
-    fn driver_load(&self) -> Option<DriverLoad> {
+    fn driver_load(&self, key: Option<&str>) -> Result<Option<DriverLoad>, UserError> {
         if let Some(path) = &self.replay {
             let pace = match (self.rate, self.speed) {
                 (Some(rate), _) => ReplayPace::Rate(rate),
@@ -121,13 +140,12 @@ impl LoadArgs {
                 (None, None) => ReplayPace::Rate(usual_rate()),
             };
             let path = path.clone();
-            let key = self.key.clone();
+            let key = key.map(parse_key).transpose()?;
             let format = self.format.clone();
-            return Some(DriverLoad::Recorded { path, key, format, pace });
+            return Ok(Some(DriverLoad::Recorded { path, key, format, pace }));
         }
-        let workload = self.load?;
         let rate = self.rate.unwrap_or_else(usual_rate);
-        Some(DriverLoad::Generated { workload, seed: self.seed, rate })
+        Ok(self.load.map(|workload| DriverLoad::Generated { workload, seed: self.seed, rate }))
     }
 }
 
@@ -147,18 +165,13 @@ struct JobArgs {
 }
 
 impl JobArgs {
-    /// Builds the job's spec from the file, or from the defaults of `dev`, and from the flags.
-    fn spec(&self) -> Result<JobSpec, UserError> {
+    /// Builds the job's spec from the file, or from `default`, and from the flags.
+    fn spec(&self, default: JobSpec) -> Result<JobSpec, UserError> {
         let mut spec = match &self.spec {
             Some(path) => {
                 job_file::parse(&yaml_file::read_text(path)?, &path.display().to_string())?
             }
-            // Short rounds, since a person is watching.
-            None => JobSpec {
-                report_every: Duration::from_millis(500),
-                balance_every: Duration::from_secs(1),
-                ..JobSpec::new(default_job())
-            },
+            None => default,
         };
         if let Some(HumanDuration(length)) = self.report_every {
             spec.report_every = length;
@@ -171,16 +184,36 @@ impl JobArgs {
     }
 }
 
+/// Shortens the rounds, since a person is watching.
+fn with_short_rounds(spec: JobSpec) -> JobSpec {
+    JobSpec { report_every: SECOND / 2, balance_every: SECOND, ..spec }
+}
+
+/// Reads `--key`. Requests and the lines of a log have different parts.
+fn parse_key<T: FromStr<Err: Display>>(text: &str) -> Result<T, UserError> {
+    let invalid = UserError::new(format!("invalid value {text:?} for --key"));
+    text.parse().map_err(|error| invalid.because(error))
+}
+
+/// Returns this program as the user has called it.
+fn program_name() -> String {
+    std::env::args().next().unwrap_or_else(|| "mandoline".to_owned())
+}
+
 fn usual_rate() -> Rate {
     "1000".parse().expect("a thousand is a rate")
 }
 
 /// Runs the cluster until a signal or the end of `--for`.
 pub fn run(args: DevArgs) -> CommandFuture {
+    if args.own_server.is_given() {
+        return Box::pin(own_server::run(args));
+    }
     Box::pin(run_cluster(args))
 }
 
 async fn run_cluster(args: DevArgs) -> Result<ExitCode, UserError> {
+    let load = args.load.driver_load(args.key.as_deref())?;
     let stop = shutdown_signal::on_signal()?;
     let print_line =
         |text: String| if args.json { eprintln!("{text}") } else { println!("{text}") };
@@ -191,7 +224,7 @@ async fn run_cluster(args: DevArgs) -> Result<ExitCode, UserError> {
     };
     print_line(cluster.describe(began.elapsed()));
 
-    let driver = match args.load.driver_load() {
+    let driver = match load {
         Some(load) => {
             let length = args.length.map(|HumanDuration(length)| length);
             let limits = RunLimits { length, ..RunLimits::default() };
@@ -242,11 +275,12 @@ async fn watch(
     let mut drain_at = at(args.drain_task_at);
     let end = at(args.length);
     let mut seconds = tokio::time::interval_at(start + SECOND, SECOND);
+    let has_load = driver.is_some();
     let error = loop {
         let ended = ended(driver.as_mut(), end);
         let next = tokio::select! {
             error = ended => break error,
-            () = stop.cancelled(), if args.load.driver_load().is_none() => break None,
+            () = stop.cancelled(), if !has_load => break None,
             _ = seconds.tick() => DevEvent::Second,
             () = tokio::time::sleep_until(add_at) => DevEvent::Add,
             () = tokio::time::sleep_until(drain_at) => DevEvent::Drain,

@@ -95,6 +95,11 @@ impl NewestAssignment {
         self.wait_for(|known| known.as_ref().is_none_or(|known| known.tasks.is_empty())).await;
     }
 
+    /// Waits until a session has no slice.
+    pub(crate) async fn without_slices_of(&self, session: SessionId) {
+        self.wait_for(|known| known.as_ref().is_none_or(|it| it.has_nothing_for(session))).await;
+    }
+
     async fn wait_for(&self, holds: impl FnMut(&Option<Arc<Assignment>>) -> bool) {
         // `self` holds the feeders, so the channel stays open.
         drop(self.assignment.clone().wait_for(holds).await);

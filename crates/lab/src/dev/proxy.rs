@@ -2,15 +2,12 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use mandoline::clerk::Clerk;
 use mandoline::flags::Follower;
 use mandoline::http::key::KeyFrom;
 use mandoline_cli_support::ports;
 use mandoline_core::generation::Generation;
-use mandoline_core::name::JobName;
-use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use mandoline_proxy::active_config::RunningServices;
 use mandoline_proxy::config::ProxyConfig;
@@ -19,8 +16,8 @@ use mandoline_proxy::proxy::{Proxy, ProxyStartError};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
+use crate::dev::control_plane::{ControlPlane, START_WITHIN};
 use crate::dev::first_attempts::FirstAttemptCounter;
-use crate::dev::newest_assignment::NewestAssignment;
 
 /// A proxy for one job.
 pub(crate) struct DevProxy {
@@ -33,15 +30,14 @@ pub(crate) struct DevProxy {
 }
 
 impl DevProxy {
-    /// Starts the proxy once its clerk has the newest assignment. That may take as long as
-    /// `within`.
+    /// Starts the proxy once its clerk has the newest assignment.
     pub(crate) async fn start(
-        listen: SocketAddr,
-        job: &JobName,
-        assigners: &[Address],
-        newest: &NewestAssignment,
-        within: Duration,
+        plane: &ControlPlane,
+        key: KeyFrom,
+        new_key: bool,
     ) -> Result<Self, UserError> {
+        let ControlPlane { job, client, newest, listen, .. } = plane;
+        let assigners = client.addresses.as_slice();
         let clerk = Clerk::builder(job.clone())
             .sources(assigners)
             .named("dev")
@@ -50,7 +46,7 @@ impl DevProxy {
             .map_err(|error| UserError::new("the clerk did not start").caused_by(&error))?;
         // The clerk's node may lag behind the node with the newest assignment.
         let generation = newest.get().map_or(Generation::ZERO, |newest| newest.generation);
-        clerk.wait_for(generation, within).await.map_err(|error| {
+        clerk.wait_for(generation, START_WITHIN).await.map_err(|error| {
             UserError::new("the proxy received no assignment of the job").caused_by(&error)
         })?;
         let first_attempts = Arc::new(FirstAttemptCounter::default());
@@ -63,7 +59,8 @@ impl DevProxy {
             flags: flags.flags(),
             ..RunningServices::new([clerk.clone()])
         };
-        let config = ProxyConfig::new(listen, KeyFrom::path(1), job.clone());
+        let mut config = ProxyConfig::new(*listen, key, job.clone());
+        config.routes[0].options.new_key = new_key;
         let proxy = Proxy::start(config, services, &CancellationToken::new());
         let proxy = proxy.map_err(not_started)?;
         let reporting = tokio::spawn(proxy.pauses().report_to(flags.standing()));
