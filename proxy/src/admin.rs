@@ -49,14 +49,27 @@ pub(crate) struct AdminServer {
     reloader: Reloader,
     stop: CancellationToken,
     began: Instant,
+    serves_only_readiness: bool,
 }
 
 impl AdminServer {
     pub(crate) fn new(totals: CounterTotals, reloader: Reloader, stop: CancellationToken) -> Self {
-        Self { totals, reloader, stop, began: Instant::now() }
+        Self { totals, reloader, stop, began: Instant::now(), serves_only_readiness: false }
+    }
+
+    /// Leaves only `/readyz`, so that other machines may reach the address.
+    pub(crate) fn only_readiness(self) -> Self {
+        Self { serves_only_readiness: true, ..self }
     }
 
     async fn respond(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
+        if self.serves_only_readiness {
+            // HAProxy asks by OPTIONS, unless it is told otherwise.
+            return match request.uri().path() {
+                "/readyz" => self.ready(),
+                _ => text(StatusCode::NOT_FOUND, "try /readyz\n"),
+            };
+        }
         if let Err(foreign) = self.check(request) {
             return text(StatusCode::FORBIDDEN, format!("{foreign}\n"));
         }
@@ -230,6 +243,7 @@ pub(crate) async fn run(
 ) {
     if let Ok(address) = listener.local_addr()
         && !address.ip().is_loopback()
+        && !admin.serves_only_readiness
     {
         warn!(%address, "The admin address is reachable from other machines, which can read the configuration and reload it: listen on 127.0.0.1, or protect it with a firewall");
     }

@@ -157,6 +157,14 @@ impl Proxy {
         })
     }
 
+    /// Serves `/readyz` for as long as the proxy accepts connections. It fails from `leaving` on.
+    pub(crate) fn serve_readiness(&self, listener: TcpListener, leaving: CancellationToken) {
+        let server = AdminServer::new(self.totals.clone(), self.reloader.clone(), leaving);
+        let server = Arc::new(server.only_readiness());
+        // It ends with the token, which a dropped proxy cancels.
+        drop(tokio::spawn(admin::run(server, listener, self.stop.clone())));
+    }
+
     /// Returns the first address with a port, or `0.0.0.0:0` if there are only Unix sockets.
     pub fn local_addr(&self) -> SocketAddr {
         let with_port = self.addresses.iter().find_map(|address| match address {

@@ -41,6 +41,11 @@ pub struct ProxyArgs {
     #[arg(long, env = "MANDOLINE_ADMIN", value_name = "IP:PORT")]
     #[cfg_attr(test, schemars(with = "Option<Text<SocketAddr>>", extend("default" = "127.0.0.1:7480")))]
     pub admin: Option<SocketAddr>,
+    /// Address that serves only /readyz, for a load balancer. After SIGINT it answers 503, while
+    /// the proxy takes requests for 15 s more [default: none]
+    #[arg(long, env = "MANDOLINE_READY_LISTEN", value_name = "IP:PORT")]
+    #[cfg_attr(test, schemars(with = "Option<Text<SocketAddr>>"))]
+    pub ready_listen: Option<SocketAddr>,
     /// Name of this proxy in the header Via; proxies that forward to each other need different
     /// names [default: random]
     #[arg(long, env = "MANDOLINE_PROXY_ID", value_name = "NAME")]

@@ -81,6 +81,7 @@ impl ProxyFile {
                 args, from_file;
                 listen, admin, job, key, new_key, assigners, watch_peers, watch_listen, region, gateways, cache, workers,
                 hold_wait, hold_requests, hold_bytes, zone, max_staleness, llm_alone, id, handover, cache_dir,
+                ready_listen,
             );
             args.access.overlay(from_file.access);
             args.sections = from_file.sections;

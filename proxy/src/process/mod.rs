@@ -2,6 +2,7 @@
 
 mod socket_source;
 mod unknown_jobs;
+mod readiness;
 
 use std::net::TcpListener;
 use std::process::ExitCode;
@@ -16,7 +17,7 @@ use mandoline_control_port::access_config::AccessConfig;
 use mandoline_control_port::port::FollowerPort;
 use mandoline_core::user_error::UserError;
 use mandoline_upstream::descriptors;
-use tokio::signal::unix::{SignalKind, signal};
+use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 use tracing::info;
@@ -28,6 +29,7 @@ use crate::file::options::ProxyArgs;
 use crate::file::settings::{ProxyFile, ProxySettings};
 use crate::file::watched_files::WatchedFiles;
 use crate::listeners::handover::{self, HandoverOffer};
+use crate::process::readiness::{after_notice, bind_ready_port};
 use crate::process::socket_source::{SocketSource, no_sockets};
 use crate::process::unknown_jobs::report_unknown_jobs;
 use crate::proxy::{Proxy, ProxyStartError};
@@ -50,7 +52,11 @@ pub async fn run(mut args: ProxyArgs) -> Result<ExitCode, UserError> {
     // A random name stays the same after a reload.
     args.id.get_or_insert_with(|| Text(settings.id()));
     let access = settings.args.access.load()?;
-    let stop = shutdown_signal::on_signal()?;
+    let leaving = shutdown_signal::on_signal()?;
+    let stop = match settings.args.ready_listen {
+        Some(_) => after_notice(leaving.clone(), interrupts()?),
+        None => leaving.clone(),
+    };
     let hub = Hub::new();
     let watch = bind_watch_port(&settings, &access)?;
     let served_hub = watch.is_some().then(|| hub.clone());
@@ -74,7 +80,11 @@ pub async fn run(mut args: ProxyArgs) -> Result<ExitCode, UserError> {
     let offer = sockets.share().map_err(|error| {
         UserError::new("cannot share the sockets with the next process").because(error)
     })?;
+    let ready_port = settings.args.ready_listen.map(bind_ready_port).transpose()?;
     let proxy = Proxy::start_on(sockets, config, &stop).map_err(not_started)?;
+    if let Some(listener) = ready_port {
+        proxy.serve_readiness(listener, leaving);
+    }
     extend_grace_on_interrupt(proxy.patient())?;
     // The admin address answers already.
     let requests = proxy.reloader().reload_requests();
@@ -124,8 +134,7 @@ pub async fn run(mut args: ProxyArgs) -> Result<ExitCode, UserError> {
 /// Makes the stop by SIGINT let long responses finish. A restart needs the quick stop of SIGTERM,
 /// because new clients wait for the next process.
 fn extend_grace_on_interrupt(patient: CancellationToken) -> Result<(), UserError> {
-    let mut interrupt = signal(SignalKind::interrupt())
-        .map_err(|error| UserError::new("cannot listen for signals").because(error))?;
+    let mut interrupt = interrupts()?;
     // It ends with the process.
     drop(tokio::spawn(async move {
         if interrupt.recv().await.is_some() {
@@ -133,6 +142,11 @@ fn extend_grace_on_interrupt(patient: CancellationToken) -> Result<(), UserError
         }
     }));
     Ok(())
+}
+
+fn interrupts() -> Result<Signal, UserError> {
+    signal(SignalKind::interrupt())
+        .map_err(|error| UserError::new("cannot listen for signals").because(error))
 }
 
 /// The time to fetch the texts that the configuration names by URL, before the proxy starts without

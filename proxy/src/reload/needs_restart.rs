@@ -21,6 +21,7 @@ pub(crate) fn check_reload(
         ("workers", old_config.workers != new_config.workers),
         ("id", old_config.id != new_config.id),
         ("watch_listen", old.watch_listen != new.watch_listen),
+        ("ready_listen", old.ready_listen != new.ready_listen),
         ("handover", old.handover != new.handover),
         ("tls_cert", old.access.tls_cert != new.access.tls_cert),
         ("tls_key", old.access.tls_key != new.access.tls_key),
