@@ -108,6 +108,7 @@ impl AlarmCollector {
             features: Feature::ALL.iter().map(|feature| feature.number()).collect(),
             has_operator_token: self.has_operator_token,
             certificate_days: self.tls.as_ref().and_then(|tls| tls.days_left()),
+            certificate_lifetime_days: self.tls.as_ref().and_then(|tls| tls.lifetime_days()),
             disk,
             descriptors,
             shortest_lease: exclusive.map(|job| job.spec.lease).min(),

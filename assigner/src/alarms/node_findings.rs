@@ -11,6 +11,9 @@ use crate::raft::{MemberStatus, RaftRole, RaftStatus};
 
 /// Certificates are usually renewed a month before they expire.
 const CERTIFICATE_DAYS: i64 = 14;
+/// A certificate that lasts for years is renewed by a person, who needs more notice.
+const LONG_CERTIFICATE_DAYS: i64 = 90;
+const LONG_LIFETIME_DAYS: i64 = 3 * 365;
 /// The log and the snapshots of a node need some hundred megabytes. This much free space is enough,
 /// however large the disk is.
 const DISK_FREE_BYTES: u64 = 1 << 30;
@@ -33,6 +36,7 @@ pub(super) struct NodeFacts {
     pub(super) features: Vec<u32>,
     pub(super) has_operator_token: bool,
     pub(super) certificate_days: Option<i64>,
+    pub(super) certificate_lifetime_days: Option<i64>,
     pub(super) disk: Option<DiskSpace>,
     pub(super) descriptors: Option<DescriptorUsage>,
     /// The shortest lease of all exclusive jobs.
@@ -124,13 +128,14 @@ fn resource_findings(me: NodeId, facts: &NodeFacts) -> Vec<Finding> {
         findings.push(Finding { kind, about, detail: String::new(), what, advice });
     };
 
-    if let Some(days) = facts.certificate_days.filter(|days| *days < CERTIFICATE_DAYS) {
+    let lasts_long = facts.certificate_lifetime_days >= Some(LONG_LIFETIME_DAYS);
+    let notice_days = if lasts_long { LONG_CERTIFICATE_DAYS } else { CERTIFICATE_DAYS };
+    if let Some(days) = facts.certificate_days.filter(|days| *days < notice_days) {
         let what = match days {
             ..0 => format!("the certificate of {me} has expired"),
             _ => format!("the certificate of {me} expires in {days} days"),
         };
-        let advice =
-            "replace the files of --tls-cert and --tls-key: the node reads them again by itself";
+        let advice = "replace the files of --tls-cert and --tls-key: the node reads them again by itself. If `mandoline setup` made them, run it with --renew";
         add(AlarmKind::CertificateExpires, what, advice);
     }
 
@@ -287,6 +292,7 @@ pub(super) mod tests {
             features: vec![2, 3],
             has_operator_token: false,
             certificate_days: Some(14),
+            certificate_lifetime_days: Some(365),
             disk: Some(DiskSpace { free: 2 << 30, total: 1 << 40 }),
             descriptors: Some(DescriptorUsage { used: 800, allowed: 1_024 }),
             shortest_lease: None,
@@ -330,12 +336,13 @@ pub(super) mod tests {
         type Spoil = fn(&mut NodeFacts);
         let report: fn(&mut NodeFacts) -> &mut PeerReport =
             |facts| facts.status.members[1].report.as_mut().unwrap();
-        let cases: [(Spoil, &str); 14] = [
+        let cases: [(Spoil, &str); 15] = [
             (|_| {}, ""),
             (|it| it.status.role = RaftRole::Follower { leader: None }, "n1 hears no leader"),
             (|it| it.has_leader_contact = false, "n1 hears no leader"),
             (|it| it.status.members[1].reachable = false, "n2 at n2:2 does not answer"),
             (|it| it.certificate_days = Some(13), "expires in 13 days"),
+            (|it| it.certificate_lifetime_days = Some(5 * 365), "expires in 14 days"),
             (|it| it.certificate_days = Some(-1), "has expired"),
             (
                 |it| it.disk = Some(DiskSpace { free: 1 << 20, total: 16 << 20 }),

@@ -152,6 +152,11 @@ impl ServerTls {
         active.certificate.as_ref().map(|certificate| certificate.days_left(now()))
     }
 
+    /// Returns the days from the start to the end of the certificate's validity.
+    pub fn lifetime_days(&self) -> Option<i64> {
+        self.active.load().certificate.as_ref().map(|it| it.days_left(it.not_before))
+    }
+
     /// Reads the files again. A valid new certificate replaces the active one; otherwise nothing
     /// changes.
     pub async fn reload(&self) {
