@@ -55,6 +55,8 @@ struct Cli {
 #[derive(Debug, Subcommand)]
 enum CliCommand {
     Dev(Box<mandoline_lab::dev::DevArgs>),
+    Setup(mandoline_setup::SetupArgs),
+    Install(mandoline_setup::InstallArgs),
     /// Shows nodes, leader, jobs, tasks, load and generations
     ///
     /// MAX/MEAN and MIN/MEAN are the load of a job's busiest and idlest task over the mean. KEYS%
@@ -248,6 +250,8 @@ fn start(cli: Cli) -> Result<ExitCode, UserError> {
         // These futures are large, and the stack of `main` is limited, so they are boxed.
         match cli.command {
             CliCommand::Dev(args) => mandoline_lab::dev::run(*args).await,
+            CliCommand::Setup(args) => args.run(),
+            CliCommand::Install(args) => Box::pin(args.run()).await,
             CliCommand::Status(args) => Box::pin(cluster_commands::status(args)).await,
             CliCommand::Job(command) => Box::pin(jobs::job(command)).await,
             CliCommand::Task(command) => Box::pin(task_commands::task(command)).await,
@@ -367,6 +371,8 @@ mod tests {
     fn every_command_with_output_for_programs_takes_json() {
         // Servers, files and schemas, and pages for people.
         let others = [
+            "setup",
+            "install",
             "job validate",
             "job schema",
             "shield rules",

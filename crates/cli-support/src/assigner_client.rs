@@ -4,12 +4,17 @@
 //! assigner that responds. So it skips hanging assigners. If a change went to such an assigner, its
 //! result would be unknown.
 
+use std::fs::File;
+use std::io::ErrorKind;
+use std::path::Path;
 use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use mandoline_access::tls_advice::{describe, is_about_certificate};
+use mandoline_config_values::text::{Text, unwrap_texts};
 use mandoline_config_values::units::HumanDuration;
+use mandoline_config_values::yaml_file;
 use mandoline_control_port::access_config::{MESSAGE_MAX_BYTES, connector};
 use mandoline_core::name::JobName;
 use mandoline_core::task::Address;
@@ -26,18 +31,24 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Response, Status};
 
 use crate::access_args::AccessArgs;
+use crate::server_defaults::default_assigners;
+
+/// The file by which commands reach the cluster of a host. `mandoline install` writes it.
+pub const HOST_CLIENT_FILE: &str = "/etc/mandoline/client.yaml";
+
+#[derive(serde::Deserialize)]
+#[serde(deny_unknown_fields)]
+struct HostClientFile {
+    assigners: Vec<Text<Address>>,
+    access: AccessArgs,
+}
 
 /// The addresses of the assigners, and the access to them.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ClientArgs {
-    /// Addresses of the assigners: the first one that answers gets the command
-    #[arg(
-        long,
-        env = "MANDOLINE_ASSIGNERS",
-        value_name = "HOST:PORT,..",
-        value_delimiter = ',',
-        default_value = "127.0.0.1:7400"
-    )]
+    /// Addresses of the assigners: the first one that answers gets the command [default: those of
+    /// `mandoline install` on this host, else 127.0.0.1:7400]
+    #[arg(long, env = "MANDOLINE_ASSIGNERS", value_name = "HOST:PORT,..", value_delimiter = ',')]
     pub assigners: Vec<Address>,
     /// How long to wait for an answer
     #[arg(long, default_value = "10s", value_name = "DURATION")]
@@ -64,8 +75,30 @@ pub type AdminStub = AdminClient<InterceptedService<Channel, TokenInjector>>;
 impl AssignerClient {
     /// Creates a client. It does not connect yet.
     pub fn new(args: &ClientArgs) -> Result<Self, UserError> {
-        let connector = connector(&args.access.load()?);
-        Ok(Self { addresses: args.assigners.clone(), connector, timeout: args.timeout.0 })
+        let ClientArgs { assigners, timeout: HumanDuration(timeout), access } = args.clone();
+        if assigners.is_empty() && Path::new(HOST_CLIENT_FILE).exists() {
+            return Self::of_this_host(access, timeout);
+        }
+        let addresses = if assigners.is_empty() { default_assigners() } else { assigners };
+        Ok(Self { addresses, connector: connector(&access.load()?), timeout })
+    }
+
+    /// Creates a client by [`HOST_CLIENT_FILE`]. Credentials in `access` replace those of the file.
+    pub fn of_this_host(mut access: AccessArgs, timeout: Duration) -> Result<Self, UserError> {
+        let file: HostClientFile = yaml_file::read(Path::new(HOST_CLIENT_FILE))?;
+        if access.token_file.is_some() {
+            access.tls_ca = access.tls_ca.or(file.access.tls_ca);
+        } else {
+            access.overlay(file.access);
+        }
+        let is_denied =
+            |key| File::open(key).is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
+        if access.tls_key.as_ref().is_some_and(is_denied) {
+            return Err(UserError::new("this user may not read the operator's key on this host")
+                .try_this("run the command with sudo, or give --token-file"));
+        }
+        let addresses = unwrap_texts(file.assigners);
+        Ok(Self { addresses, connector: connector(&access.load()?), timeout })
     }
 
     /// Returns a client for only one assigner, with the same access.

@@ -1,0 +1,182 @@
+//! The text of each file that a host gets.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+use mandoline_agent::service::Service;
+use mandoline_cli_support::assigner_client::HOST_CLIENT_FILE;
+use mandoline_cli_support::job_text;
+use mandoline_distributor::node_address::{CLIENT_PORT, PEER_PORT};
+use serde_json::json;
+
+use crate::files::digest;
+use crate::layout::{
+    ASSIGNER_UNIT, JOB_FILE, JOIN_FILE, Layout, PROXY_SOCKET, PROXY_UNIT, READY_PORT, Role,
+    SERVICE_FILE, drop_in,
+};
+use crate::roster::{Host, Roster};
+
+/// All that the files of a host follow from.
+pub(crate) struct HostFiles<'a> {
+    pub(crate) roster: &'a Roster,
+    pub(crate) layout: &'a Layout,
+    pub(crate) service: &'a Service,
+    pub(crate) service_text: &'a str,
+}
+
+impl HostFiles<'_> {
+    /// Returns the texts by their paths.
+    pub(crate) fn of(&self, host: &Host) -> BTreeMap<String, String> {
+        let address = host.address;
+        let mut texts = BTreeMap::new();
+        let mut add = |path: &str, text: String| texts.insert(path.to_owned(), text);
+        add(CA_FILE, self.roster.ca_certificate.clone());
+        add(REVOKED_FILE, self.roster.revocation_list.clone());
+        for (role, pem) in &host.credentials {
+            add(&role.credentials_file(), pem.clone());
+        }
+        add(SERVICE_FILE, self.service_text.to_owned());
+        add(JOB_FILE, job_text::yaml(Some(&(&self.service.job).into())));
+        add(HOST_CLIENT_FILE, self.client(Role::Operator));
+
+        if self.layout.assigners.contains(&address) {
+            add(ACCESS_FILE, self.rights());
+            add("/etc/mandoline/assigner.yaml", self.assigner(address));
+            let unit = own_user(Role::Assigner);
+            add(&drop_in(ASSIGNER_UNIT), format!("{unit}EnvironmentFile=-{JOIN_FILE}\n"));
+        }
+
+        add("/etc/mandoline/proxy.yaml", self.proxy(address));
+        add(&drop_in(PROXY_UNIT), own_user(Role::Proxy) + NO_CAPABILITIES);
+        let listen = self.layout.listen(address);
+        add(&drop_in(PROXY_SOCKET), format!("[Socket]\nListenStream=\nListenStream={listen}\n"));
+
+        for gate in self.layout.gates() {
+            add(&gate.options_file, self.gate(SocketAddr::new(address, gate.port)));
+            add(&drop_in(&gate.unit), self.gate_unit());
+        }
+        texts
+    }
+
+    fn rights(&self) -> String {
+        let [assigner, proxy, gate, operator] = Role::ALL.map(Role::uri);
+        let job = &self.layout.job;
+        let token = digest(&self.roster.operator_token);
+        format!(
+            "\
+callers:
+  nodes: {{certificates: ['{assigner}'], may: [peer]}}
+  proxies: {{certificates: ['{proxy}'], may: [proxy]}}
+  gates: {{certificates: ['{gate}'], may: [serve {job}]}}
+  operators:
+    certificates: ['{operator}']
+    tokens: ['{token}']
+    may: [admin]
+"
+        )
+    }
+
+    fn assigner(&self, host: IpAddr) -> String {
+        let listen = SocketAddr::new(host, CLIENT_PORT);
+        let peer_listen = SocketAddr::new(host, PEER_PORT);
+        let peers = json!(self.assigners(PEER_PORT));
+        let access = access(Role::Assigner);
+        format!(
+            "\
+listen: '{listen}'
+peer_listen: '{peer_listen}'
+data_dir: /var/lib/mandoline-assigner
+# These nodes found a cluster only if all of them answer, and none has data.
+peers: {peers}
+{access}  tls_crl: {REVOKED_FILE}
+  access_file: {ACCESS_FILE}
+"
+        )
+    }
+
+    fn proxy(&self, host: IpAddr) -> String {
+        let listen = self.layout.listen(host);
+        let ready_listen = SocketAddr::new(listen.ip(), READY_PORT);
+        let client = self.client(Role::Proxy);
+        let credentials = Role::Proxy.credentials_file();
+        let job = json!(self.layout.job);
+        let key = json!(self.service.key.to_string());
+        let new_key = self.service.new_key;
+        format!(
+            "\
+listen: '{listen}'
+ready_listen: '{ready_listen}'
+{client}cache_dir: /var/cache/mandoline
+jobs:
+  {job}:
+    tls:
+      ca: {CA_FILE}
+      cert: {credentials}
+      key: {credentials}
+routes:
+  - {{job: {job}, key: {key}, new_key: {new_key}}}
+"
+        )
+    }
+
+    /// The command stays in the service file, so systemd expands nothing in it.
+    fn gate(&self, address: SocketAddr) -> String {
+        let assigners = self.assigners(CLIENT_PORT).join(",");
+        let credentials = Role::Gate.credentials_file();
+        format!(
+            "\
+MANDOLINE_SERVICE_FILE={SERVICE_FILE}
+MANDOLINE_GATE={address}
+MANDOLINE_GATE_TLS=mutual
+MANDOLINE_ASSIGNERS={assigners}
+MANDOLINE_TLS_CA={CA_FILE}
+MANDOLINE_TLS_CERT={credentials}
+MANDOLINE_TLS_KEY={credentials}
+MANDOLINE_TLS_CRL={REVOKED_FILE}
+"
+        )
+    }
+
+    fn gate_unit(&self) -> String {
+        let user = own_user(Role::Gate);
+        let directory = self.layout.directory.to_string_lossy().replace('%', "%%");
+        format!(
+            "\
+{user}WorkingDirectory={directory}
+# Your own variables, for the server and its gate.
+EnvironmentFile=-/etc/mandoline/server.env
+"
+        )
+    }
+
+    /// Returns the fields by which a process reaches the assigners.
+    fn client(&self, role: Role) -> String {
+        format!("assigners: {}\n{}", json!(self.assigners(CLIENT_PORT)), access(role))
+    }
+
+    fn assigners(&self, port: u16) -> Vec<String> {
+        self.layout.assigners.iter().map(|host| SocketAddr::new(*host, port).to_string()).collect()
+    }
+}
+
+fn access(role: Role) -> String {
+    let credentials = role.credentials_file();
+    format!("access:\n  tls_ca: {CA_FILE}\n  tls_cert: {credentials}\n  tls_key: {credentials}\n")
+}
+
+fn own_user(role: Role) -> String {
+    let user = role.user().expect("only commands run as root");
+    format!("[Service]\nUser={user}\nStateDirectory=\nStateDirectory={user}\n")
+}
+
+const NO_CAPABILITIES: &str = "\
+# The socket unit opens the port.
+CapabilityBoundingSet=
+AmbientCapabilities=
+
+[Unit]
+Requires=mandoline-proxy.socket
+";
+const CA_FILE: &str = "/etc/mandoline/ca.pem";
+const REVOKED_FILE: &str = "/etc/mandoline/revoked.pem";
+const ACCESS_FILE: &str = "/etc/mandoline/access.yaml";

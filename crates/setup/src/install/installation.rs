@@ -1,0 +1,167 @@
+//! Puts the files of a bundle in place, and keeps a record of them.
+//!
+//! The record is written before the files. So after an interruption the next run still knows which
+//! units need a restart, and does not take an old file for the operator's own edit.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fs;
+use std::path::Path;
+
+use mandoline_core::user_error::UserError;
+use serde::{Deserialize, Serialize};
+
+use crate::bundle::{Bundle, Manifest, below};
+use crate::files::{self, Readers, cannot, digest};
+
+/// The content of `installed.json`.
+#[derive(Serialize, Deserialize)]
+pub(super) struct Installation {
+    pub(super) manifest: Manifest,
+    /// The files that no process is known to have read yet, each with the digest of its old text.
+    replaced: BTreeMap<String, String>,
+}
+
+impl Installation {
+    pub(super) fn read(root: &Path) -> Result<Option<Self>, UserError> {
+        files::read_record(&below(root, RECORD))
+    }
+
+    /// Refuses a bundle that must not follow the installed one.
+    pub(super) fn check_successor(&self, next: &Manifest) -> Result<(), UserError> {
+        let Manifest { cluster, host, version, .. } = &self.manifest;
+        if next.cluster != *cluster {
+            Err(UserError::new("the bundle is of another cluster")
+                .because(format!("its CA is {}, and this host's is {cluster}", next.cluster))
+                .try_this("run `mandoline setup` with the --dir that made this host's bundle"))
+        } else if next.host != *host {
+            Err(UserError::new(format!("this host is installed as {host}, not as {}", next.host)))
+        } else if next.version < *version {
+            Err(UserError::new("this host has a newer bundle").try_this("copy the bundle again"))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Writes the files below `root`. Also returns those that stay, because they were edited.
+    pub(super) fn place(
+        root: &Path,
+        bundle: &Bundle,
+        before: Option<Self>,
+        readers_of: impl Fn(&str) -> Result<Readers, UserError>,
+    ) -> Result<(Self, BTreeSet<String>), UserError> {
+        let (known, mut replaced) =
+            before.map(|it| (it.manifest.digests, it.replaced)).unwrap_or_default();
+        let mut edited = BTreeSet::new();
+        let mut writes = Vec::new();
+        for (path, wanted) in &bundle.manifest.digests {
+            let mut file = below(root, path);
+            match files::read(&file)?.map(digest) {
+                None => {}
+                Some(found) if found == *wanted => continue,
+                Some(_) if !known.contains_key(path) => {
+                    let copy = file.with_added_extension("before-install");
+                    fs::rename(&file, copy).map_err(cannot("move", &file))?;
+                }
+                Some(found) if [known.get(path), replaced.get(path)].contains(&Some(&found)) => {
+                    replaced.insert(path.clone(), found);
+                }
+                Some(_) => {
+                    edited.insert(path.clone());
+                    file.add_extension("new");
+                }
+            }
+            writes.push((path, file));
+        }
+        for path in known.keys().filter(|path| !bundle.texts.contains_key(*path)) {
+            files::remove(&below(root, path))?;
+        }
+
+        let installation = Self { manifest: bundle.manifest.clone(), replaced };
+        files::write_record(&below(root, RECORD), &installation)?;
+        for (path, file) in writes {
+            files::write(&file, &bundle.texts[path], readers_of(path)?)?;
+        }
+        Ok((installation, edited))
+    }
+
+    /// Returns true if a running process may still have an older text of this file.
+    pub(super) fn has_replaced(&self, path: &str) -> bool {
+        self.replaced.contains_key(path)
+    }
+
+    /// Records that all files are in force.
+    pub(super) fn finish(mut self, root: &Path) -> Result<(), UserError> {
+        self.replaced.clear();
+        files::write_record(&below(root, RECORD), &self)
+    }
+}
+
+const RECORD: &str = "/etc/mandoline/installed.json";
+
+#[cfg(test)]
+mod tests {
+    use mandoline_agent::service::Service;
+
+    use super::*;
+    use crate::layout::Layout;
+
+    const FILE: &str = "/etc/mandoline/proxy.yaml";
+
+    fn bundle(text: &str) -> Bundle {
+        let service = Service::parse("{job: a, key: host, command: run}", "").unwrap();
+        let texts = [(FILE.to_owned(), text.to_owned())].into();
+        Bundle::new("ours", [10, 0, 0, 1].into(), Layout::of(&service).unwrap(), texts)
+    }
+
+    fn place(root: &Path, text: &str) -> Installation {
+        let before = Installation::read(root).unwrap();
+        Installation::place(root, &bundle(text), before, |_| Ok(Readers::Nobody)).unwrap().0
+    }
+
+    fn text(root: &Path, ending: &str) -> String {
+        fs::read_to_string(below(root, &format!("{FILE}{ending}"))).unwrap()
+    }
+
+    #[test]
+    fn no_text_of_the_operator_is_lost() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path();
+        files::write(&below(root, FILE), "earlier", Readers::Nobody).unwrap();
+        place(root, "one");
+        fs::write(below(root, FILE), "edited").unwrap();
+        assert!(!place(root, "two").has_replaced(FILE));
+        let texts = [".before-install", "", ".new"].map(|ending| text(root, ending));
+        assert_eq!(texts, ["earlier", "edited", "two"]);
+    }
+
+    #[test]
+    fn the_next_run_finishes_an_interrupted_one() {
+        let dir = tempfile::tempdir().unwrap();
+        let root = dir.path();
+        let before = Some(place(root, "one"));
+        let fails = |_: &str| Err(UserError::new("interrupted"));
+        assert!(Installation::place(root, &bundle("two"), before, fails).is_err());
+        assert_eq!(text(root, ""), "one");
+        place(root, "two");
+        assert_eq!(text(root, ""), "two");
+        let without_restart = place(root, "two");
+        assert!(without_restart.has_replaced(FILE));
+        without_restart.finish(root).unwrap();
+        assert!(!place(root, "two").has_replaced(FILE));
+    }
+
+    #[test]
+    fn a_bundle_of_another_cluster_or_host_or_an_older_one_is_refused() {
+        let dir = tempfile::tempdir().unwrap();
+        let installed = place(dir.path(), "one");
+        let same = || installed.manifest.clone();
+        for (next, expected) in [
+            (Manifest { cluster: "theirs".into(), ..same() }, "another cluster"),
+            (Manifest { host: [10, 0, 0, 2].into(), ..same() }, "installed as 10.0.0.1"),
+            (Manifest { version: 1, ..same() }, "has a newer bundle"),
+        ] {
+            assert!(installed.check_successor(&next).unwrap_err().line().contains(expected));
+        }
+        assert_eq!(installed.check_successor(&same()), Ok(()));
+    }
+}
