@@ -2,6 +2,7 @@
 //! a noun, then a verb.
 
 mod shell_files;
+mod command_groups;
 mod key_selector;
 mod logging;
 mod drain;
@@ -207,6 +208,7 @@ fn without_wrong_tip(
 fn read_arguments() -> Cli {
     let is_empty = |name: &OsStr| std::env::var_os(name).is_some_and(|value| value.is_empty());
     let command = with_aliases(without_empty_variables(Cli::command(), is_empty));
+    let command = command_groups::with_groups(command);
     let mut args: Vec<OsString> = std::env::args_os().collect();
     mandoline_agent::ProbeArgs::strip_version_flag(&mut args);
     let matches = command
@@ -318,6 +320,19 @@ mod tests {
         assert!(all > 100, "{all}");
         assert_eq!(variables(&without_empty_variables(Cli::command(), |_| false)), all);
         assert_eq!(variables(&without_empty_variables(Cli::command(), |_| true)), 0);
+    }
+
+    #[test]
+    fn the_help_lists_each_command_in_one_group() {
+        let command = Cli::command();
+        let shown = command.get_subcommands().filter(|it| !it.is_hide_set());
+        let mut shown: Vec<&str> = shown.map(clap::Command::get_name).collect();
+        let mut grouped = command_groups::GROUPS.map(|(_, names)| names).concat();
+        shown.sort_unstable();
+        grouped.sort_unstable();
+        assert_eq!(grouped, shown);
+        let help = command_groups::with_groups(command.clone()).render_help().to_string();
+        assert!(help.contains("First steps:\n  dev      Runs your own"), "{help}");
     }
 
     #[test]
