@@ -11,8 +11,8 @@ use serde_json::json;
 
 use crate::files::digest;
 use crate::layout::{
-    ASSIGNER_UNIT, JOB_FILE, JOIN_FILE, Layout, PROXY_SOCKET, PROXY_UNIT, READY_PORT, Role,
-    SERVICE_FILE, drop_in,
+    ASSIGNER_UNIT, JOB_FILE, JOIN_FILE, Layout, PROXY_CACHE, PROXY_SOCKET, PROXY_UNIT, READY_PORT,
+    Role, SERVICE_FILE, VARIABLES_FILE, drop_in,
 };
 use crate::roster::{Host, Roster};
 
@@ -79,19 +79,31 @@ callers:
     fn assigner(&self, host: IpAddr) -> String {
         let listen = SocketAddr::new(host, CLIENT_PORT);
         let peer_listen = SocketAddr::new(host, PEER_PORT);
-        let peers = json!(self.assigners(PEER_PORT));
+        let way_in = self.way_in(host);
         let access = access(Role::Assigner);
         format!(
             "\
 listen: '{listen}'
 peer_listen: '{peer_listen}'
 data_dir: /var/lib/mandoline-assigner
-# These nodes found a cluster only if all of them answer, and none has data.
-peers: {peers}
+{way_in}
 {access}  tls_crl: {REVOKED_FILE}
   access_file: {ACCESS_FILE}
 "
         )
+    }
+
+    /// Returns what an assigner without data does. It must not found a second cluster.
+    fn way_in(&self, host: IpAddr) -> String {
+        let assigners = &self.layout.assigners;
+        let has_founder = assigners.iter().any(|it| self.roster.founders.contains(it));
+        match assigners.iter().find(|other| **other != host) {
+            // Such a node exits if the leader of a grown cluster calls it.
+            None => "init: true".to_owned(),
+            // Peers found a cluster only if all of them answer, and none has data.
+            Some(_) if has_founder => format!("peers: {}", json!(self.assigners(PEER_PORT))),
+            Some(other) => format!("join: '{}'", SocketAddr::new(*other, PEER_PORT)),
+        }
     }
 
     fn proxy(&self, host: IpAddr) -> String {
@@ -106,7 +118,7 @@ peers: {peers}
             "\
 listen: '{listen}'
 ready_listen: '{ready_listen}'
-{client}cache_dir: /var/cache/mandoline
+{client}cache_dir: {PROXY_CACHE}
 jobs:
   {job}:
     tls:
@@ -144,7 +156,7 @@ MANDOLINE_TLS_CRL={REVOKED_FILE}
             "\
 {user}WorkingDirectory={directory}
 # Your own variables, for the server and its gate.
-EnvironmentFile=-/etc/mandoline/server.env
+EnvironmentFile=-{VARIABLES_FILE}
 "
         )
     }

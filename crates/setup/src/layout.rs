@@ -120,9 +120,10 @@ impl Role {
     }
 }
 
-/// Returns our drop-in of a unit. systemd reads it after the package's, by the order of names.
+/// Returns our drop-in of a unit. By its name, systemd reads it after the package's `common.conf`,
+/// and before the operator's `override.conf`.
 pub(crate) fn drop_in(unit: &str) -> String {
-    format!("/etc/systemd/system/{unit}.d/setup.conf")
+    format!("/etc/systemd/system/{unit}.d/install.conf")
 }
 
 pub(crate) const ASSIGNER_UNIT: &str = "mandoline-assigner.service";
@@ -131,6 +132,9 @@ pub(crate) const PROXY_SOCKET: &str = "mandoline-proxy.socket";
 
 pub(crate) const SERVICE_FILE: &str = "/etc/mandoline/service.yaml";
 pub(crate) const JOB_FILE: &str = "/etc/mandoline/job.yaml";
+/// The operator's variables for servers and gates.
+pub(crate) const VARIABLES_FILE: &str = "/etc/mandoline/server.env";
+pub(crate) const PROXY_CACHE: &str = "/var/cache/mandoline";
 /// It exists only while an assigner joins a running cluster.
 pub(crate) const JOIN_FILE: &str = "/etc/mandoline/assigner-join.env";
 

@@ -27,6 +27,8 @@ pub(crate) struct Roster {
     /// All certificates end together, so the assigners' alarm stands for the others, too.
     pub(crate) valid_until: i64,
     pub(crate) hosts: Vec<Host>,
+    /// The hosts of the first assigners.
+    pub(crate) founders: Vec<IpAddr>,
     pub(crate) removed: Vec<IpAddr>,
     revoked_serials: Vec<u64>,
     pub(crate) revocation_list: String,
@@ -50,6 +52,7 @@ impl Roster {
             operator_token: digest(random::<32>()),
             valid_until: now() + CERTIFICATE_SECONDS,
             hosts: Vec::new(),
+            founders: Vec::new(),
             removed: Vec::new(),
             revoked_serials: Vec::new(),
             revocation_list: authority.revoke(&[]),
@@ -87,6 +90,9 @@ impl Roster {
                 .try_this("mandoline setup service.yaml 10.0.0.1 10.0.0.2 10.0.0.3"));
         }
         self.choose_assigners(first_new);
+        if self.founders.is_empty() {
+            self.founders = self.assigners();
+        }
         self.issue_missing(authority);
         Ok(())
     }

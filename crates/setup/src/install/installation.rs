@@ -3,7 +3,7 @@
 //! The record is written before the files. So after an interruption the next run still knows which
 //! units need a restart, and does not take an old file for the operator's own edit.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
@@ -42,46 +42,52 @@ impl Installation {
         }
     }
 
-    /// Writes the files below `root`. Also returns those that stay, because they were edited.
+    /// Writes the files below `root`, except for those that the operator has edited.
     pub(super) fn place(
         root: &Path,
         bundle: &Bundle,
         before: Option<Self>,
         readers_of: impl Fn(&str) -> Result<Readers, UserError>,
-    ) -> Result<(Self, BTreeSet<String>), UserError> {
+    ) -> Result<Self, UserError> {
         let (known, mut replaced) =
             before.map(|it| (it.manifest.digests, it.replaced)).unwrap_or_default();
-        let mut edited = BTreeSet::new();
         let mut writes = Vec::new();
         for (path, wanted) in &bundle.manifest.digests {
-            let mut file = below(root, path);
-            match files::read(&file)?.map(digest) {
-                None => {}
-                Some(found) if found == *wanted => continue,
-                Some(_) if !known.contains_key(path) => {
+            let file = below(root, path);
+            let found = files::read(&file)?.map(digest);
+            let Some(last) = known.get(path) else {
+                if found.is_some_and(|found| found != *wanted) {
                     let copy = file.with_added_extension("before-install");
                     fs::rename(&file, copy).map_err(cannot("move", &file))?;
                 }
-                Some(found) if [known.get(path), replaced.get(path)].contains(&Some(&found)) => {
-                    replaced.insert(path.clone(), found);
+                writes.push(path);
+                continue;
+            };
+            let ours = [Some(wanted), Some(last), replaced.get(path)];
+            let is_edited = found.is_some() && !ours.contains(&found.as_ref());
+            if !is_edited && found.as_ref() != Some(wanted) {
+                replaced.insert(path.clone(), found.unwrap_or_default());
+                writes.push(path);
+            } else if last != wanted {
+                if is_edited {
+                    ask_to_merge(&file, &bundle.texts[path], readers_of(path)?)?;
                 }
-                Some(_) => {
-                    edited.insert(path.clone());
-                    file.add_extension("new");
-                }
+                replaced.insert(path.clone(), last.clone());
             }
-            writes.push((path, file));
         }
-        for path in known.keys().filter(|path| !bundle.texts.contains_key(*path)) {
-            files::remove(&below(root, path))?;
+        for (path, last) in known.iter().filter(|(path, _)| !bundle.texts.contains_key(*path)) {
+            let file = below(root, path);
+            if files::read(&file)?.is_some_and(|found| digest(found) == *last) {
+                files::remove(&file)?;
+            }
         }
 
         let installation = Self { manifest: bundle.manifest.clone(), replaced };
         files::write_record(&below(root, RECORD), &installation)?;
-        for (path, file) in writes {
-            files::write(&file, &bundle.texts[path], readers_of(path)?)?;
+        for path in writes {
+            files::write(&below(root, path), &bundle.texts[path], readers_of(path)?)?;
         }
-        Ok((installation, edited))
+        Ok(installation)
     }
 
     /// Returns true if a running process may still have an older text of this file.
@@ -94,6 +100,18 @@ impl Installation {
         self.replaced.clear();
         files::write_record(&below(root, RECORD), &self)
     }
+}
+
+/// Puts our new text beside an edited file, and fails unless an earlier run has done that. A change
+/// that reaches only some processes would fail requests.
+fn ask_to_merge(file: &Path, text: &str, readers: Readers) -> Result<(), UserError> {
+    let new = file.with_added_extension("new");
+    if files::read(&new)?.is_some_and(|found| found == text.as_bytes()) {
+        return Ok(());
+    }
+    files::write(&new, text, readers)?;
+    Err(UserError::new(format!("{} has your edits, and the bundle changes it", file.display()))
+        .try_this(format!("merge {} into it, keep both files, and run this again", new.display())))
 }
 
 const RECORD: &str = "/etc/mandoline/installed.json";
@@ -115,7 +133,7 @@ mod tests {
 
     fn place(root: &Path, text: &str) -> Installation {
         let before = Installation::read(root).unwrap();
-        Installation::place(root, &bundle(text), before, |_| Ok(Readers::Nobody)).unwrap().0
+        Installation::place(root, &bundle(text), before, |_| Ok(Readers::Nobody)).unwrap()
     }
 
     fn text(root: &Path, ending: &str) -> String {
@@ -129,7 +147,10 @@ mod tests {
         files::write(&below(root, FILE), "earlier", Readers::Nobody).unwrap();
         place(root, "one");
         fs::write(below(root, FILE), "edited").unwrap();
-        assert!(!place(root, "two").has_replaced(FILE));
+        let before = Some(place(root, "one"));
+        let conflict = Installation::place(root, &bundle("two"), before, |_| Ok(Readers::Nobody));
+        assert!(conflict.err().unwrap().line().contains("has your edits"));
+        assert!(place(root, "two").has_replaced(FILE));
         let texts = [".before-install", "", ".new"].map(|ending| text(root, ending));
         assert_eq!(texts, ["earlier", "edited", "two"]);
     }

@@ -17,12 +17,12 @@ use mandoline_core::user_error::UserError;
 use rustix::fs::Mode;
 
 use crate::bundle::{Bundle, Manifest};
-use crate::files;
+use crate::files::{self, Readers};
 use crate::install::checks::{check_host, check_unused};
 use crate::install::installation::Installation;
 use crate::install::start::{HostState, Starter};
 use crate::install::system::{create_users, readers_of, systemctl};
-use crate::layout::JOB_FILE;
+use crate::layout::{ASSIGNER_UNIT, JOB_FILE, VARIABLES_FILE};
 
 /// Installs this host's bundle of `mandoline setup`, and starts its units
 ///
@@ -82,14 +82,21 @@ fn install_files(bundle: &Bundle) -> Result<Installation, UserError> {
         ports::bind(layout.listen(*host), "requests", "each_host.port")?;
     }
 
-    for gate in old_layout.into_iter().flat_map(|old| old.gates().skip(layout.servers.into())) {
-        print_text(&format!("stopping {}\n", gate.unit));
-        systemctl(&["disable", "--now", &gate.unit])?;
+    let old_gates = old_layout.into_iter().flat_map(|old| old.gates().skip(layout.servers.into()));
+    let mut old_units: Vec<String> = old_gates.map(|gate| gate.unit).collect();
+    let had_assigner = old_layout.is_some_and(|old| old.assigners.contains(host));
+    if had_assigner && !layout.assigners.contains(host) {
+        old_units.push(ASSIGNER_UNIT.to_owned());
     }
+    for unit in old_units {
+        print_text(&format!("stopping {unit}\n"));
+        systemctl(&["disable", "--now", &unit])?;
+    }
+
     create_users()?;
-    let (installation, edited) = Installation::place(root, bundle, before, readers_of)?;
-    for path in edited {
-        eprintln!("warning: {path} has your edits, so it stays. Compare it with {path}.new");
+    // An editor would create it for all to read.
+    if !Path::new(VARIABLES_FILE).exists() {
+        files::write(Path::new(VARIABLES_FILE), "", Readers::Nobody)?;
     }
-    Ok(installation)
+    Installation::place(root, bundle, before, readers_of)
 }

@@ -18,8 +18,8 @@ use crate::install::cluster::{Cluster, ClusterView};
 use crate::install::installation::Installation;
 use crate::install::system::{is_active, last_lines, restarts, systemctl};
 use crate::layout::{
-    ASSIGNER_UNIT, GateUnit, JOB_FILE, JOIN_FILE, Layout, PROXY_SOCKET, PROXY_UNIT, READY_PORT,
-    SERVICE_FILE, drop_in,
+    ASSIGNER_UNIT, GateUnit, JOB_FILE, JOIN_FILE, Layout, PROXY_CACHE, PROXY_SOCKET, PROXY_UNIT,
+    READY_PORT, SERVICE_FILE, drop_in,
 };
 
 /// A host whose files are in place.
@@ -46,7 +46,7 @@ impl<'a> Starter<'a> {
 
     pub(super) async fn run(&self, job: &JobSpec) -> Result<HostState, UserError> {
         systemctl(&["daemon-reload"])?;
-        let before = self.cluster.view().await;
+        let before = self.find_cluster().await?;
         if self.has_assigner() {
             self.start_assigner(before.as_ref())?;
         }
@@ -76,6 +76,20 @@ impl<'a> Starter<'a> {
         let view = self.cluster.view().await.unwrap_or(view);
         demand_open(&closed_ports(view.assigners().chain(view.gates(&self.layout.job))).await)?;
         Ok(HostState::Serving)
+    }
+
+    /// Returns the running cluster, if there is one. A host that serves already waits for a leader,
+    /// because a restart without one would lose work.
+    async fn find_cluster(&self) -> Result<Option<ClusterView>, UserError> {
+        let assignment = Path::new(PROXY_CACHE).join(format!("{}.assignment", self.layout.job));
+        if !assignment.exists() || !is_active(PROXY_UNIT) {
+            return Ok(self.cluster.view().await);
+        }
+        let view = wait_for(PROXY_UNIT, async || self.cluster.view().await).await;
+        view.map(Some).map_err(|_| {
+            UserError::new("the cluster has no leader, so nothing was restarted")
+                .try_this("find the cause by `mandoline check`, and run this again")
+        })
     }
 
     fn has_assigner(&self) -> bool {

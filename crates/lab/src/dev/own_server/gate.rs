@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::io::{self, BufRead as _, BufReader, PipeReader, Read as _, Write as _};
 use std::net::SocketAddr;
+use std::os::unix::process::ExitStatusExt as _;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
@@ -59,7 +60,8 @@ impl DevGate {
             let cannot_run = |error| UserError::new(format!("cannot run {name}")).because(error);
             let status = self.run(&stop).await.map_err(cannot_run)?;
             if stop.is_cancelled() {
-                return Ok(status.code() != Some(1));
+                // The signal kills an agent that has only just started.
+                return Ok(status.success() || status.signal() == Some(Signal::TERM.as_raw()));
             } else if !ready.is_cancelled() {
                 return Err(UserError::new(format!("{name} has ended at its start ({status})"))
                     .try_this("read its lines above. The command has to run on, and to listen at the port in its variable PORT, or at {port} in its arguments"));
