@@ -178,7 +178,9 @@ fn access(role: Role) -> String {
 
 fn own_user(role: Role) -> String {
     let user = role.user().expect("only commands run as root");
-    format!("[Service]\nUser={user}\nStateDirectory=\nStateDirectory={user}\n")
+    // The empty value drops the package's folder, and its mode too.
+    let folder = format!("StateDirectory=\nStateDirectory={user}\nStateDirectoryMode=0700");
+    format!("[Service]\nUser={user}\n{folder}\n")
 }
 
 const NO_CAPABILITIES: &str = "\
