@@ -41,7 +41,10 @@ async fn empty(plane: &ControlPlane, task: &Task) -> Result<bool, UserError> {
     let send = |request| plane.client.change(request, "mandoline status", AdminStub::drain_task);
     send(drain).await?;
     let emptied = timeout(DRAIN_TIMEOUT, plane.newest.without_slices_of(task.session)).await;
-    send(undrain).await?;
+    // The leader refuses this while the task reloads or restarts.
+    while send(undrain.clone()).await.is_err() {
+        sleep(PAUSE).await;
+    }
     Ok(emptied.is_ok())
 }
 
