@@ -18,6 +18,10 @@ KUBERNETES = "docs/kubernetes.md"
 OTHERS = [
     Other("README.md", "cargo test --workspace", ".ci/steps/tests"),
     Other("docs/deploy.md", "gates:", "tests/manual/pages.py"),
+    *(
+        Other("docs/hosts.md", words, "tests/systemd/hosts")
+        for words in ["yaml 10.0.0.1", "scp", "curl", "haproxy.cfg", "reload", "yaml 10.0.0.4", "--remove", "--renew"]
+    ),
     # The step `library`.
     Other(PROGRAM, "# Cargo.toml", "tests/program/build"),
     Other(PROGRAM, "src/bin/task.rs", "tests/program/build"),

@@ -32,6 +32,26 @@ def readme(reader: Reader) -> None:
     expect(reader.run("curl -fsS http://127.0.0.1:7400/ui/"), "<html")
 
 
+def save_counter(reader: Reader) -> None:
+    (counter,) = (block for block in blocks("docs/carry.md") if "createServer" in block.text)
+    (reader.folder / "counter.mjs").write_text(counter.text)
+
+
+def laptop(reader: Reader) -> None:
+    save_counter(reader)
+    start_dev(reader, reader.take("--key").text)
+    (shown,) = (block.text for block in blocks("docs/laptop.md") if "is ready" in block.text)
+    assert shown.partition(" s: ")[2] in reader.run("cat ../dev")
+    expect(reader.follow("explain"), "^1$", r"^task +server-\d ")
+    reader.run("kill -INT $!; wait $!; rm ../dev")
+    reader.follow("carry: true")
+    start_dev(reader, reader.take("--shuffle").text)
+    assert reader.follow("for n").split() == list("12345678")
+    reader.wait_until("[ $(grep -c 'moved all keys' ../dev) -ge 3 ]")
+    expect(reader.follow("reload"), "^127.0.0.1:7503: reloaded in", "^visit 9$")
+    reader.run("kill -INT $!; wait $!")
+
+
 def in_your_program(reader: Reader) -> None:
     expect(reader.follow("job apply"), "job hello is at version 1")
 
@@ -131,8 +151,7 @@ def carry(reader: Reader) -> None:
 
 
 def deploy(reader: Reader) -> None:
-    (counter,) = (block for block in blocks("docs/carry.md") if "createServer" in block.text)
-    (reader.folder / "counter.mjs").write_text(counter.text)
+    save_counter(reader)
     expect(reader.follow("--carry"), "^1$")
     expect(reader.follow("sed"), "^started the new server", "^the new server is healthy", "^reloaded in", "^visit 2$")
     expect(reader.follow("oops"), "^visit 3$")
@@ -187,6 +206,7 @@ def testing(reader: Reader) -> None:
 # Each test, with the step of .ci/steps that has its programs, and the pages that it follows.
 TESTS: list[tuple[Callable[[Reader], None], str, list[str]]] = [
     (readme, "manual", ["README.md"]),
+    (laptop, "rooms", ["docs/laptop.md"]),
     (in_your_program, "manual", ["docs/in-your-program.md"]),
     (install, "manual", ["docs/install.md"]),
     (adopt, "manual", ["docs/adopt.md"]),
