@@ -160,3 +160,22 @@ async fn a_service_managers_socket_is_served_from_and_outlives_the_process() {
     assert_eq!(wrong.ended(), Some(2));
     assert!(wrong.stderr().contains(&format!("only for {listen}")), "{}", wrong.stderr());
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_load_balancer_learns_of_a_stop_while_the_proxy_still_serves() {
+    let cluster = cluster_with_job(1, &(&JobSpec::new("kv".parse().unwrap())).into()).await;
+    let _task = cluster.start_task("kv-0").unwrap();
+    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
+    let [listen, ready] = [free_address(), free_address()];
+    let assigner = &cluster.addresses()[0];
+    let line = format!(
+        "proxy --assigners {assigner} --listen {listen} --admin 127.0.0.1:0 --ready-listen {ready}"
+    );
+    let proxy = Process::start(&line.split(' ').collect::<Vec<_>>());
+    until_ready(ready);
+    assert_eq!(ask(ready, "POST", "/reload", "").unwrap().status, 404);
+    proxy.signal(Signal::INT);
+    proxy.until_logged("until load balancers have seen");
+    assert_eq!(ask(ready, "GET", "/readyz", "").unwrap().status, 503);
+    assert_eq!(ask(listen, "PUT", "/kv/ann", "1").unwrap().status, 204);
+}

@@ -1,6 +1,7 @@
 """What a gate does for real servers, each started as its own docs start it."""
 
 import os
+import re
 import signal
 import threading
 import time
@@ -191,12 +192,31 @@ def no_tenant_on_a_local_disk_gets_an_empty_database() -> None:
     assert sum(databases()) == 45 and all(databases())
 
 
+def start_dev(command: str, folder: str) -> Process:
+    port = next(PORTS)
+    dev = Process(f"dev --port-base 0 --listen 127.0.0.1:{port} {HTTP} -- {command}", port, folder)
+    dev.until_logged("job app on 3 of your servers")
+    assert ask(port, "/ann") == (200, "ann")
+    return dev
+
+
+def dev_stores_the_keys_at_its_end_and_leaves_nothing() -> None:
+    dev = start_dev("uvicorn fastapi_app:app --port {port}", "python")
+    os.kill(int(re.findall(r"Started server process \[(\d+)", dev.log())[0]), signal.SIGKILL)
+    dev.until_logged("Uvicorn running", 4)
+    assert ask(dev.port, "/bob") == (200, "bob")
+    dev.stop()
+    assert re.search(r'(?m)^server-\d \| moved .*"bob"', dev.log()), dev.log()
+    start_dev("npm start", "express").kill()
+
+
 CASES: dict[str, Callable[[], None]] = {
     "mistakes": a_server_that_ignores_its_port_or_its_host_is_explained,
     "express": partial(gets_keys_drains_and_leaves_nothing, "express", f"{HTTP} -- npm start", "express"),
     "uvicorn": partial(gets_keys_drains_and_leaves_nothing, "uvicorn", UVICORN, "python"),
     "django": partial(gets_keys_drains_and_leaves_nothing, "django", GUNICORN, "python"),
     "go": partial(gets_keys_drains_and_leaves_nothing, "go", f"{HTTP} -- go run .", "go"),
+    "dev": dev_stores_the_keys_at_its_end_and_leaves_nothing,
     "grpc": a_move_ends_subscriptions_of_grpc_at_once,
     "cancel": a_cancel_reaches_a_server_that_nobody_waits_for,
     "session": a_process_in_a_session_of_its_own_ends_with_its_gate,

@@ -33,6 +33,17 @@ fn dev_prints_what_works_and_stops_on_ctrl_c() {
 }
 
 #[test]
+fn a_server_that_cannot_start_ends_dev_with_its_own_words() {
+    let server = ["sh", "-c", "printf 'no module %s' \"$0\" >&2; exit 3", "it's 5% $A"];
+    let options = ["dev", "--port-base", "0", "--tasks", "1", "--key", "path:0", "--"];
+    let output = run(&[&options[..], &server].concat());
+    let printed = text(&output.stdout) + &text(&output.stderr);
+    assert_eq!(output.status.code(), Some(2), "{printed}");
+    assert!(printed.contains("server-1 | no module it's 5% $A"), "{printed}");
+    assert!(printed.contains("server-1 has ended at its start (exit status: 3)"), "{printed}");
+}
+
+#[test]
 fn dev_starts_on_a_busy_disk() {
     let dir = tempfile::tempdir().unwrap();
     let source = "#include <unistd.h>\nint fdatasync(int file) { return usleep(200000); }\n";

@@ -4,6 +4,7 @@
 
 mod usage_errors;
 mod dev;
+mod setup;
 mod examples;
 mod sim_cluster;
 mod sim_fleet;
