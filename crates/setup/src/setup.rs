@@ -53,7 +53,8 @@ impl SetupArgs {
     /// Writes the bundles, and prints which of them have changed.
     pub fn run(self) -> Result<ExitCode, UserError> {
         let name = self.service.display().to_string();
-        let service_text = &yaml_file::read_text(&self.service)?;
+        // Other line ends alone must not restart the gates.
+        let service_text = &yaml_file::read_text(&self.service)?.replace("\r\n", "\n");
         let service = &Service::parse(service_text, &name)?;
         let layout = Layout::of(service).map_err(|error| error.at(&name))?;
 
