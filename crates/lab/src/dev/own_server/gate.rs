@@ -46,8 +46,8 @@ impl DevGate {
         Ok(Self { name, words })
     }
 
-    /// Runs the gate until `stop`, and returns whether it has then stored all keys. A gate that ends
-    /// before the service is `ready` is an error. Later it starts again, as under systemd.
+    /// Runs the gate until `stop`, and returns whether it has then stored all keys. A gate that
+    /// ends before the service is `ready` is an error. Later it starts again, as under systemd.
     pub(super) async fn keep_running(
         self,
         ready: CancellationToken,
