@@ -41,7 +41,7 @@ def unknown_commands(program: str) -> Iterator[str]:
         for line, span in spans(page):
             if not (found := re.search(r"(?:^|\| |sudo -u \w+ )mandoline ([a-z].*)", span)):
                 continue
-            words = found[1].split()
+            words = found[1].partition(" -- ")[0].split()
             names = takewhile(re.compile("[a-z][a-z0-9-]*").fullmatch, words)
             shown = subprocess.run([program, *names, "--help"], capture_output=True, text=True, check=False)
             options = {word for word in words if word.startswith("--")}
