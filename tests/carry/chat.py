@@ -4,8 +4,9 @@ import json
 import sys
 import time
 from collections import Counter
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
 from http.client import HTTPConnection, IncompleteRead
 from threading import Event
 
@@ -20,19 +21,28 @@ PAUSE_SECONDS = 0.5
 
 
 def reload_chat(service: Service, gates: int, times: int) -> Counter[str]:
-    """Every other session has answers of 30 s. Returns how the turns have ended, and how many are lost."""
+    """Returns how the turns have ended, and how many are lost."""
     names = [f"chat-{number}" for number in range(gates)]
     for name in names:
         service.start_gate(name, [*CHAT, "--port", "{port}", "--no-access-log"])
-    stop = Event()
-    with ThreadPoolExecutor(SESSIONS) as pool:
-        sessions = [pool.submit(talk, service.port, number, stop) for number in range(SESSIONS)]
+    with talking(service.port, SESSIONS) as verdicts:
+        for _ in range(times):
+            assert service.reload(*names) == [0] * gates, service.log("reload")
+    return verdicts
+
+
+@contextmanager
+def talking(port: int, sessions: int) -> Iterator[Counter[str]]:
+    """Every other session has answers of 30 s. After the block, the counter says how the turns have ended."""
+    stop, verdicts = Event(), Counter[str]()
+    with ThreadPoolExecutor(sessions) as pool:
+        running = [pool.submit(talk, port, number, stop) for number in range(sessions)]
         try:
-            for _ in range(times):
-                assert service.reload(*names) == [0] * gates, service.log("reload")
+            yield verdicts
         finally:
             stop.set()
-        return sum((session.result() for session in sessions), Counter[str]())
+        for session in running:
+            verdicts += session.result()
 
 
 def talk(port: int, number: int, stop: Event) -> Counter[str]:

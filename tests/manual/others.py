@@ -35,8 +35,8 @@ OTHERS = [
     # A test of the library's documentation.
     Other("docs/state-transfer.md", "impl State", "router-lib/src/transfer/mod.rs", by='state-transfer.md")]'),
     # The step `chart` leaves out `skopeo` and `kubectl run`, because they need a registry.
-    Other(KUBERNETES, "helm install", "tests/kubernetes/pods/installation.py"),
-    Other(KUBERNETES, "openssl", "tests/kubernetes/pods/installation.py"),
+    Other(KUBERNETES, "helm install", "tests/kubernetes/pods/chart.py"),
+    Other(KUBERNETES, "openssl", "tests/kubernetes/pods/chart.py"),
     Other(KUBERNETES, "OnDelete", "tests/kubernetes/pods/cases.py"),
     Other(KUBERNETES, "preStop", "tests/processes/kubernetes.rs"),
     # The step `llm` follows this page, but only the step `chart` has Helm.

@@ -1,10 +1,13 @@
-"""A client of the API server that tests/kubernetes/api-server starts."""
+"""Starts the API server and its controllers, and calls it."""
 
 import json
 import ssl
+import subprocess
 import urllib.request
 from pathlib import Path
 from typing import Any
+
+from harness import REPOSITORY
 
 Object = dict[str, Any]
 
@@ -32,3 +35,20 @@ class Api:
         with opener.open(request) as response:
             answer: Object = json.load(response)
         return answer
+
+
+def start_control_plane(folder: Path, controllers: str) -> Api:
+    """Its processes end with this one, which is the first of their process namespace."""
+    server = subprocess.Popen([REPOSITORY / "tests/kubernetes/api-server", folder], stdout=subprocess.PIPE, text=True)
+    assert server.stdout
+    address = server.stdout.readline().strip()
+    assert address, "the API server has not started"
+    options = [
+        f"--kubeconfig={folder}/kubeconfig",
+        f"--controllers={controllers}",
+        "--leader-elect=false",
+        "--secure-port=0",
+    ]
+    with (folder / "controllers.log").open("wb") as log:
+        subprocess.Popen(["kube-controller-manager", *options], stderr=log)
+    return Api(address, folder)

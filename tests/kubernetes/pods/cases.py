@@ -4,8 +4,9 @@ import json
 import shutil
 
 from api import Object
+from chart import page_commands
 from harness import REPOSITORY
-from installation import Installation, page_commands, until
+from installation import Installation, until
 
 RELEASED = "a80eeecd1e171a7c16ba3caf5a01af916e320b13"
 UPGRADE = "helm upgrade mandoline deploy/chart --reuse-values"

@@ -1,56 +1,16 @@
-"""One installation of the chart in a namespace of its own, made by the commands of docs/kubernetes.md."""
+"""An installation of the chart whose pods kubelet.py runs."""
 
-import json
-import re
-import subprocess
-
-from api import Object
-from harness import REPOSITORY, Waiter
+from chart import TIMEOUT_SECONDS, Chart
+from harness import Waiter
 from kubelet import POLL_SECONDS, Kubelet
 
-# Only a test that hangs reaches this limit.
-TIMEOUT_SECONDS = 300
 until = Waiter(TIMEOUT_SECONDS, POLL_SECONDS).until
 
 
-def page_commands(word: str) -> str:
-    """Returns the one block of commands on the page that has this word."""
-    page = (REPOSITORY / "docs/kubernetes.md").read_text()
-    blocks: list[str] = re.findall(r"```sh\n(.*?)```", page, re.DOTALL)
-    (block,) = (block for block in blocks if word in block)
-    return block
-
-
-class Installation:
+class Installation(Chart):
     def __init__(self, kubelet: Kubelet) -> None:
-        self.kubelet, self.folder = kubelet, kubelet.folder
-        (self.folder / "deploy").symlink_to(REPOSITORY / "deploy")
-        self.run(f"kubectl create namespace {kubelet.namespace}")
-        self.run(f"kubectl config set-context --current --namespace {kubelet.namespace}")
-
-    def attempt(self, script: str) -> subprocess.CompletedProcess[str]:
-        command = ["bash", "-euo", "pipefail", "-c", script]
-        return subprocess.run(
-            command, cwd=self.folder, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False
-        )
-
-    def run(self, script: str) -> str:
-        ended = self.attempt(script)
-        assert ended.returncode == 0, f"{script}\n{ended.stdout}{ended.stderr}"
-        return ended.stdout
-
-    def install(self, chart: str, values: Object, jobs: tuple[str, ...] = ("kv",)) -> None:
-        """Runs the page's first commands, with TLS. Those that need a registry are left out."""
-        self.run(page_commands("openssl").replace("namespace=default", f"namespace={self.kubelet.namespace}"))
-        (self.folder / "values.json").write_text(json.dumps({"tls": {"secret": "mandoline"}} | values))
-        script = page_commands("helm install").replace("deploy/chart", f"{chart} --values values.json")
-        script = script.replace("--job kv", " ".join(f"--job {job}" for job in jobs))
-        lines = script.replace("proxies kv;", f"proxies {' '.join(jobs)};").splitlines()
-        self.run("\n".join(line for line in lines if not line.startswith(("skopeo", "kubectl run"))))
-        self.wait_for_pods()
-
-    def wait_for_pods(self) -> None:
-        self.run("kubectl rollout status statefulset/assigner statefulset/kv deployment/proxy")
+        super().__init__(kubelet.folder, kubelet.namespace)
+        self.kubelet = kubelet
 
     def operate(self, arguments: str) -> str:
         """Runs an operator's command. Like `kubectl port-forward`, it calls the loopback address of assigner-0."""
