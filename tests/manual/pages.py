@@ -43,7 +43,7 @@ def laptop(reader: Reader) -> None:
     (shown,) = (block.text for block in blocks("docs/laptop.md") if "is ready" in block.text)
     assert shown.partition(" s: ")[2] in reader.run("cat ../dev")
     expect(reader.follow("explain"), "^1$", r"^task +server-\d ")
-    reader.run("kill -INT $!; wait $!; rm ../dev")
+    assert "left slices behind" not in reader.run("kill -INT $!; wait $!; cat ../dev; rm ../dev")
     reader.follow("carry: true")
     start_dev(reader, reader.take("--shuffle").text)
     assert reader.follow("for n").split() == list("12345678")
@@ -146,8 +146,8 @@ def rooms(reader: Reader) -> None:
 
 def carry(reader: Reader) -> None:
     reader.follow("createServer")
-    expect(reader.follow("--carry"), "^1$")
-    expect(reader.follow("task drain"), "is drained", "^2$")
+    start_dev(reader, reader.take("--carry").text)
+    expect(reader.follow("task drain"), "^1$", *["is drained"] * 3, "^2$")
 
 
 def deploy(reader: Reader) -> None:
