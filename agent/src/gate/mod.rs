@@ -55,7 +55,7 @@ use crate::gate::release::LoadedKeys;
 use crate::gate::setup::GateSetup;
 use crate::gate::silence::SilenceWatch;
 use crate::gate::state::{GateState, Pressure, ServerState, Standing};
-use crate::gate::tls::TlsMode;
+use crate::gate::tls::{TlsMode, peer_connector};
 use crate::gate::workers::watch_workers;
 use crate::server_list::ServerUrl;
 use crate::task_args::RESPONSE_TIMEOUT;
@@ -100,7 +100,8 @@ impl Gate {
             Arc::new(LoadedKeys::new(hook, table, copies, idle_after, key.is_public(), state))
         });
         let carrier = keys.clone().zip(copies).map(|(keys, copies)| {
-            Carrier::new(job, Arc::clone(&state), keys, copies, access, args.gate_tls.is_some())
+            let connector = peer_connector(access, args.gate_tls_name.clone());
+            Carrier::new(job, Arc::clone(&state), keys, copies, connector, args.gate_tls.is_some())
         });
         let backend = Arc::new(Backend {
             reload,

@@ -47,6 +47,10 @@ pub(crate) struct GateArgs {
     /// Speak TLS at the gate, with --tls-cert and --tls-key [default: no TLS]
     #[arg(long, env = "MANDOLINE_GATE_TLS", value_enum, value_name = "MODE")]
     pub(crate) gate_tls: Option<TlsMode>,
+    /// The host name in the certificates of all gates of the job. With --carry, a gate expects it
+    /// of the others [default: the address of each]
+    #[arg(long, env = "MANDOLINE_GATE_TLS_NAME", requires = "gate_tls", value_name = "NAME")]
+    pub(crate) gate_tls_name: Option<String>,
     /// The place of the key in a request, the same as for the callers: path:0, header:x-room,
     /// query:room
     ///

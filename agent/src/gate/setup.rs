@@ -47,7 +47,8 @@ impl GateSetup {
         if let Some(address) = args.hook_address() {
             check_address("--hook", address)?;
         }
-        let tls = args.gate_tls.map(|mode| GateTls::new(mode, &access)).transpose()?;
+        let name = args.gate_tls_name.as_deref();
+        let tls = args.gate_tls.map(|mode| GateTls::new(mode, name, &access)).transpose()?;
         let backends = Arc::new(Backends::new(address.clone()));
         let peers = args.carry.then(|| peer_services(&backends));
         let port = Arc::new(GatePort::new(backends, peers, tls));

@@ -7,10 +7,12 @@ use std::sync::Arc;
 
 use clap::ValueEnum;
 use mandoline_access::certificate::CertificateName;
-use mandoline_control_port::access_config::AccessConfig;
+use mandoline_control_port::access_config::{AccessConfig, client_tls};
+use mandoline_control_port::certificate_check::fault_of_host;
 use mandoline_control_port::certificates::ServerTls;
 use mandoline_control_port::client_certificate::ClientNames;
 use mandoline_core::user_error::UserError;
+use mandoline_distributor::connect::Connector;
 
 /// What the gate demands of its callers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -31,13 +33,20 @@ pub(super) struct GateTls {
 }
 
 impl GateTls {
-    pub(super) fn new(mode: TlsMode, access: &AccessConfig) -> Result<Self, UserError> {
+    pub(super) fn new(
+        mode: TlsMode,
+        name: Option<&str>,
+        access: &AccessConfig,
+    ) -> Result<Self, UserError> {
         let files = access.tls.as_ref().filter(|tls| tls.has_certificate()).ok_or_else(|| {
             UserError::new("--gate-tls needs a certificate")
                 .try_this("give --tls-cert, --tls-key and --tls-ca")
         })?;
         let server = ServerTls::new(files, mode == TlsMode::Mutual)
             .map_err(|error| UserError::new("the gate cannot speak TLS").caused_by(&error))?;
+        if let Some(fault) = name.and_then(|name| fault_of_host(files, name)) {
+            return Err(UserError::new("the gate cannot use --gate-tls-name").because(fault));
+        }
         Ok(Self { mode, server })
     }
 }
@@ -58,6 +67,16 @@ impl TlsMode {
             Self::Mutual => names.ok_or(NO_CERTIFICATE)?.as_deref().map(Some).map_err(|why| *why),
         }
     }
+}
+
+/// Returns the connector for other gates. It has no token, because that is for the assigners, and a
+/// gate's port may have no TLS.
+pub(super) fn peer_connector(access: &AccessConfig, name: Option<String>) -> Connector {
+    let Some(tls) = access.tls.clone() else { return Connector::default() };
+    Connector::default().with_tls_from(move || match &name {
+        Some(name) => client_tls(&tls).domain_name(name),
+        None => client_tls(&tls),
+    })
 }
 
 const NO_CERTIFICATE: &str = "this gate needs a client certificate: in a proxy's file, add `cert` and `key` to the job's `tls`";

@@ -40,9 +40,15 @@ pub fn fault_of_files(tls: &ClusterTls) -> Option<String> {
 
 /// Returns why callers would refuse the certificate of a server at this `HOST:PORT`.
 pub fn fault_of_name(tls: &ClusterTls, address: &str) -> Option<String> {
-    let host = address.rsplit_once(':')?.0.trim_matches(['[', ']']);
+    fault_of_host(tls, address.rsplit_once(':')?.0.trim_matches(['[', ']']))
+}
+
+/// Returns why callers that expect this host name or IP address would refuse the certificate.
+pub fn fault_of_host(tls: &ClusterTls, host: &str) -> Option<String> {
     let own = CertificateDer::from_pem_slice(&tls.certificate).ok()?;
-    let name = ServerName::try_from(host).ok()?;
+    let Ok(name) = ServerName::try_from(host) else {
+        return Some(format!("no certificate can be valid for {host:?}: give a host name"));
+    };
     verify_server_name(&ParsedCertificate::try_from(&own).ok()?, &name).err()?;
     let names = certificate::parse(&own)?.names;
     let is_short_wildcard = |name: &CertificateName| matches!(name, CertificateName::Dns(name) if name.starts_with("*.") && name.matches('.').count() == 1);

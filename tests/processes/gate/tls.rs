@@ -66,11 +66,17 @@ impl GuardedCluster {
 
     /// Starts a gate. Returns it with its address, and with that of its server.
     fn gate(&self, mode: &str) -> (Process, SocketAddr, SocketAddr) {
-        self.gate_with(mode, &[])
+        self.gate_with(mode, Ipv4Addr::LOCALHOST, &[])
     }
 
-    fn gate_with(&self, mode: &str, more: &[&str]) -> (Process, SocketAddr, SocketAddr) {
-        let [gate, server] = free_addresses();
+    fn gate_with(
+        &self,
+        mode: &str,
+        ip: Ipv4Addr,
+        more: &[&str],
+    ) -> (Process, SocketAddr, SocketAddr) {
+        let [mut gate, server] = free_addresses();
+        gate.set_ip(ip.into());
         let own = [
             format!("--gate={gate}"),
             format!("--for={server}"),
@@ -176,16 +182,39 @@ fn a_gate_that_checks_its_callers_refuses_a_server_on_all_addresses() {
 
 #[test]
 fn memory_moves_between_gates_that_demand_certificates() {
+    check_carry(Ipv4Addr::LOCALHOST, &[]);
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn with_a_name_the_certificate_of_a_gate_needs_no_address() {
+    check_carry(Ipv4Addr::new(127, 0, 0, 2), &["--gate-tls-name=localhost"]);
+}
+
+#[test]
+fn a_gate_refuses_a_name_that_its_own_certificate_lacks() {
+    let cluster = GuardedCluster::start();
+    let agent = ["agent", "--job=rooms", "--key=path:0", "--gate=127.0.0.1:0", "--gate-tls=mutual"];
+    let agent = words(&agent, &cluster.options);
+    for (name, expected) in [("rooms.gate", "not valid for rooms.gate"), ("a b", "a host name")] {
+        let mut agent =
+            Process::start(&[&agent[..], &["--gate-tls-name", name, "--", "true"]].concat());
+        assert_eq!(agent.ended(), Some(2));
+        assert!(agent.stderr().contains(expected), "{}", agent.stderr());
+    }
+}
+
+fn check_carry(next_ip: Ipv4Addr, options: &[&str]) {
     let cluster = GuardedCluster::with_job("{name: rooms, consistency: exclusive}");
-    let start = || {
+    let start = |ip| {
         let (agent, gate, server) =
-            cluster.gate_with("mutual", &[&["--hook", HOOK], CARRY].concat());
+            cluster.gate_with("mutual", ip, &[&["--hook", HOOK], CARRY, options].concat());
         (agent, gate, Server::start(server, HookMode::Works))
     };
-    let (mut old_agent, old_gate, old_server) = start();
+    let (mut old_agent, old_gate, old_server) = start(Ipv4Addr::LOCALHOST);
     until_served(old_gate, Some("ann"));
     old_server.memory().insert("ann".to_owned(), b"secret".into());
-    let (mut new_agent, _, new_server) = start();
+    let (mut new_agent, _, new_server) = start(next_ip);
     new_agent.event("Task is registered", &[]);
     old_agent.signal(Signal::TERM);
     assert_eq!(old_agent.ended(), Some(0));

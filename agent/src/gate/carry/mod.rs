@@ -26,10 +26,10 @@ use std::sync::Arc;
 
 use mandoline::slicelet::Builder;
 use mandoline::transfer::serve::Exports;
-use mandoline_control_port::access_config::AccessConfig;
 use mandoline_core::consent::CARRY;
 use mandoline_core::name::JobName;
 use mandoline_core::slice::union;
+use mandoline_distributor::connect::Connector;
 use mandoline_proto::carry::{CarryOffer, CarryReceipt};
 use tokio::runtime::Handle;
 
@@ -58,10 +58,10 @@ impl Carrier {
         state: Arc<GateState>,
         keys: Arc<LoadedKeys>,
         copies: Arc<Copies>,
-        access: &AccessConfig,
+        connector: Connector,
         has_tls: bool,
     ) -> Self {
-        let peers = Arc::new(Peers::new(job, Arc::clone(&state), access));
+        let peers = Arc::new(Peers::new(job, Arc::clone(&state), connector));
         let handlers = Handlers { keys, state };
         let outbox = Outbox::new(Arc::clone(&peers));
         let sender = Arc::new(Sender::new(handlers.clone(), Arc::clone(&peers), copies, outbox));

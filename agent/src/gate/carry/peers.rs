@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use mandoline::transfer::Party;
 use mandoline::{Generation, HandOffId, SliceKey};
-use mandoline_control_port::access_config::{AccessConfig, connector};
 use mandoline_core::assignment::Assignment;
 use mandoline_core::consent::CARRY;
 use mandoline_core::name::JobName;
@@ -36,11 +35,9 @@ pub(super) struct Move {
 }
 
 impl Peers {
-    pub(super) fn new(job: &JobName, state: Arc<GateState>, access: &AccessConfig) -> Self {
+    pub(super) fn new(job: &JobName, state: Arc<GateState>, connector: Connector) -> Self {
         let secret = TaskSecret::random();
         let pull_key = secret.pull_key_pair().public();
-        // The token is for the assigners, and a gate's port may have no TLS.
-        let connector = connector(&AccessConfig { token: None, ..access.clone() });
         Self { job: job.clone(), state, secret, pull_key, connector }
     }
 
