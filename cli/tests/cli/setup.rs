@@ -25,6 +25,10 @@ impl Laptop {
         self.0.path().join(name)
     }
 
+    fn file_of(&self, host: &str, name: &str) -> String {
+        fs::read_to_string(self.path(&format!("cluster/{host}/etc/mandoline/{name}"))).unwrap()
+    }
+
     #[track_caller]
     fn run(&self, line: &str, code: i32) -> String {
         let words: Vec<&str> = line.split_whitespace().collect();
@@ -71,13 +75,30 @@ fn a_cluster_of_format_1_takes_a_further_host() {
         fs::copy(stored, laptop.path("cluster").join(name)).unwrap();
     }
     assert_eq!(laptop.states("192.0.2.9"), "changed new");
+    // The certificate of its first gate has only an address.
+    assert!(!laptop.file_of("192.0.2.9", "proxy.yaml").contains("name:"));
+}
+
+#[test]
+fn assigners_that_have_replaced_all_founders_found_no_cluster() {
+    let laptop = Laptop::new();
+    for (new, old, expected) in [
+        ("192.0.2.4", "192.0.2.1", "peers"),
+        ("192.0.2.5", "192.0.2.2", "peers"),
+        ("192.0.2.6", "2001:db8::3", "join"),
+    ] {
+        laptop.states(&format!("{new} --remove {old}"));
+        let file = laptop.file_of(new, "assigner.yaml");
+        let ways = ["init", "peers", "join"].into_iter().filter(|it| file.contains(it));
+        assert_eq!(ways.collect::<Vec<_>>(), [expected], "{file}");
+    }
 }
 
 #[test]
 fn the_files_of_a_bundle_pass_our_own_checks() {
     let laptop = Laptop::new();
     let etc = "cluster/2001_db8__3/etc/mandoline";
-    let proxy = fs::read_to_string(laptop.path(etc).join("proxy.yaml")).unwrap();
+    let proxy = laptop.file_of("2001_db8__3", "proxy.yaml");
     let proxy = proxy.replace("/etc/mandoline", etc).replace("/var/cache/mandoline", ".");
     fs::write(laptop.path("proxy.yaml"), proxy).unwrap();
     laptop.run("proxy check proxy.yaml", 0);

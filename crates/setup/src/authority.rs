@@ -10,9 +10,21 @@ use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, IsCa, Issuer,
     KeyIdMethod, KeyPair, RevokedCertParams, SanType, date_time_ymd,
 };
+use serde::{Deserialize, Serialize};
 
 use crate::files::digest;
 use crate::layout::Role;
+
+/// What callers expect in the certificate of a gate. All hosts must agree, so it never changes.
+#[derive(Clone, Copy, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum GateProof {
+    /// [`GATE_NAME`]. With its host's address, a server could pose as the assigner there.
+    Name,
+    /// For a roster that lacks this field.
+    #[default]
+    Address,
+}
 
 /// The CA's private key.
 pub(crate) struct Authority(KeyPair);
@@ -41,7 +53,14 @@ impl Authority {
     }
 
     /// Returns a new certificate, followed by its private key. `until` is in seconds since 1970.
-    pub(crate) fn issue(&self, role: Role, host: IpAddr, serial: u64, until: i64) -> String {
+    pub(crate) fn issue(
+        &self,
+        role: Role,
+        host: IpAddr,
+        gate_proof: GateProof,
+        serial: u64,
+        until: i64,
+    ) -> String {
         let mut params = params(&format!("{} at {host}", role.name()), until);
         params.serial_number = Some(serial.into());
         params.use_authority_key_identifier_extension = true;
@@ -49,9 +68,18 @@ impl Authority {
         params.key_usages = vec![DigitalSignature];
         params.extended_key_usages = vec![ClientAuth];
         params.subject_alt_names = vec![SanType::URI(role.uri().try_into().expect("it is ASCII"))];
-        if matches!(role, Role::Assigner | Role::Gate) {
+        let server_name = match (role, gate_proof) {
+            (Role::Gate, GateProof::Name) => {
+                Some(SanType::DnsName(GATE_NAME.try_into().expect("it is ASCII")))
+            }
+            (Role::Gate, GateProof::Address) | (Role::Assigner, _) => {
+                Some(SanType::IpAddress(host))
+            }
+            (Role::Proxy | Role::Operator, _) => None,
+        };
+        if let Some(name) = server_name {
             params.extended_key_usages.push(ServerAuth);
-            params.subject_alt_names.push(SanType::IpAddress(host));
+            params.subject_alt_names.push(name);
         }
         let key = KeyPair::generate().expect(CAN_SIGN);
         let issuer = Issuer::new(self.own_params(), &self.0);
@@ -97,6 +125,8 @@ fn params(name: &str, until: i64) -> CertificateParams {
     params
 }
 
+/// Nobody looks this name up.
+pub(crate) const GATE_NAME: &str = "gate.mandoline.internal";
 pub(crate) const DAY_SECONDS: i64 = 24 * 3_600;
 /// Longer than most hosts live, so few operators ever have to renew.
 pub(crate) const CERTIFICATE_SECONDS: i64 = 5 * 365 * DAY_SECONDS;

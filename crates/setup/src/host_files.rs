@@ -9,6 +9,7 @@ use mandoline_cli_support::job_text;
 use mandoline_distributor::node_address::{CLIENT_PORT, PEER_PORT};
 use serde_json::json;
 
+use crate::authority::{GATE_NAME, GateProof};
 use crate::files::digest;
 use crate::layout::{
     ASSIGNER_UNIT, JOB_FILE, JOIN_FILE, Layout, PROXY_CACHE, PROXY_SOCKET, PROXY_UNIT, READY_PORT,
@@ -114,6 +115,7 @@ data_dir: /var/lib/mandoline-assigner
         let job = json!(self.layout.job);
         let key = json!(self.service.key.to_string());
         let new_key = self.service.new_key;
+        let name = self.gate_name_line("      name: ");
         format!(
             "\
 listen: '{listen}'
@@ -125,7 +127,7 @@ jobs:
       ca: {CA_FILE}
       cert: {credentials}
       key: {credentials}
-routes:
+{name}routes:
   - {{job: {job}, key: {key}, new_key: {new_key}}}
 "
         )
@@ -135,18 +137,26 @@ routes:
     fn gate(&self, address: SocketAddr) -> String {
         let assigners = self.assigners(CLIENT_PORT).join(",");
         let credentials = Role::Gate.credentials_file();
+        let name = self.gate_name_line("MANDOLINE_GATE_TLS_NAME=");
         format!(
             "\
 MANDOLINE_SERVICE_FILE={SERVICE_FILE}
 MANDOLINE_GATE={address}
 MANDOLINE_GATE_TLS=mutual
-MANDOLINE_ASSIGNERS={assigners}
+{name}MANDOLINE_ASSIGNERS={assigners}
 MANDOLINE_TLS_CA={CA_FILE}
 MANDOLINE_TLS_CERT={credentials}
 MANDOLINE_TLS_KEY={credentials}
 MANDOLINE_TLS_CRL={REVOKED_FILE}
 "
         )
+    }
+
+    fn gate_name_line(&self, setting: &str) -> String {
+        match self.roster.gate_proof {
+            GateProof::Name => format!("{setting}{GATE_NAME}\n"),
+            GateProof::Address => String::new(),
+        }
     }
 
     fn gate_unit(&self) -> String {

@@ -11,7 +11,7 @@ use mandoline_core::user_error::UserError;
 use ring::rand::{SystemRandom, generate};
 use serde::{Deserialize, Serialize};
 
-use crate::authority::{Authority, CERTIFICATE_SECONDS};
+use crate::authority::{Authority, CERTIFICATE_SECONDS, GateProof};
 use crate::files::digest;
 use crate::layout::Role;
 
@@ -26,6 +26,8 @@ pub(crate) struct Roster {
     pub(crate) operator_token: String,
     /// All certificates end together, so the assigners' alarm stands for the others, too.
     pub(crate) valid_until: i64,
+    #[serde(default)]
+    pub(crate) gate_proof: GateProof,
     pub(crate) hosts: Vec<Host>,
     /// The hosts of the first assigners.
     pub(crate) founders: Vec<IpAddr>,
@@ -51,6 +53,7 @@ impl Roster {
             ca_certificate: authority.certify_itself(),
             operator_token: digest(random::<32>()),
             valid_until: now() + CERTIFICATE_SECONDS,
+            gate_proof: GateProof::Name,
             hosts: Vec::new(),
             founders: Vec::new(),
             removed: Vec::new(),
@@ -153,7 +156,7 @@ impl Roster {
                 credentials.entry(role).or_insert_with(|| {
                     let serial = u64::from_be_bytes(random());
                     serials.push(serial);
-                    authority.issue(role, *address, serial, self.valid_until)
+                    authority.issue(role, *address, self.gate_proof, serial, self.valid_until)
                 });
             }
         }
