@@ -290,6 +290,7 @@ pub(crate) mod tests {
             info: args.task,
             health: args.health.schedule(false),
             healthy_within: None,
+            finish_answers: None,
             gate: None,
             started: OnceLock::new(),
             is_silent: AtomicBool::default(),

@@ -40,6 +40,8 @@ pub(crate) struct AgentContext {
     pub(crate) health: HealthCheckSchedule,
     /// The agent fails if a server is not healthy within this time. `None` means no limit.
     pub(crate) healthy_within: Option<Duration>,
+    /// How long a drained model server may still answer.
+    pub(crate) finish_answers: Option<Duration>,
     pub(crate) gate: Option<Gate>,
     /// Set once the agent has started its command.
     pub(crate) started: OnceLock<StartedServer>,
@@ -87,6 +89,7 @@ impl AgentContext {
             info: self.info.clone(),
             health: self.health.clone(),
             healthy_within: self.healthy_within,
+            finish_answers: self.finish_answers,
             gate: Some(gate),
             started: OnceLock::new(),
             is_silent: AtomicBool::default(),

@@ -78,9 +78,8 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
     let gate = args.open_gate(&access)?;
     let is_grpc = args.servers.server.as_ref().is_some_and(|server| server.grpc);
     let server = args.servers.server.as_ref().map(|server| server.address.clone());
-    let finish_answers = args.finish_answers.map(|within| within.0);
     let stop_within = args.stop_within.0;
-    let launch = Launch { command: args.command, chooses_port, stop_within, finish_answers };
+    let launch = Launch { command: args.command, chooses_port, stop_within };
     let started = Arc::new(StartedServers::new(launch));
 
     let agent = Arc::new(AgentContext {
@@ -91,6 +90,7 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
         info: args.task,
         health: args.health.schedule(is_grpc),
         healthy_within: args.health.healthy_within.map(|HumanDuration(limit)| limit),
+        finish_answers: args.finish_answers.map(|within| within.0),
         gate: gate.as_ref().map(|it| it.gate.clone()),
         started: OnceLock::new(),
         is_silent: AtomicBool::default(),
@@ -128,7 +128,7 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
             info!("Agent stopped; the next agent takes the tasks over");
             std::process::exit(0);
         }
-        let model_server = server.zip(finish_answers);
+        let model_server = server.zip(agent.finish_answers);
         if then_stop.is_some() || model_server.is_some() {
             wait_for_last_requests(&agent, model_server).await;
         }

@@ -32,6 +32,8 @@ use crate::server_entry::ServerEntry;
 
 /// The silence after which `/livez` fails. A restart loses the server's memory, so it comes last.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// A server that the agent has started may stay silent for this long without a warning.
+const USUAL_START: Duration = Duration::from_secs(5);
 
 /// Keeps a server registered while it is healthy, until `stop` is cancelled. Then it drains the
 /// server.
@@ -70,8 +72,8 @@ struct Registrar {
     slicelet: Option<Arc<Slicelet>>,
     failure_log: LogThrottle,
     unhealthy_log: LogThrottle,
-    /// The reasons that were logged in this interval of `failure_log`.
-    logged_failures: BTreeSet<String>,
+    /// The reasons logged in this interval of `failure_log`, and whether during the start.
+    logged_failures: BTreeSet<(String, bool)>,
     /// The last logged state of the session, so that the agent logs only changes.
     last_session: Option<Result<(), String>>,
     began: Instant,
@@ -204,8 +206,12 @@ impl Registrar {
         if self.failure_log.is_due(Instant::now()) {
             self.logged_failures.clear();
         }
-        if self.logged_failures.insert(why.to_owned()) {
+        let is_starting = self.port_watch.is_some() && self.began.elapsed() < USUAL_START;
+        if self.logged_failures.insert((why.to_owned(), is_starting)) {
             match self.slicelet {
+                None if is_starting => {
+                    info!(%task, why, "Health check failed; the server is starting")
+                }
                 Some(_) => warn!(%task, why, "Health check failed; the task may lose its slices"),
                 None => warn!(%task, why, "Health check failed; the task gets no slices yet"),
             }

@@ -41,7 +41,6 @@ pub(crate) struct Launch {
     /// Whether the agent chooses the server's port.
     pub(crate) chooses_port: bool,
     pub(crate) stop_within: Duration,
-    pub(crate) finish_answers: Option<Duration>,
 }
 
 /// A server with its supervisor.
@@ -95,7 +94,7 @@ impl StartedServers {
         tail: Option<OutputTail>,
         register: impl FnOnce(CancellationToken) -> F,
     ) -> Result<Option<Arc<RunningServer>>, UserError> {
-        let Launch { command, chooses_port, stop_within, finish_answers } = &self.launch;
+        let Launch { command, chooses_port, stop_within } = &self.launch;
         let listen = chooses_port.then_some(&address);
         let command = with_port(command, &address);
         let child = Child::spawn(&command, listen, agent.gate.is_some(), tail.as_ref()).await?;
@@ -116,7 +115,7 @@ impl StartedServers {
         self.list.send_modify(|list| list.push(Arc::clone(&server)));
 
         let registration = register(stop.clone());
-        let model_server = finish_answers.map(|within| (address.clone(), within));
+        let model_server = agent.finish_answers.map(|within| (address.clone(), within));
         let supervisor = Supervisor {
             agent: Arc::clone(&agent),
             child,
@@ -124,7 +123,7 @@ impl StartedServers {
             signals,
             stop,
             stop_within: *stop_within,
-            finish_answers: finish_answers.unwrap_or_default(),
+            finish_answers: agent.finish_answers.unwrap_or_default(),
         };
         let (servers, running) = (Arc::clone(self), Arc::clone(&server));
         // The agent waits for it by the list.

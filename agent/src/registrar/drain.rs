@@ -57,8 +57,10 @@ pub(super) async fn drain_task(
             (None, DrainCause::Stopped) if has_leader => {
                 let client = agent.client();
                 let ended = wait_for_traffic(&client, &agent.job, task, slicelet, deadline);
-                if let Some(requests @ 1..) =
-                    agent.server_end.ended.run_until_cancelled(ended).await
+                let requests = agent.server_end.ended.run_until_cancelled(ended).await;
+                // A model server gets more time after the drain, so its answers are not cut.
+                if let Some(requests @ 1..) = requests
+                    && agent.finish_answers.is_none()
                 {
                     warn!(%task, requests, "Requests are still under way; raise --grace to wait longer");
                     agent.cut_requests.fetch_add(requests, Ordering::Relaxed);
@@ -89,6 +91,10 @@ pub(super) async fn drain_task(
         Shutdown::Drained => info!(%task, "Task is drained"),
         Shutdown::GraceOver { slices } if has_local_disks(agent).await => {
             info!(%task, slices, "Task has stopped; its slices wait for its return");
+        }
+        // A gate warns by itself if it loses work.
+        Shutdown::GraceOver { slices } if agent.gate.is_some() && Instant::now() < cut_at => {
+            info!(%task, slices, "Task has stopped; no other task could take its slices");
         }
         Shutdown::GraceOver { slices } => warn!(
             %task,

@@ -58,14 +58,7 @@ fn a_stop_that_cannot_store_a_key_counts_the_loss() {
 #[test]
 fn a_plain_agent_stops_its_server_after_the_requests_that_proxies_have_there() {
     let scene = Scene::start("report_every: 5s\n");
-    let start = |name| {
-        let address = free_address();
-        let server = Server::start(address, HookMode::Works);
-        let args = ["--name", name, "--for", &address.to_string(), "--on-move", "close-all"];
-        let mut agent = scene.process("agent", &args);
-        agent.event("Task is registered", &[]);
-        Task { name, address, agent, server }
-    };
+    let start = |name| start_plain(&scene, name, &["--on-move", "close-all"]);
     let mut a = start("a");
     let (_proxy, front) = scene.proxy();
     let mut events = Caller::send(front, "/ann/events", CLOSE);
@@ -78,6 +71,34 @@ fn a_plain_agent_stops_its_server_after_the_requests_that_proxies_have_there() {
     a.server.finish_slow_request();
     assert!(text(&talk.rest()).contains("data: done"));
     assert_eq!(a.agent.ended(), Some(0));
+}
+
+#[test]
+fn a_request_that_outlasts_the_grace_is_lost_unless_the_server_may_finish_its_answers() {
+    for (options, is_lost) in [(&[][..], true), (&["--finish-answers=10m"], false)] {
+        let scene = Scene::start("");
+        let mut a = start_plain(&scene, "a", &[&["--grace=5s"], options].concat());
+        let (_proxy, front) = scene.proxy();
+        let mut talk = Caller::post(front, "/ann/talk", 0);
+        assert_eq!(talk.status(), 200);
+        let _b = start_plain(&scene, "b", &[]);
+        // With the slices gone, the grace is left for the proxy's report.
+        scene.run("task drain a");
+        until("the move", || scene.run("explain rooms ann").contains(" b at ").then_some(()));
+        a.agent.signal(Signal::TERM);
+        a.agent.event("Waiting for requests and sockets to end", &[("requests", "1")]);
+        assert_eq!(a.agent.ended(), Some(is_lost.into()), "{options:?}");
+    }
+}
+
+/// Starts a server whose agent has no gate.
+fn start_plain(scene: &Scene, name: &'static str, options: &[&str]) -> Task {
+    let address = free_address();
+    let server = Server::start(address, HookMode::Works);
+    let args = ["--name", name, "--for", &address.to_string()];
+    let mut agent = scene.process("agent", &[&args, options].concat());
+    agent.event("Task is registered", &[]);
+    Task { name, address, agent, server }
 }
 
 #[test]
