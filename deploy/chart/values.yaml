@@ -25,7 +25,7 @@ access:
   namespaces: []
 tls:
   # A secret with `tls.crt`, `tls.key` and `ca.crt`, for the names assigner-0.assigner to assigner-4.assigner. With `access.namespaces` it needs
-  # *.assigner.NAMESPACE. docs/kubernetes.md has the commands. Empty: plain text between pods.
+  # *.assigner.NAMESPACE. docs/kubernetes.md has the commands. Empty: calls to assigners are plain text.
   secret: ''
 
 assigner:
@@ -106,6 +106,7 @@ agents: []
 #   hook, health   as the options of `mandoline agent`; `args` has further ones, but not `--admin`: probes and metrics use port 7490
 #   replicas       3
 #   port           of the server on loopback. Without it, the server gets HOST and PORT, or `{port}` in its command
+#   tlsSecret      a secret with `tls.crt` and `tls.key` for the name JOB.gate, from the CA of `tls.secret`. Without it, requests are plain text
 #   networkPolicy  {enabled: true} admits only the proxies to the gate. `from` lists further peers, as in a NetworkPolicy
 #   terminationGracePeriodSeconds  355; the chart sets the agent's grace 25 s below it
 # As in a pod: `affinity`, `nodeSelector`, `tolerations`, `topologySpreadConstraints`, `serviceAccountName`, `priorityClassName`, `initContainers`,

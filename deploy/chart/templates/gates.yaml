@@ -75,6 +75,13 @@ spec:
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - {name: MANDOLINE_ASSIGNERS, value: '{{ include "mandoline.assigners" $ }}'}
             {{- include "mandoline.credentials" $ | trim | nindent 12 }}
+            {{- if .tlsSecret }}
+            {{- $_ := required (printf "the tlsSecret of the gate %s needs the CA in tls.secret" .job) $.Values.tls.secret }}
+            - {name: MANDOLINE_GATE_TLS, value: required}
+            - {name: MANDOLINE_GATE_TLS_NAME, value: {{ .job }}.gate}
+            - {name: MANDOLINE_TLS_CERT, value: /access/tls.crt}
+            - {name: MANDOLINE_TLS_KEY, value: /access/tls.key}
+            {{- end }}
             {{- if not (has "MANDOLINE_GRACE" $variables) }}
             # The drain's part of terminationGracePeriodSeconds. `--grace` in `args` overrides it.
             - {name: MANDOLINE_GRACE, value: {{ include "mandoline.gateGrace" $limit }}}
@@ -99,6 +106,9 @@ spec:
             {{- end }}
       volumes:
         {{- include "mandoline.access" (list $ .job) | nindent 8 }}
+              {{- with .tlsSecret }}
+              - secret: {name: {{ . }}, items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]}
+              {{- end }}
         {{- with .extraVolumes }}
         {{- toYaml . | nindent 8 }}
         {{- end }}

@@ -5,6 +5,11 @@
 {{- if not (hasKey $timeouts "grace") }}
 {{- $_ := set $config "timeouts" (set $timeouts "grace" (include "mandoline.proxyGrace" $limit)) }}
 {{- end }}
+{{- range .Values.gates }}
+{{- if .tlsSecret }}
+{{- $_ := merge $config (dict "jobs" (dict .job (dict "tls" (dict "ca" "/access/ca.crt" "name" (print .job ".gate"))))) }}
+{{- end }}
+{{- end }}
 # Proxies: clients ask http://proxy/kv/KEY, and each request goes to the task that owns its key.
 apiVersion: v1
 kind: ConfigMap

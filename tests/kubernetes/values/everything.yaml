@@ -31,6 +31,7 @@ gates:
     command: [uvicorn, 'carts:app', --port, '8000']
     key: header:x-cart
     hook: /_unload
+    tlsSecret: carts-tls
     replicas: 5
     port: 8000
     health: /livez
