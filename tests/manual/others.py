@@ -36,7 +36,8 @@ OTHERS = [
     Other("docs/state-transfer.md", "impl State", "router-lib/src/transfer/mod.rs", by='state-transfer.md")]'),
     # The step `chart` leaves out `skopeo` and `kubectl run`, because they need a registry.
     Other(KUBERNETES, "helm install", "tests/kubernetes/pods/chart.py"),
-    Other(KUBERNETES, "openssl", "tests/kubernetes/pods/chart.py"),
+    Other(KUBERNETES, "CN=assigner", "tests/kubernetes/pods/chart.py"),
+    Other(KUBERNETES, "CN=gate", "tests/kubernetes/node/rollouts.py"),
     Other(KUBERNETES, "OnDelete", "tests/kubernetes/pods/cases.py"),
     Other(KUBERNETES, "preStop", "tests/processes/kubernetes.rs"),
     # The step `llm` follows this page, but only the step `chart` has Helm.

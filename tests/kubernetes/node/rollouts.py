@@ -1,0 +1,129 @@
+"""What the chart must do on a real node. No rollout may fail a request, cut an answer, or lose a turn."""
+
+import json
+import subprocess
+import time
+from collections.abc import Callable
+
+from api import Object
+from chart import Chart, page_commands
+from chat import call, talking
+from harness import Waiter
+from machine import NODE_PORT
+
+# Only a test that hangs reaches this limit. Without KVM, a pod takes about a minute to start.
+until = Waiter(timeout_seconds=900, poll_seconds=2).until
+SESSIONS = 8
+GATE: Object = {
+    "job": "chat",
+    "image": "registry.example/chat:1",
+    "command": ["python3", "-m", "uvicorn", "server:app", "--port", "{port}", "--no-access-log"],
+    "key": "path:1",
+    "hook": "/_keys",
+    "tlsSecret": "chat-tls",
+    "args": ["--carry", "--idle-after=24h"],
+}
+ROUTES = [
+    {"path": "/sessions", "methods": ["POST"], "job": "chat", "key": "path:1", "new_key": True},
+    {"path": "/sessions/*", "job": "chat", "key": "path:1"},
+    {"job": "kv", "key": "path:1"},
+]
+
+
+def install(chart: Chart) -> None:
+    until("the node", lambda: " Ready " in chart.run("kubectl get nodes"))
+    # The default requests do not fit two cores.
+    small = {"resources": {"requests": {"cpu": "200m"}}}
+    proxy = {"service": {"type": "NodePort"}}
+    chart.install("deploy/chart", {"assigner": small, "proxy": small | proxy}, jobs=("kv", "chat"))
+    ports = json.dumps({"spec": {"ports": [{"port": 80, "nodePort": NODE_PORT}]}})
+    chart.run(f"kubectl patch service proxy --patch '{ports}'")
+    operate(chart, "job apply - <<<'{name: chat, consistency: exclusive}'")
+    chart.run(page_commands("CN=gate").replace("rooms", "chat"))
+    set_image(chart, "1")
+    wait_for(chart, "statefulset/chat")
+    # The kubelet brings the changed routes to each proxy within about a minute.
+    until("the routes", lambda: all(call(NODE_PORT, "POST", "/sessions")[0] == 201 for _ in range(20)))
+    plain = "from urllib.request import urlopen; urlopen('http://127.0.0.1:9000/sessions/ann')"
+    assert "403" in chart.attempt(f'kubectl exec chat-0 -- python3 -c "{plain}"').stderr
+    call(NODE_PORT, "PUT", "/kv/greeting", "hello")
+    assert call(NODE_PORT, "GET", "/kv/greeting") == (200, "hello")
+    print(chart.run("kubectl get pods"), operate(chart, "status"), sep="", flush=True)
+
+
+def check(chart: Chart, rollout: Callable[[Chart], None]) -> None:
+    began = time.monotonic()
+    with talking(NODE_PORT, SESSIONS) as verdicts:
+        rollout(chart)
+    print(f"{rollout.__name__}: {dict(verdicts)} in {time.monotonic() - began:.0f} s", flush=True)
+    assert set(verdicts) == {"whole"}, operate(chart, "status")
+
+
+def a_new_image(chart: Chart) -> None:
+    set_image(chart, "2")
+    wait_for(chart, "statefulset/chat")
+    assert all(container(chart, f"chat-{index}")["image"].endswith(":2") for index in range(3))
+
+
+def an_image_that_crashes(chart: Chart) -> None:
+    check_bad_image(chart, "crashing", lambda: container(chart, "chat-2").get("restartCount", 0) >= 2)
+
+
+def an_image_that_refuses_the_memory(chart: Chart) -> None:
+    def has_refused() -> bool:
+        return "refuse" in chart.attempt("kubectl exec chat-2 -- /mandoline probe /readyz 2>&1").stdout
+
+    check_bad_image(chart, "refusing", has_refused)
+
+
+def new_proxies(chart: Chart) -> None:
+    chart.run("kubectl rollout restart deployment/proxy")
+    wait_for(chart, "deployment/proxy")
+    until("the old proxies to end", lambda: "Terminating" not in chart.run("kubectl get pods"))
+
+
+def new_assigners(chart: Chart) -> None:
+    chart.run("kubectl rollout restart statefulset/assigner")
+    wait_for(chart, "statefulset/assigner")
+
+
+def check_bad_image(chart: Chart, tag: str, has_failed: Callable[[], bool]) -> None:
+    """The rollout stops at the first pod. Then it goes back, as docs/deploy.md says."""
+    others = [container(chart, name)["containerID"] for name in ("chat-0", "chat-1")]
+    set_image(chart, tag)
+    until("the new pod to fail", has_failed)
+    assert chart.attempt("kubectl wait pod/chat-2 --for=condition=Ready --timeout=30s").returncode == 1
+    set_image(chart, "2")
+    chart.run("kubectl delete pod chat-2")
+    wait_for(chart, "statefulset/chat")
+    assert [container(chart, name)["containerID"] for name in ("chat-0", "chat-1")] == others
+
+
+def set_image(chart: Chart, tag: str) -> None:
+    values = {"gates": [GATE | {"image": f"registry.example/chat:{tag}"}], "proxy": {"config": {"routes": ROUTES}}}
+    (chart.folder / "gates.json").write_text(json.dumps(values))
+    chart.run("helm upgrade mandoline deploy/chart --reuse-values --values gates.json")
+
+
+def wait_for(chart: Chart, workload: str) -> None:
+    until(workload, lambda: chart.attempt(f"kubectl rollout status {workload} --timeout=1m").returncode == 0)
+
+
+def container(chart: Chart, pod: str) -> Object:
+    """Returns the status of a pod's container, which is empty while there is none."""
+    found = chart.run(f"kubectl get pod {pod} --ignore-not-found -o 'jsonpath={{.status.containerStatuses[0]}}'")
+    status: Object = json.loads(found or "{}")
+    return status
+
+
+def operate(chart: Chart, arguments: str) -> str:
+    """Runs an operator's command, as docs/kubernetes.md says."""
+    with subprocess.Popen(["kubectl", "port-forward", "assigner-0", "7400"], stdout=subprocess.PIPE) as forward:
+        try:
+            assert forward.stdout and b"Forwarding" in forward.stdout.readline()
+            return chart.run(f"mandoline {arguments} --token-file access/operators.token --tls-ca ca.pem")
+        finally:
+            forward.kill()
+
+
+ROLLOUTS = [a_new_image, an_image_that_crashes, an_image_that_refuses_the_memory, new_proxies, new_assigners]
