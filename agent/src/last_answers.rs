@@ -1,6 +1,7 @@
 //! Waits for the last requests of a drained server, and until a model server has ended its
 //! responses. Most model servers cut their streams when they get SIGTERM.
 
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mandoline_cli_support::server_defaults::LINGER;
@@ -22,18 +23,22 @@ pub(crate) async fn wait_for_last_requests(
         gate.close_connections().await;
     }
     if let Some((server, within)) = model_server {
-        agent.server_end.ended.run_until_cancelled(wait_for_responses(&server, within)).await;
+        let answered = wait_for_responses(agent, &server, within);
+        agent.server_end.ended.run_until_cancelled(answered).await;
     }
 }
 
 /// Returns when the server's metrics page shows no request, or cannot be used, or after `within`.
-async fn wait_for_responses(server: &Address, within: Duration) {
+async fn wait_for_responses(agent: &AgentContext, server: &Address, within: Duration) {
     match timeout(within, until_idle(server)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => {
             warn!(%server, error, "Cannot wait for the last answers: /metrics cannot be used");
         }
-        Err(_) => warn!(?within, "Server still answers; raise --finish-answers to wait longer"),
+        Err(_) => {
+            warn!(?within, "Server still answers; raise --finish-answers to wait longer");
+            agent.cut_requests.fetch_add(1, Ordering::Relaxed);
+        }
     }
 }
 

@@ -72,7 +72,8 @@ struct Registrar {
     slicelet: Option<Arc<Slicelet>>,
     failure_log: LogThrottle,
     unhealthy_log: LogThrottle,
-    /// The reasons logged in this interval of `failure_log`, and whether during the start.
+    /// The reasons that were logged in this interval of `failure_log`. A reason of the start is
+    /// marked, so that it can come again as a warning.
     logged_failures: BTreeSet<(String, bool)>,
     /// The last logged state of the session, so that the agent logs only changes.
     last_session: Option<Result<(), String>>,

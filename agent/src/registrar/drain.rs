@@ -58,7 +58,7 @@ pub(super) async fn drain_task(
                 let client = agent.client();
                 let ended = wait_for_traffic(&client, &agent.job, task, slicelet, deadline);
                 let requests = agent.server_end.ended.run_until_cancelled(ended).await;
-                // A model server gets more time after the drain, so its answers are not cut.
+                // A model server gets more time after the drain, and that wait counts the loss.
                 if let Some(requests @ 1..) = requests
                     && agent.finish_answers.is_none()
                 {
@@ -94,7 +94,7 @@ pub(super) async fn drain_task(
         }
         // A gate warns by itself if it loses work.
         Shutdown::GraceOver { slices } if agent.gate.is_some() && Instant::now() < cut_at => {
-            info!(%task, slices, "Task has stopped; no other task could take its slices");
+            info!(%task, slices, "Task has stopped; no other task has taken its slices");
         }
         Shutdown::GraceOver { slices } => warn!(
             %task,

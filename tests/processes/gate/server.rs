@@ -66,6 +66,7 @@ struct Shared {
     slow_requests: Semaphore,
     is_healthy: AtomicBool,
     checks: AtomicU64,
+    talks: AtomicU64,
 }
 
 impl Shared {
@@ -87,12 +88,14 @@ impl Server {
             slow_requests,
             is_healthy: true.into(),
             checks: 0.into(),
+            talks: 0.into(),
         });
         let routes = Router::new()
             .route(HOOK, post(unload).get(give).put(take).layer(DefaultBodyLimit::disable()))
             .route("/", post(create))
             .route("/{key}/add", post(add))
             .route(HEALTH, any(health))
+            .route("/metrics", any(model_metrics))
             .route("/{key}", any(headers))
             .route("/{key}/checked", post(|shared, _: Bytes| health(shared)))
             .route("/{key}/slow", any(slow))
@@ -270,7 +273,17 @@ async fn events() -> Response {
 
 /// Streams an answer until the test ends the work.
 async fn talk(State(shared): State<Arc<Shared>>) -> Response {
-    event_stream(async move { shared.slow_requests.acquire().await.unwrap().forget() })
+    shared.talks.fetch_add(1, Ordering::Relaxed);
+    event_stream(async move {
+        shared.slow_requests.acquire().await.unwrap().forget();
+        shared.talks.fetch_sub(1, Ordering::Relaxed);
+    })
+}
+
+/// Counts the answers of [`talk`], as llama.cpp counts its own.
+async fn model_metrics(State(shared): State<Arc<Shared>>) -> String {
+    let running = shared.talks.load(Ordering::Relaxed);
+    format!("llamacpp:requests_processing {running}\nllamacpp:requests_deferred 0\n")
 }
 
 /// Accepts a WebSocket, and sends its bytes back.

@@ -74,20 +74,22 @@ fn a_plain_agent_stops_its_server_after_the_requests_that_proxies_have_there() {
 }
 
 #[test]
-fn a_request_that_outlasts_the_grace_is_lost_unless_the_server_may_finish_its_answers() {
-    for (options, is_lost) in [(&[][..], true), (&["--finish-answers=10m"], false)] {
+fn an_answer_that_outlasts_the_grace_is_lost_only_if_it_outlasts_finish_answers_too() {
+    for (option, finishes) in [("--finish-answers=10m", true), ("--finish-answers=1s", false)] {
         let scene = Scene::start("");
-        let mut a = start_plain(&scene, "a", &[&["--grace=5s"], options].concat());
+        let mut a = start_plain(&scene, "a", &["--grace=3s", option]);
         let (_proxy, front) = scene.proxy();
         let mut talk = Caller::post(front, "/ann/talk", 0);
         assert_eq!(talk.status(), 200);
         let _b = start_plain(&scene, "b", &[]);
-        // With the slices gone, the grace is left for the proxy's report.
-        scene.run("task drain a");
-        until("the move", || scene.run("explain rooms ann").contains(" b at ").then_some(()));
         a.agent.signal(Signal::TERM);
-        a.agent.event("Waiting for requests and sockets to end", &[("requests", "1")]);
-        assert_eq!(a.agent.ended(), Some(is_lost.into()), "{options:?}");
+        if finishes {
+            a.agent.event("Waiting for the last answers", &[]);
+            a.server.finish_slow_request();
+            assert!(text(&talk.rest()).contains("data: done"));
+            assert!(!scene.run("status").contains("work_lost"));
+        }
+        assert_eq!(a.agent.ended(), Some((!finishes).into()), "{option}");
     }
 }
 
