@@ -21,7 +21,7 @@ use crate::layout::Role;
 pub(crate) enum GateProof {
     /// [`GATE_NAME`]. With its host's address, a server could pose as the assigner there.
     Name,
-    /// For a roster that lacks this field.
+    /// For a roster of format 1.
     #[default]
     Address,
 }

@@ -101,5 +101,6 @@ fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// The format of `cluster.json`, `bundle.json` and `installed.json`.
-const FORMAT: u64 = 1;
+/// The format of `cluster.json`, `bundle.json` and `installed.json`. Format 1 knows no gates with
+/// a name in their certificates.
+const FORMAT: u64 = 2;
