@@ -22,7 +22,7 @@ metadata:
   name: assigner
   labels: {app: assigner, app.kubernetes.io/name: mandoline, app.kubernetes.io/instance: mandoline}
   # By this, `helm upgrade` knows whether it would replace the pods.
-  annotations: {checksum/pods: '9f77fc130def66cae368e03ca34cdcf3a80af42fb0f1b2c1abe0eee0d1740796'}
+  annotations: {checksum/pods: '9e5e9298983c79af5b0f055840349adf5aad318b75a88f095545705ad7ac1dd1'}
 spec:
   serviceName: assigner
   replicas: 3
@@ -70,6 +70,8 @@ spec:
           readinessProbe:
             httpGet: {path: /readyz, port: clients}
             periodSeconds: 2
+            # The cluster's DNS may give the former pod's address for 30 s. Until then, the other nodes could not elect a leader with this one.
+            initialDelaySeconds: 45
           livenessProbe:
             httpGet: {path: /livez, port: clients}
             periodSeconds: 10

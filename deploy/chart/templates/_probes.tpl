@@ -1,8 +1,10 @@
 {{/*
 The probes of a gate. Its image brings its own program, and that of a80eeecd has no port for probes. That program stops at `--version`, and so
 passes. Later ones ask the agent.
+
+A pod is ready after 30 s without a failure. By then it has had its first keys: it stands by for 12 s, and a round comes every 10 s.
 */}}
 {{- define "mandoline.gateProbes" -}}
-readinessProbe: {exec: {command: [/mandoline, --version, probe, /readyz]}, periodSeconds: 2, timeoutSeconds: 5}
+readinessProbe: {exec: {command: [/mandoline, --version, probe, /readyz]}, periodSeconds: 2, timeoutSeconds: 5, successThreshold: 16}
 livenessProbe: {exec: {command: [/mandoline, --version, probe, /livez]}, periodSeconds: 10, timeoutSeconds: 5, failureThreshold: 7}
 {{- end }}

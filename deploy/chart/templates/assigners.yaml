@@ -103,6 +103,8 @@ spec:
           readinessProbe:
             httpGet: {path: /readyz, port: clients{{ if .Values.tls.secret }}, scheme: HTTPS{{ end }}}
             periodSeconds: 2
+            # The cluster's DNS may give the former pod's address for 30 s. Until then, the other nodes could not elect a leader with this one.
+            initialDelaySeconds: 45
           livenessProbe:
             httpGet: {path: /livez, port: clients{{ if .Values.tls.secret }}, scheme: HTTPS{{ end }}}
             periodSeconds: 10

@@ -27,7 +27,7 @@ spec:
   serviceName: {{ .job }}
   replicas: {{ hasKey . "replicas" | ternary .replicas 3 }}
   podManagementPolicy: Parallel
-  # An update goes on only if the new server has stayed ready with its first keys.
+  # Some versions of Kubernetes ignore this in a parallel StatefulSet, so the readiness probe waits too.
   minReadySeconds: 15
   selector:
     matchLabels: {app: {{ .job }}}
