@@ -22,6 +22,7 @@ OTHERS = [
         Other("docs/hosts.md", words, "tests/systemd/hosts")
         for words in ["yaml 10.0.0.1", "scp", "curl", "haproxy.cfg", "reload", "yaml 10.0.0.4", "--remove", "--renew"]
     ),
+    Other("docs/hosts.md", "snapshot restore", "tests/systemd/hosts"),
     # The step `library`.
     Other(PROGRAM, "# Cargo.toml", "tests/program/build"),
     Other(PROGRAM, "src/bin/task.rs", "tests/program/build"),
