@@ -1,4 +1,4 @@
-"""Writes the images of examples/chat as `docker save` would, without Docker."""
+"""Writes the images of server.py as `docker save` would, without Docker."""
 
 import hashlib
 import io
@@ -6,15 +6,8 @@ import json
 import tarfile
 from pathlib import Path
 
-from harness import REPOSITORY
-
-CHAT = (REPOSITORY / "examples/chat/server.py").read_text()
-SERVERS = {
-    "1": CHAT,
-    "2": CHAT.replace("FastAPI()", "FastAPI(version='2')"),
-    "crashing": "import a_missing_package",
-    "refusing": CHAT.replace("Literal[1] = 1", "Literal[2] = 2"),
-}
+# The format of sessions, by the image's tag.
+FORMATS = {"1": "1", "2": "1", "refusing": "2", "crashing": "no number"}
 # Kubernetes keeps the namespaces of each pod open by a process that does nothing.
 PAUSE = ["/usr/bin/python3", "-Sc", "import _signal; _signal.pause()"]
 
@@ -32,11 +25,11 @@ def chat_images(python: Path, program: Path) -> bytes:
         config = json.dumps({"architecture": "amd64", "os": "linux", "config": settings, "rootfs": root})
         return {"RepoTags": [f"registry.example/{name}"], "Config": add(config.encode()), "Layers": layers}
 
-    base = [add(python.read_bytes()), add(archive({"mandoline": program.read_bytes()}))]
-    manifest = [image("pause:1", base, {"Entrypoint": PAUSE})]
-    for tag, source in SERVERS.items():
-        layer = add(archive({"server.py": source.encode()}))
-        manifest.append(image(f"chat:{tag}", [*base, layer], {"Env": ["PATH=/usr/bin"]}))
+    own = {"mandoline": program.read_bytes(), "server.py": Path(__file__).with_name("server.py").read_bytes()}
+    layers = [add(python.read_bytes()), add(archive(own))]
+    manifest = [image("pause:1", layers, {"Entrypoint": PAUSE})]
+    for tag, number in FORMATS.items():
+        manifest.append(image(f"chat:{tag}", layers, {"Env": ["PATH=/usr/bin", f"TAG={tag}", f"FORMAT={number}"]}))
     return archive(files | {"manifest.json": json.dumps(manifest).encode()})
 
 

@@ -13,6 +13,9 @@ from images import chat_images
 KUBELET_PORT = 10250
 # QEMU forwards this port of the loopback address to the node.
 NODE_PORT = 30080
+# Other clocks cost a system call for each reading. With the same addresses in each process, the emulator can reuse the
+# code that it has translated.
+FAST_EMULATION = "clocksource=tsc tsc=reliable norandmaps mitigations=off preempt=none"
 
 
 def start_cluster(folder: Path, prepared: Path, program: Path) -> None:
@@ -24,11 +27,10 @@ def start_cluster(folder: Path, prepared: Path, program: Path) -> None:
         subprocess.run(["kubectl", "create", "-f", "-"], input=json.dumps(volume(index)), text=True, check=True)
     disk = write_second_disk(folder, prepared, program)
     forwards = ",".join(f"hostfwd=tcp:127.0.0.1:{port}-:{port}" for port in (KUBELET_PORT, NODE_PORT))
-    command = ["qemu-system-x86_64", "-accel", "kvm" if os.access("/dev/kvm", os.W_OK) else "tcg"]
+    command = ["qemu-system-x86_64", "-accel", "kvm" if os.access("/dev/kvm", os.W_OK) else "tcg,tb-size=2048"]
     command += ["-smp", "2", "-m", "6G", "-nodefaults", "-display", "none", "-serial", f"file:{folder}/node.log"]
     command += ["-kernel", "kernel", "-initrd", "initrd", "-snapshot", "-nic", f"user,model=virtio,{forwards}"]
-    # With the same addresses in each process, the emulator can reuse the code that it has translated.
-    command += ["-append", "root=/dev/vda rw console=ttyS0 quiet net.ifnames=0 mitigations=off norandmaps"]
+    command += ["-append", f"root=/dev/vda rw console=ttyS0 quiet net.ifnames=0 {FAST_EMULATION}"]
     for file in "disk", disk:
         command += ["-drive", f"file={file},format=raw,if=virtio"]
     subprocess.Popen(command, cwd=prepared)

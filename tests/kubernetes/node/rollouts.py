@@ -5,19 +5,22 @@ import subprocess
 import time
 from collections.abc import Callable
 
+import yaml
 from api import Object
 from chart import Chart, page_commands
 from chat import call, talking
-from harness import Waiter
+from harness import REPOSITORY, Waiter
 from machine import NODE_PORT
 
-# Only a test that hangs reaches this limit. Without KVM, a pod takes about a minute to start.
+# Only a test that hangs reaches this limit.
 until = Waiter(timeout_seconds=900, poll_seconds=2).until
 SESSIONS = 8
+# The default requests of proxies do not fit two cores.
+SMALL: Object = {"resources": {"requests": {"cpu": "200m"}}}
 GATE: Object = {
+    **SMALL,
     "job": "chat",
-    "image": "registry.example/chat:1",
-    "command": ["python3", "-m", "uvicorn", "server:app", "--port", "{port}", "--no-access-log"],
+    "command": ["python3", "server.py"],
     "key": "path:1",
     "hook": "/_keys",
     "tlsSecret": "chat-tls",
@@ -26,18 +29,17 @@ GATE: Object = {
 ROUTES = [
     {"path": "/sessions", "methods": ["POST"], "job": "chat", "key": "path:1", "new_key": True},
     {"path": "/sessions/*", "job": "chat", "key": "path:1"},
-    {"job": "kv", "key": "path:1"},
 ]
 
 
 def install(chart: Chart) -> None:
     until("the node", lambda: " Ready " in chart.run("kubectl get nodes"))
-    # The default requests do not fit two cores.
-    small = {"resources": {"requests": {"cpu": "200m"}}}
     proxy = {"service": {"type": "NodePort"}}
-    chart.install("deploy/chart", {"assigner": small, "proxy": small | proxy}, jobs=("kv", "chat"))
+    chart.install("deploy/chart", {"proxy": SMALL | proxy}, jobs=("kv", "chat"))
     ports = json.dumps({"spec": {"ports": [{"port": 80, "nodePort": NODE_PORT}]}})
     chart.run(f"kubectl patch service proxy --patch '{ports}'")
+    url = f"http://127.0.0.1:{NODE_PORT}/kv/greeting"
+    assert chart.run(f"curl -fs --retry 9 --retry-all-errors -m 10 -X PUT -d hello {url}; curl -fs {url}") == "hello"
     operate(chart, "job apply - <<<'{name: chat, consistency: exclusive}'")
     chart.run(page_commands("CN=gate").replace("rooms", "chat"))
     set_image(chart, "1")
@@ -46,8 +48,6 @@ def install(chart: Chart) -> None:
     until("the routes", lambda: all(call(NODE_PORT, "POST", "/sessions")[0] == 201 for _ in range(20)))
     plain = "from urllib.request import urlopen; urlopen('http://127.0.0.1:9000/sessions/ann')"
     assert "403" in chart.attempt(f'kubectl exec chat-0 -- python3 -c "{plain}"').stderr
-    call(NODE_PORT, "PUT", "/kv/greeting", "hello")
-    assert call(NODE_PORT, "GET", "/kv/greeting") == (200, "hello")
     print(chart.run("kubectl get pods"), operate(chart, "status"), sep="", flush=True)
 
 
@@ -71,7 +71,7 @@ def an_image_that_crashes(chart: Chart) -> None:
 
 def an_image_that_refuses_the_memory(chart: Chart) -> None:
     def has_refused() -> bool:
-        return "refuse" in chart.attempt("kubectl exec chat-2 -- /mandoline probe /readyz 2>&1").stdout
+        return "refuses the memory" in chart.run("kubectl get events")
 
     check_bad_image(chart, "refusing", has_refused)
 
@@ -92,7 +92,7 @@ def check_bad_image(chart: Chart, tag: str, has_failed: Callable[[], bool]) -> N
     others = [container(chart, name)["containerID"] for name in ("chat-0", "chat-1")]
     set_image(chart, tag)
     until("the new pod to fail", has_failed)
-    assert chart.attempt("kubectl wait pod/chat-2 --for=condition=Ready --timeout=30s").returncode == 1
+    assert chart.attempt("kubectl wait pod/chat-2 --for=condition=Ready --timeout=45s").returncode == 1
     set_image(chart, "2")
     chart.run("kubectl delete pod chat-2")
     wait_for(chart, "statefulset/chat")
@@ -100,9 +100,21 @@ def check_bad_image(chart: Chart, tag: str, has_failed: Callable[[], bool]) -> N
 
 
 def set_image(chart: Chart, tag: str) -> None:
-    values = {"gates": [GATE | {"image": f"registry.example/chat:{tag}"}], "proxy": {"config": {"routes": ROUTES}}}
+    gate = GATE | slow_probes() | {"image": f"registry.example/chat:{tag}"}
+    values = {"gates": [gate], "proxy": {"config": {"routes": ROUTES}}}
     (chart.folder / "gates.json").write_text(json.dumps(values))
-    chart.run("helm upgrade mandoline deploy/chart --reuse-values --values gates.json")
+    chart.run("helm upgrade mandoline deploy/chart --reuse-values --values gates.json --set sample.enabled=false")
+
+
+def slow_probes() -> Object:
+    """The chart's probes with the same durations, but a fifth as often: in an emulator they would take a whole core."""
+    lines = (REPOSITORY / "deploy/chart/templates/_probes.tpl").read_text().splitlines()
+    probes: Object = yaml.safe_load("\n".join(line for line in lines if "Probe: " in line))
+    for probe in probes.values():
+        probe["periodSeconds"] *= 5
+        for count in probe.keys() & {"successThreshold", "failureThreshold"}:
+            probe[count] = (probe[count] - 1) // 5 + 1
+    return probes
 
 
 def wait_for(chart: Chart, workload: str) -> None:

@@ -1,0 +1,79 @@
+"""The routes of examples/chat without its packages, which take over a minute to load in an emulator."""
+
+import json
+import os
+import time
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import Any
+
+FORMAT = int(os.environ["FORMAT"])
+WORDS_PER_SECOND = 10
+sessions: dict[str, Any] = {}
+
+
+class Handler(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+    disable_nagle_algorithm = True
+
+    def do_GET(self) -> None:
+        if self.key() in sessions:
+            self.answer(200, sessions[self.key()])
+        else:
+            self.answer(204 if self.path.startswith("/_keys") else 404)
+
+    def do_PUT(self) -> None:
+        session = json.loads(self.body())
+        if session["format"] != FORMAT:
+            self.answer(422)
+            return
+        sessions[self.key()] = session
+        self.answer(204)
+
+    def do_POST(self) -> None:
+        body = self.body()
+        if self.path == "/_keys":
+            for key in json.loads(body)["keys"]:
+                sessions.pop(key, None)
+            self.answer(204)
+        elif self.path == "/sessions":
+            key = self.headers["mandoline-new-key"]
+            sessions[key] = {"format": FORMAT, "turns": []}
+            self.answer(201, {"id": key})
+        elif self.key() in sessions:
+            self.stream(sessions[self.key()], body)
+        else:
+            self.answer(404)
+
+    def stream(self, session: Any, question: str) -> None:
+        self.send_response_only(200)
+        self.send_header("content-type", "text/event-stream")
+        self.send_header("transfer-encoding", "chunked")
+        self.end_headers()
+        for word in question.split()[::WORDS_PER_SECOND]:
+            time.sleep(1)
+            self.send_chunk(f"data: {word}\n\n")
+        session["turns"].append({"question": question})
+        self.send_chunk("data: [DONE]\n\n")
+        self.send_chunk("")
+
+    def send_chunk(self, text: str) -> None:
+        self.wfile.write(f"{len(text):x}\r\n{text}\r\n".encode())
+
+    def key(self) -> str:
+        return self.path.removeprefix("/sessions/").removeprefix("/_keys?key=")
+
+    def body(self) -> str:
+        return self.rfile.read(int(self.headers.get("content-length", 0))).decode()
+
+    def answer(self, status: int, content: Any = None) -> None:
+        body = b"" if status == 204 else json.dumps(content or {}).encode()
+        self.send_response_only(status)
+        if body:
+            self.send_header("content-length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+
+# With the default of 5, the kernel would drop connections of a gate that moves several slices.
+ThreadingHTTPServer.request_queue_size = 128
+ThreadingHTTPServer((os.environ["HOST"], int(os.environ["PORT"])), Handler).serve_forever()
