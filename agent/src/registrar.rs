@@ -211,7 +211,7 @@ impl Registrar {
         if self.logged_failures.insert((why.to_owned(), is_starting)) {
             match self.slicelet {
                 None if is_starting => {
-                    info!(%task, why, "Health check failed; the server is starting")
+                    info!(%task, why, "Health check failed; the server is starting");
                 }
                 Some(_) => warn!(%task, why, "Health check failed; the task may lose its slices"),
                 None => warn!(%task, why, "Health check failed; the task gets no slices yet"),

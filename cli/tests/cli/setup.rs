@@ -68,15 +68,16 @@ fn a_later_run_changes_only_the_bundles_that_need_it_and_never_the_ca() {
 }
 
 #[test]
-fn a_cluster_of_format_1_takes_a_further_host() {
-    let laptop = Laptop::new();
-    for name in ["ca.key", "cluster.json"] {
-        let stored = repository_path(&format!("crates/setup/golden/{name}"));
-        fs::copy(stored, laptop.path("cluster").join(name)).unwrap();
+fn a_cluster_of_each_format_takes_a_further_host() {
+    for (format, gates_have_a_name) in [(1, false), (2, true)] {
+        let laptop = Laptop::new();
+        for name in ["ca.key", "cluster.json"] {
+            let stored = repository_path(&format!("crates/setup/golden/{format}/{name}"));
+            fs::copy(stored, laptop.path("cluster").join(name)).unwrap();
+        }
+        assert_eq!(laptop.states("192.0.2.9"), "changed new");
+        assert_eq!(laptop.file_of("192.0.2.9", "proxy.yaml").contains("name:"), gates_have_a_name);
     }
-    assert_eq!(laptop.states("192.0.2.9"), "changed new");
-    // The certificate of its first gate has only an address.
-    assert!(!laptop.file_of("192.0.2.9", "proxy.yaml").contains("name:"));
 }
 
 #[test]
