@@ -46,8 +46,7 @@ def install(chart: Chart) -> None:
     wait_for(chart, "statefulset/chat")
     # The kubelet brings the changed routes to each proxy within about a minute.
     until("the routes", lambda: all(call(NODE_PORT, "POST", "/sessions")[0] == 201 for _ in range(20)))
-    plain = "from urllib.request import urlopen; urlopen('http://127.0.0.1:9000/sessions/ann')"
-    assert "403" in chart.attempt(f'kubectl exec chat-0 -- python3 -c "{plain}"').stderr
+    assert "needs TLS" in get_in_pod(chart, "chat-0", 9000, "/sessions/ann")
     print(chart.run("kubectl get pods"), operate(chart, "status"), sep="", flush=True)
 
 
@@ -70,10 +69,7 @@ def an_image_that_crashes(chart: Chart) -> None:
 
 
 def an_image_that_refuses_the_memory(chart: Chart) -> None:
-    def has_refused() -> bool:
-        return "refuses the memory" in chart.run("kubectl get events")
-
-    check_bad_image(chart, "refusing", has_refused)
+    check_bad_image(chart, "refusing", lambda: "refuses the memory" in get_in_pod(chart, "chat-2", 7490, "/readyz"))
 
 
 def new_proxies(chart: Chart) -> None:
@@ -126,6 +122,15 @@ def container(chart: Chart, pod: str) -> Object:
     found = chart.run(f"kubectl get pod {pod} --ignore-not-found -o 'jsonpath={{.status.containerStatuses[0]}}'")
     status: Object = json.loads(found or "{}")
     return status
+
+
+def get_in_pod(chart: Chart, pod: str, port: int, path: str) -> str:
+    """Returns the answer to a GET in plain text, or nothing if the pod does not run."""
+    script = (
+        f"import socket; peer = socket.create_connection(('127.0.0.1', {port})); "
+        rf"peer.sendall(b'GET {path} HTTP/1.0\r\nhost: localhost\r\n\r\n'); print(peer.makefile().read())"
+    )
+    return chart.attempt(f'kubectl exec {pod} -- python3 -Sc "{script}"').stdout
 
 
 def operate(chart: Chart, arguments: str) -> str:
