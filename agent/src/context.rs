@@ -40,7 +40,7 @@ pub(crate) struct AgentContext {
     pub(crate) health: HealthCheckSchedule,
     /// The agent fails if a server is not healthy within this time. `None` means no limit.
     pub(crate) healthy_within: Option<Duration>,
-    /// How long a drained model server may still answer.
+    /// How long a drained model server may still answer, before and after its SIGTERM.
     pub(crate) finish_answers: Option<Duration>,
     pub(crate) gate: Option<Gate>,
     /// Set once the agent has started its command.

@@ -123,7 +123,6 @@ impl StartedServers {
             signals,
             stop,
             stop_within: *stop_within,
-            finish_answers: agent.finish_answers.unwrap_or_default(),
         };
         let (servers, running) = (Arc::clone(self), Arc::clone(&server));
         // The agent waits for it by the list.

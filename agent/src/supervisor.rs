@@ -26,8 +26,6 @@ pub(crate) struct Supervisor {
     /// Makes the task leave. The end of the server does that, too.
     pub(crate) stop: CancellationToken,
     pub(crate) stop_within: Duration,
-    /// How long a model server may finish its responses after the drain, before and after SIGTERM.
-    pub(crate) finish_answers: Duration,
 }
 
 impl Supervisor {
@@ -58,8 +56,8 @@ impl Supervisor {
                     drained_at = Some(Instant::now());
                 }
                 () = &mut last_requests, if drained_at.is_some() => {
-                    break match drained_at {
-                        Some(at) if !has_ended => self.finish_answers.saturating_sub(at.elapsed()),
+                    break match drained_at.zip(self.agent.finish_answers) {
+                        Some((at, within)) if !has_ended => within.saturating_sub(at.elapsed()),
                         _ => Duration::ZERO,
                     };
                 }
