@@ -21,7 +21,7 @@ use tokio::time::Instant;
 use crate::incidents::{IncidentKind, IncidentLog, SHOWN_FOR, task_list};
 
 /// What to do about lost work.
-pub(crate) const LOSS_ADVICE: &str = "read the log of each task. If a drain or a stop ran out of time, raise its --finish-within or --grace; if its hook failed, check the store";
+pub(crate) const LOSS_ADVICE: &str = "read the log of each task, and look for a crash. If a drain or a stop ran out of time, raise its --finish-within or --grace; if its hook failed, check the store";
 /// A report is current for as long as the longest heartbeats may be apart.
 const CURRENT_FOR: Duration = Duration::from_secs(20);
 /// A few for each task of the largest job. Beyond that, new processes wait for old ones to expire.
