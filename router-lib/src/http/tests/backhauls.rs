@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use h2::Reason;
 use http::header::{CONNECTION, CONTENT_TYPE, ETAG, UPGRADE, VIA};
 use http::{HeaderMap, Request, Response, StatusCode, Version};
 use http_body::{Body, Frame};
@@ -294,7 +295,12 @@ async fn a_client_that_came_by_tls_is_forwarded_and_its_host_goes_on() {
 #[tokio::test]
 async fn half_a_response_does_not_look_whole() {
     const GRPC: &str = "application/grpc";
-    for (is_http2, kind) in [(false, "text/plain"), (true, "text/plain"), (true, GRPC)] {
+    for (is_http2, kind, reason) in [
+        (false, "text/plain", Reason::INTERNAL_ERROR),
+        (true, "text/plain", Reason::INTERNAL_ERROR),
+        (true, "text/plain", Reason::NO_ERROR),
+        (true, GRPC, Reason::INTERNAL_ERROR),
+    ] {
         let mut fleet = Fleet::of(2).await;
         let slicelet = Arc::clone(&fleet.tasks[0].slicelet);
         let layer = BackhaulLayer::new("t1", slicelet, fleet.clerk.clone(), KeyFrom::path(1));
@@ -305,7 +311,7 @@ async fn half_a_response_does_not_look_whole() {
             let is_cut = Arc::clone(&is_cut);
             let failure = stream::once(async move {
                 is_cut.notified().await;
-                Err("it breaks off")
+                Err(h2::Error::from(reason))
             });
             let frames = stream::iter([Ok(Frame::data(Bytes::from("half")))]).chain(failure);
             let response = Response::builder().header(CONTENT_TYPE, kind);
@@ -325,7 +331,7 @@ async fn half_a_response_does_not_look_whole() {
             let rest = tokio::time::timeout(TEST_TIMEOUT, body.collect()).await.unwrap();
             match kind {
                 GRPC => assert_eq!(rest.unwrap().trailers().unwrap()["grpc-status"], "14"),
-                _ => assert!(rest.is_err(), "HTTP/2: {is_http2}, dies: {dies}"),
+                _ => assert!(rest.is_err(), "HTTP/2: {is_http2}, {reason:?}, dies: {dies}"),
             }
         }
     }
