@@ -8,24 +8,24 @@ from chart import page_commands
 from harness import REPOSITORY
 from installation import Installation, until
 
-RELEASED = "a80eeecd1e171a7c16ba3caf5a01af916e320b13"
 UPGRADE = "helm upgrade mandoline deploy/chart --reuse-values"
 SERVER = ["python3", "-m", "http.server", "--bind", "127.0.0.1", "8000"]
-GATE: Object = {"job": "files", "image": "files:0.1.0", "command": SERVER, "port": 8000, "key": "path:0", "replicas": 2}
+GATE: Object = {"job": "files", "image": "files:0.1.1", "command": SERVER, "port": 8000, "key": "path:0", "replicas": 2}
 
 
 def an_update_from_the_released_chart_keeps_the_cluster(chart: Installation) -> None:
+    commit = chart.kubelet.programs["released"].parent.name
     chart.run(f"""
-        mkdir released; git -C {REPOSITORY} archive {RELEASED} deploy | tar -x -C released
+        mkdir released; git -C {REPOSITORY} archive {commit} deploy | tar -x -C released
         helm package released/deploy/chart --app-version released --destination released
-        helm package deploy/chart --version 0.2.0""")
+        helm package deploy/chart""")
     chart.install("released/mandoline-0.1.0.tgz", {"gates": [GATE | {"replicas": 0}]}, jobs=("kv", "files"))
     chart.check_proxy()
     chart.operate("job apply - <<<'name: carts'")
     secrets = "kubectl get secrets --field-selector type=Opaque -o yaml"
     before = members(chart), chart.run(secrets)
 
-    chart.run("helm upgrade mandoline mandoline-0.2.0.tgz --reset-then-reuse-values")
+    chart.run("helm upgrade mandoline mandoline-0.1.1.tgz --reset-then-reuse-values")
     chart.wait_for_pods()
     assert "released" not in chart.run("kubectl get statefulsets,deployments -o wide")
     assert (members(chart), chart.run(secrets)) == before
@@ -36,7 +36,7 @@ def an_update_from_the_released_chart_keeps_the_cluster(chart: Installation) -> 
     # A gate's image brings its own program, which may stay the released one.
     chart.operate("job apply - <<<'name: files'")
     (chart.folder / "old.json").write_text(json.dumps({"gates": [GATE | {"image": "files:released", "replicas": 1}]}))
-    chart.run("helm upgrade mandoline mandoline-0.2.0.tgz --reuse-values --values old.json")
+    chart.run("helm upgrade mandoline mandoline-0.1.1.tgz --reuse-values --values old.json")
     chart.run("kubectl wait statefulset/files --for='jsonpath={.status.readyReplicas}=1' --timeout=5m")
     chart.wait_for_answer(f"{chart.endpoint('files-0', 9000)}/etc/", "Directory listing")
 
