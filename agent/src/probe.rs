@@ -1,7 +1,7 @@
 //! The chart's probes of a gate, as a command that asks the agent's admin port.
 //!
-//! A gate's image brings its own program, so the chart cannot know the version. The agent of
-//! a80eeecd has no admin port, and would never pass a probe by HTTP. So the chart runs
+//! A gate's image brings its own program, so the chart cannot know the version. An agent
+//! before 0.1.1 may have no admin port, and would never pass a probe by HTTP. So the chart runs
 //! `mandoline --version probe PATH`: that program prints its version and passes.
 
 use std::ffi::OsString;

@@ -1,6 +1,6 @@
 {{/*
-The probes of a gate. Its image brings its own program, and that of a80eeecd has no port for probes. That program stops at `--version`, and so
-passes. Later ones ask the agent.
+The probes of a gate. Its image brings its own program, and one before 0.1.1 may have no port for probes. Such a program stops at `--version`,
+and so passes. Later ones ask the agent.
 
 A pod is ready after 30 s without a failure. By then it has had its first keys: it stands by for 12 s, and a round comes every 10 s.
 */}}
