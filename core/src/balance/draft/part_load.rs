@@ -2,7 +2,7 @@
 
 use crate::balance::draft::Draft;
 use crate::balance::ids::{LOAD, MeterId, PartId};
-use crate::balance::proportion::{even_share, scale};
+use crate::balance::proportion::{even_share, part_share, scale};
 use crate::balance::round::Round;
 use crate::balance::tuning::Tuning;
 use crate::load::Load;
@@ -101,13 +101,17 @@ impl Draft<'_> {
     /// average load of as much key space. So narrow hot slices and wide cold slices are not moved
     /// around needlessly. A move that closes sockets costs their share of the job's load on top.
     ///
-    /// If the application reports move costs, the cost is the part's share of them instead.
+    /// If the application reports move costs, the cost is the part's share of them instead. The
+    /// cost of a cut slice is divided by key space, as later rounds do until a new report arrives.
     #[inline]
     fn cost(&self, part: PartId, slice: Slice) -> u64 {
         if self.totals.move_costs > 0
-            && let Some(cost) = self.round.costs.get(part.index())
+            && let origin = self.slices.origin(part).index()
+            && let Some(cost) = self.round.costs.get(origin)
         {
-            return scale(self.totals.weight(), *cost, self.totals.move_costs);
+            // Scaling comes first, so that the pieces of a small cost are not rounded to zero.
+            let cost = scale(self.totals.weight(), *cost, self.totals.move_costs);
+            return part_share(cost, slice, self.round.assignment.slices.slice_at(origin));
         }
         let space = even_share(self.totals.space_cost, slice);
         let sockets = match self.totals.sockets {

@@ -1,10 +1,13 @@
 //! Settings of the spec and the operator: bands, newcomers, zones, homes, pins, freezes, other
 //! metrics, costs.
 
+use crate::balance::draft::Draft;
+use crate::balance::ids::{LOAD, PartId};
 use crate::balance::plan;
 use crate::balance::tests::transcript::{
     carried, carried_out, check, key, round, servers, session, slices,
 };
+use crate::balance::tuning::Tuning;
 use crate::load::{LOAD_MAX_UNITS, Load};
 use crate::plan::Reason;
 use crate::spec::Ratio;
@@ -216,6 +219,23 @@ fn of_two_slices_as_hot_the_one_that_is_cheaper_to_move_goes() {
         let serve = ["0000", "0400"].map(|at| servers(&round, &plan, key(at)));
         assert_eq!(serve, [first, second], "{costs}");
     }
+}
+
+#[test]
+fn the_pieces_of_a_cut_slice_share_its_cost_by_key_space() {
+    let round = round("task a\ncost 1 1\n0000..7fff a 4000\n8000..ffff a 4000");
+    let mut draft = Draft::new(&round, &Tuning::STANDARD);
+    let [whole, first_quarter] = [0, 1].map(PartId::at);
+    let half = draft.cut(first_quarter, key("c000"), 3_000).unwrap();
+    let second_quarter = draft.cut(first_quarter, key("a000"), 1_000).unwrap();
+
+    // Each part would relieve all of this excess, so the scores differ only by the costs.
+    let excess = 500;
+    let parts = [whole, half, first_quarter, second_quarter];
+    let scores: Vec<u64> = draft.scores(LOAD, &parts, excess).map(|(_, score)| score).collect();
+    let percent_of_whole = |score: &u64| (100 * scores[0] + score / 2) / score;
+    let costs: Vec<u64> = scores.iter().map(percent_of_whole).collect();
+    assert_eq!(costs, [100, 50, 25, 25]);
 }
 
 #[test]
