@@ -34,6 +34,9 @@ const BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_m
 /// a moment, and would use up the only retry.
 const BREAK_PAUSE: Duration = Duration::from_millis(80);
 
+/// The longest timeout, 136 years. A caller may pass `Duration::MAX`, which would overflow a clock.
+const TIMEOUT_MAX: Duration = Duration::from_secs(u32::MAX as u64);
+
 /// The attempts of one request.
 ///
 /// In HTTP a task refuses with 421, or with 503 and `mandoline-transit`. Its `mandoline-generation`
@@ -105,10 +108,10 @@ pub enum AttemptsError {
 }
 
 impl<'a> Attempts<'a> {
-    /// Starts the attempts of a request, with the caller's timeout.
+    /// Starts the attempts of a request, with the caller's timeout. `Duration::MAX` means no limit.
     pub fn new(clerk: &'a Clerk, key: SliceKey, timeout: Duration) -> Self {
         let began = Instant::now();
-        let deadline = began + timeout;
+        let deadline = began + timeout.min(TIMEOUT_MAX);
         let routed_by = Generation::ZERO;
         Self {
             clerk,
@@ -402,6 +405,20 @@ mod tests {
             assert_eq!(last, refusal, "{known}");
             assert!(waited >= timeout, "{known}: {waited:?}");
         }
+    }
+
+    #[tokio::test]
+    async fn the_longest_duration_is_a_valid_timeout() {
+        let hub = Hub::new();
+        give(&hub, 1, 1);
+        let clerk = clerk(&hub).await;
+        let mut attempts = Attempts::new(&clerk, SliceKey(7), Duration::MAX);
+        assert_eq!(next_target(&mut attempts).await, (1, 1));
+        attempts.in_transit(generation(1));
+        let (next, ()) = tokio::join!(next_target(&mut attempts), async { give(&hub, 2, 2) });
+        assert_eq!(next, (2, 2));
+        assert!(attempts.lost(true));
+        assert!(attempts.wait_for_task().await);
     }
 
     #[tokio::test]

@@ -68,7 +68,7 @@ pub struct Builder {
 
 impl Builder {
     /// Sets how long a call looks for a task that accepts it, unless its own deadline is earlier.
-    /// The default is 10 s.
+    /// The default is 10 s, and `Duration::MAX` means no limit.
     pub const fn timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
