@@ -283,7 +283,8 @@ impl RefusalLog {
     }
 }
 
-fn is_loopback(address: &Address) -> bool {
+/// Returns true if the host is a loopback address or `localhost`. It resolves no name.
+pub fn is_loopback(address: &Address) -> bool {
     let host = address.as_str().rsplit_once(':').map_or("", |(host, _)| host);
     let ip: Result<IpAddr, _> = host.trim_matches(['[', ']']).parse();
     ip.map_or_else(|_| host.eq_ignore_ascii_case("localhost"), |ip| ip.is_loopback())

@@ -5,7 +5,6 @@
 //! own, reads checked data, and survives broken connections. Its staged state is committed or
 //! discarded once, after its last call has returned.
 
-use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -13,7 +12,7 @@ use mandoline_core::backoff::Backoff;
 use mandoline_core::name::JobName;
 use mandoline_core::task::{Address, Task};
 use mandoline_core::user_error::chain;
-use mandoline_distributor::connect::Connector;
+use mandoline_distributor::connect::{Connector, is_loopback};
 use mandoline_proto::pb;
 use mandoline_proto::pb::transfers_client::TransfersClient;
 use mandoline_proto::task_secret::PullKeyPair;
@@ -418,10 +417,6 @@ impl Drop for Import {
             drop(stage);
         }
     }
-}
-
-fn is_loopback(address: &Address) -> bool {
-    address.as_str().parse::<SocketAddr>().is_ok_and(|address| address.ip().is_loopback())
 }
 
 fn check_begun(origin: &Origin, at: u64, found: Party, offset: u64) -> Result<(), PullError> {

@@ -1,10 +1,13 @@
 //! Transfers that succeed, at once or after a wait.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use mandoline_distributor::connect::Connector;
 use mandoline_proto::transfer::CHUNK_MAX_BYTES;
+use tonic::transport::ClientTlsConfig;
 
-use crate::transfer::pull::{PullError, PullStats};
+use crate::transfer::pull::{Origin, PullError, PullStats, Puller};
 use crate::transfer::tests::kit::{App, MIB, NEW, Old, Way, hand_off, later, soon};
 use crate::transfer::{AHEAD_MAX_BYTES, Pass, PassStats};
 
@@ -40,6 +43,19 @@ async fn moves(size: u64) {
 #[tokio::test]
 async fn a_mebibyte_moves() {
     moves(MIB).await;
+}
+
+#[tokio::test]
+async fn a_task_with_tls_pulls_from_a_plain_port_on_loopback() {
+    for host in ["127.0.0.1", "localhost"] {
+        let old = Old::serve(App::new(1_000, 0)).await;
+        let address = old.address.as_str().replace("127.0.0.1", host).parse().unwrap();
+        let connector = Connector::default().with_tls(ClientTlsConfig::new());
+        let puller = Puller::new("kv".parse().unwrap(), Arc::<App>::clone(&old.app), connector);
+        let mut import = puller.begin(NEW, Some(Origin { address, ..old.origin() }), hand_off(7));
+        let moved = soon("the bulk pass", import.bulk(later())).await.expect(host);
+        assert_eq!(moved.bytes, 1_000, "{host}");
+    }
 }
 
 #[tokio::test]
