@@ -44,6 +44,9 @@ pub(crate) enum ClusterCommand {
         ask: AdminArgs,
     },
     /// Transfers leadership to another node, within milliseconds
+    ///
+    /// Prints the new leader. Exits with 1 if you named a node and a different one was elected.
+    /// `mandoline audit` lists each transfer that began, whichever node was elected.
     Transfer {
         /// The new leader [default: any node with an up-to-date log]
         #[arg(value_parser = parse_node_number)]
@@ -97,6 +100,10 @@ pub(crate) async fn cluster(command: ClusterCommand) -> Result<ExitCode, UserErr
             let pb::TransferReply { leader } = reply;
             let text = format!("node n{leader} is the leader\n");
             ask.output.print(&json!({ "leader": leader }), text);
+            if let Some(wanted) = node.filter(|wanted| *wanted != leader) {
+                eprintln!("node n{wanted} did not win the election: check it with `{SHOW_NODES}`");
+                return Ok(ExitCode::from(1));
+            }
         }
     }
     Ok(ExitCode::SUCCESS)

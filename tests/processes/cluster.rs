@@ -101,11 +101,18 @@ fn moves_leadership(cluster: &mut Nodes) {
     let before = cluster.json(&["status"]);
     let successor = before["nodes"].as_array().unwrap().iter().find(|node| node["leader"] == false);
     let successor = successor.unwrap()["node"].as_u64().unwrap();
+    assert_eq!(cluster.run(&["cluster", "transfer", "99"]).status.code(), Some(2));
     assert_success(&cluster.run(&["cluster", "transfer", &successor.to_string()]));
     let leader = until("the successor to lead", || {
         let status = cluster.json(&["status"]);
         (status["leader"] == successor).then_some(successor as usize)
     });
+    let audit = until("the transfer to be in the audit log", || {
+        let audit = text(&cluster.run(&["audit"]).stdout);
+        audit.contains(&format!("leadership to n{successor}")).then_some(audit)
+    });
+    assert!(!audit.contains("leadership to n99"), "a refused transfer is no change: {audit}");
+
     let mut stopped = cluster.nodes.remove(leader - 1);
     stopped.signal(Signal::TERM);
     assert_eq!(stopped.ended(), Some(0), "{}", stopped.stderr());

@@ -36,25 +36,30 @@ pub(crate) async fn step_down(raft: &Raft) {
             await_other_leader(raft, left).await;
             return;
         }
-        if left.is_zero()
-            || transfer_leadership(raft, successor, left / (successors.len() as u32 + 1)).await
-        {
+        let within = left / (successors.len() as u32 + 1);
+        if left.is_zero() || transfer_leadership(raft, successor, within).await.is_some() {
             return;
         }
     }
 }
 
-/// Transfers the leadership to `successor`. Returns true if any other node leads in time.
-pub(crate) async fn transfer_leadership(raft: &Raft, successor: u64, within: Duration) -> bool {
-    raft.trigger().transfer_leader(successor).await.is_ok()
-        && await_other_leader(raft, within).await
+/// Transfers the leadership to `successor`. Returns the next leader, if there is one in time. If
+/// `successor` is down or lacks log entries, a third node may win the election.
+pub(crate) async fn transfer_leadership(
+    raft: &Raft,
+    successor: u64,
+    within: Duration,
+) -> Option<u64> {
+    raft.trigger().transfer_leader(successor).await.ok()?;
+    await_other_leader(raft, within).await
 }
 
-/// Returns true if another node leads within this time.
-async fn await_other_leader(raft: &Raft, within: Duration) -> bool {
+/// Waits until another node leads, and returns that node. Returns `None` after the timeout.
+async fn await_other_leader(raft: &Raft, within: Duration) -> Option<u64> {
     let me = *raft.node_id();
     let wait = raft.wait(Some(within));
     wait.metrics(|metrics| metrics.current_leader.is_some_and(|leader| leader != me), "hand-over")
         .await
-        .is_ok()
+        .ok()?
+        .current_leader
 }

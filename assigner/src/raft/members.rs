@@ -234,8 +234,20 @@ impl Consensus {
         }
     }
 
-    /// Transfers the leadership to another voter. Returns once this node does not lead.
-    pub async fn transfer_leader(&self, to: NodeId) -> Result<(), MemberError> {
+    /// Transfers the leadership to another voter. Returns the node that leads afterwards, which
+    /// is a third one if `to` has lost the election.
+    pub async fn transfer_leader(&self, to: NodeId) -> Result<NodeId, MemberError> {
+        self.check_transfer(to)?;
+        let raft = self.running()?;
+        if to.0 == *raft.node_id() {
+            return Ok(to);
+        }
+        let within = self.node.raft.timings().election_max;
+        transfer_leadership(&raft, to.0, within).await.map(NodeId).ok_or(MemberError::Unknown)
+    }
+
+    /// Fails unless this node leads and `to` is a voter.
+    pub(crate) fn check_transfer(&self, to: NodeId) -> Result<(), MemberError> {
         self.check_is_member(to)?;
         let raft = self.running()?;
         if !raft.is_leader() {
@@ -244,11 +256,7 @@ impl Consensus {
         if raft.voter_ids().all(|voter| voter != to.0) {
             return Err(MemberError::NoSuchMember(to));
         }
-        let within = self.node.raft.timings().election_max;
-        if to.0 == *raft.node_id() || transfer_leadership(&raft, to.0, within).await {
-            return Ok(());
-        }
-        Err(MemberError::Unknown)
+        Ok(())
     }
 
     fn running(&self) -> Result<Raft, MemberError> {

@@ -61,10 +61,12 @@ pub(super) async fn transfer(
             0 => transfer_target(context)?,
             node => NodeId(node),
         };
-        // Afterwards this node can write nothing.
+        // After the transfer this node can write nothing, so the audit record has to come first.
+        // The check keeps a refused transfer out of the audit log.
+        context.consensus.check_transfer(successor)?;
         context.note_change(&by, format!("transfer the leadership to {successor}")).await;
-        context.consensus.transfer_leader(successor).await?;
-        Ok(pb::TransferReply { leader: successor.0 })
+        let leader = context.consensus.transfer_leader(successor).await?;
+        Ok(pb::TransferReply { leader: leader.0 })
     })
     .await
 }

@@ -171,9 +171,25 @@ async fn the_lead_goes_where_it_is_sent() {
     let leader = cluster.leader().await;
     let successor = (leader + 1) % 3;
     let to = cluster.node(successor).consensus.status().node.unwrap();
-    cluster.node(leader).consensus.transfer_leader(to).await.unwrap();
+    assert_eq!(cluster.node(leader).consensus.transfer_leader(to).await, Ok(to));
     until("the heir to lead", || cluster.node(successor).leads()).await;
     assert!(cluster.node(leader).consensus.transfer_leader(to).await.is_err());
+}
+
+#[tokio::test]
+async fn a_transfer_returns_the_node_that_was_elected() {
+    let mut cluster = RaftTestCluster::start_without_elections(3).await;
+    cluster.propose(apply("a")).await;
+    cluster.all_have("a", 1).await;
+    let leader = cluster.leader().await;
+    let followers = [(leader + 1) % 3, (leader + 2) % 3];
+    let [dead, alive] = followers.map(|at| cluster.node(at).consensus.status().node.unwrap());
+    cluster.kill(followers[0]);
+
+    // The second transfer stands in for an election timeout, so that the winner is certain.
+    let consensus = &cluster.node(leader).consensus;
+    let elected = tokio::join!(consensus.transfer_leader(dead), consensus.transfer_leader(alive));
+    assert_eq!(elected, (Ok(alive), Ok(alive)));
 }
 
 /// A task with as much metadata as is allowed.
