@@ -48,6 +48,36 @@ fn share_the_limit(proxies: &[ProxyProcess], key: u32) -> bool {
 }
 
 #[test]
+fn a_reload_names_the_settings_that_shared_limits_cannot_follow() {
+    let folder = tempfile::tempdir().unwrap();
+    let [requests, admin, watch, nobody, nobody_else] = free_addresses();
+    let file = folder.path().join("proxy.yaml");
+    let write = |assigner, shield: &str| {
+        let config = format!(
+            "{{listen: '{requests}', admin: '{admin}', watch_listen: '{watch}', workers: 1,
+              assigners: ['{assigner}'], routes: [{{job: kv}}], {shield}}}"
+        );
+        fs::write(&file, config).unwrap();
+    };
+    write(nobody, "");
+    let mut proxy = Process::start(&["proxy", "--config", file.to_str().unwrap()]);
+    proxy.line("proxy: requests for job kv");
+
+    for (case, assigner, shield, status) in [
+        ("sharing begins", nobody, "shield: {advertise: localhost}", 200),
+        ("a new host", nobody, "shield: {advertise: 127.0.0.1}", 422),
+        ("no shield", nobody, "", 200),
+        ("a new host after that", nobody, "shield: {advertise: 127.0.0.1}", 422),
+        ("a new assigner", nobody_else, "shield: {advertise: localhost}", 200),
+    ] {
+        write(assigner, shield);
+        assert_eq!(ask(admin, "POST", "/reload", "").unwrap().status, status, "{case}");
+    }
+    proxy.until_logged("shield.advertise cannot change");
+    proxy.until_logged("Shared limits keep the old value");
+}
+
+#[test]
 fn a_broken_list_leaves_the_old_one_in_force() {
     let folder = tempfile::tempdir().unwrap();
     let [requests, admin, nobody] = free_addresses();

@@ -17,7 +17,7 @@ use mandoline_access::rights::Need;
 use mandoline_core::backoff::Backoff;
 use mandoline_core::internal_jobs::limits_job;
 use mandoline_core::task::Address;
-use mandoline_core::user_error::chain;
+use mandoline_core::user_error::{UserError, chain};
 use mandoline_distributor::connect::Connector;
 use mandoline_proto::pb;
 use mandoline_proto::pb::limits_client::LimitsClient;
@@ -55,6 +55,29 @@ const GRACE: Duration = Duration::from_secs(2);
 const ADDRESS_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 impl LimitSharing {
+    /// Checks the settings of a reload against these, with which the proxy has registered. A proxy
+    /// registers only once, so a new host is refused. Other differences only cause a warning,
+    /// because routes use `region` and `assigners` too, and can follow a reload.
+    pub(super) fn check_reload(&self, next: &Self) -> Result<(), UserError> {
+        // A document can bring back a shield that was removed from the file. It cannot name a host,
+        // and must not be refused for that.
+        if next.host.is_some() && next.host != self.host {
+            return Err(UserError::new(
+                "shield.advertise cannot change while the proxy shares limits: restart the proxy, or undo the change",
+            ));
+        }
+        for (setting, has_changed) in [
+            ("shield.advertise", next.host != self.host),
+            ("region", next.region != self.region),
+            ("assigners", next.assigners != self.assigners),
+        ] {
+            if has_changed {
+                warn!(setting, "Shared limits keep the old value until you restart the proxy");
+            }
+        }
+        Ok(())
+    }
+
     /// Registers the proxy, and lets it borrow from others until it stops. They reach it at
     /// `listen`.
     pub(super) async fn run(

@@ -68,8 +68,9 @@ pub struct ProxyServices {
     llm: Arc<LlmJobs>,
     /// The address at which other proxies reach this one, if they can.
     peer_address: Option<SocketAddr>,
-    /// The task that shares limits. It ends once other proxies own this one's slices.
-    sharing: Option<JoinHandle<()>>,
+    /// The task that shares limits, with the settings that it started from. It ends once other
+    /// proxies own this one's slices.
+    sharing: Option<(LimitSharing, JoinHandle<()>)>,
     /// Cancelled when the proxy stops.
     stop: CancellationToken,
 }
@@ -167,6 +168,10 @@ impl ProxyServices {
         &self,
         plan: &ServicePlan,
     ) -> Result<(StartedServices, RunningServices), UserError> {
+        if let (Some((sharing, _)), Some(next)) = (&self.sharing, &plan.sharing) {
+            sharing.check_reload(next)?;
+        }
+
         let running = &self.started;
         let methods = || plan.auth.iter().map(|(name, method)| (name.clone(), &method.proof));
         let issuers = methods().filter_map(|(_, proof)| match proof {
@@ -258,7 +263,7 @@ impl ProxyServices {
             let connector = self.connector.clone();
             let limits = Arc::clone(&self.limits);
             let run = sharing.clone().run(listen, connector, limits, self.stop.clone());
-            self.sharing = Some(tokio::spawn(run));
+            self.sharing = Some((sharing.clone(), tokio::spawn(run)));
         }
     }
 
@@ -355,7 +360,7 @@ impl ProxyServices {
             drop(cache.own_purges());
             drop(timeout(PURGE_FLUSH_TIMEOUT, reports).await);
         }
-        if let Some(sharing) = self.sharing {
+        if let Some((_, sharing)) = self.sharing {
             drop(sharing.await);
             // Otherwise clients that go on with other proxies have fewer slots for a while.
             drop(timeout(SLOT_RETURN_TIMEOUT, self.limits.slots_given_back()).await);
