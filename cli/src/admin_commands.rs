@@ -1,7 +1,6 @@
 //! Arguments and helpers of all commands that call the admin API. Such a command asks one assigner
 //! and prints the reply. Its exit code is 0 for yes, 1 for no and 2 for an error.
 
-use std::io::Read as _;
 use std::path::Path;
 use std::process::ExitCode;
 use std::time::{Duration, UNIX_EPOCH};
@@ -10,6 +9,7 @@ use clap::Args;
 use mandoline_cli_support::assigner_client::{AssignerClient, ClientArgs};
 use mandoline_cli_support::output::OutputArgs;
 use mandoline_cli_support::status_output::similar_job;
+use mandoline_config_values::yaml_file::{read_stream, read_text};
 use mandoline_core::name::JobName;
 use mandoline_core::user_error::UserError;
 use mandoline_proto::pb;
@@ -79,12 +79,8 @@ pub(crate) fn time(at_ms: u64) -> Option<String> {
 /// Returns the text of a file, and its name for messages. `-` is standard input.
 pub(crate) fn read(file: &Path) -> Result<(String, String), UserError> {
     if file.as_os_str() == "-" {
-        let mut text = String::new();
-        std::io::stdin()
-            .take(1 << 20)
-            .read_to_string(&mut text)
-            .map_err(|error| UserError::new("cannot read standard input").because(error))?;
-        return Ok((text, "standard input".to_owned()));
+        let name = "standard input";
+        return Ok((read_stream(std::io::stdin(), name)?, name.to_owned()));
     }
-    Ok((mandoline_config_values::yaml_file::read_text(file)?, file.display().to_string()))
+    Ok((read_text(file)?, file.display().to_string()))
 }

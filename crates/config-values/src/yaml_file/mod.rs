@@ -20,7 +20,7 @@ use tracing::warn;
 
 use crate::yaml_file::deserializer::{NodeDeserializer, ReadContext};
 
-pub use crate::yaml_file::text_encoding::{decode_text, read_start, read_text};
+pub use crate::yaml_file::text_encoding::{decode_text, read_start, read_stream, read_text};
 pub use mandoline_core::closest::closest;
 
 /// The value of a file, with warnings.

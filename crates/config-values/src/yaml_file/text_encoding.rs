@@ -1,7 +1,7 @@
 //! Reads text files in UTF-8 or UTF-16, with or without a byte-order mark.
 
 use std::fs::{self, File};
-use std::io::{self, Read as _};
+use std::io::{self, Read};
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 
@@ -14,15 +14,26 @@ const FILE_MAX_BYTES: usize = 1 << 20;
 
 /// Reads a file's text, up to the size limit.
 pub fn read_text(path: &Path) -> Result<String, UserError> {
-    let shown = path.display();
     let read = read_start(path, FILE_MAX_BYTES as u64 + 1);
     let bytes = read.map_err(|error| unreadable(path, &error))?;
+    decode_within_limit(&bytes, &path.display().to_string())
+}
+
+/// Reads a stream, such as standard input, by the same rules as a file. Errors call it `name`.
+pub fn read_stream(stream: impl Read, name: &str) -> Result<String, UserError> {
+    let mut bytes = Vec::new();
+    let read = stream.take(FILE_MAX_BYTES as u64 + 1).read_to_end(&mut bytes);
+    read.map_err(|error| UserError::new(format!("cannot read {name}")).because(error))?;
+    decode_within_limit(&bytes, name)
+}
+
+fn decode_within_limit(bytes: &[u8], name: &str) -> Result<String, UserError> {
     if bytes.len() > FILE_MAX_BYTES {
-        return Err(UserError::new(format!("{shown} has more than {} MiB", FILE_MAX_BYTES >> 20))
+        return Err(UserError::new(format!("{name} has more than {} MiB", FILE_MAX_BYTES >> 20))
             .because("a configuration file is never that large")
             .try_this("check that this is the right file"));
     }
-    decode_text(&bytes).map_err(|failure| failure.at(shown))
+    decode_text(bytes).map_err(|failure| failure.at(name))
 }
 
 /// Reads at most `max_bytes` from the start of a file. For a named pipe it prints a note, because
@@ -108,6 +119,15 @@ mod tests {
             let failure = decode_text(bytes).unwrap_err().to_string();
             assert!(failure.contains(expected) && failure.contains("UTF-8"), "{failure}");
         }
+    }
+
+    #[test]
+    fn a_stream_has_the_limit_and_the_encodings_of_a_file() {
+        let longest = io::repeat(b'a').take(FILE_MAX_BYTES as u64);
+        assert_eq!(read_stream(longest, "input").unwrap().len(), FILE_MAX_BYTES);
+        let endless = read_stream(io::repeat(b'a'), "input").unwrap_err().to_string();
+        assert!(endless.contains("input has more than 1 MiB"), "{endless}");
+        assert_eq!(read_stream(&b"\xff\xfea\0"[..], "input").unwrap(), "a");
     }
 
     #[test]
