@@ -155,6 +155,9 @@ impl BodyReader {
             return if is_long { Err(BodyError::Trailers) } else { Ok(None) };
         };
         let length = searched + end + 4;
+        if length > TRAILERS_MAX_BYTES {
+            return Err(BodyError::Trailers);
+        }
         // Malformed trailers stay in the buffer, so that the bytes after them are never parsed as a
         // request.
         let trailers = trailers(&buffer[..length])?;
@@ -328,5 +331,19 @@ mod tests {
         assert_eq!(read(&long), Err(BodyError::Trailers));
         let many = format!("0\r\n{}\r\n", "x: y\r\n".repeat(TRAILERS_MAX + 1));
         assert_eq!(read(&many), Err(BodyError::Trailers));
+    }
+
+    #[test]
+    fn the_limit_of_trailers_does_not_depend_on_how_they_arrive() {
+        for (bytes, error) in
+            [(TRAILERS_MAX_BYTES, None), (TRAILERS_MAX_BYTES + 1, Some(BodyError::Trailers))]
+        {
+            let value = "y".repeat(bytes - "x: \r\n\r\n".len());
+            let text = format!("0\r\nx: {value}\r\n\r\nGET");
+            for piece in [1, 999, text.len()] {
+                let read = read_in_pieces(BodyLength::Chunked, &text, piece);
+                assert_eq!(read.err(), error, "{bytes} bytes in pieces of {piece}");
+            }
+        }
     }
 }
