@@ -3,8 +3,11 @@
 //! No test judges a time or a rate. Some benches also count failed requests, lost changes or second
 //! owners, and these counts must be zero on any machine.
 
-use mandoline_tests::command::{json, run, text};
-use mandoline_tests::paths::{path_in, tls_file};
+use std::fs::{self, Permissions};
+use std::os::unix::fs::PermissionsExt as _;
+
+use mandoline_tests::command::{assert_fails, json, run, text};
+use mandoline_tests::paths::{path_in, program, tls_file, write_file};
 use mandoline_tests::ports::{free_address, free_addresses};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
@@ -108,6 +111,25 @@ fn proxy_fails_no_request() {
 }
 
 #[test]
+#[ignore = "needs wrk and h2load"]
+fn proxy_fails_if_no_grpc_call_is_answered() {
+    // This program is ours, except that its proxy speaks no HTTP/2.
+    let script = format!(
+        r#"#!/bin/sh
+[ "$1" = proxy ] && sed -i 's/^listen: \(.*\)/listeners: [{{address: "\1", http2: false}}]/' "$3"
+exec '{}' "$@"
+"#,
+        program().display()
+    );
+    let folder = tempfile::tempdir().unwrap();
+    let broken = write_file(folder.path(), "broken", &script);
+    fs::set_permissions(&broken, Permissions::from_mode(0o755)).unwrap();
+
+    let args = ["bench", "proxy", "--quick", "--only", "grpc", "--program", &broken];
+    assert_fails(&args, 2, "grpc does not answer");
+}
+
+#[test]
 #[ignore = "needs nginx and HAProxy"]
 fn caches_have_hits_behind_each_balancer() {
     let found = bench("caches --phase 2s --step 100ms --capacity 20 --load zipf:0.99,keys=20");
@@ -171,7 +193,7 @@ fn soak_measures_each_process_of_a_cluster_with_tls_and_cleans_up() {
     let path = |name: &str| path_in(dir.path(), name);
     let token = path("token");
     let data = path("data");
-    std::fs::write(&token, "0123456789abcdef0123456789abcdef\n").unwrap();
+    fs::write(&token, "0123456789abcdef0123456789abcdef\n").unwrap();
     let [assigner, peer] = free_addresses().map(|it| it.to_string());
     let authority = tls_file("authority.pem");
     let certificate = tls_file("node.pem");

@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::Duration;
 
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 use clap::Args;
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use mandoline_core::key_hash::SliceKey;
@@ -41,7 +41,8 @@ use crate::bench::proxy::ratios::{RoundCosts, median};
 ///
 /// Needs their Debian packages, and names the missing ones; see crates/lab/bench/proxy/README.md.
 /// Everything runs on loopback and stops with this command. The figures hold for this machine at
-/// this moment, so they do not change the exit code: it is 1 only if requests failed.
+/// this moment, so they do not change the exit code: it is 1 only if requests failed. A proxy that
+/// answers no request ends the run with an error.
 ///
 /// Examples:
 ///   mandoline bench proxy --quick
@@ -194,21 +195,13 @@ async fn start(
     for contender in contenders.iter().copied() {
         running.push(setup.start(contender).await?);
     }
-    let mut warm = Vec::new();
-    for one in running {
-        let load = load::run(one.contender.load(), one.address, &setup.dir, 1).await?;
-        if load.requests > 0 {
-            warm.push(one);
-        } else if one.contender == ProxyContender::Grpc {
-            eprintln!("skipping grpc: this build does not support HTTP/2");
-        } else {
-            bail!("{} does not answer:\n{}", one.contender, one.process.log_tail());
-        }
+    for one in &running {
+        run_load(one, &setup.dir, 1).await?;
     }
-    Ok(warm)
+    Ok(running)
 }
 
-/// Loads a contender. Returns the CPU time that it used.
+/// Loads a contender. Returns the CPU time that it used, and fails if it answered no request.
 async fn run_load(
     one: &RunningContender,
     dir: &Path,
@@ -217,7 +210,7 @@ async fn run_load(
     let before = cpu::used(one.process.id())?;
     let load = load::run(one.contender.load(), one.address, dir, seconds).await?;
     let used = cpu::used(one.process.id())? - before;
-    ensure!(load.requests > 0, "{} stopped answering:\n{}", one.contender, one.process.log_tail());
+    ensure!(load.requests > 0, "{} does not answer:\n{}", one.contender, one.process.log_tail());
     Ok((one.contender, used, load))
 }
 
