@@ -2,6 +2,7 @@
 //! health checks, tunnels, requests to model servers, and the ways in which servers read a path.
 
 pub mod spelling;
+pub mod request_head;
 pub mod new_key;
 pub mod descriptors;
 pub mod tls;

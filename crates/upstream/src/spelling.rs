@@ -13,18 +13,38 @@ const ROUNDS: usize = 3;
 pub struct PathForms<'a> {
     /// The path as `plain_path` returns it.
     pub plain: Cow<'a, [u8]>,
-    /// The path that it leads to by `..`, or without its final slash, if that is another one.
-    pub resolved: Option<Vec<u8>>,
+    /// The forms that differ from the plain one. Most paths have none.
+    pub others: Vec<Vec<u8>>,
 }
 
 impl<'a> PathForms<'a> {
     /// Finds the forms of a path.
     pub fn of(path: &'a str) -> Self {
         if is_plain_path(path.as_bytes()) && (path.len() < 2 || !path.ends_with('/')) {
-            return Self { plain: path.as_bytes().into(), resolved: None };
+            return Self { plain: path.as_bytes().into(), others: Vec::new() };
         }
         let plain = plain_path(path);
-        Self { resolved: resolved_path(&plain), plain }
+        let mut others = Vec::from_iter(resolved_path(&plain));
+
+        // A parameter ends at the next slash, so it matters when a server drops it. `/;%2fa/b` is
+        // `/a/b` if it is decoded first, but `/b` for Tomcat, which decodes afterwards.
+        let mut text = path.as_bytes().to_vec();
+        for _ in 0..ROUNDS {
+            if text.contains(&b';') {
+                let form = simplified(&without_parameters(&text).collect::<Vec<u8>>());
+                if form != *plain && !others.contains(&form) {
+                    others.extend(resolved_path(&form));
+                    others.push(form);
+                }
+            }
+            text = decode_once(&text);
+        }
+        Self { plain, others }
+    }
+
+    /// Returns true if any form passes a test.
+    pub fn any(&self, test: impl Fn(&[u8]) -> bool) -> bool {
+        test(&self.plain) || self.others.iter().any(|form| test(form))
     }
 }
 
@@ -35,14 +55,12 @@ pub fn plain_path(path: &str) -> Cow<'_, [u8]> {
     if is_plain_path(path.as_bytes()) {
         return path.as_bytes().into();
     }
-    let plain = decoded(path.as_bytes());
-    let mut joined = Vec::with_capacity(plain.len());
-    let mut is_parameter = false;
-    for byte in plain.iter().copied() {
-        is_parameter = byte == b';' || (is_parameter && byte != b'/');
-        if is_parameter {
-            continue;
-        }
+    simplified(path.as_bytes()).into()
+}
+
+fn simplified(path: &[u8]) -> Vec<u8> {
+    let mut joined = Vec::with_capacity(path.len());
+    for byte in without_parameters(&decoded(path)) {
         if byte == b'/' && joined.ends_with(b"/.") {
             joined.pop();
         } else if byte != b'/' || !joined.ends_with(b"/") {
@@ -52,7 +70,16 @@ pub fn plain_path(path: &str) -> Cow<'_, [u8]> {
     if joined.ends_with(b"/.") {
         joined.pop();
     }
-    joined.into()
+    joined
+}
+
+/// Leaves out each part from a semicolon up to the next slash.
+fn without_parameters(path: &[u8]) -> impl Iterator<Item = u8> {
+    let mut is_parameter = false;
+    path.iter().copied().filter(move |byte| {
+        is_parameter = *byte == b';' || (is_parameter && *byte != b'/');
+        !is_parameter
+    })
 }
 
 /// Returns true if a path has nothing to decode, to join or to drop, as most have.
@@ -205,6 +232,17 @@ mod tests {
             let text = plain_path(path);
             assert_eq!(String::from_utf8_lossy(&text), plain, "{path}");
         }
+    }
+
+    #[test]
+    fn parameters_are_dropped_before_and_after_decoding() {
+        for path in ["/;%2fa/b", "/;%5ca/b", "/;%252fa/b", "/.;%2fa/b", "/%3b%252fa/b", "/;\\a/b"] {
+            let forms = PathForms::of(path);
+            assert_eq!(*forms.plain, *b"/a/b", "{path}");
+            assert_eq!(forms.others, [b"/b"], "{path}");
+        }
+        assert!(PathForms::of("/a;%2fx/../b").any(|form| form == b"/b"));
+        assert!(PathForms::of("/a;v=1/b").others.is_empty());
     }
 
     #[test]

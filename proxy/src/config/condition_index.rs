@@ -231,8 +231,8 @@ impl ConditionIndex {
     ) -> ConditionSet {
         let head = input.head;
         let mut found = self.by_path(&input.path.plain);
-        if let Some(resolved) = &input.path.resolved {
-            found = found.or(self.by_path(resolved));
+        for form in &input.path.others {
+            found = found.or(self.by_path(form));
         }
         if head.method == Method::GET {
             found = found.without(self.other_than_get);
@@ -436,6 +436,7 @@ mod tests {
         let mut candidates = 0;
         for target in [
             "/",
+            "/;%2fx/admin/x",
             "/admin/x",
             "/Admin",
             "/x.PHP?a=1",

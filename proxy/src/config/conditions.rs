@@ -109,8 +109,7 @@ impl RequestConditions {
         if self.needs_plain_path {
             return paths.matches(&input.path.plain) && input.is_path_plain();
         }
-        paths.matches(&input.path.plain)
-            || input.path.resolved.as_ref().is_some_and(|path| paths.matches(path))
+        input.path.any(|form| paths.matches(form))
     }
 
     /// Some applications read a method in any case.
@@ -213,6 +212,8 @@ mod tests {
             ("/x/%2e%2e/admin", true, false),
             ("/admin;a=b/x", true, false),
             ("/admin/..;/x", true, false),
+            ("/;%2fx/admin/x", true, false),
+            ("/;%2fadmin/x", true, false),
             ("/x", false, false),
         ] {
             assert_eq!(meets(&refuses, target, &[]), refused, "{target}");

@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 use std::cell::RefCell;
 use std::fmt::Write as _;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::rc::Rc;
 
 use http::header::HeaderValue;
@@ -182,32 +182,4 @@ impl Host {
         // `is_host` admits only ASCII, and `from_utf8` is faster than `to_str`.
         str::from_utf8(self.0.as_bytes()).ok().filter(|host| !host.is_empty())
     }
-}
-
-/// Returns true if the text is a name or an address with an optional port, or empty.
-pub(crate) fn is_host(text: &[u8]) -> bool {
-    let (is_named, port) = match text.strip_prefix(b"[") {
-        Some(rest) => {
-            let Some(end) = rest.iter().position(|byte| *byte == b']') else { return false };
-            let address = std::str::from_utf8(&rest[..end]).ok();
-            let address = address.and_then(|address| address.parse::<Ipv6Addr>().ok());
-            (address.is_some(), &rest[end + 1..])
-        }
-        None => {
-            let end = text.iter().position(|byte| !is_name_byte(*byte)).unwrap_or(text.len());
-            (end > 0, &text[end..])
-        }
-    };
-    text.is_empty() || (is_named && is_port(port))
-}
-
-/// Returns true if the text is empty, or a colon and a port.
-fn is_port(text: &[u8]) -> bool {
-    let Some(digits) = text.strip_prefix(b":") else { return text.is_empty() };
-    let port = std::str::from_utf8(digits).ok().and_then(|digits| digits.parse::<u16>().ok());
-    port.is_some() && digits[0].is_ascii_digit()
-}
-
-const fn is_name_byte(byte: u8) -> bool {
-    byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'.' | b'_' | b'~')
 }

@@ -20,11 +20,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
 
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use mandoline_upstream::request_head::{is_cgi_path_variable, is_host};
 
 use crate::config::trusted_proxies::{
     ForwardingHeader, TrustedProxies, X_FORWARDED_FOR, X_FORWARDED_HOST, X_FORWARDED_PROTO,
 };
-use crate::identity::client::{ClientInfo, ForwardedInfo, is_host};
+use crate::identity::client::{ClientInfo, ForwardedInfo};
 
 /// The most proxies to follow: more than any service has in a row.
 const HOPS_MAX: usize = 16;
@@ -45,6 +46,9 @@ pub(crate) fn resolve_client(
 
 /// Removes forwarding headers that the proxy has evaluated or does not trust. Other headers of
 /// trusted proxies stay.
+///
+/// `SCRIPT_NAME` and `PATH_INFO` never stay, because a server that obeys them serves another path
+/// than the routes and the shield have seen, and a load balancer may pass them on from its client.
 pub(crate) fn strip_forwarding_headers(
     headers: &mut HeaderMap,
     connected: IpAddr,
@@ -54,8 +58,11 @@ pub(crate) fn strip_forwarding_headers(
         [header::FORWARDED, X_FORWARDED_FOR, X_FORWARDED_PROTO, X_FORWARDED_HOST].contains(name)
     };
     let should_remove = |name: &&HeaderName| {
-        ForwardingHeader::matches(name)
-            && (is_evaluated(name) || !proxies.trusts_header(name) || !proxies.trusts(connected))
+        is_cgi_path_variable(name)
+            || (ForwardingHeader::matches(name)
+                && (is_evaluated(name)
+                    || !proxies.trusts_header(name)
+                    || !proxies.trusts(connected)))
     };
     let all: Vec<HeaderName> = headers.keys().filter(should_remove).cloned().collect();
     for name in all {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use http::header::{HeaderMap, HeaderName};
 use mandoline_identity::token::AssertionSigner;
 use mandoline_upstream::new_key::{NEW_KEY, NEW_KEY_SEED};
+use mandoline_upstream::request_head::HOOK_MARKER;
 
 /// The caller's name.
 pub const SUBJECT: HeaderName = HeaderName::from_static("mandoline-subject");
@@ -80,7 +81,8 @@ impl VerifiedHeaders {
     }
 }
 
-static ALWAYS: [HeaderName; 5] = [SUBJECT, AUTH, ASSERTION, NEW_KEY, NEW_KEY_SEED];
+/// The hook's marker is among them, because a gate of 0.1.0 would pass it on to its server.
+static ALWAYS: [HeaderName; 6] = [SUBJECT, AUTH, ASSERTION, NEW_KEY, NEW_KEY_SEED, HOOK_MARKER];
 
 const fn length_bit(name: &str) -> u64 {
     1 << (name.len() & 63)

@@ -12,6 +12,7 @@ use mandoline::clerk::StaleAssignment;
 use mandoline::gateways::{Gateway, Region};
 use mandoline::http::headers::{GENERATION, PROXY_STATUS};
 use mandoline_lua::error::ScriptError;
+use mandoline_upstream::request_head::InvalidHead;
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 use tonic::Code;
 
@@ -198,6 +199,16 @@ pub(crate) enum ProxyError {
 /// The time until a retry if a task is overloaded, in seconds. Clients that come back at once would
 /// make it worse.
 const OVERLOAD_RETRY: u64 = 5;
+
+impl From<InvalidHead> for ProxyError {
+    fn from(invalid: InvalidHead) -> Self {
+        match invalid {
+            InvalidHead::Malformed(why) => Self::Malformed(why),
+            InvalidHead::TransferCoding => Self::TransferCoding,
+            InvalidHead::Expectation => Self::Expectation,
+        }
+    }
+}
 
 impl ProxyError {
     /// Returns the status, the error of `Proxy-Status` (RFC 9209) and the code for gRPC. The latter

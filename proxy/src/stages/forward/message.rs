@@ -14,9 +14,9 @@ use mandoline::http::rejection::Rejection;
 use mandoline::slicelet::COST_MAX_UNITS;
 use mandoline::{Utilisation, retry};
 use mandoline_core::key_hash::SliceKey;
+use mandoline_upstream::request_head::is_host;
 use tokio::time::Instant;
 
-use crate::identity::client::is_host;
 use crate::identity::header_rewrite::RequestValues;
 use crate::limits::task_queue::TaskTurn;
 use crate::messages::client_body::ClientBody;
