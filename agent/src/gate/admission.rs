@@ -16,12 +16,14 @@ use mandoline_access::certificate::CertificateName;
 use mandoline_core::task::Address;
 use mandoline_distributor::spans::record_key;
 use mandoline_upstream::new_key::{NewKey, is_absent};
-use mandoline_upstream::spelling::plain_path;
+use mandoline_upstream::request_head::InvalidHead;
+use mandoline_upstream::spelling::PathForms;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::{Code, Status};
 use tracing::{Span, debug, warn};
 
+use crate::gate::head::check_key_is_forwarded;
 use crate::gate::key_table::NamedKey;
 use crate::gate::release::{KeyUse, LoadedKeys};
 use crate::gate::state::{GateState, Pressure, ServerState};
@@ -34,6 +36,8 @@ pub(super) const ADMIT_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) enum GateError {
     #[error(transparent)]
     Rejected(#[from] Rejection),
+    #[error(transparent)]
+    Head(#[from] InvalidHead),
     #[error(
         "the path must begin with one slash, and have no backslash and no . or .. segment: send the resolved path"
     )]
@@ -70,7 +74,15 @@ impl GateError {
                 return response
                     .map(|text| if is_grpc { text } else { format!("{self}\n").into() });
             }
-            Self::Path | Self::KeyEncoding => (StatusCode::BAD_REQUEST, Code::InvalidArgument),
+            Self::Head(InvalidHead::TransferCoding) => {
+                (StatusCode::NOT_IMPLEMENTED, Code::Unimplemented)
+            }
+            Self::Head(InvalidHead::Expectation) => {
+                (StatusCode::EXPECTATION_FAILED, Code::Unimplemented)
+            }
+            Self::Head(InvalidHead::Malformed(_)) | Self::Path | Self::KeyEncoding => {
+                (StatusCode::BAD_REQUEST, Code::InvalidArgument)
+            }
             Self::HookPath => (StatusCode::NOT_FOUND, Code::Unimplemented),
             Self::Forbidden(_) => (StatusCode::FORBIDDEN, Code::PermissionDenied),
             Self::Unloading | Self::SubscriptionEnded => {
@@ -119,10 +131,15 @@ impl Admission {
         !self.is_exclusive || self.guard.still_owned()
     }
 
+    /// Returns true if the server has a hook.
+    pub(super) const fn has_hook(&self) -> bool {
+        self.key_use.is_some()
+    }
+
     /// Returns true if neither a hook nor a next owner waits for the request's handler. Then the
     /// gate need not learn of its end, and can pass on that the caller has left.
     pub(super) const fn is_unwatched(&self) -> bool {
-        !self.is_exclusive && self.key_use.is_none()
+        !self.is_exclusive && !self.has_hook()
     }
 
     /// Waits until the request has to end, because its key leaves. Use this only for requests whose
@@ -192,6 +209,7 @@ impl AdmissionRules {
     /// Checks a request's path, and finds its key.
     pub(super) fn read_key(&self, head: &Parts, span: &Span) -> Result<RequestKey, GateError> {
         self.check_path(head.uri.path())?;
+        check_key_is_forwarded(head, &self.key)?;
         let (hash, drawn) = self.find_key(head)?;
         record_key(span, hash, || Some(self.state.slicelet()?.assignment()));
         Ok(RequestKey { hash, drawn })
@@ -249,16 +267,16 @@ impl AdmissionRules {
     }
 
     fn check_path(&self, path: &str) -> Result<(), GateError> {
-        let plain = plain_path(path);
+        let forms = PathForms::of(path);
         // A server that resolves these would serve another path than the gate has checked. Parsers
         // of URLs read a host after two slashes, and a slash for a backslash.
-        let has_dots = plain.split(|byte| *byte == b'/').any(|part| part == b"..")
+        let has_dots = forms.any(|form| form.split(|byte| *byte == b'/').any(|part| part == b".."))
             || path.split('/').any(|part| part == "." || part.eq_ignore_ascii_case("%2e"));
         if has_dots || !path.starts_with('/') || path.starts_with("//") || path.contains('\\') {
             return Err(GateError::Path);
         }
         match &self.keys {
-            Some(keys) if keys.hook.covers(&plain) => Err(GateError::HookPath),
+            Some(keys) if forms.any(|form| keys.hook.covers(form)) => Err(GateError::HookPath),
             _ => Ok(()),
         }
     }

@@ -159,7 +159,7 @@ impl Backends {
 }
 
 /// A `mandoline proxy` sets both headers, and repeats a refused request on a connection of the next
-/// session. It has to, because one of a80eeecd cuts the connections of a session that has ended.
+/// session. It has to, because early builds of 0.1.0 cut the connections of an ended session.
 fn is_from_proxy(head: &Parts) -> bool {
     head.headers.contains_key(VIA) && head.headers.contains_key(FORWARDED)
 }

@@ -34,6 +34,7 @@ use tracing::debug;
 
 use crate::gate::admission::{Admission, GateError};
 use crate::gate::answer::{RequestKind, ResponseBody, carry_socket};
+use crate::gate::head::remove_path_overrides;
 use crate::gate::hook::POOL_IDLE_TIMEOUT;
 use crate::gate::key_headers::{remove_forged, set_ownership, value};
 use crate::gate::options::GateArgs;
@@ -221,7 +222,7 @@ impl ServerClient {
         prepare_request(head, has_body, next);
 
         let Parts { headers, uri, version, .. } = head;
-        // Trailers could carry the gate's headers. Without this header, none are sent.
+        // Trailers could carry the gate's headers. Without this header, HTTP/1.1 sends none.
         remove_rare(headers, &header::TRAILER);
         // Without `Expect` the body is read at once, and that makes hyper ask the caller for it.
         if remove_rare(headers, &OWN_EXPECT).is_some()
@@ -230,7 +231,10 @@ impl ServerClient {
         {
             headers.remove(header::EXPECT);
         }
-        set_trusted_headers(headers, uri, caller, admission);
+        if admission.has_hook() {
+            remove_path_overrides(headers);
+        }
+        set_trusted_headers(headers, caller, admission);
 
         let mut target = std::mem::take(uri).into_parts();
         target.scheme = Some(Scheme::HTTP);
@@ -261,11 +265,8 @@ impl ServerClient {
 }
 
 /// Sets the headers that the server relies on, and removes a caller's forgeries of them.
-fn set_trusted_headers(headers: &mut HeaderMap, uri: &Uri, caller: IpAddr, admission: &Admission) {
+fn set_trusted_headers(headers: &mut HeaderMap, caller: IpAddr, admission: &Admission) {
     remove_forged(headers);
-    if let Some(host) = uri.authority() {
-        headers.insert(header::HOST, value(host));
-    }
     set_ownership(headers, admission.guard.since(), admission.guard.fencing_token());
     if let Some(key) = &admission.new_key {
         key.add_to(headers);

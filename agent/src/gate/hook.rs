@@ -14,6 +14,7 @@ use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use mandoline_core::task::{Address, AddressError};
 use mandoline_core::user_error::chain;
+use mandoline_upstream::request_head::HOOK_MARKER;
 use mandoline_upstream::spelling::plain_path;
 use serde::Deserialize;
 use serde_json::json;
@@ -34,6 +35,9 @@ const RESPONSE_MAX_BYTES: usize = 128 << 10;
 pub(super) const FAILING_FOR: Duration = Duration::from_secs(30);
 /// What to do about a server that answers 400.
 pub(crate) const HOST_ADVICE: &str = "if it accepts only its own name, give --host-header NAME";
+/// What to do about a server that answers 401 or 403.
+pub(super) const ACCESS_ADVICE: &str =
+    "at that path, require the header mandoline-hook in place of logins and checks against CSRF";
 
 /// The address and path of the hook.
 #[derive(Clone, Debug)]
@@ -203,6 +207,9 @@ impl Hook {
     pub(super) fn request(&self, method: Method, query: &str) -> request::Builder {
         let Self { address, path, host, .. } = self;
         let head = Request::builder().method(method).uri(format!("http://{address}{path}{query}"));
+        // `covers` cannot know every way in which a server finds a path. The marker lets the server
+        // reject a caller that has found another one.
+        let head = head.header(HOOK_MARKER, "1");
         match host {
             Some(host) if !self.is_http2 => head.header(header::HOST, host.as_str()),
             _ => head,
@@ -246,7 +253,7 @@ fn busy_keys(
             return Err("add the hook to the server, or leave out --hook");
         }
         StatusCode::BAD_REQUEST | StatusCode::MISDIRECTED_REQUEST => return Err(HOST_ADVICE),
-        StatusCode::FORBIDDEN => return Err("exempt the hook from logins and checks against CSRF"),
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => return Err(ACCESS_ADVICE),
         _ => return Err("read the server's log"),
     }
     let response =

@@ -3,12 +3,13 @@
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use mandoline::Generation;
 use mandoline_upstream::new_key::{NEW_KEY, NEW_KEY_SEED};
+use mandoline_upstream::request_head::HOOK_MARKER;
 
 /// The key's fencing token, as 32 hexadecimal digits. So tokens sort as texts.
 const FENCING_TOKEN: HeaderName = HeaderName::from_static("mandoline-fencing-token");
 /// The generation since which no other task has had the key.
 const SINCE: HeaderName = HeaderName::from_static("mandoline-since");
-static RESERVED: [HeaderName; 4] = [FENCING_TOKEN, SINCE, NEW_KEY, NEW_KEY_SEED];
+static RESERVED: [HeaderName; 5] = [FENCING_TOKEN, SINCE, NEW_KEY, NEW_KEY_SEED, HOOK_MARKER];
 
 /// Sets the headers that say since when, and with which token, the server has a key.
 pub(super) fn set_ownership(headers: &mut HeaderMap, since: Generation, token: Generation) {
@@ -29,8 +30,13 @@ pub(super) fn value(text: impl ToString) -> HeaderValue {
     HeaderValue::try_from(text.to_string()).expect("numbers and addresses fit a header")
 }
 
-/// CGI-style servers do not distinguish `-` from other punctuation.
 fn is_reserved(name: &HeaderName) -> bool {
-    let plain = || name.as_str().chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' });
-    RESERVED.iter().any(|own| plain().eq(own.as_str().chars()))
+    RESERVED.iter().any(|own| looks_like(name, own.as_str()))
+}
+
+/// Returns true if a server might take a header for a known one. CGI-style servers do not
+/// distinguish `-` from other punctuation.
+pub(super) fn looks_like(name: &HeaderName, known: &str) -> bool {
+    let plain = name.as_str().chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '-' });
+    plain.eq(known.chars())
 }

@@ -12,7 +12,7 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use http::{Request, Response};
 use http_body_util::{Either, Full};
-use hyper::body::Incoming;
+use hyper::body::{Body as _, Incoming};
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
@@ -33,6 +33,7 @@ use tracing::{Instrument as _, debug, warn};
 use crate::gate::admission::{Caller, GateError};
 use crate::gate::backends::{Backends, Dispatch};
 use crate::gate::forward::{GateBody, GateResponse, STREAM_WINDOW_BYTES};
+use crate::gate::head::normalize;
 use crate::gate::tls::GateTls;
 
 /// The most connections that wait for the loop, which takes them at once.
@@ -161,15 +162,20 @@ impl GatePort {
     ) -> Result<GateResponse, GateError> {
         let in_progress = slot.begin_request();
         let caller = slot.peer();
-        let (head, body) = request.into_parts();
+        let (mut head, body) = request.into_parts();
         let span = request_span(caller);
         record_request_id(&span, || head.headers.get("x-request-id"));
+        let log_refusal =
+            |why: &GateError| span.in_scope(|| debug!(%caller, %why, "Request refused"));
+        normalize(&mut head, !body.is_end_stream())
+            .map_err(GateError::Head)
+            .inspect_err(log_refusal)?;
         let Dispatch { backend, admission, unanswered: _unanswered } = self
             .backends
             .admit(&head, Caller { address: caller, names }, &span)
             .instrument(span.clone())
             .await
-            .inspect_err(|why| span.in_scope(|| debug!(%caller, %why, "Request refused")))?;
+            .inspect_err(log_refusal)?;
 
         let (reply, mut response) = oneshot::channel();
         let exchange = async move {

@@ -18,6 +18,7 @@ mod silence;
 mod workers;
 mod release;
 mod carry;
+mod head;
 mod admission;
 mod upload;
 mod answer;

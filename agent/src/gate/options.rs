@@ -65,6 +65,9 @@ pub(crate) struct GateArgs {
     /// answers 409 with {"busy": ["KEY"]}, those keys stay and are served, and the gate asks again
     /// later.
     ///
+    /// The gate's calls have the header `mandoline-hook: 1`, which it removes from the requests of
+    /// callers. Let the hook answer 403 without it.
+    ///
     /// If a key is lost while the server works on a request for it, the hook gets the key when the
     /// server has answered, or after a minute. Only then does the gate admit the key again.
     #[arg(long, env = "MANDOLINE_GATE_HOOK", value_name = "/PATH")]

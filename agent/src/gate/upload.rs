@@ -11,6 +11,8 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
+use crate::gate::key_headers::remove_forged;
+
 /// A body that fails when its request is overdue. The server sees a broken request then.
 pub(super) struct Upload {
     body: Incoming,
@@ -55,8 +57,14 @@ impl Body for Upload {
         if self.overdue.as_mut().poll(context).is_ready() {
             return Poll::Ready(Some(Err(io::Error::other("the key left during the upload"))));
         }
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(context));
+        let mut frame = ready!(Pin::new(&mut self.body).poll_frame(context));
         self.clock.restart();
+        // Trailers reach a server of HTTP/2, which may merge them into the head.
+        if let Some(Ok(frame)) = &mut frame
+            && let Some(trailers) = frame.trailers_mut()
+        {
+            remove_forged(trailers);
+        }
         Poll::Ready(frame).map_err(io::Error::other)
     }
 

@@ -36,7 +36,7 @@ const BACKHAUL: &str = "the backhaul";
 /// A name, a check against a forwarder's address, and the forwarders that fail it.
 type Case = (&'static str, fn(SocketAddr) -> bool, &'static [&'static str]);
 
-const CASES: [Case; 14] = [
+const CASES: [Case; 16] = [
     ("the host stays", |to| send(to, "GET /k", "", "").contains("host: a.example\n"), &[]),
     (
         "fields for one hop end there",
@@ -45,6 +45,16 @@ const CASES: [Case; 14] = [
             seen.contains("x-end: 1") && !seen.contains("x-hop")
         },
         &[],
+    ),
+    (
+        "a client cannot pose as the caller of a hook",
+        |to| !send(to, "GET /k", "Mandoline_Hook: forged\r\n", "").contains("forged"),
+        &[BACKHAUL],
+    ),
+    (
+        "SCRIPT_NAME is removed, though the server has no hook",
+        |to| !send(to, "GET /k", "SCRIPT_NAME: /k\r\n", "").contains("script_name"),
+        &[GATE, BACKHAUL],
     ),
     (
         "TE offers only trailers",
@@ -153,7 +163,7 @@ async fn start_backhaul(address: SocketAddr, assigner: &str) {
 
 /// Serves one request on each connection. hyper cannot misbehave, so the faults come before hyper
 /// gets the connection.
-async fn mirror(listener: TcpListener) {
+pub(super) async fn mirror(listener: TcpListener) {
     let broken = Arc::<Mutex<BTreeSet<String>>>::default();
     while let Ok((mut stream, _)) = listener.accept().await {
         let broken = Arc::clone(&broken);
@@ -182,8 +192,10 @@ async fn mirror(listener: TcpListener) {
 }
 
 async fn describe(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, hyper::Error> {
-    let (head, body) = request.into_parts();
-    let body = body.collect().await?.to_bytes();
+    let (mut head, body) = request.into_parts();
+    let body = body.collect().await?;
+    head.headers.extend(body.trailers().cloned().unwrap_or_default());
+    let body = body.to_bytes();
     let fields =
         head.headers.iter().map(|(name, value)| format!("{name}: {}\n", text(value.as_bytes())));
     Ok(Response::new(fields.chain([format!("body: {}", text(&body))]).collect::<String>().into()))
@@ -198,7 +210,7 @@ fn open(to: SocketAddr, start: &str, fields: &str) -> TcpStream {
 }
 
 /// Returns all that a forwarder answers. It may close before it has read the body.
-fn send(to: SocketAddr, start: &str, fields: &str, body: &str) -> String {
+pub(super) fn send(to: SocketAddr, start: &str, fields: &str, body: &str) -> String {
     let mut stream = &open(to, start, fields);
     let mut response = Vec::new();
     std::thread::scope(|threads| {

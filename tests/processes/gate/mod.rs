@@ -8,6 +8,7 @@ mod stops;
 #[cfg(target_os = "linux")]
 mod process_tree;
 mod forwarders;
+mod heads;
 mod carry;
 #[cfg(target_os = "linux")]
 mod reload;
@@ -79,6 +80,9 @@ fn only_requests_for_its_keys_reach_the_server_and_no_caller_forges_a_header() {
         (HOOK, 404),
         ("/_UNLOAD/", 404),
         ("/%5funload;x?a", 404),
+        ("/;%2fx/_unload", 404),
+        ("/;%5cx/_unload", 404),
+        ("/.;%252fx/_unload", 404),
         ("/./bob", 400),
         ("//ann/_unload", 400),
         ("/\\ann/_unload", 400),

@@ -73,7 +73,8 @@ impl Scene {
         let mut agent =
             self.process("agent", &[&args, &checks[..], more, &["--", "sleep", "600"]].concat());
         agent.event("Health check failed", &[]);
-        Task { name, address: local(ports[0]), agent, server: Server::start(local(ports[1]), hook) }
+        let server = Server::start_with(local(ports[1]), hook, self.program == program());
+        Task { name, address: local(ports[0]), agent, server }
     }
 
     /// Starts two gates. The first has the key `ann`.

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::{DefaultBodyLimit, Path, RawQuery, Request, State};
+use axum::middleware::map_request;
 use axum::response::Response;
 use axum::routing::{any, post};
 use futures_util::{StreamExt as _, stream};
@@ -77,6 +78,11 @@ impl Shared {
 
 impl Server {
     pub(super) fn start(address: SocketAddr, hook: HookMode) -> Self {
+        Self::start_with(address, hook, true)
+    }
+
+    /// A gate of 0.1.0 does not mark its calls, so its server must not require the marker.
+    pub(super) fn start_with(address: SocketAddr, hook: HookMode, requires_marker: bool) -> Self {
         let hook = watch::Sender::new(hook);
         let slow_requests = Semaphore::new(0);
         let shared = Arc::new(Shared {
@@ -90,8 +96,12 @@ impl Server {
             checks: 0.into(),
             talks: 0.into(),
         });
+        let mut handlers = post(unload).get(give).put(take);
+        if requires_marker {
+            handlers = handlers.layer(map_request(require_marker));
+        }
         let routes = Router::new()
-            .route(HOOK, post(unload).get(give).put(take).layer(DefaultBodyLimit::disable()))
+            .route(HOOK, handlers.layer(DefaultBodyLimit::disable()))
             .route("/", post(create))
             .route("/{key}/add", post(add))
             .route(HEALTH, any(health))
@@ -158,6 +168,11 @@ async fn health(State(shared): State<Arc<Shared>>) -> StatusCode {
         true => StatusCode::OK,
         false => StatusCode::SERVICE_UNAVAILABLE,
     }
+}
+
+async fn require_marker(request: Request) -> Result<Request, StatusCode> {
+    let is_marked = request.headers().get("mandoline-hook").is_some_and(|value| value == "1");
+    if is_marked { Ok(request) } else { Err(StatusCode::FORBIDDEN) }
 }
 
 async fn unload(State(shared): State<Arc<Shared>>, body: Bytes) -> (StatusCode, String) {

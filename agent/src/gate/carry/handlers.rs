@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use crate::gate::carry::batch::KEY_MAX_BYTES;
 use crate::gate::copies::KeyMemory;
-use crate::gate::hook::HOOK_TIMEOUT;
+use crate::gate::hook::{ACCESS_ADVICE, HOOK_TIMEOUT};
 use crate::gate::key_headers::set_ownership;
 use crate::gate::release::{KeyUse, LoadedKeys};
 use crate::gate::state::GateState;
@@ -120,9 +120,7 @@ impl Handlers {
                 "add that handler, which answers 204 if it has nothing to return"
             }
             StatusCode::PAYLOAD_TOO_LARGE => "raise its limit for bodies at that path",
-            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
-                "exempt the path from logins and checks against CSRF"
-            }
+            StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => ACCESS_ADVICE,
             _ => "read the server's log",
         };
         self.failure(method, &format!("got {status}: {advice}"))
