@@ -1,7 +1,7 @@
 //! The command `mandoline reload`.
 
 use std::io::{self, Write as _};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::process::ExitCode;
 
 use clap::Args;
@@ -9,7 +9,8 @@ use mandoline_config_values::text::printable;
 use mandoline_config_values::units::HumanDuration;
 use mandoline_core::user_error::UserError;
 
-use crate::reload::socket::{Connection, ReloadOrder, ReloadReport};
+use crate::reload::connect::connect;
+use crate::reload::socket::{ReloadOrder, ReloadReport};
 
 /// Replaces the server of a gate by a new version, key by key
 ///
@@ -77,19 +78,4 @@ impl ReloadArgs {
 
 fn parse_gate(text: &str) -> Result<SocketAddr, &'static str> {
     text.parse().map_err(|_| "give the IP address and port of --gate, such as 127.0.0.1:9001")
-}
-
-/// Connects to the gate at an address. It may listen on all addresses.
-async fn connect(gate: SocketAddr) -> Result<Connection, UserError> {
-    let all: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
-    // A reload of the wrong machine would pass for success.
-    let is_local = std::net::UdpSocket::bind((gate.ip(), 0)).is_ok();
-    for ip in [gate.ip()].into_iter().chain(all).filter(|_| is_local) {
-        if let Ok(connection) = Connection::open(SocketAddr::new(ip, gate.port())).await {
-            return Ok(connection);
-        }
-    }
-    Err(UserError::new(format!("no gate of this machine takes reloads at {gate}")).try_this(
-        "run this where the gate runs, with the address of its --gate; `mandoline status` lists the tasks. A gate of an earlier version needs a restart",
-    ))
 }

@@ -3,6 +3,7 @@
 //! This file takes the orders of `mandoline reload`, and starts the new server.
 
 mod socket;
+mod connect;
 pub(crate) mod command;
 mod pass;
 
