@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from functools import cache
 from typing import Annotated, Literal
 
-from fastapi import FastAPI, Header, HTTPException, Request, Response
+from fastapi import Depends, FastAPI, Header, HTTPException, Request, Response
 from fastapi.responses import StreamingResponse
 from openai import AsyncOpenAI, OpenAIError
 from openai.types.chat import ChatCompletionMessageParam
@@ -112,15 +112,18 @@ def model() -> AsyncOpenAI:
     return AsyncOpenAI(timeout=MODEL_TIMEOUT_SECONDS)
 
 
-# Only the gate reaches the three handlers below.
+async def require_gate(request: Request) -> None:
+    """Keeps clients out of the three handlers below. Only the gate can send this header."""
+    if request.headers.get("mandoline-hook") != "1":
+        raise HTTPException(403, "only the gate may call the hook")
 
 
-@app.get("/_keys")
+@app.get("/_keys", dependencies=[Depends(require_gate)])
 async def pack(key: str) -> Response:
     return Response(sessions[key].model_dump_json()) if key in sessions else Response(status_code=204)
 
 
-@app.put("/_keys", status_code=204)
+@app.put("/_keys", status_code=204, dependencies=[Depends(require_gate)])
 async def unpack(key: str, request: Request) -> None:
     try:
         sessions[key] = Session.model_validate_json(await request.body())
@@ -128,7 +131,7 @@ async def unpack(key: str, request: Request) -> None:
         raise HTTPException(422, "this version cannot read the session") from error
 
 
-@app.post("/_keys", status_code=204)
+@app.post("/_keys", status_code=204, dependencies=[Depends(require_gate)])
 async def forget(call: HookCall) -> None:
     for key in call.keys:
         sessions.pop(key, None)

@@ -43,10 +43,15 @@ export class Keys<T extends object> {
     return loading;
   }
 
-  /** Answers a request if it is a call of the gate, and returns true then. */
+  /** Answers a request if it is for the hook's path, and returns true then. */
   answerGate(request: IncomingMessage, response: ServerResponse): boolean {
     const [path, query] = (request.url ?? "").split("?");
     if (path !== "/_keys") return false;
+    // Only the gate can send this header.
+    if (request.headers["mandoline-hook"] !== "1") {
+      response.writeHead(403).end();
+      return true;
+    }
     this.#answer(request, new URLSearchParams(query).get("key") ?? "").then(
       ([status, body]) => response.writeHead(status).end(body),
       (error) => {

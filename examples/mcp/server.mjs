@@ -32,6 +32,8 @@ async function openSession(id) {
  * @param {ServerResponse} response
  */
 async function unload(request, response) {
+  // Only the gate can send this header.
+  if (request.headers["mandoline-hook"] !== "1") return response.writeHead(403).end();
   const { keys, reason } = /** @type {{keys: string[], reason: string}} */ (await json(request));
   const busy = keys.filter((id) => sessions.has(id));
   if (reason === "moved" && busy.length > 0) return response.writeHead(409).end(JSON.stringify({ busy }));

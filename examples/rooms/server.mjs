@@ -38,7 +38,10 @@ const server = new Server({
     }
   },
   async onRequest({ request, response }) {
-    if (request.url === "/_unload") {
+    if (request.url === "/_unload" && request.headers["mandoline-hook"] !== "1") {
+      // Only the gate can send this header.
+      response.writeHead(403).end();
+    } else if (request.url === "/_unload") {
       const { keys } = /** @type {{keys: string[]}} */ (await json(request));
       await Promise.all(keys.map(unload));
       response.writeHead(204).end();

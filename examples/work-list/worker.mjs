@@ -54,6 +54,8 @@ const items = new Map();
 async function answer(request, response) {
   const { pathname, searchParams } = new URL(request.url ?? "", "http://worker");
   if (pathname === "/_unload") {
+    // Only the gate can send this header.
+    if (request.headers["mandoline-hook"] !== "1") return response.writeHead(403).end();
     const { keys } = /** @type {{keys: string[]}} */ (await json(request));
     await Promise.all(keys.map((name) => items.get(name)?.stop()));
     for (const name of keys) items.delete(name);

@@ -14,6 +14,7 @@ createServer(async (request, response) => {
     response.setHeader("since", request.headers["mandoline-since"] ?? "");
     return response.end(`${state.id} ${++state.count}`);
   }
+  if (request.headers["mandoline-hook"] !== "1") return response.writeHead(403).end();
   const key = url.searchParams.get("key");
   if (request.method === "GET" && states.has(key)) {
     return response.end(JSON.stringify(states.get(key)));

@@ -14,6 +14,15 @@ class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
 
+    def parse_request(self) -> bool:
+        if not super().parse_request():
+            return False
+        is_hook = self.command == "PUT" or self.path.startswith("/_keys")
+        if is_hook and self.headers["mandoline-hook"] != "1":
+            self.send_error(403)
+            return False
+        return True
+
     def do_GET(self) -> None:
         state = states.get(self.queried_key())
         self.answer("" if state is None else json.dumps(state))

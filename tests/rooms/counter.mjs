@@ -42,6 +42,7 @@ function add(key, token, amount) {
 createServer(async (request, response) => {
   try {
     if (request.url === "/_unload") {
+      if (request.headers["mandoline-hook"] !== "1") return response.writeHead(403).end();
       // Each sum is stored before its answer, so there is nothing left to store.
       const { reason, keys } = await json(request);
       if (reason === "moved" && Math.random() < 0.2) throw new Error("the store is away");

@@ -23,12 +23,22 @@ async function serve(context: TestContext, lifecycle: Partial<Lifecycle<Note>>) 
   await once(server, "listening");
   const hook = `http://127.0.0.1:${(server.address() as AddressInfo).port}/_keys`;
   async function call(method: string, key: string, body?: string) {
-    const response = await fetch(`${hook}?key=${encodeURIComponent(key)}`, { method, body });
+    const headers = { "mandoline-hook": "1" };
+    const response = await fetch(`${hook}?key=${encodeURIComponent(key)}`, { method, headers, body });
     return `${response.status} ${await response.text()}`.trim();
   }
   const unload = (reason: string, ...keys: string[]) => call("POST", "", JSON.stringify({ reason, keys }));
-  return { keys, call, unload };
+  return { keys, hook, call, unload };
 }
+
+test("a call without the gate's marker reaches no handler", async (context) => {
+  const { hook, call } = await serve(context, {});
+  await call("PUT", "a", '{"text":"secret"}');
+  for (const [method, body] of [["GET"], ["PUT", "{}"], ["POST", '{"reason":"lost","keys":["a"]}']]) {
+    assert.equal((await fetch(`${hook}?key=a`, { method, body })).status, 403);
+  }
+  assert.equal(await call("GET", "a"), '200 {"text":"secret"}');
+});
 
 test("requests share one load, and one that failed is tried again", async (context) => {
   let loads = 0;

@@ -8,6 +8,7 @@ console.log(`arguments: ${process.argv.slice(2).join("|")}`);
 const counts = new Map();
 createServer(async (request, response) => {
   if (request.url === "/_keys") {
+    if (request.headers["mandoline-hook"] !== "1") return response.writeHead(403).end();
     const { reason, keys } = await json(request);
     for (const key of keys) {
       if (reason !== "lost" && counts.has(key)) writeFileSync(`/store/${key}`, `${counts.get(key)}`);

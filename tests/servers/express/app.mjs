@@ -2,6 +2,6 @@
 import express from "express";
 
 const app = express();
-app.post("/_unload", (_, response) => response.end());
+app.post("/_unload", (request, response) => response.sendStatus(request.get("mandoline-hook") === "1" ? 204 : 403));
 app.get("/:key", (request, response) => response.send(request.params.key));
 app.listen(process.env.PORT);

@@ -9,7 +9,11 @@ import (
 )
 
 func main() {
-	http.HandleFunc("POST /_unload", func(http.ResponseWriter, *http.Request) {})
+	http.HandleFunc("POST /_unload", func(w http.ResponseWriter, r *http.Request) {
+		if r.Header.Get("mandoline-hook") != "1" {
+			w.WriteHeader(http.StatusForbidden)
+		}
+	})
 	http.HandleFunc("GET /{key}", func(w http.ResponseWriter, r *http.Request) {
 		fmt.Fprint(w, r.PathValue("key"))
 	})

@@ -22,4 +22,8 @@ async def echo(request: Request) -> PlainTextResponse:
     return PlainTextResponse(request.path_params["key"])
 
 
-app = Starlette(routes=[Route("/{key}", echo, methods=["GET", "POST"])])
+async def unload(request: Request) -> PlainTextResponse:
+    return PlainTextResponse(status_code=200 if request.headers.get("mandoline-hook") == "1" else 403)
+
+
+app = Starlette(routes=[Route("/_unload", unload, methods=["POST"]), Route("/{key}", echo, methods=["GET", "POST"])])

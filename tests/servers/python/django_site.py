@@ -24,5 +24,9 @@ def add_row(_: HttpRequest, tenant: str) -> HttpResponse:
         return HttpResponse(str(database.execute("insert into rows values (1)").lastrowid))
 
 
-urlpatterns = [path("<key>", echo), path("<tenant>/rows", add_row)]
+def unload(request: HttpRequest) -> HttpResponse:
+    return HttpResponse(status=200 if request.headers.get("mandoline-hook") == "1" else 403)
+
+
+urlpatterns = [path("_unload", unload), path("<key>", echo), path("<tenant>/rows", add_row)]
 application = get_wsgi_application()

@@ -11,6 +11,9 @@ import grpc
 
 class Hook(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
+        if self.headers["mandoline-hook"] != "1":
+            self.send_error(403)
+            return
         print("hook", self.rfile.read(int(self.headers["content-length"])).decode(), flush=True)
         self.send_response(204)
         self.end_headers()

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 
-from fastapi import FastAPI, HTTPException
+from fastapi import FastAPI, HTTPException, Request
 from fastapi.responses import StreamingResponse
 from pydantic import BaseModel
 
@@ -38,7 +38,9 @@ app = FastAPI(lifespan=lifespan)
 
 
 @app.post("/_unload")
-async def unload(call: HookCall) -> None:
+async def unload(call: HookCall, request: Request) -> None:
+    if request.headers.get("mandoline-hook") != "1":
+        raise HTTPException(403)
     for key in sessions.keys() & call.keys:
         if call.reason == "lost":
             del sessions[key]

@@ -17,6 +17,7 @@ const http = createServer(async (request, response) => {
   const { pathname, searchParams } = new URL(request.url ?? "", "http://server");
   try {
     if (pathname === "/_unload") {
+      if (request.headers["mandoline-hook"] !== "1") return response.writeHead(403).end();
       unload(/** @type {{reason: string, keys: string[]}} */ (await json(request)));
       response.end();
     } else {

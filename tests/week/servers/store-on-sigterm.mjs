@@ -6,6 +6,7 @@ const { HOST, PORT, STORE_ON_SIGTERM = "" } = process.env;
 
 process.once("SIGTERM", async () => {
   const body = JSON.stringify({ reason: "moved", keys: STORE_ON_SIGTERM.split(",") });
-  while (!(await fetch(`http://${HOST}:${PORT}/_unload`, { method: "POST", body })).ok) await sleep(200);
+  const headers = { "mandoline-hook": "1" };
+  while (!(await fetch(`http://${HOST}:${PORT}/_unload`, { method: "POST", headers, body })).ok) await sleep(200);
   process.exit(0);
 });
