@@ -309,3 +309,6 @@ pub(crate) fn find_process(pid: u32) -> Result<Pid, UserError> {
     test_kill_process(found).map_err(|error| cannot().because(error))?;
     Ok(found)
 }
+
+#[cfg(test)]
+mod tests;

@@ -5,6 +5,9 @@
 //! first, the reaper kills them all, because they must not outlive the lease. If another agent ends
 //! first, the reaper ends too, because a server may watch its parent to learn of that.
 //!
+//! Only Linux lets a process adopt orphans. On other systems the reaper stays until the command's
+//! process group is empty.
+//!
 //! Its standard input is a socket. The agent sends the server's standard input through it. The
 //! reaper answers with two lines: the server's process id, and later its wait status.
 
@@ -26,11 +29,12 @@ use rustix::net::{
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
 use rustix::process::{
-    Pid, Resource, Rlimit, Signal, WaitOptions, getpid, getrlimit, setrlimit, setsid, wait,
+    Pid, Resource, Rlimit, Signal, WaitOptions, WaitStatus, getpid, getrlimit, setrlimit, setsid,
+    wait,
 };
 use tokio::io::AsyncReadExt as _;
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use crate::child::tree::ProcessTree;
 
@@ -38,6 +42,8 @@ use crate::child::tree::ProcessTree;
 pub const REAPER_COMMAND: &str = "reaper";
 /// The longest pause between two kills of a tree.
 pub(super) const KILL_EVERY: Duration = Duration::from_millis(100);
+/// The pause between two checks of a process group. It delays the end of a stop by at most this.
+const CHECK_GROUP_EVERY: Duration = Duration::from_millis(50);
 
 /// Runs the server of an agent
 #[derive(Debug, Args)]
@@ -77,7 +83,11 @@ impl ReaperArgs {
         writeln!(agent, "{main}").ok();
         let tree = ProcessTree { reaper: getpid(), main };
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-        runtime.and_then(|it| it.block_on(reap(agent, tree, self.tied))).map_err(watch_error)?;
+        let watch = async {
+            ignore_signals()?;
+            reap(agent, tree, self.tied, || wait(WaitOptions::NOHANG)).await
+        };
+        runtime.and_then(|it| it.block_on(watch)).map_err(watch_error)?;
         Ok(ExitCode::SUCCESS)
     }
 
@@ -163,38 +173,55 @@ fn connect() -> io::Result<(UnixStream, OwnedFd)> {
     Ok((agent, input))
 }
 
-async fn reap(mut reports: UnixStream, tree: ProcessTree, is_tied: bool) -> io::Result<()> {
-    // A supervisor may signal all processes of the service, and the agent decides what follows. The
-    // handlers stay. They come after the server's start, which inherits what `nohup` ignores.
+/// A supervisor may signal all processes of the service, and the agent decides what follows. The
+/// handlers stay. They come after the server's start, which inherits what `nohup` ignores.
+fn ignore_signals() -> io::Result<()> {
     for kind in [Signal::TERM, Signal::INT, Signal::HUP, Signal::QUIT, Signal::USR1, Signal::USR2] {
         drop(signal(SignalKind::from_raw(kind.as_raw()))?);
     }
+    Ok(())
+}
+
+/// Runs until the server has no process left. `reap_child` is a `wait` that does not block.
+pub(super) async fn reap(
+    mut reports: UnixStream,
+    tree: ProcessTree,
+    is_tied: bool,
+    reap_child: impl Fn() -> Result<Option<(Pid, WaitStatus)>, Errno>,
+) -> io::Result<()> {
     let mut child_exits = signal(SignalKind::child())?;
     reports.set_nonblocking(true)?;
     let mut agent = tokio::net::UnixStream::from_std(reports.try_clone()?)?;
     let mut must_kill = false;
     loop {
-        match wait(WaitOptions::NOHANG) {
-            Ok(Some((pid, status))) if pid == tree.main => {
-                writeln!(reports, "{}", status.as_raw()).ok();
-            }
-            Ok(Some(_)) => {}
-            Err(Errno::CHILD) => return Ok(()),
-            Err(error) => return Err(error.into()),
-            Ok(None) if must_kill => {
-                tree.kill();
-                timeout(KILL_EVERY, child_exits.recv()).await.ok();
-            }
-            Ok(None) => tokio::select! {
-                _ = child_exits.recv() => {}
-                // The agent sends nothing more, so this is the end of its socket.
-                _ = agent.read_u8() => {
-                    if !is_tied {
-                        return Ok(());
-                    }
-                    must_kill = true;
+        let has_children = match reap_child() {
+            Ok(Some((pid, status))) => {
+                if pid == tree.main {
+                    writeln!(reports, "{}", status.as_raw()).ok();
                 }
-            },
+                continue;
+            }
+            Ok(None) => true,
+            Err(Errno::CHILD) if tree.is_group_empty() => return Ok(()),
+            Err(Errno::CHILD) => false,
+            Err(error) => return Err(error.into()),
+        };
+        if must_kill {
+            tree.kill();
+            timeout(KILL_EVERY, child_exits.recv()).await.ok();
+            continue;
+        }
+        tokio::select! {
+            _ = child_exits.recv() => {}
+            // No signal announces the end of an orphan that another process has adopted.
+            () = sleep(CHECK_GROUP_EVERY), if !has_children => {}
+            // The agent sends nothing more, so this is the end of its socket.
+            _ = agent.read_u8() => {
+                if !is_tied {
+                    return Ok(());
+                }
+                must_kill = true;
+            }
         }
     }
 }

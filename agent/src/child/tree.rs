@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use rustix::io::Errno;
+use rustix::process::{Pid, Signal, kill_process, kill_process_group, test_kill_process_group};
 
 /// All processes that a command has started.
 #[derive(Clone, Copy, Debug)]
@@ -49,6 +50,11 @@ impl ProcessTree {
             next += 1;
         }
         Some(tree)
+    }
+
+    /// Returns true if the command's process group has no process left, of any user.
+    pub(crate) fn is_group_empty(self) -> bool {
+        test_kill_process_group(self.main) == Err(Errno::SRCH)
     }
 
     /// Kills all processes. A process that forks at this moment may leave a child, so callers
