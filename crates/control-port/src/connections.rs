@@ -29,6 +29,7 @@ pub use crate::connections::slot::{ConnectionSlot, PortConnections, RequestInPro
 pub use crate::connections::stream::ClientConnection;
 
 /// The timeout for a client that does not read a response. The kernel then closes the connection.
+#[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(60);
 /// The most connections that wait for `accept`. Beyond it, the kernel drops them, and their clients
 /// retry after a second. After an outage all callers connect at once, so this asks for the system's

@@ -121,9 +121,9 @@ impl Budget {
     pub(crate) fn tick(&self, instructions: u64) -> Result<(), OverBudget> {
         self.spend(instructions)?;
         match self.clock.get() {
-            CallClock::Unread => self.clock.set(CallClock::Since(now(ClockId::MonotonicCoarse))),
+            CallClock::Unread => self.clock.set(CallClock::Since(now(WALL_CLOCK))),
             CallClock::Since(began) => {
-                if now(ClockId::MonotonicCoarse).saturating_sub(began) >= WALL_MIN {
+                if now(WALL_CLOCK).saturating_sub(began) >= WALL_MIN {
                     self.clock.set(CallClock::Cpu(now(ClockId::ThreadCPUTime)));
                 }
             }
@@ -145,6 +145,12 @@ impl Budget {
         Ok(())
     }
 }
+
+/// The cheapest clock for elapsed time. Only Linux has a coarse one.
+#[cfg(target_os = "linux")]
+const WALL_CLOCK: ClockId = ClockId::MonotonicCoarse;
+#[cfg(not(target_os = "linux"))]
+const WALL_CLOCK: ClockId = ClockId::Monotonic;
 
 /// The time after which the CPU time is measured. The coarse clock is cheap, but jumps by up
 /// to 4 ms.

@@ -39,11 +39,12 @@ use std::time::Duration;
 use listenfd::ListenFd;
 use mandoline_distributor::accept::AcceptBackoff;
 use mandoline_distributor::lock::lock;
+use rustix::io::{FdFlags, fcntl_setfd};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, recvmsg, sendmsg, sockopt,
+    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
 };
-use rustix::process::{getpid, getuid};
+use rustix::process::{Uid, getpid, getuid};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -218,8 +219,8 @@ fn serve_offer(listener: &UnixListener, state: &Mutex<OfferState>, stop: &[Cance
 fn hand_over(stream: &UnixStream, sockets: &Sockets) -> io::Result<()> {
     stream.set_read_timeout(Some(PEER_TIMEOUT))?;
     stream.set_write_timeout(Some(PEER_TIMEOUT))?;
-    let peer = sockopt::socket_peercred(stream)?;
-    if peer.uid != getuid() && !peer.uid.is_root() {
+    let peer = peer_user(stream)?;
+    if peer != getuid() && !peer.is_root() {
         return Err(io::Error::new(
             io::ErrorKind::PermissionDenied,
             "the other process belongs to another user",
@@ -238,6 +239,23 @@ fn hand_over(stream: &UnixStream, sockets: &Sockets) -> io::Result<()> {
     Err(failure)
 }
 
+/// Returns the user of the process at the other end.
+#[cfg(target_os = "linux")]
+fn peer_user(stream: &UnixStream) -> io::Result<Uid> {
+    Ok(rustix::net::sockopt::socket_peercred(stream)?.uid)
+}
+
+/// Each system has another call for this. Tokio knows them, but only for a socket in a runtime.
+#[cfg(not(target_os = "linux"))]
+fn peer_user(stream: &UnixStream) -> io::Result<Uid> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_io().build()?;
+    let _entered = runtime.enter();
+    stream.set_nonblocking(true)?;
+    let peer = tokio::net::UnixStream::from_std(stream.try_clone()?)?.peer_cred()?;
+    stream.set_nonblocking(false)?;
+    Ok(Uid::from_raw(peer.uid()))
+}
+
 /// Sends each socket with its address.
 fn send_sockets(mut stream: &UnixStream, sockets: &Sockets) -> io::Result<()> {
     for (socket, address) in sockets.all() {
@@ -250,7 +268,8 @@ fn send_sockets(mut stream: &UnixStream, sockets: &Sockets) -> io::Result<()> {
         if !control.push(SendAncillaryMessage::ScmRights(&descriptors)) {
             return Err(io::Error::other("no space for a file descriptor in the message"));
         }
-        let sent = sendmsg(stream, &[IoSlice::new(&record)], &mut control, SendFlags::NOSIGNAL)?;
+        // A Rust program ignores SIGPIPE, so a closed connection is only an error.
+        let sent = sendmsg(stream, &[IoSlice::new(&record)], &mut control, SendFlags::empty())?;
         if sent != RECORD_BYTES {
             return Err(io::Error::new(io::ErrorKind::WriteZero, "a message was cut short"));
         }
@@ -294,6 +313,7 @@ pub fn request_sockets(path: &Path) -> io::Result<Option<ReceivedSockets>> {
                 return Ok(Some(ReceivedSockets { sockets, stream }));
             }
             Some(descriptor) if sockets.len() < SOCKETS_MAX => {
+                fcntl_setfd(&descriptor, FdFlags::CLOEXEC)?;
                 sockets.push(TcpListener::from(descriptor));
             }
             _ => return Err(io::Error::other("the serving process sent an invalid message")),
@@ -315,7 +335,7 @@ fn record(stream: &UnixStream) -> io::Result<([u8; RECORD_BYTES], Option<OwnedFd
             [const { std::mem::MaybeUninit::uninit() }; rustix::cmsg_space!(ScmRights(1))];
         let mut control = RecvAncillaryBuffer::new(&mut space);
         let rest = &mut [IoSliceMut::new(&mut record[read..])];
-        let got = recvmsg(stream, rest, &mut control, RecvFlags::CMSG_CLOEXEC)?;
+        let got = recvmsg(stream, rest, &mut control, RecvFlags::empty())?;
         for message in control.drain() {
             if let RecvAncillaryMessage::ScmRights(descriptors) = message {
                 descriptor = descriptors.last().or(descriptor);
@@ -372,7 +392,9 @@ pub fn from_service_manager() -> io::Result<Option<Vec<TcpListener>>> {
             Err(_) => held.take_tcp_listener(index)?.map(OwnedFd::from),
         };
         let descriptor = descriptor.expect("each socket is taken once");
-        if !sockopt::socket_acceptconn(&descriptor)? {
+        // macOS does not tell whether a socket listens.
+        #[cfg(not(target_os = "macos"))]
+        if !rustix::net::sockopt::socket_acceptconn(&descriptor)? {
             let what = format!("socket {} from the service manager is not listening", index + 1);
             return Err(io::Error::new(io::ErrorKind::InvalidInput, what));
         }

@@ -38,13 +38,16 @@ const BACKLOG: i32 = 1024;
 /// The interval between checks for idle connections to tasks.
 const SWEEP_EVERY: Duration = Duration::from_secs(1);
 
-/// Opens the sockets of all workers on one address. On a port each worker gets its own socket. On a
-/// Unix socket they share one, because the kernel does not distribute clients there.
+/// Opens the sockets of all workers on one address. Linux distributes the clients of a port among
+/// its sockets, so each worker gets its own. On a Unix socket or another system they share one.
 pub(crate) fn bind(address: &ListenAddress, workers: usize) -> io::Result<Vec<Socket>> {
     let address = match address {
         ListenAddress::Tcp(address) => *address,
         ListenAddress::Unix { path, mode } => return Ok(vec![open_unix(path, *mode)?]),
     };
+    if !cfg!(target_os = "linux") {
+        return Ok(vec![open(address, PortSharing::Alone)?]);
+    }
     if address.port() != 0 {
         // Test for another process first: with port sharing, another proxy of the same user would
         // silently get part of the clients.

@@ -13,8 +13,7 @@ pub(crate) struct DateHeader(RefCell<Option<(i64, HeaderValue)>>);
 
 impl DateHeader {
     pub(crate) fn now(&self) -> HeaderValue {
-        // This clock lags by some milliseconds, and costs a tenth of an exact one.
-        let second = clock_gettime(ClockId::RealtimeCoarse).tv_sec;
+        let second = clock_gettime(CLOCK).tv_sec;
         let mut latest = self.0.borrow_mut();
         match &*latest {
             Some((of, date)) if *of == second => date.clone(),
@@ -28,3 +27,9 @@ impl DateHeader {
         }
     }
 }
+
+/// Linux's coarse clock lags by some milliseconds, and costs a tenth of an exact one.
+#[cfg(target_os = "linux")]
+const CLOCK: ClockId = ClockId::RealtimeCoarse;
+#[cfg(not(target_os = "linux"))]
+const CLOCK: ClockId = ClockId::Realtime;

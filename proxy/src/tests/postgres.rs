@@ -1,7 +1,7 @@
 //! Keys translated through a table in a real PostgreSQL server, which reports changes itself.
 
 use std::fs;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
+use std::os::unix::fs::{PermissionsExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -191,7 +191,7 @@ impl Drop for Server {
 
 /// Returns a user for PostgreSQL if the tests run as root: its own user, or else nobody.
 fn someone_else() -> Option<(u32, u32)> {
-    if fs::metadata("/proc/self").unwrap().uid() != 0 {
+    if !rustix::process::geteuid().is_root() {
         return None;
     }
     let users = fs::read_to_string("/etc/passwd").unwrap();

@@ -15,6 +15,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_RETRIES: u32 = 3;
 /// The longest time without an acknowledgement for sent data: as long as all keep-alive probes
 /// take.
+#[cfg(target_os = "linux")]
 const TCP_USER_TIMEOUT: Duration = Duration::from_secs(25);
 
 /// Makes a connector for tasks, with a timeout for each connection.
@@ -31,10 +32,10 @@ pub(super) fn connector(timeout: Duration) -> HttpConnector {
 /// Makes a connector for HTTP/2. Its servers read at all times, so one that acknowledges nothing
 /// for this long is gone. An HTTP/1.1 server may let a body wait.
 pub(super) fn connector_http2(timeout: Duration) -> HttpConnector {
+    // Other systems have only the keep-alive probes.
+    #[cfg_attr(not(target_os = "linux"), expect(unused_mut))]
     let mut connector = connector(timeout);
     #[cfg(target_os = "linux")]
     connector.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT));
-    #[cfg(not(target_os = "linux"))]
-    let _ = TCP_USER_TIMEOUT; // only the keep-alive probes end it there
     connector
 }

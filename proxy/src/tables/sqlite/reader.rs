@@ -394,6 +394,7 @@ mod tests {
             let reader = scope.spawn(|| {
                 // This affects only the current thread. Root can write everywhere; for other users
                 // the directory's mode is enough.
+                #[cfg(target_os = "linux")]
                 if rustix::process::geteuid().is_root() {
                     rustix::thread::set_thread_uid(rustix::process::Uid::from_raw(65_534)).unwrap();
                 }
@@ -436,7 +437,7 @@ mod tests {
             let path = folder.path().join(format!("shops #1?.db{end}"));
             fs::set_permissions(path, fs::Permissions::from_mode(0o600)).unwrap();
         }
-        if rustix::process::geteuid().is_root() {
+        if cfg!(target_os = "linux") && rustix::process::geteuid().is_root() {
             let Err(LookupError::Unavailable(message)) =
                 as_reader(|| SqliteSource::new(table).find(b"a.org", WITHIN))
             else {
