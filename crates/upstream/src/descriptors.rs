@@ -6,11 +6,10 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// 1,024, for programs that use `select`.
 pub fn raise() -> u64 {
     let limit = getrlimit(Resource::Nofile);
-    let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
-    if limit.current != limit.maximum && setrlimit(Resource::Nofile, raised).is_err() {
-        return limit.current.unwrap_or(u64::MAX);
-    }
-    limit.maximum.unwrap_or(u64::MAX)
+    let current = limit.current.unwrap_or(u64::MAX);
+    let highest = limit.maximum.unwrap_or(OPEN_MAX);
+    let raised = Rlimit { current: Some(highest), ..limit };
+    if current < highest && setrlimit(Resource::Nofile, raised).is_ok() { highest } else { current }
 }
 
 /// Returns the number of client connections that fit within the limit.
@@ -27,6 +26,9 @@ fn share(descriptors: u64) -> usize {
 
 /// The largest limit of client connections.
 pub const CONNECTIONS_MAX: usize = 1_000_000;
+/// The limit to ask for if there is no hard limit, as on macOS. Its setrlimit(2) rules out an
+/// infinite limit, and names this one.
+const OPEN_MAX: u64 = 10_240;
 
 #[cfg(test)]
 mod tests {
@@ -40,7 +42,8 @@ mod tests {
 
     #[test]
     fn the_limit_is_raised_to_the_highest() {
-        let highest = getrlimit(Resource::Nofile).maximum.unwrap_or(u64::MAX);
+        let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
+        let highest = maximum.unwrap_or(OPEN_MAX).max(current.unwrap_or(u64::MAX));
         assert_eq!(raise(), highest);
         assert_eq!(getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX), highest);
         assert_eq!(for_clients(), share(highest));

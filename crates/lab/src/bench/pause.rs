@@ -23,7 +23,7 @@ use mandoline_core::pause_tracker::PROXY_TIMEOUT;
 use mandoline_core::spec::JobSpec;
 use mandoline_core::user_error::UserError;
 use mandoline_proto::pb;
-use rustix::process::{Resource, getrlimit, setrlimit};
+use mandoline_upstream::descriptors;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -368,13 +368,10 @@ async fn number(proxy: &ProxyProcess, what: &str, pause: u64) -> anyhow::Result<
 /// Raises the limit of open files for this process and its children. Each held request needs one at
 /// both ends.
 fn raise_open_file_limit() -> anyhow::Result<()> {
-    let mut limit = getrlimit(Resource::Nofile);
-    limit.current = limit.maximum;
-    setrlimit(Resource::Nofile, limit).context("cannot raise the limit of open files")?;
-    if limit.maximum.is_some_and(|max| max < DESCRIPTORS) {
+    let limit = descriptors::raise();
+    if limit < DESCRIPTORS {
         bail!(
-            "the limit of open files is {:?}, but the benchmark needs {DESCRIPTORS}: raise it with ulimit -n",
-            limit.maximum
+            "the limit of open files is {limit}, but the benchmark needs {DESCRIPTORS}: raise it with ulimit -n"
         );
     }
     Ok(())

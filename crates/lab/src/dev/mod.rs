@@ -30,6 +30,7 @@ use mandoline_core::spec::JobSpec;
 use mandoline_core::user_error::UserError;
 use mandoline_sim::access_log::AccessLogFormat;
 use mandoline_sim::workload::Workload;
+use mandoline_upstream::descriptors;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -206,6 +207,10 @@ fn usual_rate() -> Rate {
 
 /// Runs the cluster until a signal or the end of `--for`.
 pub fn run(args: DevArgs) -> CommandFuture {
+    // macOS starts a process with 256 open files, and this one holds both ends of most connections.
+    if cfg!(target_os = "macos") {
+        descriptors::raise();
+    }
     if args.own_server.is_given() {
         return Box::pin(own_server::run(args));
     }
