@@ -34,6 +34,12 @@ pub fn explain_taken(
             Some((pid, command)) => failure
                 .because(format!("the port is taken by process {pid} ({command})"))
                 .try_this(format!("stop it with `kill {pid}`, or set another port with {option}")),
+            None if !cfg!(target_os = "linux") => {
+                failure.because("the port is taken by another process").try_this(format!(
+                    "find it with `lsof -i :{}`, or set another port with {option}",
+                    address.port()
+                ))
+            }
             None => failure
                 .because("the port is taken by a process that this user may not inspect")
                 .try_this(format!("set another port with {option}")),
