@@ -150,6 +150,7 @@ async fn keys_without_a_task_and_state_without_a_port_are_alarms() {
     assert!(alarm["what"].as_str().unwrap().contains("state of locks-0"), "{alarm}");
 }
 
+#[cfg(target_os = "linux")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_runs_out_of_descriptors_is_an_alarm() {
     let cluster = Cluster::start(program(), 1).await.unwrap();

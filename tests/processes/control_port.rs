@@ -164,6 +164,7 @@ fn a_proxys_admin_port_obeys_no_page_answers_probes_and_keeps_secrets() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 fn an_assigner_without_descriptors_says_so_waits_and_recovers() {
     let dir = tempfile::tempdir().unwrap();
     let (command, at) = node(dir.path());

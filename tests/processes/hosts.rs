@@ -3,13 +3,11 @@
 
 use std::fs::File;
 use std::net::SocketAddr;
-use std::os::fd::AsFd;
 use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::thread;
 
 use mandoline_tests::command::text;
-use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 /// A hardware address that no host has. Packets for it vanish, without a reset.
 const NOBODY: &str = "02:00:00:00:ff:ff";
@@ -49,7 +47,7 @@ impl Hosts {
         let space = File::open(format!("/var/run/netns/{}", self.name(host))).unwrap();
         // Uses a separate thread, since it cannot leave the namespace.
         let inside = || {
-            move_into_link_name_space(space.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
+            enter(&space);
             what()
         };
         thread::scope(|scope| scope.spawn(inside).join().unwrap())
@@ -93,6 +91,20 @@ impl Drop for Hosts {
 /// Returns a port of a host. The tests' certificate has the addresses of the first two.
 pub(crate) fn port_of(host: usize, port: u16) -> SocketAddr {
     SocketAddr::new(ip_of(host).parse().unwrap(), port)
+}
+
+#[cfg(target_os = "linux")]
+fn enter(space: &File) {
+    use std::os::fd::AsFd as _;
+
+    use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
+
+    move_into_link_name_space(space.as_fd(), Some(LinkNameSpaceType::Network)).unwrap();
+}
+
+#[cfg(not(target_os = "linux"))]
+fn enter(_: &File) {
+    panic!("network namespaces need Linux");
 }
 
 fn ip_of(host: usize) -> String {

@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 
 use mandoline_lab::bench::processes::memory_kib;
-use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, prlimit};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::time::Instant;
 
@@ -51,10 +51,19 @@ impl Process {
     }
 
     /// Sets the process's limit of open files, and returns the old one.
+    #[cfg(target_os = "linux")]
     pub fn limit_descriptors(&self, current: Option<u64>) -> Option<u64> {
+        use rustix::process::{Resource, Rlimit, getrlimit, prlimit};
+
         let maximum = getrlimit(Resource::Nofile).maximum;
         let pid = Pid::from_raw(self.child.id().cast_signed());
         prlimit(pid, Resource::Nofile, Rlimit { current, maximum }).unwrap().current
+    }
+
+    /// Fails the test.
+    #[cfg(not(target_os = "linux"))]
+    pub fn limit_descriptors(&self, _: Option<u64>) -> Option<u64> {
+        panic!("only Linux can change the limits of another process");
     }
 
     /// Returns the standard error so far.

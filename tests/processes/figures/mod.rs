@@ -2,6 +2,7 @@
 //! only compiles them. Run one at a time, on an idle machine.
 
 mod access_cost;
+#[cfg(target_os = "linux")]
 mod at_rest;
 mod fleet_sizes;
 mod rehearsal;

@@ -139,8 +139,7 @@ fn agent_line(scene: &Scene, server: &str, log: &std::path::Path) -> String {
 }
 
 #[test]
-#[cfg(target_os = "linux")]
-#[ignore = "needs the program `script`"]
+#[ignore = "needs Linux's program `script`"]
 fn a_closed_terminal_drains_and_another_hangup_goes_to_the_server_unless_it_is_ignored() {
     let scene = Scene::start("");
     let folder = tempfile::tempdir().unwrap();

@@ -171,7 +171,7 @@ fn a_gate_takes_plain_callers_only_while_tls_is_optional() {
 }
 
 #[test]
-#[cfg(target_os = "linux")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 fn a_gate_that_checks_its_callers_refuses_a_server_on_all_addresses() {
     let cluster = GuardedCluster::start();
     let (mut agent, _, server) = cluster.gate("mutual");
@@ -186,7 +186,7 @@ fn memory_moves_between_gates_that_demand_certificates() {
 }
 
 #[test]
-#[cfg(target_os = "linux")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 fn with_a_name_the_certificate_of_a_gate_needs_no_address() {
     check_carry(Ipv4Addr::new(127, 0, 0, 2), &["--gate-tls-name=localhost"]);
 }
