@@ -62,7 +62,7 @@ struct Shared {
     hook: watch::Sender<HookMode>,
     carry: watch::Sender<CarryMode>,
     memory: Mutex<BTreeMap<String, Vec<u8>>>,
-    /// The gate's headers of the last PUT.
+    /// The gate's headers of the last PUT, without the marker.
     put_headers: Mutex<String>,
     slow_requests: Semaphore,
     is_healthy: AtomicBool,
@@ -210,7 +210,7 @@ async fn give(State(shared): State<Arc<Shared>>, query: RawQuery) -> (StatusCode
 async fn take(
     State(shared): State<Arc<Shared>>,
     query: RawQuery,
-    all: HeaderMap,
+    mut all: HeaderMap,
     body: Bytes,
 ) -> StatusCode {
     let key = key_of(query);
@@ -219,6 +219,7 @@ async fn take(
     if *mode.wait_for(|mode| *mode != CarryMode::Hangs).await.unwrap() == CarryMode::Refuses {
         return StatusCode::UNPROCESSABLE_ENTITY;
     }
+    all.remove("mandoline-hook");
     *shared.put_headers.lock().unwrap() = gate_headers(&all);
     shared.memory.lock().unwrap().insert(key, body.into());
     StatusCode::NO_CONTENT
