@@ -7,6 +7,7 @@ use http::request::Parts;
 use mandoline::http::forwarding::asked_upgrade;
 use mandoline::http::headers::{lists, strip_hop_by_hop};
 use mandoline::http::key::KeyFrom;
+use mandoline::http::rejection::is_grpc;
 use mandoline_upstream::request_head::{
     InvalidHead, check_framing, checked_host, convert_to_origin_form, is_cgi_path_variable,
 };
@@ -23,7 +24,14 @@ const URL_PARTS: [&str; 3] = ["x-forwarded-proto", "x-forwarded-host", "x-forwar
 pub(super) fn normalize(head: &mut Parts, has_body: bool) -> Result<(), InvalidHead> {
     check_framing(head)?;
     check_upgrade(head, has_body)?;
-    let host = checked_host(head)?;
+    let host = match checked_host(head) {
+        // A gRPC client sends the name of its target as the authority. With a custom resolver that
+        // name need not be a host, so the call goes on without it.
+        Err(_) if head.version == Version::HTTP_2 && is_grpc(&head.headers) => {
+            HeaderValue::from_static("")
+        }
+        checked => checked?,
+    };
     convert_to_origin_form(head)?;
     if host.is_empty() {
         // A server might build the URL `http:///a/b`, which parsers read as the path `/b` at the
@@ -77,4 +85,26 @@ fn overrides_path(name: &HeaderName, value: &HeaderValue) -> bool {
         return value.is_empty() || value.as_bytes().iter().any(|byte| b"/\\?#".contains(byte));
     }
     is_cgi_path_variable(name) || is_among(&REWRITTEN_URLS)
+}
+
+#[cfg(test)]
+mod tests {
+    use http::Request;
+
+    use super::*;
+
+    #[test]
+    fn only_a_grpc_call_goes_on_without_its_invalid_authority() {
+        let head_with = |content_type: &str| {
+            let request = Request::post("http://a,b/kv.Kv/Get").version(Version::HTTP_2);
+            let request = request.header("host", "a/_keys?").header("content-type", content_type);
+            request.body(()).unwrap().into_parts().0
+        };
+        assert!(normalize(&mut head_with("text/plain"), true).is_err());
+
+        let mut call = head_with("application/grpc");
+        normalize(&mut call, true).unwrap();
+        assert_eq!(call.uri.to_string(), "/kv.Kv/Get");
+        assert!(!call.headers.contains_key(header::HOST));
+    }
 }

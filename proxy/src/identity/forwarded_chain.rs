@@ -47,8 +47,8 @@ pub(crate) fn resolve_client(
 /// Removes forwarding headers that the proxy has evaluated or does not trust. Other headers of
 /// trusted proxies stay.
 ///
-/// `SCRIPT_NAME` and `PATH_INFO` never stay, because a server that obeys them serves another path
-/// than the routes and the shield have seen, and a load balancer may pass them on from its client.
+/// A server that obeys `SCRIPT_NAME` or `PATH_INFO` serves another path than the routes and the
+/// shield have seen. So only a trusted proxy may send them, to mount an application under a prefix.
 pub(crate) fn strip_forwarding_headers(
     headers: &mut HeaderMap,
     connected: IpAddr,
@@ -58,11 +58,11 @@ pub(crate) fn strip_forwarding_headers(
         [header::FORWARDED, X_FORWARDED_FOR, X_FORWARDED_PROTO, X_FORWARDED_HOST].contains(name)
     };
     let should_remove = |name: &&HeaderName| {
-        is_cgi_path_variable(name)
-            || (ForwardingHeader::matches(name)
-                && (is_evaluated(name)
-                    || !proxies.trusts_header(name)
-                    || !proxies.trusts(connected)))
+        if is_cgi_path_variable(name) {
+            return !proxies.trusts(connected);
+        }
+        ForwardingHeader::matches(name)
+            && (is_evaluated(name) || !proxies.trusts_header(name) || !proxies.trusts(connected))
     };
     let all: Vec<HeaderName> = headers.keys().filter(should_remove).cloned().collect();
     for name in all {
@@ -213,6 +213,16 @@ mod tests {
         }
         let (info, is_valid) = read_forwarded(&headers, &proxies(&[name]));
         (info.hops.iter().map(ToString::to_string).collect(), is_valid)
+    }
+
+    #[test]
+    fn only_a_trusted_proxy_may_send_script_name() {
+        for (connected, stays) in [("10.0.0.1", true), ("192.0.2.1", false)] {
+            let mut headers = HeaderMap::new();
+            headers.insert("script_name", HeaderValue::from_static("/app"));
+            strip_forwarding_headers(&mut headers, connected.parse().unwrap(), &proxies(&[]));
+            assert_eq!(headers.contains_key("script_name"), stays, "{connected}");
+        }
     }
 
     #[test]
