@@ -17,10 +17,15 @@ class Handler(BaseHTTPRequestHandler):
     def parse_request(self) -> bool:
         if not super().parse_request():
             return False
-        is_hook = self.command == "PUT" or self.path.startswith("/_keys")
+        is_hook = self.command != "POST" or self.path.startswith("/_keys")
         if is_hook and self.headers["mandoline-hook"] != "1":
             self.send_error(403)
             return False
+        # http.server would take an unread body for the next request, which could have the marker.
+        if "transfer-encoding" in self.headers:
+            self.send_error(411)
+            return False
+        self.body = self.rfile.read(int(self.headers.get("content-length", 0))).decode()
         return True
 
     def do_GET(self) -> None:
@@ -28,12 +33,12 @@ class Handler(BaseHTTPRequestHandler):
         self.answer("" if state is None else json.dumps(state))
 
     def do_PUT(self) -> None:
-        states[self.queried_key()] = self.read_json()
+        states[self.queried_key()] = json.loads(self.body)
         self.answer("")
 
     def do_POST(self) -> None:
         if self.path == "/_keys":
-            for key in self.read_json()["keys"]:
+            for key in json.loads(self.body)["keys"]:
                 states.pop(key, None)
             self.answer("")
             return
@@ -44,9 +49,6 @@ class Handler(BaseHTTPRequestHandler):
 
     def queried_key(self) -> str:
         return parse_qs(urlsplit(self.path).query).get("key", [""])[0]
-
-    def read_json(self) -> Any:
-        return json.loads(self.rfile.read(int(self.headers["content-length"])))
 
     def answer(self, text: str) -> None:
         self.send_response_only(200 if text else 204)

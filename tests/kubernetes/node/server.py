@@ -22,6 +22,11 @@ class Handler(BaseHTTPRequestHandler):
         if is_hook and self.headers["mandoline-hook"] != "1":
             self.send_error(403)
             return False
+        # http.server would take an unread body for the next request, which could have the marker.
+        if "transfer-encoding" in self.headers:
+            self.send_error(411)
+            return False
+        self.body = self.rfile.read(int(self.headers.get("content-length", 0))).decode()
         return True
 
     def do_GET(self) -> None:
@@ -31,7 +36,7 @@ class Handler(BaseHTTPRequestHandler):
             self.answer(204 if self.path.startswith("/_keys") else 404)
 
     def do_PUT(self) -> None:
-        session = json.loads(self.body())
+        session = json.loads(self.body)
         if session["format"] != FORMAT:
             self.answer(422)
             return
@@ -39,9 +44,8 @@ class Handler(BaseHTTPRequestHandler):
         self.answer(204)
 
     def do_POST(self) -> None:
-        body = self.body()
         if self.path == "/_keys":
-            for key in json.loads(body)["keys"]:
+            for key in json.loads(self.body)["keys"]:
                 sessions.pop(key, None)
             self.answer(204)
         elif self.path == "/sessions":
@@ -49,7 +53,7 @@ class Handler(BaseHTTPRequestHandler):
             sessions[key] = {"format": FORMAT, "turns": []}
             self.answer(201, {"id": key})
         elif self.key() in sessions:
-            self.stream(sessions[self.key()], body)
+            self.stream(sessions[self.key()], self.body)
         else:
             self.answer(404)
 
@@ -70,9 +74,6 @@ class Handler(BaseHTTPRequestHandler):
 
     def key(self) -> str:
         return self.path.removeprefix("/sessions/").removeprefix("/_keys?key=")
-
-    def body(self) -> str:
-        return self.rfile.read(int(self.headers.get("content-length", 0))).decode()
 
     def answer(self, status: int, content: Any = None) -> None:
         body = b"" if status == 204 else json.dumps(content or {}).encode()
