@@ -296,13 +296,6 @@ fn start(cli: Cli) -> Result<ExitCode, UserError> {
 }
 
 #[cfg(test)]
-#[path = "tests/json_schema.rs"]
-mod json_schema;
-#[cfg(test)]
-#[path = "tests/job_schema.rs"]
-mod job_schema;
-
-#[cfg(test)]
 mod tests {
     use clap_complete::Shell;
 

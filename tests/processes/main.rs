@@ -69,6 +69,7 @@ mod control_port;
 #[cfg(target_os = "linux")]
 mod at_rest;
 mod hot_keys;
+mod top;
 mod task_loss;
 mod rolling_restarts;
 mod exclusive_owners;

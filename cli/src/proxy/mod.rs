@@ -4,8 +4,6 @@ mod check_command;
 mod explain_command;
 mod test_command;
 pub(crate) mod shield_command;
-#[cfg(test)]
-mod tests;
 
 use std::process::ExitCode;
 

@@ -44,6 +44,7 @@ fn a_server_that_cannot_start_ends_dev_with_its_own_words() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 fn dev_starts_on_a_busy_disk() {
     let dir = tempfile::tempdir().unwrap();
     let source = "#include <unistd.h>\nint fdatasync(int file) { return usleep(200000); }\n";

@@ -1,11 +1,10 @@
-//! Quick tests of the real binary: the main job, the examples, the simulator and wrong usage.
+//! Quick tests of the real binary: the main job, the set-up, the simulator and wrong usage.
 // Test helpers may unwrap, too.
 #![allow(clippy::unwrap_used)]
 
 mod usage_errors;
 mod dev;
 mod setup;
-mod examples;
 mod sim_cluster;
 mod sim_fleet;
 mod sim_changes;

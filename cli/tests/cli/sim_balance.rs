@@ -184,6 +184,7 @@ fn broken_lines_are_passed_over_only_when_told_to() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 fn ctrl_c_ends_it_at_once() {
     let load = "zipf:0.99,keys=1000000,intervals=1000";
     let mut process = Process::start(&["sim", "balance", "--tasks", "500", "--workload", load]);

@@ -1,5 +1,5 @@
 //! Measures the time to find the task for a key of 16 bytes, in nanoseconds:
-//! `cargo bench -p mandoline-lab`.
+//! `cargo bench -p mandoline-lab --bench route`.
 //!
 //! Slices begin at random keys and belong to 50 tasks. Keys are drawn evenly from a set larger
 //! than the first-level cache. For comparison, it measures the hash alone, a binary search instead

@@ -188,7 +188,7 @@ fn check_names_a_caller_that_sends_the_keys_of_other_tasks() {
 }
 
 #[test]
-#[cfg(target_os = "linux")]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
 fn a_gate_refuses_a_port_in_use_and_reports_a_server_on_all_addresses() {
     let scene = Scene::start(EXCLUSIVE);
     let server = free_address();

@@ -4,7 +4,7 @@ use std::fmt::Write as _;
 
 use serde_json::Value;
 
-use crate::proxy::tests::schema;
+use crate::proxy_file::schema;
 
 #[test]
 fn the_page_of_settings_says_what_the_schema_says() {

@@ -10,18 +10,18 @@ use mandoline_proxy::file::settings::ProxySettings;
 use serde_json::Value;
 
 use crate::json_schema::fits;
-use crate::proxy::tests::examples::{BAD, FAULTS, GOOD};
+use crate::proxy_file::examples::{BAD, FAULTS, GOOD};
 
 /// The documentation of the proxy's file.
 const PAGES: &str = concat!(
-    include_str!("../../../../docs/proxy.md"),
-    include_str!("../../../../docs/proxy/auth.md"),
-    include_str!("../../../../docs/proxy/connections.md"),
-    include_str!("../../../../docs/proxy/routing.md"),
-    include_str!("../../../../docs/proxy/running.md"),
-    include_str!("../../../../docs/proxy/cache.md"),
-    include_str!("../../../../docs/proxy/scripts.md"),
-    include_str!("../../../../docs/proxy/shield.md"),
+    include_str!("../../../docs/proxy.md"),
+    include_str!("../../../docs/proxy/auth.md"),
+    include_str!("../../../docs/proxy/connections.md"),
+    include_str!("../../../docs/proxy/routing.md"),
+    include_str!("../../../docs/proxy/running.md"),
+    include_str!("../../../docs/proxy/cache.md"),
+    include_str!("../../../docs/proxy/scripts.md"),
+    include_str!("../../../docs/proxy/shield.md"),
 );
 
 /// A key for these tests alone, by `openssl genpkey -algorithm ed25519`.

@@ -146,7 +146,7 @@ fn what_only_the_parser_can_tell_it_tells() {
 
 #[test]
 fn the_documentation_has_every_field() {
-    let page = include_str!("../../../docs/job-spec.md");
+    let page = include_str!("../../docs/job-spec.md");
     for (field, rules) in schema()["properties"].as_object().unwrap() {
         assert!(
             page.contains(&format!("| `{field}` |")),
@@ -168,7 +168,7 @@ fn each_bound_of_the_replicas_has_its_default() {
 
 #[test]
 fn the_documentation_has_good_examples() {
-    let page = include_str!("../../../docs/job-spec.md");
+    let page = include_str!("../../docs/job-spec.md");
     let examples: Vec<&str> =
         page.split("```yaml\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
     assert!(examples.len() > 5, "{examples:?}");

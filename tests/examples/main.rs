@@ -1,4 +1,6 @@
 //! Runs the examples as their first lines describe: real processes with a real assigner.
+// Test helpers may unwrap, too.
+#![allow(clippy::unwrap_used)]
 
 mod echo;
 mod backhaul;
@@ -16,7 +18,7 @@ use std::process::{Command, Output, Stdio};
 use mandoline_tests::command::{assert_success, run};
 use mandoline_tests::jobs::until_job_applied;
 use mandoline_tests::nodes::SingleNode;
-use mandoline_tests::paths::repository_path;
+use mandoline_tests::paths::{program, repository_path};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use rustix::process::Signal;
@@ -85,8 +87,7 @@ impl Scene {
 
 /// Returns the path of an example. `cargo test` builds the examples, unless it is given a target.
 fn built(name: &str) -> PathBuf {
-    let built =
-        PathBuf::from(env!("CARGO_BIN_EXE_mandoline")).with_file_name("examples").join(name);
+    let built = program().with_file_name("examples").join(name);
     assert!(built.exists(), "{name} is not built; run `cargo build --workspace --examples`");
     built
 }
