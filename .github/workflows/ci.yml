@@ -1,5 +1,5 @@
-# Runs CI, one job for each group of .ci/run. There are no recorded traces here, so it leaves
-# out that step.
+# Runs CI, one job for each group of .ci/Makefile but `release`. There are no recorded traces here,
+# so it leaves out that step.
 name: ci
 on:
   push: {branches: [main]}
@@ -12,7 +12,8 @@ jobs:
   ci:
     strategy:
       fail-fast: false
-      matrix: {group: [lint, rust, programs, shipping, extended]}
+      # The last job has the steps of `release` that are left out of a plain run only to save time.
+      matrix: {group: [lint, rust, programs, shipping, library benches sweeps older-updates]}
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     # The steps install Debian's packages, and start containers and network namespaces.
@@ -26,12 +27,21 @@ jobs:
         with: {init-shell: none}
       # Git and Firefox refuse folders that belong to another user.
       - run: chown -R root "$HOME" .
-      - uses: Swatinem/rust-cache@v2
-        with: {key: '${{ matrix.group }}'}
-      # It comes after the other cache, so it is saved before that one cleans `target`.
-      - if: matrix.group == 'shipping'
-        uses: actions/cache@v4
+      - uses: actions/cache@v4
         with:
-          path: target/tools/released
-          key: released-${{ hashFiles('.ci/setup') }}
+          path: /var/cache/mandoline-ci
+          key: ${{ matrix.group }}-${{ hashFiles('Cargo.lock', '.ci/**') }}
       - run: .ci/run ${{ matrix.group }}
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
+        with: {persist-credentials: false}
+      - run: rustup toolchain install 1.95 --profile minimal && rustup default 1.95
+      - uses: Swatinem/rust-cache@v2
+      - run: cargo build --locked
+      - run: cargo check --locked --workspace --all-targets
+      # `--all-targets` leaves out the tests that run only by name.
+      - run: cargo check --locked --workspace --test '*'

@@ -1,0 +1,87 @@
+# The schedule of CI: which steps there are, and which of them run at the same time. `.ci/run` calls
+# it, with the names of steps and groups in NAMES.
+#
+# Compilers and simulations need the cores, while tests with processes mostly wait. So the two kinds
+# overlap. The first kind runs at idle priority, because the tests have leases and timeouts.
+
+# Each stage is a list of steps. Where several run at a time, the longest come first.
+first := format tidy
+linters := scripts dependencies runner
+test_builds := quick-tests test-programs
+with_binary := week rooms systemd llm servers your-proxy manual autosharding
+other_builds := released wheel
+with_test_programs := history chart update clients traces python packages
+background := clippy docs simulator
+
+# The groups. GitHub has one job for each of the first four, whose steps share their builds.
+group.lint := $(first) $(linters) clippy docs
+group.rust := quick-tests tests processes traces simulator
+group.programs := $(with_binary) clients history
+group.shipping := chart update python packages
+group.default := $(group.lint) $(group.rust) $(group.programs) $(group.shipping)
+group.release := macos library benches sweeps older-updates hosts carry kubelet fuzz install
+
+all: stage-release
+
+stage-first:
+	$(call run,2,$(first))
+
+stage-linters: stage-first
+	$(call run,2,$(linters))
+
+# The builds follow one another, because they share Cargo's folder and its lock.
+stage-binary: stage-first
+	$(call run,1,binary)
+
+stage-test-builds: stage-binary
+	$(call run,1,$(test_builds))
+
+# Such a step needs about half a core. If a test starves, lower the number of steps at a time.
+stage-with-binary: stage-binary stage-linters
+	$(call run,3,$(with_binary))
+
+# These two stages run many tests at a time by themselves, so only idle work runs beside them.
+stage-tests: stage-test-builds stage-with-binary
+	$(call run,1,tests)
+
+stage-processes: stage-tests
+	$(call run,1,processes)
+
+stage-other-builds: stage-tests
+	$(call run,1,$(other_builds))
+
+stage-with-test-programs: stage-processes stage-other-builds
+	$(call run,3,$(with_test_programs))
+
+# No test waits for these steps, so they start only when the tests are built.
+stage-background: stage-test-builds
+	$(call run,1,$(background))
+
+stage-release: stage-with-test-programs stage-background
+	$(call run,1,$(group.release))
+
+# $(call run,COUNT,STEPS) runs the chosen ones of these steps, COUNT at a time.
+run = @$(if $(filter $(chosen),$2),$(MAKE) -f .ci/Makefile -j$1 $(filter $(chosen),$2),:)
+
+steps := $(sort $(notdir $(wildcard .ci/steps/*)))
+builds := binary test-programs $(other_builds)
+named := $(foreach name,$(or $(NAMES),default),$(or $(group.$(name)),$(name)))
+
+ifneq ($(filter-out $(steps),$(named)),)
+$(error there is no step '$(filter-out $(steps),$(named))'; choose from the groups \
+  $(sort $(patsubst group.%,%,$(filter group.%,$(.VARIABLES)))), or from the steps $(steps))
+endif
+
+# A step that is missing from the lists above would never run, and CI would be green without it.
+staged := $(first) $(linters) $(test_builds) $(with_binary) tests processes $(with_test_programs) $(background)
+forgotten := $(filter-out $(filter $(staged),$(group.default)) $(builds) $(group.release),$(steps))
+ifneq ($(forgotten),)
+$(error add the step '$(forgotten)' to a stage and to a group)
+endif
+
+# A step names the builds that it needs in a line such as `need_build binary wheel`.
+chosen := $(named) $(shell sed -n 's/^need_build //p' $(addprefix .ci/steps/,$(named)))
+
+.PHONY: $(steps)
+$(steps):
+	@.ci/step $@
