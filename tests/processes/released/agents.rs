@@ -42,27 +42,14 @@ pub(super) struct AgentOptions<'a> {
 }
 
 impl AgentOptions<'_> {
-    /// Starts an agent whose command only waits. The server starts after it, as its child would.
+    /// Starts an agent. The server starts after it, as its child would.
     pub(super) async fn start(&self, name: &str) -> (Process, Server) {
-        let address = free_port().unwrap();
+        let (mut agent, address) = self.spawn(name, HOOK);
         let unloads = Unloads::default();
-        let (role, listen, routes) = if self.is_gate {
-            let role = format!("--gate {address} --key path:1 --hook {HOOK}");
-            (role, "$HOST:$PORT".to_owned(), routes(unloads.clone()))
-        } else {
-            (format!("--for {address}"), address.to_string(), Router::new().fallback(async || ""))
+        let routes = match self.is_gate {
+            true => routes(unloads.clone()),
+            false => Router::new().fallback(async || ""),
         };
-        let line = format!("agent --name {name} {role} --health /up --every 250ms {}", self.flags);
-        let prefix = format!("the server for {address} listens at ");
-        // Only a gate takes its child along when it is killed, so the child watches its parent.
-        let script = format!("echo {prefix}{listen} >&2; exec tail --pid=$PPID -f /dev/null");
-        let words = line.split_whitespace().chain(["--", "sh", "-c", &script]);
-        let args: Vec<String> = words.map(str::to_owned).collect();
-        let mut agent = Process::start(self.program, name, &args, self.log_folder).unwrap();
-        let listen: SocketAddr = until("the agent's command", || {
-            assert!(agent.ended().is_none(), "{}", agent.log_tail());
-            agent.log().lines().find_map(|line| line.strip_prefix(&prefix)?.parse().ok())
-        });
 
         let is_healthy = Arc::new(AtomicBool::new(true));
         let health = Arc::clone(&is_healthy);
@@ -70,11 +57,48 @@ impl AgentOptions<'_> {
             true => StatusCode::OK,
             false => StatusCode::SERVICE_UNAVAILABLE,
         };
-        let listener = TcpListener::bind(listen).await.unwrap();
+        let listener = bind_server(&mut agent, address, 0).await;
         let mut serving = JoinSet::new();
         serving.spawn(axum::serve(listener, routes.route("/up", get(check))).into_future());
         (agent, Server { address, is_healthy, unloads, _serving: serving })
     }
+
+    /// Starts an agent whose command only says where its server should listen, and then waits.
+    /// Returns the address for callers, too.
+    pub(super) fn spawn(&self, name: &str, hook: &str) -> (Process, SocketAddr) {
+        let address = free_port().unwrap();
+        let (role, listen) = if self.is_gate {
+            (format!("--gate {address} --key path:1 --hook {hook}"), "$HOST:$PORT".to_owned())
+        } else {
+            (format!("--for {address}"), address.to_string())
+        };
+        let line = format!("agent --name {name} {role} --health /up --every 250ms {}", self.flags);
+        let prefix = listen_prefix(address);
+        // Only a gate takes its child along when it is killed, so the child watches its parent.
+        let script = format!("echo {prefix}{listen} >&2; exec tail --pid=$PPID -f /dev/null");
+        let words = line.split_whitespace().chain(["--", "sh", "-c", &script]);
+        let args: Vec<String> = words.map(str::to_owned).collect();
+        (Process::start(self.program, name, &args, self.log_folder).unwrap(), address)
+    }
+}
+
+/// Waits until the agent for `address` has started its command after so many reloads, and listens
+/// in that command's place.
+pub(super) async fn bind_server(
+    agent: &mut Process,
+    address: SocketAddr,
+    reloads: usize,
+) -> TcpListener {
+    let prefix = listen_prefix(address);
+    let listen: SocketAddr = until("the agent's command", || {
+        assert!(agent.ended().is_none(), "{}", agent.log_tail());
+        agent.log().lines().filter_map(|line| line.strip_prefix(&prefix)?.parse().ok()).nth(reloads)
+    });
+    TcpListener::bind(listen).await.unwrap()
+}
+
+fn listen_prefix(address: SocketAddr) -> String {
+    format!("the server for {address} listens at ")
 }
 
 impl Server {

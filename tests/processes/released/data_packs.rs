@@ -3,14 +3,16 @@
 
 use std::process::Output;
 
-use mandoline::Assignment;
+use mandoline::{Assignment, JobName, SessionId};
 use mandoline_assigner::raft::Consensus;
 use mandoline_assigner::raft::config::{
     Bootstrap, PeerTransport, RaftConfig, SnapshotSchedule, Timings,
 };
 use mandoline_assigner::raft::disk::Storage;
 use mandoline_assigner::raft::types::ClusterMember;
+use mandoline_core::assignment::Replica;
 use mandoline_core::feature::Feature;
+use mandoline_core::hand_off::Transit;
 use mandoline_proto::pb;
 use mandoline_tests::command::{assert_success, generation_of, text};
 use mandoline_tests::paths::program;
@@ -38,7 +40,7 @@ struct Pack {
     owners: &'static [(&'static str, &'static str, &'static str)],
 }
 
-const PACKS: [Pack; 2] = [
+const PACKS: [Pack; 3] = [
     Pack {
         commit: "45b1b9f7",
         during_pause: "2026-12-29 02:00:00",
@@ -59,7 +61,30 @@ const PACKS: [Pack; 2] = [
         generations: &[("kv", 5), ("ledger", 3), ("rooms", 3), ("web", 12)],
         owners: &[("agents", "rooms", "rooms-0"), ("agents", "web", "web-1")],
     },
+    Pack {
+        commit: "8b30d465",
+        during_pause: "2027-01-02 10:30:00",
+        after_pause: "2027-01-02 11:30:00",
+        visible_jobs: &[
+            ("agents", "counters pages rooms tenants web"),
+            ("cluster", "chat counters full kv ledger pages rooms tenants web"),
+            ("operators", "chat counters full kv ledger pages rooms tenants web"),
+        ],
+        generations: &[
+            ("kv", 5),
+            ("ledger", 3),
+            ("rooms", 3),
+            ("web", 12),
+            ("counters", 74),
+            ("pages", 7),
+        ],
+        owners: &[("agents", "rooms", "rooms-0"), ("agents", "web", "web-0")],
+    },
 ];
+
+/// The packs that also have a gate's headers, and a node that has founded a second cluster.
+const LATER_PACKS: [&str; 2] = ["a80eeecd", "8b30d465"];
+const AFFINITY_JOBS: [&str; 3] = ["kv", "pages", "web"];
 
 // The ports in the released files.
 const ASSIGNER: u16 = 35900;
@@ -139,30 +164,34 @@ fn an_assigner_has_all_records_after_a_restore_too() {
     }
 }
 
-/// A whole assigner ends the sessions of absent tasks after three seconds, so only its Raft node
-/// runs here.
+/// Starts only the Raft node, because a whole assigner ends the sessions of absent tasks after
+/// three seconds.
+async fn start_raft_node(data: &DataCopy) -> Consensus {
+    let config = RaftConfig {
+        storage: Storage::Dir(data.path("a")),
+        member: ClusterMember {
+            client: data.address(ASSIGNER).to_string(),
+            peer: data.address(PEER).to_string(),
+        },
+        bootstrap: Bootstrap::Alone,
+        timings: Timings::default(),
+        snapshots: SnapshotSchedule::default(),
+        transport: PeerTransport::plain(),
+        features: Feature::ALL_WITH_OPERATOR_TOKEN,
+        access_file: None,
+    };
+
+    Consensus::start(config, Box::new(drop), CancellationToken::new()).await.unwrap()
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tasks_keep_their_labels_and_slices_and_a_restore_ends_only_exclusive_tasks() {
     for (commit, is_restored) in assigner_cases() {
         let data = assigner_data(commit, is_restored);
-        let config = RaftConfig {
-            storage: Storage::Dir(data.path("a")),
-            member: ClusterMember {
-                client: data.address(ASSIGNER).to_string(),
-                peer: data.address(PEER).to_string(),
-            },
-            bootstrap: Bootstrap::Alone,
-            timings: Timings::default(),
-            snapshots: SnapshotSchedule::default(),
-            transport: PeerTransport::plain(),
-            features: Feature::ALL_WITH_OPERATOR_TOKEN,
-            access_file: None,
-        };
-        let node =
-            Consensus::start(config, Box::new(drop), CancellationToken::new()).await.unwrap();
+        let node = start_raft_node(&data).await;
         let then: Vec<Value> = read_released_list(commit, "tasks.json")
             .iter()
-            .filter(|task| !is_restored || task["job"] == "kv" || task["job"] == "web")
+            .filter(|task| !is_restored || AFFINITY_JOBS.iter().any(|job| task["job"] == *job))
             .map(|task| json!([task["name"], task["capacity"], task["labels"], task["slices"]]))
             .collect();
         until(&format!("the tasks {then:?}"), || {
@@ -181,6 +210,49 @@ fn task_rows(assignment: &Assignment) -> impl Iterator<Item = Value> {
         let slices = assignment.slices.iter().filter(|(_, it)| it.replicas.of(*session).is_some());
         json!([info.name, f64::from(info.capacity) / 1_000.0, info.labels, slices.count()])
     })
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn unfinished_hand_offs_and_the_slices_of_an_absent_disk_are_kept() {
+    let data = assigner_data("8b30d465", false);
+    let node = start_raft_node(&data).await;
+    for job in ["counters", "tenants"] {
+        let shown = read_released(&format!("data/8b30d465/{job}.json"));
+        let then: Value = serde_json::from_str(&shown).unwrap();
+        let name: JobName = job.parse().unwrap();
+        let slices = until("the node to apply its log", || {
+            let state = node.state();
+            let assignment = &state.jobs.get(&name)?.assignment;
+            let generation = assignment.generation.to_string();
+            (then["generation"] == generation).then(|| slice_rows(assignment))
+        });
+        assert_eq!(slices, then["slices"], "{job}");
+    }
+    node.stop().await;
+}
+
+/// Returns the slices as `assignment show -o json` has recorded them.
+fn slice_rows(assignment: &Assignment) -> Value {
+    let name = |session: SessionId| assignment.tasks.get(&session).unwrap().info.name.to_string();
+    let replica = |it: &Replica| json!({ "task": name(it.session), "session": it.session.0, "since": it.since.to_string() });
+    let transit = |it: &Transit| {
+        json!({
+            "hand_off": it.id.to_string(),
+            "step": it.step.to_string(),
+            "from": it.from.map(name),
+            "to": name(it.to),
+        })
+    };
+    let rows = assignment.slices.iter().map(|(slice, assigned)| {
+        json!({
+            "slice": slice.to_string(),
+            "replicas": assigned.replicas.as_slice().iter().map(replica).collect::<Value>(),
+            "load": assigned.load.units(),
+            "token": assigned.token.to_string(),
+            "transit": assigned.transit.as_deref().map(transit),
+        })
+    });
+    rows.collect()
 }
 
 #[test]
@@ -291,26 +363,31 @@ fn a_restored_pause_ends_at_its_original_time() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_gate_fences_out_the_token_that_a_server_has_stored() {
-    let stored = serde_json::from_str(&read_released("data/a80eeecd/gate-headers.json")).unwrap();
-    let data = assigner_data("a80eeecd", false);
-    let _assigner = start_assigner(&data, false);
-    let assigner = data.address(ASSIGNER);
-    let token = data.path("tokens/agents");
-    let options = AgentOptions {
-        program: program(),
-        is_gate: true,
-        flags: &format!("--job rooms --assigners {assigner} --token-file {}", token.display()),
-        log_folder: &data.path("."),
-    };
-    let (_agent, server) = options.start("rooms-1").await;
-    assert_new_owner(&stored, &server.gate_headers());
+    for commit in LATER_PACKS {
+        let headers = read_released(&format!("data/{commit}/gate-headers.json"));
+        let stored = serde_json::from_str(&headers).unwrap();
+        let data = assigner_data(commit, false);
+        let _assigner = start_assigner(&data, false);
+        let assigner = data.address(ASSIGNER);
+        let token = data.path("tokens/agents");
+        let options = AgentOptions {
+            program: program(),
+            is_gate: true,
+            flags: &format!("--job rooms --assigners {assigner} --token-file {}", token.display()),
+            log_folder: &data.path("."),
+        };
+        let (_agent, server) = options.start("rooms-1").await;
+        assert_new_owner(&stored, &server.gate_headers());
+    }
 }
 
 #[test]
 fn a_node_with_the_mark_of_a_second_cluster_does_not_start() {
-    let data = assigner_data("a80eeecd", false);
-    let mut node =
-        Process::spawn(data.command("assigner --config assigner.yaml --data-dir second"));
-    assert_eq!(node.ended(), Some(2));
-    assert!(node.stderr().contains("this node has founded a second cluster"));
+    for commit in LATER_PACKS {
+        let data = assigner_data(commit, false);
+        let mut node =
+            Process::spawn(data.command("assigner --config assigner.yaml --data-dir second"));
+        assert_eq!(node.ended(), Some(2));
+        assert!(node.stderr().contains("this node has founded a second cluster"));
+    }
 }

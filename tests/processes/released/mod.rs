@@ -9,6 +9,10 @@ mod library_45b1b9f7;
 mod library_a80eeecd;
 #[path = "../../released/a80eeecd/server.rs"]
 mod server_a80eeecd;
+#[path = "../../released/8b30d465/library.rs"]
+mod library_8b30d465;
+#[path = "../../released/8b30d465/server.rs"]
+mod server_8b30d465;
 mod wire;
 mod surface;
 mod files;
@@ -17,7 +21,9 @@ mod agents;
 mod data_copy;
 mod data;
 mod data_packs;
+mod setup;
 mod update;
+mod carry;
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -29,8 +35,13 @@ use mandoline_tests::paths::repository_path;
 use mandoline_tests::wait::TEST_TIMEOUT;
 
 /// The released commits, with the folder of `tests/released` for what each of them added.
-const VERSIONS: [(&str, &str); 4] =
-    [("0e6fa17", "."), ("8fcb333", "8fcb333"), ("45b1b9f7", "45b1b9f7"), ("a80eeecd", "a80eeecd")];
+const VERSIONS: [(&str, &str); 5] = [
+    ("0e6fa17", "."),
+    ("8fcb333", "8fcb333"),
+    ("45b1b9f7", "45b1b9f7"),
+    ("a80eeecd", "a80eeecd"),
+    ("8b30d465", "8b30d465"),
+];
 
 /// Returns the path of a released file. These files never change.
 fn released(name: &str) -> PathBuf {

@@ -60,7 +60,7 @@ async fn start_task(cluster: &mut Cluster, name: &str, kind: TaskKind, program: 
 }
 
 /// Stops an assigner with SIGTERM, and restarts it with this program and its old data.
-async fn restart_node(cluster: &mut Cluster, index: usize, program: &Path) {
+pub(super) async fn restart_node(cluster: &mut Cluster, index: usize, program: &Path) {
     let mut process = cluster.nodes[index].process.take().expect("it runs");
     process.terminate().unwrap();
     let ended = process.wait_ended(TEST_TIMEOUT).await.unwrap();
@@ -97,7 +97,7 @@ async fn fail_health_checks(cluster: &Cluster, tasks: &[Task]) {
     }
 }
 
-fn assigners(cluster: &Cluster) -> String {
+pub(super) fn assigners(cluster: &Cluster) -> String {
     let clients: Vec<String> = cluster.nodes.iter().map(|node| node.client.to_string()).collect();
     clients.join(",")
 }
@@ -254,7 +254,8 @@ async fn update(old: &Path, consistency: Consistency, kind: TaskKind, commit: &s
         }
         restart_task(&mut cluster, &mut tasks[step % TASKS], by).await;
     }
-    if kind != TaskKind::Library {
+    // Later agents report their health checks, so the leader has no reason to warn of them.
+    if kind != TaskKind::Library && commit == "a80eeecd" {
         until("the leader to name an old agent", || {
             let mut nodes = cluster.nodes.iter().flat_map(|node| &node.process);
             nodes.any(|node| node.log().contains("update that agent")).then_some(())
@@ -297,6 +298,24 @@ async fn update(old: &Path, consistency: Consistency, kind: TaskKind, commit: &s
             assert_none(&format!("requests by the {version} proxy reached no server"), refused);
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the program of 8b30d465"]
+async fn callers_go_on_during_an_update_from_8b30d465() {
+    update_from("8b30d465", TaskKind::Library).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the program of 8b30d465"]
+async fn agents_go_on_during_an_update_from_8b30d465() {
+    update_from("8b30d465", TaskKind::Agent).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs the program of 8b30d465"]
+async fn gates_go_on_during_an_update_from_8b30d465() {
+    update_from("8b30d465", TaskKind::Gate).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,0 +1,4 @@
+name: tenants
+consistency: exclusive
+local_disks: 2
+balance_by: counts

@@ -1,0 +1,10 @@
+job: {name: counters, lease: 15s}
+key: path:1
+command: node server.mjs
+hook: /_keys
+health: /health
+host_header: counters.example
+carry: true
+idle_after: 24h
+new_key: true
+each_host: {directory: /srv/counters, servers: 2, port: 8080}
