@@ -10,7 +10,7 @@ linters := scripts dependencies runner
 test_builds := quick-tests test-programs
 with_binary := week rooms systemd llm servers your-proxy manual autosharding
 other_builds := released wheel
-with_test_programs := history chart update clients traces python packages
+with_test_programs := update history chart clients traces python packages
 background := clippy docs simulator
 
 # The groups. GitHub has one job for each of the first four, whose steps share their builds.

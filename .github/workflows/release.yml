@@ -1,4 +1,4 @@
-# Makes a release of a tag such as v0.1.0, as a draft. Run by hand, it keeps the files as the artifact `release` of the run.
+# Makes a release of a tag such as v0.1.1, as a draft. Run by hand, it keeps the files as the artifact `release` of the run.
 name: release
 on:
   push: {tags: ['v*']}
