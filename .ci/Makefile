@@ -7,19 +7,19 @@
 # Each stage is a list of steps. Where several run at a time, the longest come first.
 first := format tidy
 linters := scripts dependencies runner
-test_builds := quick-tests test-programs
+test_builds := quick-tests test-programs clippy
 with_binary := week rooms systemd llm servers your-proxy manual autosharding
 other_builds := released wheel
 with_test_programs := update history chart clients traces python packages
-background := clippy docs simulator
+background := simulator
 
 # The groups. GitHub has one job for each of the first four, whose steps share their builds.
-group.lint := $(first) $(linters) clippy docs
+group.lint := $(first) $(linters) clippy
 group.rust := quick-tests tests processes traces simulator
 group.programs := $(with_binary) clients history
 group.shipping := chart update python packages
 group.default := $(group.lint) $(group.rust) $(group.programs) $(group.shipping)
-group.release := macos library benches sweeps older-updates hosts carry kubelet fuzz install
+group.release := macos docs library benches sweeps older-updates hosts carry kubelet fuzz install
 
 all: stage-release
 
@@ -36,7 +36,7 @@ stage-binary: stage-first
 stage-test-builds: stage-binary
 	$(call run,1,$(test_builds))
 
-# Such a step needs about half a core. If a test starves, lower the number of steps at a time.
+# Such a step needs up to one core. If a test starves, lower the number of steps at a time.
 stage-with-binary: stage-binary stage-linters
 	$(call run,3,$(with_binary))
 
@@ -53,7 +53,7 @@ stage-other-builds: stage-tests
 stage-with-test-programs: stage-processes stage-other-builds
 	$(call run,3,$(with_test_programs))
 
-# No test waits for these steps, so they start only when the tests are built.
+# No test waits for this stage, so it starts only when the tests are built.
 stage-background: stage-test-builds
 	$(call run,1,$(background))
 
