@@ -22,7 +22,7 @@ metadata:
   name: assigner
   labels: {app: assigner, app.kubernetes.io/name: mandoline, app.kubernetes.io/instance: mandoline}
   # By this, `helm upgrade` knows whether it would replace the pods.
-  annotations: {checksum/pods: '9e5e9298983c79af5b0f055840349adf5aad318b75a88f095545705ad7ac1dd1'}
+  annotations: {checksum/pods: '7074a241c49568c4dc17a0dc7218609f482e593f99306f6e9d90ee4cef9cde21'}
 spec:
   serviceName: assigner
   replicas: 3
