@@ -92,8 +92,10 @@ fn a_proxy_leaves_a_node_that_has_lost_its_peers() {
     let dies = cluster.task(TASKS, "kv", 9001);
     sessions(&cluster, 2);
     let (proxy, address) = cluster.proxy("kv", 8080);
-    let log = proxy.stderr();
-    let line = log.lines().rfind(|line| line.contains("Watch is live")).unwrap();
+    // The proxy may be ready a moment before its log names the source.
+    let line = until("the proxy's source", || {
+        proxy.stderr().lines().rfind(|line| line.contains("Watch is live")).map(str::to_owned)
+    });
     let is_source = |host: &usize| line.contains(&port_of(*host, 7400).to_string());
     let source = cluster.node_hosts().find(is_source).unwrap();
     cluster.hosts.cut(&[source], &[1, 2, 3]);
