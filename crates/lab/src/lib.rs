@@ -4,6 +4,7 @@
 
 mod cpu_clock;
 mod quantile;
+mod free_ports;
 mod demo;
 mod drive;
 pub mod demo_task;

@@ -14,8 +14,8 @@ use tonic::transport::{Channel, Endpoint};
 use tonic::{Request, Status};
 
 use crate::bench::processes::pages::{CALL_WITHIN, is_ready, page};
-use crate::bench::processes::ports::free_port;
 use crate::bench::processes::process::{POLL_EVERY, Process};
+use crate::free_ports::free_port;
 
 /// The assigner nodes. Starts tasks and proxies for them, too. `MANDOLINE_KEEP=1` keeps their logs
 /// and data.

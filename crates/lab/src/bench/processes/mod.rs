@@ -4,7 +4,6 @@
 //!
 //! The benches and the tests with processes share it.
 
-mod ports;
 mod process;
 mod pages;
 mod cluster;
@@ -14,5 +13,5 @@ pub use self::cluster::{
     START_WITHIN, TaskProcess, address,
 };
 pub use self::pages::{is_ready, page};
-pub use self::ports::{free_port, free_ports_in_a_row};
 pub use self::process::{HAPROXY, NGINX, Process, memory_kib};
+pub use crate::free_ports::{free_port, free_ports_in_a_row};
