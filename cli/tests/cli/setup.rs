@@ -6,6 +6,9 @@ use std::path::PathBuf;
 
 use mandoline_tests::command::{mandoline, text};
 use mandoline_tests::paths::repository_path;
+use mandoline_tests::ports::free_addresses;
+use mandoline_tests::process::Process;
+use mandoline_tests::wait::until;
 use tempfile::TempDir;
 
 /// An operator's folder, after the set-up of three hosts.
@@ -19,6 +22,14 @@ impl Laptop {
         fs::write(laptop.path("service.yaml"), service).unwrap();
         assert_eq!(laptop.states("192.0.2.1 192.0.2.2 2001:db8::3"), "new new new");
         laptop
+    }
+
+    /// Replaces the cluster by a stored one of this format, whose keys are all P-384.
+    fn restore(&self, format: u8) {
+        for name in ["ca.key", "cluster.json"] {
+            let stored = repository_path(&format!("crates/setup/golden/{format}/{name}"));
+            fs::copy(stored, self.path("cluster").join(name)).unwrap();
+        }
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -71,12 +82,50 @@ fn a_later_run_changes_only_the_bundles_that_need_it_and_never_the_ca() {
 fn a_cluster_of_each_format_takes_a_further_host() {
     for (format, gates_have_a_name) in [(1, false), (2, true)] {
         let laptop = Laptop::new();
-        for name in ["ca.key", "cluster.json"] {
-            let stored = repository_path(&format!("crates/setup/golden/{format}/{name}"));
-            fs::copy(stored, laptop.path("cluster").join(name)).unwrap();
-        }
+        laptop.restore(format);
         assert_eq!(laptop.states("192.0.2.9"), "changed new");
         assert_eq!(laptop.file_of("192.0.2.9", "proxy.yaml").contains("name:"), gates_have_a_name);
+    }
+}
+
+#[test]
+fn new_keys_are_p256_and_work_under_a_ca_of_either_curve() {
+    // The start of each P-256 key in PKCS #8, up to the curve's identifier.
+    const P256: &str = "MIGHAgEAMBMGByqGSM49AgEGCCqGSM49AwEH";
+    for has_old_ca in [false, true] {
+        let laptop = Laptop::new();
+        if has_old_ca {
+            laptop.restore(2);
+            // The test can start an assigner only for a host on loopback.
+            let file = laptop.path("cluster/cluster.json");
+            let roster = fs::read_to_string(&file).unwrap();
+            fs::write(file, roster.replace("192.0.2.1", "127.0.0.1")).unwrap();
+            laptop.states("--renew");
+        } else {
+            fs::remove_dir_all(laptop.path("cluster")).unwrap();
+            laptop.states("127.0.0.1");
+        }
+        let ca_key = fs::read_to_string(laptop.path("cluster/ca.key")).unwrap();
+        assert_eq!(ca_key.contains(P256), !has_old_ca);
+
+        // An assigner and an operator verify each other with the new certificates.
+        let command = |role: &str, line: &str| {
+            let own = format!("credentials/{role}.pem");
+            assert!(laptop.file_of("127.0.0.1", &own).contains(P256), "{own}");
+            let line = format!("{line} --tls-ca ca.pem --tls-cert {own} --tls-key {own}");
+            let mut command = mandoline(&line.split(' ').collect::<Vec<_>>());
+            command.current_dir(laptop.path("cluster/127.0.0.1/etc/mandoline"));
+            command
+        };
+        let [address, peers] = free_addresses();
+        let start = format!(
+            "assigner --init --data-dir data --listen {address} --peer-listen {peers} --access-file access.yaml"
+        );
+        let _assigner = Process::spawn(command("assigner", &start));
+        let mut apply = command("operator", &format!("job apply job.yaml --assigners {address}"));
+        until("the assigner to admit the operator", || {
+            apply.output().ok().filter(|it| it.status.success())
+        });
     }
 }
 

@@ -8,7 +8,7 @@ use rcgen::ExtendedKeyUsagePurpose::{ClientAuth, ServerAuth};
 use rcgen::KeyUsagePurpose::{CrlSign, DigitalSignature, KeyCertSign};
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, IsCa, Issuer,
-    KeyIdMethod, KeyPair, RevokedCertParams, SanType, date_time_ymd,
+    KeyIdMethod, KeyPair, PKCS_ECDSA_P256_SHA256, RevokedCertParams, SanType, date_time_ymd,
 };
 use serde::{Deserialize, Serialize};
 
@@ -31,9 +31,10 @@ pub(crate) struct Authority(KeyPair);
 
 impl Authority {
     pub(crate) fn generate() -> Self {
-        Self(KeyPair::generate().expect(CAN_SIGN))
+        Self(generate_key())
     }
 
+    /// Reads a key on any curve. The CA of an older folder has P-384, and signs with that.
     pub(crate) fn from_pem(key: &str) -> Option<Self> {
         KeyPair::from_pem(key).ok().map(Self)
     }
@@ -81,7 +82,7 @@ impl Authority {
             params.extended_key_usages.push(ServerAuth);
             params.subject_alt_names.push(name);
         }
-        let key = KeyPair::generate().expect(CAN_SIGN);
+        let key = generate_key();
         let issuer = Issuer::new(self.own_params(), &self.0);
         params.signed_by(&key, &issuer).expect(CAN_SIGN).pem() + &key.serialize_pem()
     }
@@ -113,6 +114,12 @@ impl Authority {
         params.key_usages = vec![KeyCertSign, CrlSign];
         params
     }
+}
+
+/// Makes a P-256 key. rcgen's default is P-384, for which ring has no optimised code, so that each
+/// TLS handshake would take several times the CPU time.
+fn generate_key() -> KeyPair {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).expect(CAN_SIGN)
 }
 
 fn params(name: &str, until: i64) -> CertificateParams {
