@@ -14,10 +14,12 @@ use std::convert::Infallible;
 use std::future::{pending, ready};
 use std::io;
 use std::net::TcpListener;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
-use futures_util::future::OptionFuture;
+use futures_util::future::{OptionFuture, TryFutureExt as _};
+use futures_util::stream::{self, StreamExt as _};
 use http::{Request, Response};
 use mandoline_distributor::accept::Acceptor;
 use mandoline_distributor::hub::Hub;
@@ -30,6 +32,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::body::Body;
 use tonic::server::NamedService;
+use tonic::service::Routes;
 use tonic::transport::server::Router;
 use tonic::transport::{Certificate, Server, ServerTlsConfig};
 use tower::Service;
@@ -48,12 +51,18 @@ const MAX_SILENT_CONNECTIONS: usize = 64;
 const QUEUE_MAX: usize = 16;
 /// The first byte of a TLS handshake (RFC 8446, 5.1).
 const TLS_HANDSHAKE: u8 = 22;
+/// How long handshakes that began before a renewal of the certificate may still take. Clients give
+/// up sooner.
+const LAST_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Returns the TLS configuration for the next connection: the same `Arc` until a renewal.
+pub(crate) type TlsSource = Arc<dyn Fn() -> Arc<ServerTlsConfig> + Send + Sync>;
 
 /// The port with its services.
 pub(crate) struct TaskPort {
     pub(crate) listener: TcpListener,
     /// This task's certificate.
-    pub(crate) tls: Option<ServerTlsConfig>,
+    pub(crate) tls: Option<TlsSource>,
     /// True if plain connections are accepted beside TLS.
     pub(crate) accepts_plain: bool,
     /// The authority for the certificates of clients.
@@ -61,6 +70,8 @@ pub(crate) struct TaskPort {
     pub(crate) guard: PortGuard,
     pub(crate) hub: Hub,
     pub(crate) exports: Option<Exports>,
+    /// Further services, which check their callers themselves.
+    pub(crate) routes: Routes,
 }
 
 /// Listens for other processes. `host` replaces the listening host in the advertised address.
@@ -76,19 +87,17 @@ pub(crate) fn listen(text: &str, host: Option<&str>) -> io::Result<(String, TcpL
 impl TaskPort {
     /// Serves until `stop`, and a moment longer.
     pub(crate) async fn serve(self, stop: CancellationToken) {
-        let Self { listener, tls, client_authority, accepts_plain, guard, hub, exports } = self;
+        let Self { listener, tls, client_authority, accepts_plain, guard, hub, exports, routes } =
+            self;
         let guarded_exports =
             exports.clone().map(|exports| exports.with_token(guard.token().clone()));
-        let services = PortServices { hub, guard, exports: guarded_exports };
+        let services = PortServices { hub, guard, exports: guarded_exports, routes };
         let server = async {
             let listener = Acceptor::new(tokio::net::TcpListener::from_std(listener)?);
             match tls {
                 None => services.serve_plain(listener, &stop).await,
                 Some(tls) => {
-                    let mutual_tls = client_authority.map(|authority| {
-                        tls.clone().client_ca_root(authority).client_auth_optional(true)
-                    });
-                    services.serve_both(listener, tls, mutual_tls, accepts_plain, &stop).await
+                    services.serve_both(listener, tls, client_authority, accepts_plain, &stop).await
                 }
             }
         };
@@ -117,6 +126,7 @@ struct PortServices {
     hub: Hub,
     guard: PortGuard,
     exports: Option<Exports>,
+    routes: Routes,
 }
 
 impl PortServices {
@@ -126,13 +136,13 @@ impl PortServices {
         server.await.map_err(io::Error::other)
     }
 
-    /// Serves TLS, and plain connections too if they are accepted. `mutual_tls` asks clients for
-    /// certificates.
+    /// Serves TLS, and plain connections too if they are accepted. With a `client_authority`, the
+    /// port can ask clients for certificates.
     async fn serve_both(
         &self,
         listener: Acceptor,
-        tls: ServerTlsConfig,
-        mutual_tls: Option<ServerTlsConfig>,
+        tls: TlsSource,
+        client_authority: Option<Certificate>,
         accepts_plain: bool,
         stop: &CancellationToken,
     ) -> io::Result<()> {
@@ -141,31 +151,74 @@ impl PortServices {
         let (plain_queue, plain_incoming) = mpsc::channel(QUEUE_MAX);
         let queues = PortQueues {
             tls: tls_queue,
-            mutual_tls: mutual_tls.is_some().then_some(mutual_tls_queue),
+            mutual_tls: client_authority.is_some().then_some(mutual_tls_queue),
             plain: accepts_plain.then_some(plain_queue),
         };
 
-        let serve = |router: Router, incoming: mpsc::Receiver<io::Result<TcpStream>>| {
-            router.serve_with_incoming_shutdown(ReceiverStream::new(incoming), stop.cancelled())
-        };
-        let mutual_tls = mutual_tls.unwrap_or_else(|| tls.clone());
-        let mutual_tls_server = serve(self.tls_router(mutual_tls)?, mutual_tls_incoming);
-        let tls_server = serve(self.tls_router(tls)?, tls_incoming);
-        let plain_server = serve(self.plain_router(), plain_incoming);
+        let mutual_tls_server = self.serve_tls(&tls, client_authority, mutual_tls_incoming, stop);
+        let tls_server = self.serve_tls(&tls, None, tls_incoming, stop);
+        let plain_server = self
+            .plain_router()
+            .serve_with_incoming_shutdown(ReceiverStream::new(plain_incoming), stop.cancelled())
+            .map_err(io::Error::other);
 
         tokio::select! {
             () = queues.fill(listener, &self.guard) => Ok(()),
             result = async { tokio::try_join!(tls_server, mutual_tls_server, plain_server) } => {
-                result.map(drop).map_err(io::Error::other)
+                result.map(drop)
             }
         }
+    }
+
+    /// Serves TLS connections until `stop`. A tonic server cannot change its certificate, so each
+    /// renewal starts another server, while the old one finishes its calls.
+    async fn serve_tls(
+        &self,
+        source: &TlsSource,
+        client_authority: Option<Certificate>,
+        mut incoming: mpsc::Receiver<io::Result<TcpStream>>,
+        stop: &CancellationToken,
+    ) -> io::Result<()> {
+        let mut servers = JoinSet::new();
+        let mut start_server = |tls: &ServerTlsConfig| -> io::Result<ConnectionQueue> {
+            let router = self.tls_router(tls.clone(), client_authority.clone())?;
+            let (queue, connections) = mpsc::channel(QUEUE_MAX);
+            // tonic aborts its handshakes as soon as this stream ends.
+            let delay = stream::pending().take_until(async { sleep(LAST_HANDSHAKE_TIMEOUT).await });
+            let connections = ReceiverStream::new(connections).chain(delay);
+            let stopped = stop.clone().cancelled_owned();
+            while servers.try_join_next().is_some() {}
+            servers.spawn(router.serve_with_incoming_shutdown(connections, stopped));
+            Ok(queue)
+        };
+
+        let mut in_use = source();
+        let mut queue = start_server(&in_use)?;
+        while let Some(Some(connection)) = stop.run_until_cancelled(incoming.recv()).await {
+            let newest = source();
+            if !Arc::ptr_eq(&newest, &in_use) {
+                tracing::debug!("The port for other tasks uses the renewed certificate");
+                queue = start_server(&newest)?;
+                in_use = newest;
+            }
+            // A stopped server accepts nothing.
+            let _gone = queue.send(connection).await;
+        }
+        servers.join_all().await.into_iter().try_for_each(|ended| ended.map_err(io::Error::other))
     }
 
     fn plain_router(&self) -> Router {
         self.add_to(Server::builder(), false)
     }
 
-    fn tls_router(&self, tls: ServerTlsConfig) -> io::Result<Router> {
+    fn tls_router(
+        &self,
+        mut tls: ServerTlsConfig,
+        client_authority: Option<Certificate>,
+    ) -> io::Result<Router> {
+        if let Some(authority) = client_authority {
+            tls = tls.client_ca_root(authority).client_auth_optional(true);
+        }
         let server = Server::builder().tls_config(tls).map_err(io::Error::other)?;
         Ok(self.add_to(server, true))
     }
@@ -174,7 +227,8 @@ impl PortServices {
         let hub = self.hub.clone();
         let guard = self.guard.clone();
         let exports = self.exports.as_ref().map(Exports::service);
-        server.add_service(GuardedWatch { hub, guard, is_tls }).add_optional_service(exports)
+        let router = server.add_routes(self.routes.clone());
+        router.add_service(GuardedWatch { hub, guard, is_tls }).add_optional_service(exports)
     }
 }
 
@@ -258,7 +312,6 @@ impl PortQueues {
 #[cfg(test)]
 mod tests {
     use std::path::PathBuf;
-    use std::sync::Arc;
 
     use mandoline_access::caller_token::TokenDigest;
     use mandoline_access::certificate;
@@ -323,14 +376,16 @@ mod tests {
         let guard = PortGuard::new(client("own", None).admit(), stop.clone())
             .with_check(Some(Arc::new(check)));
         let identity = Identity::from_pem(file("node.pem"), file("node.key"));
+        let tls = Arc::new(ServerTlsConfig::new().identity(identity));
         let task_port = TaskPort {
             listener,
-            tls: Some(ServerTlsConfig::new().identity(identity)),
+            tls: Some(Arc::new(move || Arc::clone(&tls))),
             client_authority: Some(Certificate::from_pem(file("callers.pem"))),
             accepts_plain: true,
             guard: guard.clone(),
             hub,
             exports: None,
+            routes: Routes::default(),
         };
         let serving = tokio::spawn(task_port.serve(stop.clone()));
         let check = async |cases: &[(&str, Option<&str>, &str)]| {

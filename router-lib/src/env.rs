@@ -1,0 +1,264 @@
+//! A task's settings from environment variables, so that one binary runs unchanged under
+//! `mandoline dev --linked` and in production.
+//!
+//! ```no_run
+//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let environment = mandoline::env::Environment::read_for("carts")?;
+//! let listener = std::net::TcpListener::bind(environment.listen_address())?;
+//! let slicelet = environment.slicelet().start()?;
+//! # Ok(()) }
+//! ```
+//!
+//! The variables have the same names as for the `mandoline` binary. An empty one counts as unset.
+//!
+//! | variable | default | meaning |
+//! |---|---|---|
+//! | `MANDOLINE_ASSIGNERS` | required | `HOST:PORT` of the assigners, separated by commas |
+//! | `MANDOLINE_LISTEN` | required | `IP:PORT` at which the program serves requests |
+//! | `MANDOLINE_JOB` | the program's | the job |
+//! | `MANDOLINE_ADVERTISE` | the listen address | `HOST:PORT` at which callers reach the task |
+//! | `MANDOLINE_NAME` | made from that address | the task's name, the same after each restart |
+//! | `MANDOLINE_WATCH_LISTEN` | a free port | `IP:PORT` at which other tasks fetch state |
+//! | `MANDOLINE_LABELS` | none | labels for placement, such as `zone=a,region=eu` |
+//! | `MANDOLINE_CAPACITY` | 1 | the capacity, as a multiple of an ordinary task's |
+//! | `MANDOLINE_REVISION` | none | the version of the program |
+//! | `MANDOLINE_TOKEN_FILE` | none | a file with the token; or set `MANDOLINE_TOKEN` |
+//! | `MANDOLINE_TLS_CA` | no TLS | the CA of assigners and other tasks |
+//! | `MANDOLINE_TLS_CERT` | none | the task's certificate, with its key in `MANDOLINE_TLS_KEY` |
+//! | `MANDOLINE_INSECURE` | `false` | whether state may travel between hosts without TLS |
+
+mod variables;
+mod tls;
+
+use std::ffi::OsString;
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use mandoline_access::join_token::JoinToken;
+use mandoline_core::name::{JobName, TaskName};
+use mandoline_core::task::{Address, Capacity};
+use mandoline_distributor::connect::Connector;
+
+use crate::clerk::{self, Clerk};
+use crate::env::tls::TlsFiles;
+use crate::env::variables::{
+    ADVERTISE, ASSIGNERS, CAPACITY, INSECURE, JOB, LABELS, LISTEN, NAME, REVISION, TLS_CERT, TOKEN,
+    TOKEN_FILE, Variables, WATCH_LISTEN,
+};
+use crate::slicelet::{self, Slicelet};
+
+pub use crate::env::variables::EnvError;
+#[doc(hidden)]
+pub use crate::startup_warning::STARTED_BY_AGENT;
+
+/// The checked settings of a task. [The module](self) lists the variables.
+#[derive(Clone, Debug)]
+pub struct Environment {
+    job: String,
+    task: TaskName,
+    addresses: Addresses,
+    assigners: Vec<Address>,
+    labels: Vec<(String, String)>,
+    capacity: f64,
+    revision: String,
+    connector: Connector,
+    /// Set if the task has a certificate.
+    peer_tls: Option<Arc<TlsFiles>>,
+    is_insecure: bool,
+}
+
+impl Environment {
+    /// Reads the variables, and the files that they name.
+    ///
+    /// Fails if a variable is missing or invalid, or if the program runs behind a gate.
+    pub fn read() -> Result<Self, EnvError> {
+        Self::parse(std::env::vars_os(), None)
+    }
+
+    /// Does the same as [`Environment::read`], with a default for the job. `MANDOLINE_JOB`
+    /// overrides the default, so that the same binary can serve a second job, such as for staging.
+    pub fn read_for(job: &str) -> Result<Self, EnvError> {
+        Self::parse(std::env::vars_os(), Some(job))
+    }
+
+    /// Returns the name of the job.
+    pub fn job(&self) -> &str {
+        &self.job
+    }
+
+    /// Returns the name of this task.
+    pub fn task(&self) -> &str {
+        self.task.as_str()
+    }
+
+    /// Returns the address at which the program has to listen for requests.
+    pub fn listen_address(&self) -> &str {
+        &self.addresses.listen
+    }
+
+    /// Returns a builder for this task, with a port for other tasks. Further calls on the builder
+    /// override the environment.
+    pub fn slicelet(&self) -> slicelet::Builder {
+        let Addresses { advertised, peer, peer_host, .. } = &self.addresses;
+        let mut builder = Slicelet::builder(self.job(), self.task(), advertised.as_str())
+            .assigners(&self.assigners)
+            .capacity(self.capacity)
+            .revision(&self.revision)
+            .connector(self.connector.clone())
+            .watch_address(&peer.to_string());
+        if let Some(host) = peer_host {
+            builder = builder.watch_host(host);
+        }
+        for (key, value) in &self.labels {
+            builder = builder.label(key, value);
+        }
+        if let Some(files) = self.peer_tls.clone() {
+            builder = builder.peer_tls_from(Arc::new(move || files.server()));
+        }
+        if self.is_insecure { builder.peer_plain() } else { builder }
+    }
+
+    /// Returns a builder for a clerk of the same job, in this task's zone and region.
+    pub fn clerk(&self) -> clerk::Builder {
+        let builder = Clerk::builder(self.job())
+            .sources(&self.assigners)
+            .named(self.task())
+            .connector(self.connector.clone());
+        self.labels.iter().fold(builder, |builder, (key, value)| match key.as_str() {
+            "zone" => builder.zone(value),
+            "region" => builder.region(value),
+            _ => builder,
+        })
+    }
+
+    fn parse(
+        variables: impl IntoIterator<Item = (OsString, OsString)>,
+        default_job: Option<&str>,
+    ) -> Result<Self, EnvError> {
+        let variables = Variables::new(variables);
+        // This comes first, because the other errors would advise the wrong fix.
+        if variables.has(STARTED_BY_AGENT) {
+            return Err(EnvError::StartedByAgent);
+        }
+
+        let assigners = variables.list(ASSIGNERS, str::parse::<Address>)?.ok_or(EnvError::Missing {
+            variable: ASSIGNERS,
+            advice: "set it to the assigners' addresses, such as 10.0.0.1:7400,10.0.0.2:7400. To try the program on this machine, start it with `mandoline dev --linked -- COMMAND`",
+        })?;
+        let job = variables.parse(JOB, JobName::new)?;
+        let job = job.as_ref().map(JobName::as_str).or(default_job).ok_or(EnvError::Missing {
+            variable: JOB,
+            advice: "set it to the name of the job; `mandoline job list` shows all jobs",
+        })?;
+        let addresses = Addresses::read(&variables)?;
+        let task = variables.parse(NAME, TaskName::new)?;
+        let task = task.or_else(|| default_name(&addresses.advertised)).ok_or(EnvError::Missing {
+            variable: NAME,
+            advice: "the task's address does not make a valid name, so set one, such as carts-0",
+        })?;
+
+        let tls = TlsFiles::open(&variables)?.map(Arc::new);
+        let connector = read_connector(&variables, tls.clone())?;
+        let peer_tls = tls.filter(|files| files.has_certificate());
+        let is_insecure = variables.parse(INSECURE, str::parse::<bool>)?.unwrap_or(false);
+        if peer_tls.is_none() && !is_insecure && !addresses.peer.ip().is_loopback() {
+            return Err(EnvError::Missing {
+                variable: TLS_CERT,
+                advice: "state would travel between hosts in plain text. Set it together with MANDOLINE_TLS_KEY and MANDOLINE_TLS_CA, or set MANDOLINE_INSECURE=true in a network that nobody else can reach",
+            });
+        }
+
+        Ok(Self {
+            job: job.to_owned(),
+            task,
+            addresses,
+            assigners,
+            labels: variables.list(LABELS, parse_label)?.unwrap_or_default(),
+            capacity: variables.parse(CAPACITY, parse_capacity)?.unwrap_or(1.0),
+            revision: variables.parse(REVISION, str::parse)?.unwrap_or_default(),
+            connector,
+            peer_tls,
+            is_insecure,
+        })
+    }
+}
+
+/// The addresses of a task's two ports: one for requests, and one for other tasks.
+#[derive(Clone, Debug)]
+struct Addresses {
+    listen: String,
+    advertised: Address,
+    peer: SocketAddr,
+    /// The advertised host of `peer`, unless that port has an IP address of its own.
+    peer_host: Option<String>,
+}
+
+impl Addresses {
+    fn read(variables: &Variables) -> Result<Self, EnvError> {
+        let listen = variables.parse(LISTEN, parse_socket)?.ok_or(EnvError::Missing {
+            variable: LISTEN,
+            advice: "set it to the address at which this task serves requests, such as 10.0.0.7:9000",
+        })?;
+        if listen.port() == 0 {
+            let problem = "callers would not learn the port that 0 selects: give a fixed one";
+            return Err(EnvError::invalid(LISTEN, problem));
+        }
+
+        let own = listen.to_string().parse().ok().filter(|_| !listen.ip().is_unspecified());
+        let advertised = variables.parse(ADVERTISE, str::parse::<Address>)?;
+        let advertised = advertised.or(own).ok_or(EnvError::Missing {
+            variable: ADVERTISE,
+            advice: "callers cannot connect to the address in MANDOLINE_LISTEN, so give the HOST:PORT at which they reach this task",
+        })?;
+
+        let peer = variables.parse(WATCH_LISTEN, parse_socket)?;
+        let peer = peer.unwrap_or_else(|| SocketAddr::new(listen.ip(), 0));
+        let shares_host = peer.ip() == listen.ip() || peer.ip().is_unspecified();
+        let (host, _) = advertised.as_str().rsplit_once(':').expect("an address has a port");
+        let peer_host = shares_host.then(|| host.to_owned());
+        Ok(Self { listen: listen.to_string(), advertised, peer, peer_host })
+    }
+}
+
+fn read_connector(
+    variables: &Variables,
+    tls: Option<Arc<TlsFiles>>,
+) -> Result<Connector, EnvError> {
+    let mut connector = Connector::default();
+    if let Some(files) = tls {
+        connector = connector.with_tls_from(move || files.client());
+    }
+    if let Some(path) = variables.path(TOKEN_FILE) {
+        return connector.with_token_file(&path).map_err(|it| EnvError::invalid(TOKEN_FILE, it));
+    }
+    Ok(match variables.parse(TOKEN, JoinToken::new)? {
+        Some(token) => connector.with_join_token(token),
+        None => connector,
+    })
+}
+
+/// Names a task after its address, as an agent does: `10.0.0.7-9000`.
+fn default_name(address: &Address) -> Option<TaskName> {
+    TaskName::new(&address.as_str().replace('[', "v6-").replace(']', "").replace(':', "-")).ok()
+}
+
+fn parse_socket(text: &str) -> Result<SocketAddr, String> {
+    text.parse().map_err(|_| format!("expected IP:PORT, such as 10.0.0.7:9000, but found {text:?}"))
+}
+
+fn parse_label(text: &str) -> Result<(String, String), String> {
+    match text.split_once('=') {
+        Some((key, value)) if !key.is_empty() && !value.is_empty() => {
+            Ok((key.into(), value.into()))
+        }
+        _ => Err(format!("expected KEY=VALUE, such as zone=a, but found {text:?}")),
+    }
+}
+
+fn parse_capacity(text: &str) -> Result<f64, String> {
+    let times = text.parse().map_err(|_| format!("expected a number, but found {text:?}"))?;
+    Capacity::new(times).map(|_| times).map_err(|error| error.to_string())
+}
+
+#[cfg(test)]
+mod tests;
