@@ -149,11 +149,12 @@ impl AgentArgs {
     pub(crate) fn read_service(&mut self) -> Result<(), UserError> {
         let Some(path) = &self.service else { return Ok(()) };
         let service = Service::read(path)?;
+        service.check_gated("agent").map_err(|error| error.at(path.display()))?;
         let Self { job, command, gate, health, .. } = self;
-        job.get_or_insert(service.job.name);
         if command.is_empty() {
-            command.extend(service.command.0.into_iter().map(OsString::from));
+            *command = service.command();
         }
+        job.get_or_insert(service.job.name);
         gate.key.get_or_insert(service.key);
         gate.carry |= service.carry;
         gate.idle_after = gate.idle_after.or(service.idle_after);

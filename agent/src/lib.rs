@@ -60,6 +60,7 @@ use crate::started_servers::{Launch, StartedServers};
 use crate::task_args::MIN_INTERVAL;
 
 pub use crate::args::AgentArgs;
+pub use crate::child::linked::LinkedProgram;
 pub use crate::child::reaper::{REAPER_COMMAND, ReaperArgs};
 pub use crate::probe::ProbeArgs;
 pub use crate::reload::command::ReloadArgs;

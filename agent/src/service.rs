@@ -1,5 +1,6 @@
 //! The file that describes a service, for the agent, `dev` and `setup` (docs/service-file.md).
 
+use std::ffi::OsString;
 use std::num::{NonZeroU8, NonZeroU16};
 use std::path::{Path, PathBuf};
 
@@ -19,7 +20,7 @@ use crate::command_words::CommandWords;
 use crate::gate::hook::HookTarget;
 use crate::gate::options::check_key;
 
-/// A server behind gates, with its job and its key.
+/// A server with its job and its key.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Service {
@@ -30,6 +31,9 @@ pub struct Service {
     #[serde(deserialize_with = "from_text")]
     pub key: KeyFrom,
     pub(crate) command: CommandWords,
+    /// Whether the server links the library, and so runs without a gate.
+    #[serde(default)]
+    pub linked: bool,
     pub(crate) hook: Option<Text<HookTarget>>,
     pub(crate) health: Option<Text<HealthCheck>>,
     pub(crate) host_header: Option<Text<Authority>>,
@@ -69,8 +73,38 @@ impl Service {
         Ok(service)
     }
 
+    /// Returns the program and its arguments.
+    pub fn command(&self) -> Vec<OsString> {
+        self.command.0.iter().map(OsString::from).collect()
+    }
+
+    /// Refuses a linked service, for a subcommand that starts gates.
+    pub fn check_gated(&self, subcommand: &str) -> Result<(), UserError> {
+        if !self.linked {
+            return Ok(());
+        }
+        Err(UserError::new(format!("`mandoline {subcommand}` cannot run a linked service"))
+            .because("it puts each server behind a gate, but a linked program registers itself")
+            .try_this("start the program directly, with the variables of docs/environment.md, or try it with `mandoline dev --service FILE`"))
+    }
+
+    /// Refuses the fields that only a gate reads.
+    pub fn check_linked(&self) -> Result<(), UserError> {
+        refuse_gate_options(&[
+            ("hook", self.hook.is_some()),
+            ("health", self.health.is_some()),
+            ("host_header", self.host_header.is_some()),
+            ("carry", self.carry),
+            ("idle_after", self.idle_after.is_some()),
+        ])
+    }
+
     fn check(&self) -> Result<(), UserError> {
-        check_key(&self.key, self.hook.is_some())?;
+        if self.linked {
+            self.check_linked()?;
+        } else {
+            check_key(&self.key, self.hook.is_some())?;
+        }
         let (need, why) = if self.new_key && !self.key.is_whole() {
             ("new_key needs a key without a group", "the server takes the whole key as its id")
         } else if self.carry && self.hook.is_none() {
@@ -84,6 +118,14 @@ impl Service {
         };
         Err(UserError::new(need).because(why))
     }
+}
+
+/// Fails if a linked program has one of these options. Each is a name, and whether it is given.
+pub fn refuse_gate_options(options: &[(&str, bool)]) -> Result<(), UserError> {
+    let Some((name, _)) = options.iter().find(|(_, is_given)| *is_given) else { return Ok(()) };
+    Err(UserError::new(format!("{name} needs a gate, and a linked program has none"))
+        .because("the library itself sends the program's heartbeats and moves its state")
+        .try_this(format!("remove {name}")))
 }
 
 fn job_spec<'de, D: Deserializer<'de>>(from: D) -> Result<JobSpec, D::Error> {

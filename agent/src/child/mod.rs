@@ -7,6 +7,7 @@ pub(crate) mod tree;
 pub(crate) mod reaper;
 pub(crate) mod port;
 pub(crate) mod output;
+pub(crate) mod linked;
 
 use std::collections::HashSet;
 use std::ffi::OsString;
@@ -19,6 +20,7 @@ use std::process::{Command, ExitCode, ExitStatus};
 use std::sync::{Arc, LazyLock, Once, OnceLock};
 use std::time::Duration;
 
+use mandoline::env::STARTED_BY_AGENT;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use rustix::process::{
@@ -73,8 +75,10 @@ impl Child {
         reaper.args(is_tied.then_some("--tied")).arg("--").args(command);
         // The token gives control over the cluster, and the server does not need it.
         reaper.env_remove("MANDOLINE_TOKEN");
-        if let Some((host, port)) = listen.and_then(|address| address.as_str().rsplit_once(':')) {
-            reaper.env("HOST", host).env("PORT", port);
+        // A server that links the library learns from this that it must not register again.
+        reaper.env(STARTED_BY_AGENT, "true");
+        if let Some(address) = listen {
+            pass_address(&mut reaper, address);
         }
         let program = command[0].to_string_lossy().into_owned();
         let cannot = UserError::new(format!("cannot start {program}"));
@@ -147,11 +151,7 @@ impl Child {
     /// success.
     pub(crate) async fn stop(mut self, within: Duration, responses_done: impl Future) -> ExitCode {
         let was_running = self.status.is_none();
-        let first_half = async { tokio::join!(sleep(within / 2), responses_done) };
-        self.terminate_roots();
-        self.repeat_until(first_half, SCAN_EVERY, Self::terminate_orphans).await;
-        // Some wrappers neither pass the signal on nor end.
-        self.repeat_until(sleep(within / 2), SCAN_EVERY, |it| it.terminate(|_| true)).await;
+        self.terminate_all(within, responses_done).await;
         let survivors = self.remaining();
         if let Some(processes) = &survivors {
             warn!(
@@ -160,18 +160,31 @@ impl Child {
                 "Server did not stop within --stop-within; killing it. Let it exit on SIGTERM, or raise --stop-within"
             );
         }
+        self.kill_all().await;
+        match self.status.unwrap_or_else(killed) {
+            status if was_running && status.signal() == Some(Signal::TERM.as_raw()) => {
+                survivors.map_or(ExitCode::SUCCESS, |_| exit_code(killed()))
+            }
+            status => exit_code(status),
+        }
+    }
+
+    /// Sends SIGTERM, to parents before their children, and waits for all processes to exit.
+    async fn terminate_all(&mut self, within: Duration, responses_done: impl Future) {
+        let first_half = async { tokio::join!(sleep(within / 2), responses_done) };
+        self.terminate_roots();
+        self.repeat_until(first_half, SCAN_EVERY, Self::terminate_orphans).await;
+        // Some wrappers neither pass the signal on nor end.
+        self.repeat_until(sleep(within / 2), SCAN_EVERY, |it| it.terminate(|_| true)).await;
+    }
+
+    async fn kill_all(&mut self) {
         self.repeat_until(sleep(KILL_TIMEOUT), KILL_EVERY, |it| it.tree.kill()).await;
         if let Some(processes) = self.remaining() {
             warn!(
                 processes,
                 "Server outlasts SIGKILL; if it changes its user, run the agent as root"
             );
-        }
-        match self.status.unwrap_or_else(killed) {
-            status if was_running && status.signal() == Some(Signal::TERM.as_raw()) => {
-                survivors.map_or(ExitCode::SUCCESS, |_| exit_code(killed()))
-            }
-            status => exit_code(status),
         }
     }
 
@@ -241,6 +254,12 @@ impl Drop for Child {
             self.tree.kill();
         }
     }
+}
+
+/// Tells a server where to listen, by the variables that most frameworks read.
+fn pass_address(command: &mut Command, address: &Address) {
+    let (host, port) = address.as_str().rsplit_once(':').expect("an address has a port");
+    command.env("HOST", host).env("PORT", port);
 }
 
 /// Reaps the agent's children, for as long as it lives. As the first process of a container, it

@@ -23,6 +23,8 @@ use crate::reload::socket::{ReloadOrder, ReloadReport};
 ///
 /// Run it on the gate's machine, as the gate's user or as root. Ctrl-C does not end the reload.
 ///
+/// A program that links the library has no gate, so deploy it by a rolling restart.
+///
 /// Example: mandoline reload 127.0.0.1:9001
 #[derive(Debug, Args)]
 pub struct ReloadArgs {

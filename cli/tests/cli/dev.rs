@@ -1,13 +1,15 @@
 //! `mandoline dev`: a whole cluster in one process.
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::process::Command;
 
 use mandoline_lab::bench::processes::free_ports_in_a_row;
 use mandoline_tests::command::{assert_success, generation_of, json, mandoline, run, text};
 use mandoline_tests::http::ask;
+use mandoline_tests::paths::{path_in, program};
 use mandoline_tests::process::Process;
-use rustix::process::Signal;
+use mandoline_tests::wait::until;
+use rustix::process::{Pid, Signal, test_kill_process};
 use serde_json::Value;
 
 #[test]
@@ -41,6 +43,37 @@ fn a_server_that_cannot_start_ends_dev_with_its_own_words() {
     assert_eq!(output.status.code(), Some(2), "{printed}");
     assert!(printed.contains("server-1 | no module it's 5% $A"), "{printed}");
     assert!(printed.contains("server-1 has ended at its start (exit status: 3)"), "{printed}");
+}
+
+#[test]
+fn no_process_of_a_linked_programs_build_outlives_dev() {
+    // Like cargo, the shell dies of SIGTERM and leaves its child behind.
+    let build = "sleep 600 & echo compiler $!; wait";
+    for (signal, code) in [(Signal::INT, Some(0)), (Signal::KILL, None)] {
+        let options = ["dev", "--port-base", "0", "--tasks", "1", "--linked"];
+        let dir = tempfile::tempdir().unwrap();
+        let mut dev = mandoline(&options);
+        dev.args(["--", "sh", "-c", build]).env("TMPDIR", dir.path());
+        let mut dev = Process::spawn(dev);
+        let compiler = Pid::from_raw(dev.line("server-1 | compiler").parse().unwrap()).unwrap();
+        dev.signal(signal);
+        assert_eq!(dev.ended(), code, "{}", dev.stdout());
+        until("the compiler to end", || test_kill_process(compiler).err());
+    }
+}
+
+#[test]
+fn a_program_that_builds_its_own_slicelet_runs_behind_a_gate_with_a_warning() {
+    let dir = tempfile::tempdir().unwrap();
+    let silent_assigner = TcpListener::bind("127.0.0.1:0").unwrap();
+    let assigner = silent_assigner.local_addr().unwrap().to_string();
+    let mut dev = mandoline(&["dev", "--port-base", "0", "--tasks", "1", "--key", "path:1", "--"]);
+    dev.arg(program()).args(["demo", "task", "--name", "a", "--listen", "127.0.0.1:{port}"]);
+    dev.args(["--assigners", &assigner, "--cache", &path_in(dir.path(), "cache")]);
+    dev.env("TMPDIR", dir.path());
+    let mut dev = Process::spawn(dev);
+    dev.line("Press Ctrl-C to stop.");
+    until("the warning", || dev.stdout().contains("mandoline dev --linked").then_some(()));
 }
 
 #[test]

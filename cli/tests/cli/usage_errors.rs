@@ -176,3 +176,26 @@ fn benches_refuse_sizes_that_make_no_sense() {
         assert_fails(&words.split(' ').collect::<Vec<_>>(), 2, why);
     }
 }
+
+#[test]
+fn a_linked_service_goes_with_no_gate() {
+    let dir = tempfile::tempdir().unwrap();
+    for (line, fields, expected) in [
+        ("dev -- x", "", "give --linked"),
+        ("dev --linked", "", "COMMAND"),
+        ("dev --linked --carry -- x", "", "--carry needs a gate"),
+        ("dev --linked --new-key -- x", "", "need --key"),
+        ("dev --service a.yaml --hook /h", "linked: true", "--hook needs a gate"),
+        ("dev --service a.yaml --linked", "health: /h", "a.yaml: health needs a gate"),
+        ("dev --service a.yaml", "linked: true, carry: true", "a.yaml: carry needs a gate"),
+        ("agent --service a.yaml --gate 127.0.0.1:0", "linked: true", "cannot run a linked"),
+        ("setup a.yaml 192.0.2.1", "linked: true", "cannot run a linked"),
+    ] {
+        write_file(dir.path(), "a.yaml", &format!("{{job: a, key: host, command: x, {fields}}}"));
+        let words: Vec<&str> = line.split(' ').collect();
+        let output = mandoline(&words).current_dir(&dir).output().unwrap();
+        let error = text(&output.stderr);
+        assert!(output.status.code() == Some(2) && error.contains(expected), "{line}: {error}");
+    }
+    assert!(!dir.path().join("cluster").exists());
+}

@@ -56,6 +56,7 @@ impl SetupArgs {
         // Other line ends alone must not restart the gates.
         let service_text = &yaml_file::read_text(&self.service)?.replace("\r\n", "\n");
         let service = &Service::parse(service_text, &name)?;
+        service.check_gated("setup").map_err(|error| error.at(&name))?;
         let layout = Layout::of(service).map_err(|error| error.at(&name))?;
 
         let _lock = files::lock(&self.dir)?;

@@ -39,7 +39,9 @@ impl ControlPlane {
         });
         // The proxy binds with SO_REUSEPORT, so its own bind would not notice another user of the
         // port.
-        drop(ports::bind(listen, "requests to the proxy", "--listen")?);
+        if args.has_proxy() {
+            drop(ports::bind(listen, "requests to the proxy", "--listen")?);
+        }
 
         let job = spec.name.clone();
         let nodes = nodes::start(args.assigners, args.port_base, data.path()).await?;

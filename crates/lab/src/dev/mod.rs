@@ -47,6 +47,9 @@ use crate::drive::{Driver, DriverLoad, Rate, ReplayPace, RunLimits, Speed};
 ///   mandoline dev --key header:x-user --hook /_keys --shuffle -- uvicorn main:app --port {port}
 ///   mandoline dev --service service.yaml
 ///
+/// A Rust program that links the library runs without gates:
+///   mandoline dev --linked --shuffle -- cargo run
+///
 /// The sample cache runs in one process with the assigners and the proxy:
 ///   mandoline dev                                        # then try the commands that it prints
 ///   mandoline dev --load zipf:0.99 --rate 2000           # a skewed load, and how evenly it is spread
@@ -104,6 +107,13 @@ pub struct DevArgs {
     drain_task_at: Option<HumanDuration>,
     #[command(flatten)]
     own_server: OwnServerArgs,
+}
+
+impl DevArgs {
+    /// Returns false for a linked program without a key, because a proxy could not route for it.
+    const fn has_proxy(&self) -> bool {
+        !self.own_server.is_given() || self.key.is_some() || self.own_server.service.is_some()
+    }
 }
 
 /// The load. Without any of these options, there is none.

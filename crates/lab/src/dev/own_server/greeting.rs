@@ -9,19 +9,21 @@ use mandoline_cli_support::server_defaults::default_assigners;
 use mandoline_core::key_source::KeySource;
 
 use crate::dev::control_plane::ControlPlane;
+use crate::dev::own_server::options::{Launch, OwnServer};
 use crate::dev::program_name;
 
 pub(super) fn greeting(
     plane: &ControlPlane,
-    proxy: SocketAddr,
-    key: &KeyFrom,
+    server: &OwnServer,
+    proxy: Option<SocketAddr>,
     took: Duration,
 ) -> String {
     let assignment = plane.newest.get();
     let tasks = assignment.iter().flat_map(|it| it.tasks.values());
-    let gates: BTreeMap<_, _> = tasks.map(|it| (&it.info.name, it.info.address.as_str())).collect();
-    let servers = gates.len();
-    let gates = gates.into_values().collect::<Vec<_>>().join(" ");
+    let addresses: BTreeMap<_, _> =
+        tasks.map(|it| (&it.info.name, it.info.address.as_str())).collect();
+    let addresses: Vec<&str> = addresses.into_values().collect();
+    let servers = addresses.len();
     let assigner = &plane.client.addresses[0];
     // The user's variable may name a real cluster, whose task a pasted command must not drain.
     let is_default =
@@ -29,18 +31,36 @@ pub(super) fn greeting(
     let option = if is_default { String::new() } else { format!(" --assigners {assigner}") };
     let job = &plane.job;
     let program = program_name();
-    let request = sample_request(key, proxy);
+
+    let (proxy_line, request) = match proxy.zip(server.key.as_ref()) {
+        Some((proxy, key)) => {
+            (format!("  proxy          http://{proxy}\n"), sample_request(key, proxy))
+        }
+        None => {
+            let first = addresses.first().unwrap_or(&"SERVER");
+            (String::new(), format!("http://{first}/PATH    # or give --key, for a proxy"))
+        }
+    };
+    let (servers_line, deploy) = match server.launch {
+        Launch::Gated { .. } => {
+            (String::new(), format!("{program} reload {}", addresses.join(" ")))
+        }
+        Launch::Linked { .. } => (
+            format!("  servers        http://{}\n", addresses.join(" http://")),
+            "kill PROCESS    # one at a time; it drains and starts again".to_owned(),
+        ),
+    };
     let seconds = took.as_secs_f64();
     format!(
         "mandoline dev is ready after {seconds:.1} s: job {job} on {servers} of your servers\n\
-         \x20 proxy          http://{proxy}\n\
+         {proxy_line}{servers_line}\
          \x20 web page       http://{assigner}/ui/\n\
          try:\n\
          \x20 a request      curl {request}\n\
          \x20 its server     {program} explain {job} ann{option}\n\
          \x20 a drain        {program} task drain server-1 --wait{option}\n\
          \x20 and back       {program} task undrain server-1{option}\n\
-         \x20 a new version  {program} reload {gates}\n\
+         \x20 a new version  {deploy}\n\
          Press Ctrl-C to stop.\n"
     )
 }

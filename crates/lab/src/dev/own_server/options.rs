@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use clap::{ArgGroup, Args};
 use mandoline::http::key::KeyFrom;
 use mandoline_agent::AgentArgs;
-use mandoline_agent::service::Service;
+use mandoline_agent::service::{Service, refuse_gate_options};
 use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_core::user_error::UserError;
 
@@ -20,7 +20,11 @@ use crate::dev::{DevArgs, parse_key, with_short_rounds};
 pub(crate) struct OwnServerArgs {
     /// A YAML file with the job, key, command, hook and health check; flags override it
     #[arg(long, value_name = "FILE")]
-    service: Option<PathBuf>,
+    pub(crate) service: Option<PathBuf>,
+    /// Run without gates, for a program that links the library and reads its settings from the
+    /// environment; with --key there is a proxy too
+    #[arg(long, requires = "own_server")]
+    linked: bool,
     /// The server's path for a POST with the keys that it has to store and forget
     #[arg(long, value_name = "/PATH", requires = "own_server")]
     hook: Option<String>,
@@ -34,7 +38,7 @@ pub(crate) struct OwnServerArgs {
     /// Give a request without a key a random one, in the header Mandoline-New-Key
     #[arg(long, requires = "own_server")]
     new_key: bool,
-    /// Keep moving all keys, so that a missing or wrong hook shows
+    /// Keep moving all keys, to show whether their state survives a move
     #[arg(long, requires = "own_server")]
     pub(super) shuffle: bool,
     /// The command that starts your server
@@ -46,6 +50,39 @@ impl OwnServerArgs {
     /// Returns true if the user has named a server.
     pub(crate) const fn is_given(&self) -> bool {
         self.service.is_some() || !self.command.is_empty()
+    }
+
+    fn gated_launch(
+        &self,
+        service: Option<&Service>,
+        spec: &JobSpec,
+        key: Option<&KeyFrom>,
+    ) -> Result<Launch, UserError> {
+        let key = key.ok_or_else(|| {
+            UserError::new("--key is missing")
+                .because("it says which requests belong to the same server")
+                .try_this("--key path:0 for /KEY/.., --key query:room or --key header:x-user. For a program that links the library, give --linked")
+        })?;
+        let agent_words = self.agent_words(spec, key);
+        // Otherwise each gate would print the same error.
+        AgentArgs::check_words(&[&["--gate=127.0.0.1:0".into()], &agent_words[..]].concat())?;
+        Ok(Launch::Gated { agent_words, carries: self.carry || service.is_some_and(|it| it.carry) })
+    }
+
+    fn linked_launch(&self, service: Option<&Service>) -> Result<Launch, UserError> {
+        refuse_gate_options(&[
+            ("--hook", self.hook.is_some()),
+            ("--health", self.health.is_some()),
+            ("--carry", self.carry),
+        ])?;
+        if let Some((service, file)) = service.zip(self.service.as_ref()) {
+            service.check_linked().map_err(|error| error.at(file.display()))?;
+        }
+        let command = match service {
+            Some(service) if self.command.is_empty() => service.command(),
+            _ => self.command.clone(),
+        };
+        Ok(Launch::Linked { command })
     }
 
     /// Returns the last arguments of each agent.
@@ -66,42 +103,49 @@ impl OwnServerArgs {
     }
 }
 
-/// The checked settings of the job, the proxy and the gates.
+/// How each task starts.
+#[derive(Clone)]
+pub(super) enum Launch {
+    /// An agent runs the server behind its gate.
+    Gated { agent_words: Vec<OsString>, carries: bool },
+    /// The server links the library, and registers itself.
+    Linked { command: Vec<OsString> },
+}
+
+/// The checked settings of the job, the proxy and the tasks.
 pub(super) struct OwnServer {
     pub(super) spec: JobSpec,
-    pub(super) key: KeyFrom,
+    /// Only a linked program may have none, because it finds the key in a request itself.
+    pub(super) key: Option<KeyFrom>,
     pub(super) new_key: bool,
-    pub(super) carries: bool,
-    pub(super) agent_words: Vec<OsString>,
+    pub(super) launch: Launch,
 }
 
 impl OwnServer {
     pub(super) fn new(args: &DevArgs) -> Result<Self, UserError> {
         let flags = &args.own_server;
         let service = flags.service.as_deref().map(Service::read).transpose()?;
-        let key = match (&args.key, &service) {
-            (Some(key), _) => parse_key(key)?,
-            (None, Some(service)) => service.key.clone(),
-            (None, None) => {
-                return Err(UserError::new("--key is missing")
-                    .because("it says which requests belong to the same server")
-                    .try_this(
-                        "--key path:0 for /KEY/.., --key query:room or --key header:x-user",
-                    ));
-            }
-        };
-        let new_key = flags.new_key || service.as_ref().is_some_and(|it| it.new_key);
-        let carries = flags.carry || service.as_ref().is_some_and(|it| it.carry);
-        let spec = args.job.spec(service.map_or_else(default_spec, |it| it.job))?;
+        let service = service.as_ref();
+        let key = args.key.as_deref().map(parse_key).transpose()?;
+        let key = key.or_else(|| service.map(|it| it.key.clone()));
+        let new_key = flags.new_key || service.is_some_and(|it| it.new_key);
+        let spec = args.job.spec(service.map_or_else(default_spec, |it| it.job.clone()))?;
         if flags.shuffle && (args.tasks < 2 || spec.local_disks.is_some()) {
             return Err(UserError::new("--shuffle cannot move any key")
                 .because("it needs two tasks or more, and a job without local_disks"));
         }
 
-        let agent_words = flags.agent_words(&spec, &key);
-        // Otherwise each gate would print the same error.
-        AgentArgs::check_words(&[&["--gate=127.0.0.1:0".into()], &agent_words[..]].concat())?;
-        Ok(Self { spec, key, new_key, carries, agent_words })
+        let launch = if flags.linked || service.is_some_and(|it| it.linked) {
+            flags.linked_launch(service)?
+        } else {
+            flags.gated_launch(service, &spec, key.as_ref())?
+        };
+        if key.is_none() && (new_key || args.listen.is_some()) {
+            return Err(UserError::new("--listen and --new-key need --key")
+                .because("they are options of the proxy, which runs only if it can find the key")
+                .try_this("add the key that your program uses, such as --key path:1"));
+        }
+        Ok(Self { spec, key, new_key, launch })
     }
 }
 

@@ -24,7 +24,9 @@ pub(super) async fn shuffle(plane: &ControlPlane) {
         let name = &task.info.name;
         print_text(&match empty(plane, task).await {
             Ok(true) => format!("shuffle: moved all keys off {name}\n"),
-            Ok(false) => format!("shuffle: some keys stay at {name}, for an answer or the hook\n"),
+            Ok(false) => format!(
+                "shuffle: some keys stay at {name}: they are in use, or their state cannot move\n"
+            ),
             Err(error) => format!("shuffle: skipped {name}: {}\n", error.line()),
         });
     }
