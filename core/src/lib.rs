@@ -36,6 +36,7 @@ pub mod consent;
 pub mod reload;
 pub mod work_report;
 pub mod finishing;
+pub mod key_table;
 pub mod sockets;
 pub mod answers;
 pub mod report;

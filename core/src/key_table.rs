@@ -1,0 +1,235 @@
+//! The state machine of a task's keys: which of them the application has in memory, and when it
+//! may serve, send or forget each one. The gate and `Keyed<T>` both run it.
+//!
+//! The lease decides which task owns a key. That alone does not make the key's state right, because
+//! the application may still have the state of an earlier ownership, or may have given its state
+//! away for a move that was then cancelled. So a request needs both the lease and an entry here.
+//!
+//! ```text
+//!  first request                   it moves, is idle or is lost
+//!  ------------->  Loaded  -------------------------------------->  Due
+//!                   ^  ^                                           |   ^
+//!       it arrives  |  |                                  no user  |   | to be repeated
+//!                   |  |      the application keeps it             v   |
+//!  ------>  Staged -+  +----------------------------------------  Calling  ---> evicted
+//!   offer     |
+//!             +---> Due       its move was cancelled, or its state may be outdated
+//! ```
+//!
+//! A *user* of a key is a request, a socket or an import in flight. This file admits users.
+//! `unloading` takes keys out of the application's memory, and `sending` and `receiving` are the
+//! two sides of a move that carries state. The driver is `key_engine` in `router-lib`.
+
+mod conditions;
+mod entry;
+mod unloading;
+mod batch;
+mod sending;
+mod receiving;
+mod call_pace;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::generation::Generation;
+use crate::key_hash::SliceKey;
+use crate::key_table::entry::{EntryIndex, KeyEntry, KeyState};
+use crate::key_table::sending::KeyCopy;
+use crate::slice::Slice;
+use crate::time::Time;
+
+pub use crate::key_table::batch::{Batch, Export, InvalidReceipt};
+pub use crate::key_table::call_pace::CallPace;
+pub use crate::key_table::conditions::{Conditions, KeyRight, Pressure, ServerState};
+pub use crate::key_table::entry::{NamedKey, UnloadReason};
+pub use crate::key_table::receiving::{KeyOrigin, OfferError, Placement, StageError};
+pub use crate::key_table::sending::BatchOutdated;
+pub use crate::key_table::unloading::UnloadCall;
+
+/// How long an abandoned handler may run on: as long as a move waits for a request by default.
+const RUNS_ON_FOR: Duration = Duration::from_secs(300);
+
+/// How a task limits the number of its keys.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyLimit {
+    /// For an application that does not say which keys have state. Each requested key counts, so
+    /// old keys have to make room.
+    Evict {
+        /// The most keys in the table.
+        max_keys: usize,
+        /// A key without a user is evicted after this time.
+        idle_after: Duration,
+    },
+    /// For an application that calls [`KeyTable::create_state`]. Only keys with state count, and
+    /// none of them is evicted to make room.
+    Reject {
+        /// The most keys with state.
+        max_keys: usize,
+    },
+}
+
+/// Where a key's state is after the application has evicted it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StateHome {
+    /// The application saves it in storage of its own.
+    Storage,
+    /// Memory has the only copy, so the state is lost unless a move has carried it.
+    Memory,
+}
+
+/// The task has as many keys with state as it may have.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the task has reached its limit of keys")]
+pub struct TableFull;
+
+/// What operators have to learn, since the last [`KeyTable::take_report`].
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct KeyReport {
+    /// The keys whose state was lost.
+    pub lost: Vec<SliceKey>,
+    /// How many of them had to make room for new keys.
+    pub displaced: usize,
+    /// The number of keys that have arrived with their state.
+    pub arrived: u64,
+}
+
+/// The keys of a task. `S` is the serialised state of a key, which the table never reads.
+pub struct KeyTable<S> {
+    limit: KeyLimit,
+    home: StateHome,
+    keys: BTreeMap<NamedKey, KeyEntry>,
+    index: EntryIndex,
+    report: KeyReport,
+    /// The state of keys that the application has to evict for a move.
+    copies: BTreeMap<NamedKey, KeyCopy<S>>,
+    /// The ranges for which a batch has begun, and which the task has not lost since.
+    sending: Vec<Slice>,
+    /// The generations of the hand-offs in which a next owner may have got state.
+    offered_in: BTreeSet<Generation>,
+    /// The ranges of the offers that this task is taking.
+    receiving: Vec<Slice>,
+}
+
+impl<S: Clone> KeyTable<S> {
+    /// Makes an empty table.
+    pub fn new(limit: KeyLimit, home: StateHome) -> Self {
+        Self {
+            limit,
+            home,
+            keys: BTreeMap::new(),
+            index: EntryIndex::default(),
+            report: KeyReport::default(),
+            copies: BTreeMap::new(),
+            sending: Vec::new(),
+            offered_in: BTreeSet::new(),
+            receiving: Vec::new(),
+        }
+    }
+
+    /// Adds a request as a user of a key that the task owns. Returns false if the request has to
+    /// wait, and then a call of the application may be due.
+    pub fn enter(&mut self, now: Time, key: &NamedKey) -> bool {
+        // The application may have evicted a key with a copy, so the copy has to go back first.
+        !self.copies.contains_key(key) && self.add_user(now, key)
+    }
+
+    /// Removes a user. Returns true if something may have waited for that.
+    pub fn leave(&mut self, now: Time, key: &NamedKey) -> bool {
+        let Some(entry) = self.keys.get_mut(key) else { return false };
+        entry.users = entry.users.saturating_sub(1);
+        entry.last_used = now;
+        if entry.users > 0 {
+            return false;
+        }
+
+        let is_loaded = entry.state() == KeyState::Loaded;
+        if is_loaded && !entry.has_state() {
+            self.keys.remove(key);
+        }
+        !is_loaded
+    }
+
+    /// Asks for room, before a user gives a key its first state.
+    pub fn create_state(&mut self, key: &NamedKey) -> Result<(), TableFull> {
+        let is_full = self.is_full();
+        match self.keys.get_mut(key).filter(|entry| entry.is_empty()) {
+            Some(_) if is_full => return Err(TableFull),
+            Some(entry) => self.index.set_empty(entry, false),
+            None => {}
+        }
+        Ok(())
+    }
+
+    /// Records that a user has deleted a key's state, so the key leaves with its last user.
+    pub fn clear_state(&mut self, key: &NamedKey) {
+        if let Some(entry) = self.keys.get_mut(key) {
+            self.index.set_empty(entry, true);
+        }
+    }
+
+    /// Records that nobody waits for the handler of a user any more, although it may still run.
+    pub fn abandon(&mut self, now: Time, key: &NamedKey) {
+        if let Some(entry) = self.keys.get_mut(key) {
+            entry.runs_on_until = now + RUNS_ON_FOR;
+        }
+    }
+
+    /// Counts the keys of which the application has state.
+    pub const fn loaded_keys(&self) -> usize {
+        self.index.with_state()
+    }
+
+    /// Counts the keys that wait for a call of the application.
+    pub fn due_keys(&self) -> usize {
+        self.index.due().len()
+    }
+
+    /// Counts the keys that a crash may lose. The leader reports them if the session is lost.
+    pub fn keys_at_risk(&self) -> usize {
+        self.loaded_keys() + self.copies.len()
+    }
+
+    /// Returns the losses and arrivals since the last call.
+    pub fn take_report(&mut self) -> KeyReport {
+        std::mem::take(&mut self.report)
+    }
+
+    fn add_user(&mut self, now: Time, key: &NamedKey) -> bool {
+        let Some(entry) = self.keys.get_mut(key) else { return self.add_key(now, key) };
+        match entry.state() {
+            KeyState::Loaded => {}
+            KeyState::Cleared => self.index.set(key, entry, KeyState::Loaded),
+            KeyState::Stale => {
+                self.index.clear_for_user(key, entry);
+                return false;
+            }
+            KeyState::Due(_) | KeyState::Calling(_) | KeyState::Staged => return false,
+        }
+        entry.users += 1;
+        true
+    }
+
+    fn add_key(&mut self, now: Time, key: &NamedKey) -> bool {
+        let mut entry = KeyEntry::new(now);
+        entry.users = 1;
+        if let KeyLimit::Evict { .. } = self.limit {
+            if self.is_full() {
+                return false;
+            }
+            // Any request may give the key state.
+            self.index.set_empty(&mut entry, false);
+        }
+        self.keys.insert(key.clone(), entry);
+        true
+    }
+
+    fn is_full(&self) -> bool {
+        match self.limit {
+            KeyLimit::Evict { max_keys, .. } => self.keys.len() >= max_keys,
+            KeyLimit::Reject { max_keys } => self.loaded_keys() >= max_keys,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

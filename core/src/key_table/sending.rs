@@ -1,0 +1,158 @@
+//! The old owner's side of a move that carries state.
+//!
+//! The keys are closed, and have no users. The owner exports them as a batch, and offers that to
+//! the next owner. The application evicts only the keys that the next owner has taken, and the task
+//! releases only those that were evicted.
+//!
+//! A move can still be cancelled after that. So the table keeps a *copy* of each such key, until
+//! the key has left or the application has imported it again.
+
+use std::collections::BTreeSet;
+
+use crate::generation::Generation;
+use crate::key_table::KeyTable;
+use crate::key_table::batch::{Batch, Export};
+use crate::key_table::conditions::Conditions;
+use crate::key_table::entry::{KeyEntry, NamedKey, bounds};
+use crate::key_table::unloading::CallOutcome;
+use crate::slice::{Slice, difference, union};
+use crate::time::Time;
+
+pub(super) struct KeyCopy<S> {
+    /// `None` if the application had nothing.
+    state: Option<S>,
+    may_be_evicted: bool,
+}
+
+/// Why no key of a batch may leave, although the next owner has answered.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum BatchOutdated {
+    /// The batch lacks the keys of an application that was given up.
+    #[error("the server answers again, so it has to be asked for its keys")]
+    ServerIsBack,
+    /// Another task may have changed the keys.
+    #[error("the task has lost the keys meanwhile")]
+    KeysLost,
+}
+
+impl<S: Clone> KeyTable<S> {
+    /// Begins a batch for closed ranges. Returns it with the keys that may have state, in order.
+    pub fn begin_batch(
+        &mut self,
+        ranges: &[Slice],
+        conditions: Conditions,
+    ) -> (Batch<S>, Vec<NamedKey>) {
+        self.sending = union(self.sending.iter().chain(ranges).copied());
+        let batch = Batch::new(ranges.to_vec(), !conditions.is_given_up());
+
+        let mut keys = Vec::new();
+        for range in ranges {
+            keys.extend(self.copies.range(bounds(*range)).map(|(key, _)| key.clone()));
+            if batch.asks_application {
+                keys.extend(self.unstored(*range).map(|(key, _)| key.clone()));
+            }
+        }
+        keys.sort();
+        keys.dedup();
+        (batch, keys)
+    }
+
+    /// Returns the copy of a key from an earlier batch. It takes the place of an export, because
+    /// the application may have evicted the key.
+    pub fn copy(&self, key: &NamedKey) -> Option<Export<S>> {
+        Some(self.copies.get(key)?.state.clone().map_or(Export::Empty, Export::State))
+    }
+
+    /// Returns true if a batch has state, or has to replace an earlier batch of its hand-off.
+    /// Otherwise the next owner would use the state of a key that has been deleted since.
+    pub fn needs_offer(&mut self, began: Generation, batch: &Batch<S>) -> bool {
+        if batch.states().next().is_some() {
+            self.offered_in.insert(began);
+        }
+        self.offered_in.contains(&began)
+    }
+
+    /// Forgets the offers of all hand-offs but these.
+    pub fn retain_offers(&mut self, running: &BTreeSet<Generation>) {
+        self.offered_in.retain(|began| running.contains(began));
+    }
+
+    /// Keeps copies of the keys that the next owner has taken. Returns their ranges, which have to
+    /// be unloaded before the task releases them.
+    pub fn end_batch(
+        &mut self,
+        batch: &Batch<S>,
+        conditions: Conditions,
+    ) -> Result<Vec<Slice>, BatchOutdated> {
+        if !batch.asks_application && !conditions.is_given_up() {
+            return Err(BatchOutdated::ServerIsBack);
+        }
+        // Nothing would drop such copies, so they would replace newer state if the keys came back.
+        if !difference(&batch.closed, &self.sending).is_empty() {
+            return Err(BatchOutdated::KeysLost);
+        }
+
+        let leaving = batch.leaving();
+        for (key, state) in &batch.exported {
+            let index = leaving.partition_point(|range| range.last() < key.hash);
+            if leaving.get(index).is_some_and(|range| range.contains(key.hash)) {
+                let copy = KeyCopy { state: state.clone(), may_be_evicted: false };
+                self.copies.entry(key.clone()).or_insert(copy);
+            }
+        }
+        Ok(leaving)
+    }
+
+    /// Returns the keys with a copy. Those that are open again have to be restored.
+    pub fn copied_keys(&self) -> impl Iterator<Item = &NamedKey> {
+        self.copies.keys()
+    }
+
+    /// Adds a user that imports the copy of an open key, and returns the state. `None` if there is
+    /// nothing to import, or if the key is still in a call.
+    pub fn begin_restore(&mut self, now: Time, key: &NamedKey) -> Option<S> {
+        let Some(state) = self.copies.get(key)?.state.clone() else {
+            self.copies.remove(key);
+            return None;
+        };
+        if !self.add_user(now, key) {
+            return None;
+        }
+        // An old key gets its room back even if new keys have filled the table meanwhile.
+        self.index.set_empty(self.keys.get_mut(key)?, false);
+        Some(state)
+    }
+
+    /// Records that the application has imported a copy, so the key is served again.
+    pub fn note_restored(&mut self, key: &NamedKey) {
+        self.copies.remove(key);
+    }
+
+    pub(super) fn note_eviction_for_move(&mut self, key: &NamedKey, outcome: CallOutcome) {
+        let has_state = self.keys.get(key).is_some_and(KeyEntry::has_state);
+        match (self.copies.get_mut(key), outcome) {
+            // The application works on the key, so the copy is outdated.
+            (Some(copy), CallOutcome::Busy) if !copy.may_be_evicted => {
+                drop(self.copies.remove(key))
+            }
+            (Some(copy), _) => copy.may_be_evicted = true,
+            // No other task has the state of a key that leaves without a copy.
+            (None, CallOutcome::Evicted) if has_state => self.report.lost.push(key.hash),
+            (None, _) => {}
+        }
+    }
+
+    /// Drops the copies of a slice that has left, and outdates its running batches.
+    pub(super) fn stop_sending(&mut self, slice: Slice) {
+        self.sending = difference(&self.sending, &[slice]);
+        let keys: Vec<_> = self.copies.range(bounds(slice)).map(|(key, _)| key.clone()).collect();
+        for key in &keys {
+            self.copies.remove(key);
+        }
+    }
+
+    pub(super) fn lose_copies(&mut self) {
+        let copies = std::mem::take(&mut self.copies).into_iter();
+        self.report.lost.extend(copies.filter_map(|(key, copy)| copy.state.map(|_| key.hash)));
+    }
+}

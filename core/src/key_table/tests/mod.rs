@@ -1,0 +1,5 @@
+//! Tests of the key table: single rules as transcripts, and all of them under seeded faults.
+
+mod transcripts;
+mod model;
+mod seeded;

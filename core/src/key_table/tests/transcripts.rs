@@ -1,0 +1,266 @@
+//! Transcripts of a table. Keys are letters, and each step takes a second.
+
+use std::time::Duration;
+
+use crate::generation::Generation;
+use crate::key_hash::SliceKey;
+use crate::key_table::{
+    CallPace, Conditions, Export, KeyLimit, KeyOrigin, KeyRight, KeyTable, NamedKey, Placement,
+    Pressure, ServerState, StateHome, UnloadCall, UnloadReason,
+};
+use crate::slice::Slice;
+use crate::time::Time;
+
+/// Runs steps for a server with storage, and returns what the requests and the server saw.
+fn run(max_keys: usize, steps: &str) -> String {
+    run_with(evict(max_keys), StateHome::Storage, steps)
+}
+
+/// Does the same for a server that has the only copy of its state.
+fn run_in_memory(limit: KeyLimit, steps: &str) -> String {
+    run_with(limit, StateHome::Memory, steps)
+}
+
+const fn evict(max_keys: usize) -> KeyLimit {
+    KeyLimit::Evict { max_keys, idle_after: Duration::MAX }
+}
+
+fn run_with(limit: KeyLimit, home: StateHome, steps: &str) -> String {
+    let mut table = KeyTable::new(limit, home);
+    let mut now = Time::ZERO;
+    let mut conditions = Conditions::default();
+    let mut batch = None;
+    let mut right = KeyRight::Owned;
+    let mut calls = Vec::<UnloadCall>::new();
+    let mut seen = Vec::new();
+    let key =
+        |name: &str| NamedKey { hash: SliceKey(name.as_bytes()[0].into()), text: name.into() };
+    for step in steps.split(", ") {
+        now += Duration::from_secs(1);
+        match step.split_once(' ').unwrap_or((step, "")) {
+            (verb @ ("open" | "ask"), names) => {
+                for name in names.split(' ') {
+                    now += Duration::from_millis(1);
+                    if !table.enter(now, &key(name)) {
+                        seen.push(format!("{name} waits"));
+                    } else if verb == "ask" {
+                        table.leave(now, &key(name));
+                    }
+                }
+            }
+            ("close", name) => drop(table.leave(now, &key(name))),
+            ("release", _) => {
+                right = KeyRight::Releasing;
+                table.unload(Slice::FULL, UnloadReason::Moved);
+            }
+            ("left", _) => table.remove(Slice::FULL, false),
+            ("removed", _) => table.remove(Slice::FULL, true),
+            ("lapse", _) => right = KeyRight::Gone,
+            ("own", _) => right = KeyRight::Owned,
+            ("idle", seconds) => {
+                if let KeyLimit::Evict { idle_after, .. } = &mut table.limit {
+                    *idle_after = Duration::from_secs(seconds.parse().unwrap());
+                }
+                table.unload_idle(now);
+            }
+            ("put", name) => {
+                let refusal =
+                    table.stage(now, &key(name), Generation::ZERO, KeyOrigin::OtherTask).err();
+                seen.extend(refusal.map(|why| format!("{name} {why:?}")));
+            }
+            ("arrived", _) => table.settle(now, Slice::FULL, |_| Some(here(Generation::ZERO))),
+            ("off", _) => table.settle(now, Slice::FULL, |_| None),
+            ("outdated", _) => {
+                table.settle(now, Slice::FULL, |_| Some(here(Generation::ZERO.next())))
+            }
+            ("create", name) => {
+                seen.extend(table.create_state(&key(name)).err().map(|_| format!("{name} Full")))
+            }
+            ("delete", name) => table.clear_state(&key(name)),
+            ("export", _) => {
+                let (mut begun, keys) = table.begin_batch(&[Slice::FULL], conditions);
+                keys.into_iter().for_each(|key| begun.add(key, Export::State(())));
+                batch = Some(begun);
+            }
+            ("taken", _) => {
+                let refusal = table.end_batch(&batch.take().unwrap(), conditions).err();
+                seen.extend(refusal.map(|why| format!("{why:?}")));
+            }
+            ("restore", name) => {
+                table.begin_restore(now, &key(name)).unwrap();
+                table.note_restored(&key(name));
+                table.leave(now, &key(name));
+            }
+            ("silent", _) => conditions.server = ServerState::GivenUp,
+            ("back", _) => conditions.server = ServerState::Responsive,
+            ("stop", _) => conditions.is_stopping = true,
+            ("pressure", _) => {
+                right = KeyRight::Releasing;
+                table.relieve(Conditions { lease: Pressure::Close, ..conditions });
+            }
+            ("keys?", _) => {
+                seen.push(format!("{} of {} loaded", table.loaded_keys(), table.keys.len()))
+            }
+            ("abandon", name) => table.abandon(now, &key(name)),
+            ("ok", _) => table.end_call(now, &calls.remove(0), Some(&[])),
+            ("busy", name) => table.end_call(now, &calls.remove(0), Some(&[key(name)])),
+            ("fail", _) => table.end_call(now, &calls.remove(0), None),
+            ("ack?", _) => seen.push(format!("ack {}", table.unstored(Slice::FULL).count() == 0)),
+            ("lost?", _) => seen.push(format!("{} lost", table.take_report().lost.len())),
+            ("displaced?", _) => seen.push(format!("{} displaced", table.take_report().displaced)),
+            ("wait", _) => {}
+            _ => panic!("no step {step}"),
+        }
+        while let Some(call) = table.next_call(now, |_| right) {
+            let names: Vec<&str> = call.keys.iter().map(|key| &*key.text).collect();
+            seen.push(format!("{:?} {}", call.reason, names.join(" ")));
+            calls.push(call);
+        }
+    }
+    seen.join(", ")
+}
+
+const fn here(token: Generation) -> Placement {
+    Placement { generation: token, moving_since: None, own_token: Some(token), is_announced: true }
+}
+
+#[test]
+fn a_release_waits_for_the_users_of_each_key_and_then_for_the_hook() {
+    let steps = "ask a b, open c, release, ok, ack?, close c, ack?, ok, ack?, removed, own, ask a";
+    assert_eq!(run(9, steps), "Moved a b, ack false, Moved c, ack false, ack true");
+}
+
+#[test]
+fn a_key_that_is_not_stored_stays_and_is_lost_only_with_its_slice() {
+    let steps = "ask a b, release, busy a, ack?, own, ask a, release, fail, lapse, release, lost?";
+    assert_eq!(run(9, steps), "Moved a b, ack false, Moved a, Moved a, 0 lost");
+    let steps = "ask a b, lapse, removed, removed, lost?, fail, own, ask a, ok, ok, ask a, lost?";
+    assert_eq!(run(9, steps), "Lost a b, 2 lost, Lost a, Lost b, a waits, 0 lost");
+}
+
+#[test]
+fn the_server_forgets_a_key_again_if_an_abandoned_handler_may_have_loaded_it() {
+    let moved = "open a, abandon a, release, close a, ok, ack?, removed, lost?, own";
+    let seen = "Moved a, ack true, 0 lost";
+    assert_eq!(run(9, &format!("{moved}, ask a, ok, ask a")), format!("{seen}, a waits, Lost a"));
+    let again = format!("{moved}, ask a, ok, ask a, release, ok, own, ask a");
+    assert_eq!(run(9, &again), format!("{seen}, a waits, Lost a, Moved a, a waits, Lost a"));
+    let later = format!("{moved}, idle 1{}, idle 1", ", wait".repeat(300));
+    assert_eq!(run(9, &later), format!("{seen}, Lost a"));
+}
+
+#[test]
+fn a_key_that_is_lost_during_a_call_waits_for_its_end_and_for_the_call_about_the_loss() {
+    let steps = "ask a, release, lapse, removed, own, ask a, ok, ask a, ok, ask a";
+    assert_eq!(run(9, steps), "Moved a, a waits, Lost a, a waits");
+}
+
+#[test]
+fn one_bad_key_or_many_long_ones_cost_the_others_nothing() {
+    let steps = "ask a b c, release, fail, release, ok, fail, ok, release";
+    assert_eq!(run(9, steps), "Moved a b c, Moved a, Moved b, Moved c, Moved b");
+    let [a, b, c] = ["a", "b", "c"].map(|letter| letter.repeat(7_000));
+    assert!(run(9, &format!("ask {a} {b} {c}, release")) == format!("Moved {a} {b}, Moved {c}"));
+}
+
+#[test]
+fn a_key_stays_loaded_if_its_release_is_aborted() {
+    assert_eq!(run(9, "open a, release, own, ask a, close a, ack?"), "ack false");
+    assert_eq!(run(9, "ask a, release, own, ask a, fail, ask a"), "Moved a, a waits");
+}
+
+#[test]
+fn an_idle_key_is_stored_only_under_a_lease_and_stays_if_the_hook_fails() {
+    assert_eq!(run(9, "open a, ask b, wait, ask c, idle 2, ask b, ok, ask b"), "Idle b, b waits");
+    assert_eq!(run(9, "ask a, lapse, idle 1, own, ask a"), "");
+    assert_eq!(run(9, "ask a, idle 1, fail, ask a"), "Idle a");
+}
+
+#[test]
+fn a_key_that_left_an_affinity_job_is_not_admitted_before_the_server_forgot_it() {
+    assert_eq!(run(9, "ask a, left, fail, ask a, ok, ask a"), "Left a, a waits, Left a");
+    let steps = format!("ask a, left{}", ", fail, wait".repeat(10));
+    assert_eq!(run(9, &steps), format!("{}Lost a", "Left a, ".repeat(10)));
+    assert_eq!(run(9, "open a, left, release, lapse, close a"), "Left a", "the agent stops");
+    assert_eq!(run(9, "ask a, idle 1, left, fail, ask a"), "Idle a, a waits, Left a");
+}
+
+#[test]
+fn a_full_table_unloads_the_least_recently_used_keys() {
+    let steps = "open a, ask b c d e f g h i j, ask b, ask k, idle 600, ok, ask k";
+    assert_eq!(run(10, steps), "k waits, Idle c d e");
+    let full = |rest| run_in_memory(evict(10), &format!("ask a b c d e f g h i, {rest}"));
+    assert!(full("idle 1, displaced?").ends_with("0 displaced"));
+    assert!(full("idle 600, displaced?").ends_with("2 displaced"));
+    assert!(full("idle 600, lost?").ends_with("2 lost"));
+}
+
+#[test]
+fn a_staged_key_gets_no_request_and_no_call_until_its_move_has_ended() {
+    let staged = "put a, put a, close a, put a, close a, ask a, idle 1, release, removed, own";
+    let seen = "a InUse, a waits";
+    assert_eq!(run(9, &format!("{staged}, arrived, ask a, lost?")), format!("{seen}, 0 lost"));
+    assert_eq!(run(9, &format!("{staged}, off, lost?")), format!("{seen}, Lost a, 0 lost"));
+    let outdated = format!("{staged}, outdated, ask a, ok, ask a, lost?");
+    assert_eq!(run(9, &outdated), format!("{seen}, Lost a, a waits, 1 lost"));
+    assert_eq!(run(9, "put a, off, ask b"), "", "the hook waits for the PUT");
+}
+
+#[test]
+fn a_key_is_staged_only_after_the_server_forgot_it_and_never_displaces_another() {
+    assert_eq!(run(9, "ask a, removed, put a, ok, put a"), "Lost a, a InUse");
+    let stale = "open a, abandon a, release, close a, ok, put a, ok, put a";
+    assert_eq!(run(9, stale), "Moved a, a InUse, Lost a");
+    assert_eq!(run(10, "ask a b c d e f, put h, close h, put i, arrived, idle 600"), "i Full");
+}
+
+#[test]
+fn a_table_that_rejects_keeps_only_keys_with_state_and_never_evicts_one() {
+    let full = |rest| {
+        run_in_memory(KeyLimit::Reject { max_keys: 1 }, &format!("open a, create a, {rest}"))
+    };
+    assert_eq!(full("close a, ask b c, idle 0, keys?"), "1 of 1 loaded");
+    assert_eq!(full("create a, open b, create b, put c"), "b Full, c Full");
+    assert_eq!(full("delete a, close a, keys?, open b, create b"), "0 of 0 loaded");
+    assert_eq!(full("close a, stop, pressure, keys?"), "1 of 1 loaded");
+    assert_eq!(full("open b, removed, lost?"), "1 lost");
+    let cancelled = "close a, export, taken, release, ok, own, open b, create b, restore a, keys?";
+    assert_eq!(full(cancelled), "Moved a, 2 of 2 loaded");
+}
+
+#[test]
+fn a_copy_goes_back_unless_the_application_has_surely_kept_its_key() {
+    let sent = |rest| run_in_memory(evict(9), &format!("ask a, export, taken, release, {rest}"));
+    assert_eq!(sent("ok, own, ask a, restore a, ask a, lost?"), "Moved a, a waits, 0 lost");
+    assert_eq!(sent("busy a, own, ask a"), "Moved a");
+    assert_eq!(sent("fail, release, busy a, own, ask a"), "Moved a, Moved a, a waits");
+}
+
+#[test]
+fn no_key_leaves_by_an_outdated_batch() {
+    assert_eq!(run_in_memory(evict(9), "ask a, silent, export, back, taken"), "ServerIsBack");
+    assert_eq!(run_in_memory(evict(9), "ask a, export, removed, taken"), "Lost a, KeysLost");
+}
+
+#[test]
+fn an_ending_lease_evicts_an_only_copy_only_if_the_task_stops() {
+    assert_eq!(run(9, "ask a, pressure, ok, lost?"), "Moved a, 0 lost");
+    assert_eq!(run_in_memory(evict(9), "ask a, pressure, lost?"), "0 lost");
+    assert_eq!(run_in_memory(evict(9), "ask a, stop, pressure, ok, lost?"), "Moved a, 1 lost");
+}
+
+#[test]
+fn calls_run_at_once_only_while_that_does_not_slow_the_server_down() {
+    let widths = |bytes, millis_for: fn(u64) -> u64| {
+        let mut pace = CallPace::default();
+        [(); 4].map(|()| {
+            let calls = pace.width();
+            pace.note_round(calls, calls * bytes, Duration::from_millis(millis_for(calls as u64)));
+            calls
+        })
+    };
+    assert_eq!(widths(100, |_| 10), [1, 2, 4, 4], "its handlers wait");
+    assert_eq!(widths(100, |calls| 10 * calls), [1, 2, 1, 2], "it has one thread");
+    assert_eq!(widths(100, |_| 500), [1; 4], "it is slow");
+    assert_eq!(widths(2 << 20, |_| 10), [1; 4], "its states are large");
+}

@@ -1,0 +1,276 @@
+//! Takes keys out of the application's memory: when they move, are idle or are lost.
+//!
+//! Only a successful call of the application takes a key out, and the key's requests wait until the
+//! call has ended. A key is in one call at a time, and only while it has no users.
+
+use std::time::Duration;
+
+use crate::key_hash::SliceKey;
+use crate::key_table::conditions::{Conditions, KeyRight, Pressure};
+use crate::key_table::entry::{KeyEntry, KeyState, NamedKey, UnloadReason, bounds};
+use crate::key_table::{KeyLimit, KeyTable, StateHome};
+use crate::slice::Slice;
+use crate::time::Time;
+use crate::work_report::StayReason;
+
+/// The most keys in one call, and the most bytes of their texts. Even with escapes, the body of a
+/// hook's call stays below the 100 KB that servers accept by default.
+const CALL_KEYS_MAX: usize = 500;
+const CALL_BYTES_MAX: usize = 16_000;
+/// The pause before a key is in a call again. Several attempts fit into the default lease.
+const RETRY_AFTER: Duration = Duration::from_millis(500);
+/// The attempts to store a key that has left an affinity job: as many as fit into that lease.
+const LEFT_ATTEMPTS: u32 = 10;
+/// The calls in which such a key may be busy: five minutes' worth.
+const LEFT_BUSY_CALLS: u32 = 600;
+
+/// One call that tells the application to evict keys.
+#[derive(Debug, PartialEq, Eq)]
+pub struct UnloadCall {
+    /// The reason, which all its keys share.
+    pub reason: UnloadReason,
+    /// The keys.
+    pub keys: Vec<NamedKey>,
+}
+
+/// What a call has done with one key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum CallOutcome {
+    Evicted,
+    /// The application works on the key, and keeps it.
+    Busy,
+    /// The call has failed, so the application may or may not have the key.
+    Unknown,
+}
+
+impl<S: Clone> KeyTable<S> {
+    /// Begins to unload the keys of a slice.
+    pub fn unload(&mut self, slice: Slice, reason: UnloadReason) {
+        use {KeyState::*, UnloadReason::*};
+        for (key, entry) in self.keys.range_mut(bounds(slice)) {
+            entry.is_wanted = false;
+            let state = match entry.state() {
+                // A staged key belongs to a later ownership than the one that is ending.
+                Staged => continue,
+                Due(Lost) | Calling(Lost) | Stale => continue,
+                Due(Left) | Calling(Left) if reason != Lost => continue,
+                Cleared => Stale,
+                Calling(_) => Calling(reason),
+                Due(_) | Loaded => Due(reason),
+            };
+            if reason == Lost && entry.has_state() {
+                self.report.lost.push(key.hash);
+            }
+            self.index.set(key, entry, state);
+        }
+    }
+
+    /// Unloads a slice that the task no longer has. After a planned move it has only copies left.
+    pub fn remove(&mut self, slice: Slice, is_exclusive: bool) {
+        self.stop_sending(slice);
+        self.unload(slice, if is_exclusive { UnloadReason::Lost } else { UnloadReason::Left });
+    }
+
+    /// Counts all state as lost, because the application or its session ends.
+    pub fn lose_all(&mut self) {
+        self.lose_copies();
+        self.unload(Slice::FULL, UnloadReason::Lost);
+    }
+
+    /// Begins to unload all keys if the task is under pressure, so that they are stored in time.
+    pub fn relieve(&mut self, conditions: Conditions) {
+        // Evicting an only copy saves nothing, and the lease may come back. But a gate's server may
+        // have storage of which the gate knows nothing, so it gets a last chance when it leaves.
+        let is_opaque = matches!(self.limit, KeyLimit::Evict { .. });
+        let is_leaving = conditions.is_stopping || conditions.last_release != Pressure::None;
+        let is_useful = self.home == StateHome::Storage || (is_opaque && is_leaving);
+        if conditions.pressure() != Pressure::None && is_useful && !conditions.is_given_up() {
+            self.unload(Slice::FULL, UnloadReason::Moved);
+        }
+    }
+
+    /// Begins to unload the idle keys, with [`KeyLimit::Evict`]. If the table is nine tenths full,
+    /// it also unloads the least recently used, down to seven tenths.
+    pub fn unload_idle(&mut self, now: Time) {
+        let KeyLimit::Evict { max_keys, idle_after } = self.limit else { return };
+        let count = |state| self.keys.values().filter(|entry| entry.state() == state).count();
+        let loaded = count(KeyState::Loaded);
+        let is_full = loaded + count(KeyState::Stale) >= max_keys - max_keys / 10;
+        let surplus = if is_full { loaded.saturating_sub(max_keys / 10 * 7) } else { 0 };
+        let displace_until = self.last_use_of_oldest(surplus);
+
+        for (key, entry) in &mut self.keys {
+            let is_idle = now.since(entry.last_used) >= idle_after;
+            let is_displaced = !is_idle && Some(entry.last_used) <= displace_until;
+            match entry.state() {
+                KeyState::Loaded if entry.users == 0 && (is_idle || is_displaced) => {
+                    self.index.set(key, entry, KeyState::Due(UnloadReason::Idle));
+                    if is_displaced && self.home == StateHome::Memory {
+                        self.report.displaced += 1;
+                        self.report.lost.push(key.hash);
+                    }
+                }
+                KeyState::Stale | KeyState::Cleared if is_full || !entry.may_run_on(now) => {
+                    self.index.set(key, entry, KeyState::Due(UnloadReason::Lost));
+                    entry.runs_on_until = Time::ZERO;
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Returns the next call of the application. Keys whose reason has passed are loaded again.
+    pub fn next_call(
+        &mut self,
+        now: Time,
+        right: impl Fn(SliceKey) -> KeyRight,
+    ) -> Option<UnloadCall> {
+        let mut call = None::<UnloadCall>;
+        let mut bytes = 0;
+        let mut staying = Vec::new();
+        for key in self.index.due() {
+            let entry = &self.keys[key];
+            let KeyState::Due(reason) = entry.state() else { continue };
+            if !reason.applies_with(right(key.hash)) {
+                staying.push(key.clone());
+                continue;
+            }
+
+            // One bad key fails a whole call. So every other attempt has a key alone.
+            let is_alone = entry.failures % 2 == 1;
+            let fits = call.as_ref().is_none_or(|call| call.reason == reason && !is_alone);
+            if entry.users > 0 || now < entry.not_before || !fits {
+                continue;
+            }
+            bytes += key.text.len();
+            if bytes > CALL_BYTES_MAX && call.is_some() {
+                break;
+            }
+            let call = call.get_or_insert_with(|| UnloadCall { reason, keys: Vec::new() });
+            call.keys.push(key.clone());
+            if is_alone || call.keys.len() == CALL_KEYS_MAX {
+                break;
+            }
+        }
+
+        for key in &staying {
+            self.set_state(now, key, KeyState::Loaded);
+        }
+        let call = call?;
+        for key in &call.keys {
+            self.set_state(now, key, KeyState::Calling(call.reason));
+        }
+        Some(call)
+    }
+
+    /// Records the result of a call: the keys that are busy, or `None` if it has failed.
+    pub fn end_call(&mut self, now: Time, call: &UnloadCall, busy: Option<&[NamedKey]>) {
+        for key in &call.keys {
+            let outcome = match busy {
+                Some(busy) if busy.contains(key) => CallOutcome::Busy,
+                Some(_) => CallOutcome::Evicted,
+                None => CallOutcome::Unknown,
+            };
+            if call.reason == UnloadReason::Moved && self.home == StateHome::Memory {
+                self.note_eviction_for_move(key, outcome);
+            }
+            self.end_call_of(now, key, call.reason, outcome);
+        }
+    }
+
+    /// Returns the keys of a slice whose state the application still has, with the reasons.
+    pub fn unstored(&self, slice: Slice) -> impl Iterator<Item = (&NamedKey, StayReason)> {
+        self.own_state(slice).map(|(key, entry)| match entry.busy_calls {
+            0 => (key, StayReason::Unstored),
+            _ => (key, StayReason::Busy),
+        })
+    }
+
+    /// Returns true if the application has yet to answer for a key that it has to store.
+    pub fn is_storing(&self, slice: Slice) -> bool {
+        self.own_state(slice).any(|(_, entry)| entry.state() != KeyState::Loaded)
+    }
+
+    /// Counts the keys that the task may still store, and those that are in a call.
+    pub fn storable(&self, right: impl Fn(SliceKey) -> KeyRight) -> usize {
+        let is_storable = |(key, entry): &(&NamedKey, &KeyEntry)| match entry.state() {
+            KeyState::Due(UnloadReason::Left) | KeyState::Calling(_) => true,
+            _ => entry.has_state() && right(key.hash) != KeyRight::Gone,
+        };
+        self.keys.iter().filter(is_storable).count()
+    }
+
+    fn end_call_of(&mut self, now: Time, key: &NamedKey, told: UnloadReason, outcome: CallOutcome) {
+        use UnloadReason::*;
+        let Some(entry) = self.keys.get_mut(key) else { return };
+        let KeyState::Calling(reason) = entry.state() else { return };
+        let is_evicted = outcome == CallOutcome::Evicted;
+        let is_busy = outcome == CallOutcome::Busy;
+        entry.busy_calls = if is_busy { entry.busy_calls.saturating_add(1) } else { 0 };
+        if !is_evicted {
+            entry.failures = entry.failures.wrapping_add(u32::from(!is_busy));
+            entry.not_before = now + RETRY_AFTER;
+        }
+
+        let state = match reason {
+            // The call came too late, and the application has to know that.
+            Lost if told != Lost => KeyState::Due(Lost),
+            _ if is_evicted && std::mem::take(&mut entry.is_wanted) => KeyState::Cleared,
+            _ if is_evicted && entry.may_run_on(now) => KeyState::Stale,
+            _ if is_evicted => {
+                self.index.set_empty(entry, true);
+                self.keys.remove(key);
+                return;
+            }
+            // The task still has the key, so its requests need not wait for another attempt.
+            Idle | Moved => KeyState::Loaded,
+            Left if entry.failures >= LEFT_ATTEMPTS || entry.busy_calls >= LEFT_BUSY_CALLS => {
+                self.report.lost.push(key.hash);
+                KeyState::Due(Lost)
+            }
+            Left | Lost => KeyState::Due(reason),
+        };
+        self.set_state(now, key, state);
+    }
+
+    pub(super) fn set_state(&mut self, now: Time, key: &NamedKey, state: KeyState) {
+        let entry = self.keys.get_mut(key).expect("the caller has found the key");
+        self.index.set(key, entry, state);
+        if state == KeyState::Loaded {
+            entry.last_used = now;
+            if entry.is_empty() && entry.users == 0 {
+                self.keys.remove(key);
+            }
+        }
+    }
+
+    /// Returns the keys of a slice with state of this ownership. A late offer can stage a key that
+    /// the task owns already, and that state is outdated.
+    fn own_state(&self, slice: Slice) -> impl Iterator<Item = (&NamedKey, &KeyEntry)> {
+        let entries = self.keys.range(bounds(slice));
+        entries.filter(|(_, entry)| entry.has_state() && entry.state() != KeyState::Staged)
+    }
+
+    /// Returns the time up to which `count` unused keys had their last user.
+    fn last_use_of_oldest(&self, count: usize) -> Option<Time> {
+        let rank = count.checked_sub(1)?;
+        let unused =
+            self.keys.values().filter(|it| it.state() == KeyState::Loaded && it.users == 0);
+        let mut times: Vec<Time> = unused.map(|entry| entry.last_used).collect();
+        let rank = rank.min(times.len().checked_sub(1)?);
+        Some(*times.select_nth_unstable(rank).1)
+    }
+}
+
+impl UnloadReason {
+    /// Returns false if the key stays loaded, because the task has this right to it.
+    const fn applies_with(self, right: KeyRight) -> bool {
+        match (self, right) {
+            // The move was cancelled.
+            (Self::Moved, KeyRight::Owned) => false,
+            // Without a lease nothing may be stored. The key may come back with its state.
+            (Self::Moved | Self::Idle, KeyRight::Gone) => false,
+            _ => true,
+        }
+    }
+}
