@@ -11,6 +11,7 @@ use axum::response::IntoResponse;
 use axum::routing::get;
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
+use mandoline::key_engine::KeyCounts;
 use mandoline::slicelet::State as SessionState;
 use mandoline_control_port::metric_table::{MetricRow, record};
 use mandoline_control_port::open_metrics::{self, OpenMetricsRecorder};
@@ -19,7 +20,6 @@ use metrics::labels;
 
 use crate::context::{AgentContext, LastCheck, ServingTask};
 use crate::gate::Gate;
-use crate::gate::state::GateCounts;
 
 /// Returns the settings and state to show. A reload replaces them.
 pub(crate) type CurrentAgent = Arc<dyn Fn() -> Arc<AgentContext> + Send + Sync>;
@@ -91,7 +91,7 @@ const SERVERS: [MetricRow<AgentContext>; 2] = [
     ),
 ];
 
-const GATE: [MetricRow<GateCounts>; 5] = [
+const GATE: [MetricRow<KeyCounts>; 5] = [
     MetricRow::gauge("mandoline_agent_keys_loaded", "Keys that the server has loaded.", |gate| {
         gate.loaded_keys.load(Relaxed) as i64
     }),

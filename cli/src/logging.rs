@@ -96,8 +96,11 @@ fn directives(wanted: &str, quiet: &str) -> String {
 fn for_moved_targets(directive: &str, filter: &str) -> impl Iterator<Item = String> {
     let (name, rest) = directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len()));
     // A filter that names today's crate was written for today's targets.
-    let names_crate_of =
-        move |target: &str| target.split("::").next().is_some_and(|it| filter.contains(it));
+    let names_crate_of = move |target: &str| match target.split("::").next() {
+        // The library's name is the beginning of all others.
+        Some("mandoline") => filter.contains("mandoline::"),
+        name => name.is_some_and(|name| filter.contains(name)),
+    };
     let moved = MOVED_TARGETS.iter().filter(move |(_, new)| !names_crate_of(new));
     moved.filter_map(move |(old, new)| match name.strip_prefix(old) {
         Some(module) => Some(format!("{new}{module}{rest},")),
@@ -106,7 +109,8 @@ fn for_moved_targets(directive: &str, filter: &str) -> impl Iterator<Item = Stri
 }
 
 /// The targets of released versions whose modules have moved, with their targets of today.
-const MOVED_TARGETS: [(&str, &str); 5] = [
+const MOVED_TARGETS: [(&str, &str); 6] = [
+    ("mandoline_agent::gate", "mandoline::key_engine"),
     ("mandoline_server", "mandoline_control_port"),
     ("mandoline_input", "mandoline_config_values"),
     ("mandoline_terminal", "mandoline_cli_support"),
@@ -125,6 +129,7 @@ mod tests {
             ("mandoline_input", "mandoline_config_values,"),
             ("mandoline_proxy=warn", "mandoline_upstream::llm=warn,mandoline_upstream::dial=warn,"),
             ("mandoline_proxy::stages=warn", ""),
+            ("mandoline_agent=debug", "mandoline::key_engine=debug,"),
             ("mandoline=warn", ""),
             ("mandoline_proxy=warn,mandoline_upstream=debug", ""),
         ] {

@@ -10,8 +10,8 @@ use http::{Response, StatusCode, header};
 use mandoline::http::headers::{BROKEN, SPILL};
 use mandoline::http::key::KeyFrom;
 use mandoline::http::rejection::Rejection;
-use mandoline::slicelet::Guard;
-use mandoline::{Generation, SliceKey, Slicelet};
+use mandoline::key_engine::{KeyEngine, NamedKey, Permit, ServerState};
+use mandoline::{Generation, SliceKey};
 use mandoline_access::certificate::CertificateName;
 use mandoline_core::task::Address;
 use mandoline_distributor::spans::record_key;
@@ -19,14 +19,12 @@ use mandoline_upstream::new_key::{NewKey, is_absent};
 use mandoline_upstream::request_head::InvalidHead;
 use mandoline_upstream::spelling::PathForms;
 use tokio::time::{Instant, timeout_at};
-use tokio_util::task::task_tracker::TaskTrackerToken;
 use tonic::{Code, Status};
-use tracing::{Span, debug, warn};
+use tracing::{Span, warn};
 
+use crate::gate::handlers::Handlers;
 use crate::gate::head::check_key_is_forwarded;
-use crate::gate::key_table::NamedKey;
-use crate::gate::release::{KeyUse, LoadedKeys};
-use crate::gate::state::{GateState, Pressure, ServerState};
+use crate::gate::state::GateState;
 
 /// The longest wait for the hook, or for space in the key table. A proxy holds a request as long.
 pub(super) const ADMIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -116,24 +114,21 @@ pub(super) struct Admission {
     pub(super) key: SliceKey,
     /// The key that a proxy has drawn, if the request has none of its own.
     pub(super) new_key: Option<NewKey>,
-    pub(super) guard: Guard,
-    pub(super) slicelet: Arc<Slicelet>,
+    pub(super) permit: Permit,
     pub(super) state: Arc<GateState>,
     /// In an affinity job two tasks may serve a key, so its responses may leave after a move.
     pub(super) is_exclusive: bool,
-    key_use: Option<KeyUse>,
-    _request: TaskTrackerToken,
 }
 
 impl Admission {
     /// Returns true if bytes of the server may go to the caller.
     pub(super) fn may_respond(&self) -> bool {
-        !self.is_exclusive || self.guard.still_owned()
+        !self.is_exclusive || self.permit.guard.still_owned()
     }
 
     /// Returns true if the server has a hook.
     pub(super) const fn has_hook(&self) -> bool {
-        self.key_use.is_some()
+        self.permit.key_use.is_some()
     }
 
     /// Returns true if neither a hook nor a next owner waits for the request's handler. Then the
@@ -142,47 +137,30 @@ impl Admission {
         !self.is_exclusive && !self.has_hook()
     }
 
-    /// Waits until the request has to end, because its key leaves. Use this only for requests whose
-    /// client retries by itself. A move does not wait for a request that waits here.
-    pub(super) async fn leaving(&self) {
-        tokio::select! {
-            () = self.guard.leaving() => {}
-            () = self.state.until(|it| it.pressure() >= Pressure::Close) => {}
-        }
-    }
-
-    /// Like `leaving`, but returns only while the server answers its checks. Otherwise the request
-    /// may be what blocks the server, and would block the next one too.
+    /// Like `Permit::leaving`, but returns only while the server answers its checks. Otherwise the
+    /// request may be what blocks the server, and would block the next one too.
     pub(super) async fn leaving_responsive_server(&self) {
         loop {
-            self.state.until(|it| it.server == ServerState::Responsive).await;
+            self.state.task.until(|it| it.server == ServerState::Responsive).await;
             tokio::select! {
                 biased;
-                () = self.state.until(|it| it.server != ServerState::Responsive) => {}
-                () = self.leaving() => return,
+                () = self.state.task.until(|it| it.server != ServerState::Responsive) => {}
+                () = self.permit.leaving() => return,
             }
-        }
-    }
-
-    /// Waits until the request has to be cut.
-    pub(super) async fn overdue(&self) {
-        tokio::select! {
-            () = self.guard.overdue() => {}
-            () = self.state.until(|it| it.pressure() == Pressure::Cut) => {}
         }
     }
 
     /// Records that the gate waits no longer for the request's handler.
     pub(super) fn abandon(&self) {
-        if let Some(key_use) = &self.key_use {
+        if let Some(key_use) = &self.permit.key_use {
             key_use.abandon();
         }
     }
 
     /// Returns the refusal that makes the caller send the request again.
     pub(super) fn refusal(&self) -> Rejection {
-        match self.slicelet.acquire_at(self.key, 0.0) {
-            Ok(_) => Rejection::NoLease { generation: self.slicelet.generation() },
+        match self.permit.slicelet.acquire_at(self.key, 0.0) {
+            Ok(_) => Rejection::NoLease { generation: self.permit.slicelet.generation() },
             Err(why) => why.into(),
         }
     }
@@ -202,7 +180,13 @@ pub(super) struct AdmissionRules {
     pub(super) address: Address,
     pub(super) state: Arc<GateState>,
     /// Only a server with a hook needs them.
-    pub(super) keys: Option<Arc<LoadedKeys>>,
+    pub(super) keys: Option<ServerKeys>,
+}
+
+/// The keys in a server's memory, and the handlers by which the engine reaches them.
+pub(super) struct ServerKeys {
+    pub(super) engine: KeyEngine,
+    pub(super) handlers: Arc<Handlers>,
 }
 
 impl AdmissionRules {
@@ -211,7 +195,7 @@ impl AdmissionRules {
         self.check_path(head.uri.path())?;
         check_key_is_forwarded(head, &self.key)?;
         let (hash, drawn) = self.find_key(head)?;
-        record_key(span, hash, || Some(self.state.slicelet()?.assignment()));
+        record_key(span, hash, || Some(self.state.task.slicelet()?.assignment()));
         Ok(RequestKey { hash, drawn })
     }
 
@@ -223,36 +207,37 @@ impl AdmissionRules {
         caller: Caller<'_>,
         deadline: Instant,
     ) -> Result<Admission, GateError> {
-        let acquire = async || {
-            let acquired = timeout_at(deadline, self.acquire(head, hash, caller)).await;
-            let admission = acquired.unwrap_or(Err(GateError::Unloading))?;
-            Ok(Admission { new_key: new_key.clone(), ..admission })
-        };
-        let Some(keys) = &self.keys else { return acquire().await };
+        self.check_caller(caller)?;
 
-        let text = match new_key {
-            Some(key) => key.as_str().into(),
-            None => {
-                let text = self.key.bytes(head).map_err(Rejection::NoKey)?;
-                str::from_utf8(&text).map_err(|_| GateError::KeyEncoding)?.into()
+        let permit = match &self.keys {
+            Some(keys) => {
+                let key = NamedKey { hash, text: self.key_text(head, new_key.as_ref())? };
+                timeout_at(deadline, keys.engine.admit(&key)).await
             }
+            None => timeout_at(deadline, Permit::acquire(&self.state.task, hash)).await,
         };
-        let key = NamedKey { hash, text };
-        loop {
-            let changed = keys.changed();
-            // Take the guard before the table entry, so that a release finds each key that it has
-            // waited for.
-            let admission = acquire().await?;
-            // If the key was lost in between, the table has missed that.
-            if let Some(key_use) = keys.enter(&key)
-                && admission.guard.still_owned()
-            {
-                return Ok(Admission { key_use: Some(key_use), ..admission });
-            }
-            debug!(key = %hash, "Request waits until the server has unloaded its key");
-            drop(admission);
-            timeout_at(deadline, changed).await.map_err(|_| GateError::Unloading)?;
+        let permit = permit.map_err(|_| GateError::Unloading)?.map_err(Rejection::from);
+        let permit = permit.inspect_err(|why| self.note_rejection(head, caller, why))?;
+
+        // Other parts of a request often hold secrets.
+        if self.key.is_public()
+            && let Ok(text) = self.key.bytes(head)
+        {
+            permit.slicelet.name_at(hash, &text);
+            permit.guard.name(&text);
         }
+
+        let is_exclusive = permit.slicelet.assignment().is_exclusive();
+        let state = Arc::clone(&self.state);
+        Ok(Admission { key: hash, new_key: new_key.clone(), permit, state, is_exclusive })
+    }
+
+    fn key_text(&self, head: &Parts, drawn: Option<&NewKey>) -> Result<Arc<str>, GateError> {
+        if let Some(key) = drawn {
+            return Ok(key.as_str().into());
+        }
+        let text = self.key.bytes(head).map_err(Rejection::NoKey)?;
+        Ok(str::from_utf8(&text).map_err(|_| GateError::KeyEncoding)?.into())
     }
 
     /// Returns the request's own key, or else the one that a proxy has drawn for it.
@@ -276,68 +261,37 @@ impl AdmissionRules {
             return Err(GateError::Path);
         }
         match &self.keys {
-            Some(keys) if forms.any(|form| keys.hook.covers(form)) => Err(GateError::HookPath),
+            Some(keys) if forms.any(|form| keys.handlers.hook.covers(form)) => {
+                Err(GateError::HookPath)
+            }
             _ => Ok(()),
         }
     }
 
-    async fn acquire(
-        &self,
-        head: &Parts,
-        key: SliceKey,
-        caller: Caller<'_>,
-    ) -> Result<Admission, GateError> {
-        let Some(slicelet) = self.state.slicelet() else {
+    fn check_caller(&self, caller: Caller<'_>) -> Result<(), GateError> {
+        let Some(names) = caller.names else { return Ok(()) };
+        let Some(slicelet) = self.state.task.slicelet() else {
             return Err(Rejection::NoLease { generation: Generation::ZERO }.into());
         };
-        if let Some(Err(refusal)) = caller.names.map(|names| slicelet.check_caller(names)) {
-            return Err(match refusal.code() {
-                Code::Unavailable => {
-                    Rejection::NoLease { generation: slicelet.generation() }.into()
-                }
-                _ => GateError::Forbidden(refusal.message().to_owned()),
-            });
-        }
-
-        // The cost is counted with the response.
-        let acquired = slicelet.acquire_when_open(key, 0.0).await;
-        let guard = acquired.map_err(Rejection::from).inspect_err(|why| {
-            // A caller has no better task for a key without an owner, and it spills on purpose.
-            let is_misrouted = matches!(why, Rejection::NotOwner { owner: Some(owner), .. } if *owner != self.address)
-                && !head.headers.contains_key(SPILL);
-            if is_misrouted && slicelet.note_misrouted(caller.address) {
-                warn!(
-                    caller = %caller.address,
-                    key = %self.key,
-                    "Caller keeps sending keys of other tasks; let it route by the same key as the gate"
-                );
-            }
-        })?;
-
-        let request = self.state.requests.token();
-        if self.state.conditions().pressure() != Pressure::None {
-            return Err(Rejection::NoLease { generation: slicelet.generation() }.into());
-        }
-
-        // Other parts of a request often hold secrets.
-        if self.key.is_public()
-            && let Ok(text) = self.key.bytes(head)
-        {
-            slicelet.name_at(key, &text);
-            guard.name(&text);
-        }
-
-        let is_exclusive = slicelet.assignment().is_exclusive();
-        let state = Arc::clone(&self.state);
-        Ok(Admission {
-            key,
-            new_key: None,
-            guard,
-            slicelet,
-            state,
-            is_exclusive,
-            key_use: None,
-            _request: request,
+        slicelet.check_caller(names).map_err(|refusal| match refusal.code() {
+            Code::Unavailable => Rejection::NoLease { generation: slicelet.generation() }.into(),
+            _ => GateError::Forbidden(refusal.message().to_owned()),
         })
+    }
+
+    /// Warns of a caller that keeps sending the keys of other tasks.
+    fn note_rejection(&self, head: &Parts, caller: Caller<'_>, why: &Rejection) {
+        // A caller has no better task for a key without an owner, and it spills on purpose.
+        let Rejection::NotOwner { owner: Some(owner), .. } = why else { return };
+        if *owner != self.address
+            && !head.headers.contains_key(SPILL)
+            && self.state.task.slicelet().is_some_and(|it| it.note_misrouted(caller.address))
+        {
+            warn!(
+                caller = %caller.address,
+                key = %self.key,
+                "Caller keeps sending keys of other tasks; let it route by the same key as the gate"
+            );
+        }
     }
 }

@@ -147,15 +147,15 @@ impl BodyWriter {
         let is_overdue = tokio::select! {
             biased;
             whole = pass_on => if whole.is_some() { return } else { !admission.may_respond() },
-            () = admission.leaving(), if kind == BodyKind::Subscription => {
+            () = admission.permit.leaving(), if kind == BodyKind::Subscription => {
                 drop(frames.try_send(None));
                 false
             }
             () = frames.closed() => false,
-            () = admission.overdue() => true,
+            () = admission.permit.overdue() => true,
         };
         if is_overdue && kind != BodyKind::Subscription {
-            admission.state.note_cut_response(admission.key);
+            admission.state.task.note_cut_response(admission.key);
         }
         drop(frames);
 
@@ -167,7 +167,7 @@ impl BodyWriter {
             && tokio::select! {
                 biased;
                 ended = timeout(UNREAD_BODY_WAIT, discard_rest) => ended.is_ok(),
-                () = admission.overdue(), if !is_lost => false,
+                () = admission.permit.overdue(), if !is_lost => false,
             };
         if !has_ended {
             admission.abandon();
@@ -184,11 +184,11 @@ pub(super) async fn carry_socket(caller: OnUpgrade, server: OnUpgrade, admission
             Ok(both) => both,
             Err(error) => return debug!(%error, "Socket ended in its handshake"),
         },
-        () = admission.overdue() => return,
+        () = admission.permit.overdue() => return,
     };
     let (read, write) = tokio::io::split(TokioIo::new(server));
     let mut server = tokio::io::join(WhileOwned { reader: read, admission }, write);
-    let socket = admission.slicelet.open_socket(admission.key);
+    let socket = admission.permit.slicelet.open_socket(admission.key);
     let count = |TunnelTraffic { up, down, messages }| {
         socket.count_traffic(messages, up + down);
         if down > 0 {
@@ -197,8 +197,9 @@ pub(super) async fn carry_socket(caller: OnUpgrade, server: OnUpgrade, admission
     };
     let flow = TunnelFlow::new(Bytes::new(), Bytes::new(), true);
     let mut caller = TokioIo::new(caller);
-    let end =
-        flow.carry(&mut caller, &mut server, SOCKET_IDLE_TIMEOUT, admission.leaving(), count).await;
+    let end = flow
+        .carry(&mut caller, &mut server, SOCKET_IDLE_TIMEOUT, admission.permit.leaving(), count)
+        .await;
     debug!(key = %admission.key, %end, "Socket ended");
 }
 

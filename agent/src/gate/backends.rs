@@ -19,7 +19,6 @@ use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::Span;
 
 use crate::gate::admission::{ADMIT_TIMEOUT, Admission, AdmissionRules, Caller, GateError};
-use crate::gate::carry::Carrier;
 use crate::gate::forward::ServerClient;
 
 /// The pauses of a request whose key passes between two servers. Most passes take two commits.
@@ -32,7 +31,6 @@ pub(super) struct Backend {
     pub(super) reload: u64,
     pub(super) rules: AdmissionRules,
     pub(super) client: ServerClient,
-    pub(super) carrier: Option<Carrier>,
     /// The requests that a caller may have sent to this session, and that have no response yet.
     pub(super) unanswered: Mutex<TaskTracker>,
 }
@@ -166,6 +164,7 @@ fn is_from_proxy(head: &Parts) -> bool {
 
 /// Each session has a stream of its own, so one may know of a pass before the other.
 fn newest_assignment(list: &[Arc<Backend>]) -> Option<(&Arc<Backend>, Arc<Assignment>)> {
-    let known = list.iter().filter_map(|it| Some((it, it.rules.state.slicelet()?.assignment())));
+    let known =
+        list.iter().filter_map(|it| Some((it, it.rules.state.task.slicelet()?.assignment())));
     known.max_by_key(|(_, assignment)| assignment.generation)
 }

@@ -25,6 +25,7 @@ use mandoline::http::headers::{
 };
 use mandoline::http::rejection::is_grpc;
 use mandoline::http::verdict::answer_kind;
+use mandoline::key_engine::{Conditions, ServerState};
 use mandoline_core::answers::AnswerKind;
 use mandoline_core::user_error::chain;
 use tokio::sync::oneshot;
@@ -38,7 +39,6 @@ use crate::gate::head::remove_path_overrides;
 use crate::gate::hook::POOL_IDLE_TIMEOUT;
 use crate::gate::key_headers::{remove_forged, set_ownership, value};
 use crate::gate::options::GateArgs;
-use crate::gate::state::{Conditions, ServerState};
 use crate::gate::upload::Upload;
 use crate::server_list::ServerUrl;
 
@@ -176,8 +176,8 @@ impl ServerClient {
                 Some(response)
             }
             () = poll_given_up, if may_repeat => None,
-            () = admission.leaving(), if is_subscription => None,
-            () = admission.overdue() => None,
+            () = admission.permit.leaving(), if is_subscription => None,
+            () = admission.permit.overdue() => None,
             () = caller_gone => None,
         };
 
@@ -186,7 +186,7 @@ impl ServerClient {
             admission.abandon();
             return Err(GateError::SubscriptionEnded);
         }
-        let Conditions { server, has_server_ended, .. } = admission.state.conditions();
+        let Conditions { server, has_server_ended, .. } = admission.state.task.conditions();
         if may_repeat && server == ServerState::Responsive {
             admission.abandon();
             return Err(admission.refusal().into());
@@ -195,7 +195,7 @@ impl ServerClient {
         // The end of a server may show before the break of its connections.
         let error = if has_server_ended { self.broken(kind) } else { GateError::Cut };
         if std::mem::replace(reply, oneshot::channel().0).send(Err(error)).is_ok() {
-            admission.state.note_cut_response(admission.key);
+            admission.state.task.note_cut_response(admission.key);
         }
         // A lost key will not be stored, so there is time to let its handler finish before the hook
         // is called.
@@ -251,7 +251,9 @@ impl ServerClient {
     ) -> GateError {
         debug!(key = %admission.key, error = chain(error), "Server gave no answer");
         match error.source().and_then(|source| source.downcast_ref::<hyper::Error>()) {
-            _ if error.is_connect() => GateError::Unreachable(admission.slicelet.generation()),
+            _ if error.is_connect() => {
+                GateError::Unreachable(admission.permit.slicelet.generation())
+            }
             Some(cause) if cause.is_parse() => GateError::InvalidResponse,
             _ => self.broken(kind),
         }
@@ -267,7 +269,7 @@ impl ServerClient {
 /// Sets the headers that the server relies on, and removes a caller's forgeries of them.
 fn set_trusted_headers(headers: &mut HeaderMap, caller: IpAddr, admission: &Admission) {
     remove_forged(headers);
-    set_ownership(headers, admission.guard.since(), admission.guard.fencing_token());
+    set_ownership(headers, admission.permit.guard.since(), admission.permit.guard.fencing_token());
     if let Some(key) = &admission.new_key {
         key.add_to(headers);
     }
@@ -344,13 +346,13 @@ fn report_outcome(
         Err(GateError::Broken | GateError::InvalidResponse) => AnswerKind::Failed,
         Err(_) => return,
     };
-    admission.slicelet.note_answer(admission.key, latency, kind);
+    admission.permit.slicelet.note_answer(admission.key, latency, kind);
 }
 
 /// Counts a request as the proxy does, so that the leader finds both in agreement.
 fn count(admission: &Admission, cost: Option<&HeaderValue>) {
     let cost = cost.and_then(|cost| cost.to_str().ok()?.trim().parse().ok());
-    let count = |cost: f64| admission.slicelet.count_at(admission.key, cost);
+    let count = |cost: f64| admission.permit.slicelet.count_at(admission.key, cost);
     if cost.filter(|cost| *cost > 1.0).is_none_or(|cost| count(cost).is_err()) {
         count(1.0).expect("1 is a valid cost");
     }

@@ -12,6 +12,7 @@ use http_body_util::{BodyExt as _, Full};
 use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
+use mandoline::key_engine::{NamedKey, UnloadReason};
 use mandoline_core::task::{Address, AddressError};
 use mandoline_core::user_error::chain;
 use mandoline_upstream::request_head::HOOK_MARKER;
@@ -21,7 +22,6 @@ use serde_json::json;
 use tokio::time::{Instant, timeout};
 
 use crate::child::port::port_of;
-use crate::gate::key_table::{NamedKey, UnloadReason};
 use crate::server_list::ServerUrl;
 
 /// The longest wait for the hook.

@@ -1,30 +1,25 @@
 //! The gate: callers reach the server through the agent, which holds the lease.
 //!
 //! So a server of any language can own keys exclusively. `admission` lets a request in, `forward`
-//! sends it to the server, and `answer` lets the response out while the key is owned. `release`
-//! takes keys out of the server's memory, and `carry` brings that memory to their next owner.
+//! sends it to the server, and `answer` lets the response out while the key is owned. The library's
+//! key engine decides when the server has to export, import or evict a key, and calls `handlers`.
 //! During a reload, several servers share the gate's port: see `backends`.
 
-mod key_table;
-mod copies;
 mod key_headers;
 pub(crate) mod hook;
 mod tls;
 pub(crate) mod options;
 mod exposure;
 pub(crate) mod state;
-mod lease_watch;
 mod silence;
 mod workers;
-mod release;
-mod carry;
+mod handlers;
 mod head;
 mod admission;
 mod upload;
 mod answer;
 mod forward;
 mod backends;
-mod peer_services;
 mod listen;
 pub(crate) mod setup;
 
@@ -34,42 +29,35 @@ use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use mandoline::Slicelet;
+use mandoline::key_engine::{
+    CarryConfig, EngineConfig, KeyEngine, KeyLimit, ServerState, TaskStatus, UnloadReason,
+};
 use mandoline::slicelet::{Builder, Health, SessionProblem, StartError, State};
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use mandoline_upstream::health_check::{CheckFailure, HealthCheck};
 use tokio::runtime::Handle;
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use crate::child::tree::ProcessTree;
-use crate::gate::admission::AdmissionRules;
+use crate::gate::admission::{AdmissionRules, ServerKeys};
 use crate::gate::backends::Backend;
-use crate::gate::carry::Carrier;
 use crate::gate::exposure::{check_address, check_is_private};
 use crate::gate::forward::ServerClient;
+use crate::gate::handlers::Handlers;
 use crate::gate::hook::{FAILING_FOR, Hook};
-use crate::gate::key_table::{KeyTable, UnloadReason};
-use crate::gate::lease_watch::watch_lease;
-use crate::gate::release::LoadedKeys;
 use crate::gate::setup::GateSetup;
 use crate::gate::silence::SilenceWatch;
-use crate::gate::state::{GateState, Pressure, ServerState, Standing};
+use crate::gate::state::{GateState, Standing};
 use crate::gate::tls::{TlsMode, peer_connector};
 use crate::gate::workers::watch_workers;
 use crate::server_list::ServerUrl;
 use crate::task_args::RESPONSE_TIMEOUT;
 
-/// How long the last release waits for a hook that stores no further key, once the time for
-/// responses is over. The agent gives its server as long to stop.
-const LAST_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time for cut requests to end. Sockets take a second for their close frames.
-const CUT_WAIT: Duration = Duration::from_secs(2);
 /// The time for callers to read what the gate has buffered, which is at most a few hundred KiB.
 const LAST_READS_TIMEOUT: Duration = Duration::from_secs(5);
-/// The time between two counts of the keys in the last release.
-const COUNT_EVERY: Duration = Duration::from_millis(20);
 
 /// The gate of one server. Clones share it.
 #[derive(Clone)]
@@ -88,27 +76,21 @@ impl Gate {
         reload: u64,
     ) -> Result<Self, UserError> {
         check_address("--for", &server.address)?;
-        let GateSetup { args, job, address, health, host, access, counts, .. } = &*setup;
+        let GateSetup { args, address, health, host, counts, .. } = &*setup;
         let state = Arc::new(GateState::new(Arc::clone(counts)));
         let key = args.key.clone().expect("clap requires a key with --gate");
-        let copies = args.carry.then(Arc::default);
         let keys = args.hook.clone().map(|target| {
             let hook = Hook::new(target, &server, host.clone());
-            let table = KeyTable::new(args.max_keys.get());
-            let state = Arc::clone(&state);
-            let copies = copies.clone();
-            let idle_after = args.idle_after();
-            Arc::new(LoadedKeys::new(hook, table, copies, idle_after, key.is_public(), state))
-        });
-        let carrier = keys.clone().zip(copies).map(|(keys, copies)| {
-            let connector = peer_connector(access, args.gate_tls_name.clone());
-            Carrier::new(job, Arc::clone(&state), keys, copies, connector, args.gate_tls.is_some())
+            let handlers = Arc::new(Handlers { hook, state: Arc::clone(&state) });
+            let config = engine_config(&setup, key.is_public());
+            let engine =
+                KeyEngine::new(Arc::clone(&handlers) as _, Arc::clone(&state.task), config);
+            ServerKeys { engine, handlers }
         });
         let backend = Arc::new(Backend {
             reload,
             rules: AdmissionRules { key, address: address.clone(), state, keys },
             client: ServerClient::new(&server, args),
-            carrier,
             unanswered: Mutex::default(),
         });
         let silence = Arc::new(SilenceWatch::new(server.address.clone(), health.clone()));
@@ -123,17 +105,13 @@ impl Gate {
     /// Takes a server that has ended off the port.
     pub(crate) fn leave_port(&self) {
         self.setup.port.backends.remove(self.reload());
-        self.state().note_loaded_keys(0);
+        self.task().note_loaded_keys(0);
     }
 
     /// Watches the server and calls its hook, until the server has ended.
     pub(crate) async fn run(&self, tree: ProcessTree, server_ended: &CancellationToken) {
-        let hook_calls = async {
-            let Some(keys) = self.keys() else { return };
-            let carry = OptionFuture::from(self.carrier().map(Carrier::run));
-            tokio::join!(Arc::clone(keys).run(), watch_lease(self.state(), self.carries()), carry);
-        };
-        let silence = self.silence.run(self.state(), self.keys().map(|keys| &keys.hook));
+        let hook_calls = OptionFuture::from(self.engine().map(KeyEngine::run));
+        let silence = self.silence.run(self.state(), self.hook());
         let workers = watch_workers(tree, self.server(), self.state());
         let all = Box::pin(async { tokio::join!(hook_calls, silence, workers) });
         server_ended.run_until_cancelled(all).await;
@@ -143,11 +121,8 @@ impl Gate {
     /// Calls the hook without keys. A server whose hook does not work must get no keys.
     pub(crate) async fn try_hook(&self) -> Result<(), String> {
         let Some(keys) = self.keys() else { return self.try_request().await };
-        keys.hook.call(UnloadReason::Lost, &[]).await.map_err(|error| error.why)?;
-        match self.carrier() {
-            Some(carrier) => carrier.try_handlers().await,
-            None => Ok(()),
-        }
+        keys.handlers.hook.call(UnloadReason::Lost, &[]).await.map_err(|error| error.why)?;
+        if self.carries() { keys.handlers.probe().await } else { Ok(()) }
     }
 
     /// Demands any response of a reload's new server, if no other check does. The kernel accepts
@@ -170,7 +145,7 @@ impl Gate {
     /// gate that checks its callers, and otherwise an alarm.
     pub(crate) fn check_exposure(&self) -> Result<(), UserError> {
         let mut addresses =
-            [self.server()].into_iter().chain(self.keys().map(|it| &it.hook.address));
+            [self.server()].into_iter().chain(self.hook().map(|hook| &hook.address));
         let result = addresses.try_for_each(check_is_private);
         self.state().change_faults(|faults| faults.is_exposed = result.is_err());
         if let Err(error) = &result
@@ -189,23 +164,12 @@ impl Gate {
 
     /// Starts the server's slicelet, and admits requests by it.
     pub(crate) fn register(&self, mut builder: Builder) -> Result<Arc<Slicelet>, StartError> {
-        if let Some(keys) = self.keys() {
-            let [finish_keys, release_keys, remove_keys] = [keys; 3].map(Arc::clone);
-            let [finish_runtime, release_runtime] = [(); 2].map(|()| Handle::current());
-            builder = builder
-                // Keys that the hook could not store outlast an outage of the assigners.
-                .keep_memory()
-                .on_finish(move |ranges| Ok(finish_runtime.block_on(finish_keys.store(ranges))))
-                .on_release(move |slice| release_runtime.block_on(release_keys.release(slice)))
-                .on_removed(move |slices| remove_keys.remove(slices));
-        }
-        if let Some(carrier) = self.carrier() {
-            builder = carrier.configure(builder);
+        if let Some(engine) = self.engine() {
+            builder = engine.configure(builder, Handle::current());
         }
         let builder = builder.secret(self.setup.secret.clone());
         let slicelet = Arc::new(builder.finish_within(self.setup.args.finish_within.0).start()?);
-        self.state().change(|conditions| conditions.last_release = Pressure::None);
-        self.state().slicelet.send_replace(Some(Arc::clone(&slicelet)));
+        self.task().register(Arc::clone(&slicelet));
         self.state().was_registered.store(true, Ordering::Relaxed);
         self.state().report_faults();
         Ok(slicelet)
@@ -213,47 +177,28 @@ impl Gate {
 
     /// Records that the server has to stop. From here on, losses count for the exit code.
     pub(crate) fn begin_stop(&self) {
-        self.state().change(|conditions| conditions.is_stopping = true);
+        self.task().change(|conditions| conditions.is_stopping = true);
     }
 
     /// Counts the keys of a server that has ended as lost, and lets its slices go at once.
     pub(crate) fn note_server_end(&self) {
         self.begin_stop();
-        self.state().change(|conditions| {
+        self.task().change(|conditions| {
             conditions.server = ServerState::GivenUp;
             conditions.has_server_ended = true;
         });
-        if let Some(carrier) = self.carrier() {
-            carrier.note_server_end();
-        }
-        if let Some(keys) = self.keys() {
-            keys.lose_all();
+        if let Some(engine) = self.engine() {
+            engine.note_application_end();
         }
     }
 
     /// Lets the last responses finish until `cut_at`, and stores the keys that no other task has
     /// taken. Call this after the drain, while the session lasts.
     pub(crate) async fn release_rest(&self, cut_at: Instant) {
-        let state = self.state();
-        state.change(|conditions| conditions.last_release = Pressure::Close);
-        if timeout_at(cut_at, state.requests.wait()).await.is_err() {
-            state.change(|conditions| conditions.last_release = Pressure::Cut);
-            drop(timeout(CUT_WAIT, state.requests.wait()).await);
+        self.task().finish_requests(cut_at).await;
+        if let Some(engine) = self.engine() {
+            engine.store_rest(cut_at).await;
         }
-        let Some(keys) = self.keys() else { return };
-        let mut fewest = usize::MAX;
-        let mut progress_at = Instant::now();
-        while let left @ 1.. = keys.storable() {
-            if left < fewest {
-                fewest = left;
-                progress_at = Instant::now();
-            } else if progress_at.max(cut_at).elapsed() >= LAST_RELEASE_TIMEOUT {
-                warn!(waited = ?LAST_RELEASE_TIMEOUT, "Hook stores no more keys; ending the session anyway");
-                break;
-            }
-            sleep(COUNT_EVERY).await;
-        }
-        keys.lose_all();
     }
 
     /// Waits until callers have read the last bytes of their responses. Those that have not are cut
@@ -265,13 +210,13 @@ impl Gate {
         let open = self.setup.port.close(LAST_READS_TIMEOUT).await as u64;
         if open > 0 {
             warn!(connections = open, "Callers have not read the end of their answers");
-            self.state().losses_in_stop.fetch_add(open, Ordering::Relaxed);
+            self.task().add_losses_in_stop(open);
         }
     }
 
     /// Lets go of a slicelet whose session has ended.
     pub(crate) fn unregister(&self) {
-        self.state().slicelet.send_replace(None);
+        self.task().unregister();
     }
 
     pub(crate) fn has_hook(&self) -> bool {
@@ -279,19 +224,19 @@ impl Gate {
     }
 
     pub(crate) fn carries(&self) -> bool {
-        self.carrier().is_some()
+        self.engine().is_some_and(KeyEngine::carries)
     }
 
     pub(crate) fn is_hook_failing(&self) -> bool {
-        self.keys().is_some_and(|keys| keys.hook.is_failing())
+        self.hook().is_some_and(Hook::is_failing)
     }
 
     /// Returns true if the server has lately refused a key's memory, or has refused all so far.
     /// The next offer may be minutes away.
     pub(crate) fn refuses_memory(&self) -> bool {
         let has_taken_none = self.setup.counts.carried_keys.load(Ordering::Relaxed) == 0;
-        let refusal = self.state().last_refusal.borrow();
-        refusal.as_ref().is_some_and(|(at, _)| has_taken_none || at.elapsed() < FAILING_FOR)
+        let refusal = self.engine().and_then(KeyEngine::last_refusal);
+        refusal.is_some_and(|(at, _)| has_taken_none || at.elapsed() < FAILING_FOR)
     }
 
     /// Returns when the server last sent the gate something.
@@ -301,7 +246,7 @@ impl Gate {
 
     /// Returns the lost keys and cut responses since the agent began to stop the server.
     pub(crate) fn losses_in_stop(&self) -> u64 {
-        self.state().losses_in_stop.load(Ordering::Relaxed)
+        self.task().losses_in_stop()
     }
 
     pub(crate) const fn setup(&self) -> &Arc<GateSetup> {
@@ -316,13 +261,33 @@ impl Gate {
         &self.backend.rules.state
     }
 
-    fn keys(&self) -> Option<&Arc<LoadedKeys>> {
+    fn task(&self) -> &TaskStatus {
+        &self.state().task
+    }
+
+    fn keys(&self) -> Option<&ServerKeys> {
         self.backend.rules.keys.as_ref()
     }
 
-    fn carrier(&self) -> Option<&Carrier> {
-        self.backend.carrier.as_ref()
+    fn engine(&self) -> Option<&KeyEngine> {
+        Some(&self.keys()?.engine)
     }
+
+    fn hook(&self) -> Option<&Hook> {
+        Some(&self.keys()?.handlers.hook)
+    }
+}
+
+fn engine_config(setup: &GateSetup, has_public_keys: bool) -> EngineConfig {
+    let GateSetup { args, job, access, group, .. } = setup;
+    let carry = args.carry.then(|| CarryConfig {
+        job: job.clone(),
+        connector: peer_connector(access, args.gate_tls_name.clone()),
+        has_tls: args.gate_tls.is_some(),
+        group: group.clone(),
+    });
+    let limit = KeyLimit::Evict { max_keys: args.max_keys.get(), idle_after: args.idle_after() };
+    EngineConfig { limit, limit_name: "--max-keys", has_public_keys, carry }
 }
 
 /// The server's part in a reload.
@@ -339,19 +304,19 @@ impl Gate {
     }
 
     pub(crate) fn standing(&self) -> Standing {
-        self.state().conditions().standing
+        self.state().standing()
     }
 
     pub(crate) fn set_standing(&self, standing: Standing) {
-        self.state().change(|conditions| conditions.standing = standing);
-        if let (Standing::Rejected, Some(slicelet)) = (standing, self.state().slicelet()) {
+        self.state().set_standing(standing);
+        if let (Standing::Rejected, Some(slicelet)) = (standing, self.task().slicelet()) {
             slicelet.report_health(Health::Unhealthy, Instant::now());
         }
     }
 
     /// Returns the state of the server's session, once the server is healthy.
     pub(crate) fn session(&self) -> Option<State> {
-        Some(self.state().slicelet()?.state())
+        Some(self.task().slicelet()?.state())
     }
 
     /// Returns true if the server is registered and healthy.
@@ -365,13 +330,13 @@ impl Gate {
 
     /// Returns why the server has last failed to take a key's memory.
     pub(crate) fn refusal(&self) -> Option<String> {
-        self.state().last_refusal.borrow().as_ref().map(|(_, why)| why.clone())
+        self.engine()?.last_refusal().map(|(_, why)| why)
     }
 
     /// Returns true if the leader has left the server no key. One without a leader may get its keys
     /// back.
     pub(crate) fn has_no_keys(&self) -> bool {
-        let Some(slicelet) = self.state().slicelet() else { return true };
+        let Some(slicelet) = self.task().slicelet() else { return true };
         match slicelet.state() {
             State::Alone { why, .. } => is_refusal(&why),
             State::Attached { .. } | State::Stopped => is_relieved(&slicelet),
@@ -380,15 +345,15 @@ impl Gate {
 
     /// Returns the number of hashes that the server owns.
     pub(crate) fn key_space(&self) -> u128 {
-        let Some(slicelet) = self.state().slicelet() else { return 0 };
+        let Some(slicelet) = self.task().slicelet() else { return 0 };
         let State::Attached { session, .. } = slicelet.state() else { return 0 };
         slicelet.assignment().of(session).map(|(slice, _)| slice.width()).sum()
     }
 
     /// Describes the work that holds the server's keys up.
     pub(crate) fn waits_for(&self) -> Option<String> {
-        let work = self.state().slicelet()?.waits_for();
-        match (work, self.carrier().and_then(Carrier::last_problem)) {
+        let work = self.task().slicelet()?.waits_for();
+        match (work, self.engine().and_then(KeyEngine::last_problem)) {
             (Some(work), Some(why)) => Some(format!("{work}; the last failure: {why}")),
             (None, Some(why)) => Some(format!("keys; the last failure: {why}")),
             (work, None) => work,
@@ -400,7 +365,7 @@ impl Gate {
         if self.state().was_registered.load(Ordering::Relaxed) {
             timeout(self.setup.args.finish_within.0, self.backend.until_answered()).await.ok();
             // In an affinity job, answers go on after their key has passed.
-            self.state().requests.wait().await;
+            self.task().until_idle().await;
         }
     }
 }

@@ -4,6 +4,7 @@ use std::net::TcpListener;
 use std::sync::Arc;
 
 use http::uri::Authority;
+use mandoline::key_engine::{KeyCounts, PeerGroup};
 use mandoline_control_port::access_config::AccessConfig;
 use mandoline_core::name::JobName;
 use mandoline_core::task::Address;
@@ -15,8 +16,6 @@ use crate::gate::backends::Backends;
 use crate::gate::exposure::check_address;
 use crate::gate::listen::GatePort;
 use crate::gate::options::GateArgs;
-use crate::gate::peer_services::peer_services;
-use crate::gate::state::GateCounts;
 use crate::gate::tls::GateTls;
 
 /// The parts of a gate that outlast a reload.
@@ -30,9 +29,10 @@ pub(crate) struct GateSetup {
     pub(super) host: Option<Authority>,
     pub(super) access: AccessConfig,
     pub(super) port: Arc<GatePort>,
+    pub(super) group: PeerGroup,
     /// Proves to the leader that the sessions of all servers are of one process.
     pub(super) secret: TaskSecret,
-    pub(crate) counts: Arc<GateCounts>,
+    pub(crate) counts: Arc<KeyCounts>,
 }
 
 impl GateSetup {
@@ -50,10 +50,22 @@ impl GateSetup {
         let name = args.gate_tls_name.as_deref();
         let tls = args.gate_tls.map(|mode| GateTls::new(mode, name, &access)).transpose()?;
         let backends = Arc::new(Backends::new(address.clone()));
-        let peers = args.carry.then(|| peer_services(&backends));
+        let group = PeerGroup::default();
+        let peers = args.carry.then(|| group.routes());
         let port = Arc::new(GatePort::new(backends, peers, tls));
         let secret = TaskSecret::random();
-        Ok(Self { args, job, address, health, host, access, port, secret, counts: Arc::default() })
+        Ok(Self {
+            args,
+            job,
+            address,
+            health,
+            host,
+            access,
+            port,
+            group,
+            secret,
+            counts: Arc::default(),
+        })
     }
 
     pub(crate) const fn args(&self) -> &GateArgs {

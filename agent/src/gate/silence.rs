@@ -8,6 +8,7 @@ use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use mandoline::Slicelet;
+use mandoline::key_engine::{Pressure, ServerState};
 use mandoline::slicelet::State;
 use mandoline_core::task::{Address, TaskPhase};
 use mandoline_upstream::health_check::HealthCheck;
@@ -16,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tracing::warn;
 
 use crate::gate::hook::Hook;
-use crate::gate::state::{GateState, Pressure, ServerState};
+use crate::gate::state::GateState;
 
 /// The silence after which a server with a hook is given up. With the last probe that is within a
 /// minute. A server without a hook has nothing to store, so one check without a response is enough.
@@ -85,10 +86,10 @@ impl SilenceWatch {
                 }
                 Some(_) => ServerState::Late,
             };
-            if server == ServerState::GivenUp && state.conditions().server != server {
+            if server == ServerState::GivenUp && state.task.conditions().server != server {
                 warn!("Server answers nothing, so its keys leave without waiting for it");
             }
-            state.change(|conditions| conditions.server = server);
+            state.task.change(|conditions| conditions.server = server);
             sleep(PROBE_EVERY).await;
             if must_leave || server != ServerState::Responsive {
                 let began = Instant::now();
@@ -107,8 +108,8 @@ impl SilenceWatch {
         let is_evicted = |slicelet: &Slicelet| {
             slicelet.is_finishing() && (self.is_unhealthy() || is_draining(slicelet))
         };
-        state.conditions().last_release != Pressure::None
-            || state.slicelet().is_some_and(|slicelet| is_evicted(&slicelet))
+        state.task.conditions().last_release != Pressure::None
+            || state.task.slicelet().is_some_and(|slicelet| is_evicted(&slicelet))
     }
 
     /// Returns true if the server gives any response, even an error.

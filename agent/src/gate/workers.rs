@@ -30,7 +30,7 @@ const CONFIRMING_SCANS: usize = 3;
 
 /// Counts the workers, for as long as the server runs.
 pub(super) async fn watch_workers(tree: ProcessTree, server: &Address, state: &GateState) {
-    drop(state.slicelet.subscribe().wait_for(Option::is_some).await);
+    state.task.until_registered().await;
     let mut pause = PAUSE_MIN;
     let mut streak = 0;
     loop {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use mandoline::key_engine::KeyCounts;
 use mandoline::slicelet::{SessionProblem, State};
 use mandoline_core::user_error::UserError;
 use mandoline_core::work_report::describe_losses;
@@ -15,7 +16,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::child::output::OutputTail;
 use crate::gate::is_refusal;
-use crate::gate::state::{GateCounts, Standing};
+use crate::gate::state::Standing;
 use crate::reload::socket::{Connection, ReloadReport};
 use crate::started_servers::{POLL_EVERY, RunningServer, StartedServers};
 
@@ -245,7 +246,7 @@ impl StallWatch {
     }
 }
 
-fn losses(counts: &GateCounts) -> (u64, u64) {
+fn losses(counts: &KeyCounts) -> (u64, u64) {
     (counts.lost_keys.load(Ordering::Relaxed), counts.cut_responses.load(Ordering::Relaxed))
 }
 

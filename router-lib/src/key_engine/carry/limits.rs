@@ -6,18 +6,19 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline::SliceKey;
+use bytes::Bytes;
+use mandoline_core::key_hash::SliceKey;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
-/// The most bytes of one key.
-pub(super) const KEY_MAX_BYTES: usize = 16 << 20;
-/// The time after which a server gets no further call of a batch.
+use crate::key_engine::application::STATE_MAX_BYTES;
+
+/// The time after which an application gets no further call of a batch.
 const CALLS_FOR: Duration = Duration::from_millis(500);
 /// The bytes after which a batch gets no further key.
 const FULL_BYTES: usize = 4 << 20;
 /// The most bytes of a batch. Its last key may be the largest, and have a long text.
-pub(super) const BATCH_MAX_BYTES: usize = FULL_BYTES + KEY_MAX_BYTES + (64 << 10);
+pub(super) const BATCH_MAX_BYTES: usize = FULL_BYTES + STATE_MAX_BYTES + (64 << 10);
 /// How long a batch waits for memory. Its keys are closed meanwhile, and other batches end sooner.
 const MEMORY_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -37,7 +38,11 @@ impl BatchMeter {
     /// one hash stay together, because they can only move together.
     pub(super) fn admits(&mut self, key: SliceKey) -> bool {
         let has_room = self.bytes < FULL_BYTES && self.began.elapsed() < CALLS_FOR;
-        self.last_key.replace(key).is_none_or(|last| last == key || has_room)
+        let fits = self.last_key.is_none_or(|last| last == key || has_room);
+        if fits {
+            self.last_key = Some(key);
+        }
+        fits
     }
 }
 
@@ -50,13 +55,35 @@ impl MemoryBudget {
     }
 
     /// Waits until a batch of this size fits.
-    pub(super) async fn reserve(&self, bytes: usize) -> Result<OwnedSemaphorePermit, String> {
+    pub(super) async fn reserve(&self, bytes: usize) -> Result<Reservation, String> {
         if bytes > BATCH_MAX_BYTES {
             return Err(format!("a batch of {bytes} bytes is above the limit"));
         }
         match timeout(MEMORY_TIMEOUT, Arc::clone(&self.0).acquire_many_owned(bytes as u32)).await {
-            Ok(permit) => Ok(permit.expect("the semaphore is never closed")),
-            Err(_) => Err("the gate's memory for moves is in use by earlier keys".to_owned()),
+            Ok(permit) => Ok(Reservation(permit.expect("the semaphore is never closed"))),
+            Err(_) => Err("the task's memory for moves is in use by earlier keys".to_owned()),
         }
+    }
+}
+
+/// A batch's share of a budget, until it is dropped.
+pub(super) struct Reservation(OwnedSemaphorePermit);
+
+impl Reservation {
+    /// Ties a part of the share to a state, so that it stays in use for as long as any copy does.
+    pub(super) fn charge(&mut self, state: Bytes, bytes: usize) -> Bytes {
+        Bytes::from_owner(ChargedState { state, _share: self.0.split(bytes) })
+    }
+}
+
+struct ChargedState {
+    state: Bytes,
+    /// `None` in a batch above the limit, which the next owner refuses.
+    _share: Option<OwnedSemaphorePermit>,
+}
+
+impl AsRef<[u8]> for ChargedState {
+    fn as_ref(&self) -> &[u8] {
+        &self.state
     }
 }

@@ -1,16 +1,17 @@
 //! Pulls one batch from its owner.
 
 use std::io::{self, Read as _};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use mandoline::transfer::pull::{Origin, Puller};
-use mandoline::transfer::{HandOff, Pass, Sink, Source, State};
 use mandoline_core::user_error::chain;
 use mandoline_proto::carry::{CarriedBatch, CarryOffer};
 use tokio::time::Instant;
 
-use crate::gate::carry::peers::{Move, Peers, party};
+use crate::key_engine::carry::peers::{Move, Peers, party, peer_address};
+use crate::sync::lock;
+use crate::transfer::pull::{Origin, Puller};
+use crate::transfer::{HandOff, Pass, Sink, Source, State};
 
 /// The timeout of a pull. It is below that of an offer, so that the owner learns the cause.
 const PULL_TIMEOUT: Duration = Duration::from_secs(6);
@@ -31,20 +32,19 @@ pub(super) async fn pull(
     let buffer = Arc::new(PullBuffer { max_bytes: offer.bytes as usize, bytes: Mutex::default() });
     let puller =
         Puller::new(peers.job.clone(), Arc::clone(&buffer) as _, peers.connector_for(from));
-    let address = &from.info.address;
+    let address = peer_address(from);
     let origin = Origin { address: address.clone(), party: party(from) };
     let batch = HandOff { id: offer.batch, slice: offer.ranges[0] };
     let import = puller.with_key(peers.key_pair()).begin(party(to), Some(origin), batch);
-    let pulled = Box::pin(import.take_offered(Instant::now() + PULL_TIMEOUT)).await;
-    pulled.map_err(|error| format!("it cannot pull from {address}: {}", chain(&error)))?;
-    let bytes = std::mem::take(&mut *buffer.lock());
-    CarriedBatch::read(bytes.into()).map_err(|error| chain(&error))
-}
+    let import = import.over(peers.connection(from)?);
 
-impl PullBuffer {
-    fn lock(&self) -> MutexGuard<'_, Vec<u8>> {
-        self.bytes.lock().expect("no holder of this lock panics")
+    let pulled = Box::pin(import.take_offered(Instant::now() + PULL_TIMEOUT)).await;
+    if let Err(error) = pulled {
+        peers.retire_connection(from);
+        return Err(format!("it cannot pull from {address}: {}", chain(&error)));
     }
+    let bytes = std::mem::take(&mut *lock(&buffer.bytes));
+    CarriedBatch::read(bytes.into()).map_err(|error| chain(&error))
 }
 
 impl State for PullBuffer {
@@ -56,7 +56,7 @@ impl State for PullBuffer {
     fn import(&self, _: &HandOff, _: Pass, source: &mut Source) -> io::Result<()> {
         let mut bytes = Vec::with_capacity(self.max_bytes);
         source.take(self.max_bytes as u64).read_to_end(&mut bytes)?;
-        *self.lock() = bytes;
+        *lock(&self.bytes) = bytes;
         Ok(())
     }
 

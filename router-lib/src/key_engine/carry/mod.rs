@@ -1,0 +1,126 @@
+//! A key's state moves with the key.
+//!
+//! That is a part of the store of a planned move, when the keys are closed and have no requests:
+//!
+//! 1. The owner exports each key, and offers the states to the next owner as a batch.
+//! 2. The next owner pulls the batch by the library's state transfer, and imports each key.
+//! 3. The owner evicts the keys that were taken, and restores them if they stay after all.
+//! 4. The keys move as usual.
+//!
+//! The rules of both sides are in `core::key_table`. The files here do the I/O.
+
+mod limits;
+mod priority;
+mod peers;
+mod pull;
+mod receive;
+mod group;
+mod outbox;
+mod send;
+mod restore;
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mandoline_core::consent::CARRY;
+use mandoline_core::key_hash::SliceKey;
+use mandoline_core::name::JobName;
+use mandoline_distributor::connect::Connector;
+use tokio::runtime::Handle;
+use tokio::time::{Instant, sleep};
+
+use crate::key_engine::carry::group::Member;
+use crate::key_engine::carry::outbox::Outbox;
+use crate::key_engine::carry::peers::{PLAIN, Peers, TLS};
+use crate::key_engine::carry::priority::WaitingRequest;
+use crate::key_engine::carry::receive::Receiver;
+use crate::key_engine::carry::restore::restore_copies;
+use crate::key_engine::carry::send::Sender;
+use crate::key_engine::loaded_keys::LoadedKeys;
+use crate::slicelet::Builder;
+
+pub use crate::key_engine::carry::group::PeerGroup;
+
+/// The time between two searches for keys whose move was cancelled. No request waits for that.
+const SWEEP_EVERY: Duration = Duration::from_millis(250);
+
+/// How a task reaches the other tasks of its job.
+pub struct CarryConfig {
+    /// The job.
+    pub job: JobName,
+    /// The connector for tasks that use TLS.
+    pub connector: Connector,
+    /// Whether other tasks have to use TLS for this one.
+    pub has_tls: bool,
+    /// The engines that share this one's process.
+    pub group: PeerGroup,
+}
+
+/// Both sides of a task's moves. Clones share it.
+#[derive(Clone)]
+pub(super) struct Carrier {
+    keys: Arc<LoadedKeys>,
+    peers: Arc<Peers>,
+    sender: Arc<Sender>,
+    member: Arc<Member>,
+    has_tls: bool,
+}
+
+impl Carrier {
+    pub(super) fn new(keys: &Arc<LoadedKeys>, config: CarryConfig) -> Self {
+        let CarryConfig { job, connector, has_tls, group } = config;
+        let peers = Arc::new(Peers::new(job, Arc::clone(&keys.status), connector));
+        let outbox = Outbox::new(Arc::clone(&peers), group.clone());
+        let receiver = Arc::new(Receiver::new(Arc::clone(keys), Arc::clone(&peers)));
+        let member = group.join(Member { receiver, exports: outbox.exports.clone() });
+        let sender = Arc::new(Sender::new(Arc::clone(keys), Arc::clone(&peers), outbox));
+        Self { keys: Arc::clone(keys), peers, sender, member, has_tls }
+    }
+
+    /// Lets a slicelet's moves carry state.
+    pub(super) fn configure(&self, builder: Builder, runtime: Handle) -> Builder {
+        let sender = Arc::clone(&self.sender);
+        let receiver = Arc::clone(&self.member.receiver);
+        receiver.run_on(&runtime);
+        builder
+            .label(CARRY, if self.has_tls { TLS } else { PLAIN })
+            .on_added(move |slices| receiver.note_added(slices))
+            .on_carry(self.peers.pull_key, move |ranges| {
+                let outcome = runtime.block_on(Box::pin(sender.send(ranges)));
+                outcome.ok_or_else(|| io::Error::other("the sender has logged the cause"))
+            })
+    }
+
+    /// Cleans up after moves, for ever.
+    pub(super) async fn run(&self) {
+        let sweep = async {
+            loop {
+                sleep(SWEEP_EVERY).await;
+                self.member.receiver.sweep();
+                self.peers.retire_old_connections();
+            }
+        };
+        let restore = restore_copies(&self.keys, &self.sender.problems);
+        tokio::join!(sweep, restore, self.member.exports.clear());
+    }
+
+    /// Lets the batch of a key go first, for as long as the result lives.
+    pub(super) fn note_waiting(&self, key: SliceKey) -> WaitingRequest<'_> {
+        self.sender.priority.add_request(key)
+    }
+
+    /// Counts the staged keys that may still arrive as lost.
+    pub(super) fn lose_staged(&self) {
+        self.member.receiver.sweep();
+        self.keys.change(|table, now| table.lose_staged(now));
+    }
+
+    pub(super) fn last_problem(&self) -> Option<String> {
+        self.sender.problems.last()
+    }
+
+    pub(super) fn last_refusal(&self) -> Option<(Instant, String)> {
+        self.member.receiver.last_refusal()
+    }
+}

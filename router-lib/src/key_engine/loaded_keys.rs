@@ -1,0 +1,319 @@
+//! The table behind its lock, and the loop that tells the application to evict keys.
+//!
+//! In a planned move the slicelet closes the keys, waits for their requests, and calls
+//! [`LoadedKeys::store`]. Keys that the application keeps then stay. Two cases have no such time:
+//!
+//! * A release that this task was not asked for, because an assigner or the next task is of an
+//!   earlier version. It has one lease.
+//! * Pressure on all keys.
+//!
+//! Then each key is evicted as soon as it has no users, with retries while the task has it.
+
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use bytes::Bytes;
+use mandoline_core::key_hash::KeyText;
+use mandoline_core::key_table::{
+    KeyReport, KeyRight, KeyTable, NamedKey, TableFull, UnloadCall, UnloadReason,
+};
+use mandoline_core::slice::Slice;
+use mandoline_core::time::Time;
+use mandoline_core::work_report::{StayReason, StayingKey};
+use tokio::sync::Notify;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use tracing::{debug, warn};
+
+use crate::key_engine::application::{Application, ImportError, Ownership};
+use crate::key_engine::problem_log::ProblemLog;
+use crate::key_engine::status::TaskStatus;
+use crate::sync::lock;
+
+/// The interval of the search for idle keys, and for keys whose call is due again.
+const SWEEP_EVERY: Duration = Duration::from_millis(250);
+/// The pause after new calls, in which more keys gather. Sockets close one by one.
+const BATCH_DELAY: Duration = Duration::from_millis(5);
+/// The most calls at once. Further keys wait for the next call.
+const CALLS_MAX: usize = 64;
+/// How long the last release waits for an application that stores no further key, once the time for
+/// responses is over. The agent gives its server as long to stop.
+const LAST_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time between two counts of the keys in the last release.
+const COUNT_EVERY: Duration = Duration::from_millis(20);
+
+type Table = KeyTable<Bytes>;
+
+/// The keys in the application's memory.
+pub(super) struct LoadedKeys {
+    pub(super) application: Arc<dyn Application>,
+    pub(super) status: Arc<TaskStatus>,
+    pub(super) limit_name: &'static str,
+    has_public_keys: bool,
+    /// The application is never called under this lock, so it may take the lock under its own.
+    table: Mutex<Table>,
+    /// The zero of the table's time.
+    started: Instant,
+    problems: ProblemLog,
+    /// Wakes the loop of `run`.
+    has_work: Notify,
+    /// Wakes those that wait for a change of the table.
+    changed: Notify,
+}
+
+/// A user of a key. The key is not evicted until this is dropped.
+pub struct KeyUse {
+    keys: Arc<LoadedKeys>,
+    key: NamedKey,
+}
+
+impl KeyUse {
+    /// Takes over a user that the table has added.
+    pub(super) fn new(keys: &Arc<LoadedKeys>, key: &NamedKey) -> Self {
+        Self { keys: Arc::clone(keys), key: key.clone() }
+    }
+
+    /// Returns the key.
+    pub const fn key(&self) -> &NamedKey {
+        &self.key
+    }
+
+    /// Asks for room, before the key gets its first state. Call this and [`Self::clear_state`]
+    /// under the lock of that state, so that the table sees the changes in their order.
+    pub fn create_state(&self) -> Result<(), TableFull> {
+        self.keys.with(|table, _| table.create_state(&self.key))
+    }
+
+    /// Records that the key's state is deleted.
+    pub fn clear_state(&self) {
+        self.keys.with(|table, _| table.clear_state(&self.key));
+    }
+
+    /// Records that nobody waits for the request's handler any more, although it may still run.
+    pub fn abandon(&self) {
+        self.keys.with(|table, now| table.abandon(now, &self.key));
+    }
+
+    pub(super) async fn import(&self, state: Bytes, ownership: Ownership) -> Result<(), String> {
+        let result = self.keys.application.import(&self.key, state, ownership).await;
+        if let Err(ImportError::Unanswered(_)) = result {
+            self.abandon();
+        }
+        result.map_err(|error| error.to_string())
+    }
+}
+
+impl Drop for KeyUse {
+    fn drop(&mut self) {
+        if self.keys.with(|table, now| table.leave(now, &self.key)) {
+            self.keys.has_work.notify_one();
+        }
+    }
+}
+
+impl LoadedKeys {
+    pub(super) fn new(
+        application: Arc<dyn Application>,
+        status: Arc<TaskStatus>,
+        table: Table,
+        limit_name: &'static str,
+        has_public_keys: bool,
+    ) -> Self {
+        Self {
+            application,
+            status,
+            limit_name,
+            has_public_keys,
+            table: Mutex::new(table),
+            started: Instant::now(),
+            problems: ProblemLog::default(),
+            has_work: Notify::new(),
+            changed: Notify::new(),
+        }
+    }
+
+    /// Gives the table an event, and then acts on the losses and calls that result.
+    pub(super) fn with<R>(&self, event: impl FnOnce(&mut Table, Time) -> R) -> R {
+        let now = Time::ZERO + self.started.elapsed();
+        let mut table = lock(&self.table);
+        let due_before = table.due_keys();
+        let result = event(&mut table, now);
+
+        if table.due_keys() > due_before {
+            self.has_work.notify_one();
+        }
+        // Under the lock, so that a stop cannot find the table empty before its losses are counted.
+        self.report(&table.take_report());
+        result
+    }
+
+    /// Does the same for an event that requests or moves may be waiting for.
+    pub(super) fn change<R>(&self, event: impl FnOnce(&mut Table, Time) -> R) -> R {
+        let result = self.with(event);
+        self.changed.notify_waiters();
+        result
+    }
+
+    /// Waits until the table may have changed, and for a quarter of a second at most.
+    pub(super) fn changed(&self) -> impl Future<Output = ()> {
+        self.changed.notified()
+    }
+
+    pub(super) async fn until(&self, is_met: impl Fn(&Table) -> bool) {
+        loop {
+            let changed = self.changed();
+            if is_met(&lock(&self.table)) {
+                return;
+            }
+            changed.await;
+        }
+    }
+
+    /// Tells the application once to evict closed ranges, and returns the keys that it has kept.
+    pub(super) async fn store(&self, ranges: &[Slice]) -> Vec<StayingKey> {
+        let Some(first) = ranges.first() else { return Vec::new() };
+        self.unload(ranges, UnloadReason::Moved);
+        self.until(|table| {
+            !ranges.iter().any(|range| table.is_storing(*range))
+                || self.status.right_to(first.first()) == KeyRight::Gone
+                || self.is_given_up()
+        })
+        .await;
+        if self.is_given_up() {
+            self.unload(ranges, UnloadReason::Lost);
+        }
+
+        let table = lock(&self.table);
+        let unstored = ranges.iter().flat_map(|range| table.unstored(*range));
+        unstored.map(|(key, reason)| self.staying(key, reason)).collect()
+    }
+
+    /// Describes a key that cannot move, for operators.
+    pub(super) fn staying(&self, key: &NamedKey, reason: StayReason) -> StayingKey {
+        let text = self.has_public_keys.then(|| KeyText::new(key.text.as_bytes()));
+        StayingKey { key: key.hash, text, reason }
+    }
+
+    /// Waits until the application has stored the keys of a slice, or until its release is over.
+    pub(super) async fn release(&self, slice: Slice) {
+        self.has_work.notify_one();
+        self.until(|table| {
+            table.unstored(slice).next().is_none()
+                || self.status.right_to(slice.first()) != KeyRight::Releasing
+                || self.is_given_up()
+        })
+        .await;
+    }
+
+    /// Unloads the slices that the task no longer has.
+    pub(super) fn remove(&self, slices: &[Slice]) {
+        let is_exclusive = self.status.slicelet().is_none_or(|it| it.assignment().is_exclusive());
+        self.change(|table, _| slices.iter().for_each(|slice| table.remove(*slice, is_exclusive)));
+    }
+
+    /// Waits until no key is left that the application may store, or until it makes no progress.
+    pub(super) async fn until_all_stored(&self, cut_at: Instant) {
+        let mut fewest = usize::MAX;
+        let mut progress_at = Instant::now();
+        loop {
+            let left = lock(&self.table).storable(|key| self.status.right_to(key));
+            if left == 0 || self.is_given_up() {
+                return;
+            }
+            if left < fewest {
+                fewest = left;
+                progress_at = Instant::now();
+            } else if progress_at.max(cut_at).elapsed() >= LAST_RELEASE_TIMEOUT {
+                warn!(waited = ?LAST_RELEASE_TIMEOUT, "Hook stores no more keys; ending the session anyway");
+                return;
+            }
+            sleep(COUNT_EVERY).await;
+        }
+    }
+
+    /// Makes the calls that are due, for ever.
+    pub(super) async fn run(self: &Arc<Self>) {
+        let mut calls = JoinSet::new();
+        let mut sweep = interval(SWEEP_EVERY);
+        sweep.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut pressure = self.status.conditions().pressure();
+        loop {
+            tokio::select! {
+                () = self.has_work.notified() => {}
+                () = self.status.until(|conditions| conditions.pressure() != pressure) => {}
+                _ = sweep.tick() => self.sweep(),
+                Some(_) = calls.join_next() => {}
+            }
+            while calls.try_join_next().is_some() {}
+
+            pressure = self.status.conditions().pressure();
+            self.unload_released();
+            while calls.len() < CALLS_MAX
+                && let Some(call) = self.next_call()
+            {
+                calls.spawn(Arc::clone(self).evict(call));
+            }
+            self.changed.notify_waiters();
+            sleep(BATCH_DELAY).await;
+        }
+    }
+
+    fn sweep(&self) {
+        let (loaded, at_risk) = self.with(|table, now| {
+            table.unload_idle(now);
+            (table.loaded_keys(), table.keys_at_risk())
+        });
+        self.status.note_loaded_keys(loaded as u64);
+        if let Some(slicelet) = self.status.slicelet() {
+            slicelet.report_loaded_keys(at_risk);
+        }
+    }
+
+    fn unload(&self, slices: &[Slice], reason: UnloadReason) {
+        self.with(|table, _| slices.iter().for_each(|slice| table.unload(*slice, reason)));
+    }
+
+    fn unload_released(&self) {
+        let Some(slicelet) = self.status.slicelet() else { return };
+        // Not by `with`, which would wake the loop that calls this. No key is lost here.
+        lock(&self.table).relieve(self.status.conditions());
+        for (slice, assigned) in slicelet.assignment().slices.iter() {
+            if assigned.is_releasing() && slicelet.is_releasing_at(slice.first()) {
+                lock(&self.table).unload(slice, UnloadReason::Moved);
+            }
+        }
+    }
+
+    fn next_call(&self) -> Option<UnloadCall> {
+        self.with(|table, now| table.next_call(now, |key| self.status.right_to(key)))
+    }
+
+    async fn evict(self: Arc<Self>, call: UnloadCall) {
+        let UnloadCall { reason, keys } = &call;
+        debug!(?reason, keys = keys.len(), "Calling the hook");
+        let busy = self.application.evict(*reason, keys).await;
+        match &busy {
+            Ok(_) => self.problems.clear(),
+            Err(why) if self.problems.is_new(why) => {
+                warn!(?reason, keys = keys.len(), why, "Hook failed")
+            }
+            Err(_) => {}
+        }
+        self.change(|table, now| table.end_call(now, &call, busy.as_deref().ok()));
+    }
+
+    fn report(&self, KeyReport { lost, displaced, arrived }: &KeyReport) {
+        if *displaced > 0 {
+            warn!("Server has to forget keys to make room; raise {}", self.limit_name);
+        }
+        self.status.note_lost_keys(lost);
+        if *arrived > 0 {
+            self.status.counts().carried_keys.fetch_add(*arrived, Ordering::Relaxed);
+        }
+    }
+
+    fn is_given_up(&self) -> bool {
+        self.status.conditions().is_given_up()
+    }
+}

@@ -1,0 +1,163 @@
+//! The driver of a task's [`KeyTable`], for the gate and for `Keyed<T>`. It is no stable API.
+//!
+//! The table decides what happens to each key. This module gives it the slicelet's events and the
+//! time, calls the [`Application`], and talks to other tasks.
+
+mod application;
+mod problem_log;
+mod status;
+mod loaded_keys;
+mod permit;
+mod carry;
+
+use std::sync::Arc;
+
+use futures_util::future::OptionFuture;
+use mandoline_core::key_table::{KeyTable, StateHome};
+use tokio::runtime::Handle;
+use tokio::time::Instant;
+use tracing::debug;
+
+use crate::key_engine::carry::Carrier;
+use crate::key_engine::loaded_keys::LoadedKeys;
+use crate::slicelet::{Builder, NotOwner};
+
+pub use mandoline_core::key_table::{
+    Conditions, Export, KeyLimit, NamedKey, Pressure, ServerState, TableFull, UnloadReason,
+};
+
+pub use crate::key_engine::application::{
+    Application, CALL_TIMEOUT, ImportError, Ownership, STATE_MAX_BYTES,
+};
+pub use crate::key_engine::carry::{CarryConfig, PeerGroup};
+pub use crate::key_engine::loaded_keys::KeyUse;
+pub use crate::key_engine::permit::Permit;
+pub use crate::key_engine::status::{KeyCounts, TaskStatus};
+
+/// The settings of an engine.
+pub struct EngineConfig {
+    /// The limit on the number of keys.
+    pub limit: KeyLimit,
+    /// The setting that raises the limit, for messages.
+    pub limit_name: &'static str,
+    /// Whether operators may read the texts of keys.
+    pub has_public_keys: bool,
+    /// How state moves to other tasks. `None` if the application saves it when it evicts a key.
+    pub carry: Option<CarryConfig>,
+}
+
+/// The keys of one application. Clones share it.
+#[derive(Clone)]
+pub struct KeyEngine {
+    keys: Arc<LoadedKeys>,
+    carrier: Option<Carrier>,
+}
+
+impl KeyEngine {
+    /// Makes an engine. It needs [`Self::configure`], [`TaskStatus::register`] and [`Self::run`].
+    pub fn new(
+        application: Arc<dyn Application>,
+        status: Arc<TaskStatus>,
+        config: EngineConfig,
+    ) -> Self {
+        let EngineConfig { limit, limit_name, has_public_keys, carry } = config;
+        let home = if carry.is_some() { StateHome::Memory } else { StateHome::Storage };
+        let table = KeyTable::new(limit, home);
+        let keys =
+            Arc::new(LoadedKeys::new(application, status, table, limit_name, has_public_keys));
+        let carrier = carry.map(|config| Carrier::new(&keys, config));
+        Self { keys, carrier }
+    }
+
+    /// Sets a slicelet's callbacks. `runtime` is the one that runs [`Self::run`].
+    pub fn configure(&self, builder: Builder, runtime: Handle) -> Builder {
+        let [finish_keys, release_keys, remove_keys] = [&self.keys; 3].map(Arc::clone);
+        let [finish_runtime, release_runtime] = [&runtime; 2].map(Handle::clone);
+        let builder = builder
+            // State outlasts an outage of the assigners.
+            .keep_memory()
+            .on_finish(move |ranges| Ok(finish_runtime.block_on(finish_keys.store(ranges))))
+            .on_release(move |slice| release_runtime.block_on(release_keys.release(slice)))
+            .on_removed(move |slices| remove_keys.remove(slices));
+        match &self.carrier {
+            Some(carrier) => carrier.configure(builder, runtime),
+            None => builder,
+        }
+    }
+
+    /// Does the engine's work. It never returns, so drop it when the application has ended.
+    pub async fn run(&self) {
+        tokio::join!(self.run_moves(), self.watch_lease());
+    }
+
+    /// The part of [`Self::run`] that calls the application and other tasks.
+    pub(crate) async fn run_moves(&self) {
+        let carry = OptionFuture::from(self.carrier.as_ref().map(|it| Box::pin(it.run())));
+        tokio::join!(self.keys.run(), carry);
+    }
+
+    /// The part that has to follow the lease's clock, which is virtual in a test service.
+    pub(crate) async fn watch_lease(&self) {
+        self.keys.status.watch_lease(self.carries()).await;
+    }
+
+    /// Admits a request for a key, or returns `None` if it would have to wait. Counts no load.
+    pub fn try_admit(&self, key: &NamedKey) -> Result<Option<Permit>, NotOwner> {
+        Ok(Permit::try_acquire(&self.keys.status, key.hash)?
+            .and_then(|it| it.enter(&self.keys, key)))
+    }
+
+    /// Admits a request for a key. It waits while the key is closed for a move, is being evicted or
+    /// restored, or finds no room, so the caller needs a timeout. Counts no load.
+    pub async fn admit(&self, key: &NamedKey) -> Result<Permit, NotOwner> {
+        if let Some(permit) = self.try_admit(key)? {
+            return Ok(permit);
+        }
+
+        let _waiting = self.carrier.as_ref().map(|carrier| carrier.note_waiting(key.hash));
+        loop {
+            let changed = self.keys.changed();
+            let permit = Permit::acquire(&self.keys.status, key.hash).await?;
+            if let Some(permit) = permit.enter(&self.keys, key) {
+                return Ok(permit);
+            }
+            debug!(key = %key.hash, "Request waits until the server has unloaded its key");
+            changed.await;
+        }
+    }
+
+    /// Lets the application store the keys that no other task has taken, and counts the rest as
+    /// lost. Call this after [`TaskStatus::finish_requests`], while the session lasts.
+    pub async fn store_rest(&self, cut_at: Instant) {
+        self.keys.until_all_stored(cut_at).await;
+        self.lose_all();
+    }
+
+    /// Counts all state that is still here as lost.
+    pub fn lose_all(&self) {
+        self.keys.change(|table, _| table.lose_all());
+    }
+
+    /// Does the same for an application that has ended, so the keys on their way to it count too.
+    pub fn note_application_end(&self) {
+        if let Some(carrier) = &self.carrier {
+            carrier.lose_staged();
+        }
+        self.lose_all();
+    }
+
+    /// Returns true if state moves with its keys.
+    pub const fn carries(&self) -> bool {
+        self.carrier.is_some()
+    }
+
+    /// Returns the latest reason why a key's state could not leave.
+    pub fn last_problem(&self) -> Option<String> {
+        self.carrier.as_ref()?.last_problem()
+    }
+
+    /// Returns when and why the application has last failed to import another task's key.
+    pub fn last_refusal(&self) -> Option<(Instant, String)> {
+        self.carrier.as_ref()?.last_refusal()
+    }
+}
