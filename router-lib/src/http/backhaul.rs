@@ -42,6 +42,8 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::request::Parts;
 use http::{Request, Response, StatusCode, Uri, Version};
@@ -70,7 +72,8 @@ use crate::slicelet::Slicelet;
 #[derive(Clone)]
 pub struct BackhaulLayer(Arc<Backhaul>);
 
-struct Backhaul {
+/// The forwarding half of the layer, which the layer of `Keyed` shares.
+pub(crate) struct Backhaul {
     name: String,
     slicelet: Arc<Slicelet>,
     route: Route<TaskClients>,
@@ -86,8 +89,7 @@ impl BackhaulLayer {
 
     /// Makes a layer with your own [`Routing`], such as one with another timeout or with gateways.
     pub fn routed(name: &str, slicelet: Arc<Slicelet>, routing: Routing) -> Self {
-        let route = RouteLayer::from(routing).layer(TaskClients::new());
-        Self(Arc::new(Backhaul { name: name.to_owned(), slicelet, route }))
+        Self(Backhaul::new(name, slicelet, routing))
     }
 }
 
@@ -130,28 +132,50 @@ where
     fn call(&mut self, request: Request<B>) -> Self::Future {
         let Backhaul { slicelet, route, .. } = &*self.backhaul;
         let (mut head, body) = request.into_parts();
-        let is_grpc = is_grpc(&head.headers);
-        let refused = match accept(slicelet, route.routing().key(), &mut head) {
+        match accept(slicelet, route.routing().key(), &mut head) {
             // This task owns the key, so it serves the request.
             Ok(accepted) => {
                 let response = self.inner.call(Request::from_parts(head, body));
-                return Box::pin(async move {
-                    Ok(accepted.into_response(response.await?).map(Either::Left))
-                });
+                Box::pin(
+                    async move { Ok(accepted.into_response(response.await?).map(Either::Left)) },
+                )
             }
-            Err(refused) => refused,
-        };
+            Err(refused) => {
+                Box::pin(self.backhaul.pass_on(Request::from_parts(head, body), &refused).map(Ok))
+            }
+        }
+    }
+}
+
+impl Backhaul {
+    pub(crate) fn new(name: &str, slicelet: Arc<Slicelet>, routing: Routing) -> Arc<Self> {
+        let route = RouteLayer::from(routing).layer(TaskClients::new());
+        Arc::new(Self { name: name.to_owned(), slicelet, route })
+    }
+
+    /// Answers a request that this task has `refused`, if possible by forwarding it.
+    pub(crate) fn pass_on<B, R>(
+        self: &Arc<Self>,
+        request: Request<B>,
+        refused: &Rejection,
+    ) -> BoxFuture<'static, Response<BackhaulBody<R>>>
+    where
+        B: Body<Data = Bytes> + Send + 'static,
+        B::Error: Into<BoxError>,
+        R: Send + 'static,
+    {
+        let is_grpc = is_grpc(request.headers());
         // A request without a key, or with no hops left, cannot be forwarded and is rejected.
-        if matches!(refused, Rejection::NoKey(_)) || hops(&head.headers) == Some(0) {
-            let response = ResponseBody::refused(&refused, is_grpc).map(Either::Left);
-            return Box::pin(std::future::ready(Ok(response)));
+        if matches!(refused, Rejection::NoKey(_)) || hops(request.headers()) == Some(0) {
+            let response = ResponseBody::refused(refused, is_grpc).map(Either::Left);
+            return Box::pin(std::future::ready(response));
         }
         // Any other request goes to the owner of its key.
-        let backhaul = Arc::clone(&self.backhaul);
-        let reads_status = is_grpc && head.version == Version::HTTP_2;
-        let request = Request::from_parts(head, body.map_err(Into::into).boxed_unsync());
+        let backhaul = Arc::clone(self);
+        let reads_status = is_grpc && request.version() == Version::HTTP_2;
+        let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
         Box::pin(async move {
-            Ok(match backhaul.forward(request).await {
+            match backhaul.forward(request).await {
                 // The gRPC status is still to come. This task adds one if the body breaks off.
                 Ok(response) if reads_status && grpc_end::is_in_trailers(response.headers()) => {
                     response.map(GrpcBody::new).map(ResponseBody::forwarded).map(Either::Left)
@@ -164,12 +188,10 @@ where
                     let response = error.into_response(is_grpc, &backhaul.name);
                     response.map(ResponseBody::from_text).map(Either::Left)
                 }
-            })
+            }
         })
     }
-}
 
-impl Backhaul {
     async fn forward(
         &self,
         request: Request<ForwardBody>,
@@ -239,5 +261,6 @@ fn relay_upgraded(client: OnUpgrade, task: OnUpgrade) {
 }
 
 /// The former name of [`BackhaulBody`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `BackhaulBody`")]
 pub type Answered<R> = BackhaulBody<R>;

@@ -75,6 +75,7 @@ impl Builder {
     }
 
     /// The former name of [`Self::timeout`].
+    #[doc(hidden)]
     #[deprecated(note = "renamed to `timeout`")]
     pub const fn patience(self, timeout: Duration) -> Self {
         self.timeout(timeout)
@@ -288,5 +289,6 @@ impl Service<Request<ReplayBody<Body>>> for TaskChannels {
 }
 
 /// The former name of [`ResponseFuture`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `ResponseFuture`")]
 pub type Answering = ResponseFuture;

@@ -293,6 +293,7 @@ impl key_source::Headers for HeaderFields<'_> {
 }
 
 /// The former name of [`KeyInput`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `KeyInput`")]
 pub type Asked<'a> = KeyInput<'a>;
 

@@ -24,6 +24,7 @@
 //! | another task owns the key | 421, `mandoline-owner`, `mandoline-generation` | `FAILED_PRECONDITION`, `NOT_OWNER` | asks the owner, else 503 |
 //! | the key's slice is moving | 503, `mandoline-transit` | `UNAVAILABLE`, `IN_TRANSIT` | holds the request; 503 if that takes too long |
 //! | the task has no lease | 503, `Retry-After` | `UNAVAILABLE`, `NO_LEASE` | passes that on |
+//! | the key and its state left during the request | 502, or the body fails | `UNAVAILABLE` | passes that on |
 //! | the owner cannot be reached, or its address does not resolve | 502, `connection_terminated` | `UNAVAILABLE`, with the address | 503, `connection_refused` |
 //! | the owner's address is invalid | 502, `destination_not_found` | `UNAVAILABLE` | 503, `connection_refused` |
 //! | no task accepts a forwarded request within 10 s | 503, `destination_unavailable` | `UNAVAILABLE` | as in HTTP |
@@ -42,6 +43,7 @@
 
 pub mod headers;
 /// The former name of [`headers`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `headers`")]
 pub mod names {
     pub use crate::http::headers::*;
@@ -53,6 +55,7 @@ mod json_field;
 pub mod key;
 pub mod rejection;
 /// The former name of [`rejection`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `rejection`")]
 pub mod refused {
     pub use crate::http::rejection::*;
@@ -65,6 +68,7 @@ pub mod forwarding;
 pub mod grpc_timeout;
 #[doc(hidden)] // Shared with the proxy and the gate.
 pub mod grpc_end;
+pub(crate) mod cut;
 mod connect;
 mod http2;
 pub mod verdict;
@@ -73,6 +77,7 @@ pub mod channel;
 pub mod load;
 pub mod ownership;
 /// The former name of [`ownership`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `ownership`")]
 pub mod own {
     pub use crate::http::ownership::*;

@@ -9,6 +9,16 @@
 //! request as the layer does: with `Rejection::answer`, or in tonic with
 //! `Err(Status::from(&rejection))`.
 //!
+//! If a task of an exclusive job transfers state (`slicelet::Builder::state`), the layer also
+//! checks the guard before the response's head and each frame of its body. If the key has left,
+//! the next owner may lack the handler's writes. So the caller gets a 502, `UNAVAILABLE` or an
+//! aborted body, and the alarm `work_lost` counts the response.
+//!
+//! A stream without a length ends with an error if it is a body of tonic, of axum (with the feature
+//! `axum`), or a boxed body with a boxed error. For any other type the layer cannot make an error,
+//! so it unwinds the tokio task that serves the response, without calling the panic hook. With
+//! `panic = "abort"` such a stream stops without an end instead, so its caller times out.
+//!
 //! In axum, put the layer around the outermost router. Within `nest` a path lacks its beginning, so
 //! the key would be another segment.
 //!
@@ -40,11 +50,12 @@ use http_body::{Body, Frame, SizeHint};
 use tower::{Layer, Service};
 
 use crate::guard::Guard;
+use crate::http::cut::{CheckedBody, OwnershipCheck};
 use crate::http::grpc_end::GrpcBody;
 use crate::http::headers::SPILL;
 use crate::http::key::KeyFrom;
 use crate::http::load::{RequestCost, find_key};
-use crate::http::rejection::{Rejection, is_grpc, strip_rejection_headers};
+use crate::http::rejection::{Rejection, is_grpc, is_local_rejection, strip_rejection_headers};
 use crate::slicelet::Slicelet;
 
 /// The guard of a request's key, in the extensions of each accepted request. A spilled request has
@@ -86,6 +97,7 @@ pub struct OwnershipService<S> {
 pub(crate) struct AcceptedRequest {
     guard: Option<KeyGuard>,
     count: Option<RequestCost>,
+    check: Option<OwnershipCheck>,
 }
 
 /// Accepts a request if this task owns its key, and puts the guard into its extensions.
@@ -103,18 +115,38 @@ pub(crate) fn accept(
         head.extensions.insert(guard.clone());
     }
     let count = RequestCost::begin(slicelet, key, head);
-    Ok(AcceptedRequest { guard, count })
+    let is_checked = slicelet.transfers_state() && slicelet.assignment().is_exclusive();
+    let check = guard.as_ref().filter(|_| is_checked).map(|KeyGuard(guard)| OwnershipCheck {
+        slicelet: Arc::clone(slicelet),
+        guard: Arc::clone(guard),
+        key,
+        method: head.method.clone(),
+        is_grpc: is_grpc(&head.headers),
+    });
+    Ok(AcceptedRequest { guard, count, check })
 }
 
 impl AcceptedRequest {
     /// Makes the final response. It carries the task's load, and holds the guard until its last
     /// byte.
-    pub(crate) fn into_response<R>(self, mut response: Response<R>) -> Response<ResponseBody<R>> {
+    pub(crate) fn into_response<R: 'static>(
+        self,
+        mut response: Response<R>,
+    ) -> Response<ResponseBody<R>> {
         if let Some(count) = self.count {
             count.finish(&mut response);
         }
         strip_rejection_headers(&mut response);
-        response.map(|body| ResponseBody(BodyKind::Served { body, _guard: self.guard }))
+
+        // By a refusal of its own, the handler guarantees that it has done nothing.
+        let Some(check) = self.check.filter(|_| !is_local_rejection(&response)) else {
+            return response
+                .map(|body| ResponseBody(BodyKind::Served { body, _guard: self.guard }));
+        };
+        match check.cut_response() {
+            Some(error) => error.map(ResponseBody::from_text),
+            None => check.wrap(response).map(|body| ResponseBody(BodyKind::Checked(body))),
+        }
     }
 }
 
@@ -123,6 +155,7 @@ pub struct ResponseBody<R>(BodyKind<R>);
 
 enum BodyKind<R> {
     Served { body: R, _guard: Option<KeyGuard> },
+    Checked(CheckedBody<R>),
     Forwarded(GrpcBody),
     Refused(Bytes),
 }
@@ -154,6 +187,7 @@ impl<R: Body<Data = Bytes> + Unpin> Body for ResponseBody<R> {
     ) -> Poll<Option<Result<Frame<Bytes>, R::Error>>> {
         match &mut self.0 {
             BodyKind::Served { body, .. } => Pin::new(body).poll_frame(cx),
+            BodyKind::Checked(body) => Pin::new(body).poll_frame(cx),
             BodyKind::Forwarded(body) => body.poll_frame(cx).map(|frame| frame.map(Ok)),
             BodyKind::Refused(text) if text.is_empty() => Poll::Ready(None),
             BodyKind::Refused(text) => Poll::Ready(Some(Ok(Frame::data(std::mem::take(text))))),
@@ -163,6 +197,7 @@ impl<R: Body<Data = Bytes> + Unpin> Body for ResponseBody<R> {
     fn is_end_stream(&self) -> bool {
         match &self.0 {
             BodyKind::Served { body, .. } => body.is_end_stream(),
+            BodyKind::Checked(body) => body.is_end_stream(),
             BodyKind::Forwarded(body) => body.is_end_stream(),
             BodyKind::Refused(text) => text.is_empty(),
         }
@@ -171,6 +206,7 @@ impl<R: Body<Data = Bytes> + Unpin> Body for ResponseBody<R> {
     fn size_hint(&self) -> SizeHint {
         match &self.0 {
             BodyKind::Served { body, .. } => body.size_hint(),
+            BodyKind::Checked(body) => body.size_hint(),
             BodyKind::Forwarded(_) => SizeHint::default(),
             BodyKind::Refused(text) => SizeHint::with_exact(text.len() as u64),
         }
@@ -211,13 +247,16 @@ where
 pub use self::KeyGuard as Own;
 
 /// The former name of [`OwnershipLayer`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `OwnershipLayer`")]
 pub type OwnLayer = OwnershipLayer;
 
 /// The former name of [`OwnershipService`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `OwnershipService`")]
 pub type TakeIn<S> = OwnershipService<S>;
 
 /// The former name of [`ResponseBody`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `ResponseBody`")]
 pub type Answer<R> = ResponseBody<R>;

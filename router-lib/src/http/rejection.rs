@@ -186,16 +186,20 @@ struct LocalRejection;
 /// Removes the fields of a refusal from a handler's response, unless the handler refused the
 /// request itself.
 pub(crate) fn strip_rejection_headers<B>(response: &mut Response<B>) {
-    let extensions = response.extensions();
-    let source = extensions.get::<Status>().and_then(std::error::Error::source);
-    if extensions.get::<LocalRejection>().is_some()
-        || source.is_some_and(|source| source.is::<LocalRejection>())
-    {
+    if is_local_rejection(response) {
         return;
     }
     for field in [OWNER, GENERATION, TRANSIT, BROKEN] {
         response.headers_mut().remove(field);
     }
+}
+
+/// Returns true if a response was made from a [`Rejection`] in this process.
+pub(crate) fn is_local_rejection<B>(response: &Response<B>) -> bool {
+    let extensions = response.extensions();
+    let source = extensions.get::<Status>().and_then(std::error::Error::source);
+    extensions.get::<LocalRejection>().is_some()
+        || source.is_some_and(|source| source.is::<LocalRejection>())
 }
 
 /// Parses a field of a response. An invalid one counts as missing.
@@ -211,6 +215,7 @@ pub fn is_grpc(headers: &HeaderMap) -> bool {
 }
 
 /// The former name of [`Rejection`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `Rejection`")]
 pub type Refused = Rejection;
 

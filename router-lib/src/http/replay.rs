@@ -206,6 +206,7 @@ where
 }
 
 /// The former name of [`ReplayBody`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `ReplayBody`")]
 pub type Replay<B> = ReplayBody<B>;
 

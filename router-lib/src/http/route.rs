@@ -110,6 +110,7 @@ impl Routing {
     }
 
     /// The former name of [`Self::with_timeout`].
+    #[doc(hidden)]
     #[deprecated(note = "renamed to `with_timeout`")]
     pub fn with_patience(clerk: Clerk, key: KeyFrom, timeout: Duration) -> Self {
         Self::with_timeout(clerk, key, timeout)
@@ -334,5 +335,6 @@ where
 }
 
 /// The former name of [`DEFAULT_TIMEOUT`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `DEFAULT_TIMEOUT`")]
 pub const PATIENCE: Duration = DEFAULT_TIMEOUT;

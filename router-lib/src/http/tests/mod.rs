@@ -8,3 +8,4 @@ mod losses;
 mod layers;
 mod choices;
 mod stubs;
+mod cuts;
