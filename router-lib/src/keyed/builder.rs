@@ -1,0 +1,170 @@
+//! The configuration of a map, and its start.
+
+use std::marker::PhantomData;
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+
+use mandoline_core::name::JobName;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::clerk::{self, Clerk};
+use crate::env::{EnvError, Environment};
+use crate::key_engine::{CarryConfig, EngineConfig, KeyEngine, KeyLimit, PeerGroup, TaskStatus};
+use crate::keyed::error::StartError;
+use crate::keyed::hold::NewHolds;
+use crate::keyed::map::{Keyed, MapInner};
+use crate::keyed::task::{DrainSteps, MapTask};
+use crate::keyed::values::{Value, Values};
+use crate::runtime_thread::{CALLBACKS_MAX, spawn_thread};
+use crate::slicelet::{self, Slicelet};
+
+/// So many small values take a few hundred MB, which a small server has.
+const DEFAULT_MAX_KEYS: usize = 1_000_000;
+
+/// The configuration of a map.
+#[must_use = "nothing happens before `start`"]
+pub struct Builder<T> {
+    slicelet: slicelet::Builder,
+    /// The environment may give another one than the advertised address.
+    listen_address: Option<String>,
+    max_keys: usize,
+    value: PhantomData<fn() -> T>,
+}
+
+impl<T: Value> Keyed<T> {
+    /// Configures a task of `job` from the variables of [`crate::env`], which
+    /// `mandoline dev --linked` sets. Fails if a variable is missing or invalid.
+    pub fn from_env(job: &str) -> Result<Builder<T>, EnvError> {
+        let environment = Environment::read_for(job)?;
+        let listen_address = Some(environment.listen_address().to_owned());
+        Ok(Builder { listen_address, ..Self::builder(environment.slicelet()) })
+    }
+
+    /// Configures a task from a slicelet's builder. Unless the task's address is on loopback, the
+    /// builder needs a [`watch_address`](slicelet::Builder::watch_address).
+    ///
+    /// The map replaces the callbacks `on_added`, `on_finish`, `on_release` and `on_removed`.
+    pub fn builder(slicelet: slicelet::Builder) -> Builder<T> {
+        Builder { slicelet, listen_address: None, max_keys: DEFAULT_MAX_KEYS, value: PhantomData }
+    }
+}
+
+impl<T: Value> Builder<T> {
+    /// Sets the most keys with a value in this task. The default is a million.
+    ///
+    /// A full task evicts nothing. It rejects new keys, also those of a task that drains, so leave
+    /// room for these.
+    pub const fn max_keys(mut self, max_keys: usize) -> Self {
+        self.max_keys = max_keys;
+        self
+    }
+
+    /// Changes the settings of the slicelet, such as its `grace`, `finish_within` or labels.
+    pub fn slicelet(mut self, change: impl FnOnce(slicelet::Builder) -> slicelet::Builder) -> Self {
+        self.slicelet = change(self.slicelet);
+        self
+    }
+
+    /// Starts the task on threads of its own, and returns at once.
+    ///
+    /// The task begins to take over other tasks' values, and loses them if the program exits
+    /// without a drain. So call this after all set-up that is slow or may fail, and call
+    /// [`Keyed::drained_on_signal`] right after it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a setting is invalid, or if a port or a thread cannot be opened. An unreachable
+    /// assigner is no error, because the task retries.
+    pub fn start(mut self) -> Result<Keyed<T>, StartError> {
+        if self.slicelet.movable.is_some() {
+            return Err(StartError::OwnState);
+        }
+        if self.slicelet.watch_address.is_none() {
+            // A default on any other address would send values over the network without TLS.
+            let address = self.slicelet.address.parse::<SocketAddr>().ok();
+            let address =
+                address.filter(|it| it.ip().is_loopback()).ok_or(StartError::NoPeerPort)?;
+            self.slicelet.watch_address = Some(SocketAddr::new(address.ip(), 0).to_string());
+        }
+        if self.slicelet.assigners.is_empty() {
+            return Err(slicelet::StartError::NoAssigners.into());
+        }
+
+        let clerk = self.clerk().start()?;
+        let group = PeerGroup::default();
+        let start = |builder: slicelet::Builder| builder.peer_routes(group.routes()).start();
+        let map = self.assemble(group.clone(), clerk, |it| start(it).map(Arc::new))?;
+        // The thread ends when this does.
+        drop(map.0.task.runtime.spawn(Arc::clone(&map.0.task).run()));
+        Ok(map)
+    }
+
+    /// Starts the engine on a thread, and the slicelet by `start`. The caller runs the map's task.
+    pub(crate) fn assemble(
+        self,
+        group: PeerGroup,
+        clerk: Clerk,
+        start: impl FnOnce(slicelet::Builder) -> Result<Arc<Slicelet>, slicelet::StartError>,
+    ) -> Result<Keyed<T>, slicelet::StartError> {
+        let values = Arc::new(Values::new(self.max_keys));
+        let status = Arc::new(TaskStatus::new(Arc::default()));
+        let config = self.engine_config(group)?;
+        let engine = KeyEngine::new(Arc::clone(&values) as _, Arc::clone(&status), config);
+
+        // With a thread of its own, a busy application delays no move.
+        let steps = DrainSteps::new();
+        let ends_on_error = steps.ended.clone().drop_guard();
+        let moves = run_moves(engine.clone(), steps.ended.clone());
+        let runtime = spawn_thread("mandoline-keyed", CALLBACKS_MAX, moves)
+            .map_err(slicelet::StartError::Thread)?;
+
+        let name = self.slicelet.task.clone();
+        let listen_address = self.listen_address.unwrap_or_else(|| self.slicelet.address.clone());
+        let slicelet = start(engine.configure(self.slicelet, runtime.clone()))?;
+        status.register(Arc::clone(&slicelet));
+        ends_on_error.disarm();
+
+        let task = Arc::new(MapTask {
+            name,
+            slicelet,
+            engine,
+            runtime,
+            status,
+            holds: NewHolds::default(),
+            forwarded: TaskTracker::new(),
+            steps,
+            outcome: OnceLock::new(),
+        });
+        Ok(Keyed(Arc::new(MapInner { values, task, clerk, listen_address })))
+    }
+
+    /// Configures the clerk from the slicelet's settings, which may override the environment. A key
+    /// has one owner, so the clerk needs no zone.
+    fn clerk(&self) -> clerk::Builder {
+        let slicelet::Builder { job, task, assigners, connector, .. } = &self.slicelet;
+        Clerk::builder(job).sources(assigners).named(task).connector(connector.clone().unshared())
+    }
+
+    fn engine_config(&self, group: PeerGroup) -> Result<EngineConfig, slicelet::StartError> {
+        let slicelet::Builder { job, connector, peer_tls, .. } = &self.slicelet;
+        let carry = CarryConfig {
+            job: JobName::new(job)
+                .map_err(|error| slicelet::StartError::Job(job.clone(), error))?,
+            connector: connector.clone().unshared(),
+            has_tls: peer_tls.is_some(),
+            group,
+        };
+        Ok(EngineConfig {
+            limit: KeyLimit::Reject { max_keys: self.max_keys },
+            limit_name: "max_keys",
+            // Any part of a request may be the key, also one that holds a secret.
+            has_public_keys: false,
+            carry: Some(carry),
+        })
+    }
+}
+
+async fn run_moves(engine: KeyEngine, ended: CancellationToken) {
+    ended.run_until_cancelled(Box::pin(engine.run_moves())).await;
+}

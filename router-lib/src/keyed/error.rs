@@ -1,0 +1,157 @@
+//! The errors of a map, and the responses for them.
+
+use bytes::Bytes;
+use http::{Response, StatusCode};
+use tonic::{Code, Status};
+
+use crate::error_text::debug_as_text;
+use crate::http::cut::{KEY_LEFT, text_response};
+use crate::http::rejection::Rejection;
+use crate::{clerk, slicelet};
+
+debug_as_text!(Error, StartError, DrainError);
+
+/// The reason why a key cannot be used. A handler of axum or tonic can return it with `?`.
+#[derive(Clone, PartialEq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// This task cannot serve the key, or the key is invalid. Nothing was done, so the caller may
+    /// ask the owner. [`Rejection`] has the statuses.
+    #[error(transparent)]
+    Rejected(#[from] Rejection),
+    /// The key stayed closed for ten seconds, and nothing was done: 503 or `UNAVAILABLE`.
+    #[error("the key is closed for a move that takes too long: retry in a moment")]
+    Busy,
+    /// The key left while its entry was in use. The next owner may or may not have the entry's
+    /// changes: 502 or `UNAVAILABLE`.
+    #[error("{KEY_LEFT}")]
+    KeyLeft,
+    /// The task has no room for a new key: 507 or `RESOURCE_EXHAUSTED`.
+    #[error("this task has its limit of {max_keys} keys: remove keys, add tasks or raise max_keys")]
+    Full {
+        /// The limit.
+        max_keys: usize,
+    },
+    /// A closure panicked, and the value is unchanged: 500 or `INTERNAL`.
+    #[error("a closure panicked, and the key is unchanged: fix the panic in the task's log")]
+    Panicked,
+    /// The closure of an update panicked, so the value was deleted: 500 or `INTERNAL`.
+    #[error(
+        "a closure panicked while it changed the key's value, so the value is lost: fix the panic in the task's log"
+    )]
+    ValueLost,
+    /// The key is not UTF-8: 400 or `INVALID_ARGUMENT`.
+    #[error("the key is not UTF-8: send it as text")]
+    KeyEncoding,
+    /// A handler returned the refusal of another key than its request's. Callers would repeat a
+    /// refusal, so the layer sends this instead: 502 or `INTERNAL`.
+    #[error(
+        "the handler needed a key that this task cannot serve, and may have had an effect: send a request of its own for each key"
+    )]
+    OtherKey,
+    /// The request has no entry of this type: 500 or `INTERNAL`.
+    #[error(
+        "the request has no entry of this type: put the layer of Keyed::backhaul or Keyed::ownership around its route"
+    )]
+    NoLayer,
+    /// The layer's key has no text in a request's head: 500 or `INTERNAL`.
+    #[error(
+        "Keyed cannot use a key that is typed, grouped or in the body: take it from the path, the query, a header or a cookie"
+    )]
+    UnsupportedKey,
+    /// The job is an affinity job: 500 or `INTERNAL`.
+    #[error("{NOT_EXCLUSIVE}")]
+    NotExclusive,
+}
+
+impl Error {
+    /// Makes the response: a gRPC status without a body, or an HTTP response with a text.
+    pub fn response(&self, is_grpc: bool) -> Response<Bytes> {
+        match self.statuses() {
+            Err(rejection) => rejection.answer(is_grpc),
+            Ok((_, code)) if is_grpc => Status::new(code, self.to_string()).into_http(),
+            Ok((status, _)) => text_response(status, &self.to_string()),
+        }
+    }
+
+    /// Returns the statuses in HTTP and gRPC, or the refusal, which needs headers too.
+    const fn statuses(&self) -> Result<(StatusCode, Code), &Rejection> {
+        Ok(match self {
+            Self::Rejected(rejection) => return Err(rejection),
+            Self::Busy => (StatusCode::SERVICE_UNAVAILABLE, Code::Unavailable),
+            Self::KeyLeft => (StatusCode::BAD_GATEWAY, Code::Unavailable),
+            Self::OtherKey => (StatusCode::BAD_GATEWAY, Code::Internal),
+            Self::Full { .. } => (StatusCode::INSUFFICIENT_STORAGE, Code::ResourceExhausted),
+            Self::KeyEncoding => (StatusCode::BAD_REQUEST, Code::InvalidArgument),
+            Self::Panicked
+            | Self::ValueLost
+            | Self::NoLayer
+            | Self::UnsupportedKey
+            | Self::NotExclusive => (StatusCode::INTERNAL_SERVER_ERROR, Code::Internal),
+        })
+    }
+}
+
+impl From<Error> for Status {
+    fn from(error: Error) -> Self {
+        match error.statuses() {
+            Ok((_, code)) => Self::new(code, error.to_string()),
+            Err(rejection) => rejection.into(),
+        }
+    }
+}
+
+#[cfg(feature = "axum")]
+impl axum_core::response::IntoResponse for Error {
+    fn into_response(self) -> axum_core::response::Response {
+        self.response(false).map(Into::into)
+    }
+}
+
+/// The reason why a map did not start, or cannot get ready.
+#[derive(thiserror::Error)]
+#[non_exhaustive]
+pub enum StartError {
+    /// The task's settings are invalid, or its port or a thread cannot be opened.
+    #[error(transparent)]
+    Slicelet(#[from] slicelet::StartError),
+    /// The clerk for forwarded requests did not start.
+    #[error(transparent)]
+    Clerk(#[from] clerk::StartError),
+    /// The task is not on loopback, and has no port for other tasks.
+    #[error(
+        "other tasks need a port to fetch this task's values: set watch_address and peer_tls on the slicelet's builder"
+    )]
+    NoPeerPort,
+    /// The slicelet's builder has state of its own.
+    #[error("Keyed moves its values itself: remove the call of state from the slicelet's builder")]
+    OwnState,
+    /// The leader refuses the task, or it was shut down.
+    #[error(transparent)]
+    NotReady(#[from] slicelet::NotReady),
+    /// The job is an affinity job.
+    #[error("{NOT_EXCLUSIVE}")]
+    NotExclusive,
+}
+
+/// The reason why a task did not stop cleanly.
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum DrainError {
+    /// The drain lost values or cut responses.
+    #[error("the drain lost work (values: {keys}, cut responses: {responses}): {cause}")]
+    #[non_exhaustive]
+    WorkLost {
+        /// The keys whose values no other task has taken.
+        keys: u64,
+        /// The responses that did not end in time, including forwarded ones.
+        responses: u64,
+        /// The cause, and how to prevent it.
+        cause: String,
+    },
+    /// The task stopped by itself, because the job is an affinity job.
+    #[error("{NOT_EXCLUSIVE}")]
+    NotExclusive,
+}
+
+const NOT_EXCLUSIVE: &str = "Keyed needs an exclusive job, because two tasks may change the same key in an affinity job: create a job with `consistency: exclusive`";

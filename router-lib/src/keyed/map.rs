@@ -1,0 +1,214 @@
+//! The handle of a map: its entries, and the ways to stop it.
+
+use std::any::Any;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, io};
+
+use mandoline_core::key_hash::{KEY_MAX_BYTES, SliceKey};
+use mandoline_core::key_source::KeyError;
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::time::timeout;
+
+use crate::clerk::Clerk;
+use crate::http::rejection::Rejection;
+use crate::key_engine::NamedKey;
+use crate::keyed::entry::Entry;
+use crate::keyed::error::{DrainError, Error, StartError};
+use crate::keyed::task::MapTask;
+use crate::keyed::values::{Value, Values};
+use crate::slicelet::Slicelet;
+use crate::startup_warning::warn_or_print;
+
+/// The longest wait for a closed key. A proxy holds a request as long.
+const ADMIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+tokio::task_local! {
+    /// The `Entry` of the request whose handler or body is being polled.
+    pub(super) static REQUEST_ENTRY: Arc<dyn Any + Send + Sync>;
+}
+
+/// One task's part of a sharded map from strings to values. [The module](super) has an example.
+///
+/// Clones and layers share the map. Dropping the last of them ends the task at once and loses its
+/// values, so drain it first.
+pub struct Keyed<T>(pub(super) Arc<MapInner<T>>);
+
+pub(super) struct MapInner<T> {
+    pub(super) values: Arc<Values<T>>,
+    pub(super) task: Arc<MapTask>,
+    pub(super) clerk: Clerk,
+    pub(super) listen_address: String,
+}
+
+impl<T: Value> Keyed<T> {
+    /// Returns the entry of a key that this task owns, and counts one unit of load. It waits while
+    /// the key is closed for a move.
+    ///
+    /// Behind a layer, the request's own key gives the request's entry, without a wait. Elsewhere,
+    /// clone an entry instead of asking for its key again: a move may be waiting for the first
+    /// entry, and the second would wait for the move.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Rejected`] if this task cannot serve the key, with the owner if it is
+    /// known. A key must have 1 byte to 8 KiB.
+    pub async fn entry(&self, key: &str) -> Result<Entry<T>, Error> {
+        match key.len() {
+            0 => return Err(Rejection::NoKey(KeyError::Empty).into()),
+            1..=KEY_MAX_BYTES => {}
+            length => return Err(Rejection::NoKey(KeyError::TooLong(length)).into()),
+        }
+        if let Ok(Some(entry)) = REQUEST_ENTRY.try_with(|it| it.downcast_ref::<Entry<T>>().cloned())
+            && entry.is_in(&self.0.values)
+            && entry.key() == key
+        {
+            return Ok(entry);
+        }
+        let entry = self.admit(key, false).await?;
+        self.slicelet().count_at(entry.hold().key.hash, 1.0).expect("1 is a valid cost");
+        Ok(entry)
+    }
+
+    /// Returns the address at which the program has to listen for requests.
+    pub fn address(&self) -> &str {
+        &self.0.listen_address
+    }
+
+    /// Counts the values in this task's memory. During a move, both tasks may count a value.
+    pub fn len(&self) -> usize {
+        self.0.values.len()
+    }
+
+    /// Returns true if this task has no value in its memory.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
+    /// Returns the task's slicelet. Stop the task by [`Keyed::drain`] and not by the slicelet.
+    pub fn slicelet(&self) -> &Arc<Slicelet> {
+        &self.0.task.slicelet
+    }
+
+    /// Returns a clerk of the job, which finds the owners of other keys.
+    pub fn clerk(&self) -> &Clerk {
+        &self.0.clerk
+    }
+
+    /// Waits until the task owns its first keys, as [`Slicelet::ready`] does. A server need not
+    /// wait for this. Fails if the leader refuses the task, or if the job is not exclusive.
+    pub async fn ready(&self) -> Result<(), StartError> {
+        let ready = self.slicelet().ready().await;
+        if self.0.task.has_affinity_job() { Err(StartError::NotExclusive) } else { Ok(ready?) }
+    }
+
+    /// Waits for SIGTERM or Ctrl-C, and then drains as [`Keyed::drained_on`] does. A second signal
+    /// gives up the keys that have not moved yet. Signals count from this call on, even before the
+    /// future is polled.
+    pub fn drained_on_signal(&self) -> impl Future<Output = ()> + Send + use<T> {
+        if let Err(error) = follow_signals(&self.0.task) {
+            warn_or_print(&format!(
+                "cannot listen for signals ({error}): run `mandoline task drain` before you stop this task"
+            ));
+        }
+        self.drained_on(std::future::pending::<()>())
+    }
+
+    /// Waits for `stop`, moves all keys to other tasks, and gives callers time to learn of that.
+    ///
+    /// Pass this to your server's graceful shutdown: the server has to accept requests until this
+    /// returns, and then to finish those that it is forwarding. It also returns if the task stops
+    /// for another reason. Losses are logged, or printed if the program has no log.
+    pub fn drained_on<F: Future>(&self, stop: F) -> impl Future<Output = ()> + use<T, F> {
+        let map = self.clone();
+        async move {
+            let task = &map.0.task;
+            task.steps.left.run_until_cancelled(stop).await;
+            task.begin_drain();
+            task.steps.left.cancelled().await;
+        }
+    }
+
+    /// Drains the task, and waits for its forwarded requests too. The drain goes on if this future
+    /// is dropped. A task drains only once, so call this after your server has ended to get the
+    /// result for an exit code.
+    ///
+    /// # Errors
+    ///
+    /// Fails if values were lost or responses cut, such as when this is the job's last task.
+    pub async fn drain(&self) -> Result<(), DrainError> {
+        let task = &self.0.task;
+        task.begin_drain();
+        task.steps.ended.cancelled().await;
+        task.outcome.get().expect("a task has an outcome before it ends").clone()
+    }
+
+    /// Makes an entry without counting load. Operators see the text of a key that `is_public`.
+    pub(super) async fn admit(&self, text: &str, is_public: bool) -> Result<Entry<T>, Error> {
+        let MapInner { values, task, .. } = &*self.0;
+        let key = NamedKey { hash: SliceKey::of(text.as_bytes()), text: text.into() };
+        let admitted = match task.engine.try_admit(&key).transpose() {
+            Some(admitted) => admitted,
+            // Boxed, so that the rare wait does not enlarge the future of every request.
+            None => Box::pin(timeout(ADMIT_TIMEOUT, task.engine.admit(&key)))
+                .await
+                .map_err(|_| Error::Busy)?,
+        };
+        // After the admission, which may have used the very first assignment.
+        if task.has_affinity_job() {
+            return Err(Error::NotExclusive);
+        }
+        let permit = admitted.map_err(Rejection::from)?;
+
+        if is_public {
+            task.slicelet.name_at(key.hash, text.as_bytes());
+            permit.guard.name(text.as_bytes());
+        }
+        let token = permit.guard.fencing_token();
+        let hold = task.holds.add(key, permit, Arc::clone(&task.status));
+        Ok(Entry::new(Arc::clone(values), hold, token))
+    }
+
+    /// Returns the part of the map that a test service runs.
+    #[cfg(feature = "testing")]
+    pub(crate) fn task(&self) -> &Arc<MapTask> {
+        &self.0.task
+    }
+}
+
+/// Starts the drain at the first signal, and forces it at the second. This runs on the engine's
+/// thread and ends with it.
+fn follow_signals(task: &MapTask) -> io::Result<()> {
+    let _runtime = task.runtime.enter();
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let steps = [task.steps.requested.clone(), task.steps.forced.clone()];
+    drop(tokio::spawn(async move {
+        for step in steps {
+            tokio::select! {
+                _ = terminate.recv() => {}
+                _ = interrupt.recv() => {}
+            }
+            step.cancel();
+        }
+    }));
+    Ok(())
+}
+
+impl<T> Drop for MapInner<T> {
+    fn drop(&mut self) {
+        self.task.steps.forced.cancel();
+    }
+}
+
+impl<T> Clone for Keyed<T> {
+    fn clone(&self) -> Self {
+        Self(Arc::clone(&self.0))
+    }
+}
+
+impl<T> fmt::Debug for Keyed<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Keyed").field("slicelet", &self.0.task.slicelet).finish_non_exhaustive()
+    }
+}

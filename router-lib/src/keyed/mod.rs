@@ -1,0 +1,86 @@
+//! A sharded map whose values move with their keys, for exclusive jobs. Needs the feature `keyed`,
+//! or `axum` for the extractor.
+//!
+//! Each task has the values of its own keys in memory. When a key moves, the old owner waits for
+//! its requests, and lets it go only after the next owner has read its value. Memory has the only
+//! copy, so a crash loses a task's values.
+//!
+//! ```no_run
+//! use axum::{Router, routing::get};
+//! use mandoline::http::key::KeyFrom;
+//! use mandoline::keyed::{Entry, Error, Keyed};
+//!
+//! #[derive(Default, serde::Serialize, serde::Deserialize)]
+//! struct Cart { items: Vec<String> }
+//!
+//! async fn add(cart: Entry<Cart>, item: String) -> Result<(), Error> {
+//!     cart.update(|cart| cart.items.push(item)).await
+//! }
+//!
+//! async fn show(cart: Entry<Cart>) -> Result<String, Error> {
+//!     cart.read(|cart| cart.items.join("\n")).await
+//! }
+//!
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let carts = Keyed::<Cart>::from_env("carts")?.start()?;
+//!     let listener = tokio::net::TcpListener::bind(carts.address()).await?;
+//!     let app = Router::new().route("/carts/{user}", get(show).post(add));
+//!     let app = app.layer(carts.backhaul(KeyFrom::path(1)));
+//!     axum::serve(listener, app).with_graceful_shutdown(carts.drained_on_signal()).await?;
+//!     Ok(carts.drain().await?)
+//! }
+//! ```
+//!
+//! `mandoline dev --linked -- cargo run` starts three tasks of this program. In tonic, give the
+//! same layer to `Server::layer`, and call [`Entry::of`] in a handler. For any other protocol, call
+//! [`Keyed::entry`]. Tests get a map from `testing::TestService::add_keyed`.
+//!
+//! # Failures
+//!
+//! | event | result |
+//! |---|---|
+//! | a request meets a move | it waits, and is then forwarded or refused |
+//! | a request outlasts `finish_within` (5 minutes) | a move for balance is cancelled; a drain cuts the request |
+//! | a value cannot be serialised, or is over 16 MiB | its key stays and is served, until the value changes |
+//! | the next owner cannot read a value, or is full | the key stays and is served, and the move is retried |
+//! | more than eight values of one batch fail so | the whole batch stays, also its good values |
+//! | a stop outlasts `grace` (25 s), or no other task runs | the remaining values are lost |
+//! | no assigner answers for a lease | requests are refused; values stay unless a leader declares the task lost |
+//! | the closure of an update panics | that value is lost |
+//! | the job is an affinity job | the task serves nothing, and stops |
+//!
+//! Lost values and cut requests raise the alarm `work_lost`. A program without a `tracing`
+//! subscriber prints losses and values that cannot move to standard error.
+//!
+//! # Changing the type
+//!
+//! Values travel as CBOR with the names of their fields, and in a rolling restart they travel
+//! between versions in both directions. So give a new field `#[serde(default)]`. An old version
+//! silently drops fields that it does not know, so write to a new field only once all tasks know
+//! it. As in JSON, `Some(None)` is read back as `None`.
+//!
+//! A value is serialised only when it moves. `Serialize` and `Deserialize` must not block, because
+//! they cannot be interrupted, and the other keys of the move wait meanwhile.
+
+mod error;
+mod codec;
+mod values;
+mod hold;
+mod entry;
+pub(crate) mod task;
+mod map;
+mod builder;
+mod body;
+mod layer;
+
+pub use crate::keyed::body::KeyedBody;
+pub use crate::keyed::builder::Builder;
+pub use crate::keyed::entry::Entry;
+pub use crate::keyed::error::{DrainError, Error, StartError};
+pub use crate::keyed::layer::{KeyedLayer, KeyedService};
+pub use crate::keyed::map::Keyed;
+pub use crate::keyed::values::Value;
+
+#[cfg(test)]
+mod tests;

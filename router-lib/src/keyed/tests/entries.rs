@@ -1,0 +1,123 @@
+//! The values of a single task, and its start.
+
+use std::net::TcpListener;
+use std::process::Command;
+use std::sync::Arc;
+
+use futures_util::FutureExt as _;
+
+use super::kit::{assert_drain_loses, get, service, set, until};
+use crate::http::rejection::Rejection;
+use crate::keyed::{DrainError, Error, Keyed, StartError};
+use crate::slicelet::Slicelet;
+use crate::testing::TestService;
+
+#[tokio::test]
+async fn only_values_count_for_the_limit_and_none_is_evicted() {
+    let service = service().await;
+    let map = service.add_keyed_with::<u64>("old", |it| it.max_keys(1)).await.unwrap();
+    for key in ["x", "y", "z"] {
+        assert_eq!(get(&map, key).await, Ok(0));
+        assert_eq!(map.entry(key).await.unwrap().remove().await, Ok(None));
+    }
+    assert!(map.is_empty());
+
+    set(&map, "ann", 1).await.unwrap();
+    assert_eq!(set(&map, "bob", 2).await, Err(Error::Full { max_keys: 1 }));
+    assert_eq!(get(&map, "bob").await, Ok(0));
+    set(&map, "ann", 3).await.unwrap();
+    assert_eq!(map.entry("ann").await.unwrap().remove().await, Ok(Some(3)));
+    set(&map, "bob", 2).await.unwrap();
+    assert_drain_loses(&service, &map, (1, 0), "no other task").await;
+}
+
+#[tokio::test]
+async fn a_panic_loses_only_a_value_that_it_may_have_changed() {
+    let service = service().await;
+    let map = service.add_keyed::<u64>("old").await.unwrap();
+    set(&map, "bob", 2).await.unwrap();
+    let ann = map.entry("ann").await.unwrap();
+    assert_eq!(ann.update::<()>(|_| panic!("on purpose")).await, Err(Error::Panicked));
+    assert_eq!(map.len(), 1);
+
+    set(&map, "ann", 1).await.unwrap();
+    assert_eq!(ann.read::<()>(|_| panic!("on purpose")).await, Err(Error::Panicked));
+    assert_eq!(get(&map, "ann").await, Ok(1));
+    assert_eq!(ann.update::<()>(|_| panic!("on purpose")).await, Err(Error::ValueLost));
+    assert_eq!((get(&map, "ann").await, get(&map, "bob").await), (Ok(0), Ok(2)));
+    assert_eq!(map.task().losses(), (1, 0));
+}
+
+#[tokio::test]
+async fn threads_that_update_and_remove_one_key_lose_no_update() {
+    let service = service().await;
+    let map = service.add_keyed_with::<u64>("old", |it| it.max_keys(1)).await.unwrap();
+    let entry = map.entry("ann").await.unwrap();
+    let add_and_take = |_| {
+        entry.update(|count| *count += 1).now_or_never().unwrap().unwrap();
+        entry.remove().now_or_never().unwrap().unwrap().unwrap_or(0)
+    };
+    let taken = std::thread::scope(|scope| {
+        let threads = [(); 4].map(|()| scope.spawn(|| (0..1_000).map(add_and_take).sum::<u64>()));
+        threads.map(|thread| thread.join().unwrap())
+    });
+    assert_eq!(taken.iter().sum::<u64>(), 4_000);
+    set(&map, "bob", 1).await.expect("the removed key takes no room");
+}
+
+#[tokio::test]
+async fn an_empty_or_overlong_key_is_rejected() {
+    let service = service().await;
+    let map = service.add_keyed::<u64>("old").await.unwrap();
+    for key in [String::new(), "x".repeat(8_193)] {
+        assert!(matches!(get(&map, &key).await, Err(Error::Rejected(Rejection::NoKey(_)))));
+    }
+}
+
+#[tokio::test]
+async fn a_task_of_an_affinity_job_stops() {
+    let service = TestService::builder("kv").start().await.unwrap();
+    let map = service.add_keyed::<u64>("old").await.unwrap();
+    assert_eq!(set(&map, "ann", 1).await, Err(Error::NotExclusive));
+    assert!(matches!(map.ready().await, Err(StartError::NotExclusive)));
+    until(&service, || map.task().has_ended()).await;
+    map.drained_on(std::future::pending::<()>()).await;
+    assert_eq!(map.drain().await, Err(DrainError::NotExclusive));
+}
+
+#[test]
+fn a_task_that_cannot_work_does_not_start() {
+    for (address, advice) in
+        [("0.0.0.0:9000", "set watch_address"), ("127.0.0.1:9000", "assigners")]
+    {
+        let error =
+            Keyed::<u64>::builder(Slicelet::builder("kv", "a", address)).start().unwrap_err();
+        assert!(error.to_string().contains(advice), "{error}");
+    }
+}
+
+#[tokio::test]
+async fn a_dropped_map_ends_its_task_even_without_a_leader() {
+    let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = silent.local_addr().unwrap().to_string();
+    let builder = Slicelet::builder("kv", "a", &address).assigners([&address]);
+    let map = Keyed::<u64>::builder(builder).start().unwrap();
+    assert!(matches!(get(&map, "ann").await, Err(Error::Rejected(_))));
+
+    let task = Arc::clone(map.task());
+    drop(map);
+    task.steps.ended.cancelled().await;
+    assert_eq!(task.outcome.get(), Some(&Ok(())));
+}
+
+#[test]
+fn a_program_without_a_log_prints_the_causes() {
+    let tests = ["a_task_of_an_affinity_job_stops", "only_values_count", "cannot_read_the_old"];
+    let mut program = Command::new(std::env::current_exe().unwrap());
+    let output = program.arg("--nocapture").args(tests).output().unwrap();
+    let printed = String::from_utf8_lossy(&output.stderr);
+    for cause in ["needs an exclusive job", "raise max_keys", "drain lost work", "cannot move here"]
+    {
+        assert!(printed.contains(cause), "{printed}");
+    }
+}

@@ -1,0 +1,6 @@
+//! Tests of maps, on the clock of a test service.
+
+mod kit;
+mod entries;
+mod moves;
+mod layers;

@@ -1,0 +1,191 @@
+//! The values in a task's memory. The engine decides when they come and go.
+
+use std::collections::HashMap;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard};
+
+use bytes::Bytes;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::key_engine::{
+    Application, Export, ImportError, KeyUse, NamedKey, Ownership, UnloadReason,
+};
+use crate::keyed::codec::{catch_panic, decode, encode};
+use crate::keyed::error::Error;
+use crate::startup_warning::warn_or_print;
+use crate::sync::lock;
+
+/// With a million keys, a shard that grows moves only a few thousand of them under its lock.
+const SHARDS: usize = 256;
+
+/// A type that a map can hold. A key without a value reads as the default.
+pub trait Value: Default + Serialize + DeserializeOwned + Send + 'static {}
+
+impl<T: Default + Serialize + DeserializeOwned + Send + 'static> Value for T {}
+
+/// The values by their keys.
+///
+/// Each value has a lock of its own, so a slow closure delays no other key. Locks are taken in the
+/// order slot, shard, engine, and none of the user's code runs under the last two.
+pub(super) struct Values<T> {
+    shards: Box<[Mutex<Shard<T>>]>,
+    max_keys: usize,
+    full: Warning,
+    failed_exports: Warning,
+    failed_imports: Warning,
+}
+
+type Shard<T> = HashMap<Arc<str>, Slot<T>>;
+
+/// The place of a value. It is empty if the value was removed while a thread waited for the lock.
+type Slot<T> = Arc<Mutex<Option<T>>>;
+
+impl<T: Value> Values<T> {
+    pub(super) fn new(max_keys: usize) -> Self {
+        Self {
+            shards: (0..SHARDS).map(|_| Mutex::default()).collect(),
+            max_keys,
+            full: Warning::default(),
+            failed_exports: Warning::default(),
+            failed_imports: Warning::default(),
+        }
+    }
+
+    pub(super) fn len(&self) -> usize {
+        self.shards.iter().map(|shard| lock(shard).len()).sum()
+    }
+
+    pub(super) fn read<R>(&self, key: &NamedKey, read: impl FnOnce(&T) -> R) -> Result<R, Error> {
+        let result = self.inspect(key, |value| match value {
+            Some(value) => catch_panic(|| read(value)),
+            None => catch_panic(|| read(&T::default())),
+        });
+        result.ok_or(Error::Panicked)
+    }
+
+    pub(super) fn update<R>(
+        &self,
+        user: &KeyUse,
+        change: impl FnOnce(&mut T) -> R,
+    ) -> Result<R, Error> {
+        // A round is repeated if another thread has just added or removed the key.
+        loop {
+            let (slot, is_new) = match self.slot(user.key()) {
+                Some(slot) => (slot, false),
+                None => (new_slot(catch_panic(T::default).ok_or(Error::Panicked)?), true),
+            };
+            let mut content = lock(&slot);
+            let Some(value) = content.as_mut() else { continue };
+            if is_new && !self.link(user, &slot)? {
+                continue;
+            }
+            if let Some(result) = catch_panic(|| change(value)) {
+                return Ok(result);
+            }
+
+            // The value may be half changed, so it must be neither served nor moved.
+            self.unlink(user);
+            discard(content.take());
+            return Err(if is_new { Error::Panicked } else { Error::ValueLost });
+        }
+    }
+
+    pub(super) fn remove(&self, user: &KeyUse) -> Option<T> {
+        let slot = self.slot(user.key())?;
+        let mut content = lock(&slot);
+        let value = content.take()?;
+        self.unlink(user);
+        Some(value)
+    }
+
+    fn inspect<R>(&self, key: &NamedKey, inspect: impl FnOnce(Option<&T>) -> R) -> R {
+        match self.slot(key) {
+            Some(slot) => inspect(lock(&slot).as_ref()),
+            None => inspect(None),
+        }
+    }
+
+    /// Adds a key's slot, and returns false if the key has one already.
+    fn link(&self, user: &KeyUse, slot: &Slot<T>) -> Result<bool, Error> {
+        let key = user.key();
+        let mut shard = self.shard(key);
+        if shard.contains_key(&key.text) {
+            return Ok(false);
+        }
+        if user.create_state().is_err() {
+            drop(shard);
+            let error = Error::Full { max_keys: self.max_keys };
+            self.full.show(key, "is rejected", &error.to_string());
+            return Err(error);
+        }
+        shard.insert(Arc::clone(&key.text), Arc::clone(slot));
+        Ok(true)
+    }
+
+    fn unlink(&self, user: &KeyUse) {
+        let mut shard = self.shard(user.key());
+        shard.remove(&user.key().text);
+        user.clear_state();
+    }
+
+    fn slot(&self, key: &NamedKey) -> Option<Slot<T>> {
+        self.shard(key).get(&key.text).cloned()
+    }
+
+    fn shard(&self, key: &NamedKey) -> MutexGuard<'_, Shard<T>> {
+        // The low bits, because the keys of a slice share their high ones.
+        lock(&self.shards[key.hash.0 as usize % SHARDS])
+    }
+}
+
+#[tonic::async_trait]
+impl<T: Value> Application for Values<T> {
+    async fn export(&self, key: &NamedKey) -> Result<Export<Bytes>, String> {
+        let bytes = self.inspect(key, |value| value.map(encode)).transpose();
+        let bytes = bytes.inspect_err(|why| self.failed_exports.show(key, "cannot leave", why))?;
+        Ok(bytes.map_or(Export::Empty, Export::State))
+    }
+
+    async fn import(&self, key: &NamedKey, state: Bytes, _: Ownership) -> Result<(), ImportError> {
+        let value = decode(&state)
+            .inspect_err(|why| self.failed_imports.show(key, "cannot move here", why))
+            .map_err(ImportError::Refused)?;
+        let replaced = self.shard(key).insert(Arc::clone(&key.text), new_slot(value));
+        discard(replaced);
+        Ok(())
+    }
+
+    async fn evict(&self, _: UnloadReason, keys: &[NamedKey]) -> Result<Vec<NamedKey>, String> {
+        for key in keys {
+            let evicted = self.shard(key).remove(&key.text);
+            discard(evicted);
+        }
+        Ok(Vec::new())
+    }
+}
+
+fn new_slot<T>(value: T) -> Slot<T> {
+    Arc::new(Mutex::new(Some(value)))
+}
+
+/// Drops a value, whose `Drop` is the user's code too.
+fn discard<T>(value: T) {
+    catch_panic(|| drop(value));
+}
+
+/// A warning that shows even without a log. Its cause may affect every key, so it shows only when
+/// its count has grown tenfold.
+#[derive(Default)]
+struct Warning(AtomicU64);
+
+impl Warning {
+    fn show(&self, key: &NamedKey, effect: &str, cause: &str) {
+        let count = self.0.fetch_add(1, Ordering::Relaxed) + 1;
+        if count == 10_u64.pow(count.ilog10()) {
+            // The key's text may be a secret, such as a session's cookie.
+            let hash = key.hash;
+            warn_or_print(&format!("key {hash} {effect}, because {cause} ({count} so far)"));
+        }
+    }
+}
