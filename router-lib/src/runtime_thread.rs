@@ -10,7 +10,9 @@ use std::thread;
 use std::time::Duration;
 
 use tokio::runtime::{Builder, Handle, Runtime};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinError, JoinHandle, spawn_blocking};
+use tokio_util::task::TaskTracker;
+use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::sync::lock;
 
@@ -22,6 +24,30 @@ const SHARED_HELPERS_MAX: usize = 64;
 /// How long a thread for blocking calls waits for the next one. Idle threads take turns, so with
 /// tokio's ten seconds a few calls each second keep all threads of a past burst alive.
 const IDLE_THREAD_ENDS_AFTER: Duration = Duration::from_secs(1);
+
+tokio::task_local! {
+    /// Counts the running callbacks of a session, so that the clock of a test service can wait for
+    /// them. Only such a service sets it.
+    pub(crate) static RUNNING_CALLBACKS: TaskTracker;
+}
+
+/// Counts a callback of the current session as running, until the result is dropped.
+pub(crate) fn track_callback() -> Option<TaskTrackerToken> {
+    RUNNING_CALLBACKS.try_with(TaskTracker::token).ok()
+}
+
+/// Starts a callback on a thread that may block. It counts as running until the future has its
+/// result, so spawn the future.
+pub(crate) fn start_callback<R: Send + 'static>(
+    call: impl FnOnce() -> R + Send + 'static,
+) -> impl Future<Output = Result<R, JoinError>> {
+    let running = track_callback();
+    let thread = spawn_blocking(call);
+    async move {
+        let _running = running;
+        thread.await
+    }
+}
 
 /// Runs a future on the thread that all clerks and followers of this process share.
 pub(crate) fn spawn_shared(

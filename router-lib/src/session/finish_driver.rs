@@ -1,6 +1,10 @@
 //! Drives the task's finisher: runs the application's stores, and tells the session which keys
 //! are sealed.
+//!
+//! If the task transfers state, its consent also protects that state. It declines a move whose bulk
+//! pass has failed, and it consents to only as many moves at a time as it can send last passes.
 
+use std::collections::VecDeque;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -8,13 +12,18 @@ use std::time::Duration;
 
 use mandoline_core::finishing::{FinishAction, StoreId, StoreOutcome};
 use mandoline_core::generation::Generation;
+use mandoline_core::hand_off::HandOffId;
 use mandoline_core::session::{SessionEvent, TaskSession};
 use mandoline_core::slice::{Slice, union};
 use mandoline_core::task::TaskPhase;
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
 use crate::owned_slices::OwnedSlices;
+use crate::runtime_thread::start_callback;
+use crate::session::transfer_driver::TransferDriver;
+use crate::sync::lock;
+use crate::transfer::LAST_MAX;
 
 /// The time between two ticks, which check the finisher's timeouts and find guards that begin to
 /// listen. It is short beside the half second that keys wait for a neighbour.
@@ -31,17 +40,23 @@ type StoreResult = io::Result<StoreOutcome>;
 pub(super) struct FinishDriver {
     owned: Arc<OwnedSlices>,
     store: Option<FinishCallback>,
-    stores: JoinSet<(StoreId, StoreResult)>,
+    stores: JoinSet<Result<(StoreId, StoreResult), JoinError>>,
     /// The changes for the next tick.
     stored: Vec<(StoreId, StoreResult)>,
     to_unseal: Vec<Slice>,
     /// A slice waits here until the application has loaded it.
     to_finish: Vec<(Generation, Slice)>,
     next_tick: Option<Instant>,
+    transfers: Option<TransferDriver>,
+    releases: ReleaseQueue,
 }
 
 impl FinishDriver {
-    pub(super) fn new(owned: Arc<OwnedSlices>, store: Option<FinishCallback>) -> Self {
+    pub(super) fn new(
+        owned: Arc<OwnedSlices>,
+        store: Option<FinishCallback>,
+        transfers: Option<TransferDriver>,
+    ) -> Self {
         Self {
             owned,
             store,
@@ -50,6 +65,8 @@ impl FinishDriver {
             to_unseal: Vec::new(),
             to_finish: Vec::new(),
             next_tick: None,
+            transfers,
+            releases: ReleaseQueue::default(),
         }
     }
 
@@ -63,6 +80,7 @@ impl FinishDriver {
     pub(super) fn unseal(&mut self, keys: Slice) {
         self.to_finish.retain(|(_, slice)| slice.overlap(keys).is_none());
         self.to_unseal.push(keys);
+        self.releases.remove(keys);
         self.wake();
     }
 
@@ -78,14 +96,15 @@ impl FinishDriver {
     pub(super) async fn due(&mut self) {
         let next_tick = self.next_tick;
         tokio::select! {
-            Some(Ok(stored)) = self.stores.join_next() => self.stored.push(stored),
+            Some(Ok(Ok(stored))) = self.stores.join_next() => self.stored.push(stored),
             () = async { sleep_until(next_tick.unwrap_or_else(Instant::now)).await }, if next_tick.is_some() => {}
             else => std::future::pending().await,
         }
     }
 
-    /// Takes the steps that are due, and returns the events for the session.
-    pub(super) fn tick(&mut self, session: &TaskSession) -> Vec<SessionEvent> {
+    /// Takes the steps that are due, and returns the events for the session. With `needs_bulk`, a
+    /// slice stays unless its bulk pass has arrived.
+    pub(super) fn tick(&mut self, session: &TaskSession, needs_bulk: bool) -> Vec<SessionEvent> {
         let Some(work) = &self.owned.work else { return Vec::new() };
         let task = session.id().and_then(|id| session.known().tasks.get(&id));
         let now = work.now();
@@ -97,8 +116,16 @@ impl FinishDriver {
             finisher.unseal(&union(self.to_unseal.drain(..)));
         }
         let view = self.owned.view();
+        let transfers = self.transfers.as_ref().filter(|_| needs_bulk);
         for (began, slice) in self.to_finish.extract_if(.., |(_, slice)| view.holds_whole(*slice)) {
-            finisher.finish(now, began, slice);
+            let id = HandOffId { began, first: slice.first() };
+            if transfers.is_some_and(|it| it.lacks_bulk(id, session.known())) {
+                tracing::warn!(%id, %slice, "Move cancelled: the slice's state did not reach the next owner; read that task's log");
+                lock(&self.owned.ledger).slices.note_cancelled(now, slice);
+                actions.push(FinishAction::Decline(began, slice));
+            } else {
+                finisher.finish(now, began, slice);
+            }
         }
         for (id, result) in self.stored.drain(..) {
             let Ok(StoreOutcome { staying, rest }) = result else {
@@ -118,17 +145,25 @@ impl FinishDriver {
         if has_changed {
             self.owned.changed.notify_waiters();
         }
-        actions.into_iter().filter_map(|action| self.perform(action)).collect()
+
+        let mut events: Vec<_> = actions.into_iter().filter_map(|it| self.perform(it)).collect();
+        while let Some((began, slice)) = self.releases.start_next() {
+            events.push(SessionEvent::Sealed(began, vec![slice]));
+        }
+        events
     }
 
     fn perform(&mut self, action: FinishAction) -> Option<SessionEvent> {
         match (action, self.store.clone()) {
+            (FinishAction::Seal(began, keys), _) if self.transfers.is_some() => {
+                self.releases.waiting.extend(keys.into_iter().map(|slice| (began, slice)));
+            }
             (FinishAction::Seal(began, keys), _) => return Some(SessionEvent::Sealed(began, keys)),
             (FinishAction::Decline(began, keys), _) => {
                 return Some(SessionEvent::Declined(began, keys));
             }
             (FinishAction::Store(id, ranges), Some(store)) => {
-                self.stores.spawn_blocking(move || (id, call_store(&store, &ranges)));
+                self.stores.spawn(start_callback(move || (id, call_store(&store, &ranges))));
             }
             (FinishAction::Store(id, _), None) => {
                 self.stored.push((id, Ok(StoreOutcome::default())));
@@ -136,6 +171,32 @@ impl FinishDriver {
             }
         }
         None
+    }
+}
+
+/// The sealed slices of a task that transfers state.
+///
+/// A release has one lease, and a last pass that waited for a thread would use it up. So slices
+/// wait here, before the consent, where their lease is still renewed.
+#[derive(Default)]
+struct ReleaseQueue {
+    waiting: VecDeque<(Generation, Slice)>,
+    running: Vec<Slice>,
+}
+
+impl ReleaseQueue {
+    /// Returns the next slice to release, if its last pass can start at once.
+    fn start_next(&mut self) -> Option<(Generation, Slice)> {
+        if self.running.len() >= LAST_MAX {
+            return None;
+        }
+        self.waiting.pop_front().inspect(|(_, slice)| self.running.push(*slice))
+    }
+
+    /// Removes the slices of hand-offs that are over.
+    fn remove(&mut self, keys: Slice) {
+        self.waiting.retain(|(_, slice)| slice.overlap(keys).is_none());
+        self.running.retain(|slice| slice.overlap(keys).is_none());
     }
 }
 

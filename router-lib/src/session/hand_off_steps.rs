@@ -17,6 +17,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, debug};
 
 use crate::owned_slices::OwnedSlices;
+use crate::runtime_thread::track_callback;
 use crate::session::finish_driver::FinishCallback;
 use crate::session::transfer_driver::{TransferDriver, moves_last_changes};
 use crate::transfer::pull::Origin;
@@ -149,10 +150,12 @@ impl HandOffSteps {
         let transfers = self.transfers.clone();
         let owned = Arc::clone(owned);
         let call = run_callback(self.calls.release.clone(), departing.slice);
+        let running = track_callback();
         let returned = CancellationToken::new();
         self.releases.insert(departing.id, returned.clone());
         self.run(SessionEvent::Released(departing.id), async move {
             call.await;
+            drop(running);
             returned.cancel();
             if let Some(transfers) = transfers {
                 transfers.send_last_pass(&owned, departing.id).await;

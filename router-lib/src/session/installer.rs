@@ -4,17 +4,18 @@ use std::sync::Arc;
 
 use mandoline_core::assignment::Assignment;
 use mandoline_core::task::SessionId;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinError, JoinHandle};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::owned_slices::{OwnedSlices, TransferStep};
+use crate::runtime_thread::start_callback;
 use crate::session::transfer_driver::TransferDriver;
 
 /// The installer: puts one assignment at a time into force. Only the newest one waits; older ones
 /// are skipped.
 pub(crate) struct Installer {
-    running: Option<JoinHandle<()>>,
+    running: Option<JoinHandle<Result<(), JoinError>>>,
     newest: Option<InstallTask>,
     transfers: Option<TransferDriver>,
     /// Ends the wait for tasks that fetch the last changes of lost slices, because there is a newer
@@ -82,14 +83,14 @@ impl Installer {
         let owned = Arc::clone(owned);
         let transfers = self.transfers.clone();
         let hurry = self.hurry.clone();
-        self.running = Some(tokio::task::spawn_blocking(move || {
+        self.running = Some(tokio::spawn(start_callback(move || {
             run(&owned, work, transfers.as_ref(), &hurry);
-        }));
+        })));
     }
 
     /// Waits until the current work is done. Returns `None` if there is none. Cancel safe.
     pub(crate) async fn done(&mut self) -> Option<()> {
-        if let Err(error) = self.running.as_mut()?.await {
+        if let Err(error) = self.running.as_mut()?.await.flatten() {
             tracing::error!(%error, "Installing an assignment failed");
         }
         self.running = None;
@@ -108,7 +109,7 @@ fn run(
 ) {
     let step = |step: TransferStep<'_>| {
         if let Some(transfers) = transfers {
-            transfers.step(step);
+            transfers.step(owned, step);
         }
     };
     match work {
