@@ -63,7 +63,9 @@ impl ControlPlane {
         let job = spec.name.clone();
         let hub = Hub::new();
         let mut state = ClusterState::default();
+        // `finish_within` and `keep_memory` need these, which a real cluster turns on by itself.
         state.features.insert(Feature::Consent);
+        state.features.insert(Feature::Resume);
         state.apply(Command::ApplyJob { spec, if_version: None })?;
         hub.publish(Arc::clone(&state.job(&job)?.assignment), None);
         let leader = Leader::new(Time::from_nanos(START_NANOS), &state);
@@ -162,7 +164,7 @@ impl ControlPlane {
         lock(&self.inner).notify(session, notice);
     }
 
-    fn now(&self) -> Time {
+    pub(super) fn now(&self) -> Time {
         Time::from_nanos(self.nanos.load(Ordering::SeqCst))
     }
 

@@ -47,6 +47,8 @@
 mod control_plane;
 mod connection;
 mod runtime;
+#[cfg(feature = "keyed")]
+mod maps;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -66,9 +68,11 @@ use mandoline_core::state::CommandError;
 use mandoline_core::task::{SessionId, TaskPhase};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
+use tokio_util::task::TaskTracker;
 
 use crate::boot_clock::LeaseClock;
 use crate::clerk::{self, Clerk};
+use crate::runtime_thread::RUNNING_CALLBACKS;
 use crate::session::leader_link::{InProcessSession, LeaderTransport};
 use crate::slicelet::{self, Slicelet, State};
 use crate::sync::lock;
@@ -89,6 +93,11 @@ pub struct TestService {
     sessions: mpsc::Sender<InProcessSession>,
     tasks: Mutex<BTreeMap<String, TestTask>>,
     clerks: Mutex<Vec<Clerk>>,
+    #[cfg(feature = "keyed")]
+    maps: Mutex<BTreeMap<String, maps::TestMap>>,
+    /// Lets the maps pass values to each other without a connection.
+    #[cfg(feature = "keyed")]
+    peers: crate::key_engine::PeerGroup,
 }
 
 struct TestTask {
@@ -188,7 +197,17 @@ impl Builder {
         drop(runtime.run(connection::listen(Arc::clone(&control_plane), callers)));
         let tasks = Mutex::default();
         let clerks = Mutex::default();
-        let service = TestService { control_plane, runtime, sessions, tasks, clerks };
+        let service = TestService {
+            control_plane,
+            runtime,
+            sessions,
+            tasks,
+            clerks,
+            #[cfg(feature = "keyed")]
+            maps: Mutex::default(),
+            #[cfg(feature = "keyed")]
+            peers: crate::key_engine::PeerGroup::default(),
+        };
         for number in 0..self.tasks {
             service.add_task(&format!("{}-{number}", self.job)).await?;
         }
@@ -215,21 +234,9 @@ impl TestService {
         name: &str,
         describe: impl FnOnce(slicelet::Builder) -> slicelet::Builder,
     ) -> Result<Arc<Slicelet>, Error> {
-        if lock(&self.tasks).get(name).is_some_and(|member| !member.is_dead) {
-            return Err(Error::Taken(name.to_owned()));
-        }
-        let builder =
-            Slicelet::builder(self.control_plane.job.as_str(), name, &format!("{name}.test:7000"));
-        let builder = describe(builder).assigners(["leader.test:7400"]);
-        let transport = LeaderTransport::InProcess(self.sessions.clone());
-        let clock = LeaseClock::manual(Arc::clone(&self.control_plane.nanos));
-        let started = builder.start_by(transport, clock);
-        let (slicelet, session) = started.map_err(|why| Error::Task(name.to_owned(), why))?;
-        let slicelet = Arc::new(slicelet);
-        let switch = Arc::<PauseSwitch>::default();
-        let process = self.runtime.run(Arc::clone(&switch).run(session));
-        let member = TestTask { slicelet: Arc::clone(&slicelet), switch, process, is_dead: false };
-        lock(&self.tasks).insert(name.to_owned(), member);
+        // The test may block these callbacks on purpose, so the clock does not wait for them.
+        let started = self.start_task(name, describe(self.task_builder(name)?), TaskTracker::new());
+        let slicelet = started.map_err(|why| Error::Task(name.to_owned(), why))?;
         self.advance_until(&format!("task {name} is attached and every key is served"), || {
             matches!(slicelet.state(), State::Attached { .. }) && self.is_settled()
         })
@@ -258,6 +265,8 @@ impl TestService {
             Arc::clone(&member.slicelet)
         })?;
         self.runtime.step(Duration::ZERO).await;
+        #[cfg(feature = "keyed")]
+        lock(&self.maps).remove(name);
         slicelet.die();
         self.sync_clerks().await;
         Ok(())
@@ -277,9 +286,11 @@ impl TestService {
     }
 
     /// Drains a task, as [`Slicelet::shutdown`] does. Waits until it is gone and other tasks serve
-    /// its slices.
+    /// its slices. For a task with a map, `Keyed::drain` then tells whether values were lost.
     pub async fn drain(&self, name: &str) -> Result<(), Error> {
         let slicelet = self.slicelet(name)?;
+        #[cfg(feature = "keyed")]
+        self.drain_map(name).await?;
         slicelet.ask_to_drain();
         self.advance_until(&format!("task {name} has left"), || slicelet.state() == State::Stopped)
             .await?;
@@ -377,6 +388,34 @@ impl TestService {
             }
         }
         self.sync_clerks().await;
+    }
+
+    /// Starts the configuration of a task, unless its name is taken.
+    fn task_builder(&self, name: &str) -> Result<slicelet::Builder, Error> {
+        if lock(&self.tasks).get(name).is_some_and(|member| !member.is_dead) {
+            return Err(Error::Taken(name.to_owned()));
+        }
+        Ok(Slicelet::builder(self.control_plane.job.as_str(), name, &format!("{name}.test:7000")))
+    }
+
+    /// Starts a task's session, and counts its running callbacks in `callbacks`.
+    fn start_task(
+        &self,
+        name: &str,
+        builder: slicelet::Builder,
+        callbacks: TaskTracker,
+    ) -> Result<Arc<Slicelet>, slicelet::StartError> {
+        let transport = LeaderTransport::InProcess(self.sessions.clone());
+        let clock = LeaseClock::manual(Arc::clone(&self.control_plane.nanos));
+        let builder = builder.assigners(["leader.test:7400"]);
+        let (slicelet, session) = builder.start_by(transport, clock)?;
+        let slicelet = Arc::new(slicelet);
+        let switch = Arc::<PauseSwitch>::default();
+        let session = RUNNING_CALLBACKS.scope(callbacks, Box::pin(session));
+        let process = self.runtime.run(Arc::clone(&switch).run(session));
+        let member = TestTask { slicelet: Arc::clone(&slicelet), switch, process, is_dead: false };
+        lock(&self.tasks).insert(name.to_owned(), member);
+        Ok(slicelet)
     }
 
     /// Waits until all clerks know the newest assignment. They have threads of their own.

@@ -12,6 +12,7 @@ use std::time::Duration;
 use futures_util::task::AtomicWaker;
 use tokio::runtime::Handle;
 use tokio::task::JoinHandle;
+use tokio_util::task::TaskTracker;
 
 use crate::testing::control_plane::ControlPlane;
 
@@ -23,6 +24,8 @@ const TURNS: usize = 64;
 pub(super) struct TestRuntime {
     runtime: Handle,
     control_plane: Arc<ControlPlane>,
+    /// The running callbacks that time waits for.
+    pub(super) callbacks: TaskTracker,
     /// The thread ends when this is dropped.
     _running: std::sync::mpsc::Sender<()>,
 }
@@ -41,7 +44,10 @@ impl TestRuntime {
             // A blocking callback must not keep the test from ending.
             runtime.shutdown_background();
         })?;
-        Ok(Self { runtime: handle, control_plane, _running: running })
+        let callbacks = TaskTracker::new();
+        // So `wait` returns whenever none is running.
+        callbacks.close();
+        Ok(Self { runtime: handle, control_plane, callbacks, _running: running })
     }
 
     /// Runs a future in the background.
@@ -52,24 +58,32 @@ impl TestRuntime {
     /// Advances the time in one step.
     pub(super) async fn step(&self, length: Duration) {
         let control_plane = Arc::clone(&self.control_plane);
+        let callbacks = self.callbacks.clone();
         let stepped = self.runtime.spawn(async move {
-            turn().await;
+            turn(&callbacks).await;
             let added = u64::try_from(length.as_nanos()).unwrap_or(u64::MAX);
             control_plane.nanos.fetch_add(added, Ordering::SeqCst);
             if !length.is_zero() {
                 tokio::time::advance(length).await;
             }
-            turn().await;
+            turn(&callbacks).await;
             control_plane.tick();
-            turn().await;
+            turn(&callbacks).await;
         });
         stepped.await.expect("the thread lives as long as the service");
     }
 }
 
-async fn turn() {
-    for _ in 0..TURNS {
+/// Runs the ready tasks, the callbacks that they start, and all that follows from these.
+async fn turn(callbacks: &TaskTracker) {
+    let mut quiet_turns = 0;
+    while quiet_turns < TURNS {
         tokio::task::yield_now().await;
+        quiet_turns += 1;
+        if !callbacks.is_empty() {
+            callbacks.wait().await;
+            quiet_turns = 0;
+        }
     }
 }
 
