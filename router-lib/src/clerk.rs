@@ -147,6 +147,21 @@ impl Clerk {
     ///
     /// Never waits, and allocates only at a thread's first call. The result keeps its snapshot
     /// alive, so drop it soon. For many lookups on one thread, [`Clerk::router`] is faster.
+    ///
+    /// ```no_run
+    /// # fn url(clerk: &mandoline::Clerk) -> Result<String, mandoline::NoTask> {
+    /// let url = format!("http://{}/carts/ann", clerk.route(b"ann")?.address());
+    /// # Ok(url)
+    /// # }
+    /// ```
+    ///
+    /// The key may move before your request arrives, and the task then rejects the request.
+    /// [`Attempts`](crate::retry::Attempts) retries it at the next owner.
+    ///
+    /// # Errors
+    ///
+    /// Fails until the first assignment has arrived, so await [`Clerk::ready`] first. Also fails
+    /// while no task serves the key, such as in a job whose tasks have all stopped.
     #[inline]
     pub fn route(&self, key: &[u8]) -> Result<Target<SnapshotGuard>, NoTask> {
         self.route_at(SliceKey::of(key))
@@ -237,6 +252,7 @@ impl Clerk {
     }
 
     /// The former name of [`Self::record_utilisation`].
+    #[doc(hidden)]
     #[deprecated(note = "renamed to `record_utilisation`")]
     pub fn heard(&self, sent: SendReceipt, utilisation: Utilisation) {
         self.record_utilisation(sent, utilisation);
@@ -428,21 +444,26 @@ impl Deref for SnapshotGuard {
 }
 
 /// The former name of [`WaitMovedError`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `WaitMovedError`")]
 pub type NotMoved = WaitMovedError;
 
 /// The former name of [`RouteWithinError`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `RouteWithinError`")]
 pub type NotWithin = RouteWithinError;
 
 /// The former name of [`StaleAssignment`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `StaleAssignment`")]
 pub type TooOld = StaleAssignment;
 
 /// The former name of [`WaitTimeout`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `WaitTimeout`")]
 pub type TimedOut = WaitTimeout;
 
 /// The former name of [`SnapshotGuard`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `SnapshotGuard`")]
 pub type Held = SnapshotGuard;

@@ -124,6 +124,7 @@ impl Default for Fence {
 }
 
 /// The former name of [`StaleToken`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `StaleToken`")]
 pub type Stale = StaleToken;
 

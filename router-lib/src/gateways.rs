@@ -139,5 +139,6 @@ impl fmt::Debug for Gateways {
 }
 
 /// The former name of [`RegionRoute`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `RegionRoute`")]
 pub type Way<'a> = RegionRoute<'a>;

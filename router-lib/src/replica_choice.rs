@@ -288,6 +288,7 @@ impl Call {
     }
 
     /// The former name of [`Self::set_timeout`].
+    #[doc(hidden)]
     #[deprecated(note = "renamed to `set_timeout`")]
     pub fn waits(&mut self, limit: Duration) {
         self.set_timeout(limit);
@@ -306,6 +307,7 @@ impl Call {
     }
 
     /// The former name of [`Self::record_served`].
+    #[doc(hidden)]
     #[deprecated(note = "renamed to `record_served`")]
     pub fn heard(&self, served: u64) {
         self.record_served(served);
@@ -332,6 +334,7 @@ impl Call {
     }
 
     /// The former name of [`Self::finish`].
+    #[doc(hidden)]
     #[deprecated(note = "renamed to `finish`")]
     pub fn ends(self, verdict: Verdict) {
         self.finish(verdict);

@@ -209,6 +209,7 @@ impl<'a> Attempts<'a> {
     }
 
     /// The former name of [`Self::wait_for_task`].
+    #[doc(hidden)]
     #[deprecated(note = "renamed to `wait_for_task`")]
     pub async fn anyone(&self) -> bool {
         self.wait_for_task().await
@@ -270,10 +271,12 @@ impl<'a> Attempts<'a> {
 }
 
 /// The former name of [`Attempts`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `Attempts`")]
 pub type Tries<'a> = Attempts<'a>;
 
 /// The former name of [`AttemptsError`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `AttemptsError`")]
 pub type GaveUp = AttemptsError;
 

@@ -62,6 +62,7 @@ pub use crate::guard::{Guard, NotOwner};
 pub use crate::session::{SessionProblem, State};
 pub use crate::slicelet::builder::Builder;
 pub use crate::slicelet::error::{NotReady, NotReadyWithin, StartError};
+#[doc(hidden)]
 pub use crate::slicelet::health::Health;
 pub use crate::slicelet::shutdown::Shutdown;
 pub use crate::slicelet::work::LeaseTime;
@@ -168,6 +169,7 @@ impl Slicelet {
 
     /// Returns true if this task is releasing a slice key and still owns it. It accepts no new work
     /// for the key then, but may store the key's state.
+    #[doc(hidden)]
     pub fn is_releasing_at(&self, key: SliceKey) -> bool {
         self.owned.view().holding(key).is_some_and(|(lease_end, holding)| {
             (holding.release.is_some() || self.owned.demand(key).is_some())
@@ -192,6 +194,23 @@ impl Slicelet {
     ///
     /// In an exclusive job no other task gives out a guard of the key at the same time. Check
     /// [`Guard::still_owned`] before you answer, and pass [`Guard::fencing_token`] to storage.
+    ///
+    /// ```no_run
+    /// # async fn save(_: mandoline::Generation) {}
+    /// # async fn serve(slicelet: &mandoline::Slicelet) -> Result<(), Box<dyn std::error::Error>> {
+    /// let guard = slicelet.acquire(b"user-42")?;
+    /// save(guard.fencing_token()).await;
+    /// if !guard.still_owned() {
+    ///     return Err("the key has left, so the write may be lost".into());
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// Fails if another task owns the key, if the key is moving, or if this task has no lease. The
+    /// request has had no effect then, so its caller can safely retry.
     pub fn acquire(&self, key: &[u8]) -> Result<Guard, NotOwner> {
         let key_hash = SliceKey::of(key);
         self.name_at(key_hash, key);
@@ -304,6 +323,7 @@ impl Slicelet {
     /// `mandoline check` names it. Returns true once, when that begins.
     ///
     /// Nothing counts while the task is not attached, because then the caller may know better.
+    #[doc(hidden)]
     pub fn note_misrouted(&self, caller: IpAddr) -> bool {
         let is_attached = matches!(*self.state.borrow(), State::Attached { .. });
         is_attached && lock(&self.owned.misrouting).note(Instant::now(), caller, self.generation())
@@ -450,5 +470,6 @@ impl fmt::Debug for Slicelet {
 }
 
 /// The former name of [`SessionProblem`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `SessionProblem`")]
 pub type Why = SessionProblem;

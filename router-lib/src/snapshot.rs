@@ -358,6 +358,7 @@ impl<H: Deref<Target = Snapshot>> std::fmt::Debug for Target<H> {
 }
 
 /// The former name of [`SendReceipt`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `SendReceipt`")]
 pub type Sent = SendReceipt;
 

@@ -7,6 +7,7 @@ use tokio::time::Instant;
 
 use crate::slicelet::Slicelet;
 
+#[doc(hidden)]
 impl Slicelet {
     /// Reports the result of a health check that `began` at this time. Call this after every check.
     /// The leader moves the slices of an unhealthy task only to tasks that pass their checks
