@@ -1,68 +1,36 @@
-//! A web application that forwards requests between its tasks: clients may send any user's request
-//! to any task.
+//! Shopping carts in memory, which move between tasks with their keys. Clients may send any user's
+//! request to any task, because the backhaul layer forwards it to the cart's owner.
 //!
 //! After `cargo build --workspace --bins --examples`:
 //!
-//!     target/debug/mandoline assigner --init --data-dir example-data
-//!     echo 'name: carts' | target/debug/mandoline job apply -
-//!     target/debug/examples/backhaul carts-0 127.0.0.1:9000
-//!     target/debug/examples/backhaul carts-1 127.0.0.1:9001
-//!     curl -i -d apples http://127.0.0.1:9000/carts/ann
-//!     curl -i http://127.0.0.1:9001/carts/ann
+//!     target/debug/mandoline dev --linked --key path:1 --shuffle -- target/debug/examples/backhaul
+//!     curl -d apples http://127.0.0.1:8080/carts/ann
+//!     curl http://127.0.0.1:8080/carts/ann
 
-use std::collections::HashMap;
-use std::error::Error;
-use std::sync::{Arc, Mutex};
-
-use axum::Router;
-use axum::extract::{Path, State};
-use axum::routing::get;
-use mandoline::http::backhaul::BackhaulLayer;
+use axum::{Router, routing::get};
 use mandoline::http::key::KeyFrom;
-use mandoline::{Clerk, Slicelet};
-use tokio::net::TcpListener;
+use mandoline::keyed::{Entry, Error, Keyed};
 
-const USAGE: &str =
-    "usage: backhaul NAME ADDRESS   (MANDOLINE_ASSIGNERS: assigners, default 127.0.0.1:7400)";
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+struct Cart {
+    items: Vec<String>,
+}
 
-/// The carts of this task's users.
-#[derive(Clone, Default)]
-struct Carts(Arc<Mutex<HashMap<String, Vec<String>>>>);
+async fn add(cart: Entry<Cart>, item: String) -> Result<(), Error> {
+    cart.update(|cart| cart.items.push(item)).await
+}
+
+async fn show(cart: Entry<Cart>) -> Result<String, Error> {
+    cart.read(|cart| cart.items.join(", ") + "\n").await
+}
 
 #[tokio::main]
-async fn main() -> Result<(), Box<dyn Error>> {
-    let assigners =
-        std::env::var("MANDOLINE_ASSIGNERS").unwrap_or_else(|_| "127.0.0.1:7400".to_owned());
-    let assigners: Vec<&str> = assigners.split(',').collect();
-    let args: Vec<String> = std::env::args().skip(1).collect();
-    let [name, address] = args.as_slice() else { return Err(USAGE.into()) };
-    let listener = TcpListener::bind(address).await?;
-    let address = listener.local_addr()?.to_string();
-
-    let slicelet = Slicelet::builder("carts", name, &address).assigners(&assigners);
-    let slicelet = Arc::new(slicelet.start()?);
-    let clerk = Clerk::builder("carts").sources(&assigners).start()?;
-
-    let backhaul = BackhaulLayer::new(name, Arc::clone(&slicelet), clerk, KeyFrom::path(1));
-    let app = Router::new()
-        .route("/carts/{user}", get(show).post(add))
-        .with_state(Carts::default())
-        .layer(backhaul);
-    let serving = tokio::spawn(async { axum::serve(listener, app).await });
-    slicelet.ready().await?;
-    println!("{name} serves at {address}");
-
-    // On SIGTERM or Ctrl-C, the task serves until other tasks have its slices.
-    slicelet.shutdown_on_signal().await?;
-    serving.abort();
-    Ok(())
-}
-
-async fn show(State(Carts(carts)): State<Carts>, Path(user): Path<String>) -> String {
-    let carts = carts.lock().expect("nobody panics in here");
-    carts.get(&user).map(|cart| cart.join(", ")).unwrap_or_default() + "\n"
-}
-
-async fn add(State(Carts(carts)): State<Carts>, Path(user): Path<String>, item: String) {
-    carts.lock().expect("nobody panics in here").entry(user).or_default().push(item);
+async fn main() -> anyhow::Result<()> {
+    tracing_subscriber::fmt().init();
+    let carts = Keyed::<Cart>::from_env("carts")?.start()?;
+    let listener = tokio::net::TcpListener::bind(carts.address()).await?;
+    let app = Router::new().route("/carts/{user}", get(show).post(add));
+    let app = app.layer(carts.backhaul(KeyFrom::path(1)));
+    axum::serve(listener, app).with_graceful_shutdown(carts.drained_on_signal()).await?;
+    Ok(carts.drain().await?) // fails if the shutdown has lost carts
 }

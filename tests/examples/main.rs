@@ -4,6 +4,7 @@
 
 mod echo;
 mod backhaul;
+mod dev_linked;
 mod two_regions;
 mod sharded_cache;
 mod rate_limiter;
@@ -15,7 +16,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
-use mandoline_tests::command::{assert_success, run};
+use mandoline_tests::command::{assert_success, command_of, run};
 use mandoline_tests::jobs::until_job_applied;
 use mandoline_tests::nodes::SingleNode;
 use mandoline_tests::paths::{program, repository_path};
@@ -111,15 +112,16 @@ fn an_example_is_read_at_one_sitting_and_says_how_to_run_it() {
         let source = std::fs::read_to_string(&file).unwrap();
         assert!(source.lines().count() < 150, "{name}.rs has {} lines", source.lines().count());
         let mut commands = source.lines().filter_map(|line| line.strip_prefix("//!     "));
-        let run = format!("target/debug/examples/{name} ");
-        assert!(commands.any(|command| command.starts_with(&run)), "{name}.rs shows no {run}");
+        let run = format!("target/debug/examples/{name}");
+        assert!(commands.any(|command| command.contains(&run)), "{name}.rs shows no {run}");
         assert!(page.contains(&run), "docs/examples.md does not run {name}");
-        let mut command = Command::new(built(&name));
-        command.arg("--what");
-        let mut process = Process::spawn(command);
+        let mut process = Process::spawn(command_of(&built(&name), &["--what"]));
         assert_eq!(process.ended(), Some(1), "{name} takes --what");
         let printed = process.stderr();
-        assert!(printed.contains(&format!("usage: {name} ")), "{name} --what says {printed}");
+        let usage = format!("usage: {name} ");
+        // An example that takes its settings from the environment has no arguments to explain.
+        let advice = if source.contains("::from_env(") { "mandoline dev --linked" } else { &usage };
+        assert!(printed.contains(advice), "{name} --what says {printed}");
         seen += 1;
     }
     assert!(seen >= 7, "{seen} examples");

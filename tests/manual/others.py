@@ -25,6 +25,11 @@ OTHERS = [
     Other("docs/hosts.md", "snapshot restore", "tests/systemd/hosts"),
     # The step `library`.
     Other(PROGRAM, "# Cargo.toml", "tests/program/build"),
+    Other(PROGRAM, "src/main.rs", "tests/program/build"),
+    Other(PROGRAM, "cargo build", "tests/program/carts"),
+    Other(PROGRAM, "$ curl -d apples", "tests/program/carts"),
+    Other(PROGRAM, "let cart = carts.entry(", "tests/program/snippets.rs"),
+    Other(PROGRAM, "reqwest = ", "tests/program/build"),
     Other(PROGRAM, "src/bin/task.rs", "tests/program/build"),
     Other(PROGRAM, "src/bin/caller.rs", "tests/program/build"),
     Other(PROGRAM, "$ cargo run --bin task", "tests/program/run"),

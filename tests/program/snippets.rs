@@ -7,7 +7,18 @@ use std::error::Error;
 
 use mandoline::http::channel::Channel;
 use mandoline::http::key::KeyFrom;
+use mandoline::keyed::Keyed;
 use mandoline::{Address, Clerk, Generation, Slicelet, Verdict};
+
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+pub struct Cart {
+    items: Vec<String>,
+}
+
+pub async fn own_entry(carts: &Keyed<Cart>) -> Result<(), Box<dyn Error>> {
+    include!("own_entry.rs"); // let cart = carts.entry(
+    Ok(())
+}
 
 /// Stands for a client that tonic makes of a `.proto`.
 struct KvClient;
