@@ -143,18 +143,33 @@ fn the_architecture_names_only_files_that_exist() {
 fn no_crate_links_one_that_is_forbidden_to_it() {
     let mut broken = Vec::new();
     for (package, forbidden) in FORBIDDEN {
-        let tree = Command::new(env!("CARGO"))
-            .args(["tree", "--offline", "--locked", "--edges=normal", "--prefix=none"])
-            .args(["--package", package])
-            .current_dir(root())
-            .output()
-            .expect("cargo can be started");
-        assert!(tree.status.success(), "{}", String::from_utf8_lossy(&tree.stderr));
-        let tree = String::from_utf8_lossy(&tree.stdout);
-        let is_linked = |name: &&&str| tree.contains(&format!("\n{name} v"));
+        let linked = dependencies(package);
+        let is_linked = |name: &&&str| linked.contains(**name);
         broken.extend(forbidden.iter().filter(is_linked).map(|it| format!("{package} links {it}")));
     }
     report("no crate links one that `FORBIDDEN` lists for it", &broken);
+}
+
+#[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
+fn users_who_only_route_get_no_new_dependency() {
+    let list = "tests/program/routing-dependencies.txt";
+    let known = read(&root().join(list)).lines().map(str::to_owned).collect();
+    let new: Vec<String> = dependencies("mandoline").difference(&known).cloned().collect();
+    report(&format!("the library needs a feature for each crate that is not in {list}"), &new);
+}
+
+/// The names of the crates that a package links with its default features, also through others.
+fn dependencies(package: &str) -> BTreeSet<String> {
+    let tree = Command::new(env!("CARGO"))
+        .args(["tree", "--offline", "--locked", "--edges=normal", "--prefix=none"])
+        .args(["--package", package])
+        .current_dir(root())
+        .output()
+        .expect("cargo can be started");
+    assert!(tree.status.success(), "{}", String::from_utf8_lossy(&tree.stderr));
+    let tree = String::from_utf8_lossy(&tree.stdout);
+    tree.lines().skip(1).filter_map(|line| line.split(' ').next()).map(str::to_owned).collect()
 }
 
 /// A module's children in the order in which it lists them.
