@@ -2,6 +2,8 @@
 
 mod server;
 mod scene;
+mod keyed_server;
+mod carrier;
 mod health;
 mod moves;
 mod stops;
@@ -10,6 +12,7 @@ mod process_tree;
 mod forwarders;
 mod heads;
 mod carry;
+mod carry_handlers;
 #[cfg(target_os = "linux")]
 mod reload;
 mod new_keys;
@@ -35,6 +38,7 @@ use crate::gate::server::{HOOK, HookMode, Server};
 const EXCLUSIVE: &str = "consistency: exclusive\n";
 const SHORT_LEASE: &str = "consistency: exclusive\nlease: 2s\nheartbeat: 250ms\n";
 const CARRY: &[&str] = &["--carry", "--idle-after", "1h"];
+const REGISTERED: &str = "Task is registered";
 const CLOSE: &str = "connection: close";
 
 /// Returns the events of a server since the last of its ordinary requests.

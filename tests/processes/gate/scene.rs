@@ -27,12 +27,13 @@ pub(super) struct Scene {
 }
 
 /// A server and its agent.
-pub(super) struct Task {
+pub(super) struct Task<S = Server> {
     pub(super) name: &'static str,
     /// The address for callers.
     pub(super) address: SocketAddr,
+    /// The process with the slicelet. A server that links the library is its own agent.
     pub(super) agent: Process,
-    pub(super) server: Server,
+    pub(super) server: S,
 }
 
 impl Scene {
@@ -94,15 +95,20 @@ impl Scene {
         for task in [&mut a, &mut b] {
             task.agent.event("Task is registered", &[]);
         }
-        self.pin(&a);
-        // The join may still be taking the key away, and then the pin brings it back.
-        until("the key to rest", || self.rests_at(&a).then_some(()));
-        a.until_served();
+        self.settle_at(&a);
         (a, b)
     }
 
+    /// Moves the key `ann` to a task, and waits until that task serves it for good.
+    pub(super) fn settle_at<S>(&self, task: &Task<S>) {
+        self.pin(task);
+        // A join may still be taking the key away, and then the pin brings it back.
+        until("the key to rest", || self.rests_at(task).then_some(()));
+        task.until_served();
+    }
+
     /// Returns true if a task has the key `ann`, and that key does not move.
-    fn rests_at(&self, task: &Task) -> bool {
+    fn rests_at<S>(&self, task: &Task<S>) -> bool {
         let shown =
             json(&["assignment", "show", "rooms", "-o", "json", "--assigners", &self.assigner]);
         let key = SliceKey::of(b"ann").to_string();
@@ -127,13 +133,13 @@ impl Scene {
     }
 
     /// Begins to move the key `ann`.
-    pub(super) fn pin(&self, to: &Task) {
+    pub(super) fn pin<S>(&self, to: &Task<S>) {
         let printed = self.run(&format!("assignment pin rooms key:ann {}", to.name));
         assert!(!printed.contains("error"), "{printed}");
     }
 }
 
-impl Task {
+impl<S> Task<S> {
     pub(super) fn get(&self, path: &str) -> HttpResponse {
         ask(self.address, "GET", path, "").unwrap()
     }

@@ -17,6 +17,7 @@ use http::{HeaderMap, StatusCode};
 use hyper_util::rt::TokioIo;
 use mandoline_tests::wait::until;
 use percent_encoding::percent_decode_str;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 use tokio::sync::{Semaphore, watch};
@@ -25,7 +26,7 @@ pub(super) const HOOK: &str = "/_unload";
 pub(super) const HEALTH: &str = "/_health";
 
 /// What the hook does with keys that have moved.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum HookMode {
     Works,
     /// It answers when its mode changes.
@@ -38,13 +39,15 @@ pub(super) enum HookMode {
 }
 
 /// What the handlers of `--carry` do.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) enum CarryMode {
     Works,
     /// A PUT gets 422.
     Refuses,
     /// A PUT is answered when the mode changes.
     Hangs,
+    /// A GET gets 500 for each key with memory.
+    ExportFails,
     /// A GET gets 409 for each key with memory.
     Busy,
     /// A GET gets 200 for every key, as from a route for all paths.
@@ -103,7 +106,9 @@ impl Server {
         let routes = Router::new()
             .route(HOOK, handlers.layer(DefaultBodyLimit::disable()))
             .route("/", post(create))
-            .route("/{key}/add", post(add))
+            .route("/{key}/add", post(add).layer(DefaultBodyLimit::disable()))
+            .route("/{key}/slow-add", post(slow_add))
+            .route("/{key}/remove", post(remove))
             .route(HEALTH, any(health))
             .route("/metrics", any(model_metrics))
             .route("/{key}", any(headers))
@@ -202,6 +207,7 @@ async fn give(State(shared): State<Arc<Shared>>, query: RawQuery) -> (StatusCode
     match (*shared.carry.borrow(), memory) {
         (CarryMode::Missing, _) => (StatusCode::OK, Vec::new()),
         (_, None) => (StatusCode::NO_CONTENT, Vec::new()),
+        (CarryMode::ExportFails, Some(_)) => (StatusCode::INTERNAL_SERVER_ERROR, Vec::new()),
         (CarryMode::Busy, Some(_)) => (StatusCode::CONFLICT, Vec::new()),
         (_, Some(memory)) => (StatusCode::OK, memory),
     }
@@ -236,6 +242,16 @@ async fn add(State(shared): State<Arc<Shared>>, Path(key): Path<String>, body: B
     let memory = all.entry(key).or_default();
     memory.extend(body);
     memory.clone()
+}
+
+/// Appends `+` once the test ends the work.
+async fn slow_add(shared: State<Arc<Shared>>, Path(key): Path<String>) -> Vec<u8> {
+    slow(shared.clone(), Path(key.clone())).await;
+    add(shared, Path(key), "+".into()).await
+}
+
+async fn remove(State(shared): State<Arc<Shared>>, Path(key): Path<String>) {
+    shared.memory.lock().unwrap().remove(&key);
 }
 
 /// Makes the memory of a new key, and answers with that key.

@@ -16,8 +16,10 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
 use tempfile::TempDir;
 
-use crate::gate::CARRY;
+use crate::gate::carry::add;
+use crate::gate::keyed_server::KeyedServer;
 use crate::gate::server::{HOOK, HookMode, Server};
+use crate::gate::{CARRY, REGISTERED};
 
 const ACCESS: &str = "callers:
   nodes: {certificates: localhost, may: [peer, admin]}
@@ -62,6 +64,15 @@ impl GuardedCluster {
         let apply = words(&["job", "apply", "-"], &options);
         until("the job", || run_with(&apply, spec).status.success().then_some(()));
         Self { options, folder, _node: node }
+    }
+
+    /// Returns the options as variables, such as `MANDOLINE_TLS_CA` for `--tls-ca`.
+    fn variables(&self) -> Vec<(String, String)> {
+        let variable = |option: &String| {
+            let (name, value) = option.trim_start_matches('-').split_once('=').unwrap();
+            (format!("MANDOLINE_{}", name.to_uppercase().replace('-', "_")), value.to_owned())
+        };
+        self.options.iter().map(variable).collect()
     }
 
     /// Starts a gate. Returns it with its address, and with that of its server.
@@ -183,6 +194,18 @@ fn a_gate_that_checks_its_callers_refuses_a_server_on_all_addresses() {
 #[test]
 fn memory_moves_between_gates_that_demand_certificates() {
     check_carry(Ipv4Addr::LOCALHOST, &[]);
+}
+
+#[test]
+fn memory_moves_between_keyed_tasks_that_demand_certificates() {
+    let cluster = GuardedCluster::with_job("{name: rooms, consistency: exclusive}");
+    let mut old = KeyedServer::spawn("old", &cluster.variables());
+    assert_eq!(add(old.address, "ann", "secret"), "secret");
+    let mut new = KeyedServer::spawn("new", &cluster.variables());
+    new.agent.event(REGISTERED, &[]);
+    old.agent.signal(Signal::TERM);
+    assert_eq!(old.agent.ended(), Some(0));
+    assert_eq!(add(new.address, "ann", ""), "secret");
 }
 
 #[test]

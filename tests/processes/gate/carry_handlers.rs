@@ -1,0 +1,87 @@
+//! The cases of `--carry` that only a gate has, because they are about the HTTP handlers of its
+//! server, or about older gates. `carry.rs` has the rest.
+
+use mandoline_tests::http::ask;
+use mandoline_tests::paths::released_program;
+use mandoline_tests::ports::free_address;
+
+use crate::gate::carry::{STAYS, add, carriers, until_shown};
+use crate::gate::scene::Scene;
+use crate::gate::server::{CarryMode, HookMode, Server};
+use crate::gate::{CARRY, EXCLUSIVE, SHORT_LEASE, header, recent_events};
+
+#[test]
+fn the_next_server_gets_the_memory_with_the_headers_that_the_key_will_have() {
+    let (scene, a, b) = carriers::<Server>(EXCLUSIVE);
+    let old = a.until_served();
+    assert_eq!(a.get("/_unload?key=ann").status, 404);
+    scene.pin(&b);
+    let new = b.until_served();
+    assert_eq!(b.server.put_headers(), new);
+    assert!(header(&old, "mandoline-fencing-token") < header(&new, "mandoline-fencing-token"));
+    assert_eq!(recent_events(&a), ["moved ann"]);
+    assert_eq!(add(b.address, "ann", "2"), "12");
+
+    scene.pin(&a);
+    assert_eq!(add(a.address, "ann", "3"), "123");
+    assert!(b.server.memory().is_empty());
+}
+
+#[test]
+fn a_refusal_shows_in_the_probe_and_a_busy_key_stays_whole() {
+    let scene = Scene::start(EXCLUSIVE);
+    let admin = free_address();
+    let (mut a, b) =
+        scene.two_different_gates(CARRY, &[CARRY, &["--admin", &admin.to_string()]].concat());
+    assert_eq!(add(a.address, "ann", "1"), "1");
+    b.server.set_carry(CarryMode::Refuses);
+    scene.pin(&b);
+    a.agent.event(STAYS, &[]);
+    assert!(ask(admin, "GET", "/readyz", "").unwrap().body.contains("refuses the memory"));
+    b.server.until_seen("lost ann");
+    assert_eq!(add(a.address, "ann", "2"), "12");
+
+    a.server.set_carry(CarryMode::Busy);
+    until_shown(&scene, "task list", "1 busy key (ann)");
+    assert_eq!(add(a.address, "ann", "3"), "123");
+    assert!(!a.server.events().contains(&"moved ann".to_owned()));
+    for task in [&b, &a] {
+        task.server.set_carry(CarryMode::Works);
+    }
+    assert_eq!(add(b.address, "ann", "4"), "1234");
+}
+
+#[test]
+fn the_old_server_gets_its_key_back_if_the_move_fails_after_the_hook() {
+    let (scene, mut a, b) = carriers::<Server>(SHORT_LEASE);
+    a.server.set_hook(HookMode::Fails);
+    a.server.set_carry(CarryMode::Refuses);
+    scene.pin(&b);
+    a.agent.event("Server does not take back keys that stay", &[("why", "got 422")]);
+    a.server.set_carry(CarryMode::Works);
+    assert_eq!(add(a.address, "ann", "2"), "12");
+}
+
+#[test]
+fn a_server_without_the_handler_gets_no_keys() {
+    let scene = Scene::start(EXCLUSIVE);
+    let mut a = scene.start_gate("a", HookMode::Missing, CARRY);
+    a.server.set_carry(CarryMode::Missing);
+    a.server.set_hook(HookMode::Works);
+    a.agent.event("Health check failed", &[("why", "cannot have: answer 204")]);
+    assert_eq!(a.get("/ann").status, 503);
+}
+
+#[test]
+#[ignore = "needs the program of a80eeecd"]
+fn no_key_goes_to_a_gate_from_a80eeecd() {
+    let mut scene = Scene::start(EXCLUSIVE);
+    let a = scene.start_gate("a", HookMode::Works, CARRY);
+    assert_eq!(add(a.address, "ann", "1"), "1");
+    scene.program = released_program("a80eeecd");
+    let b = scene.start_gate("b", HookMode::Works, &[]);
+    until_shown(&scene, "task list", &b.address.to_string());
+    scene.run("task drain a");
+    until_shown(&scene, "check", "keys of a cannot move to b without --carry");
+    assert_eq!(add(a.address, "ann", "2"), "12");
+}
