@@ -6,6 +6,7 @@ import { tmpdir } from "node:os";
 import { join, resolve } from "node:path";
 import { fileURLToPath } from "node:url";
 import { parseArgs } from "node:util";
+import { cartServices } from "./applications/carts.mjs";
 import { chat } from "./applications/chat.mjs";
 import { counters } from "./applications/counters.mjs";
 import { documents } from "./applications/documents.mjs";
@@ -22,6 +23,7 @@ const USAGE = `usage: tests/week/run PROGRAM [OPTIONS]   tests a build of mandol
 
   --steps NAME,..         only these of: ${STEPS.map((it) => it.name).join(", ")}
   --applications NAME,..  only these of: ${APPLICATIONS.map((it) => it.name).join(", ")}
+  --examples FOLDER       add the applications carts and grpc-carts from these built examples; not with --ring
   --units FOLDER          take the settings from these units [default: deploy/systemd]
   --keep                  keep the logs even if the week passes`;
 
@@ -31,13 +33,17 @@ const { values: options, positionals } = parseArgs({
     ring: { type: "boolean" },
     steps: { type: "string" },
     applications: { type: "string" },
+    examples: { type: "string" },
     units: { type: "string" },
     keep: { type: "boolean" },
     help: { type: "boolean" },
   },
 });
 if (options.help || positionals.length !== (options.ring ? 0 : 1)) exitWithUsage();
-const [steps, applications] = [choose(STEPS, options.steps), choose(APPLICATIONS, options.applications)];
+if (options.ring && options.examples) exitWithUsage();
+const linked = options.examples ? cartServices(resolve(options.examples)) : [];
+const steps = choose(STEPS, options.steps);
+const applications = choose([...APPLICATIONS, ...linked], options.applications);
 const units = resolve(options.units ?? fileURLToPath(new URL("../../deploy/systemd", import.meta.url)));
 const router = options.ring ? new Ring() : new Mandoline(resolve(positionals[0]), units);
 

@@ -41,7 +41,9 @@ function deploy(week) {
 
 /** All servers of an application at once. Twelve starts would take both cores of CI for seconds. @param {Week} week */
 async function reload(week) {
-  for (const application of week.applications) await week.router.reload(week.serversOf(application));
+  // A reload is a feature of the gate. Servers that link the library deploy by rolling restart.
+  const gated = week.applications.filter((application) => !application.isLinked);
+  for (const application of gated) await week.router.reload(week.serversOf(application));
 }
 
 /** @param {Week} week */

@@ -10,8 +10,10 @@ export interface Application {
   /** Its proxy listens here, and its gates and servers at the hundred ports above. */
   port: number;
   /** Where a request has its key: for `--key`, and as a variable of nginx. */
-  key: { mandoline: string; nginx: string };
-  /** If set, it has no store. Its gates carry its memory, and a stop of all servers loses that. */
+  key: { mandoline: string; nginx?: string };
+  /** If set, its servers link the library. They have no gate, and cannot run behind a ring. */
+  isLinked?: boolean;
+  /** If set, it has no store. Its memory moves with its keys, and a stop of all servers loses that. */
   isOnlyInMemory?: boolean;
   /** The server also gets `HOST`, `PORT` and the folder `STORE` as variables. */
   command(port: number): string[];

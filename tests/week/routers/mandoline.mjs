@@ -1,11 +1,12 @@
-// Three assigners, a proxy and an exclusive job for each application, and a gate for each server.
-// Each process gets its addresses and the variables of its unit, and no other setting.
+// Three assigners, a proxy and an exclusive job for each application, and a gate for each server
+// that does not link the library. Each process gets its addresses and the variables of its unit,
+// and no other setting.
 
 import { execFile } from "node:child_process";
 import { writeFileSync } from "node:fs";
 import { KEYS } from "../client.mjs";
 import { ENVIRONMENT, Process } from "../process.mjs";
-import { until, waitFor } from "../wait.mjs";
+import { until, untilListens, waitFor } from "../wait.mjs";
 import { unitVariables } from "./units.mjs";
 
 /** @import { Application, Router, Server } from "../types.js" */
@@ -24,8 +25,8 @@ export class Mandoline {
   #assigners = [];
   /** @type {Process[]} */
   #proxies = [];
-  /** @type {Map<Server, Process>} */
-  #gates = new Map();
+  /** The gate of each server, or the server itself if it links the library. @type {Map<Server, Process>} */
+  #tasks = new Map();
   #program;
   #units;
 
@@ -51,16 +52,34 @@ export class Mandoline {
 
   /** The order of the units. */
   async stopInOrder() {
-    await this.#stopAllGates();
+    await this.#stopAllTasks();
     for (const group of [this.#proxies, this.#assigners]) await this.#stop(group);
   }
 
   async stopAtOnce() {
-    await Promise.all([this.#stop([...this.#assigners, ...this.#proxies]), this.#stopAllGates()]);
+    await Promise.all([this.#stop([...this.#assigners, ...this.#proxies]), this.#stopAllTasks()]);
   }
 
   /** @param {Server} server */
-  async startServer(server) {
+  startServer(server) {
+    return server.application.isLinked ? this.#startLinked(server) : this.#startGate(server);
+  }
+
+  /** @param {Server} server */
+  async #startLinked(server) {
+    const { application, name, port } = server;
+    const variables = { MANDOLINE_ASSIGNERS: ASSIGNERS, MANDOLINE_NAME: name, MANDOLINE_LISTEN: `127.0.0.1:${port}` };
+    this.#tasks.set(server, new Process(name, application.command(port), variables));
+    await untilListens(port);
+    await until(`${name} to register`, async () => {
+      /** @type {{name: string, phase: string}[]} */
+      const tasks = JSON.parse((await this.#command("task", "list", "--json")).output);
+      return tasks.some((task) => task.name === name && task.phase === "serving");
+    });
+  }
+
+  /** @param {Server} server */
+  async #startGate(server) {
     const { application, name, port, variables } = server;
     const hook = application.isOnlyInMemory ? ["/_keys", "--carry", "--idle-after", "24h"] : ["/_unload"];
     const words = [
@@ -69,7 +88,7 @@ export class Mandoline {
       ...["--key", application.key.mandoline, "--hook", ...hook, "--"],
       ...application.command(port).map((word) => (word === String(port) ? "{port}" : word)),
     ];
-    this.#gates.set(server, this.#spawn("mandoline-gate@", name, words, variables));
+    this.#tasks.set(server, this.#spawn("mandoline-gate@", name, words, variables));
     await untilReady(name, port);
   }
 
@@ -80,7 +99,7 @@ export class Mandoline {
 
   /** @param {Server} server */
   stopServer(server) {
-    return this.#stop([this.#gate(server)]);
+    return this.#stop([this.#task(server)]);
   }
 
   /** @param {Server} server */
@@ -96,10 +115,11 @@ export class Mandoline {
   /** @param {Server} server */
   async crash(server) {
     const before = await keysOf(server);
-    this.#gate(server).killChild();
+    if (server.application.isLinked) this.#task(server).signal("SIGKILL");
+    else this.#task(server).killChild();
     // A key may have arrived between the question and the crash.
     const after = await keysOf(server);
-    await this.#gate(server).ended();
+    await this.#task(server).ended();
     return [...before, ...after];
   }
 
@@ -153,19 +173,19 @@ export class Mandoline {
   }
 
   /** @param {Server} server */
-  #gate(server) {
-    const gate = this.#gates.get(server);
-    if (!gate) throw new Error(`${server.name} was never started`);
-    return gate;
+  #task(server) {
+    const task = this.#tasks.get(server);
+    if (!task) throw new Error(`${server.name} was never started`);
+    return task;
   }
 
   /** The last memory of an application without a store is lost, and an exit code has to say so. */
-  async #stopAllGates() {
-    const gatesOf = (/** @type {boolean} */ isOnlyInMemory) =>
-      [...this.#gates].filter(([it]) => !!it.application.isOnlyInMemory === isOnlyInMemory).map(([, gate]) => gate);
-    const [codes] = await Promise.all([Promise.all(gatesOf(true).map((it) => it.stop())), this.#stop(gatesOf(false))]);
+  async #stopAllTasks() {
+    const tasksOf = (/** @type {boolean} */ isOnlyInMemory) =>
+      [...this.#tasks].filter(([it]) => !!it.application.isOnlyInMemory === isOnlyInMemory).map(([, task]) => task);
+    const [codes] = await Promise.all([Promise.all(tasksOf(true).map((it) => it.stop())), this.#stop(tasksOf(false))]);
     if (codes.length > 0 && Math.max(...codes.map(Number)) !== 1) {
-      this.misses.push(`the gates without a store ended with ${codes.join(", ")} after SIGTERM`);
+      this.misses.push(`the tasks without a store ended with ${codes.join(", ")} after SIGTERM`);
     }
   }
 
