@@ -239,6 +239,7 @@ const fn may_advance_deadline(event: &LeaderEvent) -> bool {
             | LeaderEvent::RenewalRequested { .. }
             | LeaderEvent::LeadershipConfirmed(_)
             | LeaderEvent::Reported { .. }
+            | LeaderEvent::ExportProgressed { .. }
             | LeaderEvent::HealthChecked {
                 report: HealthReport { health: Health::Passing, .. },
                 ..

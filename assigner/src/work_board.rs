@@ -13,7 +13,7 @@ use mandoline_core::key_hash::SliceKey;
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::origin::WallTime;
 use mandoline_core::task::{SessionId, TASKS_MAX, Task, TaskPhase};
-use mandoline_core::work_report::{PendingWork, ServerFaults, WorkReport, describe_losses};
+use mandoline_core::work_report::{PendingWork, ServerFaults, WorkReport, describe_slice_losses};
 use mandoline_proto::flags::millis;
 use mandoline_proto::pb;
 use tokio::time::Instant;
@@ -21,7 +21,9 @@ use tokio::time::Instant;
 use crate::incidents::{IncidentKind, IncidentLog, SHOWN_FOR, task_list};
 
 /// What to do about lost work.
-pub(crate) const LOSS_ADVICE: &str = "read the log of each task, and look for a crash. If a drain or a stop ran out of time, raise its --finish-within or --grace; if its hook failed, check the store";
+const LOSS_ADVICE: &str = "read the log of each task, and look for a crash. If a drain or a stop ran out of time, raise its --finish-within or --grace; if its hook failed, check the store";
+/// What to do about lost slices. Only tasks that link the library report them.
+const SLICE_LOSS_ADVICE: &str = "read the log of each task, and look for a crash. In your program, `finish_within` keeps a slice whose transfer fails or whose requests are slow, and `keep_memory` keeps it through an outage of the assigners: see docs/state-transfer.md";
 /// A report is current for as long as the longest heartbeats may be apart.
 const CURRENT_FOR: Duration = Duration::from_secs(20);
 /// A few for each task of the largest job. Beyond that, new processes wait for old ones to expire.
@@ -68,6 +70,8 @@ pub struct LossCounts {
 pub(crate) struct TaskLoss {
     pub(crate) task: TaskName,
     counts: LossCounts,
+    /// The slices whose state was lost, with an unknown number of keys.
+    slices: u64,
     /// The time since the latest loss.
     pub(crate) age: Duration,
     harmed: Vec<SliceKey>,
@@ -188,19 +192,21 @@ impl WorkBoard {
         let mut losses = Vec::new();
         for process in jobs.get(job).into_iter().flat_map(|job| job.processes.values()) {
             let ProcessWork { task, session, report, received, .. } = process;
-            let loss = |keys, answers, age, is_presumed| {
+            let loss = |slices, keys, answers, age, is_presumed| {
                 let counts = LossCounts { keys, answers };
                 let harmed = report.losses.harmed.clone();
-                TaskLoss { task: task.clone(), counts, age, harmed, is_presumed }
+                TaskLoss { task: task.clone(), counts, slices, age, harmed, is_presumed }
             };
             let age = report.losses.age.saturating_add(received.elapsed());
             if !report.losses.is_empty() && age < SHOWN_FOR {
-                losses.push(loss(report.losses.keys, report.losses.answers, age, false));
+                let lost = &report.losses;
+                losses.push(loss(lost.slices, lost.keys, lost.answers, age, false));
             }
+            let loaded_keys = report.loaded_keys.max(process.takes_memory.into());
             if let Some(age) = crashes.get(session)
-                && (report.loaded_keys > 0 || process.takes_memory)
+                && (loaded_keys > 0 || report.loaded_slices > 0)
             {
-                losses.push(loss(report.loaded_keys.max(1), 0, *age, true));
+                losses.push(loss(report.loaded_slices, loaded_keys, 0, *age, true));
             }
         }
         losses.sort_by_key(|loss| loss.age);
@@ -230,19 +236,25 @@ impl From<&pb::Offer> for LastRequests {
 impl TaskLoss {
     /// Describes the loss as a sentence.
     pub(crate) fn describe(&self) -> String {
-        let Self { task, counts: LossCounts { keys, answers }, .. } = self;
+        let Self { task, slices, counts: LossCounts { keys, answers }, .. } = self;
+        let lost = describe_slice_losses(*slices, *keys, *answers);
         if self.is_presumed {
-            format!("{task} went away, and may have {}", describe_losses(*keys, 0))
+            format!("{task} went away, and may have {lost}")
         } else {
-            format!("{task} {}", describe_losses(*keys, *answers))
+            format!("{task} {lost}")
         }
+    }
+
+    /// Returns the next step for the operator.
+    pub(crate) const fn advice(&self) -> &'static str {
+        if self.slices > 0 { SLICE_LOSS_ADVICE } else { LOSS_ADVICE }
     }
 
     /// Describes the loss for a key, unless it is known to have spared it. `was_there` tells
     /// whether the task has had the key.
     pub(crate) fn describe_for(&self, key: SliceKey, was_there: bool) -> Option<String> {
         let all = self.counts.keys.saturating_add(self.counts.answers);
-        let is_complete = !self.is_presumed && all <= self.harmed.len() as u64;
+        let is_complete = !self.is_presumed && self.slices == 0 && all <= self.harmed.len() as u64;
         let verdict = if !self.is_presumed && self.harmed.contains(&key) {
             "this key is among them"
         } else if was_there && !is_complete {
@@ -255,9 +267,9 @@ impl TaskLoss {
 }
 
 impl From<&TaskLoss> for pb::TaskLosses {
-    fn from(TaskLoss { task, counts, age, .. }: &TaskLoss) -> Self {
+    fn from(TaskLoss { task, counts, slices, age, .. }: &TaskLoss) -> Self {
         let LossCounts { keys, answers } = *counts;
-        Self { task: task.to_string(), keys, answers, before_ms: millis(*age) }
+        Self { task: task.to_string(), slices: *slices, keys, answers, before_ms: millis(*age) }
     }
 }
 
@@ -272,7 +284,7 @@ pub(crate) fn loss_summary(losses: &[TaskLoss]) -> Option<pb::Incidents> {
     Some(pb::Incidents {
         name: "work_lost".to_owned(),
         what,
-        advice: LOSS_ADVICE.to_owned(),
+        advice: newest.advice().to_owned(),
         count: losses.len() as u64,
         before_ms: millis(newest.age),
     })
@@ -334,5 +346,8 @@ mod tests {
         board.record(&kv(), task, report(9, &[], 0));
         let description = board.losses(&kv(), &log, at(100))[0].describe();
         assert_eq!(description, "a went away, and may have lost the state of 9 keys");
+        board.record(&kv(), task, WorkReport { loaded_slices: 2, ..WorkReport::default() });
+        let description = board.losses(&kv(), &log, at(100))[0].describe();
+        assert_eq!(description, "a went away, and may have lost the state of 2 slices");
     }
 }

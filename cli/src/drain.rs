@@ -1,5 +1,6 @@
 //! The command `task drain --wait`: waits for a drain, shows what it waits for, and judges it.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use mandoline_cli_support::assigner_client::AssignerClient;
@@ -8,7 +9,7 @@ use mandoline_cli_support::status_output::{job_name, task_named};
 use mandoline_core::consent::{FINISH_WITHIN, GATE};
 use mandoline_core::name::TaskName;
 use mandoline_core::user_error::UserError;
-use mandoline_core::work_report::describe_losses;
+use mandoline_core::work_report::describe_slice_losses;
 use mandoline_proto::pb;
 use tokio::time::{Instant, sleep};
 
@@ -27,11 +28,20 @@ pub(crate) struct DrainState {
     pub(crate) lost_keys: u64,
     /// The responses that the task has cut off since the drain began.
     pub(crate) cut_responses: u64,
+    /// The slices that have left the task without their state since the drain began.
+    pub(crate) lost_slices: u64,
+    /// The slices that other tasks have lost meanwhile, if this task reports none. Only the next
+    /// owner knows if it fails to use state that has arrived.
+    pub(crate) slices_lost_by_others: u64,
 }
 
 impl DrainState {
     pub(crate) const fn has_succeeded(&self) -> bool {
-        self.is_finished() && self.lost_keys == 0 && self.cut_responses == 0
+        self.is_finished() && !self.has_own_losses() && self.slices_lost_by_others == 0
+    }
+
+    const fn has_own_losses(&self) -> bool {
+        self.lost_slices > 0 || self.lost_keys > 0 || self.cut_responses > 0
     }
 
     const fn is_finished(&self) -> bool {
@@ -41,8 +51,7 @@ impl DrainState {
 
     /// Describes the state as a line.
     pub(crate) fn describe(&self, name: &TaskName) -> String {
-        let losses = (self.lost_keys > 0 || self.cut_responses > 0)
-            .then(|| describe_losses(self.lost_keys, self.cut_responses));
+        let losses = self.describe_losses();
         let state = match &self.task {
             pb::TaskStatus { slices: slices @ 1.., waits_for, .. } if waits_for.is_empty() => {
                 format!("still has {slices} slices")
@@ -66,9 +75,20 @@ impl DrainState {
             _ => "is drained: you can stop it".to_owned(),
         };
         match losses {
-            Some(losses) => format!("task {name} {state}, but it {losses}: read its log\n"),
+            Some(losses) => format!("task {name} {state}, but {losses}\n"),
             None => format!("task {name} {state}\n"),
         }
+    }
+
+    fn describe_losses(&self) -> Option<String> {
+        if self.has_own_losses() {
+            let lost = describe_slice_losses(self.lost_slices, self.lost_keys, self.cut_responses);
+            return Some(format!("it {lost}: read its log"));
+        }
+        (self.slices_lost_by_others > 0).then(|| {
+            let lost = describe_slice_losses(self.slices_lost_by_others, 0, 0);
+            format!("other tasks {lost} meanwhile: `mandoline status` names them")
+        })
     }
 }
 
@@ -108,7 +128,8 @@ impl<'a> DrainWait<'a> {
                 has_lingered = true;
                 // Losses come with the next heartbeat, and proxies report their last requests.
                 let heartbeat = self.before.spec.as_ref().map_or(0, |spec| spec.heartbeat_ms);
-                let heartbeat = finish_within.map(|_| Duration::from_millis(heartbeat));
+                let reports_losses = finish_within.is_some() || self.may_transfer_state();
+                let heartbeat = reports_losses.then(|| Duration::from_millis(heartbeat));
                 sleep(LINGER + heartbeat.unwrap_or_default()).await;
                 continue;
             }
@@ -126,6 +147,13 @@ impl<'a> DrainWait<'a> {
         Some(Duration::from_secs(seconds.into()))
     }
 
+    /// Returns true for a task of an exclusive job that prepares for slices, as all tasks with
+    /// state do.
+    fn may_transfer_state(&self) -> bool {
+        let task = task_named(&self.before, self.task.as_str()).and_then(|it| it.task.as_ref());
+        task.is_some_and(|it| it.lease_ms > 0 && it.info.as_ref().is_some_and(|info| info.prepares))
+    }
+
     async fn state(&self) -> Result<DrainState, UserError> {
         let job = job_status(self.client, self.job).await?;
         let mut task = task_named(&job, self.task.as_str()).cloned().unwrap_or_default();
@@ -135,25 +163,40 @@ impl<'a> DrainWait<'a> {
             task.last_requests = 0;
         }
 
-        let is_own = |it: &&pb::TaskLosses| it.task == self.task.as_str();
+        let own = self.new_losses(&job, self.task.as_str());
+        // Both ends report a failed last pass, and it must not count twice.
+        let mut slices_lost_by_others = 0;
+        if own.slices == 0 && self.may_transfer_state() {
+            let tasks: BTreeSet<&str> = job.losses.iter().map(|it| it.task.as_str()).collect();
+            slices_lost_by_others = tasks.iter().map(|it| self.new_losses(&job, it).slices).sum();
+        }
+        Ok(DrainState {
+            task,
+            lost_keys: own.keys,
+            cut_responses: own.answers,
+            lost_slices: own.slices,
+            slices_lost_by_others,
+        })
+    }
+
+    /// Returns the work that a task has lost since the drain began.
+    fn new_losses(&self, job: &pb::JobStatus, task: &str) -> pb::TaskLosses {
+        let is_own = |it: &&pb::TaskLosses| it.task == task;
         let is_new =
             |it: &&pb::TaskLosses| u128::from(it.before_ms) < self.started_at.elapsed().as_millis();
         let Some(losses) = job.losses.iter().filter(is_own).find(is_new) else {
-            return Ok(DrainState { task, ..DrainState::default() });
+            return pb::TaskLosses::default();
         };
-        // Larger counts are those of an earlier process of this name.
-        let is_baseline = |it: &&pb::TaskLosses| {
-            it.keys <= losses.keys
-                && it.answers <= losses.answers
-                && (it.keys, it.answers) != (losses.keys, losses.answers)
+
+        // Larger or equal counts are those of an earlier process of this name.
+        let growth = |before: &pb::TaskLosses| {
+            let slices = losses.slices.checked_sub(before.slices)?;
+            let keys = losses.keys.checked_sub(before.keys)?;
+            let answers = losses.answers.checked_sub(before.answers)?;
+            let has_grown = (slices, keys, answers) != (0, 0, 0);
+            has_grown.then(|| pb::TaskLosses { keys, answers, slices, ..losses.clone() })
         };
-        let baseline = self.before.losses.iter().find(is_own).filter(is_baseline);
-        let (keys, answers) = baseline.map_or((0, 0), |baseline| (baseline.keys, baseline.answers));
-        Ok(DrainState {
-            task,
-            lost_keys: losses.keys - keys,
-            cut_responses: losses.answers - answers,
-        })
+        self.before.losses.iter().find(is_own).and_then(growth).unwrap_or_else(|| losses.clone())
     }
 }
 

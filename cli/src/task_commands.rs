@@ -203,6 +203,7 @@ async fn drain_task(
         "sockets": state.map(|it| it.task.closing_sockets + it.task.kept_sockets),
         "waits_for": state.map(|it| &it.task.waits_for).filter(|it| !it.is_empty()),
         "lost_keys": state.map(|it| it.lost_keys),
+        "lost_slices": state.map(|it| it.lost_slices + it.slices_lost_by_others),
         "cut_answers": state.map(|it| it.cut_responses),
     });
     let text = state.map_or_else(|| format!("task {name} is draining\n"), |it| it.describe(name));

@@ -9,7 +9,7 @@
 //! generations. For the same reason, the hand-offs of a large job wait a moment for those that
 //! began their phase at the same time. Such hand-offs are a *batch*.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::assignment::Assignment;
@@ -44,6 +44,8 @@ pub(crate) struct HandOffTracker {
     proposed: Vec<(HandOffId, HandOffStep)>,
     /// When to propose again after a failed proposal.
     retry_at: Option<Time>,
+    /// How long the preparing phase may last without progress.
+    prepare_timeout: Duration,
 }
 
 #[derive(Clone, Debug)]
@@ -65,10 +67,11 @@ struct TrackedHandOff {
 impl HandOffTracker {
     /// Updates the hand-offs after a change of the assignment.
     ///
-    /// The preparing phase lasts for `prepare_timeout` at most. The releasing phase lasts until the
-    /// owner's right to the slice has certainly ended: one lease from when this leader first saw
-    /// the phase. That is no earlier than the start of its leadership, and no earlier than the
-    /// release was applied. `allows_consent` tells whether `Feature::Consent` is on.
+    /// The preparing phase lasts for `prepare_timeout`, unless [`Self::note_progress`] extends it.
+    /// The releasing phase lasts until the owner's right to the slice has certainly ended: one
+    /// lease from when this leader first saw the phase. That is no earlier than the start of its
+    /// leadership, and no earlier than the release was applied. `allows_consent` tells whether
+    /// `Feature::Consent` is on.
     ///
     /// A hand-off that would lose its owner's memory is aborted. Returns the slice and the owner of
     /// each hand-off that this call has aborted for that reason.
@@ -80,6 +83,7 @@ impl HandOffTracker {
         margin: Margin,
         allows_consent: bool,
     ) -> Vec<(Slice, SessionId)> {
+        self.prepare_timeout = prepare_timeout;
         let mut refused = Vec::new();
         let mut old = std::mem::take(&mut self.hand_offs);
         // From the end, so that the pieces of a divided slice still find it.
@@ -157,6 +161,24 @@ impl HandOffTracker {
         // A step that was applied has changed its hand-off.
         proposed
             .retain(|(id, step)| hand_offs.get(id).is_some_and(|hand_off| hand_off.allows(*step)));
+    }
+
+    /// Records that an owner's transfers advance, and restarts the timeout of each hand-off that
+    /// may be waiting for them.
+    ///
+    /// Both ends run only a few transfers at once. So a slice may wait in the queue of this owner,
+    /// or come from another owner and wait in the queue of a task that pulls from this one.
+    pub(crate) fn note_progress(&mut self, now: Time, owner: SessionId) {
+        let preparing = self.hand_offs.values().filter(|it| it.is_preparing());
+        let from_owner = preparing.filter(|it| it.transit.from == Some(owner));
+        let pullers: BTreeSet<SessionId> = from_owner.map(|it| it.transit.to).collect();
+
+        for hand_off in self.hand_offs.values_mut() {
+            if hand_off.is_preparing() && pullers.contains(&hand_off.transit.to) {
+                hand_off.deadline = hand_off.deadline.max(now + self.prepare_timeout);
+            }
+        }
+        self.schedule_next_step();
     }
 
     /// Records that the next task is ready for a slice.
@@ -286,6 +308,11 @@ impl HandOffTracker {
 }
 
 impl TrackedHandOff {
+    /// Returns true if the hand-off waits for the next task to get ready.
+    fn is_preparing(&self) -> bool {
+        self.transit.step == HandOffPhase::Preparing && self.due.is_none()
+    }
+
     fn due_step(&self, now: Time) -> Option<HandOffStep> {
         self.due.or_else(|| {
             (self.deadline <= now).then_some(match self.transit.step {

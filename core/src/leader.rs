@@ -159,6 +159,9 @@ impl Leader {
             LeaderEvent::LeadershipConfirmed(is_leader) => {
                 self.grant_renewals(is_leader, state, out);
             }
+            LeaderEvent::ExportProgressed { job, session } => {
+                self.with_job(&job, |leader| leader.hand_offs.note_progress(now, session));
+            }
             LeaderEvent::Ready { job, session, id } => self.with_job(&job, |leader| {
                 leader.hand_offs.note_ready(session, id);
                 leader.advance_hand_offs(now, &job, out);

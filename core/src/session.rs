@@ -15,6 +15,7 @@
 mod messages;
 mod problem;
 mod retained_slices;
+mod state_ledger;
 mod task_event;
 mod departures;
 mod heartbeats;
@@ -34,6 +35,7 @@ pub use crate::session::messages::{
 };
 pub use crate::session::problem::{REFUSES_TASK, SessionProblem};
 pub use crate::session::retained_slices::{AfterSession, RetainedSlices, still_held};
+pub use crate::session::state_ledger::StateLedger;
 pub use crate::session::task_event::{
     NewStream, SessionAction, SessionEvent, StreamEvent, StreamId,
 };

@@ -49,6 +49,8 @@ pub struct PendingWork {
     pub busy_keys: u64,
     /// The keys whose state could not be stored.
     pub unstored_keys: u64,
+    /// The slices that stay because the transfer of their state has failed.
+    pub unsent_slices: u64,
     /// Some of the keys.
     pub named: Vec<StayingKey>,
 }
@@ -58,6 +60,8 @@ pub struct PendingWork {
 pub struct Losses {
     /// The keys whose state was not stored.
     pub keys: u64,
+    /// The slices whose state was lost. The number of their keys is unknown.
+    pub slices: u64,
     /// The answers that were cut.
     pub answers: u64,
     /// The time since the latest loss.
@@ -82,6 +86,8 @@ pub struct WorkReport {
     pub pending: PendingWork,
     /// The keys that a crash would lose.
     pub loaded_keys: u64,
+    /// The slices whose state a crash would lose, if the task transfers state by slices.
+    pub loaded_slices: u64,
     /// The work that it has lost.
     pub losses: Losses,
     /// What is wrong with its server, if it is a gate.
@@ -114,7 +120,9 @@ impl PendingWork {
             (self.busy_keys, StayReason::Busy, "busy key", "busy keys"),
             (self.answers, StayReason::Answering, "answer", "answers"),
         ];
-        let parts: Vec<String> = parts.into_iter().filter_map(part).collect();
+        let unsent = (self.unsent_slices > 0)
+            .then(|| format!("{} whose transfer has failed", counted(self.unsent_slices, "slice")));
+        let parts: Vec<String> = parts.into_iter().filter_map(part).chain(unsent).collect();
         (!parts.is_empty()).then(|| parts.join(", and "))
     }
 }
@@ -122,7 +130,7 @@ impl PendingWork {
 impl Losses {
     /// Returns true if nothing was lost.
     pub const fn is_empty(&self) -> bool {
-        self.keys == 0 && self.answers == 0
+        self.keys == 0 && self.slices == 0 && self.answers == 0
     }
 
     /// Records the loss of the state of keys.
@@ -145,12 +153,25 @@ impl Losses {
 
 /// Describes losses as the predicate of a sentence, such as `cut 3 answers`.
 pub fn describe_losses(keys: u64, answers: u64) -> String {
-    let plural = |count| if count == 1 { "" } else { "s" };
-    let lost = format!("lost the state of {keys} key{}", plural(keys));
-    let cut = format!("cut {answers} answer{}", plural(answers));
-    match (keys, answers) {
-        (_, 0) => lost,
-        (0, _) => cut,
+    describe_slice_losses(0, keys, answers)
+}
+
+/// Like [`describe_losses`], for a task that may also have lost whole slices.
+pub fn describe_slice_losses(slices: u64, keys: u64, answers: u64) -> String {
+    let state = match (slices, keys) {
+        (0, _) => counted(keys, "key"),
+        (_, 0) => counted(slices, "slice"),
+        _ => format!("{} and {}", counted(slices, "slice"), counted(keys, "key")),
+    };
+    let lost = format!("lost the state of {state}");
+    let cut = format!("cut {}", counted(answers, "answer"));
+    match (slices, keys, answers) {
+        (_, _, 0) => lost,
+        (0, 0, _) => cut,
         _ => format!("{lost} and {cut}"),
     }
+}
+
+fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }

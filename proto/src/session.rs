@@ -98,6 +98,7 @@ impl From<TaskMessage> for pb::SessionRequest {
             }
             TaskMessage::Report(report) => Request::Report(<&Report>::into(&report)),
             TaskMessage::Health(report) => Request::Health((&report).into()),
+            TaskMessage::ExportProgress => Request::ExportProgress(pb::ExportProgress {}),
             TaskMessage::Ready(id) => Request::Ready(id.into()),
             TaskMessage::Answer(id, answer) => Request::Answer((id, answer).to_wire()),
             TaskMessage::Acknowledge(id) => Request::Acknowledge(id.into()),
@@ -120,6 +121,7 @@ pub fn task_message(
         Request::Heartbeat(pb::Heartbeat { request, .. }) => TaskMessage::Heartbeat(request),
         Request::Report(measured) => TaskMessage::Report(Box::new(report(session, measured)?)),
         Request::Health(health) => TaskMessage::Health(health.try_into()?),
+        Request::ExportProgress(pb::ExportProgress {}) => TaskMessage::ExportProgress,
         Request::Ready(id) => TaskMessage::Ready(read(id, "ready")?),
         Request::Answer(answer) => {
             let (id, answer) = read(answer, "answer")?;
@@ -228,6 +230,7 @@ impl Field<pb::Attached> for SessionSettings {
             leader: node(self.leader),
             relay: node(self.relay),
             takes_health: self.takes_health,
+            waits_for_state: self.waits_for_state,
         }
     }
 
@@ -243,6 +246,7 @@ impl Field<pb::Attached> for SessionSettings {
             leader: node(attached.leader),
             relay: node(attached.relay),
             takes_health: attached.takes_health,
+            waits_for_state: attached.waits_for_state,
         })
     }
 }

@@ -18,10 +18,10 @@ values! {
 }
 numbered!(StayReason = StayReason { Unstored, Busy, Answering });
 message!(StayingKey = StayingKey { key, text, reason });
-message!(PendingWork = PendingWork { answers, busy_keys, unstored_keys, named });
-message!(Losses = Losses { keys, answers, harmed; age = age_ms });
+message!(PendingWork = PendingWork { answers, busy_keys, unstored_keys, unsent_slices, named });
+message!(Losses = Losses { keys, slices, answers, harmed; age = age_ms });
 message!(ServerFaults = ServerFaults { workers, is_exposed });
-message!(WorkReport = WorkReport { pending, loaded_keys, losses, server });
+message!(WorkReport = WorkReport { pending, loaded_keys, loaded_slices, losses, server });
 
 /// Returns the field for the report in a request, if it has one.
 pub const fn report_place(request: &mut pb::SessionRequest) -> Option<&mut Option<pb::WorkReport>> {

@@ -20,7 +20,7 @@ use crate::alarms::{AlarmKind, AlarmSubject, Finding};
 use crate::incidents::{IncidentKind, IncidentLog, task_list};
 use crate::leader_loop::ActiveBrake;
 use crate::raft::{MemberStatus, RaftStatus};
-use crate::work_board::{LOSS_ADVICE, TaskLoss};
+use crate::work_board::TaskLoss;
 
 /// The most moves that are watched. An alarm names one and the number of the others.
 const MOVES_MAX: usize = 1_000;
@@ -114,7 +114,7 @@ pub(super) fn job_findings(
         let phase = transit.step;
         let what = format!("{slice} is on its way to {to}, still {phase}");
         let advice = format!(
-            "read the log of {to}, and check its network to the other tasks. `prepare_within` in the job's spec limits the wait"
+            "read the log of {to}, and check its network to the other tasks. `prepare_within` in the job's spec limits the wait without progress"
         );
         add(AlarmKind::MoveStuck, transit.id.to_string(), what, advice);
     }
@@ -180,15 +180,17 @@ pub(super) fn work_findings(
         Finding { kind, about, detail: task.to_string(), what, advice: advice.to_owned() }
     };
     let recent = losses.iter().filter(|loss| loss.age < LOSS_ALARM_FOR);
-    let lost = recent.map(|it| finding(AlarmKind::WorkLost, &it.task, it.describe(), LOSS_ADVICE));
+    let lost = recent.map(|it| finding(AlarmKind::WorkLost, &it.task, it.describe(), it.advice()));
     let failing = |(session, work): (&SessionId, &PendingWork)| {
-        if work.unstored_keys == 0 {
-            return None;
-        }
+        let (problem, check) = match (work.unstored_keys, work.unsent_slices) {
+            (0, 0) => return None,
+            (0, _) => ("transfer slices", "read the logs of the task and of the next owners"),
+            _ => ("store keys", "check the store and the task's log"),
+        };
         let task = &job.assignment.tasks.get(session)?.info.name;
-        let what = format!("{task} cannot store keys that should move, so they stay with it");
-        let advice = "check the store and the task's log. Do not stop the task, because it may have the only copy";
-        Some(finding(AlarmKind::StoreFailing, task, what, advice))
+        let what = format!("{task} cannot {problem} that should move, so they stay with it");
+        let advice = format!("{check}. Do not stop the task, because it may have the only copy");
+        Some(finding(AlarmKind::StoreFailing, task, what, &advice))
     };
     lost.chain(pending.iter().filter_map(failing)).collect()
 }

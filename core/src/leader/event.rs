@@ -40,6 +40,13 @@ pub enum LeaderEvent {
     /// The requested confirmation of leadership is back. True if this node has led at some time
     /// since the request.
     LeadershipConfirmed(bool),
+    /// Other tasks have pulled state from an owner since its last heartbeat.
+    ExportProgressed {
+        /// The job.
+        job: JobName,
+        /// The owner.
+        session: SessionId,
+    },
     /// A task is ready for a slice that is on its way to it.
     Ready {
         /// The job.

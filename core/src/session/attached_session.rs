@@ -57,6 +57,7 @@ impl AttachedSession {
             leader,
             relay,
             takes_health: true,
+            waits_for_state: task.lease.is_some() && !job.spec.prepare_within.is_zero(),
         };
         Self { job: job.spec.name.clone(), incarnation: task.info.incarnation, settings }
     }
@@ -110,6 +111,9 @@ impl AttachedSession {
             }
             TaskMessage::Health(report) => {
                 out.push(tell(LeaderEvent::HealthChecked { job, session, report }));
+            }
+            TaskMessage::ExportProgress => {
+                out.push(tell(LeaderEvent::ExportProgressed { job, session }));
             }
             TaskMessage::Ready(id) => out.push(tell(LeaderEvent::Ready { job, session, id })),
             TaskMessage::Answer(id, answer) => {

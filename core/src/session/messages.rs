@@ -59,6 +59,8 @@ pub enum TaskMessage {
     Report(Box<CheckedReport>),
     /// The latest health check of the task's server.
     Health(HealthReport),
+    /// Other tasks have pulled state from this task since its last heartbeat.
+    ExportProgress,
     /// The task is ready for an incoming slice.
     Ready(HandOffId),
     /// The task answers a hand-off that waits for its consent.
@@ -121,6 +123,9 @@ pub struct SessionSettings {
     pub relay: Option<NodeId>,
     /// Whether the leader understands [`TaskMessage::Health`].
     pub takes_health: bool,
+    /// Whether moves wait for the state of their slices. If so, the leader understands
+    /// [`TaskMessage::ExportProgress`], and an owner may decline a move whose transfer has failed.
+    pub waits_for_state: bool,
 }
 
 /// The leader's reason to refuse a task.

@@ -733,6 +733,9 @@ pub struct WorkReport {
     pub losses: ::core::option::Option<Losses>,
     #[prost(message, optional, tag = "4")]
     pub server: ::core::option::Option<ServerFaults>,
+    /// The slices whose state a crash would lose, if the task transfers state by slices.
+    #[prost(uint64, tag = "5")]
+    pub loaded_slices: u64,
 }
 /// What a gate has found wrong with its server.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -757,6 +760,9 @@ pub struct PendingWork {
     /// The leader reads the first 3.
     #[prost(message, repeated, tag = "4")]
     pub named: ::prost::alloc::vec::Vec<StayingKey>,
+    /// The slices that stay because the transfer of their state has failed.
+    #[prost(uint64, tag = "5")]
+    pub unsent_slices: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StayingKey {
@@ -782,6 +788,9 @@ pub struct Losses {
     /// The keys of the latest losses. The leader reads the first 256.
     #[prost(fixed64, repeated, tag = "4")]
     pub harmed: ::prost::alloc::vec::Vec<u64>,
+    /// The slices whose state was lost. The number of their keys is unknown.
+    #[prost(uint64, tag = "5")]
+    pub slices: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Drain {
@@ -822,7 +831,7 @@ pub struct OwnerAnswer {
 pub struct SessionRequest {
     #[prost(
         oneof = "session_request::Request",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13"
     )]
     pub request: ::core::option::Option<session_request::Request>,
 }
@@ -863,12 +872,18 @@ pub mod session_request {
         /// Only for a hand-off that `is_finishing`.
         #[prost(message, tag = "12")]
         Answer(super::OwnerAnswer),
+        /// Other tasks have pulled state from this task since its last heartbeat. Only to a leader that
+        /// says `waits_for_state`.
+        #[prost(message, tag = "13")]
+        ExportProgress(super::ExportProgress),
     }
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Resync {}
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Disconnected {}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ExportProgress {}
 /// The session is open. The message has the intervals for heartbeats and reports.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Attached {
@@ -890,6 +905,10 @@ pub struct Attached {
     /// The leader understands the request `health`. An older relay drops both.
     #[prost(bool, tag = "7")]
     pub takes_health: bool,
+    /// Moves wait for the state of their slices: the job is exclusive, its `prepare_within` is not 0,
+    /// and the leader understands the request `export_progress`. An older relay drops the field.
+    #[prost(bool, tag = "8")]
+    pub waits_for_state: bool,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Grant {
@@ -4128,6 +4147,9 @@ pub struct TaskLosses {
     /// The time since the latest loss.
     #[prost(uint64, tag = "4")]
     pub before_ms: u64,
+    /// The slices whose state was lost. The number of their keys is unknown.
+    #[prost(uint64, tag = "5")]
+    pub slices: u64,
 }
 /// The recent incidents of one kind: lost work, or sessions that ended although their tasks did not
 /// leave.

@@ -122,6 +122,29 @@ fn what_tasks_say_twice_or_too_early_or_of_others_means_nothing() {
 }
 
 #[test]
+fn progress_extends_the_time_of_all_slices_in_the_queue_until_it_stops() {
+    // Only A reports progress. The slices of B wait behind those of A, at the third task.
+    let mut stage = Stage::new(3);
+    stage.smooth = true;
+    stage.drain(A);
+    stage.drain(B);
+    stage.pass(2_000, &[]);
+    stage.smooth = false;
+    let moving = stage.transits();
+    assert!([A, B].iter().all(|owner| moving.iter().any(|it| it.from == Some(*owner))));
+
+    for _ in 0..3 {
+        stage.happen(LeaderEvent::ExportProgressed { job: kv(), session: A });
+        stage.pass(9_999, &[]);
+        assert_eq!(steps(&stage), []);
+    }
+    // A task without outgoing slices extends nothing.
+    stage.happen(LeaderEvent::ExportProgressed { job: kv(), session: SessionId(3) });
+    stage.pass(1, &[]);
+    assert_eq!(steps(&stage).len(), moving.len());
+}
+
+#[test]
 fn who_does_not_get_ready_is_not_waited_for_for_ever() {
     let (mut stage, slices) = draining();
     stage.pass(9_999, &[]);

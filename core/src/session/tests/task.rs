@@ -145,6 +145,7 @@ fn settings(session: u64, lease: Option<Duration>) -> SessionSettings {
         leader: Some(NodeId(1)),
         relay: None,
         takes_health: true,
+        waits_for_state: lease.is_some(),
     }
 }
 

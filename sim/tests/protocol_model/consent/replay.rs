@@ -315,6 +315,7 @@ impl RealOwner {
                 leader: None,
                 relay: None,
                 takes_health: false,
+                waits_for_state: false,
             })));
             assert_eq!(self.session.id(), Some(session), "the task has opened a stream");
         }
