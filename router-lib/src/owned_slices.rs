@@ -18,7 +18,7 @@ use mandoline_core::session::AfterSession;
 use mandoline_core::slice::{Slice, difference, intersection, union};
 use mandoline_core::task::SessionId;
 use mandoline_core::time::Time;
-use mandoline_core::work_report::WorkReport;
+use mandoline_core::work_report::{PendingWork, WorkReport};
 use tokio::sync::Notify;
 
 use crate::answer_log::AnswerLog;
@@ -71,6 +71,8 @@ pub(crate) struct OwnedSlices {
     /// The guards key by key, if the task finishes its work before a move.
     pub(crate) work: Option<KeyWork>,
     pub(crate) ledger: Mutex<WorkLedger>,
+    /// Whether the application moves its state by [`crate::transfer`].
+    pub(crate) transfers_state: bool,
     /// The lost slices that the application has yet to release, in an affinity job.
     lost: Mutex<Vec<Slice>>,
     /// The next holdings, in an exclusive job.
@@ -95,6 +97,7 @@ impl OwnedSlices {
             answers: AnswerLog::new(),
             work: None,
             ledger: Mutex::default(),
+            transfers_state: false,
             lost: Mutex::default(),
             pending: Mutex::default(),
             changed: Notify::new(),
@@ -119,8 +122,18 @@ impl OwnedSlices {
 
     /// Returns the report for the leader, unless the task has nothing to do with such reports.
     pub(crate) fn work_report(&self) -> Option<WorkReport> {
-        let pending = self.work.as_ref().map(|work| work.finisher().pending());
-        lock(&self.ledger).report(pending)
+        let pending = self.pending_work();
+        let counts_slices = self.transfers_state && self.view().holdings().is_some();
+        let ledger = lock(&self.ledger);
+        let has_content = pending.is_some() || counts_slices || !ledger.is_empty();
+        has_content.then(|| ledger.report(pending.unwrap_or_default()))
+    }
+
+    /// Returns the work that moves wait for, if the task finishes its work before a move.
+    pub(crate) fn pending_work(&self) -> Option<PendingWork> {
+        let work = self.work.as_ref()?;
+        let unsent_slices = lock(&self.ledger).slices.cancelled(work.now());
+        Some(PendingWork { unsent_slices, ..work.finisher().pending() })
     }
 
     /// Installs a new assignment or session, and announces new and lost slices. One caller at a

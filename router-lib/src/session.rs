@@ -33,6 +33,7 @@ use crate::session::leader_link::{LeaderStreams, LinkEvent, dial};
 use crate::session::ownership::Ownership;
 use crate::session::runtime_probe::RuntimeProbe;
 use crate::session::session_log::SessionLog;
+use crate::session::transfer_driver::TransferDriver;
 
 mod state;
 mod runtime_probe;
@@ -66,6 +67,8 @@ pub(crate) struct Session {
     probe: Option<RuntimeProbe>,
     reports: ReportPeriod,
     log: SessionLog,
+    /// As in the latest [`SessionSettings`].
+    waits_for_state: bool,
 }
 
 impl Session {
@@ -84,10 +87,15 @@ impl Session {
             clusters: ClusterCheck::default(),
             fallback: None,
             ownership: Ownership::new(&config),
-            finisher: FinishDriver::new(Arc::clone(&config.owned), config.calls.finish.clone()),
+            finisher: FinishDriver::new(
+                Arc::clone(&config.owned),
+                config.calls.finish.clone(),
+                config.transfers.clone(),
+            ),
             probe: config.probe.clone().map(RuntimeProbe::new),
             reports: ReportPeriod::begin(&config.owned, Instant::now()),
             log: SessionLog::new(config.job.clone(), config.info.name.clone()),
+            waits_for_state: false,
             config,
         }
     }
@@ -163,7 +171,7 @@ impl Session {
     }
 
     fn finish_work(&mut self) {
-        for event in self.finisher.tick(&self.protocol) {
+        for event in self.finisher.tick(&self.protocol, self.insists_on_transfers()) {
             self.handle(event);
         }
     }
@@ -195,6 +203,25 @@ impl Session {
         let Some((health, began)) = *control.health.borrow() else { return };
         if !control.leader_ignores_health.load(Ordering::Relaxed) {
             self.link.send(TaskMessage::Health(HealthReport { health, age: began.elapsed() }));
+        }
+    }
+
+    /// Returns true if the task's moves should wait for slow transfers, and be cancelled after
+    /// failed ones.
+    ///
+    /// That may use up the grace period of a shutdown. If the application can store its state in a
+    /// callback, it is safer to let the moves go on, so that this callback runs in time.
+    fn insists_on_transfers(&self) -> bool {
+        let can_store = self.config.calls.finish.is_some() || self.config.calls.release.is_some();
+        let is_stopping = self.protocol.drain_stage() != DrainStage::Serving;
+        self.waits_for_state && !(is_stopping && can_store)
+    }
+
+    /// Asks the leader for more time if the task's exports have advanced.
+    fn report_progress(&mut self) {
+        let transfers = self.config.transfers.as_ref();
+        if self.insists_on_transfers() && transfers.is_some_and(TransferDriver::take_progress) {
+            self.link.send(TaskMessage::ExportProgress);
         }
     }
 
@@ -267,6 +294,7 @@ impl Session {
             SessionAction::Open(new) => self.open(new),
             SessionAction::Send(beat @ TaskMessage::Heartbeat(_)) => {
                 self.link.send_request(with_work(beat, &self.config.owned));
+                self.report_progress();
             }
             SessionAction::Send(message) => self.link.send(message),
             SessionAction::Close(stream) => self.link.close(stream),
@@ -277,6 +305,7 @@ impl Session {
             }
             SessionAction::Attached(assigner, settings) => self.attached(assigner, &settings),
             SessionAction::SettingsChanged(settings) => {
+                self.waits_for_state = settings.waits_for_state;
                 self.reports.set_interval(settings.report_every, Instant::now());
             }
             SessionAction::Detached(why) => self.detached(why),
@@ -343,6 +372,7 @@ impl Session {
         self.log.attached(&leader, settings);
         self.fallback = None;
         self.reports.set_interval(settings.report_every, Instant::now());
+        self.waits_for_state = settings.waits_for_state;
         started.cancel();
         state.send_replace(State::Attached { session: settings.session, leader });
         control.serves_for_predecessor.store(false, Ordering::Relaxed);

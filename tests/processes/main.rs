@@ -73,6 +73,7 @@ mod top;
 mod task_loss;
 mod rolling_restarts;
 mod exclusive_owners;
+mod state_transfer;
 mod spill;
 mod callers_without_assigners;
 mod durability;

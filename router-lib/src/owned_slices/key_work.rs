@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use mandoline_core::finishing::{Finisher, StatePath};
 use mandoline_core::key_hash::SliceKey;
+use mandoline_core::session::StateLedger;
 use mandoline_core::time::Time;
 use mandoline_core::work_report::{Losses, PendingWork, ServerFaults, WorkReport};
 use tokio::time::Instant;
@@ -38,6 +39,8 @@ impl KeyWork {
 pub(crate) struct WorkLedger {
     pub(crate) loaded_keys: u64,
     pub(crate) server: Option<ServerFaults>,
+    /// Stays empty unless the task transfers state in an exclusive job.
+    pub(crate) slices: StateLedger,
     losses: Losses,
     last_loss: Option<Instant>,
 }
@@ -50,26 +53,37 @@ impl WorkLedger {
         }
     }
 
+    /// Counts slices whose state is lost, and logs the cause.
+    pub(crate) fn add_lost_slices(&mut self, slices: u64, cause: &str) {
+        if slices > 0 {
+            tracing::error!(slices, "Task lost the state of slices: {cause}");
+            self.losses.slices += slices;
+            self.last_loss = Some(Instant::now());
+        }
+    }
+
+    pub(crate) const fn lost_slices(&self) -> u64 {
+        self.losses.slices
+    }
+
     pub(crate) fn add_cut_answers(&mut self, count: u64, keys: &[SliceKey]) {
         self.losses.add_answers(count, keys);
         self.last_loss = Some(Instant::now());
     }
 
-    /// Makes a report, if there is a finisher's `pending` work or the ledger is not empty.
-    pub(super) fn report(&self, pending: Option<PendingWork>) -> Option<WorkReport> {
-        let has_content = pending.is_some()
-            || self.server.is_some()
-            || self.loaded_keys > 0
-            || !self.losses.is_empty();
-        has_content.then(|| {
-            let age = self.last_loss.map(|at| at.elapsed()).unwrap_or_default();
-            let losses = Losses { age, ..self.losses.clone() };
-            WorkReport {
-                pending: pending.unwrap_or_default(),
-                loaded_keys: self.loaded_keys,
-                losses,
-                server: self.server,
-            }
-        })
+    /// Returns true if the application has reported nothing.
+    pub(super) const fn is_empty(&self) -> bool {
+        self.server.is_none() && self.loaded_keys == 0 && self.losses.is_empty()
+    }
+
+    pub(super) fn report(&self, pending: PendingWork) -> WorkReport {
+        let age = self.last_loss.map(|at| at.elapsed()).unwrap_or_default();
+        WorkReport {
+            pending,
+            loaded_keys: self.loaded_keys,
+            loaded_slices: self.slices.loaded(),
+            losses: Losses { age, ..self.losses.clone() },
+            server: self.server,
+        }
     }
 }

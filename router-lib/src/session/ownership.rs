@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mandoline_core::assignment::Assignment;
-use mandoline_core::lease::LeaseAction;
+use mandoline_core::lease::{HeldSlice, LeaseAction};
 use mandoline_core::session::{AfterSession, TaskSession};
 use mandoline_core::task::SessionId;
 use mandoline_distributor::spans::move_span;
@@ -14,6 +14,7 @@ use crate::owned_slices::lease_end::LeaseEnd;
 use crate::session::config::SessionConfig;
 use crate::session::hand_off_steps::HandOffSteps;
 use crate::session::installer::{InstallTask, Installer};
+use crate::sync::lock;
 
 /// The slices that the application serves, and the work of changing them.
 pub(super) struct Ownership {
@@ -62,6 +63,7 @@ impl Ownership {
                     self.lease_end.as_ref().is_some_and(|end| !end.extend(until));
             }
             LeaseAction::Hold(held) if self.lease_end.is_some() => {
+                self.count_departed(session, &held);
                 self.owned.hold(Arc::clone(known), held);
                 self.installer.announce(&self.owned);
                 self.update_outgoing(known);
@@ -91,6 +93,23 @@ impl Ownership {
         }
     }
 
+    /// Reports the slices that a new assignment takes away without their state.
+    fn count_departed(&self, session: &TaskSession, held: &[HeldSlice]) {
+        let Some(me) = session.id().filter(|_| self.owned.transfers_state) else { return };
+        let mut ledger = lock(&self.owned.ledger);
+        let lost = ledger.slices.hold(me, session.known(), held);
+        let cause = "they moved before their transfer was complete. Set Builder::finish_within, or raise the job's lease if the last pass is slow";
+        ledger.add_lost_slices(lost, cause);
+    }
+
+    /// Reports the state of all remaining slices as lost.
+    fn count_remaining(&self) {
+        let mut ledger = lock(&self.owned.ledger);
+        let lost = ledger.slices.release_all();
+        let cause = "its session ended while it had them. If the lease expired, set Builder::keep_memory. At a shutdown, keep another task running or raise Builder::grace";
+        ledger.add_lost_slices(lost, cause);
+    }
+
     /// Returns true if a check found the lease expired before it could be extended.
     pub(super) fn take_failed_extension(&mut self) -> bool {
         std::mem::take(&mut self.has_failed_to_extend)
@@ -108,6 +127,9 @@ impl Ownership {
         known: &Assignment,
         after: AfterSession,
     ) {
+        if after == AfterSession::Release && self.lease_end.is_some() {
+            self.count_remaining();
+        }
         self.steps.forget_releases();
         // Stop the exports before the application releases the state that others may be reading.
         self.update_outgoing(known);
@@ -121,6 +143,7 @@ impl Ownership {
 
     /// Waits until the application has released all its slices, also those that it has retained.
     pub(super) async fn finish(&mut self) {
+        self.count_remaining();
         if self.owned.release_retained() {
             self.installer.begin(&self.owned, InstallTask::Announce);
         }

@@ -7,6 +7,7 @@
 //! of idle slices.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
@@ -32,16 +33,14 @@ use crate::transfer::pull::{Import, Origin, Puller};
 use crate::transfer::serve::{Exports, PendingExport, PendingExports};
 use crate::transfer::{HandOff, Party, Pass, State};
 
-/// The timeout of a pass. The hand-off's own deadlines are mostly shorter.
-const PASS_TIMEOUT: Duration = Duration::from_secs(600);
+/// The timeout of a pass, with its time in the queue. It ends an export that writes for ever, and
+/// equals the longest `prepare_within`.
+const PASS_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// How long an arrived slice waits for the rest of its state before it starts empty.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the new owner of a slice in an affinity job waits for the last changes, and the old one
 /// for the new one to fetch them. Callers retry for over two seconds meanwhile.
 pub(crate) const SWITCH_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long a released slice waits for the other side to pull the last pass. No task serves the
-/// slice meanwhile.
-const SEND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The next goal of a pull.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,7 +56,17 @@ enum PullGoal {
 /// The pull of an incoming slice. It ends when this is dropped.
 struct RunningPull {
     goal: watch::Sender<PullGoal>,
-    task: AbortOnDropHandle<Option<Import>>,
+    task: AbortOnDropHandle<PullOutcome>,
+    is_exclusive: bool,
+}
+
+/// The result of a pull.
+enum PullOutcome {
+    /// The bulk pass has failed. The old owner knows that, and may have had no state at all.
+    NoBulk,
+    /// The last pass has failed, or the slice has arrived without one.
+    NoLast,
+    Complete(Box<Import>),
 }
 
 /// The driver of a slicelet's transfers. Clones share them.
@@ -69,6 +78,8 @@ struct DriverInner {
     switch_timeout: Duration,
     puller: Puller,
     exports: Exports,
+    /// The progress of the exports when it was last reported.
+    reported_progress: AtomicU64,
     outgoing: watch::Sender<PendingExports>,
     idle: Mutex<BTreeSet<HandOffId>>,
     pulls: Mutex<BTreeMap<HandOffId, RunningPull>>,
@@ -93,6 +104,7 @@ impl TransferDriver {
             switch_timeout,
             puller,
             exports,
+            reported_progress: AtomicU64::new(0),
             outgoing,
             idle: Mutex::default(),
             pulls: Mutex::default(),
@@ -113,6 +125,22 @@ impl TransferDriver {
     /// Returns the exports, to be served to other tasks.
     pub(crate) fn exports(&self) -> &Exports {
         &self.0.exports
+    }
+
+    /// Returns true if the exports have advanced since the last call.
+    pub(crate) fn take_progress(&self) -> bool {
+        let progress = self.0.exports.acknowledgements();
+        self.0.reported_progress.swap(progress, Ordering::Relaxed) != progress
+    }
+
+    /// Returns true if the next owner should have the bulk pass of an outgoing slice, but does not.
+    /// If this task has no port or that one pulls no state, a retry would never succeed.
+    pub(crate) fn lacks_bulk(&self, id: HandOffId, known: &Assignment) -> bool {
+        let Some(transit) = known.get(id.first).1.transit.as_deref() else { return false };
+        let info = |session| known.tasks.get(&session).map(|task| &task.info);
+        let has_port = transit.from.and_then(info).is_some_and(|me| me.watch.is_some());
+        let is_pulled = info(transit.to).is_some_and(|next| next.pull_key.is_some());
+        has_port && is_pulled && !self.0.exports.has_sent_bulk(id)
     }
 
     /// Updates the outgoing slices from the view in force and the newest known assignment.
@@ -167,9 +195,9 @@ impl TransferDriver {
     }
 
     /// Takes a step in an installation.
-    pub(crate) fn step(&self, step: TransferStep<'_>) {
+    pub(crate) fn step(&self, owned: &OwnedSlices, step: TransferStep<'_>) {
         match step {
-            TransferStep::Settle(StagedAction::Keep(id)) => self.commit(id),
+            TransferStep::Settle(StagedAction::Keep(id)) => self.commit(owned, id),
             TransferStep::Settle(StagedAction::Discard(id)) => self.discard(id),
             TransferStep::Export(view) => self.update_outgoing(view, view.assignment()),
         }
@@ -221,6 +249,9 @@ impl TransferDriver {
         let id = incoming.id;
         let slice = incoming.slice;
         let mut import = self.0.puller.begin(self.party(me), from, HandOff { id, slice });
+        if is_exclusive {
+            import = import.under_lease();
+        }
         let (goal, mut goal_receiver) = watch::channel(PullGoal::Bulk);
         let (bulk_done, prepared) = tokio::sync::oneshot::channel();
         let switch_timeout = self.0.switch_timeout;
@@ -233,24 +264,29 @@ impl TransferDriver {
                 moved = bulk => moved,
                 _ = goal_receiver.wait_for(|goal| *goal != PullGoal::Bulk) => {
                     tracing::warn!(%id, %slice, "The slice moved before its bulk pass was complete, so it starts empty");
-                    return None;
+                    return PullOutcome::NoBulk;
                 }
             };
             let _gone = bulk_done.send(());
-            // The import logs why a pass has failed. The slice starts empty then.
-            bulk.ok()?;
-            let goal = *goal_receiver.wait_for(|goal| *goal != PullGoal::Bulk).await.ok()?;
+            // The import logs why a pass has failed.
+            if bulk.is_err() {
+                return PullOutcome::NoBulk;
+            }
+
+            let goal = goal_receiver.wait_for(|goal| *goal != PullGoal::Bulk).await.map(|it| *it);
             let pass_timeout = match (goal, is_exclusive) {
-                (PullGoal::Done, true) => return Some(import),
+                (Err(_), _) | (Ok(PullGoal::Done), true) => return PullOutcome::NoLast,
                 (_, true) => PASS_TIMEOUT,
                 (_, false) => switch_timeout,
             };
-            import.last(Instant::now() + pass_timeout).await.ok()?;
-            Some(import)
+            match import.last(Instant::now() + pass_timeout).await {
+                Ok(_) => PullOutcome::Complete(Box::new(import)),
+                Err(_) => PullOutcome::NoLast,
+            }
         };
         let task = self.0.runtime.get_or_init(Handle::current).spawn(pull.in_current_span());
         let task = AbortOnDropHandle::new(task);
-        lock(&self.0.pulls).insert(id, RunningPull { goal, task });
+        lock(&self.0.pulls).insert(id, RunningPull { goal, task, is_exclusive });
         async move {
             // An error means that the pull ended early.
             let _ended = prepared.await;
@@ -281,35 +317,41 @@ impl TransferDriver {
 
     /// Commits the staged state, now that this hand-off has brought the slice. Blocks, so it needs
     /// a thread of its own.
-    pub(crate) fn commit(&self, id: HandOffId) {
+    fn commit(&self, owned: &OwnedSlices, id: HandOffId) {
         let Some(pull) = lock(&self.0.pulls).remove(&id) else { return };
+        let RunningPull { task, is_exclusive, goal: _goal } = pull;
         let result = Handle::current().block_on(async {
-            let import = timeout(ARRIVAL_TIMEOUT, pull.task).await;
-            let import = import.map_err(|_| "its last pass timed out".to_owned())?;
-            // Without an import, the reason has been logged.
-            let Some(import) = import.ok().flatten() else { return Ok(()) };
-            import.keep().await.map_err(|error| error.to_string())
+            match timeout(ARRIVAL_TIMEOUT, task).await {
+                Ok(Ok(PullOutcome::Complete(import))) => {
+                    import.keep().await.map_err(|error| error.to_string())
+                }
+                Ok(Ok(PullOutcome::NoBulk)) => Ok(()),
+                Ok(Ok(PullOutcome::NoLast) | Err(_)) => Err("its last pass is missing".to_owned()),
+                Err(_) => Err("its last pass timed out".to_owned()),
+            }
         });
-        if let Err(problem) = result {
-            tracing::warn!(%id, problem, "The slice's state could not be used, so the slice starts empty");
+
+        let Err(problem) = result else { return };
+        tracing::warn!(%id, problem, "The slice's state could not be used, so the slice starts empty");
+        // The old owner may believe that the state has arrived.
+        if is_exclusive {
+            lock(&owned.ledger).add_lost_slices(1, &problem);
         }
     }
 
-    /// Sends the last pass of an idle slice. Returns when the other side has it or does not want
-    /// it.
+    /// Sends the last pass of an idle slice. Returns when the other side has it or cannot get it.
+    /// This needs no timeout, because the leader ends the hand-off after one lease.
     pub(crate) async fn send_last_pass(&self, owned: &OwnedSlices, id: HandOffId) {
         lock(&self.0.idle).insert(id);
         let view = owned.view();
         self.update_outgoing(&view, view.assignment());
         drop(view);
-        match timeout(SEND_TIMEOUT, self.0.exports.sent(id)).await {
-            Ok(Ok(moved)) => {
+        match self.0.exports.sent(id).await {
+            Ok(moved) => {
+                lock(&owned.ledger).slices.note_sent(id);
                 tracing::debug!(%id, bytes = moved.bytes, "The slice's state was sent");
             }
-            Ok(Err(why)) => tracing::info!(%id, %why, "The slice moves without its state"),
-            Err(_) => {
-                tracing::warn!(%id, "The other task did not pull the last changes, so the slice moves without its state");
-            }
+            Err(why) => tracing::info!(%id, %why, "The slice's state was not sent"),
         }
     }
 }

@@ -22,6 +22,7 @@ use mandoline_distributor::hub::Hub;
 use mandoline_proto::task_secret::TaskSecret;
 use tokio::runtime::Handle;
 use tokio::sync::watch;
+use tonic::service::Routes;
 use tonic::transport::{Certificate, CertificateDer, ServerTlsConfig};
 
 use crate::boot_clock::LeaseClock;
@@ -37,7 +38,8 @@ use crate::session::{SessionConfig, State, TaskControl};
 use crate::slicelet::Slicelet;
 use crate::slicelet::background::BackgroundWork;
 use crate::slicelet::error::StartError;
-use crate::slicelet::task_port::{self, TaskPort};
+use crate::slicelet::task_port::{self, TaskPort, TlsSource};
+use crate::startup_warning::warn_if_started_by_agent;
 use crate::transfer::State as Movable;
 
 /// The default wait for slices to move away at a shutdown. Kubernetes kills a process after 30 s.
@@ -48,32 +50,66 @@ const DEFAULT_FINISH_WITHIN: Duration = Duration::from_secs(300);
 const FINISH_WITHIN_MAX: Duration = Duration::from_secs(24 * 3_600);
 
 /// The configuration of a task.
+///
+/// # Callbacks
+///
+/// Callbacks tell the application when to load, store and free the data of slices. In a move they
+/// come in this order:
+///
+/// | callback | task | if it is slow | if it fails or panics |
+/// |---|---|---|---|
+/// | [`on_prepare`](Self::on_prepare) | new | the move waits for `prepare_within` | it goes on |
+/// | [`on_finish`](Self::on_finish) | old | requests for its keys wait | the keys stay |
+/// | [`on_release`](Self::on_release) | old | the slice moves after one lease | the slice moves |
+/// | [`on_added`](Self::on_added) | new | new slices are not served yet | they are served |
+/// | [`on_removed`](Self::on_removed) | old | new slices are not served yet | the slice is gone |
+///
+/// The last two may overlap, because they run on different tasks. All of these callbacks run
+/// outside your runtime, so they may block. Only `on_finish` can stop a move, so store data there.
+///
+/// ```no_run
+/// # use mandoline::{Slice, Slicelet};
+/// # fn load(_: &[Slice]) {}
+/// # fn save(_: &[Slice]) -> std::io::Result<()> { Ok(()) }
+/// # fn evict(_: &[Slice]) {}
+/// let slicelet = Slicelet::builder("carts", "carts-0", "127.0.0.1:9000")
+///     .assigners(["127.0.0.1:7400"])
+///     .on_added(load)
+///     .on_finish(|ranges| {
+///         save(ranges)?;
+///         Ok(Vec::new()) // no key has to stay
+///     })
+///     .on_removed(evict)
+///     .start()?;
+/// # Ok::<(), mandoline::slicelet::StartError>(())
+/// ```
 #[derive(Default)]
 #[must_use = "nothing happens before `start`"]
 pub struct Builder {
-    job: String,
-    task: String,
-    address: String,
-    assigners: Vec<String>,
+    pub(crate) job: String,
+    pub(crate) task: String,
+    pub(crate) address: String,
+    pub(crate) assigners: Vec<String>,
     labels: Vec<(String, String)>,
     capacity: Option<f64>,
     revision: String,
-    watch_address: Option<String>,
+    pub(crate) watch_address: Option<String>,
     watch_host: Option<String>,
-    peer_tls: Option<ServerTlsConfig>,
+    pub(crate) peer_tls: Option<TlsSource>,
     client_authority: Option<Certificate>,
     client_check: Option<ClientCheck>,
     peer_plain: bool,
+    peer_routes: Routes,
     added: Option<SlicesCallback>,
     removed: Option<SlicesCallback>,
     meter: Option<SliceMeter>,
     probe: Option<Handle>,
     grace: Option<Duration>,
-    finish_within: Option<Duration>,
+    pub(crate) finish_within: Option<Duration>,
     clock: LeaseClock,
-    connector: Connector,
+    pub(crate) connector: Connector,
     calls: HandOffCallbacks,
-    movable: Option<Arc<dyn Movable>>,
+    pub(crate) movable: Option<Arc<dyn Movable>>,
     /// The key of a gate that carries state itself.
     carry_key: Option<PullKey>,
     secret: Option<TaskSecret>,
@@ -129,8 +165,14 @@ impl Builder {
     /// Uses TLS on the port of [`Builder::watch_address`], with a certificate for the advertised
     /// host. Calls over TLS need the token of [`Builder::connector`], if it has one. On loopback,
     /// plain connections are accepted too.
-    pub fn peer_tls(mut self, tls: ServerTlsConfig) -> Self {
-        self.peer_tls = Some(tls);
+    pub fn peer_tls(self, tls: ServerTlsConfig) -> Self {
+        let tls = Arc::new(tls);
+        self.peer_tls_from(Arc::new(move || Arc::clone(&tls)))
+    }
+
+    /// Does the same as [`Builder::peer_tls`], for a certificate that may be renewed.
+    pub(crate) fn peer_tls_from(mut self, source: TlsSource) -> Self {
+        self.peer_tls = Some(source);
         self
     }
 
@@ -176,6 +218,10 @@ impl Builder {
     /// Moves the application's state together with its slices: see [`crate::transfer`]. Other tasks
     /// pull it from this task's port, so set a [`Builder::watch_address`]. Without one, slices from
     /// here start empty elsewhere.
+    ///
+    /// In an exclusive job, also set [`Builder::finish_within`] and [`Builder::keep_memory`].
+    /// Otherwise a failed transfer, a slow request or an outage of the assigners loses state, which
+    /// raises the alarm `work_lost`.
     pub fn state(mut self, state: impl Movable) -> Self {
         self.movable = Some(Arc::new(state));
         self
@@ -213,7 +259,8 @@ impl Builder {
     /// ([`Guard::overdue`](crate::slicelet::Guard::overdue)).
     ///
     /// The key's next task needs this too, and all assigners must know it. With [`Builder::state`],
-    /// a slice is served until none of its keys has a guard, and then moves whole.
+    /// a slice is served until none of its keys has a guard, and then moves whole. If its bulk pass
+    /// fails, the move is cancelled.
     pub fn finish_within(mut self, limit: Duration) -> Self {
         self.finish_within = Some(limit.min(FINISH_WITHIN_MAX));
         self
@@ -254,6 +301,13 @@ impl Builder {
     ) -> Self {
         self.calls.finish = Some(Arc::new(call));
         self.carry_key = Some(key);
+        self
+    }
+
+    /// Serves these gRPC services too, at the port of [`Builder::watch_address`].
+    #[cfg(feature = "keyed")]
+    pub(crate) fn peer_routes(mut self, routes: Routes) -> Self {
+        self.peer_routes = routes;
         self
     }
 
@@ -317,7 +371,14 @@ impl Builder {
     }
 
     /// Starts the session on a thread of its own. Returns at once: see [`Slicelet::ready`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if a name, an address, a label or the capacity is invalid, if no assigner is named, or
+    /// if the port or a thread cannot be opened. An unreachable assigner is no error, because the
+    /// session retries.
     pub fn start(self) -> Result<Slicelet, StartError> {
+        warn_if_started_by_agent();
         let (slicelet, work) = self.prepare()?;
         work.spawn().map_err(StartError::Thread)?;
         Ok(slicelet)
@@ -382,6 +443,7 @@ impl Builder {
             guard: port_guard.clone(),
             listener,
             hub: hub.clone(),
+            routes: self.peer_routes,
             exports: transfers.as_ref().map(|transfers| transfers.exports().clone()),
         });
 
@@ -390,6 +452,7 @@ impl Builder {
         let [added, removed] = calls.map(|call| call.unwrap_or_else(|| Box::new(|_| ())));
         let mut owned = OwnedSlices::new(start, added, removed);
         owned.meter = self.meter;
+        owned.transfers_state = self.movable.is_some();
         let state_path = match (&self.movable, self.carry_key) {
             (Some(_), _) => StatePath::Transfer,
             (None, Some(_)) => StatePath::Carry,

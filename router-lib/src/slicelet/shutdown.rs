@@ -20,7 +20,8 @@ const GRACE_MAX: Duration = Duration::from_secs(u32::MAX as u64);
 /// The result of a shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shutdown {
-    /// Every slice moved to another task.
+    /// Every slice moved to another task. [`Slicelet::lost_slices`] tells if any left its state
+    /// behind.
     Drained,
     /// Some slices were still here, because the grace period ended or no other task could take
     /// them.
@@ -35,6 +36,23 @@ impl Slicelet {
     /// another task, or until the grace period ends. Call this on SIGTERM, and stop accepting
     /// requests when it returns, at most two seconds after the grace period. If a callback still
     /// blocks then, the session is abandoned, and the leader finds the task lost.
+    ///
+    /// The drain fails with [`Shutdown::GraceOver`] if this is the last task, if no assigner
+    /// answers, or if the moves take longer than [`Builder::grace`](super::Builder::grace).
+    ///
+    /// ```no_run
+    /// use std::process::ExitCode;
+    ///
+    /// use mandoline::slicelet::{Shutdown, Slicelet};
+    ///
+    /// async fn stop(slicelet: &Slicelet) -> ExitCode {
+    ///     // Keep your server running meanwhile, and let it finish its requests afterwards.
+    ///     match slicelet.shutdown().await {
+    ///         Shutdown::Drained if slicelet.lost_slices() == 0 => ExitCode::SUCCESS,
+    ///         _ => ExitCode::FAILURE,
+    ///     }
+    /// }
+    /// ```
     pub async fn shutdown(&self) -> Shutdown {
         let deadline = self.begin_drain();
         let has_stopped = self.within_grace(deadline, self.stopped()).await;
@@ -58,6 +76,7 @@ impl Slicelet {
     /// Ends the session without a drain, because the server that this task stands for has died. The
     /// leader counts a crash, so the job's `grace` and the quarantine apply. If no leader answers,
     /// this waits for one, for the grace period at most.
+    #[doc(hidden)]
     pub async fn report_crash(&self) {
         self.control.has_crashed.store(true, Ordering::Relaxed);
         let mut state = self.state.clone();
@@ -68,18 +87,21 @@ impl Slicelet {
 
     /// Lets the drain move all slices at once, even if that closes many sockets. Call this before
     /// or during the shutdown of a task that cannot serve meanwhile.
+    #[doc(hidden)]
     pub fn hurry_drain(&self) {
         self.control.is_hurried.store(true, Ordering::Relaxed);
         self.control.hurry.notify_one();
     }
 
     /// Ends the wait of a shutdown for other tasks, as if the grace period were over.
+    #[doc(hidden)]
     pub fn abandon_drain(&self) {
         self.control.abandoned.cancel();
     }
 
     /// Returns how long a shutdown lets work finish. The rest of the grace period is for storing
     /// and moving the last keys: a tenth of it, and ten seconds at most.
+    #[doc(hidden)]
     pub fn work_grace(&self) -> Duration {
         let grace = self.grace.min(GRACE_MAX);
         grace - (grace / 10).min(Duration::from_secs(10))

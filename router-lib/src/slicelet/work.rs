@@ -35,13 +35,14 @@ impl Slicelet {
     }
 
     /// Returns true if a move waits for this task to finish its work.
+    #[doc(hidden)]
     pub fn is_finishing(&self) -> bool {
         self.owned.work.as_ref().is_some_and(|work| work.finisher().is_finishing())
     }
 
     /// Describes the work that moves wait for, such as `3 answers (ann, bob)`.
     pub fn waits_for(&self) -> Option<String> {
-        self.owned.work.as_ref()?.finisher().pending().describe(true)
+        self.owned.pending_work()?.describe(true)
     }
 
     /// Returns the state of the lease. `None` if the task has none, as in an affinity job.
@@ -51,6 +52,18 @@ impl Slicelet {
         let length = view.assignment().tasks.get(&end.session)?.lease?;
         let left = end.time().since(end.now());
         (!left.is_zero()).then_some(LeaseTime { left, length })
+    }
+
+    /// Returns how many slices have lost their [state](crate::transfer) at this task since it
+    /// started. Only exclusive jobs count them. Check this after [`Slicelet::shutdown`] to choose
+    /// the exit code of your program.
+    pub fn lost_slices(&self) -> u64 {
+        lock(&self.owned.ledger).lost_slices()
+    }
+
+    /// Returns true if the task was built with [`Builder::state`](crate::slicelet::Builder::state).
+    pub(crate) fn transfers_state(&self) -> bool {
+        self.owned.transfers_state
     }
 
     /// Reports how many keys have state that only this task has. If the task crashes with any, the
@@ -66,6 +79,7 @@ impl Slicelet {
 
     /// Reports answers that a move or a stop has cut, with their keys as far as they are known.
     /// That raises the alarm `work_lost`.
+    #[doc(hidden)]
     pub fn report_cut_answers(&self, count: u64, keys: &[SliceKey]) {
         lock(&self.owned.ledger).add_cut_answers(count, keys);
     }

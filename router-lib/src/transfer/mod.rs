@@ -1,10 +1,18 @@
 //! Moves a slice's state from its old task to its new one, before the new one serves it.
 //!
+//! If your state is a value for each key, `mandoline::keyed` moves it with much less code. This
+//! module is for large state, and for affinity jobs.
+//!
 //! Implement [`State`] and pass it to your slicelets; docs/state-transfer.md has the details. The
 //! new task pulls the state in two passes. The *bulk* pass brings everything while the old task
 //! still serves. The *last* pass brings the changes since then, after the old task has stopped
 //! serving. Each transfer needs at most [`AHEAD_MAX_BYTES`] of memory on either side, however large
 //! the state is.
+//!
+//! In an exclusive job, also set [`finish_within`](crate::slicelet::Builder::finish_within), so
+//! that a failed bulk pass cancels the move, and
+//! [`keep_memory`](crate::slicelet::Builder::keep_memory). The last pass has to end within the
+//! lease. If a slice loses its state nevertheless, the task raises the alarm `work_lost`.
 //!
 //! In an affinity job the old task stops serving when the slice belongs to the new one. If it does
 //! not send the changes within a second, the slice starts empty.
@@ -70,10 +78,12 @@ pub mod serve;
 pub mod pull;
 
 /// The former name of [`PassStats`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `PassStats`")]
 pub type Moved = PassStats;
 
 /// The former name of [`PullRefusal`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `PullRefusal`")]
 pub type Refusal = PullRefusal;
 
@@ -91,8 +101,7 @@ pub use crate::transfer::source::Source;
 /// The state of an application's slices, which moves together with them.
 ///
 /// Each call has a thread of its own and may block. The calls for one hand-off come one after the
-/// other. If a call panics or never returns, only its thread and this transfer are lost, and the
-/// slice starts empty.
+/// other. If a call panics or never returns, it costs only its thread, and this transfer fails.
 pub trait State: Send + Sync + 'static {
     /// Writes the state of a slice.
     ///
@@ -177,7 +186,7 @@ pub struct PassStats {
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
     /// How long an export may write nothing while the other side waits, and how long a pull may
-    /// wait in the queue.
+    /// wait in the queue while no export advances.
     pub stall: Duration,
     /// How long an export waits for a puller after its connection broke.
     pub resume_within: Duration,
@@ -209,4 +218,4 @@ pub const AHEAD_MAX_BYTES: usize = WINDOW_BYTES + 3 * CHUNK_MAX_BYTES;
 /// wait in a queue.
 const BULK_MAX: usize = 8;
 /// The most last passes: more than bulk passes, since callers wait for them.
-const LAST_MAX: usize = 32;
+pub(crate) const LAST_MAX: usize = 32;

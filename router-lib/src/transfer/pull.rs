@@ -166,12 +166,27 @@ pub struct Import {
 #[derive(Clone, Copy)]
 enum IfFailed {
     StartsEmpty,
+    /// Their owner may cancel the move until it has released them.
+    MayStay,
     /// They stay with their owner, which reports the cause.
     Stays,
 }
 
 impl Import {
-    /// Pulls state that a gate offers while it still owns the keys, and commits it.
+    /// Begins on a connection that other imports share, which saves a TLS handshake.
+    pub(crate) fn over(mut self, channel: Channel) -> Self {
+        self.channel = Some(channel);
+        self
+    }
+
+    /// Marks the import of an exclusive slice. Its last pass waits for as long as the old owner's
+    /// requests take, because the lease limits them.
+    pub(crate) const fn under_lease(mut self) -> Self {
+        self.if_failed = IfFailed::MayStay;
+        self
+    }
+
+    /// Pulls state that a task offers while it still owns the keys, and commits it.
     #[doc(hidden)]
     pub async fn take_offered(mut self, until: Instant) -> Result<(), PullError> {
         self.if_failed = IfFailed::Stays;
@@ -240,7 +255,10 @@ impl Import {
                 stats.empty_starts += 1;
                 let error: &dyn std::error::Error = error;
                 match self.if_failed {
-                    IfFailed::StartsEmpty => {
+                    IfFailed::MayStay if pass == Pass::Bulk => {
+                        tracing::warn!(%hand_off, %pass, error, "The slice's state could not be moved, so the slice starts empty unless its owner cancels the move");
+                    }
+                    IfFailed::StartsEmpty | IfFailed::MayStay => {
                         tracing::warn!(%hand_off, %pass, error, "The slice's state could not be moved, so the slice starts empty");
                     }
                     IfFailed::Stays => tracing::debug!(%hand_off, error, "Pull failed"),
@@ -274,7 +292,12 @@ impl Import {
                 Ok(()) => return Ok(PassStats { bytes: incoming.offset, resumed }),
                 Err(StreamError::Fatal(error)) => return Err(error),
                 Err(StreamError::Restart(why)) => (why, true),
-                Err(StreamError::Resumable(why)) => (why, false),
+                // The old owner waits before it refuses an early pull, so this does not spin.
+                Err(StreamError::Early(why)) if matches!(self.if_failed, IfFailed::MayStay) => {
+                    *problem = why;
+                    continue;
+                }
+                Err(StreamError::Resumable(why) | StreamError::Early(why)) => (why, false),
             };
             tracing::debug!(hand_off = %self.hand_off, at = incoming.offset, broke, "The pull's connection broke");
             if before < incoming.offset {
@@ -432,5 +455,6 @@ fn check_begun(origin: &Origin, at: u64, found: Party, offset: u64) -> Result<()
 }
 
 /// The former name of [`PullStats`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `PullStats`")]
 pub type Pulled = PullStats;

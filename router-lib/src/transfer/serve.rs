@@ -8,7 +8,8 @@
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::pin::Pin;
+use std::pin::{Pin, pin};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use futures_util::stream::{self, Stream};
@@ -51,6 +52,8 @@ struct ExportsInner {
     slots: Mutex<BTreeMap<HandOffId, ExportSlot>>,
     // Wakes `sent` at a change in a slot.
     progress: Notify,
+    /// Counts the chunks and passes that pullers have confirmed.
+    acknowledgements: AtomicU64,
     bulk: Arc<Semaphore>,
     last: Arc<Semaphore>,
 }
@@ -89,8 +92,19 @@ impl Exports {
     ) -> Self {
         let slots = Mutex::default();
         let progress = Notify::new();
+        let acknowledgements = AtomicU64::new(0);
         let [bulk, last] = [BULK_MAX, LAST_MAX].map(|max| Arc::new(Semaphore::new(max)));
-        let shared = ExportsInner { job, state, outgoing, limits, slots, progress, bulk, last };
+        let shared = ExportsInner {
+            job,
+            state,
+            outgoing,
+            limits,
+            slots,
+            progress,
+            acknowledgements,
+            bulk,
+            last,
+        };
         Self { shared: Arc::new(shared), token: TokenVerifier::default() }
     }
 
@@ -175,6 +189,11 @@ impl Exports {
     /// Returns true if the other side has the bulk pass. Without it, a last pass is useless.
     pub(crate) fn has_sent_bulk(&self, id: HandOffId) -> bool {
         lock(&self.shared.slots).get(&id).is_some_and(|slot| slot.bulk.is_some())
+    }
+
+    /// Returns a number that grows while any export advances.
+    pub(crate) fn acknowledgements(&self) -> u64 {
+        self.shared.acknowledgements.load(Ordering::Relaxed)
     }
 
     /// Ends the exports of finished hand-offs, and tells the application. Run it beside
@@ -383,14 +402,23 @@ impl ExportsInner {
             Pass::Bulk => Arc::clone(&self.bulk),
             Pass::Last => Arc::clone(&self.last),
         };
-        let both = async {
+        let mut both = pin!(async {
             let turn = turn.lock_owned().await;
             (turn, semaphore.acquire_owned().await.expect("the semaphore is never closed"))
-        };
-        timeout(self.limits.stall, both).await.map_err(|_| {
-            let why = "timed out waiting for other exports: they take too long, or never return";
-            refusal(RefusalCode::ExportStalled, why)
-        })
+        });
+
+        // A long queue is no failure as long as the exports ahead of this one advance.
+        loop {
+            let before = self.acknowledgements.load(Ordering::Relaxed);
+            if let Ok(both) = timeout(self.limits.stall, &mut both).await {
+                return Ok(both);
+            }
+            if self.acknowledgements.load(Ordering::Relaxed) == before {
+                let why =
+                    "timed out waiting for other exports: they take too long, or never return";
+                return Err(refusal(RefusalCode::ExportStalled, why));
+            }
+        }
     }
 
     /// Returns the slot of a current hand-off, and creates it if needed. One lock covers both, so
@@ -439,9 +467,11 @@ impl Transfers for Exports {
 }
 
 /// The former name of [`PendingExports`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `PendingExports`")]
 pub type Outgoing = PendingExports;
 
 /// The former name of [`PendingExport`].
+#[doc(hidden)]
 #[deprecated(note = "renamed to `PendingExport`")]
 pub type Leaving = PendingExport;

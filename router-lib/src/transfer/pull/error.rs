@@ -4,7 +4,7 @@ use mandoline_core::task::Address;
 use mandoline_proto::error::WireError;
 use mandoline_proto::transfer::{Party, PullRefusal, RefusalCode};
 
-/// The reason why a pass failed. The slice starts empty, unless its hand-off is over anyway.
+/// The reason why a pass failed. The slice starts empty, unless its move is cancelled.
 #[derive(Debug, thiserror::Error)]
 pub enum PullError {
     /// The old task has no port for other tasks.
@@ -52,6 +52,8 @@ pub enum PullError {
 pub(super) enum StreamError {
     /// Another connection can resume.
     Resumable(String),
+    /// The pass is not due yet.
+    Early(String),
     /// The next bytes are gone, so the pass must start again.
     Restart(String),
     /// Another connection would not help.
@@ -66,7 +68,7 @@ impl From<PullError> for StreamError {
 
 pub(super) fn refused(refusal: PullRefusal) -> StreamError {
     match refusal.code {
-        RefusalCode::NotDue => StreamError::Resumable(refusal.message),
+        RefusalCode::NotDue => StreamError::Early(refusal.message),
         RefusalCode::CannotResume => StreamError::Restart(refusal.message),
         _ => StreamError::Fatal(PullError::Refused(refusal)),
     }

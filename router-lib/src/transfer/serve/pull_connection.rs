@@ -1,6 +1,7 @@
 //! Sends a pass over one connection.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use mandoline_proto::pb;
 use mandoline_proto::transfer::{
@@ -80,11 +81,11 @@ impl PullConnection {
         let request = request.map_err(|error| Status::invalid_argument(error.to_string()))?;
         match (request, self.phase) {
             (PullRequest::Consumed(taken), _) if taken <= self.reader.at => {
-                self.reader.acknowledge(taken);
+                self.acknowledge(taken);
                 Ok(None)
             }
             (PullRequest::Imported, SendPhase::Sent { bytes }) => {
-                self.reader.acknowledge(bytes);
+                self.acknowledge(bytes);
                 self.shared.record_outcome(&self.pull, Ok(PassStats { bytes, resumed: 0 }));
                 self.phase = SendPhase::Over;
                 Ok(None)
@@ -96,6 +97,11 @@ impl PullConnection {
                 Err(Status::invalid_argument("a stream has only one pull"))
             }
         }
+    }
+
+    fn acknowledge(&self, bytes: u64) {
+        self.reader.acknowledge(bytes);
+        self.shared.acknowledgements.fetch_add(1, Ordering::Relaxed);
     }
 
     fn reply_with(&mut self, part: Result<ExportPart, PullRefusal>) -> PullReply {

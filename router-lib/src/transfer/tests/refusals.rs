@@ -7,6 +7,7 @@ use mandoline_core::task::SessionId;
 use mandoline_distributor::connect::Connector;
 use mandoline_proto::task_secret::TaskSecret;
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::service::Routes;
 
@@ -141,6 +142,18 @@ async fn a_last_pass_that_does_not_become_due_is_given_up() {
     assert_eq!(problem, "the last pass is not due yet");
     // The bulk pass is useless without it.
     assert!(matches!(import.keep_bulk().await, Err(PullError::NoBulk)));
+}
+
+#[tokio::test]
+async fn a_last_pass_under_a_lease_waits_until_its_timeout() {
+    let limits = Limits { due_within: SOON, tries: 1, ..Limits::default() };
+    let old = Old::serve_with(App::new(10, 20), limits).await;
+    let state = Arc::<App>::clone(&old.app);
+    let puller = Puller::with_limits("kv".parse().unwrap(), state, Connector::default(), limits);
+    let mut import = puller.begin(NEW, Some(old.origin()), hand_off(7)).under_lease();
+    import.bulk(later()).await.unwrap();
+    let late = import.last(Instant::now() + 4 * SOON).await.unwrap_err();
+    assert!(matches!(late, PullError::TimedOut(_)), "{late:?}");
 }
 
 #[tokio::test]
