@@ -16,7 +16,7 @@ use tokio::time::{Instant, timeout};
 use tracing::Instrument as _;
 
 use crate::key_engine::application::{CALL_TIMEOUT, Ownership};
-use crate::key_engine::carry::limits::{BatchMeter, MemoryBudget};
+use crate::key_engine::carry::limits::{BatchMeter, BatchSize, MemoryBudget};
 use crate::key_engine::carry::peers::{Move, Peers};
 use crate::key_engine::carry::pull::pull;
 use crate::key_engine::loaded_keys::{KeyUse, LoadedKeys};
@@ -131,7 +131,7 @@ impl Receiver {
         };
 
         let mut imports = Imports::default();
-        let mut meter = BatchMeter::start();
+        let mut meter = BatchMeter::start(BatchSize::FULL);
         loop {
             let rest = &keys[imports.receipt.tried as usize..];
             let width = lock(&self.pace).width();

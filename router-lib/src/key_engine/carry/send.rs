@@ -12,7 +12,7 @@ use mandoline_proto::carry::{CarriedBatch, CarriedKey, CarryReceipt};
 use tokio::time::Instant;
 use tracing::{Instrument as _, debug, warn};
 
-use crate::key_engine::carry::limits::{BATCH_MAX_BYTES, BatchMeter, MemoryBudget};
+use crate::key_engine::carry::limits::{BATCH_MAX_BYTES, BatchMeter, BatchSize, MemoryBudget};
 use crate::key_engine::carry::outbox::Outbox;
 use crate::key_engine::carry::peers::{Move, Peers};
 use crate::key_engine::carry::priority::{BatchPriority, RunningBatch};
@@ -30,6 +30,7 @@ pub(super) struct Sender {
     outbox: Outbox,
     budget: MemoryBudget,
     pace: Mutex<CallPace>,
+    batch_size: Mutex<BatchSize>,
     pub(super) priority: BatchPriority,
     pub(super) problems: ProblemLog,
 }
@@ -42,6 +43,7 @@ impl Sender {
             outbox,
             budget: MemoryBudget::new(COPIES_MAX_BYTES),
             pace: Mutex::default(),
+            batch_size: Mutex::new(BatchSize::FULL),
             priority: BatchPriority::default(),
             problems: ProblemLog::default(),
         }
@@ -88,7 +90,7 @@ impl Sender {
         let conditions = self.keys.status.conditions();
         let (mut batch, keys) = self.keys.with(|table, _| table.begin_batch(ranges, conditions));
 
-        let mut meter = BatchMeter::start();
+        let mut meter = BatchMeter::start(*lock(&self.batch_size));
         let mut round = Vec::new().into_iter();
         for (index, key) in keys.iter().enumerate() {
             // An export changes nothing, so the rest of a round can be dropped.
@@ -150,8 +152,12 @@ impl Sender {
     /// Offers a batch, and records the keys that the next owner has not taken.
     async fn deliver(&self, hand_off: &Move, batch: &mut Batch<Bytes>) -> Result<(), String> {
         let task = &hand_off.to.info.name;
-        let keys = batch.states().map(|(key, state)| carried(key, state)).collect();
+        let keys: Vec<_> = batch.states().map(|(key, state)| carried(key, state)).collect();
+        let bytes = keys.iter().map(CarriedKey::wire_bytes).sum();
+        let began = Instant::now();
         let receipt = self.outbox.offer(hand_off, batch.ranges(), CarriedBatch { keys }).await;
+        lock(&self.batch_size).note_offer(bytes, began.elapsed(), receipt.is_ok());
+
         let CarryReceipt { tried, refused } =
             receipt.map_err(|why| format!("task {task} takes no memory: {why}"))?;
         debug!(%task, keys = tried, refused = refused.len(), "Next owner has answered an offer");
