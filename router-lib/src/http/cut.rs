@@ -4,7 +4,6 @@
 //! also have it, so the caller must not see a refusal either, which it would repeat.
 
 use std::any::Any;
-use std::panic::resume_unwind;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -93,7 +92,7 @@ impl OwnershipCheck {
     }
 }
 
-/// A handler's body that passes on no frame after its key has left.
+/// A handler's body that is aborted when its key leaves, if its type allows that.
 pub(crate) struct CheckedBody<R> {
     stage: BodyStage<R>,
     kind: StreamKind,
@@ -106,11 +105,8 @@ pub(crate) struct CheckedBody<R> {
 
 enum BodyStage<R> {
     Open(R, OwnershipCheck),
-    /// The body yields an error.
-    Failing(R),
-    /// The body cannot fail, and its end would look like a success. Only unwinding makes the server
-    /// abort it then, as `ErrAbortHandler` does in Go. Without unwinding, the caller times out.
-    Withheld,
+    /// The cut is reported, and this body gives the remaining frames.
+    Reported(R),
     Ended,
 }
 
@@ -126,9 +122,7 @@ impl<R: Body<Data = Bytes> + Unpin> Body for CheckedBody<R> {
         let (body, check) = match &mut this.stage {
             BodyStage::Open(body, _) if body.is_end_stream() => return Poll::Ready(None),
             BodyStage::Open(body, check) => (body, check),
-            BodyStage::Failing(body) => return Pin::new(body).poll_frame(cx),
-            BodyStage::Withheld if cfg!(panic = "unwind") => resume_unwind(Box::new(KEY_LEFT)),
-            BodyStage::Withheld => return Poll::Pending,
+            BodyStage::Reported(body) => return Pin::new(body).poll_frame(cx),
             BodyStage::Ended => return Poll::Ready(None),
         };
         let has_length = *this.has_length.get_or_insert_with(|| body.size_hint().exact().is_some());
@@ -148,10 +142,18 @@ impl<R: Body<Data = Bytes> + Unpin> Body for CheckedBody<R> {
                 return Poll::Ready(Some(Ok(Frame::trailers(unavailable_because(KEY_LEFT)))));
             }
             StreamKind::Plain => match (this.make_failing)() {
-                Some(failing) => BodyStage::Failing(failing),
+                Some(failing) => BodyStage::Reported(failing),
                 // A body that is shorter than its length is an error in HTTP itself.
                 None if has_length => BodyStage::Ended,
-                None => BodyStage::Withheld,
+                // An early end would look like a whole response, and no end would hang the caller.
+                None => {
+                    if let BodyStage::Open(body, _) =
+                        std::mem::replace(&mut this.stage, BodyStage::Ended)
+                    {
+                        this.stage = BodyStage::Reported(body);
+                    }
+                    return frame;
+                }
             },
         };
         self.poll_frame(cx)
@@ -160,7 +162,7 @@ impl<R: Body<Data = Bytes> + Unpin> Body for CheckedBody<R> {
     fn is_end_stream(&self) -> bool {
         match &self.stage {
             BodyStage::Open(body, _) => body.is_end_stream(),
-            BodyStage::Failing(_) | BodyStage::Withheld => false,
+            BodyStage::Reported(body) => body.is_end_stream(),
             BodyStage::Ended => true,
         }
     }

@@ -16,8 +16,7 @@
 //!
 //! A stream without a length ends with an error if it is a body of tonic, of axum (with the feature
 //! `axum`), or a boxed body with a boxed error. For any other type the layer cannot make an error,
-//! so it unwinds the tokio task that serves the response, without calling the panic hook. With
-//! `panic = "abort"` such a stream stops without an end instead, so its caller times out.
+//! so the stream goes on, and only the alarm tells. Let such a handler check its guard itself.
 //!
 //! In axum, put the layer around the outermost router. Within `nest` a path lacks its beginning, so
 //! the key would be another segment.

@@ -2,7 +2,6 @@
 
 use std::convert::Infallible;
 use std::io;
-use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -81,7 +80,7 @@ async fn a_task_with_state_acknowledges_nothing_after_its_key_has_left() {
     assert!(of_axum.collect().await.is_err());
     assert_eq!(sized.size_hint().exact(), Some(2));
     assert_eq!(sized.collect().await.unwrap().to_bytes(), "");
-    assert!(AssertUnwindSafe(infallible.collect()).catch_unwind().await.is_err());
+    assert_eq!(infallible.collect().await.unwrap().to_bytes(), "ok", "it is only reported");
     assert_eq!(task.owned_for_tests().work_report().unwrap().losses.answers, 6);
 }
 
