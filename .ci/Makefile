@@ -10,16 +10,16 @@ linters := scripts dependencies runner
 test_builds := quick-tests test-programs clippy
 with_binary := week rooms systemd llm servers your-proxy manual autosharding
 other_builds := released wheel
-with_test_programs := update history chart clients traces python packages
+with_test_programs := week-linked update history chart clients traces python packages
 background := simulator
 
 # The groups. GitHub has one job for each of the first four, whose steps share their builds.
 group.lint := $(first) $(linters) clippy
 group.rust := quick-tests tests processes traces simulator
-group.programs := $(with_binary) clients history
+group.programs := $(with_binary) week-linked clients history
 group.shipping := chart update python packages
 group.default := $(group.lint) $(group.rust) $(group.programs) $(group.shipping)
-group.release := macos docs library benches sweeps older-updates hosts carry kubelet fuzz install
+group.release := macos docs rules library benches sweeps older-updates hosts carry kubelet fuzz install
 
 all: stage-release
 
