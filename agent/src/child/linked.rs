@@ -61,6 +61,6 @@ impl LinkedProgram {
     }
 }
 
-/// A drain takes 27 s at most by default. Below a wrapper that ignores SIGTERM, the program gets
+/// A drain takes 30 s at most by default. Below a wrapper that ignores SIGTERM, the program gets
 /// the signal only after half of this time.
 const STOP_WITHIN: Duration = Duration::from_secs(60);

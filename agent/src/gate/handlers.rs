@@ -1,5 +1,5 @@
-//! The server as the key engine sees it. It has three handlers at the hook's path: POST evicts keys,
-//! and with `--carry`, GET exports a key and PUT imports one.
+//! The server as the key engine sees it. It has three handlers at the hook's path: POST evicts
+//! keys, and with `--carry`, GET exports a key and PUT imports one.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

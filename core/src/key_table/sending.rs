@@ -133,7 +133,7 @@ impl<S: Clone> KeyTable<S> {
         match (self.copies.get_mut(key), outcome) {
             // The application works on the key, so the copy is outdated.
             (Some(copy), CallOutcome::Busy) if !copy.may_be_evicted => {
-                drop(self.copies.remove(key))
+                self.copies.remove(key);
             }
             (Some(copy), _) => copy.may_be_evicted = true,
             // No other task has the state of a key that leaves without a copy.

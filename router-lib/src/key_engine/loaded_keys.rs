@@ -296,7 +296,7 @@ impl LoadedKeys {
         match &busy {
             Ok(_) => self.problems.clear(),
             Err(why) if self.problems.is_new(why) => {
-                warn!(?reason, keys = keys.len(), why, "Hook failed")
+                warn!(?reason, keys = keys.len(), why, "Hook failed");
             }
             Err(_) => {}
         }

@@ -187,8 +187,8 @@ impl TaskStatus {
             let mut pressure =
                 lease.map_or(Pressure::None, |it| Pressure::of_lease(it.left, it.length));
 
-            // The keys of a task that stops are leaving anyway, so without a leader it uses the rest
-            // of its lease to store them. If it carries state, only a leader can save that.
+            // The keys of a task that stops are leaving anyway, so without a leader it uses the
+            // rest of its lease to store them. If it carries state, only a leader can save that.
             let is_alone = slicelet.is_some_and(|it| matches!(it.state(), State::Alone { .. }));
             if before.is_stopping && is_alone && lease.is_some() && !carries {
                 pressure = pressure.max(Pressure::Close);

@@ -195,7 +195,7 @@ impl World {
         self.faults != Faults::None && self.below(one_in) == 0
     }
 
-    /// Stands for the lease: it lets only the leader's owner act, and only on what it has announced.
+    /// Stands for the lease: only the leader's owner may act, and only on what it has announced.
     fn owns(&self, me: usize, key: usize) -> bool {
         let Assigned { owner, token, .. } = self.assignment.keys[key];
         owner == me && self.tasks[me].announced[key] == Some(token)

@@ -71,10 +71,10 @@ fn run_with(limit: KeyLimit, home: StateHome, steps: &str) -> String {
             ("arrived", _) => table.settle(now, Slice::FULL, |_| Some(here(Generation::ZERO))),
             ("off", _) => table.settle(now, Slice::FULL, |_| None),
             ("outdated", _) => {
-                table.settle(now, Slice::FULL, |_| Some(here(Generation::ZERO.next())))
+                table.settle(now, Slice::FULL, |_| Some(here(Generation::ZERO.next())));
             }
             ("create", name) => {
-                seen.extend(table.create_state(&key(name)).err().map(|_| format!("{name} Full")))
+                seen.extend(table.create_state(&key(name)).err().map(|_| format!("{name} Full")));
             }
             ("delete", name) => table.clear_state(&key(name)),
             ("export", _) => {
@@ -99,7 +99,7 @@ fn run_with(limit: KeyLimit, home: StateHome, steps: &str) -> String {
                 table.relieve(Conditions { lease: Pressure::Close, ..conditions });
             }
             ("keys?", _) => {
-                seen.push(format!("{} of {} loaded", table.loaded_keys(), table.keys.len()))
+                seen.push(format!("{} of {} loaded", table.loaded_keys(), table.keys.len()));
             }
             ("abandon", name) => table.abandon(now, &key(name)),
             ("ok", _) => table.end_call(now, &calls.remove(0), Some(&[])),
