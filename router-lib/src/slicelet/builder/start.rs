@@ -1,0 +1,203 @@
+//! The start of a task: checks its options, opens its port, and makes its session.
+
+use std::net::TcpListener;
+use std::sync::Arc;
+use std::time::Duration;
+
+use mandoline_core::assignment::Assignment;
+use mandoline_core::consent::FINISH_WITHIN;
+use mandoline_core::finishing::StatePath;
+use mandoline_core::generation::Generation;
+use mandoline_core::name::{JobName, TaskName};
+use mandoline_core::session::AfterSession;
+use mandoline_core::task::{Address, Capacity, LABELS_MAX, TaskInfo};
+use mandoline_distributor::dial::random_seed;
+use mandoline_distributor::hub::Hub;
+use mandoline_proto::task_secret::TaskSecret;
+use tokio::sync::watch;
+
+#[cfg(feature = "testing")]
+use crate::boot_clock::LeaseClock;
+use crate::counters::ServedTotals;
+use crate::disk_cache::{load_assignment, load_at_start};
+use crate::owned_slices::OwnedSlices;
+use crate::owned_slices::key_work::KeyWork;
+use crate::port_guard::PortGuard;
+use crate::session::leader_link::LeaderTransport;
+use crate::session::transfer_driver::{SWITCH_TIMEOUT, TransferDriver};
+use crate::session::{SessionConfig, State, TaskControl};
+use crate::slicelet::Slicelet;
+use crate::slicelet::background::BackgroundWork;
+use crate::slicelet::builder::Builder;
+use crate::slicelet::error::StartError;
+use crate::slicelet::task_port::{self, TaskPort};
+use crate::startup_warning::warn_if_started_by_agent;
+
+/// The default wait for slices to move away at a shutdown. Kubernetes kills a process after 30 s.
+const DEFAULT_GRACE: Duration = Duration::from_secs(25);
+
+impl Builder {
+    /// Starts the session on a thread of its own. Returns at once: see [`Slicelet::ready`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if a name, an address, a label or the capacity is invalid, if no assigner is named, or
+    /// if the port or a thread cannot be opened. An unreachable assigner is no error, because the
+    /// session retries.
+    pub fn start(self) -> Result<Slicelet, StartError> {
+        warn_if_started_by_agent();
+        let (slicelet, work) = self.prepare()?;
+        work.spawn().map_err(StartError::Thread)?;
+        Ok(slicelet)
+    }
+
+    /// Makes a slicelet and its session, with another transport and lease clock. The caller runs
+    /// the session.
+    #[cfg(feature = "testing")]
+    pub(crate) fn start_by(
+        self,
+        transport: LeaderTransport,
+        clock: LeaseClock,
+    ) -> Result<(Slicelet, impl Future<Output = ()> + Send), StartError> {
+        let (slicelet, mut work) = Self { clock, ..self }.prepare()?;
+        work.session.transport = transport;
+        Ok((slicelet, work.run()))
+    }
+
+    fn prepare(mut self) -> Result<(Slicelet, BackgroundWork), StartError> {
+        let job = JobName::new(&self.job);
+        let job = job.map_err(|error| StartError::Job(self.job.clone(), error))?;
+        let task = TaskName::new(&self.task);
+        let task = task.map_err(|error| StartError::Task(self.task.clone(), error))?;
+        let assigners = self.assigners.iter().map(|text| address(text, "an assigner's address"));
+        let assigners: Vec<Address> = assigners.collect::<Result<_, _>>()?;
+        if assigners.is_empty() {
+            return Err(StartError::NoAssigners);
+        }
+
+        let mut info = self.task_info(task)?;
+        let secret = self.secret.take().unwrap_or_else(TaskSecret::random);
+        // The digest and the key travel as labels. Earlier versions refuse a task with more labels
+        // than this.
+        let free = LABELS_MAX - info.labels.len();
+        info.secret_digest = (free > 0).then(|| secret.digest());
+        let own_key = || self.movable.is_some().then(|| secret.pull_key_pair().public());
+        info.pull_key = self.carry_key.or_else(own_key).filter(|_| free > 1);
+        let listener = self.listen()?;
+        info.watch = listener.as_ref().map(|(address, _)| address.clone());
+        if self.movable.is_some() && info.watch.is_none() {
+            tracing::warn!(
+                task = %info.name,
+                "Other tasks cannot fetch this task's state, so a drain loses it: set a port with Builder::watch_address or --watch-listen"
+            );
+        }
+
+        let cached = load_at_start(&mut self.cache, |path| load_assignment(path, &job));
+        let hub = Hub::new();
+        let transfers = self.movable.as_ref().map(|state| {
+            let connector = self.connector.clone();
+            let key = secret.pull_key_pair();
+            TransferDriver::new(&job, info.incarnation, state, connector, key, SWITCH_TIMEOUT)
+        });
+        let control = Arc::<TaskControl>::default();
+        let port_guard = PortGuard::new(self.connector.admit(), control.stop.clone())
+            .with_authority(self.client_authority.as_ref())
+            .with_check(self.client_check);
+        let port = listener.map(|(_, listener)| TaskPort {
+            tls: self.peer_tls,
+            client_authority: self.client_authority,
+            accepts_plain: self.peer_plain || is_on_loopback(&listener),
+            guard: port_guard.clone(),
+            listener,
+            hub: hub.clone(),
+            routes: self.peer_routes,
+            exports: transfers.as_ref().map(|transfers| transfers.exports().clone()),
+        });
+
+        let start = Assignment::new(job.clone(), Generation::ZERO);
+        let calls = [self.added, self.removed];
+        let [added, removed] = calls.map(|call| call.unwrap_or_else(|| Box::new(|_| ())));
+        let mut owned = OwnedSlices::new(start, added, removed);
+        owned.meter = self.meter;
+        owned.transfers_state = self.movable.is_some();
+        let state_path = match (&self.movable, self.carry_key) {
+            (Some(_), _) => StatePath::Transfer,
+            (None, Some(_)) => StatePath::Carry,
+            (None, None) => StatePath::Store,
+        };
+        owned.work =
+            self.finish_within.map(|within| KeyWork::new(within, state_path, self.clock.clone()));
+
+        let session = SessionConfig {
+            job,
+            info,
+            secret,
+            assigners,
+            transport: LeaderTransport::Network(self.connector),
+            clock: self.clock,
+            owned: Arc::new(owned),
+            probe: self.probe,
+            started: control.stop.child_token(),
+            control,
+            state: watch::Sender::new(State::starting()),
+            hub,
+            port_guard: port_guard.clone(),
+            calls: self.calls,
+            transfers,
+            cached,
+            after_lapse: if self.keeps_memory {
+                AfterSession::Retain
+            } else {
+                AfterSession::Release
+            },
+        };
+        let slicelet = Slicelet {
+            owned: Arc::clone(&session.owned),
+            totals: ServedTotals::new(),
+            port_guard,
+            state: session.state.subscribe(),
+            control: Arc::clone(&session.control),
+            grace: self.grace.unwrap_or(DEFAULT_GRACE),
+            watch_address: session.info.watch.clone(),
+        };
+        Ok((slicelet, BackgroundWork { session, port, cache: self.cache }))
+    }
+
+    /// Describes the task for the leader.
+    fn task_info(&mut self, name: TaskName) -> Result<TaskInfo, StartError> {
+        let address = address(&self.address, "the task's address")?;
+        let mut info = TaskInfo::new(name, random_seed(), address);
+        info.labels = std::mem::take(&mut self.labels).into_iter().collect();
+        // With this label alone, the task's slices would never move.
+        info.labels.remove(FINISH_WITHIN);
+        match self.finish_within.map(|within| within.as_secs_f64().ceil().to_string()) {
+            Some(_) if info.labels.len() >= LABELS_MAX => tracing::warn!(
+                task = %info.name,
+                "Task has too many labels, so its moves do not wait for its work; remove one"
+            ),
+            seconds => info.labels.extend(seconds.map(|it| (FINISH_WITHIN.to_owned(), it))),
+        }
+        info.capacity = self.capacity.map_or(Ok(Capacity::ONE), Capacity::new)?;
+        info.revision = std::mem::take(&mut self.revision);
+        info.prepares = self.calls.prepare.is_some() || self.movable.is_some();
+        info.check()?;
+        Ok(info)
+    }
+
+    /// Opens the port for other processes, if one is wanted. Returns its advertised address.
+    fn listen(&self) -> Result<Option<(Address, TcpListener)>, StartError> {
+        let Some(text) = &self.watch_address else { return Ok(None) };
+        let listening = task_port::listen(text, self.watch_host.as_deref());
+        let (advertised, listener) =
+            listening.map_err(|error| StartError::Watch(text.clone(), error))?;
+        Ok(Some((address(&advertised, "the watch address")?, listener)))
+    }
+}
+
+fn is_on_loopback(listener: &TcpListener) -> bool {
+    listener.local_addr().is_ok_and(|address| address.ip().is_loopback())
+}
+
+fn address(text: &str, what: &'static str) -> Result<Address, StartError> {
+    text.parse().map_err(|error| StartError::Address { what, error })
+}
