@@ -147,7 +147,7 @@ where
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use http_body_util::Empty;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::{TcpListener, TcpStream};
@@ -168,6 +168,15 @@ mod tests {
         head[3]
     }
 
+    /// Accepts one connection, and reads it up to the head of its first request.
+    pub(in crate::http) async fn accept_http2_request(listener: TcpListener) -> TcpStream {
+        let (mut stream, _) = listener.accept().await.unwrap();
+        stream.read_exact(&mut [0; 24]).await.unwrap(); // the preface
+        stream.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).await.unwrap(); // SETTINGS
+        while frame(&mut stream).await != HEADERS {}
+        stream
+    }
+
     #[tokio::test]
     async fn a_stream_may_be_silent_without_being_asked_whether_it_lives() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -175,10 +184,7 @@ mod tests {
         let client = Http2Connections::new(connector_http2(Duration::from_secs(10)));
         let request = Request::get("http://shop.example/").body(Empty::<Bytes>::new()).unwrap();
         let silence = async {
-            let (mut stream, _) = listener.accept().await.unwrap();
-            stream.read_exact(&mut [0; 24]).await.unwrap(); // the preface
-            stream.write_all(&[0, 0, 0, 4, 0, 0, 0, 0, 0]).await.unwrap(); // SETTINGS
-            while frame(&mut stream).await != HEADERS {}
+            let mut stream = accept_http2_request(listener).await;
             pause();
             let pinged = async { while frame(&mut stream).await != PING {} };
             timeout(Duration::from_secs(600), pinged).await

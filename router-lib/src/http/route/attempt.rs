@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::time::Duration;
 
 use bytes::Bytes;
+use h2::Reason;
 use http::header::HeaderValue;
 use http::request::Parts;
 use http::uri::{Authority, Scheme};
@@ -273,14 +274,23 @@ fn is_caller_error(error: &(dyn Error + 'static)) -> bool {
 }
 
 /// Returns true if the request reached no task. Either no connection was accepted, or it closed
-/// before the request was written, as connections of a leaving task do.
+/// before the task took the request, as connections of a leaving task do.
 fn is_unreached(error: &(dyn Error + 'static)) -> bool {
     causes(error).any(|error| {
         error.is::<tonic::ConnectError>()
             || error.is::<NotConnected>()
             || error.downcast_ref::<legacy::Error>().is_some_and(legacy::Error::is_connect)
             || error.downcast_ref::<hyper::Error>().is_some_and(hyper::Error::is_canceled)
+            || error.downcast_ref::<h2::Error>().is_some_and(is_unprocessed)
     })
+}
+
+/// Returns true if an HTTP/2 server guarantees that it has not processed a request (RFC 9113, 8.7).
+/// `h2` fails a stream with the server's GOAWAY only if the stream is beyond the last one that the
+/// server took. REFUSED_STREAM does not count, because hyper also sends it for a handler that has
+/// run, if the handler's own call was refused.
+fn is_unprocessed(error: &h2::Error) -> bool {
+    error.is_go_away() && error.is_remote() && error.reason() == Some(Reason::NO_ERROR)
 }
 
 /// Returns an error and all its causes.

@@ -79,8 +79,12 @@ impl Member {
     }
 
     fn serve_boxed(&mut self, service: BoxedService) {
-        let listener = self.listener.take().expect("it serves once");
-        self.server = Some(tokio::spawn(accept(listener, service)));
+        self.server = Some(tokio::spawn(accept(self.take_listener(), service)));
+    }
+
+    /// Returns the task's listener, for a test that plays the server itself.
+    pub(super) fn take_listener(&mut self) -> TcpListener {
+        self.listener.take().expect("it serves once")
     }
 
     /// Stops the server and breaks its connections.

@@ -1,19 +1,22 @@
-//! Tasks that hang until the leader declares them lost, and the fate of their requests.
+//! Tasks that leave, or hang until the leader declares them lost, and the fate of their requests.
 
 use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use h2::Reason;
 use http::{Request, Response};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
 use mandoline_core::key_hash::SliceKey;
+use tokio::io::AsyncWriteExt;
 use tokio::sync::Notify;
 use tower::{Layer, ServiceExt, service_fn};
 
 use super::kit::{Fleet, TEST_TIMEOUT};
+use crate::http::http2::tests::accept_http2_request;
 use crate::http::key::KeyFrom;
 use crate::http::route::RouteLayer;
 
@@ -77,4 +80,40 @@ async fn a_request_fails_when_its_second_task_is_lost() {
     let both = async { tokio::join!(response, losses).0 };
     let error = tokio::time::timeout(TEST_TIMEOUT, both).await.expect("it ends").unwrap_err();
     assert!(error.to_string().ends_with(&fleet.tasks[1].address.to_string()), "{error}");
+}
+
+#[tokio::test]
+async fn a_post_is_repeated_only_if_an_http2_server_has_not_processed_it() {
+    const RST_STREAM: u8 = 3;
+    const GOAWAY: u8 = 7;
+    // A GOAWAY names the last stream that the server took. The request is stream 1.
+    for (kind, stream, words, is_repeated) in [
+        (GOAWAY, 0, vec![0, Reason::NO_ERROR.into()], true),
+        (GOAWAY, 0, vec![1, Reason::NO_ERROR.into()], false),
+        (RST_STREAM, 1, vec![Reason::NO_ERROR.into()], false),
+    ] {
+        let mut fleet = Fleet::of(2).await;
+        let listener = fleet.tasks[0].take_listener();
+        fleet.tasks[1].serve(service_fn(|_: Request<Incoming>| async {
+            Ok::<_, Infallible>(Response::new(Full::new(Bytes::from("t2"))))
+        }));
+        let client = Client::builder(TokioExecutor::new()).http2_only(true).build_http();
+        let client = RouteLayer::new(fleet.clerk.clone(), KeyFrom::path(1)).layer(client);
+        let response =
+            client.oneshot(Request::post("/kv/a").body(Full::<Bytes>::default()).unwrap());
+
+        let leave = async {
+            let mut socket = accept_http2_request(listener).await;
+            let payload: Vec<u8> = words.iter().copied().flat_map(u32::to_be_bytes).collect();
+            let head = [0, 0, payload.len() as u8, kind, 0, 0, 0, 0, stream];
+            socket.write_all(&[&head[..], &payload].concat()).await.unwrap();
+            socket.shutdown().await.unwrap();
+            fleet.give(&[(SliceKey::MIN, 2)]).await;
+            // Closing it with unread bytes would reset the connection before the frame is read.
+            socket
+        };
+        let both = async { tokio::join!(response, leave).0 };
+        let response = tokio::time::timeout(TEST_TIMEOUT, both).await.expect("it ends");
+        assert_eq!(response.is_ok(), is_repeated, "frame {kind} with {words:?}: {response:?}");
+    }
 }
