@@ -97,6 +97,12 @@ impl KeyEntry {
         !self.is_empty && !matches!(self.state, Due(Lost) | Calling(Lost) | Stale | Cleared)
     }
 
+    /// Returns true if that state is of the task's own ownership. A late offer can stage a key that
+    /// the task owns already, and that state is outdated.
+    pub(super) const fn has_own_state(&self) -> bool {
+        self.has_state() && !matches!(self.state, KeyState::Staged)
+    }
+
     pub(super) fn may_run_on(&self, now: Time) -> bool {
         now < self.runs_on_until
     }

@@ -22,6 +22,8 @@ pub(super) struct KeyCopy<S> {
     /// `None` if the application had nothing.
     state: Option<S>,
     may_be_evicted: bool,
+    /// Whether the task has released the key. Only then does the next owner use its staged state.
+    is_released: bool,
 }
 
 /// Why no key of a batch may leave, although the next owner has answered.
@@ -96,11 +98,17 @@ impl<S: Clone> KeyTable<S> {
         for (key, state) in &batch.exported {
             let index = leaving.partition_point(|range| range.last() < key.hash);
             if leaving.get(index).is_some_and(|range| range.contains(key.hash)) {
-                let copy = KeyCopy { state: state.clone(), may_be_evicted: false };
-                self.copies.entry(key.clone()).or_insert(copy);
+                let copy =
+                    KeyCopy { state: state.clone(), may_be_evicted: false, is_released: false };
+                self.copies.entry(key.clone()).or_insert(copy).is_released = false;
             }
         }
         Ok(leaving)
+    }
+
+    /// Records that the task releases a slice, so the next owner has the state of its copies.
+    pub fn note_released(&mut self, slice: Slice) {
+        self.copies.range_mut(bounds(slice)).for_each(|(_, copy)| copy.is_released = true);
     }
 
     /// Returns the keys with a copy. Those that are open again have to be restored.
@@ -145,9 +153,12 @@ impl<S: Clone> KeyTable<S> {
     /// Drops the copies of a slice that has left, and outdates its running batches.
     pub(super) fn stop_sending(&mut self, slice: Slice) {
         self.sending = difference(&self.sending, &[slice]);
-        let keys: Vec<_> = self.copies.range(bounds(slice)).map(|(key, _)| key.clone()).collect();
-        for key in &keys {
-            self.copies.remove(key);
+        for (key, copy) in self.copies.extract_if(bounds(slice), |_, _| true) {
+            // State that the application still has is reported when it is unloaded.
+            let is_only_copy = !self.keys.get(&key).is_some_and(KeyEntry::has_own_state);
+            if !copy.is_released && copy.state.is_some() && is_only_copy {
+                self.report.lost.push(key.hash);
+            }
         }
     }
 

@@ -244,11 +244,8 @@ impl<S: Clone> KeyTable<S> {
         }
     }
 
-    /// Returns the keys of a slice with state of this ownership. A late offer can stage a key that
-    /// the task owns already, and that state is outdated.
     fn own_state(&self, slice: Slice) -> impl Iterator<Item = (&NamedKey, &KeyEntry)> {
-        let entries = self.keys.range(bounds(slice));
-        entries.filter(|(_, entry)| entry.has_state() && entry.state() != KeyState::Staged)
+        self.keys.range(bounds(slice)).filter(|(_, entry)| entry.has_own_state())
     }
 
     /// Returns the time up to which `count` unused keys had their last user.

@@ -197,6 +197,7 @@ impl LoadedKeys {
 
     /// Waits until the application has stored the keys of a slice, or until its release is over.
     pub(super) async fn release(&self, slice: Slice) {
+        self.with(|table, _| table.note_released(slice));
         self.has_work.notify_one();
         self.until(|table| {
             table.unstored(slice).next().is_none()

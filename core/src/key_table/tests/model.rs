@@ -86,7 +86,8 @@ struct Task {
 #[derive(Default)]
 struct Application {
     memory: BTreeMap<usize, Version>,
-    /// The last version that it had of each key. A report of a loss is about that version.
+    /// The last version that it had of each key. A reported loss is about that version, unless
+    /// the table has dropped a copy.
     last_held: [Version; KEYS],
     has_abandoned_handler: [bool; KEYS],
 }
@@ -168,13 +169,18 @@ impl World {
 
     pub(super) fn step(&mut self, kind: usize, me: usize) {
         self.now += Duration::from_millis(25);
+        let copies: [_; KEYS] = std::array::from_fn(|key| self.tasks[me].table.copy(&named(key)));
         Self::STEPS[kind](self, me);
 
         let task = &mut self.tasks[me];
         let report = task.table.take_report();
         self.history.arrivals += report.arrived;
-        let lost = report.lost.iter().map(|key| task.application.last_held[key.0 as usize]);
-        self.history.reported.extend(lost);
+        for key in report.lost.iter().map(|key| key.0 as usize) {
+            self.history.reported.insert(match (&copies[key], task.table.copy(&named(key))) {
+                (Some(Export::State(dropped)), None) => *dropped,
+                _ => task.application.last_held[key],
+            });
+        }
     }
 
     /// Returns true if no move is running, and only owners have state.
@@ -232,6 +238,7 @@ impl World {
                 Some(_) if self.fails(25) => Assigned { moving_since: None, ..assigned },
                 Some(began) if self.tasks[me].sealed[key] == Some(began) => {
                     assert!(!self.tasks[me].keeps(key), "{key} is at two owners");
+                    self.tasks[me].table.note_released(slice(key));
                     Assigned { owner: 1 - me, token: began, moving_since: None }
                 }
                 _ => continue,
@@ -239,11 +246,10 @@ impl World {
         }
     }
 
-    /// A task cannot tell whether a copy or a staged key was the only one when its session ended.
-    /// The leader reports those, by the task's count. All other losses are left to the table here.
+    /// A task cannot tell whether a key had arrived when its session ended. The leader reports those,
+    /// by the task's count. All other losses are left to the table here.
     fn presume_loss(&mut self, me: usize, key: usize) {
-        let table = &self.tasks[me].table;
-        if (table.copy(&named(key)).is_some() || !self.owns(me, key)) && table.keys_at_risk() > 0 {
+        if !self.owns(me, key) && self.tasks[me].table.keys_at_risk() > 0 {
             self.history.reported.extend(self.history.acknowledged[key]);
         }
     }

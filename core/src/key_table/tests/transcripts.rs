@@ -86,6 +86,7 @@ fn run_with(limit: KeyLimit, home: StateHome, steps: &str) -> String {
                 let refusal = table.end_batch(&batch.take().unwrap(), conditions).err();
                 seen.extend(refusal.map(|why| format!("{why:?}")));
             }
+            ("released", _) => table.note_released(Slice::FULL),
             ("restore", name) => {
                 table.begin_restore(now, &key(name)).unwrap();
                 table.note_restored(&key(name));
@@ -234,6 +235,15 @@ fn a_copy_goes_back_unless_the_application_has_surely_kept_its_key() {
     assert_eq!(sent("ok, own, ask a, restore a, ask a, lost?"), "Moved a, a waits, 0 lost");
     assert_eq!(sent("busy a, own, ask a"), "Moved a");
     assert_eq!(sent("fail, release, busy a, own, ask a"), "Moved a, Moved a, a waits");
+}
+
+#[test]
+fn a_copy_is_lost_with_its_slice_unless_the_task_has_released_it() {
+    let moved = |rest| run_in_memory(evict(9), &format!("ask a, export, taken, release, {rest}"));
+    assert_eq!(moved("ok, released, removed, lost?"), "Moved a, 0 lost");
+    assert_eq!(moved("ok, removed, lost?"), "Moved a, 1 lost");
+    assert_eq!(moved("ok, released, export, taken, removed, lost?"), "Moved a, 1 lost");
+    assert_eq!(moved("removed, lost?"), "Moved a, 1 lost", "the key counts once");
 }
 
 #[test]
