@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mandoline_core::caller_reports::{AVOIDED_MAX, CALLERS_MAX};
-use mandoline_core::consent::carries;
+use mandoline_core::consent::{carries, is_gate};
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::origin::WallTime;
@@ -20,8 +20,10 @@ use tokio::time::Instant;
 
 use crate::incidents::{IncidentKind, IncidentLog, SHOWN_FOR, task_list};
 
-/// What to do about lost work.
-const LOSS_ADVICE: &str = "read the log of each task, and look for a crash. If a drain or a stop ran out of time, raise its --finish-within or --grace; if its hook failed, check the store";
+/// What to do about the lost work of a gate.
+const GATE_LOSS_ADVICE: &str = "read the log of each task, and look for a crash. If a drain or a stop ran out of time, raise its --finish-within or --grace; if its hook failed, check the store";
+/// What to do about the lost work of a task that links the library. It has no flags and no hook.
+const LINKED_LOSS_ADVICE: &str = "read the log of each task, and look for a crash or a panic. Stop a task by SIGTERM, and only while another one runs. If a drain or a stop ran out of time, raise `finish_within` or `grace` in your program";
 /// What to do about lost slices. Only tasks that link the library report them.
 const SLICE_LOSS_ADVICE: &str = "read the log of each task, and look for a crash. In your program, `finish_within` keeps a slice whose transfer fails or whose requests are slow, and `keep_memory` keeps it through an outage of the assigners: see docs/state-transfer.md";
 /// A report is current for as long as the longest heartbeats may be apart.
@@ -50,6 +52,7 @@ struct ProcessWork {
     session: SessionId,
     /// Whether other tasks give it their memory, which may have come after its last report.
     takes_memory: bool,
+    is_gate: bool,
     report: WorkReport,
     received: Instant,
     /// When the task last named the pending work of `report`.
@@ -77,6 +80,8 @@ pub(crate) struct TaskLoss {
     harmed: Vec<SliceKey>,
     /// Whether the task fell silent with keys in its memory, and so could not report its loss.
     is_presumed: bool,
+    /// The next step for the operator.
+    pub(crate) advice: &'static str,
 }
 
 impl WorkBoard {
@@ -113,6 +118,7 @@ impl WorkBoard {
                 task: task.info.name.clone(),
                 session: task.session,
                 takes_memory: carries(&task.info),
+                is_gate: is_gate(&task.info),
                 report,
                 received,
                 pending_at,
@@ -195,7 +201,12 @@ impl WorkBoard {
             let loss = |slices, keys, answers, age, is_presumed| {
                 let counts = LossCounts { keys, answers };
                 let harmed = report.losses.harmed.clone();
-                TaskLoss { task: task.clone(), counts, slices, age, harmed, is_presumed }
+                let advice = match (slices, process.is_gate) {
+                    (1.., _) => SLICE_LOSS_ADVICE,
+                    (0, true) => GATE_LOSS_ADVICE,
+                    (0, false) => LINKED_LOSS_ADVICE,
+                };
+                TaskLoss { task: task.clone(), counts, slices, age, harmed, is_presumed, advice }
             };
             let age = report.losses.age.saturating_add(received.elapsed());
             if !report.losses.is_empty() && age < SHOWN_FOR {
@@ -245,11 +256,6 @@ impl TaskLoss {
         }
     }
 
-    /// Returns the next step for the operator.
-    pub(crate) const fn advice(&self) -> &'static str {
-        if self.slices > 0 { SLICE_LOSS_ADVICE } else { LOSS_ADVICE }
-    }
-
     /// Describes the loss for a key, unless it is known to have spared it. `was_there` tells
     /// whether the task has had the key.
     pub(crate) fn describe_for(&self, key: SliceKey, was_there: bool) -> Option<String> {
@@ -284,7 +290,7 @@ pub(crate) fn loss_summary(losses: &[TaskLoss]) -> Option<pb::Incidents> {
     Some(pb::Incidents {
         name: "work_lost".to_owned(),
         what,
-        advice: newest.advice().to_owned(),
+        advice: newest.advice.to_owned(),
         count: losses.len() as u64,
         before_ms: millis(newest.age),
     })
@@ -293,6 +299,7 @@ pub(crate) fn loss_summary(losses: &[TaskLoss]) -> Option<pb::Incidents> {
 #[cfg(test)]
 mod tests {
     use mandoline_core::command::{Command, EndReason};
+    use mandoline_core::consent::GATE;
     use mandoline_core::spec::Consistency;
     use mandoline_core::work_report::Losses;
 
@@ -319,6 +326,20 @@ mod tests {
         assert_eq!(loss_summary(&losses).unwrap().what, "a lost the state of 3 keys");
         assert!(losses[0].describe_for(SliceKey(2), false).unwrap().ends_with("is among them"));
         assert_eq!(losses[0].describe_for(SliceKey(4), true), None);
+    }
+
+    #[test]
+    fn only_the_advice_for_a_gate_names_its_flags() {
+        let (log, state) = applied(Consistency::Exclusive, 100, Vec::new());
+        let linked = Task::clone(&state.jobs[&kv()].assignment.tasks[&SessionId(1)]);
+        let mut gate = linked.clone();
+        gate.info.labels.insert(GATE.0.to_owned(), GATE.1.to_owned());
+        for (task, setting) in [(gate, "--grace"), (linked, "`grace` in your program")] {
+            let board = WorkBoard::default();
+            board.record(&kv(), &task, report(0, &[SliceKey(1)], 0));
+            let advice = board.losses(&kv(), &log, at(100))[0].advice;
+            assert!(advice.contains(setting), "{advice}");
+        }
     }
 
     #[test]

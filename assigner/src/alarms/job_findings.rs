@@ -6,7 +6,7 @@ use std::time::Duration;
 use mandoline_core::brake::CallerVerdict;
 use mandoline_core::caller_reports::CallerTotals;
 use mandoline_core::command::NodeId;
-use mandoline_core::consent::carries;
+use mandoline_core::consent::{carries, is_gate};
 use mandoline_core::hand_off::HandOffPhase;
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::origin::WallTime;
@@ -180,14 +180,17 @@ pub(super) fn work_findings(
         Finding { kind, about, detail: task.to_string(), what, advice: advice.to_owned() }
     };
     let recent = losses.iter().filter(|loss| loss.age < LOSS_ALARM_FOR);
-    let lost = recent.map(|it| finding(AlarmKind::WorkLost, &it.task, it.describe(), it.advice()));
+    let lost = recent.map(|it| finding(AlarmKind::WorkLost, &it.task, it.describe(), it.advice));
     let failing = |(session, work): (&SessionId, &PendingWork)| {
+        const READ_LOGS: &str = "read the logs of the task and of the next owners";
+        let info = &job.assignment.tasks.get(session)?.info;
         let (problem, check) = match (work.unstored_keys, work.unsent_slices) {
             (0, 0) => return None,
-            (0, _) => ("transfer slices", "read the logs of the task and of the next owners"),
+            (0, _) => ("transfer slices", READ_LOGS),
+            _ if carries(info) && !is_gate(info) => ("transfer values", READ_LOGS),
             _ => ("store keys", "check the store and the task's log"),
         };
-        let task = &job.assignment.tasks.get(session)?.info.name;
+        let task = &info.name;
         let what = format!("{task} cannot {problem} that should move, so they stay with it");
         let advice = format!("{check}. Do not stop the task, because it may have the only copy");
         Some(finding(AlarmKind::StoreFailing, task, what, &advice))
