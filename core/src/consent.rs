@@ -49,6 +49,11 @@ pub fn carries(task: &TaskInfo) -> bool {
     task.labels.contains_key(CARRY)
 }
 
+/// Returns true if a task has a `Keyed<T>`: it carries state, and is no gate.
+pub fn is_keyed(task: &TaskInfo) -> bool {
+    carries(task) && !is_gate(task)
+}
+
 /// Returns how long the owner may take, if a hand-off needs its consent. The next owner must have
 /// the label too, because earlier versions cannot follow a slice that is divided on its way.
 pub fn consent_within(assignment: &Assignment, transit: &Transit) -> Option<Duration> {

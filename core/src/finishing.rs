@@ -256,9 +256,14 @@ impl Finisher {
             self.next_trial = None;
         }
 
+        // Carried keys that stay after the last attempt of a stop are lost, so the good ones have
+        // to leave without the others.
+        let is_last_chance =
+            piece.is_cut && self.deadline.is_some() && self.state_path == StatePath::Carry;
+        let may_split = failed <= FAILED_KEYS_MAX || is_last_chance;
         let keys: Vec<SliceKey> = staying.iter().map(|it| it.key).collect();
         piece.staying = staying;
-        if failed <= FAILED_KEYS_MAX && self.split_off(index, &keys, |key| key.back_off(now)) {
+        if may_split && self.split_off(index, &keys, |key| key.back_off(now)) {
             self.seal(index, out);
         } else {
             self.pieces[index].back_off(now);

@@ -382,7 +382,7 @@ impl Session {
 
     /// Shows a problem to the application, with the start of the outage.
     fn detached(&self, why: SessionProblem) {
-        self.log.detached(&why, self.protocol.drain_stage() == DrainStage::Serving);
+        self.log.detached(&why, self.protocol.drain_stage() != DrainStage::Done);
         self.config.state.send_modify(|state| {
             let since = match state {
                 State::Alone { since, .. } => *since,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use mandoline_core::brake::CallerVerdict;
 use mandoline_core::caller_reports::CallerTotals;
 use mandoline_core::command::NodeId;
-use mandoline_core::consent::{carries, is_gate};
+use mandoline_core::consent::{carries, is_keyed};
 use mandoline_core::hand_off::HandOffPhase;
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::origin::WallTime;
@@ -187,7 +187,7 @@ pub(super) fn work_findings(
         let (problem, check) = match (work.unstored_keys, work.unsent_slices) {
             (0, 0) => return None,
             (0, _) => ("transfer slices", READ_LOGS),
-            _ if carries(info) && !is_gate(info) => ("transfer values", READ_LOGS),
+            _ if is_keyed(info) => ("transfer values", READ_LOGS),
             _ => ("store keys", "check the store and the task's log"),
         };
         let task = &info.name;

@@ -229,6 +229,14 @@ fn the_rest_of_a_large_store_goes_in_smaller_pieces() {
 }
 
 #[test]
+fn the_last_attempt_of_a_stop_carries_the_good_keys_of_a_slice_with_many_bad_ones() {
+    let mut owner = Owner::new(StatePath::Carry);
+    assert_eq!(owner.run("stop 1, move 0, fail 1 2 3 4 5 6 7 8 9"), "store 0-99");
+    let last = owner.run("wait 1, fail 1 2 3 4 5 6 7 8 9");
+    assert!(last.starts_with("store 0-99, seal 0 10-99"), "{last}");
+}
+
+#[test]
 fn an_owner_that_carries_seals_no_key_without_a_store() {
     for (state_path, is_sealed) in [(StatePath::Store, true), (StatePath::Carry, false)] {
         let seen = Owner::new(state_path).run("ask 5, move 0, wait 1, ok, stop 0, wait 7");

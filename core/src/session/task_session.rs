@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::assignment::Assignment;
-use crate::consent::finish_within;
+use crate::consent::{finish_within, is_keyed};
 use crate::delta::Delta;
 use crate::dialer::RefusalCause;
 use crate::generation::Generation;
@@ -470,9 +470,10 @@ impl TaskSession {
             self.drain = DrainStage::Asked { hurry };
             self.send(TaskMessage::Drain { hurry }, out);
         }
+
         // A task without slices can leave silently. If it is registered, the leader will find it
-        // lost.
-        if self.link.assigner().is_none() && !has_slices {
+        // lost. But a task that has retained state may get its slices back.
+        if self.link.assigner().is_none() && !has_slices && !self.resumes_drain() {
             self.drain = DrainStage::Done;
             self.link.hang_up(out);
             self.notify_holder(now, LeaseEvent::Ended, out);
@@ -487,17 +488,24 @@ impl TaskSession {
     fn on_lapsed(&mut self, session: SessionId, out: &mut Actions) {
         self.link.hang_up(out);
         self.registration = Registration::Lapsed(session);
-        let stays = self.drain == DrainStage::Serving;
+        let stays = self.drain == DrainStage::Serving || self.resumes_drain();
         let after = if stays { self.after_lapse } else { AfterSession::Release };
         self.end(SessionProblem::Lapsed(session), after, out);
     }
 
+    /// Returns true if the task's drain goes on in a new session after the lease has expired. Only
+    /// a move can save state that is carried. A gate gains nothing by that, because it has let its
+    /// server evict all keys before the lease's end.
+    fn resumes_drain(&self) -> bool {
+        matches!(self.drain, DrainStage::Asked { .. }) && is_keyed(&self.info)
+    }
+
     /// Drops the slices of an ended session. The next attempt registers a new one, but a draining
-    /// task is done.
+    /// task that has released its slices is done.
     fn end(&mut self, why: SessionProblem, after: AfterSession, out: &mut Actions) {
         self.drop_slices(after, out);
         self.detach(why, out);
-        if self.drain != DrainStage::Serving {
+        if self.drain != DrainStage::Serving && after == AfterSession::Release {
             self.drain = DrainStage::Done;
         }
     }

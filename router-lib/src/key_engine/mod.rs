@@ -146,6 +146,12 @@ impl KeyEngine {
         self.lose_all();
     }
 
+    /// Returns true if the application's end would lose state.
+    #[cfg(feature = "keyed")]
+    pub(crate) fn has_state(&self) -> bool {
+        self.keys.with(|table, _| table.keys_at_risk() > 0)
+    }
+
     /// Returns true if state moves with its keys.
     pub const fn carries(&self) -> bool {
         self.carrier.is_some()

@@ -44,9 +44,9 @@
 //! | a request outlasts `finish_within` (5 minutes) | a move for balance is cancelled; a drain cuts the request |
 //! | a value cannot be serialised, or is over 16 MiB | its key stays and is served, until the value changes |
 //! | the next owner cannot read a value, or is full | the key stays and is served, and the move is retried |
-//! | more than eight values of one batch fail so | the whole batch stays, also its good values |
+//! | more than eight values of one batch fail so | the whole batch stays. With up to 1,000 bad values, a stop moves the good ones at the end of `grace` |
 //! | a stop outlasts `grace` (25 s), or no other task runs | the remaining values are lost |
-//! | no assigner answers for a lease | requests are refused; values stay unless a leader declares the task lost |
+//! | no assigner answers for a lease | requests are refused; values stay unless a leader declares the task lost. A stop waits for a leader until `grace` ends |
 //! | the closure of an update panics | that value is lost |
 //! | the job is an affinity job | the task serves nothing, and stops |
 //!

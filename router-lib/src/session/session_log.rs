@@ -35,7 +35,7 @@ impl SessionLog {
         }
     }
 
-    /// Logs a problem. `stays` is false for a task that is leaving anyway.
+    /// Logs a problem. `stays` is false for a task that registers no new session.
     pub(super) fn detached(&self, why: &SessionProblem, stays: bool) {
         let job = &self.job;
         match why {

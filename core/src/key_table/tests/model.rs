@@ -246,8 +246,8 @@ impl World {
         }
     }
 
-    /// A task cannot tell whether a key had arrived when its session ended. The leader reports those,
-    /// by the task's count. All other losses are left to the table here.
+    /// A task cannot tell whether a key had arrived when its session ended. The leader reports
+    /// those, by the task's count. All other losses are left to the table here.
     fn presume_loss(&mut self, me: usize, key: usize) {
         if !self.owns(me, key) && self.tasks[me].table.keys_at_risk() > 0 {
             self.history.reported.extend(self.history.acknowledged[key]);

@@ -6,11 +6,12 @@ use std::time::Duration;
 use super::{address, info, kv};
 use crate::assignment::Assignment;
 use crate::command::NodeId;
+use crate::consent::{CARRY, GATE};
 use crate::delta::Delta;
 use crate::generation::Generation;
 use crate::lease::{LeaseAction, Margin};
 use crate::session::*;
-use crate::task::{Address, SessionId, Task};
+use crate::task::{Address, SessionId, Task, TaskInfo};
 use crate::time::Time;
 
 const LEASE: Option<Duration> = Some(Duration::from_secs(5));
@@ -25,9 +26,13 @@ struct Scene {
 impl Scene {
     /// Starts a process. It has opened stream 1, to `a:1`.
     fn start(cached: Option<Arc<Assignment>>) -> Self {
+        Self::start_as(info(5), cached)
+    }
+
+    fn start_as(info: TaskInfo, cached: Option<Arc<Assignment>>) -> Self {
         let session = TaskSession::new(TaskSessionConfig {
             job: kv(),
-            info: info(5),
+            info,
             assigners: vec![address("a:1"), address("b:1")],
             cached,
             after_lapse: AfterSession::Retain,
@@ -40,7 +45,13 @@ impl Scene {
 
     /// Starts a process that has session 1 on stream 1, with generation 3.
     fn attached(lease: Option<Duration>) -> Self {
-        let mut scene = Self::start(None);
+        Self::attached_with(lease, &[])
+    }
+
+    fn attached_with(lease: Option<Duration>, labels: &[(&str, &str)]) -> Self {
+        let mut info = info(5);
+        info.labels.extend(labels.iter().map(|&(name, value)| (name.into(), value.into())));
+        let mut scene = Self::start_as(info, None);
         scene.receive(1, attached(1, lease));
         scene.happen(1, StreamEvent::Full(assignment(3)));
         scene.receive(1, grant(1));
@@ -233,6 +244,32 @@ fn an_ended_session_gives_way_to_a_new_one_unless_the_task_drains() {
     assert_eq!(scene.receive(1, ended()), "close 1; Release slices; Ended");
     assert_eq!(scene.wait(60_000), "", "a new session would get slices");
     assert_eq!(scene.session.drain_stage(), DrainStage::Done);
+}
+
+#[test]
+fn a_drain_outlasts_the_lease_only_if_that_can_save_state() {
+    const CARRIES: (&str, &str) = (CARRY, "plain");
+    for labels in [&[][..], &[CARRIES, GATE]] {
+        let mut scene = Scene::attached_with(LEASE, labels);
+        scene.drain(false);
+        assert_eq!(
+            scene.handle(SessionEvent::LeaseFoundExpired),
+            "close 1; Release slices; Lapsed"
+        );
+        assert_eq!(scene.session.drain_stage(), DrainStage::Done);
+    }
+
+    for is_asked_before in [true, false] {
+        let mut scene = Scene::attached_with(LEASE, &[CARRIES]);
+        if is_asked_before {
+            scene.drain(false);
+        }
+        let lapse = "close 1; Retain slices; Lapsed; open 2 to a:1: register after s1";
+        assert_eq!(scene.handle(SessionEvent::LeaseFoundExpired), lapse);
+        assert_eq!(scene.handle(SessionEvent::Drain { hurry: true, has_slices: false }), "");
+        let resumed = "attached s2; lease s2; Drain { hurry: true }; Heartbeat(2)";
+        assert_eq!(scene.receive(2, attached(2, LEASE)), resumed);
+    }
 }
 
 #[test]

@@ -106,6 +106,17 @@ async fn a_value_that_cannot_move_is_served_until_it_can() {
 }
 
 #[tokio::test]
+async fn a_stop_saves_the_good_values_of_a_slice_with_many_bad_ones() {
+    let (service, old, new) = pair::<Faulty, Faulty>().await;
+    for n in 0..40 {
+        let value = if n % 2 == 0 { "good" } else { "unreadable" };
+        set(&old, &n.to_string(), Faulty(value.into())).await.unwrap();
+    }
+    assert_drain_loses(&service, &old, (20, 0), "its Deserialize panicked").await;
+    assert_eq!(new.len(), 20);
+}
+
+#[tokio::test]
 async fn a_version_that_cannot_read_the_old_bytes_gets_no_such_key() {
     let (service, old, new) = pair::<String, u64>().await;
     set(&old, "ann", "one".into()).await.unwrap();
@@ -144,6 +155,27 @@ async fn values_outlast_a_lapsed_lease() {
     until(&service, || map.slicelet().owns(b"ann")).await;
     assert_eq!(get(&map, "ann").await, Ok(1));
     assert_eq!(map.task().losses(), (0, 0));
+}
+
+#[tokio::test]
+async fn a_drain_goes_on_after_a_lapsed_lease() {
+    let spec = JobSpec::new("kv".parse().unwrap());
+    let service = TestService::builder("kv").spec(spec).exclusive().start().await.unwrap();
+    let old = service.add_keyed::<u64>("old").await.unwrap();
+    service.set_and_freeze([(Slice::FULL, "old")]).await.unwrap();
+    let new = service.add_keyed::<u64>("new").await.unwrap();
+    set(&old, "ann", 1).await.unwrap();
+
+    // Both fall silent, as they do for a leader whose own network has failed.
+    service.pause("old").unwrap();
+    service.pause("new").unwrap();
+    old.task().begin_drain();
+    service.advance(12 * SECOND).await;
+    service.resume("new").await.unwrap();
+    service.resume("old").await.unwrap();
+
+    service.drain("old").await.unwrap();
+    assert_eq!((old.drain().await, get(&new, "ann").await), (Ok(()), Ok(1)));
 }
 
 #[tokio::test]
