@@ -10,7 +10,7 @@ linters := scripts dependencies runner
 test_builds := quick-tests test-programs clippy
 with_binary := week rooms systemd llm servers your-proxy manual autosharding
 other_builds := released wheel
-with_test_programs := week-linked update history chart clients traces python packages
+with_test_programs := update history chart clients traces python packages
 background := simulator
 
 # The groups. GitHub has one job for each of the first four, whose steps share their builds.
@@ -44,8 +44,10 @@ stage-with-binary: stage-binary stage-linters
 stage-tests: stage-test-builds stage-with-binary
 	$(call run,1,tests)
 
+# The linked week needs a whole core during its deploy, which it does not get beside `update` and
+# `history`.
 stage-processes: stage-tests
-	$(call run,1,processes)
+	$(call run,1,processes week-linked)
 
 stage-other-builds: stage-tests
 	$(call run,1,$(other_builds))
@@ -73,7 +75,7 @@ $(error there is no step '$(filter-out $(steps),$(named))'; choose from the grou
 endif
 
 # A step that is missing from the lists above would never run, and CI would be green without it.
-staged := $(first) $(linters) $(test_builds) $(with_binary) tests processes $(with_test_programs) $(background)
+staged := $(first) $(linters) $(test_builds) $(with_binary) tests processes week-linked $(with_test_programs) $(background)
 forgotten := $(filter-out $(filter $(staged),$(group.default)) $(builds) $(group.release),$(steps))
 ifneq ($(forgotten),)
 $(error add the step '$(forgotten)' to a stage and to a group)

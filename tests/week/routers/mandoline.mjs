@@ -27,6 +27,8 @@ export class Mandoline {
   #proxies = [];
   /** The gate of each server, or the server itself if it links the library. @type {Map<Server, Process>} */
   #tasks = new Map();
+  /** The latest session of each server that links the library. @type {Map<Server, number | undefined>} */
+  #sessions = new Map();
   #program;
   #units;
 
@@ -71,11 +73,14 @@ export class Mandoline {
     const variables = { MANDOLINE_ASSIGNERS: ASSIGNERS, MANDOLINE_NAME: name, MANDOLINE_LISTEN: `127.0.0.1:${port}` };
     this.#tasks.set(server, new Process(name, application.command(port), variables));
     await untilListens(port);
-    await until(`${name} to register`, async () => {
-      /** @type {{name: string, phase: string}[]} */
+    // After a crash, the session of the process before this one is listed until its lease has ended.
+    const before = this.#sessions.get(server);
+    const session = await until(`${name} to register`, async () => {
+      /** @type {{name: string, phase: string, session: number}[]} */
       const tasks = JSON.parse((await this.#command("task", "list", "--json")).output);
-      return tasks.some((task) => task.name === name && task.phase === "serving");
+      return tasks.find((it) => it.name === name && it.phase === "serving" && it.session !== before)?.session;
     });
+    this.#sessions.set(server, session);
   }
 
   /** @param {Server} server */
