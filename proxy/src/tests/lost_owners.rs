@@ -3,11 +3,14 @@
 
 use std::sync::Arc;
 
+use mandoline_core::consent::CARRY;
 use mandoline_core::task::SessionId;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 
-use super::harness::{Backend, Fixture, Owners, RawConnection, debug, until, within};
+use super::harness::{
+    Backend, Fixture, Owners, RawConnection, build_assignment, debug, until, within,
+};
 
 const GET: &str = "GET /kv/a HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n";
 const POST: &str =
@@ -278,4 +281,18 @@ async fn a_lost_task_counts_as_one_that_broke_off() {
     };
     let (response, ()) = tokio::join!(fixture.talk(GET), losses);
     assert!(response.starts_with("HTTP/1.1 503") && response.contains("terminated"), "{response}");
+}
+
+#[tokio::test]
+async fn only_a_task_with_a_map_is_told_that_the_proxy_would_retry() {
+    let task = Backend::echo("a").await;
+    for is_keyed in [false, true] {
+        let mut assignment = build_assignment(1, &[(0, 1, task.address)]);
+        let info = &mut Arc::make_mut(assignment.tasks.get_mut(&SessionId(1)).unwrap()).info;
+        info.labels.extend(is_keyed.then(|| (CARRY.to_owned(), "plain".to_owned())));
+        let fixture = Fixture::with(Owners::none(), |_| ());
+        fixture.owners.publish(assignment).await;
+        let seen = fixture.talk(GET).await;
+        assert_eq!(seen.contains("mandoline-routed: 1"), is_keyed, "{seen}");
+    }
 }

@@ -33,6 +33,9 @@ pub const COST: HeaderName = HeaderName::from_static("mandoline-cost");
 /// In a request: the number of hops left. A task without the key answers 421 at 0 hops. So does a
 /// gateway at 1 hop, if the key lives in another region.
 pub const HOPS: HeaderName = HeaderName::from_static("mandoline-hops");
+/// In a request to a task with a `Keyed<T>`: the proxy has chosen the task by the assignment, and
+/// will repeat the request if the task refuses it.
+pub const ROUTED: HeaderName = HeaderName::from_static("mandoline-routed");
 
 /// The reason for a response that the proxy made itself (RFC 9209).
 pub const PROXY_STATUS: HeaderName = HeaderName::from_static("proxy-status");

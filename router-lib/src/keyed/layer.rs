@@ -16,6 +16,7 @@ use tower::{Layer, Service};
 
 use crate::http::backhaul::Backhaul;
 use crate::http::cut::StreamKind;
+use crate::http::headers::ROUTED;
 use crate::http::key::KeyFrom;
 use crate::http::load::RequestCost;
 use crate::http::rejection::{Rejection, is_grpc, is_local_rejection, strip_rejection_headers};
@@ -110,7 +111,7 @@ where
             let (head, body) = request.into_parts();
             match (layer.admit(&head).await, &layer.backhaul) {
                 (Ok(entry), _) => layer.serve(inner, head, body, Arc::new(entry)).await,
-                (Err(Error::Rejected(refused)), Some(backhaul)) => {
+                (Err(Error::Rejected(refused)), Some(backhaul)) if layer.may_forward(&head) => {
                     // A ready service may hold capacity, such as a place in a concurrency limit.
                     drop(inner);
                     let request = Request::from_parts(head, body);
@@ -128,6 +129,15 @@ impl<T: Value> KeyedLayer<T> {
         let bytes = key.bytes(head).map_err(Rejection::NoKey)?;
         let text = str::from_utf8(&bytes).map_err(|_| Error::KeyEncoding)?;
         self.map.admit(text, key.is_public()).await
+    }
+
+    /// Returns false if the request is safer with the proxy that has sent it.
+    ///
+    /// A task without a lease gets requests that are meant for a session that is about to end: its
+    /// own, or that of the process before it at this address. The proxy then aborts the requests in
+    /// flight, and cannot know whether they had an effect. A refusal lets it wait and retry.
+    fn may_forward(&self, head: &Parts) -> bool {
+        !head.headers.contains_key(ROUTED) || self.map.slicelet().lease().is_some()
     }
 
     async fn serve<S, B, R>(

@@ -8,7 +8,7 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Response, StatusCode, Version};
 use mandoline::http::headers::{
-    COST, GENERATION, HOPS, LOAD, SPILL, has_rare, remove_rare, strip_hop_by_hop,
+    COST, GENERATION, HOPS, LOAD, ROUTED, SPILL, has_rare, remove_rare, strip_hop_by_hop,
 };
 use mandoline::http::rejection::Rejection;
 use mandoline::slicelet::COST_MAX_UNITS;
@@ -98,6 +98,9 @@ pub(crate) fn request<'a>(
         headers.to_mut().insert(HOPS, HeaderValue::from_static("1"));
     } else if has_rare(&headers, &HOPS) {
         headers.to_mut().insert(HOPS, HeaderValue::from_static("0"));
+    }
+    if checkout.upstream.is_keyed() {
+        headers.to_mut().insert(ROUTED, HeaderValue::from_static("1"));
     }
     if target.is_spilled {
         let generation = HeaderValue::try_from(target.generation.to_string());

@@ -13,7 +13,7 @@ use http::{HeaderMap, Method, Response};
 use http_body::{Frame, SizeHint};
 use mandoline::http::verdict;
 use mandoline::{Call, RequestCounter, RequestUnderWay, Verdict};
-use mandoline_core::consent::is_gate;
+use mandoline_core::consent::{is_gate, is_keyed};
 use mandoline_core::task::{Address, Task};
 use mandoline_http1::body::BodyReader;
 use mandoline_http1::head::ResponseHead;
@@ -181,6 +181,11 @@ impl Upstream {
     /// Returns true for the gate of a server.
     pub(crate) fn is_gate(&self) -> bool {
         self.task.as_ref().is_some_and(|task| is_gate(&task.info))
+    }
+
+    /// Returns true for a task with a `Keyed<T>`.
+    pub(crate) fn is_keyed(&self) -> bool {
+        self.task.as_ref().is_some_and(|task| is_keyed(&task.info))
     }
 
     /// Returns the HTTP version for a request. `protocol` is the route's setting, if it has one.

@@ -19,6 +19,7 @@ use tonic::{Code, Status};
 use tower::ServiceExt as _;
 
 use super::kit::{SECOND, assert_drain_loses, get, pair, service, set, until};
+use crate::http::headers::ROUTED;
 use crate::http::key::KeyFrom;
 use crate::http::rejection::Rejection;
 use crate::keyed::{Entry, Error, Keyed};
@@ -192,5 +193,31 @@ async fn a_drain_finishes_forwarded_requests_and_cuts_endless_ones() {
     assert_eq!(slow.await.unwrap(), "1");
     assert_drain_loses(&service, &old, (0, 1), "grace period").await;
     assert!(download.into_body().collect().await.is_err());
+    server.abort();
+}
+
+#[tokio::test]
+async fn a_task_without_a_lease_forwards_no_request_of_the_proxy() {
+    let service = service().await;
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let task = Slicelet::builder("kv", "new", &listener.local_addr().unwrap().to_string());
+    let new = service.add_keyed_with::<u64>("new", |_| Keyed::builder(task)).await.unwrap();
+    service.set_and_freeze([(Slice::FULL, "new")]).await.unwrap();
+    let (owner, go) = owning(&new);
+    let server = tokio::spawn(axum::serve(listener, owner).into_future());
+
+    let old = service.add_keyed::<u64>("old").await.unwrap();
+    let app = counter(&old, &go).layer(old.backhaul(KeyFrom::path(0)));
+    let by_proxy = async || {
+        let request = Request::get("/ann/add").header(ROUTED, "1");
+        app.clone().oneshot(request.body(Body::empty()).unwrap()).await.unwrap()
+    };
+    until(&service, || old.slicelet().lease().is_some()).await;
+    assert_eq!(text(by_proxy().await).await, "1");
+
+    service.pause("old").unwrap();
+    until(&service, || old.slicelet().lease().is_none()).await;
+    assert!(Rejection::read(&by_proxy().await).is_some());
+    assert_eq!(text(ask(&app, "/ann/add").await).await, "2", "other callers cannot retry");
     server.abort();
 }
