@@ -52,6 +52,9 @@ pub enum KeyRecipe {
     /// `prefix(..., 2KiB)`: at most this many of the first bytes. A multi-byte character may be
     /// cut.
     Prefix(Box<Self>, usize),
+    /// `cut(..., './;')`: the part before the first of these ASCII characters. So `7` and `7.json`
+    /// are one key.
+    Cut(Box<Self>, Box<str>),
     /// `hash(...)`: the hash in sixteen hex digits, for a text that is long or secret.
     Hash(Box<Self>),
     /// `first(..., ...)`: the first one that is there.
@@ -205,6 +208,7 @@ impl KeyRecipe {
             Self::Prefix(recipe, max_bytes) => {
                 Ok(first_bytes(recipe.build(request, json)?, *max_bytes))
             }
+            Self::Cut(recipe, separators) => before_any(recipe.build(request, json)?, separators),
             Self::First(recipes) => {
                 let mut tried = recipes.iter().map(|recipe| recipe.build(request, json));
                 // `first()` has at least two arguments.
@@ -233,6 +237,20 @@ impl KeyRecipe {
         self.has_part(|part| matches!(part, Self::Field(_) | Self::Conversation))
     }
 
+    /// Returns true if the key is in the path, at least as a fallback.
+    pub fn reads_path(&self) -> bool {
+        self.has_part(|part| matches!(part, Self::Part(KeySource::Path(_)) | Self::Pattern(_)))
+    }
+
+    /// Returns true if the key is the host or a segment of the path, or the beginning of one.
+    pub const fn is_public(&self) -> bool {
+        match self {
+            Self::Cut(recipe, _) => recipe.is_public(),
+            Self::Part(KeySource::Path(_) | KeySource::Host) | Self::Pattern(_) => true,
+            _ => false,
+        }
+    }
+
     /// Returns true if a JSON parser is needed.
     pub fn reads_json(&self) -> bool {
         self.reads_body()
@@ -248,6 +266,7 @@ impl KeyRecipe {
         match self {
             Self::Lower(recipe)
             | Self::Prefix(recipe, _)
+            | Self::Cut(recipe, _)
             | Self::Hash(recipe)
             | Self::LlmSession(recipe) => recipe.has_part(is_wanted),
             Self::First(all) | Self::Any(all) | Self::Join(all) => {
@@ -286,6 +305,9 @@ impl KeyRecipe {
             Self::Lower(recipe) => format!("{}, in lower case", recipe.describe()),
             Self::Prefix(recipe, max_bytes) => {
                 format!("the first {max_bytes} bytes of {}", recipe.describe())
+            }
+            Self::Cut(recipe, separators) => {
+                format!("{}, up to any of the characters {separators:?}", recipe.describe())
             }
             Self::First(recipes) | Self::Any(recipes) => list(recipes, ", or else "),
             Self::Join(recipes) => list(recipes, " together with "),
@@ -391,6 +413,14 @@ fn first_bytes(key: Cow<'_, [u8]>, max_bytes: usize) -> Cow<'_, [u8]> {
             key.truncate(max_bytes);
             Cow::Owned(key)
         }
+    }
+}
+
+fn before_any<'a>(key: Cow<'a, [u8]>, separators: &str) -> KeyResult<'a> {
+    match key.iter().position(|byte| separators.as_bytes().contains(byte)) {
+        None => Ok(key),
+        Some(0) => Err(KeyError::Empty),
+        Some(length) => Ok(first_bytes(key, length)),
     }
 }
 

@@ -58,6 +58,7 @@ impl fmt::Display for KeyRecipe {
             Self::Any(recipes) => list(f, "any", recipes),
             Self::Text(text) => write!(f, "'{text}'"),
             Self::Lower(recipe) => write!(f, "lower({recipe})"),
+            Self::Cut(recipe, separators) => write!(f, "cut({recipe}, '{separators}')"),
             Self::Prefix(recipe, max_bytes) => match max_bytes % 1024 {
                 0 => write!(f, "prefix({recipe}, {}KiB)", max_bytes / 1024),
                 _ => write!(f, "prefix({recipe}, {max_bytes}B)"),
@@ -76,7 +77,7 @@ pub enum RecipeError {
     Source(#[from] KeySourceError),
     /// The function is unknown.
     #[error(
-        "{0}(...) is no key source: give path(/shops/{{key}}/*), jwt(sub), json(/user/id), lower(..), hash(..), prefix(.., 2KiB), first(.., ..), any(.., ..) or join(.., ..)"
+        "{0}(...) is no key source: give path(/shops/{{key}}/*), jwt(sub), json(/user/id), lower(..), hash(..), prefix(.., 2KiB), cut(.., '.'), first(.., ..), any(.., ..) or join(.., ..)"
     )]
     Word(String),
     /// A parenthesis or a quote is unbalanced, or text follows the last one.
@@ -181,6 +182,13 @@ fn read(text: &str, depth: usize) -> Result<KeyRecipe, RecipeError> {
             Ok(KeyRecipe::Prefix(Box::new(read(one, depth - 1)?), max_bytes))
         }
         ("prefix", _) => arguments("prefix(..)", "one source and a length, such as 2KiB"),
+        ("cut", [one, quoted]) if let Some(separators) = cut_characters(quoted) => {
+            Ok(KeyRecipe::Cut(Box::new(read(one, depth - 1)?), separators.into()))
+        }
+        ("cut", _) => arguments(
+            "cut(..)",
+            "one source and ASCII characters in single quotes, such as cut(path:1, './;')",
+        ),
         ("first", [_, _, ..]) => all().map(KeyRecipe::First),
         ("first", _) => arguments("first(..)", "two sources or more"),
         ("join", [_, _, ..]) => all().map(KeyRecipe::Join),
@@ -241,6 +249,13 @@ fn separators(text: &str, separator: u8) -> (Vec<usize>, bool) {
         }
     }
     (found, is_balanced && depth == 0 && !is_quoted)
+}
+
+/// Parses the characters at which a key is cut. Keys are bytes, so a character of several bytes
+/// would also cut others in half.
+fn cut_characters(text: &str) -> Option<&str> {
+    let plain = text.strip_prefix('\'')?.strip_suffix('\'')?;
+    (!plain.is_empty() && plain.is_ascii() && !plain.contains('\'')).then_some(plain)
 }
 
 /// Parses the maximum length of a key: `512B`, `2KiB`.
@@ -317,6 +332,7 @@ mod tests {
             "lower(host)",
             "prefix(json(/prompt), 2KiB)",
             "prefix(header:a, 100B)",
+            "cut(path:1, './,;)')",
             "first(header:a, join(path:1, 'x'))",
         ] {
             assert_eq!(good.parse::<KeyRecipe>().unwrap().to_string(), good);
@@ -335,6 +351,10 @@ mod tests {
             ("first(host)", "first(..) takes two"),
             ("join()", "join(..) takes two"),
             ("prefix(host)", "prefix(..) takes one source and a length"),
+            ("cut(path:1)", "cut(..) takes one source and ASCII characters"),
+            ("cut(path:1, .)", "cut(..) takes one source and ASCII characters"),
+            ("cut(path:1, '')", "cut(..) takes one source and ASCII characters"),
+            ("cut(path:1, '\u{e9}')", "cut(..) takes one source and ASCII characters"),
             ("prefix(host, 2048)", "\"2048\" is no length"),
             ("prefix(host, 0B)", "\"0B\" is no length"),
             ("prefix(host, 9KiB)", "\"9KiB\" is no length"),

@@ -56,9 +56,9 @@ pub struct ProxyArgs {
     pub job: Option<Text<JobName>>,
     /// Source of a request's key: path:N (from 0) or path(/shops/{key}/*), query:NAME, header:NAME,
     /// metadata:NAME, cookie:NAME, host, client, method, jwt(CLAIM), json(/FIELD), llm-session or
-    /// 'text'; lower(..), hash(..), prefix(.., 2KiB), first(.., ..), any(.., ..) and join(.., ..)
-    /// of these; GROUP/KEY keeps a group together, such as header:tenant/header:user [default:
-    /// path:1]
+    /// 'text'; lower(..), hash(..), prefix(.., 2KiB), cut(.., '.'), first(.., ..), any(.., ..) and
+    /// join(.., ..) of these; GROUP/KEY keeps a group together, such as header:tenant/header:user
+    /// [default: path:1]
     #[arg(long, env = "MANDOLINE_KEY", value_name = "WHERE")]
     #[cfg_attr(
         test,

@@ -130,8 +130,16 @@ impl KeyFrom {
     /// Returns true if the key is the host or a segment of the path. Other parts of a request often
     /// hold secrets.
     pub const fn is_public(&self) -> bool {
-        use KeySource::{Host, Path};
-        matches!(self.0, KeyRule::Part(KeyRecipe::Part(Path(_) | Host) | KeyRecipe::Pattern(_)))
+        matches!(&self.0, KeyRule::Part(part) if part.is_public())
+    }
+
+    /// Returns true if the key, or a part of it, may be in the request's path.
+    pub fn reads_path(&self) -> bool {
+        match &self.0 {
+            KeyRule::Typed => false,
+            KeyRule::Part(part) => part.reads_path(),
+            KeyRule::Group { group, member } => group.reads_path() || member.reads_path(),
+        }
     }
 
     /// Returns the key's bytes, for other look-ups by this key. A typed or grouped key has none.
