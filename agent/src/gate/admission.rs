@@ -15,7 +15,7 @@ use mandoline::{Generation, SliceKey};
 use mandoline_access::certificate::CertificateName;
 use mandoline_core::task::Address;
 use mandoline_distributor::spans::record_key;
-use mandoline_upstream::new_key::{NewKey, is_absent};
+use mandoline_upstream::new_key::{AmbiguousPath, NewKey, check_segments, is_absent};
 use mandoline_upstream::request_head::InvalidHead;
 use mandoline_upstream::spelling::PathForms;
 use tokio::time::{Instant, timeout_at};
@@ -40,6 +40,8 @@ pub(super) enum GateError {
         "the path must begin with one slash, and have no backslash and no . or .. segment: send the resolved path"
     )]
     Path,
+    #[error(transparent)]
+    AmbiguousPath(#[from] AmbiguousPath),
     #[error("{0}")]
     Forbidden(String),
     #[error("this path is not served")]
@@ -78,7 +80,7 @@ impl GateError {
             Self::Head(InvalidHead::Expectation) => {
                 (StatusCode::EXPECTATION_FAILED, Code::Unimplemented)
             }
-            Self::Head(InvalidHead::Malformed(_)) | Self::Path | Self::KeyEncoding => {
+            Self::Head(InvalidHead::Malformed(_)) | Self::Path | Self::AmbiguousPath(_) | Self::KeyEncoding => {
                 (StatusCode::BAD_REQUEST, Code::InvalidArgument)
             }
             Self::HookPath => (StatusCode::NOT_FOUND, Code::Unimplemented),
@@ -241,13 +243,17 @@ impl AdmissionRules {
     }
 
     /// Returns the request's own key, or else the one that a proxy has drawn for it.
-    fn find_key(&self, head: &Parts) -> Result<(SliceKey, Option<NewKey>), Rejection> {
+    fn find_key(&self, head: &Parts) -> Result<(SliceKey, Option<NewKey>), GateError> {
         let miss = match self.key.find(head) {
             Ok(hash) => return Ok((hash, None)),
             Err(miss) => miss,
         };
         let drawn = NewKey::from_seed(&head.headers).filter(|_| is_absent(&miss));
         let key = drawn.ok_or(Rejection::NoKey(miss))?;
+        // Proxies of 0.1.0 draw a key for any path, and a direct caller can send a seed too.
+        if self.key.reads_path() {
+            check_segments(head.uri.path())?;
+        }
         Ok((SliceKey::of(key.as_str().as_bytes()), Some(key)))
     }
 

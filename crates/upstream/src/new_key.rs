@@ -8,6 +8,8 @@ use mandoline_core::key_source::KeyError;
 use ring::digest::{SHA256, digest};
 use ring::rand::{SystemRandom, generate};
 
+use crate::spelling::plain_path;
+
 /// In a request to a server: the new key, as 32 hexadecimal digits.
 pub const NEW_KEY: HeaderName = HeaderName::from_static("mandoline-new-key");
 /// In a request to a gate: the text of which the new key is the digest.
@@ -60,6 +62,28 @@ pub const fn is_absent(error: &KeyError) -> bool {
     matches!(error, KeyError::NoKey | KeyError::Empty)
 }
 
+/// A request gets no new key, because a server may find a key in its path.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "the path has no key, but a server may read it as a path with one: send it without empty segments, encoded slashes or parameters"
+)]
+pub struct AmbiguousPath;
+
+/// Checks that all servers split a path into the same segments. Rails reads `/rooms//k1` as
+/// `/rooms/k1`, and Django does so with `/rooms%2Fk1`. With a drawn key, such a request would reach
+/// `k1` at a server that does not own it.
+pub fn check_segments(path: &str) -> Result<(), AmbiguousPath> {
+    let mut segments = path.split('/').skip(1).peekable();
+    while let Some(segment) = segments.next() {
+        let plain = plain_path(segment);
+        let may_change = segment.contains(';') || matches!(&*plain, b"" | b"." | b"..");
+        if plain.contains(&b'/') || (may_change && segments.peek().is_some()) {
+            return Err(AmbiguousPath);
+        }
+    }
+    Ok(())
+}
+
 fn hexadecimal(bytes: [u8; 16]) -> HeaderValue {
     let digits = format!("{:032x}", u128::from_be_bytes(bytes));
     HeaderValue::try_from(digits).expect("digits fit a header")
@@ -68,6 +92,18 @@ fn hexadecimal(bytes: [u8; 16]) -> HeaderValue {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_path_is_ambiguous_if_a_server_may_find_other_segments_in_it() {
+        for path in ["/", "/rooms", "/rooms/", "/v1/caf%C3%A9", "/rooms;jsessionid=1"] {
+            assert_eq!(check_segments(path), Ok(()), "{path}");
+        }
+        let slashes = ["/rooms%2Fk1", "/rooms%252fk1", "/rooms%5Ck1", "/rooms\\k1"];
+        let gaps = ["/rooms//k1", "//k1", "/rooms/;x/k1", "/rooms;x/k1", "/rooms/%2e/k1"];
+        for path in slashes.into_iter().chain(gaps) {
+            assert_eq!(check_segments(path), Err(AmbiguousPath), "{path}");
+        }
+    }
 
     /// Proxies and gates of different versions have to agree. The vector is from FIPS 180-2.
     #[test]

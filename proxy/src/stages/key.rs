@@ -7,7 +7,7 @@ use mandoline_core::key_hash::SliceKey;
 use mandoline_core::key_source::KeyError;
 use mandoline_core::name::JobName;
 use mandoline_upstream::llm::request::{LlmRequest, is_upload};
-use mandoline_upstream::new_key::{NewKey, is_absent};
+use mandoline_upstream::new_key::{NewKey, check_segments, is_absent};
 
 use crate::config::script::ScriptStage;
 use crate::hold::in_flight::RequestFacts;
@@ -67,7 +67,7 @@ pub(crate) async fn key<E: Effects>(
                 Some(body) => Box::pin(body.search(key, input, KeyFrom::find_in)).await,
             };
             match found {
-                Err(miss) if is_absent(&miss) && may_draw => (draw_key(request), None),
+                Err(miss) if is_absent(&miss) && may_draw => (draw_key(request, key)?, None),
                 found => (found.map_err(refusal)?, None),
             }
         }
@@ -85,14 +85,20 @@ pub(crate) async fn key<E: Effects>(
     Ok(found(request, admitted, key, translated))
 }
 
-/// Gives a request a random key.
-fn draw_key<E: Effects>(request: &mut IncomingRequest<E>) -> SliceKey {
+/// Gives a request without a key at `place` a random one.
+fn draw_key<E: Effects>(
+    request: &mut IncomingRequest<E>,
+    place: &KeyFrom,
+) -> Result<SliceKey, ProxyError> {
+    if place.reads_path() {
+        check_segments(request.head.uri.path()).map_err(|why| ProxyError::Key(why.to_string()))?;
+    }
     request.exchange.explain(|draft| {
         draft.add_sentence("it has none, so the proxy draws one for the header Mandoline-New-Key");
     });
     let key = NewKey::draw();
     key.add_with_seed(&mut request.head.headers);
-    SliceKey::of(key.as_str().as_bytes())
+    Ok(SliceKey::of(key.as_str().as_bytes()))
 }
 
 /// Returns true if a request to a model server has no JSON body, such as that for the list of

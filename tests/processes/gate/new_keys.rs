@@ -2,10 +2,11 @@
 
 use mandoline_tests::command::text;
 use mandoline_tests::http::ask;
+use mandoline_tests::ports::free_addresses;
 use mandoline_tests::wait::until;
 
 use crate::gate::scene::{Caller, Scene};
-use crate::gate::server::HookMode;
+use crate::gate::server::{HookMode, Server};
 use crate::gate::{CARRY, CLOSE, EXCLUSIVE};
 
 #[test]
@@ -23,6 +24,28 @@ fn new_sessions_are_found_before_and_after_a_join() {
     let new = scene.start_gate("c", HookMode::Works, CARRY);
     until("a session to move", || (!new.server.memory().is_empty()).then_some(()));
     assert_eq!(found(), 90);
+}
+
+#[test]
+fn neither_the_proxy_nor_the_gate_accepts_a_new_key_for_an_ambiguous_path() {
+    let scene = Scene::start(EXCLUSIVE);
+    let [gate, server, front, admin] = free_addresses();
+    let start = |command, line: String| scene.process(command, &Vec::from_iter(line.split(' ')));
+    let options = "--key path:1 --every 100ms --within 60s -- sleep 600";
+    let mut agent = start("agent", format!("--gate {gate} --for {server} {options}"));
+    agent.event("Health check failed", &[]);
+    let _server = Server::start(server, HookMode::Works);
+    let _proxy = start("proxy", format!("--key path:1 --new-key --listen {front} --admin {admin}"));
+    until("a new key", || ask(front, "POST", "/", "").filter(|it| it.status == 200));
+
+    let seeded = format!("mandoline-new-key-seed: abc\r\n{CLOSE}");
+    for path in ["/rooms//ann", "/rooms%2Fann"] {
+        for address in [front, gate] {
+            let response = text(&Caller::send(address, path, &seeded).rest());
+            let is_explained = response.contains("a server may read it as a path with one");
+            assert!(response.starts_with("HTTP/1.1 400") && is_explained, "{path}: {response}");
+        }
+    }
 }
 
 /// A proxy of an earlier version passes these headers on, as this caller does.
