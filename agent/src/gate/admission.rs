@@ -114,6 +114,8 @@ pub(super) struct Caller<'a> {
 /// The right of a request to reach the server. A move of its key waits until it is dropped.
 pub(super) struct Admission {
     pub(super) key: SliceKey,
+    /// The key's bytes. A grouped key has none.
+    pub(super) key_bytes: Option<Bytes>,
     /// The key that a proxy has drawn, if the request has none of its own.
     pub(super) new_key: Option<NewKey>,
     pub(super) permit: Permit,
@@ -171,8 +173,19 @@ impl Admission {
 /// The key of a request.
 pub(super) struct RequestKey {
     pub(super) hash: SliceKey,
+    /// Its bytes. A grouped key has none.
+    bytes: Option<Bytes>,
     /// The key that a proxy has drawn, if the request has none of its own.
     drawn: Option<NewKey>,
+}
+
+impl RequestKey {
+    /// Returns the key as the hook names it.
+    fn named(&self) -> Result<NamedKey, GateError> {
+        let bytes = self.bytes.as_ref().expect("a gate with a hook has no grouped key");
+        let text = str::from_utf8(bytes).map_err(|_| GateError::KeyEncoding)?;
+        Ok(NamedKey { hash: self.hash, text: text.into() })
+    }
 }
 
 /// The settings and state by which the gate admits requests.
@@ -196,25 +209,26 @@ impl AdmissionRules {
     pub(super) fn read_key(&self, head: &Parts, span: &Span) -> Result<RequestKey, GateError> {
         self.check_path(head.uri.path())?;
         check_key_is_forwarded(head, &self.key)?;
-        let (hash, drawn) = self.find_key(head)?;
-        record_key(span, hash, || Some(self.state.task.slicelet()?.assignment()));
-        Ok(RequestKey { hash, drawn })
+        let key = self.find_key(head)?;
+        record_key(span, key.hash, || Some(self.state.task.slicelet()?.assignment()));
+        Ok(key)
     }
 
     /// Admits a request for a key of this server. It waits while the key is being stored.
     pub(super) async fn admit(
         &self,
         head: &Parts,
-        &RequestKey { hash, drawn: ref new_key }: &RequestKey,
+        key: &RequestKey,
         caller: Caller<'_>,
         deadline: Instant,
     ) -> Result<Admission, GateError> {
         self.check_caller(caller)?;
 
+        let hash = key.hash;
         let permit = match &self.keys {
             Some(keys) => {
-                let key = NamedKey { hash, text: self.key_text(head, new_key.as_ref())? };
-                timeout_at(deadline, keys.engine.admit(&key)).await
+                let named = key.named()?;
+                timeout_at(deadline, keys.engine.admit(&named)).await
             }
             None => timeout_at(deadline, Permit::acquire(&self.state.task, hash)).await,
         };
@@ -223,29 +237,30 @@ impl AdmissionRules {
 
         // Other parts of a request often hold secrets.
         if self.key.is_public()
-            && let Ok(text) = self.key.bytes(head)
+            && key.drawn.is_none()
+            && let Some(text) = &key.bytes
         {
-            permit.slicelet.name_at(hash, &text);
-            permit.guard.name(&text);
+            permit.slicelet.name_at(hash, text);
+            permit.guard.name(text);
         }
 
-        let is_exclusive = permit.slicelet.assignment().is_exclusive();
-        let state = Arc::clone(&self.state);
-        Ok(Admission { key: hash, new_key: new_key.clone(), permit, state, is_exclusive })
-    }
-
-    fn key_text(&self, head: &Parts, drawn: Option<&NewKey>) -> Result<Arc<str>, GateError> {
-        if let Some(key) = drawn {
-            return Ok(key.as_str().into());
-        }
-        let text = self.key.bytes(head).map_err(Rejection::NoKey)?;
-        Ok(str::from_utf8(&text).map_err(|_| GateError::KeyEncoding)?.into())
+        Ok(Admission {
+            key: hash,
+            key_bytes: key.bytes.clone(),
+            new_key: key.drawn.clone(),
+            is_exclusive: permit.slicelet.assignment().is_exclusive(),
+            permit,
+            state: Arc::clone(&self.state),
+        })
     }
 
     /// Returns the request's own key, or else the one that a proxy has drawn for it.
-    fn find_key(&self, head: &Parts) -> Result<(SliceKey, Option<NewKey>), GateError> {
+    fn find_key(&self, head: &Parts) -> Result<RequestKey, GateError> {
         let miss = match self.key.find(head) {
-            Ok(hash) => return Ok((hash, None)),
+            Ok(hash) => {
+                let bytes = self.key.bytes(head).ok().map(Bytes::from);
+                return Ok(RequestKey { hash, bytes, drawn: None });
+            }
             Err(miss) => miss,
         };
         let drawn = NewKey::from_seed(&head.headers).filter(|_| is_absent(&miss));
@@ -254,7 +269,8 @@ impl AdmissionRules {
         if self.key.reads_path() {
             check_segments(head.uri.path())?;
         }
-        Ok((SliceKey::of(key.as_str().as_bytes()), Some(key)))
+        let bytes = Bytes::copy_from_slice(key.as_str().as_bytes());
+        Ok(RequestKey { hash: SliceKey::of(&bytes), bytes: Some(bytes), drawn: Some(key) })
     }
 
     fn check_path(&self, path: &str) -> Result<(), GateError> {

@@ -37,7 +37,7 @@ use crate::gate::admission::{Admission, GateError};
 use crate::gate::answer::{RequestKind, ResponseBody, carry_socket};
 use crate::gate::head::remove_path_overrides;
 use crate::gate::hook::POOL_IDLE_TIMEOUT;
-use crate::gate::key_headers::{remove_forged, set_ownership, value};
+use crate::gate::key_headers::{remove_forged, set_key, set_ownership, value};
 use crate::gate::options::GateArgs;
 use crate::gate::upload::Upload;
 use crate::server_list::ServerUrl;
@@ -270,6 +270,9 @@ impl ServerClient {
 fn set_trusted_headers(headers: &mut HeaderMap, caller: IpAddr, admission: &Admission) {
     remove_forged(headers);
     set_ownership(headers, admission.permit.guard.since(), admission.permit.guard.fencing_token());
+    if let Some(key) = &admission.key_bytes {
+        set_key(headers, key);
+    }
     if let Some(key) = &admission.new_key {
         key.add_to(headers);
     }

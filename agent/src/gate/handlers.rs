@@ -16,7 +16,7 @@ use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::time::timeout;
 
 use crate::gate::hook::{ACCESS_ADVICE, HOOK_TIMEOUT, Hook};
-use crate::gate::key_headers::set_ownership;
+use crate::gate::key_headers::{set_key, set_ownership};
 use crate::gate::state::GateState;
 
 /// The client of the handlers.
@@ -43,6 +43,7 @@ impl Application for Handlers {
         // The server gets the headers that the key's requests will have.
         if let Some(headers) = head.headers_mut() {
             set_ownership(headers, ownership.since, ownership.token);
+            set_key(headers, key.text.as_bytes());
         }
         let response = self.send("PUT", head, state, HOOK_TIMEOUT).await;
         match response.map_err(ImportError::Unanswered)?.status() {

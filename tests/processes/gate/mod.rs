@@ -73,6 +73,7 @@ fn only_requests_for_its_keys_reach_the_server_and_no_caller_forges_a_header() {
     let (a, b) = scene.two_gates();
     let first = a.until_served();
     let forged = "mandoline-fencing-token: f\r\nMandoline_Since: 9.9\r\nmandoline.fencing.token: f\r\n\
+                  mandoline-gate-key: bob\r\nMandoline_Gate_Key: bob\r\n\
                   connection: close, mandoline-since";
     let mut forger = Caller::send(a.address, "/ann", forged);
     assert_eq!((forger.status(), text(&forger.rest())), (200, first.clone()));
@@ -143,6 +144,25 @@ fn a_server_gets_keys_only_with_its_hook_and_stores_them_though_no_task_takes_th
         recent_events(&last).iter().filter(|event| *event != "closed ann").collect::<Vec<_>>(),
         ["moved ann"]
     );
+}
+
+#[test]
+fn the_server_gets_its_key_in_a_header_unless_the_key_is_too_long() {
+    let scene = Scene::start(EXCLUSIVE);
+    let mut task = scene.start_gate("a", HookMode::Works, &[]);
+    task.until_served();
+    for (written, encoded) in [
+        ("a%6En-7.json", "ann-7.json"),
+        ("u0%2540example.org", "u0%2540example.org"),
+        ("a+b%20%C3%A4%0D%0Ax:%00", "a%2Bb%20%C3%A4%0D%0Ax%3A%00"),
+    ] {
+        let headers = task.get(&format!("/{written}")).body;
+        assert_eq!(header(&headers, "mandoline-gate-key: "), encoded);
+    }
+
+    let response = task.get(&format!("/{}", "k".repeat(1_025)));
+    assert!(response.status == 200 && !response.body.contains("gate-key"), "{}", response.body);
+    task.agent.event("Key is too long for the header mandoline-gate-key", &[]);
 }
 
 #[test]
