@@ -158,6 +158,7 @@ impl AgentArgs {
         gate.key.get_or_insert(service.key);
         gate.carry |= service.carry;
         gate.idle_after = gate.idle_after.or(service.idle_after);
+        gate.max_keys = gate.max_keys.or(service.max_keys);
         fill(&mut gate.hook, service.hook);
         fill(&mut health.health, service.health);
         fill(&mut health.host_header, service.host_header);
@@ -370,7 +371,8 @@ pub(crate) mod tests {
     #[test]
     fn a_service_file_gives_the_options_that_no_flag_sets() {
         let file = tempfile::NamedTempFile::new().unwrap();
-        let text = "{job: a, key: host, command: run it, hook: /h, carry: true, idle_after: 1h}";
+        let text = "{job: a, key: host, command: run it, hook: /h, carry: true, idle_after: 1h, \
+                    max_keys: 7}";
         std::fs::write(&file, text).unwrap();
         let read = |flags: &str| {
             let line = format!("--service {} --gate 127.0.0.1:1 {flags}", file.path().display());
@@ -378,10 +380,12 @@ pub(crate) mod tests {
             args.read_service().and_then(|()| args.check_combination()).unwrap();
             assert!(args.gate.carry);
             let key = args.gate.key.as_ref().unwrap();
-            format!("{} {key} {:?} {:?}", args.job(), args.gate.idle_after(), args.command)
+            let limits = format!("{:?} {}", args.gate.idle_after(), args.gate.max_keys());
+            format!("{} {key} {limits} {:?}", args.job(), args.command)
         };
-        assert_eq!(read("--"), r#"a host 3600s ["run", "it"]"#);
-        assert_eq!(read("--job b --key path:0 --idle-after 1s -- go"), r#"b path:0 1s ["go"]"#);
+        assert_eq!(read("--"), r#"a host 3600s 7 ["run", "it"]"#);
+        let flags = "--job b --key path:0 --idle-after 1s --max-keys 9 -- go";
+        assert_eq!(read(flags), r#"b path:0 1s 9 ["go"]"#);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! The file that describes a service, for the agent, `dev` and `setup` (docs/service-file.md).
 
 use std::ffi::OsString;
-use std::num::{NonZeroU8, NonZeroU16};
+use std::num::{NonZeroU8, NonZeroU16, NonZeroUsize};
 use std::path::{Path, PathBuf};
 
 use http::uri::Authority;
@@ -41,6 +41,7 @@ pub struct Service {
     #[serde(default)]
     pub carry: bool,
     pub(crate) idle_after: Option<HumanDuration>,
+    pub(crate) max_keys: Option<NonZeroUsize>,
     /// Whether proxies draw a key for a request without one.
     #[serde(default)]
     pub new_key: bool,
@@ -96,6 +97,7 @@ impl Service {
             ("host_header", self.host_header.is_some()),
             ("carry", self.carry),
             ("idle_after", self.idle_after.is_some()),
+            ("max_keys", self.max_keys.is_some()),
         ])
     }
 
@@ -161,6 +163,7 @@ mod tests {
             ("job: a, key: host, hook: h", "give a plain path"),
             ("job: a, key: host, carry: true", "needs a hook"),
             ("job: a, key: host, carry: true, hook: /h", "needs idle_after"),
+            ("job: a, key: host, max_keys: 0", "max_keys"),
             ("job: a, key: host, each_host: {servers: 0}", "servers"),
         ] {
             let error = parse(fields).unwrap_err().line();

@@ -16,14 +16,16 @@
 //!             +---> Due       its move was cancelled, or its state may be outdated
 //! ```
 //!
-//! A *user* of a key is a request, a socket or an import in flight. This file admits users.
-//! `unloading` takes keys out of the application's memory, and `sending` and `receiving` are the
-//! two sides of a move that carries state. The driver is `key_engine` in `router-lib`.
+//! A *user* of a key is a request, a socket, an import or a probe in flight. This file admits
+//! users. `unloading` takes keys out of the application's memory, and `room` probes for keys that
+//! have no state. `sending` and `receiving` are the two sides of a move that carries state. The
+//! driver is `key_engine` in `router-lib`.
 
 mod conditions;
 mod entry;
 mod unloading;
 mod batch;
+mod room;
 mod sending;
 mod receiving;
 mod call_pace;
@@ -34,6 +36,7 @@ use std::time::Duration;
 use crate::generation::Generation;
 use crate::key_hash::SliceKey;
 use crate::key_table::entry::{EntryIndex, KeyEntry, KeyState};
+use crate::key_table::room::RoomSearch;
 use crate::key_table::sending::KeyCopy;
 use crate::slice::Slice;
 use crate::time::Time;
@@ -53,7 +56,7 @@ const RUNS_ON_FOR: Duration = Duration::from_secs(300);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyLimit {
     /// For an application that does not say which keys have state. Each requested key counts, so
-    /// old keys have to make room.
+    /// old keys have to make room. If memory has the only copy, the empty ones go first.
     Evict {
         /// The most keys in the table.
         max_keys: usize,
@@ -100,6 +103,7 @@ pub struct KeyTable<S> {
     keys: BTreeMap<NamedKey, KeyEntry>,
     index: EntryIndex,
     report: KeyReport,
+    search: RoomSearch,
     /// The state of keys that the application has to evict for a move.
     copies: BTreeMap<NamedKey, KeyCopy<S>>,
     /// The ranges for which a batch has begun, and which the task has not lost since.
@@ -119,6 +123,7 @@ impl<S: Clone> KeyTable<S> {
             keys: BTreeMap::new(),
             index: EntryIndex::default(),
             report: KeyReport::default(),
+            search: RoomSearch::default(),
             copies: BTreeMap::new(),
             sending: Vec::new(),
             offered_in: BTreeSet::new(),
@@ -203,9 +208,12 @@ impl<S: Clone> KeyTable<S> {
                 self.index.clear_for_user(key, entry);
                 return false;
             }
+            KeyState::Probing => return false,
             KeyState::Due(_) | KeyState::Calling(_) | KeyState::Staged => return false,
         }
         entry.users += 1;
+        // The user may delete the state.
+        entry.is_state_confirmed = false;
         true
     }
 
@@ -214,6 +222,7 @@ impl<S: Clone> KeyTable<S> {
         entry.users = 1;
         if let KeyLimit::Evict { .. } = self.limit {
             if self.is_full() {
+                self.search.is_room_wanted = true;
                 return false;
             }
             // Any request may give the key state.

@@ -286,7 +286,7 @@ fn engine_config(setup: &GateSetup, has_public_keys: bool) -> EngineConfig {
         has_tls: args.gate_tls.is_some(),
         group: group.clone(),
     });
-    let limit = KeyLimit::Evict { max_keys: args.max_keys.get(), idle_after: args.idle_after() };
+    let limit = KeyLimit::Evict { max_keys: args.max_keys(), idle_after: args.idle_after() };
     EngineConfig { limit, limit_name: "--max-keys", has_public_keys, carry }
 }
 

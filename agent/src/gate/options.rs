@@ -17,6 +17,8 @@ use crate::gate::tls::TlsMode;
 /// With less time, each move for balance would be called off. The library allows no more.
 const FINISH_WITHIN_RANGE: RangeInclusive<Duration> =
     Duration::from_secs(1)..=Duration::from_secs(24 * 3_600);
+/// A gate needs about 70 MiB for this many keys, and a drain moves them within a minute or two.
+const DEFAULT_MAX_KEYS: usize = 100_000;
 
 /// The gate.
 #[derive(Clone, Debug, Args)]
@@ -111,13 +113,14 @@ pub(crate) struct GateArgs {
     /// Tell the hook of keys that had no request or socket for this long [default: 5m]
     #[arg(long, env = "MANDOLINE_GATE_IDLE_AFTER", value_name = "DURATION")]
     pub(crate) idle_after: Option<HumanDuration>,
-    /// The most keys that the server has loaded; near this limit, the hook gets the least recently
-    /// used
+    /// The most keys that the server has loaded [default: 100000]
     ///
-    /// That begins at nine tenths of the limit. With a hook the gate keeps the text of each loaded
-    /// key, so this also limits its memory.
-    #[arg(long, env = "MANDOLINE_GATE_MAX_KEYS", default_value = "100000", value_name = "KEYS")]
-    pub(crate) max_keys: NonZeroUsize,
+    /// From nine tenths of the limit, the hook gets the least recently used keys. With --carry the
+    /// server would lose those. So from half of the limit the gate evicts the keys that have no
+    /// state, and others only if a new key finds no room. With a hook the gate keeps the text of
+    /// each loaded key, so this also limits its memory.
+    #[arg(long, env = "MANDOLINE_GATE_MAX_KEYS", value_name = "KEYS")]
+    pub(crate) max_keys: Option<NonZeroUsize>,
 }
 
 impl GateArgs {
@@ -128,6 +131,10 @@ impl GateArgs {
 
     pub(crate) fn idle_after(&self) -> Duration {
         self.idle_after.map_or(Duration::from_secs(5 * 60), |given| given.0)
+    }
+
+    pub(crate) fn max_keys(&self) -> usize {
+        self.max_keys.map_or(DEFAULT_MAX_KEYS, NonZeroUsize::get)
     }
 
     /// Checks that the options fit each other.

@@ -21,7 +21,7 @@ pub struct NamedKey {
 /// Why the application has to evict a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnloadReason {
-    /// It had no request for a while, or the table is nearly full.
+    /// It had no request for a while, or has to make room.
     Idle,
     /// It is about to leave. If the application keeps it, the key stays loaded.
     Moved,
@@ -35,6 +35,8 @@ pub enum UnloadReason {
 pub(super) enum KeyState {
     /// The key's requests are admitted.
     Loaded,
+    /// The application is being asked whether the key has state.
+    Probing,
     /// The application is told to evict the key as soon as the key has no users.
     Due(UnloadReason),
     /// The key is in such a call. The reason may have changed since the call began.
@@ -64,6 +66,8 @@ pub(super) struct KeyEntry {
     pub(super) runs_on_until: Time,
     /// Whether a user waits for the stale key, and the key has stayed since.
     pub(super) is_wanted: bool,
+    /// Whether a probe or an import has shown that the key has state, and no request came since.
+    pub(super) is_state_confirmed: bool,
 }
 
 impl KeyEntry {
@@ -79,6 +83,7 @@ impl KeyEntry {
             busy_calls: 0,
             runs_on_until: Time::ZERO,
             is_wanted: false,
+            is_state_confirmed: false,
         }
     }
 
@@ -105,6 +110,15 @@ impl KeyEntry {
 
     pub(super) fn may_run_on(&self, now: Time) -> bool {
         now < self.runs_on_until
+    }
+
+    pub(super) fn is_unused(&self) -> bool {
+        self.state == KeyState::Loaded && self.users == 0
+    }
+
+    /// Returns true if the key may be empty, and no handler can give it state during a probe.
+    pub(super) fn needs_probe(&self, now: Time) -> bool {
+        self.is_unused() && !self.is_state_confirmed && !self.may_run_on(now)
     }
 }
 
@@ -152,6 +166,7 @@ impl EntryIndex {
     pub(super) fn stage(&mut self, key: &NamedKey, entry: &mut KeyEntry, began: Generation) {
         self.set(key, entry, KeyState::Staged);
         self.set_empty(entry, false);
+        entry.is_state_confirmed = true;
         self.staged.insert(key.clone(), began);
     }
 

@@ -18,10 +18,10 @@ use crate::time::Time;
 /// Where a key comes from.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyOrigin {
-    /// A task with another name.
-    OtherTask,
-    /// Another server of this gate, in a reload.
-    Sibling,
+    /// A task that can keep the key if it is refused.
+    StayingTask,
+    /// A task that drains, or the old server of a reload.
+    LeavingTask,
 }
 
 /// Why a task takes no offer at the moment.
@@ -172,8 +172,8 @@ impl<S: Clone> KeyTable<S> {
 
     fn has_room_for(&self, origin: KeyOrigin) -> bool {
         match (self.limit, origin) {
-            // This leaves room for new keys, which would otherwise displace others.
-            (KeyLimit::Evict { max_keys, .. }, KeyOrigin::OtherTask) => {
+            // A move for balance leaves room for new keys, which would otherwise displace others.
+            (KeyLimit::Evict { max_keys, .. }, KeyOrigin::StayingTask) => {
                 self.keys.len() < max_keys.saturating_mul(7) / 10
             }
             _ => !self.is_full(),

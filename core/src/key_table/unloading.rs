@@ -56,7 +56,7 @@ impl<S: Clone> KeyTable<S> {
                 Due(Left) | Calling(Left) if reason != Lost => continue,
                 Cleared => Stale,
                 Calling(_) => Calling(reason),
-                Due(_) | Loaded => Due(reason),
+                Due(_) | Loaded | Probing => Due(reason),
             };
             if reason == Lost && entry.has_state() {
                 self.report.lost.push(key.hash);
@@ -89,33 +89,33 @@ impl<S: Clone> KeyTable<S> {
         }
     }
 
-    /// Begins to unload the idle keys, with [`KeyLimit::Evict`]. If the table is nine tenths full,
-    /// it also unloads the least recently used, down to seven tenths.
+    /// Begins to unload the idle keys, with [`KeyLimit::Evict`], and makes room for new ones.
     pub fn unload_idle(&mut self, now: Time) {
         let KeyLimit::Evict { max_keys, idle_after } = self.limit else { return };
-        let count = |state| self.keys.values().filter(|entry| entry.state() == state).count();
-        let loaded = count(KeyState::Loaded);
-        let is_full = loaded + count(KeyState::Stale) >= max_keys - max_keys / 10;
-        let surplus = if is_full { loaded.saturating_sub(max_keys / 10 * 7) } else { 0 };
-        let displace_until = self.last_use_of_oldest(surplus);
+        let used_room = self.count(KeyState::Loaded) + self.count(KeyState::Stale);
+        let is_crowded = used_room >= max_keys - max_keys / 10;
 
         for (key, entry) in &mut self.keys {
-            let is_idle = now.since(entry.last_used) >= idle_after;
-            let is_displaced = !is_idle && Some(entry.last_used) <= displace_until;
             match entry.state() {
-                KeyState::Loaded if entry.users == 0 && (is_idle || is_displaced) => {
+                _ if entry.is_unused() && now.since(entry.last_used) >= idle_after => {
                     self.index.set(key, entry, KeyState::Due(UnloadReason::Idle));
-                    if is_displaced && self.home == StateHome::Memory {
-                        self.report.displaced += 1;
-                        self.report.lost.push(key.hash);
-                    }
                 }
-                KeyState::Stale | KeyState::Cleared if is_full || !entry.may_run_on(now) => {
+                KeyState::Stale | KeyState::Cleared if is_crowded || !entry.may_run_on(now) => {
                     self.index.set(key, entry, KeyState::Due(UnloadReason::Lost));
                     entry.runs_on_until = Time::ZERO;
                 }
                 _ => {}
             }
+        }
+
+        match self.home {
+            StateHome::Memory => self.make_room(now, max_keys),
+            // The application can load these keys again. So they go from nine tenths of the limit
+            // down to seven tenths, before any new key has to wait.
+            StateHome::Storage if is_crowded => {
+                self.evict_oldest(self.count(KeyState::Loaded).saturating_sub(max_keys / 10 * 7));
+            }
+            StateHome::Storage => {}
         }
     }
 
@@ -220,6 +220,7 @@ impl<S: Clone> KeyTable<S> {
             _ if is_evicted => {
                 self.index.set_empty(entry, true);
                 self.keys.remove(key);
+                self.search.is_exhausted = false;
                 return;
             }
             // The task still has the key, so its requests need not wait for another attempt.
@@ -248,14 +249,24 @@ impl<S: Clone> KeyTable<S> {
         self.keys.range(bounds(slice)).filter(|(_, entry)| entry.has_own_state())
     }
 
-    /// Returns the time up to which `count` unused keys had their last user.
-    fn last_use_of_oldest(&self, count: usize) -> Option<Time> {
-        let rank = count.checked_sub(1)?;
-        let unused =
-            self.keys.values().filter(|it| it.state() == KeyState::Loaded && it.users == 0);
-        let mut times: Vec<Time> = unused.map(|entry| entry.last_used).collect();
-        let rank = rank.min(times.len().checked_sub(1)?);
-        Some(*times.select_nth_unstable(rank).1)
+    /// Begins to unload this many of the least recently used keys.
+    pub(super) fn evict_oldest(&mut self, count: usize) {
+        let mut unused: Vec<_> = self.keys.iter_mut().filter(|(_, it)| it.is_unused()).collect();
+        if count < unused.len() {
+            unused.select_nth_unstable_by_key(count, |(_, entry)| entry.last_used);
+            unused.truncate(count);
+        }
+        for (key, entry) in unused {
+            self.index.set(key, entry, KeyState::Due(UnloadReason::Idle));
+            if self.home == StateHome::Memory {
+                self.report.displaced += 1;
+                self.report.lost.push(key.hash);
+            }
+        }
+    }
+
+    fn count(&self, state: KeyState) -> usize {
+        self.keys.values().filter(|entry| entry.state() == state).count()
     }
 }
 

@@ -13,6 +13,7 @@ mod forwarders;
 mod heads;
 mod carry;
 mod carry_handlers;
+mod key_limit;
 #[cfg(target_os = "linux")]
 mod reload;
 mod new_keys;

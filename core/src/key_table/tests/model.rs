@@ -106,6 +106,11 @@ enum Work {
         key: usize,
         state: Version,
     },
+    /// A probe whose response is on its way.
+    Probe {
+        key: NamedKey,
+        export: Export<Version>,
+    },
     Eviction(UnloadCall),
     Offer(Offer),
 }
@@ -152,7 +157,7 @@ impl World {
     }
 
     /// The kinds of step, each for one of the tasks. Work ends more often than it begins.
-    pub(super) const STEPS: [fn(&mut Self, usize); 12] = [
+    pub(super) const STEPS: [fn(&mut Self, usize); 13] = [
         Self::lead,
         Self::learn,
         Self::announce,
@@ -160,6 +165,7 @@ impl World {
         Self::sweep,
         Self::begin_request,
         Self::begin_restore,
+        Self::begin_probe,
         Self::begin_eviction,
         Self::send,
         Self::finish_request,
@@ -324,6 +330,15 @@ impl World {
         }
     }
 
+    fn begin_probe(&mut self, me: usize) {
+        let task = &mut self.tasks[me];
+        if let Some(key) = task.table.next_probe(self.now) {
+            let state = task.application.memory.get(&(key.hash.0 as usize)).copied();
+            let export = state.map_or(Export::Empty, Export::State);
+            task.in_flight.push(Work::Probe { key, export });
+        }
+    }
+
     fn begin_eviction(&mut self, me: usize) {
         let rights: [KeyRight; KEYS] = std::array::from_fn(|key| self.right(me, key));
         let task = &mut self.tasks[me];
@@ -348,6 +363,10 @@ impl World {
     fn finish(&mut self, me: usize, index: usize) {
         let key = match self.tasks[me].in_flight.swap_remove(index) {
             Work::Eviction(call) => return self.evict(me, &call),
+            Work::Probe { key, export } => {
+                let response = (!self.fails(5)).then_some(&export);
+                return self.tasks[me].table.end_probe(&key, response);
+            }
             Work::Offer(offer) => return self.take_next_key(me, offer),
             Work::Request { key, token } => {
                 self.serve(me, key, token);
@@ -525,7 +544,7 @@ impl World {
 
         let is_late = self.fails(8);
         let task = &mut self.tasks[me];
-        match task.table.stage(self.now, &named(key), offer.began, KeyOrigin::OtherTask) {
+        match task.table.stage(self.now, &named(key), offer.began, KeyOrigin::StayingTask) {
             Ok(()) if is_late => {
                 task.in_flight.push(Work::LateImport { key, state });
                 offer.refused.push(tried);

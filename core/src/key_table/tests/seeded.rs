@@ -8,9 +8,10 @@ use crate::key_table::KeyLimit;
 use crate::key_table::tests::model::{Faults, History, KEYS, World};
 
 const SEEDS: u64 = 500;
-/// The limits of a gate and of `Keyed<T>`. No run reaches them.
+/// The limits of a gate and of `Keyed<T>`. No run reaches them, but the gate's is low enough that
+/// it probes for empty keys.
 const LIMITS: [KeyLimit; 2] = [
-    KeyLimit::Evict { max_keys: 100, idle_after: Duration::MAX },
+    KeyLimit::Evict { max_keys: 5, idle_after: Duration::MAX },
     KeyLimit::Reject { max_keys: 100 },
 ];
 

@@ -63,9 +63,17 @@ fn run_with(limit: KeyLimit, home: StateHome, steps: &str) -> String {
                 }
                 table.unload_idle(now);
             }
-            ("put", name) => {
-                let refusal =
-                    table.stage(now, &key(name), Generation::ZERO, KeyOrigin::OtherTask).err();
+            ("empty", names) => {
+                names.split(' ').for_each(|it| table.end_probe(&key(it), Some(&Export::Empty)));
+            }
+            ("found", names) => {
+                names.split(' ').for_each(|it| table.end_probe(&key(it), Some(&Export::State(()))));
+            }
+            ("unanswered", name) => table.end_probe(&key(name), None),
+            (verb @ ("put" | "rescue"), name) => {
+                let origin =
+                    if verb == "put" { KeyOrigin::StayingTask } else { KeyOrigin::LeavingTask };
+                let refusal = table.stage(now, &key(name), Generation::ZERO, origin).err();
                 seen.extend(refusal.map(|why| format!("{name} {why:?}")));
             }
             ("arrived", _) => table.settle(now, Slice::FULL, |_| Some(here(Generation::ZERO))),
@@ -111,6 +119,12 @@ fn run_with(limit: KeyLimit, home: StateHome, steps: &str) -> String {
             ("displaced?", _) => seen.push(format!("{} displaced", table.take_report().displaced)),
             ("wait", _) => {}
             _ => panic!("no step {step}"),
+        }
+        let probes = std::iter::from_fn(|| table.next_probe(now));
+        let mut probed: Vec<_> = probes.map(|key| key.text).collect();
+        if !probed.is_empty() {
+            probed.sort();
+            seen.push(format!("Probe {}", probed.join(" ")));
         }
         while let Some(call) = table.next_call(now, |_| right) {
             let names: Vec<&str> = call.keys.iter().map(|key| &*key.text).collect();
@@ -190,10 +204,56 @@ fn a_key_that_left_an_affinity_job_is_not_admitted_before_the_server_forgot_it()
 fn a_full_table_unloads_the_least_recently_used_keys() {
     let steps = "open a, ask b c d e f g h i j, ask b, ask k, idle 600, ok, ask k";
     assert_eq!(run(10, steps), "k waits, Idle c d e");
-    let full = |rest| run_in_memory(evict(10), &format!("ask a b c d e f g h i, {rest}"));
-    assert!(full("idle 1, displaced?").ends_with("0 displaced"));
-    assert!(full("idle 600, displaced?").ends_with("2 displaced"));
-    assert!(full("idle 600, lost?").ends_with("2 lost"));
+}
+
+#[test]
+fn a_half_full_table_evicts_the_keys_that_have_no_state() {
+    let half = |rest| run_in_memory(evict(6), &format!("ask a b c, idle 600, {rest}"));
+    assert_eq!(run_in_memory(evict(6), "ask a b, idle 600"), "");
+    assert_eq!(
+        half("found a, unanswered b, ask a b c, empty c, ask c, ok, keys?, lost?"),
+        "Probe a b c, c waits, Idle c, c waits, 2 of 2 loaded, 0 lost"
+    );
+    assert_eq!(half("found a b c, ask a, idle 600"), "Probe a b c", "the table has not grown");
+    assert_eq!(half("found a b c, ask a d, idle 600"), "Probe a b c, Probe a d");
+    assert_eq!(half("found a b c, idle 2"), "Probe a b c, Idle a b c", "a probe is no request");
+}
+
+#[test]
+fn no_probe_evicts_a_key_that_may_still_get_state() {
+    let steps = "open a b, abandon b, close b, ask c, idle 600";
+    assert_eq!(run_in_memory(evict(6), steps), "Probe c");
+    let cancelled = "ask a, idle 600, release, own, ask a, empty a, keys?";
+    assert_eq!(run_in_memory(evict(2), cancelled), "Probe a, 1 of 1 loaded");
+    let with_copy = "ask a, export, taken, release, fail, own, idle 600";
+    assert_eq!(run_in_memory(evict(2), with_copy), "Moved a");
+}
+
+#[test]
+fn an_only_copy_makes_room_only_if_a_new_key_waits_and_no_key_is_empty() {
+    let full = |rest| {
+        let seen = run_in_memory(evict(3), &format!("ask a b c, idle 600, found a b c, {rest}"));
+        seen.strip_prefix("Probe a b c, ").unwrap().to_owned()
+    };
+    assert_eq!(full("idle 600, idle 600, lost?"), "0 lost");
+    assert_eq!(
+        full("ask b d, idle 600, ask d, idle 600, empty b, ok, ask d, lost?"),
+        "d waits, Probe b, d waits, Idle b, 0 lost"
+    );
+    assert_eq!(
+        full("ask a d, idle 600, found a, ask d, idle 600, ok, ask d, lost?"),
+        "d waits, Probe a, d waits, Idle b, 1 lost"
+    );
+    assert_eq!(
+        full("ask b d, idle 600, empty b, ok, ask d e, idle 600, displaced?"),
+        "d waits, Probe b, Idle b, e waits, Probe d, 0 displaced"
+    );
+}
+
+#[test]
+fn a_task_that_leaves_may_use_all_room() {
+    let steps = "ask a b c, put d, rescue d, close d, rescue e, arrived, idle 600, lost?";
+    assert_eq!(run_in_memory(evict(4), steps), "d Full, e Full, Probe a b c, 0 lost");
 }
 
 #[test]

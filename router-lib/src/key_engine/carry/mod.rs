@@ -18,6 +18,7 @@ mod group;
 mod outbox;
 mod send;
 mod restore;
+mod probe;
 
 use std::io;
 use std::sync::Arc;
@@ -34,6 +35,7 @@ use crate::key_engine::carry::group::Member;
 use crate::key_engine::carry::outbox::Outbox;
 use crate::key_engine::carry::peers::{PLAIN, Peers, TLS};
 use crate::key_engine::carry::priority::WaitingRequest;
+use crate::key_engine::carry::probe::probe_keys;
 use crate::key_engine::carry::receive::Receiver;
 use crate::key_engine::carry::restore::restore_copies;
 use crate::key_engine::carry::send::Sender;
@@ -92,7 +94,7 @@ impl Carrier {
             })
     }
 
-    /// Cleans up after moves, for ever.
+    /// Cleans up after moves and probes for empty keys, for ever.
     pub(super) async fn run(&self) {
         let sweep = async {
             loop {
@@ -102,7 +104,7 @@ impl Carrier {
             }
         };
         let restore = restore_copies(&self.keys, &self.sender.problems);
-        tokio::join!(sweep, restore, self.member.exports.clear());
+        tokio::join!(sweep, restore, probe_keys(&self.keys), self.member.exports.clear());
     }
 
     /// Lets the batch of a key go first, for as long as the result lives.

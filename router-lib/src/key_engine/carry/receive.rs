@@ -8,7 +8,7 @@ use mandoline_core::assignment::Assignment;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::key_table::{CallPace, KeyOrigin, NamedKey, Placement, StageError};
 use mandoline_core::slice::Slice;
-use mandoline_core::task::Task;
+use mandoline_core::task::{Task, TaskPhase};
 use mandoline_distributor::spans::move_span;
 use mandoline_proto::carry::{CarriedBatch, CarriedKey, CarryOffer, CarryReceipt, CarryRefusal};
 use tokio::runtime::Handle;
@@ -177,7 +177,8 @@ impl Receiver {
 
     async fn stage(&self, key: &NamedKey, hand_off: &Move) -> Result<KeyUse, String> {
         let is_sibling = hand_off.from.info.name == hand_off.to.info.name;
-        let origin = if is_sibling { KeyOrigin::Sibling } else { KeyOrigin::OtherTask };
+        let is_leaving = is_sibling || hand_off.from.phase == TaskPhase::Draining;
+        let origin = if is_leaving { KeyOrigin::LeavingTask } else { KeyOrigin::StayingTask };
         loop {
             let changed = self.keys.changed();
             match self.keys.with(|table, now| table.stage(now, key, hand_off.id.began, origin)) {

@@ -1,0 +1,106 @@
+//! Makes room in a table whose keys have their only copy in a server's memory.
+//!
+//! A gate cannot see whether a request has given its key any state, so every requested key takes
+//! room. A crawler that asks for keys that do not exist would thus push out the real ones. Instead,
+//! a table that is filling up *probes* its unused keys: it asks the server for their state, and
+//! evicts those that have none.
+//!
+//! A *search* probes each key that was used since its last probe. A key with state is evicted only
+//! as a last resort: a new key waits, and a search of the full table has freed nothing.
+
+use crate::key_table::KeyTable;
+use crate::key_table::batch::Export;
+use crate::key_table::entry::{KeyState, NamedKey, UnloadReason};
+use crate::time::Time;
+
+/// The progress of the searches for empty keys.
+#[derive(Default)]
+pub(super) struct RoomSearch {
+    /// The keys that the running search has yet to probe.
+    queue: Vec<NamedKey>,
+    probes_in_flight: usize,
+    /// The fewest keys that the table has had since the last search began.
+    fewest_keys: usize,
+    /// Whether a new key has found no room since the last sweep.
+    pub(super) is_room_wanted: bool,
+    /// Whether the last search began because of such a key, and no key has left since.
+    pub(super) is_exhausted: bool,
+}
+
+impl<S: Clone> KeyTable<S> {
+    /// Returns true if [`Self::next_probe`] may have a key.
+    pub const fn has_keys_to_probe(&self) -> bool {
+        !self.search.queue.is_empty()
+    }
+
+    /// Returns a key that the application has to export. Its requests wait until
+    /// [`Self::end_probe`], because a write after the export would be evicted with the key.
+    pub fn next_probe(&mut self, now: Time) -> Option<NamedKey> {
+        while let Some(key) = self.search.queue.pop() {
+            // A key with a copy looks empty if the application has evicted it for a move.
+            let has_copy = self.copies.contains_key(&key);
+            if let Some(entry) = self.keys.get_mut(&key)
+                && entry.needs_probe(now)
+                && !has_copy
+            {
+                // As a user, the probe delays a call that becomes due meanwhile.
+                entry.users += 1;
+                self.index.set(&key, entry, KeyState::Probing);
+                self.search.probes_in_flight += 1;
+                return Some(key);
+            }
+        }
+        None
+    }
+
+    /// Records the export of a probed key, or `None` if that has failed.
+    pub fn end_probe(&mut self, key: &NamedKey, export: Option<&Export<S>>) {
+        self.search.probes_in_flight -= 1;
+        let entry = self.keys.get_mut(key).expect("a key stays while it has a user");
+        // A probe is no use of the key, so it leaves `last_used` alone.
+        entry.users -= 1;
+
+        // A move or a loss has taken the key over. If the move was cancelled, the key may also have
+        // been written since.
+        if entry.state() != KeyState::Probing {
+            return;
+        }
+        entry.is_state_confirmed = matches!(export, Some(Export::State(_)));
+        let state = match export {
+            // The server is still told to forget the key, because it may have more than it exports,
+            // such as a cache of its store.
+            Some(Export::Empty) => KeyState::Due(UnloadReason::Idle),
+            _ => KeyState::Loaded,
+        };
+        self.index.set(key, entry, state);
+    }
+
+    /// Begins a search if one is due, or evicts keys with state if searching is of no use.
+    pub(super) fn make_room(&mut self, now: Time, max_keys: usize) {
+        let is_leaving = |state| matches!(state, KeyState::Due(_) | KeyState::Calling(_));
+        let staying = self.keys.values().filter(|entry| !is_leaving(entry.state())).count();
+        let search = &mut self.search;
+        search.fewest_keys = search.fewest_keys.min(staying);
+        if !search.queue.is_empty() || search.probes_in_flight > 0 {
+            return;
+        }
+
+        // Half of the table stays free for the keys of a task that stops. The condition of growth
+        // by a tenth bounds the cost at ten probes for each new key, and at none without new keys.
+        let has_grown =
+            staying >= max_keys / 2 && staying - search.fewest_keys >= max_keys.div_ceil(10);
+        let is_blocked = std::mem::take(&mut search.is_room_wanted) && staying >= max_keys;
+        let was_exhausted = std::mem::take(&mut search.is_exhausted);
+
+        if is_blocked && was_exhausted {
+            // Each of these keys is lost, so they are few. With the default limit, they still make
+            // room for two thousand new keys a second.
+            self.evict_oldest(max_keys.div_ceil(100));
+        } else if is_blocked || has_grown {
+            let candidates = self.keys.iter().filter(|(_, entry)| entry.needs_probe(now));
+            search.queue = candidates.map(|(key, _)| key.clone()).collect();
+            search.fewest_keys = staying;
+            search.is_exhausted = is_blocked;
+        }
+    }
+}

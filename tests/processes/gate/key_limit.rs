@@ -1,0 +1,77 @@
+//! `--max-keys` with `--carry`: empty keys take no room, and a stop may use all of it.
+
+use std::net::SocketAddr;
+
+use mandoline_tests::http::ask;
+use mandoline_tests::wait::until;
+use rustix::process::Signal;
+
+use crate::gate::carry::{add, until_shown};
+use crate::gate::scene::{Scene, Task};
+use crate::gate::server::HookMode;
+use crate::gate::{CARRY, EXCLUSIVE};
+
+#[test]
+fn a_crawler_evicts_no_key_with_state_and_no_write_that_races_with_a_probe() {
+    let scene = Scene::start(EXCLUSIVE);
+    let a = start(&scene, "a", "40");
+    fill(a.address, "real", 10);
+
+    // The writer deletes each key's state and writes it again, so the gate finds some keys empty
+    // just before their next write.
+    let post = |path: String| ask(a.address, "POST", &path, "x").unwrap();
+    std::thread::scope(|scope| {
+        let crawler = scope.spawn(|| {
+            (0..300).for_each(|n| assert_eq!(a.get(&format!("/none{n}")).status, 200));
+        });
+        while !crawler.is_finished() {
+            for n in 0..5 {
+                assert_eq!(post(format!("/busy{n}/remove")).status, 200);
+            }
+            for expected in ["x", "xx"] {
+                (0..5).for_each(|n| assert_eq!(post(format!("/busy{n}/add")).body, expected));
+            }
+        }
+    });
+
+    (0..10).for_each(|n| assert_eq!(add(a.address, &format!("real{n}"), "2"), "12"));
+    assert!(a.server.events().contains(&"idle none0".to_owned()));
+    assert!(!scene.run("status").contains("work_lost"));
+}
+
+#[test]
+fn a_gate_that_is_full_of_state_loses_only_its_oldest_key_to_a_new_one() {
+    let scene = Scene::start(EXCLUSIVE);
+    let a = start(&scene, "a", "10");
+    fill(a.address, "k", 11);
+    let evicted = a.server.events();
+    assert_eq!((evicted, a.server.memory().len()), (vec!["idle k0".to_owned()], 10));
+    until_shown(&scene, "check", "a lost the state of 1 key");
+}
+
+#[test]
+fn a_stop_fills_all_room_of_the_other_gate() {
+    let scene = Scene::start(EXCLUSIVE);
+    let (mut a, b) = two_gates(&scene, "20", 20);
+    a.agent.signal(Signal::TERM);
+    assert_eq!(a.agent.ended(), Some(0));
+    (0..20).for_each(|n| assert_eq!(add(b.address, &format!("k{n}"), "2"), "12"));
+}
+
+/// Starts `a` with many keys, and then `b`, which has a limit. Returns when both have slices.
+fn two_gates(scene: &Scene, max_keys_of_b: &str, keys: usize) -> (Task, Task) {
+    let a = start(scene, "a", "1000");
+    fill(a.address, "k", keys);
+    let b = start(scene, "b", max_keys_of_b);
+    until("a key to move", || (!b.server.memory().is_empty()).then_some(()));
+    (a, b)
+}
+
+fn start(scene: &Scene, name: &'static str, max_keys: &str) -> Task {
+    scene.start_gate(name, HookMode::Works, &[CARRY, &["--max-keys", max_keys]].concat())
+}
+
+/// Gives this many keys the state `1`.
+fn fill(address: SocketAddr, prefix: &str, count: usize) {
+    (0..count).for_each(|n| assert_eq!(add(address, &format!("{prefix}{n}"), "1"), "1"));
+}
