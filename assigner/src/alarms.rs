@@ -71,6 +71,8 @@ named_enum! {
         WorkLost = "work_lost",
         /// Keys cannot move, because their task cannot store them.
         StoreFailing = "store_failing",
+        /// A task has so many keys that it soon cannot take those of a task that stops.
+        KeysNearLimit = "keys_near_limit",
         /// Several processes take the requests of one gate.
         SeveralWorkers = "several_workers",
         /// Callers can reach a server around its gate.
@@ -106,6 +108,7 @@ impl AlarmKind {
             | Self::CallersLag
             | Self::TasksUnhealthy
             | Self::StoreFailing
+            | Self::KeysNearLimit
             | Self::TasksRelayed
             | Self::HomeWithoutTask
             | Self::DiskSlow

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use mandoline_core::caller_reports::{AVOIDED_MAX, CALLERS_MAX};
 use mandoline_core::consent::{carries, is_gate};
+use mandoline_core::key_capacity::KeyUsage;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::origin::WallTime;
@@ -157,6 +158,13 @@ impl WorkBoard {
     /// Returns what each gate has found wrong with its server.
     pub(crate) fn server_faults(&self, job: &JobName) -> BTreeMap<SessionId, ServerFaults> {
         self.current(job, |report| report.server.unwrap_or_default())
+    }
+
+    /// Returns the keys and the limit of each task whose state moves key by key.
+    pub(crate) fn key_usage(&self, job: &JobName) -> BTreeMap<SessionId, KeyUsage> {
+        let usage = |it: &WorkReport| Some(KeyUsage { keys: it.loaded_keys, carry: it.carry? });
+        let all = self.current(job, usage).into_iter();
+        all.filter_map(|(session, usage)| Some((session, usage?))).collect()
     }
 
     fn current<T>(&self, job: &JobName, part: impl Fn(&WorkReport) -> T) -> BTreeMap<SessionId, T> {

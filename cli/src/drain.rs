@@ -9,7 +9,7 @@ use mandoline_cli_support::status_output::{job_name, task_named};
 use mandoline_core::consent::{FINISH_WITHIN, GATE};
 use mandoline_core::name::TaskName;
 use mandoline_core::user_error::UserError;
-use mandoline_core::work_report::describe_slice_losses;
+use mandoline_core::work_report::{MovedKeys, describe_slice_losses};
 use mandoline_proto::pb;
 use tokio::time::{Instant, sleep};
 
@@ -33,6 +33,8 @@ pub(crate) struct DrainState {
     /// The slices that other tasks have lost meanwhile, if this task reports none. Only the next
     /// owner knows if it fails to use state that has arrived.
     pub(crate) slices_lost_by_others: u64,
+    /// The keys that have left the task since the drain began, if its state moves key by key.
+    pub(crate) moved_keys: MovedKeys,
 }
 
 impl DrainState {
@@ -170,7 +172,9 @@ impl<'a> DrainWait<'a> {
             let tasks: BTreeSet<&str> = job.losses.iter().map(|it| it.task.as_str()).collect();
             slices_lost_by_others = tasks.iter().map(|it| self.new_losses(&job, it).slices).sum();
         }
+        let before = task_named(&self.before, self.task.as_str()).map(moved_keys);
         Ok(DrainState {
+            moved_keys: moved_keys(&task).since(before.unwrap_or_default()),
             task,
             lost_keys: own.keys,
             cut_responses: own.answers,
@@ -198,6 +202,10 @@ impl<'a> DrainWait<'a> {
         };
         self.before.losses.iter().find(is_own).and_then(growth).unwrap_or_else(|| losses.clone())
     }
+}
+
+const fn moved_keys(task: &pb::TaskStatus) -> MovedKeys {
+    MovedKeys { with_state: task.moved_keys, empty: task.moved_empty_keys }
 }
 
 fn label<'a>(task: &'a pb::TaskStatus, name: &str) -> Option<&'a String> {

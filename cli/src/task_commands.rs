@@ -58,6 +58,9 @@ pub(crate) enum TaskCommand {
     /// and for two minutes after it has left. The answer is also no if no other task could take
     /// over in an exclusive job, or if a slice of a replicated job has no other replica that stays.
     ///
+    /// If state moves with its keys, the other tasks also need room for them. A yes comes with a
+    /// warning if the keys are unlikely to move within the task's grace period.
+    ///
     /// A new leader says no for ten seconds. For two minutes it counts all tasks that are not back,
     /// even those that left long ago.
     ///
@@ -205,7 +208,12 @@ async fn drain_task(
         "lost_keys": state.map(|it| it.lost_keys),
         "lost_slices": state.map(|it| it.lost_slices + it.slices_lost_by_others),
         "cut_answers": state.map(|it| it.cut_responses),
+        "moved_keys": state.map(|it| it.moved_keys.with_state),
+        "empty_keys": state.map(|it| it.moved_keys.empty),
     });
+    if let Some(line) = state.and_then(|it| it.moved_keys.describe()) {
+        eprintln!("{line}");
+    }
     let text = state.map_or_else(|| format!("task {name} is draining\n"), |it| it.describe(name));
     ask.output.print(&json, text);
     let has_failed = state.is_some_and(|it| !it.has_succeeded());
@@ -218,9 +226,14 @@ async fn may_restart(which: &TaskSelector, ask: &AdminArgs) -> Result<ExitCode, 
     let job = which.job(&client).await?;
     let task = which.name.to_string();
     let request = pb::MayRestartRequest { job: job.clone(), task: task.clone() };
-    let pb::MayRestartReply { yes, reason } = client.ask(request, AdminStub::may_restart).await?;
+    let pb::MayRestartReply { yes, reason, warning } =
+        client.ask(request, AdminStub::may_restart).await?;
     let refusal = (!yes).then_some(&reason);
-    let json = json!({ "job": job, "task": task, "may_restart": yes, "reason": refusal });
+    let mut json = json!({ "job": job, "task": task, "may_restart": yes, "reason": refusal });
+    if !warning.is_empty() {
+        eprintln!("warning: task {task} may lose keys, because {warning}");
+        json["warning"] = warning.into();
+    }
     let text = if yes {
         format!("task {task} may restart\n")
     } else {

@@ -33,7 +33,7 @@ pub use crate::finishing::work_table::WorkId;
 
 /// The most slices, and the most single keys, that are closed at a time. So a drain goes at the
 /// pace of the store, and the other keys are served meanwhile.
-const CLOSED_SLICES_MAX: usize = 8;
+pub(crate) const CLOSED_SLICES_MAX: usize = 8;
 const CLOSED_KEYS_MAX: usize = 64;
 /// The most keys that are split off as pieces of their own. Each adds two slices to the job.
 const SPLIT_KEYS_MAX: usize = 1_000;

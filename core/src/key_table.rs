@@ -40,6 +40,7 @@ use crate::key_table::room::RoomSearch;
 use crate::key_table::sending::KeyCopy;
 use crate::slice::Slice;
 use crate::time::Time;
+use crate::work_report::MovedKeys;
 
 pub use crate::key_table::batch::{Batch, Export, InvalidReceipt};
 pub use crate::key_table::call_pace::CallPace;
@@ -94,6 +95,8 @@ pub struct KeyReport {
     pub displaced: usize,
     /// The number of keys that have arrived with their state.
     pub arrived: u64,
+    /// The keys that the task has released to their next owner.
+    pub moved: MovedKeys,
 }
 
 /// The keys of a task. `S` is the serialised state of a key, which the table never reads.
@@ -184,6 +187,12 @@ impl<S: Clone> KeyTable<S> {
         self.index.with_state()
     }
 
+    /// Returns the most keys that the task may have.
+    pub const fn max_keys(&self) -> usize {
+        let (KeyLimit::Evict { max_keys, .. } | KeyLimit::Reject { max_keys }) = self.limit;
+        max_keys
+    }
+
     /// Counts the keys that wait for a call of the application.
     pub fn due_keys(&self) -> usize {
         self.index.due().len()
@@ -194,7 +203,7 @@ impl<S: Clone> KeyTable<S> {
         self.loaded_keys() + self.copies.len()
     }
 
-    /// Returns the losses and arrivals since the last call.
+    /// Returns the losses and moves since the last call.
     pub fn take_report(&mut self) -> KeyReport {
         std::mem::take(&mut self.report)
     }

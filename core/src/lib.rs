@@ -37,6 +37,7 @@ pub mod reload;
 pub mod work_report;
 pub mod finishing;
 pub mod key_table;
+pub mod key_capacity;
 pub mod sockets;
 pub mod answers;
 pub mod report;

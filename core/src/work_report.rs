@@ -1,6 +1,7 @@
 //! What a task tells the leader about its work: what its moves wait for, and what it has lost.
 //!
-//! The leader decides nothing by these reports. It shows them to operators, and raises alarms.
+//! The leader moves no key by these reports. It shows them to operators, raises alarms, and refuses
+//! a restart that would lose keys.
 
 use std::time::Duration;
 
@@ -79,6 +80,31 @@ pub struct ServerFaults {
     pub is_exposed: bool,
 }
 
+/// What a task reports if its state moves key by key.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct CarryReport {
+    /// The most keys that it may have.
+    pub max_keys: u64,
+    /// How long its keys would need to leave, by an estimate.
+    pub stop_time: Duration,
+    /// How long a stop lets them leave.
+    pub grace: Duration,
+    /// The keys that have left since the process started.
+    pub moved: MovedKeys,
+}
+
+/// Counts the keys that have left in moves that carry state.
+///
+/// A server that files its state under another text than the gate's key answers that it has none.
+/// That looks like a good move to the gate, so only the operator can notice the loss.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct MovedKeys {
+    /// The keys that took their state along.
+    pub with_state: u64,
+    /// The keys for which the application had nothing.
+    pub empty: u64,
+}
+
 /// A task's report of its work.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WorkReport {
@@ -92,6 +118,37 @@ pub struct WorkReport {
     pub losses: Losses,
     /// What is wrong with its server, if it is a gate.
     pub server: Option<ServerFaults>,
+    /// Its limit and its moves, if its state moves key by key.
+    pub carry: Option<CarryReport>,
+}
+
+impl MovedKeys {
+    /// Returns the keys that have left since an earlier count.
+    #[must_use]
+    pub const fn since(self, before: Self) -> Self {
+        Self {
+            with_state: self.with_state.saturating_sub(before.with_state),
+            empty: self.empty.saturating_sub(before.empty),
+        }
+    }
+
+    /// Returns true if keys have left, and none of them had state.
+    pub const fn are_all_empty(self) -> bool {
+        self.with_state == 0 && self.empty > 0
+    }
+
+    /// Describes the moves as a line for operators. Returns `None` if no key has left.
+    pub fn describe(self) -> Option<String> {
+        let advice = "if you expected some, let the server file its state under the header mandoline-gate-key";
+        let with_state = counted(self.with_state, "key");
+        let empty = counted(self.empty, "key");
+        Some(match (self.with_state, self.empty) {
+            (0, 0) => return None,
+            (_, 0) => format!("{with_state} moved with state"),
+            (0, _) => format!("warning: {empty} moved, and none had any state: {advice}"),
+            _ => format!("{with_state} moved with state, and {empty} had no state: {advice}"),
+        })
+    }
 }
 
 impl PendingWork {
@@ -172,6 +229,6 @@ pub fn describe_slice_losses(slices: u64, keys: u64, answers: u64) -> String {
     }
 }
 
-fn counted(count: u64, noun: &str) -> String {
+pub(crate) fn counted(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }

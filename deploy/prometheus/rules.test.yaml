@@ -267,6 +267,17 @@ tests:
             exp_annotations: {summary: "Keys cannot move because their task cannot store them", runbook: "docs/operations.md#store_failing"}
   - interval: 1m
     input_series:
+      - {series: 'mandoline_assigner_alarms{alarm="keys_near_limit",instance="a"}', values: '0 0 1x10'}
+      - {series: 'mandoline_assigner_alarms{alarm="keys_near_limit",instance="b"}', values: '0x13'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: MandolineKeysNearLimit, exp_alerts: []}
+      - eval_time: 5m
+        alertname: MandolineKeysNearLimit
+        exp_alerts:
+          - exp_labels: {severity: "ticket", alarm: "keys_near_limit"}
+            exp_annotations: {summary: "A task has over 60 % of the keys that it may have", runbook: "docs/operations.md#keys_near_limit"}
+  - interval: 1m
+    input_series:
       - {series: 'mandoline_assigner_alarms{alarm="several_workers",instance="a"}', values: '0 0 1x10'}
       - {series: 'mandoline_assigner_alarms{alarm="several_workers",instance="b"}', values: '0x13'}
     alert_rule_test:

@@ -170,6 +170,13 @@ groups:
         annotations:
           summary: Keys cannot move because their task cannot store them
           runbook: docs/operations.md#store_failing
+      - alert: MandolineKeysNearLimit
+        expr: max by (alarm) (mandoline_assigner_alarms{alarm="keys_near_limit"}) > 0
+        for: 2m
+        labels: {severity: ticket}
+        annotations:
+          summary: A task has over 60 % of the keys that it may have
+          runbook: docs/operations.md#keys_near_limit
       - alert: MandolineSeveralWorkers
         expr: max by (alarm) (mandoline_assigner_alarms{alarm="several_workers"}) > 0
         for: 2m

@@ -4,8 +4,8 @@
 use bytes::Bytes;
 use mandoline_core::key_hash::KeyText;
 use mandoline_core::work_report::{
-    HARMED_KEYS_MAX, Losses, NAMED_KEYS_MAX, PendingWork, ServerFaults, StayReason, StayingKey,
-    WorkReport,
+    CarryReport, HARMED_KEYS_MAX, Losses, MovedKeys, NAMED_KEYS_MAX, PendingWork, ServerFaults,
+    StayReason, StayingKey, WorkReport,
 };
 
 use crate::error::WireError;
@@ -21,7 +21,9 @@ message!(StayingKey = StayingKey { key, text, reason });
 message!(PendingWork = PendingWork { answers, busy_keys, unstored_keys, unsent_slices, named });
 message!(Losses = Losses { keys, slices, answers, harmed; age = age_ms });
 message!(ServerFaults = ServerFaults { workers, is_exposed });
-message!(WorkReport = WorkReport { pending, loaded_keys, loaded_slices, losses, server });
+message!(MovedKeys = MovedKeys { with_state, empty });
+message!(CarryReport = CarryReport { max_keys, moved; stop_time = stop_time_ms, grace = grace_ms });
+message!(WorkReport = WorkReport { pending, loaded_keys, loaded_slices, losses, server, carry });
 
 /// Returns the field for the report in a request, if it has one.
 pub const fn report_place(request: &mut pb::SessionRequest) -> Option<&mut Option<pb::WorkReport>> {

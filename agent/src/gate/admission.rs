@@ -80,9 +80,10 @@ impl GateError {
             Self::Head(InvalidHead::Expectation) => {
                 (StatusCode::EXPECTATION_FAILED, Code::Unimplemented)
             }
-            Self::Head(InvalidHead::Malformed(_)) | Self::Path | Self::AmbiguousPath(_) | Self::KeyEncoding => {
-                (StatusCode::BAD_REQUEST, Code::InvalidArgument)
-            }
+            Self::Head(InvalidHead::Malformed(_))
+            | Self::Path
+            | Self::AmbiguousPath(_)
+            | Self::KeyEncoding => (StatusCode::BAD_REQUEST, Code::InvalidArgument),
             Self::HookPath => (StatusCode::NOT_FOUND, Code::Unimplemented),
             Self::Forbidden(_) => (StatusCode::FORBIDDEN, Code::PermissionDenied),
             Self::Unloading | Self::SubscriptionEnded => {

@@ -58,6 +58,8 @@ use crate::task_args::RESPONSE_TIMEOUT;
 
 /// The time for callers to read what the gate has buffered, which is at most a few hundred KiB.
 const LAST_READS_TIMEOUT: Duration = Duration::from_secs(5);
+/// Each key costs a GET and a PUT. On two busy cores, a drain moves about a thousand a second.
+const MOVE_TIME_PER_KEY: Duration = Duration::from_millis(1);
 
 /// The gate of one server. Clones share it.
 #[derive(Clone)]
@@ -285,6 +287,7 @@ fn engine_config(setup: &GateSetup, has_public_keys: bool) -> EngineConfig {
         connector: peer_connector(access, args.gate_tls_name.clone()),
         has_tls: args.gate_tls.is_some(),
         group: group.clone(),
+        time_per_key: MOVE_TIME_PER_KEY,
     });
     let limit = KeyLimit::Evict { max_keys: args.max_keys(), idle_after: args.idle_after() };
     EngineConfig { limit, limit_name: "--max-keys", has_public_keys, carry }

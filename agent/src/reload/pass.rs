@@ -11,8 +11,9 @@ use std::time::Duration;
 use mandoline::key_engine::KeyCounts;
 use mandoline::slicelet::{SessionProblem, State};
 use mandoline_core::user_error::UserError;
-use mandoline_core::work_report::describe_losses;
+use mandoline_core::work_report::{MovedKeys, describe_losses};
 use tokio::time::{Instant, sleep};
+use tracing::warn;
 
 use crate::child::output::OutputTail;
 use crate::gate::is_refusal;
@@ -33,6 +34,7 @@ pub(super) struct Pass<'a> {
     operator: &'a mut Connection,
     /// The gate's lost keys and cut answers before the reload.
     losses_before: (u64, u64),
+    moved_before: MovedKeys,
     last_line: String,
     reported_at: Instant,
 }
@@ -52,10 +54,20 @@ impl<'a> Pass<'a> {
         operator: &'a mut Connection,
     ) -> Self {
         let losses_before = losses(&new.gate().setup().counts);
+        let moved_before = new.gate().setup().counts.moved_keys();
         let reported_at = Instant::now();
         let mut old = servers.all();
         old.retain(|server| !Arc::ptr_eq(server, &new));
-        Self { servers, old, new, operator, losses_before, last_line: String::new(), reported_at }
+        Self {
+            servers,
+            old,
+            new,
+            operator,
+            losses_before,
+            moved_before,
+            last_line: String::new(),
+            reported_at,
+        }
     }
 
     /// Returns the last words to the operator.
@@ -63,12 +75,28 @@ impl<'a> Pass<'a> {
         let began = Instant::now();
         self.report(format!("started the new server at {}", self.new.gate().server())).await;
         let failure = match self.pass_keys().await {
-            Ok(()) => return self.judge(began.elapsed()).map_err(|failure| failure.to_string()),
+            Ok(()) => {
+                self.report_moved_keys().await;
+                return self.judge(began.elapsed()).map_err(|failure| failure.to_string());
+            }
             Err(Failure::Unfinished(failure)) => return Err(failure.to_string()),
             Err(Failure::Rejected(failure)) => failure,
         };
         let outcome = self.go_back().await;
         Err(format!("{}{failure}\n{outcome}", quote(output)))
+    }
+
+    async fn report_moved_keys(&mut self) {
+        let moved = self.new.gate().setup().counts.moved_keys().since(self.moved_before);
+        if moved.are_all_empty() {
+            warn!(
+                keys = moved.empty,
+                "Old server had no state for any key; if it should have, let it file its state under the header mandoline-gate-key"
+            );
+        }
+        if let Some(line) = moved.describe() {
+            self.report(line).await;
+        }
     }
 
     /// Judges a reload after which only the new server is left.

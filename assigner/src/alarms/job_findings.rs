@@ -8,6 +8,7 @@ use mandoline_core::caller_reports::CallerTotals;
 use mandoline_core::command::NodeId;
 use mandoline_core::consent::{carries, is_keyed};
 use mandoline_core::hand_off::HandOffPhase;
+use mandoline_core::key_capacity::KeyUsage;
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::origin::WallTime;
 use mandoline_core::region::REGION;
@@ -196,6 +197,24 @@ pub(super) fn work_findings(
         Some(finding(AlarmKind::StoreFailing, task, what, &advice))
     };
     lost.chain(pending.iter().filter_map(failing)).collect()
+}
+
+/// Returns a finding for each task that is nearly full.
+pub(super) fn full_tasks(job: &Job, usage: &BTreeMap<SessionId, KeyUsage>) -> Vec<Finding> {
+    let finding = |(session, KeyUsage { keys, carry }): (&SessionId, &KeyUsage)| {
+        let task = &job.assignment.tasks.get(session)?.info.name;
+        Some(Finding {
+            kind: AlarmKind::KeysNearLimit,
+            about: AlarmSubject::Job(job.spec.name.clone()),
+            detail: task.to_string(),
+            what: format!(
+                "{task} has {keys} of at most {} keys, so it may lack room when another task stops",
+                carry.max_keys
+            ),
+            advice: "raise `max_keys`, add a task, or let keys expire sooner".to_owned(),
+        })
+    };
+    usage.iter().filter(|(_, usage)| usage.is_nearly_full()).filter_map(finding).collect()
 }
 
 /// Returns a finding for each fault of a server behind a gate.

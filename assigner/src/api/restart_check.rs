@@ -79,12 +79,16 @@ async fn may_restart(
         Ok(()) => check.ask(&job, &task, &request).await,
         Err(status) => Err(status),
     };
+    let warning = reply.as_ref().ok().map(|it| it.warning.clone()).filter(|it| !it.is_empty());
     let (status, yes, reason) = match reply {
         Ok(pb::MayRestartReply { yes: true, .. }) => (StatusCode::OK, true, None),
         Ok(pb::MayRestartReply { reason, .. }) => (StatusCode::CONFLICT, false, Some(reason)),
         Err(status) => (http_status(status.code()), false, Some(status.message().to_owned())),
     };
-    let page = json!({ "job": job, "task": task, "may_restart": yes, "reason": reason });
+    let mut page = json!({ "job": job, "task": task, "may_restart": yes, "reason": reason });
+    if let Some(warning) = warning {
+        page["warning"] = warning.into();
+    }
     (status, [(CONTENT_TYPE, "application/json")], format!("{page}\n")).into_response()
 }
 

@@ -81,6 +81,11 @@ impl<S> Batch<S> {
         Ok(())
     }
 
+    /// Counts the exported keys that are not left to later batches.
+    pub fn key_count(&self) -> usize {
+        self.exported.partition_point(|(key, _)| self.rest.is_none_or(|rest| key.hash < rest))
+    }
+
     /// Returns the keys that have to stay.
     pub fn staying(&self) -> &[(NamedKey, StayReason)] {
         &self.staying

@@ -156,8 +156,11 @@ impl<S: Clone> KeyTable<S> {
         for (key, copy) in self.copies.extract_if(bounds(slice), |_, _| true) {
             // State that the application still has is reported when it is unloaded.
             let is_only_copy = !self.keys.get(&key).is_some_and(KeyEntry::has_own_state);
-            if !copy.is_released && copy.state.is_some() && is_only_copy {
-                self.report.lost.push(key.hash);
+            match (copy.is_released, copy.state) {
+                (true, Some(_)) => self.report.moved.with_state += 1,
+                (true, None) => self.report.moved.empty += 1,
+                (false, Some(_)) if is_only_copy => self.report.lost.push(key.hash),
+                (false, _) => {}
             }
         }
     }

@@ -736,6 +736,30 @@ pub struct WorkReport {
     /// The slices whose state a crash would lose, if the task transfers state by slices.
     #[prost(uint64, tag = "5")]
     pub loaded_slices: u64,
+    /// Only from tasks whose state moves key by key.
+    #[prost(message, optional, tag = "6")]
+    pub carry: ::core::option::Option<CarryReport>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct CarryReport {
+    /// The most keys that the task may have.
+    #[prost(uint64, tag = "1")]
+    pub max_keys: u64,
+    /// How long its keys would need to leave, by an estimate, and how long a stop lets them.
+    #[prost(uint64, tag = "2")]
+    pub stop_time_ms: u64,
+    #[prost(uint64, tag = "3")]
+    pub grace_ms: u64,
+    #[prost(message, optional, tag = "4")]
+    pub moved: ::core::option::Option<MovedKeys>,
+}
+/// The keys that have left a process since it started, with their state and without any.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct MovedKeys {
+    #[prost(uint64, tag = "1")]
+    pub with_state: u64,
+    #[prost(uint64, tag = "2")]
+    pub empty: u64,
 }
 /// What a gate has found wrong with its server.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4293,6 +4317,12 @@ pub struct TaskStatus {
     /// it gets its share.
     #[prost(string, tag = "16")]
     pub limited: ::prost::alloc::string::String,
+    /// If its state moves key by key: the keys that have left the process with their state, and those
+    /// that had none.
+    #[prost(uint64, tag = "17")]
+    pub moved_keys: u64,
+    #[prost(uint64, tag = "18")]
+    pub moved_empty_keys: u64,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListJobsRequest {}
@@ -4330,6 +4360,9 @@ pub struct MayRestartReply {
     /// The reason for a no.
     #[prost(string, tag = "2")]
     pub reason: ::prost::alloc::string::String,
+    /// After a yes: why the stop may still lose keys. Mostly empty.
+    #[prost(string, tag = "3")]
+    pub warning: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FreezeJobRequest {

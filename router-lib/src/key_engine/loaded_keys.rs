@@ -20,7 +20,7 @@ use mandoline_core::key_table::{
 };
 use mandoline_core::slice::Slice;
 use mandoline_core::time::Time;
-use mandoline_core::work_report::{StayReason, StayingKey};
+use mandoline_core::work_report::{MovedKeys, StayReason, StayingKey};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
@@ -304,13 +304,16 @@ impl LoadedKeys {
         self.change(|table, now| table.end_call(now, &call, busy.as_deref().ok()));
     }
 
-    fn report(&self, KeyReport { lost, displaced, arrived }: &KeyReport) {
+    fn report(&self, KeyReport { lost, displaced, arrived, moved }: &KeyReport) {
         if *displaced > 0 {
             warn!("Server has to forget keys to make room; raise {}", self.limit_name);
         }
         self.status.note_lost_keys(lost);
         if *arrived > 0 {
             self.status.counts().carried_keys.fetch_add(*arrived, Ordering::Relaxed);
+        }
+        if *moved != MovedKeys::default() {
+            self.status.counts().add_moved_keys(*moved);
         }
     }
 

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::key_table::{Conditions, KeyRight, Pressure};
+use mandoline_core::work_report::MovedKeys;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::TaskTracker;
@@ -47,6 +48,23 @@ pub struct KeyCounts {
     pub cut_responses: AtomicU64,
     /// The calls of a gate's hook that have failed.
     pub failed_hook_calls: AtomicU64,
+    moved_with_state: AtomicU64,
+    moved_empty: AtomicU64,
+}
+
+impl KeyCounts {
+    /// Returns the keys that have left in moves that carry state.
+    pub fn moved_keys(&self) -> MovedKeys {
+        MovedKeys {
+            with_state: self.moved_with_state.load(Ordering::Relaxed),
+            empty: self.moved_empty.load(Ordering::Relaxed),
+        }
+    }
+
+    pub(super) fn add_moved_keys(&self, keys: MovedKeys) {
+        self.moved_with_state.fetch_add(keys.with_state, Ordering::Relaxed);
+        self.moved_empty.fetch_add(keys.empty, Ordering::Relaxed);
+    }
 }
 
 impl TaskStatus {

@@ -3,6 +3,7 @@
 use std::marker::PhantomData;
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use mandoline_core::name::JobName;
 use tokio_util::sync::CancellationToken;
@@ -21,6 +22,8 @@ use crate::slicelet::{self, Slicelet};
 
 /// So many small values take a few hundred MB, which a small server has.
 const DEFAULT_MAX_KEYS: usize = 1_000_000;
+/// A few times what the bench `keyed` needs to drain a small value, because it has no network.
+const MOVE_TIME_PER_KEY: Duration = Duration::from_micros(20);
 
 /// The configuration of a map.
 #[must_use = "nothing happens before `start`"]
@@ -154,6 +157,7 @@ impl<T: Value> Builder<T> {
             connector: connector.clone().unshared(),
             has_tls: peer_tls.is_some(),
             group,
+            time_per_key: MOVE_TIME_PER_KEY,
         };
         Ok(EngineConfig {
             limit: KeyLimit::Reject { max_keys: self.max_keys },

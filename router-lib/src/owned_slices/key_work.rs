@@ -7,7 +7,7 @@ use mandoline_core::finishing::{Finisher, StatePath};
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::session::StateLedger;
 use mandoline_core::time::Time;
-use mandoline_core::work_report::{Losses, PendingWork, ServerFaults, WorkReport};
+use mandoline_core::work_report::{CarryReport, Losses, PendingWork, ServerFaults, WorkReport};
 use tokio::time::Instant;
 
 use crate::boot_clock::LeaseClock;
@@ -39,6 +39,7 @@ impl KeyWork {
 pub(crate) struct WorkLedger {
     pub(crate) loaded_keys: u64,
     pub(crate) server: Option<ServerFaults>,
+    pub(crate) carry: Option<CarryReport>,
     /// Stays empty unless the task transfers state in an exclusive job.
     pub(crate) slices: StateLedger,
     losses: Losses,
@@ -73,7 +74,10 @@ impl WorkLedger {
 
     /// Returns true if the application has reported nothing.
     pub(super) const fn is_empty(&self) -> bool {
-        self.server.is_none() && self.loaded_keys == 0 && self.losses.is_empty()
+        self.server.is_none()
+            && self.carry.is_none()
+            && self.loaded_keys == 0
+            && self.losses.is_empty()
     }
 
     pub(super) fn report(&self, pending: PendingWork) -> WorkReport {
@@ -84,6 +88,7 @@ impl WorkLedger {
             loaded_slices: self.slices.loaded(),
             losses: Losses { age, ..self.losses.clone() },
             server: self.server,
+            carry: self.carry,
         }
     }
 }

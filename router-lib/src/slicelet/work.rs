@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use mandoline_core::key_hash::SliceKey;
+use mandoline_core::work_report::CarryReport;
 
 use crate::guard::{Guard, NotOwner};
 use crate::slicelet::Slicelet;
@@ -70,6 +71,11 @@ impl Slicelet {
     /// alarm `work_lost` says so.
     pub fn report_loaded_keys(&self, count: usize) {
         lock(&self.owned.ledger).loaded_keys = count as u64;
+    }
+
+    /// Reports the limit and the moves of a task whose state moves key by key.
+    pub(crate) fn report_carry(&self, report: CarryReport) {
+        lock(&self.owned.ledger).carry = Some(report);
     }
 
     /// Reports keys whose state was lost without being stored. That raises the alarm `work_lost`.

@@ -53,7 +53,9 @@ for_both_kinds! {
 
 fn a_drain_moves_the_state_and_a_key_that_returns_is_not_stale<S: Carrier>() {
     let (scene, a, b) = carriers::<S>(EXCLUSIVE);
-    assert!(scene.run("task drain a --wait").contains("task a is drained"));
+    let printed = scene.run("task drain a --wait");
+    let lines = ["task a is drained", "1 key moved with state\n"];
+    assert!(lines.iter().all(|line| printed.contains(line)), "{printed}");
     assert_eq!(add(b.address, "ann", "2"), "12");
     assert_eq!(a.server.key_count(), 0);
 

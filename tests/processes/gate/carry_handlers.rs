@@ -28,6 +28,14 @@ fn the_next_server_gets_the_memory_with_the_headers_that_the_key_will_have() {
 }
 
 #[test]
+fn a_drain_warns_if_no_key_had_any_state() {
+    let scene = Scene::start(EXCLUSIVE);
+    let _gates = scene.two_different_gates(CARRY, CARRY);
+    let printed = scene.run("task drain a --wait");
+    assert!(printed.contains("warning: 1 key moved, and none had any state"), "{printed}");
+}
+
+#[test]
 fn a_refusal_shows_in_the_probe_and_a_busy_key_stays_whole() {
     let scene = Scene::start(EXCLUSIVE);
     let admin = free_address();

@@ -58,6 +58,28 @@ fn a_stop_fills_all_room_of_the_other_gate() {
     (0..20).for_each(|n| assert_eq!(add(b.address, &format!("k{n}"), "2"), "12"));
 }
 
+#[test]
+fn a_restart_is_refused_if_the_other_gate_has_too_little_room() {
+    let scene = Scene::start(EXCLUSIVE);
+    let _gates = two_gates(&scene, "10", 60);
+    until_shown(&scene, "check", "of at most 10 keys");
+    let printed = scene.run("task may-restart a");
+    assert!(printed.contains("may not restart now") && printed.contains("have room"), "{printed}");
+    until_shown(&scene, "task may-restart b", "task b may restart");
+}
+
+#[test]
+fn a_restart_gets_a_warning_if_the_keys_need_longer_than_the_grace() {
+    let scene = Scene::start(EXCLUSIVE);
+    let (a, _b) = scene.two_different_gates(&[CARRY, &["--grace", "1ms"]].concat(), CARRY);
+    add(a.address, "ann", "1");
+    until_shown(
+        &scene,
+        "task may-restart a",
+        "warning: task a may lose keys, because moving 1 key",
+    );
+}
+
 /// Starts `a` with many keys, and then `b`, which has a limit. Returns when both have slices.
 fn two_gates(scene: &Scene, max_keys_of_b: &str, keys: usize) -> (Task, Task) {
     let a = start(scene, "a", "1000");

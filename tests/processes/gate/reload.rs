@@ -242,8 +242,23 @@ fn a_gate_that_is_too_full_for_keys_of_other_tasks_reloads() {
     }
     let reload = gate.reload(GOOD, &[]);
     let new = Server::start(reload.address, HookMode::Works);
-    reload.ends(0, &[]);
+    reload.ends(0, &["8 keys moved with state\n"]);
     assert_eq!(new.memory().len(), 8);
+}
+
+#[test]
+fn a_reload_counts_the_keys_without_state_and_warns_if_none_had_any() {
+    let scene = Scene::start(EXCLUSIVE);
+    let (gate, old) = Gate::start(&scene, CARRY);
+    old.memory().remove("bob");
+    let reload = gate.reload(GOOD, &[]);
+    let new = Server::start(reload.address, HookMode::Works);
+    reload.ends(0, &["1 key moved with state, and 1 key had no state"]);
+
+    new.memory().clear();
+    let reload = gate.reload(GOOD, &[]);
+    let _newest = Server::start(reload.address, HookMode::Works);
+    reload.ends(0, &["warning: 1 key moved, and none had any state", "mandoline-gate-key"]);
 }
 
 #[test]

@@ -36,6 +36,7 @@ pub(super) fn job_status(
     let name = &job.spec.name;
     let pending = leader.work.pending(name);
     let loaded_keys = leader.work.loaded_keys(name);
+    let key_usage = leader.work.key_usage(name);
     let last_requests = leader.work.last_requests(name);
     let losses = leader.work.losses(name, consensus.incidents(), wall_time());
     let shows_keys = sees_private_keys(caller, name.as_str());
@@ -63,6 +64,7 @@ pub(super) fn job_status(
         let waits_for =
             waits_for.or_else(|| Some(format!("its hook to store {} of its keys", unstored?)));
         let performance = measure.map(|measure| measure.performance).unwrap_or_default();
+        let moved = key_usage.get(session).map(|usage| usage.carry.moved).unwrap_or_default();
         pb::TaskStatus {
             task: Some(task.as_ref().into()),
             slices,
@@ -80,6 +82,8 @@ pub(super) fn job_status(
             latency_seconds: performance.latency.map(|latency| latency.as_secs_f64()),
             failure_share: performance.failures.map(|it| f64::from(it.millionths()) / 1e6),
             limited: performance.limit.map(|limit| limit.to_string()).unwrap_or_default(),
+            moved_keys: moved.with_state,
+            moved_empty_keys: moved.empty,
         }
     };
 

@@ -1,6 +1,7 @@
 //! Tasks: drains and restarts, and tasks that are missing.
 
 use mandoline_core::command::Command;
+use mandoline_core::key_capacity::{RoomShortage, SlowStop, check_stop};
 use mandoline_core::name::TaskName;
 use mandoline_core::reload::siblings;
 use mandoline_core::state::Job;
@@ -77,6 +78,16 @@ pub(super) async fn may_restart(
     let job = job_name(&request.get_ref().job)?;
     let task = task_name(&request.get_ref().task)?;
     at_leader!(context, request, may_restart, async {
+        let refuse = |reason: String| {
+            info!(%job, %task, why = reason, "Restart refused for now");
+            Ok(pb::MayRestartReply { yes: false, reason, warning: String::new() })
+        };
+        // This comes first, because the leader's yes takes the place of one unavailable task.
+        let slow_stop = match check_keys(context, context.consensus.state().job(&job)?, &task) {
+            Ok(slow_stop) => slow_stop,
+            Err(shortage) => return refuse(shortage.to_string()),
+        };
+
         let decision = context.leader.may_restart(job.clone(), task.clone()).await;
         // The answer counts only if this node was still the leader. Otherwise two leaders could
         // grant two restarts.
@@ -85,15 +96,23 @@ pub(super) async fn may_restart(
         match decision? {
             Ok(()) => {
                 info!(%job, %task, "Restart granted");
-                Ok(pb::MayRestartReply { yes: true, reason: String::new() })
+                let warning = slow_stop.map(|it| it.to_string()).unwrap_or_default();
+                Ok(pb::MayRestartReply { yes: true, reason: String::new(), warning })
             }
-            Err(why) => {
-                info!(%job, %task, %why, "Restart refused for now");
-                Ok(pb::MayRestartReply { yes: false, reason: why.to_string() })
-            }
+            Err(why) => refuse(why.to_string()),
         }
     })
     .await
+}
+
+fn check_keys(
+    context: &AdminContext,
+    job: &Job,
+    task: &TaskName,
+) -> Result<Option<SlowStop>, RoomShortage> {
+    let usage = context.leader.work.key_usage(&job.spec.name);
+    let tasks = job.assignment.tasks.values();
+    check_stop(task, tasks.map(|it| (it.as_ref(), usage.get(&it.session).copied())))
 }
 
 /// Declares the missing tasks of a job lost, so that their slices move although the brake holds.

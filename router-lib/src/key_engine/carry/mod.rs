@@ -25,8 +25,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline_core::consent::CARRY;
+use mandoline_core::key_capacity::MoveSpeed;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::name::JobName;
+use mandoline_core::work_report::CarryReport;
 use mandoline_distributor::connect::Connector;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
@@ -57,6 +59,8 @@ pub struct CarryConfig {
     pub has_tls: bool,
     /// The engines that share this one's process.
     pub group: PeerGroup,
+    /// The time that each key is assumed to add to a drain, until moves have shown the real one.
+    pub time_per_key: Duration,
 }
 
 /// Both sides of a task's moves. Clones share it.
@@ -71,12 +75,13 @@ pub(super) struct Carrier {
 
 impl Carrier {
     pub(super) fn new(keys: &Arc<LoadedKeys>, config: CarryConfig) -> Self {
-        let CarryConfig { job, connector, has_tls, group } = config;
+        let CarryConfig { job, connector, has_tls, group, time_per_key } = config;
         let peers = Arc::new(Peers::new(job, Arc::clone(&keys.status), connector));
         let outbox = Outbox::new(Arc::clone(&peers), group.clone());
         let receiver = Arc::new(Receiver::new(Arc::clone(keys), Arc::clone(&peers)));
         let member = group.join(Member { receiver, exports: outbox.exports.clone() });
-        let sender = Arc::new(Sender::new(Arc::clone(keys), Arc::clone(&peers), outbox));
+        let speed = MoveSpeed::assuming(time_per_key);
+        let sender = Arc::new(Sender::new(Arc::clone(keys), Arc::clone(&peers), outbox, speed));
         Self { keys: Arc::clone(keys), peers, sender, member, has_tls }
     }
 
@@ -101,6 +106,7 @@ impl Carrier {
                 sleep(SWEEP_EVERY).await;
                 self.member.receiver.sweep();
                 self.peers.retire_old_connections();
+                self.report_to_leader();
             }
         };
         let restore = restore_copies(&self.keys, &self.sender.problems);
@@ -124,5 +130,16 @@ impl Carrier {
 
     pub(super) fn last_refusal(&self) -> Option<(Instant, String)> {
         self.member.receiver.last_refusal()
+    }
+
+    fn report_to_leader(&self) {
+        let Some(slicelet) = self.keys.status.slicelet() else { return };
+        let (keys, max_keys) = self.keys.with(|table, _| (table.keys_at_risk(), table.max_keys()));
+        slicelet.report_carry(CarryReport {
+            max_keys: max_keys as u64,
+            stop_time: self.sender.time_for(keys),
+            grace: slicelet.work_grace(),
+            moved: self.keys.status.counts().moved_keys(),
+        });
     }
 }

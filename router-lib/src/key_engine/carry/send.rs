@@ -1,10 +1,12 @@
 //! The old owner's side: exports closed keys, and evicts them once the next owner has them.
 
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use mandoline_core::finishing::StoreOutcome;
+use mandoline_core::key_capacity::MoveSpeed;
 use mandoline_core::key_table::{Batch, CallPace, Export, NamedKey};
 use mandoline_core::slice::Slice;
 use mandoline_distributor::spans::move_span;
@@ -31,12 +33,18 @@ pub(super) struct Sender {
     budget: MemoryBudget,
     pace: Mutex<CallPace>,
     batch_size: Mutex<BatchSize>,
+    speed: Mutex<MoveSpeed>,
     pub(super) priority: BatchPriority,
     pub(super) problems: ProblemLog,
 }
 
 impl Sender {
-    pub(super) fn new(keys: Arc<LoadedKeys>, peers: Arc<Peers>, outbox: Outbox) -> Self {
+    pub(super) fn new(
+        keys: Arc<LoadedKeys>,
+        peers: Arc<Peers>,
+        outbox: Outbox,
+        speed: MoveSpeed,
+    ) -> Self {
         Self {
             keys,
             peers,
@@ -44,6 +52,7 @@ impl Sender {
             budget: MemoryBudget::new(COPIES_MAX_BYTES),
             pace: Mutex::default(),
             batch_size: Mutex::new(BatchSize::FULL),
+            speed: Mutex::new(speed),
             priority: BatchPriority::default(),
             problems: ProblemLog::default(),
         }
@@ -65,7 +74,13 @@ impl Sender {
         sent.ok()
     }
 
+    /// Estimates how long a drain of this many keys takes.
+    pub(super) fn time_for(&self, keys: usize) -> Duration {
+        lock(&self.speed).time_for(keys)
+    }
+
     async fn attempt(&self, hand_off: &Move, ranges: &[Slice]) -> Result<StoreOutcome, String> {
+        let began = Instant::now();
         let running = self.priority.add_batch(ranges);
         let mut batch = self.export(ranges, &running).await?;
         if self.needs_offer(hand_off, &batch) {
@@ -77,6 +92,7 @@ impl Sender {
             self.keys.with(|table, _| table.end_batch(&batch, self.keys.status.conditions()));
         let mut staying = self.keys.store(&leaving.map_err(|error| error.to_string())?).await;
         staying.extend(batch.staying().iter().map(|(key, why)| self.keys.staying(key, *why)));
+        lock(&self.speed).note_batch(batch.key_count(), began.elapsed());
         Ok(StoreOutcome { staying, rest: batch.rest() })
     }
 
