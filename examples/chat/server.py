@@ -5,13 +5,13 @@ import json
 import os
 from collections.abc import AsyncIterator
 from functools import cache
-from typing import Annotated, Literal
 
-from fastapi import Depends, FastAPI, Header, HTTPException, Request, Response
+from fastapi import FastAPI, HTTPException, Request
 from fastapi.responses import StreamingResponse
+from keys import Keys, key_of
 from openai import AsyncOpenAI, OpenAIError
 from openai.types.chat import ChatCompletionMessageParam
-from pydantic import BaseModel, ValidationError
+from pydantic import BaseModel
 
 # Far below the 16 MiB that a gate carries, so the answers and the escapes of JSON fit too.
 SESSION_MAX_CHARACTERS = 1_000_000
@@ -27,38 +27,38 @@ class Turn(BaseModel):
 
 
 class Session(BaseModel):
-    # A version that does not know a format refuses the session, which then stays where it is.
-    format: Literal[1] = 1
     turns: list[Turn] = []
 
 
-class HookCall(BaseModel):
-    keys: list[str]
-
-
-sessions: dict[str, Session] = {}
+sessions = Keys[Session](
+    format=1,
+    pack=lambda session: session.model_dump_json().encode(),
+    unpack=lambda packed, _: Session.model_validate_json(packed),
+)
 app = FastAPI()
+app.add_middleware(sessions.middleware)
 
 
 @app.post("/sessions", status_code=201)
-async def create(mandoline_new_key: Annotated[str, Header()]) -> dict[str, str]:
-    """The proxy has drawn the id, and has sent this request to its owner."""
-    if mandoline_new_key in sessions:
+async def create(request: Request) -> dict[str, str]:
+    """The proxy has drawn a key for this request, and has sent it to that key's owner."""
+    if sessions.get(request) is not None:
         raise HTTPException(409, "this session exists")
-    sessions[mandoline_new_key] = Session()
-    return {"id": mandoline_new_key}
+    sessions.set(request, Session())
+    return {"id": key_of(request)}
 
 
-@app.get("/sessions/{key}")
-async def find(key: str) -> Session:
-    if key not in sessions:
+@app.get("/sessions/{id}")
+async def find(request: Request) -> Session:
+    session = sessions.get(request)
+    if session is None:
         raise HTTPException(404, "there is no such session: create one by POST /sessions")
-    return sessions[key]
+    return session
 
 
-@app.post("/sessions/{key}")
-async def ask(key: str, request: Request) -> StreamingResponse:
-    session = await find(key)
+@app.post("/sessions/{id}")
+async def ask(request: Request) -> StreamingResponse:
+    session = await find(request)
     if sum(len(turn.question) + len(turn.answer) for turn in session.turns) > SESSION_MAX_CHARACTERS:
         raise HTTPException(413, "this session is full: create another one")
     question = await read_question(request)
@@ -110,28 +110,3 @@ async def reply(session: Session, question: str) -> AsyncIterator[str]:
 @cache
 def model() -> AsyncOpenAI:
     return AsyncOpenAI(timeout=MODEL_TIMEOUT_SECONDS)
-
-
-async def require_gate(request: Request) -> None:
-    """Keeps clients out of the three handlers below. Only the gate can send this header."""
-    if request.headers.get("mandoline-hook") != "1":
-        raise HTTPException(403, "only the gate may call the hook")
-
-
-@app.get("/_keys", dependencies=[Depends(require_gate)])
-async def pack(key: str) -> Response:
-    return Response(sessions[key].model_dump_json()) if key in sessions else Response(status_code=204)
-
-
-@app.put("/_keys", status_code=204, dependencies=[Depends(require_gate)])
-async def unpack(key: str, request: Request) -> None:
-    try:
-        sessions[key] = Session.model_validate_json(await request.body())
-    except ValidationError as error:
-        raise HTTPException(422, "this version cannot read the session") from error
-
-
-@app.post("/_keys", status_code=204, dependencies=[Depends(require_gate)])
-async def forget(call: HookCall) -> None:
-    for key in call.keys:
-        sessions.pop(key, None)

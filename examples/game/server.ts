@@ -8,7 +8,6 @@ const LINES = ["012", "345", "678", "036", "147", "258", "048", "246"].map((line
 
 /** All that moves with a room. Sockets do not: the gate closes them, and the players reconnect. */
 interface Game {
-  format: 1;
   players: string[];
   /** A free cell has its number, from 1 to 9. */
   cells: string[];
@@ -60,13 +59,10 @@ class Room {
 }
 
 const rooms = new Keys<Room>({
-  load: () => new Room({ format: 1, players: [], cells: [..."123456789"] }),
+  format: 1,
+  load: () => new Room({ players: [], cells: [..."123456789"] }),
   pack: (room) => JSON.stringify(room.game),
-  unpack(bytes) {
-    const game: Game = JSON.parse(bytes.toString());
-    if (game.format !== 1) throw new Error(`this version cannot read format ${game.format}`);
-    return new Room(game);
-  },
+  unpack: (bytes) => new Room(JSON.parse(bytes.toString())),
 });
 
 const sockets = new WebSocketServer({ noServer: true, maxPayload: 100 });
@@ -76,9 +72,8 @@ const server = createServer((request, response) => {
 server.on("upgrade", async (request, connection, head) => {
   connection.on("error", () => connection.destroy());
   try {
-    const { pathname, searchParams } = new URL(request.url ?? "", "http://server");
-    // This must be the text that the gate finds by `--key path:0`.
-    const room = await rooms.get(decodeURIComponent(pathname.split("/")[1]));
+    const { searchParams } = new URL(request.url ?? "", "http://server");
+    const room = await rooms.get(request);
     sockets.handleUpgrade(request, connection, head, (socket) => room.join(searchParams.get("player") ?? "", socket));
   } catch (error) {
     console.error(`cannot open ${request.url}:`, error);

@@ -33,9 +33,9 @@ def chat(reader: Reader) -> None:
     # The server refuses a session that exists, bytes of a later format, and a long question.
     refusals = reader.run(f"""
         server=127.0.0.1:$(pgrep -naf 'uvicorn server:app --port [0-9]' | grep -oP -- '--port \\K[0-9]+')
-        {STATUS} -X POST -H "mandoline-new-key: $id" $server/sessions
+        {STATUS} -X POST -H "mandoline-gate-key: $id" $server/sessions
         {STATUS} "$server/_keys?key=$id"
-        {STATUS} -X PUT -H 'mandoline-hook: 1' -d '{{"format": 2}}' "$server/_keys?key=$id"
+        {STATUS} -X PUT -H 'mandoline-hook: 1' -d $'format 2\\n{{}}' "$server/_keys?key=$id"
         seq 30000 | {STATUS} --data-binary @- 127.0.0.1:8080/sessions/$id""")
     assert refusals.split() == ["409", "403", "422", "413"], refusals
 
