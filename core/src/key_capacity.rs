@@ -29,13 +29,14 @@ pub struct KeyUsage {
     pub carry: CarryReport,
 }
 
-/// The other tasks have too little room for the keys of a task.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+/// A task has too little room for its share of the keys that would leave.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "{keys} keys would have to move, but the other tasks have room for only {room}: add a task, or raise their `max_keys`"
+    "{task} would get about {share} of the keys, but has room for only {room}: add a task, or raise `max_keys`"
 )]
 pub struct RoomShortage {
-    keys: u64,
+    task: TaskName,
+    share: u64,
     room: u64,
 }
 
@@ -79,16 +80,18 @@ pub fn check_stop<'a>(
             let least = rooms.entry(&task.info.name).or_insert(room);
             *least = room.min(*least);
         }
-        if is_own {
-            own = own.or(usage.filter(|it| it.keys > 0));
+        if is_own && usage.is_some_and(|it| it.keys > 0) {
+            own = usage;
         }
     }
 
     // If no other task stays, the restart check has a clearer reason to refuse.
-    let Some(own) = own.filter(|_| !rooms.is_empty()) else { return Ok(None) };
-    let room = rooms.into_values().fold(0, u64::saturating_add);
-    if leaving_keys > room {
-        return Err(RoomShortage { keys: leaving_keys, room });
+    let fullest = rooms.iter().min_by_key(|(_, room)| **room);
+    let (Some(own), Some((&task, &room))) = (own, fullest) else { return Ok(None) };
+    // The planner places slices by load and not by room, so each task has to take its share.
+    let share = leaving_keys.div_ceil(rooms.len() as u64);
+    if share > room {
+        return Err(RoomShortage { task: task.clone(), share, room });
     }
     Ok((own.carry.stop_time > own.carry.grace).then_some(SlowStop(own)))
 }
@@ -156,13 +159,13 @@ mod tests {
     }
 
     #[test]
-    fn a_task_may_stop_if_the_tasks_that_stay_have_room_for_all_keys_that_leave() {
+    fn a_task_may_stop_if_the_tasks_that_stay_have_room_for_their_shares() {
         use TaskPhase::{Draining, Serving};
         let a = ("a", Serving, Some(60));
         for (tasks, expected) in [
             (&[a, ("b", Serving, Some(70)), ("c", Serving, Some(70))][..], "yes"),
-            (&[a, ("b", Serving, Some(70)), ("c", Serving, Some(71))], "room for only 59"),
-            (&[a, ("b", Serving, Some(30)), ("c", Draining, Some(11))], "71 keys would have"),
+            (&[a, ("b", Serving, Some(0)), ("c", Serving, Some(71))], "c would get about 30"),
+            (&[a, ("b", Serving, Some(30)), ("c", Draining, Some(11))], "about 71 of the keys"),
             (&[a, ("b", Serving, Some(50)), ("b", Serving, Some(0))], "room for only 50"),
             (&[a, ("b", Serving, None)], "yes"),
             (&[("a", Serving, Some(0)), ("b", Serving, Some(200))], "yes"),

@@ -60,7 +60,8 @@ async function answer(request, response) {
     await Promise.all(keys.map((name) => items.get(name)?.stop()));
     for (const name of keys) items.delete(name);
   } else if (request.method === "PUT") {
-    const name = decodeURIComponent(String(request.headers["mandoline-gate-key"]));
+    const name = decodeURIComponent(String(request.headers["mandoline-gate-key"] ?? ""));
+    if (!name) throw new Error("the gate has sent no key");
     const item = items.get(name) ?? new Item(name);
     item.askedAt = performance.now();
     items.set(name, item);

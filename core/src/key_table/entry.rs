@@ -9,6 +9,10 @@ use crate::key_hash::SliceKey;
 use crate::slice::Slice;
 use crate::time::Time;
 
+/// A key counts as having state after this many probes without a clear result. Otherwise one key
+/// that cannot be exported would keep all new keys out of a full table.
+pub(super) const UNCLEAR_PROBES_MAX: u8 = 3;
+
 /// A key with its text. Keys are ordered by their slice keys.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NamedKey {
@@ -68,6 +72,8 @@ pub(super) struct KeyEntry {
     pub(super) is_wanted: bool,
     /// Whether a probe or an import has shown that the key has state, and no request came since.
     pub(super) is_state_confirmed: bool,
+    /// The probes that may still fail before the key counts as having state. 0 once it has had any.
+    pub(super) probes_left: u8,
 }
 
 impl KeyEntry {
@@ -84,6 +90,7 @@ impl KeyEntry {
             runs_on_until: Time::ZERO,
             is_wanted: false,
             is_state_confirmed: false,
+            probes_left: UNCLEAR_PROBES_MAX,
         }
     }
 
@@ -110,6 +117,11 @@ impl KeyEntry {
 
     pub(super) fn may_run_on(&self, now: Time) -> bool {
         now < self.runs_on_until
+    }
+
+    pub(super) const fn confirm_state(&mut self) {
+        self.is_state_confirmed = true;
+        self.probes_left = 0;
     }
 
     pub(super) fn is_unused(&self) -> bool {
@@ -166,7 +178,7 @@ impl EntryIndex {
     pub(super) fn stage(&mut self, key: &NamedKey, entry: &mut KeyEntry, began: Generation) {
         self.set(key, entry, KeyState::Staged);
         self.set_empty(entry, false);
-        entry.is_state_confirmed = true;
+        entry.confirm_state();
         self.staged.insert(key.clone(), began);
     }
 

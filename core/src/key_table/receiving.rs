@@ -98,7 +98,10 @@ impl<S: Clone> KeyTable<S> {
         let has_room = self.has_room_for(origin);
         let entry = match self.keys.get_mut(key) {
             None if has_room => self.keys.entry(key.clone()).or_insert_with(|| KeyEntry::new(now)),
-            None => return Err(StageError::Full),
+            None => {
+                self.search.is_search_wanted |= origin == KeyOrigin::LeavingTask;
+                return Err(StageError::Full);
+            }
             Some(entry) => match entry.state() {
                 KeyState::Staged | KeyState::Cleared if entry.users == 0 => entry,
                 KeyState::Stale => {

@@ -10,7 +10,7 @@
 
 use crate::key_table::KeyTable;
 use crate::key_table::batch::Export;
-use crate::key_table::entry::{KeyState, NamedKey, UnloadReason};
+use crate::key_table::entry::{KeyEntry, KeyState, NamedKey, UNCLEAR_PROBES_MAX, UnloadReason};
 use crate::time::Time;
 
 /// The progress of the searches for empty keys.
@@ -23,6 +23,8 @@ pub(super) struct RoomSearch {
     fewest_keys: usize,
     /// Whether a new key has found no room since the last sweep.
     pub(super) is_room_wanted: bool,
+    /// Whether a key of a leaving task has found none. That is worth a search, but no other key.
+    pub(super) is_search_wanted: bool,
     /// Whether the last search began because of such a key, and no key has left since.
     pub(super) is_exhausted: bool,
 }
@@ -65,20 +67,22 @@ impl<S: Clone> KeyTable<S> {
         if entry.state() != KeyState::Probing {
             return;
         }
-        entry.is_state_confirmed = matches!(export, Some(Export::State(_)));
-        let state = match export {
-            // The server is still told to forget the key, because it may have more than it exports,
-            // such as a cache of its store.
-            Some(Export::Empty) => KeyState::Due(UnloadReason::Idle),
-            _ => KeyState::Loaded,
-        };
+        match export {
+            Some(Export::State(_)) => entry.confirm_state(),
+            Some(Export::Empty) if entry.busy_calls == 0 => entry.probes_left = UNCLEAR_PROBES_MAX,
+            _ => entry.probes_left = entry.probes_left.saturating_sub(1),
+        }
+
+        // The server is told to forget an empty key, because it may have more than it exports, such
+        // as a cache of its store.
+        let is_empty = matches!(export, Some(Export::Empty));
+        let state = if is_empty { KeyState::Due(UnloadReason::Idle) } else { KeyState::Loaded };
         self.index.set(key, entry, state);
     }
 
     /// Begins a search if one is due, or evicts keys with state if searching is of no use.
     pub(super) fn make_room(&mut self, now: Time, max_keys: usize) {
-        let is_leaving = |state| matches!(state, KeyState::Due(_) | KeyState::Calling(_));
-        let staying = self.keys.values().filter(|entry| !is_leaving(entry.state())).count();
+        let staying = self.keys.values().filter(|entry| !is_leaving(entry)).count();
         let search = &mut self.search;
         search.fewest_keys = search.fewest_keys.min(staying);
         if !search.queue.is_empty() || search.probes_in_flight > 0 {
@@ -90,17 +94,30 @@ impl<S: Clone> KeyTable<S> {
         let has_grown =
             staying >= max_keys / 2 && staying - search.fewest_keys >= max_keys.div_ceil(10);
         let is_blocked = std::mem::take(&mut search.is_room_wanted) && staying >= max_keys;
+        let is_wanted = std::mem::take(&mut search.is_search_wanted);
         let was_exhausted = std::mem::take(&mut search.is_exhausted);
 
-        if is_blocked && was_exhausted {
-            // Each of these keys is lost, so they are few. With the default limit, they still make
-            // room for two thousand new keys a second.
+        // The search has skipped the keys that were in use, and some of its probes may have failed.
+        let is_in_doubt = |entry: &KeyEntry| entry.needs_probe(now) && entry.probes_left > 0;
+        if is_blocked && was_exhausted && !self.keys.values().any(is_in_doubt) {
+            // Each of these keys is lost, so they are few. But one at a time would cost a search
+            // for each new key.
             self.evict_oldest(max_keys.div_ceil(100));
-        } else if is_blocked || has_grown {
+        } else if is_blocked || is_wanted || has_grown {
             let candidates = self.keys.iter().filter(|(_, entry)| entry.needs_probe(now));
             search.queue = candidates.map(|(key, _)| key.clone()).collect();
             search.fewest_keys = staying;
             search.is_exhausted = is_blocked;
         }
+    }
+}
+
+/// Returns true if a key's room is about to be free. A key whose calls fail may stay for long,
+/// except for an idle one, which is loaded again then.
+const fn is_leaving(entry: &KeyEntry) -> bool {
+    match entry.state() {
+        KeyState::Due(UnloadReason::Idle) | KeyState::Calling(UnloadReason::Idle) => true,
+        KeyState::Due(_) | KeyState::Calling(_) => entry.failures == 0 && entry.busy_calls == 0,
+        _ => false,
     }
 }

@@ -64,7 +64,7 @@ fn a_restart_is_refused_if_the_other_gate_has_too_little_room() {
     let _gates = two_gates(&scene, "10", 60);
     until_shown(&scene, "check", "of at most 10 keys");
     let printed = scene.run("task may-restart a");
-    assert!(printed.contains("may not restart now") && printed.contains("have room"), "{printed}");
+    assert!(printed.contains("may not restart now") && printed.contains("has room"), "{printed}");
     until_shown(&scene, "task may-restart b", "task b may restart");
 }
 

@@ -251,7 +251,29 @@ fn an_only_copy_makes_room_only_if_a_new_key_waits_and_no_key_is_empty() {
 }
 
 #[test]
+fn no_only_copy_makes_room_while_another_key_may_be_empty() {
+    let full = |rest| {
+        let seen = run_in_memory(evict(2), &format!("ask a, idle 600, found a, {rest}"));
+        seen.strip_prefix("Probe a, ").unwrap().replace("c waits, ", "")
+    };
+    let retry = "ask c, idle 600";
+    assert_eq!(full(format!("open b, {retry}, close b, {retry}")), "Probe b", "b was in use");
+    let failures = format!(", {retry}, empty b, fail").repeat(5);
+    assert!(full(format!("ask b{failures}, {retry}, lost?")).ends_with("Probe b, 0 lost"));
+    let silence = format!(", {retry}, unanswered b").repeat(3);
+    assert_eq!(full(format!("ask b{silence}, {retry}")), "Probe b, Probe b, Probe b, Idle a");
+}
+
+#[test]
+fn a_key_that_cannot_be_evicted_does_not_keep_new_keys_out() {
+    let steps = "ask a, removed, fail, ask b c, idle 600, found b, ask c, idle 600";
+    assert_eq!(run_in_memory(evict(2), steps), "Lost a, c waits, Lost a, Probe b, c waits, Idle b");
+}
+
+#[test]
 fn a_task_that_leaves_may_use_all_room() {
+    let steps = "ask a, idle 600, found a, ask a, rescue b, idle 600, found a, rescue b, idle 600";
+    assert_eq!(run_in_memory(evict(1), steps), "Probe a, b Full, Probe a, b Full");
     let steps = "ask a b c, put d, rescue d, close d, rescue e, arrived, idle 600, lost?";
     assert_eq!(run_in_memory(evict(4), steps), "d Full, e Full, Probe a b c, 0 lost");
 }
