@@ -126,6 +126,9 @@ pub struct AgentArgs {
     /// run on. `mandoline reload` makes a gate start a new version beside the old one.
     #[arg(last = true, value_name = "COMMAND")]
     pub(crate) command: Vec<OsString>,
+    /// The working directory that the service file gives its servers on hosts.
+    #[arg(skip)]
+    pub(crate) service_directory: Option<PathBuf>,
     #[command(flatten)]
     pub(crate) access: AccessArgs,
     #[command(flatten)]
@@ -150,6 +153,7 @@ impl AgentArgs {
         let Some(path) = &self.service else { return Ok(()) };
         let service = Service::read(path)?;
         service.check_gated("agent").map_err(|error| error.at(path.display()))?;
+        self.service_directory = Some(service.directory());
         let Self { job, command, gate, health, .. } = self;
         if command.is_empty() {
             *command = service.command();

@@ -49,6 +49,7 @@ use tracing::{error, info};
 
 use crate::admin::serve_admin;
 use crate::args::OpenGate;
+use crate::child::directory::WorkingDirectory;
 use crate::child::{ServerEnd, find_process};
 use crate::context::AgentContext;
 use crate::last_answers::wait_for_last_requests;
@@ -80,7 +81,8 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
     let is_grpc = args.servers.server.as_ref().is_some_and(|server| server.grpc);
     let server = args.servers.server.as_ref().map(|server| server.address.clone());
     let stop_within = args.stop_within.0;
-    let launch = Launch { command: args.command, chooses_port, stop_within };
+    let directory = WorkingDirectory::find(args.service_directory);
+    let launch = Launch { command: args.command, directory, chooses_port, stop_within };
     let started = Arc::new(StartedServers::new(launch));
 
     let agent = Arc::new(AgentContext {

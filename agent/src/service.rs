@@ -79,6 +79,12 @@ impl Service {
         self.command.0.iter().map(OsString::from).collect()
     }
 
+    /// Returns the servers' working directory on hosts.
+    pub fn directory(&self) -> PathBuf {
+        let given = self.each_host.as_ref().and_then(|settings| settings.directory.clone());
+        given.unwrap_or_else(|| format!("/opt/{}", self.job.name).into())
+    }
+
     /// Refuses a linked service, for a subcommand that starts gates.
     pub fn check_gated(&self, subcommand: &str) -> Result<(), UserError> {
         if !self.linked {

@@ -23,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 
 use crate::child::Child;
+use crate::child::directory::WorkingDirectory;
 use crate::child::output::OutputTail;
 use crate::child::port::with_port;
 use crate::context::{AgentContext, StartedServer};
@@ -38,6 +39,7 @@ pub(crate) const POLL_EVERY: Duration = Duration::from_millis(50);
 /// How an agent starts and stops a server.
 pub(crate) struct Launch {
     pub(crate) command: Vec<OsString>,
+    pub(crate) directory: WorkingDirectory,
     /// Whether the agent chooses the server's port.
     pub(crate) chooses_port: bool,
     pub(crate) stop_within: Duration,
@@ -94,10 +96,11 @@ impl StartedServers {
         tail: Option<OutputTail>,
         register: impl FnOnce(CancellationToken) -> F,
     ) -> Result<Option<Arc<RunningServer>>, UserError> {
-        let Launch { command, chooses_port, stop_within } = &self.launch;
+        let Launch { command, directory, chooses_port, stop_within } = &self.launch;
         let listen = chooses_port.then_some(&address);
         let command = with_port(command, &address);
-        let child = Child::spawn(&command, listen, agent.gate.is_some(), tail.as_ref()).await?;
+        let is_tied = agent.gate.is_some();
+        let child = Child::spawn(&command, directory, listen, is_tied, tail.as_ref()).await?;
         let Some(child) = child else { return Ok(None) };
         let tree = child.tree;
         agent.started.get_or_init(|| StartedServer { tree, has_chosen_port: *chooses_port });

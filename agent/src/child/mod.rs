@@ -7,6 +7,7 @@ pub(crate) mod tree;
 pub(crate) mod reaper;
 pub(crate) mod port;
 pub(crate) mod output;
+pub(crate) mod directory;
 pub(crate) mod linked;
 
 use std::collections::HashSet;
@@ -33,6 +34,7 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
+use crate::child::directory::WorkingDirectory;
 use crate::child::output::OutputTail;
 use crate::child::reaper::{KILL_EVERY, reaper_command, send_input};
 use crate::child::tree::ProcessTree;
@@ -63,6 +65,7 @@ impl Child {
     /// it ends with this process. Returns `None` if the reaper has printed why it cannot start.
     pub(crate) async fn spawn(
         command: &[OsString],
+        directory: &WorkingDirectory,
         listen: Option<&Address>,
         is_tied: bool,
         tail: Option<&OutputTail>,
@@ -73,6 +76,9 @@ impl Child {
             LazyLock::new(|| getrlimit(Resource::Nofile).current);
         reaper.args(OPEN_FILES.map(|limit| format!("--open-files={limit}")));
         reaper.args(is_tied.then_some("--tied")).arg("--").args(command);
+        if let Some(path) = directory.path() {
+            reaper.current_dir(path);
+        }
         // The token gives control over the cluster, and the server does not need it.
         reaper.env_remove("MANDOLINE_TOKEN");
         // A server that links the library learns from this that it must not register again.

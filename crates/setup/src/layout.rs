@@ -30,7 +30,7 @@ impl Layout {
         let layout = Self {
             assigners: Vec::new(),
             removed: Vec::new(),
-            directory: settings.directory.unwrap_or_else(|| format!("/opt/{job}").into()),
+            directory: service.directory(),
             servers: settings.servers.map_or(1, NonZeroU8::get),
             port: settings.port.map_or(80, NonZeroU16::get),
             job,

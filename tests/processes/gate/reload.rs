@@ -2,7 +2,7 @@
 
 use std::net::{SocketAddr, TcpListener};
 
-use mandoline_tests::command::assert_fails;
+use mandoline_tests::command::{assert_fails, command_of};
 use mandoline_tests::http::ask;
 use mandoline_tests::nodes::SingleNode;
 use mandoline_tests::paths::{program, released_program, write_file};
@@ -259,6 +259,36 @@ fn a_reload_counts_the_keys_without_state_and_warns_if_none_had_any() {
     let reload = gate.reload(GOOD, &[]);
     let _newest = Server::start(reload.address, HookMode::Works);
     reload.ends(0, &["warning: 1 key moved, and none had any state", "mandoline-gate-key"]);
+}
+
+#[test]
+fn a_reload_follows_the_link_that_is_the_working_directory() {
+    let scene = Scene::start(EXCLUSIVE);
+    let dir = tempfile::tempdir().unwrap();
+    let current = dir.path().join("current");
+    let release = |name: &str| {
+        let folder = dir.path().join(name);
+        std::fs::create_dir(&folder).unwrap();
+        write_file(&folder, "version", &format!("echo \"{name} is running\"; {GOOD}"));
+        std::fs::remove_file(&current).ok();
+        std::os::unix::fs::symlink(folder, &current).unwrap();
+    };
+    release("first");
+    let address = free_address().to_string();
+    let line = format!(
+        "agent --job rooms --assigners {} --gate {address} --key path:0 -- sh version",
+        scene.assigner
+    );
+    let mut command = command_of(program(), &Vec::from_iter(line.split(' ')));
+    command.current_dir(&current).env("PWD", &current);
+    let mut agent = Process::spawn(command);
+    let first = agent.line("at ").split(' ').next().unwrap().parse().unwrap();
+    let _old = Server::start(first, HookMode::Works);
+    assert_eq!(add(address.parse().unwrap(), "ann", "1"), "1");
+
+    release("second");
+    let _reload = Process::start(&["reload", &address]);
+    agent.line("second is running");
 }
 
 #[test]
