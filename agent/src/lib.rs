@@ -49,6 +49,7 @@ use tracing::{error, info};
 
 use crate::admin::serve_admin;
 use crate::args::OpenGate;
+use crate::child::container::warn_of_container;
 use crate::child::directory::WorkingDirectory;
 use crate::child::{ServerEnd, find_process};
 use crate::context::AgentContext;
@@ -78,6 +79,9 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
     let access = args.access.load()?;
     let chooses_port = args.gate.gate.is_some() && args.servers.server.is_none();
     let gate = args.open_gate(&access)?;
+    if gate.is_some() {
+        warn_of_container(&args.command);
+    }
     let is_grpc = args.servers.server.as_ref().is_some_and(|server| server.grpc);
     let server = args.servers.server.as_ref().map(|server| server.address.clone());
     let stop_within = args.stop_within.0;

@@ -8,6 +8,7 @@ pub(crate) mod reaper;
 pub(crate) mod port;
 pub(crate) mod output;
 pub(crate) mod directory;
+pub(crate) mod container;
 pub(crate) mod linked;
 
 use std::collections::HashSet;
