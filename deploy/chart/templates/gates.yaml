@@ -131,11 +131,10 @@ spec:
     - from:
         - podSelector:
             matchLabels: {app: proxy}
-        {{- if has "--carry" (.args | default list) }}
-        # Gates pull the memory of keys from each other.
+        # With --carry, gates pull the memory of keys from each other. A variable or a service file can
+        # turn that on too, so the chart cannot tell.
         - podSelector:
             matchLabels: {app: {{ .job }}}
-        {{- end }}
         {{- with .networkPolicy.from }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
