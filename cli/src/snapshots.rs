@@ -9,6 +9,7 @@ use mandoline_assigner::raft::backup::{self, Backup, BackupError};
 use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient};
 use mandoline_cli_support::output::OutputArgs;
 use mandoline_cli_support::text_table::TextTable;
+use mandoline_core::consent::carries;
 use mandoline_core::user_error::UserError;
 use mandoline_proto::pb;
 use serde_json::json;
@@ -48,7 +49,8 @@ pub(crate) enum SnapshotCommand {
     /// first node of the --peers list, and start all nodes.
     ///
     /// Tasks and callers go on by themselves. The keys of exclusive jobs have no owner for the
-    /// first minute, because the old owners may still serve them.
+    /// first minute, because the old owners may still serve them. State that moves with its keys is
+    /// discarded.
     ///
     /// Example: mandoline snapshot restore backup.snapshot --data-dir /var/lib/mandoline
     Restore {
@@ -168,6 +170,14 @@ fn restore(file: &Path, data_dir: &Path) -> Result<(), UserError> {
         count(backup.state.jobs.len(), "job"),
         saved_at.unwrap_or_default()
     );
+    for (name, job) in &backup.state.jobs {
+        if job.assignment.tasks.values().any(|task| carries(&task.info)) {
+            eprintln!(
+                "warning: when the node starts, the tasks of job {name} discard the state in their memory, because \
+                 their keys get new owners. To keep it, bring a majority of the old nodes back instead"
+            );
+        }
+    }
     Ok(())
 }
 

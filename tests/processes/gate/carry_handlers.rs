@@ -1,6 +1,7 @@
 //! The cases of `--carry` that only a gate has, because they are about the HTTP handlers of its
 //! server, or about older gates. `carry.rs` has the rest.
 
+use mandoline_tests::command::{run, text};
 use mandoline_tests::http::ask;
 use mandoline_tests::paths::released_program;
 use mandoline_tests::ports::free_address;
@@ -33,6 +34,17 @@ fn a_drain_warns_if_no_key_had_any_state() {
     let _gates = scene.two_different_gates(CARRY, CARRY);
     let printed = scene.run("task drain a --wait");
     assert!(printed.contains("warning: 1 key moved, and none had any state"), "{printed}");
+}
+
+#[test]
+fn a_restore_warns_that_it_discards_carried_memory() {
+    let (scene, _a, _b) = carriers::<Server>(EXCLUSIVE);
+    let dir = tempfile::tempdir().unwrap();
+    let [file, data] = ["saved", "data"].map(|name| dir.path().join(name).display().to_string());
+    scene.run(&format!("snapshot save {file}"));
+    let output = run(&["snapshot", "restore", &file, "--data-dir", &data]);
+    let warning = text(&output.stderr);
+    assert!(output.status.success() && warning.contains("job rooms discard"), "{warning}");
 }
 
 #[test]
