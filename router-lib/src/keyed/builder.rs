@@ -22,7 +22,7 @@ use crate::slicelet::{self, Slicelet};
 
 /// So many small values take a few hundred MB, which a small server has.
 const DEFAULT_MAX_KEYS: usize = 1_000_000;
-/// A few times what the bench `keyed` needs to drain a small value, because it has no network.
+/// A little more than the bench `keyed` needs to drain a small value, because it has no network.
 const MOVE_TIME_PER_KEY: Duration = Duration::from_micros(20);
 
 /// The configuration of a map.
