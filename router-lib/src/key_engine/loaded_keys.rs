@@ -313,7 +313,7 @@ impl LoadedKeys {
             self.status.counts().carried_keys.fetch_add(*arrived, Ordering::Relaxed);
         }
         if *moved != MovedKeys::default() {
-            self.status.counts().add_moved_keys(*moved);
+            self.status.note_moved_keys(*moved);
         }
     }
 

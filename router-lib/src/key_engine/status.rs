@@ -60,11 +60,6 @@ impl KeyCounts {
             empty: self.moved_empty.load(Ordering::Relaxed),
         }
     }
-
-    pub(super) fn add_moved_keys(&self, keys: MovedKeys) {
-        self.moved_with_state.fetch_add(keys.with_state, Ordering::Relaxed);
-        self.moved_empty.fetch_add(keys.empty, Ordering::Relaxed);
-    }
 }
 
 impl TaskStatus {
@@ -179,6 +174,16 @@ impl TaskStatus {
         }
         if let Some(slicelet) = self.slicelet() {
             slicelet.report_cut_answers(1, &[key]);
+        }
+    }
+
+    /// Records keys that have left in a move that carries state. The leader hears of them no later
+    /// than of the empty table, after which `task drain --wait` prints them.
+    pub(super) fn note_moved_keys(&self, keys: MovedKeys) {
+        self.counts.moved_with_state.fetch_add(keys.with_state, Ordering::Relaxed);
+        self.counts.moved_empty.fetch_add(keys.empty, Ordering::Relaxed);
+        if let Some(slicelet) = self.slicelet() {
+            slicelet.report_moved_keys(keys);
         }
     }
 

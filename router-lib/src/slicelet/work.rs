@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use mandoline_core::key_hash::SliceKey;
-use mandoline_core::work_report::CarryReport;
+use mandoline_core::work_report::{CarryReport, MovedKeys};
 
 use crate::guard::{Guard, NotOwner};
 use crate::slicelet::Slicelet;
@@ -73,9 +73,20 @@ impl Slicelet {
         lock(&self.owned.ledger).loaded_keys = count as u64;
     }
 
-    /// Reports the limit and the moves of a task whose state moves key by key.
-    pub(crate) fn report_carry(&self, report: CarryReport) {
-        lock(&self.owned.ledger).carry = Some(report);
+    /// Reports the limit of a task whose state moves key by key, and the time that a stop needs.
+    pub(crate) fn report_capacity(&self, max_keys: usize, stop_time: Duration) {
+        let grace = self.work_grace();
+        let mut ledger = lock(&self.owned.ledger);
+        let report = ledger.carry.get_or_insert_default();
+        *report = CarryReport { max_keys: max_keys as u64, stop_time, grace, ..*report };
+    }
+
+    /// Reports keys that have left such a task. [`Self::report_capacity`] has to come first.
+    pub(crate) fn report_moved_keys(&self, keys: MovedKeys) {
+        if let Some(CarryReport { moved, .. }) = &mut lock(&self.owned.ledger).carry {
+            moved.with_state += keys.with_state;
+            moved.empty += keys.empty;
+        }
     }
 
     /// Reports keys whose state was lost without being stored. That raises the alarm `work_lost`.

@@ -28,7 +28,6 @@ use mandoline_core::consent::CARRY;
 use mandoline_core::key_capacity::MoveSpeed;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::name::JobName;
-use mandoline_core::work_report::CarryReport;
 use mandoline_distributor::connect::Connector;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
@@ -106,7 +105,7 @@ impl Carrier {
                 sleep(SWEEP_EVERY).await;
                 self.member.receiver.sweep();
                 self.peers.retire_old_connections();
-                self.report_to_leader();
+                self.report_capacity();
             }
         };
         let restore = restore_copies(&self.keys, &self.sender.problems);
@@ -132,14 +131,9 @@ impl Carrier {
         self.member.receiver.last_refusal()
     }
 
-    fn report_to_leader(&self) {
+    fn report_capacity(&self) {
         let Some(slicelet) = self.keys.status.slicelet() else { return };
         let (keys, max_keys) = self.keys.with(|table, _| (table.keys_at_risk(), table.max_keys()));
-        slicelet.report_carry(CarryReport {
-            max_keys: max_keys as u64,
-            stop_time: self.sender.time_for(keys),
-            grace: slicelet.work_grace(),
-            moved: self.keys.status.counts().moved_keys(),
-        });
+        slicelet.report_capacity(max_keys, self.sender.time_for(keys));
     }
 }
