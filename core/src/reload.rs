@@ -25,6 +25,12 @@ pub fn may_join(known: &TaskInfo, new: &TaskInfo) -> bool {
         && reload_number(known) != reload_number(new)
 }
 
+/// Returns true if two sessions serve from one gate or one program: they are siblings, or one has
+/// resumed the other.
+pub fn share_process(one: &TaskInfo, other: &TaskInfo) -> bool {
+    may_join(one, other) || (&one.name, one.incarnation) == (&other.name, other.incarnation)
+}
+
 /// Iterates over the other sessions of a session's task.
 pub fn siblings(assignment: &Assignment, session: SessionId) -> impl Iterator<Item = &Task> {
     let name = assignment.tasks.get(&session).map(|task| &task.info.name);

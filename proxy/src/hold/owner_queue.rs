@@ -15,7 +15,7 @@ use mandoline::clerk::is_settled;
 use mandoline_core::assignment::Assignment;
 use mandoline_core::generation::Generation;
 use mandoline_core::key_hash::SliceKey;
-use mandoline_core::reload::may_join;
+use mandoline_core::reload::share_process;
 use mandoline_core::task::{SessionId, Task};
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
@@ -60,8 +60,8 @@ pub(crate) struct OwnerQueue {
     is_retired: Cell<bool>,
     // The latest assignment that this worker has applied.
     newest: RefCell<Option<Arc<Assignment>>>,
-    // Sessions that a reload has ended, one for each reload of a gate that still runs. The gate may
-    // have given a request on their connections to the next server.
+    // Sessions that have ended while their process goes on in another one, after a reload or a
+    // lapse of its lease. That session may be answering the requests on their connections.
     replaced: RefCell<Vec<Arc<Task>>>,
     // Wakes requests in flight when a task has gone.
     departures: Notify,
@@ -144,7 +144,7 @@ impl OwnerQueue {
             let mut replaced = self.replaced.borrow_mut();
             replaced.extend(gone.cloned());
             let has_ended = |task: &mut Arc<Task>| {
-                !newest.tasks.values().any(|other| may_join(&task.info, &other.info))
+                !newest.tasks.values().any(|other| share_process(&task.info, &other.info))
             };
             replaced.extract_if(.., has_ended).for_each(|task| on_lease_end(task.session));
         }

@@ -175,6 +175,23 @@ async fn an_answer_outlasts_a_reload_and_ends_with_the_gates_last_lease() {
 }
 
 #[tokio::test]
+async fn a_request_finishes_if_its_task_resumes_the_session() {
+    let (gate, mut at_gate) = Backend::manual().await;
+    let fixture = Fixture::new(Owners::none());
+    fixture.owners.assign_to_resumed(1, 1, gate.address).await;
+    let mut client = fixture.connect().await;
+    client.send(POST).await;
+    let mut answer = at_gate().await;
+    answer.head().await;
+
+    fixture.owners.assign_to_resumed(2, 2, gate.address).await;
+    // An ended lease cuts the connections after a second.
+    tokio::time::sleep(std::time::Duration::from_millis(1_500)).await;
+    answer.send("HTTP/1.1 200 OK\r\ncontent-length: 4\r\n\r\ndone").await;
+    client.read_to("done").await;
+}
+
+#[tokio::test]
 async fn requests_for_a_task_that_is_gone_wait_for_the_next_owner() {
     let gone = Backend::unused_address().await;
     let new = Backend::echo("new").await;

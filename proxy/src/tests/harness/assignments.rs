@@ -120,6 +120,15 @@ impl Owners {
         self.publish(assignment).await;
     }
 
+    /// Does the same for a session of one process. Each such session resumes the one before.
+    pub(crate) async fn assign_to_resumed(&self, number: u64, session: u64, address: SocketAddr) {
+        let info = TaskInfo::new("gate".parse().unwrap(), 0, address.to_string().parse().unwrap());
+        let mut assignment = exclusive_assignment(number, session, address);
+        let session = SessionId(session);
+        assignment.tasks.insert(session, Arc::new(Task::new(session, info)));
+        self.publish(assignment).await;
+    }
+
     /// Publishes a task without any slices.
     pub(crate) async fn assign_nothing(&self, number: u64, session: u64, address: SocketAddr) {
         let mut assignment = build_assignment(number, &[(0, session, address)]);
