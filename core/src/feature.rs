@@ -53,6 +53,8 @@ pub enum Feature {
     BalanceBy = 12,
     /// Several sessions of a task that reloads, and the reason of the moves between them.
     Reload = 13,
+    /// The field `resume_within` of a job's spec.
+    ResumeWithin = 14,
 }
 
 impl Feature {
@@ -69,6 +71,7 @@ impl Feature {
         Self::LocalDisks,
         Self::BalanceBy,
         Self::Reload,
+        Self::ResumeWithin,
     ];
 
     /// The features that a node with an operators' token announces.
@@ -84,6 +87,7 @@ impl Feature {
         Self::LocalDisks,
         Self::BalanceBy,
         Self::Reload,
+        Self::ResumeWithin,
         Self::OperatorToken,
     ];
 
@@ -93,6 +97,7 @@ impl Feature {
             spec.return_slices.then_some((Self::ReturnSlices, "return_slices")),
             spec.local_disks.map(|_| (Self::LocalDisks, "local_disks")),
             (spec.balance_by == BalanceBy::Counts).then_some((Self::BalanceBy, "balance_by")),
+            spec.resume_within.map(|_| (Self::ResumeWithin, "resume_within")),
         ];
         fields.into_iter().flatten()
     }

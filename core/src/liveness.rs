@@ -6,6 +6,8 @@
 //! The leader may be at fault itself. If it checks late, heartbeats may still be unread in its
 //! queue, so every task gets more time. If too many tasks go missing at once, the brake decides
 //! whether they are lost.
+//!
+//! A job may also give a missing owner more time, because its keys would start empty elsewhere.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -28,6 +30,8 @@ const QUIET_HALF_HEARTBEATS: u32 = 3;
 #[derive(Clone, Debug)]
 pub struct Liveness {
     heartbeat: Duration,
+    /// How long an owner may be silent before the brake judges it.
+    resume_within: Duration,
     sessions: BTreeMap<SessionId, SessionHealth>,
     brake: Brake,
     /// When the missing sessions were last judged, while there are any.
@@ -55,7 +59,7 @@ enum ConnectionState {
     Open,
     /// The connection broke at this time.
     Broken(Time),
-    /// Silent for too long, while the brake holds.
+    /// Silent for too long, while the brake holds or the session may be resumed.
     Missing,
     /// Reported as lost. The caller ends the session.
     Lost,
@@ -75,13 +79,19 @@ impl Liveness {
     /// Starts without sessions.
     pub const fn new(heartbeat: Duration, limits: BrakeLimits) -> Self {
         let brake = Brake::new(limits);
-        Self { heartbeat, sessions: BTreeMap::new(), brake, last_judged: None }
+        let resume_within = Duration::ZERO;
+        Self { heartbeat, resume_within, sessions: BTreeMap::new(), brake, last_judged: None }
     }
 
     /// Sets the heartbeat and the limits after a change of the job's spec.
     pub const fn set_limits(&mut self, heartbeat: Duration, limits: BrakeLimits) {
         self.heartbeat = heartbeat;
         self.brake.limits = limits;
+    }
+
+    /// Sets how long the session of a silent owner lasts at least.
+    pub const fn set_resume_within(&mut self, within: Duration) {
+        self.resume_within = within;
     }
 
     /// Updates the sessions and their leases. The timeouts of new sessions start now, and ended
@@ -194,7 +204,7 @@ impl Liveness {
     }
 
     /// Returns newly lost sessions, once each. Sessions in `presumed_lost` are lost as soon as they
-    /// are missing, even if the brake holds.
+    /// are missing, even if the brake holds or they could still be resumed.
     pub fn tick(&mut self, now: Time, presumed_lost: &BTreeSet<SessionId>) -> Vec<SessionId> {
         let due = |health: &SessionHealth| self.lost_at(health).filter(|at| *at <= now);
         if let Some(first) = self.sessions.values().filter_map(due).min() {
@@ -207,10 +217,11 @@ impl Liveness {
             self.mark(missing.iter(), ConnectionState::Missing);
         }
 
-        let missing: BTreeSet<SessionId> =
-            self.sessions_where(|health| health.connection == ConnectionState::Missing).collect();
+        let (awaited, missing): (BTreeSet<SessionId>, BTreeSet<SessionId>) = self
+            .sessions_where(|health| health.connection == ConnectionState::Missing)
+            .partition(|it| self.may_resume(now, *it) && !presumed_lost.contains(it));
         if missing.is_empty() && self.brake.hold.is_none() {
-            self.last_judged = None;
+            self.last_judged = (!awaited.is_empty()).then_some(now);
             return Vec::new();
         }
 
@@ -223,14 +234,14 @@ impl Liveness {
             HeadCount { missing: &missing, quiet, tasks, declared_lost: presumed_lost },
         );
         self.mark(lost.iter(), ConnectionState::Lost);
-        self.last_judged = self.brake.hold.is_some().then_some(now);
+        self.last_judged = (self.brake.hold.is_some() || !awaited.is_empty()).then_some(now);
         lost.into_iter().collect()
     }
 
     /// Returns when to call `tick` next.
     pub fn deadline(&self) -> Option<Time> {
         let first = self.sessions.values().filter_map(|health| self.lost_at(health)).min();
-        // A hold is reconsidered at every heartbeat.
+        // A missing session is reconsidered at every heartbeat.
         let recheck = self.last_judged.map(|judged_at| judged_at + self.heartbeat);
         first.into_iter().chain(recheck).min()
     }
@@ -249,6 +260,11 @@ impl Liveness {
         for session in sessions {
             self.sessions.get_mut(session).expect("it was just found").connection = state;
         }
+    }
+
+    fn may_resume(&self, now: Time, session: SessionId) -> bool {
+        let health = &self.sessions[&session];
+        health.lease.is_some() && now < health.silent_since + self.resume_within
     }
 
     fn is_quiet(&self, health: &SessionHealth, now: Time) -> bool {

@@ -19,6 +19,9 @@ pub const METRICS_MAX: usize = 4;
 
 /// The longest lease. A restored cluster waits this long before any task owns a slice.
 pub const LEASE_MAX: Duration = Duration::from_secs(60);
+/// The `resume_within` of a new job whose state is only in memory. It outlasts a paused virtual
+/// machine or the restart of a switch, and is still shorter than most reboots.
+pub const RESUME_WITHIN_FOR_STATE: Duration = Duration::from_secs(30);
 
 /// A share or ratio in millionths, so that it is exact and the same everywhere.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -243,6 +246,9 @@ pub struct JobSpec {
     /// How long an owner in an exclusive job may serve after it sent a renewal. In all jobs, also
     /// the time within which the brake counts losses.
     pub lease: Duration,
+    /// How long the session of a silent owner lasts, if that is longer than the lease. The same
+    /// process can resume it with its state, and no task serves its keys meanwhile.
+    pub resume_within: Option<Duration>,
     /// How long the next task may prepare for a slice before the move continues without it.
     pub prepare_within: Duration,
     /// How long slices are reserved for a task that stopped without a drain.
@@ -310,6 +316,8 @@ impl JobSpec {
             // Slicer's clients and Chubby's sessions use longer ones. This is enough for three
             // heartbeats and two elections.
             lease: Duration::from_secs(5),
+            // Without state that is worth the wait, other tasks should serve the keys at once.
+            resume_within: None,
             prepare_within: Duration::from_secs(10),
             // No grace period, so that slices of a crashed task are served elsewhere at once.
             grace: Duration::ZERO,
@@ -330,6 +338,13 @@ impl JobSpec {
     /// Returns the lease of the job's tasks, if the job is exclusive.
     pub fn owner_lease(&self) -> Option<Duration> {
         (self.consistency == Consistency::Exclusive).then_some(self.lease)
+    }
+
+    /// Sets the defaults of a new job whose tasks have the only copy of their state.
+    pub fn protect_state(&mut self) {
+        if self.consistency == Consistency::Exclusive {
+            self.resume_within.get_or_insert(RESUME_WITHIN_FOR_STATE);
+        }
     }
 
     /// Checks every value, and the combinations.

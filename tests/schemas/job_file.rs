@@ -35,6 +35,7 @@ const GOOD: &[&str] = &[
     "{name: kv, consistency: affinity, lease: 1m, prepare_within: 0s, grace: 1h}",
     "{name: kv, return_slices: true}",
     "{name: kv, local_disks: 3}",
+    "{name: kv, consistency: exclusive, resume_within: 30s}",
     "{name: kv, balance_by: counts}",
     "{name: kv, brake: 100%, max_unavailable: 1, confine_after: 0}",
     "{name: kv, max_unavailable: 10%, confine_after: 1000}",

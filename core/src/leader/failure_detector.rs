@@ -3,8 +3,10 @@
 //! - A session is *missing* if its heartbeats have timed out (see `liveness`).
 //! - It is *lost* once the leader decides to end it. Usually a missing session is lost at once.
 //! - The brake *holds* if too many sessions are missing together (see `brake`).
+//! - A missing owner is *awaited* for the job's `resume_within`.
 //!
-//! While the brake holds, a missing session is lost only with a second piece of evidence:
+//! While the brake holds, a missing session is lost only with a second piece of evidence. The
+//! second and the third kind also end the wait for an owner:
 //!
 //! 1. Callers report that their requests to the task fail.
 //! 2. An operator declares the task lost.
@@ -49,6 +51,7 @@ impl FailureDetector {
     /// Starts to watch a job. The timeout of every session starts now.
     pub(super) fn new(now: Time, job: &Job, margin: Margin) -> Self {
         let mut liveness = Liveness::new(job.spec.heartbeat, BrakeLimits::from(&job.spec));
+        liveness.set_resume_within(job.spec.resume_within.unwrap_or_default());
         liveness.sync(now, leases(&job.assignment, margin));
         Self {
             liveness,

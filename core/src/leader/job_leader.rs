@@ -112,6 +112,7 @@ impl JobLeader {
     /// Takes over the settings and hand-offs of the job, before any decision.
     pub(super) fn sync(&mut self, now: Time, job: &Job, state: &ClusterState) {
         self.failures.liveness.set_limits(job.spec.heartbeat, (&job.spec).into());
+        self.failures.liveness.set_resume_within(job.spec.resume_within.unwrap_or_default());
         self.hold_off = state.hold_off && job.spec.consistency == Consistency::Exclusive;
         self.next_removal = job.deleting.then(|| self.next_removal.unwrap_or(now));
         self.sync_reloads(now, job);

@@ -70,11 +70,20 @@ pub(super) fn check(spec: &JobSpec) -> Checked {
     let hint = "give 1 to 1000, or 0 for never";
     require(after <= CONFINE_AFTER_MAX, "confine_after", format_args!("{after}"), hint)?;
 
+    resume_within(spec)?;
     local_disks(spec)?;
     match spec.consistency {
         Consistency::Affinity => Ok(()),
         Consistency::Exclusive => exclusive(spec),
     }
+}
+
+fn resume_within(spec: &JobSpec) -> Checked {
+    let Some(within) = spec.resume_within else { return Ok(()) };
+    duration("resume_within", within, Duration::ZERO..=HOUR, "give 0s to 1h")?;
+    let is_exclusive = spec.consistency == Consistency::Exclusive;
+    let hint = "leave it out: only an owner with a lease can resume its session";
+    require(is_exclusive, "resume_within", format_args!("{within:?} in an affinity job"), hint)
 }
 
 /// Checks for settings that would take a key to a task without its data.

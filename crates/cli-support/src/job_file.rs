@@ -18,7 +18,7 @@ use serde_json::{Map, Value, json};
 
 use crate::job_file::field_form::{
     BalanceByField, ConsistencyField, DiskCount, FieldForm, FixedBand, HomeKeys, MetricBand,
-    ReplicaCount, ReplicaRange, SpillCap, TasksOrShare,
+    OptionalDuration, ReplicaCount, ReplicaRange, SpillCap, TasksOrShare,
 };
 use mandoline_config_values::text::{Text, TextOr};
 use mandoline_config_values::units::{HumanDuration, Percentage};
@@ -102,6 +102,9 @@ spec_fields! {
     consistency: ConsistencyField,
     /// How long an owner may serve after it last asked to, in an exclusive job.
     lease: HumanDuration,
+    /// How long a silent owner may come back with its state, in an exclusive job. No task serves
+    /// its keys meanwhile.
+    resume_within: OptionalDuration,
     /// How long a new owner may take to get ready before a move goes on without it.
     prepare_within: HumanDuration,
     /// How long the slices of a task that stopped without drain wait for it to be back under its
@@ -333,6 +336,7 @@ confine_after: 0
             grace: Duration::from_secs(3_600),
             return_slices: true,
             local_disks: None,
+            resume_within: None,
             balance_by: BalanceBy::Counts,
             brake: Ratio::percent(100),
             max_unavailable: MaxUnavailable::Share(Ratio::percent(10)),

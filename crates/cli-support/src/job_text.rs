@@ -135,6 +135,7 @@ mod tests {
             grace: Duration::from_secs(30),
             return_slices: true,
             local_disks: None,
+            resume_within: None,
             balance_by: BalanceBy::Counts,
             brake: Ratio::percent(100),
             max_unavailable: MaxUnavailable::Share(Ratio::from_millionths(12_500)),

@@ -37,7 +37,7 @@ impl HostFiles<'_> {
             add(&role.credentials_file(), pem.clone());
         }
         add(SERVICE_FILE, self.service_text.to_owned());
-        add(JOB_FILE, job_text::yaml(Some(&(&self.service.job).into())));
+        add(JOB_FILE, self.job());
         add(HOST_CLIENT_FILE, self.client(Role::Operator));
 
         if self.layout.assigners.contains(&address) {
@@ -57,6 +57,14 @@ impl HostFiles<'_> {
             add(&drop_in(&gate.unit), self.gate_unit());
         }
         texts
+    }
+
+    fn job(&self) -> String {
+        let mut spec = self.service.job.clone();
+        if self.service.carry && self.roster.protects_state {
+            spec.protect_state();
+        }
+        job_text::yaml(Some(&(&spec).into()))
     }
 
     fn rights(&self) -> String {

@@ -4038,6 +4038,9 @@ pub struct JobSpec {
     /// Slow and failing tasks keep their keys. Only with the log feature 12.
     #[prost(bool, tag = "26")]
     pub balance_by_counts: bool,
+    /// How long the session of a silent owner lasts. Only with the log feature 14.
+    #[prost(uint64, optional, tag = "27")]
+    pub resume_within_ms: ::core::option::Option<u64>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Unavailable {

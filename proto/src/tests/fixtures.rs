@@ -112,6 +112,7 @@ pub(super) fn full_spec() -> JobSpec {
         grace: Duration::from_millis(1_500),
         return_slices: true,
         local_disks: None,
+        resume_within: None,
         balance_by: BalanceBy::Counts,
         brake: Ratio::percent(100),
         max_unavailable: MaxUnavailable::Share(Ratio::percent(10)),

@@ -107,6 +107,9 @@ impl SimulatedCluster {
                 SimulatedMachine::new(format!("{name}-{n}"), DriftingClock::new(reading, 0))
             })
             .collect();
+        // With broken links the job has to be served throughout, so no owner is awaited there. A
+        // copy draws this, so that a seed has the same faults either way.
+        let awaits_owners = scenario != FaultScenario::Links && prng.clone().random_ratio(1, 4);
         let network = SimulatedNetwork::new(machines.len(), NetworkConditions::FAIR);
         let checks = Checks::new(scenario == FaultScenario::Drift);
         let mut env = Environment::new(machines, network, prng, trace, flaw, checks);
@@ -119,7 +122,7 @@ impl SimulatedCluster {
             env.machines[machine_id].clock.set_drift(Time::ZERO, drift);
         }
 
-        let founding_commands = founding_commands(&job, lease, flaw);
+        let founding_commands = founding_commands(&job, lease, awaits_owners, flaw);
         let node = |machine_id| {
             SimulatedAssigner::new(machine_id, assigners, job.clone(), &founding_commands)
         };
@@ -526,6 +529,7 @@ fn break_random_stream(env: &mut Environment) {
 fn founding_commands(
     job: &JobName,
     lease: Option<Duration>,
+    awaits_owners: bool,
     flaw: Option<Flaw>,
 ) -> Vec<Arc<Command>> {
     let mut spec = JobSpec {
@@ -538,17 +542,19 @@ fn founding_commands(
         spec.lease = lease;
         // Two heartbeats in a row may be lost before a lease ends.
         spec.heartbeat = HEARTBEAT.min(lease / 3);
+        spec.resume_within = awaits_owners.then(|| lease * 3);
     }
     if flaw == Some(Flaw::EndsLastTasks) {
         spec.brake = Ratio::percent(100);
     }
     spec.check().expect("the spec of a simulated job is good");
-    vec![
-        Arc::new(Command::FoundCluster { id: ClusterId(1), nodes: 3, incarnation: 1 }),
-        Arc::new(Command::EnableFeature { feature: Feature::Resume }),
-        Arc::new(Command::EnableFeature { feature: Feature::Consent }),
-        Arc::new(Command::ApplyJob { spec, if_version: None }),
-    ]
+
+    let mut commands = vec![Command::FoundCluster { id: ClusterId(1), nodes: 3, incarnation: 1 }];
+    let needed = Feature::needed_by(&spec).map(|(feature, _)| feature);
+    let features = [Feature::Resume, Feature::Consent].into_iter().chain(needed);
+    commands.extend(features.map(|feature| Command::EnableFeature { feature }));
+    commands.push(Command::ApplyJob { spec, if_version: None });
+    commands.into_iter().map(Arc::new).collect()
 }
 
 #[cfg(test)]

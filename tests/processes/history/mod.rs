@@ -83,7 +83,9 @@ impl Scene {
     fn start(counters: Counters, seed: u64) -> Self {
         let cluster = HostedCluster::start(NODES.len(), TASKS.len() + 1);
         let database = Database::start(&cluster.hosts, DATABASE);
-        cluster.apply(SPEC);
+        // Carried state outlasts the shorter faults, as in a new set-up.
+        let resume = if counters == Counters::Carried { "resume_within: 5s\n" } else { "" };
+        cluster.apply(&format!("{SPEC}{resume}"));
         let tasks = TASKS.map(|host| Some(start_task(counters, &cluster, &database, host))).into();
         let (proxy, address) = cluster.proxy("counters", 8080);
         let clients = cluster

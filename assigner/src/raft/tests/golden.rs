@@ -200,6 +200,11 @@ fn snapshots_are_written_and_read_as_ever() {
     state.apply(Command::EnableFeature { feature: Feature::Reload }).unwrap();
     pass_to_a_sibling(&mut state);
     check_snapshot(&state, "snapshot-reload");
+    state.apply(Command::EnableFeature { feature: Feature::ResumeWithin }).unwrap();
+    let mut spec = JobSpec { consistency: Consistency::Exclusive, ..JobSpec::new(job("h")) };
+    spec.protect_state();
+    state.apply(Command::ApplyJob { spec, if_version: None }).unwrap();
+    check_snapshot(&state, "snapshot-resume-within");
 }
 
 /// Gives a task two sessions, and moves a slice from one to the other.

@@ -5,6 +5,7 @@ mod brake;
 mod crashes;
 mod exclusive_job;
 mod leases;
+mod absences;
 mod handoffs;
 mod consent;
 mod pauses;

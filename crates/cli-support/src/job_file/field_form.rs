@@ -75,6 +75,18 @@ field_form! {
     schema: { "$ref": "#/$defs/duration" }
 }
 
+/// A duration that is printed only if it was given, so that older versions can apply the output.
+#[derive(Debug, Deserialize)]
+#[serde(transparent)]
+pub(super) struct OptionalDuration(HumanDuration);
+
+field_form! {
+    OptionalDuration => Option<Duration>,
+    read: |Self(HumanDuration(length))| Ok(Some(length)),
+    print: |length| length.map(|length| json!(HumanDuration(length).to_string())),
+    schema: { "$ref": "#/$defs/duration" }
+}
+
 // It is left out if it is off, so that older versions can apply the output.
 field_form! {
     bool => bool,

@@ -129,7 +129,7 @@ impl OwnServer {
         let key = args.key.as_deref().map(parse_key).transpose()?;
         let key = key.or_else(|| service.map(|it| it.key.clone()));
         let new_key = flags.new_key || service.is_some_and(|it| it.new_key);
-        let spec = args.job.spec(service.map_or_else(default_spec, |it| it.job.clone()))?;
+        let mut spec = args.job.spec(service.map_or_else(default_spec, |it| it.job.clone()))?;
         if flags.shuffle && (args.tasks < 2 || spec.local_disks.is_some()) {
             return Err(UserError::new("--shuffle cannot move any key")
                 .because("it needs two tasks or more, and a job without local_disks"));
@@ -140,6 +140,9 @@ impl OwnServer {
         } else {
             flags.gated_launch(service, &spec, key.as_ref())?
         };
+        if matches!(launch, Launch::Linked { .. } | Launch::Gated { carries: true, .. }) {
+            spec.protect_state();
+        }
         if key.is_none() && (new_key || args.listen.is_some()) {
             return Err(UserError::new("--listen and --new-key need --key")
                 .because("they are options of the proxy, which runs only if it can find the key")
