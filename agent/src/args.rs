@@ -161,6 +161,7 @@ impl AgentArgs {
         job.get_or_insert(service.job.name);
         gate.key.get_or_insert(service.key);
         gate.carry |= service.carry;
+        gate.pause_sockets |= service.pause_sockets;
         gate.idle_after = gate.idle_after.or(service.idle_after);
         gate.max_keys = gate.max_keys.or(service.max_keys);
         fill(&mut gate.hook, service.hook);

@@ -40,6 +40,8 @@ pub struct Service {
     /// Whether memory moves along with its keys.
     #[serde(default)]
     pub carry: bool,
+    #[serde(default)]
+    pub(crate) pause_sockets: bool,
     pub(crate) idle_after: Option<HumanDuration>,
     pub(crate) max_keys: Option<NonZeroUsize>,
     /// Whether proxies draw a key for a request without one.
@@ -102,6 +104,7 @@ impl Service {
             ("health", self.health.is_some()),
             ("host_header", self.host_header.is_some()),
             ("carry", self.carry),
+            ("pause_sockets", self.pause_sockets),
             ("idle_after", self.idle_after.is_some()),
             ("max_keys", self.max_keys.is_some()),
         ])
@@ -117,6 +120,8 @@ impl Service {
             ("new_key needs a key without a group", "the server takes the whole key as its id")
         } else if self.carry && self.hook.is_none() {
             ("carry needs a hook", "the server gives and takes its memory at the hook's path")
+        } else if self.pause_sockets && !self.carry {
+            ("pause_sockets needs carry", "sockets pause while their key's memory is copied")
         } else if self.carry && self.idle_after.is_none() {
             ("carry needs idle_after, such as 24h", "a server without a store loses an idle key")
         } else if self.carry && self.job.consistency != Consistency::Exclusive {
@@ -169,6 +174,7 @@ mod tests {
             ("job: a, key: host, hook: h", "give a plain path"),
             ("job: a, key: host, carry: true", "needs a hook"),
             ("job: a, key: host, carry: true, hook: /h", "needs idle_after"),
+            ("job: a, key: host, pause_sockets: true", "needs carry"),
             ("job: a, key: host, max_keys: 0", "max_keys"),
             ("job: a, key: host, each_host: {servers: 0}", "servers"),
         ] {

@@ -18,8 +18,8 @@
 //!
 //! A *user* of a key is a request, a socket, an import or a probe in flight. This file admits
 //! users. `unloading` takes keys out of the application's memory, and `room` probes for keys that
-//! have no state. `sending` and `receiving` are the two sides of a move that carries state. The
-//! driver is `key_engine` in `router-lib`.
+//! have no state. `sending` and `receiving` are the two sides of a move that carries state, and
+//! `sockets` copies a key before its sockets close. The driver is `key_engine` in `router-lib`.
 
 mod conditions;
 mod entry;
@@ -27,6 +27,7 @@ mod unloading;
 mod batch;
 mod room;
 mod sending;
+mod sockets;
 mod receiving;
 mod call_pace;
 
@@ -38,6 +39,7 @@ use crate::key_hash::SliceKey;
 use crate::key_table::entry::{EntryIndex, KeyEntry, KeyState};
 use crate::key_table::room::RoomSearch;
 use crate::key_table::sending::KeyCopy;
+use crate::key_table::sockets::SnapshotQueue;
 use crate::slice::Slice;
 use crate::time::Time;
 use crate::work_report::MovedKeys;
@@ -48,6 +50,7 @@ pub use crate::key_table::conditions::{Conditions, KeyRight, Pressure, ServerSta
 pub use crate::key_table::entry::{NamedKey, UnloadReason};
 pub use crate::key_table::receiving::{KeyOrigin, OfferError, Placement, StageError};
 pub use crate::key_table::sending::BatchOutdated;
+pub use crate::key_table::sockets::SocketStep;
 pub use crate::key_table::unloading::UnloadCall;
 
 /// How long an abandoned handler may run on: as long as a move waits for a request by default.
@@ -107,8 +110,11 @@ pub struct KeyTable<S> {
     index: EntryIndex,
     report: KeyReport,
     search: RoomSearch,
-    /// The state of keys that the application has to evict for a move.
+    /// The state of keys that the application has to evict for a move, or whose sockets close.
     copies: BTreeMap<NamedKey, KeyCopy<S>>,
+    snapshots: SnapshotQueue,
+    /// The number of copies that snapshots have made so far.
+    snapshot_count: u64,
     /// The ranges for which a batch has begun, and which the task has not lost since.
     sending: Vec<Slice>,
     /// The generations of the hand-offs in which a next owner may have got state.
@@ -128,6 +134,8 @@ impl<S: Clone> KeyTable<S> {
             report: KeyReport::default(),
             search: RoomSearch::default(),
             copies: BTreeMap::new(),
+            snapshots: SnapshotQueue::default(),
+            snapshot_count: 0,
             sending: Vec::new(),
             offered_in: BTreeSet::new(),
             receiving: Vec::new(),
@@ -211,6 +219,7 @@ impl<S: Clone> KeyTable<S> {
     fn add_user(&mut self, now: Time, key: &NamedKey) -> bool {
         let Some(entry) = self.keys.get_mut(key) else { return self.add_key(now, key) };
         match entry.state() {
+            _ if entry.is_in_snapshot => return false,
             KeyState::Loaded => {}
             KeyState::Cleared => self.index.set(key, entry, KeyState::Loaded),
             KeyState::Stale => {

@@ -1,7 +1,10 @@
 //! Decides whether a request may reach the server.
 
+use std::future::poll_fn;
 use std::net::IpAddr;
+use std::pin::pin;
 use std::sync::Arc;
+use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -10,7 +13,7 @@ use http::{Response, StatusCode, header};
 use mandoline::http::headers::{BROKEN, SPILL};
 use mandoline::http::key::KeyFrom;
 use mandoline::http::rejection::Rejection;
-use mandoline::key_engine::{KeyEngine, NamedKey, Permit, ServerState};
+use mandoline::key_engine::{KeyEngine, NamedKey, PauseEnd, Permit, ServerState};
 use mandoline::{Generation, SliceKey};
 use mandoline_access::certificate::CertificateName;
 use mandoline_core::task::Address;
@@ -123,6 +126,8 @@ pub(super) struct Admission {
     pub(super) state: Arc<GateState>,
     /// In an affinity job two tasks may serve a key, so its responses may leave after a move.
     pub(super) is_exclusive: bool,
+    /// Whether a socket or a subscription pauses before it ends.
+    pub(super) pauses_sockets: bool,
 }
 
 impl Admission {
@@ -152,6 +157,26 @@ impl Admission {
                 () = self.state.task.until(|it| it.server != ServerState::Responsive) => {}
                 () = self.permit.leaving() => return,
             }
+        }
+    }
+
+    /// Like `Permit::leaving`, but reads the lease's clock at each poll. A gate that was frozen has
+    /// to pause before it passes on that a client has left meanwhile.
+    pub(super) async fn until_leaving(&self) {
+        let mut leaving = pin!(self.permit.leaving());
+        poll_fn(
+            |context| {
+                if self.may_respond() { leaving.as_mut().poll(context) } else { Poll::Ready(()) }
+            },
+        )
+        .await;
+    }
+
+    /// Waits until the key's state is copied, or until the key stays.
+    pub(super) async fn pause(self) -> PauseEnd<Self> {
+        match self.permit.pause().await {
+            PauseEnd::Resumed(permit) => PauseEnd::Resumed(Self { permit, ..self }),
+            PauseEnd::Closing(closing) => PauseEnd::Closing(closing),
         }
     }
 
@@ -197,6 +222,7 @@ pub(super) struct AdmissionRules {
     pub(super) state: Arc<GateState>,
     /// Only a server with a hook needs them.
     pub(super) keys: Option<ServerKeys>,
+    pub(super) pauses_sockets: bool,
 }
 
 /// The keys in a server's memory, and the handlers by which the engine reaches them.
@@ -250,6 +276,7 @@ impl AdmissionRules {
             key_bytes: key.bytes.clone(),
             new_key: key.drawn.clone(),
             is_exclusive: permit.slicelet.assignment().is_exclusive(),
+            pauses_sockets: self.pauses_sockets,
             permit,
             state: Arc::clone(&self.state),
         })

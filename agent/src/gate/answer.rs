@@ -1,5 +1,4 @@
-//! Passes on the server's response while the key is owned: a body, an endless stream or a
-//! WebSocket.
+//! Passes on the server's response while the key is owned: a body or an endless stream.
 
 use std::io;
 use std::pin::Pin;
@@ -7,26 +6,20 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{StreamExt as _, stream};
+use futures_util::{Stream, StreamExt as _, stream};
 use http::HeaderMap;
 use http_body_util::BodyStream;
 use hyper::body::{Body, Frame, Incoming};
-use hyper::upgrade::OnUpgrade;
-use hyper_util::rt::TokioIo;
 use mandoline::http::grpc_end::{is_in_trailers, unavailable_because};
 use mandoline::http::headers::is_event_stream;
-use mandoline_upstream::tunnel::flow::{TunnelFlow, TunnelTraffic};
-use tokio::io::{AsyncRead, ReadBuf};
+use mandoline::key_engine::PauseEnd;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
-use tracing::debug;
 
 use crate::gate::admission::Admission;
 
 /// How long the gate reads a body that goes to no caller. The server may still be working.
 const UNREAD_BODY_WAIT: Duration = Duration::from_secs(5);
-/// A WebSocket without any byte for this long has most likely lost its client.
-const SOCKET_IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// A body on its way to the caller.
 pub(super) struct ResponseBody {
@@ -126,10 +119,14 @@ impl BodyWriter {
         self,
         first: Option<hyper::Result<Frame<Bytes>>>,
         body: Incoming,
-        admission: &Admission,
+        admission: Admission,
     ) {
         let Self { frames, kind } = self;
         let mut body = stream::iter(first).chain(BodyStream::new(body));
+        if kind == BodyKind::Subscription && admission.pauses_sockets {
+            return copy_with_pauses(body, frames, admission).await;
+        }
+
         let pass_on = async {
             while let Some(frame) = body.next().await {
                 admission.state.note_response();
@@ -175,52 +172,46 @@ impl BodyWriter {
     }
 }
 
-/// Carries a WebSocket until it ends or its key leaves. Returns after the server has closed its
-/// side, so the hook comes after the socket's last message.
-pub(super) async fn carry_socket(caller: OnUpgrade, server: OnUpgrade, admission: &Admission) {
-    let (caller, server) = tokio::select! {
-        biased;
-        both = async { tokio::try_join!(caller, server) } => match both {
-            Ok(both) => both,
-            Err(error) => return debug!(%error, "Socket ended in its handshake"),
-        },
-        () = admission.permit.overdue() => return,
-    };
-    let (read, write) = tokio::io::split(TokioIo::new(server));
-    let mut server = tokio::io::join(WhileOwned { reader: read, admission }, write);
-    let socket = admission.permit.slicelet.open_socket(admission.key);
-    let count = |TunnelTraffic { up, down, messages }| {
-        socket.count_traffic(messages, up + down);
-        if down > 0 {
-            admission.state.note_response();
+/// Copies a subscription of a gate with `--pause-sockets`. When its key leaves, the server's side
+/// stays open and unread until the key's state is copied.
+async fn copy_with_pauses(
+    body: impl Stream<Item = hyper::Result<Frame<Bytes>>>,
+    frames: mpsc::Sender<Option<Frame<Bytes>>>,
+    mut admission: Admission,
+) {
+    // A frame stays in the stream until it may be sent, so a pause loses none.
+    let mut body = Box::pin(body.peekable());
+    loop {
+        let pass_on = async {
+            while body.as_mut().peek().await.is_some() {
+                admission.state.note_response();
+                let permit = frames.reserve().await.ok()?;
+                if !admission.may_respond() {
+                    return None;
+                }
+                permit.send(Some(body.next().await?.ok()?));
+            }
+            frames.send(None).await.ok();
+            Some(())
+        };
+        let must_pause = tokio::select! {
+            biased;
+            () = admission.until_leaving() => true,
+            whole = pass_on => if whole.is_some() { return } else { !admission.may_respond() },
+            () = frames.closed() => false,
+        };
+        if !must_pause {
+            return admission.abandon();
         }
-    };
-    let flow = TunnelFlow::new(Bytes::new(), Bytes::new(), true);
-    let mut caller = TokioIo::new(caller);
-    let end = flow
-        .carry(&mut caller, &mut server, SOCKET_IDLE_TIMEOUT, admission.permit.leaving(), count)
-        .await;
-    debug!(key = %admission.key, %end, "Socket ended");
-}
 
-/// Reads from the server, and fails once its bytes may not go to the caller.
-struct WhileOwned<'a, R> {
-    reader: R,
-    admission: &'a Admission,
-}
-
-impl<R: AsyncRead + Unpin> AsyncRead for WhileOwned<'_, R> {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        let before = buffer.filled().len();
-        ready!(Pin::new(&mut self.reader).poll_read(context, buffer))?;
-        if self.admission.may_respond() {
-            return Poll::Ready(Ok(()));
-        }
-        buffer.set_filled(before);
-        Poll::Ready(Err(io::Error::other("this task has lost the key")))
+        admission = match admission.pause().await {
+            PauseEnd::Resumed(admission) => admission,
+            PauseEnd::Closing(closing) => {
+                drop(frames.try_send(None));
+                // The server's side closes before the hook can be called.
+                drop(body);
+                return closing.key_use.abandon();
+            }
+        };
     }
 }

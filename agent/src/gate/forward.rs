@@ -34,11 +34,12 @@ use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
 use crate::gate::admission::{Admission, GateError};
-use crate::gate::answer::{RequestKind, ResponseBody, carry_socket};
+use crate::gate::answer::{RequestKind, ResponseBody};
 use crate::gate::head::remove_path_overrides;
 use crate::gate::hook::POOL_IDLE_TIMEOUT;
 use crate::gate::key_headers::{remove_forged, set_key, set_ownership, value};
 use crate::gate::options::GateArgs;
+use crate::gate::socket::carry_socket;
 use crate::gate::upload::Upload;
 use crate::server_list::ServerUrl;
 
@@ -120,9 +121,9 @@ impl ServerClient {
         report_outcome(&admission, kind, response.as_ref(), clock.elapsed());
         match response {
             Ok(response) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
-                Box::pin(pass_on_socket(response, upgrade, &admission, reply)).await;
+                Box::pin(pass_on_socket(response, upgrade, admission, reply)).await;
             }
-            Ok(response) => pass_on_body(response, kind, &admission, reply).await,
+            Ok(response) => pass_on_body(response, kind, admission, reply).await,
             Err(error) => {
                 count(&admission, None);
                 drop(reply.send(Err(error)));
@@ -284,11 +285,11 @@ fn set_trusted_headers(headers: &mut HeaderMap, caller: IpAddr, admission: &Admi
 async fn pass_on_body(
     response: Response<Incoming>,
     kind: RequestKind,
-    admission: &Admission,
+    admission: Admission,
     reply: Reply,
 ) {
     let (mut head, mut body) = response.into_parts();
-    count(admission, head.headers.get(COST));
+    count(&admission, head.headers.get(COST));
     strip_hop_by_hop(&mut head.headers);
     // With these, callers would take the server's error for the gate's, and repeat the request.
     for refusal in [OWNER, GENERATION, TRANSIT, BROKEN] {
@@ -317,7 +318,7 @@ async fn pass_on_body(
 async fn pass_on_socket(
     mut response: Response<Incoming>,
     caller: Option<OnUpgrade>,
-    admission: &Admission,
+    admission: Admission,
     reply: Reply,
 ) {
     // Requests inside another protocol would pass unchecked.

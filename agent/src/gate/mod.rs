@@ -1,9 +1,9 @@
 //! The gate: callers reach the server through the agent, which holds the lease.
 //!
 //! So a server of any language can own keys exclusively. `admission` lets a request in, `forward`
-//! sends it to the server, and `answer` lets the response out while the key is owned. The library's
-//! key engine decides when the server has to export, import or evict a key, and calls `handlers`.
-//! During a reload, several servers share the gate's port: see `backends`.
+//! sends it to the server, and `answer` or `socket` lets the response out while the key is owned.
+//! The library's key engine decides when the server has to export, import or evict a key, and calls
+//! `handlers`. During a reload, several servers share the gate's port: see `backends`.
 
 mod key_headers;
 pub(crate) mod hook;
@@ -18,6 +18,7 @@ mod head;
 mod admission;
 mod upload;
 mod answer;
+mod socket;
 mod forward;
 mod backends;
 mod listen;
@@ -91,7 +92,7 @@ impl Gate {
         });
         let backend = Arc::new(Backend {
             reload,
-            rules: AdmissionRules { key, address: address.clone(), state, keys },
+            rules: AdmissionRules { key, address: address.clone(), state, keys, pauses_sockets: args.pause_sockets },
             client: ServerClient::new(&server, args),
             unanswered: Mutex::default(),
         });

@@ -82,6 +82,13 @@ pub(crate) struct GateArgs {
     /// option. Without a store the server loses an idle key, so --idle-after has no default here.
     #[arg(long, env = "MANDOLINE_GATE_CARRY")]
     pub(crate) carry: bool,
+    /// With --carry, take a key's memory before its WebSockets and event streams close
+    ///
+    /// The gate pauses them, and closes them only when it has a copy of the key. So a server that
+    /// drops empty rooms loses none. What the server does when they close has no effect on the key.
+    /// Without this option, the connections close first, and the gate carries what is left.
+    #[arg(long, env = "MANDOLINE_GATE_PAUSE_SOCKETS")]
+    pub(crate) pause_sockets: bool,
     /// The gRPC methods whose clients call again by themselves, such as chat.Chat/Watch
     ///
     /// A move ends their calls at once, with UNAVAILABLE. It waits for all other calls.
@@ -142,6 +149,10 @@ impl GateArgs {
         if self.carry && self.hook.is_none() {
             return Err(UserError::new("--carry goes with --gate and --hook")
                 .because("the server gives and takes the bytes of its keys at the hook's path"));
+        }
+        if self.pause_sockets && !self.carry {
+            return Err(UserError::new("--pause-sockets goes with --carry")
+                .because("the gate pauses sockets while it copies the memory of their key"));
         }
         if self.carry && self.idle_after.is_none() {
             return Err(UserError::new("--carry needs --idle-after, such as 24h")

@@ -27,14 +27,27 @@ pub struct Batch<S> {
     pub(super) closed: Vec<Slice>,
     /// Whether the application is asked for its keys. One that was given up is not.
     pub(super) asks_application: bool,
+    /// The table's count of snapshots when the batch began.
+    pub(super) snapshot_count: u64,
     pub(super) exported: Vec<(NamedKey, Option<S>)>,
     staying: Vec<(NamedKey, StayReason)>,
     rest: Option<SliceKey>,
 }
 
 impl<S> Batch<S> {
-    pub(super) const fn new(closed: Vec<Slice>, asks_application: bool) -> Self {
-        Self { closed, asks_application, exported: Vec::new(), staying: Vec::new(), rest: None }
+    pub(super) const fn new(
+        closed: Vec<Slice>,
+        asks_application: bool,
+        snapshot_count: u64,
+    ) -> Self {
+        Self {
+            closed,
+            asks_application,
+            snapshot_count,
+            exported: Vec::new(),
+            staying: Vec::new(),
+            rest: None,
+        }
     }
 
     /// Adds what the application has for a key.

@@ -59,6 +59,10 @@ pub(super) struct KeyEntry {
     state: KeyState,
     is_empty: bool,
     pub(super) users: u32,
+    /// The users that are sockets, and are paused or closing.
+    pub(super) paused_sockets: u32,
+    /// Whether the application is being asked for its state, so that those sockets can close.
+    pub(super) is_in_snapshot: bool,
     pub(super) last_used: Time,
     /// The calls that have failed for the key.
     pub(super) failures: u32,
@@ -83,6 +87,8 @@ impl KeyEntry {
             state: KeyState::Loaded,
             is_empty: true,
             users: 0,
+            paused_sockets: 0,
+            is_in_snapshot: false,
             last_used: now,
             failures: 0,
             not_before: now,

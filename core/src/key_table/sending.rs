@@ -21,7 +21,9 @@ use crate::time::Time;
 pub(super) struct KeyCopy<S> {
     /// `None` if the application had nothing.
     state: Option<S>,
-    may_be_evicted: bool,
+    /// Whether the application may have evicted the key, or has seen its sockets close. Then only
+    /// the copy has the right state.
+    pub(super) is_final: bool,
     /// Whether the task has released the key. Only then does the next owner use its staged state.
     is_released: bool,
 }
@@ -35,6 +37,9 @@ pub enum BatchOutdated {
     /// Another task may have changed the keys.
     #[error("the task has lost the keys meanwhile")]
     KeysLost,
+    /// The application may have dropped a room before the batch has exported it.
+    #[error("the lease was running out, so sockets have closed meanwhile")]
+    SocketsClosed,
 }
 
 impl<S: Clone> KeyTable<S> {
@@ -45,7 +50,7 @@ impl<S: Clone> KeyTable<S> {
         conditions: Conditions,
     ) -> (Batch<S>, Vec<NamedKey>) {
         self.sending = union(self.sending.iter().chain(ranges).copied());
-        let batch = Batch::new(ranges.to_vec(), !conditions.is_given_up());
+        let batch = Batch::new(ranges.to_vec(), !conditions.is_given_up(), self.snapshot_count);
 
         let mut keys = Vec::new();
         for range in ranges {
@@ -93,13 +98,16 @@ impl<S: Clone> KeyTable<S> {
         if !difference(&batch.closed, &self.sending).is_empty() {
             return Err(BatchOutdated::KeysLost);
         }
+        if batch.snapshot_count != self.snapshot_count {
+            return Err(BatchOutdated::SocketsClosed);
+        }
 
         let leaving = batch.leaving();
         for (key, state) in &batch.exported {
             let index = leaving.partition_point(|range| range.last() < key.hash);
             if leaving.get(index).is_some_and(|range| range.contains(key.hash)) {
                 let copy =
-                    KeyCopy { state: state.clone(), may_be_evicted: false, is_released: false };
+                    KeyCopy { state: state.clone(), is_final: false, is_released: false };
                 self.copies.entry(key.clone()).or_insert(copy).is_released = false;
             }
         }
@@ -117,8 +125,11 @@ impl<S: Clone> KeyTable<S> {
     }
 
     /// Adds a user that imports the copy of an open key, and returns the state. `None` if there is
-    /// nothing to import, or if the key is still in a call.
+    /// nothing to import, if the key is still in a call, or if its sockets have yet to close.
     pub fn begin_restore(&mut self, now: Time, key: &NamedKey) -> Option<S> {
+        if self.keys.get(key).is_some_and(|entry| entry.paused_sockets > 0) {
+            return None;
+        }
         let Some(state) = self.copies.get(key)?.state.clone() else {
             self.copies.remove(key);
             return None;
@@ -136,14 +147,20 @@ impl<S: Clone> KeyTable<S> {
         self.copies.remove(key);
     }
 
+    pub(super) fn add_snapshot(&mut self, key: &NamedKey, state: Option<S>) {
+        self.snapshot_count += 1;
+        let copy = KeyCopy { state, is_final: false, is_released: false };
+        self.copies.entry(key.clone()).or_insert(copy);
+    }
+
     pub(super) fn note_eviction_for_move(&mut self, key: &NamedKey, outcome: CallOutcome) {
         let has_state = self.keys.get(key).is_some_and(KeyEntry::has_state);
         match (self.copies.get_mut(key), outcome) {
             // The application works on the key, so the copy is outdated.
-            (Some(copy), CallOutcome::Busy) if !copy.may_be_evicted => {
+            (Some(copy), CallOutcome::Busy) if !copy.is_final => {
                 self.copies.remove(key);
             }
-            (Some(copy), _) => copy.may_be_evicted = true,
+            (Some(copy), _) => copy.is_final = true,
             // No other task has the state of a key that leaves without a copy.
             (None, CallOutcome::Evicted) if has_state => self.report.lost.push(key.hash),
             (None, _) => {}

@@ -18,7 +18,7 @@ use crate::work_report::StayReason;
 const CALL_KEYS_MAX: usize = 500;
 const CALL_BYTES_MAX: usize = 16_000;
 /// The pause before a key is in a call again. Several attempts fit into the default lease.
-const RETRY_AFTER: Duration = Duration::from_millis(500);
+pub(super) const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// The attempts to store a key that has left an affinity job: as many as fit into that lease.
 const LEFT_ATTEMPTS: u32 = 10;
 /// The calls in which such a key may be busy: five minutes' worth.
@@ -58,7 +58,8 @@ impl<S: Clone> KeyTable<S> {
                 Calling(_) => Calling(reason),
                 Due(_) | Loaded | Probing => Due(reason),
             };
-            if reason == Lost && entry.has_state() {
+            // A key with a copy is lost only when that copy is dropped.
+            if reason == Lost && entry.has_state() && !self.copies.contains_key(key) {
                 self.report.lost.push(key.hash);
             }
             self.index.set(key, entry, state);
@@ -73,8 +74,8 @@ impl<S: Clone> KeyTable<S> {
 
     /// Counts all state as lost, because the application or its session ends.
     pub fn lose_all(&mut self) {
-        self.lose_copies();
         self.unload(Slice::FULL, UnloadReason::Lost);
+        self.lose_copies();
     }
 
     /// Begins to unload all keys if the task is under pressure, so that they are stored in time.

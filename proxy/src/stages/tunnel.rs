@@ -124,7 +124,7 @@ impl Tunnel {
                 socket.count_traffic(messages, up + down);
             }
         };
-        let flow = TunnelFlow::new(ahead, task_ahead, is_websocket);
+        let mut flow = TunnelFlow::new(ahead, task_ahead, is_websocket);
         let carrying = flow.carry(&mut client, &mut task, limit, moved, count);
         let end = tokio::select! {
             end = carrying => end,

@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mandoline_core::key_hash::KeyText;
 use mandoline_core::key_table::{
-    KeyReport, KeyRight, KeyTable, NamedKey, TableFull, UnloadCall, UnloadReason,
+    KeyReport, KeyRight, KeyTable, NamedKey, SocketStep, TableFull, UnloadCall, UnloadReason,
 };
 use mandoline_core::slice::Slice;
 use mandoline_core::time::Time;
@@ -60,18 +60,22 @@ pub(super) struct LoadedKeys {
     has_work: Notify,
     /// Wakes those that wait for a change of the table.
     changed: Notify,
+    /// Wakes the loop that takes snapshots. A change would wake all paused sockets too.
+    pub(super) wants_snapshot: Notify,
 }
 
 /// A user of a key. The key is not evicted until this is dropped.
 pub struct KeyUse {
     keys: Arc<LoadedKeys>,
     key: NamedKey,
+    /// Whether the user is a socket that is paused or closing.
+    is_paused: bool,
 }
 
 impl KeyUse {
     /// Takes over a user that the table has added.
     pub(super) fn new(keys: &Arc<LoadedKeys>, key: &NamedKey) -> Self {
-        Self { keys: Arc::clone(keys), key: key.clone() }
+        Self { keys: Arc::clone(keys), key: key.clone(), is_paused: false }
     }
 
     /// Returns the key.
@@ -95,6 +99,29 @@ impl KeyUse {
         self.keys.with(|table, now| table.abandon(now, &self.key));
     }
 
+    pub(super) fn pause(&mut self) {
+        self.keys.with(|table, _| table.pause_socket(&self.key));
+        self.is_paused = true;
+    }
+
+    /// Asks how the pause goes on.
+    pub(super) fn next_socket_step(&mut self, right: KeyRight) -> SocketStep {
+        let conditions = self.keys.status.conditions();
+        let (step, wants_snapshot) = self.keys.with(|table, now| {
+            let step = table.next_socket_step(now, &self.key, right, conditions);
+            (step, table.has_snapshots_to_take())
+        });
+        if wants_snapshot {
+            self.keys.wants_snapshot.notify_one();
+        }
+        self.is_paused = step != SocketStep::Resume;
+        step
+    }
+
+    pub(super) fn keys(&self) -> Arc<LoadedKeys> {
+        Arc::clone(&self.keys)
+    }
+
     pub(super) async fn import(&self, state: Bytes, ownership: Ownership) -> Result<(), String> {
         let result = self.keys.application.import(&self.key, state, ownership).await;
         if let Err(ImportError::Unanswered(_)) = result {
@@ -106,7 +133,13 @@ impl KeyUse {
 
 impl Drop for KeyUse {
     fn drop(&mut self) {
-        if self.keys.with(|table, now| table.leave(now, &self.key)) {
+        let is_awaited = self.keys.with(|table, now| {
+            if self.is_paused {
+                table.end_pause(&self.key);
+            }
+            table.leave(now, &self.key)
+        });
+        if is_awaited {
             self.keys.has_work.notify_one();
         }
     }
@@ -130,6 +163,7 @@ impl LoadedKeys {
             problems: ProblemLog::default(),
             has_work: Notify::new(),
             changed: Notify::new(),
+            wants_snapshot: Notify::new(),
         }
     }
 

@@ -31,7 +31,7 @@ pub use crate::key_engine::application::{
 };
 pub use crate::key_engine::carry::{CarryConfig, PeerGroup};
 pub use crate::key_engine::loaded_keys::KeyUse;
-pub use crate::key_engine::permit::Permit;
+pub use crate::key_engine::permit::{ClosingSocket, PauseEnd, Permit};
 pub use crate::key_engine::status::{KeyCounts, TaskStatus};
 
 /// The settings of an engine.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use mandoline_core::generation::Generation;
 use mandoline_core::key_hash::SliceKey;
-use mandoline_core::key_table::{NamedKey, Pressure};
+use mandoline_core::key_table::{KeyRight, NamedKey, Pressure, SocketStep};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::key_engine::loaded_keys::{KeyUse, LoadedKeys};
@@ -23,6 +23,21 @@ pub struct Permit {
     /// The slicelet that gave the guard.
     pub slicelet: Arc<Slicelet>,
     status: Arc<TaskStatus>,
+    _request: TaskTrackerToken,
+}
+
+/// How the pause of a socket has ended. `P` is the socket's right to its key.
+pub enum PauseEnd<P> {
+    /// The key stays, so the socket goes on.
+    Resumed(P),
+    /// The socket has to close, without passing on further output.
+    Closing(ClosingSocket),
+}
+
+/// A socket that closes. Its key is neither evicted nor restored until this is dropped.
+pub struct ClosingSocket {
+    /// The socket's place in the table.
+    pub key_use: KeyUse,
     _request: TaskTrackerToken,
 }
 
@@ -49,6 +64,38 @@ impl Permit {
         tokio::select! {
             () = self.guard.overdue() => {}
             () = self.status.until(|it| it.pressure() == Pressure::Cut) => {}
+        }
+    }
+
+    /// Waits until the state of a leaving socket's key is copied, or until the key stays. The
+    /// socket must pass no byte meanwhile. Only for the permits of an engine that carries state.
+    pub async fn pause(self) -> PauseEnd<Self> {
+        let Self { key_use, guard, slicelet, status, _request: request } = self;
+        let mut key_use = key_use.expect("an engine made the permit");
+        key_use.pause();
+        // Without the guard, the slicelet finds the key quiet and begins its move.
+        drop((guard, slicelet));
+
+        let keys = key_use.keys();
+        let key = key_use.key().hash;
+        loop {
+            let changed = keys.changed();
+            let permit = Self::try_acquire(&status, key).ok().flatten();
+            let right = match (&permit, status.right_to(key)) {
+                (Some(_), _) => KeyRight::Owned,
+                (None, KeyRight::Gone) => KeyRight::Gone,
+                (None, _) => KeyRight::Releasing,
+            };
+            match (key_use.next_socket_step(right), permit) {
+                (SocketStep::Resume, Some(permit)) => {
+                    return PauseEnd::Resumed(Self { key_use: Some(key_use), ..permit });
+                }
+                (SocketStep::Close, _) => {
+                    return PauseEnd::Closing(ClosingSocket { key_use, _request: request });
+                }
+                (_, permit) => drop(permit),
+            }
+            changed.await;
         }
     }
 

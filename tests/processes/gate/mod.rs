@@ -14,6 +14,7 @@ mod heads;
 mod carry;
 mod carry_handlers;
 mod key_limit;
+mod paused_sockets;
 #[cfg(target_os = "linux")]
 mod reload;
 mod new_keys;

@@ -174,10 +174,34 @@ impl Caller {
 
     /// Opens a WebSocket for a key.
     pub(super) fn socket(address: SocketAddr, key: &str) -> Self {
-        let upgrade = "connection: upgrade\r\nupgrade: websocket";
-        let mut caller = Self::send(address, &format!("/{key}/socket"), upgrade);
+        Self::upgrade(address, &format!("/{key}/socket"))
+    }
+
+    pub(super) fn upgrade(address: SocketAddr, path: &str) -> Self {
+        let mut caller = Self::send(address, path, "connection: upgrade\r\nupgrade: websocket");
         assert_eq!(caller.status(), 101);
         caller
+    }
+
+    /// Returns a client's text frame of one byte, with a mask of zeros.
+    pub(super) const fn frame(byte: u8) -> [u8; 7] {
+        [0x81, 0x81, 0, 0, 0, 0, byte]
+    }
+
+    pub(super) fn say(&mut self, byte: u8) {
+        self.0.get_mut().write_all(&Self::frame(byte)).unwrap();
+    }
+
+    /// Reads a server's text frame of one byte.
+    pub(super) fn hear(&mut self) -> u8 {
+        let mut frame = [0; 3];
+        self.0.read_exact(&mut frame).unwrap();
+        assert_eq!(frame[..2], [0x81, 1]);
+        frame[2]
+    }
+
+    pub(super) fn into_stream(self) -> TcpStream {
+        self.0.into_inner()
     }
 
     /// Reads the head of the answer.

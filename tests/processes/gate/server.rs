@@ -19,6 +19,7 @@ use mandoline_tests::wait::until;
 use percent_encoding::percent_decode_str;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::runtime::Runtime;
 use tokio::sync::{Semaphore, watch};
 
@@ -119,6 +120,8 @@ impl Server {
             .route("/{key}/large", any(async || vec![0; 32 << 20]))
             .route("/{key}/talk", any(talk))
             .route("/{key}/events", any(events))
+            .route("/{key}/lobby", any(lobby))
+            .route("/{key}/room", any(room))
             .route("/{key}/socket", any(socket));
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         let runtime = runtime.worker_threads(1).enable_all().build().unwrap();
@@ -330,6 +333,52 @@ async fn socket(
         drop(tokio::io::copy(&mut read, &mut write).await);
         shared.note(format!("closed {key}"));
     });
+    switch_protocols()
+}
+
+/// A connection to a room. The server drops the room's memory when the connection ends.
+struct Occupant {
+    shared: Arc<Shared>,
+    key: String,
+}
+
+impl Drop for Occupant {
+    fn drop(&mut self) {
+        self.shared.memory.lock().unwrap().remove(&self.key);
+        self.shared.note(format!("closed {}", self.key));
+    }
+}
+
+/// Streams events to an [`Occupant`].
+async fn lobby(State(shared): State<Arc<Shared>>, Path(key): Path<String>) -> Response {
+    let occupant = Occupant { shared, key };
+    event_stream(async move {
+        let _occupant = occupant;
+        std::future::pending::<()>().await;
+    })
+}
+
+/// Accepts the WebSocket of an [`Occupant`]. Appends each message of one byte to the key's memory,
+/// and acknowledges it.
+async fn room(
+    State(shared): State<Arc<Shared>>,
+    Path(key): Path<String>,
+    request: Request,
+) -> Response {
+    tokio::spawn(async move {
+        let mut socket = TokioIo::new(hyper::upgrade::on(request).await.unwrap());
+        let occupant = Occupant { shared, key };
+        let Occupant { shared, key } = &occupant;
+        let mut frame = [0; 7];
+        while socket.read_exact(&mut frame).await.is_ok() && frame[0] == 0x81 {
+            shared.memory.lock().unwrap().entry(key.clone()).or_default().push(frame[6]);
+            socket.write_all(&[0x81, 1, frame[6]]).await.ok();
+        }
+    });
+    switch_protocols()
+}
+
+fn switch_protocols() -> Response {
     let response = Response::builder().status(101).header("connection", "upgrade");
     response.header("upgrade", "websocket").body(Body::empty()).unwrap()
 }

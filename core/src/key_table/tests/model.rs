@@ -13,7 +13,7 @@ use crate::generation::Generation;
 use crate::key_hash::SliceKey;
 use crate::key_table::{
     Batch, Conditions, Export, KeyLimit, KeyOrigin, KeyRight, KeyTable, NamedKey, Placement,
-    Pressure, StateHome, UnloadCall, UnloadReason,
+    Pressure, SocketStep, StateHome, UnloadCall, UnloadReason,
 };
 use crate::slice::{Slice, union};
 use crate::time::Time;
@@ -81,6 +81,17 @@ struct Task {
     sealed: [Option<Generation>; KEYS],
     attempt: Option<Attempt>,
     in_flight: Vec<Work>,
+    sockets: [Socket; KEYS],
+}
+
+/// The socket of a key. The application drops the key's state when the gate closes it.
+#[derive(Clone, Copy, PartialEq)]
+enum Socket {
+    None,
+    /// It has a guard of the ownership with this token.
+    Open(Option<Generation>),
+    Paused,
+    Closing,
 }
 
 #[derive(Default)]
@@ -108,6 +119,11 @@ enum Work {
     },
     /// A probe whose response is on its way.
     Probe {
+        key: NamedKey,
+        export: Export<Version>,
+    },
+    /// The same for a snapshot.
+    Snapshot {
         key: NamedKey,
         export: Export<Version>,
     },
@@ -151,13 +167,14 @@ impl World {
             sealed: [None; KEYS],
             attempt: None,
             in_flight: Vec::new(),
+            sockets: [Socket::None; KEYS],
         });
         let rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         Self { faults, history: History::default(), limit, rng, now: Time::ZERO, assignment, tasks }
     }
 
     /// The kinds of step, each for one of the tasks. Work ends more often than it begins.
-    pub(super) const STEPS: [fn(&mut Self, usize); 13] = [
+    pub(super) const STEPS: [fn(&mut Self, usize); 15] = [
         Self::lead,
         Self::learn,
         Self::announce,
@@ -166,6 +183,8 @@ impl World {
         Self::begin_request,
         Self::begin_restore,
         Self::begin_probe,
+        Self::begin_snapshot,
+        Self::advance_socket,
         Self::begin_eviction,
         Self::send,
         Self::finish_request,
@@ -339,6 +358,52 @@ impl World {
         }
     }
 
+    fn begin_snapshot(&mut self, me: usize) {
+        let task = &mut self.tasks[me];
+        if let Some(key) = task.table.next_snapshot() {
+            let state = task.application.memory.get(&(key.hash.0 as usize)).copied();
+            let export = state.map_or(Export::Empty, Export::State);
+            task.in_flight.push(Work::Snapshot { key, export });
+        }
+    }
+
+    /// Only a gate pauses sockets. One key has none, so that moves without them stay frequent.
+    fn advance_socket(&mut self, me: usize) {
+        let key = 1 + self.below(KEYS - 1);
+        let right = self.right(me, key);
+        let is_gate = matches!(self.limit, KeyLimit::Evict { .. });
+        let task = &mut self.tasks[me];
+        let token = task.announced[key];
+        let stays = right == KeyRight::Owned && task.known.keys[key].moving_since.is_none();
+        self.tasks[me].sockets[key] = match task.sockets[key] {
+            Socket::None if is_gate && stays && task.table.enter(self.now, &named(key)) => {
+                Socket::Open(token)
+            }
+            Socket::None => Socket::None,
+            Socket::Open(held) if stays && held == token => {
+                self.serve(me, key, token);
+                Socket::Open(token)
+            }
+            Socket::Open(_) => {
+                task.table.pause_socket(&named(key));
+                Socket::Paused
+            }
+            Socket::Paused => {
+                match task.table.next_socket_step(self.now, &named(key), right, task.conditions) {
+                    SocketStep::Wait => Socket::Paused,
+                    SocketStep::Resume => Socket::Open(token),
+                    SocketStep::Close => Socket::Closing,
+                }
+            }
+            Socket::Closing => {
+                task.application.memory.remove(&key);
+                task.table.end_pause(&named(key));
+                task.table.leave(self.now, &named(key));
+                Socket::None
+            }
+        };
+    }
+
     fn begin_eviction(&mut self, me: usize) {
         let rights: [KeyRight; KEYS] = std::array::from_fn(|key| self.right(me, key));
         let task = &mut self.tasks[me];
@@ -366,6 +431,10 @@ impl World {
             Work::Probe { key, export } => {
                 let response = (!self.fails(5)).then_some(&export);
                 return self.tasks[me].table.end_probe(&key, response);
+            }
+            Work::Snapshot { key, export } => {
+                let response = (!self.fails(5)).then_some(export);
+                return self.tasks[me].table.end_snapshot(self.now, &key, response);
             }
             Work::Offer(offer) => return self.take_next_key(me, offer),
             Work::Request { key, token } => {
@@ -575,7 +644,7 @@ impl Task {
     }
 
     fn has_guard(&self, wanted: usize) -> bool {
-        self.in_flight.iter().any(|work| {
+        matches!(self.sockets[wanted], Socket::Open(_)) || self.in_flight.iter().any(|work| {
             matches!(work, Work::Request { key, .. } | Work::Restore { key, .. } if *key == wanted)
         })
     }

@@ -49,6 +49,20 @@ fn run_with(limit: KeyLimit, home: StateHome, steps: &str) -> String {
                 }
             }
             ("close", name) => drop(table.leave(now, &key(name))),
+            ("pause", name) => table.pause_socket(&key(name)),
+            ("socket?", name) => {
+                let step = table.next_socket_step(now, &key(name), right, conditions);
+                seen.push(format!("{step:?}"));
+                seen.extend(table.next_snapshot().map(|key| format!("Snapshot {}", key.text)));
+            }
+            ("copied", name) => table.end_snapshot(now, &key(name), Some(Export::State(()))),
+            ("uncopied", name) => table.end_snapshot(now, &key(name), None),
+            ("closed", name) => {
+                table.end_pause(&key(name));
+                table.leave(now, &key(name));
+            }
+            ("closing", _) => right = KeyRight::Releasing,
+            ("ended", _) => table.lose_all(),
             ("release", _) => {
                 right = KeyRight::Releasing;
                 table.unload(Slice::FULL, UnloadReason::Moved);
@@ -332,6 +346,26 @@ fn a_copy_is_lost_with_its_slice_unless_the_task_has_released_it() {
 fn no_key_leaves_by_an_outdated_batch() {
     assert_eq!(run_in_memory(evict(9), "ask a, silent, export, back, taken"), "ServerIsBack");
     assert_eq!(run_in_memory(evict(9), "ask a, export, removed, taken"), "Lost a, KeysLost");
+}
+
+#[test]
+fn a_paused_socket_closes_only_when_its_key_has_a_copy_or_is_lost() {
+    for (steps, expected) in [
+        ("closing, socket? a, export, socket? a, own, socket? a", "Wait, Wait, Resume"),
+        ("closing, export, taken, release, socket? a, closed a, ok", "Close, Moved a"),
+        (
+            "lapse, socket? a, copied a, socket? a, closed a, ok, own, ask a, restore a, ask a, lost?",
+            "Wait, Snapshot a, Close, Lost a, a waits, 0 lost",
+        ),
+        ("lapse, socket? a, uncopied a, own, socket? a", "Wait, Snapshot a, Resume"),
+        ("open a, lapse, socket? a, close a, socket? a", "Wait, Wait, Snapshot a"),
+        ("removed, socket? a, closed a, lost?", "Close, Lost a, 1 lost"),
+        ("lapse, socket? a, copied a, ended, lost?", "Wait, Snapshot a, 1 lost"),
+        ("export, lapse, socket? a, copied a, taken", "Wait, Snapshot a, SocketsClosed"),
+    ] {
+        let steps = format!("open a, pause a, {steps}");
+        assert_eq!(run_in_memory(evict(9), &steps), expected, "{steps}");
+    }
 }
 
 #[test]

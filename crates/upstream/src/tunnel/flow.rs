@@ -73,8 +73,10 @@ impl TunnelFlow {
     ///
     /// When `moved` returns, each side of a WebSocket gets a close frame after its current frame.
     /// Other protocols just end. The caller then drops both sides, which cuts what has not ended.
+    ///
+    /// Until then it is cancel safe, so a caller can pause the tunnel and call this again.
     pub async fn carry(
-        mut self,
+        &mut self,
         client: &mut (impl AsyncRead + AsyncWrite + Unpin),
         task: &mut (impl AsyncRead + AsyncWrite + Unpin),
         idle_timeout: Duration,

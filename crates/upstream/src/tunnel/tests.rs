@@ -25,7 +25,7 @@ fn tunnel() -> (DuplexStream, DuplexStream, JoinHandle<(TunnelEnd, u64, u64)>) {
     let carrying = tokio::spawn(async move {
         let mut up = 0;
         let mut down = 0;
-        let flow = TunnelFlow::new(Bytes::from_static(b"ahead "), Bytes::new(), false);
+        let mut flow = TunnelFlow::new(Bytes::from_static(b"ahead "), Bytes::new(), false);
         let end = flow.carry(&mut near_client, &mut near_task, LIMIT, pending(), |traffic| {
             up += traffic.up;
             down += traffic.down;
@@ -96,7 +96,7 @@ fn websocket(
     let moved = CancellationToken::new();
     let signal = moved.clone().cancelled_owned();
     let carrying = tokio::spawn(async move {
-        let flow = TunnelFlow::new(Bytes::new(), Bytes::new(), true);
+        let mut flow = TunnelFlow::new(Bytes::new(), Bytes::new(), true);
         flow.carry(&mut near_client, &mut near_task, LIMIT, signal, drop).await
     });
     (client, task, moved, carrying)

@@ -19,6 +19,7 @@ mod outbox;
 mod send;
 mod restore;
 mod probe;
+mod snapshot;
 
 use std::io;
 use std::sync::Arc;
@@ -40,6 +41,7 @@ use crate::key_engine::carry::probe::probe_keys;
 use crate::key_engine::carry::receive::Receiver;
 use crate::key_engine::carry::restore::restore_copies;
 use crate::key_engine::carry::send::Sender;
+use crate::key_engine::carry::snapshot::take_snapshots;
 use crate::key_engine::loaded_keys::LoadedKeys;
 use crate::slicelet::Builder;
 
@@ -98,7 +100,7 @@ impl Carrier {
             })
     }
 
-    /// Cleans up after moves and probes for empty keys, for ever.
+    /// Cleans up after moves, probes for empty keys and takes snapshots, for ever.
     pub(super) async fn run(&self) {
         let sweep = async {
             loop {
@@ -109,7 +111,13 @@ impl Carrier {
             }
         };
         let restore = restore_copies(&self.keys, &self.sender.problems);
-        tokio::join!(sweep, restore, probe_keys(&self.keys), self.member.exports.clear());
+        tokio::join!(
+            sweep,
+            restore,
+            probe_keys(&self.keys),
+            take_snapshots(&self.keys),
+            self.member.exports.clear()
+        );
     }
 
     /// Lets the batch of a key go first, for as long as the result lives.

@@ -35,6 +35,9 @@ pub(crate) struct OwnServerArgs {
     /// forgotten after an idle day
     #[arg(long, requires = "own_server")]
     carry: bool,
+    /// With --carry, take a key's memory before its WebSockets and event streams close
+    #[arg(long, requires = "own_server")]
+    pause_sockets: bool,
     /// Give a request without a key a random one, in the header Mandoline-New-Key
     #[arg(long, requires = "own_server")]
     new_key: bool,
@@ -74,6 +77,7 @@ impl OwnServerArgs {
             ("--hook", self.hook.is_some()),
             ("--health", self.health.is_some()),
             ("--carry", self.carry),
+            ("--pause-sockets", self.pause_sockets),
         ])?;
         if let Some((service, file)) = service.zip(self.service.as_ref()) {
             service.check_linked().map_err(|error| error.at(file.display()))?;
@@ -93,6 +97,7 @@ impl OwnServerArgs {
         if self.carry {
             options.extend(["--carry", "--idle-after=24h"].map(String::from));
         }
+        options.extend(self.pause_sockets.then(|| "--pause-sockets".to_owned()));
         let mut words: Vec<OsString> = options.into_iter().map(OsString::from).collect();
         if let Some(file) = &self.service {
             words.extend(["--service".into(), file.into()]);

@@ -1,0 +1,145 @@
+//! Carries a WebSocket while its key is owned.
+//!
+//! When the key leaves, both sides get a close frame. With `--pause-sockets` the socket first
+//! stands still until the key's state is copied. The gate reads nothing meanwhile, so TCP slows
+//! down a side that goes on sending.
+
+use std::future::{pending, ready};
+use std::io;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{self, Context, Poll};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::upgrade::{OnUpgrade, Upgraded};
+use hyper_util::rt::TokioIo;
+use mandoline::key_engine::PauseEnd;
+use mandoline_upstream::tunnel::flow::{TunnelEnd, TunnelFlow, TunnelTraffic};
+use tokio::io::{AsyncRead, AsyncReadExt as _, ReadBuf, ReadHalf, WriteHalf, join, split};
+use tracing::debug;
+
+use crate::gate::admission::Admission;
+
+/// A WebSocket without any byte for this long has most likely lost its client.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
+
+type Connection = TokioIo<Upgraded>;
+
+/// Carries a WebSocket until it ends or its key leaves. Returns after the server has closed its
+/// side, so the hook comes after the socket's last message.
+pub(super) async fn carry_socket(caller: OnUpgrade, server: OnUpgrade, admission: Admission) {
+    let (caller, server) = tokio::select! {
+        biased;
+        both = async { tokio::try_join!(caller, server) } => match both {
+            Ok(both) => both,
+            Err(error) => return debug!(%error, "Socket ended in its handshake"),
+        },
+        () = admission.permit.overdue() => return,
+    };
+    let (from_server, to_server) = split(TokioIo::new(server));
+    let mut tunnel = Tunnel {
+        flow: TunnelFlow::new(Bytes::new(), Bytes::new(), true),
+        caller: TokioIo::new(caller),
+        from_server,
+        to_server,
+        held: Bytes::new(),
+    };
+
+    let key = admission.key;
+    let state = Arc::clone(&admission.state);
+    let socket = admission.permit.slicelet.open_socket(key);
+    let count = |TunnelTraffic { up, down, messages }| {
+        socket.count_traffic(messages, up + down);
+        if down > 0 {
+            state.note_response();
+        }
+    };
+    let end = if admission.pauses_sockets {
+        tunnel.carry_with_pauses(admission, count).await
+    } else {
+        tunnel.carry(&admission, admission.permit.leaving(), count).await
+    };
+    debug!(%key, %end, "Socket ended");
+}
+
+struct Tunnel {
+    flow: TunnelFlow,
+    caller: Connection,
+    from_server: ReadHalf<Connection>,
+    to_server: WriteHalf<Connection>,
+    /// Bytes of the server that were read just as the lease ended.
+    held: Bytes,
+}
+
+impl Tunnel {
+    async fn carry_with_pauses(
+        &mut self,
+        mut admission: Admission,
+        mut count: impl FnMut(TunnelTraffic),
+    ) -> TunnelEnd {
+        let _closing = loop {
+            tokio::select! {
+                biased;
+                () = admission.until_leaving() => {}
+                end = self.carry(&admission, pending(), &mut count) => {
+                    if admission.may_respond() {
+                        return end;
+                    }
+                }
+            }
+            match admission.pause().await {
+                PauseEnd::Resumed(resumed) => admission = resumed,
+                PauseEnd::Closing(closing) => break closing,
+            }
+        };
+
+        // This passes on only the rest of a frame that began before the pause, so it needs no
+        // lease.
+        let Self { flow, caller, from_server, to_server, held } = self;
+        let mut server = join((&held[..]).chain(from_server), to_server);
+        flow.carry(caller, &mut server, IDLE_TIMEOUT, ready(()), count).await
+    }
+
+    async fn carry(
+        &mut self,
+        admission: &Admission,
+        moved: impl Future<Output = ()>,
+        count: impl FnMut(TunnelTraffic),
+    ) -> TunnelEnd {
+        let Self { flow, caller, from_server, to_server, held } = self;
+        let mut server = join(WhileOwned { reader: from_server, held, admission }, to_server);
+        flow.carry(caller, &mut server, IDLE_TIMEOUT, moved, count).await
+    }
+}
+
+/// Reads from the server, and fails once its bytes may not go to the caller. It keeps those bytes,
+/// because a paused socket may resume.
+struct WhileOwned<'a> {
+    reader: &'a mut ReadHalf<Connection>,
+    held: &'a mut Bytes,
+    admission: &'a Admission,
+}
+
+impl AsyncRead for WhileOwned<'_> {
+    fn poll_read(
+        self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let Self { reader, held, admission } = self.get_mut();
+        let before = buffer.filled().len();
+        if held.is_empty() {
+            task::ready!(Pin::new(reader).poll_read(context, buffer))?;
+        } else {
+            buffer.put_slice(&held.split_to(held.len().min(buffer.remaining())));
+        }
+        if admission.may_respond() {
+            return Poll::Ready(Ok(()));
+        }
+
+        **held = [&buffer.filled()[before..], &held[..]].concat().into();
+        buffer.set_filled(before);
+        Poll::Ready(Err(io::Error::other("this task has lost the key")))
+    }
+}

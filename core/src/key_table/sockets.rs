@@ -1,0 +1,126 @@
+//! Copies a key's state before its sockets close.
+//!
+//! A room server drops a player whose connection closes, and then the empty room. So the state has
+//! to be taken while the sockets are still open. The gate therefore *pauses* a socket or event
+//! stream that has to end: it passes no byte in either direction, so nothing is acknowledged after
+//! the copy. The socket remains a user of its key, and asks the table how the pause ends:
+//!
+//! * If the key stays and has no copy, the socket resumes.
+//! * If the key has a copy, the socket closes. From then on the copy is the key's state, whatever
+//!   the application makes of the closed socket. If the key stays after all, the copy is restored.
+//!
+//! In a move, the copy is the one that the next owner has accepted (`sending`). When the lease runs
+//! out or the task stops, there is no batch, so the table asks for a *snapshot* of the key.
+
+use std::collections::BTreeSet;
+
+use crate::key_table::KeyTable;
+use crate::key_table::batch::Export;
+use crate::key_table::conditions::{Conditions, KeyRight, Pressure};
+use crate::key_table::entry::{KeyState, NamedKey, UnloadReason};
+use crate::key_table::unloading::RETRY_AFTER;
+use crate::time::Time;
+
+/// What a paused socket does next.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SocketStep {
+    /// It stays paused, and asks again after the next change.
+    Wait,
+    /// It is an ordinary user again.
+    Resume,
+    /// It closes without passing on further output, and then calls [`KeyTable::end_pause`].
+    Close,
+}
+
+/// The keys whose sockets wait for a snapshot.
+#[derive(Default)]
+pub(super) struct SnapshotQueue(BTreeSet<NamedKey>);
+
+impl<S: Clone> KeyTable<S> {
+    /// Records that a user of a key is a socket that has paused.
+    pub fn pause_socket(&mut self, key: &NamedKey) {
+        self.keys.get_mut(key).expect("a key stays while it has a user").paused_sockets += 1;
+    }
+
+    /// Decides about a paused socket. `right` is `Owned` only if the socket has a new guard.
+    pub fn next_socket_step(
+        &mut self,
+        now: Time,
+        key: &NamedKey,
+        right: KeyRight,
+        conditions: Conditions,
+    ) -> SocketStep {
+        let entry = self.keys.get_mut(key).expect("a key stays while it has a user");
+        if !entry.has_state() || conditions.last_release == Pressure::Cut {
+            return SocketStep::Close;
+        }
+        if entry.is_in_snapshot {
+            return SocketStep::Wait;
+        }
+        if let Some(copy) = self.copies.get_mut(key) {
+            copy.is_final = true;
+            return SocketStep::Close;
+        }
+
+        let must_close = right == KeyRight::Gone
+            || conditions.pressure() != Pressure::None
+            || entry.state() != KeyState::Loaded;
+        if must_close && entry.not_before <= now {
+            self.snapshots.0.insert(key.clone());
+        } else if !must_close && right == KeyRight::Owned {
+            entry.paused_sockets -= 1;
+            return SocketStep::Resume;
+        }
+        SocketStep::Wait
+    }
+
+    /// Records that a paused socket has closed. [`Self::leave`] has to follow.
+    pub fn end_pause(&mut self, key: &NamedKey) {
+        let entry = self.keys.get_mut(key).expect("a key stays while it has a user");
+        entry.paused_sockets -= 1;
+
+        // The application may still be cleaning up after its clients. It has to forget the key
+        // before it gets the copy back, or that could remove the restored state.
+        let is_last = entry.paused_sockets == 0;
+        if is_last && entry.state() == KeyState::Loaded && self.copies.contains_key(key) {
+            self.index.set(key, entry, KeyState::Due(UnloadReason::Lost));
+        }
+    }
+
+    /// Returns true if [`Self::next_snapshot`] may have a key.
+    pub fn has_snapshots_to_take(&self) -> bool {
+        !self.snapshots.0.is_empty()
+    }
+
+    /// Returns a key that the application has to export. Its requests wait until
+    /// [`Self::end_snapshot`]. Keys that are skipped come again when their sockets next ask.
+    pub fn next_snapshot(&mut self) -> Option<NamedKey> {
+        while let Some(key) = self.snapshots.0.pop_first() {
+            // A request in flight could be acknowledged after the export.
+            if let Some(entry) = self.keys.get_mut(&key)
+                && entry.paused_sockets > 0
+                && entry.paused_sockets == entry.users
+                && !self.copies.contains_key(&key)
+            {
+                entry.users += 1;
+                entry.is_in_snapshot = true;
+                return Some(key);
+            }
+        }
+        None
+    }
+
+    /// Records the export for a snapshot, or `None` if that has failed. Without a copy the sockets
+    /// stay paused, because the lease may come back.
+    pub fn end_snapshot(&mut self, now: Time, key: &NamedKey, export: Option<Export<S>>) {
+        let entry = self.keys.get_mut(key).expect("a key stays while it has a user");
+        entry.users -= 1;
+        entry.is_in_snapshot = false;
+        match export {
+            _ if !entry.has_state() => {}
+            Some(Export::State(state)) => self.add_snapshot(key, Some(state)),
+            Some(Export::Empty) => self.add_snapshot(key, None),
+            Some(Export::Busy) | None => entry.not_before = now + RETRY_AFTER,
+        }
+    }
+}
