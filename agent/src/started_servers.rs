@@ -233,7 +233,8 @@ impl StartedServers {
     fn is_replaced(&self, server: &Arc<RunningServer>) -> bool {
         let receiver = self.in_service().pop().filter(|receiver| !Arc::ptr_eq(receiver, server));
         let is_rejected = server.gate().standing() == Standing::Rejected;
-        receiver.is_some_and(|receiver| is_rejected || receiver.gate().takes_keys())
+        let is_proven = |receiver: &Gate| receiver.takes_keys() && !receiver.is_on_trial();
+        receiver.is_some_and(|receiver| is_rejected || is_proven(receiver.gate()))
             && server.gate().has_no_keys()
     }
 

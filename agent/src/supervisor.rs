@@ -93,9 +93,12 @@ impl Supervisor {
         let has_detached = may_have_detached
             && self.child.has_survivors().await
             && (!has_served || TcpStream::connect(self.server.as_str()).await.is_ok());
-        match self.agent.gate {
-            // Other tasks get the keys next, so no survivor may store them any more.
-            Some(_) => self.child.tree.kill(),
+        match &self.agent.gate {
+            Some(gate) => {
+                // Other tasks get the keys next, so no survivor may store them any more.
+                self.child.tree.kill();
+                gate.return_spares().await;
+            }
             None => self.child.terminate_roots(),
         }
         self.agent.server_end.record(status);

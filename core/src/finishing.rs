@@ -13,6 +13,8 @@
 //!
 //! At the time limit, a move for balance is declined. A drain cuts the work and stores the keys
 //! instead, and declines only if that fails.
+//!
+//! During the trial of a reload (`canary`), only some keys may begin these steps.
 
 mod work_table;
 mod piece;
@@ -99,6 +101,8 @@ pub struct Finisher {
     is_draining: bool,
     /// The time at which a task that stops cuts its work.
     deadline: Option<Time>,
+    /// The only keys that may leave, in order, unless the task drains.
+    canary_keys: Option<Vec<SliceKey>>,
     work: WorkTable,
     pieces: Vec<Piece>,
     /// The pending calls that store keys. Their keys stay closed even if their hand-off ends.
@@ -131,6 +135,7 @@ impl Finisher {
             state_path,
             is_draining: false,
             deadline: None,
+            canary_keys: None,
             work: WorkTable::default(),
             pieces: Vec::new(),
             stores: BTreeMap::new(),
@@ -159,6 +164,7 @@ impl Finisher {
         let waiting =
             |piece: &Piece| piece.stage == Stage::Open && piece.only_key() == Some(id.key);
         if let Some(index) = self.pieces.iter().position(waiting)
+            && !self.is_held_back(&self.pieces[index])
             && self.work.lasting(&self.pieces[index].ranges).next().is_none()
             && self.try_close(now, index)
         {
@@ -220,6 +226,13 @@ impl Finisher {
     /// Sets the time at which all moves cut their work, because the task stops.
     pub const fn set_deadline(&mut self, deadline: Time) {
         self.deadline = Some(deadline);
+    }
+
+    /// Lets only these keys leave, or all keys again. The others stay open, and their time limit
+    /// does not run.
+    pub fn set_canary_keys(&mut self, mut keys: Option<Vec<SliceKey>>) {
+        keys.iter_mut().for_each(|keys| keys.sort_unstable());
+        self.canary_keys = keys;
     }
 
     /// Takes the keys from `rest` on out of a store, because it had too much to do. They open
@@ -335,8 +348,12 @@ impl Finisher {
     fn advance_piece(&mut self, now: Time, index: usize, out: &mut Vec<FinishAction>) -> bool {
         let piece = &self.pieces[index];
         let is_late = piece.limit.min(self.deadline.unwrap_or(piece.limit)) <= now;
-        let must_go = self.is_draining || self.deadline.is_some();
+        let must_go = self.must_go();
         match piece.stage {
+            Stage::Open if self.is_held_back(piece) => {
+                self.split_off_canary_keys(now, index);
+                false
+            }
             Stage::Open if is_late && (piece.is_cut || !must_go) => {
                 let began = piece.began;
                 let ranges = std::mem::take(&mut self.pieces[index].ranges);
@@ -364,6 +381,25 @@ impl Finisher {
             Stage::Ending { until } => self.await_all_work(now, index, until <= now, out),
             Stage::Storing(_) => false,
         }
+    }
+
+    const fn must_go(&self) -> bool {
+        self.is_draining || self.deadline.is_some()
+    }
+
+    fn is_held_back(&self, piece: &Piece) -> bool {
+        let Some(keys) = self.canary_keys.as_ref().filter(|_| !self.must_go()) else {
+            return false;
+        };
+        piece.only_key().is_none_or(|key| keys.binary_search(&key).is_err())
+    }
+
+    fn split_off_canary_keys(&mut self, now: Time, index: usize) {
+        let piece = &mut self.pieces[index];
+        piece.limit = now + self.within;
+        let is_inside = |key: &SliceKey| piece.ranges.iter().any(|range| range.contains(*key));
+        let keys: Vec<_> = self.canary_keys.iter().flatten().copied().filter(is_inside).collect();
+        self.split_off(index, &keys, |key| key.open(now));
     }
 
     /// Closes an open piece, if the attempt may succeed.

@@ -19,10 +19,12 @@
 //! A *user* of a key is a request, a socket, an import or a probe in flight. This file admits
 //! users. `unloading` takes keys out of the application's memory, and `room` probes for keys that
 //! have no state. `sending` and `receiving` are the two sides of a move that carries state, and
-//! `sockets` copies a key before its sockets close. The driver is `key_engine` in `router-lib`.
+//! `sockets` copies a key before its sockets close. `spares` lets keys outlast a bad release. The
+//! driver is `key_engine` in `router-lib`.
 
 mod conditions;
 mod entry;
+mod spares;
 mod unloading;
 mod batch;
 mod room;
@@ -40,6 +42,7 @@ use crate::key_table::entry::{EntryIndex, KeyEntry, KeyState};
 use crate::key_table::room::RoomSearch;
 use crate::key_table::sending::KeyCopy;
 use crate::key_table::sockets::SnapshotQueue;
+use crate::key_table::spares::Spares;
 use crate::slice::Slice;
 use crate::time::Time;
 use crate::work_report::MovedKeys;
@@ -115,6 +118,7 @@ pub struct KeyTable<S> {
     snapshots: SnapshotQueue,
     /// The number of copies that snapshots have made so far.
     snapshot_count: u64,
+    spares: Spares<S>,
     /// The ranges for which a batch has begun, and which the task has not lost since.
     sending: Vec<Slice>,
     /// The generations of the hand-offs in which a next owner may have got state.
@@ -136,6 +140,7 @@ impl<S: Clone> KeyTable<S> {
             copies: BTreeMap::new(),
             snapshots: SnapshotQueue::default(),
             snapshot_count: 0,
+            spares: Spares::new(0),
             sending: Vec::new(),
             offered_in: BTreeSet::new(),
             receiving: Vec::new(),
@@ -232,6 +237,7 @@ impl<S: Clone> KeyTable<S> {
         entry.users += 1;
         // The user may delete the state.
         entry.is_state_confirmed = false;
+        self.spares.discard(key);
         true
     }
 

@@ -34,6 +34,7 @@ pub mod hand_off;
 pub mod assignment;
 pub mod consent;
 pub mod reload;
+pub mod canary;
 pub mod work_report;
 pub mod finishing;
 pub mod key_table;

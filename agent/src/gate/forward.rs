@@ -350,6 +350,7 @@ fn report_outcome(
         Err(GateError::Broken | GateError::InvalidResponse) => AnswerKind::Failed,
         Err(_) => return,
     };
+    admission.state.note_outcome(admission.key, kind == AnswerKind::Failed);
     admission.permit.slicelet.note_answer(admission.key, latency, kind);
 }
 

@@ -23,6 +23,7 @@ mod forward;
 mod backends;
 mod listen;
 pub(crate) mod setup;
+mod trial;
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -79,8 +80,8 @@ impl Gate {
         reload: u64,
     ) -> Result<Self, UserError> {
         check_address("--for", &server.address)?;
-        let GateSetup { args, address, health, host, counts, .. } = &*setup;
-        let state = Arc::new(GateState::new(Arc::clone(counts)));
+        let GateSetup { args, address, health, host, counts, clock, .. } = &*setup;
+        let state = Arc::new(GateState::new(Arc::clone(counts), *clock));
         let key = args.key.clone().expect("clap requires a key with --gate");
         let keys = args.hook.clone().map(|target| {
             let hook = Hook::new(target, &server, host.clone());
@@ -169,6 +170,10 @@ impl Gate {
     pub(crate) fn register(&self, mut builder: Builder) -> Result<Arc<Slicelet>, StartError> {
         if let Some(engine) = self.engine() {
             builder = engine.configure(builder, Handle::current());
+        }
+        if self.is_on_trial() {
+            // The leader begins to pass the keys as soon as it knows this server.
+            self.set_canary_keys(Some(&[]));
         }
         let builder = builder.secret(self.setup.secret.clone());
         let slicelet = Arc::new(builder.finish_within(self.setup.args.finish_within.0).start()?);

@@ -9,6 +9,7 @@ use mandoline_control_port::access_config::AccessConfig;
 use mandoline_core::name::JobName;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
+use mandoline_distributor::clock::TokioClock;
 use mandoline_proto::task_secret::TaskSecret;
 use mandoline_upstream::health_check::HealthCheckSchedule;
 
@@ -33,6 +34,7 @@ pub(crate) struct GateSetup {
     /// Proves to the leader that the sessions of all servers are of one process.
     pub(super) secret: TaskSecret,
     pub(crate) counts: Arc<KeyCounts>,
+    pub(crate) clock: TokioClock,
 }
 
 impl GateSetup {
@@ -65,6 +67,7 @@ impl GateSetup {
             group,
             secret,
             counts: Arc::default(),
+            clock: TokioClock::start(),
         })
     }
 

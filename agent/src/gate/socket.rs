@@ -17,12 +17,15 @@ use hyper_util::rt::TokioIo;
 use mandoline::key_engine::PauseEnd;
 use mandoline_upstream::tunnel::flow::{TunnelEnd, TunnelFlow, TunnelTraffic};
 use tokio::io::{AsyncRead, AsyncReadExt as _, ReadBuf, ReadHalf, WriteHalf, join, split};
+use tokio::time::Instant;
 use tracing::debug;
 
 use crate::gate::admission::Admission;
 
 /// A WebSocket without any byte for this long has most likely lost its client.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// A busy socket counts as a good response this often, so that a reload finds its key active.
+const NOTE_ACTIVITY_EVERY: Duration = Duration::from_secs(10);
 
 type Connection = TokioIo<Upgraded>;
 
@@ -49,10 +52,15 @@ pub(super) async fn carry_socket(caller: OnUpgrade, server: OnUpgrade, admission
     let key = admission.key;
     let state = Arc::clone(&admission.state);
     let socket = admission.permit.slicelet.open_socket(key);
+    let mut noted_at = Instant::now();
     let count = |TunnelTraffic { up, down, messages }| {
         socket.count_traffic(messages, up + down);
         if down > 0 {
             state.note_response();
+            if noted_at.elapsed() >= NOTE_ACTIVITY_EVERY {
+                noted_at = Instant::now();
+                state.note_outcome(key, false);
+            }
         }
     };
     let end = if admission.pauses_sockets {

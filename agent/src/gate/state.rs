@@ -1,10 +1,13 @@
 //! What a gate knows of one server, besides its keys.
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 
+use mandoline::SliceKey;
 use mandoline::key_engine::{KeyCounts, TaskStatus};
+use mandoline_core::canary::ResponseLog;
 use mandoline_core::work_report::ServerFaults;
+use mandoline_distributor::clock::TokioClock;
 
 /// What reloads have made of a server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -23,17 +26,25 @@ pub(super) struct GateState {
     pub(super) was_registered: AtomicBool,
     /// Set by each byte of the server, and taken by the watch for its silence.
     pub(super) has_responded: AtomicBool,
+    /// Set while a reload tries the server, so the other servers keep most keys and run on.
+    pub(super) is_on_trial: AtomicBool,
     standing: Mutex<Standing>,
+    responses: Mutex<ResponseLog>,
+    /// The clock of that log. All servers of a gate share it.
+    clock: TokioClock,
     faults: Mutex<ServerFaults>,
 }
 
 impl GateState {
-    pub(super) fn new(counts: Arc<KeyCounts>) -> Self {
+    pub(super) fn new(counts: Arc<KeyCounts>, clock: TokioClock) -> Self {
         Self {
             task: Arc::new(TaskStatus::new(counts)),
             was_registered: AtomicBool::new(false),
             has_responded: AtomicBool::new(false),
+            is_on_trial: AtomicBool::new(false),
             standing: Mutex::default(),
+            responses: Mutex::default(),
+            clock,
             faults: Mutex::default(),
         }
     }
@@ -58,6 +69,15 @@ impl GateState {
     /// Lets a new slicelet report the server's faults.
     pub(super) fn report_faults(&self) {
         self.change_faults(|_| ());
+    }
+
+    pub(super) fn responses(&self) -> MutexGuard<'_, ResponseLog> {
+        self.responses.lock().expect("no holder of this lock panics")
+    }
+
+    /// Records the outcome of a request, for the trial of a reload.
+    pub(super) fn note_outcome(&self, key: SliceKey, has_failed: bool) {
+        self.responses().note(self.clock.now(), key, has_failed);
     }
 
     pub(super) fn note_response(&self) {

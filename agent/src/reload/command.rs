@@ -18,8 +18,11 @@ use crate::reload::socket::{ReloadOrder, ReloadReport};
 /// passes to it after its answers have ended: by the hook, or with its memory. Then the old server
 /// stops. No key leaves the machine.
 ///
-/// If the new server does not become healthy, ends or refuses a key's memory, the old one serves
-/// on. The command then prints the new server's last lines, and exits with 1.
+/// In an exclusive job a few active keys pass first, as a canary, for about 20 responses or 15 s.
+///
+/// If the new server does not become healthy, ends, refuses a key's memory or fails clearly more
+/// often than the old one, the old one serves on. The command then prints the new server's last
+/// lines, and exits with 1.
 ///
 /// Run it on the gate's machine, as the gate's user or as root. Ctrl-C does not end the reload.
 ///
@@ -37,6 +40,9 @@ pub struct ReloadArgs {
     /// Fail if the new server is not healthy within this time [default: as for the gate, else 1m]
     #[arg(long, value_name = "DURATION")]
     healthy_within: Option<HumanDuration>,
+    /// Pass all keys at once, and do not judge the new server's responses
+    #[arg(long)]
+    no_canary: bool,
 }
 
 impl ReloadArgs {
@@ -56,7 +62,11 @@ impl ReloadArgs {
         let prefix = if self.gates.len() > 1 { format!("{gate}: ") } else { String::new() };
         let mut connection = connect(gate).await?;
         let healthy_within = self.healthy_within.map(|it| it.0);
-        let order = ReloadOrder { revision: self.revision.clone(), healthy_within };
+        let order = ReloadOrder {
+            revision: self.revision.clone(),
+            healthy_within,
+            skips_canary: self.no_canary,
+        };
         // A gate that refuses this user closes early, and its report says why.
         connection.send(&order).await.ok();
         loop {

@@ -134,8 +134,10 @@ impl Reloader {
                 .try_this("free those keys, or restart the gate"));
         }
 
+        let has_trial = !order.skips_canary && current.gate().is_exclusive();
         let entry = ServerEntry::new(self.task.clone(), free_address()?);
         let mut agent = current.agent.with_gate(current.gate().sibling(&entry.address, reload)?);
+        agent.gate.iter().for_each(|gate| gate.begin_reload(has_trial));
         agent.info.revision = order.revision.unwrap_or(agent.info.revision);
         agent.healthy_within = order.healthy_within.or(Some(self.healthy_within));
         agent.check([&entry])?;

@@ -1,8 +1,8 @@
 //! Follows one reload, from the start of the new server to the end of one of the two.
 //!
 //! The leader moves the keys, and `StartedServers` stops a server that has none. This module only
-//! decides when the new server is rejected, and tells the operator. So if a key holds the reload up
-//! beyond its limit, the command ends, and the rest still happens.
+//! runs the canary, decides when the new server is rejected, and tells the operator. So if a key
+//! holds the reload up beyond its limit, the command ends, and the rest still happens.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use mandoline::key_engine::KeyCounts;
 use mandoline::slicelet::{SessionProblem, State};
+use mandoline_core::canary::{Canary, Verdict};
 use mandoline_core::user_error::UserError;
 use mandoline_core::work_report::{MovedKeys, describe_losses};
 use tokio::time::{Instant, sleep};
@@ -120,6 +121,8 @@ impl<'a> Pass<'a> {
                 .await;
             sleep(POLL_EVERY).await;
         }
+        self.try_new_server().await?;
+        self.new.gate().end_trial();
         self.report("the new server is healthy, and takes over the keys".to_owned()).await;
         let mut stall = StallWatch::new(self.stall_limit());
         loop {
@@ -136,6 +139,38 @@ impl<'a> Pass<'a> {
                 )));
             }
         }
+    }
+
+    /// Passes a few keys, and judges their responses. An idle service is not delayed.
+    async fn try_new_server(&mut self) -> Result<(), Failure> {
+        let new = self.new.gate().clone();
+        let clock = new.setup().clock;
+        let old = self.old.iter().rfind(|server| server.is_in_service());
+        let Some(old) = old.filter(|_| new.is_on_trial()).map(|it| it.gate().clone()) else {
+            return Ok(());
+        };
+        let Some(mut canary) = Canary::begin(clock.now(), &old.responses()) else { return Ok(()) };
+        self.report("trying the new server with a few keys, for up to 15 s".to_owned()).await;
+
+        let Verdict { is_worse, responses, failures, expected_failures } = loop {
+            self.check_new_server().await?;
+            if let Some(verdict) = canary.judge(clock.now(), &old.responses(), &new.responses()) {
+                break verdict;
+            }
+            new.set_canary_keys(canary.keys());
+            sleep(POLL_EVERY).await;
+        };
+        let result = format!("{failures} of its {responses} responses have failed");
+        if is_worse {
+            let failure = UserError::new("the new server fails more often than the old one")
+                .because(format!(
+                    "{result}, where the old one would fail about {expected_failures}"
+                ))
+                .try_this("mend the release. If these failures are intended, give --no-canary");
+            return Err(Failure::Rejected(failure));
+        }
+        self.report(format!("the new server has passed the canary: {result}")).await;
+        Ok(())
     }
 
     /// Lets the keys of a rejected server pass back, and describes how that has ended.
@@ -170,7 +205,7 @@ impl<'a> Pass<'a> {
             let failure = UserError::new("the gate was told to stop during the reload");
             return Err(Failure::Unfinished(failure.because("both servers drain, as in any stop")));
         }
-        let failure = if stop.is_cancelled() {
+        let failure = if stop.is_cancelled() || gate.has_server_ended() {
             gone.cancelled().await;
             let status = agent.server_end.status().map(|it| it.to_string()).unwrap_or_default();
             let ended = || UserError::new("the new server has ended").because(status);
@@ -246,6 +281,12 @@ impl<'a> Pass<'a> {
         self.reported_at = Instant::now();
         // The reload goes on without its operator.
         self.operator.send(&ReloadReport { text, exit_code: None }).await.ok();
+    }
+}
+
+impl Drop for Pass<'_> {
+    fn drop(&mut self) {
+        self.new.gate().end_reload();
     }
 }
 

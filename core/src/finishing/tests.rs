@@ -53,6 +53,8 @@ impl Owner {
             }),
             "move" => numbers.iter().for_each(|n| self.finisher.finish(self.now, BEGAN, slice(*n))),
             "over" => self.finisher.unseal(&[slice(numbers[0])]),
+            "canary" => self.finisher.set_canary_keys(Some(keys.collect())),
+            "all" => self.finisher.set_canary_keys(None),
             "drain" => self.finisher.set_draining(self.now, true),
             "stop" => self.finisher.set_deadline(self.now + Duration::from_secs(numbers[0])),
             "wait" => (0..numbers[0] * 10).for_each(|_| self.tick(100)),
@@ -242,4 +244,15 @@ fn an_owner_that_carries_seals_no_key_without_a_store() {
         let seen = Owner::new(state_path).run("ask 5, move 0, wait 1, ok, stop 0, wait 7");
         assert_eq!(seen.contains("seal 5"), is_sealed, "{seen}");
     }
+}
+
+#[test]
+fn during_a_trial_only_its_keys_leave_and_the_others_do_not_run_out_of_time() {
+    let mut owner = Owner::new(StatePath::Carry);
+    assert_eq!(owner.run("canary 105, move 1 2, ok, wait 90"), "store 105, seal 105");
+    assert_eq!(owner.run("canary 205 105, ok"), "store 205, seal 205");
+    assert_eq!(owner.run("all"), "store 100-104 106-199, store 200-204 206-299");
+
+    let mut owner = Owner::new(StatePath::Carry);
+    assert_eq!(owner.run("canary, move 1, drain"), "store 100-199");
 }

@@ -65,7 +65,7 @@ impl Conditions {
 
     /// Returns true if the task does not wait for the application any more.
     pub fn is_given_up(&self) -> bool {
-        self.server == ServerState::GivenUp
+        self.server == ServerState::GivenUp || self.has_server_ended
     }
 }
 

@@ -113,6 +113,7 @@ impl<S: Clone> KeyTable<S> {
         };
         entry.users += 1;
         self.index.stage(key, entry, began);
+        self.spares.discard(key);
         Ok(())
     }
 

@@ -57,6 +57,8 @@ impl<S: Clone> KeyTable<S> {
             keys.extend(self.copies.range(bounds(*range)).map(|(key, _)| key.clone()));
             if batch.asks_application {
                 keys.extend(self.unstored(*range).map(|(key, _)| key.clone()));
+            } else {
+                keys.extend(self.keys_with_spares(*range).cloned());
             }
         }
         keys.sort();
@@ -106,8 +108,7 @@ impl<S: Clone> KeyTable<S> {
         for (key, state) in &batch.exported {
             let index = leaving.partition_point(|range| range.last() < key.hash);
             if leaving.get(index).is_some_and(|range| range.contains(key.hash)) {
-                let copy =
-                    KeyCopy { state: state.clone(), is_final: false, is_released: false };
+                let copy = KeyCopy { state: state.clone(), is_final: false, is_released: false };
                 self.copies.entry(key.clone()).or_insert(copy).is_released = false;
             }
         }

@@ -175,6 +175,7 @@ impl<S: Clone> KeyTable<S> {
             if call.reason == UnloadReason::Moved && self.home == StateHome::Memory {
                 self.note_eviction_for_move(key, outcome);
             }
+            self.spares.discard(key);
             self.end_call_of(now, key, call.reason, outcome);
         }
     }

@@ -147,9 +147,19 @@ impl KeyEngine {
     }
 
     /// Returns true if the application's end would lose state.
-    #[cfg(feature = "keyed")]
-    pub(crate) fn has_state(&self) -> bool {
+    pub fn has_state(&self) -> bool {
         self.keys.with(|table, _| table.keys_at_risk() > 0)
+    }
+
+    /// Keeps up to this many bytes of the state that a reload brings, each key's until its first
+    /// request. Drops the state that was kept before.
+    pub fn reset_spares(&self, room_bytes: usize) {
+        self.keys.with(|table, _| table.reset_spares(room_bytes));
+    }
+
+    /// Returns true if some keys could still move with their state after the application's end.
+    pub fn has_spares(&self) -> bool {
+        self.keys.with(|table, _| table.has_spares())
     }
 
     /// Returns true if state moves with its keys.

@@ -41,6 +41,14 @@ impl Slicelet {
         self.owned.work.as_ref().is_some_and(|work| work.finisher().is_finishing())
     }
 
+    /// Delays the consent to moves for all keys but these, or for none. A drain is not delayed.
+    #[doc(hidden)]
+    pub fn set_canary_keys(&self, keys: Option<Vec<SliceKey>>) {
+        if let Some(work) = &self.owned.work {
+            work.finisher().set_canary_keys(keys);
+        }
+    }
+
     /// Describes the work that moves wait for, such as `3 answers (ann, bob)`.
     pub fn waits_for(&self) -> Option<String> {
         self.owned.pending_work()?.describe(true)

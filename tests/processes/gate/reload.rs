@@ -74,6 +74,22 @@ impl Gate {
         (reload, new, talk)
     }
 
+    /// Asks for some keys until a reload's command has ended. Returns the number of failures.
+    fn count_failures_during(&self, reload: Reload, code: i32, texts: &[&str]) -> usize {
+        let done = CancellationToken::new();
+        let has_failed = |key: &str| {
+            ask(self.address, "POST", &format!("/{key}/checked"), "").unwrap().status != 200
+        };
+        std::thread::scope(|scope| {
+            let keys = ["ann", "bob"].into_iter().cycle().take_while(|_| !done.is_cancelled());
+            let failures = scope.spawn(move || keys.filter(|key| has_failed(key)).count());
+            let ends_requests = done.clone().drop_guard();
+            reload.ends(code, texts);
+            drop(ends_requests);
+            failures.join().unwrap()
+        })
+    }
+
     /// Returns a key's `mandoline-since` and token. No request may fail meanwhile.
     fn headers(&self, key: &str) -> [String; 2] {
         let response = ask(self.address, "GET", &format!("/{key}"), "").unwrap();
@@ -318,6 +334,63 @@ fn a_crash_of_the_new_server_costs_only_its_own_keys() {
     until("the alarm", || scene.run("status").contains("work_lost").then_some(()));
     old.finish_slow_request();
     assert!(talk.rest().ends_with(b"0\r\n\r\n"));
+}
+
+#[test]
+fn a_version_that_fails_requests_gets_only_a_few_keys_and_gives_them_back() {
+    let scene = Scene::start(EXCLUSIVE);
+    let (gate, old) = Gate::without_checks(&scene, &[CARRY, &["--hook", HOOK]].concat());
+    for key in (0..100).map(|number| number.to_string()).chain(["ann", "bob"].map(String::from)) {
+        add(gate.address, &key, "2");
+    }
+    let reload = gate.reload(GOOD, &[]);
+    let new = Server::start(reload.address, HookMode::Missing);
+    new.set_healthy(false);
+    new.set_hook(HookMode::Works);
+    let texts = ["fails more often than the old one", "--no-canary", "nothing is lost"];
+    assert!(gate.count_failures_during(reload, 1, &texts) >= 3);
+
+    let passed = new.events().iter().filter(|event| event.starts_with("put ")).count();
+    assert!(passed <= 64, "{passed} keys have passed");
+    assert_eq!(old.memory().len(), 102);
+    assert_eq!(add(gate.address, "ann", "3"), "123");
+
+    let reload = gate.reload(GOOD, &["--no-canary"]);
+    let new = Server::start(reload.address, HookMode::Works);
+    new.set_healthy(false);
+    gate.count_failures_during(reload, 0, &["102 keys moved with state"]);
+}
+
+#[test]
+fn a_version_that_fails_as_often_as_the_old_one_passes() {
+    let scene = Scene::start(EXCLUSIVE);
+    let (gate, old) = Gate::without_checks(&scene, &[CARRY, &["--hook", HOOK]].concat());
+    old.set_healthy(false);
+    for key in ["ann", "bob"].repeat(10) {
+        assert_eq!(ask(gate.address, "POST", &format!("/{key}/checked"), "").unwrap().status, 503);
+    }
+    let reload = gate.reload(GOOD, &[]);
+    let new = Server::start(reload.address, HookMode::Works);
+    new.set_healthy(false);
+    gate.count_failures_during(reload, 0, &["has passed the canary"]);
+}
+
+#[test]
+fn keys_without_a_request_outlast_a_crash_of_the_new_server() {
+    let scene = Scene::start(EXCLUSIVE);
+    let (mut gate, old) = Gate::start(&scene, CARRY);
+    add(gate.address, "eve", "1");
+    let mut reload = gate.reload(GOOD, &[]);
+    let new = Server::start(reload.address, HookMode::Works);
+    reload.command.line("trying the new server");
+    until("all keys to pass", || old.memory().is_empty().then_some(()));
+    gate.headers("bob");
+    new.until_seen("request bob");
+
+    kill_process(gate.process_at(reload.address), Signal::KILL).unwrap();
+    drop(new);
+    reload.ends(1, &["SIGKILL", "the old server serves on", "lost the state of 1 key"]);
+    assert_eq!(["ann", "bob", "eve"].map(|key| add(gate.address, key, "2")), ["12", "2", "12"]);
 }
 
 #[test]

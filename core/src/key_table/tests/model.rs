@@ -158,7 +158,7 @@ impl World {
     pub(super) fn new(seed: u64, limit: KeyLimit, faults: Faults) -> Self {
         let assigned = Assigned { owner: 0, token: Generation::ZERO, moving_since: None };
         let assignment = Assignment { generation: Generation::ZERO, keys: [assigned; KEYS] };
-        let tasks = [(); 2].map(|()| Task {
+        let mut tasks = [(); 2].map(|()| Task {
             table: KeyTable::new(limit, StateHome::Memory),
             application: Application::default(),
             conditions: Conditions::default(),
@@ -169,6 +169,8 @@ impl World {
             in_flight: Vec::new(),
             sockets: [Socket::None; KEYS],
         });
+        // The second task is like the new server of a reload.
+        tasks[1].table.reset_spares(usize::MAX);
         let rng = Xoshiro256PlusPlus::seed_from_u64(seed);
         Self { faults, history: History::default(), limit, rng, now: Time::ZERO, assignment, tasks }
     }
@@ -202,7 +204,8 @@ impl World {
         self.history.arrivals += report.arrived;
         for key in report.lost.iter().map(|key| key.0 as usize) {
             self.history.reported.insert(match (&copies[key], task.table.copy(&named(key))) {
-                (Some(Export::State(dropped)), None) => *dropped,
+                // A snapshot of a key that is lost already may have a late handler's write.
+                (Some(Export::State(dropped)), None) if *dropped != UNACKNOWLEDGED => *dropped,
                 _ => task.application.last_held[key],
             });
         }
@@ -561,7 +564,10 @@ impl World {
                 batch.end_before(key.hash);
                 break;
             }
-            let state = self.tasks[me].application.memory.get(&(key.hash.0 as usize)).copied();
+            let Task { table, application, .. } = &self.tasks[me];
+            let state =
+                table.spare(&key).or_else(|| application.memory.get(&(key.hash.0 as usize)));
+            let state = state.copied();
             match self.tasks[me].table.copy(&key) {
                 Some(copy) => batch.add(key, copy),
                 None if self.fails(15) => batch.add(key, Export::Busy),
@@ -621,6 +627,7 @@ impl World {
             Ok(()) => {
                 task.application.put(key, state);
                 task.table.leave(self.now, &named(key));
+                task.table.keep_spare(&named(key), state, 1);
                 offer.taken.insert(named(key));
             }
             Err(_) => offer.refused.push(tried),

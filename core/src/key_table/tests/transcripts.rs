@@ -61,6 +61,17 @@ fn run_with(limit: KeyLimit, home: StateHome, steps: &str) -> String {
                 table.end_pause(&key(name));
                 table.leave(now, &key(name));
             }
+            ("spares", bytes) => table.reset_spares(bytes.parse().unwrap()),
+            ("imported", name) => {
+                table.leave(now, &key(name));
+                table.keep_spare(&key(name), (), 1);
+            }
+            ("crash", _) => conditions.has_server_ended = true,
+            ("lose", _) => table.unload(Slice::FULL, UnloadReason::Lost),
+            ("batch?", _) => {
+                let keys = table.begin_batch(&[Slice::FULL], conditions).1;
+                seen.extend(keys.iter().map(|key| format!("{} leaves", key.text)));
+            }
             ("closing", _) => right = KeyRight::Releasing,
             ("ended", _) => table.lose_all(),
             ("release", _) => {
@@ -365,6 +376,19 @@ fn a_paused_socket_closes_only_when_its_key_has_a_copy_or_is_lost() {
     ] {
         let steps = format!("open a, pause a, {steps}");
         assert_eq!(run_in_memory(evict(9), &steps), expected, "{steps}");
+    }
+}
+
+#[test]
+fn after_a_crash_the_keys_without_a_request_leave_by_their_spares() {
+    let arrive = "spares 2, put a, imported a, put b, imported b, put c, imported c, arrived";
+    for (steps, expected) in [
+        ("ask a, crash, batch?", "b leaves"),
+        ("spares 0, crash, batch?", ""),
+        ("removed, crash, batch?", "Lost a b c"),
+        ("ask a, crash, export, taken, lose, released, removed, lost?", "Lost a b c, 2 lost"),
+    ] {
+        assert_eq!(run_in_memory(evict(9), &format!("{arrive}, {steps}")), expected, "{steps}");
     }
 }
 

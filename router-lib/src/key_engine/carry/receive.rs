@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, OnceLock};
 
+use bytes::Bytes;
 use futures_util::future::join_all;
 use mandoline_core::assignment::Assignment;
 use mandoline_core::key_hash::SliceKey;
@@ -165,9 +166,17 @@ impl Receiver {
 
         // The call goes on after the timeout, so that the next call for the key cannot overtake it.
         let ownership = Ownership { since: hand_off.id.began, token: hand_off.id.began };
+        // The bytes count against the old owner's budget for moves, so a spare must not share them.
+        let spare = is_reload(hand_off).then(|| Bytes::copy_from_slice(&state));
         let import = tokio::spawn(async move { key_use.import(state, ownership).await });
         let why = match timeout(CALL_TIMEOUT, import).await {
-            Ok(Ok(Ok(()))) => return Ok(key),
+            Ok(Ok(Ok(()))) => {
+                if let Some(spare) = spare {
+                    let bytes = spare.len() + key.text.len();
+                    self.keys.with(|table, _| table.keep_spare(&key, spare, bytes));
+                }
+                return Ok(key);
+            }
             Ok(Ok(Err(why))) => why,
             _ => format!("the server takes over {CALL_TIMEOUT:?} to import a key"),
         };
@@ -176,8 +185,7 @@ impl Receiver {
     }
 
     async fn stage(&self, key: &NamedKey, hand_off: &Move) -> Result<KeyUse, String> {
-        let is_sibling = hand_off.from.info.name == hand_off.to.info.name;
-        let is_leaving = is_sibling || hand_off.from.phase == TaskPhase::Draining;
+        let is_leaving = is_reload(hand_off) || hand_off.from.phase == TaskPhase::Draining;
         let origin = if is_leaving { KeyOrigin::LeavingTask } else { KeyOrigin::StayingTask };
         loop {
             let changed = self.keys.changed();
@@ -228,4 +236,8 @@ impl Imports {
         }
         self.receipt.tried += 1;
     }
+}
+
+fn is_reload(hand_off: &Move) -> bool {
+    hand_off.from.info.name == hand_off.to.info.name
 }

@@ -148,7 +148,10 @@ impl Sender {
     }
 
     async fn export_key(&self, key: &NamedKey) -> Result<Export<Bytes>, String> {
-        match self.keys.with(|table, _| table.copy(key)) {
+        let kept = self.keys.with(|table, _| {
+            table.copy(key).or_else(|| table.spare(key).cloned().map(Export::State))
+        });
+        match kept {
             Some(copy) => Ok(copy),
             None => self.keys.application.export(key).await,
         }
