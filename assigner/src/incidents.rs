@@ -3,18 +3,21 @@
 //!
 //! Each node derives them from the log entries that it applies, so they outlast a change of leader.
 //! A lease that ends without a leader counts once its task registers again. Snapshots have no
-//! incidents, so a node that starts knows only those after its snapshot.
+//! incidents, so a node that starts knows only those after its snapshot. The same holds for the
+//! last reports of ended sessions, which say how much each has lost.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mandoline_core::command::{Command, EndReason, LogEntry};
+use mandoline_core::consent::{carries, is_gate};
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::named_enum;
 use mandoline_core::origin::WallTime;
 use mandoline_core::state::ClusterState;
 use mandoline_core::task::{SessionId, TASKS_MAX, TaskPhase};
+use mandoline_core::work_report::{LastReport, Losses, StateAtRisk};
 use mandoline_proto::flags::millis;
 use mandoline_proto::pb;
 
@@ -69,6 +72,9 @@ pub(crate) struct SessionEnd {
     session: SessionId,
     /// By the leader's clock, so an entry that is applied again after a restart keeps its age.
     pub(crate) at: WallTime,
+    /// Stands in for the last report of a lost task that carries state. The leader has none if the
+    /// task has died together with the leader before it.
+    presumed_report: Option<Arc<LastReport>>,
 }
 
 impl SessionEnd {
@@ -89,12 +95,28 @@ impl SessionEnd {
             _ => Some(IncidentKind::TaskLost),
         };
         let at = entry.origin.as_ref()?.at;
-        Some(Self { incident, task: task.info.name.clone(), job: job.clone(), session, at })
+        let has_lost_state = incident == Some(IncidentKind::TaskLost) && carries(&task.info);
+        let presumed_report = has_lost_state.then(|| {
+            Arc::new(LastReport {
+                task: task.info.name.clone(),
+                session,
+                process: task.info.incarnation,
+                is_gate: is_gate(&task.info),
+                losses: Losses::default(),
+                at_risk: Some(StateAtRisk::default()),
+            })
+        });
+        let task = task.info.name.clone();
+        Some(Self { incident, task, job: job.clone(), session, at, presumed_report })
     }
 
     fn age(&self, now: WallTime) -> Duration {
-        Duration::from_millis(now.as_millis().saturating_sub(self.at.as_millis()))
+        time_since(self.at, now)
     }
+}
+
+const fn time_since(at: WallTime, now: WallTime) -> Duration {
+    Duration::from_millis(now.as_millis().saturating_sub(at.as_millis()))
 }
 
 /// The recent incidents of all jobs. Clones share them.
@@ -108,6 +130,8 @@ pub(crate) struct IncidentLog {
 struct JobIncidents {
     /// Newest first.
     recent: VecDeque<SessionEnd>,
+    /// Newest first, each with the time of its entry.
+    last_reports: VecDeque<(WallTime, Arc<LastReport>)>,
     counts: IncidentCounts,
 }
 
@@ -132,7 +156,7 @@ impl IncidentLog {
             return;
         }
         let mut jobs = self.lock();
-        let JobIncidents { recent, counts } = jobs.entry(end.job.clone()).or_default();
+        let JobIncidents { recent, counts, .. } = jobs.entry(end.job.clone()).or_default();
         // Old entries would look like a burst in the metrics after each start.
         if end.at >= self.started {
             match end.incident {
@@ -145,6 +169,39 @@ impl IncidentLog {
         let unexpired = recent.partition_point(|older| older.age(end.at) < SHOWN_FOR);
         recent.truncate(unexpired.min(INCIDENTS_MAX - 1));
         recent.push_front(end);
+    }
+
+    /// Keeps the report of an entry, if it has one.
+    pub(crate) fn record_last_report(&self, entry: &LogEntry, state: &ClusterState) {
+        if let Command::NoteLastReport { job, report } = &entry.command
+            && let Some(origin) = &entry.origin
+            && state.jobs.contains_key(job)
+        {
+            let mut jobs = self.lock();
+            let reports = &mut jobs.entry(job.clone()).or_default().last_reports;
+            let unexpired =
+                reports.partition_point(|(at, _)| time_since(*at, origin.at) < SHOWN_FOR);
+            reports.truncate(unexpired.min(INCIDENTS_MAX - 1));
+            reports.push_front((origin.at, Arc::clone(report)));
+        }
+    }
+
+    /// Returns the last reports of a job's ended sessions, oldest first, each with its age.
+    pub(crate) fn last_reports(
+        &self,
+        job: &JobName,
+        now: WallTime,
+    ) -> Vec<(Duration, Arc<LastReport>)> {
+        let jobs = self.lock();
+        let all = jobs.get(job).into_iter().flat_map(|job| job.last_reports.iter().rev());
+        all.map(|(at, report)| (time_since(*at, now), Arc::clone(report))).collect()
+    }
+
+    /// Returns what is known of each recently lost task that carries state, without its report.
+    pub(crate) fn presumed_reports(&self, job: &JobName) -> Vec<Arc<LastReport>> {
+        let jobs = self.lock();
+        let all = jobs.get(job).into_iter().flat_map(|job| job.recent.iter().rev());
+        all.filter_map(|end| end.presumed_report.clone()).collect()
     }
 
     /// Forgets the incidents of deleted jobs.
@@ -254,6 +311,7 @@ pub(crate) mod tests {
             let origin = Some(EntryOrigin { at: at(seconds), by: None });
             let entry = LogEntry { command, origin };
             let incident = SessionEnd::of(&entry, &state);
+            log.record_last_report(&entry, &state);
             drop(state.apply(entry));
             if let Some(incident) = incident {
                 log.record(incident, &state);

@@ -33,6 +33,7 @@ pub use crate::leader_loop::job_stats::{ActiveBrake, RoundStats};
 use crate::leader_loop::term::LeadershipTerm;
 use crate::raft::{Consensus, RaftRole};
 use crate::sessions::{Grant, Sessions};
+use crate::work_board::WorkBoard;
 
 /// The most requests that the loop handles in one turn.
 const REQUESTS_AT_ONCE: usize = 256;
@@ -48,6 +49,7 @@ pub struct LeaderLoop {
     /// The version of each job's spec. Sessions are notified when it changes.
     versions: BTreeMap<JobName, u64>,
     stats: Arc<JobStats>,
+    work: WorkBoard,
     /// `None` while this node does not lead.
     leading: Option<LeadershipTerm>,
 }
@@ -210,7 +212,12 @@ impl LeaderLoop {
         ask(&mut leading.leader, self.clock.now(), &self.consensus.state(), &mut out);
         for action in out.drain(..) {
             match action {
-                LeaderAction::Propose(command) => leading.propose(&self.consensus, command),
+                LeaderAction::Propose(command) => {
+                    let report = self.work.last_report_for(&self.consensus.state(), &command);
+                    for command in report.into_iter().chain([command]) {
+                        leading.propose(&self.consensus, command);
+                    }
+                }
                 LeaderAction::Plan(round) => leading.plan(round, began.elapsed(), &self.stats),
                 LeaderAction::ConfirmLeadership => leading.confirm(&self.consensus),
                 LeaderAction::Grant { job, session, request, generation } => {

@@ -7,6 +7,7 @@
 pub mod wall_clock;
 pub mod config;
 pub mod incidents;
+mod task_loss;
 pub mod work_board;
 pub mod raft;
 mod peer_transport;

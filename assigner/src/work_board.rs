@@ -1,32 +1,28 @@
 //! The work of tasks, as operators see it: what their moves wait for, and what they have lost.
 //!
-//! Tasks repeat their reports with each heartbeat, so a new leader knows them at once. The losses
-//! of a task that is gone stay with the node that led at that time.
+//! Tasks repeat their reports with each heartbeat, so a new leader knows them at once. A task that
+//! is gone cannot, so the leader writes its last report to the log.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mandoline_core::caller_reports::{AVOIDED_MAX, CALLERS_MAX};
+use mandoline_core::command::{Command, EndReason};
 use mandoline_core::consent::{carries, is_gate};
+use mandoline_core::feature::Feature;
 use mandoline_core::key_capacity::KeyUsage;
-use mandoline_core::key_hash::SliceKey;
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::origin::WallTime;
+use mandoline_core::state::ClusterState;
 use mandoline_core::task::{SessionId, TASKS_MAX, Task, TaskPhase};
-use mandoline_core::work_report::{PendingWork, ServerFaults, WorkReport, describe_slice_losses};
-use mandoline_proto::flags::millis;
+use mandoline_core::work_report::{LastReport, PendingWork, ServerFaults, StateAtRisk, WorkReport};
 use mandoline_proto::pb;
 use tokio::time::Instant;
 
-use crate::incidents::{IncidentKind, IncidentLog, SHOWN_FOR, task_list};
+use crate::incidents::{IncidentKind, IncidentLog, SHOWN_FOR};
+use crate::task_loss::TaskLoss;
 
-/// What to do about the lost work of a gate.
-const GATE_LOSS_ADVICE: &str = "read the log of each task, and look for a crash. If a drain or a stop ran out of time, raise its --finish-within or --grace; if its hook failed, check the store";
-/// What to do about the lost work of a task that links the library. It has no flags and no hook.
-const LINKED_LOSS_ADVICE: &str = "read the log of each task, and look for a crash or a panic. Stop a task by SIGTERM, and only while another one runs. If a drain or a stop ran out of time, raise `finish_within` or `grace` in your program";
-/// What to do about lost slices. Only tasks that link the library report them.
-const SLICE_LOSS_ADVICE: &str = "read the log of each task, and look for a crash. In your program, `finish_within` keeps a slice whose transfer fails or whose requests are slow, and `keep_memory` keeps it through an outage of the assigners: see docs/state-transfer.md";
 /// A report is current for as long as the longest heartbeats may be apart.
 const CURRENT_FOR: Duration = Duration::from_secs(20);
 /// A few for each task of the largest job. Beyond that, new processes wait for old ones to expire.
@@ -55,6 +51,8 @@ struct ProcessWork {
     takes_memory: bool,
     is_gate: bool,
     report: WorkReport,
+    /// Whether the task has left with this report, and so has counted all of its losses.
+    is_final: bool,
     received: Instant,
     /// When the task last named the pending work of `report`.
     pending_at: Instant,
@@ -69,25 +67,18 @@ pub struct LossCounts {
     pub answers: u64,
 }
 
-/// The work that one process has lost.
-#[derive(Clone, Debug)]
-pub(crate) struct TaskLoss {
-    pub(crate) task: TaskName,
-    counts: LossCounts,
-    /// The slices whose state was lost, with an unknown number of keys.
-    slices: u64,
-    /// The time since the latest loss.
-    pub(crate) age: Duration,
-    harmed: Vec<SliceKey>,
-    /// Whether the task fell silent with keys in its memory, and so could not report its loss.
-    is_presumed: bool,
-    /// The next step for the operator.
-    pub(crate) advice: &'static str,
-}
-
 impl WorkBoard {
     /// Takes the report of a task in place of its last one.
-    pub(crate) fn record(&self, job: &JobName, task: &Task, mut report: WorkReport) {
+    pub(crate) fn record(&self, job: &JobName, task: &Task, report: WorkReport) {
+        self.insert(job, task, report, false);
+    }
+
+    /// Takes the report with which a task leaves.
+    pub(crate) fn record_final(&self, job: &JobName, task: &Task, report: WorkReport) {
+        self.insert(job, task, WorkReport { losses: report.losses, ..WorkReport::default() }, true);
+    }
+
+    fn insert(&self, job: &JobName, task: &Task, mut report: WorkReport, is_final: bool) {
         let mut jobs = self.lock();
         let JobWork { processes, counts, .. } = jobs.entry(job.clone()).or_default();
         let before = processes.remove(&task.info.incarnation);
@@ -121,6 +112,7 @@ impl WorkBoard {
                 takes_memory: carries(&task.info),
                 is_gate: is_gate(&task.info),
                 report,
+                is_final,
                 received,
                 pending_at,
             };
@@ -197,43 +189,76 @@ impl WorkBoard {
         self.lock().get(job).map(|job| job.counts).unwrap_or_default()
     }
 
+    /// Returns the command that tells all nodes what a session has lost, unless it has lost nothing
+    /// and nobody would presume so.
+    pub(crate) fn last_report_for(&self, state: &ClusterState, end: &Command) -> Option<Command> {
+        let Command::EndSession { job, session, reason } = end else { return None };
+        let jobs = self.lock();
+        let mut processes =
+            jobs.get(job).filter(|_| state.has(Feature::LastReports))?.processes.iter();
+        let (id, process) = processes.find(|(_, process)| process.session == *session)?;
+
+        let mut report = process.last_report(*id);
+        report.losses.age = report.losses.age.saturating_add(process.received.elapsed());
+        let has_losses = !report.losses.is_empty() && report.losses.age < SHOWN_FOR;
+        let had_state = process.takes_memory || report.at_risk.is_some();
+        (has_losses || (had_state && *reason == EndReason::Lost))
+            .then(|| Command::NoteLastReport { job: job.clone(), report: Arc::new(report) })
+    }
+
     /// Returns the recent losses of a job, newest first.
     pub(crate) fn losses(&self, job: &JobName, log: &IncidentLog, now: WallTime) -> Vec<TaskLoss> {
         let incidents = log.within(job, SHOWN_FOR, now).into_iter();
         let crashes = incidents.filter(|it| it.kind == IncidentKind::TaskLost);
         let crashes: BTreeMap<_, _> = crashes.map(|it| (it.session, it.age)).collect();
-        let jobs = self.lock();
-        let mut losses = Vec::new();
-        for process in jobs.get(job).into_iter().flat_map(|job| job.processes.values()) {
-            let ProcessWork { task, session, report, received, .. } = process;
-            let loss = |slices, keys, answers, age, is_presumed| {
-                let counts = LossCounts { keys, answers };
-                let harmed = report.losses.harmed.clone();
-                let advice = match (slices, process.is_gate) {
-                    (1.., _) => SLICE_LOSS_ADVICE,
-                    (0, true) => GATE_LOSS_ADVICE,
-                    (0, false) => LINKED_LOSS_ADVICE,
-                };
-                TaskLoss { task: task.clone(), counts, slices, age, harmed, is_presumed, advice }
-            };
-            let age = report.losses.age.saturating_add(received.elapsed());
-            if !report.losses.is_empty() && age < SHOWN_FOR {
-                let lost = &report.losses;
-                losses.push(loss(lost.slices, lost.keys, lost.answers, age, false));
-            }
-            let loaded_keys = report.loaded_keys.max(process.takes_memory.into());
-            if let Some(age) = crashes.get(session)
-                && (loaded_keys > 0 || report.loaded_slices > 0)
+
+        // Each process counts with the report of its newest session. For one session, the log's
+        // report is best, because this node may have stopped leading long before its end.
+        let presumed = log.presumed_reports(job).into_iter().map(|it| (Duration::ZERO, it));
+        let mut newest = BTreeMap::<u64, (Duration, Arc<LastReport>)>::new();
+        for (age, report) in presumed.chain(self.own_reports(job)).chain(log.last_reports(job, now))
+        {
+            if newest.get(&report.process).is_none_or(|(_, known)| known.session <= report.session)
             {
-                losses.push(loss(report.loaded_slices, loaded_keys, 0, *age, true));
+                newest.insert(report.process, (age, report));
             }
+        }
+
+        let mut losses = Vec::new();
+        for (age, report) in newest.values() {
+            losses.extend(TaskLoss::reported(report, *age).filter(|loss| loss.age < SHOWN_FOR));
+            losses.extend(
+                crashes.get(&report.session).and_then(|age| TaskLoss::presumed(report, *age)),
+            );
         }
         losses.sort_by_key(|loss| loss.age);
         losses
     }
 
+    /// Returns the reports that this node has received, each with its age.
+    fn own_reports(&self, job: &JobName) -> Vec<(Duration, Arc<LastReport>)> {
+        let jobs = self.lock();
+        let processes = jobs.get(job).into_iter().flat_map(|job| &job.processes);
+        processes.map(|(id, it)| (it.received.elapsed(), Arc::new(it.last_report(*id)))).collect()
+    }
+
     fn lock(&self) -> MutexGuard<'_, BTreeMap<JobName, JobWork>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl ProcessWork {
+    fn last_report(&self, process: u64) -> LastReport {
+        let WorkReport { loaded_keys: keys, loaded_slices: slices, .. } = self.report;
+        let has_state = !self.is_final && (keys > 0 || slices > 0 || self.takes_memory);
+        LastReport {
+            task: self.task.clone(),
+            session: self.session,
+            process,
+            is_gate: self.is_gate,
+            losses: self.report.losses.clone(),
+            at_risk: has_state.then_some(StateAtRisk { keys, slices }),
+        }
     }
 }
 
@@ -252,67 +277,16 @@ impl From<&pb::Offer> for LastRequests {
     }
 }
 
-impl TaskLoss {
-    /// Describes the loss as a sentence.
-    pub(crate) fn describe(&self) -> String {
-        let Self { task, slices, counts: LossCounts { keys, answers }, .. } = self;
-        let lost = describe_slice_losses(*slices, *keys, *answers);
-        if self.is_presumed {
-            format!("{task} went away, and may have {lost}")
-        } else {
-            format!("{task} {lost}")
-        }
-    }
-
-    /// Describes the loss for a key, unless it is known to have spared it. `was_there` tells
-    /// whether the task has had the key.
-    pub(crate) fn describe_for(&self, key: SliceKey, was_there: bool) -> Option<String> {
-        let all = self.counts.keys.saturating_add(self.counts.answers);
-        let is_complete = !self.is_presumed && self.slices == 0 && all <= self.harmed.len() as u64;
-        let verdict = if !self.is_presumed && self.harmed.contains(&key) {
-            "this key is among them"
-        } else if was_there && !is_complete {
-            "this key may be among them"
-        } else {
-            return None;
-        };
-        Some(format!("{} {} s ago, and {verdict}", self.describe(), self.age.as_secs()))
-    }
-}
-
-impl From<&TaskLoss> for pb::TaskLosses {
-    fn from(TaskLoss { task, counts, slices, age, .. }: &TaskLoss) -> Self {
-        let LossCounts { keys, answers } = *counts;
-        Self { task: task.to_string(), slices: *slices, keys, answers, before_ms: millis(*age) }
-    }
-}
-
-/// Describes losses as one incident.
-pub(crate) fn loss_summary(losses: &[TaskLoss]) -> Option<pb::Incidents> {
-    let (newest, others) = losses.split_first()?;
-    let mut what = newest.describe();
-    if !others.is_empty() {
-        what +=
-            &format!("; {} lost work before", task_list(others.iter().map(|it| it.task.as_str())));
-    }
-    Some(pb::Incidents {
-        name: "work_lost".to_owned(),
-        what,
-        advice: newest.advice.to_owned(),
-        count: losses.len() as u64,
-        before_ms: millis(newest.age),
-    })
-}
-
 #[cfg(test)]
 mod tests {
-    use mandoline_core::command::{Command, EndReason};
-    use mandoline_core::consent::GATE;
+    use mandoline_core::consent::{CARRY, GATE};
+    use mandoline_core::key_hash::SliceKey;
     use mandoline_core::spec::Consistency;
-    use mandoline_core::work_report::Losses;
+    use mandoline_core::work_report::{LossCause, Losses};
 
     use super::*;
-    use crate::incidents::tests::{applied, at, kv};
+    use crate::incidents::tests::{applied, at, kv, register};
+    use crate::task_loss::loss_summary;
 
     fn report(loaded_keys: u64, lost: &[SliceKey], seconds: u64) -> WorkReport {
         let mut losses = Losses { age: Duration::from_secs(seconds), ..Losses::default() };
@@ -334,6 +308,43 @@ mod tests {
         assert_eq!(loss_summary(&losses).unwrap().what, "a lost the state of 3 keys");
         assert!(losses[0].describe_for(SliceKey(2), false).unwrap().ends_with("is among them"));
         assert_eq!(losses[0].describe_for(SliceKey(4), true), None);
+    }
+
+    #[test]
+    fn a_node_that_has_never_led_knows_the_losses_of_an_ended_session() {
+        let Command::Register { job, mut info, .. } = register("b", 2, None) else { panic!() };
+        info.labels.insert(CARRY.to_owned(), "plain".to_owned());
+        let start = vec![
+            Command::EnableFeature { feature: Feature::LastReports },
+            Command::Register { job, info, stopped: None },
+        ];
+        let (_, state) = applied(Consistency::Exclusive, 100, start.clone());
+        let task = &state.jobs[&kv()].assignment.tasks[&SessionId(2)];
+        let end = Command::EndSession { job: kv(), session: SessionId(2), reason: EndReason::Lost };
+        let summary = |leader: &WorkBoard| {
+            let last = leader.last_report_for(&state, &end).into_iter().chain([end.clone()]);
+            let (log, _) =
+                applied(Consistency::Exclusive, 100, start.iter().cloned().chain(last).collect());
+            loss_summary(&WorkBoard::default().losses(&kv(), &log, at(100))).map(|it| it.what)
+        };
+
+        let leader = WorkBoard::default();
+        assert_eq!(
+            summary(&leader).unwrap(),
+            "b went away, and may have lost the state of its keys"
+        );
+        leader.record(&kv(), task, report(9, &[], 0));
+        assert_eq!(summary(&leader).unwrap(), "b went away, and may have lost the state of 9 keys");
+        leader.record_final(&kv(), task, report(9, &[], 0));
+        assert_eq!(summary(&leader), None);
+
+        let mut last = report(2, &[SliceKey(1), SliceKey(2)], 0);
+        last.losses.causes.insert(LossCause::ServerEnded, 2);
+        leader.record_final(&kv(), task, last);
+        assert_eq!(
+            summary(&leader).unwrap(),
+            "b lost the state of 2 keys, because its server ended"
+        );
     }
 
     #[test]

@@ -17,6 +17,7 @@ use crate::quarantine::Crash;
 use crate::slice::Slice;
 use crate::spec::JobSpec;
 use crate::task::{SessionId, TaskInfo};
+use crate::work_report::LastReport;
 
 /// The identity of a cluster. The node that founds the cluster draws it, so that nodes of other
 /// clusters are refused.
@@ -279,6 +280,14 @@ pub enum Command {
         /// The change, for people.
         what: Arc<str>,
     },
+    /// Changes nothing. It tells all nodes what a session that ends has lost, so that operators
+    /// learn of it even after a change of leader.
+    NoteLastReport {
+        /// The job.
+        job: JobName,
+        /// The report.
+        report: Arc<LastReport>,
+    },
     /// Turns on a feature that every member knows. It cannot be turned off.
     EnableFeature {
         /// The feature.
@@ -344,6 +353,9 @@ impl fmt::Display for Command {
                 write!(f, "{verb} document {}", edit.name)
             }
             Self::NoteChange { what } => f.write_str(what),
+            Self::NoteLastReport { job, report } => {
+                write!(f, "note the last report of {job}/{}", report.session)
+            }
             Self::EnableFeature { feature } => write!(f, "enable {feature:?}"),
         }
     }

@@ -55,6 +55,8 @@ pub enum Feature {
     Reload = 13,
     /// The field `resume_within` of a job's spec.
     ResumeWithin = 14,
+    /// The command that keeps the last report of an ended session.
+    LastReports = 15,
 }
 
 impl Feature {
@@ -72,6 +74,7 @@ impl Feature {
         Self::BalanceBy,
         Self::Reload,
         Self::ResumeWithin,
+        Self::LastReports,
     ];
 
     /// The features that a node with an operators' token announces.
@@ -88,6 +91,7 @@ impl Feature {
         Self::BalanceBy,
         Self::Reload,
         Self::ResumeWithin,
+        Self::LastReports,
         Self::OperatorToken,
     ];
 

@@ -195,6 +195,15 @@ impl<S: Clone> KeyTable<S> {
         }
     }
 
+    /// Returns the keys whose state has ended with a process of the application, which had no
+    /// request before `began`. They stay loaded, because its successor may have new state for them.
+    pub fn keys_of_process(&self, began: Time) -> Vec<SliceKey> {
+        let had_state = |(key, entry): &(&NamedKey, &KeyEntry)| {
+            entry.has_state() && entry.last_used >= began && !self.copies.contains_key(key)
+        };
+        self.keys.iter().filter(had_state).map(|(key, _)| key.hash).collect()
+    }
+
     /// Counts the keys of which the application has state.
     pub const fn loaded_keys(&self) -> usize {
         self.index.with_state()

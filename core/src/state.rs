@@ -259,7 +259,9 @@ impl ClusterState {
             Command::EndPause { id, over } => self.end_pause(id, over),
             Command::ClearPause { id } => self.clear_pause(id),
             Command::EditDocument { edit } => self.edit_document(edit),
-            Command::NoteChange { .. } => Ok(CommandReply::Done.into()),
+            Command::NoteChange { .. } | Command::NoteLastReport { .. } => {
+                Ok(CommandReply::Done.into())
+            }
             Command::EnableFeature { feature } => {
                 self.features.insert(feature);
                 Ok(CommandReply::Done.into())

@@ -3,14 +3,55 @@
 //! The leader moves no key by these reports. It shows them to operators, raises alarms, and refuses
 //! a restart that would lose keys.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::key_hash::{KeyText, SliceKey};
+use crate::name::TaskName;
+use crate::task::SessionId;
 
 /// The most waiting keys that a report names. They fit a line.
 pub const NAMED_KEYS_MAX: usize = 3;
 /// The most keys with losses that a report names, 2 KB on the wire.
 pub const HARMED_KEYS_MAX: usize = 256;
+/// The most characters of a problem's text. The library's own texts are shorter.
+pub const PROBLEM_MAX_CHARS: usize = 300;
+
+named_enum! {
+    /// Why a task has lost the state of keys.
+    #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+    pub enum LossCause {
+        /// The process of a gate's server has ended.
+        ServerEnded = "server_ended",
+        /// That server has started a new worker process.
+        WorkerReplaced = "worker_replaced",
+        /// That server did not answer while the keys had to leave.
+        ServerSilent = "server_silent",
+        /// The keys had to make room for new ones.
+        NoRoom = "no_room",
+        /// The task has stopped before the keys could leave.
+        Stop = "stop",
+        /// The task's ownership has ended without a move.
+        OwnershipEnded = "ownership_ended",
+        /// A closure has panicked while it changed a value.
+        Panic = "panic",
+    }
+}
+
+impl LossCause {
+    /// Completes a sentence about a task and its keys, after "because".
+    const fn clause(self) -> &'static str {
+        match self {
+            Self::ServerEnded => "its server ended",
+            Self::WorkerReplaced => "its server replaced its worker process",
+            Self::ServerSilent => "its server did not answer",
+            Self::NoRoom => "new keys needed the room",
+            Self::Stop => "it stopped before the state was stored or carried",
+            Self::OwnershipEnded => "its ownership ended before the state was stored or carried",
+            Self::Panic => "an update panicked",
+        }
+    }
+}
 
 /// Why a key cannot move yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -54,6 +95,8 @@ pub struct PendingWork {
     pub unsent_slices: u64,
     /// Some of the keys.
     pub named: Vec<StayingKey>,
+    /// Why the latest key could not be carried.
+    pub problem: Option<String>,
 }
 
 /// The work that a task has lost since it started.
@@ -69,6 +112,37 @@ pub struct Losses {
     pub age: Duration,
     /// The keys of the latest losses, the oldest first.
     pub harmed: Vec<SliceKey>,
+    /// How many of the keys each cause has cost, as far as the task knows.
+    pub causes: BTreeMap<LossCause, u64>,
+    /// Why the latest key could not be carried, if a stop has lost keys after that.
+    pub problem: Option<String>,
+}
+
+/// What the leader last knew of a process when it ended a session. It is written to the log,
+/// because the process cannot repeat it to the next leader.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LastReport {
+    /// The task.
+    pub task: TaskName,
+    /// The session.
+    pub session: SessionId,
+    /// The id of the process.
+    pub process: u64,
+    /// Whether the task is a gate.
+    pub is_gate: bool,
+    /// The losses that the process has counted itself.
+    pub losses: Losses,
+    /// The state that it had besides, and could not report as lost if it fell silent.
+    pub at_risk: Option<StateAtRisk>,
+}
+
+/// The state in a task's memory. If both counts are 0, its amount is unknown.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StateAtRisk {
+    /// The keys.
+    pub keys: u64,
+    /// The slices, if the task transfers state by slices.
+    pub slices: u64,
 }
 
 /// What a gate has found wrong with its server.
@@ -196,6 +270,21 @@ impl Losses {
         self.name(keys);
     }
 
+    /// Describes the causes, to follow [`describe_losses`].
+    pub fn describe_causes(&self) -> String {
+        let with_count =
+            |(cause, keys): (&LossCause, &u64)| format!("{keys} because {}", cause.clause());
+        let causes = match self.causes.first_key_value() {
+            None => String::new(),
+            Some((cause, keys)) if *keys == self.keys => format!(", because {}", cause.clause()),
+            Some(_) => {
+                format!(" ({})", Vec::from_iter(self.causes.iter().map(with_count)).join(", "))
+            }
+        };
+        let problem = self.problem.as_ref().map(|why| format!("; its last failed move: {why}"));
+        causes + &problem.unwrap_or_default()
+    }
+
     /// Records cut answers, with their keys as far as they are known.
     pub fn add_answers(&mut self, count: u64, keys: &[SliceKey]) {
         self.answers = self.answers.saturating_add(count);
@@ -229,6 +318,7 @@ pub fn describe_slice_losses(slices: u64, keys: u64, answers: u64) -> String {
     }
 }
 
-pub(crate) fn counted(count: u64, noun: &str) -> String {
+/// Returns a count with its noun, such as `3 keys`.
+pub fn counted(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }

@@ -86,6 +86,7 @@ commands! {
         Unpin { job, slice } = Unpin(PinSlice),
         Quarantine { job, slices, task, crashes } = Confine(Confine),
         EndQuarantine { job, slice } = Unconfine(PinSlice),
+        NoteLastReport { job, report } = NoteLastReport(NoteLastReport),
         EndPause { id; over = over_ms } = EndPause(EndPause),
     }
     values {

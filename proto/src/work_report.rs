@@ -1,11 +1,13 @@
 //! A task's report of its work. It travels with heartbeats and with the last message, where earlier
 //! versions ignore it.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use mandoline_core::key_hash::KeyText;
 use mandoline_core::work_report::{
-    CarryReport, HARMED_KEYS_MAX, Losses, MovedKeys, NAMED_KEYS_MAX, PendingWork, ServerFaults,
-    StayReason, StayingKey, WorkReport,
+    CarryReport, HARMED_KEYS_MAX, LastReport, LossCause, Losses, MovedKeys, NAMED_KEYS_MAX,
+    PROBLEM_MAX_CHARS, PendingWork, ServerFaults, StateAtRisk, StayReason, StayingKey, WorkReport,
 };
 
 use crate::error::WireError;
@@ -15,11 +17,18 @@ use crate::pb::session_request::Request;
 
 values! {
     KeyText as Bytes: it => Bytes::copy_from_slice(it.as_bytes()), it => Ok(Self::new(&it));
+    BTreeMap<LossCause, u64> as BTreeMap<String, u64>:
+        it => it.iter().map(|(cause, keys)| (cause.to_string(), *keys)).collect(),
+        it => Ok(known_causes(&it));
 }
 numbered!(StayReason = StayReason { Unstored, Busy, Answering });
 message!(StayingKey = StayingKey { key, text, reason });
-message!(PendingWork = PendingWork { answers, busy_keys, unstored_keys, unsent_slices, named });
-message!(Losses = Losses { keys, slices, answers, harmed; age = age_ms });
+message!(
+    PendingWork = PendingWork { answers, busy_keys, unstored_keys, unsent_slices, named, problem }
+);
+message!(Losses = Losses { keys, slices, answers, harmed, causes, problem; age = age_ms });
+message!(StateAtRisk = StateAtRisk { keys, slices });
+message!(LastReport = LastReport { task, session, process, is_gate, losses, at_risk });
 message!(ServerFaults = ServerFaults { workers, is_exposed });
 message!(MovedKeys = MovedKeys { with_state, empty });
 message!(CarryReport = CarryReport { max_keys, moved; stop_time = stop_time_ms, grace = grace_ms });
@@ -41,6 +50,19 @@ pub fn take_work_report(request: &mut pb::SessionRequest) -> Option<Result<WorkR
     Some(report.map(|mut report: WorkReport| {
         report.pending.named.truncate(NAMED_KEYS_MAX);
         report.losses.harmed.truncate(HARMED_KEYS_MAX);
+        for problem in [&mut report.pending.problem, &mut report.losses.problem] {
+            *problem = problem.as_deref().map(one_short_line);
+        }
         report
     }))
+}
+
+fn known_causes(all: &BTreeMap<String, u64>) -> BTreeMap<LossCause, u64> {
+    let count = |cause: LossCause| Some((cause, *all.get(cause.as_str())?));
+    LossCause::ALL.into_iter().filter_map(count).collect()
+}
+
+/// A task's text is shown in alarms, so it must not move the cursor of a terminal.
+fn one_short_line(text: &str) -> String {
+    text.chars().take(PROBLEM_MAX_CHARS).map(|it| if it.is_control() { ' ' } else { it }).collect()
 }

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::Output;
 
+use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -28,6 +29,8 @@ pub struct SingleNode {
     /// The address for clients.
     pub address: SocketAddr,
     pub data: TempDir,
+    /// The address for other nodes.
+    pub peer: SocketAddr,
 }
 
 impl SingleNode {
@@ -57,7 +60,16 @@ impl SingleNode {
         node.arg(data.path()).args(flags);
         node.args(["--listen", &address.to_string(), "--peer-listen", &peer.to_string()]);
         let process = Process::spawn(node);
-        Self { process, address, data }
+        Self { process, address, data, peer }
+    }
+
+    /// Kills the node, starts it again without further flags, and waits until it is ready.
+    pub fn restart(&mut self) {
+        self.process.signal(Signal::KILL);
+        self.process.ended();
+        let [listen, peer] = [self.address, self.peer].map(|address| address.to_string());
+        self.process = spawn_node(&listen, &peer, self.data.path().to_str().unwrap(), &[]);
+        until_ready(self.address);
     }
 }
 

@@ -45,10 +45,11 @@ impl Application for Handlers {
             set_ownership(headers, ownership.since, ownership.token);
             set_key(headers, key.text.as_bytes());
         }
+        let size = format!(" for {} bytes", state.len());
         let response = self.send("PUT", head, state, HOOK_TIMEOUT).await;
         match response.map_err(ImportError::Unanswered)?.status() {
             status if status.is_success() => Ok(()),
-            status => Err(ImportError::Refused(self.refusal("PUT", status))),
+            status => Err(ImportError::Refused(self.refusal("PUT", status, &size))),
         }
     }
 
@@ -90,7 +91,7 @@ impl Handlers {
             StatusCode::OK => Ok(Export::State(body.into_boxed_slice().into())),
             StatusCode::NO_CONTENT => Ok(Export::Empty),
             StatusCode::CONFLICT => Ok(Export::Busy),
-            status => Err(self.refusal("GET", status)),
+            status => Err(self.refusal("GET", status, "")),
         }
     }
 
@@ -120,7 +121,7 @@ impl Handlers {
         Err(self.failure(method, &why))
     }
 
-    fn refusal(&self, method: &str, status: StatusCode) -> String {
+    fn refusal(&self, method: &str, status: StatusCode, size: &str) -> String {
         let advice = match status {
             StatusCode::NOT_FOUND
             | StatusCode::METHOD_NOT_ALLOWED
@@ -131,7 +132,9 @@ impl Handlers {
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => ACCESS_ADVICE,
             _ => "read the server's log",
         };
-        self.failure(method, &format!("got {status}: {advice}"))
+        // A text that differs for each key would fill the log, so only this status has the size.
+        let size = if status == StatusCode::PAYLOAD_TOO_LARGE { size } else { "" };
+        self.failure(method, &format!("got {status}{size}: {advice}"))
     }
 
     fn failure(&self, method: &str, how: &str) -> String {

@@ -54,7 +54,7 @@ use crate::gate::setup::GateSetup;
 use crate::gate::silence::SilenceWatch;
 use crate::gate::state::{GateState, Standing};
 use crate::gate::tls::{TlsMode, peer_connector};
-use crate::gate::workers::watch_workers;
+use crate::gate::workers::{watch_replacements, watch_workers};
 use crate::server_list::ServerUrl;
 use crate::task_args::RESPONSE_TIMEOUT;
 
@@ -93,7 +93,13 @@ impl Gate {
         });
         let backend = Arc::new(Backend {
             reload,
-            rules: AdmissionRules { key, address: address.clone(), state, keys, pauses_sockets: args.pause_sockets },
+            rules: AdmissionRules {
+                key,
+                address: address.clone(),
+                state,
+                keys,
+                pauses_sockets: args.pause_sockets,
+            },
             client: ServerClient::new(&server, args),
             unanswered: Mutex::default(),
         });
@@ -117,7 +123,11 @@ impl Gate {
         let hook_calls = OptionFuture::from(self.engine().map(KeyEngine::run));
         let silence = self.silence.run(self.state(), self.hook());
         let workers = watch_workers(tree, self.server(), self.state());
-        let all = Box::pin(async { tokio::join!(hook_calls, silence, workers) });
+        let carrier = self.engine().filter(|engine| engine.carries());
+        let replacements =
+            carrier.map(|it| watch_replacements(tree, self.server(), self.state(), it));
+        let replacements = OptionFuture::from(replacements);
+        let all = Box::pin(async { tokio::join!(hook_calls, silence, workers, replacements) });
         server_ended.run_until_cancelled(all).await;
         self.note_server_end();
     }

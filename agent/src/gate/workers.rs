@@ -1,5 +1,6 @@
 //! Notices a server with several workers. The system spreads connections over them, so each has a
-//! state of its own for the same key.
+//! state of its own for the same key. Also notices a server that replaces its one worker, and so
+//! loses all state.
 //!
 //! Holding the listening socket proves nothing: a forked pool inherits it, and Node's workers lack
 //! it. So the watch opens a connection, and checks which process has accepted it. The workers are
@@ -9,10 +10,13 @@ use std::collections::BTreeSet;
 use std::net::TcpStream;
 use std::time::Duration;
 
+use mandoline::key_engine::KeyEngine;
 use mandoline_core::task::Address;
+use rustix::io::Errno;
+use rustix::process::{Pid, test_kill_process};
 use tokio::task::spawn_blocking;
-use tokio::time::sleep;
-use tracing::warn;
+use tokio::time::{Instant, sleep};
+use tracing::{info, warn};
 
 use crate::child::port::port_of;
 use crate::child::tree::{ProcessTree, ServerProcess, TcpSocket};
@@ -27,6 +31,8 @@ const ACCEPT_WITHIN: Duration = Duration::from_millis(50);
 /// This many scans in a row have to find several workers. A server that replaces its one worker has
 /// two for a moment.
 const CONFIRMING_SCANS: usize = 3;
+/// The time between two checks that the worker still exists. Each is one system call.
+const CHECK_WORKER_EVERY: Duration = Duration::from_millis(250);
 
 /// Counts the workers, for as long as the server runs.
 pub(super) async fn watch_workers(tree: ProcessTree, server: &Address, state: &GateState) {
@@ -63,6 +69,61 @@ pub(super) async fn watch_workers(tree: ProcessTree, server: &Address, state: &G
     }
 }
 
+/// Reports the state of each worker that the server replaces, for as long as the server runs.
+pub(super) async fn watch_replacements(
+    tree: ProcessTree,
+    server: &Address,
+    state: &GateState,
+    engine: &KeyEngine,
+) {
+    state.task.until_registered().await;
+    let processes = spawn_blocking(move || tree.processes()).await.ok().flatten();
+    if processes.is_none_or(|all| all.len() == 1) {
+        // The command's own process serves, and its end is the end of the server.
+        return;
+    }
+
+    let mut worker = until_worker_is_found(tree, server).await;
+    let mut began = None;
+    loop {
+        let mut seen_at = Instant::now();
+        while test_kill_process(worker) != Err(Errno::SRCH) {
+            seen_at = Instant::now();
+            sleep(CHECK_WORKER_EVERY).await;
+        }
+        // Without a successor the whole server is about to end, which counts the keys too.
+        worker = until_worker_is_found(tree, server).await;
+        warn!(
+            "Server has replaced its worker process, which had the memory of its keys; read the server's log"
+        );
+        engine.note_worker_replaced(began.replace(seen_at));
+    }
+}
+
+async fn until_worker_is_found(tree: ProcessTree, server: &Address) -> Pid {
+    let mut pause = CHECK_WORKER_EVERY;
+    loop {
+        let server = server.clone();
+        let scan = spawn_blocking(move || find_workers(&tree.processes()?, &server));
+        if let Ok(Some(workers)) = scan.await {
+            info!(
+                pid = workers.accepting.as_raw_pid(),
+                "Watching the worker process of the server"
+            );
+            return workers.accepting;
+        }
+        sleep(pause).await;
+        pause = (pause * 2).min(PAUSE_MAX);
+    }
+}
+
+/// The workers of a server.
+struct Workers {
+    /// The one that has accepted the watch's connection.
+    accepting: Pid,
+    count: u32,
+}
+
 /// Counts the server's workers. Returns `None` if the system does not show them at the moment.
 fn count_workers(tree: ProcessTree, server: &Address) -> Option<u32> {
     let processes = tree.processes()?;
@@ -71,6 +132,10 @@ fn count_workers(tree: ProcessTree, server: &Address) -> Option<u32> {
         // No process has a sibling.
         return Some(1);
     }
+    Some(find_workers(&processes, server)?.count)
+}
+
+fn find_workers(processes: &[ServerProcess], server: &Address) -> Option<Workers> {
     let probe = TcpStream::connect(server.as_str()).ok()?;
     let own_port = probe.local_addr().ok()?.port();
     std::thread::sleep(ACCEPT_WITHIN);
@@ -95,5 +160,6 @@ fn count_workers(tree: ProcessTree, server: &Address) -> Option<u32> {
                 other.command_line() == worker.command_line()
             }
     };
-    u32::try_from(process_sockets.iter().filter(is_alike).count()).ok()
+    let count = u32::try_from(process_sockets.iter().filter(is_alike).count()).ok()?;
+    Some(Workers { accepting: worker.pid, count })
 }

@@ -21,7 +21,7 @@ use crate::alarms::{AlarmKind, AlarmSubject, Finding};
 use crate::incidents::{IncidentKind, IncidentLog, task_list};
 use crate::leader_loop::ActiveBrake;
 use crate::raft::{MemberStatus, RaftStatus};
-use crate::work_board::TaskLoss;
+use crate::task_loss::TaskLoss;
 
 /// The most moves that are watched. An alarm names one and the number of the others.
 const MOVES_MAX: usize = 1_000;
@@ -192,7 +192,8 @@ pub(super) fn work_findings(
             _ => ("store keys", "check the store and the task's log"),
         };
         let task = &info.name;
-        let what = format!("{task} cannot {problem} that should move, so they stay with it");
+        let why = work.problem.as_ref().map(|why| format!(": {why}")).unwrap_or_default();
+        let what = format!("{task} cannot {problem} that should move, so they stay with it{why}");
         let advice = format!("{check}. Do not stop the task, because it may have the only copy");
         Some(finding(AlarmKind::StoreFailing, task, what, &advice))
     };

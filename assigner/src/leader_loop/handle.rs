@@ -97,6 +97,7 @@ impl LeaderHandle {
     ) -> (Self, LeaderLoop) {
         let stats = Arc::<JobStats>::default();
         let (requests, queue) = mpsc::channel(REQUESTS_MAX);
+        let work = WorkBoard::default();
         let leader_loop = LeaderLoop {
             role: consensus.role(),
             consensus,
@@ -106,9 +107,10 @@ impl LeaderHandle {
             clock: TokioClock::start(),
             versions: BTreeMap::new(),
             stats: Arc::clone(&stats),
+            work: work.clone(),
             leading: None,
         };
-        (Self { requests, stats, work: WorkBoard::default() }, leader_loop)
+        (Self { requests, stats, work }, leader_loop)
     }
 
     /// Sends an event to the loop, and waits while its queue is full.

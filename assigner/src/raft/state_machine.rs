@@ -168,6 +168,7 @@ impl StateMachine {
             let version = state.flags.version;
             let documents_version = state.documents.version;
             let incident = SessionEnd::of(&entry, &state);
+            self.state.incidents.record_last_report(&entry, &state);
             let result = Arc::make_mut(&mut state).apply(entry);
             if let Some(incident) = incident {
                 self.state.incidents.record(incident, &state);
@@ -209,6 +210,7 @@ fn job_of(command: &Command) -> Option<&JobName> {
         | Command::ClearPause { .. }
         | Command::EditDocument { .. }
         | Command::NoteChange { .. }
+        | Command::NoteLastReport { .. }
         | Command::EnableFeature { .. } => None,
         Command::ApplyJob { spec, .. } => Some(&spec.name),
         Command::DeleteJob { job, .. }

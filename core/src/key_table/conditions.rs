@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use crate::work_report::LossCause;
+
 /// The share of the lease that is left when a task closes, and when it cuts. With the default lease
 /// it closes after 3.5 s without a renewal, which is longer than an election.
 const CLOSE_AT: f64 = 0.3;
@@ -61,6 +63,19 @@ impl Conditions {
     /// Returns the highest pressure of all causes.
     pub fn pressure(&self) -> Pressure {
         if self.is_given_up() { Pressure::Cut } else { self.last_release.max(self.lease) }
+    }
+
+    /// Returns the cause of a loss that happens under these conditions.
+    pub fn cause_of_loss(&self) -> LossCause {
+        if self.has_server_ended {
+            LossCause::ServerEnded
+        } else if self.is_given_up() {
+            LossCause::ServerSilent
+        } else if self.is_stopping || self.last_release != Pressure::None {
+            LossCause::Stop
+        } else {
+            LossCause::OwnershipEnded
+        }
     }
 
     /// Returns true if the task does not wait for the application any more.

@@ -787,6 +787,9 @@ pub struct PendingWork {
     /// The slices that stay because the transfer of their state has failed.
     #[prost(uint64, tag = "5")]
     pub unsent_slices: u64,
+    /// Why the latest key could not be carried, or empty. The leader reads 300 characters.
+    #[prost(string, tag = "6")]
+    pub problem: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StayingKey {
@@ -799,7 +802,7 @@ pub struct StayingKey {
     pub reason: i32,
 }
 /// The work that a process has lost since it started.
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Losses {
     /// The keys whose state was not stored, and the answers that were cut.
     #[prost(uint64, tag = "1")]
@@ -815,6 +818,15 @@ pub struct Losses {
     /// The slices whose state was lost. The number of their keys is unknown.
     #[prost(uint64, tag = "5")]
     pub slices: u64,
+    /// The lost keys by their cause, such as `server_ended`. Unknown causes are ignored.
+    #[prost(btree_map = "string, uint64", tag = "6")]
+    pub causes: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        u64,
+    >,
+    /// Why the latest key could not be carried, if a stop has lost keys after that.
+    #[prost(string, tag = "7")]
+    pub problem: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Drain {
@@ -7787,7 +7799,7 @@ pub struct Command {
     pub origin: ::core::option::Option<Origin>,
     #[prost(
         oneof = "command::Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 22, 30, 31, 32, 33, 34, 35, 36, 37, 38"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 22, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39"
     )]
     pub command: ::core::option::Option<command::Command>,
 }
@@ -7855,6 +7867,9 @@ pub mod command {
         NoteChange(::prost::alloc::string::String),
         #[prost(message, tag = "38")]
         ApplyTogether(super::ApplyTogether),
+        /// Only with the log feature 15.
+        #[prost(message, tag = "39")]
+        NoteLastReport(super::NoteLastReport),
     }
 }
 /// Who asked for a change, and when.
@@ -7880,6 +7895,38 @@ pub struct ApplyTogether {
     /// None of these contains others.
     #[prost(message, repeated, tag = "4")]
     pub commands: ::prost::alloc::vec::Vec<Command>,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NoteLastReport {
+    #[prost(string, tag = "1")]
+    pub job: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "2")]
+    pub report: ::core::option::Option<LastReport>,
+}
+/// What the leader last knew of a process when it ended a session.
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct LastReport {
+    #[prost(string, tag = "1")]
+    pub task: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "2")]
+    pub session: u64,
+    #[prost(fixed64, tag = "3")]
+    pub process: u64,
+    #[prost(bool, tag = "4")]
+    pub is_gate: bool,
+    #[prost(message, optional, tag = "5")]
+    pub losses: ::core::option::Option<Losses>,
+    /// Absent if the process had no further state, or has counted all of it as lost.
+    #[prost(message, optional, tag = "6")]
+    pub at_risk: ::core::option::Option<StateAtRisk>,
+}
+/// If both counts are 0, the amount is unknown.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StateAtRisk {
+    #[prost(uint64, tag = "1")]
+    pub keys: u64,
+    #[prost(uint64, tag = "2")]
+    pub slices: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DeleteJob {

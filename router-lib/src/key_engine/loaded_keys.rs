@@ -20,7 +20,7 @@ use mandoline_core::key_table::{
 };
 use mandoline_core::slice::Slice;
 use mandoline_core::time::Time;
-use mandoline_core::work_report::{MovedKeys, StayReason, StayingKey};
+use mandoline_core::work_report::{LossCause, MovedKeys, StayReason, StayingKey};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
@@ -247,6 +247,13 @@ impl LoadedKeys {
         self.change(|table, _| slices.iter().for_each(|slice| table.remove(*slice, is_exclusive)));
     }
 
+    /// Reports the keys of a worker process that has ended, and had no request before `began`.
+    pub(super) fn note_worker_replaced(&self, began: Option<Instant>) {
+        let began = Time::ZERO + began.map(|it| it - self.started).unwrap_or_default();
+        let lost = lock(&self.table).keys_of_process(began);
+        self.status.note_lost_keys(&lost, LossCause::WorkerReplaced);
+    }
+
     /// Waits until no key is left that the application may store, or until it makes no progress.
     pub(super) async fn until_all_stored(&self, cut_at: Instant) {
         let mut fewest = usize::MAX;
@@ -341,8 +348,10 @@ impl LoadedKeys {
     fn report(&self, KeyReport { lost, displaced, arrived, moved }: &KeyReport) {
         if *displaced > 0 {
             warn!("Server has to forget keys to make room; raise {}", self.limit_name);
+            self.status.note_lost_keys(lost, LossCause::NoRoom);
+        } else if !lost.is_empty() {
+            self.status.note_lost_keys(lost, self.status.conditions().cause_of_loss());
         }
-        self.status.note_lost_keys(lost);
         if *arrived > 0 {
             self.status.counts().carried_keys.fetch_add(*arrived, Ordering::Relaxed);
         }

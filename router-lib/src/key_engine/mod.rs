@@ -146,6 +146,12 @@ impl KeyEngine {
         self.lose_all();
     }
 
+    /// Reports the state of a worker process as lost, although the application goes on. The worker
+    /// has had no request before `began`, unless it was the first one.
+    pub fn note_worker_replaced(&self, began: Option<Instant>) {
+        self.keys.note_worker_replaced(began);
+    }
+
     /// Returns true if the application's end would lose state.
     pub fn has_state(&self) -> bool {
         self.keys.with(|table, _| table.keys_at_risk() > 0)

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::key_table::{Conditions, KeyRight, Pressure};
-use mandoline_core::work_report::MovedKeys;
+use mandoline_core::work_report::{LossCause, MovedKeys};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::TaskTracker;
@@ -154,14 +154,14 @@ impl TaskStatus {
     }
 
     /// Records keys whose state is lost, and raises the alarm `work_lost`.
-    pub fn note_lost_keys(&self, keys: &[SliceKey]) {
+    pub fn note_lost_keys(&self, keys: &[SliceKey], cause: LossCause) {
         if keys.is_empty() {
             return;
         }
-        warn!(keys = keys.len(), "Server lost keys without storing them");
+        warn!(keys = keys.len(), %cause, "Server lost keys without storing them");
         self.count_losses(&self.counts.lost_keys, keys.len() as u64);
         if let Some(slicelet) = self.slicelet() {
-            slicelet.report_lost_keys(keys);
+            slicelet.report_lost_keys_because(keys, cause);
         }
     }
 

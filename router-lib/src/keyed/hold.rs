@@ -7,6 +7,7 @@
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use mandoline_core::work_report::LossCause;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
@@ -53,7 +54,7 @@ impl Hold {
         let permit = self.valid_permit()?;
         let result = operation(permit.key_use.as_ref().expect("an engine made the permit"));
         if matches!(result, Err(Error::ValueLost)) {
-            self.status.note_lost_keys(&[self.key.hash]);
+            self.status.note_lost_keys(&[self.key.hash], LossCause::Panic);
         }
         if permit.guard.still_owned() { result } else { Err(self.cut()) }
     }

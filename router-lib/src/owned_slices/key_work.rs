@@ -7,7 +7,9 @@ use mandoline_core::finishing::{Finisher, StatePath};
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::session::StateLedger;
 use mandoline_core::time::Time;
-use mandoline_core::work_report::{CarryReport, Losses, PendingWork, ServerFaults, WorkReport};
+use mandoline_core::work_report::{
+    CarryReport, LossCause, Losses, PendingWork, ServerFaults, WorkReport,
+};
 use tokio::time::Instant;
 
 use crate::boot_clock::LeaseClock;
@@ -40,6 +42,8 @@ pub(crate) struct WorkLedger {
     pub(crate) loaded_keys: u64,
     pub(crate) server: Option<ServerFaults>,
     pub(crate) carry: Option<CarryReport>,
+    /// Why the latest key could not be carried.
+    pub(crate) problem: Option<String>,
     /// Stays empty unless the task transfers state in an exclusive job.
     pub(crate) slices: StateLedger,
     losses: Losses,
@@ -51,6 +55,14 @@ impl WorkLedger {
         if !keys.is_empty() {
             self.losses.add_keys(keys);
             self.last_loss = Some(Instant::now());
+        }
+    }
+
+    pub(crate) fn add_lost_keys_because(&mut self, keys: &[SliceKey], cause: LossCause) {
+        self.add_lost_keys(keys);
+        *self.losses.causes.entry(cause).or_default() += keys.len() as u64;
+        if cause == LossCause::Stop {
+            self.losses.problem.clone_from(&self.problem);
         }
     }
 
@@ -82,8 +94,9 @@ impl WorkLedger {
 
     pub(super) fn report(&self, pending: PendingWork) -> WorkReport {
         let age = self.last_loss.map(|at| at.elapsed()).unwrap_or_default();
+        let problem = self.problem.clone().filter(|_| pending.unstored_keys > 0);
         WorkReport {
-            pending,
+            pending: PendingWork { problem, ..pending },
             loaded_keys: self.loaded_keys,
             loaded_slices: self.slices.loaded(),
             losses: Losses { age, ..self.losses.clone() },

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use mandoline_core::key_hash::SliceKey;
-use mandoline_core::work_report::{CarryReport, MovedKeys};
+use mandoline_core::work_report::{CarryReport, LossCause, MovedKeys};
 
 use crate::guard::{Guard, NotOwner};
 use crate::slicelet::Slicelet;
@@ -100,6 +100,15 @@ impl Slicelet {
     /// Reports keys whose state was lost without being stored. That raises the alarm `work_lost`.
     pub fn report_lost_keys(&self, keys: &[SliceKey]) {
         lock(&self.owned.ledger).add_lost_keys(keys);
+    }
+
+    pub(crate) fn report_lost_keys_because(&self, keys: &[SliceKey], cause: LossCause) {
+        lock(&self.owned.ledger).add_lost_keys_because(keys, cause);
+    }
+
+    /// Reports why the latest key could not be carried, for the alarms about such keys.
+    pub(crate) fn report_move_problem(&self, why: &str) {
+        lock(&self.owned.ledger).problem = Some(why.to_owned());
     }
 
     /// Reports answers that a move or a stop has cut, with their keys as far as they are known.

@@ -16,6 +16,8 @@ mod carry_handlers;
 mod key_limit;
 mod paused_sockets;
 #[cfg(target_os = "linux")]
+mod losses;
+#[cfg(target_os = "linux")]
 mod reload;
 mod new_keys;
 mod tls;

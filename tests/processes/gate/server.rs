@@ -45,6 +45,8 @@ pub(super) enum CarryMode {
     Works,
     /// A PUT gets 422.
     Refuses,
+    /// A PUT gets 413.
+    TooLarge,
     /// A PUT is answered when the mode changes.
     Hangs,
     /// A GET gets 500 for each key with memory.
@@ -225,8 +227,10 @@ async fn take(
     let key = key_of(query);
     shared.note(format!("put {key}"));
     let mut mode = shared.carry.subscribe();
-    if *mode.wait_for(|mode| *mode != CarryMode::Hangs).await.unwrap() == CarryMode::Refuses {
-        return StatusCode::UNPROCESSABLE_ENTITY;
+    match *mode.wait_for(|mode| *mode != CarryMode::Hangs).await.unwrap() {
+        CarryMode::Refuses => return StatusCode::UNPROCESSABLE_ENTITY,
+        CarryMode::TooLarge => return StatusCode::PAYLOAD_TOO_LARGE,
+        _ => {}
     }
     all.remove("mandoline-hook");
     *shared.put_headers.lock().unwrap() = gate_headers(&all);

@@ -47,7 +47,7 @@ fn debug_node() -> SingleNode {
     command.env("MANDOLINE_LOG", "debug");
     let process = Process::spawn(command);
     until_ready(address);
-    SingleNode { process, address, data }
+    SingleNode { process, address, data, peer }
 }
 
 /// Waits for an event with this message in a matching span, and returns the span.

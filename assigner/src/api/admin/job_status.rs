@@ -18,8 +18,8 @@ use mandoline_proto::pb;
 use crate::api::admin::context::AdminContext;
 use crate::api::admin::rights::sees_private_keys;
 use crate::leader_loop::{ActiveBrake, TaskMeasurement};
+use crate::task_loss::loss_summary;
 use crate::wall_clock::wall_time;
-use crate::work_board::loss_summary;
 
 /// Returns the status of a job, with the leader's measurements if they are known, else with the
 /// stored loads.

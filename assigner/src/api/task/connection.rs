@@ -29,6 +29,7 @@ use crate::api::task::redirect::redirect;
 use crate::api::task::session::{REGISTER_TIMEOUT, SessionContext};
 use crate::raft::{ProposeError, RaftRole};
 use crate::sessions::{Grant, SessionAttachment};
+use crate::work_board::WorkBoard;
 
 /// The most replies in the queue. A task that asks faster than it reads is disconnected.
 const REPLY_QUEUE_MAX: usize = 64;
@@ -189,15 +190,12 @@ impl SessionConnection {
         self.drive(|session, state, out| session.receive(state, message, out)).await;
     }
 
-    fn record_work(&self, mut report: WorkReport, is_last: bool) {
-        if is_last {
-            // A task that leaves has counted its losses itself.
-            report = WorkReport { losses: report.losses, ..WorkReport::default() };
-        }
+    fn record_work(&self, report: WorkReport, is_last: bool) {
         let state = self.context.consensus.state();
         let job = state.jobs.get(self.session.job());
         if let Some(task) = job.and_then(|job| job.assignment.tasks.get(&self.session.id())) {
-            self.context.leader.work.record(self.session.job(), task, report);
+            let record = if is_last { WorkBoard::record_final } else { WorkBoard::record };
+            record(&self.context.leader.work, self.session.job(), task, report);
         }
     }
 
@@ -298,6 +296,12 @@ impl SessionConnection {
         let ended = session.ended(matches!(end, DisconnectReason::Broken));
         match end {
             DisconnectReason::Left(leave) => {
+                // The report goes first, because the assigners may stop once the task has left.
+                let report =
+                    context.leader.work.last_report_for(&context.consensus.state(), &leave);
+                if let Some(report) = report {
+                    drop(timeout(REGISTER_TIMEOUT, context.consensus.propose(report)).await);
+                }
                 let left = timeout(REGISTER_TIMEOUT, context.consensus.propose(*leave)).await;
                 if !matches!(left, Ok(Ok(_))) {
                     tracing::warn!(session = %session.id(), "A task left, but its departure could not be committed");

@@ -6,6 +6,7 @@
 
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use mandoline_core::command::{Command, LogEntry};
@@ -23,6 +24,7 @@ use mandoline_core::spec::{
 };
 use mandoline_core::state::{ClusterState, CommandReply};
 use mandoline_core::task::{SecretDigest, SessionId, TaskInfo};
+use mandoline_core::work_report::{LastReport, LossCause, Losses, StateAtRisk};
 use mandoline_proto::pb;
 use prost::Message;
 
@@ -83,6 +85,27 @@ fn log_records_are_written_and_read_as_ever() {
         wire::identity(record::open_as(RecordKind::Identity, 0, &stored).unwrap()).unwrap(),
         identity()
     );
+}
+
+#[test]
+fn the_last_report_of_a_session_is_written_and_read_as_ever() {
+    let mut losses = Losses { age: Duration::from_secs(2), ..Losses::default() };
+    losses.add_keys(&[SliceKey(7)]);
+    losses.causes.insert(LossCause::Stop, 1);
+    losses.problem = Some("refused".to_owned());
+    let report = Arc::new(LastReport {
+        task: "t".parse().unwrap(),
+        session: SessionId(3),
+        process: 9,
+        is_gate: true,
+        losses,
+        at_risk: Some(StateAtRisk { keys: 5, slices: 0 }),
+    });
+    let command = Command::NoteLastReport { job: job("a"), report };
+    let entry = RaftEntry { log_id: at(1, 2), payload: Payload::Normal(Arc::new(command.into())) };
+    let stored = same("entry-last-report", &seal_entry(&entry));
+    let wire: pb::RaftEntry = record::open_as(RecordKind::Entry, 2, &stored).unwrap();
+    assert_eq!(wire::entry(wire).unwrap(), entry);
 }
 
 #[test]

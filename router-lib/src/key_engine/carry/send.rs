@@ -190,6 +190,9 @@ impl Sender {
     }
 
     fn log(&self, why: &str) {
+        if let Some(slicelet) = self.keys.status.slicelet() {
+            slicelet.report_move_problem(why);
+        }
         if self.problems.is_new(why) {
             warn!(why, "Keys stay, because their memory cannot be carried");
         }
