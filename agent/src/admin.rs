@@ -20,17 +20,29 @@ use metrics::labels;
 
 use crate::context::{AgentContext, LastCheck, ServingTask};
 use crate::gate::Gate;
+use crate::signals::StopNotice;
 
 /// Returns the settings and state to show. A reload replaces them.
 pub(crate) type CurrentAgent = Arc<dyn Fn() -> Arc<AgentContext> + Send + Sync>;
 
-/// Serves `/livez`, `/readyz` and `/metrics`, until the port fails.
-pub(crate) async fn serve_admin(listener: TcpListener, agent: CurrentAgent) -> io::Result<()> {
+/// Serves `/livez`, `/readyz`, `/metrics` and `/prestop`, until the port fails.
+pub(crate) async fn serve_admin(
+    listener: TcpListener,
+    agent: CurrentAgent,
+    notice: StopNotice,
+) -> io::Result<()> {
     listener.set_nonblocking(true)?;
+    // The kubelet's hooks can only send a GET. This port has no access control, so the call does
+    // not stop the agent by itself.
+    let announce_stop = move || {
+        notice.give();
+        std::future::ready("the next signal drains the task\n")
+    };
     let pages = Router::new()
         .route("/livez", get(liveness))
         .route("/readyz", get(readiness))
         .route("/metrics", get(metrics))
+        .route("/prestop", get(announce_stop))
         .with_state(agent);
     axum::serve(tokio::net::TcpListener::from_std(listener)?, pages).await
 }

@@ -57,7 +57,7 @@ use crate::last_answers::wait_for_last_requests;
 use crate::managed_servers::{TasksAtEnd, register_all};
 use crate::reload::serve_reloads;
 use crate::server_list::ServerSource;
-use crate::signals::{exit_with_parent, signals};
+use crate::signals::{StopNotice, exit_with_parent, signals};
 use crate::started_servers::{Launch, StartedServers};
 use crate::task_args::MIN_INTERVAL;
 
@@ -106,12 +106,16 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
         listed: AtomicUsize::default(),
         serving: Mutex::default(),
     });
+    let stop_notice = StopNotice::default();
     if let Some(address) = args.admin {
         let (first, started) = (Arc::clone(&agent), Arc::clone(&started));
         let current =
             move || Arc::clone(started.in_service().first().map_or(&first, |it| &it.agent));
-        let admin_server =
-            serve_admin(ports::bind(address, "metrics", "--admin")?, Arc::new(current));
+        let admin_server = serve_admin(
+            ports::bind(address, "metrics", "--admin")?,
+            Arc::new(current),
+            stop_notice.clone(),
+        );
         // It ends with the process.
         drop(tokio::spawn(
             admin_server.inspect_err(|error| error!(%error, "Port for metrics failed")),
@@ -148,7 +152,7 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
     }
 
     let server = server.expect("a command goes with one server");
-    let signals = signals()?;
+    let signals = signals(&stop_notice)?;
     let register =
         |stop| register_all(Arc::clone(&agent), servers, entries, every, stop).map_ok(drop);
     if started.start(Arc::clone(&agent), server, None, register).await?.is_none() {

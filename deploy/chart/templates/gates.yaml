@@ -93,6 +93,10 @@ spec:
           ports:
             - {name: gate, containerPort: 9000}
             - {name: admin, containerPort: {{ $admin }}}
+          # After this call the agent drains on the next signal, whatever STOPSIGNAL the image has.
+          lifecycle:
+            preStop:
+              httpGet: {path: /prestop, port: admin}
           {{- $settings := include "mandoline.gateProbes" $ | fromYaml }}
           {{- $settings = set $settings "securityContext" (dict "allowPrivilegeEscalation" false "capabilities" (dict "drop" (list "ALL"))) }}
           {{- range $name, $value := pick . "startupProbe" "readinessProbe" "livenessProbe" "securityContext" "resources" "envFrom" "imagePullPolicy" }}

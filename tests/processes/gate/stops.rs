@@ -45,6 +45,20 @@ fn the_last_gate_lets_its_answers_finish() {
 }
 
 #[test]
+fn after_the_kubelets_hook_any_stop_signal_drains() {
+    for signal in [Signal::QUIT, Signal::WINCH] {
+        let scene = Scene::start(EXCLUSIVE);
+        let admin = free_address();
+        let (mut a, b) = scene.two_gates_with(&["--admin", &admin.to_string()]);
+        assert_eq!(ask(admin, "GET", "/prestop", "").unwrap().status, 200);
+        a.agent.signal(signal);
+        assert_eq!(a.agent.ended(), Some(0));
+        assert_eq!(recent_events(&a), ["moved ann"]);
+        b.until_served();
+    }
+}
+
+#[test]
 fn a_stop_that_cannot_store_a_key_counts_the_loss() {
     let scene = Scene::start(EXCLUSIVE);
     let (mut a, _b) = scene.two_gates_with(&["--grace", "1s"]);
