@@ -1,13 +1,18 @@
 // Counters without a store. `POST /KEY/BYTES` answers with the id of the key's state and its count.
-// A new state gets BYTES of padding.
+// A new state gets BYTES of padding. While the file `bad-release` exists, a new server answers 500.
 import { randomUUID } from "node:crypto";
+import { existsSync } from "node:fs";
 import { createServer } from "node:http";
 import { json } from "node:stream/consumers";
 
+const isBad = existsSync("bad-release");
 const states = new Map();
 createServer(async (request, response) => {
   const url = new URL(request.url, "http://server");
   if (url.pathname !== "/_keys") {
+    // Behind the week's ring, the server calls `/_unload` before it stops.
+    if (isBad && url.pathname !== "/_unload") return response.writeHead(500).end();
+    if (request.method !== "POST") return response.writeHead(404).end();
     const [, key, bytes] = url.pathname.split("/");
     if (!states.has(key)) states.set(key, { id: randomUUID(), count: 0, padding: "x".repeat(Number(bytes) || 0) });
     const state = states.get(key);

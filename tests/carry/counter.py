@@ -4,9 +4,11 @@ import json
 import os
 import uuid
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
+IS_BAD = Path("bad-release").exists()
 states: dict[str, Any] = {}
 
 
@@ -41,6 +43,9 @@ class Handler(BaseHTTPRequestHandler):
             for key in json.loads(self.body)["keys"]:
                 states.pop(key, None)
             self.answer("")
+            return
+        if IS_BAD:
+            self.send_error(500)
             return
         _, key, size = self.path.split("/")
         state = states.setdefault(key, {"id": str(uuid.uuid4()), "count": 0, "padding": "x" * int(size)})

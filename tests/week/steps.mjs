@@ -3,16 +3,25 @@
 // After each step the week demands that no request failed, no answer was cut and no write was lost,
 // except for the step's `victims`. A stop of all servers may also lose what is only in memory.
 
+import { rmSync, writeFileSync } from "node:fs";
+
 /** @import { Week } from "./week.mjs" */
 
 /** Longer than a lease, so a gate cannot just sit it out. */
 const STORE_AWAY_SECONDS = 8;
+/** Twice the lease. */
+const ABSENCE_SECONDS = 10;
+/** Several times as many as the gates of an application may have: see `MAX_KEYS`. */
+const CRAWLED_KEYS = 2_000;
 
 /** @type {import("./types.js").Step[]} */
 export const STEPS = [
   { name: "join", run: join, check: (week) => week.router.checkAlarm(false) },
   { name: "deploy", run: deploy, check: (week) => week.router.checkAlarm(false) },
   { name: "reload", run: reload, check: (week) => week.router.checkAlarm(false) },
+  { name: "crawler", run: crawl, check: (week) => week.router.checkAlarm(false) },
+  { name: "absence", run: freeze, check: checkNoLoss },
+  { name: "bad-release", run: deployBadRelease, check: checkNoLoss },
   { name: "store-away", run: drainWithoutStore, check: (week) => week.router.checkAlarm(false) },
   { name: "crash", run: crash, check: checkCrash },
   { name: "stop-in-order", run: stopInOrder, stopsAllServers: true },
@@ -46,6 +55,42 @@ async function reload(week) {
   for (const application of gated) await week.router.reload(week.serversOf(application));
 }
 
+/** Asks for keys that do not exist, where they could push out the only copy of others. @param {Week} week */
+async function crawl(week) {
+  for (const { port } of week.applications.filter((it) => it.isOnlyInMemory && !it.isLinked)) {
+    for (let number = 0; number < CRAWLED_KEYS; number++) {
+      await (await fetch(`http://127.0.0.1:${port}/missing-${number}`)).arrayBuffer();
+    }
+  }
+}
+
+/** Freezes one server of each application without a store. Its requests may fail meanwhile. @param {Week} week */
+function freeze(week) {
+  return week.forEachApplication(async ([server], application) => {
+    if (!application.isOnlyInMemory) return;
+    await week.router.untilHasKeys(server);
+    week.addVictims(application, await week.router.freeze(server, ABSENCE_SECONDS));
+  });
+}
+
+/** The new version of the counters passes its health check, and answers 500. @param {Week} week */
+async function deployBadRelease(week) {
+  for (const application of week.applications.filter((it) => it.name === "counters")) {
+    const [server] = week.serversOf(application);
+    await week.router.untilHasKeys(server);
+    writeFileSync("bad-release", "");
+    week.addVictims(application, await week.router.tryBadRelease(server, () => rmSync("bad-release")));
+  }
+}
+
+/** The victims' requests may fail, but their state has to survive. @param {Week} week */
+async function checkNoLoss(week) {
+  for (const { kind, client, detail } of week.events) {
+    if (kind === "lost") week.router.misses.push(`${client.key} of ${client.application.name}: lost: ${detail}`);
+  }
+  await week.router.checkAlarm(false);
+}
+
 /** @param {Week} week */
 async function drainWithoutStore(week) {
   await week.forEachApplication(([server]) => week.router.untilHasKeys(server));
@@ -61,10 +106,7 @@ function crash(week) {
   // The first server may be empty after its drain.
   return week.forEachApplication(async ([, server], application) => {
     await week.router.untilHasKeys(server);
-    const keys = await week.router.crash(server);
-    for (const client of week.clients) {
-      if (client.application === application && keys.includes(client.key)) week.victims.add(client);
-    }
+    week.addVictims(application, await week.router.crash(server));
     await week.router.startServer(server);
   });
 }

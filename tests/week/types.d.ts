@@ -45,6 +45,10 @@ export interface Router {
   undrain(server: Server): Promise<void>;
   /** Kills the server's own process, and returns the keys that it had. */
   crash(server: Server): Promise<string[]>;
+  /** Stops a server's task for a while, as on a host that hangs. Returns the keys that it had. */
+  freeze(server: Server, seconds: number): Promise<string[]>;
+  /** Deploys a version that fails, and ends with the one before. `revert` puts that one in place again. */
+  tryBadRelease(server: Server, revert: () => void): Promise<string[]>;
   untilHasKeys(server: Server): Promise<void>;
   /** Demands that the router has told its operator of lost work, or that it has not. */
   checkAlarm(isDue: boolean): Promise<void>;

@@ -90,6 +90,17 @@ export class Week {
     await Promise.all(this.applications.map((application) => work(this.serversOf(application), application)));
   }
 
+  /**
+   * Lets the clients of some keys suffer in the current step.
+   * @param {Application} application
+   * @param {string[]} keys
+   */
+  addVictims(application, keys) {
+    for (const client of this.clients) {
+      if (client.application === application && keys.includes(client.key)) this.victims.add(client);
+    }
+  }
+
   async #audit() {
     await Promise.all(this.clients.map((client) => client.audit()));
   }

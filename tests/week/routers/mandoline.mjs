@@ -1,9 +1,10 @@
 // Three assigners, a proxy and an exclusive job for each application, and a gate for each server
 // that does not link the library. Each process gets its addresses and the variables of its unit,
-// and no other setting.
+// and no other setting, except for a low limit on carried keys.
 
 import { execFile } from "node:child_process";
 import { writeFileSync } from "node:fs";
+import { setTimeout as sleep } from "node:timers/promises";
 import { KEYS } from "../client.mjs";
 import { ENVIRONMENT, Process } from "../process.mjs";
 import { until, untilListens, waitFor } from "../wait.mjs";
@@ -16,6 +17,8 @@ const ASSIGNERS = NODES.map((port) => `127.0.0.1:${port}`).join(",");
 const PEERS = NODES.map((port) => `127.0.0.1:${port}/${port + 1}`).join(",");
 /** The admin port of a gate or a proxy lies this far above its port. */
 const PORT_OFFSET = 50;
+/** With the default, the crawler would need minutes to fill a gate. */
+const MAX_KEYS = 200;
 
 /** @implements {Router} */
 export class Mandoline {
@@ -46,7 +49,7 @@ export class Mandoline {
     const applications = [...new Set(servers.map((server) => server.application))];
     const isFirstStart = this.#assigners.length === 0;
     this.#assigners = NODES.map((port) => this.#spawnAssigner(port));
-    if (isFirstStart) await Promise.all(applications.map(({ name }) => this.#createJob(name)));
+    if (isFirstStart) await Promise.all(applications.map((it) => this.#createJob(it)));
     this.#proxies = applications.map((application) => this.#spawnProxy(application));
     await Promise.all(servers.map((server) => this.startServer(server)));
     for (const { name, port } of applications) await untilReady(`the proxy of ${name}`, port);
@@ -86,7 +89,8 @@ export class Mandoline {
   /** @param {Server} server */
   async #startGate(server) {
     const { application, name, port, variables } = server;
-    const hook = application.isOnlyInMemory ? ["/_keys", "--carry", "--idle-after", "24h"] : ["/_unload"];
+    const carry = ["--carry", "--idle-after", "24h", "--max-keys", String(MAX_KEYS)];
+    const hook = application.isOnlyInMemory ? ["/_keys", ...carry] : ["/_unload"];
     const words = [
       ...["agent", "--job", application.name, "--name", name, "--assigners", ASSIGNERS],
       ...["--gate", `127.0.0.1:${port}`, "--admin", `127.0.0.1:${port + PORT_OFFSET}`],
@@ -126,6 +130,31 @@ export class Mandoline {
     const after = await keysOf(server);
     await this.#task(server).ended();
     return [...before, ...after];
+  }
+
+  /**
+   * @param {Server} server
+   * @param {number} seconds
+   */
+  async freeze(server, seconds) {
+    const before = await keysOf(server);
+    this.#task(server).signal("SIGSTOP");
+    await sleep(seconds * 1000);
+    const after = await keysOf(server);
+    this.#task(server).signal("SIGCONT");
+    return [...before, ...after];
+  }
+
+  /**
+   * @param {Server} server
+   * @param {() => void} revert
+   */
+  async tryBadRelease(server, revert) {
+    const before = await keysOf(server);
+    const { error } = await waitFor("the bad reload", this.#command("reload", `127.0.0.1:${server.port}`));
+    revert();
+    if (!error?.message.includes("fails more often")) this.misses.push(`the canary did not reject it: ${error}`);
+    return [...before, ...(await keysOf(server))];
   }
 
   /** @param {Server} server */
@@ -171,9 +200,10 @@ export class Mandoline {
     return new Process(name, [this.#program, ...words], { ...unitVariables(this.#units, unit), ...variables });
   }
 
-  /** @param {string} name */
-  async #createJob(name) {
-    writeFileSync(`${name}.yaml`, `{name: ${name}, consistency: exclusive}`);
+  /** Creates the job that `setup` would. @param {Application} application */
+  async #createJob({ name, isOnlyInMemory }) {
+    const resume = isOnlyInMemory ? ", resume_within: 30s" : "";
+    writeFileSync(`${name}.yaml`, `{name: ${name}, consistency: exclusive${resume}}`);
     await until(`the job ${name}`, async () => !(await this.#command("job", "apply", `${name}.yaml`)).error);
   }
 

@@ -2,6 +2,7 @@
 // A server leaves the ring before it stops. On SIGTERM it ends its answers and stores its keys.
 
 import { writeFileSync } from "node:fs";
+import { setTimeout as sleep } from "node:timers/promises";
 import { KEYS } from "../client.mjs";
 import { Process } from "../process.mjs";
 import { until, untilListens } from "../wait.mjs";
@@ -12,6 +13,9 @@ const STORE_ON_SIGTERM = {
   STORE_ON_SIGTERM: KEYS.join(","),
   NODE_OPTIONS: `--import ${new URL("../servers/store-on-sigterm.mjs", import.meta.url)}`,
 };
+
+/** A quick operator notices a bad release after this long. */
+const NOTICE_SECONDS = 5;
 
 /** @implements {Router} */
 export class Ring {
@@ -84,6 +88,29 @@ export class Ring {
     this.#processes.get(server)?.signal("SIGKILL");
     await this.#processes.get(server)?.ended();
     // nginx does not say whose keys they were, and the bench demands nothing.
+    return [];
+  }
+
+  /**
+   * @param {Server} server
+   * @param {number} seconds
+   */
+  async freeze(server, seconds) {
+    this.#processes.get(server)?.signal("SIGSTOP");
+    await sleep(seconds * 1000);
+    this.#processes.get(server)?.signal("SIGCONT");
+    return [];
+  }
+
+  /**
+   * @param {Server} server
+   * @param {() => void} revert
+   */
+  async tryBadRelease(server, revert) {
+    await this.reload([server]);
+    await sleep(NOTICE_SECONDS * 1000);
+    revert();
+    await this.reload([server]);
     return [];
   }
 
