@@ -233,7 +233,7 @@ impl<S: Clone> KeyTable<S> {
     fn add_user(&mut self, now: Time, key: &NamedKey) -> bool {
         let Some(entry) = self.keys.get_mut(key) else { return self.add_key(now, key) };
         match entry.state() {
-            _ if entry.is_in_snapshot => return false,
+            _ if entry.is_in_snapshot || entry.needs_snapshot => return false,
             KeyState::Loaded => {}
             KeyState::Cleared => self.index.set(key, entry, KeyState::Loaded),
             KeyState::Stale => {

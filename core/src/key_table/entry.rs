@@ -63,6 +63,8 @@ pub(super) struct KeyEntry {
     pub(super) paused_sockets: u32,
     /// Whether the application is being asked for its state, so that those sockets can close.
     pub(super) is_in_snapshot: bool,
+    /// Whether the lease has lapsed during their pause, and no snapshot was tried since.
+    pub(super) needs_snapshot: bool,
     pub(super) last_used: Time,
     /// The calls that have failed for the key.
     pub(super) failures: u32,
@@ -89,6 +91,7 @@ impl KeyEntry {
             users: 0,
             paused_sockets: 0,
             is_in_snapshot: false,
+            needs_snapshot: false,
             last_used: now,
             failures: 0,
             not_before: now,

@@ -13,7 +13,7 @@ use crate::generation::Generation;
 use crate::key_table::KeyTable;
 use crate::key_table::batch::{Batch, Export};
 use crate::key_table::conditions::Conditions;
-use crate::key_table::entry::{KeyEntry, NamedKey, bounds};
+use crate::key_table::entry::{KeyEntry, KeyState, NamedKey, UnloadReason, bounds};
 use crate::key_table::unloading::CallOutcome;
 use crate::slice::{Slice, difference, union};
 use crate::time::Time;
@@ -24,8 +24,16 @@ pub(super) struct KeyCopy<S> {
     /// Whether the application may have evicted the key, or has seen its sockets close. Then only
     /// the copy has the right state.
     pub(super) is_final: bool,
+    /// Whether sockets have closed since the copy, and no restore has begun.
+    pub(super) has_closed_sockets: bool,
     /// Whether the task has released the key. Only then does the next owner use its staged state.
     is_released: bool,
+}
+
+impl<S> KeyCopy<S> {
+    const fn new(state: Option<S>) -> Self {
+        Self { state, is_final: false, has_closed_sockets: false, is_released: false }
+    }
 }
 
 /// Why no key of a batch may leave, although the next owner has answered.
@@ -108,7 +116,7 @@ impl<S: Clone> KeyTable<S> {
         for (key, state) in &batch.exported {
             let index = leaving.partition_point(|range| range.last() < key.hash);
             if leaving.get(index).is_some_and(|range| range.contains(key.hash)) {
-                let copy = KeyCopy { state: state.clone(), is_final: false, is_released: false };
+                let copy = KeyCopy::new(state.clone());
                 self.copies.entry(key.clone()).or_insert(copy).is_released = false;
             }
         }
@@ -131,7 +139,21 @@ impl<S: Clone> KeyTable<S> {
         if self.keys.get(key).is_some_and(|entry| entry.paused_sockets > 0) {
             return None;
         }
-        let Some(state) = self.copies.get(key)?.state.clone() else {
+        let copy = self.copies.get_mut(key)?;
+        if let Some(entry) = self.keys.get_mut(key).filter(|_| copy.has_closed_sockets) {
+            // The application may still be cleaning up after its clients. It has to forget the key
+            // first, or that could remove the restored state.
+            if entry.state() == KeyState::Loaded {
+                copy.has_closed_sockets = false;
+                self.index.set(key, entry, KeyState::Due(UnloadReason::Lost));
+                return None;
+            } else if let KeyState::Due(_) | KeyState::Calling(_) = entry.state() {
+                return None;
+            }
+        }
+        copy.has_closed_sockets = false;
+
+        let Some(state) = copy.state.clone() else {
             self.copies.remove(key);
             return None;
         };
@@ -150,8 +172,7 @@ impl<S: Clone> KeyTable<S> {
 
     pub(super) fn add_snapshot(&mut self, key: &NamedKey, state: Option<S>) {
         self.snapshot_count += 1;
-        let copy = KeyCopy { state, is_final: false, is_released: false };
-        self.copies.entry(key.clone()).or_insert(copy);
+        self.copies.entry(key.clone()).or_insert_with(|| KeyCopy::new(state));
     }
 
     pub(super) fn note_eviction_for_move(&mut self, key: &NamedKey, outcome: CallOutcome) {

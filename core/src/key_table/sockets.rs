@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 use crate::key_table::KeyTable;
 use crate::key_table::batch::Export;
 use crate::key_table::conditions::{Conditions, KeyRight, Pressure};
-use crate::key_table::entry::{KeyState, NamedKey, UnloadReason};
+use crate::key_table::entry::{KeyState, NamedKey};
 use crate::key_table::unloading::RETRY_AFTER;
 use crate::time::Time;
 
@@ -59,10 +59,15 @@ impl<S: Clone> KeyTable<S> {
         }
         if let Some(copy) = self.copies.get_mut(key) {
             copy.is_final = true;
+            copy.has_closed_sockets = true;
             return SocketStep::Close;
         }
 
-        let must_close = right == KeyRight::Gone
+        // After a lapse of the lease, clients may have given up. So a key gets its snapshot even if
+        // the lease is back first, unless that would block it behind a slow request.
+        let is_blocked = right == KeyRight::Owned && entry.users > entry.paused_sockets;
+        entry.needs_snapshot = (entry.needs_snapshot || right == KeyRight::Gone) && !is_blocked;
+        let must_close = entry.needs_snapshot
             || conditions.pressure() != Pressure::None
             || entry.state() != KeyState::Loaded;
         if must_close && entry.not_before <= now {
@@ -78,13 +83,7 @@ impl<S: Clone> KeyTable<S> {
     pub fn end_pause(&mut self, key: &NamedKey) {
         let entry = self.keys.get_mut(key).expect("a key stays while it has a user");
         entry.paused_sockets -= 1;
-
-        // The application may still be cleaning up after its clients. It has to forget the key
-        // before it gets the copy back, or that could remove the restored state.
-        let is_last = entry.paused_sockets == 0;
-        if is_last && entry.state() == KeyState::Loaded && self.copies.contains_key(key) {
-            self.index.set(key, entry, KeyState::Due(UnloadReason::Lost));
-        }
+        entry.needs_snapshot &= entry.paused_sockets > 0;
     }
 
     /// Returns true if [`Self::next_snapshot`] may have a key.
@@ -116,6 +115,7 @@ impl<S: Clone> KeyTable<S> {
         let entry = self.keys.get_mut(key).expect("a key stays while it has a user");
         entry.users -= 1;
         entry.is_in_snapshot = false;
+        entry.needs_snapshot = false;
         match export {
             _ if !entry.has_state() => {}
             Some(Export::State(state)) => self.add_snapshot(key, Some(state)),

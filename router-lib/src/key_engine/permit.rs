@@ -73,6 +73,10 @@ impl Permit {
         let Self { key_use, guard, slicelet, status, _request: request } = self;
         let mut key_use = key_use.expect("an engine made the permit");
         key_use.pause();
+        if !guard.still_owned() {
+            // The table has to learn of the lapse, even if a new lease has begun already.
+            key_use.next_socket_step(KeyRight::Gone);
+        }
         // Without the guard, the slicelet finds the key quiet and begins its move.
         drop((guard, slicelet));
 

@@ -101,18 +101,27 @@ fn a_room_outlasts_an_outage_of_the_assigners() {
 }
 
 #[test]
-fn a_room_outlasts_a_freeze_of_its_gate_in_which_its_client_has_left() {
+fn rooms_outlast_a_freeze_of_their_gate_in_which_their_clients_have_left() {
     let scene = Scene::start(&format!("{SHORT_LEASE}resume_within: 1m\n"));
     let (a, b, player) = occupied_room(&scene);
+    // So many that the lease is back before all are copied.
+    assert!(!scene.run("task drain b --wait").contains("error"));
+    let rooms: Vec<String> = (0..200).map(|number| format!("room-{number}")).collect();
+    let enter = |room: &String| {
+        add(a.address, room, "1");
+        Caller::upgrade(a.address, &format!("/{room}/room"))
+    };
+    let players: Vec<Caller> = rooms.iter().map(enter).collect();
     a.agent.signal(Signal::STOP);
     let is_away = || scene.run("task list -o json").contains("\"connected\": false");
     until("the leader to miss the task", || is_away().then_some(()));
-    drop(player);
+    drop((player, players));
     assert_eq!(b.get("/ann").status, 421);
 
     a.agent.signal(Signal::CONT);
     a.until_served();
     a.server.until_seen("put ann");
     assert_eq!(add(a.address, "ann", "2"), "12");
+    assert!(rooms.iter().all(|room| add(a.address, room, "2") == "12"));
     assert!(!scene.run("status").contains("work_lost"));
 }

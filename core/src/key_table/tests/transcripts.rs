@@ -72,6 +72,7 @@ fn run_with(limit: KeyLimit, home: StateHome, steps: &str) -> String {
                 let keys = table.begin_batch(&[Slice::FULL], conditions).1;
                 seen.extend(keys.iter().map(|key| format!("{} leaves", key.text)));
             }
+            ("restore?", name) => seen.push(format!("{:?}", table.begin_restore(now, &key(name)))),
             ("closing", _) => right = KeyRight::Releasing,
             ("ended", _) => table.lose_all(),
             ("release", _) => {
@@ -365,9 +366,18 @@ fn a_paused_socket_closes_only_when_its_key_has_a_copy_or_is_lost() {
         ("closing, socket? a, export, socket? a, own, socket? a", "Wait, Wait, Resume"),
         ("closing, export, taken, release, socket? a, closed a, ok", "Close, Moved a"),
         (
-            "lapse, socket? a, copied a, socket? a, closed a, ok, own, ask a, restore a, ask a, lost?",
-            "Wait, Snapshot a, Close, Lost a, a waits, 0 lost",
+            "lapse, socket? a, copied a, socket? a, closed a, own, restore? a, ok, ask a, restore a, ask a, lost?",
+            "Wait, Snapshot a, Close, None, Lost a, a waits, 0 lost",
         ),
+        (
+            "closing, export, taken, release, socket? a, closed a, busy a, own, restore? a",
+            "Close, Moved a, None, Lost a",
+        ),
+        (
+            "open a, lapse, socket? a, close a, own, ask a, socket? a",
+            "Wait, a waits, Wait, Snapshot a",
+        ),
+        ("open a, lapse, socket? a, own, socket? a, ask a", "Wait, Resume"),
         ("lapse, socket? a, uncopied a, own, socket? a", "Wait, Snapshot a, Resume"),
         ("open a, lapse, socket? a, close a, socket? a", "Wait, Wait, Snapshot a"),
         ("removed, socket? a, closed a, lost?", "Close, Lost a, 1 lost"),
