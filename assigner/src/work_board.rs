@@ -189,20 +189,30 @@ impl WorkBoard {
         self.lock().get(job).map(|job| job.counts).unwrap_or_default()
     }
 
-    /// Returns the command that tells all nodes what a session has lost, unless it has lost nothing
-    /// and nobody would presume so.
+    /// Returns the command that tells all nodes what a session has lost, if `end` ends one. There
+    /// is none if the session has lost nothing, and nobody would presume so.
     pub(crate) fn last_report_for(&self, state: &ClusterState, end: &Command) -> Option<Command> {
-        let Command::EndSession { job, session, reason } = end else { return None };
+        let (job, session, is_lost) = match end {
+            Command::EndSession { job, session, reason } => {
+                (job, *session, *reason == EndReason::Lost)
+            }
+            Command::Register { job, stopped, .. } => (job, (*stopped)?, true),
+            _ => return None,
+        };
         let jobs = self.lock();
         let mut processes =
             jobs.get(job).filter(|_| state.has(Feature::LastReports))?.processes.iter();
-        let (id, process) = processes.find(|(_, process)| process.session == *session)?;
+        let (id, process) = processes.find(|(_, process)| process.session == session)?;
+        if matches!(end, Command::Register { info, .. } if info.incarnation == *id) {
+            // The process resumes its session, and goes on reporting.
+            return None;
+        }
 
         let mut report = process.last_report(*id);
         report.losses.age = report.losses.age.saturating_add(process.received.elapsed());
         let has_losses = !report.losses.is_empty() && report.losses.age < SHOWN_FOR;
         let had_state = process.takes_memory || report.at_risk.is_some();
-        (has_losses || (had_state && *reason == EndReason::Lost))
+        (has_losses || (had_state && is_lost))
             .then(|| Command::NoteLastReport { job: job.clone(), report: Arc::new(report) })
     }
 
@@ -335,6 +345,8 @@ mod tests {
         );
         leader.record(&kv(), task, report(9, &[], 0));
         assert_eq!(summary(&leader).unwrap(), "b went away, and may have lost the state of 9 keys");
+        let restart = |process| leader.last_report_for(&state, &register("b", process, Some(2)));
+        assert!(restart(3).is_some() && restart(2).is_none(), "only a new process ends the state");
         leader.record_final(&kv(), task, report(9, &[], 0));
         assert_eq!(summary(&leader), None);
 

@@ -119,6 +119,8 @@ pub struct KeyTable<S> {
     /// The number of copies that snapshots have made so far.
     snapshot_count: u64,
     spares: Spares<S>,
+    /// The state of keys that were last used before this time has been reported as lost.
+    process_began: Time,
     /// The ranges for which a batch has begun, and which the task has not lost since.
     sending: Vec<Slice>,
     /// The generations of the hand-offs in which a next owner may have got state.
@@ -141,6 +143,7 @@ impl<S: Clone> KeyTable<S> {
             snapshots: SnapshotQueue::default(),
             snapshot_count: 0,
             spares: Spares::new(0),
+            process_began: Time::ZERO,
             sending: Vec::new(),
             offered_in: BTreeSet::new(),
             receiving: Vec::new(),
@@ -195,11 +198,12 @@ impl<S: Clone> KeyTable<S> {
         }
     }
 
-    /// Returns the keys whose state has ended with a process of the application, which had no
-    /// request before `began`. They stay loaded, because its successor may have new state for them.
-    pub fn keys_of_process(&self, began: Time) -> Vec<SliceKey> {
+    /// Returns the keys whose state has ended with a process of the application, which still ran at
+    /// `seen_at`. They stay loaded, because its successor may have new state for them already.
+    pub fn note_process_replaced(&mut self, seen_at: Time) -> Vec<SliceKey> {
+        let since = std::mem::replace(&mut self.process_began, seen_at);
         let had_state = |(key, entry): &(&NamedKey, &KeyEntry)| {
-            entry.has_state() && entry.last_used >= began && !self.copies.contains_key(key)
+            entry.has_state_since(since) && !self.copies.contains_key(key)
         };
         self.keys.iter().filter(had_state).map(|(key, _)| key.hash).collect()
     }

@@ -83,20 +83,19 @@ pub(super) async fn watch_replacements(
         return;
     }
 
-    let mut worker = until_worker_is_found(tree, server).await;
-    let mut began = None;
     loop {
+        let worker = until_worker_is_found(tree, server).await;
         let mut seen_at = Instant::now();
         while test_kill_process(worker) != Err(Errno::SRCH) {
             seen_at = Instant::now();
             sleep(CHECK_WORKER_EVERY).await;
         }
-        // Without a successor the whole server is about to end, which counts the keys too.
-        worker = until_worker_is_found(tree, server).await;
+        // A wrapper such as npm ends just after its child, and then the cause is the server's end.
+        sleep(CHECK_WORKER_EVERY).await;
         warn!(
-            "Server has replaced its worker process, which had the memory of its keys; read the server's log"
+            "Server has lost its worker process, which had the memory of its keys; read the server's log"
         );
-        engine.note_worker_replaced(began.replace(seen_at));
+        engine.note_worker_replaced(seen_at);
     }
 }
 

@@ -124,6 +124,11 @@ impl KeyEntry {
         self.has_state() && !matches!(self.state, KeyState::Staged)
     }
 
+    /// Returns true if the key may have state, and has had a user since a time.
+    pub(super) fn has_state_since(&self, time: Time) -> bool {
+        self.has_state() && (self.users > 0 || self.last_used >= time)
+    }
+
     pub(super) fn may_run_on(&self, now: Time) -> bool {
         now < self.runs_on_until
     }

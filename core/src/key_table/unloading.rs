@@ -59,7 +59,9 @@ impl<S: Clone> KeyTable<S> {
                 Due(_) | Loaded | Probing => Due(reason),
             };
             // A key with a copy is lost only when that copy is dropped.
-            if reason == Lost && entry.has_state() && !self.copies.contains_key(key) {
+            let is_only_state =
+                entry.has_state_since(self.process_began) && !self.copies.contains_key(key);
+            if reason == Lost && is_only_state {
                 self.report.lost.push(key.hash);
             }
             self.index.set(key, entry, state);

@@ -247,10 +247,9 @@ impl LoadedKeys {
         self.change(|table, _| slices.iter().for_each(|slice| table.remove(*slice, is_exclusive)));
     }
 
-    /// Reports the keys of a worker process that has ended, and had no request before `began`.
-    pub(super) fn note_worker_replaced(&self, began: Option<Instant>) {
-        let began = Time::ZERO + began.map(|it| it - self.started).unwrap_or_default();
-        let lost = lock(&self.table).keys_of_process(began);
+    /// Reports the keys of a worker process that has ended after `seen_at`.
+    pub(super) fn note_worker_replaced(&self, seen_at: Instant) {
+        let lost = lock(&self.table).note_process_replaced(Time::ZERO + (seen_at - self.started));
         self.status.note_lost_keys(&lost, LossCause::WorkerReplaced);
     }
 

@@ -147,9 +147,9 @@ impl KeyEngine {
     }
 
     /// Reports the state of a worker process as lost, although the application goes on. The worker
-    /// has had no request before `began`, unless it was the first one.
-    pub fn note_worker_replaced(&self, began: Option<Instant>) {
-        self.keys.note_worker_replaced(began);
+    /// still ran at `seen_at`.
+    pub fn note_worker_replaced(&self, seen_at: Instant) {
+        self.keys.note_worker_replaced(seen_at);
     }
 
     /// Returns true if the application's end would lose state.

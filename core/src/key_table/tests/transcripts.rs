@@ -73,6 +73,7 @@ fn run_with(limit: KeyLimit, home: StateHome, steps: &str) -> String {
                 seen.extend(keys.iter().map(|key| format!("{} leaves", key.text)));
             }
             ("restore?", name) => seen.push(format!("{:?}", table.begin_restore(now, &key(name)))),
+            ("worker", _) => seen.push(format!("{} gone", table.note_process_replaced(now).len())),
             ("closing", _) => right = KeyRight::Releasing,
             ("ended", _) => table.lose_all(),
             ("release", _) => {
@@ -400,6 +401,12 @@ fn after_a_crash_the_keys_without_a_request_leave_by_their_spares() {
     ] {
         assert_eq!(run_in_memory(evict(9), &format!("{arrive}, {steps}")), expected, "{steps}");
     }
+}
+
+#[test]
+fn the_keys_of_a_replaced_worker_stay_loaded_and_count_once() {
+    let steps = "ask a b c, worker, ask a b, worker, ask a, keys?, removed, lost?";
+    assert_eq!(run_in_memory(evict(9), steps), "3 gone, 2 gone, 3 of 3 loaded, Lost a b c, 1 lost");
 }
 
 #[test]
