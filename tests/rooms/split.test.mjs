@@ -38,6 +38,11 @@ const KINDS = {
       const [socket, said] = [io(`http://${proxy}`, { query: { room }, forceNew: true }), new Set()];
       socket.on("said", (text) => said.add(text)).on("disconnect", closed);
       // A client begins by polling, and only its WebSocket is closed at a move.
+      // If a move breaks its upgrade, it never tries again, and would stay silent here for good.
+      socket.io.on("open", () => {
+        const { engine } = socket.io;
+        engine.once("upgradeError", () => engine.close());
+      });
       const say = (text) => socket.io.engine?.transport?.name === "websocket" && socket.volatile.emit("say", text);
       return { say, heard: (text) => said.has(text), leave: () => socket.off("disconnect").close() };
     },
