@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use mandoline_core::command::{Command, EndReason, LogEntry};
-use mandoline_core::consent::{carries, is_gate};
+use mandoline_core::consent::{has_only_copy, is_gate};
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::named_enum;
 use mandoline_core::origin::WallTime;
@@ -95,7 +95,7 @@ impl SessionEnd {
             _ => Some(IncidentKind::TaskLost),
         };
         let at = entry.origin.as_ref()?.at;
-        let has_lost_state = incident == Some(IncidentKind::TaskLost) && carries(&task.info);
+        let has_lost_state = incident == Some(IncidentKind::TaskLost) && has_only_copy(&task.info);
         let presumed_report = has_lost_state.then(|| {
             Arc::new(LastReport {
                 task: task.info.name.clone(),

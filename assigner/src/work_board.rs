@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use mandoline_core::caller_reports::{AVOIDED_MAX, CALLERS_MAX};
 use mandoline_core::command::{Command, EndReason};
-use mandoline_core::consent::{carries, is_gate};
+use mandoline_core::consent::{has_only_copy, is_gate};
 use mandoline_core::feature::Feature;
 use mandoline_core::key_capacity::KeyUsage;
 use mandoline_core::name::{JobName, TaskName};
@@ -47,8 +47,8 @@ struct JobWork {
 struct ProcessWork {
     task: TaskName,
     session: SessionId,
-    /// Whether other tasks give it their memory, which may have come after its last report.
-    takes_memory: bool,
+    /// Whether it carries state without a store. Such state may have come after its last report.
+    has_only_copy: bool,
     is_gate: bool,
     report: WorkReport,
     /// Whether the task has left with this report, and so has counted all of its losses.
@@ -109,7 +109,7 @@ impl WorkBoard {
             let work = ProcessWork {
                 task: task.info.name.clone(),
                 session: task.session,
-                takes_memory: carries(&task.info),
+                has_only_copy: has_only_copy(&task.info),
                 is_gate: is_gate(&task.info),
                 report,
                 is_final,
@@ -211,7 +211,7 @@ impl WorkBoard {
         let mut report = process.last_report(*id);
         report.losses.age = report.losses.age.saturating_add(process.received.elapsed());
         let has_losses = !report.losses.is_empty() && report.losses.age < SHOWN_FOR;
-        let had_state = process.takes_memory || report.at_risk.is_some();
+        let had_state = process.has_only_copy || report.at_risk.is_some();
         (has_losses || (had_state && is_lost))
             .then(|| Command::NoteLastReport { job: job.clone(), report: Arc::new(report) })
     }
@@ -260,7 +260,7 @@ impl WorkBoard {
 impl ProcessWork {
     fn last_report(&self, process: u64) -> LastReport {
         let WorkReport { loaded_keys: keys, loaded_slices: slices, .. } = self.report;
-        let has_state = !self.is_final && (keys > 0 || slices > 0 || self.takes_memory);
+        let has_state = !self.is_final && (keys > 0 || slices > 0 || self.has_only_copy);
         LastReport {
             task: self.task.clone(),
             session: self.session,

@@ -19,6 +19,8 @@ pub const GATE: (&str, &str) = ("mandoline-gate", "yes");
 /// The label of a gate that carries its server's memory to the next owner, and takes the memory of
 /// others. Its value says how other gates connect: `plain` or `tls`.
 pub const CARRY: &str = "mandoline-carry";
+/// The label of a task that saves its keys in a store. Its value is the id of that database.
+pub const STORE: &str = "mandoline-store";
 /// The most cuts in one answer, 36 KB on the wire. An owner asks for the rest afterwards.
 pub const CUTS_MAX: usize = 4_096;
 
@@ -49,9 +51,20 @@ pub fn carries(task: &TaskInfo) -> bool {
     task.labels.contains_key(CARRY)
 }
 
+/// Returns true if a task carries state and has no store, so its memory has the only copy.
+pub fn has_only_copy(task: &TaskInfo) -> bool {
+    carries(task) && !task.labels.contains_key(STORE)
+}
+
 /// Returns true if a task has a `Keyed<T>`: it carries state, and is no gate.
 pub fn is_keyed(task: &TaskInfo) -> bool {
     carries(task) && !is_gate(task)
+}
+
+/// Returns true if a task would miss the state that an owner has saved, because it has another
+/// store or none. It would serve those keys as empty.
+pub fn lacks_store_of(task: &TaskInfo, owner: &TaskInfo) -> bool {
+    owner.labels.get(STORE).is_some_and(|store| task.labels.get(STORE) != Some(store))
 }
 
 /// Returns how long the owner may take, if a hand-off needs its consent. The next owner must have
@@ -73,12 +86,12 @@ pub(crate) fn loses_memory(
     allows_consent: bool,
 ) -> bool {
     let Some(transit) = assigned.transit.as_deref() else { return false };
-    let is_carrier = |session| assignment.tasks.get(&session).is_some_and(|it| carries(&it.info));
-    let can_carry = || {
-        is_carrier(transit.to)
-            && allows_consent
-            && consent_within(assignment, transit).is_some()
-            && assigned.token < transit.id.began
-    };
-    transit.from.is_some_and(is_carrier) && !can_carry()
+    let carrier = |session| assignment.tasks.get(&session).filter(|it| carries(&it.info));
+    let Some(owner) = transit.from.and_then(carrier) else { return false };
+    let can_carry = carrier(transit.to)
+        .is_some_and(|next| !lacks_store_of(&next.info, &owner.info))
+        && allows_consent
+        && consent_within(assignment, transit).is_some()
+        && assigned.token < transit.id.began;
+    !can_carry
 }

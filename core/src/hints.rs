@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use crate::consent::carries;
+use crate::consent::has_only_copy;
 use crate::forecast::Forecast;
 use crate::performance::PerformanceMonitor;
 use crate::sizes::Sizes;
@@ -202,7 +202,7 @@ fn missing_metric(job: &Job, sizes: &Sizes) -> Option<Hint> {
 }
 
 fn unprotected_state(job: &Job) -> Option<Hint> {
-    let has_state = job.assignment.tasks.values().any(|task| carries(&task.info));
+    let has_state = job.assignment.tasks.values().any(|task| has_only_copy(&task.info));
     (has_state && job.spec.resume_within.is_none()).then(|| Hint {
         kind: HintKind::StateUnprotected,
         what: format!("a task that is silent for {:?} loses the state of its keys", job.spec.lease),

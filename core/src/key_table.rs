@@ -19,11 +19,13 @@
 //! A *user* of a key is a request, a socket, an import or a probe in flight. This file admits
 //! users. `unloading` takes keys out of the application's memory, and `room` probes for keys that
 //! have no state. `sending` and `receiving` are the two sides of a move that carries state, and
-//! `sockets` copies a key before its sockets close. `spares` lets keys outlast a bad release. The
-//! driver is `key_engine` in `router-lib`.
+//! `sockets` copies a key before its sockets close. `spares` lets keys outlast a bad release, and
+//! `saving` lets them outlast any crash, by a store. The driver is `key_engine` in `router-lib`.
 
 mod conditions;
+mod stored_key;
 mod entry;
+mod saving;
 mod spares;
 mod unloading;
 mod batch;
@@ -40,6 +42,7 @@ use crate::generation::Generation;
 use crate::key_hash::SliceKey;
 use crate::key_table::entry::{EntryIndex, KeyEntry, KeyState};
 use crate::key_table::room::RoomSearch;
+use crate::key_table::saving::StoreQueues;
 use crate::key_table::sending::KeyCopy;
 use crate::key_table::sockets::SnapshotQueue;
 use crate::key_table::spares::Spares;
@@ -52,8 +55,10 @@ pub use crate::key_table::call_pace::CallPace;
 pub use crate::key_table::conditions::{Conditions, KeyRight, Pressure, ServerState};
 pub use crate::key_table::entry::{NamedKey, UnloadReason};
 pub use crate::key_table::receiving::{KeyOrigin, OfferError, Placement, StageError};
+pub use crate::key_table::saving::{CopyVoid, FlushStatus};
 pub use crate::key_table::sending::BatchOutdated;
 pub use crate::key_table::sockets::SocketStep;
+pub use crate::key_table::stored_key::{StateDigest, StepResult, StoreStep, Ticket};
 pub use crate::key_table::unloading::UnloadCall;
 
 /// How long an abandoned handler may run on: as long as a move waits for a request by default.
@@ -62,8 +67,9 @@ const RUNS_ON_FOR: Duration = Duration::from_secs(300);
 /// How a task limits the number of its keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyLimit {
-    /// For an application that does not say which keys have state. Each requested key counts, so
-    /// old keys have to make room. If memory has the only copy, the empty ones go first.
+    /// For an application that does not say which keys have state, or that has a store. Each
+    /// requested key counts, so old keys have to make room. If memory has the only copy, the empty
+    /// ones go first.
     Evict {
         /// The most keys in the table.
         max_keys: usize,
@@ -85,6 +91,9 @@ pub enum StateHome {
     Storage,
     /// Memory has the only copy, so the state is lost unless a move has carried it.
     Memory,
+    /// The table has it saved in the job's store. Moves still carry it, so that a new version of
+    /// the application can refuse the bytes while the old one lives.
+    Store,
 }
 
 /// The task has as many keys with state as it may have.
@@ -103,6 +112,10 @@ pub struct KeyReport {
     pub arrived: u64,
     /// The keys that the task has released to their next owner.
     pub moved: MovedKeys,
+    /// The number of keys that have to be loaded again, although the task has not lost them.
+    pub voided: u64,
+    /// The number of keys that are saved again, because the database has lost their last save.
+    pub rewritten: u64,
 }
 
 /// The keys of a task. `S` is the serialised state of a key, which the table never reads.
@@ -119,6 +132,7 @@ pub struct KeyTable<S> {
     /// The number of copies that snapshots have made so far.
     snapshot_count: u64,
     spares: Spares<S>,
+    store_queues: StoreQueues,
     /// The state of keys that were last used before this time has been reported as lost.
     process_began: Time,
     /// The ranges for which a batch has begun, and which the task has not lost since.
@@ -143,6 +157,7 @@ impl<S: Clone> KeyTable<S> {
             snapshots: SnapshotQueue::default(),
             snapshot_count: 0,
             spares: Spares::new(0),
+            store_queues: StoreQueues::default(),
             process_began: Time::ZERO,
             sending: Vec::new(),
             offered_in: BTreeSet::new(),
@@ -184,9 +199,10 @@ impl<S: Clone> KeyTable<S> {
         Ok(())
     }
 
-    /// Records that a user has deleted a key's state, so the key leaves with its last user.
+    /// Records that a user has deleted a key's state, so the key leaves with its last user. With a
+    /// store it stays, because the deletion has to be saved like any other change.
     pub fn clear_state(&mut self, key: &NamedKey) {
-        if let Some(entry) = self.keys.get_mut(key) {
+        if let Some(entry) = self.keys.get_mut(key).filter(|_| self.home != StateHome::Store) {
             self.index.set_empty(entry, true);
         }
     }
@@ -224,9 +240,19 @@ impl<S: Clone> KeyTable<S> {
         self.index.due().len()
     }
 
+    /// Returns true if a key waits for a call of the application.
+    pub fn is_due(&self, key: &NamedKey) -> bool {
+        self.index.due().contains(key)
+    }
+
     /// Counts the keys that a crash may lose. The leader reports them if the session is lost.
     pub fn keys_at_risk(&self) -> usize {
-        self.loaded_keys() + self.copies.len()
+        match self.home {
+            StateHome::Storage | StateHome::Memory => self.loaded_keys() + self.copies.len(),
+            StateHome::Store => {
+                self.keys.values().filter(|it| it.has_state() && it.is_adopted()).count()
+            }
+        }
     }
 
     /// Returns the losses and moves since the last call.
@@ -239,7 +265,9 @@ impl<S: Clone> KeyTable<S> {
         match entry.state() {
             _ if entry.is_in_snapshot || entry.needs_snapshot => return false,
             KeyState::Loaded => {}
-            KeyState::Cleared => self.index.set(key, entry, KeyState::Loaded),
+            KeyState::Cleared | KeyState::Flushing(_) => {
+                self.index.set(key, entry, KeyState::Loaded);
+            }
             KeyState::Stale => {
                 self.index.clear_for_user(key, entry);
                 return false;

@@ -21,6 +21,7 @@ pub mod key_recipe;
 pub mod slice;
 pub mod slice_map;
 pub mod generation;
+pub mod stamp;
 pub mod task;
 pub mod retry;
 mod session_index;

@@ -7,10 +7,11 @@ use bytes::Bytes;
 use mandoline_core::hand_off::HandOffId;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::slice::Slice;
+use mandoline_core::stamp::Stamp;
 use prost::Message as _;
 
 use crate::error::WireError;
-use crate::field::{Field, message, values};
+use crate::field::{Field, invalid, message, values};
 use crate::pb;
 
 /// An owner's request that the next owner pulls a batch.
@@ -40,6 +41,8 @@ pub struct CarriedKey {
     pub text: Arc<str>,
     /// The bytes that the server gave.
     pub state: Bytes,
+    /// The version in which the job's store has these bytes. `None` if the owner has no store.
+    pub version: Option<Stamp>,
 }
 
 /// What the next owner has done with a batch.
@@ -79,19 +82,30 @@ impl CarriedBatch {
 impl CarriedKey {
     /// Returns the most bytes that the key takes in an encoded batch.
     pub fn wire_bytes(&self) -> usize {
-        // The hash takes nine, and three tags with their lengths take at most six each.
-        self.text.len() + self.state.len() + 27
+        // The hash takes nine, and three tags with their lengths take at most six each. A version
+        // takes 24, and two for its tag and length.
+        self.text.len() + self.state.len() + 27 + self.version.map_or(0, |_| 26)
     }
 }
 
 values! {
     Bytes as Bytes: it => it.clone(), it => Ok(it);
+    Option<Stamp> as Bytes: it => write_version(*it), it => read_version(&it);
 }
 message!(CarryOffer = CarryOffer { batch, ranges, bytes });
 message!(CarriedBatch = CarriedBatch { keys });
-message!(CarriedKey = CarriedKey { hash, text, state });
+message!(CarriedKey = CarriedKey { hash, text, state, version });
 message!(CarryReceipt = CarryReceipt { tried, refused });
 message!(CarryRefusal = CarryRefusal { index, why });
+
+fn write_version(version: Option<Stamp>) -> Bytes {
+    version.map(|it| Bytes::copy_from_slice(&it.to_be_bytes())).unwrap_or_default()
+}
+
+fn read_version(bytes: &[u8]) -> Result<Option<Stamp>, WireError> {
+    let wrong_length = || invalid(format!("has {} bytes, not 24", bytes.len()));
+    (!bytes.is_empty()).then(|| Stamp::from_be_bytes(bytes).ok_or_else(wrong_length)).transpose()
+}
 
 #[cfg(test)]
 mod tests {
@@ -103,6 +117,7 @@ mod tests {
             hash: SliceKey(u64::MAX - length as u64),
             text: "ä".repeat(length.min(500)).into(),
             state: vec![0xff; length].into(),
+            version: (length != 1).then_some(Stamp { count: length as u64, ..Stamp::ZERO }),
         };
         for lengths in [&[][..], &[0], &[1, 0, 3 << 20]] {
             let batch = CarriedBatch { keys: lengths.iter().copied().map(key).collect() };

@@ -304,6 +304,7 @@ fn engine_config(setup: &GateSetup, has_public_keys: bool) -> EngineConfig {
         has_tls: args.gate_tls.is_some(),
         group: group.clone(),
         time_per_key: MOVE_TIME_PER_KEY,
+        store: None,
     });
     let limit = KeyLimit::Evict { max_keys: args.max_keys(), idle_after: args.idle_after() };
     EngineConfig { limit, limit_name: "--max-keys", has_public_keys, carry }

@@ -16,6 +16,17 @@ pub enum Export<S> {
     Busy,
 }
 
+impl<S> Export<S> {
+    /// Converts the state, if there is any.
+    pub fn map<T>(self, convert: impl FnOnce(S) -> T) -> Export<T> {
+        match self {
+            Self::State(state) => Export::State(convert(state)),
+            Self::Empty => Export::Empty,
+            Self::Busy => Export::Busy,
+        }
+    }
+}
+
 /// The next owner has refused a key that it was not offered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("a receipt is invalid")]

@@ -6,6 +6,8 @@ use std::sync::Arc;
 
 use crate::generation::Generation;
 use crate::key_hash::SliceKey;
+use crate::key_table::StateHome;
+use crate::key_table::stored_key::StoredKey;
 use crate::slice::Slice;
 use crate::time::Time;
 
@@ -43,7 +45,9 @@ pub(super) enum KeyState {
     Probing,
     /// The application is told to evict the key as soon as the key has no users.
     Due(UnloadReason),
-    /// The key is in such a call. The reason may have changed since the call began.
+    /// The key would be due, but the store has to confirm its state first. A request ends that.
+    Flushing(UnloadReason),
+    /// The key is in the call that evicts it. The reason may have changed since the call began.
     Calling(UnloadReason),
     /// The application has evicted the key, but an abandoned handler may have loaded it again. So
     /// the key is evicted once more before its next user.
@@ -80,6 +84,8 @@ pub(super) struct KeyEntry {
     pub(super) is_state_confirmed: bool,
     /// The probes that may still fail before the key counts as having state. 0 once it has had any.
     pub(super) probes_left: u8,
+    /// The key's row in the store, from the key's first load or import until its eviction.
+    pub(super) stored: Option<Box<StoredKey>>,
 }
 
 impl KeyEntry {
@@ -100,6 +106,7 @@ impl KeyEntry {
             is_wanted: false,
             is_state_confirmed: false,
             probes_left: UNCLEAR_PROBES_MAX,
+            stored: None,
         }
     }
 
@@ -127,6 +134,22 @@ impl KeyEntry {
     /// Returns true if the key may have state, and has had a user since a time.
     pub(super) fn has_state_since(&self, time: Time) -> bool {
         self.has_state() && (self.users > 0 || self.last_used >= time)
+    }
+
+    /// Returns true if the key has come from a task without a store, and has yet to be saved.
+    pub(super) fn is_adopted(&self) -> bool {
+        self.stored.as_ref().is_some_and(|it| it.is_adopted())
+    }
+
+    /// Returns true if it is a loss when the application's state for the key ends unsaved.
+    pub(super) fn is_at_risk(&self, home: StateHome) -> bool {
+        home != StateHome::Store || self.is_adopted()
+    }
+
+    /// Returns the key's row, unless the working copy is lost or void.
+    pub(super) fn valid_copy_mut(&mut self) -> Option<&mut StoredKey> {
+        let is_valid = self.has_state();
+        self.stored.as_deref_mut().filter(|_| is_valid)
     }
 
     pub(super) fn may_run_on(&self, now: Time) -> bool {

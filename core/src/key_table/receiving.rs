@@ -162,13 +162,14 @@ impl<S: Clone> KeyTable<S> {
             let state = match end {
                 MoveEnd::Arrived => {
                     self.report.arrived += 1;
+                    self.queue_store_work(&key);
                     KeyState::Loaded
                 }
-                MoveEnd::Unneeded => KeyState::Due(UnloadReason::Lost),
-                MoveEnd::Lost => {
+                MoveEnd::Lost if self.keys[&key].is_at_risk(self.home) => {
                     self.report.lost.push(key.hash);
                     KeyState::Due(UnloadReason::Lost)
                 }
+                MoveEnd::Unneeded | MoveEnd::Lost => KeyState::Due(UnloadReason::Lost),
             };
             self.set_state(now, &key, state);
         }

@@ -10,11 +10,11 @@
 use std::collections::BTreeSet;
 
 use crate::generation::Generation;
-use crate::key_table::KeyTable;
 use crate::key_table::batch::{Batch, Export};
 use crate::key_table::conditions::Conditions;
 use crate::key_table::entry::{KeyEntry, KeyState, NamedKey, UnloadReason, bounds};
 use crate::key_table::unloading::CallOutcome;
+use crate::key_table::{KeyTable, StateHome};
 use crate::slice::{Slice, difference, union};
 use crate::time::Time;
 
@@ -139,6 +139,10 @@ impl<S: Clone> KeyTable<S> {
         if self.keys.get(key).is_some_and(|entry| entry.paused_sockets > 0) {
             return None;
         }
+        // The result of a running step would be taken for news about the restored state.
+        if self.keys.get(key).and_then(|it| it.stored.as_ref()).is_some_and(|it| it.is_running()) {
+            return None;
+        }
         let copy = self.copies.get_mut(key)?;
         if let Some(entry) = self.keys.get_mut(key).filter(|_| copy.has_closed_sockets) {
             // The application may still be cleaning up after its clients. It has to forget the key
@@ -176,7 +180,8 @@ impl<S: Clone> KeyTable<S> {
     }
 
     pub(super) fn note_eviction_for_move(&mut self, key: &NamedKey, outcome: CallOutcome) {
-        let has_state = self.keys.get(key).is_some_and(KeyEntry::has_state);
+        let has_state =
+            self.keys.get(key).is_some_and(|it| it.has_state() && it.is_at_risk(self.home));
         match (self.copies.get_mut(key), outcome) {
             // The application works on the key, so the copy is outdated.
             (Some(copy), CallOutcome::Busy) if !copy.is_final => {
@@ -194,7 +199,8 @@ impl<S: Clone> KeyTable<S> {
         self.sending = difference(&self.sending, &[slice]);
         for (key, copy) in self.copies.extract_if(bounds(slice), |_, _| true) {
             // State that the application still has is reported when it is unloaded.
-            let is_only_copy = !self.keys.get(&key).is_some_and(KeyEntry::has_own_state);
+            let is_only_copy = self.home != StateHome::Store
+                && !self.keys.get(&key).is_some_and(KeyEntry::has_own_state);
             match (copy.is_released, copy.state) {
                 (true, Some(_)) => self.report.moved.with_state += 1,
                 (true, None) => self.report.moved.empty += 1,
@@ -206,6 +212,8 @@ impl<S: Clone> KeyTable<S> {
 
     pub(super) fn lose_copies(&mut self) {
         let copies = std::mem::take(&mut self.copies).into_iter();
-        self.report.lost.extend(copies.filter_map(|(key, copy)| copy.state.map(|_| key.hash)));
+        if self.home != StateHome::Store {
+            self.report.lost.extend(copies.filter_map(|(key, copy)| copy.state.map(|_| key.hash)));
+        }
     }
 }

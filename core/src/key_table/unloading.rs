@@ -23,6 +23,9 @@ pub(super) const RETRY_AFTER: Duration = Duration::from_millis(500);
 const LEFT_ATTEMPTS: u32 = 10;
 /// The calls in which such a key may be busy: five minutes' worth.
 const LEFT_BUSY_CALLS: u32 = 600;
+/// The most keys that one sweep evicts from a crowded table with a store. Each needs a statement,
+/// and new keys need one too, so they do not come faster.
+const FLUSHES_MAX: usize = 2_000;
 
 /// One call that tells the application to evict keys.
 #[derive(Debug, PartialEq, Eq)]
@@ -56,11 +59,13 @@ impl<S: Clone> KeyTable<S> {
                 Due(Left) | Calling(Left) if reason != Lost => continue,
                 Cleared => Stale,
                 Calling(_) => Calling(reason),
-                Due(_) | Loaded | Probing => Due(reason),
+                Flushing(_) if reason != Lost && !self.copies.contains_key(key) => Flushing(reason),
+                Due(_) | Flushing(_) | Loaded | Probing => Due(reason),
             };
             // A key with a copy is lost only when that copy is dropped.
-            let is_only_state =
-                entry.has_state_since(self.process_began) && !self.copies.contains_key(key);
+            let is_only_state = entry.has_state_since(self.process_began)
+                && entry.is_at_risk(self.home)
+                && !self.copies.contains_key(key);
             if reason == Lost && is_only_state {
                 self.report.lost.push(key.hash);
             }
@@ -92,8 +97,10 @@ impl<S: Clone> KeyTable<S> {
         }
     }
 
-    /// Begins to unload the idle keys, with [`KeyLimit::Evict`], and makes room for new ones.
+    /// Begins to unload the idle keys, with [`KeyLimit::Evict`], and makes room for new ones. This
+    /// is the *sweep*, so it also retries the steps of the store that have failed.
     pub fn unload_idle(&mut self, now: Time) {
+        self.retry_store_work();
         let KeyLimit::Evict { max_keys, idle_after } = self.limit else { return };
         let used_room = self.count(KeyState::Loaded) + self.count(KeyState::Stale);
         let is_crowded = used_room >= max_keys - max_keys / 10;
@@ -111,14 +118,14 @@ impl<S: Clone> KeyTable<S> {
             }
         }
 
+        // Keys that can be loaded again go from nine tenths of the limit down to seven tenths,
+        // before any new key has to wait.
+        let excess = || self.count(KeyState::Loaded).saturating_sub(max_keys / 10 * 7);
         match self.home {
             StateHome::Memory => self.make_room(now, max_keys),
-            // The application can load these keys again. So they go from nine tenths of the limit
-            // down to seven tenths, before any new key has to wait.
-            StateHome::Storage if is_crowded => {
-                self.evict_oldest(self.count(KeyState::Loaded).saturating_sub(max_keys / 10 * 7));
-            }
-            StateHome::Storage => {}
+            StateHome::Storage if is_crowded => self.evict_oldest(excess()),
+            StateHome::Store if is_crowded => self.evict_oldest(excess().min(FLUSHES_MAX)),
+            StateHome::Storage | StateHome::Store => {}
         }
     }
 
@@ -131,11 +138,16 @@ impl<S: Clone> KeyTable<S> {
         let mut call = None::<UnloadCall>;
         let mut bytes = 0;
         let mut staying = Vec::new();
+        let mut unflushed = Vec::new();
         for key in self.index.due() {
             let entry = &self.keys[key];
             let KeyState::Due(reason) = entry.state() else { continue };
             if !reason.applies_with(right(key.hash)) {
                 staying.push(key.clone());
+                continue;
+            }
+            if self.needs_flush(key) {
+                unflushed.extend((entry.users == 0).then(|| (key.clone(), reason)));
                 continue;
             }
 
@@ -159,6 +171,9 @@ impl<S: Clone> KeyTable<S> {
         for key in &staying {
             self.set_state(now, key, KeyState::Loaded);
         }
+        for (key, reason) in &unflushed {
+            self.begin_flush(key, *reason);
+        }
         let call = call?;
         for key in &call.keys {
             self.set_state(now, key, KeyState::Calling(call.reason));
@@ -174,7 +189,7 @@ impl<S: Clone> KeyTable<S> {
                 Some(_) => CallOutcome::Evicted,
                 None => CallOutcome::Unknown,
             };
-            if call.reason == UnloadReason::Moved && self.home == StateHome::Memory {
+            if call.reason == UnloadReason::Moved && self.home != StateHome::Storage {
                 self.note_eviction_for_move(key, outcome);
             }
             self.spares.discard(key);
@@ -215,6 +230,8 @@ impl<S: Clone> KeyTable<S> {
             entry.failures = entry.failures.wrapping_add(u32::from(!is_busy));
             entry.not_before = now + RETRY_AFTER;
         }
+        // After a failed call the application may lack the key, so the store has to provide it.
+        let is_in_doubt = !is_busy && entry.stored.take().is_some();
 
         let state = match reason {
             // The call came too late, and the application has to know that.
@@ -227,6 +244,7 @@ impl<S: Clone> KeyTable<S> {
                 self.search.is_exhausted = false;
                 return;
             }
+            Idle | Moved if is_in_doubt => KeyState::Due(Lost),
             // The task still has the key, so its requests need not wait for another attempt.
             Idle | Moved => KeyState::Loaded,
             Left if entry.failures >= LEFT_ATTEMPTS || entry.busy_calls >= LEFT_BUSY_CALLS => {

@@ -6,9 +6,11 @@
 use std::collections::VecDeque;
 
 use crate::command::NodeId;
+use crate::consent::lacks_store_of;
 use crate::generation::Generation;
 use crate::leader::LeaderEvent;
 use crate::name::JobName;
+use crate::reload::share_process;
 use crate::session::attached_session::{AttachedSession, find_task};
 use crate::session::messages::{Opening, OpeningRequest, Refusal, RefusalCode};
 use crate::state::{ClusterState, CommandError, CommandReply};
@@ -134,6 +136,7 @@ impl Admission {
             )));
         }
         self.check_secret(info)?;
+        self.check_store(state, info)?;
         self.has_claimed_address = true;
         self.queue.push_back(AdmissionStep::CheckAddress(info.address.clone()));
         Ok(AdmissionStep::Tell(LeaderEvent::AddressClaimed { job, address: info.address.clone() }))
@@ -178,6 +181,25 @@ impl Admission {
     const fn confirm(&mut self) -> AdmissionStep {
         self.is_confirmed = true;
         AdmissionStep::ConfirmLeadership
+    }
+
+    /// Refuses a new process without the store that other tasks of the job have. After their crash
+    /// it would get their keys, and serve them as empty.
+    ///
+    /// A process that has a session already may go on, because its state would be lost otherwise.
+    fn check_store(&self, state: &ClusterState, new: &TaskInfo) -> Result<(), Refusal> {
+        let Ok(job) = state.job(self.job()) else { return Ok(()) };
+        let tasks = || job.assignment.tasks.values().map(|task| &task.info);
+        match tasks().find(|known| lacks_store_of(new, known)) {
+            Some(known) if !tasks().any(|known| share_process(known, new)) => {
+                Err(invalid(format!(
+                    "task {} saves the keys of job {} in a store that this task does not use: give this task the same store. To change or drop a job's store, stop all its tasks first",
+                    known.name,
+                    self.job()
+                )))
+            }
+            _ => Ok(()),
+        }
     }
 
     /// Refuses a caller that speaks for a task without its secret. Tasks of earlier versions have

@@ -3268,6 +3268,10 @@ pub struct CarriedKey {
     pub text: ::prost::alloc::string::String,
     #[prost(bytes = "bytes", tag = "3")]
     pub state: ::prost::bytes::Bytes,
+    /// The stamp with which the owner has saved this state in the job's store. Empty if the owner has
+    /// no store.
+    #[prost(bytes = "bytes", tag = "4")]
+    pub version: ::prost::bytes::Bytes,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct CarryReceipt {

@@ -16,11 +16,15 @@ use std::time::Duration;
 use bytes::Bytes;
 use mandoline_core::key_hash::KeyText;
 use mandoline_core::key_table::{
-    KeyReport, KeyRight, KeyTable, NamedKey, SocketStep, TableFull, UnloadCall, UnloadReason,
+    KeyLimit, KeyReport, KeyRight, KeyTable, NamedKey, SocketStep, StateDigest, StateHome,
+    TableFull, UnloadCall, UnloadReason,
 };
 use mandoline_core::slice::Slice;
+use mandoline_core::stamp::Stamp;
 use mandoline_core::time::Time;
 use mandoline_core::work_report::{LossCause, MovedKeys, StayReason, StayingKey};
+use mandoline_distributor::log_throttle::LogThrottle;
+use ring::digest::{SHA256, digest};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
@@ -29,6 +33,7 @@ use tracing::{debug, warn};
 use crate::key_engine::application::{Application, ImportError, Ownership};
 use crate::key_engine::problem_log::ProblemLog;
 use crate::key_engine::status::TaskStatus;
+use crate::startup_warning::warn_or_print;
 use crate::sync::lock;
 
 /// The interval of the search for idle keys, and for keys whose call is due again.
@@ -42,8 +47,19 @@ const CALLS_MAX: usize = 64;
 const LAST_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time between two counts of the keys in the last release.
 const COUNT_EVERY: Duration = Duration::from_millis(20);
+/// The requests that wait for the store are spread over this many signals by their keys. With one,
+/// each save would wake them all.
+const CHAIN_SIGNALS: usize = 256;
 
-type Table = KeyTable<Bytes>;
+pub(super) type Table = KeyTable<ExportedState>;
+
+/// The state of a key on its way to another task, or back to the application.
+#[derive(Clone)]
+pub(super) struct ExportedState {
+    pub(super) bytes: Bytes,
+    /// The version in which the store has these bytes. `None` if their task has no store.
+    pub(super) version: Option<Stamp>,
+}
 
 /// The keys in the application's memory.
 pub(super) struct LoadedKeys {
@@ -51,6 +67,7 @@ pub(super) struct LoadedKeys {
     pub(super) status: Arc<TaskStatus>,
     pub(super) limit_name: &'static str,
     has_public_keys: bool,
+    home: StateHome,
     /// The application is never called under this lock, so it may take the lock under its own.
     table: Mutex<Table>,
     /// The zero of the table's time.
@@ -62,11 +79,17 @@ pub(super) struct LoadedKeys {
     changed: Notify,
     /// Wakes the loop that takes snapshots. A change would wake all paused sockets too.
     pub(super) wants_snapshot: Notify,
+    /// Wakes the loop that calls the store.
+    pub(super) has_store_steps: Notify,
+    chain_ends: Box<[Notify]>,
+    /// Wakes the long requests, when some key has to be loaded again.
+    pub(super) voided: Notify,
+    rewrites: LogThrottle,
 }
 
 /// A user of a key. The key is not evicted until this is dropped.
 pub struct KeyUse {
-    keys: Arc<LoadedKeys>,
+    pub(super) keys: Arc<LoadedKeys>,
     key: NamedKey,
     /// Whether the user is a socket that is paused or closing.
     is_paused: bool,
@@ -118,14 +141,22 @@ impl KeyUse {
         step
     }
 
-    pub(super) fn keys(&self) -> Arc<LoadedKeys> {
-        Arc::clone(&self.keys)
-    }
-
-    pub(super) async fn import(&self, state: Bytes, ownership: Ownership) -> Result<(), String> {
-        let result = self.keys.application.import(&self.key, state, ownership).await;
-        if let Err(ImportError::Unanswered(_)) = result {
-            self.abandon();
+    pub(super) async fn import(
+        &self,
+        state: ExportedState,
+        ownership: Ownership,
+    ) -> Result<(), String> {
+        let Self { keys, key, .. } = self;
+        let result = keys.application.import(key, state.bytes.clone(), ownership).await;
+        match result {
+            Ok(()) if keys.has_store() => {
+                let digest = digest_of(&state.bytes);
+                keys.with(|table, _| {
+                    table.note_carried(key, ownership.token, state.version, digest);
+                });
+            }
+            Err(ImportError::Unanswered(_)) => self.abandon(),
+            Ok(()) | Err(ImportError::Refused(_)) => {}
         }
         result.map_err(|error| error.to_string())
     }
@@ -149,7 +180,8 @@ impl LoadedKeys {
     pub(super) fn new(
         application: Arc<dyn Application>,
         status: Arc<TaskStatus>,
-        table: Table,
+        limit: KeyLimit,
+        home: StateHome,
         limit_name: &'static str,
         has_public_keys: bool,
     ) -> Self {
@@ -158,13 +190,22 @@ impl LoadedKeys {
             status,
             limit_name,
             has_public_keys,
-            table: Mutex::new(table),
+            home,
+            table: Mutex::new(KeyTable::new(limit, home)),
             started: Instant::now(),
             problems: ProblemLog::default(),
             has_work: Notify::new(),
             changed: Notify::new(),
             wants_snapshot: Notify::new(),
+            has_store_steps: Notify::new(),
+            chain_ends: (0..CHAIN_SIGNALS).map(|_| Notify::new()).collect(),
+            voided: Notify::new(),
+            rewrites: LogThrottle::default(),
         }
+    }
+
+    pub(super) fn has_store(&self) -> bool {
+        self.home == StateHome::Store
     }
 
     /// Gives the table an event, and then acts on the losses and calls that result.
@@ -176,6 +217,9 @@ impl LoadedKeys {
 
         if table.due_keys() > due_before {
             self.has_work.notify_one();
+        }
+        if table.has_store_steps() {
+            self.has_store_steps.notify_one();
         }
         // Under the lock, so that a stop cannot find the table empty before its losses are counted.
         self.report(&table.take_report());
@@ -192,6 +236,19 @@ impl LoadedKeys {
     /// Waits until the table may have changed, and for a quarter of a second at most.
     pub(super) fn changed(&self) -> impl Future<Output = ()> {
         self.changed.notified()
+    }
+
+    /// Returns the signal for the end of a key's chain of steps. Other keys share it.
+    pub(super) fn chain_ends(&self, key: &NamedKey) -> &Notify {
+        &self.chain_ends[key.hash.0 as usize % CHAIN_SIGNALS]
+    }
+
+    /// Wakes the requests of a key, and an eviction that the chain may have delayed.
+    pub(super) fn note_chain_end(&self, key: &NamedKey) {
+        self.chain_ends(key).notify_waiters();
+        if lock(&self.table).is_due(key) {
+            self.has_work.notify_one();
+        }
     }
 
     pub(super) async fn until(&self, is_met: impl Fn(&Table) -> bool) {
@@ -344,7 +401,7 @@ impl LoadedKeys {
         self.change(|table, now| table.end_call(now, &call, busy.as_deref().ok()));
     }
 
-    fn report(&self, KeyReport { lost, displaced, arrived, moved }: &KeyReport) {
+    fn report(&self, KeyReport { lost, displaced, arrived, moved, voided, rewritten }: &KeyReport) {
         if *displaced > 0 {
             warn!("Server has to forget keys to make room; raise {}", self.limit_name);
             self.status.note_lost_keys(lost, LossCause::NoRoom);
@@ -357,9 +414,21 @@ impl LoadedKeys {
         if *moved != MovedKeys::default() {
             self.status.note_moved_keys(*moved);
         }
+        if *voided > 0 {
+            self.voided.notify_waiters();
+        }
+        if *rewritten > 0 && self.rewrites.is_due(Instant::now()) {
+            warn_or_print(&WENT_BACK);
+        }
     }
 
     fn is_given_up(&self) -> bool {
         self.status.conditions().is_given_up()
     }
 }
+
+pub(super) fn digest_of(state: &[u8]) -> StateDigest {
+    StateDigest(digest(&SHA256, state).as_ref().try_into().expect("SHA-256 has 32 bytes"))
+}
+
+const WENT_BACK: &str = "the store has lost saved state, as after a failover to an older copy. This task saves the keys in its memory again, but other keys may have lost changes: check the database's replication. Before a deliberate restore, stop the job";

@@ -1,30 +1,37 @@
 //! The driver of a task's [`KeyTable`], for the gate and for `Keyed<T>`. It is no stable API.
 //!
 //! The table decides what happens to each key. This module gives it the slicelet's events and the
-//! time, calls the [`Application`], and talks to other tasks.
+//! time, calls the [`Application`] and the [`Store`], and talks to other tasks.
 
 mod application;
+mod store;
 mod problem_log;
 mod status;
 mod loaded_keys;
+mod saving;
+mod saver;
 mod permit;
 mod carry;
 
 use std::sync::Arc;
 
 use futures_util::future::OptionFuture;
-use mandoline_core::key_table::{KeyTable, StateHome};
+use mandoline_core::consent::STORE;
+use mandoline_core::key_table::StateHome;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tracing::debug;
 
 use crate::key_engine::carry::Carrier;
 use crate::key_engine::loaded_keys::LoadedKeys;
+use crate::key_engine::saver::Saver;
 use crate::slicelet::{Builder, NotOwner};
 
 pub use mandoline_core::key_table::{
-    Conditions, Export, KeyLimit, NamedKey, Pressure, ServerState, TableFull, UnloadReason,
+    Conditions, CopyVoid, Export, KeyLimit, NamedKey, Pressure, ServerState, TableFull, Ticket,
+    UnloadReason,
 };
+pub use mandoline_core::stamp::Stamp;
 
 pub use crate::key_engine::application::{
     Application, CALL_TIMEOUT, ImportError, Ownership, STATE_MAX_BYTES,
@@ -33,6 +40,7 @@ pub use crate::key_engine::carry::{CarryConfig, PeerGroup};
 pub use crate::key_engine::loaded_keys::KeyUse;
 pub use crate::key_engine::permit::{ClosingSocket, PauseEnd, Permit};
 pub use crate::key_engine::status::{KeyCounts, TaskStatus};
+pub use crate::key_engine::store::{Row, STORED_KEY_MAX_BYTES, Store};
 
 /// The settings of an engine.
 pub struct EngineConfig {
@@ -51,6 +59,7 @@ pub struct EngineConfig {
 pub struct KeyEngine {
     keys: Arc<LoadedKeys>,
     carrier: Option<Carrier>,
+    saver: Option<Arc<Saver>>,
 }
 
 impl KeyEngine {
@@ -61,18 +70,34 @@ impl KeyEngine {
         config: EngineConfig,
     ) -> Self {
         let EngineConfig { limit, limit_name, has_public_keys, carry } = config;
-        let home = if carry.is_some() { StateHome::Memory } else { StateHome::Storage };
-        let table = KeyTable::new(limit, home);
-        let keys =
-            Arc::new(LoadedKeys::new(application, status, table, limit_name, has_public_keys));
+        let home = match &carry {
+            Some(CarryConfig { store: Some(_), .. }) => StateHome::Store,
+            Some(_) => StateHome::Memory,
+            None => StateHome::Storage,
+        };
+        let keys = Arc::new(LoadedKeys::new(
+            application,
+            status,
+            limit,
+            home,
+            limit_name,
+            has_public_keys,
+        ));
+        let saver = carry.as_ref().and_then(|CarryConfig { store, job, .. }| {
+            Some(Arc::new(Saver::new(Arc::clone(&keys), store.clone()?, job.clone())))
+        });
         let carrier = carry.map(|config| Carrier::new(&keys, config));
-        Self { keys, carrier }
+        Self { keys, carrier, saver }
     }
 
     /// Sets a slicelet's callbacks. `runtime` is the one that runs [`Self::run`].
     pub fn configure(&self, builder: Builder, runtime: Handle) -> Builder {
         let [finish_keys, release_keys, remove_keys] = [&self.keys; 3].map(Arc::clone);
         let [finish_runtime, release_runtime] = [&runtime; 2].map(Handle::clone);
+        let builder = match &self.saver {
+            Some(saver) => builder.label(STORE, saver.store.id()),
+            None => builder,
+        };
         let builder = builder
             // State outlasts an outage of the assigners.
             .keep_memory()
@@ -90,10 +115,11 @@ impl KeyEngine {
         tokio::join!(self.run_moves(), self.watch_lease());
     }
 
-    /// The part of [`Self::run`] that calls the application and other tasks.
+    /// The part of [`Self::run`] that calls the application, other tasks and the store.
     pub(crate) async fn run_moves(&self) {
         let carry = OptionFuture::from(self.carrier.as_ref().map(|it| Box::pin(it.run())));
-        tokio::join!(self.keys.run(), carry);
+        let save = OptionFuture::from(self.saver.as_ref().map(|it| Box::pin(it.run())));
+        tokio::join!(self.keys.run(), carry, save);
     }
 
     /// The part that has to follow the lease's clock, which is virtual in a test service.
@@ -171,6 +197,11 @@ impl KeyEngine {
     /// Returns true if state moves with its keys.
     pub const fn carries(&self) -> bool {
         self.carrier.is_some()
+    }
+
+    /// Returns true if state is saved in a store.
+    pub const fn has_store(&self) -> bool {
+        self.saver.is_some()
     }
 
     /// Returns the latest reason why a key's state could not leave.

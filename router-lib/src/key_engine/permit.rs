@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use futures_util::future::OptionFuture;
 use mandoline_core::generation::Generation;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::key_table::{KeyRight, NamedKey, Pressure, SocketStep};
@@ -64,6 +65,7 @@ impl Permit {
         tokio::select! {
             () = self.guard.overdue() => {}
             () = self.status.until(|it| it.pressure() == Pressure::Cut) => {}
+            Some(()) = OptionFuture::from(self.key_use.as_ref().map(KeyUse::until_void)) => {}
         }
     }
 
@@ -80,7 +82,7 @@ impl Permit {
         // Without the guard, the slicelet finds the key quiet and begins its move.
         drop((guard, slicelet));
 
-        let keys = key_use.keys();
+        let keys = Arc::clone(&key_use.keys);
         let key = key_use.key().hash;
         loop {
             let changed = keys.changed();

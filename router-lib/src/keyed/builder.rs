@@ -11,7 +11,9 @@ use tokio_util::task::TaskTracker;
 
 use crate::clerk::{self, Clerk};
 use crate::env::{EnvError, Environment};
-use crate::key_engine::{CarryConfig, EngineConfig, KeyEngine, KeyLimit, PeerGroup, TaskStatus};
+use crate::key_engine::{
+    CarryConfig, EngineConfig, KeyEngine, KeyLimit, PeerGroup, Store, TaskStatus,
+};
 use crate::keyed::error::StartError;
 use crate::keyed::hold::NewHolds;
 use crate::keyed::map::{Keyed, MapInner};
@@ -22,6 +24,10 @@ use crate::slicelet::{self, Slicelet};
 
 /// So many small values take a few hundred MB, which a small server has.
 const DEFAULT_MAX_KEYS: usize = 1_000_000;
+/// With a store, memory is only a cache. The engine looks at all its keys four times a second.
+const DEFAULT_MAX_STORED_KEYS: usize = 100_000;
+/// With a store, a key leaves memory after this time without a request, as behind a gate.
+const IDLE_AFTER: Duration = Duration::from_secs(300);
 /// A little more than the bench `keyed` needs to drain a small value, because it has no network.
 const MOVE_TIME_PER_KEY: Duration = Duration::from_micros(20);
 
@@ -31,7 +37,8 @@ pub struct Builder<T> {
     slicelet: slicelet::Builder,
     /// The environment may give another one than the advertised address.
     listen_address: Option<String>,
-    max_keys: usize,
+    max_keys: Option<usize>,
+    store: Option<Arc<dyn Store>>,
     value: PhantomData<fn() -> T>,
 }
 
@@ -49,7 +56,7 @@ impl<T: Value> Keyed<T> {
     ///
     /// The map replaces the callbacks `on_added`, `on_finish`, `on_release` and `on_removed`.
     pub fn builder(slicelet: slicelet::Builder) -> Builder<T> {
-        Builder { slicelet, listen_address: None, max_keys: DEFAULT_MAX_KEYS, value: PhantomData }
+        Builder { slicelet, listen_address: None, max_keys: None, store: None, value: PhantomData }
     }
 }
 
@@ -58,8 +65,18 @@ impl<T: Value> Builder<T> {
     ///
     /// A full task evicts nothing. It rejects new keys, also those of a task that drains, so leave
     /// room for these.
+    ///
+    /// With a store, this limits only the keys in memory, and the default is 100,000. The task
+    /// evicts the least recently used ones, and loads them again on demand.
     pub const fn max_keys(mut self, max_keys: usize) -> Self {
-        self.max_keys = max_keys;
+        self.max_keys = Some(max_keys);
+        self
+    }
+
+    /// Saves each change in a database before it is acknowledged, so that values outlast any crash.
+    /// The crate `mandoline-store` opens one. All tasks of a job need the same.
+    pub fn store(mut self, store: impl Store) -> Self {
+        self.store = Some(Arc::new(store));
         self
     }
 
@@ -83,11 +100,14 @@ impl<T: Value> Builder<T> {
         if self.slicelet.movable.is_some() {
             return Err(StartError::OwnState);
         }
+        let address = self.slicelet.address.parse::<SocketAddr>().ok();
+        let loopback = address.filter(|it| it.ip().is_loopback());
+        if loopback.is_none() && self.store.as_ref().is_some_and(|store| store.is_local()) {
+            return Err(StartError::LocalStore);
+        }
         if self.slicelet.watch_address.is_none() {
             // A default on any other address would send values over the network without TLS.
-            let address = self.slicelet.address.parse::<SocketAddr>().ok();
-            let address =
-                address.filter(|it| it.ip().is_loopback()).ok_or(StartError::NoPeerPort)?;
+            let address = loopback.ok_or(StartError::NoPeerPort)?;
             self.slicelet.watch_address = Some(SocketAddr::new(address.ip(), 0).to_string());
         }
         if self.slicelet.assigners.is_empty() {
@@ -110,7 +130,7 @@ impl<T: Value> Builder<T> {
         clerk: Clerk,
         start: impl FnOnce(slicelet::Builder) -> Result<Arc<Slicelet>, slicelet::StartError>,
     ) -> Result<Keyed<T>, slicelet::StartError> {
-        let values = Arc::new(Values::new(self.max_keys));
+        let values = Arc::new(Values::new(self.key_count_max(), self.store.is_some()));
         let status = Arc::new(TaskStatus::new(Arc::default()));
         let config = self.engine_config(group)?;
         let engine = KeyEngine::new(Arc::clone(&values) as _, Arc::clone(&status), config);
@@ -149,6 +169,11 @@ impl<T: Value> Builder<T> {
         Clerk::builder(job).sources(assigners).named(task).connector(connector.clone().unshared())
     }
 
+    fn key_count_max(&self) -> usize {
+        let default = if self.store.is_some() { DEFAULT_MAX_STORED_KEYS } else { DEFAULT_MAX_KEYS };
+        self.max_keys.unwrap_or(default)
+    }
+
     fn engine_config(&self, group: PeerGroup) -> Result<EngineConfig, slicelet::StartError> {
         let slicelet::Builder { job, connector, peer_tls, .. } = &self.slicelet;
         let carry = CarryConfig {
@@ -158,9 +183,14 @@ impl<T: Value> Builder<T> {
             has_tls: peer_tls.is_some(),
             group,
             time_per_key: MOVE_TIME_PER_KEY,
+            store: self.store.clone(),
         };
+        let max_keys = self.key_count_max();
         Ok(EngineConfig {
-            limit: KeyLimit::Reject { max_keys: self.max_keys },
+            limit: match self.store {
+                Some(_) => KeyLimit::Evict { max_keys, idle_after: IDLE_AFTER },
+                None => KeyLimit::Reject { max_keys },
+            },
             limit_name: "max_keys",
             // Any part of a request may be the key, also one that holds a secret.
             has_public_keys: false,

@@ -18,6 +18,9 @@ use crate::keyed::values::{Value, Values};
 /// An entry is no lock: other requests may use the key between two calls. Each closure has the
 /// value to itself and runs on the caller's thread, so it should not block.
 ///
+/// With a store, `read`, `update` and `remove` return only once the value that they saw is saved, or
+/// with [`Error::NotSaved`] after ten seconds. Dropping their future cancels no save.
+///
 /// With the feature `axum`, this is an extractor.
 pub struct Entry<T>(Arc<EntryInner<T>>);
 
@@ -27,8 +30,6 @@ struct EntryInner<T> {
     token: Generation,
 }
 
-// The operations are `async` although memory needs no wait, so that handlers stay the same if a
-// change has to be saved before it is acknowledged.
 impl<T: Value> Entry<T> {
     pub(super) fn new(values: Arc<Values<T>>, hold: Arc<Hold>, token: Generation) -> Self {
         Self(Arc::new(EntryInner { values, hold, token }))
@@ -46,7 +47,7 @@ impl<T: Value> Entry<T> {
 
     /// Calls `read` with the value. A key without one reads as the default, and stores nothing.
     pub async fn read<R>(&self, read: impl FnOnce(&T) -> R) -> Result<R, Error> {
-        self.hold().run(|user| self.0.values.read(user.key(), read))
+        self.hold().run(|user| self.0.values.read(user, read)).await
     }
 
     /// Calls `change` with the value. A key without one gets the default first.
@@ -55,13 +56,14 @@ impl<T: Value> Entry<T> {
     ///
     /// Returns [`Error::Full`] without the call if the key is new and the task is at its limit. If
     /// `change` panics, the value may be half changed, so it is deleted: [`Error::ValueLost`].
+    /// With a store it returns to its last saved state instead: [`Error::Panicked`].
     pub async fn update<R>(&self, change: impl FnOnce(&mut T) -> R) -> Result<R, Error> {
-        self.hold().run(|user| self.0.values.update(user, change))
+        self.hold().run(|user| self.0.values.update(user, change)).await
     }
 
     /// Deletes the value and returns it, which makes room for another key.
     pub async fn remove(&self) -> Result<Option<T>, Error> {
-        self.hold().run(|user| Ok(self.0.values.remove(user)))
+        self.hold().run(|user| self.0.values.remove(user)).await
     }
 
     /// Waits until the key is about to move, possibly for ever. Then drop the entry, because the

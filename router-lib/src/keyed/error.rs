@@ -7,6 +7,7 @@ use tonic::{Code, Status};
 use crate::error_text::debug_as_text;
 use crate::http::cut::{KEY_LEFT, text_response};
 use crate::http::rejection::Rejection;
+use crate::key_engine::{CopyVoid, STORED_KEY_MAX_BYTES};
 use crate::{clerk, slicelet};
 
 debug_as_text!(Error, StartError, DrainError);
@@ -26,6 +27,23 @@ pub enum Error {
     /// changes: 502 or `UNAVAILABLE`.
     #[error("{KEY_LEFT}")]
     KeyLeft,
+    /// The store has not provided the key's value within ten seconds, or cannot save its earlier
+    /// changes, or this version cannot read the value. Nothing was done: 503 or `UNAVAILABLE`.
+    #[error(
+        "the key cannot be served from the store at the moment: retry, and see the task's log for the cause"
+    )]
+    NotLoaded,
+    /// The store has not confirmed the value that the operation saw. The entry's changes may or may
+    /// not take effect: 502 or `UNAVAILABLE`.
+    #[error(
+        "the key's value was not saved, so the request may or may not have had an effect: see the task's log for the cause"
+    )]
+    NotSaved,
+    /// The key is too long for a store: 431 or `INVALID_ARGUMENT`.
+    #[error(
+        "the key has over {STORED_KEY_MAX_BYTES} bytes, which the store cannot take: send a shorter one"
+    )]
+    KeyTooLong,
     /// The task has no room for a new key: 507 or `RESOURCE_EXHAUSTED`.
     #[error("this task has its limit of {max_keys} keys: remove keys, add tasks or raise max_keys")]
     Full {
@@ -78,8 +96,11 @@ impl Error {
     const fn statuses(&self) -> Result<(StatusCode, Code), &Rejection> {
         Ok(match self {
             Self::Rejected(rejection) => return Err(rejection),
-            Self::Busy => (StatusCode::SERVICE_UNAVAILABLE, Code::Unavailable),
-            Self::KeyLeft => (StatusCode::BAD_GATEWAY, Code::Unavailable),
+            Self::Busy | Self::NotLoaded => (StatusCode::SERVICE_UNAVAILABLE, Code::Unavailable),
+            Self::KeyLeft | Self::NotSaved => (StatusCode::BAD_GATEWAY, Code::Unavailable),
+            Self::KeyTooLong => {
+                (StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, Code::InvalidArgument)
+            }
             Self::OtherKey => (StatusCode::BAD_GATEWAY, Code::Internal),
             Self::Full { .. } => (StatusCode::INSUFFICIENT_STORAGE, Code::ResourceExhausted),
             Self::KeyEncoding => (StatusCode::BAD_REQUEST, Code::InvalidArgument),
@@ -89,6 +110,12 @@ impl Error {
             | Self::UnsupportedKey
             | Self::NotExclusive => (StatusCode::INTERNAL_SERVER_ERROR, Code::Internal),
         })
+    }
+}
+
+impl From<CopyVoid> for Error {
+    fn from(_: CopyVoid) -> Self {
+        Self::NotSaved
     }
 }
 
@@ -123,6 +150,11 @@ pub enum StartError {
         "other tasks need a port to fetch this task's values: set watch_address and peer_tls on the slicelet's builder"
     )]
     NoPeerPort,
+    /// The store is a file, and the task is not on loopback.
+    #[error(
+        "tasks on other hosts cannot share an SQLite file: use PostgreSQL, or an address on loopback"
+    )]
+    LocalStore,
     /// The slicelet's builder has state of its own.
     #[error("Keyed moves its values itself: remove the call of state from the slicelet's builder")]
     OwnState,

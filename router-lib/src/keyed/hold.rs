@@ -10,14 +10,17 @@ use std::time::Duration;
 use mandoline_core::work_report::LossCause;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use crate::key_engine::{KeyUse, NamedKey, Permit, TaskStatus};
+use crate::key_engine::{KeyUse, NamedKey, Permit, TaskStatus, Ticket};
 use crate::keyed::error::Error;
+use crate::keyed::values::Unsaved;
 use crate::sync::lock;
 
 /// The time between two starts of watchers. Most requests end sooner, and so never need one.
 const WATCH_EVERY: Duration = Duration::from_millis(50);
+/// The longest wait for the store. A database restarts or fails over in less.
+pub(super) const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The permit of an entry and its clones.
 pub(super) struct Hold {
@@ -44,15 +47,22 @@ enum Phase {
 }
 
 impl Hold {
-    /// Runs an operation on the key's value. Its result counts only if the key was owned
-    /// throughout.
-    pub(super) fn run<R>(
+    /// Runs an operation on the key's value, and waits until the state that it has seen is saved.
+    /// Its result counts only if the key was owned throughout.
+    pub(super) async fn run<R>(
         &self,
-        operation: impl FnOnce(&KeyUse) -> Result<R, Error>,
+        operation: impl FnOnce(&KeyUse) -> Result<Unsaved<R>, Error>,
     ) -> Result<R, Error> {
         // This clone keeps the value from being exported, even if the hold is cut meanwhile.
         let permit = self.valid_permit()?;
-        let result = operation(permit.key_use.as_ref().expect("an engine made the permit"));
+        let user = permit.key_use.as_ref().expect("an engine made the permit");
+        let result = match operation(user) {
+            // Boxed, so that a map without a store has small futures.
+            Ok((result, Some(ticket))) => {
+                Box::pin(self.until_saved(user, ticket)).await.map(|()| result)
+            }
+            other => other.map(|(result, _)| result),
+        };
         if matches!(result, Err(Error::ValueLost)) {
             self.status.note_lost_keys(&[self.key.hash], LossCause::Panic);
         }
@@ -79,6 +89,16 @@ impl Hold {
     pub(super) fn release(&self) {
         lock(&self.state).permit = None;
         self.changed.notify_waiters();
+    }
+
+    async fn until_saved(&self, user: &KeyUse, ticket: Ticket) -> Result<(), Error> {
+        tokio::select! {
+            biased;
+            saved = timeout(STORE_TIMEOUT, user.until_saved(ticket)) => {
+                Ok(saved.map_err(|_| Error::NotSaved)??)
+            }
+            () = self.ended() => Err(Error::KeyLeft),
+        }
     }
 
     fn valid_permit(&self) -> Result<Arc<Permit>, Error> {

@@ -12,12 +12,13 @@ use tokio::time::timeout;
 
 use crate::clerk::Clerk;
 use crate::http::rejection::Rejection;
-use crate::key_engine::NamedKey;
+use crate::key_engine::{NamedKey, Permit, STORED_KEY_MAX_BYTES};
 use crate::keyed::entry::Entry;
 use crate::keyed::error::{DrainError, Error, StartError};
+use crate::keyed::hold::STORE_TIMEOUT;
 use crate::keyed::task::MapTask;
 use crate::keyed::values::{Value, Values};
-use crate::slicelet::Slicelet;
+use crate::slicelet::{NotOwner, Slicelet};
 use crate::startup_warning::warn_or_print;
 
 /// The longest wait for a closed key. A proxy holds a request as long.
@@ -43,7 +44,7 @@ pub(super) struct MapInner<T> {
 
 impl<T: Value> Keyed<T> {
     /// Returns the entry of a key that this task owns, and counts one unit of load. It waits while
-    /// the key is closed for a move.
+    /// the key is closed for a move, or is being loaded from the store.
     ///
     /// Behind a layer, the request's own key gives the request's entry, without a wait. Elsewhere,
     /// clone an entry instead of asking for its key again: a move may be waiting for the first
@@ -52,7 +53,7 @@ impl<T: Value> Keyed<T> {
     /// # Errors
     ///
     /// Returns [`Error::Rejected`] if this task cannot serve the key, with the owner if it is
-    /// known. A key must have 1 byte to 8 KiB.
+    /// known. A key must have 1 byte to 8 KiB, or to 1 KiB with a store.
     pub async fn entry(&self, key: &str) -> Result<Entry<T>, Error> {
         match key.len() {
             0 => return Err(Rejection::NoKey(KeyError::Empty).into()),
@@ -135,7 +136,8 @@ impl<T: Value> Keyed<T> {
     ///
     /// # Errors
     ///
-    /// Fails if values were lost or responses cut, such as when this is the job's last task.
+    /// Fails if values were lost or responses cut, such as when this is the last task of a job
+    /// without a store.
     pub async fn drain(&self) -> Result<(), DrainError> {
         let task = &self.0.task;
         task.begin_drain();
@@ -146,6 +148,9 @@ impl<T: Value> Keyed<T> {
     /// Makes an entry without counting load. Operators see the text of a key that `is_public`.
     pub(super) async fn admit(&self, text: &str, is_public: bool) -> Result<Entry<T>, Error> {
         let MapInner { values, task, .. } = &*self.0;
+        if text.len() > STORED_KEY_MAX_BYTES && task.engine.has_store() {
+            return Err(Error::KeyTooLong);
+        }
         let key = NamedKey { hash: SliceKey::of(text.as_bytes()), text: text.into() };
         let admitted = match task.engine.try_admit(&key).transpose() {
             Some(admitted) => admitted,
@@ -159,12 +164,15 @@ impl<T: Value> Keyed<T> {
             return Err(Error::NotExclusive);
         }
         let permit = admitted.map_err(Rejection::from)?;
+        let token = permit.guard.fencing_token();
+        if permit.key_use.as_ref().is_some_and(|user| user.try_load(token) != Ok(true)) {
+            Box::pin(load(&permit)).await?;
+        }
 
         if is_public {
             task.slicelet.name_at(key.hash, text.as_bytes());
             permit.guard.name(text.as_bytes());
         }
-        let token = permit.guard.fencing_token();
         let hold = task.holds.add(key, permit, Arc::clone(&task.status));
         Ok(Entry::new(Arc::clone(values), hold, token))
     }
@@ -174,6 +182,18 @@ impl<T: Value> Keyed<T> {
     pub(crate) fn task(&self) -> &Arc<MapTask> {
         &self.0.task
     }
+}
+
+/// Waits until the store has provided a key's value.
+async fn load(permit: &Permit) -> Result<(), Error> {
+    let user = permit.key_use.as_ref().expect("an engine made the permit");
+    let loaded = timeout(STORE_TIMEOUT, user.load(permit.guard.fencing_token())).await;
+    if !permit.guard.still_owned() {
+        // Nothing was done yet, so the caller may try the next owner.
+        let generation = permit.slicelet.generation();
+        return Err(Rejection::from(NotOwner::NoLease { generation }).into());
+    }
+    if matches!(loaded, Ok(Ok(()))) { Ok(()) } else { Err(Error::NotLoaded) }
 }
 
 /// Starts the drain at the first signal, and forces it at the second. This runs on the engine's

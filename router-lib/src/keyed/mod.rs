@@ -3,7 +3,7 @@
 //!
 //! Each task has the values of its own keys in memory. When a key moves, the old owner waits for
 //! its requests, and lets it go only after the next owner has read its value. Memory has the only
-//! copy, so a crash loses a task's values.
+//! copy, so a crash loses a task's values, unless the map has [a store](#a-store).
 //!
 //! ```no_run
 //! use axum::{Router, routing::get};
@@ -53,6 +53,13 @@
 //! Lost values and cut requests raise the alarm `work_lost`. A program without a `tracing`
 //! subscriber prints losses and values that cannot move to standard error.
 //!
+//! # A store
+//!
+//! With [`Builder::store`], each change is saved in PostgreSQL or SQLite before its operation
+//! returns. Then no acknowledged change is lost in any of the events above, nor in a crash of all
+//! tasks. Reads of a key in memory do not touch the database, and concurrent changes of one key
+//! share a save. The crate `mandoline-store` has an example.
+//!
 //! # Changing the type
 //!
 //! Values travel as CBOR with the names of their fields, and in a rolling restart they travel
@@ -60,8 +67,8 @@
 //! silently drops fields that it does not know, so write to a new field only once all tasks know
 //! it. As in JSON, `Some(None)` is read back as `None`.
 //!
-//! A value is serialised only when it moves. `Serialize` and `Deserialize` must not block, because
-//! they cannot be interrupted, and the other keys of the move wait meanwhile.
+//! A value is serialised only when it moves or is saved. `Serialize` and `Deserialize` must not
+//! block, because they cannot be interrupted, and other keys wait meanwhile.
 
 mod error;
 mod codec;

@@ -9,7 +9,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::key_engine::{
-    Application, Export, ImportError, KeyUse, NamedKey, Ownership, UnloadReason,
+    Application, Export, ImportError, KeyUse, NamedKey, Ownership, Ticket, UnloadReason,
 };
 use crate::keyed::codec::{catch_panic, decode, encode};
 use crate::keyed::error::Error;
@@ -28,9 +28,14 @@ impl<T: Default + Serialize + DeserializeOwned + Send + 'static> Value for T {}
 ///
 /// Each value has a lock of its own, so a slow closure delays no other key. Locks are taken in the
 /// order slot, shard, engine, and none of the user's code runs under the last two.
+///
+/// An operation takes its ticket under the slot's lock, while the slot is in its shard. So an export
+/// that begins after the ticket sees the change, and a read that sees the change gets its ticket.
 pub(super) struct Values<T> {
     shards: Box<[Mutex<Shard<T>>]>,
     max_keys: usize,
+    /// With a store, the engine reports the values that cannot be exported or imported.
+    has_store: bool,
     full: Warning,
     failed_exports: Warning,
     failed_imports: Warning,
@@ -41,11 +46,15 @@ type Shard<T> = HashMap<Arc<str>, Slot<T>>;
 /// The place of a value. It is empty if the value was removed while a thread waited for the lock.
 type Slot<T> = Arc<Mutex<Option<T>>>;
 
+/// The result of an operation, which no caller may see before the ticket is saved.
+pub(super) type Unsaved<R> = (R, Option<Ticket>);
+
 impl<T: Value> Values<T> {
-    pub(super) fn new(max_keys: usize) -> Self {
+    pub(super) fn new(max_keys: usize, has_store: bool) -> Self {
         Self {
             shards: (0..SHARDS).map(|_| Mutex::default()).collect(),
             max_keys,
+            has_store,
             full: Warning::default(),
             failed_exports: Warning::default(),
             failed_imports: Warning::default(),
@@ -56,19 +65,26 @@ impl<T: Value> Values<T> {
         self.shards.iter().map(|shard| lock(shard).len()).sum()
     }
 
-    pub(super) fn read<R>(&self, key: &NamedKey, read: impl FnOnce(&T) -> R) -> Result<R, Error> {
-        let result = self.inspect(key, |value| match value {
-            Some(value) => catch_panic(|| read(value)),
-            None => catch_panic(|| read(&T::default())),
-        });
-        result.ok_or(Error::Panicked)
+    pub(super) fn read<R>(
+        &self,
+        user: &KeyUse,
+        read: impl FnOnce(&T) -> R,
+    ) -> Result<Unsaved<R>, Error> {
+        self.inspect(user.key(), |value| {
+            let ticket = user.ticket()?;
+            let result = match value {
+                Some(value) => catch_panic(|| read(value)),
+                None => catch_panic(|| read(&T::default())),
+            };
+            Ok((result.ok_or(Error::Panicked)?, ticket))
+        })
     }
 
     pub(super) fn update<R>(
         &self,
         user: &KeyUse,
         change: impl FnOnce(&mut T) -> R,
-    ) -> Result<R, Error> {
+    ) -> Result<Unsaved<R>, Error> {
         // A round is repeated if another thread has just added or removed the key.
         loop {
             let (slot, is_new) = match self.slot(user.key()) {
@@ -80,23 +96,29 @@ impl<T: Value> Values<T> {
             if is_new && !self.link(user, &slot)? {
                 continue;
             }
+            let ticket = user.note_change()?;
             if let Some(result) = catch_panic(|| change(value)) {
-                return Ok(result);
+                return Ok((result, ticket));
             }
 
-            // The value may be half changed, so it must be neither served nor moved.
+            // The value may be half changed, so it must be neither served, moved nor saved. The
+            // engine has to know first, or it would save the missing value as a deletion.
+            let is_in_store = user.void_copy();
             self.unlink(user);
             discard(content.take());
-            return Err(if is_new { Error::Panicked } else { Error::ValueLost });
+            return Err(if is_new || is_in_store { Error::Panicked } else { Error::ValueLost });
         }
     }
 
-    pub(super) fn remove(&self, user: &KeyUse) -> Option<T> {
-        let slot = self.slot(user.key())?;
-        let mut content = lock(&slot);
-        let value = content.take()?;
+    pub(super) fn remove(&self, user: &KeyUse) -> Result<Unsaved<Option<T>>, Error> {
+        let slot = self.slot(user.key());
+        let Some(mut content) = slot.as_deref().map(lock).filter(|it| it.is_some()) else {
+            // The caller learns that the key is absent, which may be an unsaved change too.
+            return Ok((None, user.ticket()?));
+        };
+        let ticket = user.note_change()?;
         self.unlink(user);
-        Some(value)
+        Ok((content.take(), ticket))
     }
 
     fn inspect<R>(&self, key: &NamedKey, inspect: impl FnOnce(Option<&T>) -> R) -> R {
@@ -129,6 +151,12 @@ impl<T: Value> Values<T> {
         user.clear_state();
     }
 
+    fn warn_of_move(&self, warning: &Warning, key: &NamedKey, effect: &str, cause: &str) {
+        if !self.has_store {
+            warning.show(key, effect, cause);
+        }
+    }
+
     fn slot(&self, key: &NamedKey) -> Option<Slot<T>> {
         self.shard(key).get(&key.text).cloned()
     }
@@ -143,13 +171,22 @@ impl<T: Value> Values<T> {
 impl<T: Value> Application for Values<T> {
     async fn export(&self, key: &NamedKey) -> Result<Export<Bytes>, String> {
         let bytes = self.inspect(key, |value| value.map(encode)).transpose();
-        let bytes = bytes.inspect_err(|why| self.failed_exports.show(key, "cannot leave", why))?;
+        let bytes = bytes
+            .inspect_err(|why| self.warn_of_move(&self.failed_exports, key, "cannot leave", why))?;
         Ok(bytes.map_or(Export::Empty, Export::State))
     }
 
     async fn import(&self, key: &NamedKey, state: Bytes, _: Ownership) -> Result<(), ImportError> {
+        // No value is empty as CBOR, so a store uses that for a key without one.
+        if state.is_empty() {
+            let deleted = self.shard(key).remove(&key.text);
+            discard(deleted);
+            return Ok(());
+        }
         let value = decode(&state)
-            .inspect_err(|why| self.failed_imports.show(key, "cannot move here", why))
+            .inspect_err(|why| {
+                self.warn_of_move(&self.failed_imports, key, "cannot move here", why);
+            })
             .map_err(ImportError::Refused)?;
         let replaced = self.shard(key).insert(Arc::clone(&key.text), new_slot(value));
         discard(replaced);

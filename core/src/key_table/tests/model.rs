@@ -3,6 +3,8 @@
 //!
 //! Each write gives its key a new version, so a read shows whether the state is the newest.
 
+mod store;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -11,6 +13,7 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 
 use crate::generation::Generation;
 use crate::key_hash::SliceKey;
+use crate::key_table::tests::model::store::{StoreModel, StoreWork};
 use crate::key_table::{
     Batch, Conditions, Export, KeyLimit, KeyOrigin, KeyRight, KeyTable, NamedKey, Placement,
     Pressure, SocketStep, StateHome, UnloadCall, UnloadReason,
@@ -22,6 +25,9 @@ pub(super) const KEYS: usize = 3;
 type Version = u64;
 /// What a handler writes after its request was aborted. No caller may ever read it.
 const UNACKNOWLEDGED: Version = 0;
+
+/// One thing that can happen at one of the tasks.
+pub(super) type Step = fn(&mut World, usize);
 
 /// What may go wrong.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,6 +47,7 @@ pub(super) struct World {
     now: Time,
     assignment: Assignment,
     tasks: [Task; 2],
+    store: Option<StoreModel>,
 }
 
 /// What callers and operators have seen.
@@ -111,11 +118,13 @@ enum Work {
     Restore {
         key: usize,
         state: Version,
+        token: Generation,
     },
     /// An import whose offer has stopped waiting for it.
     LateImport {
         key: usize,
         state: Version,
+        token: Generation,
     },
     /// A probe whose response is on its way.
     Probe {
@@ -129,6 +138,7 @@ enum Work {
     },
     Eviction(UnloadCall),
     Offer(Offer),
+    Store(StoreWork),
 }
 
 struct Offer {
@@ -149,17 +159,19 @@ struct Attempt {
 
 #[derive(PartialEq)]
 enum Phase {
+    /// The store has to confirm the closed keys. The batch is still empty.
+    Flushing,
     Offered(Time),
     Answered,
     Unloading(Vec<Slice>),
 }
 
 impl World {
-    pub(super) fn new(seed: u64, limit: KeyLimit, faults: Faults) -> Self {
+    pub(super) fn new(seed: u64, limit: KeyLimit, home: StateHome, faults: Faults) -> Self {
         let assigned = Assigned { owner: 0, token: Generation::ZERO, moving_since: None };
         let assignment = Assignment { generation: Generation::ZERO, keys: [assigned; KEYS] };
         let mut tasks = [(); 2].map(|()| Task {
-            table: KeyTable::new(limit, StateHome::Memory),
+            table: KeyTable::new(limit, home),
             application: Application::default(),
             conditions: Conditions::default(),
             known: assignment,
@@ -172,11 +184,19 @@ impl World {
         // The second task is like the new server of a reload.
         tasks[1].table.reset_spares(usize::MAX);
         let rng = Xoshiro256PlusPlus::seed_from_u64(seed);
-        Self { faults, history: History::default(), limit, rng, now: Time::ZERO, assignment, tasks }
+        let store = (home == StateHome::Store).then(StoreModel::new);
+        let history = History::default();
+        Self { faults, history, limit, rng, now: Time::ZERO, assignment, tasks, store }
     }
 
-    /// The kinds of step, each for one of the tasks. Work ends more often than it begins.
-    pub(super) const STEPS: [fn(&mut Self, usize); 15] = [
+    /// Returns the kinds of step that this world has.
+    pub(super) fn kinds_of_step(&self) -> Vec<Step> {
+        let with_store = Self::STORE_STEPS.into_iter().filter(|_| self.store.is_some());
+        Self::STEPS.into_iter().chain(with_store).collect()
+    }
+
+    /// Work ends more often than it begins.
+    const STEPS: [Step; 15] = [
         Self::lead,
         Self::learn,
         Self::announce,
@@ -194,10 +214,11 @@ impl World {
         Self::finish_any_work,
     ];
 
-    pub(super) fn step(&mut self, kind: usize, me: usize) {
+    pub(super) fn step(&mut self, kind: Step, me: usize) {
         self.now += Duration::from_millis(25);
         let copies: [_; KEYS] = std::array::from_fn(|key| self.tasks[me].table.copy(&named(key)));
-        Self::STEPS[kind](self, me);
+        kind(self, me);
+        self.check_rows();
 
         let task = &mut self.tasks[me];
         let report = task.table.take_report();
@@ -253,7 +274,8 @@ impl World {
     fn lead(&mut self, me: usize) {
         let generation = self.assignment.generation.next();
         self.assignment.generation = generation;
-        let is_lost = self.faults == Faults::LostSessions && self.fails(40);
+        let is_lost =
+            self.faults == Faults::LostSessions && self.may_lose_memory() && self.fails(40);
         for key in 0..KEYS {
             let assigned = self.assignment.keys[key];
             self.assignment.keys[key] = match assigned.moving_since {
@@ -348,7 +370,8 @@ impl World {
         let task = &mut self.tasks[me];
         if is_open && !task.has_guard(key) {
             let state = task.table.begin_restore(self.now, &named(key));
-            task.in_flight.extend(state.map(|state| Work::Restore { key, state }));
+            let token = task.announced[key].unwrap();
+            task.in_flight.extend(state.map(|state| Work::Restore { key, state, token }));
         }
     }
 
@@ -374,7 +397,7 @@ impl World {
     fn advance_socket(&mut self, me: usize) {
         let key = 1 + self.below(KEYS - 1);
         let right = self.right(me, key);
-        let is_gate = matches!(self.limit, KeyLimit::Evict { .. });
+        let is_gate = matches!(self.limit, KeyLimit::Evict { .. }) && self.store.is_none();
         let task = &mut self.tasks[me];
         let token = task.announced[key];
         let stays = right == KeyRight::Owned && task.known.keys[key].moving_since.is_none();
@@ -440,22 +463,33 @@ impl World {
                 return self.tasks[me].table.end_snapshot(self.now, &key, response);
             }
             Work::Offer(offer) => return self.take_next_key(me, offer),
+            Work::Store(work) => return self.finish_store_work(me, work),
+            Work::Request { key, token } if self.store.is_some() => {
+                return self.serve_from_store(me, key, token.unwrap());
+            }
             Work::Request { key, token } => {
                 self.serve(me, key, token);
                 key
             }
             Work::Restore { key, .. } if self.fails(5) => key,
-            Work::Restore { key, state } => {
-                self.tasks[me].application.put(key, state);
+            Work::Restore { key, state, token } => {
+                self.import(me, key, state, token);
                 self.tasks[me].table.note_restored(&named(key));
                 key
             }
-            Work::LateImport { key, state } => {
-                self.tasks[me].application.put(key, state);
+            Work::LateImport { key, state, token } => {
+                self.import(me, key, state, token);
                 key
             }
         };
         self.tasks[me].table.leave(self.now, &named(key));
+    }
+
+    fn import(&mut self, me: usize, key: usize, state: Version, token: Generation) {
+        match &self.store {
+            Some(store) => store.import(&mut self.tasks[me], key, state, token),
+            None => self.tasks[me].application.put(key, state),
+        }
     }
 
     fn serve(&mut self, me: usize, key: usize, token: Option<Generation>) {
@@ -533,6 +567,14 @@ impl World {
                 && !task.has_guard(key)
         };
         let closed: Vec<usize> = (first..KEYS).filter(may_close).collect();
+        if self.store.is_some() {
+            let batch = self.export(me, &[]);
+            return Some(Attempt { began, closed, batch, phase: Phase::Flushing });
+        }
+        self.offer(me, began, closed)
+    }
+
+    fn offer(&mut self, me: usize, began: Generation, closed: Vec<usize>) -> Option<Attempt> {
         let batch = self.export(me, &union(closed.iter().copied().map(slice)));
         let ranges = batch.ranges();
         let first = ranges.first()?.first().0 as usize;
@@ -572,6 +614,7 @@ impl World {
                 Some(copy) => batch.add(key, copy),
                 None if self.fails(15) => batch.add(key, Export::Busy),
                 None if self.fails(15) => batch.add_failure(key),
+                None if self.store.is_some() => self.export_saved(me, key, &mut batch),
                 None => batch.add(key, state.map_or(Export::Empty, Export::State)),
             }
         }
@@ -582,6 +625,7 @@ impl World {
         let gives_up = self.fails(5);
         let task = &mut self.tasks[me];
         match &attempt.phase {
+            Phase::Flushing => return self.continue_flush(me, attempt),
             Phase::Offered(_) if gives_up => return None,
             Phase::Offered(_) => {}
             Phase::Answered => {
@@ -621,18 +665,19 @@ impl World {
         let task = &mut self.tasks[me];
         match task.table.stage(self.now, &named(key), offer.began, KeyOrigin::StayingTask) {
             Ok(()) if is_late => {
-                task.in_flight.push(Work::LateImport { key, state });
+                task.in_flight.push(Work::LateImport { key, state, token: offer.began });
                 offer.refused.push(tried);
             }
             Ok(()) => {
-                task.application.put(key, state);
+                self.import(me, key, state, offer.began);
+                let task = &mut self.tasks[me];
                 task.table.leave(self.now, &named(key));
                 task.table.keep_spare(&named(key), state, 1);
                 offer.taken.insert(named(key));
             }
             Err(_) => offer.refused.push(tried),
         }
-        task.in_flight.push(Work::Offer(offer));
+        self.tasks[me].in_flight.push(Work::Offer(offer));
     }
 }
 
@@ -651,9 +696,12 @@ impl Task {
     }
 
     fn has_guard(&self, wanted: usize) -> bool {
-        matches!(self.sockets[wanted], Socket::Open(_)) || self.in_flight.iter().any(|work| {
-            matches!(work, Work::Request { key, .. } | Work::Restore { key, .. } if *key == wanted)
-        })
+        matches!(self.sockets[wanted], Socket::Open(_))
+            || self.in_flight.iter().any(|work| match work {
+                Work::Request { key, .. } | Work::Restore { key, .. } => *key == wanted,
+                Work::Store(work) => work.has_guard_of(wanted),
+                _ => false,
+            })
     }
 }
 

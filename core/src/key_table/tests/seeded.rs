@@ -4,8 +4,8 @@
 use std::panic::catch_unwind;
 use std::time::Duration;
 
-use crate::key_table::KeyLimit;
-use crate::key_table::tests::model::{Faults, History, KEYS, World};
+use crate::key_table::tests::model::{Faults, History, KEYS, Step, World};
+use crate::key_table::{KeyLimit, StateHome};
 
 const SEEDS: u64 = 500;
 /// The limits of a gate and of `Keyed<T>`. No run reaches them, but the gate's is low enough that
@@ -14,24 +14,39 @@ const LIMITS: [KeyLimit; 2] = [
     KeyLimit::Evict { max_keys: 5, idle_after: Duration::MAX },
     KeyLimit::Reject { max_keys: 100 },
 ];
+/// With a store, keys are evicted both for room and because they are idle.
+const STORE_LIMITS: [KeyLimit; 2] = [
+    KeyLimit::Evict { max_keys: KEYS, idle_after: Duration::MAX },
+    KeyLimit::Evict { max_keys: 100, idle_after: Duration::from_secs(3) },
+];
 
 #[test]
 fn no_failed_call_or_cancelled_move_loses_state() {
-    check(Faults::Transient, |history| assert_eq!(history.missed.first(), None, "a write is lost"));
+    check(StateHome::Memory, Faults::Transient, |history| {
+        assert_eq!(history.missed.first(), None, "a write is lost");
+    });
 }
 
 #[test]
 fn state_that_ends_with_a_session_is_reported_and_never_comes_back() {
-    check(Faults::LostSessions, |history| {
+    check(StateHome::Memory, Faults::LostSessions, |history| {
         assert_eq!(history.missed.difference(&history.reported).next(), None, "a loss is silent");
     });
 }
 
-fn check(faults: Faults, judge: fn(&History)) {
+#[test]
+fn with_a_store_no_fault_loses_a_write_that_a_caller_has_seen() {
+    // The model itself compares each read and each row with the writes.
+    check(StateHome::Store, Faults::LostSessions, |history| {
+        assert_eq!(history.reported.first(), None, "a saved key is reported as lost");
+    });
+}
+
+fn check(home: StateHome, faults: Faults, judge: fn(&History)) {
     let mut arrivals = 0;
     for seed in 0..SEEDS {
         let judged = catch_unwind(|| {
-            let history = run(seed, faults);
+            let history = run(seed, home, faults);
             judge(&history);
             history.arrivals
         });
@@ -40,9 +55,11 @@ fn check(faults: Faults, judge: fn(&History)) {
     assert!(arrivals > 2 * SEEDS, "only {arrivals} keys have moved with their state");
 }
 
-fn run(seed: u64, faults: Faults) -> History {
-    let mut world = World::new(seed, LIMITS[seed as usize % 2], faults);
-    let all: Vec<_> = (0..World::STEPS.len()).flat_map(|kind| [(kind, 0), (kind, 1)]).collect();
+fn run(seed: u64, home: StateHome, faults: Faults) -> History {
+    let limits = if home == StateHome::Store { STORE_LIMITS } else { LIMITS };
+    let mut world = World::new(seed, limits[seed as usize % 2], home, faults);
+    let all: Vec<_> =
+        world.kinds_of_step().into_iter().flat_map(|kind| [(kind, 0), (kind, 1)]).collect();
 
     // Races need one thing to stall while much else happens, which even odds almost never give. So
     // each period leaves out some kinds of step.
@@ -62,7 +79,7 @@ fn run(seed: u64, faults: Faults) -> History {
     panic!("after the last fault, a key is not served or not in one place");
 }
 
-fn take_steps(world: &mut World, steps: &[(usize, usize)], count: usize) {
+fn take_steps(world: &mut World, steps: &[(Step, usize)], count: usize) {
     for _ in 0..count {
         let (kind, task) = steps[world.below(steps.len())];
         world.step(kind, task);

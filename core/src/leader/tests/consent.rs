@@ -5,7 +5,7 @@ use rand_xoshiro::SplitMix64;
 
 use super::exclusive_job::{Stage, spec};
 use super::*;
-use crate::consent::{CARRY, FINISH_WITHIN, OwnerAnswer};
+use crate::consent::{CARRY, FINISH_WITHIN, OwnerAnswer, STORE};
 use crate::feature::Feature;
 
 const A: SessionId = SessionId(1);
@@ -193,14 +193,19 @@ fn a_drain_asks_again_for_a_declined_slice_but_not_at_once() {
 #[test]
 fn memory_that_has_to_be_carried_goes_only_to_a_task_that_takes_it() {
     let carrier = &[(FINISH_WITHIN, "300"), (CARRY, "plain")][..];
-    for (features, next, moves) in [
-        (&[Feature::Consent][..], carrier, true),
-        (&[Feature::Consent], &carrier[..1], false),
-        (&[Feature::Consent], &[], false),
-        (&[], carrier, false),
+    let [stored, stored_elsewhere] = ["1", "2"].map(|id| [carrier, &[(STORE, id)]].concat());
+    for (features, owner, next, moves) in [
+        (&[Feature::Consent][..], carrier, carrier, true),
+        (&[Feature::Consent], carrier, &carrier[..1], false),
+        (&[Feature::Consent], carrier, &[], false),
+        (&[], carrier, carrier, false),
+        (&[Feature::Consent], carrier, &stored, true),
+        (&[Feature::Consent], &stored, &stored, true),
+        (&[Feature::Consent], &stored, carrier, false),
+        (&[Feature::Consent], &stored, &stored_elsewhere, false),
     ] {
         let mut stage = job(features, &[]);
-        for (task, labels) in [(1, carrier), (2, next)] {
+        for (task, labels) in [(1, owner), (2, next)] {
             let labels = labels.iter().map(|&(name, value)| (name.to_owned(), value.to_owned()));
             stage.register_with(task, labels.collect());
         }

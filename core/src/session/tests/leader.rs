@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::{info, kv};
 use crate::command::{Command, EndReason, NodeId};
+use crate::consent::STORE;
 use crate::feature::Feature;
 use crate::leader::LeaderEvent;
 use crate::session::*;
@@ -99,6 +100,34 @@ fn only_the_process_itself_speaks_for_its_session() {
     ] {
         let steps = admit(&mut cluster(Consistency::Exclusive), admission(request.clone(), shown));
         assert_eq!(steps, expected, "{request:?} with {shown:?}");
+    }
+}
+
+#[test]
+fn a_new_task_needs_the_store_of_the_others() {
+    let task = |number: u64, store: Option<&str>| TaskInfo {
+        name: format!("task-{number}").parse().unwrap(),
+        address: format!("10.0.0.{number}:80").parse().unwrap(),
+        labels: store.iter().map(|id| (STORE.to_owned(), (*id).to_owned())).collect(),
+        ..info(number)
+    };
+    for (new, stopped, expected) in [
+        (task(7, Some("a")), None, "AddressClaimed, register, s3"),
+        (task(7, Some("b")), None, "Invalid"),
+        (task(7, None), None, "Invalid"),
+        // The task from before the store has state to hand over, so it may resume.
+        (
+            TaskInfo { secret_digest: SECRET, ..info(5) },
+            Some(SessionId(1)),
+            "AddressClaimed, replace s1, s3",
+        ),
+    ] {
+        let mut state = cluster(Consistency::Exclusive);
+        let info = task(6, Some("a"));
+        state.apply(Command::Register { job: kv(), info, stopped: None }).unwrap();
+        let request =
+            OpeningRequest::Register { info: Box::new(new), stopped, has_two_clusters: false };
+        assert_eq!(admit(&mut state, admission(request.clone(), SECRET)), expected, "{request:?}");
     }
 }
 

@@ -12,6 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, timeout};
 
 use crate::key_engine::application::STATE_MAX_BYTES;
+use crate::key_engine::loaded_keys::ExportedState;
 
 /// The time after which an application gets no further call of a batch.
 const CALLS_FOR: Duration = Duration::from_millis(500);
@@ -96,8 +97,9 @@ pub(super) struct Reservation(OwnedSemaphorePermit);
 
 impl Reservation {
     /// Ties a part of the share to a state, so that it stays in use for as long as any copy does.
-    pub(super) fn charge(&mut self, state: Bytes, bytes: usize) -> Bytes {
-        Bytes::from_owner(ChargedState { state, _share: self.0.split(bytes) })
+    pub(super) fn charge(&mut self, state: ExportedState, bytes: usize) -> ExportedState {
+        let charged = ChargedState { state: state.bytes, _share: self.0.split(bytes) };
+        ExportedState { bytes: Bytes::from_owner(charged), ..state }
     }
 }
 

@@ -43,6 +43,7 @@ use crate::key_engine::carry::restore::restore_copies;
 use crate::key_engine::carry::send::Sender;
 use crate::key_engine::carry::snapshot::take_snapshots;
 use crate::key_engine::loaded_keys::LoadedKeys;
+use crate::key_engine::store::Store;
 use crate::slicelet::Builder;
 
 pub use crate::key_engine::carry::group::PeerGroup;
@@ -62,6 +63,8 @@ pub struct CarryConfig {
     pub group: PeerGroup,
     /// The time that each key is assumed to add to a drain, until moves have shown the real one.
     pub time_per_key: Duration,
+    /// The database in which the tasks save all state, if they have one.
+    pub store: Option<Arc<dyn Store>>,
 }
 
 /// Both sides of a task's moves. Clones share it.
@@ -76,7 +79,7 @@ pub(super) struct Carrier {
 
 impl Carrier {
     pub(super) fn new(keys: &Arc<LoadedKeys>, config: CarryConfig) -> Self {
-        let CarryConfig { job, connector, has_tls, group, time_per_key } = config;
+        let CarryConfig { job, connector, has_tls, group, time_per_key, .. } = config;
         let peers = Arc::new(Peers::new(job, Arc::clone(&keys.status), connector));
         let outbox = Outbox::new(Arc::clone(&peers), group.clone());
         let receiver = Arc::new(Receiver::new(Arc::clone(keys), Arc::clone(&peers)));

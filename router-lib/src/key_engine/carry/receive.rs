@@ -20,7 +20,7 @@ use crate::key_engine::application::{CALL_TIMEOUT, Ownership};
 use crate::key_engine::carry::limits::{BatchMeter, BatchSize, MemoryBudget};
 use crate::key_engine::carry::peers::{Move, Peers};
 use crate::key_engine::carry::pull::pull;
-use crate::key_engine::loaded_keys::{KeyUse, LoadedKeys};
+use crate::key_engine::loaded_keys::{ExportedState, KeyUse, LoadedKeys};
 use crate::sync::lock;
 
 /// The memory for batches on their way to the application: three of the largest.
@@ -150,7 +150,7 @@ impl Receiver {
         &self,
         keys: &[CarriedKey],
         hand_off: &Move,
-    ) -> Vec<Result<NamedKey, String>> {
+    ) -> Vec<Result<Option<NamedKey>, String>> {
         let began = Instant::now();
         let results = join_all(keys.iter().map(|key| self.take_key(key.clone(), hand_off))).await;
         let bytes = keys.iter().map(|key| key.state.len()).sum();
@@ -158,24 +158,37 @@ impl Receiver {
         results
     }
 
-    async fn take_key(&self, carried: CarriedKey, hand_off: &Move) -> Result<NamedKey, String> {
-        let CarriedKey { hash, text, state } = carried;
+    /// Returns the key if the application has imported it, and `None` if it is not needed.
+    async fn take_key(
+        &self,
+        carried: CarriedKey,
+        hand_off: &Move,
+    ) -> Result<Option<NamedKey>, String> {
+        let CarriedKey { hash, text, state, version } = carried;
         let key = NamedKey { hash, text };
         let key_use = timeout(CALL_TIMEOUT, self.stage(&key, hand_off)).await;
-        let key_use = key_use.map_err(|_| "the server has yet to answer a call for the key")??;
+        let key_use =
+            match key_use.map_err(|_| "the server has yet to answer a call for the key")? {
+                Some(key_use) => key_use,
+                // The store has this state, so the key can be loaded at its next request.
+                None if version.is_some() && self.keys.has_store() => return Ok(None),
+                None => return Err(format!("the server is full: raise {}", self.keys.limit_name)),
+            };
 
         // The call goes on after the timeout, so that the next call for the key cannot overtake it.
         let ownership = Ownership { since: hand_off.id.began, token: hand_off.id.began };
         // The bytes count against the old owner's budget for moves, so a spare must not share them.
         let spare = is_reload(hand_off).then(|| Bytes::copy_from_slice(&state));
+        let state = ExportedState { bytes: state, version };
         let import = tokio::spawn(async move { key_use.import(state, ownership).await });
         let why = match timeout(CALL_TIMEOUT, import).await {
             Ok(Ok(Ok(()))) => {
                 if let Some(spare) = spare {
                     let bytes = spare.len() + key.text.len();
+                    let spare = ExportedState { bytes: spare, version };
                     self.keys.with(|table, _| table.keep_spare(&key, spare, bytes));
                 }
-                return Ok(key);
+                return Ok(Some(key));
             }
             Ok(Ok(Err(why))) => why,
             _ => format!("the server takes over {CALL_TIMEOUT:?} to import a key"),
@@ -184,17 +197,16 @@ impl Receiver {
         Err(why)
     }
 
-    async fn stage(&self, key: &NamedKey, hand_off: &Move) -> Result<KeyUse, String> {
+    /// Returns `None` if the table has no room.
+    async fn stage(&self, key: &NamedKey, hand_off: &Move) -> Option<KeyUse> {
         let is_leaving = is_reload(hand_off) || hand_off.from.phase == TaskPhase::Draining;
         let origin = if is_leaving { KeyOrigin::LeavingTask } else { KeyOrigin::StayingTask };
         loop {
             let changed = self.keys.changed();
             match self.keys.with(|table, now| table.stage(now, key, hand_off.id.began, origin)) {
-                Ok(()) => return Ok(KeyUse::new(&self.keys, key)),
+                Ok(()) => return Some(KeyUse::new(&self.keys, key)),
                 Err(StageError::InUse) => changed.await,
-                Err(StageError::Full) => {
-                    return Err(format!("the server is full: raise {}", self.keys.limit_name));
-                }
+                Err(StageError::Full) => return None,
             }
         }
     }
@@ -225,9 +237,9 @@ impl Receiver {
 }
 
 impl Imports {
-    fn add(&mut self, result: Result<NamedKey, String>) {
+    fn add(&mut self, result: Result<Option<NamedKey>, String>) {
         match result {
-            Ok(key) => drop(self.taken.insert(key)),
+            Ok(key) => self.taken.extend(key),
             Err(why) => {
                 let refused = &mut self.receipt.refused;
                 let why = if refused.len() < EXPLAINED_REFUSALS_MAX { why } else { String::new() };

@@ -3,8 +3,8 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use bytes::Bytes;
 use futures_util::future::join_all;
+use mandoline_core::consent::lacks_store_of;
 use mandoline_core::finishing::StoreOutcome;
 use mandoline_core::key_capacity::MoveSpeed;
 use mandoline_core::key_table::{Batch, CallPace, Export, NamedKey};
@@ -18,7 +18,7 @@ use crate::key_engine::carry::limits::{BATCH_MAX_BYTES, BatchMeter, BatchSize, M
 use crate::key_engine::carry::outbox::Outbox;
 use crate::key_engine::carry::peers::{Move, Peers};
 use crate::key_engine::carry::priority::{BatchPriority, RunningBatch};
-use crate::key_engine::loaded_keys::LoadedKeys;
+use crate::key_engine::loaded_keys::{ExportedState, LoadedKeys};
 use crate::key_engine::problem_log::ProblemLog;
 use crate::sync::lock;
 
@@ -80,6 +80,12 @@ impl Sender {
     }
 
     async fn attempt(&self, hand_off: &Move, ranges: &[Slice]) -> Result<StoreOutcome, String> {
+        // A leader cancels such a move too, unless it is older than 0.1.1.
+        if lacks_store_of(&hand_off.to.info, &hand_off.from.info) {
+            let task = &hand_off.to.info.name;
+            return Err(format!("task {task} does not use this task's store: give it the same"));
+        }
+
         let began = Instant::now();
         let running = self.priority.add_batch(ranges);
         let mut batch = self.export(ranges, &running).await?;
@@ -101,7 +107,7 @@ impl Sender {
         &self,
         ranges: &[Slice],
         running: &RunningBatch<'_>,
-    ) -> Result<Batch<Bytes>, String> {
+    ) -> Result<Batch<ExportedState>, String> {
         let mut reservation = self.budget.reserve(BATCH_MAX_BYTES).await?;
         let conditions = self.keys.status.conditions();
         let (mut batch, keys) = self.keys.with(|table, _| table.begin_batch(ranges, conditions));
@@ -135,29 +141,29 @@ impl Sender {
     }
 
     /// Exports the first few of these keys at once.
-    async fn export_round(&self, keys: &[NamedKey]) -> Vec<Result<Export<Bytes>, String>> {
+    async fn export_round(&self, keys: &[NamedKey]) -> Vec<Result<Export<ExportedState>, String>> {
         let width = lock(&self.pace).width();
         let began = Instant::now();
         let exports = join_all(keys.iter().take(width).map(|key| self.export_key(key))).await;
         let sizes = exports.iter().map(|export| match export {
-            Ok(Export::State(state)) => state.len(),
+            Ok(Export::State(state)) => state.bytes.len(),
             _ => 0,
         });
         lock(&self.pace).note_round(exports.len(), sizes.sum(), began.elapsed());
         exports
     }
 
-    async fn export_key(&self, key: &NamedKey) -> Result<Export<Bytes>, String> {
+    async fn export_key(&self, key: &NamedKey) -> Result<Export<ExportedState>, String> {
         let kept = self.keys.with(|table, _| {
             table.copy(key).or_else(|| table.spare(key).cloned().map(Export::State))
         });
         match kept {
             Some(copy) => Ok(copy),
-            None => self.keys.application.export(key).await,
+            None => self.keys.export(key).await,
         }
     }
 
-    fn needs_offer(&self, hand_off: &Move, batch: &Batch<Bytes>) -> bool {
+    fn needs_offer(&self, hand_off: &Move, batch: &Batch<ExportedState>) -> bool {
         self.keys.with(|table, _| {
             // Read under the table's lock, so that it has the hand-offs of all offers so far.
             if let Some(assignment) = self.peers.assignment() {
@@ -169,7 +175,11 @@ impl Sender {
     }
 
     /// Offers a batch, and records the keys that the next owner has not taken.
-    async fn deliver(&self, hand_off: &Move, batch: &mut Batch<Bytes>) -> Result<(), String> {
+    async fn deliver(
+        &self,
+        hand_off: &Move,
+        batch: &mut Batch<ExportedState>,
+    ) -> Result<(), String> {
         let task = &hand_off.to.info.name;
         let keys: Vec<_> = batch.states().map(|(key, state)| carried(key, state)).collect();
         let bytes = keys.iter().map(CarriedKey::wire_bytes).sum();
@@ -199,6 +209,7 @@ impl Sender {
     }
 }
 
-fn carried(key: &NamedKey, state: &Bytes) -> CarriedKey {
-    CarriedKey { hash: key.hash, text: Arc::clone(&key.text), state: state.clone() }
+fn carried(key: &NamedKey, state: &ExportedState) -> CarriedKey {
+    let ExportedState { bytes: state, version } = state.clone();
+    CarriedKey { hash: key.hash, text: Arc::clone(&key.text), state, version }
 }

@@ -1,12 +1,11 @@
 //! Copies the state of keys whose sockets have to close outside of a move.
 
-use bytes::Bytes;
 use futures_util::future::join_all;
 use mandoline_core::key_table::{Export, NamedKey};
 use tracing::warn;
 
 use crate::key_engine::carry::limits::MemoryBudget;
-use crate::key_engine::loaded_keys::LoadedKeys;
+use crate::key_engine::loaded_keys::{ExportedState, LoadedKeys};
 use crate::key_engine::problem_log::ProblemLog;
 
 /// The exports in flight: as many as one batch makes at most.
@@ -43,10 +42,10 @@ async fn export(
     keys: &LoadedKeys,
     key: &NamedKey,
     budget: &MemoryBudget,
-) -> Result<Export<Bytes>, String> {
-    match keys.application.export(key).await? {
+) -> Result<Export<ExportedState>, String> {
+    match keys.export(key).await? {
         Export::State(state) => {
-            let bytes = state.len();
+            let bytes = state.bytes.len();
             Ok(Export::State(budget.reserve(bytes).await?.charge(state, bytes)))
         }
         other => Ok(other),

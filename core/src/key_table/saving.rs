@@ -1,0 +1,296 @@
+//! The rules of a task with a store: claim before serving, and save before output.
+//!
+//! A request first waits until its key is loaded. It then takes a ticket for each change that it
+//! makes or sees, and its output waits until that ticket is saved. So a caller never learns of
+//! state that the store lacks, and the loss of the task's memory loses nothing that was promised.
+//!
+//! That makes a doubt cheap to resolve: the table *voids* the working copy. Its users fail, the
+//! application evicts it, and the next request loads the key again.
+//!
+//! `stored_key` has the steps of one key. This file says when they may run, and in which order the
+//! keys get their turn.
+
+use std::collections::VecDeque;
+
+use crate::generation::Generation;
+use crate::key_hash::SliceKey;
+use crate::key_table::KeyTable;
+use crate::key_table::conditions::KeyRight;
+use crate::key_table::entry::{KeyEntry, KeyState, NamedKey, UnloadReason};
+use crate::key_table::stored_key::{
+    ChainOutcome, StateDigest, StepQueue, StepResult, StoreStep, StoredKey, Ticket,
+};
+use crate::stamp::Stamp;
+use crate::time::Time;
+
+/// The application's memory has no valid state for the key any more, so its users have to fail.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the key has to be loaded again")]
+pub struct CopyVoid;
+
+/// How far the store is with a key that is about to move.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FlushStatus {
+    /// The store has yet to answer.
+    Pending,
+    /// A step has failed, so the key has to stay.
+    Failing,
+    /// The row has the application's state, in this version.
+    Saved(Stamp),
+    /// The application has no valid state, so the next owner gets the key from the store.
+    NoCopy,
+}
+
+/// The keys that wait for their next chain of steps. A key is in the queue that its entry names.
+/// Any other mention of it is outdated, and is skipped.
+#[derive(Default)]
+pub(super) struct StoreQueues {
+    urgent: VecDeque<NamedKey>,
+    background: VecDeque<NamedKey>,
+    postponed: Vec<NamedKey>,
+    /// The source of the counts in stamps. It is shared by all keys, so it goes on rising for a key
+    /// that is evicted and loaded again under one token.
+    count: u64,
+}
+
+impl<S: Clone> KeyTable<S> {
+    /// Returns true if a user with this fencing token may use its key. Otherwise the key gets
+    /// loaded, and the user has to ask again after the key's next chain.
+    pub fn load(&mut self, key: &NamedKey, token: Generation) -> Result<bool, CopyVoid> {
+        let entry = self.keys.get_mut(key).filter(|it| it.has_state()).ok_or(CopyVoid)?;
+        let stored = entry.stored.get_or_insert_with(|| Box::new(StoredKey::new(token)));
+        let is_loaded = stored.load(token);
+        if !is_loaded {
+            self.store_queues.add_awaited(key, stored);
+        }
+        Ok(is_loaded)
+    }
+
+    /// Records that a user changes a loaded key. Any export that begins after this call has to see
+    /// the change.
+    pub fn note_change(&mut self, key: &NamedKey) -> Result<Ticket, CopyVoid> {
+        self.keys.get_mut(key).and_then(KeyEntry::valid_copy_mut).ok_or(CopyVoid)?.note_change();
+        Ok(self.ticket(key)?.expect("the change is not saved yet"))
+    }
+
+    /// Returns the ticket for what a user reads now, or `None` if all of that is saved.
+    pub fn ticket(&mut self, key: &NamedKey) -> Result<Option<Ticket>, CopyVoid> {
+        let stored = self.keys.get_mut(key).and_then(KeyEntry::valid_copy_mut).ok_or(CopyVoid)?;
+        let ticket = stored.ticket();
+        if ticket.is_some() {
+            self.store_queues.add_awaited(key, stored);
+        }
+        Ok(ticket)
+    }
+
+    /// Returns true if a user's output may go. The user has to check its lease afterwards.
+    pub fn has_saved(&self, key: &NamedKey, ticket: Ticket) -> Result<bool, CopyVoid> {
+        Ok(self.valid_copy(key).ok_or(CopyVoid)?.has_saved(ticket))
+    }
+
+    /// Returns true if the users of a loaded key have to fail.
+    pub fn is_void(&self, key: &NamedKey) -> bool {
+        self.valid_copy(key).is_none()
+    }
+
+    /// Voids the working copy of a key that has a user, such as after half a change.
+    pub fn void_copy(&mut self, key: &NamedKey) {
+        let Some(entry) = self.keys.get_mut(key).filter(|it| it.has_state()) else { return };
+        if entry.is_adopted() {
+            self.report.lost.push(key.hash);
+        }
+        self.index.set(key, entry, KeyState::Due(UnloadReason::Lost));
+        self.report.voided += 1;
+    }
+
+    /// Makes sure that the row has the state of a closed key, before a move exports it. Ask again
+    /// after each chain of the key, for as long as the result is `Pending`.
+    pub fn flush(&mut self, key: &NamedKey) -> FlushStatus {
+        let Some(stored) = self.keys.get_mut(key).and_then(KeyEntry::valid_copy_mut) else {
+            return FlushStatus::NoCopy;
+        };
+        stored.flush();
+        self.store_queues.add_awaited(key, stored);
+        match stored.version() {
+            None => FlushStatus::NoCopy,
+            Some(version) if stored.is_flushed() => FlushStatus::Saved(version),
+            Some(_) if stored.has_failed() => FlushStatus::Failing,
+            Some(_) => FlushStatus::Pending,
+        }
+    }
+
+    /// Records the state that a user has imported for a staged key, or from a copy. The `version`
+    /// is `None` if the state comes from a task without a store.
+    pub fn note_carried(
+        &mut self,
+        key: &NamedKey,
+        token: Generation,
+        version: Option<Stamp>,
+        digest: StateDigest,
+    ) {
+        let entry = self.keys.get_mut(key).expect("a key stays while it has a user");
+        entry.stored = Some(Box::new(StoredKey::carried(token, version, digest)));
+    }
+
+    /// Checks the rows of all keys, because the database may have gone back to an older copy.
+    pub fn check_all_rows(&mut self) {
+        for (key, entry) in &mut self.keys {
+            if let Some(stored) = entry.valid_copy_mut() {
+                stored.ask_check();
+                self.store_queues.add(key, stored);
+            }
+        }
+    }
+
+    /// Returns true if [`Self::next_store_step`] may have a step.
+    pub fn has_store_steps(&self) -> bool {
+        !self.store_queues.urgent.is_empty() || !self.store_queues.background.is_empty()
+    }
+
+    /// Begins the next chain of some key. The chain is a user of the key until
+    /// [`Self::end_store_step`] returns `None`.
+    pub fn next_store_step(
+        &mut self,
+        right: impl Fn(SliceKey) -> KeyRight,
+    ) -> Option<(NamedKey, StoreStep)> {
+        while let Some((key, queue)) = self.store_queues.pop() {
+            let Some(entry) = self.keys.get_mut(&key) else { continue };
+            // A claim for a staged key would lock its owner out if the move were cancelled. And a
+            // key that the application may have evicted would be exported as deleted.
+            let may_run = !matches!(entry.state(), KeyState::Staged | KeyState::Calling(_))
+                && !self.copies.contains_key(&key)
+                && right(key.hash) != KeyRight::Gone;
+            let stored = entry.valid_copy_mut().filter(|it| it.queue == Some(queue));
+            let Some(stored) = stored else { continue };
+            if !may_run {
+                self.store_queues.postpone(key, stored);
+                continue;
+            }
+
+            stored.queue = None;
+            let step = stored.begin_chain(self.store_queues.next_count());
+            entry.users += 1;
+            return Some((key, step));
+        }
+        None
+    }
+
+    /// Records the result of a step, and returns the next step of its chain.
+    pub fn end_store_step(
+        &mut self,
+        now: Time,
+        key: &NamedKey,
+        result: StepResult,
+    ) -> Option<StoreStep> {
+        let entry = self.keys.get_mut(key).expect("a key stays while it has a user");
+        let is_valid = entry.has_state();
+        let stored = entry.stored.as_mut().expect("only an eviction removes it");
+        match stored.end_step(result, self.store_queues.next_count()) {
+            // The export of a void copy may have half a change, so it must not be saved.
+            _ if !is_valid => {}
+            ChainOutcome::Continues(step) => return Some(step),
+            ChainOutcome::Done => self.store_queues.add(key, stored),
+            ChainOutcome::RowWentBack => {
+                self.report.rewritten += 1;
+                self.store_queues.add(key, stored);
+            }
+            ChainOutcome::Failed => self.store_queues.postpone(key.clone(), stored),
+            ChainOutcome::CopyIsVoid => self.void_copy(key),
+        }
+        self.end_chain(now, key);
+        None
+    }
+
+    /// Returns true if the application may evict a key only after a flush. A key with a copy has
+    /// had one before its export.
+    pub(super) fn needs_flush(&self, key: &NamedKey) -> bool {
+        self.valid_copy(key).is_some_and(|it| !it.is_flushed()) && !self.copies.contains_key(key)
+    }
+
+    /// Flushes a key that is due and has no users. It becomes due again afterwards.
+    pub(super) fn begin_flush(&mut self, key: &NamedKey, reason: UnloadReason) {
+        let entry = self.keys.get_mut(key).expect("the caller has found the key");
+        let stored = entry.stored.as_mut().expect("only such a key needs a flush");
+        stored.flush();
+        stored.is_awaited |= reason != UnloadReason::Idle;
+        self.store_queues.add(key, stored);
+        if !stored.is_flushed() {
+            self.index.set(key, entry, KeyState::Flushing(reason));
+        }
+    }
+
+    /// Queues the work of a key that has arrived, which is the first save of an adopted one.
+    pub(super) fn queue_store_work(&mut self, key: &NamedKey) {
+        if let Some(stored) = self.keys.get_mut(key).and_then(KeyEntry::valid_copy_mut) {
+            self.store_queues.add(key, stored);
+        }
+    }
+
+    /// Gives the postponed keys another turn.
+    pub(super) fn retry_store_work(&mut self) {
+        for key in std::mem::take(&mut self.store_queues.postponed) {
+            if let Some(stored) = self.keys.get_mut(&key).and_then(KeyEntry::valid_copy_mut)
+                && stored.queue.take_if(|it| *it == StepQueue::Postponed).is_some()
+            {
+                self.store_queues.add(&key, stored);
+            }
+        }
+    }
+
+    fn end_chain(&mut self, now: Time, key: &NamedKey) {
+        let entry = self.keys.get_mut(key).expect("a key stays while it has a user");
+        // A chain is no use of the key, so it leaves `last_used` alone.
+        entry.users -= 1;
+        let (KeyState::Flushing(reason), Some(stored)) = (entry.state(), &entry.stored) else {
+            return;
+        };
+        if stored.is_flushed() {
+            self.set_state(now, key, KeyState::Due(reason));
+        } else if stored.has_failed() {
+            self.set_state(now, key, KeyState::Loaded);
+        }
+    }
+
+    fn valid_copy(&self, key: &NamedKey) -> Option<&StoredKey> {
+        self.keys.get(key).filter(|it| it.has_state())?.stored.as_deref()
+    }
+}
+
+impl StoreQueues {
+    /// Queues a key if it has work. A key with a chain is queued when that ends.
+    fn add(&mut self, key: &NamedKey, stored: &mut StoredKey) {
+        stored.is_awaited &= stored.has_work();
+        if !stored.has_work() || stored.is_running() {
+            return;
+        }
+        let (name, queue) = match stored.queue {
+            None | Some(StepQueue::Background) if stored.is_awaited => {
+                (StepQueue::Urgent, &mut self.urgent)
+            }
+            None => (StepQueue::Background, &mut self.background),
+            Some(_) => return,
+        };
+        stored.queue = Some(name);
+        queue.push_back(key.clone());
+    }
+
+    fn add_awaited(&mut self, key: &NamedKey, stored: &mut StoredKey) {
+        stored.is_awaited = true;
+        self.add(key, stored);
+    }
+
+    fn postpone(&mut self, key: NamedKey, stored: &mut StoredKey) {
+        stored.queue = Some(StepQueue::Postponed);
+        self.postponed.push(key);
+    }
+
+    fn pop(&mut self) -> Option<(NamedKey, StepQueue)> {
+        let urgent = self.urgent.pop_front().map(|key| (key, StepQueue::Urgent));
+        urgent.or_else(|| Some((self.background.pop_front()?, StepQueue::Background)))
+    }
+
+    const fn next_count(&mut self) -> u64 {
+        self.count += 1;
+        self.count
+    }
+}

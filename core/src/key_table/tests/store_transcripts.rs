@@ -1,0 +1,250 @@
+//! Transcripts of one key in a table with a store. A state is a letter, and `-` is none.
+
+use std::time::Duration;
+
+use crate::generation::Generation;
+use crate::key_hash::SliceKey;
+use crate::key_table::{
+    KeyLimit, KeyOrigin, KeyRight, KeyTable, NamedKey, Placement, StateDigest, StateHome,
+    StepResult, StoreStep,
+};
+use crate::slice::Slice;
+use crate::stamp::Stamp;
+use crate::time::Time;
+
+/// A table with a driver, and a database that answers at once.
+struct Rig {
+    table: KeyTable<()>,
+    key: NamedKey,
+    token: Generation,
+    memory: u8,
+    row: Row,
+    backup: Row,
+    is_store_away: bool,
+    seen: Vec<String>,
+}
+
+#[derive(Clone, Copy)]
+struct Row {
+    stamp: Stamp,
+    version: Stamp,
+    state: u8,
+}
+
+/// Runs steps, and returns what requests, the application and the database saw.
+fn run(steps: &str) -> String {
+    let limit = KeyLimit::Evict { max_keys: 10, idle_after: Duration::ZERO };
+    let row = Row { stamp: Stamp::ZERO, version: Stamp::ZERO, state: b'-' };
+    let mut rig = Rig {
+        table: KeyTable::new(limit, StateHome::Store),
+        key: NamedKey { hash: SliceKey(1), text: "key".into() },
+        token: token(5),
+        memory: b'-',
+        row,
+        backup: row,
+        is_store_away: false,
+        seen: Vec::new(),
+    };
+    for step in steps.split(", ") {
+        let (verb, rest) = step.split_once(' ').unwrap_or((step, "-"));
+        rig.step(verb, rest.as_bytes());
+        let report = rig.table.take_report();
+        let reports = [("lost", !report.lost.is_empty()), ("went back", report.rewritten > 0)];
+        rig.seen.extend(reports.iter().filter(|it| it.1).map(|it| it.0.to_owned()));
+    }
+    rig.seen.join(", ")
+}
+
+impl Rig {
+    /// `words` is a state, and then the token of the owner that has saved it, if any.
+    fn step(&mut self, verb: &str, words: &[u8]) {
+        let Self { table, key, .. } = self;
+        let now = Time::ZERO;
+        let version = words.get(1).map(|it| Stamp { token: token((it - b'0').into()), count: 1 });
+        match verb {
+            "open" => {
+                assert!(table.enter(now, key));
+                table.load(key, self.token).unwrap();
+            }
+            "ready?" => self.seen.push(format!("{:?}", table.load(key, self.token))),
+            "close" => drop(table.leave(now, key)),
+            "write" => {
+                table.note_change(key).unwrap();
+                self.memory = words[0];
+            }
+            "read" => {
+                let waits = if table.ticket(key).unwrap().is_some() { " waits" } else { "" };
+                self.seen.push(format!("read {}{waits}", self.memory as char));
+            }
+            "arrive" => self.arrive(words[0], version),
+            "move?" => self.seen.push(format!("{:?}", table.flush(key))),
+            "sweep" => table.unload_idle(now),
+            "risk?" => self.seen.push(format!("{} at risk", table.keys_at_risk())),
+            "crash" => table.lose_all(),
+            "token" => self.token = token((words[0] - b'0').into()),
+            "row" => {
+                let version = version.unwrap();
+                self.row = Row { stamp: version, version, state: words[0] };
+            }
+            "backup" => self.backup = self.row,
+            "failover" => self.row = self.backup,
+            "noticed" => table.check_all_rows(),
+            "away" | "back" => self.is_store_away = verb == "away",
+            "run" => self.run_driver(),
+            "." => self.seen.clear(),
+            _ => panic!("unknown step {verb}"),
+        }
+    }
+
+    fn arrive(&mut self, state: u8, version: Option<Stamp>) {
+        let Self { table, key, token, .. } = self;
+        table.stage(Time::ZERO, key, *token, KeyOrigin::LeavingTask).unwrap();
+        self.memory = state;
+        table.note_carried(key, *token, version, StateDigest([state; 32]));
+        table.leave(Time::ZERO, key);
+        let own_token = Some(*token);
+        let here =
+            Placement { generation: *token, moving_since: None, own_token, is_announced: true };
+        table.settle(Time::ZERO, Slice::FULL, |_| Some(here));
+    }
+
+    /// Runs all chains and calls, until none is due.
+    fn run_driver(&mut self) {
+        loop {
+            let call = self.table.next_call(Time::ZERO, |_| KeyRight::Owned);
+            if let Some(call) = call {
+                self.seen.push(format!("evict {:?}", call.reason));
+                self.table.end_call(Time::ZERO, &call, Some(&[]));
+            }
+            let Some((_, first)) = self.table.next_store_step(|_| KeyRight::Owned) else { return };
+            let mut next = Some(first);
+            while let Some(step) = next {
+                let result = self.execute(step);
+                next = self.table.end_store_step(Time::ZERO, &self.key, result);
+            }
+        }
+    }
+
+    fn execute(&mut self, step: StoreStep) -> StepResult {
+        let (name, result) = match step {
+            StoreStep::Export => return StepResult::Exported(StateDigest([self.memory; 32])),
+            StoreStep::Import => {
+                self.memory = self.row.state;
+                (format!("import {}", self.memory as char), StepResult::Imported)
+            }
+            _ if self.is_store_away => ("failed".to_owned(), StepResult::Failed),
+            StoreStep::Check => ("check".to_owned(), StepResult::Checked(self.row.version)),
+            StoreStep::Claim(stamp) | StoreStep::Save(stamp) if stamp < self.row.stamp => {
+                ("refused".to_owned(), StepResult::Refused)
+            }
+            StoreStep::Claim(stamp) => {
+                self.row.stamp = stamp;
+                let digest = StateDigest([self.row.state; 32]);
+                ("claim".to_owned(), StepResult::Claimed(self.row.version, digest))
+            }
+            StoreStep::Save(stamp) => {
+                self.row = Row { stamp, version: stamp, state: self.memory };
+                (format!("save {}", self.memory as char), StepResult::Saved)
+            }
+        };
+        self.seen.push(name);
+        result
+    }
+}
+
+const fn token(number: u64) -> Generation {
+    Generation { incarnation: 1, number }
+}
+
+/// Runs steps for a key that is loaded, has the saved state `a`, and has one request.
+fn run_loaded(steps: &str) -> String {
+    run(&format!("open, run, backup, write a, run, ., {steps}"))
+}
+
+#[test]
+fn requests_share_one_load_and_then_read_without_the_store() {
+    assert_eq!(
+        run("row a1, open, open, ready?, run, ready?, read, open, run, read"),
+        "Ok(false), claim, import a, Ok(true), read a, read a"
+    );
+}
+
+#[test]
+fn concurrent_writes_share_one_save_and_reads_wait_for_it() {
+    assert_eq!(run_loaded("write b, write c, read, run, read"), "read c waits, save c, read c");
+}
+
+#[test]
+fn unchanged_state_is_not_saved_unless_a_save_is_in_doubt() {
+    assert_eq!(run_loaded("write b, write a, run, read"), "read a");
+    assert_eq!(run_loaded("away, write b, run, write a, back, sweep, run"), "failed, save a");
+}
+
+#[test]
+fn while_the_store_is_away_only_saved_keys_take_requests() {
+    assert_eq!(
+        run("away, open, run, ready?, back, sweep, run"),
+        "failed, Ok(false), claim, import -"
+    );
+    assert_eq!(run_loaded("away, noticed, run, ready?, read"), "failed, Ok(true), read a");
+    assert_eq!(
+        run_loaded("away, write b, run, ready?, back, sweep, run, ready?"),
+        "failed, Ok(false), save b, Ok(true)"
+    );
+}
+
+#[test]
+fn a_key_leaves_only_after_the_store_has_confirmed_it() {
+    assert_eq!(run_loaded("close, sweep, run"), "check, evict Idle");
+    assert_eq!(run_loaded("write b, close, sweep, run"), "save b, evict Idle");
+    assert_eq!(run_loaded("close, away, sweep, run, open, ready?"), "failed, Ok(true)");
+    assert_eq!(run_loaded("close, away, move?, run, move?"), "Pending, failed, Failing");
+    assert!(run_loaded("close, move?, run, move?").starts_with("Pending, check, Saved"));
+}
+
+#[test]
+fn a_newer_owner_in_the_store_voids_the_copy() {
+    assert_eq!(
+        run_loaded("row z6, write b, run, ready?, close, run"),
+        "refused, refused, Err(CopyVoid), evict Lost"
+    );
+    assert_eq!(
+        run_loaded("row z6, token 7, ready?, run, ready?"),
+        "Ok(false), claim, Err(CopyVoid)"
+    );
+}
+
+#[test]
+fn a_new_token_is_claimed_and_keeps_the_copy() {
+    assert_eq!(run_loaded("token 7, ready?, run, read"), "Ok(false), claim, read a");
+}
+
+#[test]
+fn the_newer_of_carried_state_and_the_row_wins() {
+    for (before, expected) in [
+        ("row a3, arrive a3", "claim, read a"),
+        ("row b4, arrive a3", "claim, import b, read b"),
+        ("row b2, arrive a3", "claim, save a, went back, read a"),
+    ] {
+        assert_eq!(run(&format!("{before}, run, open, run, read")), expected, "{before}");
+    }
+}
+
+#[test]
+fn state_from_a_task_without_a_store_wins_and_is_at_risk_until_it_is_saved() {
+    assert_eq!(
+        run("row b4, arrive a, risk?, run, risk?, crash"),
+        "1 at risk, claim, save a, 0 at risk"
+    );
+    assert_eq!(run("arrive a, crash"), "lost");
+}
+
+#[test]
+fn an_owner_saves_again_what_the_database_has_lost() {
+    assert_eq!(run_loaded("failover, noticed, run"), "check, claim, save a, went back");
+    assert_eq!(
+        run_loaded("failover, close, sweep, run"),
+        "check, claim, save a, evict Idle, went back"
+    );
+    assert_eq!(run_loaded("noticed, run"), "check");
+}

@@ -1,0 +1,113 @@
+//! The waits of requests and moves for the store. Without a store, none of them waits.
+
+use std::pin::pin;
+
+use bytes::Bytes;
+use futures_util::future::select;
+use mandoline_core::generation::Generation;
+use mandoline_core::key_table::{CopyVoid, Export, FlushStatus, NamedKey, Ticket};
+use tokio::time::timeout;
+
+use crate::key_engine::application::CALL_TIMEOUT;
+use crate::key_engine::loaded_keys::{ExportedState, KeyUse, LoadedKeys, Table};
+
+impl KeyUse {
+    /// Returns true if the key is loaded for a request with this fencing token.
+    pub fn try_load(&self, token: Generation) -> Result<bool, CopyVoid> {
+        self.with_store(true, |table| table.load(self.key(), token))
+    }
+
+    /// Waits until it is. The store may be away for any time, so the caller needs a timeout.
+    pub async fn load(&self, token: Generation) -> Result<(), CopyVoid> {
+        let is_done = |table: &mut Table| finished(table.load(self.key(), token));
+        self.keys.until_stored(self.key(), is_done).await
+    }
+
+    /// Records a change. Call this under the lock of the key's state, so that no export can come
+    /// between the call and the change.
+    pub fn note_change(&self) -> Result<Option<Ticket>, CopyVoid> {
+        self.with_store(None, |table| table.note_change(self.key()).map(Some))
+    }
+
+    /// Returns the ticket for a read, if it has to wait. Call this under that lock too.
+    pub fn ticket(&self) -> Result<Option<Ticket>, CopyVoid> {
+        self.with_store(None, |table| table.ticket(self.key()))
+    }
+
+    /// Waits until the changes of a ticket are saved. The caller needs a timeout here too.
+    pub async fn until_saved(&self, ticket: Ticket) -> Result<(), CopyVoid> {
+        let is_done = |table: &mut Table| finished(table.has_saved(self.key(), ticket));
+        self.keys.until_stored(self.key(), is_done).await
+    }
+
+    /// Returns the key to its last saved state. Returns false if the task has no store.
+    pub fn void_copy(&self) -> bool {
+        if self.keys.has_store() {
+            self.keys.change(|table, _| table.void_copy(self.key()));
+        }
+        self.keys.has_store()
+    }
+
+    /// Waits until the key has to be loaded again, possibly for ever.
+    pub(super) async fn until_void(&self) {
+        loop {
+            let voided = self.keys.voided.notified();
+            if self.keys.has_store() && self.keys.with(|table, _| table.is_void(self.key())) {
+                return;
+            }
+            voided.await;
+        }
+    }
+
+    fn with_store<R>(
+        &self,
+        without_store: R,
+        event: impl FnOnce(&mut Table) -> Result<R, CopyVoid>,
+    ) -> Result<R, CopyVoid> {
+        match self.keys.has_store() {
+            true => self.keys.with(|table, _| event(table)),
+            false => Ok(without_store),
+        }
+    }
+}
+
+impl LoadedKeys {
+    /// Exports a key that gets no requests. With a store, the key's row has the state first.
+    pub(super) async fn export(&self, key: &NamedKey) -> Result<Export<ExportedState>, String> {
+        let version = match self.has_store() {
+            false => None,
+            true => match timeout(CALL_TIMEOUT, self.flush(key)).await {
+                Ok(FlushStatus::Saved(version)) => Some(version),
+                Ok(FlushStatus::NoCopy) => return Ok(Export::Empty),
+                _ => return Err(UNSAVED.to_owned()),
+            },
+        };
+        let export = self.application.export(key).await?;
+        Ok(export.map(|bytes: Bytes| ExportedState { bytes, version }))
+    }
+
+    async fn flush(&self, key: &NamedKey) -> FlushStatus {
+        let is_done =
+            |table: &mut Table| Some(table.flush(key)).filter(|it| *it != FlushStatus::Pending);
+        self.until_stored(key, is_done).await
+    }
+
+    /// Asks the table after each chain of a key, until it has a result.
+    async fn until_stored<R>(&self, key: &NamedKey, ask: impl Fn(&mut Table) -> Option<R>) -> R {
+        loop {
+            let chain_ended = pin!(self.chain_ends(key).notified());
+            // The key may also be lost.
+            let changed = pin!(self.changed());
+            if let Some(result) = self.with(|table, _| ask(table)) {
+                return result;
+            }
+            select(chain_ended, changed).await;
+        }
+    }
+}
+
+fn finished(is_done: Result<bool, CopyVoid>) -> Option<Result<(), CopyVoid>> {
+    is_done.map(|is_done| is_done.then_some(())).transpose()
+}
+
+const UNSAVED: &str = "the store has not confirmed a key's state: see the task's log for the cause";

@@ -1,0 +1,50 @@
+//! What the engine asks of a database. The crate `mandoline-store` has the implementations, so that
+//! this library links none.
+
+use bytes::Bytes;
+use mandoline_core::name::JobName;
+use mandoline_core::stamp::Stamp;
+
+/// The most bytes of a key in a store. PostgreSQL's index takes no entry above 2,704 bytes.
+pub const STORED_KEY_MAX_BYTES: usize = 1_024;
+
+/// A database with one row for each key of a job. Empty bytes stand for a key without state.
+///
+/// Each call has to end by itself within seconds. A call that fails may have taken effect, or may
+/// still do so later. Operators read its error, so that has the cause and what to do.
+#[tonic::async_trait]
+pub trait Store: Send + Sync + 'static {
+    /// Returns the text that tells this database from all others.
+    fn id(&self) -> &str;
+
+    /// Returns true if tasks on other hosts cannot share the database.
+    fn is_local(&self) -> bool;
+
+    /// Raises the stamp of a key's row, which it creates if need be, and returns the row. Returns
+    /// `None` if the row has a higher stamp. Fails unless the job is bound to the stamp's cluster.
+    async fn claim(&self, job: &JobName, key: &str, stamp: Stamp) -> Result<Option<Row>, String>;
+
+    /// Commits a key's state, with the stamp as its version. Returns false if the row is missing or
+    /// has a higher stamp.
+    async fn save(&self, job: &JobName, key: &str, row: Row) -> Result<bool, String>;
+
+    /// Returns the version of a key's row, or [`Stamp::ZERO`] if there is none.
+    async fn version(&self, job: &JobName, key: &str) -> Result<Stamp, String>;
+
+    /// Returns a number that changes whenever the database may have lost commits, such as the time
+    /// at which its server has started.
+    async fn epoch(&self) -> Result<i64, String>;
+
+    /// Deletes some rows without state that no statement has touched for a day. Returns true if
+    /// there may be more.
+    async fn delete_empty_rows(&self, job: &JobName) -> Result<bool, String>;
+}
+
+/// A key's state in the store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Row {
+    /// The stamp of the save that has written the state. [`Stamp::ZERO`] if there was none.
+    pub version: Stamp,
+    /// The serialised state.
+    pub state: Bytes,
+}
