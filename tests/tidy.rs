@@ -323,7 +323,9 @@ fn openraft_is_named_in_one_folder_only() {
 #[test]
 fn no_test_file_is_forgotten() {
     let mut forgotten = Vec::new();
-    for target in ["cli/tests/cli", "tests/examples", "tests/processes", "tests/schemas"] {
+    for target in
+        ["cli/tests/cli", "tests/examples", "tests/processes", "tests/schemas", "tests/store"]
+    {
         let folder = root().join(target);
         let declared = children(&read(&folder.join("main.rs")));
         for path in files(&folder, ".rs") {

@@ -6,7 +6,7 @@ use clap::Command;
 pub(crate) const GROUPS: [(&str, &[&str]); 7] = [
     ("First steps", &["dev", "setup", "install", "reload"]),
     ("Look", &["status", "check", "explain", "top", "hot", "moves", "audit", "debug"]),
-    ("Change jobs", &["job", "task", "assignment", "what-if"]),
+    ("Change jobs", &["job", "task", "assignment", "what-if", "store"]),
     ("Change proxies", &["config", "pause", "purge", "shield"]),
     ("Keep the cluster", &["cluster", "access", "snapshot"]),
     ("Run one process", &["agent", "proxy", "assigner", "distributor", "picker"]),

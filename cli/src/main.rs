@@ -18,6 +18,7 @@ mod moves;
 mod explain;
 mod planning;
 mod jobs;
+mod store_commands;
 mod access_commands;
 mod snapshots;
 mod check;
@@ -87,6 +88,8 @@ enum CliCommand {
     Explain(explain::ExplainArgs),
     Hot(hot_keys::HotArgs),
     WhatIf(planning::WhatIfArgs),
+    #[command(subcommand)]
+    Store(store_commands::StoreCommand),
     #[command(subcommand)]
     Pause(pause::PauseCommand),
     #[command(subcommand)]
@@ -267,6 +270,7 @@ fn start(cli: Cli) -> Result<ExitCode, UserError> {
             CliCommand::Debug(command) => Box::pin(debug_bundle::run(command)).await,
             CliCommand::Snapshot(command) => Box::pin(snapshots::run(command)).await,
             CliCommand::WhatIf(args) => Box::pin(planning::run(args)).await,
+            CliCommand::Store(command) => Box::pin(store_commands::run(command)).await,
             CliCommand::Hot(args) => Box::pin(hot_keys::run(args)).await,
             CliCommand::Pause(command) => Box::pin(pause::pause(command)).await,
             CliCommand::Config(command) => Box::pin(config_commands::run(command)).await,

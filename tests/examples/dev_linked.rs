@@ -11,19 +11,19 @@ use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::built;
 
-fn start(args: &[&str]) -> Process {
+pub(crate) fn start(args: &[&str]) -> Process {
     let mut dev = Process::start(&[&["dev", "--port-base", "0"], args].concat());
     dev.line("Press Ctrl-C to stop.");
     dev
 }
 
 /// Returns the process ids of all servers so far, in the order of their starts.
-fn process_ids(dev: &Process) -> Vec<Pid> {
+pub(crate) fn process_ids(dev: &Process) -> Vec<Pid> {
     let id = |line: &str| Pid::from_raw(line.split_once(" runs as process ")?.1.parse().ok()?);
     dev.stdout().lines().filter_map(id).collect()
 }
 
-fn stop(mut dev: Process) {
+pub(crate) fn stop(mut dev: Process) {
     dev.signal(Signal::INT);
     assert_eq!(dev.ended(), Some(0), "{}", dev.stdout());
     assert!(process_ids(&dev).into_iter().all(|id| test_kill_process(id).is_err()));

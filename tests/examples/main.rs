@@ -5,6 +5,7 @@
 mod echo;
 mod backhaul;
 mod dev_linked;
+mod stored_counter;
 mod two_regions;
 mod sharded_cache;
 mod rate_limiter;

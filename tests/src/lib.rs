@@ -10,6 +10,7 @@ pub mod paths;
 pub mod ports;
 pub mod command;
 pub mod process;
+pub mod postgres;
 pub mod http;
 pub mod jobs;
 pub mod nodes;

@@ -78,6 +78,11 @@ impl NewestAssignment {
         self.assignment.borrow().clone()
     }
 
+    /// Waits for the first assignment.
+    pub(crate) async fn exists(&self) {
+        self.wait_for(Option::is_some).await;
+    }
+
     /// Waits until every slice is served and `tasks` tasks are registered.
     pub(crate) async fn served_by(&self, tasks: usize) {
         let is_served = |assignment: &Option<Arc<Assignment>>| {

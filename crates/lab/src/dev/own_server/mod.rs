@@ -3,6 +3,7 @@
 //! The gates are processes of their own, as in production, so `mandoline reload` works on them.
 //! With `--linked` there are no gates, because the server registers itself.
 
+mod store_file;
 pub(crate) mod options;
 mod task;
 mod readiness;
@@ -23,6 +24,7 @@ use crate::dev::own_server::greeting::greeting;
 use crate::dev::own_server::options::{Launch, OwnServer};
 use crate::dev::own_server::readiness::until_ready;
 use crate::dev::own_server::shuffle::shuffle;
+use crate::dev::own_server::store_file::StoreFile;
 use crate::dev::own_server::task::DevTask;
 use crate::dev::proxy::DevProxy;
 use crate::dev::{DevArgs, FOREVER};
@@ -32,13 +34,20 @@ pub(super) async fn run(args: DevArgs) -> Result<ExitCode, UserError> {
     let began = Instant::now();
     let server = OwnServer::new(&args)?;
     let stop = on_signal_or_hangup()?;
+    let store = match &args.own_server.store {
+        Some(path) => Some(StoreFile::open(path).await?),
+        None => None,
+    };
     let plane = ControlPlane::start(&args, &server.spec).await?;
+    if let Some(store) = &store {
+        store.take_over(&plane).await?;
+    }
     let proxy = match server.key.clone() {
         Some(key) => Some(DevProxy::start(&plane, key, server.new_key).await?),
         None => None,
     };
     let ready = CancellationToken::new();
-    let mut tasks = start_tasks(&args, &server, &plane, &ready, &stop)?;
+    let mut tasks = start_tasks(&args, &server, &plane, store.as_ref(), &ready, &stop)?;
 
     let serve = async {
         until_ready(&plane, &server.launch, args.tasks).await;
@@ -69,7 +78,7 @@ pub(super) async fn run(args: DevArgs) -> Result<ExitCode, UserError> {
     let (text, code) = match (outcome?, server.launch) {
         (true, _) => ("stopped\n", ExitCode::SUCCESS),
         // The last tasks have nobody to hand their state to, and may report that as a failure.
-        (false, Launch::Gated { carries: true, .. } | Launch::Linked { .. }) => {
+        (false, Launch::Gated { carries: true, .. } | Launch::Linked { .. }) if store.is_none() => {
             ("stopped; the servers' memory is gone\n", ExitCode::SUCCESS)
         }
         (false, _) => {
@@ -85,10 +94,12 @@ fn start_tasks(
     args: &DevArgs,
     server: &OwnServer,
     plane: &ControlPlane,
+    store: Option<&StoreFile>,
     ready: &CancellationToken,
     stop: &CancellationToken,
 ) -> Result<JoinSet<Result<bool, UserError>>, UserError> {
-    let prepare = |number| DevTask::new(number, args.port_base, plane, server.launch.clone());
+    let prepare =
+        |number| DevTask::new(number, args.port_base, plane, server.launch.clone(), store);
     let tasks: Vec<DevTask> = (1..=args.tasks).map(prepare).collect::<Result<_, _>>()?;
     let run = |task: DevTask| {
         let running = task.keep_running(ready.clone(), stop.clone());

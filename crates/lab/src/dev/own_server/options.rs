@@ -10,6 +10,7 @@ use mandoline_agent::service::{Service, refuse_gate_options};
 use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_core::user_error::UserError;
 
+use crate::dev::own_server::store_file::DEFAULT_FILE;
 use crate::dev::{DevArgs, parse_key, with_short_rounds};
 
 /// The user's own server.
@@ -25,6 +26,11 @@ pub(crate) struct OwnServerArgs {
     /// environment; with --key there is a proxy too
     #[arg(long, requires = "own_server")]
     linked: bool,
+    /// With --linked, give the servers an SQLite file as their store, so that their state outlasts
+    /// crashes and this command [default: mandoline-dev.sqlite]
+    #[arg(long, value_name = "FILE", requires = "own_server")]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = DEFAULT_FILE)]
+    pub(super) store: Option<PathBuf>,
     /// The server's path for a POST with the keys that it has to store and forget
     #[arg(long, value_name = "/PATH", requires = "own_server")]
     hook: Option<String>,
@@ -61,6 +67,13 @@ impl OwnServerArgs {
         spec: &JobSpec,
         key: Option<&KeyFrom>,
     ) -> Result<Launch, UserError> {
+        if self.store.is_some() {
+            return Err(UserError::new("--store needs --linked")
+                .because("only a program that links the library can use a store")
+                .try_this(
+                    "--carry, which keeps the state of any server through moves and deploys",
+                ));
+        }
         let key = key.ok_or_else(|| {
             UserError::new("--key is missing")
                 .because("it says which requests belong to the same server")
@@ -145,7 +158,10 @@ impl OwnServer {
         } else {
             flags.gated_launch(service, &spec, key.as_ref())?
         };
-        if matches!(launch, Launch::Linked { .. } | Launch::Gated { carries: true, .. }) {
+        // With a store, the keys of a silent task lose nothing by moving on at once.
+        if matches!(launch, Launch::Linked { .. } | Launch::Gated { carries: true, .. })
+            && flags.store.is_none()
+        {
             spec.protect_state();
         }
         if key.is_none() && (new_key || args.listen.is_some()) {

@@ -14,6 +14,7 @@ use mandoline_cli_support::ports;
 use mandoline_core::name::JobName;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
+use mandoline_store::URL_VARIABLE;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::Command;
 use tokio::task::spawn_blocking;
@@ -22,6 +23,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::dev::control_plane::ControlPlane;
 use crate::dev::own_server::options::Launch;
+use crate::dev::own_server::store_file::StoreFile;
 use crate::free_ports::free_port;
 
 /// One of the user's servers.
@@ -32,6 +34,7 @@ pub(super) struct DevTask {
     /// Their addresses, separated by commas.
     assigners: String,
     launch: Launch,
+    store_url: Option<String>,
 }
 
 impl DevTask {
@@ -41,6 +44,7 @@ impl DevTask {
         port_base: u16,
         plane: &ControlPlane,
         launch: Launch,
+        store: Option<&StoreFile>,
     ) -> Result<Self, UserError> {
         let name = format!("server-{number}");
         let port = port_base.checked_add(PORT_OFFSET + number).filter(|_| port_base != 0);
@@ -51,7 +55,14 @@ impl DevTask {
         };
         drop(ports::bind(address, &name, "--port-base")?);
         let assigners: Vec<&str> = plane.client.addresses.iter().map(Address::as_str).collect();
-        Ok(Self { name, job: plane.job.clone(), address, assigners: assigners.join(","), launch })
+        Ok(Self {
+            name,
+            job: plane.job.clone(),
+            address,
+            assigners: assigners.join(","),
+            launch,
+            store_url: store.map(|it| it.url.clone()),
+        })
     }
 
     /// Runs the task until `stop`, and returns whether it has then stopped cleanly. A task that
@@ -147,6 +158,7 @@ impl DevTask {
                 ("MANDOLINE_LISTEN", address.as_str()),
                 ("MANDOLINE_ASSIGNERS", &self.assigners),
             ]);
+            command.envs(self.store_url.iter().map(|url| (URL_VARIABLE, url)));
             Ok(())
         };
         let program = LinkedProgram::spawn(words, &address, configure).await?;

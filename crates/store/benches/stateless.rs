@@ -1,0 +1,194 @@
+//! Compares `Keyed<T>` with a stateless server that has the same logic and the same PostgreSQL:
+//!
+//!     MANDOLINE_STORE=postgres://.. cargo bench -p mandoline-store --bench stateless
+//!
+//! Use an empty database. Both servers use axum, and run in this process beside their HTTP clients.
+//! The map's task runs in a test service, so there is no proxy and no forwarding.
+//!
+//! The stateless server has as many connections as the store, and prepares its statements. Its
+//! write is a read and a conditional update, which is cheapest for a key with one writer. If
+//! another writer came in between, it repeats both in a transaction that locks the row.
+
+use std::error::Error;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use axum::Router;
+use axum::body::Bytes;
+use axum::extract::{Path, State};
+use axum::http::{Method, Request};
+use axum::routing::get;
+use deadpool_postgres::{GenericClient, Manager, Pool};
+use futures_util::future::try_join_all;
+use http_body_util::{BodyExt as _, Empty};
+use hyper_util::client::legacy::Client;
+use hyper_util::rt::TokioExecutor;
+use mandoline::http::key::KeyFrom;
+use mandoline::keyed::Entry;
+use mandoline::testing::TestService;
+use mandoline_store::{Database, TakeOver, url_from_env};
+use tokio::net::TcpListener;
+use tokio::time::Instant;
+use tokio_postgres::NoTls;
+
+type Outcome<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
+
+/// A key's state, which has 1 KiB after its first write.
+#[derive(Default, serde::Serialize, serde::Deserialize)]
+struct Profile {
+    visits: u64,
+    notes: String,
+}
+
+struct Load {
+    name: &'static str,
+    clients: u64,
+    keys: u64,
+    /// Each client writes in one of this many requests.
+    write_every: u64,
+}
+
+const KEYS: u64 = 1_000;
+const LOADS: [Load; 4] = [
+    Load { name: "95 % reads", clients: 32, keys: KEYS, write_every: 20 },
+    Load { name: "32 writers, one key", clients: 32, keys: 1, write_every: 1 },
+    Load { name: "32 writers, 1,000 keys", clients: 32, keys: KEYS, write_every: 1 },
+    Load { name: "a lone writer", clients: 1, keys: KEYS, write_every: 1 },
+];
+/// The servers take turns this often, so that a noisy moment hits both.
+const TURNS: u32 = 5;
+
+#[tokio::main]
+async fn main() -> Outcome {
+    let is_test = std::env::args().any(|argument| argument == "--test");
+    let turn = Duration::from_millis(if is_test { 20 } else { 1_000 });
+    let url = url_from_env()?;
+    let service = TestService::builder("bench").exclusive().start().await?;
+    let servers =
+        [serve(keyed(&service, &url).await?).await?, serve(stateless(&url).await?).await?];
+    let client = Client::builder(TokioExecutor::new()).build_http();
+    let ask = async |server: SocketAddr, method: Method, key: u64| -> Outcome {
+        let request = Request::builder().method(method).uri(format!("http://{server}/{key}"));
+        let response = client.request(request.body(Empty::<Bytes>::new())?).await?;
+        assert_eq!(response.status(), 200);
+        Ok(response.collect().await.map(drop)?)
+    };
+    for key in 0..KEYS {
+        try_join_all(servers.map(|server| ask(server, Method::POST, key))).await?;
+    }
+
+    println!("{:24} {:>10} {:>10} {:>6}", "requests a second", "Keyed", "stateless", "ratio");
+    for load in LOADS {
+        let mut rates = [0.0; 2];
+        for index in (0..2).cycle().take(2 * TURNS as usize) {
+            let began = Instant::now();
+            let run_client = async |number: u64| -> Outcome<u64> {
+                let mut count = 0;
+                while began.elapsed() < turn {
+                    let is_write = (count + number).is_multiple_of(load.write_every);
+                    let method = if is_write { Method::POST } else { Method::GET };
+                    // Both factors are prime, so each client visits all keys, out of step.
+                    ask(servers[index], method, (count * 7 + number * 31) % load.keys).await?;
+                    count += 1;
+                }
+                Ok(count)
+            };
+            let count: u64 = try_join_all((0..load.clients).map(run_client)).await?.iter().sum();
+            rates[index] += count as f64 / began.elapsed().as_secs_f64() / f64::from(TURNS);
+        }
+        let [keyed, stateless] = rates;
+        println!("{:24} {keyed:10.0} {stateless:10.0} {:6.2}", load.name, keyed / stateless);
+    }
+    Ok(())
+}
+
+impl Profile {
+    fn visit(&mut self) -> String {
+        self.visits += 1;
+        self.notes = format!("{:1024}", self.visits);
+        self.show()
+    }
+
+    fn show(&self) -> String {
+        self.visits.to_string()
+    }
+}
+
+async fn serve(app: Router) -> Outcome<SocketAddr> {
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let address = listener.local_addr()?;
+    tokio::spawn(axum::serve(listener, app).into_future());
+    Ok(address)
+}
+
+async fn keyed(service: &TestService, url: &str) -> Outcome<Router> {
+    let database = Database::create(url).await?;
+    let map = service.add_keyed_with::<Profile>("task", |it| it.store(database.clone())).await?;
+    let incarnation = map.slicelet().generation().incarnation;
+    database.bind(&"bench".parse()?, incarnation, TakeOver::No).await?;
+
+    let show = async |entry: Entry<Profile>| entry.read(Profile::show).await;
+    let visit = async |entry: Entry<Profile>| entry.update(Profile::visit).await;
+    Ok(Router::new().route("/{key}", get(show).post(visit)).layer(map.ownership(KeyFrom::path(0))))
+}
+
+async fn stateless(url: &str) -> Outcome<Router> {
+    let pool = Pool::builder(Manager::new(url.parse()?, NoTls)).max_size(8).build()?;
+    let table = format!(
+        "CREATE TABLE profiles (key text PRIMARY KEY, version bigint DEFAULT 0, state bytea);
+         INSERT INTO profiles (key) SELECT generate_series(0, {KEYS})"
+    );
+    pool.get().await?.batch_execute(&table).await?;
+
+    let show = async |State(pool): State<Pool>, Path(key): Path<String>| {
+        let shown = async { Ok(select(&pool.get().await?, &key, SELECT).await?.1.show()) };
+        or_panic(shown.await)
+    };
+    let visit = async |State(pool): State<Pool>, Path(key): Path<String>| {
+        or_panic(visit(&pool, &key).await)
+    };
+    Ok(Router::new().route("/{key}", get(show).post(visit)).with_state(pool))
+}
+
+const SELECT: &str = "SELECT version, state FROM profiles WHERE key = $1";
+const LOCK: &str = "SELECT version, state FROM profiles WHERE key = $1 FOR UPDATE";
+const UPDATE: &str =
+    "UPDATE profiles SET version = $2 + 1::bigint, state = $3 WHERE key = $1 AND version = $2";
+
+async fn visit(pool: &Pool, key: &str) -> Outcome<String> {
+    let mut connection = pool.get().await?;
+    if let Some(shown) = try_visit(&connection, key, SELECT).await? {
+        return Ok(shown);
+    }
+    let transaction = connection.transaction().await?;
+    let shown = try_visit(&transaction, key, LOCK).await?.expect("the row is locked");
+    transaction.commit().await?;
+    Ok(shown)
+}
+
+async fn try_visit(
+    connection: &impl GenericClient,
+    key: &str,
+    query: &str,
+) -> Outcome<Option<String>> {
+    let (version, mut profile) = select(connection, key, query).await?;
+    let shown = profile.visit();
+    let mut state = Vec::new();
+    ciborium::into_writer(&profile, &mut state)?;
+    let update = connection.prepare_cached(UPDATE).await?;
+    Ok((connection.execute(&update, &[&key, &version, &state]).await? == 1).then_some(shown))
+}
+
+async fn select(
+    connection: &impl GenericClient,
+    key: &str,
+    query: &str,
+) -> Outcome<(i64, Profile)> {
+    let row = connection.query_one(&connection.prepare_cached(query).await?, &[&key]).await?;
+    let profile = row.get::<_, Option<&[u8]>>(1).map(ciborium::from_reader).transpose()?;
+    Ok((row.get(0), profile.unwrap_or_default()))
+}
+
+fn or_panic(outcome: Outcome<String>) -> String {
+    outcome.expect("the database works")
+}

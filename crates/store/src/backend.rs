@@ -1,0 +1,72 @@
+//! The statements that each kind of database provides. They all use these three tables:
+//!
+//! | table | one row for | columns |
+//! |---|---|---|
+//! | `mandoline_store` | the database | `format`, and a random `id` |
+//! | `mandoline_jobs` | each job | `job`, and the `incarnation` of the cluster that it is bound to |
+//! | `mandoline_state` | each key | `job`, `key`, `stamp`, `version`, `state`, `used_at` |
+//!
+//! `stamp` is that of the last claim or save, and `version` that of the last save. A claim leaves
+//! `version` alone, so an owner can tell whether the row is older or newer than its own copy.
+
+use mandoline::key_engine::{Row, Stamp};
+
+use crate::error::Error;
+
+/// The format of the tables. A change of them needs a new number, and a migration.
+pub(crate) const FORMAT: i32 = 1;
+/// The most rows that one statement deletes, so that it ends long before its timeout.
+pub(crate) const DELETE_ROWS_MAX: u32 = 10_000;
+
+/// The incarnation of a cluster, as the first eight bytes of each of its stamps.
+pub(crate) type Incarnation = [u8; 8];
+
+/// One kind of database. A method that returns has committed its statement durably.
+#[tonic::async_trait]
+pub(crate) trait Backend: Send + Sync + 'static {
+    /// Returns true if the database is a file of this host.
+    fn is_local(&self) -> bool;
+
+    /// Returns the format and the id, or `None` if the tables are missing.
+    async fn identity(&self) -> Result<Option<(i32, String)>, Error>;
+
+    /// Creates the tables, unless another caller has done so meanwhile.
+    async fn create_tables(&self) -> Result<(), Error>;
+
+    /// Returns the incarnation that a job is bound to.
+    async fn binding(&self, job: &str) -> Result<Option<Vec<u8>>, Error>;
+
+    /// Binds a job, if it is still bound as `before`. Returns whether it was.
+    async fn rebind(
+        &self,
+        job: &str,
+        before: Option<&[u8]>,
+        to: Incarnation,
+    ) -> Result<bool, Error>;
+
+    /// Returns the highest stamp of a job's rows.
+    async fn highest_stamp(&self, job: &str) -> Result<Option<Stamp>, Error>;
+
+    /// Returns `None` if the row has a higher stamp, or if the job is not bound to the stamp.
+    async fn claim(&self, job: &str, key: &[u8], stamp: Stamp) -> Result<Option<Row>, Error>;
+
+    /// Returns false if the row is missing or has a higher stamp.
+    async fn save(&self, job: &str, key: &[u8], row: Row) -> Result<bool, Error>;
+
+    async fn version(&self, job: &str, key: &[u8]) -> Result<Option<Stamp>, Error>;
+
+    async fn epoch(&self) -> Result<i64, Error>;
+
+    /// Deletes up to [`DELETE_ROWS_MAX`] empty rows that are a day old, and returns their number.
+    async fn delete_empty_rows(&self, job: &str) -> Result<u64, Error>;
+}
+
+/// Reads the column `stamp` or `version`.
+pub(crate) fn read_stamp(bytes: &[u8]) -> Result<Stamp, Error> {
+    Stamp::from_be_bytes(bytes).ok_or_else(|| {
+        let length = bytes.len();
+        Error::Database(format!(
+            "a row of mandoline_state has a stamp of {length} bytes, not 24: restore the row from a backup"
+        ))
+    })
+}

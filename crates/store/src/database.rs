@@ -1,0 +1,191 @@
+//! An open database, and the rules that do not depend on its kind.
+
+use std::fmt;
+use std::sync::Arc;
+
+use mandoline::JobName;
+use mandoline::key_engine::{Row, Stamp, Store};
+
+use crate::backend::{Backend, DELETE_ROWS_MAX, FORMAT};
+use crate::error::Error;
+
+/// The environment variable with the URL of the store.
+pub const URL_VARIABLE: &str = "MANDOLINE_STORE";
+
+/// A database that is set up as a store. Clones share its connections.
+#[derive(Clone)]
+pub struct Database {
+    backend: Arc<dyn Backend>,
+    id: Arc<str>,
+}
+
+/// Whether [`Database::bind`] may take the rows of another cluster.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TakeOver {
+    /// It fails if there are such rows.
+    No,
+    /// The other cluster's tasks can then load no further key.
+    Yes,
+}
+
+/// What [`Database::bind`] has done.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BindOutcome {
+    /// The job was new to the database.
+    Bound,
+    /// The job was bound to this cluster already.
+    Unchanged,
+    /// The job's rows belonged to another cluster.
+    TakenOver,
+}
+
+/// Opens the database that the variable `MANDOLINE_STORE` names, as [`Database::open`] does.
+pub async fn from_env() -> Result<Database, Error> {
+    Database::open(&url_from_env()?).await
+}
+
+/// Returns the URL in the variable `MANDOLINE_STORE`.
+pub fn url_from_env() -> Result<String, Error> {
+    let url = std::env::var_os(URL_VARIABLE).unwrap_or_default();
+    let url = url.to_str().ok_or_else(|| Error::Url("it is not UTF-8".to_owned()))?;
+    // A secret that comes from a file often ends with a newline.
+    Some(url.trim().to_owned()).filter(|url| !url.is_empty()).ok_or(Error::NoUrl)
+}
+
+impl Database {
+    /// Opens `postgres://USER:PASSWORD@HOST/DATABASE` or `sqlite:PATH`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the database cannot be reached, is read-only, or is not set up as a store. After
+    /// this call, a broken connection is replaced without help.
+    pub async fn open(url: &str) -> Result<Self, Error> {
+        Self::identify(connect(url, false).await?).await
+    }
+
+    /// Does the same, but first creates the tables or the file if they are missing.
+    pub async fn create(url: &str) -> Result<Self, Error> {
+        let backend = connect(url, true).await?;
+        if backend.identity().await?.is_none() {
+            backend.create_tables().await?;
+        }
+        Self::identify(backend).await
+    }
+
+    /// Lets the cluster with this incarnation use a job's rows, and no other. The incarnation is
+    /// the first part of each generation.
+    ///
+    /// A newer cluster has higher fencing tokens. So without this step, a test cluster with the URL
+    /// of production would lock production out of each key that it touches.
+    pub async fn bind(
+        &self,
+        job: &JobName,
+        incarnation: u64,
+        take_over: TakeOver,
+    ) -> Result<BindOutcome, Error> {
+        let own = incarnation.to_be_bytes();
+        // A round is repeated if another caller has changed the binding meanwhile.
+        loop {
+            let before = self.backend.binding(job.as_str()).await?;
+            if before.as_deref() == Some(&own) {
+                return Ok(BindOutcome::Unchanged);
+            }
+            let highest = self.backend.highest_stamp(job.as_str()).await?;
+            let outcome = match (before.is_some() || highest.is_some(), take_over) {
+                _ if highest.is_some_and(|it| it.token.incarnation > incarnation) => {
+                    return Err(Error::NewerCluster(job.clone()));
+                }
+                (true, TakeOver::No) => return Err(Error::OtherCluster(job.clone())),
+                (true, TakeOver::Yes) => BindOutcome::TakenOver,
+                (false, _) => BindOutcome::Bound,
+            };
+            if self.backend.rebind(job.as_str(), before.as_deref(), own).await? {
+                return Ok(outcome);
+            }
+        }
+    }
+
+    async fn identify(backend: Arc<dyn Backend>) -> Result<Self, Error> {
+        match backend.identity().await? {
+            Some((FORMAT, id)) => Ok(Self { backend, id: id.into() }),
+            Some((format, _)) => Err(Error::NewerFormat(format)),
+            None => Err(Error::NoTables),
+        }
+    }
+
+    async fn claim_row(
+        &self,
+        job: &JobName,
+        key: &str,
+        stamp: Stamp,
+    ) -> Result<Option<Row>, Error> {
+        let claim = || self.backend.claim(job.as_str(), key.as_bytes(), stamp);
+        if let Some(row) = claim().await? {
+            return Ok(Some(row));
+        }
+        match self.backend.binding(job.as_str()).await? {
+            // The job may have been bound just now, so only a second refusal is the row's.
+            Some(bound) if bound == stamp.token.incarnation.to_be_bytes() => claim().await,
+            Some(_) => Err(Error::OtherCluster(job.clone())),
+            None => Err(Error::Unbound(job.clone())),
+        }
+    }
+}
+
+#[tonic::async_trait]
+impl Store for Database {
+    fn id(&self) -> &str {
+        &self.id
+    }
+
+    fn is_local(&self) -> bool {
+        self.backend.is_local()
+    }
+
+    async fn claim(&self, job: &JobName, key: &str, stamp: Stamp) -> Result<Option<Row>, String> {
+        as_text(self.claim_row(job, key, stamp).await)
+    }
+
+    async fn save(&self, job: &JobName, key: &str, row: Row) -> Result<bool, String> {
+        as_text(self.backend.save(job.as_str(), key.as_bytes(), row).await)
+    }
+
+    async fn version(&self, job: &JobName, key: &str) -> Result<Stamp, String> {
+        let version = as_text(self.backend.version(job.as_str(), key.as_bytes()).await)?;
+        Ok(version.unwrap_or(Stamp::ZERO))
+    }
+
+    async fn epoch(&self) -> Result<i64, String> {
+        as_text(self.backend.epoch().await)
+    }
+
+    async fn delete_empty_rows(&self, job: &JobName) -> Result<bool, String> {
+        let deleted = as_text(self.backend.delete_empty_rows(job.as_str()).await)?;
+        Ok(deleted == u64::from(DELETE_ROWS_MAX))
+    }
+}
+
+impl fmt::Debug for Database {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Database").field("id", &self.id).finish_non_exhaustive()
+    }
+}
+
+#[cfg_attr(not(feature = "sqlite"), expect(unused_variables))]
+async fn connect(url: &str, may_create: bool) -> Result<Arc<dyn Backend>, Error> {
+    match url.split_once(':') {
+        #[cfg(feature = "postgres")]
+        Some(("postgres" | "postgresql", rest)) if rest.starts_with("//") => {
+            Ok(Arc::new(crate::postgres::Postgres::new(url)?))
+        }
+        #[cfg(feature = "sqlite")]
+        Some(("sqlite", path)) => Ok(Arc::new(crate::sqlite::Sqlite::open(path, may_create).await?)),
+        _ => Err(Error::Url(
+            "give postgres://USER:PASSWORD@HOST/DATABASE or sqlite:PATH, each of which needs its feature of the crate mandoline-store".to_owned(),
+        )),
+    }
+}
+
+fn as_text<T>(result: Result<T, Error>) -> Result<T, String> {
+    result.map_err(|error| error.to_string())
+}

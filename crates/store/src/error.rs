@@ -1,0 +1,54 @@
+//! The errors of a store. None of them has the URL, because that may have a password.
+
+use std::fmt;
+
+use mandoline::JobName;
+
+/// The reason why a database cannot be used.
+#[derive(Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum Error {
+    /// The variable with the URL is unset or empty.
+    #[error(
+        "MANDOLINE_STORE is not set: give it a URL such as postgres://USER:PASSWORD@HOST/DATABASE, or start this program with `mandoline dev --linked --store`"
+    )]
+    NoUrl,
+    /// The URL is invalid, or names a file that cannot be read.
+    #[error("the store's URL cannot be used: {0}")]
+    Url(String),
+    /// The database gives no answer, or answers with an error.
+    #[error("{0}")]
+    Database(String),
+    /// The database lacks the tables.
+    #[error(
+        "the database is not set up as a store: check the URL, or run `mandoline store bind JOB` once"
+    )]
+    NoTables,
+    /// A later version of Mandoline has changed the tables.
+    #[error(
+        "the store's tables have format {0}, which only newer versions of mandoline can use: update this program"
+    )]
+    NewerFormat(i32),
+    /// No cluster may use the job's rows yet.
+    #[error(
+        "job {0} is not bound to this database: check the URL, or run `mandoline store bind {0}` once"
+    )]
+    Unbound(JobName),
+    /// Another cluster uses the job's rows, or has used them.
+    #[error(
+        "the rows of job {0} belong to another cluster: check the URL. If this cluster was restored or replaces that one, run `mandoline store bind {0} --take-over`"
+    )]
+    OtherCluster(JobName),
+    /// The job's rows would refuse this cluster's statements.
+    #[error(
+        "the rows of job {0} were written by a cluster that was founded or restored after this one: use that cluster, or restore this one from a snapshot, which makes it the newer one"
+    )]
+    NewerCluster(JobName),
+}
+
+/// Rust prints an error of `main` by `Debug`, so that is the sentence too.
+impl fmt::Debug for Error {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
+}

@@ -1,0 +1,31 @@
+//! Saves the values of a `mandoline::keyed::Keyed` map in PostgreSQL or SQLite, so that no
+//! acknowledged change is lost, even if all tasks crash.
+//!
+//! ```no_run
+//! # use mandoline::keyed::Keyed;
+//! # async fn start() -> Result<(), Box<dyn std::error::Error>> {
+//! let store = mandoline_store::from_env().await?;
+//! let visits = Keyed::<u64>::from_env("visits")?.store(store).start()?;
+//!
+//! // This returns once the database has committed the new count.
+//! visits.entry("ann").await?.update(|count| *count += 1).await?;
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! On a laptop, `mandoline dev --linked --store -- cargo run` provides an SQLite file. Elsewhere,
+//! put a PostgreSQL URL into the variable `MANDOLINE_STORE`, and run `mandoline store bind JOB`
+//! once. `docs/store.md` is the manual.
+//!
+//! The features `postgres` and `sqlite` are both on by default.
+
+mod error;
+mod backend;
+#[cfg(feature = "postgres")]
+mod postgres;
+#[cfg(feature = "sqlite")]
+mod sqlite;
+mod database;
+
+pub use crate::database::{BindOutcome, Database, TakeOver, URL_VARIABLE, from_env, url_from_env};
+pub use crate::error::Error;

@@ -1,0 +1,182 @@
+//! The store in PostgreSQL.
+//!
+//! Each call is one unnamed statement outside of a transaction, and sets nothing for the session.
+//! So it takes one round trip, and works behind a pooler in transaction mode, such as PgBouncer.
+
+mod tls;
+mod url;
+mod connections;
+
+use bytes::Bytes;
+use mandoline::key_engine::{Row, Stamp};
+use tokio_postgres::types::{FromSql, Type};
+
+use crate::backend::{Backend, DELETE_ROWS_MAX, FORMAT, Incarnation, read_stamp};
+use crate::error::Error;
+use crate::postgres::connections::{Connections, Parameter, failure};
+
+/// The index serves only the deletion of empty rows. It has a column of its own, because an index
+/// that named `state` would have to be updated at each save.
+const TABLES: &str = "
+    CREATE TABLE mandoline_store (format integer NOT NULL, id text NOT NULL);
+    CREATE TABLE mandoline_jobs (job text PRIMARY KEY, incarnation bytea NOT NULL);
+    CREATE TABLE mandoline_state (
+        job text NOT NULL,
+        key bytea NOT NULL,
+        stamp bytea NOT NULL,
+        version bytea NOT NULL DEFAULT decode(repeat('00', 24), 'hex'),
+        state bytea NOT NULL DEFAULT '',
+        used_at timestamptz NOT NULL DEFAULT now(),
+        is_empty boolean GENERATED ALWAYS AS (octet_length(state) = 0) STORED,
+        PRIMARY KEY (job, key)
+    );
+    CREATE INDEX ON mandoline_state (job) WHERE is_empty;";
+
+/// An expression that makes its transaction wait for the disk, even if the server or the role has
+/// `synchronous_commit = off`. It keeps any other setting, such as `remote_apply`.
+macro_rules! durably {
+    () => {
+        "CASE current_setting('synchronous_commit')
+            WHEN 'off' THEN set_config('synchronous_commit', 'on', true) END"
+    };
+}
+
+const REBIND: &str = concat!(
+    "INSERT INTO mandoline_jobs AS j VALUES ($1, $3)
+    ON CONFLICT (job) DO UPDATE SET incarnation = $3 WHERE j.incarnation = $2
+    RETURNING ",
+    durably!()
+);
+const CLAIM: &str = concat!(
+    "INSERT INTO mandoline_state AS s (job, key, stamp)
+    SELECT job, $2, $3 FROM mandoline_jobs WHERE job = $1 AND incarnation = substring($3 FOR 8)
+    ON CONFLICT (job, key) DO UPDATE SET stamp = $3, used_at = now() WHERE s.stamp <= $3
+    RETURNING version, state, ",
+    durably!()
+);
+const SAVE: &str = concat!(
+    "UPDATE mandoline_state SET stamp = $3, version = $3, state = $4, used_at = now()
+    WHERE job = $1 AND key = $2 AND stamp <= $3
+    RETURNING ",
+    durably!()
+);
+/// `FOR UPDATE` checks the conditions again for a row that a task has just saved.
+const DELETE_EMPTY_ROWS: &str = "
+    DELETE FROM mandoline_state WHERE job = $1 AND key = ANY (ARRAY (
+        SELECT key FROM mandoline_state
+        WHERE job = $1 AND is_empty AND used_at < now() - interval '1 day'
+        LIMIT $2 FOR UPDATE SKIP LOCKED
+    ))
+    RETURNING true";
+/// The start of the server changes with each restart and each failover, also behind a pooler.
+const EPOCH: &str = "SELECT (extract(epoch FROM pg_postmaster_start_time()) * 1e6)::bigint";
+
+pub(crate) struct Postgres(Connections);
+
+impl Postgres {
+    /// Checks the URL, and does not connect yet.
+    pub(crate) fn new(url: &str) -> Result<Self, Error> {
+        Connections::new(url).map(Self)
+    }
+
+    /// Runs a statement that returns at most one row.
+    async fn row(
+        &self,
+        statement: &str,
+        parameters: &[Parameter<'_>],
+    ) -> Result<Option<tokio_postgres::Row>, Error> {
+        Ok(self.0.query(statement, parameters).await?.pop())
+    }
+}
+
+#[tonic::async_trait]
+impl Backend for Postgres {
+    fn is_local(&self) -> bool {
+        false
+    }
+
+    async fn identity(&self) -> Result<Option<(i32, String)>, Error> {
+        match self.row("SELECT format, id FROM mandoline_store", &[]).await {
+            Ok(Some(row)) => Ok(Some((column(&row, 0)?, column(&row, 1)?))),
+            Ok(None) | Err(Error::NoTables) => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn create_tables(&self) -> Result<(), Error> {
+        // One statement is one transaction. Its lock makes a second caller wait, and find the tables.
+        let create = format!(
+            "DO $$ BEGIN
+                PERFORM pg_advisory_xact_lock(hashtext('mandoline_store'));
+                {TABLES}
+                INSERT INTO mandoline_store VALUES ({FORMAT}, gen_random_uuid());
+            EXCEPTION WHEN duplicate_table THEN NULL;
+            END $$"
+        );
+        self.row(&create, &[]).await.map(drop)
+    }
+
+    async fn binding(&self, job: &str) -> Result<Option<Vec<u8>>, Error> {
+        let query = "SELECT incarnation FROM mandoline_jobs WHERE job = $1";
+        self.row(query, &[(&job, Type::TEXT)]).await?.map(|row| column(&row, 0)).transpose()
+    }
+
+    async fn rebind(
+        &self,
+        job: &str,
+        before: Option<&[u8]>,
+        to: Incarnation,
+    ) -> Result<bool, Error> {
+        let parameters: [Parameter<'_>; _] =
+            [(&job, Type::TEXT), (&before, Type::BYTEA), (&&to[..], Type::BYTEA)];
+        Ok(self.row(REBIND, &parameters).await?.is_some())
+    }
+
+    async fn highest_stamp(&self, job: &str) -> Result<Option<Stamp>, Error> {
+        let query = "SELECT stamp FROM mandoline_state WHERE job = $1 ORDER BY stamp DESC LIMIT 1";
+        // This reads all rows of the job, and only an operator waits for it.
+        let rows = self.0.query_slowly(query, &[(&job, Type::TEXT)]).await?;
+        rows.first().map(first_stamp).transpose()
+    }
+
+    async fn claim(&self, job: &str, key: &[u8], stamp: Stamp) -> Result<Option<Row>, Error> {
+        let stamp = &stamp.to_be_bytes()[..];
+        let parameters: [Parameter<'_>; _] =
+            [(&job, Type::TEXT), (&key, Type::BYTEA), (&stamp, Type::BYTEA)];
+        let Some(row) = self.row(CLAIM, &parameters).await? else { return Ok(None) };
+        let state = Bytes::copy_from_slice(column(&row, 1)?);
+        Ok(Some(Row { version: first_stamp(&row)?, state }))
+    }
+
+    async fn save(&self, job: &str, key: &[u8], row: Row) -> Result<bool, Error> {
+        let stamp = &row.version.to_be_bytes()[..];
+        let state = &row.state[..];
+        let parameters: [Parameter<'_>; _] =
+            [(&job, Type::TEXT), (&key, Type::BYTEA), (&stamp, Type::BYTEA), (&state, Type::BYTEA)];
+        Ok(self.row(SAVE, &parameters).await?.is_some())
+    }
+
+    async fn version(&self, job: &str, key: &[u8]) -> Result<Option<Stamp>, Error> {
+        let query = "SELECT version FROM mandoline_state WHERE job = $1 AND key = $2";
+        let row = self.row(query, &[(&job, Type::TEXT), (&key, Type::BYTEA)]).await?;
+        row.as_ref().map(first_stamp).transpose()
+    }
+
+    async fn epoch(&self) -> Result<i64, Error> {
+        self.row(EPOCH, &[]).await?.map_or(Ok(0), |row| column(&row, 0))
+    }
+
+    async fn delete_empty_rows(&self, job: &str) -> Result<u64, Error> {
+        let parameters: [Parameter<'_>; _] =
+            [(&job, Type::TEXT), (&i64::from(DELETE_ROWS_MAX), Type::INT8)];
+        Ok(self.0.query(DELETE_EMPTY_ROWS, &parameters).await?.len() as u64)
+    }
+}
+
+fn column<'a, T: FromSql<'a>>(row: &'a tokio_postgres::Row, index: usize) -> Result<T, Error> {
+    row.try_get(index).map_err(|error| failure(&error))
+}
+
+fn first_stamp(row: &tokio_postgres::Row) -> Result<Stamp, Error> {
+    read_stamp(column(row, 0)?)
+}

@@ -1,0 +1,180 @@
+//! Databases for tests, and maps that use them.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::Duration;
+
+use mandoline::key_engine::{Row, Stamp, Store};
+use mandoline::keyed::{Error, Keyed, Value};
+use mandoline::testing::TestService;
+use mandoline::{Generation, JobName};
+use mandoline_store::{Database, TakeOver};
+use mandoline_tests::paths::path_in;
+use mandoline_tests::ports::free_address;
+use mandoline_tests::postgres::{Postgres, USER};
+use mandoline_tests::wait::TEST_TIMEOUT;
+use tempfile::TempDir;
+use tokio::sync::RwLock;
+use tokio::time::{sleep, timeout};
+
+/// The incarnation of each test service.
+pub(crate) const INCARNATION: u64 = 1;
+
+/// An empty database of either kind.
+pub(crate) enum Place {
+    File(TempDir),
+    Server(Postgres),
+}
+
+impl Place {
+    pub(crate) fn sqlite() -> Self {
+        Self::File(tempfile::tempdir().unwrap())
+    }
+
+    pub(crate) fn postgres() -> Self {
+        Self::Server(start_postgres())
+    }
+
+    pub(crate) fn url(&self) -> String {
+        match self {
+            Self::File(dir) => format!("sqlite:{}", path_in(dir.path(), "store")),
+            Self::Server(server) => url_of(server.port()),
+        }
+    }
+
+    /// Runs statements behind the back of the store.
+    pub(crate) fn run(&self, sql: &str) {
+        match self {
+            Self::File(dir) => {
+                let connection = rusqlite::Connection::open(dir.path().join("store")).unwrap();
+                connection.execute_batch(sql).unwrap();
+            }
+            Self::Server(server) => drop(server.run(sql)),
+        }
+    }
+}
+
+pub(crate) fn start_postgres() -> Postgres {
+    let mut server = Postgres::create(free_address().port());
+    server.start(&[]);
+    server
+}
+
+pub(crate) fn url_of(port: u16) -> String {
+    format!("postgres://{USER}@127.0.0.1:{port}/postgres")
+}
+
+/// Sets a database up for the job.
+pub(crate) async fn bound(url: &str) -> Database {
+    let database = Database::create(url).await.unwrap();
+    database.bind(&job(), INCARNATION, TakeOver::No).await.unwrap();
+    database
+}
+
+pub(crate) fn job() -> JobName {
+    "kv".parse().unwrap()
+}
+
+pub(crate) const fn stamp(token: u64, count: u64) -> Stamp {
+    Stamp { token: Generation { incarnation: INCARNATION, number: token }, count }
+}
+
+pub(crate) async fn service() -> TestService {
+    TestService::builder(job().as_str()).exclusive().start().await.unwrap()
+}
+
+pub(crate) async fn add_task<T: Value>(
+    service: &TestService,
+    name: &str,
+    store: &(impl Store + Clone),
+) -> Keyed<T> {
+    service.add_keyed_with(name, |it| it.store(store.clone())).await.unwrap()
+}
+
+pub(crate) async fn set<T: Value>(map: &Keyed<T>, key: &str, value: T) -> Result<(), Error> {
+    map.entry(key).await?.update(|it| *it = value).await
+}
+
+pub(crate) async fn get<T: Value + Clone>(map: &Keyed<T>, key: &str) -> Result<T, Error> {
+    map.entry(key).await?.read(T::clone).await
+}
+
+/// Waits in real time, in which the store works.
+pub(crate) async fn until(what: &str, mut is_met: impl AsyncFnMut() -> bool) {
+    let polls = async {
+        while !is_met().await {
+            sleep(Duration::from_millis(10)).await;
+        }
+    };
+    timeout(TEST_TIMEOUT, polls).await.unwrap_or_else(|_| panic!("gave up waiting for {what}"));
+}
+
+/// A real database, behind a link that counts its statements and can delay or break them.
+#[derive(Clone)]
+pub(crate) struct Link {
+    database: Database,
+    pub(crate) state: Arc<LinkState>,
+}
+
+#[derive(Default)]
+pub(crate) struct LinkState {
+    claims: AtomicU64,
+    saves: AtomicU64,
+    /// Saves wait while a test holds this.
+    pub(crate) save_lock: RwLock<()>,
+    is_broken: AtomicBool,
+}
+
+impl Link {
+    pub(crate) async fn to(place: &Place) -> Self {
+        Self { database: bound(&place.url()).await, state: Arc::default() }
+    }
+
+    /// Returns the claims and the saves that have begun so far.
+    pub(crate) fn counts(&self) -> (u64, u64) {
+        (self.state.claims.load(Ordering::SeqCst), self.state.saves.load(Ordering::SeqCst))
+    }
+
+    pub(crate) fn set_broken(&self, is_broken: bool) {
+        self.state.is_broken.store(is_broken, Ordering::SeqCst);
+    }
+
+    fn database(&self) -> Result<&Database, String> {
+        let is_broken = self.state.is_broken.load(Ordering::SeqCst);
+        if is_broken { Err("the link is broken".to_owned()) } else { Ok(&self.database) }
+    }
+}
+
+#[tonic::async_trait]
+impl Store for Link {
+    fn id(&self) -> &str {
+        self.database.id()
+    }
+
+    fn is_local(&self) -> bool {
+        self.database.is_local()
+    }
+
+    async fn claim(&self, job: &JobName, key: &str, stamp: Stamp) -> Result<Option<Row>, String> {
+        self.state.claims.fetch_add(1, Ordering::SeqCst);
+        self.database()?.claim(job, key, stamp).await
+    }
+
+    async fn save(&self, job: &JobName, key: &str, row: Row) -> Result<bool, String> {
+        self.state.saves.fetch_add(1, Ordering::SeqCst);
+        let _turn = self.state.save_lock.read().await;
+        self.database()?.save(job, key, row).await
+    }
+
+    async fn version(&self, job: &JobName, key: &str) -> Result<Stamp, String> {
+        self.database()?.version(job, key).await
+    }
+
+    async fn epoch(&self) -> Result<i64, String> {
+        self.database()?.epoch().await
+    }
+
+    async fn delete_empty_rows(&self, job: &JobName) -> Result<bool, String> {
+        self.database()?.delete_empty_rows(job).await
+    }
+}

@@ -1,0 +1,8 @@
+//! The store: its statements in both databases, `Keyed<T>` with it, and a PostgreSQL that fails.
+// Test helpers may unwrap, too.
+#![allow(clippy::unwrap_used)]
+
+mod kit;
+mod statements;
+mod maps;
+mod postgres;

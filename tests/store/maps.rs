@@ -1,0 +1,230 @@
+//! `Keyed<T>` with a store, in a test service. The database is a real SQLite file.
+
+use std::pin::pin;
+use std::sync::Mutex;
+
+use futures_util::FutureExt as _;
+use futures_util::future::join_all;
+use mandoline::keyed::{Error, Keyed, StartError};
+use mandoline::testing::TestService;
+use mandoline::{Slice, Slicelet};
+
+use crate::kit::{Link, Place, add_task, get, service, set, until};
+
+/// A service whose task `old` has all keys.
+struct Scene<T> {
+    service: TestService,
+    link: Link,
+    old: Keyed<T>,
+    _place: Place,
+}
+
+impl<T: mandoline::keyed::Value> Scene<T> {
+    async fn start() -> Self {
+        let place = Place::sqlite();
+        let link = Link::to(&place).await;
+        let service = service().await;
+        let old = add_task(&service, "old", &link).await;
+        service.set_and_freeze([(Slice::FULL, "old")]).await.unwrap();
+        Self { service, link, old, _place: place }
+    }
+
+    /// Kills a task, and returns the next owner of all keys.
+    async fn replace<U: mandoline::keyed::Value>(&self, victim: &str, next: &str) -> Keyed<U> {
+        self.service.kill(victim).await.unwrap();
+        let map = add_task(&self.service, next, &self.link).await;
+        self.service.set_and_freeze([(Slice::FULL, next)]).await.unwrap();
+        map
+    }
+}
+
+#[tokio::test]
+async fn values_and_deletions_outlast_a_crash() {
+    let scene = Scene::<u64>::start().await;
+    for key in ["kept", "removed"] {
+        set(&scene.old, key, 7).await.unwrap();
+    }
+    assert_eq!(scene.old.entry("removed").await.unwrap().remove().await, Ok(Some(7)));
+
+    let new = scene.replace::<u64>("old", "new").await;
+    assert_eq!(get(&new, "kept").await, Ok(7));
+    assert_eq!(new.entry("removed").await.unwrap().remove().await, Ok(None));
+}
+
+#[tokio::test]
+async fn reads_and_unchanged_values_need_no_statement() {
+    let Scene { old, link, .. } = &Scene::<u64>::start().await;
+    set(old, "ann", 1).await.unwrap();
+    assert_eq!(get(old, "absent").await, Ok(0));
+    assert_eq!(link.counts(), (2, 1));
+
+    for _ in 0..10 {
+        assert_eq!([get(old, "ann").await, get(old, "absent").await], [Ok(1), Ok(0)]);
+        set(old, "ann", 1).await.unwrap();
+    }
+    assert_eq!(link.counts(), (2, 1));
+}
+
+#[tokio::test]
+async fn writers_share_a_save_and_nobody_sees_a_value_before_it() {
+    let Scene { old, link, .. } = &Scene::<u64>::start().await;
+    let entry = old.entry("ann").await.unwrap();
+    let slow_save = link.state.save_lock.write().await;
+    let mut first = pin!(entry.update(|count| *count += 1));
+    assert_eq!((&mut first).now_or_never(), None);
+    until("the first save", async || link.counts().1 == 1).await;
+
+    // At most 30, because a larger `join_all` would not begin them all in one poll.
+    let mut others = pin!(join_all((0..30).map(|_| entry.update(|count| *count += 1))));
+    assert_eq!((&mut others).now_or_never(), None);
+    let mut read = pin!(entry.read(|count| *count));
+    assert_eq!((&mut read).now_or_never(), None);
+
+    drop(slow_save);
+    assert_eq!(read.await, Ok(31));
+    assert!(first.await.is_ok() && others.await.iter().all(Result::is_ok));
+    assert_eq!(link.counts(), (1, 2));
+}
+
+#[tokio::test]
+async fn a_dropped_update_is_still_saved() {
+    let Scene { old, link, .. } = &Scene::<u64>::start().await;
+    old.entry("ann").await.unwrap().update(|count| *count = 1).now_or_never();
+    until("the save", async || link.counts().1 == 1).await;
+}
+
+#[tokio::test]
+async fn a_task_serves_more_keys_than_it_may_keep() {
+    let place = Place::sqlite();
+    let link = Link::to(&place).await;
+    let service = service().await;
+    let small = |it: mandoline::keyed::Builder<usize>| it.store(link.clone()).max_keys(20);
+    let map = service.add_keyed_with("small", small).await.unwrap();
+    for key in 0..60 {
+        set(&map, &key.to_string(), key).await.unwrap();
+        assert!(map.len() <= 20);
+    }
+    for key in 0..60 {
+        assert_eq!(get(&map, &key.to_string()).await, Ok(key));
+    }
+}
+
+#[tokio::test]
+async fn a_drain_writes_nothing_and_loses_nothing_even_if_the_next_task_is_full() {
+    let Scene { service, old, link, .. } = &Scene::<usize>::start().await;
+    for key in 0..30 {
+        set(old, &key.to_string(), key).await.unwrap();
+    }
+    let small = |it: mandoline::keyed::Builder<usize>| it.store(link.clone()).max_keys(20);
+    let new = service.add_keyed_with("new", small).await.unwrap();
+    service.drain("old").await.unwrap();
+    assert_eq!((old.drain().await, link.counts()), (Ok(()), (30, 30)));
+    for key in 0..30 {
+        assert_eq!(get(&new, &key.to_string()).await, Ok(key));
+    }
+
+    // The last task has nobody to take its keys, and needs nobody.
+    service.drain("new").await.unwrap();
+    assert_eq!(new.drain().await, Ok(()));
+}
+
+#[tokio::test]
+async fn a_running_job_adopts_a_store_with_its_quiet_keys() {
+    let place = Place::sqlite();
+    let link = Link::to(&place).await;
+    let service = service().await;
+    let plain = service.add_keyed::<usize>("plain").await.unwrap();
+    for key in 0..30 {
+        set(&plain, &key.to_string(), key).await.unwrap();
+    }
+
+    let first: Keyed<usize> = add_task(&service, "first", &link).await;
+    service.drain("plain").await.unwrap();
+    until("the first saves", async || link.counts().1 == 30).await;
+    service.drain("first").await.unwrap();
+    assert_eq!([plain.drain().await, first.drain().await], [Ok(()), Ok(())]);
+
+    let second: Keyed<usize> = add_task(&service, "second", &link).await;
+    for key in 0..30 {
+        assert_eq!(get(&second, &key.to_string()).await, Ok(key));
+    }
+}
+
+#[tokio::test]
+async fn a_change_that_cannot_be_saved_returns_the_key_to_its_saved_value() {
+    let Scene { old, .. } = &Scene::<(u64, Mutex<String>)>::start().await;
+    type Change = fn(&mut (u64, Mutex<String>));
+    let changes: [(Change, Error); 2] = [
+        (|_| panic!("halfway"), Error::Panicked),
+        (|it| it.1 = Mutex::new("x".repeat(17 << 20)), Error::NotSaved),
+    ];
+    old.entry("ann").await.unwrap().update(|it| it.0 = 1).await.unwrap();
+    for (change, error) in changes {
+        let entry = old.entry("ann").await.unwrap();
+        let spoil = |it: &mut (u64, Mutex<String>)| {
+            it.0 = 2;
+            change(it);
+        };
+        assert_eq!(entry.update(spoil).await, Err(error));
+        assert!(
+            entry
+                .read(|_| panic!("the key must not look empty"))
+                .await
+                .is_err_and(|it| it != Error::Panicked)
+        );
+
+        // The entry is still there, as that of a socket would be, and must not block the key.
+        assert_eq!(old.entry("ann").await.unwrap().read(|it| it.0).await, Ok(1));
+    }
+}
+
+#[tokio::test]
+async fn a_row_that_this_version_cannot_read_is_refused_and_left_alone() {
+    let scene = Scene::<String>::start().await;
+    set(&scene.old, "ann", "text".to_owned()).await.unwrap();
+
+    let bad = scene.replace::<u64>("old", "bad").await;
+    assert_eq!(set(&bad, "ann", 1).await, Err(Error::NotLoaded));
+    assert_eq!(set(&bad, "bob", 1).await, Ok(()));
+
+    let rolled_back = scene.replace::<String>("bad", "rolled-back").await;
+    assert_eq!(get(&rolled_back, "ann").await.unwrap(), "text");
+}
+
+#[tokio::test]
+async fn while_the_store_is_away_only_saved_keys_are_served_and_nothing_is_lost() {
+    let scene = Scene::<u64>::start().await;
+    let Scene { old, link, .. } = &scene;
+    for key in ["saved", "changed"] {
+        set(old, key, 1).await.unwrap();
+    }
+
+    link.set_broken(true);
+    let late_request = async {
+        until("a second attempt", async || link.counts().1 >= 4).await;
+        set(old, "changed", 3).await
+    };
+    let results = tokio::join!(set(old, "changed", 2), late_request, get(old, "unloaded"));
+    assert_eq!(results, (Err(Error::NotSaved), Err(Error::NotLoaded), Err(Error::NotLoaded)));
+    assert_eq!(get(old, "saved").await, Ok(1));
+
+    link.set_broken(false);
+    assert_eq!(get(old, "changed").await, Ok(2));
+    assert_eq!(get(&scene.replace::<u64>("old", "new").await, "changed").await, Ok(2));
+}
+
+#[tokio::test]
+async fn a_key_that_the_store_cannot_take_is_refused() {
+    let Scene { old, .. } = &Scene::<u64>::start().await;
+    assert_eq!(set(old, &"k".repeat(1_024), 1).await, Ok(()));
+    let error = set(old, &"k".repeat(1_025), 1).await.unwrap_err();
+    assert_eq!(error.response(false).status(), 431);
+}
+
+#[tokio::test]
+async fn tasks_on_several_hosts_cannot_use_sqlite() {
+    let place = Place::sqlite();
+    let slicelet = Slicelet::builder("kv", "task", "192.0.2.1:80");
+    let started = Keyed::<u64>::builder(slicelet).store(Link::to(&place).await).start();
+    assert!(matches!(started, Err(StartError::LocalStore)), "{started:?}");
+}

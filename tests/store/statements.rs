@@ -1,0 +1,182 @@
+//! What each database has to do for the engine. All cases run with SQLite and with PostgreSQL.
+
+use bytes::Bytes;
+use mandoline::key_engine::{Row, STORED_KEY_MAX_BYTES, Stamp, Store as _};
+use mandoline_store::{BindOutcome, Database, Error, TakeOver};
+use mandoline_tests::paths::repository_path;
+
+use crate::kit::{INCARNATION, Place, bound, job, stamp};
+
+macro_rules! with_both_databases {
+    ($($case:ident),* $(,)?) => {
+        mod sqlite {$(
+            #[tokio::test]
+            async fn $case() {
+                super::$case(&super::Place::sqlite()).await;
+            }
+        )*}
+        mod postgres {$(
+            #[tokio::test]
+            #[ignore = "needs PostgreSQL"]
+            async fn $case() {
+                super::$case(&super::Place::postgres()).await;
+            }
+        )*}
+    };
+}
+
+with_both_databases!(
+    a_row_refuses_lower_stamps,
+    keys_and_states_stay_data,
+    a_job_belongs_to_one_cluster,
+    only_old_empty_rows_are_deleted,
+    missing_or_newer_tables_are_refused,
+    tables_of_format_1_are_read,
+);
+
+fn row(version: Stamp, state: &str) -> Row {
+    Row { version, state: Bytes::copy_from_slice(state.as_bytes()) }
+}
+
+async fn a_row_refuses_lower_stamps(place: &Place) {
+    check_stamps(&bound(&place.url()).await).await;
+}
+
+pub(crate) async fn check_stamps(database: &Database) {
+    let claim = async |stamp| database.claim(&job(), "key", stamp).await.unwrap();
+    let save = async |stamp, state| database.save(&job(), "key", row(stamp, state)).await.unwrap();
+    let version = async || database.version(&job(), "key").await.unwrap();
+
+    assert!(!save(stamp(1, 1), "unclaimed").await);
+    assert_eq!(version().await, Stamp::ZERO);
+    assert_eq!(claim(stamp(1, 2)).await, Some(row(Stamp::ZERO, "")));
+    assert!(save(stamp(1, 300), "new").await && save(stamp(1, 300), "new").await);
+    assert!(!save(stamp(1, 255), "delayed").await);
+
+    // The next owner's count is lower, and its claim leaves the version alone.
+    for _ in 0..2 {
+        assert_eq!(claim(stamp(2, 1)).await, Some(row(stamp(1, 300), "new")));
+    }
+    assert!(!save(stamp(1, 301), "former owner").await);
+    assert_eq!(claim(stamp(1, 302)).await, None);
+    assert_eq!(version().await, stamp(1, 300));
+
+    assert!(save(stamp(2, 2), "").await);
+    assert_eq!(claim(stamp(2, 3)).await, Some(row(stamp(2, 2), "")));
+}
+
+async fn keys_and_states_stay_data(place: &Place) {
+    let database = bound(&place.url()).await;
+    let longest = "é".repeat(STORED_KEY_MAX_BYTES / 2);
+    let keys =
+        ["a", "A", "a ", "a\0", "a\0b", "'; DROP TABLE mandoline_state; --", "\\x61", &longest];
+    let state_of = |key: &str| Bytes::from([key.as_bytes(), &[0, 0xff]].concat());
+    for key in keys {
+        assert!(database.claim(&job(), key, stamp(1, 1)).await.unwrap().unwrap().state.is_empty());
+        let row = Row { version: stamp(1, 2), state: state_of(key) };
+        assert!(database.save(&job(), key, row).await.unwrap());
+    }
+    for key in keys {
+        let row = database.claim(&job(), key, stamp(1, 3)).await.unwrap().unwrap();
+        assert_eq!(row.state, state_of(key));
+    }
+}
+
+async fn a_job_belongs_to_one_cluster(place: &Place) {
+    let database = Database::create(&place.url()).await.unwrap();
+    let claim = async |incarnation| {
+        let mut stamp = stamp(1, 1);
+        stamp.token.incarnation = incarnation;
+        database.claim(&job(), "key", stamp).await.map(|row| row.is_some())
+    };
+    let bind = async |incarnation, take_over| database.bind(&job(), incarnation, take_over).await;
+
+    assert_eq!(claim(5).await, Err(Error::Unbound(job()).to_string()));
+    assert_eq!(bind(5, TakeOver::No).await, Ok(BindOutcome::Bound));
+    assert_eq!(bind(5, TakeOver::No).await, Ok(BindOutcome::Unchanged));
+    assert_eq!(claim(6).await, Err(Error::OtherCluster(job()).to_string()));
+    assert_eq!(claim(5).await, Ok(true));
+
+    assert_eq!(bind(6, TakeOver::No).await, Err(Error::OtherCluster(job())));
+    assert_eq!(bind(4, TakeOver::Yes).await, Err(Error::NewerCluster(job())));
+    assert_eq!(bind(6, TakeOver::Yes).await, Ok(BindOutcome::TakenOver));
+    assert_eq!(claim(5).await, Err(Error::OtherCluster(job()).to_string()));
+    assert_eq!(claim(6).await, Ok(true));
+
+    // Rows without a binding need the same choice. Other jobs need none.
+    place.run("DELETE FROM mandoline_jobs");
+    assert_eq!(bind(7, TakeOver::No).await, Err(Error::OtherCluster(job())));
+    let other = "other".parse().unwrap();
+    assert_eq!(database.bind(&other, 1, TakeOver::No).await, Ok(BindOutcome::Bound));
+}
+
+async fn only_old_empty_rows_are_deleted(place: &Place) {
+    let database = bound(&place.url()).await;
+    let write = async |key, state| {
+        database.claim(&job(), key, stamp(1, 1)).await.unwrap();
+        database.save(&job(), key, row(stamp(1, 2), state)).await.unwrap();
+    };
+    write("old", "state").await;
+    write("old and empty", "").await;
+    place.run(match place {
+        Place::File(_) => "UPDATE mandoline_state SET used_at = used_at - 25 * 3600",
+        Place::Server(_) => "UPDATE mandoline_state SET used_at = used_at - interval '25 hours'",
+    });
+    write("empty", "").await;
+
+    assert_eq!(database.delete_empty_rows(&job()).await, Ok(false));
+    for (key, expected) in
+        [("old", stamp(1, 2)), ("empty", stamp(1, 2)), ("old and empty", Stamp::ZERO)]
+    {
+        assert_eq!(database.version(&job(), key).await, Ok(expected), "{key}");
+    }
+}
+
+async fn missing_or_newer_tables_are_refused(place: &Place) {
+    let url = place.url();
+    place.run("CREATE TABLE unrelated (number integer)");
+    assert_eq!(Database::open(&url).await.unwrap_err(), Error::NoTables);
+
+    let (one, other) = tokio::join!(Database::create(&url), Database::create(&url));
+    assert_eq!(one.unwrap().id(), other.unwrap().id());
+
+    place.run("UPDATE mandoline_store SET format = 2");
+    assert_eq!(Database::open(&url).await.unwrap_err(), Error::NewerFormat(2));
+    assert_eq!(Database::create(&url).await.unwrap_err(), Error::NewerFormat(2));
+}
+
+async fn tables_of_format_1_are_read(place: &Place) {
+    let kind = if matches!(place, Place::File(_)) { "sqlite" } else { "postgres" };
+    let dump = repository_path(&format!("crates/store/golden/1/{kind}.sql"));
+    place.run(&std::fs::read_to_string(dump).unwrap());
+
+    let database = Database::open(&place.url()).await.unwrap();
+    assert_eq!(database.bind(&job(), INCARNATION, TakeOver::No).await, Ok(BindOutcome::Unchanged));
+    assert_eq!(database.claim(&job(), "ann", stamp(2, 2)).await, Ok(None));
+    assert_eq!(
+        database.claim(&job(), "ann", stamp(3, 1)).await,
+        Ok(Some(row(stamp(1, 7), "cart")))
+    );
+    check_stamps(&database).await;
+}
+
+#[tokio::test]
+async fn a_wrong_url_names_its_cause_and_never_the_password() {
+    for (url, cause) in [
+        ("mysql://ann:s3cret@localhost/db", "give postgres://"),
+        ("host=localhost password=s3cret", "give postgres://"),
+        ("sqlite:", "give a path"),
+        ("sqlite:/no/such/folder/file", "unable to open"),
+        ("postgres://ann:s3cret@localhost:port/db", "port"),
+        ("postgres://ann:s3cret@localhost/db?sslmode=strict", "verify-full"),
+        ("postgres://ann:s3cret@localhost/db?sslmode=verify-ca", "sslrootcert"),
+        (
+            "postgres://ann:s3cret@localhost/db?sslrootcert=/no/such.pem",
+            "/no/such.pem cannot be read",
+        ),
+        ("postgres://ann:s3cret@localhost/db?pool=5", "unknown option"),
+    ] {
+        let error = Database::open(url).await.unwrap_err().to_string();
+        assert!(error.contains(cause) && !error.contains("s3cret"), "{url}: {error}");
+    }
+}
