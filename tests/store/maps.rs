@@ -2,12 +2,15 @@
 
 use std::pin::pin;
 use std::sync::Mutex;
+use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
 use mandoline::keyed::{Error, Keyed, StartError};
 use mandoline::testing::TestService;
 use mandoline::{Slice, Slicelet};
+use serde_json::json;
+use tokio::sync::oneshot;
 
 use crate::kit::{Link, Place, add_task, get, service, set, until};
 
@@ -152,7 +155,7 @@ async fn a_running_job_adopts_a_store_with_its_quiet_keys() {
 
 #[tokio::test]
 async fn a_change_that_cannot_be_saved_returns_the_key_to_its_saved_value() {
-    let Scene { old, .. } = &Scene::<(u64, Mutex<String>)>::start().await;
+    let Scene { service, old, .. } = &Scene::<(u64, Mutex<String>)>::start().await;
     type Change = fn(&mut (u64, Mutex<String>));
     let changes: [(Change, Error); 2] = [
         (|_| panic!("halfway"), Error::Panicked),
@@ -173,9 +176,35 @@ async fn a_change_that_cannot_be_saved_returns_the_key_to_its_saved_value() {
                 .is_err_and(|it| it != Error::Panicked)
         );
 
-        // The entry is still there, as that of a socket would be, and must not block the key.
+        // The entry is still there, as that of a socket would be, and must not block the key. The
+        // task takes such entries back by the service's clock.
+        service.advance(Duration::from_secs(1)).await;
         assert_eq!(old.entry("ann").await.unwrap().read(|it| it.0).await, Ok(1));
     }
+}
+
+#[tokio::test]
+async fn a_value_that_could_not_be_loaded_again_is_not_saved() {
+    let Scene { old, .. } = &Scene::<serde_json::Value>::start().await;
+    set(old, "ann", json!("flat")).await.unwrap();
+    let deep = (0..300).fold(json!(0), |inner, _| json!([inner]));
+    assert_eq!(set(old, "ann", deep).await, Err(Error::NotSaved));
+    assert_eq!(get(old, "ann").await, Ok(json!("flat")));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_slow_closure_delays_no_other_key() {
+    let Scene { old, .. } = &Scene::<u64>::start().await;
+    let (began, has_begun) = oneshot::channel();
+    let (finish, may_finish) = std::sync::mpsc::channel::<()>();
+    let entry = old.entry("slow").await.unwrap();
+    let wait = move |_: &mut u64| began.send(()).is_ok() && may_finish.recv().is_ok();
+    let slow = tokio::spawn(async move { entry.update(wait).await });
+
+    has_begun.await.unwrap();
+    assert_eq!(set(old, "other", 1).await, Ok(()));
+    finish.send(()).unwrap();
+    assert_eq!(slow.await.unwrap(), Ok(true));
 }
 
 #[tokio::test]

@@ -11,6 +11,7 @@ use mandoline_tests::paths::{needed_path, tls_file};
 use mandoline_tests::ports::free_address;
 use mandoline_tests::postgres::{Postgres, USER};
 use mandoline_tests::process::Process;
+use tokio::net::{TcpSocket, TcpStream};
 
 use crate::kit::{add_task, bound, get, job, service, set, stamp, start_postgres, until, url_of};
 use crate::statements::check_stamps;
@@ -56,6 +57,20 @@ async fn a_server_that_cannot_be_used_says_why() {
     server.write("data/standby.signal", "");
     server.start(&[]);
     check_urls(&[(right, Some("does not allow writes"))]).await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn a_url_with_a_dead_host_uses_the_next() {
+    // A listener with a full queue drops packets, as a host without power does.
+    let dead = free_address();
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(dead).unwrap();
+    let _listener = socket.listen(0).unwrap();
+    let _queued = TcpStream::connect(dead).await.unwrap();
+
+    let server = start_postgres();
+    check_stamps(&bound(&url_of(server.port()).replace('@', &format!("@{dead},"))).await).await;
 }
 
 #[tokio::test]

@@ -165,6 +165,7 @@ async fn a_wrong_url_names_its_cause_and_never_the_password() {
     for (url, cause) in [
         ("mysql://ann:s3cret@localhost/db", "give postgres://"),
         ("host=localhost password=s3cret", "give postgres://"),
+        ("postgres://ann:a@b?s3cret=c@localhost/db", "write %40"),
         ("sqlite:", "give a path"),
         ("sqlite:/no/such/folder/file", "unable to open"),
         ("postgres://ann:s3cret@localhost:port/db", "port"),

@@ -23,6 +23,10 @@ use crate::key_table::stored_key::{
 use crate::stamp::Stamp;
 use crate::time::Time;
 
+/// Each time that this many keys get their turn, one of them is from the background queue. Steady
+/// writes would otherwise stop all evictions, and the repair after a failover.
+const BACKGROUND_EVERY: u64 = 4;
+
 /// The application's memory has no valid state for the key any more, so its users have to fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the key has to be loaded again")]
@@ -48,6 +52,7 @@ pub(super) struct StoreQueues {
     urgent: VecDeque<NamedKey>,
     background: VecDeque<NamedKey>,
     postponed: Vec<NamedKey>,
+    turns: u64,
     /// The source of the counts in stamps. It is shared by all keys, so it goes on rising for a key
     /// that is evicted and loaded again under one token.
     count: u64,
@@ -285,8 +290,13 @@ impl StoreQueues {
     }
 
     fn pop(&mut self) -> Option<(NamedKey, StepQueue)> {
-        let urgent = self.urgent.pop_front().map(|key| (key, StepQueue::Urgent));
-        urgent.or_else(|| Some((self.background.pop_front()?, StepQueue::Background)))
+        self.turns += 1;
+        let is_background_turn =
+            self.urgent.is_empty() || self.turns.is_multiple_of(BACKGROUND_EVERY);
+        if is_background_turn && let Some(key) = self.background.pop_front() {
+            return Some((key, StepQueue::Background));
+        }
+        Some((self.urgent.pop_front()?, StepQueue::Urgent))
     }
 
     const fn next_count(&mut self) -> u64 {

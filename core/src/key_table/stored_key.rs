@@ -117,7 +117,7 @@ pub(super) struct StoredKey {
 pub(super) enum StepQueue {
     /// A request or a move waits for the key.
     Urgent,
-    /// The key goes only while none is urgent.
+    /// Nobody waits for the key, so most turns go to urgent ones.
     Background,
     /// The key cannot go before the next sweep.
     Postponed,

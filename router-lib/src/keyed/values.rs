@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::task::spawn_blocking;
 
 use crate::key_engine::{
     Application, Export, ImportError, KeyUse, NamedKey, Ownership, Ticket, UnloadReason,
@@ -70,14 +71,14 @@ impl<T: Value> Values<T> {
         user: &KeyUse,
         read: impl FnOnce(&T) -> R,
     ) -> Result<Unsaved<R>, Error> {
-        self.inspect(user.key(), |value| {
-            let ticket = user.ticket()?;
-            let result = match value {
-                Some(value) => catch_panic(|| read(value)),
-                None => catch_panic(|| read(&T::default())),
-            };
-            Ok((result.ok_or(Error::Panicked)?, ticket))
-        })
+        let slot = self.slot(user.key());
+        let content = slot.as_deref().map(lock);
+        let ticket = user.ticket()?;
+        let result = match content.as_deref() {
+            Some(Some(value)) => catch_panic(|| read(value)),
+            _ => catch_panic(|| read(&T::default())),
+        };
+        Ok((result.ok_or(Error::Panicked)?, ticket))
     }
 
     pub(super) fn update<R>(
@@ -119,13 +120,6 @@ impl<T: Value> Values<T> {
         let ticket = user.note_change()?;
         self.unlink(user);
         Ok((content.take(), ticket))
-    }
-
-    fn inspect<R>(&self, key: &NamedKey, inspect: impl FnOnce(Option<&T>) -> R) -> R {
-        match self.slot(key) {
-            Some(slot) => inspect(lock(&slot).as_ref()),
-            None => inspect(None),
-        }
     }
 
     /// Adds a key's slot, and returns false if the key has one already.
@@ -170,10 +164,27 @@ impl<T: Value> Values<T> {
 #[tonic::async_trait]
 impl<T: Value> Application for Values<T> {
     async fn export(&self, key: &NamedKey) -> Result<Export<Bytes>, String> {
-        let bytes = self.inspect(key, |value| value.map(encode)).transpose();
+        let Some(slot) = self.slot(key) else { return Ok(Export::Empty) };
+        let unlocked = slot.try_lock().ok().map(|content| content.as_ref().map(encode));
+        let encoded = match unlocked {
+            Some(encoded) => encoded,
+            // A closure has the value. All keys share this thread, so another one waits for it.
+            None => spawn_blocking(move || lock(&slot).as_ref().map(encode))
+                .await
+                .map_err(|error| error.to_string())?,
+        };
+        let Some(bytes) = encoded else { return Ok(Export::Empty) };
         let bytes = bytes
             .inspect_err(|why| self.warn_of_move(&self.failed_exports, key, "cannot leave", why))?;
-        Ok(bytes.map_or(Export::Empty, Export::State))
+
+        // Once such a value was saved, no request could load the key again, even to remove it.
+        if self.has_store {
+            discard(
+                decode::<T>(&bytes)
+                    .map_err(|why| format!("its new value would be unreadable, because {why}"))?,
+            );
+        }
+        Ok(Export::State(bytes))
     }
 
     async fn import(&self, key: &NamedKey, state: Bytes, _: Ownership) -> Result<(), ImportError> {

@@ -33,18 +33,7 @@ struct Row {
 
 /// Runs steps, and returns what requests, the application and the database saw.
 fn run(steps: &str) -> String {
-    let limit = KeyLimit::Evict { max_keys: 10, idle_after: Duration::ZERO };
-    let row = Row { stamp: Stamp::ZERO, version: Stamp::ZERO, state: b'-' };
-    let mut rig = Rig {
-        table: KeyTable::new(limit, StateHome::Store),
-        key: NamedKey { hash: SliceKey(1), text: "key".into() },
-        token: token(5),
-        memory: b'-',
-        row,
-        backup: row,
-        is_store_away: false,
-        seen: Vec::new(),
-    };
+    let mut rig = Rig::new();
     for step in steps.split(", ") {
         let (verb, rest) = step.split_once(' ').unwrap_or((step, "-"));
         rig.step(verb, rest.as_bytes());
@@ -56,6 +45,21 @@ fn run(steps: &str) -> String {
 }
 
 impl Rig {
+    fn new() -> Self {
+        let limit = KeyLimit::Evict { max_keys: 10, idle_after: Duration::ZERO };
+        let row = Row { stamp: Stamp::ZERO, version: Stamp::ZERO, state: b'-' };
+        Self {
+            table: KeyTable::new(limit, StateHome::Store),
+            key: NamedKey { hash: SliceKey(1), text: "key".into() },
+            token: token(5),
+            memory: b'-',
+            row,
+            backup: row,
+            is_store_away: false,
+            seen: Vec::new(),
+        }
+    }
+
     /// `words` is a state, and then the token of the owner that has saved it, if any.
     fn step(&mut self, verb: &str, words: &[u8]) {
         let Self { table, key, .. } = self;
@@ -247,4 +251,17 @@ fn an_owner_saves_again_what_the_database_has_lost() {
         "check, claim, save a, evict Idle, went back"
     );
     assert_eq!(run_loaded("noticed, run"), "check");
+}
+
+#[test]
+fn steady_requests_leave_turns_for_keys_that_nobody_waits_for() {
+    let mut rig = Rig::new();
+    rig.arrive(b'a', None);
+    let turns = (2..10).filter_map(|hash| {
+        let key = NamedKey { hash: SliceKey(hash), text: "busy".into() };
+        assert!(rig.table.enter(Time::ZERO, &key));
+        rig.table.load(&key, rig.token).unwrap();
+        rig.table.next_store_step(|_| KeyRight::Owned)
+    });
+    assert_eq!(turns.map(|(key, _)| key.hash.0).collect::<Vec<_>>(), [2, 3, 4, 1, 5, 6, 7, 8]);
 }

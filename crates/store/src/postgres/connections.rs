@@ -15,9 +15,11 @@ use crate::postgres::url::parse;
 
 /// Eight tasks, with a few that are restarting, stay below PostgreSQL's default limit of 100.
 const CONNECTIONS_MAX: usize = 8;
-/// The time to get a connection, and then the time for a statement. A request waits for twice as
-/// long, so a connection that died silently leaves time for another attempt.
+/// The time for a statement. A request waits for twice as long, so a connection that died silently
+/// leaves time for another attempt.
 const TIMEOUT: Duration = Duration::from_secs(5);
+/// The time for a free connection or a login, on top of the time to reach each host of the URL.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(3);
 /// The time for a statement that reads a whole table.
 const SLOW_TIMEOUT: Duration = Duration::from_secs(600);
 
@@ -26,13 +28,23 @@ pub(super) type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
 pub(super) struct Connections {
     pool: Pool,
     tls: MakeRustlsConnect,
+    pool_timeout: Duration,
 }
 
 impl Connections {
     pub(super) fn new(url: &str) -> Result<Self, Error> {
         let (config, tls) = parse(url).map_err(Error::Url)?;
+        let hosts = config.get_hosts().len().max(config.get_hostaddrs().len()) as u32;
+        let pool_timeout = LOGIN_TIMEOUT
+            + config
+                .get_connect_timeout()
+                .copied()
+                .unwrap_or_default()
+                .saturating_mul(hosts)
+                .min(SLOW_TIMEOUT);
         let pool = Pool::builder(Manager::new(config, tls.clone())).max_size(CONNECTIONS_MAX);
-        Ok(Self { pool: pool.build().expect("only a pool with timeouts needs a runtime"), tls })
+        let pool = pool.build().expect("only a pool with timeouts needs a runtime");
+        Ok(Self { pool, tls, pool_timeout })
     }
 
     /// Runs one statement, and returns its rows after the commit.
@@ -58,11 +70,11 @@ impl Connections {
         statement: &str,
         parameters: &[Parameter<'_>],
     ) -> Result<Vec<Row>, Error> {
-        let connection = match timeout(TIMEOUT, self.pool.get()).await {
+        let connection = match timeout(self.pool_timeout, self.pool.get()).await {
             Ok(Ok(connection)) => connection,
             Ok(Err(PoolError::Backend(error))) => return Err(failure(&error)),
             Ok(Err(error)) => return Err(Error::Database(error.to_string())),
-            Err(_) => return Err(no_answer(TIMEOUT)),
+            Err(_) => return Err(no_answer(self.pool_timeout)),
         };
         match timeout(limit, connection.query_typed(statement, parameters)).await {
             Ok(Ok(rows)) => Ok(rows),
@@ -74,6 +86,8 @@ impl Connections {
                 Err(failure(&error))
             }
             Err(_) => {
+                // If the server has vanished, each idle connection would cost another timeout.
+                drop(self.pool.retain(|_, _| false));
                 // A statement that waits for a lock would outlast its connection, and each retry
                 // would add another one, until the server has none left.
                 let token = Object::take(connection).cancel_token();

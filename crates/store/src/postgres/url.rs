@@ -1,6 +1,7 @@
 //! Reads a URL as libpq does. The driver knows all of it but the checks of certificates.
 
 use std::error::Error as _;
+use std::time::Duration;
 
 use percent_encoding::percent_decode_str;
 use tokio_postgres::Config;
@@ -9,9 +10,19 @@ use tokio_postgres_rustls::MakeRustlsConnect;
 
 use crate::postgres::tls::{Authorities, CertificateCheck};
 
-/// Returns the settings of the connections. An error never quotes a value, because a wrong
-/// character in the password can put the rest of it anywhere.
+/// How long a host may take to accept a connection, unless the URL says otherwise. That allows for
+/// one lost packet. Without a limit, a dead host would keep the URL's next host from being tried.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns the settings of the connections.
 pub(super) fn parse(url: &str) -> Result<(Config, MakeRustlsConnect), String> {
+    // The rest of such a password would be read as a host or an option, and an error may quote it.
+    if url.matches('@').count() > 1 {
+        return Err(
+            "it has more than one @; write %40 for all but the one before the host".to_owned()
+        );
+    }
+
     let (base, query) = split_query(url);
     let mut mode = None;
     let mut authorities = None;
@@ -36,6 +47,9 @@ pub(super) fn parse(url: &str) -> Result<(Config, MakeRustlsConnect), String> {
     let (mode, check) = tls_settings(mode, authorities)?;
     // A replica would refuse each write, and its reads may be old.
     config.ssl_mode(mode).target_session_attrs(TargetSessionAttrs::ReadWrite);
+    if config.get_connect_timeout().is_none() {
+        config.connect_timeout(CONNECT_TIMEOUT);
+    }
     if config.get_application_name().is_none() {
         config.application_name("mandoline");
     }
