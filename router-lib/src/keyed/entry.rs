@@ -18,8 +18,8 @@ use crate::keyed::values::{Value, Values};
 /// An entry is no lock: other requests may use the key between two calls. Each closure has the
 /// value to itself and runs on the caller's thread, so it should not block.
 ///
-/// With a store, `read`, `update` and `remove` return only once the value that they saw is saved, or
-/// with [`Error::NotSaved`] after ten seconds. Dropping their future cancels no save.
+/// With a store, `read`, `update` and `remove` return only once the value that they saw is saved,
+/// or with [`Error::NotSaved`] after ten seconds. Dropping their future cancels no save.
 ///
 /// With the feature `axum`, this is an extractor.
 pub struct Entry<T>(Arc<EntryInner<T>>);

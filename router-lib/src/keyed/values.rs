@@ -30,8 +30,9 @@ impl<T: Default + Serialize + DeserializeOwned + Send + 'static> Value for T {}
 /// Each value has a lock of its own, so a slow closure delays no other key. Locks are taken in the
 /// order slot, shard, engine, and none of the user's code runs under the last two.
 ///
-/// An operation takes its ticket under the slot's lock, while the slot is in its shard. So an export
-/// that begins after the ticket sees the change, and a read that sees the change gets its ticket.
+/// An operation takes its ticket under the slot's lock, while the slot is in its shard. So an
+/// export that begins after the ticket sees the change, and a read that sees the change gets its
+/// ticket.
 pub(super) struct Values<T> {
     shards: Box<[Mutex<Shard<T>>]>,
     max_keys: usize,

@@ -104,7 +104,8 @@ impl Backend for Postgres {
     }
 
     async fn create_tables(&self) -> Result<(), Error> {
-        // One statement is one transaction. Its lock makes a second caller wait, and find the tables.
+        // One statement is one transaction. A second caller waits for its lock, and finds the
+        // tables.
         let create = format!(
             "DO $$ BEGIN
                 PERFORM pg_advisory_xact_lock(hashtext('mandoline_store'));
