@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use mandoline_tests::command::mandoline;
 use mandoline_tests::paths::{needed_path, program, repository_path};
+use mandoline_tests::postgres::USER;
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use rand::{RngExt as _, SeedableRng as _};
@@ -232,7 +233,7 @@ fn start_task(
             task.args(["--gate", &address, "--key", "path:1", "--hook", "/_unload", "--", "node"]);
             task.arg(needed_path("MANDOLINE_COUNTER"))
                 .env("PGHOST", port_of(DATABASE, 0).ip().to_string());
-            task.envs([("PGUSER", "counters"), ("PGDATABASE", "postgres")]);
+            task.envs([("PGUSER", USER), ("PGDATABASE", "postgres")]);
             task
         }
         Counters::Carried => {
