@@ -1,4 +1,4 @@
-"""Keeps one value for each key, and answers the calls of a gate with `--hook /_keys --carry`.
+"""Keeps one value for each key, and answers the calls of a gate with `--hook /_keys` and `--carry` or `--store`.
 
 Copy this file as it is. It works with any ASGI framework, such as FastAPI, Starlette or Django, and
 needs a gate of Mandoline 0.1.1.
@@ -10,16 +10,18 @@ import re
 from collections.abc import Awaitable, Callable, Collection, Mapping, MutableMapping
 from dataclasses import dataclass, field
 from typing import Any, Generic, Protocol, TypeVar
-from urllib.parse import parse_qs, unquote
+from urllib.parse import parse_qs, quote, unquote
 
 # The most that a gate carries for one key.
 BODY_MAX_BYTES = 16 * 1024 * 1024
+ENTRY_IN_SCOPE = "mandoline.entry"
 
 T = TypeVar("T")
 Message = MutableMapping[str, Any]
 Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 App = Callable[[Message, Receive, Send], Awaitable[None]]
+Reply = tuple[int, bytes, dict[bytes, bytes]]
 
 log = logging.getLogger(__name__)
 
@@ -30,6 +32,9 @@ class Request(Protocol):
     @property
     def headers(self) -> Mapping[str, str]: ...
 
+    @property
+    def scope(self) -> Message: ...
+
 
 def key_of(request: Request) -> str:
     """Returns a request's key as the gate spells it. State under any other text would not move."""
@@ -37,6 +42,20 @@ def key_of(request: Request) -> str:
     if key is None:
         raise LookupError("no header mandoline-gate-key: call through a gate of 0.1.1, with a key of up to 1,024 bytes")
     return unquote(key)
+
+
+@dataclass
+class _Entry(Generic[T]):
+    """What the server knows about a key. Each PUT makes a new entry."""
+
+    # A gate with a store sends a mark with each PUT, and saves only state that comes back with it. An entry that a
+    # request has made has no mark, so its fresh value cannot replace the saved state.
+    mark: bytes | None = None
+    value: T | None = None
+    # Counts the calls of `set`, because a new value may repeat the version of the old one.
+    generation: int = 0
+    # A GET has seen the key busy since the last POST, so the saved state may lack the work's result.
+    was_busy: bool = False
 
 
 @dataclass(kw_only=True)
@@ -51,70 +70,103 @@ class Keys(Generic[T]):
     unpack: Callable[[bytes, int], T]
     # Return True while work goes on without a request. The key does not move until then.
     is_busy: Callable[[T], bool] = lambda _: False
-    _values: dict[str, T] = field(default_factory=dict, init=False)
+    # Return something short that changes after each change of the value, such as a counter. A gate with a store asks
+    # for the value after each output, and `pack` is skipped if the version is the same.
+    version: Callable[[T], str | int] | None = None
+    _entries: dict[str, _Entry[T]] = field(default_factory=dict, init=False)
 
     def get(self, request: Request) -> T | None:
-        """Stores nothing for an absent key, so requests for keys that do not exist take no room."""
-        return self._values.get(key_of(request))
+        """Makes no value for an absent key, so the gate can evict keys that do not exist."""
+        return self._entry_of(request.scope, key_of(request)).value
 
     def set(self, request: Request, value: T) -> None:
-        self._values[key_of(request)] = value
+        entry = self._entry_of(request.scope, key_of(request))
+        entry.value = value
+        entry.generation += 1
 
     def remove(self, request: Request) -> None:
-        self._values.pop(key_of(request), None)
+        self._entry_of(request.scope, key_of(request)).value = None
 
     def middleware(self, app: App) -> App:
         """Answers the gate in front of `app`, so that its logins and limits on bodies do not apply."""
 
         async def serve(scope: Message, receive: Receive, send: Send) -> None:
             if scope["type"] != "http" or scope["path"] != "/_keys":
+                if key := dict(scope.get("headers", ())).get(b"mandoline-gate-key"):
+                    self._entry_of(scope, unquote(key))
                 return await app(scope, receive, send)
-            status, body = await self._answer(scope, receive)
-            await send({"type": "http.response.start", "status": status, "headers": []})
+            status, body, headers = await self._answer(scope, receive)
+            await send({"type": "http.response.start", "status": status, "headers": list(headers.items())})
             await send({"type": "http.response.body", "body": body})
 
         return serve
 
-    async def _answer(self, scope: Message, receive: Receive) -> tuple[int, bytes]:
+    def _entry_of(self, scope: Message, key: str) -> _Entry[T]:
+        """A request keeps the entry that its key had at its arrival.
+
+        So a handler that runs on after the key was forgotten cannot change the state that a later PUT has brought.
+        """
+        if ENTRY_IN_SCOPE not in scope:
+            scope[ENTRY_IN_SCOPE] = self._entries.setdefault(key, _Entry())
+        entry: _Entry[T] = scope[ENTRY_IN_SCOPE]
+        return entry
+
+    async def _answer(self, scope: Message, receive: Receive) -> Reply:
+        headers = dict(scope["headers"])
         # Only the gate can send this header.
-        if dict(scope["headers"]).get(b"mandoline-hook") != b"1":
-            return 403, b""
+        if headers.get(b"mandoline-hook") != b"1":
+            return 403, b"", {}
         key = parse_qs(scope["query_string"].decode()).get("key", [""])[0]
         if scope["method"] == "GET":
-            return self._export(key)
+            return self._export(self._entries.get(key, _Entry()), headers.get(b"if-none-match"))
         body = await _read_body(receive)
         if body is None:
-            return 413, b""
+            return 413, b"", {}
         if scope["method"] == "PUT":
-            return self._import(key, body), b""
+            return self._import(key, body, headers.get(b"mandoline-mark")), b"", {}
         call = json.loads(body)
-        return self._unload(call["keys"], call["reason"])
+        busy = [key for key in call["keys"] if not self._unload(key, call["reason"])]
+        return (409, json.dumps({"busy": busy}).encode(), {}) if busy else (204, b"", {})
 
-    def _export(self, key: str) -> tuple[int, bytes]:
-        if key not in self._values:
-            return 204, b""
-        if self.is_busy(self._values[key]):
-            return 409, b""
-        return 200, b"format %d\n" % self.format + self.pack(self._values[key])
+    def _export(self, entry: _Entry[T], known_tag: bytes | None) -> Reply:
+        headers = {b"mandoline-mark": entry.mark} if entry.mark else {}
+        generation, value = entry.generation, entry.value
+        if value is None:
+            return 204, b"", headers
+        if self.is_busy(value):
+            if not entry.mark:
+                return 409, b"", headers
+            # A gate with a store holds the key's output until it has the value, so only a POST may say busy.
+            entry.was_busy = True
+        if entry.mark and self.version:
+            headers[b"etag"] = f'"{generation}-{quote(str(self.version(value)))}"'.encode()
+            if headers[b"etag"] == known_tag:
+                return 304, b"", headers
+        return 200, b"format %d\n" % self.format + self.pack(value), headers
 
-    def _import(self, key: str, body: bytes) -> int:
+    def _import(self, key: str, body: bytes, mark: bytes | None) -> int:
+        if mark and not body:
+            self._entries[key] = _Entry(mark)
+            return 204
         first_line = re.match(rb"format (\d{1,9})\n", body)
         number, packed = (int(first_line[1]), body[first_line.end() :]) if first_line else (0, body)
         if number != self.format and number not in self.also_reads:
-            log.error("a key stays at its old server, because this version cannot read format %d", number)
+            log.error("a key is refused, because this version cannot read format %d", number)
             return 422
-        self._values[key] = self.unpack(packed, number)
+        self._entries[key] = _Entry(mark, self.unpack(packed, number))
         return 204
 
-    def _unload(self, keys: list[str], reason: str) -> tuple[int, bytes]:
-        busy = []
-        for key in keys:
-            # A key that is lost may belong to another server, so it cannot stay.
-            if reason != "lost" and key in self._values and self.is_busy(self._values[key]):
-                busy.append(key)
-            else:
-                self._values.pop(key, None)
-        return (409, json.dumps({"busy": busy}).encode()) if busy else (204, b"")
+    def _unload(self, key: str, reason: str) -> bool:
+        """Returns False if the key is busy, and stays."""
+        entry = self._entries.get(key)
+        # A key that is lost may belong to another server, so it cannot stay.
+        if entry and reason != "lost":
+            # The gate saves the key again before its next POST.
+            was_busy, entry.was_busy = entry.was_busy, False
+            if was_busy or (entry.value is not None and self.is_busy(entry.value)):
+                return False
+        self._entries.pop(key, None)
+        return True
 
 
 async def _read_body(receive: Receive) -> bytes | None:

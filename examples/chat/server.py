@@ -34,6 +34,8 @@ sessions = Keys[Session](
     format=1,
     pack=lambda session: session.model_dump_json().encode(),
     unpack=lambda packed, _: Session.model_validate_json(packed),
+    # A session changes only by a further turn.
+    version=lambda session: len(session.turns),
 )
 app = FastAPI()
 app.add_middleware(sessions.middleware)
@@ -72,7 +74,8 @@ async def ask(request: Request) -> StreamingResponse:
         except OpenAIError as error:
             yield f"event: error\ndata: {json.dumps(f'the model failed: {error}')}\n\n"
             return
-        # A session does not move until its answers have ended, so the turn goes along.
+        # A session does not move until its answers have ended, so the turn goes along. It is added
+        # before [DONE], so a gate with a store has saved each turn that a client has seen end.
         session.turns.append(Turn(question=question, answer=answer))
         yield "data: [DONE]\n\n"
 

@@ -1,7 +1,8 @@
-// Gives each key one object, and answers the calls of a gate with `--hook /_keys --carry`.
-// Copy this file as it is. It needs a gate of Mandoline 0.1.1.
+// Gives each key one object, and answers the calls of a gate with `--hook /_keys` and either
+// `--carry` or `--store`. Copy this file as it is. It needs a gate of Mandoline 0.1.1.
 
-import type { IncomingMessage, ServerResponse } from "node:http";
+import type { IncomingMessage, OutgoingHttpHeaders, ServerResponse } from "node:http";
+import { unescape as percentDecode } from "node:querystring";
 
 /** The most that a gate carries for one key. */
 const BODY_MAX_BYTES = 16 * 1024 * 1024;
@@ -9,7 +10,24 @@ const BODY_MAX_BYTES = 16 * 1024 * 1024;
 /** A key that is lost may belong to another server, so it is too late to store it. */
 type UnloadReason = "moved" | "idle" | "lost";
 
-type Reply = [status: number, body?: string | Uint8Array];
+type Reply = [status: number, body?: string | Uint8Array, headers?: OutgoingHttpHeaders];
+
+type Request = Pick<IncomingMessage, "headers">;
+
+/** What the server knows about a key. Each PUT makes a new entry. */
+interface Entry<T> {
+  /**
+   * A gate with a store sends a mark with each PUT, and saves only state that comes back with it. An
+   * entry that a request has made has no mark, so its fresh object cannot replace the saved state.
+   */
+  readonly mark?: string;
+  object?: T;
+  loading?: Promise<T>;
+  /** Counts the objects that were dropped, because the next one may repeat their versions. */
+  generation: number;
+  /** A GET has seen the key busy since the last POST, so the saved state may lack the work's result. */
+  wasBusy?: boolean;
+}
 
 /** How your objects begin, move and end. */
 export interface Lifecycle<T> {
@@ -25,25 +43,31 @@ export interface Lifecycle<T> {
    * here, because the key may never arrive.
    */
   unpack(bytes: Buffer, format: number): T;
+  /**
+   * Return a short value that changes with each change of the object, such as a counter. A gate with a
+   * store asks for the object after each output, and `pack` is skipped if the version is the same.
+   */
+  version?(object: T): string | number;
   /** Return true if the object has nothing worth keeping. Then the gate may evict it to make room. */
   isEmpty?(object: T): boolean;
   /** Return true while work goes on without a request. The key does not move until then. */
   isBusy?(object: T): boolean;
   /** Writes an object that leaves or is idle to your store. After an error the object stays. */
   store?(object: T, key: string): Promise<void>;
-  /** Stops the timers of an object that is forgotten. */
+  /** Stops the timers of an object that is forgotten or removed. */
   close?(object: T): void;
 }
 
 /** Returns a request's key as the gate spells it. State under any other text would not move. */
-export function keyOf(request: Pick<IncomingMessage, "headers">): string {
+export function keyOf(request: Request): string {
   const key = request.headers["mandoline-gate-key"];
-  if (typeof key === "string") return decodeURIComponent(key);
+  if (typeof key === "string") return percentDecode(key);
   throw new Error("no header mandoline-gate-key: call through a gate of 0.1.1, with a key of up to 1,024 bytes");
 }
 
 export class Keys<T extends object> {
-  readonly #objects = new Map<string, Promise<T>>();
+  readonly #entries = new Map<string, Entry<T>>();
+  readonly #entriesOfRequests = new WeakMap<Request, Entry<T>>();
   readonly #lifecycle: Lifecycle<T>;
 
   constructor(lifecycle: Lifecycle<T>) {
@@ -51,14 +75,16 @@ export class Keys<T extends object> {
   }
 
   /** Returns the object of a request's key. All requests share one load, and one that failed is tried again. */
-  async get(request: Pick<IncomingMessage, "headers">): Promise<T> {
-    const key = keyOf(request);
-    const known = this.#objects.get(key);
-    if (known) return known;
-    const loading = (async () => this.#lifecycle.load(key))();
-    this.#objects.set(key, loading);
-    loading.catch(() => this.#objects.delete(key));
-    return loading;
+  async get(request: Request): Promise<T> {
+    const entry = this.#entryOf(request);
+    if (entry.object) return entry.object;
+    entry.loading ??= this.#load(keyOf(request), entry);
+    return entry.loading;
+  }
+
+  /** Deletes the state of a request's key. Later changes to its object are lost, and `get` loads a new one. */
+  remove(request: Request): void {
+    this.#dropObject(this.#entryOf(request));
   }
 
   /**
@@ -67,9 +93,12 @@ export class Keys<T extends object> {
    */
   answerGate(request: IncomingMessage, response: ServerResponse): boolean {
     const [path, query] = (request.url ?? "").split("?");
-    if (path !== "/_keys") return false;
+    if (path !== "/_keys") {
+      if (request.headers["mandoline-gate-key"]) this.#entryOf(request);
+      return false;
+    }
     this.#answer(request, new URLSearchParams(query).get("key") ?? "").then(
-      ([status, body]) => response.writeHead(status).end(body),
+      ([status, body, headers]) => response.writeHead(status, headers).end(body),
       (error) => {
         console.error(`${request.method} ${request.url} failed:`, error);
         response.writeHead(500).end();
@@ -78,13 +107,41 @@ export class Keys<T extends object> {
     return true;
   }
 
+  /**
+   * A request keeps the entry that its key had at its arrival. So a handler that runs on after the key
+   * was forgotten cannot change the state that a later PUT has brought.
+   */
+  #entryOf(request: Request): Entry<T> {
+    const known = this.#entriesOfRequests.get(request);
+    if (known) return known;
+    const key = keyOf(request);
+    const entry = this.#entries.get(key) ?? { generation: 0 };
+    this.#entries.set(key, entry);
+    this.#entriesOfRequests.set(request, entry);
+    return entry;
+  }
+
+  async #load(key: string, entry: Entry<T>): Promise<T> {
+    const { generation } = entry;
+    try {
+      // The wrapper turns a throw into a rejection, so `finally` runs after the caller has set `loading`.
+      const object = await (async () => this.#lifecycle.load(key))();
+      const isWanted = entry.generation === generation && this.#entries.get(key) === entry;
+      if (isWanted) entry.object = object;
+      else this.#lifecycle.close?.(object);
+      return object;
+    } finally {
+      if (entry.generation === generation) entry.loading = undefined;
+    }
+  }
+
   async #answer(request: IncomingMessage, key: string): Promise<Reply> {
     // Only the gate can send this header.
     if (request.headers["mandoline-hook"] !== "1") return [403];
-    if (request.method === "GET") return this.#export(key);
+    if (request.method === "GET") return this.#export(key, request.headers["if-none-match"]);
     const body = await readBody(request);
     if (!body) return [413];
-    if (request.method === "PUT") return this.#import(key, body);
+    if (request.method === "PUT") return this.#import(key, body, request.headers["mandoline-mark"]?.toString());
 
     const { keys, reason } = JSON.parse(body.toString()) as { keys: string[]; reason: UnloadReason };
     const busy: string[] = [];
@@ -92,42 +149,86 @@ export class Keys<T extends object> {
     return busy.length > 0 ? [409, JSON.stringify({ busy })] : [204];
   }
 
-  async #export(key: string): Promise<Reply> {
-    const object = await this.#find(key);
-    if (object && this.#lifecycle.isBusy?.(object)) return [409];
-    if (!object || this.#lifecycle.isEmpty?.(object)) return [204];
-    const firstLine = Buffer.from(`format ${this.#lifecycle.format}\n`);
-    return [200, Buffer.concat([firstLine, Buffer.from(this.#lifecycle.pack(object))])];
+  async #export(key: string, knownTag?: string): Promise<Reply> {
+    const entry = this.#entries.get(key);
+    if (!entry) return [204];
+    if (entry.mark) return this.#snapshot(entry, knownTag);
+    await entry.loading?.catch(() => {});
+    if (this.#isBusy(entry)) return [409];
+    if (!entry.object || this.#lifecycle.isEmpty?.(entry.object)) return [204];
+    return [200, this.#pack(entry.object)];
   }
 
-  async #import(key: string, body: Buffer): Promise<Reply> {
+  /**
+   * Answers at once, because the gate holds the key's output meanwhile. A load runs only for a key
+   * without state, so "no state" is the right answer until the load has ended.
+   */
+  #snapshot(entry: Entry<T>, knownTag?: string): Reply {
+    const { object } = entry;
+    const headers: OutgoingHttpHeaders = { "mandoline-mark": entry.mark };
+    entry.wasBusy ||= this.#isBusy(entry);
+    if (!object || this.#lifecycle.isEmpty?.(object)) return [204, undefined, headers];
+    if (this.#lifecycle.version) {
+      headers.etag = `"${entry.generation}-${encodeURIComponent(this.#lifecycle.version(object))}"`;
+      if (headers.etag === knownTag) return [304, undefined, headers];
+    }
+    return [200, this.#pack(object), headers];
+  }
+
+  #pack(object: T): Buffer {
+    const firstLine = Buffer.from(`format ${this.#lifecycle.format}\n`);
+    return Buffer.concat([firstLine, Buffer.from(this.#lifecycle.pack(object))]);
+  }
+
+  #import(key: string, body: Buffer, mark?: string): Reply {
+    if (mark && body.length === 0) {
+      this.#replace(key, { mark, generation: 0 });
+      return [204];
+    }
     const [firstLine, digits] = /^format (\d{1,9})\n/.exec(body.toString("latin1", 0, 20)) ?? ["", "0"];
     const format = Number(digits);
     if (format !== this.#lifecycle.format && !this.#lifecycle.alsoReads?.includes(format)) {
-      console.error(`a key stays at its old server, because this version cannot read format ${format}`);
+      console.error(`a key is refused, because this version cannot read format ${format}`);
       return [422];
     }
     const object = this.#lifecycle.unpack(body.subarray(firstLine.length), format);
-    await this.#unload(key, "lost");
-    this.#objects.set(key, Promise.resolve(object));
+    this.#replace(key, { mark, object, generation: 0 });
     return [204];
   }
 
   /** Returns false if the object is busy, and stays. */
   async #unload(key: string, reason: UnloadReason): Promise<boolean> {
-    const object = await this.#find(key);
-    if (!object) return true;
+    const entry = this.#entries.get(key);
+    if (!entry) return true;
     if (reason !== "lost") {
-      if (this.#lifecycle.isBusy?.(object)) return false;
-      await this.#lifecycle.store?.(object, key);
+      if (!entry.mark) await entry.loading?.catch(() => {});
+      // The gate saves the key again before its next POST.
+      const { wasBusy } = entry;
+      entry.wasBusy = false;
+      if (wasBusy || this.#isBusy(entry)) return false;
+      if (entry.object) await this.#lifecycle.store?.(entry.object, key);
     }
-    this.#objects.delete(key);
-    this.#lifecycle.close?.(object);
+    if (this.#entries.get(key) === entry) this.#replace(key, undefined);
     return true;
   }
 
-  async #find(key: string): Promise<T | undefined> {
-    return this.#objects.get(key)?.catch(() => undefined);
+  #isBusy({ object, loading }: Entry<T>): boolean {
+    return Boolean(object ? this.#lifecycle.isBusy?.(object) : loading);
+  }
+
+  #replace(key: string, entry: Entry<T> | undefined): void {
+    const old = this.#entries.get(key);
+    if (entry) this.#entries.set(key, entry);
+    else this.#entries.delete(key);
+    if (old) this.#dropObject(old);
+  }
+
+  #dropObject(entry: Entry<T>): void {
+    const { object } = entry;
+    entry.object = undefined;
+    entry.loading = undefined;
+    entry.generation++;
+    if (object) this.#lifecycle.close?.(object);
   }
 }
 

@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { createServer } from "node:http";
+import { createServer, type IncomingMessage, type ServerResponse } from "node:http";
 import type { AddressInfo } from "node:net";
 import { type TestContext, test } from "node:test";
 import { Keys, type Lifecycle } from "../../examples/game/keys.js";
@@ -13,7 +13,7 @@ function requestFor(key: string) {
   return { headers: { "mandoline-gate-key": encodeURIComponent(key) } };
 }
 
-/** Returns the keys of a server, and a client that returns the status and body of a gate's call. */
+/** Returns the keys of a server, and a client that returns the status, mark, ETag and body of a gate's call. */
 async function serve(context: TestContext, lifecycle: Partial<Lifecycle<Note>>) {
   const keys = new Keys<Note>({
     format: 2,
@@ -27,13 +27,25 @@ async function serve(context: TestContext, lifecycle: Partial<Lifecycle<Note>>) 
   context.mock.method(console, "error", () => {});
   await once(server, "listening");
   const hook = `http://127.0.0.1:${(server.address() as AddressInfo).port}/_keys`;
-  async function call(method: string, key: string, body?: string) {
-    const headers = { "mandoline-hook": "1" };
+  async function call(method: string, key: string, body?: string, more: Record<string, string> = {}) {
+    const headers = { "mandoline-hook": "1", ...more };
     const response = await fetch(`${hook}?key=${encodeURIComponent(key)}`, { method, headers, body });
-    return `${response.status} ${await response.text()}`.trim();
+    const parts = [response.status, response.headers.get("mandoline-mark"), response.headers.get("etag")];
+    return [...parts, await response.text()].filter(Boolean).join(" ");
   }
+  const put = (key: string, mark: string, text?: string) =>
+    call("PUT", key, text && `format 2\n${JSON.stringify({ text })}`, { "mandoline-mark": mark });
   const unload = (reason: string, ...keys: string[]) => call("POST", "", JSON.stringify({ reason, keys }));
-  return { keys, hook, call, unload };
+  return { keys, hook, call, put, unload };
+}
+
+/** Returns a `load` that waits until the test calls `finish`. */
+function slowLoad() {
+  let finish = () => {};
+  const finished = new Promise<void>((resolve) => {
+    finish = resolve;
+  });
+  return { load: (text: string) => finished.then(() => ({ text })), finish };
 }
 
 test("a call without the gate's marker reaches no handler", async (context) => {
@@ -100,4 +112,120 @@ test("an empty object has no state for the gate", async (context) => {
   const { keys, call } = await serve(context, { isEmpty: ({ text }) => text === "empty" });
   await keys.get(requestFor("empty"));
   assert.equal(await call("GET", "empty"), "204");
+});
+
+test("an empty PUT with a mark is a key without state, until its first request", async (context) => {
+  const { keys, call, put, unload } = await serve(context, {});
+  assert.deepEqual([await call("GET", "a"), await put("a", "m1"), await call("GET", "a")], ["204", "204", "204 m1"]);
+  await keys.get(requestFor("a"));
+  assert.equal(await call("GET", "a"), '200 m1 format 2\n{"text":"a"}');
+  assert.deepEqual([await put("a", "m2"), await call("GET", "a")], ["204", "204 m2"]);
+  assert.deepEqual([await unload("lost", "a"), await call("GET", "a")], ["204", "204"]);
+  // Without a mark, these are zero bytes of format 0.
+  assert.equal(await call("PUT", "a", ""), "422");
+});
+
+test("a key that the server has forgotten comes back without a mark", async (context) => {
+  const { keys, call, put, unload } = await serve(context, {});
+  await put("a", "m1", "saved");
+  await unload("lost", "a");
+  await keys.get(requestFor("a"));
+  assert.equal(await call("GET", "a"), '200 format 2\n{"text":"a"}');
+});
+
+test("a refused PUT leaves the old object with the old mark", async (context) => {
+  const { call, put } = await serve(context, {});
+  await put("a", "m1", "old");
+  assert.equal(await call("PUT", "a", "format 2\n{", { "mandoline-mark": "m2" }), "500");
+  assert.equal(await call("GET", "a"), '200 m1 format 2\n{"text":"old"}');
+});
+
+test("a key keeps its mark if it is empty, is removed or fails to load", async (context) => {
+  const closed: string[] = [];
+  const load = context.mock.fn((): Note => assert.fail("the store is away"));
+  const close = ({ text }: Note) => closed.push(text);
+  const { keys, call, put } = await serve(context, { load, close, isEmpty: ({ text }) => text === "empty" });
+  await put("a", "m1", "empty");
+  assert.equal(await call("GET", "a"), "204 m1");
+  await put("a", "m2", "saved");
+  keys.remove(requestFor("a"));
+  assert.deepEqual([await call("GET", "a"), closed], ["204 m2", ["empty", "saved"]]);
+  await assert.rejects(keys.get(requestFor("a")));
+  await assert.rejects(keys.get(requestFor("a")));
+  assert.deepEqual([await call("GET", "a"), load.mock.callCount()], ["204 m2", 2]);
+});
+
+test("a key with a mark answers during its load, and stays", async (context) => {
+  const { load, finish } = slowLoad();
+  const { keys, call, put, unload } = await serve(context, { load });
+  await put("a", "m1");
+  const loading = keys.get(requestFor("a"));
+  assert.deepEqual([await call("GET", "a"), await unload("idle", "a")], ["204 m1", '409 {"busy":["a"]}']);
+  finish();
+  await loading;
+  assert.equal(await call("GET", "a"), '200 m1 format 2\n{"text":"a"}');
+});
+
+test("a load that ends after a PUT or a removal changes nothing", async (context) => {
+  const closed: string[] = [];
+  const { load, finish } = slowLoad();
+  const { keys, call, put } = await serve(context, { load, close: ({ text }) => closed.push(text) });
+  await Promise.all([put("a", "m1"), put("b", "m2")]);
+  const loads = [keys.get(requestFor("a")), keys.get(requestFor("b"))];
+  await put("a", "m3", "saved");
+  keys.remove(requestFor("b"));
+  finish();
+  await Promise.all(loads);
+  assert.deepEqual([await call("GET", "a"), await call("GET", "b")], ['200 m3 format 2\n{"text":"saved"}', "204 m2"]);
+  assert.deepEqual(closed, ["a", "b"]);
+});
+
+test("a key with a mark leaves only after a GET has seen the result of its work", async (context) => {
+  const { keys, call, put, unload } = await serve(context, { isBusy: ({ text }) => text === "busy" });
+  const busy = '409 {"busy":["a"]}';
+  await put("a", "m1", "busy");
+  assert.equal(await unload("moved", "a"), busy);
+  assert.equal(await call("GET", "a"), '200 m1 format 2\n{"text":"busy"}');
+  (await keys.get(requestFor("a"))).text = "done";
+  // The gate may have saved the earlier of two GETs for its move.
+  assert.deepEqual([await call("GET", "a"), await unload("moved", "a")], ['200 m1 format 2\n{"text":"done"}', busy]);
+  assert.deepEqual([await unload("moved", "a"), await call("GET", "a")], ["204", "204"]);
+  await put("a", "m2", "busy");
+  await call("GET", "a");
+  assert.deepEqual([await unload("lost", "a"), await call("GET", "a")], ["204", "204"]);
+});
+
+test("a handler that outlives its key cannot change the state of a later PUT", async (context) => {
+  const { keys, call, put, unload } = await serve(context, {});
+  const arrive = () => {
+    const request = { url: "/a", ...requestFor("a") };
+    assert.equal(keys.answerGate(request as unknown as IncomingMessage, {} as ServerResponse), false);
+    return request;
+  };
+  const beforeAnyPut = arrive();
+  await put("a", "m1", "old");
+  const [waiting, upgraded] = [arrive(), requestFor("a")];
+  await keys.get(upgraded);
+  await unload("lost", "a");
+  await put("a", "m2", "saved");
+  for (const request of [beforeAnyPut, waiting, upgraded]) {
+    (await keys.get(request)).text = "late";
+    keys.remove(request);
+  }
+  assert.equal(await call("GET", "a"), '200 m2 format 2\n{"text":"saved"}');
+});
+
+test("an object of a known version is not packed", async (context) => {
+  const pack = context.mock.fn(({ text }: Note) => text);
+  const { keys, call, put } = await serve(context, { pack, version: ({ text }) => text.length });
+  const getUnless = (tag: string) => call("GET", "a", undefined, { "if-none-match": tag });
+  await put("a", "m1", "old");
+  assert.equal(await call("GET", "a"), '200 m1 "0-3" format 2\nold');
+  assert.deepEqual([await getUnless('"0-3"'), pack.mock.callCount()], ['304 m1 "0-3"', 1]);
+  (await keys.get(requestFor("a"))).text = "x";
+  assert.equal(await getUnless('"0-3"'), '200 m1 "0-1" format 2\nx');
+  // The next object has the same version.
+  keys.remove(requestFor("a"));
+  await keys.get(requestFor("a"));
+  assert.equal(await getUnless('"0-1"'), '200 m1 "1-1" format 2\na');
 });

@@ -3,7 +3,8 @@
 import asyncio
 import json
 import unittest
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
+from unittest.mock import Mock
 from urllib.parse import quote
 
 from keys import BODY_MAX_BYTES, Keys, Message, Receive, Send
@@ -14,14 +15,33 @@ NOTES = Keys[str](format=2, pack=str.encode, unpack=lambda packed, _: packed.dec
 @dataclass
 class Request:
     headers: dict[str, str]
+    scope: Message = field(default_factory=dict)
 
 
 def request_for(key: str) -> Request:
     return Request({"mandoline-gate-key": quote(key, safe="")})
 
 
-def call(keys: Keys[str], method: str, key: str, body: bytes = b"", marker: bytes = b"1") -> str:
-    """Returns the status and the body of the response to a gate's call, whose body comes in two parts."""
+def arrive(keys: Keys[str], key: str, kind: str) -> Request:
+    """Returns a request that has passed the middleware, and whose handler has done nothing yet."""
+    request = request_for(key)
+    request.scope.update(type=kind, path="/", headers=[(b"mandoline-gate-key", key.encode())])
+
+    async def app(scope: Message, receive: Receive, send: Send) -> None:
+        pass
+
+    async def run() -> None:
+        await keys.middleware(app)(request.scope, Mock(), Mock())
+
+    asyncio.run(run())
+    return request
+
+
+def call(
+    keys: Keys[str], method: str, key: str, body: bytes = b"", marker: bytes = b"1", mark: str = "", unless: str = ""
+) -> str:
+    """Returns the status, mark, ETag and body of the response to a gate's call, whose body comes in two parts."""
+    headers = {b"mandoline-hook": marker, b"mandoline-mark": mark.encode(), b"if-none-match": unless.encode()}
     parts: list[Message] = [
         {"type": "http.request", "body": body[:3], "more_body": True},
         {"type": "http.request", "body": body[3:]},
@@ -38,12 +58,15 @@ def call(keys: Keys[str], method: str, key: str, body: bytes = b"", marker: byte
         sent.append(message)
 
     async def run() -> None:
-        scope: Message = {"type": "http", "method": method, "path": "/_keys", "headers": [(b"mandoline-hook", marker)]}
+        scope: Message = {"type": "http", "method": method, "path": "/_keys"}
+        scope["headers"] = [(name, value) for name, value in headers.items() if value]
         scope["query_string"] = f"key={quote(key, safe='')}".encode()
         await keys.middleware(app)(scope, receive, send)
 
     asyncio.run(run())
-    return f"{sent[0]['status']} {sent[1]['body'].decode()}".strip()
+    answered = dict(sent[0]["headers"])
+    words = b"%d" % sent[0]["status"], answered.get(b"mandoline-mark"), answered.get(b"etag"), sent[1]["body"]
+    return b" ".join(filter(None, words)).decode()
 
 
 def unload(keys: Keys[str], reason: str, *names: str) -> str:
@@ -83,6 +106,63 @@ class KeysTest(unittest.TestCase):
         self.assertEqual(unload(keys, "moved", "busy", "quiet", "unknown"), '409 {"busy": ["busy"]}')
         self.assertEqual([call(keys, "GET", "busy"), call(keys, "GET", "quiet")], ["409", "204"])
         self.assertEqual([unload(keys, "lost", "busy"), call(keys, "GET", "busy")], ["204", "204"])
+
+    def test_an_empty_put_with_a_mark_is_a_key_without_a_value(self) -> None:
+        keys = replace(NOTES)
+        self.assertEqual([call(keys, "GET", "a"), call(keys, "PUT", "a", mark="m1")], ["204", "204"])
+        self.assertEqual([keys.get(request_for("a")), call(keys, "GET", "a")], [None, "204 m1"])
+        keys.set(request_for("a"), "new")
+        self.assertEqual(call(keys, "GET", "a"), "200 m1 format 2\nnew")
+        self.assertEqual([call(keys, "PUT", "a", mark="m2"), call(keys, "GET", "a")], ["204", "204 m2"])
+        # Without a mark, these are zero bytes of format 0.
+        with self.assertLogs():
+            self.assertEqual(call(keys, "PUT", "a"), "422")
+
+    def test_a_removed_key_keeps_its_mark_but_a_forgotten_one_does_not(self) -> None:
+        keys = replace(NOTES)
+        call(keys, "PUT", "a", b"format 2\nsaved", mark="m1")
+        keys.remove(request_for("a"))
+        self.assertEqual(call(keys, "GET", "a"), "204 m1")
+        self.assertEqual([unload(keys, "lost", "a"), call(keys, "GET", "a")], ["204", "204"])
+        keys.set(request_for("a"), "fresh")
+        self.assertEqual(call(keys, "GET", "a"), "200 format 2\nfresh")
+
+    def test_a_key_with_a_mark_leaves_only_after_a_get_has_seen_the_result_of_its_work(self) -> None:
+        keys = replace(NOTES, is_busy=lambda note: note == "busy")
+        busy = '409 {"busy": ["a"]}'
+        call(keys, "PUT", "a", b"format 2\nbusy", mark="m1")
+        self.assertEqual([unload(keys, "moved", "a"), call(keys, "GET", "a")], [busy, "200 m1 format 2\nbusy"])
+        keys.set(request_for("a"), "done")
+        # The gate may have saved the earlier of two GETs for its move.
+        self.assertEqual([call(keys, "GET", "a"), unload(keys, "moved", "a")], ["200 m1 format 2\ndone", busy])
+        self.assertEqual([unload(keys, "moved", "a"), call(keys, "GET", "a")], ["204", "204"])
+        call(keys, "PUT", "a", b"format 2\nbusy", mark="m2")
+        call(keys, "GET", "a")
+        self.assertEqual([unload(keys, "lost", "a"), call(keys, "GET", "a")], ["204", "204"])
+
+    def test_a_handler_that_outlives_its_key_cannot_change_the_state_of_a_later_put(self) -> None:
+        keys = replace(NOTES)
+        late = [arrive(keys, "a", "http")]
+        call(keys, "PUT", "a", b"format 2\nold", mark="m1")
+        late += arrive(keys, "a", "http"), arrive(keys, "a", "websocket")
+        unload(keys, "lost", "a")
+        call(keys, "PUT", "a", b"format 2\nsaved", mark="m2")
+        for request in late:
+            keys.set(request, "late")
+            self.assertEqual(call(keys, "GET", "a"), "200 m2 format 2\nsaved")
+            keys.remove(request)
+            self.assertEqual(call(keys, "GET", "a"), "200 m2 format 2\nsaved")
+
+    def test_a_value_of_a_known_version_is_not_packed(self) -> None:
+        pack = Mock(side_effect=str.encode)
+        keys = replace(NOTES, pack=pack, version=Mock(side_effect=[7, 7, 8, 8]))
+        call(keys, "PUT", "a", b"format 2\nold", mark="m1")
+        self.assertEqual(call(keys, "GET", "a"), '200 m1 "0-7" format 2\nold')
+        self.assertEqual([call(keys, "GET", "a", unless='"0-7"'), pack.call_count], ['304 m1 "0-7"', 1])
+        self.assertEqual(call(keys, "GET", "a", unless='"0-7"'), '200 m1 "0-8" format 2\nold')
+        # The next value has the same version.
+        keys.set(request_for("a"), "new")
+        self.assertEqual(call(keys, "GET", "a", unless='"0-8"'), '200 m1 "1-8" format 2\nnew')
 
 
 if __name__ == "__main__":
