@@ -107,6 +107,7 @@ agents: []
 #   replicas       3
 #   port           of the server on loopback. Without it, the server gets HOST and PORT, or `{port}` in its command
 #   tlsSecret      a secret with `tls.crt` and `tls.key` for the name JOB.gate, from the CA of `tls.secret`. Without it, requests are plain text
+#   storeSecret    {name: rooms-store, key: url} turns on `--store`, with the PostgreSQL URL in that secret. `key` is optional. It needs `hook`
 #   networkPolicy  {enabled: true} admits only the proxies and the job's own pods. `from` lists further peers, as in a NetworkPolicy
 #   terminationGracePeriodSeconds  355; the chart sets the agent's grace 25 s below it
 # As in a pod: `affinity`, `nodeSelector`, `tolerations`, `topologySpreadConstraints`, `serviceAccountName`, `priorityClassName`, `initContainers`,

@@ -82,6 +82,12 @@ spec:
             - {name: MANDOLINE_TLS_CERT, value: /access/tls.crt}
             - {name: MANDOLINE_TLS_KEY, value: /access/tls.key}
             {{- end }}
+            {{- if .storeSecret }}
+            {{- $_ := required (printf "the storeSecret of the gate %s needs a hook" .job) .hook }}
+            - {name: MANDOLINE_GATE_STORE, value: 'true'}
+            - name: MANDOLINE_STORE
+              valueFrom: {secretKeyRef: {name: {{ .storeSecret.name | quote }}, key: {{ .storeSecret.key | default "url" | quote }}}}
+            {{- end }}
             {{- if not (has "MANDOLINE_GRACE" $variables) }}
             # The drain's part of terminationGracePeriodSeconds. `--grace` in `args` overrides it.
             - {name: MANDOLINE_GRACE, value: {{ include "mandoline.gateGrace" $limit }}}

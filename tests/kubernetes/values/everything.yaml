@@ -32,6 +32,7 @@ gates:
     key: header:x-cart
     hook: /_unload
     tlsSecret: carts-tls
+    storeSecret: {name: carts-db, key: uri}
     replicas: 5
     port: 8000
     health: /livez
