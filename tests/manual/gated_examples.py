@@ -2,12 +2,15 @@
 
 import json
 import re
+from dataclasses import replace
 from itertools import groupby
 
 from markdown import ROOT
 from reader import ASK, Reader, expect
 
 STATUS = "curl -s -o /dev/null -w '%{http_code}\\n'"
+# The servers are the children of the gates, which are the children of `dev`.
+KILL_SERVERS = 'pkill -KILL -P "$(pgrep -d , -P $dev)"'
 
 
 def enter(reader: Reader, example: str) -> None:
@@ -20,6 +23,15 @@ def stop_with_memory(reader: Reader) -> None:
     reader.follow("kill")
     assert "Agent ends with keys that were not stored" in reader.log.read_text(errors="replace")
     reader.run("jobs")
+    # The last section has a test of its own.
+    reader.take("--store")
+
+
+def start_with_store(reader: Reader) -> None:
+    """Follows only the last section of a README."""
+    del reader.unread[:-1]
+    reader.run(f"{reader.take('--store').text.strip()} >../dev & dev=$!")
+    reader.run("until grep -qs 'is ready' ../dev; do kill -0 $dev; sleep .2; done")
 
 
 def chat(reader: Reader) -> None:
@@ -60,29 +72,81 @@ def chat(reader: Reader) -> None:
     stop_with_memory(reader)
 
 
-def game(reader: Reader) -> None:
-    def play(player: str, cell: int, board: str) -> None:
-        reader.run(f"echo {cell} >{player}.in")
-        reader.wait_until(f"grep -q '{board}' first.out && grep -q '{board}' second.out")
+def chat_with_store(reader: Reader) -> None:
+    enter(reader, "chat")
+    create = reader.unread[1].text
+    start_with_store(reader)
+    expect(reader.run(create), r"^data: \[DONE]$")
+    # The crash cuts the second answer, so only the first turn is saved.
+    reader.run("""curl -sN -d "$(seq -s ' ' 900)" 127.0.0.1:8080/sessions/$id >cut || true &""")
+    reader.wait_until("grep -qs data cut")
+    session = reader.run(f"{KILL_SERVERS}; {ASK} --retry-delay 1 127.0.0.1:8080/sessions/$id")
+    assert json.loads(session) == {"turns": [{"question": "hello there", "answer": "hello there "}]}, session
+    reader.run("kill $dev; wait $dev")
 
-    def count_boards() -> list[int]:
-        return [(reader.folder / f"{player}.out").read_text().count(" is next") for player in ("first", "second")]
 
-    enter(reader, "game")
-    reader.follow("npm install")
+def counter_in_node(reader: Reader) -> None:
+    enter(reader, "counter")
+    # `dev` writes its log to the same output as curl.
+    for words, counts in ("for n in", ["1", "2", "3"]), ("KILL", ["4"]), ("start; ready", ["5"]):
+        output = reader.follow(words)
+        assert re.findall(r"(?m)^\d+$", output) == counts, output
+    url = "127.0.0.1:8080/ann"
+    output = reader.run(f"curl -fsS {url}; curl -fsS -X DELETE {url}; {KILL_SERVERS}; ready; curl -fsS {url}")
+    assert output.split() == ["5", "0", "0"], output
+    reader.follow("rm ")
+
+
+def counter_in_python(reader: Reader) -> None:
+    first = reader.unread[0]
+    assert "node counter.mjs" in first.text, first
+    reader.unread[0] = replace(first, text=first.text.replace("node counter.mjs", "python3 counter.py"))
+    counter_in_node(reader)
+
+
+def join_game(reader: Reader) -> None:
     for player in "first", "second":
         reader.run(f"mkfifo {player}.in; node --import tsx play.ts lobby {player} <>{player}.in >{player}.out &")
         reader.wait_until(f"grep -qs 'X is next' {player}.out")
-    play("first", 5, "123 4X6 789: O is next")
-    play("second", 1, "O23 4X6 789: X is next")
+    play(reader, "first", 5, "123 4X6 789: O is next")
+    play(reader, "second", 1, "O23 4X6 789: X is next")
 
-    first, second = count_boards()
+
+def play(reader: Reader, player: str, cell: int, board: str) -> None:
+    reader.run(f"echo {cell} >{player}.in")
+    reader.wait_until(f"grep -q '{board}' first.out && grep -q '{board}' second.out")
+
+
+def count_boards(reader: Reader) -> list[int]:
+    return [(reader.folder / f"{player}.out").read_text().count(" is next") for player in ("first", "second")]
+
+
+def finish_game(reader: Reader, boards: list[int]) -> None:
+    """Waits until both players have reconnected, and so have more than these numbers of boards."""
+    reader.wait_until(f"[ $(wc -l <first.out) -gt {boards[0]} ] && [ $(wc -l <second.out) -gt {boards[1]} ]")
+    play(reader, "first", 2, "OX3 4X6 789: O is next")
+    play(reader, "second", 3, "OXO 4X6 789: X is next")
+    play(reader, "first", 8, "OXO 4X6 7X9: X has won")
+
+
+def game(reader: Reader) -> None:
+    enter(reader, "game")
+    reader.follow("npm install")
+    join_game(reader)
+    boards = count_boards(reader)
     expect(reader.follow("task drain"), "is drained")
-    reader.wait_until(f"[ $(wc -l <first.out) -gt {first} ] && [ $(wc -l <second.out) -gt {second} ]")
-    play("first", 2, "OX3 4X6 789: O is next")
-    play("second", 3, "OXO 4X6 789: X is next")
-    play("first", 8, "OXO 4X6 7X9: X has won")
+    finish_game(reader, boards)
     stop_with_memory(reader)
+
+
+def game_with_store(reader: Reader) -> None:
+    enter(reader, "game")
+    start_with_store(reader)
+    join_game(reader)
+    boards = count_boards(reader)
+    reader.run(KILL_SERVERS)
+    finish_game(reader, boards)
+    reader.run("kill $dev; wait $dev")
 
 
 def work_list(reader: Reader) -> None:

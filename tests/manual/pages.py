@@ -5,7 +5,16 @@ import tomllib
 from collections.abc import Callable
 from textwrap import indent
 
-from gated_examples import chat, game, mcp, work_list
+from gated_examples import (
+    chat,
+    chat_with_store,
+    counter_in_node,
+    counter_in_python,
+    game,
+    game_with_store,
+    mcp,
+    work_list,
+)
 from markdown import ROOT, blocks
 from reader import ASK, Reader, expect
 
@@ -223,7 +232,11 @@ TESTS: list[tuple[Callable[[Reader], None], str, list[str]]] = [
     (regions, "manual", ["docs/regions.md"]),
     (testing, "manual", ["docs/testing.md"]),
     (chat, "llm", ["examples/chat/README.md"]),
+    (chat_with_store, "llm", ["examples/chat/README.md"]),
+    (counter_in_node, "rooms", ["examples/counter/README.md"]),
+    (counter_in_python, "rooms", ["examples/counter/README.md"]),
     (game, "rooms", ["examples/game/README.md"]),
+    (game_with_store, "rooms", ["examples/game/README.md"]),
     (work_list, "rooms", ["examples/work-list/README.md"]),
     (mcp, "rooms", ["examples/mcp/README.md"]),
 ]
