@@ -11,6 +11,9 @@ import { chat } from "./applications/chat.mjs";
 import { counters } from "./applications/counters.mjs";
 import { documents } from "./applications/documents.mjs";
 import { rooms } from "./applications/rooms.mjs";
+import { storedApplications } from "./applications/stored.mjs";
+import { storedCounter } from "./applications/stored-counter.mjs";
+import { Postgres } from "./postgres.mjs";
 import { printHeading, printMisses, printMissingWrites, printOutcome } from "./report.mjs";
 import { Mandoline } from "./routers/mandoline.mjs";
 import { Ring } from "./routers/ring.mjs";
@@ -24,6 +27,8 @@ const USAGE = `usage: tests/week/run PROGRAM [OPTIONS]   tests a build of mandol
   --steps NAME,..         only these of: ${STEPS.map((it) => it.name).join(", ")}
   --applications NAME,..  only these of: ${APPLICATIONS.map((it) => it.name).join(", ")}
   --examples FOLDER       add the applications carts and grpc-carts from these built examples; not with --ring
+  --postgres FOLDER       add ${storedApplications.map((it) => it.name).join(", ")}, and with --examples stored-counter.
+                          Their store is a PostgreSQL server from the programs in this folder; not with --ring
   --units FOLDER          take the settings from these units [default: deploy/systemd]
   --keep                  keep the logs even if the week passes`;
 
@@ -34,25 +39,29 @@ const { values: options, positionals } = parseArgs({
     steps: { type: "string" },
     applications: { type: "string" },
     examples: { type: "string" },
+    postgres: { type: "string" },
     units: { type: "string" },
     keep: { type: "boolean" },
     help: { type: "boolean" },
   },
 });
 if (options.help || positionals.length !== (options.ring ? 0 : 1)) exitWithUsage();
-if (options.ring && options.examples) exitWithUsage();
-const linked = options.examples ? cartServices(resolve(options.examples)) : [];
+if (options.ring && (options.examples || options.postgres)) exitWithUsage();
+const examples = options.examples && resolve(options.examples);
+const linked = examples ? [...cartServices(examples), storedCounter(examples)] : [];
+const postgres = options.postgres ? new Postgres(resolve(options.postgres)) : undefined;
+const available = [...APPLICATIONS, ...linked, ...storedApplications].filter((it) => postgres || !it.isStored);
 const steps = choose(STEPS, options.steps);
-const applications = choose([...APPLICATIONS, ...linked], options.applications);
+const applications = choose(available, options.applications);
 const units = resolve(options.units ?? fileURLToPath(new URL("../../deploy/systemd", import.meta.url)));
-const router = options.ring ? new Ring() : new Mandoline(resolve(positionals[0]), units);
+const router = options.ring ? new Ring() : new Mandoline(resolve(positionals[0]), units, postgres?.url);
 
 // The first process of a namespace gets only the signals that it handles.
 for (const signal of ["SIGINT", "SIGTERM", "SIGHUP"]) process.on(signal, () => process.exit(1));
 const folder = mkdtempSync(join(tmpdir(), "week-"));
 process.chdir(folder);
 
-const hasPassed = await run(new Week(router, applications));
+const hasPassed = await run(new Week(router, applications, postgres));
 if (hasPassed && !options.keep) rmSync(folder, { recursive: true, maxRetries: 5 });
 else console.log(`\nthe logs are in ${folder}`);
 process.exit(hasPassed ? 0 : 1);
@@ -69,6 +78,7 @@ async function run(week) {
       printOutcome(week, outcome);
     }
     printMissingWrites(week);
+    await week.proveAudit();
     console.log(`the week took ${Math.round(process.uptime())} s`);
     return options.ring || outcomes.every(({ misses }) => misses.length === 0);
   } catch (error) {

@@ -47,5 +47,5 @@ export function printMisses({ step, misses }) {
  * @param {(string | number)[]} cells
  */
 function printRow(step, application, cells) {
-  console.log(step.padEnd(14) + application.padEnd(11) + cells.map((cell) => String(cell).padStart(12)).join(""));
+  console.log(step.padEnd(14) + application.padEnd(14) + cells.map((cell) => String(cell).padStart(12)).join(""));
 }

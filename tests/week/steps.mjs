@@ -2,17 +2,25 @@
 //
 // After each step the week demands that no request failed, no answer was cut and no write was lost,
 // except for the step's `victims`. A stop of all servers may also lose what is only in memory.
+// An application with Mandoline's store may lose no write in any step, not even a victim's.
 
 import { rmSync, writeFileSync } from "node:fs";
 
-/** @import { Week } from "./week.mjs" */
+/**
+ * @import { Application } from "./types.js"
+ * @import { Week } from "./week.mjs"
+ */
 
 /** Longer than a lease, so a gate cannot just sit it out. */
 const STORE_AWAY_SECONDS = 8;
+/** Requests wait 10 s for the database, and that includes its recovery from a crash. */
+const POSTGRES_AWAY_SECONDS = 5;
 /** Twice the lease. */
 const ABSENCE_SECONDS = 10;
 /** Several times as many as the gates of an application may have: see `MAX_KEYS`. */
 const CRAWLED_KEYS = 2_000;
+/** Each of these costs a write in the database. They are still more than the gates may have. */
+const CRAWLED_STORED_KEYS = 700;
 
 /** @type {import("./types.js").Step[]} */
 export const STEPS = [
@@ -55,27 +63,33 @@ async function reload(week) {
   for (const application of gated) await week.router.reload(week.serversOf(application));
 }
 
-/** Asks for keys that do not exist, where they could push out the only copy of others. @param {Week} week */
+/** Asks for keys that do not exist, where they could push out the state of others. @param {Week} week */
 async function crawl(week) {
-  for (const { port } of week.applications.filter((it) => it.isOnlyInMemory && !it.isLinked)) {
-    for (let number = 0; number < CRAWLED_KEYS; number++) {
-      await (await fetch(`http://127.0.0.1:${port}/missing-${number}`)).arrayBuffer();
+  for (const { port, isStored } of week.applications.filter((it) => it.isStored || isCarriedByGate(it))) {
+    for (let number = 0; number < (isStored ? CRAWLED_STORED_KEYS : CRAWLED_KEYS); number++) {
+      // Some applications have their key in the path, and others in the query.
+      await (await fetch(`http://127.0.0.1:${port}/missing-${number}?room=missing-${number}`)).arrayBuffer();
     }
   }
 }
 
-/** Freezes one server of each application without a store. Its requests may fail meanwhile. @param {Week} week */
+/** @param {Application} application */
+function isCarriedByGate({ isOnlyInMemory, isLinked }) {
+  return isOnlyInMemory && !isLinked;
+}
+
+/** Freezes one server of each application without its own database. Its requests may fail. @param {Week} week */
 function freeze(week) {
   return week.forEachApplication(async ([server], application) => {
-    if (!application.isOnlyInMemory) return;
+    if (!application.isOnlyInMemory && !application.isStored) return;
     await week.router.untilHasKeys(server);
     week.addVictims(application, await week.router.freeze(server, ABSENCE_SECONDS));
   });
 }
 
-/** The new version of the counters passes its health check, and answers 500. @param {Week} week */
+/** The new version passes its health check, and answers 500. @param {Week} week */
 async function deployBadRelease(week) {
-  for (const application of week.applications.filter((it) => it.name === "counters")) {
+  for (const application of week.applications.filter((it) => it.hasBadRelease)) {
     const [server] = week.serversOf(application);
     await week.router.untilHasKeys(server);
     writeFileSync("bad-release", "");
@@ -86,7 +100,9 @@ async function deployBadRelease(week) {
 /** The victims' requests may fail, but their state has to survive. @param {Week} week */
 async function checkNoLoss(week) {
   for (const { kind, client, detail } of week.events) {
-    if (kind === "lost") week.router.misses.push(`${client.key} of ${client.application.name}: lost: ${detail}`);
+    // The week itself reports each loss of a stored application.
+    if (kind !== "lost" || client.application.isStored) continue;
+    week.router.misses.push(`${client.key} of ${client.application.name}: lost: ${detail}`);
   }
   await week.router.checkAlarm(false);
 }
@@ -96,6 +112,7 @@ async function drainWithoutStore(week) {
   await week.forEachApplication(([server]) => week.router.untilHasKeys(server));
   await Promise.all([
     week.store.goAway(STORE_AWAY_SECONDS),
+    week.postgres?.goAway(POSTGRES_AWAY_SECONDS),
     week.forEachApplication(([server]) => week.router.drain(server)),
   ]);
   await week.forEachApplication(([server]) => week.router.undrain(server));
@@ -113,14 +130,15 @@ function crash(week) {
 
 /** @param {Week} week */
 async function checkCrash(week) {
+  const unprotected = week.applications.filter((it) => !it.isStored);
   // This shows that the zeros of the other steps mean something.
   const losers = week.events.filter(({ kind }) => kind === "lost").map(({ client }) => client.application);
-  for (const { name, isOnlyInMemory } of week.applications) {
+  for (const { name, isOnlyInMemory } of unprotected) {
     // One that has just stored its keys loses nothing, so any other with a store will do.
     const hasLost = losers.some((it) => it.isOnlyInMemory === isOnlyInMemory);
     if (!hasLost) throw new Error(`the audit saw no loss after the crash of ${name}`);
   }
-  await week.router.checkAlarm(true);
+  if (unprotected.length > 0) await week.router.checkAlarm(true);
 }
 
 /** @param {Week} week */

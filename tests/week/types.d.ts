@@ -15,6 +15,10 @@ export interface Application {
   isLinked?: boolean;
   /** If set, it has no store. Its memory moves with its keys, and a stop of all servers loses that. */
   isOnlyInMemory?: boolean;
+  /** If set, Mandoline saves its keys in PostgreSQL, and no step may lose a write. It cannot run behind a ring. */
+  isStored?: boolean;
+  /** If set, a server that starts while the file `bad-release` exists answers 500. */
+  hasBadRelease?: boolean;
   /** The server also gets `HOST`, `PORT` and the folder `STORE` as variables. */
   command(port: number): string[];
   variables?: Record<string, string>;
@@ -22,6 +26,8 @@ export interface Application {
   visit(client: Client): Promise<void>;
   /** Returns the writes that a new user finds at a key. */
   read(client: Client): Promise<string[]>;
+  /** Makes the application delete the state of a key. */
+  erase?(client: Client): Promise<void>;
 }
 
 /** One of the servers of an application. */
@@ -52,6 +58,10 @@ export interface Router {
   untilHasKeys(server: Server): Promise<void>;
   /** Demands that the router has told its operator of lost work, or that it has not. */
   checkAlarm(isDue: boolean): Promise<void>;
+  /** Demands that the router has not reported any key in its store as lost. */
+  checkStoredKeys?(): Promise<void>;
+  /** Deletes the state of a key from the router's store. */
+  deleteKey?(application: Application, key: string): Promise<void>;
   /** What the router's commands and exit codes got wrong. The week empties this after each step. */
   misses: string[];
 }

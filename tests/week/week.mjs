@@ -7,6 +7,7 @@ import { until } from "./wait.mjs";
 
 /**
  * @import { Event } from "./client.mjs"
+ * @import { Postgres } from "./postgres.mjs"
  * @import { Application, Router, Server, Step } from "./types.js"
  * @typedef {{step: string, seconds: number, events: Event[], misses: string[]}} Outcome
  */
@@ -26,9 +27,11 @@ export class Week {
   /**
    * @param {Router} router
    * @param {Application[]} applications
+   * @param {Postgres} [postgres] the database of the stored applications
    */
-  constructor(router, applications) {
+  constructor(router, applications, postgres) {
     this.router = router;
+    this.postgres = postgres;
     this.applications = applications;
     this.clients = applications.flatMap((it) => KEYS.map((_, number) => new Client(this, it, number)));
   }
@@ -39,6 +42,7 @@ export class Week {
       this.addServer(application);
       this.addServer(application);
     }
+    await this.postgres?.create();
     await this.router.start(this.servers);
     for (const client of this.clients) void client.run();
     await this.#audit();
@@ -58,9 +62,24 @@ export class Week {
     await step.run(this);
     await this.#audit();
     await step.check?.(this);
+    await this.router.checkStoredKeys?.();
     const events = this.events.splice(0);
     const misses = [...events.filter((it) => this.#isMiss(step, it)).map(describe), ...this.router.misses.splice(0)];
     return { step: step.name, seconds: (performance.now() - beganAt) / 1000, events, misses };
+  }
+
+  /** Shows that the zeros of the stored applications mean something: the audit has to notice a deleted key. */
+  async proveAudit() {
+    // An odd number has no long answers, which a deletion would cut.
+    const clients = this.clients.filter((it) => it.application.isStored && it.number === 1);
+    const prove = async (/** @type {Client} */ client) => {
+      const { application, key } = client;
+      await (application.erase?.(client) ?? this.router.deleteKey?.(application, key));
+      await client.audit();
+      const hasLost = this.events.some((it) => it.client === client && it.kind === "lost");
+      if (!hasLost) throw new Error(`the audit saw no loss after the deletion of ${key} of ${application.name}`);
+    };
+    await Promise.all(clients.map(prove));
   }
 
   /**
@@ -110,6 +129,7 @@ export class Week {
    * @param {Event} event
    */
   #isMiss(step, { kind, client, isSilent }) {
+    if (kind === "lost" && client.application.isStored) return true;
     const mustLose = kind === "lost" && step.stopsAllServers && client.application.isOnlyInMemory;
     return isSilent || (["failed", "cut", "lost"].includes(kind) && !mustLose && !this.victims.has(client));
   }

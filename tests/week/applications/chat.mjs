@@ -13,13 +13,7 @@ export const chat = {
   port: 8100,
   key: { mandoline: "path:0", nginx: "$first_segment" },
   command: (port) => ["uvicorn", "chat:app", "--app-dir", SERVERS, "--port", String(port), "--no-access-log"],
-
-  async visit(client) {
-    // Each session begins with a short answer, so that it has something to lose. Every other
-    // session stays with short ones, as the quiet neighbour of the busy keys.
-    await say(client, 0);
-    if (client.number % 2 === 0 && client.week.allowsLongAnswers) await say(client, LONG_ANSWER_SECONDS);
-  },
+  visit: (client) => converse(client, LONG_ANSWER_SECONDS),
 
   async read({ address, key }) {
     const response = await fetch(`http://${address}/${key}`);
@@ -27,6 +21,17 @@ export const chat = {
     return /** @type {string[]} */ (await response.json());
   },
 };
+
+/**
+ * @param {Client} client
+ * @param {number} longAnswerSeconds
+ */
+export async function converse(client, longAnswerSeconds) {
+  // Each session begins with a short answer, so that it has something to lose. Every other
+  // session stays with short ones, as the quiet neighbour of the busy keys.
+  await say(client, 0);
+  if (client.number % 2 === 0 && client.week.allowsLongAnswers) await say(client, longAnswerSeconds);
+}
 
 /**
  * @param {Client} client

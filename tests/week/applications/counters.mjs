@@ -15,6 +15,7 @@ export const counters = {
   port: 8400,
   key: { mandoline: "path:0", nginx: "$first_segment" },
   isOnlyInMemory: true,
+  hasBadRelease: true,
   command: (port) => (port % 2 ? ["node", `${SERVERS}/counter.mjs`] : ["python3", `${SERVERS}/counter.py`]),
 
   async visit(client) {

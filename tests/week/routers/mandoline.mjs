@@ -1,6 +1,6 @@
 // Three assigners, a proxy and an exclusive job for each application, and a gate for each server
 // that does not link the library. Each process gets its addresses and the variables of its unit,
-// and no other setting, except for a low limit on carried keys.
+// and no other setting, except for a low limit on carried or stored keys.
 
 import { execFile } from "node:child_process";
 import { writeFileSync } from "node:fs";
@@ -34,14 +34,17 @@ export class Mandoline {
   #sessions = new Map();
   #program;
   #units;
+  #storeUrl;
 
   /**
    * @param {string} program
    * @param {string} units
+   * @param {string} [storeUrl]
    */
-  constructor(program, units) {
+  constructor(program, units, storeUrl = "") {
     this.#program = program;
     this.#units = units;
+    this.#storeUrl = storeUrl;
   }
 
   /** @param {Server[]} servers */
@@ -73,7 +76,13 @@ export class Mandoline {
   /** @param {Server} server */
   async #startLinked(server) {
     const { application, name, port } = server;
-    const variables = { MANDOLINE_ASSIGNERS: ASSIGNERS, MANDOLINE_NAME: name, MANDOLINE_LISTEN: `127.0.0.1:${port}` };
+    const variables = {
+      MANDOLINE_ASSIGNERS: ASSIGNERS,
+      MANDOLINE_JOB: application.name,
+      MANDOLINE_NAME: name,
+      MANDOLINE_LISTEN: `127.0.0.1:${port}`,
+      ...this.#storeVariables(application),
+    };
     this.#tasks.set(server, new Process(name, application.command(port), variables));
     await untilListens(port);
     // After a crash, the session of the process before this one is listed until its lease has ended.
@@ -89,15 +98,14 @@ export class Mandoline {
   /** @param {Server} server */
   async #startGate(server) {
     const { application, name, port, variables } = server;
-    const carry = ["--carry", "--idle-after", "24h", "--max-keys", String(MAX_KEYS)];
-    const hook = application.isOnlyInMemory ? ["/_keys", ...carry] : ["/_unload"];
     const words = [
       ...["agent", "--job", application.name, "--name", name, "--assigners", ASSIGNERS],
       ...["--gate", `127.0.0.1:${port}`, "--admin", `127.0.0.1:${port + PORT_OFFSET}`],
-      ...["--key", application.key.mandoline, "--hook", ...hook, "--"],
+      ...["--key", application.key.mandoline, ...hookOptions(application), "--"],
       ...application.command(port).map((word) => (word === String(port) ? "{port}" : word)),
     ];
-    this.#tasks.set(server, this.#spawn("mandoline-gate@", name, words, variables));
+    const allVariables = { ...variables, ...this.#storeVariables(application) };
+    this.#tasks.set(server, this.#spawn("mandoline-gate@", name, words, allVariables));
     await untilReady(name, port);
   }
 
@@ -164,17 +172,46 @@ export class Mandoline {
 
   /** @param {boolean} isDue */
   async checkAlarm(isDue) {
-    const findAlarm = async () => {
-      /** @type {{alarms: {alarm: string, what: string}[]}} */
-      const { alarms } = JSON.parse((await this.#command("check", "--json")).output);
-      return alarms.find(({ alarm }) => alarm === "work_lost");
-    };
+    const findAlarm = async () => (await this.#reportedLosses()).at(0);
     if (isDue) {
       await until("the alarm work_lost", findAlarm).catch((error) => this.misses.push(error.message));
       return;
     }
     const alarm = await findAlarm();
-    if (alarm) this.misses.push(`the alarm work_lost says: ${alarm.what}`);
+    if (alarm) this.misses.push(`the alarm work_lost says: ${alarm}`);
+  }
+
+  /** A fault may still cut the answers of a stored application, and the alarm may say so. */
+  async checkStoredKeys() {
+    const names = [...this.#tasks.keys()].filter((it) => it.application.isStored).map((it) => it.name);
+    if (names.length === 0) return;
+    for (const alarm of await this.#reportedLosses()) {
+      const isOfStoredKeys = names.some((name) => alarm.includes(name)) && alarm.includes("lost the state");
+      if (isOfStoredKeys) this.misses.push(`despite the store, the alarm work_lost says: ${alarm}`);
+    }
+  }
+
+  /**
+   * @param {Application} application
+   * @param {string} key
+   */
+  deleteKey({ name }, key) {
+    return this.#runOrThrow("store", "delete", name, key);
+  }
+
+  /** Returns the texts of the alarms `work_lost`. */
+  async #reportedLosses() {
+    /** @type {{alarms: {alarm: string, what: string}[]}} */
+    const { alarms } = JSON.parse((await this.#command("check", "--json")).output);
+    return alarms.filter(({ alarm }) => alarm === "work_lost").map(({ what }) => what);
+  }
+
+  /**
+   * @param {Application} application
+   * @returns {Record<string, string>}
+   */
+  #storeVariables({ isStored }) {
+    return isStored ? { MANDOLINE_STORE: this.#storeUrl } : {};
   }
 
   /** @param {number} port */
@@ -201,10 +238,12 @@ export class Mandoline {
   }
 
   /** Creates the job that `setup` would. @param {Application} application */
-  async #createJob({ name, isOnlyInMemory }) {
+  async #createJob({ name, isOnlyInMemory, isStored }) {
+    // Without this field, another server loads the stored keys of a frozen one, which then wakes up.
     const resume = isOnlyInMemory ? ", resume_within: 30s" : "";
     writeFileSync(`${name}.yaml`, `{name: ${name}, consistency: exclusive${resume}}`);
     await until(`the job ${name}`, async () => !(await this.#command("job", "apply", `${name}.yaml`)).error);
+    if (isStored) await this.#runOrThrow("store", "bind", name);
   }
 
   /** @param {Server} server */
@@ -238,16 +277,31 @@ export class Mandoline {
     if (error) this.misses.push(`${error.message} ${output}`);
   }
 
+  /** @param {string[]} words */
+  async #runOrThrow(...words) {
+    const { error } = await waitFor(words.join(" "), this.#command(...words));
+    if (error) throw error;
+  }
+
   /**
    * @param {string[]} words
    * @returns {Promise<{error: Error | null, output: string}>}
    */
   #command(...words) {
-    const env = { ...ENVIRONMENT, MANDOLINE_ASSIGNERS: ASSIGNERS };
+    const store = words[0] === "store" ? { MANDOLINE_STORE: this.#storeUrl } : {};
+    const env = { ...ENVIRONMENT, MANDOLINE_ASSIGNERS: ASSIGNERS, ...store };
     return new Promise((resolve) => {
       execFile(this.#program, words, { env }, (error, output) => resolve({ error, output }));
     });
   }
+}
+
+/** @param {Application} application */
+function hookOptions({ isOnlyInMemory, isStored }) {
+  const limit = ["--max-keys", String(MAX_KEYS)];
+  if (isStored) return ["--hook", "/_keys", "--store", ...limit];
+  if (isOnlyInMemory) return ["--hook", "/_keys", "--carry", "--idle-after", "24h", ...limit];
+  return ["--hook", "/_unload"];
 }
 
 /**
