@@ -14,7 +14,7 @@ from urllib.parse import parse_qs, quote, unquote
 
 # The most that a gate carries for one key.
 BODY_MAX_BYTES = 16 * 1024 * 1024
-ENTRY_IN_SCOPE = "mandoline.entry"
+MARK_IN_SCOPE = "mandoline.mark"
 
 T = TypeVar("T")
 Message = MutableMapping[str, Any]
@@ -60,6 +60,8 @@ class _Entry(Generic[T]):
 
 @dataclass(kw_only=True)
 class Keys(Generic[T]):
+    """With a store, `get`, `set` and `remove` raise LookupError if the key was forgotten after a request began."""
+
     # The number of the format that `pack` writes, from 1. Raise it when older versions could not read the bytes.
     format: int
     # The other formats that `unpack` reads. Bytes that were not written by this file have format 0.
@@ -102,14 +104,14 @@ class Keys(Generic[T]):
         return serve
 
     def _entry_of(self, scope: Message, key: str) -> _Entry[T]:
-        """A request keeps the entry that its key had at its arrival.
+        """Raises an error if the key's mark has changed since the request's arrival.
 
         So a handler that runs on after the key was forgotten cannot change the state that a later PUT has brought.
         """
-        if ENTRY_IN_SCOPE not in scope:
-            scope[ENTRY_IN_SCOPE] = self._entries.setdefault(key, _Entry())
-        entry: _Entry[T] = scope[ENTRY_IN_SCOPE]
-        return entry
+        entry = self._entries.get(key, _Entry())
+        if scope.setdefault(MARK_IN_SCOPE, entry.mark) != entry.mark:
+            raise LookupError("the key has left or was loaded again since this request began: end its session")
+        return self._entries.setdefault(key, entry)
 
     async def _answer(self, scope: Message, receive: Receive) -> Reply:
         headers = dict(scope["headers"])

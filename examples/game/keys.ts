@@ -7,6 +7,8 @@ import { unescape as percentDecode } from "node:querystring";
 /** The most that a gate carries for one key. */
 const BODY_MAX_BYTES = 16 * 1024 * 1024;
 
+const KEY_HAS_LEFT = "the key has left or was loaded again since this request began: end its session";
+
 /** A key that is lost may belong to another server, so it is too late to store it. */
 type UnloadReason = "moved" | "idle" | "lost";
 
@@ -54,7 +56,10 @@ export interface Lifecycle<T> {
   isBusy?(object: T): boolean;
   /** Writes an object that leaves or is idle to your store. After an error the object stays. */
   store?(object: T, key: string): Promise<void>;
-  /** Stops the timers of an object that is forgotten or removed. */
+  /**
+   * Stops the timers of an object that is forgotten or removed. Later changes to the object are lost, so
+   * also end its sessions that the gate cannot close, such as those of long polls.
+   */
   close?(object: T): void;
 }
 
@@ -67,24 +72,34 @@ export function keyOf(request: Request): string {
 
 export class Keys<T extends object> {
   readonly #entries = new Map<string, Entry<T>>();
-  readonly #entriesOfRequests = new WeakMap<Request, Entry<T>>();
+  readonly #marksAtArrival = new WeakMap<Request, string | undefined>();
   readonly #lifecycle: Lifecycle<T>;
 
   constructor(lifecycle: Lifecycle<T>) {
     this.#lifecycle = lifecycle;
   }
 
-  /** Returns the object of a request's key. All requests share one load, and one that failed is tried again. */
+  /**
+   * Returns the object of a request's key. All requests share one load, and one that failed is tried again.
+   * With a store, it also fails if the key was forgotten after the request's arrival. The handshake of a
+   * Socket.IO session can be that old, so catch the error there, and disconnect the client.
+   */
   async get(request: Request): Promise<T> {
     const entry = this.#entryOf(request);
+    if (!entry) throw new Error(KEY_HAS_LEFT);
     if (entry.object) return entry.object;
     entry.loading ??= this.#load(keyOf(request), entry);
     return entry.loading;
   }
 
-  /** Deletes the state of a request's key. Later changes to its object are lost, and `get` loads a new one. */
-  remove(request: Request): void {
-    this.#dropObject(this.#entryOf(request));
+  /**
+   * Deletes the state of a request's key, so the next `get` loads a new object. Returns false, and deletes
+   * nothing, where `get` would fail. It does not throw then, because a socket's close handler may be that late.
+   */
+  remove(request: Request): boolean {
+    const entry = this.#entryOf(request);
+    if (entry) this.#dropObject(entry);
+    return entry !== undefined;
   }
 
   /**
@@ -108,16 +123,15 @@ export class Keys<T extends object> {
   }
 
   /**
-   * A request keeps the entry that its key had at its arrival. So a handler that runs on after the key
-   * was forgotten cannot change the state that a later PUT has brought.
+   * Returns nothing if the key's mark has changed since the request's arrival. So a handler that runs on
+   * after the key was forgotten cannot change the state that a later PUT has brought.
    */
-  #entryOf(request: Request): Entry<T> {
-    const known = this.#entriesOfRequests.get(request);
-    if (known) return known;
+  #entryOf(request: Request): Entry<T> | undefined {
     const key = keyOf(request);
     const entry = this.#entries.get(key) ?? { generation: 0 };
+    if (!this.#marksAtArrival.has(request)) this.#marksAtArrival.set(request, entry.mark);
+    if (this.#marksAtArrival.get(request) !== entry.mark) return undefined;
     this.#entries.set(key, entry);
-    this.#entriesOfRequests.set(request, entry);
     return entry;
   }
 
@@ -126,9 +140,11 @@ export class Keys<T extends object> {
     try {
       // The wrapper turns a throw into a rejection, so `finally` runs after the caller has set `loading`.
       const object = await (async () => this.#lifecycle.load(key))();
-      const isWanted = entry.generation === generation && this.#entries.get(key) === entry;
-      if (isWanted) entry.object = object;
-      else this.#lifecycle.close?.(object);
+      if (entry.generation !== generation) {
+        this.#lifecycle.close?.(object);
+        throw new Error("the key was forgotten or removed during its load");
+      }
+      entry.object = object;
       return object;
     } finally {
       if (entry.generation === generation) entry.loading = undefined;

@@ -171,7 +171,7 @@ test("a load that ends after a PUT or a removal changes nothing", async (context
   const { load, finish } = slowLoad();
   const { keys, call, put } = await serve(context, { load, close: ({ text }) => closed.push(text) });
   await Promise.all([put("a", "m1"), put("b", "m2")]);
-  const loads = [keys.get(requestFor("a")), keys.get(requestFor("b"))];
+  const loads = [keys.get(requestFor("a")), keys.get(requestFor("b"))].map((loading) => assert.rejects(loading));
   await put("a", "m3", "saved");
   keys.remove(requestFor("b"));
   finish();
@@ -209,10 +209,18 @@ test("a handler that outlives its key cannot change the state of a later PUT", a
   await unload("lost", "a");
   await put("a", "m2", "saved");
   for (const request of [beforeAnyPut, waiting, upgraded]) {
-    (await keys.get(request)).text = "late";
-    keys.remove(request);
+    await assert.rejects(keys.get(request), /the key has left/);
+    assert.equal(keys.remove(request), false);
   }
   assert.equal(await call("GET", "a"), '200 m2 format 2\n{"text":"saved"}');
+});
+
+test("without a store, a session that outlives a PUT gets the new object", async (context) => {
+  const { keys, call } = await serve(context, {});
+  const handshake = requestFor("a");
+  await keys.get(handshake);
+  await call("PUT", "a", 'format 2\n{"text":"back"}');
+  assert.deepEqual(await keys.get(handshake), { text: "back" });
 });
 
 test("an object of a known version is not packed", async (context) => {

@@ -148,10 +148,16 @@ class KeysTest(unittest.TestCase):
         unload(keys, "lost", "a")
         call(keys, "PUT", "a", b"format 2\nsaved", mark="m2")
         for request in late:
-            keys.set(request, "late")
-            self.assertEqual(call(keys, "GET", "a"), "200 m2 format 2\nsaved")
-            keys.remove(request)
-            self.assertEqual(call(keys, "GET", "a"), "200 m2 format 2\nsaved")
+            self.assertRaisesRegex(LookupError, "the key has left", keys.get, request)
+            self.assertRaisesRegex(LookupError, "the key has left", keys.set, request, "late")
+            self.assertRaisesRegex(LookupError, "the key has left", keys.remove, request)
+        self.assertEqual(call(keys, "GET", "a"), "200 m2 format 2\nsaved")
+
+    def test_without_a_store_a_session_that_outlives_a_put_gets_the_new_value(self) -> None:
+        keys = replace(NOTES)
+        handshake = arrive(keys, "a", "http")
+        call(keys, "PUT", "a", b"format 2\nback")
+        self.assertEqual(keys.get(handshake), "back")
 
     def test_a_value_of_a_known_version_is_not_packed(self) -> None:
         pack = Mock(side_effect=str.encode)
