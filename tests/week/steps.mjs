@@ -19,8 +19,10 @@ const POSTGRES_AWAY_SECONDS = 5;
 const ABSENCE_SECONDS = 10;
 /** Several times as many as the gates of an application may have: see `MAX_KEYS`. */
 const CRAWLED_KEYS = 2_000;
-/** Each of these costs a write in the database. They are still more than the gates may have. */
-const CRAWLED_STORED_KEYS = 700;
+/** Each of these costs a write in the database. They too overfill the gates: see `MAX_STORED_KEYS`. */
+const CRAWLED_STORED_KEYS = 250;
+/** A gate tries a canary only if it has had this many responses of late. */
+const CANARY_RESPONSES = 3;
 
 /** @type {import("./types.js").Step[]} */
 export const STEPS = [
@@ -92,8 +94,21 @@ async function deployBadRelease(week) {
   for (const application of week.applications.filter((it) => it.hasBadRelease)) {
     const [server] = week.serversOf(application);
     await week.router.untilHasKeys(server);
+    if (application.isStored) await causeResponses(week, application);
     writeFileSync("bad-release", "");
     week.addVictims(application, await week.router.tryBadRelease(server, () => rmSync("bad-release")));
+  }
+}
+
+/**
+ * Reads all keys, because players with open sockets may cause too few responses for a canary.
+ * @param {Week} week
+ * @param {Application} application
+ */
+async function causeResponses(week, application) {
+  const clients = week.clients.filter((client) => client.application === application);
+  for (let round = 0; round < CANARY_RESPONSES; round++) {
+    await Promise.all(clients.map((client) => application.read(client)));
   }
 }
 

@@ -56,7 +56,7 @@ export interface Router {
   /** Deploys a version that fails, and ends with the one before. `revert` puts that one in place again. */
   tryBadRelease(server: Server, revert: () => void): Promise<string[]>;
   untilHasKeys(server: Server): Promise<void>;
-  /** Demands that the router has told its operator of lost work, or that it has not. */
+  /** Demands that the router has told its operator of lost work, or that it has not. Ignores stored applications. */
   checkAlarm(isDue: boolean): Promise<void>;
   /** Demands that the router has not reported any key in its store as lost. */
   checkStoredKeys?(): Promise<void>;

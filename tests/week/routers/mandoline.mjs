@@ -19,6 +19,8 @@ const PEERS = NODES.map((port) => `127.0.0.1:${port}/${port + 1}`).join(",");
 const PORT_OFFSET = 50;
 /** With the default, the crawler would need minutes to fill a gate. */
 const MAX_KEYS = 200;
+/** Stored keys cost the crawler more time. This still leaves one gate room for all keys of the clients. */
+const MAX_STORED_KEYS = 50;
 
 /** @implements {Router} */
 export class Mandoline {
@@ -172,7 +174,7 @@ export class Mandoline {
 
   /** @param {boolean} isDue */
   async checkAlarm(isDue) {
-    const findAlarm = async () => (await this.#reportedLosses()).at(0);
+    const findAlarm = async () => (await this.#reportedLosses()).find((it) => !this.#namesStoredTask(it));
     if (isDue) {
       await until("the alarm work_lost", findAlarm).catch((error) => this.misses.push(error.message));
       return;
@@ -183,10 +185,9 @@ export class Mandoline {
 
   /** A fault may still cut the answers of a stored application, and the alarm may say so. */
   async checkStoredKeys() {
-    const names = [...this.#tasks.keys()].filter((it) => it.application.isStored).map((it) => it.name);
-    if (names.length === 0) return;
+    if (!this.#storeUrl) return;
     for (const alarm of await this.#reportedLosses()) {
-      const isOfStoredKeys = names.some((name) => alarm.includes(name)) && alarm.includes("lost the state");
+      const isOfStoredKeys = this.#namesStoredTask(alarm) && alarm.includes("lost the state");
       if (isOfStoredKeys) this.misses.push(`despite the store, the alarm work_lost says: ${alarm}`);
     }
   }
@@ -197,6 +198,11 @@ export class Mandoline {
    */
   deleteKey({ name }, key) {
     return this.#runOrThrow("store", "delete", name, key);
+  }
+
+  /** @param {string} alarm */
+  #namesStoredTask(alarm) {
+    return [...this.#tasks.keys()].some(({ application, name }) => application.isStored && alarm.includes(name));
   }
 
   /** Returns the texts of the alarms `work_lost`. */
@@ -298,9 +304,8 @@ export class Mandoline {
 
 /** @param {Application} application */
 function hookOptions({ isOnlyInMemory, isStored }) {
-  const limit = ["--max-keys", String(MAX_KEYS)];
-  if (isStored) return ["--hook", "/_keys", "--store", ...limit];
-  if (isOnlyInMemory) return ["--hook", "/_keys", "--carry", "--idle-after", "24h", ...limit];
+  if (isStored) return ["--hook", "/_keys", "--store", "--max-keys", String(MAX_STORED_KEYS)];
+  if (isOnlyInMemory) return ["--hook", "/_keys", "--carry", "--idle-after", "24h", "--max-keys", String(MAX_KEYS)];
   return ["--hook", "/_unload"];
 }
 

@@ -24,8 +24,13 @@ const http = createServer(async (request, response) => {
 const sockets = new Server();
 sockets.on("connection", (socket) => {
   socket.on("say", async (message, acknowledge) => {
-    (await rooms.get(socket.request)).push(message);
-    acknowledge();
+    try {
+      (await rooms.get(socket.request)).push(message);
+      acknowledge();
+    } catch {
+      // The room has left and returned since this session began, so the client needs a new session.
+      socket.disconnect(true);
+    }
   });
 });
 if (!IS_BAD_RELEASE) sockets.attach(http);
