@@ -1,0 +1,107 @@
+"""Unusual keys and rows, and the commands for a row."""
+
+import json
+from collections import Counter
+
+from clients import ask
+from history import History, assert_store_error
+from service import JOB, Service
+
+OTHERS = [f"other{number}" for number in range(8)]
+
+
+def unusual_keys(service: Service, history: History) -> None:
+    service.start_gate("a")
+    keys = ["o'neil", '"quoted"', "'; DROP TABLE mandoline_state; --", "nul", "nul\0", "nul\0x", "a+b &c=%41", "né😀"]
+    history.append(*keys, "k" * 1024)
+    assert_store_error(ask(service.port, "POST", f"/{'k' * 1025}?id=long"), 431)
+    invalid = ask(service.port, "POST", "/%FF?id=invalid")
+    assert invalid.status == 400 and "UTF-8" in invalid.text, invalid
+    assert service.database.sql("SELECT count(*) FROM mandoline_state") == str(len(keys) + 1)
+    history.check_after_crash()
+
+
+def unreadable_row(service: Service, history: History) -> None:
+    plant_row(service, history, "unreadable", "a")
+    history.until_appended("bob")
+    assert_store_error(history.try_append("ann"), 503)
+    service.until_store_fails("422")
+    history.append("bob")
+    assert service.database.state("ann") == "unreadable"
+
+    delete(service, history, "ann")
+    history.append("ann")
+    service.until_store_works()
+    history.check()
+
+
+def fatal_row(service: Service, history: History) -> None:
+    """Each server that loads the row exits."""
+    plant_row(service, history, "fatal", "a", "b", "c")
+    history.until_appended(*OTHERS)
+
+    def crashes() -> Counter[str]:
+        return Counter({name: service.log(name).count("Server has ended") for name in service.commands})
+
+    with service.supervised():
+        with history.busy("ann"):
+            service.until("the quarantine", lambda: "keys_quarantined" in service.alarms())
+            before = crashes()
+            service.until("two more crashes", lambda: (crashes() - before).total() >= 2)
+            assert len(crashes() - before) == 1, (before, crashes())
+        assert not history.seen["ann"] and service.database.state("ann") == "fatal"
+
+        delete(service, history, "ann")
+        history.until_appended("ann", *OTHERS)
+        history.check()
+
+
+def plant_row(service: Service, history: History, state: str, *gates: str) -> None:
+    """Starts gates that find this state in the row of the key `ann`."""
+    service.start_gate("first")
+    history.append("ann")
+    service.stop_gate("first")
+    del service.commands["first"]
+    service.database.write_state("ann", state)
+    history.forget("ann")
+    service.start_gates(*gates)
+
+
+def show_and_delete(service: Service, history: History) -> None:
+    service.start_gates("a", "b")
+    assert service.run("store", "show", JOB, "ann").returncode == 1
+    history.append("ann", "bob")
+    assert history.seen["ann"][0] in service.run("store", "show", JOB, "ann").stdout
+    assert service.run("store", "show", JOB, "ann", "--raw").stdout == service.database.state("ann")
+
+    with history.busy("ann"):
+        history.until_progress("ann")
+        before = set(history.seen["ann"])
+        deleted = service.run("store", "delete", JOB, "ann")
+        # The next write may have been in flight during the deletion.
+        first_kept = len(history.seen["ann"]) + 1
+        history.until_progress("ann")
+    assert deleted.returncode == 0, deleted
+    history.sent["ann"] -= before
+    del history.seen["ann"][:first_kept]
+    history.check_after_crash()
+
+    for name in ["a", "b"]:
+        service.until_serving(name)
+    for name in ["a", "b"]:
+        service.stop_gate(name)
+    service.until("the job has no task", lambda: not service.tasks())
+    delete(service, history, "ann")
+    assert json.loads(service.run("store", "show", JOB, "bob", "--raw").stdout)["ids"] == history.seen["bob"]
+    service.start_gate("a")
+    history.check()
+
+
+def delete(service: Service, history: History, key: str) -> None:
+    deleted = service.run("store", "delete", JOB, key)
+    assert deleted.returncode == 0, deleted
+    assert service.run("store", "show", JOB, key).returncode == 1
+    history.forget(key)
+
+
+CASES = [fatal_row, unreadable_row, show_and_delete, unusual_keys]

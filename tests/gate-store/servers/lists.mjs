@@ -1,0 +1,161 @@
+// Keeps a list of ids for each key: `node lists.mjs NAME [etag]`. It works with `--store` and with `--carry`.
+//
+//   POST /KEY?id=ID    appends ID. With `&padding=BYTES`, the state gets that much random text
+//   GET /KEY           answers with the list
+//   GET /KEY/events    joins the key's room by an event stream. Members get each new id
+//   WebSocket /KEY     joins the room too. Each message is an id to append
+//   POST /KEY/held     sends nothing until the test calls `/_test/emit`
+//
+// When its last member leaves, a room drops its list. Tests call `/_test/..` at the server's own port, which is in
+// the file NAME.port.
+import { randomBytes } from "node:crypto";
+import { writeFileSync } from "node:fs";
+import { createServer } from "node:http";
+import { json, text } from "node:stream/consumers";
+import { WebSocketServer } from "ws";
+
+/** @typedef {import("node:http").IncomingMessage} Request */
+/** @typedef {import("node:http").ServerResponse} Response */
+/** @typedef {(id: string) => void} Member */
+/** @typedef {{ ids: string[], padding: string }} State */
+/** @typedef {{ state: State, mark?: string, version: number, members: Set<Member>, held?: Response }} Entry */
+
+const [name, option] = process.argv.slice(2);
+/** @type {Map<string, Entry>} */
+const entries = new Map();
+/** The keys whose GET fails, each with a status or "hang". @type {Map<string, string>} */
+const faults = new Map();
+const report = { pid: process.pid, not_modified: 0, forgotten: /** @type {Record<string, string>} */ ({}) };
+
+const server = createServer(async (request, response) => {
+  const url = new URL(request.url ?? "", "http://server");
+  if (url.pathname === "/_keys") return hook(request, url, response);
+  if (url.pathname.startsWith("/_test/")) return control(url, response);
+
+  const key = keyOf(request);
+  const entry = entryOf(key);
+  if (url.pathname.endsWith("/events")) {
+    response.writeHead(200, { "content-type": "text/event-stream" }).flushHeaders();
+    join(key, response, (id) => response.write(`data: ${id}\n\n`));
+  } else if (url.pathname.endsWith("/held")) {
+    entry.held = response;
+  } else if (request.method === "POST") {
+    const bytes = Number(url.searchParams.get("padding"));
+    if (bytes) entry.state.padding = randomBytes(bytes).toString("base64").slice(0, bytes);
+    append(entry, url.searchParams.get("id") ?? "");
+    response.end("appended");
+  } else {
+    response.end(JSON.stringify(entry.state.ids));
+  }
+});
+new WebSocketServer({ server }).on("connection", (socket, request) => {
+  const key = keyOf(request);
+  join(key, socket, (id) => socket.send(id));
+  socket.on("message", (id) => append(entryOf(key), String(id)));
+  socket.on("error", () => socket.terminate());
+});
+writeFileSync(`${name}.port`, process.env.PORT ?? "");
+server.listen(Number(process.env.PORT), process.env.HOST);
+
+/** @param {Request} request */
+function keyOf(request) {
+  return decodeURIComponent(String(request.headers["mandoline-gate-key"]));
+}
+
+/** @param {string} key */
+function entryOf(key) {
+  const entry = entries.get(key) ?? { state: { ids: [], padding: "" }, version: 0, members: new Set() };
+  entries.set(key, entry);
+  return entry;
+}
+
+/** @param {Entry} entry @param {string} id */
+function append(entry, id) {
+  entry.state.ids.push(id);
+  entry.version++;
+  for (const member of entry.members) member(id);
+}
+
+/** @param {string} key @param {import("node:events").EventEmitter} connection @param {Member} member */
+function join(key, connection, member) {
+  entryOf(key).members.add(member);
+  connection.on("close", () => {
+    const entry = entries.get(key);
+    entry?.members.delete(member);
+    if (entry?.members.size !== 0) return;
+    entry.state.ids = [];
+    entry.version++;
+  });
+}
+
+/** @param {Request} request @param {URL} url @param {Response} response */
+async function hook(request, url, response) {
+  if (request.headers["mandoline-hook"] !== "1") return response.writeHead(403).end();
+  const key = url.searchParams.get("key") ?? "";
+  if (request.method === "GET") return pack(key, request, response);
+  if (request.method === "PUT") return unpack(key, request, response);
+
+  const { keys, reason } = /** @type {{ keys: string[], reason: string }} */ (await json(request));
+  for (const key of keys) {
+    entries.delete(key);
+    report.forgotten[key] = reason;
+  }
+  response.writeHead(204).end();
+}
+
+/** @param {string} key @param {Request} request @param {Response} response */
+function pack(key, request, response) {
+  const fault = faults.get(key);
+  if (fault === "hang") return;
+  if (fault) return response.writeHead(Number(fault)).end();
+
+  const entry = entries.get(key);
+  if (entry?.mark) response.setHeader("mandoline-mark", entry.mark);
+  if (!entry?.state.ids.length) return response.writeHead(204).end();
+  if (option === "etag") {
+    // Versions begin again at each PUT, so a gate that kept an ETag over a PUT would miss a change.
+    const tag = `"${entry.version}"`;
+    response.setHeader("etag", tag);
+    if (request.headers["if-none-match"] === tag) {
+      report.not_modified++;
+      return response.writeHead(304).end();
+    }
+  }
+  response.end(JSON.stringify(entry.state));
+}
+
+/** @param {string} key @param {Request} request @param {Response} response */
+async function unpack(key, request, response) {
+  const body = await text(request);
+  if (body === "fatal") process.exit(1);
+  if (body && !body.startsWith("{")) return response.writeHead(422).end("unknown format");
+
+  entries.delete(key);
+  const entry = entryOf(key);
+  if (body) entry.state = JSON.parse(body);
+  entry.mark = request.headers["mandoline-mark"]?.toString();
+  response.writeHead(204).end();
+}
+
+/** Does what the gate cannot see coming, and answers 404 if that needs a key or a request that is missing.
+ * @param {URL} url @param {Response} response */
+function control(url, response) {
+  const { key, id, fault, output } = Object.fromEntries(url.searchParams);
+  const entry = entries.get(key);
+  const action = url.pathname.slice("/_test/".length);
+  if (action === "evict") {
+    entries.delete(key);
+  } else if (action === "fail") {
+    faults.set(key, fault);
+  } else if (action === "append" && entry) {
+    append(entry, id);
+  } else if (action === "emit" && entry?.held) {
+    append(entry, id);
+    if (output === "head") entry.held.flushHeaders();
+    if (output === "chunk") entry.held.write(id);
+    if (output === "end") entry.held.end();
+  } else if (action !== "report") {
+    return response.writeHead(404).end();
+  }
+  response.end(JSON.stringify(report));
+}
