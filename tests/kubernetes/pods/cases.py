@@ -1,6 +1,7 @@
 """What an installation of the chart must do. Each case gets an empty namespace."""
 
 import json
+import re
 import shutil
 
 from api import Object
@@ -66,13 +67,13 @@ def an_update_while_an_assigner_is_down_keeps_the_majority(chart: Installation) 
 
 
 def all_kinds_of_pods_work_with_ipv6_and_the_names_for_other_namespaces(chart: Installation) -> None:
-    values = {
+    values: Object = {
         "ipFamilies": ["IPv6"],
         "access": {"namespaces": ["shop"]},
         "gates": [GATE | {"args": ["--label=zone=far"]}],
         "pickers": [{"job": "kv", "replicas": 1, "gateway": {"podLabels": {"app": "gateway"}}}],
     }
-    chart.install("deploy/chart", values, jobs=("kv", "files"))
+    chart.install("deploy/chart", values, jobs=("kv", "files", "counters"))
     chart.check_proxy()
 
     chart.operate("job apply - <<<'name: files'")
@@ -85,7 +86,41 @@ def all_kinds_of_pods_work_with_ipv6_and_the_names_for_other_namespaces(chart: I
     assert any(chart.endpoint(f"kv-{index}", 9000).encode() in picked for index in range(3)), picked
     certificate = chart.run("kubectl get secret kv-picker -o 'jsonpath={.data.tls\\.crt}'")
     assert f"tls.crt: {certificate}" in chart.run(f"{UPGRADE} --dry-run=server"), "an update replaces the certificate"
+    check_store(chart, values["gates"])
     check_bad_image(chart)
+
+
+def check_store(chart: Installation, gates: list[Object]) -> None:
+    """Adds a gate with a store, and binds its job by the command that Helm prints. A count outlasts a crash."""
+    # PostgreSQL does not run as root. It ends with the namespaces of this test.
+    postgres = "unshare --map-user=65534 --map-group=65534 $MANDOLINE_POSTGRES"
+    host = f"{chart.kubelet.prefix}1"
+    chart.run(f"""
+        {postgres}/initdb --no-sync --no-locale --username gates --pwfile <(echo swordfish) database
+        echo 'host all all all scram-sha-256' >database/pg_hba.conf
+        {postgres}/pg_ctl start -D database -l database/log -o "-F -k '' -h {host}"
+        echo 'postgres://gates:swordfish@[{host}]/postgres' >url
+        kubectl create secret generic counters-store --from-file=url""")
+    chart.operate("job apply - <<<'{name: counters, consistency: exclusive}'")
+
+    server = ["python3", "-c", (REPOSITORY / "examples/counter/counter.py").read_text()]
+    gate = {"job": "counters", "image": "counters:0.1.1", "command": server, "key": "path:0", "hook": "/_keys"}
+    gate_with_store = gate | {"replicas": 1, "storeSecret": {"name": "counters-store"}}
+    (chart.folder / "store.json").write_text(json.dumps({"gates": [*gates, gate_with_store]}))
+    notes = chart.run(f"{UPGRADE} --values store.json")
+    (bind,) = re.findall(r"MANDOLINE_STORE=.*\n.*", notes)
+    network = chart.kubelet.containers["assigner-0"].network
+    assert "is bound" in chart.run(bind.replace("mandoline store", f"ip netns exec {network} mandoline store"))
+
+    until("the pod", lambda: "counters-0" in chart.kubelet.containers)
+    url = f"{chart.endpoint('counters-0', 9000)}/ann"
+    chart.wait_for_answer(url, "0")
+    count = f"curl --silent --show-error --fail --noproxy '*' -X POST {url}"
+    assert chart.run(count) == "1\n"
+    chart.kubelet.containers["counters-0"].kill()
+    chart.wait_for_answer(url, "\n")
+    assert chart.run(count) == "2\n"
+    assert "swordfish" not in chart.run("helm get all mandoline; kubectl get pods -o yaml; cat counters-0.*/log")
 
 
 def check_bad_image(chart: Installation) -> None:

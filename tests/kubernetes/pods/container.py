@@ -22,15 +22,20 @@ exec chroot "$root" "$@"
 
 
 class Container:
-    def __init__(self, pod: Object, address: str, root: Path, program: Path, disk: Path) -> None:
+    def __init__(
+        self, pod: Object, address: str, root: Path, program: Path, disk: Path, secrets: dict[str, str]
+    ) -> None:
+        """`secrets` has the variables that come from secrets."""
         (self.spec,) = pod["spec"]["containers"]
         self.name: str = pod["metadata"]["name"]
         self.address, self.root, self.disk = address, root, disk
         self.network = pod["metadata"]["uid"][:8]
         self.enter = ["ip", "netns", "exec", self.network, "sh", "-ec", ENTER, "sh", str(root), str(program), str(disk)]
-        self.environment = {"PATH": "/usr/sbin:/usr/bin"}
+        self.environment = {"PATH": "/usr/sbin:/usr/bin"} | secrets
         fields = {"metadata.name": self.name, "status.podIP": address}
         for variable in self.spec.get("env", []):
+            if variable["name"] in secrets:
+                continue
             field = variable.get("valueFrom", {}).get("fieldRef", {}).get("fieldPath")
             self.environment[variable["name"]] = fields[field] if field else self.expand(variable["value"])
         for folder in "usr", "dev", "proc", "data", "etc", "tmp":

@@ -79,7 +79,8 @@ class Kubelet:
                 return None
         disk, files = volumes
         disk.mkdir(exist_ok=True)
-        container = Container(pod, address, root, self.programs[spec["containers"][0]["image"].split(":")[-1]], disk)
+        program = self.programs[spec["containers"][0]["image"].split(":")[-1]]
+        container = Container(pod, address, root, program, disk, self.read_secret_variables(spec))
         for path, content in files.items():
             container.write(path, content)
         with self.lock:
@@ -111,6 +112,13 @@ class Kubelet:
         except HTTPError:
             return None
         return disk, files
+
+    def read_secret_variables(self, spec: Object) -> dict[str, str]:
+        return {
+            variable["name"]: self.read({"secret": named})[named["key"]].decode()
+            for variable in spec["containers"][0].get("env", [])
+            if (named := variable.get("valueFrom", {}).get("secretKeyRef"))
+        }
 
     def read(self, source: Object) -> dict[str, bytes]:
         if named := source.get("configMap"):
