@@ -245,7 +245,7 @@ export class Mandoline {
 
   /** Creates the job that `setup` would. @param {Application} application */
   async #createJob({ name, isOnlyInMemory, isStored }) {
-    // Without this field, another server loads the stored keys of a frozen one, which then wakes up.
+    // A stored job waits for no frozen server, so such a server wakes up after another has loaded its keys.
     const resume = isOnlyInMemory ? ", resume_within: 30s" : "";
     writeFileSync(`${name}.yaml`, `{name: ${name}, consistency: exclusive${resume}}`);
     await until(`the job ${name}`, async () => !(await this.#command("job", "apply", `${name}.yaml`)).error);
