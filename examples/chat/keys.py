@@ -54,7 +54,7 @@ class _Entry(Generic[T]):
     value: T | None = None
     # Counts the calls of `set`, because a new value may repeat the version of the old one.
     generation: int = 0
-    # A GET has seen the key busy since the last POST, so the saved state may lack the work's result.
+    # The last GET has seen the key busy, so the saved state may lack the work's result.
     was_busy: bool = False
 
 
@@ -133,13 +133,15 @@ class Keys(Generic[T]):
     def _export(self, entry: _Entry[T], known_tag: bytes | None) -> Reply:
         headers = {b"mandoline-mark": entry.mark} if entry.mark else {}
         generation, value = entry.generation, entry.value
+        is_busy = value is not None and self.is_busy(value)
+        if is_busy and not entry.mark:
+            return 409, b"", headers
+        entry.was_busy = is_busy
         if value is None:
             return 204, b"", headers
-        if self.is_busy(value):
-            if not entry.mark:
-                return 409, b"", headers
-            # A gate with a store holds the key's output until it has the value, so only a POST may say busy.
-            entry.was_busy = True
+        if is_busy:
+            # The gate saves a busy key, but does not move it or close its sockets.
+            headers[b"mandoline-busy"] = b"1"
         if entry.mark and self.version:
             headers[b"etag"] = f'"{generation}-{quote(str(self.version(value)))}"'.encode()
             if headers[b"etag"] == known_tag:
@@ -160,13 +162,10 @@ class Keys(Generic[T]):
 
     def _unload(self, key: str, reason: str) -> bool:
         """Returns False if the key is busy, and stays."""
-        entry = self._entries.get(key)
+        entry = self._entries.get(key, _Entry())
         # A key that is lost may belong to another server, so it cannot stay.
-        if entry and reason != "lost":
-            # The gate saves the key again before its next POST.
-            was_busy, entry.was_busy = entry.was_busy, False
-            if was_busy or (entry.value is not None and self.is_busy(entry.value)):
-                return False
+        if reason != "lost" and (entry.was_busy or (entry.value is not None and self.is_busy(entry.value))):
+            return False
         self._entries.pop(key, None)
         return True
 

@@ -27,7 +27,7 @@ interface Entry<T> {
   loading?: Promise<T>;
   /** Counts the objects that were dropped, because the next one may repeat their versions. */
   generation: number;
-  /** A GET has seen the key busy since the last POST, so the saved state may lack the work's result. */
+  /** The last GET has seen the key busy, so the saved state may lack the work's result. */
   wasBusy?: boolean;
 }
 
@@ -182,7 +182,9 @@ export class Keys<T extends object> {
   #snapshot(entry: Entry<T>, knownTag?: string): Reply {
     const { object } = entry;
     const headers: OutgoingHttpHeaders = { "mandoline-mark": entry.mark };
-    entry.wasBusy ||= this.#isBusy(entry);
+    // The gate saves a busy key, but does not move it or close its sockets.
+    entry.wasBusy = this.#isBusy(entry);
+    if (entry.wasBusy) headers["mandoline-busy"] = "1";
     if (!object || this.#lifecycle.isEmpty?.(object)) return [204, undefined, headers];
     if (this.#lifecycle.version) {
       headers.etag = `"${entry.generation}-${encodeURIComponent(this.#lifecycle.version(object))}"`;
@@ -218,10 +220,7 @@ export class Keys<T extends object> {
     if (!entry) return true;
     if (reason !== "lost") {
       if (!entry.mark) await entry.loading?.catch(() => {});
-      // The gate saves the key again before its next POST.
-      const { wasBusy } = entry;
-      entry.wasBusy = false;
-      if (wasBusy || this.#isBusy(entry)) return false;
+      if (entry.wasBusy || this.#isBusy(entry)) return false;
       if (entry.object) await this.#lifecycle.store?.(entry.object, key);
     }
     if (this.#entries.get(key) === entry) this.#replace(key, undefined);

@@ -13,7 +13,7 @@ function requestFor(key: string) {
   return { headers: { "mandoline-gate-key": encodeURIComponent(key) } };
 }
 
-/** Returns the keys of a server, and a client that returns the status, mark, ETag and body of a gate's call. */
+/** Returns the keys of a server, and a client that returns the status, headers and body of a gate's call. */
 async function serve(context: TestContext, lifecycle: Partial<Lifecycle<Note>>) {
   const keys = new Keys<Note>({
     format: 2,
@@ -31,7 +31,8 @@ async function serve(context: TestContext, lifecycle: Partial<Lifecycle<Note>>) 
     const headers = { "mandoline-hook": "1", ...more };
     const response = await fetch(`${hook}?key=${encodeURIComponent(key)}`, { method, headers, body });
     const parts = [response.status, response.headers.get("mandoline-mark"), response.headers.get("etag")];
-    return [...parts, await response.text()].filter(Boolean).join(" ");
+    const busy = response.headers.get("mandoline-busy") === "1" && "(busy)";
+    return [...parts, busy, await response.text()].filter(Boolean).join(" ");
   }
   const put = (key: string, mark: string, text?: string) =>
     call("PUT", key, text && `format 2\n${JSON.stringify({ text })}`, { "mandoline-mark": mark });
@@ -160,7 +161,7 @@ test("a key with a mark answers during its load, and stays", async (context) => 
   const { keys, call, put, unload } = await serve(context, { load });
   await put("a", "m1");
   const loading = keys.get(requestFor("a"));
-  assert.deepEqual([await call("GET", "a"), await unload("idle", "a")], ["204 m1", '409 {"busy":["a"]}']);
+  assert.deepEqual([await call("GET", "a"), await unload("idle", "a")], ["204 m1 (busy)", '409 {"busy":["a"]}']);
   finish();
   await loading;
   assert.equal(await call("GET", "a"), '200 m1 format 2\n{"text":"a"}');
@@ -181,14 +182,16 @@ test("a load that ends after a PUT or a removal changes nothing", async (context
 });
 
 test("a key with a mark leaves only after a GET has seen the result of its work", async (context) => {
-  const { keys, call, put, unload } = await serve(context, { isBusy: ({ text }) => text === "busy" });
+  const version = ({ text }: Note) => text;
+  const { keys, call, put, unload } = await serve(context, { version, isBusy: ({ text }) => text === "busy" });
   const busy = '409 {"busy":["a"]}';
   await put("a", "m1", "busy");
   assert.equal(await unload("moved", "a"), busy);
-  assert.equal(await call("GET", "a"), '200 m1 format 2\n{"text":"busy"}');
+  assert.equal(await call("GET", "a"), '200 m1 "0-busy" (busy) format 2\n{"text":"busy"}');
+  assert.equal(await call("GET", "a", undefined, { "if-none-match": '"0-busy"' }), '304 m1 "0-busy" (busy)');
   (await keys.get(requestFor("a"))).text = "done";
-  // The gate may have saved the earlier of two GETs for its move.
-  assert.deepEqual([await call("GET", "a"), await unload("moved", "a")], ['200 m1 format 2\n{"text":"done"}', busy]);
+  assert.deepEqual([await unload("moved", "a"), await unload("idle", "a")], [busy, busy]);
+  assert.equal(await call("GET", "a"), '200 m1 "0-done" format 2\n{"text":"done"}');
   assert.deepEqual([await unload("moved", "a"), await call("GET", "a")], ["204", "204"]);
   await put("a", "m2", "busy");
   await call("GET", "a");

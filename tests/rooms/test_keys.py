@@ -40,7 +40,7 @@ def arrive(keys: Keys[str], key: str, kind: str) -> Request:
 def call(
     keys: Keys[str], method: str, key: str, body: bytes = b"", marker: bytes = b"1", mark: str = "", unless: str = ""
 ) -> str:
-    """Returns the status, mark, ETag and body of the response to a gate's call, whose body comes in two parts."""
+    """Returns the status, headers and body of the response to a gate's call, whose body comes in two parts."""
     headers = {b"mandoline-hook": marker, b"mandoline-mark": mark.encode(), b"if-none-match": unless.encode()}
     parts: list[Message] = [
         {"type": "http.request", "body": body[:3], "more_body": True},
@@ -65,7 +65,8 @@ def call(
 
     asyncio.run(run())
     answered = dict(sent[0]["headers"])
-    words = b"%d" % sent[0]["status"], answered.get(b"mandoline-mark"), answered.get(b"etag"), sent[1]["body"]
+    busy = b"(busy)" if answered.get(b"mandoline-busy") == b"1" else None
+    words = b"%d" % sent[0]["status"], answered.get(b"mandoline-mark"), answered.get(b"etag"), busy, sent[1]["body"]
     return b" ".join(filter(None, words)).decode()
 
 
@@ -128,13 +129,15 @@ class KeysTest(unittest.TestCase):
         self.assertEqual(call(keys, "GET", "a"), "200 format 2\nfresh")
 
     def test_a_key_with_a_mark_leaves_only_after_a_get_has_seen_the_result_of_its_work(self) -> None:
-        keys = replace(NOTES, is_busy=lambda note: note == "busy")
+        keys = replace(NOTES, version=len, is_busy=lambda note: note == "busy")
         busy = '409 {"busy": ["a"]}'
         call(keys, "PUT", "a", b"format 2\nbusy", mark="m1")
-        self.assertEqual([unload(keys, "moved", "a"), call(keys, "GET", "a")], [busy, "200 m1 format 2\nbusy"])
+        self.assertEqual(unload(keys, "moved", "a"), busy)
+        self.assertEqual(call(keys, "GET", "a"), '200 m1 "0-4" (busy) format 2\nbusy')
+        self.assertEqual(call(keys, "GET", "a", unless='"0-4"'), '304 m1 "0-4" (busy)')
         keys.set(request_for("a"), "done")
-        # The gate may have saved the earlier of two GETs for its move.
-        self.assertEqual([call(keys, "GET", "a"), unload(keys, "moved", "a")], ["200 m1 format 2\ndone", busy])
+        self.assertEqual([unload(keys, "moved", "a"), unload(keys, "idle", "a")], [busy, busy])
+        self.assertEqual(call(keys, "GET", "a"), '200 m1 "1-4" format 2\ndone')
         self.assertEqual([unload(keys, "moved", "a"), call(keys, "GET", "a")], ["204", "204"])
         call(keys, "PUT", "a", b"format 2\nbusy", mark="m2")
         call(keys, "GET", "a")
