@@ -14,7 +14,8 @@ def unusual_keys(service: Service, history: History) -> None:
     service.start_gate("a")
     keys = ["o'neil", '"quoted"', "'; DROP TABLE mandoline_state; --", "nul", "nul\0", "nul\0x", "a+b &c=%41", "né😀"]
     history.append(*keys, "k" * 1024)
-    assert_store_error(ask(service.port, "POST", f"/{'k' * 1025}?id=long"), 431)
+    too_long = ask(service.port, "POST", f"/{'k' * 1025}?id=long")
+    assert too_long.status == 431 and "1024 bytes" in too_long.text, too_long
     invalid = ask(service.port, "POST", "/%FF?id=invalid")
     assert invalid.status == 400 and "UTF-8" in invalid.text, invalid
     assert service.database.sql("SELECT count(*) FROM mandoline_state") == str(len(keys) + 1)

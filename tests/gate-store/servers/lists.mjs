@@ -149,7 +149,7 @@ function control(url, response) {
     faults.set(key, fault);
   } else if (action === "append" && entry) {
     append(entry, id);
-  } else if (action === "emit" && entry?.held) {
+  } else if (action === "emit" && entry?.held && !entry.held.writableEnded) {
     append(entry, id);
     if (output === "head") entry.held.flushHeaders();
     if (output === "chunk") entry.held.write(id);
