@@ -83,7 +83,11 @@ async fn metrics(State(current): State<CurrentAgent>) -> impl IntoResponse {
     let labels = labels!("job" => agent.job.to_string());
     record(&page, &SERVERS, &[(labels.clone(), &*agent)]);
     if let Some(gate) = &agent.gate {
-        record(&page, &GATE, &[(labels, &*gate.setup().counts)]);
+        let counts = [(labels, &*gate.setup().counts)];
+        record(&page, &GATE, &counts);
+        if gate.has_store() {
+            record(&page, &STORE, &counts);
+        }
     }
     ([(CONTENT_TYPE, open_metrics::CONTENT_TYPE)], with_process_metrics(&page.text()))
 }
@@ -123,4 +127,23 @@ const GATE: [MetricRow<KeyCounts>; 5] = [
     MetricRow::counter("mandoline_agent_hook_failures", "Calls of the hook that failed.", |gate| {
         gate.failed_hook_calls.load(Relaxed)
     }),
+];
+
+const STORE: [MetricRow<KeyCounts>; 4] = [
+    MetricRow::counter("mandoline_agent_store_saves", "States that were saved.", |gate| {
+        gate.store_saves.load(Relaxed)
+    }),
+    MetricRow::counter("mandoline_agent_store_failures", "Statements that failed.", |gate| {
+        gate.store_failures.load(Relaxed)
+    }),
+    MetricRow::float_gauge(
+        "mandoline_agent_store_latency_seconds",
+        "Mean time of the recent saves.",
+        |gate| gate.store_latency_micros.load(Relaxed) as f64 / 1e6,
+    ),
+    MetricRow::counter(
+        "mandoline_agent_keys_reloaded",
+        "Keys that had to return to their last saved state.",
+        |gate| gate.reloaded_keys.load(Relaxed),
+    ),
 ];

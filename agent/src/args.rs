@@ -145,6 +145,7 @@ impl AgentArgs {
             UserError::new(text.trim_start_matches("error: ").lines().next().unwrap_or_default())
         })?;
         args.read_service()?;
+        args.gate.add_implied_options();
         args.check_combination()
     }
 
@@ -162,6 +163,7 @@ impl AgentArgs {
         gate.key.get_or_insert(service.key);
         gate.carry |= service.carry;
         gate.pause_sockets |= service.pause_sockets;
+        gate.store |= service.store;
         gate.idle_after = gate.idle_after.or(service.idle_after);
         gate.max_keys = gate.max_keys.or(service.max_keys);
         fill(&mut gate.hook, service.hook);
@@ -222,7 +224,7 @@ impl AgentArgs {
 
     /// Opens the gate's port, if there is a gate. It becomes the task's address and its default
     /// name.
-    pub(crate) fn open_gate(
+    pub(crate) async fn open_gate(
         &mut self,
         access: &AccessConfig,
     ) -> Result<Option<OpenGate>, UserError> {
@@ -240,7 +242,7 @@ impl AgentArgs {
         let health = self.health.schedule(server.grpc);
         let host = self.health.host_header.clone();
         let (args, job) = (self.gate.clone(), self.job());
-        let setup = GateSetup::new(args, job, advertised, health, host, access.clone())?;
+        let setup = GateSetup::new(args, job, advertised, health, host, access.clone()).await?;
         let gate = Gate::new(Arc::new(setup), server, 0)?;
         Ok(Some(OpenGate { gate, listener, bound, task }))
     }
@@ -338,8 +340,8 @@ pub(crate) mod tests {
         }
     }
 
-    #[test]
-    fn a_gate_that_could_not_work_is_refused() {
+    #[tokio::test]
+    async fn a_gate_that_could_not_work_is_refused() {
         for (line, expected_error) in [
             ("--gate 127.0.0.1:1 -- x", "--key <KEY>"),
             ("--gate 127.0.0.1:1 --key path:0", "COMMAND|--service"),
@@ -363,12 +365,14 @@ pub(crate) mod tests {
             ("--for a:1 --gate-tls required", "go with --gate"),
             ("--for a:1 --hook /h", "--key and --hook go with --gate"),
         ] {
-            let open = |mut args: AgentArgs| {
-                args.check_combination().and_then(|()| args.open_gate(&AccessConfig::default()))
+            let open = async |mut args: AgentArgs| {
+                args.check_combination()?;
+                args.open_gate(&AccessConfig::default()).await
             };
-            let opened = parse(&format!("--job kv {line}"));
-            let opened = opened.and_then(|args| open(args).map_err(|error| error.to_string()));
-            let error = opened.err().unwrap();
+            let error = match parse(&format!("--job kv {line}")) {
+                Ok(args) => open(args).await.err().unwrap().to_string(),
+                Err(error) => error,
+            };
             assert!(error.contains(expected_error), "{line}: {error}");
         }
     }

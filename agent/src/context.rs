@@ -151,9 +151,12 @@ impl AgentContext {
             ((RELOAD, reload.unwrap_or_default()), reload.is_some()),
         ];
         // The last labels are reserved for the task's secret, and for a gate's time to finish its
-        // work. A gate that carries needs two more.
+        // work. A gate that carries needs two more, and one for a store.
         let carries = self.gate.as_ref().is_some_and(Gate::carries);
-        let max_labels = LABELS_MAX - 1 - usize::from(has_gate) - 2 * usize::from(carries);
+        let has_store = self.gate.as_ref().is_some_and(Gate::has_store);
+        let reserved =
+            1 + usize::from(has_gate) + 2 * usize::from(carries) + usize::from(has_store);
+        let max_labels = LABELS_MAX - reserved;
         if carries && labels.len() > max_labels {
             warn!(task = %entry.name, max_labels, "Task has too many labels for --carry, so no key can move; remove some");
         }

@@ -71,6 +71,7 @@ pub use crate::signals::on_signal_or_hangup;
 /// Runs until a signal stops the process, or until the command has ended.
 pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
     args.read_service()?;
+    args.gate.add_implied_options();
     args.check_combination()?;
     if let Some(parent) = args.child_of {
         drop(tokio::spawn(exit_with_parent(parent)));
@@ -78,7 +79,7 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
     let job = args.job();
     let access = args.access.load()?;
     let chooses_port = args.gate.gate.is_some() && args.servers.server.is_none();
-    let gate = args.open_gate(&access)?;
+    let gate = args.open_gate(&access).await?;
     if gate.is_some() {
         warn_of_container(&args.command);
     }

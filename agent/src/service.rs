@@ -42,6 +42,9 @@ pub struct Service {
     pub carry: bool,
     #[serde(default)]
     pub(crate) pause_sockets: bool,
+    /// Whether the state of keys is saved in a database.
+    #[serde(default)]
+    pub store: bool,
     pub(crate) idle_after: Option<HumanDuration>,
     pub(crate) max_keys: Option<NonZeroUsize>,
     /// Whether proxies draw a key for a request without one.
@@ -118,6 +121,13 @@ impl Service {
         }
         let (need, why) = if self.new_key && !self.key.is_whole() {
             ("new_key needs a key without a group", "the server takes the whole key as its id")
+        } else if self.store && self.job.consistency != Consistency::Exclusive {
+            ("store needs an exclusive job", "only one server may have a key's state")
+        } else if self.store && !self.linked && self.hook.is_none() {
+            ("store needs a hook", "the server gives and takes its memory at the hook's path")
+        } else if self.store {
+            // It includes `carry`, and an idle key is loaded again.
+            return Ok(());
         } else if self.carry && self.hook.is_none() {
             ("carry needs a hook", "the server gives and takes its memory at the hook's path")
         } else if self.pause_sockets && !self.carry {
@@ -175,6 +185,8 @@ mod tests {
             ("job: a, key: host, carry: true", "needs a hook"),
             ("job: a, key: host, carry: true, hook: /h", "needs idle_after"),
             ("job: a, key: host, pause_sockets: true", "needs carry"),
+            ("job: a, key: host, store: true", "store needs a hook"),
+            ("job: {name: a, consistency: affinity}, key: host, store: true", "an exclusive job"),
             ("job: a, key: host, max_keys: 0", "max_keys"),
             ("job: a, key: host, each_host: {servers: 0}", "servers"),
         ] {

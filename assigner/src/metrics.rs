@@ -7,6 +7,7 @@ use mandoline_control_port::metric_table::{MetricRow, record};
 use mandoline_control_port::open_metrics::OpenMetricsRecorder;
 use mandoline_core::caller_reports::CallerTotals;
 use mandoline_core::state::Job;
+use mandoline_core::work_report::StoreReport;
 use metrics::{Counter, LabelSet, counter, describe_counter, labels, with_local_recorder};
 use tonic::Code;
 
@@ -74,6 +75,8 @@ pub struct JobReading<'a> {
     pub incidents: IncidentCounts,
     /// The work that its tasks have lost while this node led.
     pub losses: LossCounts,
+    /// The reports of its tasks with a store. Empty if this node is not the leader.
+    pub stores: Vec<StoreReport>,
 }
 
 /// A brake that holds.
@@ -124,6 +127,7 @@ impl AssignerMetrics {
         let mut rounds = Vec::new();
         let mut incidents = Vec::new();
         let mut losses = Vec::new();
+        let mut stores = Vec::new();
         for reading in jobs {
             let labels = labels!("job" => reading.job.spec.name.to_string());
             all.push((labels.clone(), reading.job));
@@ -131,6 +135,9 @@ impl AssignerMetrics {
             rounds.push((labels.clone(), reading.round));
             incidents.push((labels.clone(), reading.incidents));
             losses.push((labels.clone(), reading.losses));
+            if !reading.stores.is_empty() {
+                stores.push((labels.clone(), reading.stores));
+            }
             callers.push((labels, reading.callers));
         }
         record(&page, &JOBS, &all);
@@ -139,6 +146,7 @@ impl AssignerMetrics {
         record(&page, &CHURN, &all);
         record(&page, &INCIDENTS, &incidents);
         record(&page, &LOSSES, &losses);
+        record(&page, &STORES, &stores);
         record(&page, &CALLERS, &callers);
         if let Some(days) = node.certificate_days {
             record(&page, &CERTIFICATE, &[(LabelSet::default(), days)]);
@@ -341,6 +349,22 @@ const LOSSES: [MetricRow<LossCounts>; 2] = [
     ),
 ];
 
+/// The store of each job that has one. Only the leader knows it.
+const STORES: [MetricRow<Vec<StoreReport>>; 2] = [
+    MetricRow::float_gauge(
+        "mandoline_assigner_job_store_latency_seconds",
+        "Mean time of the recent saves, at the task where it is highest.",
+        |stores| {
+            stores.iter().filter_map(StoreReport::latency).max().unwrap_or_default().as_secs_f64()
+        },
+    ),
+    MetricRow::gauge(
+        "mandoline_assigner_job_store_unsaved_keys",
+        "Keys that have come from tasks without a store, and have yet to be saved.",
+        |stores| stores.iter().map(|store| store.unsaved_keys).fold(0, u64::saturating_add) as i64,
+    ),
+];
+
 /// The callers of each job.
 const CALLERS: [MetricRow<CallerTotals>; 5] = [
     MetricRow::gauge(
@@ -437,6 +461,7 @@ mod tests {
             job: &job,
             incidents: IncidentCounts { tasks_lost: 2, leases_ended: 5 },
             losses: LossCounts { keys: 14, answers: 16 },
+            stores: vec![StoreReport { latency_micros: 1_500, unsaved_keys: 17, problem: None }],
             round,
             brake: Some(BrakeReading { missing: 6, held_for: Duration::from_secs(90) }),
             callers: CallerTotals {

@@ -104,6 +104,7 @@ impl StatusPages for NodePages {
             callers: callers.remove(name).unwrap_or_default(),
             incidents: self.consensus.incidents().counts(name),
             losses: self.node.work.counts(name),
+            stores: self.node.work.stores(name).into_values().collect(),
         });
         with_process_metrics(&self.metrics.page(&node, jobs, &self.alarms.alarms()))
     }

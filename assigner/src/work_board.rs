@@ -16,7 +16,9 @@ use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::origin::WallTime;
 use mandoline_core::state::ClusterState;
 use mandoline_core::task::{SessionId, TASKS_MAX, Task, TaskPhase};
-use mandoline_core::work_report::{LastReport, PendingWork, ServerFaults, StateAtRisk, WorkReport};
+use mandoline_core::work_report::{
+    LastReport, PendingWork, ServerFaults, StateAtRisk, StoreReport, WorkReport,
+};
 use mandoline_proto::pb;
 use tokio::time::Instant;
 
@@ -157,6 +159,12 @@ impl WorkBoard {
         let usage = |it: &WorkReport| Some(KeyUsage { keys: it.loaded_keys, carry: it.carry? });
         let all = self.current(job, usage).into_iter();
         all.filter_map(|(session, usage)| Some((session, usage?))).collect()
+    }
+
+    /// Returns the report of each task with a store.
+    pub(crate) fn stores(&self, job: &JobName) -> BTreeMap<SessionId, StoreReport> {
+        let all = self.current(job, |report| report.store.clone()).into_iter();
+        all.filter_map(|(session, store)| Some((session, store?))).collect()
     }
 
     fn current<T>(&self, job: &JobName, part: impl Fn(&WorkReport) -> T) -> BTreeMap<SessionId, T> {

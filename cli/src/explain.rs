@@ -94,6 +94,7 @@ fn as_json(job: &JobName, key: Option<&str>, reply: &pb::ExplainKeyReply) -> Val
         "owners": reply.owners.iter().map(owner).collect::<Vec<_>>(),
         "transit": transit,
         "waits_for": (!reply.waits_for.is_empty()).then_some(&reply.waits_for),
+        "store": (!reply.store.is_empty()).then_some(&reply.store),
         "loss": (!reply.loss.is_empty()).then_some(&reply.loss),
         "last_move": reply.moves.first().map(move_json),
         "earlier_moves": reply.moves.iter().skip(1).map(move_json).collect::<Vec<_>>(),
@@ -123,7 +124,11 @@ fn as_text(key: Option<&str>, reply: &pb::ExplainKeyReply, now: Duration) -> Str
     if !reply.next_task.is_empty() {
         rows.push(("next task", format!("{} ({})", reply.next_task, reply.hand_off)));
     }
-    let notes = [("waits for", reply.waits_for.clone()), ("loss", reply.loss.clone())];
+    let notes = [
+        ("waits for", reply.waits_for.clone()),
+        ("store", reply.store.clone()),
+        ("loss", reply.loss.clone()),
+    ];
     rows.extend(notes.into_iter().filter(|(_, note)| !note.is_empty()));
     let balancer = match &reply.outlook {
         None => "unknown: the cluster has no leader that answers".to_owned(),

@@ -1,12 +1,19 @@
-//! The command `store bind`.
+//! The commands `store bind`, `store show` and `store delete`.
 
+use std::io::Write as _;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use clap::Subcommand;
+use mandoline::key_engine::{Stamp, Store as _};
+use mandoline_config_values::text::{one_line, printable};
+use mandoline_core::generation::Generation;
 use mandoline_core::name::JobName;
 use mandoline_core::user_error::UserError;
-use mandoline_store::{BindOutcome, Database, TakeOver, url_from_env};
+use mandoline_proto::pb;
+use mandoline_store::{BindOutcome, DELETION_TIMEOUT, Database, TakeOver, url_from_env};
 use serde_json::json;
+use tokio::time::{Instant, sleep};
 
 use crate::admin_commands::AdminArgs;
 
@@ -33,19 +40,60 @@ pub(crate) enum StoreCommand {
         #[command(flatten)]
         ask: AdminArgs,
     },
+    /// Prints the saved state of a key; exits with 1 if it has none
+    ///
+    /// This reads the database that the variable MANDOLINE_STORE names, and calls no task.
+    ///
+    /// Example: mandoline store show carts user-17
+    Show {
+        /// The job's name
+        job: JobName,
+        /// The key, as the application writes it
+        key: String,
+        /// Write the bytes as they are, such as into a file
+        #[arg(long)]
+        raw: bool,
+        #[command(flatten)]
+        ask: AdminArgs,
+    },
+    /// Deletes the saved state of a key; exits with 1 if it has none
+    ///
+    /// This is safe while the job runs. The key's owner drops its copy, and deletes the state
+    /// without reading it. Requests that are using the key fail, and its sockets close. It takes
+    /// about a second, and needs the variable MANDOLINE_STORE.
+    ///
+    /// Example: mandoline store delete carts user-17
+    Delete {
+        /// The job's name
+        job: JobName,
+        /// The key, as the application writes it
+        key: String,
+        #[command(flatten)]
+        ask: AdminArgs,
+    },
 }
 
 /// Runs `store`.
 pub(crate) async fn run(command: StoreCommand) -> Result<ExitCode, UserError> {
-    let StoreCommand::Bind { job, take_over, ask } = command;
     let url = url_from_env().map_err(UserError::new)?;
-    let Some((_, status)) = ask.find_job(&job).await? else { return Ok(ExitCode::from(1)) };
-    let generation =
-        status.generation.ok_or_else(|| UserError::new("the job has no generation"))?;
+    match command {
+        StoreCommand::Bind { job, take_over, ask } => {
+            bind(&url, &job, if take_over { TakeOver::Yes } else { TakeOver::No }, &ask).await
+        }
+        StoreCommand::Show { job, key, raw, ask } => show(&url, &job, &key, raw, &ask).await,
+        StoreCommand::Delete { job, key, ask } => delete(&url, &job, &key, &ask).await,
+    }
+}
 
-    let take_over = if take_over { TakeOver::Yes } else { TakeOver::No };
-    let database = Database::create(&url).await.map_err(UserError::new)?;
-    let outcome = database.bind(&job, generation.incarnation, take_over).await;
+async fn bind(
+    url: &str,
+    job: &JobName,
+    take_over: TakeOver,
+    ask: &AdminArgs,
+) -> Result<ExitCode, UserError> {
+    let Some((_, status)) = ask.find_job(job).await? else { return Ok(ExitCode::from(1)) };
+    let database = Database::create(url).await.map_err(UserError::new)?;
+    let outcome = database.bind(job, generation_of(&status)?.incarnation, take_over).await;
     let (result, text) = match outcome.map_err(UserError::new)? {
         BindOutcome::Bound => ("bound", "is bound to the database"),
         BindOutcome::Unchanged => ("unchanged", "was bound to the database already"),
@@ -55,3 +103,84 @@ pub(crate) async fn run(command: StoreCommand) -> Result<ExitCode, UserError> {
         .print(&json!({ "job": job.as_str(), "result": result }), format!("job {job} {text}\n"));
     Ok(ExitCode::SUCCESS)
 }
+
+async fn show(
+    url: &str,
+    job: &JobName,
+    key: &str,
+    is_raw: bool,
+    ask: &AdminArgs,
+) -> Result<ExitCode, UserError> {
+    let database = Database::open(url).await.map_err(UserError::new)?;
+    let Some(state) = find_state(&database, job, key).await? else { return Ok(ExitCode::from(1)) };
+    if is_raw {
+        let written = std::io::stdout().write_all(&state).and_then(|()| std::io::stdout().flush());
+        written.map_err(|error| UserError::new("cannot write the state").because(error))?;
+        return Ok(ExitCode::SUCCESS);
+    }
+
+    // Callers choose the state, so it must not move the cursor of a terminal.
+    let text = str::from_utf8(&state).ok();
+    let shown =
+        text.map_or_else(|| state.escape_ascii().to_string(), |it| printable(it).to_string());
+    let json = json!({ "job": job.as_str(), "key": key, "bytes": state.len(), "text": text });
+    ask.output.print(&json, format!("{}\n", shown.trim_end()));
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn delete(
+    url: &str,
+    job: &JobName,
+    key: &str,
+    ask: &AdminArgs,
+) -> Result<ExitCode, UserError> {
+    let Some((_, status)) = ask.find_job(job).await? else { return Ok(ExitCode::from(1)) };
+    let generation = generation_of(&status)?;
+    let database = Database::open(url).await.map_err(UserError::new)?;
+    database.check_binding(job, generation.incarnation).await.map_err(UserError::new)?;
+    if find_state(&database, job, key).await?.is_none() {
+        return Ok(ExitCode::from(1));
+    }
+
+    database.request_deletion(job, key).await.map_err(UserError::new)?;
+    if status.tasks.is_empty() && !status.stale {
+        // This stamp is above those of all former owners, and below those of all later ones.
+        let stamp = Stamp { token: generation, count: u64::MAX };
+        database.delete(job, key, stamp).await.map_err(UserError::new)?;
+    }
+    let began = Instant::now();
+    while database.is_deletion_pending(job, key).await.map_err(UserError::new)? {
+        let is_overdue = began.elapsed() >= DELETION_TIMEOUT;
+        if is_overdue && database.withdraw_deletion(job, key).await.map_err(UserError::new)? {
+            return Err(UserError::new("the key's state was not deleted")
+                .because(format!("its owner has not done so within {DELETION_TIMEOUT:?}"))
+                .try_this(format!("check the owner and its store: mandoline explain {job} KEY")));
+        }
+        sleep(POLL_EVERY).await;
+    }
+    let json = json!({ "job": job.as_str(), "key": key, "result": "deleted" });
+    ask.output.print(&json, format!("deleted the state of {}\n", one_line(key)));
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Returns a key's state. If it has none, prints that.
+async fn find_state(
+    database: &Database,
+    job: &JobName,
+    key: &str,
+) -> Result<Option<Vec<u8>>, UserError> {
+    let state = database.state(job, key).await.map_err(UserError::new)?;
+    if state.is_none() {
+        eprintln!("job {job} has no saved state for the key {}", one_line(key));
+    }
+    Ok(state)
+}
+
+fn generation_of(status: &pb::JobStatus) -> Result<Generation, UserError> {
+    let generation =
+        status.generation.ok_or_else(|| UserError::new("the job has no generation"))?;
+    Ok(Generation { incarnation: generation.incarnation, number: generation.number })
+}
+
+/// An owner looks for requests once a second.
+const POLL_EVERY: Duration = Duration::from_millis(100);

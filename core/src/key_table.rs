@@ -133,6 +133,8 @@ pub struct KeyTable<S> {
     snapshot_count: u64,
     spares: Spares<S>,
     store_queues: StoreQueues,
+    /// Whether the application's state can change without the table's knowledge.
+    has_hidden_changes: bool,
     /// The state of keys that were last used before this time has been reported as lost.
     process_began: Time,
     /// The ranges for which a batch has begun, and which the task has not lost since.
@@ -158,6 +160,7 @@ impl<S: Clone> KeyTable<S> {
             snapshot_count: 0,
             spares: Spares::new(0),
             store_queues: StoreQueues::default(),
+            has_hidden_changes: false,
             process_began: Time::ZERO,
             sending: Vec::new(),
             offered_in: BTreeSet::new(),
@@ -216,7 +219,12 @@ impl<S: Clone> KeyTable<S> {
 
     /// Returns the keys whose state has ended with a process of the application, which still ran at
     /// `seen_at`. They stay loaded, because its successor may have new state for them already.
+    /// With a store, no state has ended, and the keys are loaded again.
     pub fn note_process_replaced(&mut self, seen_at: Time) -> Vec<SliceKey> {
+        if self.home == StateHome::Store {
+            self.void_unused_copies();
+            return Vec::new();
+        }
         let since = std::mem::replace(&mut self.process_began, seen_at);
         let had_state = |(key, entry): &(&NamedKey, &KeyEntry)| {
             entry.has_state_since(since) && !self.copies.contains_key(key)

@@ -179,6 +179,17 @@ pub struct MovedKeys {
     pub empty: u64,
 }
 
+/// What a task reports if it has a store.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct StoreReport {
+    /// The time of its recent saves. 0 before the first.
+    pub latency_micros: u64,
+    /// The keys that have come from tasks without a store, and have yet to be saved.
+    pub unsaved_keys: u64,
+    /// What has lately gone wrong, with the cause.
+    pub problem: Option<String>,
+}
+
 /// A task's report of its work.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WorkReport {
@@ -194,6 +205,33 @@ pub struct WorkReport {
     pub server: Option<ServerFaults>,
     /// Its limit and its moves, if its state moves key by key.
     pub carry: Option<CarryReport>,
+    /// The health of its store, if it has one.
+    pub store: Option<StoreReport>,
+}
+
+impl StoreReport {
+    /// Returns the time of the task's recent saves, if it has made any.
+    pub fn latency(&self) -> Option<Duration> {
+        (self.latency_micros > 0).then(|| Duration::from_micros(self.latency_micros))
+    }
+
+    /// Describes the store in a few words, such as `ok, saves take 1.2ms`.
+    pub fn summary(&self) -> String {
+        let health = match (&self.problem, self.unsaved_keys) {
+            (Some(_), _) => "failing".to_owned(),
+            (None, 0) => "ok".to_owned(),
+            (None, keys) => format!("{} not saved yet", counted(keys, "key")),
+        };
+        match self.latency() {
+            Some(time) => format!("{health}, saves take {:.1}ms", time.as_secs_f64() * 1_000.0),
+            None => health,
+        }
+    }
+
+    /// Describes the store with its problem.
+    pub fn describe(&self) -> String {
+        self.problem.as_ref().map_or_else(|| self.summary(), |why| format!("failing: {why}"))
+    }
 }
 
 impl MovedKeys {

@@ -7,7 +7,8 @@ use bytes::Bytes;
 use mandoline_core::key_hash::KeyText;
 use mandoline_core::work_report::{
     CarryReport, HARMED_KEYS_MAX, LastReport, LossCause, Losses, MovedKeys, NAMED_KEYS_MAX,
-    PROBLEM_MAX_CHARS, PendingWork, ServerFaults, StateAtRisk, StayReason, StayingKey, WorkReport,
+    PROBLEM_MAX_CHARS, PendingWork, ServerFaults, StateAtRisk, StayReason, StayingKey, StoreReport,
+    WorkReport,
 };
 
 use crate::error::WireError;
@@ -32,7 +33,10 @@ message!(LastReport = LastReport { task, session, process, is_gate, losses, at_r
 message!(ServerFaults = ServerFaults { workers, is_exposed });
 message!(MovedKeys = MovedKeys { with_state, empty });
 message!(CarryReport = CarryReport { max_keys, moved; stop_time = stop_time_ms, grace = grace_ms });
-message!(WorkReport = WorkReport { pending, loaded_keys, loaded_slices, losses, server, carry });
+message!(StoreReport = StoreReport { latency_micros, unsaved_keys, problem });
+message!(
+    WorkReport = WorkReport { pending, loaded_keys, loaded_slices, losses, server, carry, store }
+);
 
 /// Returns the field for the report in a request, if it has one.
 pub const fn report_place(request: &mut pb::SessionRequest) -> Option<&mut Option<pb::WorkReport>> {
@@ -50,7 +54,8 @@ pub fn take_work_report(request: &mut pb::SessionRequest) -> Option<Result<WorkR
     Some(report.map(|mut report: WorkReport| {
         report.pending.named.truncate(NAMED_KEYS_MAX);
         report.losses.harmed.truncate(HARMED_KEYS_MAX);
-        for problem in [&mut report.pending.problem, &mut report.losses.problem] {
+        let problems = [&mut report.pending.problem, &mut report.losses.problem];
+        for problem in problems.into_iter().chain(report.store.as_mut().map(|it| &mut it.problem)) {
             *problem = problem.as_deref().map(one_short_line);
         }
         report

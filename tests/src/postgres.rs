@@ -1,12 +1,13 @@
 //! A PostgreSQL server with a folder of its own.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-use rustix::process::{Signal, geteuid};
+use rustix::process::{Pid, Signal, geteuid, kill_process};
 use tempfile::TempDir;
 
 use crate::command::{assert_success, text};
@@ -55,6 +56,33 @@ impl Postgres {
             server.signal(Signal::QUIT);
             server.ended();
         }
+    }
+
+    /// Sends a signal to all processes of the server, such as to freeze them.
+    pub fn signal_all(&self, signal: Signal) {
+        let Some(server) = &self.server else { return };
+        server.signal(signal);
+        let children = format!("/proc/{0}/task/{0}/children", server.id());
+        for child in fs::read_to_string(children).unwrap().split_whitespace() {
+            kill_process(Pid::from_raw(child.parse().unwrap()).unwrap(), signal).ok();
+        }
+    }
+
+    /// Starts PgBouncer in transaction mode at this address, with few connections.
+    pub fn start_pooler(&self, listen: SocketAddr) -> Process {
+        let (address, port) = (listen.ip(), listen.port());
+        let settings = format!(
+            "[databases]\npostgres = host=127.0.0.1 port={} user={USER}\n\
+             [pgbouncer]\nlisten_addr = {address}\nlisten_port = {port}\nunix_socket_dir =\n\
+             auth_type = any\npool_mode = transaction\ndefault_pool_size = 2\n\
+             server_login_retry = 1\n",
+            self.port,
+        );
+        let mut pooler = self.command(needed_path("MANDOLINE_PGBOUNCER"));
+        pooler.arg(self.write("pgbouncer.ini", settings));
+        let pooler = Process::spawn(pooler);
+        pooler.until_logged("process up");
+        pooler
     }
 
     pub const fn port(&self) -> u16 {

@@ -177,4 +177,12 @@ impl Store for Link {
     async fn delete_empty_rows(&self, job: &JobName) -> Result<bool, String> {
         self.database()?.delete_empty_rows(job).await
     }
+
+    async fn requested_deletions(&self, job: &JobName) -> Result<Vec<String>, String> {
+        self.database()?.requested_deletions(job).await
+    }
+
+    async fn delete(&self, job: &JobName, key: &str, stamp: Stamp) -> Result<(), String> {
+        self.database()?.delete(job, key, stamp).await
+    }
 }

@@ -7,10 +7,9 @@ use mandoline::key_engine::{Row, Store as _};
 use mandoline::keyed::Keyed;
 use mandoline_store::Database;
 use mandoline_tests::command::assert_success;
-use mandoline_tests::paths::{needed_path, tls_file};
+use mandoline_tests::paths::tls_file;
 use mandoline_tests::ports::free_address;
 use mandoline_tests::postgres::{Postgres, USER};
-use mandoline_tests::process::Process;
 use tokio::net::{TcpSocket, TcpStream};
 
 use crate::kit::{add_task, bound, get, job, service, set, stamp, start_postgres, until, url_of};
@@ -155,19 +154,10 @@ async fn after_a_failover_to_an_older_copy_the_owner_saves_its_keys_again() {
 #[ignore = "needs PostgreSQL and PgBouncer"]
 async fn the_statements_work_behind_a_pooler_in_transaction_mode() {
     let server = start_postgres();
-    let port = free_address().port();
-    let settings = format!(
-        "[databases]\npostgres = host=127.0.0.1 port={} user={USER}\n\
-         [pgbouncer]\nlisten_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\n\
-         auth_type = any\npool_mode = transaction\ndefault_pool_size = 2\n",
-        server.port()
-    );
-    let mut pooler = server.command(needed_path("MANDOLINE_PGBOUNCER"));
-    pooler.arg(server.write("pgbouncer.ini", settings));
-    let pooler = Process::spawn(pooler);
-    pooler.until_logged("process up");
+    let listen = free_address();
+    let _pooler = server.start_pooler(listen);
 
-    let database = bound(&url_of(port)).await;
+    let database = bound(&url_of(listen.port())).await;
     check_stamps(&database).await;
     let service = service().await;
     let map: Keyed<u64> = add_task(&service, "task", &database).await;

@@ -30,6 +30,7 @@ with_both_databases!(
     keys_and_states_stay_data,
     a_job_belongs_to_one_cluster,
     only_old_empty_rows_are_deleted,
+    a_deletion_needs_a_request_and_a_high_stamp,
     missing_or_newer_tables_are_refused,
     tables_of_format_1_are_read,
 );
@@ -130,6 +131,31 @@ async fn only_old_empty_rows_are_deleted(place: &Place) {
     {
         assert_eq!(database.version(&job(), key).await, Ok(expected), "{key}");
     }
+}
+
+async fn a_deletion_needs_a_request_and_a_high_stamp(place: &Place) {
+    let owner = bound(&place.url()).await;
+    let operator = Database::open(&place.url()).await.unwrap();
+    owner.claim(&job(), "key", stamp(2, 1)).await.unwrap();
+    owner.save(&job(), "key", row(stamp(2, 2), "state")).await.unwrap();
+    let is_deleted_by = async |stamp| {
+        owner.delete(&job(), "key", stamp).await.unwrap();
+        operator.state(&job(), "key").await.unwrap().is_none()
+    };
+    assert_eq!(owner.requested_deletions(&job()).await, Ok(vec![]));
+
+    operator.request_deletion(&job(), "key").await.unwrap();
+    assert_eq!(owner.requested_deletions(&job()).await, Ok(vec!["key".to_owned()]));
+    assert_eq!(operator.withdraw_deletion(&job(), "key").await, Ok(true));
+    assert!(!is_deleted_by(stamp(2, 3)).await);
+
+    operator.request_deletion(&job(), "key").await.unwrap();
+    let mut foreign = stamp(2, 3);
+    foreign.token.incarnation += 1;
+    assert!(!is_deleted_by(stamp(1, 9)).await && !is_deleted_by(foreign).await);
+    assert!(is_deleted_by(stamp(2, 3)).await);
+    assert_eq!(operator.is_deletion_pending(&job(), "key").await, Ok(false));
+    assert_eq!(owner.save(&job(), "key", row(stamp(2, 2), "delayed")).await, Ok(false));
 }
 
 async fn missing_or_newer_tables_are_refused(place: &Place) {

@@ -80,8 +80,8 @@ impl Child {
         if let Some(path) = directory.path() {
             reaper.current_dir(path);
         }
-        // The token gives control over the cluster, and the server does not need it.
-        reaper.env_remove("MANDOLINE_TOKEN");
+        // These give control over the cluster and the database, and the server needs neither.
+        reaper.env_remove("MANDOLINE_TOKEN").env_remove(mandoline_store::URL_VARIABLE);
         // A server that links the library learns from this that it must not register again.
         reaper.env(STARTED_BY_AGENT, "true");
         if let Some(address) = listen {

@@ -8,13 +8,18 @@ use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
+use http::header::CONTENT_TYPE;
 use http::request::Parts;
-use http::{Response, StatusCode, header};
-use mandoline::http::headers::{BROKEN, SPILL};
+use http::{HeaderValue, Response, StatusCode};
+use mandoline::http::headers::{BROKEN, SPILL, STORE_ERROR};
 use mandoline::http::key::KeyFrom;
 use mandoline::http::rejection::Rejection;
-use mandoline::key_engine::{KeyEngine, NamedKey, PauseEnd, Permit, ServerState};
-use mandoline::{Generation, SliceKey};
+use mandoline::key_engine::{
+    KeyEngine, KeyUse, LoadError, NamedKey, PauseEnd, Permit, STORED_KEY_MAX_BYTES, ServerState,
+    WorkingCopy,
+};
+use mandoline::{Generation, SliceKey, Slicelet};
 use mandoline_access::certificate::CertificateName;
 use mandoline_core::task::Address;
 use mandoline_distributor::spans::record_key;
@@ -27,6 +32,7 @@ use tracing::{Span, warn};
 
 use crate::gate::handlers::Handlers;
 use crate::gate::head::check_key_is_forwarded;
+use crate::gate::held_output::{Hold, OutputKind, Unsaved};
 use crate::gate::state::GateState;
 
 /// The longest wait for the hook, or for space in the key table. A proxy holds a request as long.
@@ -63,6 +69,16 @@ pub(super) enum GateError {
     SubscriptionEnded,
     #[error("the key had to leave before its server answered; the request may have had an effect")]
     Cut,
+    #[error(
+        "the key has over {STORED_KEY_MAX_BYTES} bytes, which the store cannot take: send a shorter one"
+    )]
+    KeyTooLong,
+    #[error(
+        "the key cannot be served from the store at the moment: retry, and see the gate's log for the cause"
+    )]
+    NotLoaded,
+    #[error(transparent)]
+    NotSaved(#[from] Unsaved),
 }
 
 impl GateError {
@@ -89,21 +105,31 @@ impl GateError {
             | Self::KeyEncoding => (StatusCode::BAD_REQUEST, Code::InvalidArgument),
             Self::HookPath => (StatusCode::NOT_FOUND, Code::Unimplemented),
             Self::Forbidden(_) => (StatusCode::FORBIDDEN, Code::PermissionDenied),
-            Self::Unloading | Self::SubscriptionEnded => {
+            Self::KeyTooLong => {
+                (StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, Code::InvalidArgument)
+            }
+            Self::Unloading | Self::SubscriptionEnded | Self::NotLoaded => {
                 (StatusCode::SERVICE_UNAVAILABLE, Code::Unavailable)
             }
-            Self::Broken | Self::Cut => (StatusCode::BAD_GATEWAY, Code::Unavailable),
+            Self::Broken | Self::Cut | Self::NotSaved(_) => {
+                (StatusCode::BAD_GATEWAY, Code::Unavailable)
+            }
             Self::InvalidResponse => (StatusCode::BAD_GATEWAY, Code::Internal),
         };
-        if is_grpc {
-            return Status::new(code, self.to_string()).into_http();
-        }
-        let mut response = Response::builder().status(status);
-        if matches!(self, Self::Broken) {
-            response = response.header(BROKEN, "1");
-        }
-        let response = response.header(header::CONTENT_TYPE, "text/plain; charset=utf-8");
-        response.body(format!("{self}\n").into()).expect("the head is valid")
+        let mut response = if is_grpc {
+            Status::new(code, self.to_string()).into_http()
+        } else {
+            let head = Response::builder().status(status);
+            let head = head.header(CONTENT_TYPE, "text/plain; charset=utf-8");
+            head.body(format!("{self}\n").into()).expect("the head is valid")
+        };
+        let cause = match self {
+            Self::Broken if !is_grpc => Some(BROKEN),
+            Self::NotLoaded | Self::NotSaved(_) => Some(STORE_ERROR),
+            _ => None,
+        };
+        response.headers_mut().extend(cause.map(|name| (name, HeaderValue::from_static("1"))));
+        response
     }
 }
 
@@ -128,12 +154,50 @@ pub(super) struct Admission {
     pub(super) is_exclusive: bool,
     /// Whether a socket or a subscription pauses before it ends.
     pub(super) pauses_sockets: bool,
+    /// Only a gate with a store has this.
+    stored: Option<StoredKey>,
+}
+
+/// A request's key, in a gate with a store.
+struct StoredKey {
+    copy: WorkingCopy,
+    handlers: Arc<Handlers>,
 }
 
 impl Admission {
-    /// Returns true if bytes of the server may go to the caller.
+    /// Returns true if bytes of the server may go to the caller, as soon as they are saved.
     pub(super) fn may_respond(&self) -> bool {
-        !self.is_exclusive || self.permit.guard.still_owned()
+        (!self.is_exclusive || self.permit.guard.still_owned()) && !self.is_void()
+    }
+
+    /// Returns true if the task owns the key, but has to load it from the store again.
+    pub(super) fn is_void(&self) -> bool {
+        let is_void = self.stored.as_ref().is_some_and(|stored| stored.copy.is_void());
+        is_void && self.permit.guard.still_owned()
+    }
+
+    pub(super) const fn has_store(&self) -> bool {
+        self.stored.is_some()
+    }
+
+    /// Returns what makes the request's output wait for the store, if the gate has one.
+    pub(super) fn hold(&self, kind: OutputKind) -> Option<Hold> {
+        let copy = self.stored.as_ref()?.copy.clone();
+        Some(Hold::new(copy, kind, Arc::clone(&self.state.held_bytes)))
+    }
+
+    /// Records that the request was a write, has succeeded, and is saved.
+    pub(super) fn note_saved_write(&self) {
+        if let Some(stored) = &self.stored {
+            stored.handlers.note_saved_write();
+        }
+    }
+
+    /// Records a response that its caller has not got whole, because its key had to leave.
+    pub(super) fn note_cut(&self) {
+        if !self.is_void() {
+            self.state.task.note_cut_response(self.key);
+        }
     }
 
     /// Returns true if the server has a hook.
@@ -163,7 +227,13 @@ impl Admission {
     /// Like `Permit::leaving`, but reads the lease's clock at each poll. A gate that was frozen has
     /// to pause before it passes on that a client has left meanwhile.
     pub(super) async fn until_leaving(&self) {
-        let mut leaving = pin!(self.permit.leaving());
+        let key_use = self.permit.key_use.as_ref().filter(|_| self.stored.is_some());
+        let mut leaving = pin!(async {
+            tokio::select! {
+                () = self.permit.leaving() => {}
+                Some(()) = OptionFuture::from(key_use.map(KeyUse::until_void)) => {}
+            }
+        });
         poll_fn(
             |context| {
                 if self.may_respond() { leaving.as_mut().poll(context) } else { Poll::Ready(()) }
@@ -189,10 +259,15 @@ impl Admission {
 
     /// Returns the refusal that makes the caller send the request again.
     pub(super) fn refusal(&self) -> Rejection {
-        match self.permit.slicelet.acquire_at(self.key, 0.0) {
-            Ok(_) => Rejection::NoLease { generation: self.permit.slicelet.generation() },
-            Err(why) => why.into(),
-        }
+        refusal_by(&self.permit.slicelet, self.key)
+    }
+}
+
+/// Returns the refusal that makes the caller send a request for this key again.
+pub(super) fn refusal_by(slicelet: &Slicelet, key: SliceKey) -> Rejection {
+    match slicelet.acquire_at(key, 0.0) {
+        Ok(_) => Rejection::NoLease { generation: slicelet.generation() },
+        Err(why) => why.into(),
     }
 }
 
@@ -231,6 +306,22 @@ pub(super) struct ServerKeys {
     pub(super) handlers: Arc<Handlers>,
 }
 
+impl ServerKeys {
+    /// Waits until the server has a request's key from the store.
+    async fn load(&self, permit: &Permit) -> Result<Option<StoredKey>, GateError> {
+        let loaded = if permit.try_load() { Ok(()) } else { permit.load().await };
+        loaded.map_err(|error| match error {
+            LoadError::NotOwner(why) => Rejection::from(why).into(),
+            LoadError::Unavailable if self.handlers.has_missed_import() => {
+                GateError::Unreachable(permit.slicelet.generation())
+            }
+            LoadError::Unavailable => GateError::NotLoaded,
+        })?;
+        let copy = permit.key_use.as_ref().and_then(KeyUse::working_copy);
+        Ok(copy.map(|copy| StoredKey { copy, handlers: Arc::clone(&self.handlers) }))
+    }
+}
+
 impl AdmissionRules {
     /// Checks a request's path, and finds its key.
     pub(super) fn read_key(&self, head: &Parts, span: &Span) -> Result<RequestKey, GateError> {
@@ -255,12 +346,19 @@ impl AdmissionRules {
         let permit = match &self.keys {
             Some(keys) => {
                 let named = key.named()?;
+                if keys.engine.has_store() && named.text.len() > STORED_KEY_MAX_BYTES {
+                    return Err(GateError::KeyTooLong);
+                }
                 timeout_at(deadline, keys.engine.admit(&named)).await
             }
             None => timeout_at(deadline, Permit::acquire(&self.state.task, hash)).await,
         };
         let permit = permit.map_err(|_| GateError::Unloading)?.map_err(Rejection::from);
         let permit = permit.inspect_err(|why| self.note_rejection(head, caller, why))?;
+        let stored = match &self.keys {
+            Some(keys) if keys.engine.has_store() => Box::pin(keys.load(&permit)).await?,
+            _ => None,
+        };
 
         // Other parts of a request often hold secrets.
         if self.key.is_public()
@@ -279,6 +377,7 @@ impl AdmissionRules {
             pauses_sockets: self.pauses_sockets,
             permit,
             state: Arc::clone(&self.state),
+            stored,
         })
     }
 

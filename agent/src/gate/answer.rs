@@ -6,10 +6,9 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::{Stream, StreamExt as _, stream};
+use futures_util::{Stream, StreamExt as _};
 use http::HeaderMap;
-use http_body_util::BodyStream;
-use hyper::body::{Body, Frame, Incoming};
+use hyper::body::{Body, Frame};
 use mandoline::http::grpc_end::{is_in_trailers, unavailable_because};
 use mandoline::http::headers::is_event_stream;
 use mandoline::key_engine::PauseEnd;
@@ -17,6 +16,7 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use crate::gate::admission::Admission;
+use crate::gate::held_output::{HeldOutput, OutputKind};
 
 /// How long the gate reads a body that goes to no caller. The server may still be working.
 const UNREAD_BODY_WAIT: Duration = Duration::from_secs(5);
@@ -113,16 +113,21 @@ impl Body for ResponseBody {
 }
 
 impl BodyWriter {
+    pub(super) fn output_kind(&self) -> OutputKind {
+        match self.kind {
+            BodyKind::Subscription => OutputKind::Connection,
+            BodyKind::EventStream | BodyKind::Other => OutputKind::Response,
+        }
+    }
+
     /// Copies the server's body until it ends or has to end. Only a subscription ends cleanly
-    /// before its server ends it. `first` was read from the body already.
+    /// before its server ends it.
     pub(super) async fn copy(
         self,
-        first: Option<hyper::Result<Frame<Bytes>>>,
-        body: Incoming,
+        mut body: HeldOutput<impl Stream<Item = io::Result<Frame<Bytes>>> + Unpin>,
         admission: Admission,
     ) {
         let Self { frames, kind } = self;
-        let mut body = stream::iter(first).chain(BodyStream::new(body));
         if kind == BodyKind::Subscription && admission.pauses_sockets {
             return copy_with_pauses(body, frames, admission).await;
         }
@@ -152,12 +157,13 @@ impl BodyWriter {
             () = admission.permit.overdue() => true,
         };
         if is_overdue && kind != BodyKind::Subscription {
-            admission.state.task.note_cut_response(admission.key);
+            admission.note_cut();
         }
         drop(frames);
 
         // A lost key will not be stored, so this wait delays no store.
         let is_lost = !admission.may_respond();
+        body.stop_holding();
         let discard_rest = async { while let Some(Ok(_)) = body.next().await {} };
         let has_ended = kind == BodyKind::Other
             && !admission.is_unwatched()
@@ -175,7 +181,7 @@ impl BodyWriter {
 /// Copies a subscription of a gate with `--pause-sockets`. When its key leaves, the server's side
 /// stays open and unread until the key's state is copied.
 async fn copy_with_pauses(
-    body: impl Stream<Item = hyper::Result<Frame<Bytes>>>,
+    body: impl Stream<Item = io::Result<Frame<Bytes>>>,
     frames: mpsc::Sender<Option<Frame<Bytes>>>,
     mut admission: Admission,
 ) {

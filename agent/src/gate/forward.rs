@@ -2,30 +2,25 @@
 
 use std::error::Error as _;
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use futures_util::FutureExt as _;
-use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use http::header::{self, HeaderMap, HeaderName};
 use http::request::Parts;
 use http::uri::{Authority, Scheme};
 use http::{Method, Request, Response, StatusCode, Uri, Version};
-use http_body_util::{BodyExt as _, Either, Full};
 use hyper::body::{Body as _, Incoming};
-use hyper::upgrade::OnUpgrade;
 use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::client::legacy::{self, Client};
+use hyper_util::client::legacy::{self, Client, ResponseFuture};
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use mandoline::http::forwarding::{
     HeldBody, NextHop, UpstreamConnector, asked_upgrade, hold_body, join_cookies, join_lines,
     keep_early_responses, prepare_request,
 };
-use mandoline::http::headers::{
-    BROKEN, COST, GENERATION, OWN_EXPECT, OWNER, TRANSIT, lists, remove_rare, strip_hop_by_hop,
-};
+use mandoline::http::headers::{COST, OWN_EXPECT, remove_rare};
 use mandoline::http::rejection::is_grpc;
 use mandoline::http::verdict::answer_kind;
-use mandoline::key_engine::{Conditions, ServerState};
+use mandoline::key_engine::{ClosingSocket, Conditions, PauseEnd, ServerState};
 use mandoline_core::answers::AnswerKind;
 use mandoline_core::user_error::chain;
 use tokio::sync::oneshot;
@@ -33,18 +28,20 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use crate::gate::admission::{Admission, GateError};
-use crate::gate::answer::{RequestKind, ResponseBody};
+use crate::gate::admission::{Admission, GateError, refusal_by};
+use crate::gate::answer::RequestKind;
 use crate::gate::head::remove_path_overrides;
+use crate::gate::held_output::Unsaved;
 use crate::gate::hook::POOL_IDLE_TIMEOUT;
 use crate::gate::key_headers::{remove_forged, set_key, set_ownership, value};
 use crate::gate::options::GateArgs;
-use crate::gate::socket::carry_socket;
+use crate::gate::reply::{
+    Reply, WEBSOCKET, count, cut_error, is_websocket, pass_on_body, pass_on_socket,
+};
 use crate::gate::upload::Upload;
 use crate::server_list::ServerUrl;
 
 const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-static WEBSOCKET: HeaderValue = HeaderValue::from_static("websocket");
 
 /// How long the gate waits for a response that goes to no caller. Until then the server may load or
 /// change the key, so the hook has to wait, too.
@@ -57,12 +54,6 @@ pub(super) const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 /// The largest window. All callers share the connection to the server, so slow ones must not fill
 /// its window.
 const SERVER_WINDOW_BYTES: u32 = u32::MAX >> 1;
-
-/// A response to a caller.
-pub(super) type GateResponse = Response<GateBody>;
-pub(super) type GateBody = Either<Full<Bytes>, ResponseBody>;
-/// Takes the head of the response to the caller, if the caller still waits.
-pub(super) type Reply = oneshot::Sender<Result<GateResponse, GateError>>;
 
 /// The client of the server.
 pub(super) struct ServerClient {
@@ -101,10 +92,11 @@ impl ServerClient {
         &self,
         request: Request<Incoming>,
         caller: IpAddr,
-        admission: Admission,
+        mut admission: Admission,
         mut reply: Reply,
     ) {
         let kind = self.kind_of(&request);
+        let is_write = !request.method().is_safe();
         let (mut head, body) = request.into_parts();
         let is_socket = asked_upgrade(&head).is_some() && is_websocket(&head.headers);
         self.rewrite(&mut head, !body.is_end_stream(), is_socket, caller, &admission);
@@ -117,13 +109,33 @@ impl ServerClient {
         let upgrade = is_socket.then(|| hyper::upgrade::on(&mut request));
 
         let clock = request.body().clock();
-        let response = self.send(request, kind, cut, &admission, &mut reply).await;
+        let mut pending = self.client.request(hold_body(request));
+        let response = loop {
+            match self
+                .await_head(&mut pending, kind, &cut, &admission, &mut reply)
+                .await
+                .transpose()
+            {
+                Some(response) => break response,
+                None => match Box::pin(pause_poll(admission, kind)).await {
+                    Ok(resumed) => admission = resumed,
+                    Err((closing, error)) => {
+                        // The server's side closes before the hook can be called.
+                        cut.cancel();
+                        drop(pending);
+                        closing.key_use.abandon();
+                        return drop(reply.send(Err(error)));
+                    }
+                },
+            }
+        };
+        drop(pending);
         report_outcome(&admission, kind, response.as_ref(), clock.elapsed());
         match response {
             Ok(response) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
                 Box::pin(pass_on_socket(response, upgrade, admission, reply)).await;
             }
-            Ok(response) => pass_on_body(response, kind, admission, reply).await,
+            Ok(response) => pass_on_body(response, kind, is_write, admission, reply).await,
             Err(error) => {
                 count(&admission, None);
                 drop(reply.send(Err(error)));
@@ -145,17 +157,17 @@ impl ServerClient {
 
     /// Waits for the head of the server's response. If the key is lost meanwhile, the caller gets
     /// its error at once, and `reply` is replaced by a closed channel. `cut` ends the upload.
-    async fn send(
+    /// Returns `None` if the request has to pause.
+    async fn await_head(
         &self,
-        request: Request<Upload>,
+        pending_response: &mut ResponseFuture,
         kind: RequestKind,
-        cut: CancellationToken,
+        cut: &CancellationToken,
         admission: &Admission,
         reply: &mut Reply,
-    ) -> Result<Response<Incoming>, GateError> {
+    ) -> Result<Option<Response<Incoming>>, GateError> {
         let may_repeat = kind == RequestKind::Get && self.repeats_gets && admission.is_exclusive;
         let is_subscription = kind == RequestKind::Subscription;
-        let mut pending_response = self.client.request(hold_body(request));
         let poll_given_up = async {
             sleep(POLL_AFTER).await;
             admission.leaving_responsive_server().await;
@@ -168,11 +180,11 @@ impl ServerClient {
         };
         let late_response = tokio::select! {
             biased;
-            response = &mut pending_response => {
+            response = &mut *pending_response => {
                 let response = response.map_err(|error| self.failure(&error, kind, admission))?;
                 admission.state.note_response();
                 if admission.may_respond() {
-                    return Ok(response);
+                    return Ok(Some(response));
                 }
                 Some(response)
             }
@@ -182,21 +194,28 @@ impl ServerClient {
             () = caller_gone => None,
         };
 
+        let Conditions { server, has_server_ended, .. } = admission.state.task.conditions();
+        let is_void = admission.is_void() && !has_server_ended;
+        let is_open_poll =
+            (may_repeat || is_subscription) && late_response.is_none() && !reply.is_closed();
+        if is_open_poll && admission.has_store() && !is_void && server == ServerState::Responsive {
+            return Ok(None);
+        }
+
         cut.cancel();
         if is_subscription {
             admission.abandon();
             return Err(GateError::SubscriptionEnded);
         }
-        let Conditions { server, has_server_ended, .. } = admission.state.task.conditions();
         if may_repeat && server == ServerState::Responsive {
             admission.abandon();
-            return Err(admission.refusal().into());
+            return Err(if is_void { Unsaved::Voided.into() } else { admission.refusal().into() });
         }
 
         // The end of a server may show before the break of its connections.
-        let error = if has_server_ended { self.broken(kind) } else { GateError::Cut };
+        let error = if has_server_ended { self.broken(kind) } else { cut_error(admission) };
         if std::mem::replace(reply, oneshot::channel().0).send(Err(error)).is_ok() {
-            admission.state.task.note_cut_response(admission.key);
+            admission.note_cut();
         }
         // A lost key will not be stored, so there is time to let its handler finish before the hook
         // is called.
@@ -206,7 +225,7 @@ impl ServerClient {
             }
             late_response => late_response,
         };
-        late_response.ok_or(GateError::Cut).inspect_err(|_| admission.abandon())
+        late_response.map(Some).ok_or(GateError::Cut).inspect_err(|_| admission.abandon())
     }
 
     fn rewrite(
@@ -267,6 +286,26 @@ impl ServerClient {
     }
 }
 
+/// Pauses a long poll or a subscription as a socket is paused, in a gate with a store. A server may
+/// take its end for that of a player, and the row must not get the room without that player.
+/// Returns the caller's error unless the key stays.
+async fn pause_poll(
+    admission: Admission,
+    kind: RequestKind,
+) -> Result<Admission, (ClosingSocket, GateError)> {
+    let (key, state) = (admission.key, Arc::clone(&admission.state));
+    let closing = match admission.pause().await {
+        PauseEnd::Resumed(admission) => return Ok(admission),
+        PauseEnd::Closing(closing) => closing,
+    };
+    let error = match state.task.slicelet() {
+        _ if kind == RequestKind::Subscription => GateError::SubscriptionEnded,
+        Some(slicelet) => refusal_by(&slicelet, key).into(),
+        None => GateError::Cut,
+    };
+    Err((closing, error))
+}
+
 /// Sets the headers that the server relies on, and removes a caller's forgeries of them.
 fn set_trusted_headers(headers: &mut HeaderMap, caller: IpAddr, admission: &Admission) {
     remove_forged(headers);
@@ -280,61 +319,6 @@ fn set_trusted_headers(headers: &mut HeaderMap, caller: IpAddr, admission: &Admi
     // Servers trust this header from loopback, and some read only one of its lines.
     headers.append(FORWARDED_FOR, value(caller.to_canonical()));
     join_lines(headers, FORWARDED_FOR, ", ");
-}
-
-async fn pass_on_body(
-    response: Response<Incoming>,
-    kind: RequestKind,
-    admission: Admission,
-    reply: Reply,
-) {
-    let (mut head, mut body) = response.into_parts();
-    count(&admission, head.headers.get(COST));
-    strip_hop_by_hop(&mut head.headers);
-    // With these, callers would take the server's error for the gate's, and repeat the request.
-    for refusal in [OWNER, GENERATION, TRANSIT, BROKEN] {
-        remove_rare(&mut head.headers, &refusal);
-    }
-    head.version = Version::HTTP_11;
-    if body.is_end_stream() {
-        reply.send(Ok(Response::from_parts(head, Either::Left(Full::default())))).ok();
-        return;
-    }
-
-    // Most bodies have arrived with their head, and need no channel.
-    let first = match body.frame().now_or_never().flatten() {
-        Some(Ok(frame)) if frame.is_data() && body.is_end_stream() && admission.may_respond() => {
-            let whole = Full::new(frame.into_data().unwrap_or_default());
-            reply.send(Ok(Response::from_parts(head, Either::Left(whole)))).ok();
-            return;
-        }
-        first => first,
-    };
-    let (writer, reader) = ResponseBody::new(&head.headers, kind);
-    drop(reply.send(Ok(Response::from_parts(head, Either::Right(reader)))));
-    Box::pin(writer.copy(first, body, admission)).await;
-}
-
-async fn pass_on_socket(
-    mut response: Response<Incoming>,
-    caller: Option<OnUpgrade>,
-    admission: Admission,
-    reply: Reply,
-) {
-    // Requests inside another protocol would pass unchecked.
-    let caller = match caller {
-        Some(caller) if is_websocket(response.headers()) => caller,
-        _ => {
-            reply.send(Err(GateError::InvalidResponse)).ok();
-            return;
-        }
-    };
-    let server = hyper::upgrade::on(&mut response);
-    strip_hop_by_hop(response.headers_mut());
-    set_websocket(response.headers_mut());
-    if reply.send(Ok(response.map(|_| Either::Left(Full::default())))).is_ok() {
-        carry_socket(caller, server, admission).await;
-    }
 }
 
 /// Records the server's response for the balancer. The gate's own refusals say nothing about it.
@@ -352,23 +336,4 @@ fn report_outcome(
     };
     admission.state.note_outcome(admission.key, kind == AnswerKind::Failed);
     admission.permit.slicelet.note_answer(admission.key, latency, kind);
-}
-
-/// Counts a request as the proxy does, so that the leader finds both in agreement.
-fn count(admission: &Admission, cost: Option<&HeaderValue>) {
-    let cost = cost.and_then(|cost| cost.to_str().ok()?.trim().parse().ok());
-    let count = |cost: f64| admission.permit.slicelet.count_at(admission.key, cost);
-    if cost.filter(|cost| *cost > 1.0).is_none_or(|cost| count(cost).is_err()) {
-        count(1.0).expect("1 is a valid cost");
-    }
-}
-
-fn is_websocket(headers: &HeaderMap) -> bool {
-    lists(headers.get_all(header::UPGRADE), "websocket")
-        && lists(headers.get_all(header::CONNECTION), "upgrade")
-}
-
-fn set_websocket(headers: &mut HeaderMap) {
-    headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
-    headers.insert(header::UPGRADE, WEBSOCKET.clone());
 }

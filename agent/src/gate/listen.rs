@@ -32,8 +32,9 @@ use tracing::{Instrument as _, debug, warn};
 
 use crate::gate::admission::{Caller, GateError};
 use crate::gate::backends::{Backends, Dispatch};
-use crate::gate::forward::{GateBody, GateResponse, STREAM_WINDOW_BYTES};
+use crate::gate::forward::STREAM_WINDOW_BYTES;
 use crate::gate::head::normalize;
+use crate::gate::reply::{GateBody, GateResponse};
 use crate::gate::tls::GateTls;
 
 /// The most connections that wait for the loop, which takes them at once.

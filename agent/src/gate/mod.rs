@@ -1,7 +1,10 @@
 //! The gate: callers reach the server through the agent, which holds the lease.
 //!
 //! So a server of any language can own keys exclusively. `admission` lets a request in, `forward`
-//! sends it to the server, and `answer` or `socket` lets the response out while the key is owned.
+//! sends it to the server, and `reply` with `answer` or `socket` lets the response out while the
+//! key is owned. With a store, `held_output` makes the response wait until the key's state is
+//! saved.
+//!
 //! The library's key engine decides when the server has to export, import or evict a key, and calls
 //! `handlers`. During a reload, several servers share the gate's port: see `backends`.
 
@@ -13,12 +16,15 @@ mod exposure;
 pub(crate) mod state;
 mod silence;
 mod workers;
+mod marks;
 mod handlers;
 mod head;
+mod held_output;
 mod admission;
 mod upload;
 mod answer;
 mod socket;
+mod reply;
 mod forward;
 mod backends;
 mod listen;
@@ -85,7 +91,7 @@ impl Gate {
         let key = args.key.clone().expect("clap requires a key with --gate");
         let keys = args.hook.clone().map(|target| {
             let hook = Hook::new(target, &server, host.clone());
-            let handlers = Arc::new(Handlers { hook, state: Arc::clone(&state) });
+            let handlers = Arc::new(Handlers::new(hook, Arc::clone(&state), args.store));
             let config = engine_config(&setup, key.is_public());
             let engine =
                 KeyEngine::new(Arc::clone(&handlers) as _, Arc::clone(&state.task), config);
@@ -245,6 +251,10 @@ impl Gate {
         self.engine().is_some_and(KeyEngine::carries)
     }
 
+    pub(crate) fn has_store(&self) -> bool {
+        self.setup.store.is_some()
+    }
+
     pub(crate) fn is_hook_failing(&self) -> bool {
         self.hook().is_some_and(Hook::is_failing)
     }
@@ -297,14 +307,14 @@ impl Gate {
 }
 
 fn engine_config(setup: &GateSetup, has_public_keys: bool) -> EngineConfig {
-    let GateSetup { args, job, access, group, .. } = setup;
+    let GateSetup { args, job, access, group, store, .. } = setup;
     let carry = args.carry.then(|| CarryConfig {
         job: job.clone(),
         connector: peer_connector(access, args.gate_tls_name.clone()),
         has_tls: args.gate_tls.is_some(),
         group: group.clone(),
         time_per_key: MOVE_TIME_PER_KEY,
-        store: None,
+        store: store.clone(),
     });
     let limit = KeyLimit::Evict { max_keys: args.max_keys(), idle_after: args.idle_after() };
     EngineConfig { limit, limit_name: "--max-keys", has_public_keys, carry }

@@ -89,6 +89,15 @@ pub(crate) struct GateArgs {
     /// Without this option, the connections close first, and the gate carries what is left.
     #[arg(long, env = "MANDOLINE_GATE_PAUSE_SOCKETS")]
     pub(crate) pause_sockets: bool,
+    /// Save each key's state in a database before the server's output leaves, so that a crash loses
+    /// no acknowledged write
+    ///
+    /// The variable MANDOLINE_STORE has the database's URL, and the server does not inherit it. Run
+    /// `mandoline store bind JOB` once before. This includes --carry and --pause-sockets. A PUT
+    /// comes before each key's first request, with a header `mandoline-mark`. Each GET has to
+    /// return that mark, and has to be answered during other requests.
+    #[arg(long, env = "MANDOLINE_GATE_STORE")]
+    pub(crate) store: bool,
     /// The gRPC methods whose clients call again by themselves, such as chat.Chat/Watch
     ///
     /// A move ends their calls at once, with UNAVAILABLE. It waits for all other calls.
@@ -122,10 +131,10 @@ pub(crate) struct GateArgs {
     pub(crate) idle_after: Option<HumanDuration>,
     /// The most keys that the server has loaded [default: 100000]
     ///
-    /// From nine tenths of the limit, the hook gets the least recently used keys. With --carry the
-    /// server would lose those. So from half of the limit the gate evicts the keys that have no
-    /// state, and others only if a new key finds no room. With a hook the gate keeps the text of
-    /// each loaded key, so this also limits its memory.
+    /// From nine tenths of the limit, the hook gets the least recently used keys. With --carry and
+    /// no store, the server would lose those. So from half of the limit the gate evicts the keys
+    /// that have no state, and others only if a new key finds no room. With a hook the gate keeps
+    /// the text of each loaded key, so this also limits its memory.
     #[arg(long, env = "MANDOLINE_GATE_MAX_KEYS", value_name = "KEYS")]
     pub(crate) max_keys: Option<NonZeroUsize>,
 }
@@ -144,17 +153,24 @@ impl GateArgs {
         self.max_keys.map_or(DEFAULT_MAX_KEYS, NonZeroUsize::get)
     }
 
+    /// Turns on the options that `--store` includes.
+    pub(crate) const fn add_implied_options(&mut self) {
+        self.carry |= self.store;
+        self.pause_sockets |= self.store;
+    }
+
     /// Checks that the options fit each other.
     pub(crate) fn check(&self) -> Result<(), UserError> {
         if self.carry && self.hook.is_none() {
-            return Err(UserError::new("--carry goes with --gate and --hook")
+            let option = if self.store { "--store" } else { "--carry" };
+            return Err(UserError::new(format!("{option} goes with --gate and --hook"))
                 .because("the server gives and takes the bytes of its keys at the hook's path"));
         }
         if self.pause_sockets && !self.carry {
             return Err(UserError::new("--pause-sockets goes with --carry")
                 .because("the gate pauses sockets while it copies the memory of their key"));
         }
-        if self.carry && self.idle_after.is_none() {
+        if self.carry && !self.store && self.idle_after.is_none() {
             return Err(UserError::new("--carry needs --idle-after, such as 24h")
                 .because("a server without a store loses an idle key"));
         }

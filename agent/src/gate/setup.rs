@@ -1,10 +1,10 @@
 //! What all servers of a gate share: its options, its port, its secret and its metrics.
 
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
 use http::uri::Authority;
-use mandoline::key_engine::{KeyCounts, PeerGroup};
+use mandoline::key_engine::{KeyCounts, PeerGroup, Store};
 use mandoline_control_port::access_config::AccessConfig;
 use mandoline_core::name::JobName;
 use mandoline_core::task::Address;
@@ -31,6 +31,7 @@ pub(crate) struct GateSetup {
     pub(super) access: AccessConfig,
     pub(super) port: Arc<GatePort>,
     pub(super) group: PeerGroup,
+    pub(super) store: Option<Arc<dyn Store>>,
     /// Proves to the leader that the sessions of all servers are of one process.
     pub(super) secret: TaskSecret,
     pub(crate) counts: Arc<KeyCounts>,
@@ -38,7 +39,7 @@ pub(crate) struct GateSetup {
 }
 
 impl GateSetup {
-    pub(crate) fn new(
+    pub(crate) async fn new(
         args: GateArgs,
         job: JobName,
         address: Address,
@@ -56,6 +57,7 @@ impl GateSetup {
         let peers = args.carry.then(|| group.routes());
         let port = Arc::new(GatePort::new(backends, peers, tls));
         let secret = TaskSecret::random();
+        let store = if args.store { Some(open_store(&address).await?) } else { None };
         Ok(Self {
             args,
             job,
@@ -65,6 +67,7 @@ impl GateSetup {
             access,
             port,
             group,
+            store,
             secret,
             counts: Arc::default(),
             clock: TokioClock::start(),
@@ -83,4 +86,17 @@ impl GateSetup {
             Err(error) => failure.because(error),
         }
     }
+}
+
+/// Opens the store of a gate that callers reach at this address.
+async fn open_store(address: &Address) -> Result<Arc<dyn Store>, UserError> {
+    let failure = || UserError::new("the gate cannot use its store");
+    let store = mandoline_store::from_env().await.map_err(|error| failure().because(error))?;
+    let is_loopback = address.as_str().parse().is_ok_and(|it: SocketAddr| it.ip().is_loopback());
+    if store.is_local() && !is_loopback {
+        return Err(failure()
+            .because("tasks on other hosts cannot share an SQLite file")
+            .try_this("use PostgreSQL, or give --gate an address on loopback"));
+    }
+    Ok(Arc::new(store))
 }

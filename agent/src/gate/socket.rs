@@ -18,9 +18,12 @@ use mandoline::key_engine::PauseEnd;
 use mandoline_upstream::tunnel::flow::{TunnelEnd, TunnelFlow, TunnelTraffic};
 use tokio::io::{AsyncRead, AsyncReadExt as _, ReadBuf, ReadHalf, WriteHalf, join, split};
 use tokio::time::Instant;
+use tokio_util::either::Either;
+use tokio_util::io::{ReaderStream, StreamReader};
 use tracing::debug;
 
 use crate::gate::admission::Admission;
+use crate::gate::held_output::{HeldOutput, OutputKind};
 
 /// A WebSocket without any byte for this long has most likely lost its client.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
@@ -28,6 +31,11 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(3_600);
 const NOTE_ACTIVITY_EVERY: Duration = Duration::from_secs(10);
 
 type Connection = TokioIo<Upgraded>;
+/// The bytes of the server. With a store they come only once they are saved.
+type ServerOutput = Either<
+    ReadHalf<Connection>,
+    StreamReader<HeldOutput<ReaderStream<ReadHalf<Connection>>>, Bytes>,
+>;
 
 /// Carries a WebSocket until it ends or its key leaves. Returns after the server has closed its
 /// side, so the hook comes after the socket's last message.
@@ -41,6 +49,12 @@ pub(super) async fn carry_socket(caller: OnUpgrade, server: OnUpgrade, admission
         () = admission.permit.overdue() => return,
     };
     let (from_server, to_server) = split(TokioIo::new(server));
+    let from_server = match admission.hold(OutputKind::Connection) {
+        None => Either::Left(from_server),
+        hold => {
+            Either::Right(StreamReader::new(HeldOutput::new(ReaderStream::new(from_server), hold)))
+        }
+    };
     let mut tunnel = Tunnel {
         flow: TunnelFlow::new(Bytes::new(), Bytes::new(), true),
         caller: TokioIo::new(caller),
@@ -74,7 +88,7 @@ pub(super) async fn carry_socket(caller: OnUpgrade, server: OnUpgrade, admission
 struct Tunnel {
     flow: TunnelFlow,
     caller: Connection,
-    from_server: ReadHalf<Connection>,
+    from_server: ServerOutput,
     to_server: WriteHalf<Connection>,
     /// Bytes of the server that were read just as the lease ended.
     held: Bytes,
@@ -102,9 +116,12 @@ impl Tunnel {
             }
         };
 
-        // This passes on only the rest of a frame that began before the pause, so it needs no
-        // lease.
+        // This passes on only the rest of a frame that began before the pause, so it needs
+        // neither a lease nor a save.
         let Self { flow, caller, from_server, to_server, held } = self;
+        if let Either::Right(output) = from_server {
+            output.get_mut().stop_holding();
+        }
         let mut server = join((&held[..]).chain(from_server), to_server);
         flow.carry(caller, &mut server, IDLE_TIMEOUT, ready(()), count).await
     }
@@ -124,7 +141,7 @@ impl Tunnel {
 /// Reads from the server, and fails once its bytes may not go to the caller. It keeps those bytes,
 /// because a paused socket may resume.
 struct WhileOwned<'a> {
-    reader: &'a mut ReadHalf<Connection>,
+    reader: &'a mut ServerOutput,
     held: &'a mut Bytes,
     admission: &'a Admission,
 }

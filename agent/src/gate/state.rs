@@ -1,6 +1,6 @@
 //! What a gate knows of one server, besides its keys.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use mandoline::SliceKey;
@@ -28,6 +28,8 @@ pub(super) struct GateState {
     pub(super) has_responded: AtomicBool,
     /// Set while a reload tries the server, so the other servers keep most keys and run on.
     pub(super) is_on_trial: AtomicBool,
+    /// The bytes of its output that wait for the store.
+    pub(super) held_bytes: Arc<AtomicUsize>,
     standing: Mutex<Standing>,
     responses: Mutex<ResponseLog>,
     /// The clock of that log. All servers of a gate share it.
@@ -42,6 +44,7 @@ impl GateState {
             was_registered: AtomicBool::new(false),
             has_responded: AtomicBool::new(false),
             is_on_trial: AtomicBool::new(false),
+            held_bytes: Arc::default(),
             standing: Mutex::default(),
             responses: Mutex::default(),
             clock,

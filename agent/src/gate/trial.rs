@@ -25,7 +25,8 @@ impl Gate {
     /// Prepares for the reload of this new server, before it starts.
     pub(crate) fn begin_reload(&self, has_trial: bool) {
         self.state().is_on_trial.store(has_trial, Ordering::Relaxed);
-        if let Some(engine) = self.engine() {
+        // With a store, the keys of a crashed server lose nothing anyway.
+        if let Some(engine) = self.engine().filter(|it| !it.has_store()) {
             engine.reset_spares(SPARES_MAX_BYTES);
         }
     }

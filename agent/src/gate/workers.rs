@@ -92,9 +92,13 @@ pub(super) async fn watch_replacements(
         }
         // A wrapper such as npm ends just after its child, and then the cause is the server's end.
         sleep(CHECK_WORKER_EVERY).await;
-        warn!(
-            "Server has lost its worker process, which had the memory of its keys; read the server's log"
-        );
+        if engine.has_store() {
+            info!("Server has replaced its worker process, so its keys are loaded again");
+        } else {
+            warn!(
+                "Server has lost its worker process, which had the memory of its keys; read the server's log"
+            );
+        }
         engine.note_worker_replaced(seen_at);
     }
 }

@@ -14,7 +14,7 @@ use mandoline_core::origin::WallTime;
 use mandoline_core::region::REGION;
 use mandoline_core::state::{ClusterState, Job};
 use mandoline_core::task::{SessionId, TaskPhase};
-use mandoline_core::work_report::{PendingWork, ServerFaults};
+use mandoline_core::work_report::{PendingWork, ServerFaults, StoreReport};
 use mandoline_distributor::hub::watcher_list::LaggingWatcher;
 
 use crate::alarms::{AlarmKind, AlarmSubject, Finding};
@@ -198,6 +198,22 @@ pub(super) fn work_findings(
         Some(finding(AlarmKind::StoreFailing, task, what, &advice))
     };
     lost.chain(pending.iter().filter_map(failing)).collect()
+}
+
+/// Returns a finding for each task that has a problem with its store.
+pub(super) fn store_findings(job: &Job, stores: &BTreeMap<SessionId, StoreReport>) -> Vec<Finding> {
+    let finding = |(session, store): (&SessionId, &StoreReport)| {
+        let task = &job.assignment.tasks.get(session)?.info.name;
+        Some(Finding {
+            kind: AlarmKind::StoreFailing,
+            about: AlarmSubject::Job(job.spec.name.clone()),
+            detail: format!("{task} store"),
+            what: format!("at {task}, {}", store.problem.as_ref()?),
+            advice: "mend that cause, and the task recovers without a restart. Its log has more"
+                .to_owned(),
+        })
+    };
+    stores.iter().filter_map(finding).collect()
 }
 
 /// Returns a finding for each task that is nearly full.

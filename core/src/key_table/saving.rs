@@ -7,6 +7,9 @@
 //! That makes a doubt cheap to resolve: the table *voids* the working copy. Its users fail, the
 //! application evicts it, and the next request loads the key again.
 //!
+//! A gate cannot see the changes of its server. So it takes each piece of output for a change, and
+//! also exports a key that is about to leave, because a timer may have changed it.
+//!
 //! `stored_key` has the steps of one key. This file says when they may run, and in which order the
 //! keys get their turn.
 
@@ -50,6 +53,7 @@ pub enum FlushStatus {
 #[derive(Default)]
 pub(super) struct StoreQueues {
     urgent: VecDeque<NamedKey>,
+    retries: VecDeque<NamedKey>,
     background: VecDeque<NamedKey>,
     postponed: Vec<NamedKey>,
     turns: u64,
@@ -59,6 +63,11 @@ pub(super) struct StoreQueues {
 }
 
 impl<S: Clone> KeyTable<S> {
+    /// Makes this the table of an application that changes state without [`Self::note_change`].
+    pub const fn expect_hidden_changes(&mut self) {
+        self.has_hidden_changes = true;
+    }
+
     /// Returns true if a user with this fencing token may use its key. Otherwise the key gets
     /// loaded, and the user has to ask again after the key's next chain.
     pub fn load(&mut self, key: &NamedKey, token: Generation) -> Result<bool, CopyVoid> {
@@ -98,14 +107,30 @@ impl<S: Clone> KeyTable<S> {
         self.valid_copy(key).is_none()
     }
 
-    /// Voids the working copy of a key that has a user, such as after half a change.
+    /// Voids the working copy of a key, such as after half a change.
     pub fn void_copy(&mut self, key: &NamedKey) {
         let Some(entry) = self.keys.get_mut(key).filter(|it| it.has_state()) else { return };
         if entry.is_adopted() {
             self.report.lost.push(key.hash);
         }
-        self.index.set(key, entry, KeyState::Due(UnloadReason::Lost));
+        let state = match entry.state() {
+            KeyState::Calling(_) => KeyState::Calling(UnloadReason::Lost),
+            _ => KeyState::Due(UnloadReason::Lost),
+        };
+        self.index.set(key, entry, state);
         self.report.voided += 1;
+    }
+
+    /// Voids the working copy of an open key, and returns the stamp with which to delete its state.
+    /// That refuses the copy's own statements, and any later load either finds the deletion or has
+    /// it refused. `None` if the key is on its way, so the deletion has to wait.
+    pub fn begin_deletion(&mut self, key: &NamedKey, token: Generation) -> Option<Stamp> {
+        let is_arriving = |it: &KeyEntry| it.state() == KeyState::Staged || it.is_adopted();
+        if self.copies.contains_key(key) || self.keys.get(key).is_some_and(is_arriving) {
+            return None;
+        }
+        self.void_copy(key);
+        Some(Stamp { token, count: self.store_queues.next_count() })
     }
 
     /// Makes sure that the row has the state of a closed key, before a move exports it. Ask again
@@ -114,13 +139,22 @@ impl<S: Clone> KeyTable<S> {
         let Some(stored) = self.keys.get_mut(key).and_then(KeyEntry::valid_copy_mut) else {
             return FlushStatus::NoCopy;
         };
-        stored.flush();
+        stored.flush(self.has_hidden_changes);
         self.store_queues.add_awaited(key, stored);
         match stored.version() {
             None => FlushStatus::NoCopy,
             Some(version) if stored.is_flushed() => FlushStatus::Saved(version),
             Some(_) if stored.has_failed() => FlushStatus::Failing,
             Some(_) => FlushStatus::Pending,
+        }
+    }
+
+    /// Records that a move no longer waits for the flush of a key. The key may stay after all.
+    pub fn end_flush(&mut self, key: &NamedKey) {
+        let entry =
+            self.keys.get_mut(key).filter(|it| !matches!(it.state(), KeyState::Flushing(_)));
+        if let Some(stored) = entry.and_then(KeyEntry::valid_copy_mut) {
+            stored.end_flush();
         }
     }
 
@@ -149,7 +183,7 @@ impl<S: Clone> KeyTable<S> {
 
     /// Returns true if [`Self::next_store_step`] may have a step.
     pub fn has_store_steps(&self) -> bool {
-        !self.store_queues.urgent.is_empty() || !self.store_queues.background.is_empty()
+        self.store_queues.has_awaited_keys() || !self.store_queues.background.is_empty()
     }
 
     /// Begins the next chain of some key. The chain is a user of the key until
@@ -158,26 +192,16 @@ impl<S: Clone> KeyTable<S> {
         &mut self,
         right: impl Fn(SliceKey) -> KeyRight,
     ) -> Option<(NamedKey, StoreStep)> {
-        while let Some((key, queue)) = self.store_queues.pop() {
-            let Some(entry) = self.keys.get_mut(&key) else { continue };
-            // A claim for a staged key would lock its owner out if the move were cancelled. And a
-            // key that the application may have evicted would be exported as deleted.
-            let may_run = !matches!(entry.state(), KeyState::Staged | KeyState::Calling(_))
-                && !self.copies.contains_key(&key)
-                && right(key.hash) != KeyRight::Gone;
-            let stored = entry.valid_copy_mut().filter(|it| it.queue == Some(queue));
-            let Some(stored) = stored else { continue };
-            if !may_run {
-                self.store_queues.postpone(key, stored);
-                continue;
-            }
+        self.begin_next_chain(StoreQueues::pop, right)
+    }
 
-            stored.queue = None;
-            let step = stored.begin_chain(self.store_queues.next_count());
-            entry.users += 1;
-            return Some((key, step));
-        }
-        None
+    /// Does the same for a key that somebody waits for, and that has not failed yet. It may need
+    /// only an export, and so can go on while the chains of other keys hang.
+    pub fn next_first_attempt(
+        &mut self,
+        right: impl Fn(SliceKey) -> KeyRight,
+    ) -> Option<(NamedKey, StoreStep)> {
+        self.begin_next_chain(StoreQueues::pop_urgent, right)
     }
 
     /// Records the result of a step, and returns the next step of its chain.
@@ -187,6 +211,11 @@ impl<S: Clone> KeyTable<S> {
         key: &NamedKey,
         result: StepResult,
     ) -> Option<StoreStep> {
+        // Once a key has a copy, its sockets close, and the application may drop their room.
+        let is_outdated =
+            matches!(result, StepResult::Exported(_)) && self.copies.contains_key(key);
+        let result = if is_outdated { StepResult::Failed } else { result };
+
         let entry = self.keys.get_mut(key).expect("a key stays while it has a user");
         let is_valid = entry.has_state();
         let stored = entry.stored.as_mut().expect("only an eviction removes it");
@@ -216,12 +245,21 @@ impl<S: Clone> KeyTable<S> {
     pub(super) fn begin_flush(&mut self, key: &NamedKey, reason: UnloadReason) {
         let entry = self.keys.get_mut(key).expect("the caller has found the key");
         let stored = entry.stored.as_mut().expect("only such a key needs a flush");
-        stored.flush();
+        stored.flush(self.has_hidden_changes);
         stored.is_awaited |= reason != UnloadReason::Idle;
         self.store_queues.add(key, stored);
         if !stored.is_flushed() {
             self.index.set(key, entry, KeyState::Flushing(reason));
         }
+    }
+
+    /// Voids the copies that nobody uses, because the application may have forgotten them. Their
+    /// next requests would otherwise find that out, and fail.
+    pub(super) fn void_unused_copies(&mut self) {
+        let is_saved =
+            |(_, entry): &(&NamedKey, &KeyEntry)| entry.is_unused() && !entry.is_adopted();
+        let keys: Vec<_> = self.keys.iter().filter(is_saved).map(|(key, _)| key.clone()).collect();
+        keys.iter().for_each(|key| self.void_copy(key));
     }
 
     /// Queues the work of a key that has arrived, which is the first save of an adopted one.
@@ -242,16 +280,44 @@ impl<S: Clone> KeyTable<S> {
         }
     }
 
+    fn begin_next_chain(
+        &mut self,
+        pop: fn(&mut StoreQueues) -> Option<(NamedKey, StepQueue)>,
+        right: impl Fn(SliceKey) -> KeyRight,
+    ) -> Option<(NamedKey, StoreStep)> {
+        while let Some((key, queue)) = pop(&mut self.store_queues) {
+            let Some(entry) = self.keys.get_mut(&key) else { continue };
+            // A claim for a staged key would lock its owner out if the move were cancelled. And a
+            // key that the application may have evicted would be exported as deleted.
+            let may_run = !matches!(entry.state(), KeyState::Staged | KeyState::Calling(_))
+                && !self.copies.contains_key(&key)
+                && right(key.hash) != KeyRight::Gone;
+            let stored = entry.valid_copy_mut().filter(|it| it.queue == Some(queue));
+            let Some(stored) = stored else { continue };
+            if !may_run {
+                self.store_queues.postpone(key, stored);
+                continue;
+            }
+
+            stored.queue = None;
+            let step = stored.begin_chain(self.store_queues.next_count());
+            entry.users += 1;
+            return Some((key, step));
+        }
+        None
+    }
+
     fn end_chain(&mut self, now: Time, key: &NamedKey) {
         let entry = self.keys.get_mut(key).expect("a key stays while it has a user");
         // A chain is no use of the key, so it leaves `last_used` alone.
         entry.users -= 1;
-        let (KeyState::Flushing(reason), Some(stored)) = (entry.state(), &entry.stored) else {
+        let (KeyState::Flushing(reason), Some(stored)) = (entry.state(), &mut entry.stored) else {
             return;
         };
         if stored.is_flushed() {
             self.set_state(now, key, KeyState::Due(reason));
         } else if stored.has_failed() {
+            stored.end_flush();
             self.set_state(now, key, KeyState::Loaded);
         }
     }
@@ -269,9 +335,10 @@ impl StoreQueues {
             return;
         }
         let (name, queue) = match stored.queue {
-            None | Some(StepQueue::Background) if stored.is_awaited => {
-                (StepQueue::Urgent, &mut self.urgent)
-            }
+            None | Some(StepQueue::Background) if stored.is_awaited => match stored.has_failed() {
+                false => (StepQueue::Urgent, &mut self.urgent),
+                true => (StepQueue::Retry, &mut self.retries),
+            },
             None => (StepQueue::Background, &mut self.background),
             Some(_) => return,
         };
@@ -292,11 +359,20 @@ impl StoreQueues {
     fn pop(&mut self) -> Option<(NamedKey, StepQueue)> {
         self.turns += 1;
         let is_background_turn =
-            self.urgent.is_empty() || self.turns.is_multiple_of(BACKGROUND_EVERY);
+            !self.has_awaited_keys() || self.turns.is_multiple_of(BACKGROUND_EVERY);
         if is_background_turn && let Some(key) = self.background.pop_front() {
             return Some((key, StepQueue::Background));
         }
+        // The retries have waited longer.
+        self.retries.pop_front().map(|key| (key, StepQueue::Retry)).or_else(|| self.pop_urgent())
+    }
+
+    fn pop_urgent(&mut self) -> Option<(NamedKey, StepQueue)> {
         Some((self.urgent.pop_front()?, StepQueue::Urgent))
+    }
+
+    fn has_awaited_keys(&self) -> bool {
+        !self.urgent.is_empty() || !self.retries.is_empty()
     }
 
     const fn next_count(&mut self) -> u64 {

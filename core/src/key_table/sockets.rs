@@ -11,14 +11,17 @@
 //!
 //! In a move, the copy is the one that the next owner has accepted (`sending`). When the lease runs
 //! out or the task stops, there is no batch, so the table asks for a *snapshot* of the key.
+//!
+//! With a store, a socket that has to close without a copy voids the working copy instead. The row
+//! has all that was acknowledged, and must not get what the application makes of the closed socket.
 
 use std::collections::BTreeSet;
 
-use crate::key_table::KeyTable;
 use crate::key_table::batch::Export;
 use crate::key_table::conditions::{Conditions, KeyRight, Pressure};
 use crate::key_table::entry::{KeyState, NamedKey};
 use crate::key_table::unloading::RETRY_AFTER;
+use crate::key_table::{KeyTable, StateHome};
 use crate::time::Time;
 
 /// What a paused socket does next.
@@ -50,6 +53,12 @@ impl<S: Clone> KeyTable<S> {
         right: KeyRight,
         conditions: Conditions,
     ) -> SocketStep {
+        // A snapshot would have to be saved first, and that needs both the lease and time.
+        let is_too_late = right == KeyRight::Gone || conditions.last_release == Pressure::Cut;
+        if self.home == StateHome::Store && is_too_late && !self.copies.contains_key(key) {
+            self.void_copy(key);
+        }
+
         let entry = self.keys.get_mut(key).expect("a key stays while it has a user");
         if !entry.has_state() || conditions.last_release == Pressure::Cut {
             return SocketStep::Close;

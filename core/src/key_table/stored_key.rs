@@ -12,7 +12,7 @@
 //! ```text
 //!  first request    Claim --> Import
 //!  change           Export --> Save      unless the bytes are the same
-//!  leaving          Check
+//!  leaving          Check                after a round, if the application hides its changes
 //!  surprise         Claim                after a refused save, or a check that finds another version
 //! ```
 //!
@@ -38,8 +38,9 @@ pub enum StoreStep {
     Claim(Stamp),
     /// Give the application the state that the claim has returned.
     Import,
-    /// Ask the application for the state.
-    Export,
+    /// Ask the application for the state. If that still has this digest, it needs no save, so the
+    /// application may leave the bytes out.
+    Export(Option<StateDigest>),
     /// Save the state that the export has returned.
     Save(Stamp),
     /// Read the row's version.
@@ -117,6 +118,8 @@ pub(super) struct StoredKey {
 pub(super) enum StepQueue {
     /// A request or a move waits for the key.
     Urgent,
+    /// The same, but the key's last chain has failed.
+    Retry,
     /// Nobody waits for the key, so most turns go to urgent ones.
     Background,
     /// The key cannot go before the next sweep.
@@ -175,8 +178,9 @@ impl StoredKey {
             self.copy == WorkingCopy::Claimed(self.token) && self.step != Some(StoreStep::Import);
         self.needs_claim |= !is_loaded;
 
-        // While saves fail, a new request would only add a change that nobody can confirm.
-        is_loaded && !(self.has_failed && self.changes.is_open())
+        // While saves fail, a new request would only add a change that nobody can confirm. And
+        // a request can get its key voided, which an only copy would not survive.
+        is_loaded && !(self.has_failed && self.changes.is_open()) && !self.is_adopted
     }
 
     pub(super) const fn note_change(&mut self) {
@@ -192,10 +196,20 @@ impl StoredKey {
     }
 
     /// Asks for proof that the row has the working copy's state, because the copy is about to go.
-    pub(super) fn flush(&mut self) {
-        if !std::mem::replace(&mut self.has_flush, true) {
-            self.ask_check();
+    pub(super) fn flush(&mut self, has_hidden_changes: bool) {
+        if std::mem::replace(&mut self.has_flush, true) {
+            return;
         }
+        self.ask_check();
+        // An application starts no timers for a copy that no request has used.
+        if has_hidden_changes && matches!(self.copy, WorkingCopy::Claimed(_)) {
+            self.changes.ask();
+        }
+    }
+
+    /// Records that the copy may stay, so the next flush has to begin afresh.
+    pub(super) const fn end_flush(&mut self) {
+        self.has_flush = false;
     }
 
     // --- Progress.
@@ -244,7 +258,7 @@ impl StoredKey {
         let step = if self.needs_claim {
             StoreStep::Claim(Stamp { token: self.token, count })
         } else if self.changes.is_open() {
-            StoreStep::Export
+            StoreStep::Export(self.saved_digest())
         } else {
             StoreStep::Check
         };
@@ -262,7 +276,7 @@ impl StoredKey {
                 self.needs_claim = false;
                 ChainOutcome::Done
             }
-            (StoreStep::Export, StepResult::Exported(digest)) => self.end_export(digest, count),
+            (StoreStep::Export(_), StepResult::Exported(digest)) => self.end_export(digest, count),
             (StoreStep::Save(stamp), StepResult::Saved) => self.end_save(stamp),
             (StoreStep::Check, StepResult::Checked(version)) if version == self.version => {
                 self.checks.meet();
@@ -332,10 +346,15 @@ impl StoredKey {
         if went_back { ChainOutcome::RowWentBack } else { ChainOutcome::Done }
     }
 
+    /// Returns the state that needs no save. If the state has changed and changed back, an
+    /// unconfirmed save in between may still land. A new save has a higher stamp, and so replaces
+    /// it or has it refused.
+    fn saved_digest(&self) -> Option<StateDigest> {
+        self.digest.filter(|_| self.unconfirmed.is_none())
+    }
+
     fn end_export(&mut self, digest: StateDigest, count: u64) -> ChainOutcome {
-        // If the state has changed and changed back, an unconfirmed save in between may still land.
-        // A new save has a higher stamp, and so replaces it or has it refused.
-        if self.digest == Some(digest) && self.unconfirmed.is_none() {
+        if self.saved_digest() == Some(digest) {
             self.end_round();
             return ChainOutcome::Done;
         }

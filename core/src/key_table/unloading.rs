@@ -232,6 +232,10 @@ impl<S: Clone> KeyTable<S> {
         }
         // After a failed call the application may lack the key, so the store has to provide it.
         let is_in_doubt = !is_busy && entry.stored.take().is_some();
+        if let Some(stored) = &mut entry.stored {
+            // The application works on the key, and the result has to be saved too.
+            stored.end_flush();
+        }
 
         let state = match reason {
             // The call came too late, and the application has to know that.

@@ -8,6 +8,12 @@
 //!
 //! `stamp` is that of the last claim or save, and `version` that of the last save. A claim leaves
 //! `version` alone, so an owner can tell whether the row is older or newer than its own copy.
+//!
+//! The first `mandoline store delete` adds a fourth table, `mandoline_deletions`, with the `job`
+//! and `key` of each request, and the time at which it `expires`. It has no state, and no reader
+//! needs it, so it is no part of the format.
+
+use std::time::Duration;
 
 use mandoline::key_engine::{Row, Stamp};
 
@@ -17,6 +23,9 @@ use crate::error::Error;
 pub(crate) const FORMAT: i32 = 1;
 /// The most rows that one statement deletes, so that it ends long before its timeout.
 pub(crate) const DELETE_ROWS_MAX: u32 = 10_000;
+/// How long an operator's request for a deletion lasts. That covers the move of a crashed task's
+/// keys, and a request whose command was killed surprises nobody later.
+pub const DELETION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The incarnation of a cluster, as the first eight bytes of each of its stamps.
 pub(crate) type Incarnation = [u8; 8];
@@ -59,6 +68,22 @@ pub(crate) trait Backend: Send + Sync + 'static {
 
     /// Deletes up to [`DELETE_ROWS_MAX`] empty rows that are a day old, and returns their number.
     async fn delete_empty_rows(&self, job: &str) -> Result<u64, Error>;
+
+    /// Returns a key's state, if it has a row.
+    async fn state(&self, job: &str, key: &[u8]) -> Result<Option<Vec<u8>>, Error>;
+
+    /// Adds or renews a request for a deletion.
+    async fn request_deletion(&self, job: &str, key: &[u8]) -> Result<(), Error>;
+
+    /// Returns the keys of all requests, each with whether it is still valid.
+    async fn deletions(&self, job: &str) -> Result<Vec<(Vec<u8>, bool)>, Error>;
+
+    /// Removes a request, and returns false if there was none.
+    async fn withdraw_deletion(&self, job: &str, key: &[u8]) -> Result<bool, Error>;
+
+    /// Empties a row and removes its request, if that is valid, if the job is bound to the stamp,
+    /// and if the row has no higher one.
+    async fn delete(&self, job: &str, key: &[u8], stamp: Stamp) -> Result<(), Error>;
 }
 
 /// Reads the column `stamp` or `version`.

@@ -105,6 +105,39 @@ impl Database {
         }
     }
 
+    /// Returns the saved state of a key, unless it has none.
+    pub async fn state(&self, job: &JobName, key: &str) -> Result<Option<Vec<u8>>, Error> {
+        let state = self.backend.state(job.as_str(), key.as_bytes()).await?;
+        Ok(state.filter(|bytes| !bytes.is_empty()))
+    }
+
+    /// Asks a key's owner to delete its state, within
+    /// [`DELETION_TIMEOUT`](crate::DELETION_TIMEOUT). The owner has a copy in its memory, and would
+    /// undo any other deletion with its next save.
+    pub async fn request_deletion(&self, job: &JobName, key: &str) -> Result<(), Error> {
+        self.backend.request_deletion(job.as_str(), key.as_bytes()).await
+    }
+
+    /// Returns true if that request was neither carried out nor withdrawn.
+    pub async fn is_deletion_pending(&self, job: &JobName, key: &str) -> Result<bool, Error> {
+        let requests = self.backend.deletions(job.as_str()).await?;
+        Ok(requests.iter().any(|(requested, _)| requested == key.as_bytes()))
+    }
+
+    /// Takes that request back. Returns false if it was carried out already.
+    pub async fn withdraw_deletion(&self, job: &JobName, key: &str) -> Result<bool, Error> {
+        self.backend.withdraw_deletion(job.as_str(), key.as_bytes()).await
+    }
+
+    /// Fails unless the job is bound to the cluster with this incarnation.
+    pub async fn check_binding(&self, job: &JobName, incarnation: u64) -> Result<(), Error> {
+        match self.backend.binding(job.as_str()).await? {
+            Some(bound) if bound == incarnation.to_be_bytes() => Ok(()),
+            Some(_) => Err(Error::OtherCluster(job.clone())),
+            None => Err(Error::Unbound(job.clone())),
+        }
+    }
+
     async fn identify(backend: Arc<dyn Backend>) -> Result<Self, Error> {
         match backend.identity().await? {
             Some((FORMAT, id)) => Ok(Self { backend, id: id.into() }),
@@ -123,12 +156,9 @@ impl Database {
         if let Some(row) = claim().await? {
             return Ok(Some(row));
         }
-        match self.backend.binding(job.as_str()).await? {
-            // The job may have been bound just now, so only a second refusal is the row's.
-            Some(bound) if bound == stamp.token.incarnation.to_be_bytes() => claim().await,
-            Some(_) => Err(Error::OtherCluster(job.clone())),
-            None => Err(Error::Unbound(job.clone())),
-        }
+        self.check_binding(job, stamp.token.incarnation).await?;
+        // The job may have been bound just now, so only a second refusal is the row's.
+        claim().await
     }
 }
 
@@ -162,6 +192,16 @@ impl Store for Database {
     async fn delete_empty_rows(&self, job: &JobName) -> Result<bool, String> {
         let deleted = as_text(self.backend.delete_empty_rows(job.as_str()).await)?;
         Ok(deleted == u64::from(DELETE_ROWS_MAX))
+    }
+
+    async fn requested_deletions(&self, job: &JobName) -> Result<Vec<String>, String> {
+        let requests = as_text(self.backend.deletions(job.as_str()).await)?;
+        let valid = requests.into_iter().filter(|(_, is_valid)| *is_valid);
+        Ok(valid.filter_map(|(key, _)| String::from_utf8(key).ok()).collect())
+    }
+
+    async fn delete(&self, job: &JobName, key: &str, stamp: Stamp) -> Result<(), String> {
+        as_text(self.backend.delete(job.as_str(), key.as_bytes(), stamp).await)
     }
 }
 

@@ -27,5 +27,6 @@ mod postgres;
 mod sqlite;
 mod database;
 
+pub use crate::backend::DELETION_TIMEOUT;
 pub use crate::database::{BindOutcome, Database, TakeOver, URL_VARIABLE, from_env, url_from_env};
 pub use crate::error::Error;

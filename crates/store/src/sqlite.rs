@@ -10,7 +10,7 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use crate::backend::{Backend, DELETE_ROWS_MAX, FORMAT, Incarnation, read_stamp};
+use crate::backend::{Backend, DELETE_ROWS_MAX, DELETION_TIMEOUT, FORMAT, Incarnation, read_stamp};
 use crate::error::Error;
 
 /// How long a statement waits for its turn, in this process and then for the file's lock.
@@ -46,6 +46,19 @@ const DELETE_EMPTY_ROWS: &str = "
     DELETE FROM mandoline_state WHERE rowid IN (
         SELECT rowid FROM mandoline_state
         WHERE job = ?1 AND length(state) = 0 AND used_at < unixepoch('now', '-1 day') LIMIT ?2
+    )";
+const DELETIONS_TABLE: &str = "
+    CREATE TABLE IF NOT EXISTS mandoline_deletions (
+        job TEXT NOT NULL, key BLOB NOT NULL, expires INTEGER NOT NULL, PRIMARY KEY (job, key)
+    )";
+const REQUEST_DELETION: &str =
+    "INSERT OR REPLACE INTO mandoline_deletions VALUES (?1, ?2, unixepoch() + ?3)";
+const WITHDRAW_DELETION: &str = "DELETE FROM mandoline_deletions WHERE job = ?1 AND key = ?2";
+const DELETE: &str = "
+    UPDATE mandoline_state SET stamp = ?3, version = ?3, state = x'', used_at = unixepoch()
+    WHERE job = ?1 AND key = ?2 AND stamp <= ?3 AND EXISTS (
+        SELECT 1 FROM mandoline_deletions AS d JOIN mandoline_jobs USING (job)
+        WHERE d.job = ?1 AND d.key = ?2 AND expires > unixepoch() AND incarnation = substr(?3, 1, 8)
     )";
 
 /// One connection is enough, because SQLite has one writer at a time.
@@ -170,6 +183,54 @@ impl Backend for Sqlite {
     async fn delete_empty_rows(&self, job: &str) -> Result<u64, Error> {
         let values = (job.to_owned(), DELETE_ROWS_MAX);
         Ok(self.write(move |db| db.execute(DELETE_EMPTY_ROWS, values)).await? as u64)
+    }
+
+    async fn state(&self, job: &str, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
+        let query = "SELECT state FROM mandoline_state WHERE job = ?1 AND key = ?2";
+        let values = (job.to_owned(), key.to_vec());
+        self.read(move |db| db.query_row(query, values, |row| row.get(0)).optional()).await
+    }
+
+    async fn request_deletion(&self, job: &str, key: &[u8]) -> Result<(), Error> {
+        let values = (job.to_owned(), key.to_vec(), DELETION_TIMEOUT.as_secs() as u32);
+        self.write(move |db| {
+            db.execute_batch(DELETIONS_TABLE)?;
+            db.execute(REQUEST_DELETION, values).map(drop)
+        })
+        .await
+    }
+
+    async fn deletions(&self, job: &str) -> Result<Vec<(Vec<u8>, bool)>, Error> {
+        let query = "SELECT key, expires > unixepoch() FROM mandoline_deletions WHERE job = ?1";
+        let job = job.to_owned();
+        self.read(move |db| {
+            // `table_exists` would miss a table that another process has just created.
+            if !db
+                .prepare("SELECT 1 FROM sqlite_schema WHERE name = 'mandoline_deletions'")?
+                .exists([])?
+            {
+                return Ok(Vec::new());
+            }
+            db.prepare(query)?.query_map([job], |row| row.try_into())?.collect()
+        })
+        .await
+    }
+
+    async fn withdraw_deletion(&self, job: &str, key: &[u8]) -> Result<bool, Error> {
+        let values = (job.to_owned(), key.to_vec());
+        Ok(self.write(move |db| db.execute(WITHDRAW_DELETION, values)).await? == 1)
+    }
+
+    async fn delete(&self, job: &str, key: &[u8], stamp: Stamp) -> Result<(), Error> {
+        let job = job.to_owned();
+        let key = key.to_vec();
+        self.write(move |db| {
+            if db.execute(DELETE, params![job, key, stamp.to_be_bytes()])? == 1 {
+                db.execute(WITHDRAW_DELETION, params![job, key])?;
+            }
+            Ok(())
+        })
+        .await
     }
 }
 

@@ -739,6 +739,21 @@ pub struct WorkReport {
     /// Only from tasks whose state moves key by key.
     #[prost(message, optional, tag = "6")]
     pub carry: ::core::option::Option<CarryReport>,
+    /// Only from tasks with a store.
+    #[prost(message, optional, tag = "7")]
+    pub store: ::core::option::Option<StoreReport>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct StoreReport {
+    /// The time of the task's recent saves. 0 before the first.
+    #[prost(uint64, tag = "1")]
+    pub latency_micros: u64,
+    /// The keys that have come from tasks without a store, and have yet to be saved.
+    #[prost(uint64, tag = "2")]
+    pub unsaved_keys: u64,
+    /// What has lately gone wrong, or empty. The leader reads 300 characters.
+    #[prost(string, tag = "3")]
+    pub problem: ::prost::alloc::string::String,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct CarryReport {
@@ -4342,6 +4357,9 @@ pub struct TaskStatus {
     pub moved_keys: u64,
     #[prost(uint64, tag = "18")]
     pub moved_empty_keys: u64,
+    /// Only for a task with a store, and only if the leader answers.
+    #[prost(message, optional, tag = "19")]
+    pub store: ::core::option::Option<StoreReport>,
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct ListJobsRequest {}
@@ -4570,6 +4588,9 @@ pub struct ExplainKeyReply {
     /// What the key's owner waits for, while its hand-off is in the phase `finishing`.
     #[prost(string, tag = "13")]
     pub waits_for: ::prost::alloc::string::String,
+    /// The health of the owner's store, such as `ok, saves take 1.2ms`. Empty: it has none.
+    #[prost(string, tag = "14")]
+    pub store: ::prost::alloc::string::String,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct SliceMetric {

@@ -16,6 +16,9 @@ pub const TRANSIT: HeaderName = HeaderName::from_static("mandoline-transit");
 /// In a gate's 502 response: its server broke off before it answered. Callers treat that like a
 /// broken connection to the task.
 pub const BROKEN: HeaderName = HeaderName::from_static("mandoline-broken");
+/// In a 502 or 503 response: a key could not be loaded or saved. Another task would fare no better,
+/// so callers do not count it against this one.
+pub const STORE_ERROR: HeaderName = HeaderName::from_static("mandoline-store-error");
 /// In a request to a gate: `Expect` is the proxy's own, so the gate answers it without the server.
 pub const OWN_EXPECT: HeaderName = HeaderName::from_static("mandoline-own-expect");
 

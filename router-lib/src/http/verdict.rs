@@ -3,12 +3,13 @@
 //!
 //! As in Envoy's outlier detection, a 5xx is a failure. So are the corresponding gRPC statuses in
 //! the head of a response, where a failed handler puts them. An unimplemented method says nothing
-//! about the task: another task would not have it either.
+//! about the task: another task would not have it either. Nor does a failure of the job's store.
 
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::{Response, StatusCode};
 use mandoline_core::answers::AnswerKind;
 
+use crate::http::headers::STORE_ERROR;
 use crate::replica_choice::Verdict;
 
 /// UNKNOWN, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE and DATA_LOSS.
@@ -25,7 +26,8 @@ pub fn verdict<B>(response: &Response<B>) -> Verdict {
     let grpc = response.headers().get(&GRPC_STATUS);
     let has_failed = (status.is_server_error() && !is_missing)
         || grpc.is_some_and(|code| FAILED.contains(&code.as_bytes()));
-    if has_failed { Verdict::Failed } else { Verdict::Served }
+    let is_at_fault = has_failed && !response.headers().contains_key(STORE_ERROR);
+    if is_at_fault { Verdict::Failed } else { Verdict::Served }
 }
 
 /// Returns what a response says about its task. A refusal is quick whatever the task's speed, so
@@ -73,6 +75,9 @@ mod tests {
         assert_eq!(of(200, Some("14")), Verdict::Failed);
         assert_eq!(of(200, Some("0")), Verdict::Served);
         assert_eq!(of(200, Some("3")), Verdict::Served);
+
+        let store_error = Response::builder().status(502).header(STORE_ERROR, "1").body(());
+        assert_eq!(verdict(&store_error.unwrap()), Verdict::Served);
     }
 
     #[test]

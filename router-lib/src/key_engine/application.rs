@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mandoline_core::generation::Generation;
-use mandoline_core::key_table::{Export, NamedKey, UnloadReason};
+use mandoline_core::key_table::{Export, NamedKey, StateDigest, UnloadReason};
+use ring::digest::{SHA256, digest};
 
 /// The most bytes of one key's serialised state.
 pub const STATE_MAX_BYTES: usize = 16 << 20;
@@ -12,14 +13,29 @@ pub const STATE_MAX_BYTES: usize = 16 << 20;
 /// fail after 10 s.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The holder of the keys' state. No request uses a key during a call for it.
+/// The holder of the keys' state. No request uses a key during a call for it, except during
+/// [`Application::export_if_changed`].
 ///
 /// A call must not panic. Operators read its error, so that has the cause and what to do.
 #[tonic::async_trait]
 pub trait Application: Send + Sync + 'static {
     /// Serialises a key's state, and keeps it. Fails rather than exceed [`CALL_TIMEOUT`] or
     /// [`STATE_MAX_BYTES`].
-    async fn export(&self, key: &NamedKey) -> Result<Export<Bytes>, String>;
+    async fn export(&self, key: &NamedKey) -> Result<Export<Bytes>, ExportError>;
+
+    /// Does the same for a save. May return `None` if the state still has the digest `saved`.
+    async fn export_if_changed(
+        &self,
+        key: &NamedKey,
+        _saved: Option<StateDigest>,
+    ) -> Result<Option<HashedState>, ExportError> {
+        self.export(key).await?.try_into().map(Some)
+    }
+
+    /// Returns true if state can change without a call of `KeyUse::note_change`.
+    fn has_hidden_changes(&self) -> bool {
+        false
+    }
 
     /// Replaces a key's state by an exported one.
     async fn import(
@@ -53,3 +69,44 @@ pub enum ImportError {
     #[error("{0}")]
     Unanswered(String),
 }
+
+/// Why an export has failed.
+#[derive(Debug, thiserror::Error)]
+pub enum ExportError {
+    /// A later attempt may succeed.
+    #[error("{0}")]
+    Failed(String),
+    /// This state can never be saved.
+    #[error("{0}")]
+    InvalidState(String),
+    /// The application has lost what it had imported, so any state that it has is wrong.
+    #[error("{0}")]
+    Forgotten(String),
+}
+
+/// A key's state on its way to the store. Empty bytes stand for none.
+pub struct HashedState {
+    /// The serialised state.
+    pub bytes: Bytes,
+    /// Its digest.
+    pub digest: StateDigest,
+}
+
+impl TryFrom<Export<Bytes>> for HashedState {
+    type Error = ExportError;
+
+    fn try_from(export: Export<Bytes>) -> Result<Self, ExportError> {
+        let bytes = match export {
+            Export::State(bytes) => bytes,
+            Export::Empty => Bytes::new(),
+            Export::Busy => return Err(ExportError::Failed(BUSY.to_owned())),
+        };
+        Ok(Self { digest: digest_of(&bytes), bytes })
+    }
+}
+
+pub(super) fn digest_of(state: &[u8]) -> StateDigest {
+    StateDigest(digest(&SHA256, state).as_ref().try_into().expect("SHA-256 has 32 bytes"))
+}
+
+const BUSY: &str = "the server answers GET with 409: with a store, return the bytes even of a busy key, with the header mandoline-busy";

@@ -16,24 +16,22 @@ use std::time::Duration;
 use bytes::Bytes;
 use mandoline_core::key_hash::KeyText;
 use mandoline_core::key_table::{
-    KeyLimit, KeyReport, KeyRight, KeyTable, NamedKey, SocketStep, StateDigest, StateHome,
-    TableFull, UnloadCall, UnloadReason,
+    KeyLimit, KeyReport, KeyRight, KeyTable, NamedKey, SocketStep, StateHome, TableFull,
+    UnloadCall, UnloadReason,
 };
 use mandoline_core::slice::Slice;
 use mandoline_core::stamp::Stamp;
 use mandoline_core::time::Time;
 use mandoline_core::work_report::{LossCause, MovedKeys, StayReason, StayingKey};
-use mandoline_distributor::log_throttle::LogThrottle;
-use ring::digest::{SHA256, digest};
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use tracing::{debug, warn};
 
-use crate::key_engine::application::{Application, ImportError, Ownership};
+use crate::key_engine::application::{Application, ImportError, Ownership, digest_of};
 use crate::key_engine::problem_log::ProblemLog;
 use crate::key_engine::status::TaskStatus;
-use crate::startup_warning::warn_or_print;
+use crate::key_engine::store_health::StoreHealth;
 use crate::sync::lock;
 
 /// The interval of the search for idle keys, and for keys whose call is due again.
@@ -84,7 +82,7 @@ pub(super) struct LoadedKeys {
     chain_ends: Box<[Notify]>,
     /// Wakes the long requests, when some key has to be loaded again.
     pub(super) voided: Notify,
-    rewrites: LogThrottle,
+    pub(super) store_health: StoreHealth,
 }
 
 /// A user of a key. The key is not evicted until this is dropped.
@@ -185,13 +183,17 @@ impl LoadedKeys {
         limit_name: &'static str,
         has_public_keys: bool,
     ) -> Self {
+        let mut table = KeyTable::new(limit, home);
+        if application.has_hidden_changes() {
+            table.expect_hidden_changes();
+        }
         Self {
             application,
             status,
             limit_name,
             has_public_keys,
             home,
-            table: Mutex::new(KeyTable::new(limit, home)),
+            table: Mutex::new(table),
             started: Instant::now(),
             problems: ProblemLog::default(),
             has_work: Notify::new(),
@@ -200,7 +202,7 @@ impl LoadedKeys {
             has_store_steps: Notify::new(),
             chain_ends: (0..CHAIN_SIGNALS).map(|_| Notify::new()).collect(),
             voided: Notify::new(),
-            rewrites: LogThrottle::default(),
+            store_health: StoreHealth::default(),
         }
     }
 
@@ -306,7 +308,8 @@ impl LoadedKeys {
 
     /// Reports the keys of a worker process that has ended after `seen_at`.
     pub(super) fn note_worker_replaced(&self, seen_at: Instant) {
-        let lost = lock(&self.table).note_process_replaced(Time::ZERO + (seen_at - self.started));
+        let seen_at = Time::ZERO + (seen_at - self.started);
+        let lost = self.with(|table, _| table.note_process_replaced(seen_at));
         self.status.note_lost_keys(&lost, LossCause::WorkerReplaced);
     }
 
@@ -415,10 +418,11 @@ impl LoadedKeys {
             self.status.note_moved_keys(*moved);
         }
         if *voided > 0 {
+            self.status.counts().reloaded_keys.fetch_add(*voided, Ordering::Relaxed);
             self.voided.notify_waiters();
         }
-        if *rewritten > 0 && self.rewrites.is_due(Instant::now()) {
-            warn_or_print(&WENT_BACK);
+        if *rewritten > 0 {
+            self.store_health.note_lost_saves();
         }
     }
 
@@ -426,9 +430,3 @@ impl LoadedKeys {
         self.status.conditions().is_given_up()
     }
 }
-
-pub(super) fn digest_of(state: &[u8]) -> StateDigest {
-    StateDigest(digest(&SHA256, state).as_ref().try_into().expect("SHA-256 has 32 bytes"))
-}
-
-const WENT_BACK: &str = "the store has lost saved state, as after a failover to an older copy. This task saves the keys in its memory again, but other keys may have lost changes: check the database's replication. Before a deliberate restore, stop the job";

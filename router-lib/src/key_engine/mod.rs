@@ -5,6 +5,7 @@
 
 mod application;
 mod store;
+mod store_health;
 mod problem_log;
 mod status;
 mod loaded_keys;
@@ -28,19 +29,20 @@ use crate::key_engine::saver::Saver;
 use crate::slicelet::{Builder, NotOwner};
 
 pub use mandoline_core::key_table::{
-    Conditions, CopyVoid, Export, KeyLimit, NamedKey, Pressure, ServerState, TableFull, Ticket,
-    UnloadReason,
+    Conditions, CopyVoid, Export, KeyLimit, NamedKey, Pressure, ServerState, StateDigest,
+    TableFull, Ticket, UnloadReason,
 };
 pub use mandoline_core::stamp::Stamp;
 
 pub use crate::key_engine::application::{
-    Application, CALL_TIMEOUT, ImportError, Ownership, STATE_MAX_BYTES,
+    Application, CALL_TIMEOUT, ExportError, HashedState, ImportError, Ownership, STATE_MAX_BYTES,
 };
 pub use crate::key_engine::carry::{CarryConfig, PeerGroup};
 pub use crate::key_engine::loaded_keys::KeyUse;
-pub use crate::key_engine::permit::{ClosingSocket, PauseEnd, Permit};
+pub use crate::key_engine::permit::{ClosingSocket, LoadError, PauseEnd, Permit};
+pub use crate::key_engine::saving::WorkingCopy;
 pub use crate::key_engine::status::{KeyCounts, TaskStatus};
-pub use crate::key_engine::store::{Row, STORED_KEY_MAX_BYTES, Store};
+pub use crate::key_engine::store::{Row, STORE_TIMEOUT, STORED_KEY_MAX_BYTES, Store};
 
 /// The settings of an engine.
 pub struct EngineConfig {

@@ -6,10 +6,12 @@ use futures_util::future::OptionFuture;
 use mandoline_core::generation::Generation;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::key_table::{KeyRight, NamedKey, Pressure, SocketStep};
+use tokio::time::timeout;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::key_engine::loaded_keys::{KeyUse, LoadedKeys};
 use crate::key_engine::status::TaskStatus;
+use crate::key_engine::store::STORE_TIMEOUT;
 use crate::slicelet::{Guard, NotOwner, Slicelet};
 
 const NOT_REGISTERED: NotOwner = NotOwner::NoLease { generation: Generation::ZERO };
@@ -42,6 +44,15 @@ pub struct ClosingSocket {
     _request: TaskTrackerToken,
 }
 
+/// Why a key was not loaded. The request has had no effect.
+#[derive(Debug)]
+pub enum LoadError {
+    /// The key has left meanwhile, so the caller may try the next owner.
+    NotOwner(NotOwner),
+    /// The store has not provided the key in time, or the application has not taken it.
+    Unavailable,
+}
+
 impl Permit {
     /// Admits a request by the lease alone, as a task without an engine does. It waits while the
     /// key is closed for a move.
@@ -49,6 +60,22 @@ impl Permit {
         let slicelet = status.slicelet().ok_or(NOT_REGISTERED)?;
         let guard = slicelet.acquire_when_open(key, 0.0).await?;
         Self::new(status, slicelet, guard)
+    }
+
+    /// Returns true if the request may use its key. Otherwise it has to [`Self::load`] it first.
+    pub fn try_load(&self) -> bool {
+        self.key_use.as_ref().is_none_or(|it| it.try_load(self.guard.fencing_token()) == Ok(true))
+    }
+
+    /// Waits until the store has provided the key's state.
+    pub async fn load(&self) -> Result<(), LoadError> {
+        let Some(key_use) = &self.key_use else { return Ok(()) };
+        let loaded = timeout(STORE_TIMEOUT, key_use.load(self.guard.fencing_token())).await;
+        if !self.guard.still_owned() {
+            let generation = self.slicelet.generation();
+            return Err(LoadError::NotOwner(NotOwner::NoLease { generation }));
+        }
+        if matches!(loaded, Ok(Ok(()))) { Ok(()) } else { Err(LoadError::Unavailable) }
     }
 
     /// Waits until the request has to end, because its key leaves. Use this only for requests whose

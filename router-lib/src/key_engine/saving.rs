@@ -1,24 +1,54 @@
 //! The waits of requests and moves for the store. Without a store, none of them waits.
 
 use std::pin::pin;
+use std::sync::Arc;
 
-use bytes::Bytes;
 use futures_util::future::select;
 use mandoline_core::generation::Generation;
 use mandoline_core::key_table::{CopyVoid, Export, FlushStatus, NamedKey, Ticket};
 use tokio::time::timeout;
 
-use crate::key_engine::application::CALL_TIMEOUT;
+use crate::key_engine::application::{CALL_TIMEOUT, ExportError};
 use crate::key_engine::loaded_keys::{ExportedState, KeyUse, LoadedKeys, Table};
+
+/// A loaded key, for a reader of output that cannot borrow its [`KeyUse`]. It does not keep the key
+/// loaded, so it has a meaning only while that user lives.
+#[derive(Clone)]
+pub struct WorkingCopy {
+    keys: Arc<LoadedKeys>,
+    key: NamedKey,
+}
+
+impl WorkingCopy {
+    /// Returns the ticket for output that was just read, and may show any change.
+    pub fn note_output(&self) -> Result<Ticket, CopyVoid> {
+        self.keys.with(|table, _| table.note_change(&self.key))
+    }
+
+    /// Like [`KeyUse::until_saved`].
+    pub async fn until_saved(self, ticket: Ticket) -> Result<(), CopyVoid> {
+        self.keys.until_saved(&self.key, ticket).await
+    }
+
+    /// Returns true if the key has to be loaded again, so no further output may pass.
+    pub fn is_void(&self) -> bool {
+        self.keys.with(|table, _| table.is_void(&self.key))
+    }
+
+    /// Returns the key to its last saved state.
+    pub fn void(&self) {
+        self.keys.change(|table, _| table.void_copy(&self.key));
+    }
+}
 
 impl KeyUse {
     /// Returns true if the key is loaded for a request with this fencing token.
-    pub fn try_load(&self, token: Generation) -> Result<bool, CopyVoid> {
+    pub(super) fn try_load(&self, token: Generation) -> Result<bool, CopyVoid> {
         self.with_store(true, |table| table.load(self.key(), token))
     }
 
     /// Waits until it is. The store may be away for any time, so the caller needs a timeout.
-    pub async fn load(&self, token: Generation) -> Result<(), CopyVoid> {
+    pub(super) async fn load(&self, token: Generation) -> Result<(), CopyVoid> {
         let is_done = |table: &mut Table| finished(table.load(self.key(), token));
         self.keys.until_stored(self.key(), is_done).await
     }
@@ -36,8 +66,13 @@ impl KeyUse {
 
     /// Waits until the changes of a ticket are saved. The caller needs a timeout here too.
     pub async fn until_saved(&self, ticket: Ticket) -> Result<(), CopyVoid> {
-        let is_done = |table: &mut Table| finished(table.has_saved(self.key(), ticket));
-        self.keys.until_stored(self.key(), is_done).await
+        self.keys.until_saved(self.key(), ticket).await
+    }
+
+    /// Returns the key's working copy, if the task has a store.
+    pub fn working_copy(&self) -> Option<WorkingCopy> {
+        let copy = || WorkingCopy { keys: Arc::clone(&self.keys), key: self.key().clone() };
+        self.keys.has_store().then(copy)
     }
 
     /// Returns the key to its last saved state. Returns false if the task has no store.
@@ -49,7 +84,7 @@ impl KeyUse {
     }
 
     /// Waits until the key has to be loaded again, possibly for ever.
-    pub(super) async fn until_void(&self) {
+    pub async fn until_void(&self) {
         loop {
             let voided = self.keys.voided.notified();
             if self.keys.has_store() && self.keys.with(|table, _| table.is_void(self.key())) {
@@ -74,22 +109,38 @@ impl KeyUse {
 impl LoadedKeys {
     /// Exports a key that gets no requests. With a store, the key's row has the state first.
     pub(super) async fn export(&self, key: &NamedKey) -> Result<Export<ExportedState>, String> {
-        let version = match self.has_store() {
-            false => None,
-            true => match timeout(CALL_TIMEOUT, self.flush(key)).await {
-                Ok(FlushStatus::Saved(version)) => Some(version),
-                Ok(FlushStatus::NoCopy) => return Ok(Export::Empty),
-                _ => return Err(UNSAVED.to_owned()),
-            },
+        if !self.has_store() {
+            let export = self.application.export(key).await.map_err(|error| error.to_string())?;
+            return Ok(export.map(|bytes| ExportedState { bytes, version: None }));
+        }
+
+        let version = match self.flush(key).await {
+            FlushStatus::Saved(version) => Some(version),
+            FlushStatus::NoCopy => return Ok(Export::Empty),
+            FlushStatus::Pending | FlushStatus::Failing => return Err(UNSAVED.to_owned()),
         };
-        let export = self.application.export(key).await?;
-        Ok(export.map(|bytes: Bytes| ExportedState { bytes, version }))
+        match self.application.export(key).await {
+            Ok(Export::State(bytes)) if bytes.is_empty() => Ok(Export::Empty),
+            Ok(export) => Ok(export.map(|bytes| ExportedState { bytes, version })),
+            Err(ExportError::Failed(why)) => Err(why),
+            // The next owner gets the key from its row.
+            Err(ExportError::Forgotten(_) | ExportError::InvalidState(_)) => {
+                self.change(|table, _| table.void_copy(key));
+                Ok(Export::Empty)
+            }
+        }
     }
 
     async fn flush(&self, key: &NamedKey) -> FlushStatus {
         let is_done =
             |table: &mut Table| Some(table.flush(key)).filter(|it| *it != FlushStatus::Pending);
-        self.until_stored(key, is_done).await
+        let status = timeout(CALL_TIMEOUT, self.until_stored(key, is_done)).await;
+        self.with(|table, _| table.end_flush(key));
+        status.unwrap_or(FlushStatus::Pending)
+    }
+
+    async fn until_saved(&self, key: &NamedKey, ticket: Ticket) -> Result<(), CopyVoid> {
+        self.until_stored(key, |table| finished(table.has_saved(key, ticket))).await
     }
 
     /// Asks the table after each chain of a key, until it has a result.

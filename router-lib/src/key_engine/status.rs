@@ -48,6 +48,14 @@ pub struct KeyCounts {
     pub cut_responses: AtomicU64,
     /// The calls of a gate's hook that have failed.
     pub failed_hook_calls: AtomicU64,
+    /// The states that were saved in the store.
+    pub store_saves: AtomicU64,
+    /// The statements of the store that have failed.
+    pub store_failures: AtomicU64,
+    /// The time of recent saves.
+    pub store_latency_micros: AtomicU64,
+    /// The keys that had to return to their last saved state.
+    pub reloaded_keys: AtomicU64,
     moved_with_state: AtomicU64,
     moved_empty: AtomicU64,
 }

@@ -1,12 +1,16 @@
 //! What the engine asks of a database. The crate `mandoline-store` has the implementations, so that
 //! this library links none.
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use mandoline_core::name::JobName;
 use mandoline_core::stamp::Stamp;
 
 /// The most bytes of a key in a store. PostgreSQL's index takes no entry above 2,704 bytes.
 pub const STORED_KEY_MAX_BYTES: usize = 1_024;
+/// The longest wait of a request for the store. A database restarts or fails over in less.
+pub const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A database with one row for each key of a job. Empty bytes stand for a key without state.
 ///
@@ -38,6 +42,13 @@ pub trait Store: Send + Sync + 'static {
     /// Deletes some rows without state that no statement has touched for a day. Returns true if
     /// there may be more.
     async fn delete_empty_rows(&self, job: &JobName) -> Result<bool, String>;
+
+    /// Returns the keys whose deletion an operator waits for.
+    async fn requested_deletions(&self, job: &JobName) -> Result<Vec<String>, String>;
+
+    /// Saves an empty state, and ends the operator's request in the same transaction. Does nothing
+    /// if the request is over, or if the row has a higher stamp.
+    async fn delete(&self, job: &JobName, key: &str, stamp: Stamp) -> Result<(), String>;
 }
 
 /// A key's state in the store.

@@ -1,13 +1,15 @@
 //! The errors of a map, and the responses for them.
 
 use bytes::Bytes;
-use http::{Response, StatusCode};
+use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use tonic::metadata::MetadataMap;
 use tonic::{Code, Status};
 
 use crate::error_text::debug_as_text;
 use crate::http::cut::{KEY_LEFT, text_response};
+use crate::http::headers::STORE_ERROR;
 use crate::http::rejection::Rejection;
-use crate::key_engine::{CopyVoid, STORED_KEY_MAX_BYTES};
+use crate::key_engine::{CopyVoid, LoadError, STORED_KEY_MAX_BYTES};
 use crate::{clerk, slicelet};
 
 debug_as_text!(Error, StartError, DrainError);
@@ -85,11 +87,18 @@ pub enum Error {
 impl Error {
     /// Makes the response: a gRPC status without a body, or an HTTP response with a text.
     pub fn response(&self, is_grpc: bool) -> Response<Bytes> {
-        match self.statuses() {
+        let mut response = match self.statuses() {
             Err(rejection) => rejection.answer(is_grpc),
             Ok((_, code)) if is_grpc => Status::new(code, self.to_string()).into_http(),
             Ok((status, _)) => text_response(status, &self.to_string()),
-        }
+        };
+        response.headers_mut().extend(self.headers());
+        response
+    }
+
+    fn headers(&self) -> HeaderMap {
+        let is_of_store = matches!(self, Self::NotLoaded | Self::NotSaved);
+        is_of_store.then_some((STORE_ERROR, HeaderValue::from_static("1"))).into_iter().collect()
     }
 
     /// Returns the statuses in HTTP and gRPC, or the refusal, which needs headers too.
@@ -119,10 +128,23 @@ impl From<CopyVoid> for Error {
     }
 }
 
+impl From<LoadError> for Error {
+    fn from(error: LoadError) -> Self {
+        match error {
+            LoadError::NotOwner(why) => Rejection::from(why).into(),
+            LoadError::Unavailable => Self::NotLoaded,
+        }
+    }
+}
+
 impl From<Error> for Status {
     fn from(error: Error) -> Self {
         match error.statuses() {
-            Ok((_, code)) => Self::new(code, error.to_string()),
+            Ok((_, code)) => Self::with_metadata(
+                code,
+                error.to_string(),
+                MetadataMap::from_headers(error.headers()),
+            ),
             Err(rejection) => rejection.into(),
         }
     }

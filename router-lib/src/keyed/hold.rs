@@ -12,15 +12,13 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::key_engine::{KeyUse, NamedKey, Permit, TaskStatus, Ticket};
+use crate::key_engine::{KeyUse, NamedKey, Permit, STORE_TIMEOUT, TaskStatus, Ticket};
 use crate::keyed::error::Error;
 use crate::keyed::values::Unsaved;
 use crate::sync::lock;
 
 /// The time between two starts of watchers. Most requests end sooner, and so never need one.
 const WATCH_EVERY: Duration = Duration::from_millis(50);
-/// The longest wait for the store. A database restarts or fails over in less.
-pub(super) const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The permit of an entry and its clones.
 pub(super) struct Hold {

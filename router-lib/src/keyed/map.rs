@@ -12,13 +12,12 @@ use tokio::time::timeout;
 
 use crate::clerk::Clerk;
 use crate::http::rejection::Rejection;
-use crate::key_engine::{NamedKey, Permit, STORED_KEY_MAX_BYTES};
+use crate::key_engine::{NamedKey, STORED_KEY_MAX_BYTES};
 use crate::keyed::entry::Entry;
 use crate::keyed::error::{DrainError, Error, StartError};
-use crate::keyed::hold::STORE_TIMEOUT;
 use crate::keyed::task::MapTask;
 use crate::keyed::values::{Value, Values};
-use crate::slicelet::{NotOwner, Slicelet};
+use crate::slicelet::Slicelet;
 use crate::startup_warning::warn_or_print;
 
 /// The longest wait for a closed key. A proxy holds a request as long.
@@ -165,8 +164,8 @@ impl<T: Value> Keyed<T> {
         }
         let permit = admitted.map_err(Rejection::from)?;
         let token = permit.guard.fencing_token();
-        if permit.key_use.as_ref().is_some_and(|user| user.try_load(token) != Ok(true)) {
-            Box::pin(load(&permit)).await?;
+        if !permit.try_load() {
+            Box::pin(permit.load()).await?;
         }
 
         if is_public {
@@ -182,18 +181,6 @@ impl<T: Value> Keyed<T> {
     pub(crate) fn task(&self) -> &Arc<MapTask> {
         &self.0.task
     }
-}
-
-/// Waits until the store has provided a key's value.
-async fn load(permit: &Permit) -> Result<(), Error> {
-    let user = permit.key_use.as_ref().expect("an engine made the permit");
-    let loaded = timeout(STORE_TIMEOUT, user.load(permit.guard.fencing_token())).await;
-    if !permit.guard.still_owned() {
-        // Nothing was done yet, so the caller may try the next owner.
-        let generation = permit.slicelet.generation();
-        return Err(Rejection::from(NotOwner::NoLease { generation }).into());
-    }
-    if matches!(loaded, Ok(Ok(()))) { Ok(()) } else { Err(Error::NotLoaded) }
 }
 
 /// Starts the drain at the first signal, and forces it at the second. This runs on the engine's

@@ -10,7 +10,8 @@ use serde::de::DeserializeOwned;
 use tokio::task::spawn_blocking;
 
 use crate::key_engine::{
-    Application, Export, ImportError, KeyUse, NamedKey, Ownership, Ticket, UnloadReason,
+    Application, Export, ExportError, ImportError, KeyUse, NamedKey, Ownership, Ticket,
+    UnloadReason,
 };
 use crate::keyed::codec::{catch_panic, decode, encode};
 use crate::keyed::error::Error;
@@ -164,7 +165,7 @@ impl<T: Value> Values<T> {
 
 #[tonic::async_trait]
 impl<T: Value> Application for Values<T> {
-    async fn export(&self, key: &NamedKey) -> Result<Export<Bytes>, String> {
+    async fn export(&self, key: &NamedKey) -> Result<Export<Bytes>, ExportError> {
         let Some(slot) = self.slot(key) else { return Ok(Export::Empty) };
         let unlocked = slot.try_lock().ok().map(|content| content.as_ref().map(encode));
         let encoded = match unlocked {
@@ -172,18 +173,17 @@ impl<T: Value> Application for Values<T> {
             // A closure has the value. All keys share this thread, so another one waits for it.
             None => spawn_blocking(move || lock(&slot).as_ref().map(encode))
                 .await
-                .map_err(|error| error.to_string())?,
+                .map_err(|error| ExportError::Failed(error.to_string()))?,
         };
         let Some(bytes) = encoded else { return Ok(Export::Empty) };
         let bytes = bytes
-            .inspect_err(|why| self.warn_of_move(&self.failed_exports, key, "cannot leave", why))?;
+            .inspect_err(|why| self.warn_of_move(&self.failed_exports, key, "cannot leave", why))
+            .map_err(ExportError::InvalidState)?;
 
         // Once such a value was saved, no request could load the key again, even to remove it.
         if self.has_store {
-            discard(
-                decode::<T>(&bytes)
-                    .map_err(|why| format!("its new value would be unreadable, because {why}"))?,
-            );
+            let unreadable = |why| format!("its new value would be unreadable, because {why}");
+            discard(decode::<T>(&bytes).map_err(unreadable).map_err(ExportError::InvalidState)?);
         }
         Ok(Export::State(bytes))
     }

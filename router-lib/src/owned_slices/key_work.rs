@@ -8,7 +8,7 @@ use mandoline_core::key_hash::SliceKey;
 use mandoline_core::session::StateLedger;
 use mandoline_core::time::Time;
 use mandoline_core::work_report::{
-    CarryReport, LossCause, Losses, PendingWork, ServerFaults, WorkReport,
+    CarryReport, LossCause, Losses, PendingWork, ServerFaults, StoreReport, WorkReport,
 };
 use tokio::time::Instant;
 
@@ -42,6 +42,7 @@ pub(crate) struct WorkLedger {
     pub(crate) loaded_keys: u64,
     pub(crate) server: Option<ServerFaults>,
     pub(crate) carry: Option<CarryReport>,
+    pub(crate) store: Option<StoreReport>,
     /// Why the latest key could not be carried.
     pub(crate) problem: Option<String>,
     /// Stays empty unless the task transfers state in an exclusive job.
@@ -102,6 +103,10 @@ impl WorkLedger {
             losses: Losses { age, ..self.losses.clone() },
             server: self.server,
             carry: self.carry,
+            store: self
+                .store
+                .clone()
+                .map(|it| StoreReport { unsaved_keys: self.loaded_keys, ..it }),
         }
     }
 }

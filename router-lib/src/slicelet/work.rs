@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use mandoline_core::key_hash::SliceKey;
-use mandoline_core::work_report::{CarryReport, LossCause, MovedKeys};
+use mandoline_core::work_report::{CarryReport, LossCause, MovedKeys, StoreReport};
 
 use crate::guard::{Guard, NotOwner};
 use crate::slicelet::Slicelet;
@@ -95,6 +95,11 @@ impl Slicelet {
             moved.with_state += keys.with_state;
             moved.empty += keys.empty;
         }
+    }
+
+    /// Reports the health of such a task's store. Its unsaved keys are the loaded keys.
+    pub(crate) fn report_store(&self, report: StoreReport) {
+        lock(&self.owned.ledger).store = Some(report);
     }
 
     /// Reports keys whose state was lost without being stored. That raises the alarm `work_lost`.

@@ -15,6 +15,7 @@ mod carry;
 mod carry_handlers;
 mod key_limit;
 mod paused_sockets;
+mod store;
 #[cfg(target_os = "linux")]
 mod losses;
 #[cfg(target_os = "linux")]

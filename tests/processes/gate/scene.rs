@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
 
 use mandoline_core::key_hash::SliceKey;
-use mandoline_tests::command::{command_of, json, run_with, text};
+use mandoline_tests::command::{command_of, json, mandoline, text};
 use mandoline_tests::http::{HttpResponse, ask, until_ready};
 use mandoline_tests::jobs::apply_job;
 use mandoline_tests::nodes::SingleNode;
@@ -24,6 +24,8 @@ pub(super) struct Scene {
     pub(super) program: PathBuf,
     /// The value of `MANDOLINE_LOG` for agents and proxies.
     log_filter: &'static str,
+    /// The value of `MANDOLINE_STORE` for agents and commands.
+    pub(super) store_url: Option<String>,
 }
 
 /// A server and its agent.
@@ -47,21 +49,26 @@ impl Scene {
         let pace = if spec.contains("report_every") { "" } else { often };
         let spec = format!("name: rooms\n{pace}{spec}");
         apply_job(&assigner, &spec);
-        Self { assigner, node, program: program().to_owned(), log_filter }
+        Self { assigner, node, program: program().to_owned(), log_filter, store_url: None }
     }
 
     pub(super) fn process(&self, command: &str, args: &[&str]) -> Process {
         let words = [command, "--job", "rooms", "--assigners", &self.assigner];
         let mut process = command_of(&self.program, &words);
         process.args(args).env("MANDOLINE_LOG", self.log_filter);
+        process.envs(self.store_variable());
         Process::spawn(process)
     }
 
     /// Runs an operator's command, and returns what it printed.
     pub(super) fn run(&self, line: &str) -> String {
         let args: Vec<&str> = line.split(' ').chain(["--assigners", &self.assigner]).collect();
-        let output = run_with(&args, "");
+        let output = mandoline(&args).envs(self.store_variable()).output().unwrap();
         text(&output.stdout) + &text(&output.stderr)
+    }
+
+    fn store_variable(&self) -> Option<(&str, &str)> {
+        Some(("MANDOLINE_STORE", self.store_url.as_deref()?))
     }
 
     /// Starts a gate whose command only waits. The server starts after it, as its child would.
@@ -198,6 +205,14 @@ impl Caller {
         self.0.read_exact(&mut frame).unwrap();
         assert_eq!(frame[..2], [0x81, 1]);
         frame[2]
+    }
+
+    /// Returns true if any byte has come and was not read yet.
+    pub(super) fn has_input(&mut self) -> bool {
+        self.0.get_ref().set_nonblocking(true).unwrap();
+        let has_input = self.0.fill_buf().is_ok();
+        self.0.get_ref().set_nonblocking(false).unwrap();
+        has_input
     }
 
     pub(super) fn into_stream(self) -> TcpStream {

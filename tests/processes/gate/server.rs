@@ -13,7 +13,7 @@ use axum::middleware::map_request;
 use axum::response::Response;
 use axum::routing::{any, post};
 use futures_util::{StreamExt as _, stream};
-use http::{HeaderMap, StatusCode};
+use http::{HeaderMap, HeaderValue, StatusCode};
 use hyper_util::rt::TokioIo;
 use mandoline_tests::wait::until;
 use percent_encoding::percent_decode_str;
@@ -25,6 +25,7 @@ use tokio::sync::{Semaphore, watch};
 
 pub(super) const HOOK: &str = "/_unload";
 pub(super) const HEALTH: &str = "/_health";
+const MARK: &str = "mandoline-mark";
 
 /// What the hook does with keys that have moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -68,6 +69,9 @@ struct Shared {
     hook: watch::Sender<HookMode>,
     carry: watch::Sender<CarryMode>,
     memory: Mutex<BTreeMap<String, Vec<u8>>>,
+    /// The marks of a gate with a store.
+    marks: Mutex<BTreeMap<String, HeaderValue>>,
+    exports: AtomicU64,
     /// The gate's headers of the last PUT, without the marker.
     put_headers: Mutex<String>,
     slow_requests: Semaphore,
@@ -79,6 +83,11 @@ struct Shared {
 impl Shared {
     fn note(&self, event: String) {
         self.events.lock().unwrap().push(event);
+    }
+
+    fn forget(&self, key: &str) {
+        self.marks.lock().unwrap().remove(key);
+        self.memory.lock().unwrap().remove(key);
     }
 }
 
@@ -96,6 +105,8 @@ impl Server {
             hook,
             carry: watch::Sender::new(CarryMode::Works),
             memory: Mutex::default(),
+            marks: Mutex::default(),
+            exports: 0.into(),
             put_headers: Mutex::default(),
             slow_requests,
             is_healthy: true.into(),
@@ -123,6 +134,7 @@ impl Server {
             .route("/{key}/talk", any(talk))
             .route("/{key}/events", any(events))
             .route("/{key}/lobby", any(lobby))
+            .route("/{key}/poll", any(poll))
             .route("/{key}/room", any(room))
             .route("/{key}/socket", any(socket));
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
@@ -142,6 +154,18 @@ impl Server {
 
     pub(super) fn memory(&self) -> MutexGuard<'_, BTreeMap<String, Vec<u8>>> {
         self.shared.memory.lock().unwrap()
+    }
+
+    /// Evicts a key without the gate's knowledge.
+    pub(super) fn forget(&self, key: &str) {
+        self.shared.forget(key);
+    }
+
+    /// Waits for this many further GETs of the gate.
+    pub(super) fn until_exported(&self, times: u64) {
+        let exports = || self.shared.exports.load(Ordering::Relaxed);
+        let goal = exports() + times;
+        until("exports", || (exports() >= goal).then_some(()));
     }
 
     pub(super) fn put_headers(&self) -> String {
@@ -202,20 +226,33 @@ async fn unload(State(shared): State<Arc<Shared>>, body: Bytes) -> (StatusCode, 
     };
     // A hook that fails may have forgotten its keys.
     for key in call["keys"].as_array().unwrap().iter().filter(|_| status != StatusCode::CONFLICT) {
-        shared.memory.lock().unwrap().remove(key.as_str().unwrap());
+        shared.forget(key.as_str().unwrap());
     }
     (status, json!({"busy": call["keys"]}).to_string())
 }
 
-async fn give(State(shared): State<Arc<Shared>>, query: RawQuery) -> (StatusCode, Vec<u8>) {
-    let memory = shared.memory.lock().unwrap().get(&key_of(query)).cloned();
-    match (*shared.carry.borrow(), memory) {
+async fn give(
+    State(shared): State<Arc<Shared>>,
+    query: RawQuery,
+) -> (StatusCode, HeaderMap, Vec<u8>) {
+    let key = key_of(query);
+    shared.exports.fetch_add(1, Ordering::Relaxed);
+    let memory = shared.memory.lock().unwrap().get(&key).cloned();
+    let mut headers = HeaderMap::new();
+    if let Some(mark) = shared.marks.lock().unwrap().get(&key) {
+        headers.insert(MARK, mark.clone());
+    }
+    if *shared.hook.borrow() == HookMode::Busy {
+        headers.insert("mandoline-busy", HeaderValue::from_static("1"));
+    }
+    let (status, body) = match (*shared.carry.borrow(), memory) {
         (CarryMode::Missing, _) => (StatusCode::OK, Vec::new()),
         (_, None) => (StatusCode::NO_CONTENT, Vec::new()),
         (CarryMode::ExportFails, Some(_)) => (StatusCode::INTERNAL_SERVER_ERROR, Vec::new()),
         (CarryMode::Busy, Some(_)) => (StatusCode::CONFLICT, Vec::new()),
         (_, Some(memory)) => (StatusCode::OK, memory),
-    }
+    };
+    (status, headers, body)
 }
 
 async fn take(
@@ -233,6 +270,7 @@ async fn take(
         _ => {}
     }
     all.remove("mandoline-hook");
+    shared.marks.lock().unwrap().extend(all.remove(MARK).map(|mark| (key.clone(), mark)));
     *shared.put_headers.lock().unwrap() = gate_headers(&all);
     shared.memory.lock().unwrap().insert(key, body.into());
     StatusCode::NO_CONTENT
@@ -360,6 +398,13 @@ async fn lobby(State(shared): State<Arc<Shared>>, Path(key): Path<String>) -> Re
         let _occupant = occupant;
         std::future::pending::<()>().await;
     })
+}
+
+/// Never answers the long poll of an [`Occupant`].
+async fn poll(State(shared): State<Arc<Shared>>, Path(key): Path<String>) {
+    shared.note(format!("poll {key}"));
+    let _occupant = Occupant { shared, key };
+    std::future::pending::<()>().await;
 }
 
 /// Accepts the WebSocket of an [`Occupant`]. Appends each message of one byte to the key's memory,

@@ -13,6 +13,7 @@ use mandoline_core::slice::Slice;
 use mandoline_core::spec::Metric;
 use mandoline_core::state::{CommandError, Job};
 use mandoline_core::task::SessionId;
+use mandoline_core::work_report::StoreReport;
 use mandoline_proto::assignment::job_name;
 use mandoline_proto::flags::millis;
 use mandoline_proto::pb;
@@ -49,6 +50,7 @@ pub(super) async fn explain(
     let state = context.consensus.state();
     let losses = context.leader.work.losses(&name, context.consensus.incidents(), wall_time());
     let pending = context.leader.work.pending(&name);
+    let stores = context.leader.work.stores(&name);
     // The planner may take some milliseconds, and heartbeats run beside this.
     let explanation = spawn_blocking(move || {
         let job = state.job(&name)?;
@@ -61,6 +63,8 @@ pub(super) async fn explain(
         let transit = job.assignment.get(key).1.transit.as_deref();
         let owner = transit.filter(|it| it.step == HandOffPhase::Finishing).and_then(|it| it.from);
         let waits_for = owner.and_then(|owner| pending.get(&owner)?.describe(shows_keys));
+        let store = reply.owners.iter().find_map(|owner| stores.get(&SessionId(owner.session)));
+        reply.store = store.map(StoreReport::describe).unwrap_or_default();
         reply.loss = loss.unwrap_or_default();
         reply.waits_for = waits_for.unwrap_or_default();
         Ok::<_, CommandError>(reply)
@@ -148,6 +152,7 @@ pub(crate) fn explanation_json(reply: &pb::ExplainKeyReply) -> Value {
         "hand_off": reply.hand_off,
         "loss": reply.loss,
         "waits_for": reply.waits_for,
+        "store": reply.store,
         "balancer": reply.outlook.as_ref().map(|outlook| &outlook.text),
         "moves": reply.moves.iter().map(move_json).collect::<Value>(),
     })

@@ -12,6 +12,7 @@ use mandoline_core::slice::Slice;
 use mandoline_core::spec::Ratio;
 use mandoline_core::state::{Job, PastMove};
 use mandoline_core::task::{SessionId, TaskPhase};
+use mandoline_core::work_report::StoreReport;
 use mandoline_proto::pb;
 use serde_json::{Value, json};
 
@@ -30,6 +31,7 @@ pub(super) fn describe(
     job: &Job,
     next: Option<&NextRound>,
     measurements: &BTreeMap<SessionId, TaskMeasurement>,
+    stores: &BTreeMap<SessionId, StoreReport>,
     slices: &[(Slice, Load)],
 ) -> Value {
     let tasks = &job.assignment.tasks;
@@ -75,6 +77,7 @@ pub(super) fn describe(
             "draining": task.phase == TaskPhase::Draining,
             "connected": measurement.is_none_or(|measurement| measurement.connected),
             "avoided_by": measurement.map_or(0, |measurement| measurement.avoided_by),
+            "store": stores.get(session).map(|store| json!({ "text": store.summary(), "is_failing": store.problem.is_some() })),
             "limited": measurement.and_then(|measurement| Some(measurement.performance.limit?.to_string())),
         })
     };
@@ -274,7 +277,7 @@ mod tests {
         let round = Round::new(Arc::clone(&job.assignment), loads, policy());
         let next =
             NextRound { round: Some(round), hold: None, due: Duration::ZERO, limits: vec![] };
-        let page = describe(job, Some(&next), &BTreeMap::new(), &[]);
+        let page = describe(job, Some(&next), &BTreeMap::new(), &BTreeMap::new(), &[]);
 
         let busiest = &page["busiest"][0];
         assert_eq!(busiest["name"], "kv-1");

@@ -37,6 +37,7 @@ pub(super) fn job_status(
     let pending = leader.work.pending(name);
     let loaded_keys = leader.work.loaded_keys(name);
     let key_usage = leader.work.key_usage(name);
+    let stores = leader.work.stores(name);
     let last_requests = leader.work.last_requests(name);
     let losses = leader.work.losses(name, consensus.incidents(), wall_time());
     let shows_keys = sees_private_keys(caller, name.as_str());
@@ -84,6 +85,7 @@ pub(super) fn job_status(
             limited: performance.limit.map(|limit| limit.to_string()).unwrap_or_default(),
             moved_keys: moved.with_state,
             moved_empty_keys: moved.empty,
+            store: stores.get(session).map(Into::into),
         }
     };
 

@@ -122,6 +122,7 @@ async fn own_data(
         let gone = context.consensus.incidents().ends(&name, GONE_SHOWN, wall_time());
         let hottest = context.leader.hottest(name.clone(), HOT_SHOWN).await.unwrap_or_default();
         let callers = context.leader.caller_totals().get(&name).map(|totals| totals.callers);
+        let stores = context.leader.work.stores(&name);
         let heat = heat_columns(context, &name, heat_after);
 
         // Planning and sorting may take milliseconds, and heartbeats run beside this.
@@ -129,7 +130,7 @@ async fn own_data(
             let job = state.job(&name)?;
             let slices = slice_loads(job, next.as_deref());
             let loads = by_range(&slices, HEAT_RANGES);
-            let mut page = describe(job, next.as_deref(), &measurements, &slices);
+            let mut page = describe(job, next.as_deref(), &measurements, &stores, &slices);
             page["now"] = loads.into_iter().map(|load| round(load.units())).collect();
             page["busiest_now"] = busiest(job, &measurements).map(ratio_as_f64).into();
             page["hot"] = hot_keys(job, &hottest);

@@ -12,7 +12,7 @@
  * @typedef {{generation: string, at: number, by: string, moves: number, reasons: Reasons, load: number}} Round
  * @typedef {{name: string, address: string, slices: number, load: number | null, of_mean: number | null,
  *   keys?: number, draining: boolean, connected: boolean, avoided_by: number,
- *   limited?: string | null, zone?: string | null,
+ *   limited?: string | null, store?: {text: string, is_failing: boolean} | null, zone?: string | null,
  *   revision?: string, began?: number | null}} Task
  * @typedef {[minute: number, loads: number[], busiest?: number | null]} HeatColumn
  * @typedef {{key: string, load: number, share: number, tasks: string[]}} HotKey

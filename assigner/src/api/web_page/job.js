@@ -9,7 +9,7 @@ import { AlarmList, jobState } from "./overview.js";
 /**
  * @typedef {import("./connection.js").ClusterData} ClusterData
  * @typedef {{hash: string, slice: string, load: number, share: number, next_task: string, hand_off: string,
- *   loss?: string, waits_for?: string,
+ *   loss?: string, waits_for?: string, store?: string,
  *   owners: {task: string, address: string, since: number}[], balancer: string | null, moves: import("./connection.js").Move[]}} Explanation
  */
 
@@ -57,6 +57,7 @@ class KeySearch {
     ];
     if (found.next_task) facts.splice(2, 0, ["Next task", `${found.next_task} (${found.hand_off})`]);
     if (found.waits_for) facts.push(["Its task waits for", found.waits_for]);
+    if (found.store) facts.push(["Store", found.store]);
     if (found.loss) facts.push(["Loss", found.loss]);
     const list = facts.flatMap(([name, value]) => [element("dt", {}, name), element("dd", {}, value)]);
     const story =
@@ -269,9 +270,11 @@ function nextRound({ hold, next_moves: moves, next_reasons: reasons }) {
 /** @param {import("./connection.js").Task} task */
 function taskState(task) {
   if (!task.connected) return { text: "not connected", mark: "bad" };
+  if (task.store?.is_failing) return { text: `store: ${task.store.text}`, mark: "bad" };
   if (task.limited) return { text: task.limited, mark: "bad" };
   if (task.avoided_by > 0) return { text: `fails for ${task.avoided_by} callers`, mark: "bad" };
-  return task.draining ? "draining" : "serving";
+  const phase = task.draining ? "draining" : "serving";
+  return task.store ? `${phase}; store: ${task.store.text}` : phase;
 }
 
 /** A small square. A style attribute would need permission from the page's security policy.

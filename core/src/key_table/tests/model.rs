@@ -108,6 +108,8 @@ struct Application {
     /// the table has dropped a copy.
     last_held: [Version; KEYS],
     has_abandoned_handler: [bool; KEYS],
+    /// Whether it has forgotten the key's last import, and with that the gate's mark.
+    lacks_mark: [bool; KEYS],
 }
 
 enum Work {
@@ -181,10 +183,14 @@ impl World {
             in_flight: Vec::new(),
             sockets: [Socket::None; KEYS],
         });
-        // The second task is like the new server of a reload.
-        tasks[1].table.reset_spares(usize::MAX);
+        // The second task is like the new server of a reload. With a store it keeps no spares.
+        tasks[1].table.reset_spares(if home == StateHome::Store { 0 } else { usize::MAX });
         let rng = Xoshiro256PlusPlus::seed_from_u64(seed);
-        let store = (home == StateHome::Store).then(StoreModel::new);
+        let is_gate = (seed / 2).is_multiple_of(2);
+        let store = (home == StateHome::Store).then(|| StoreModel::new(is_gate));
+        if store.is_some() && is_gate {
+            tasks.iter_mut().for_each(|task| task.table.expect_hidden_changes());
+        }
         let history = History::default();
         Self { faults, history, limit, rng, now: Time::ZERO, assignment, tasks, store }
     }
@@ -386,7 +392,10 @@ impl World {
 
     fn begin_snapshot(&mut self, me: usize) {
         let task = &mut self.tasks[me];
-        if let Some(key) = task.table.next_snapshot() {
+        if self.store.is_some() {
+            let key = task.table.next_snapshot().map(|key| key.hash.0 as usize);
+            task.in_flight.extend(key.map(StoreWork::Snapshot).map(Work::Store));
+        } else if let Some(key) = task.table.next_snapshot() {
             let state = task.application.memory.get(&(key.hash.0 as usize)).copied();
             let export = state.map_or(Export::Empty, Export::State);
             task.in_flight.push(Work::Snapshot { key, export });
@@ -397,16 +406,30 @@ impl World {
     fn advance_socket(&mut self, me: usize) {
         let key = 1 + self.below(KEYS - 1);
         let right = self.right(me, key);
-        let is_gate = matches!(self.limit, KeyLimit::Evict { .. }) && self.store.is_none();
+        let has_store = self.store.is_some();
+        let is_gate = match &self.store {
+            Some(store) => store.is_gate,
+            None => matches!(self.limit, KeyLimit::Evict { .. }),
+        };
         let task = &mut self.tasks[me];
         let token = task.announced[key];
         let stays = right == KeyRight::Owned && task.known.keys[key].moving_since.is_none();
         self.tasks[me].sockets[key] = match task.sockets[key] {
             Socket::None if is_gate && stays && task.table.enter(self.now, &named(key)) => {
+                if has_store && task.table.load(&named(key), token.unwrap()) != Ok(true) {
+                    task.table.leave(self.now, &named(key));
+                    return;
+                }
                 Socket::Open(token)
             }
             Socket::None => Socket::None,
-            Socket::Open(held) if stays && held == token => {
+            // With a store, its messages are like the requests that the model has anyway.
+            Socket::Open(held)
+                if has_store && stays && held == token && !task.table.is_void(&named(key)) =>
+            {
+                return;
+            }
+            Socket::Open(held) if !has_store && stays && held == token => {
                 self.serve(me, key, token);
                 Socket::Open(token)
             }
@@ -422,7 +445,10 @@ impl World {
                 }
             }
             Socket::Closing => {
-                task.application.memory.remove(&key);
+                match &mut self.store {
+                    Some(store) => task.application.put(key, store.add_wrong_write(key)),
+                    None => drop(task.application.memory.remove(&key)),
+                }
                 task.table.end_pause(&named(key));
                 task.table.leave(self.now, &named(key));
                 Socket::None
@@ -614,7 +640,10 @@ impl World {
                 Some(copy) => batch.add(key, copy),
                 None if self.fails(15) => batch.add(key, Export::Busy),
                 None if self.fails(15) => batch.add_failure(key),
-                None if self.store.is_some() => self.export_saved(me, key, &mut batch),
+                None if self.store.is_some() => match self.export_saved(me, &key) {
+                    Some(export) => batch.add(key, export),
+                    None => batch.add_failure(key),
+                },
                 None => batch.add(key, state.map_or(Export::Empty, Export::State)),
             }
         }

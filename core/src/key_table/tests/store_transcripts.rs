@@ -84,6 +84,13 @@ impl Rig {
             "move?" => self.seen.push(format!("{:?}", table.flush(key))),
             "sweep" => table.unload_idle(now),
             "risk?" => self.seen.push(format!("{} at risk", table.keys_at_risk())),
+            "gate" => table.expect_hidden_changes(),
+            "timer" => self.memory = words[0],
+            "stay" => table.end_flush(key),
+            "worker" => assert_eq!(table.note_process_replaced(now), []),
+            "delete?" => {
+                self.seen.push(table.begin_deletion(key, self.token).is_some().to_string());
+            }
             "crash" => table.lose_all(),
             "token" => self.token = token((words[0] - b'0').into()),
             "row" => {
@@ -95,6 +102,10 @@ impl Rig {
             "noticed" => table.check_all_rows(),
             "away" | "back" => self.is_store_away = verb == "away",
             "run" => self.run_driver(),
+            "step" => _ = self.run_chain(),
+            "first?" => {
+                self.seen.push(table.next_first_attempt(|_| KeyRight::Owned).is_some().to_string());
+            }
             "." => self.seen.clear(),
             _ => panic!("unknown step {verb}"),
         }
@@ -120,18 +131,26 @@ impl Rig {
                 self.seen.push(format!("evict {:?}", call.reason));
                 self.table.end_call(Time::ZERO, &call, Some(&[]));
             }
-            let Some((_, first)) = self.table.next_store_step(|_| KeyRight::Owned) else { return };
-            let mut next = Some(first);
-            while let Some(step) = next {
-                let result = self.execute(step);
-                next = self.table.end_store_step(Time::ZERO, &self.key, result);
+            if !self.run_chain() {
+                return;
             }
         }
     }
 
+    /// Returns false if no chain is due.
+    fn run_chain(&mut self) -> bool {
+        let mut next = self.table.next_store_step(|_| KeyRight::Owned).map(|(_, step)| step);
+        let is_due = next.is_some();
+        while let Some(step) = next {
+            let result = self.execute(step);
+            next = self.table.end_store_step(Time::ZERO, &self.key, result);
+        }
+        is_due
+    }
+
     fn execute(&mut self, step: StoreStep) -> StepResult {
         let (name, result) = match step {
-            StoreStep::Export => return StepResult::Exported(StateDigest([self.memory; 32])),
+            StoreStep::Export(_) => return StepResult::Exported(StateDigest([self.memory; 32])),
             StoreStep::Import => {
                 self.memory = self.row.state;
                 (format!("import {}", self.memory as char), StepResult::Imported)
@@ -198,12 +217,40 @@ fn while_the_store_is_away_only_saved_keys_take_requests() {
 }
 
 #[test]
+fn a_retry_is_no_first_attempt() {
+    assert_eq!(run_loaded("write b, first?"), "true");
+    assert_eq!(run_loaded("away, write b, run, sweep, first?, back, run"), "failed, false, save b");
+}
+
+#[test]
 fn a_key_leaves_only_after_the_store_has_confirmed_it() {
     assert_eq!(run_loaded("close, sweep, run"), "check, evict Idle");
     assert_eq!(run_loaded("write b, close, sweep, run"), "save b, evict Idle");
     assert_eq!(run_loaded("close, away, sweep, run, open, ready?"), "failed, Ok(true)");
     assert_eq!(run_loaded("close, away, move?, run, move?"), "Pending, failed, Failing");
     assert!(run_loaded("close, move?, run, move?").starts_with("Pending, check, Saved"));
+}
+
+#[test]
+fn a_gate_saves_what_a_timer_has_changed_before_the_key_leaves() {
+    assert_eq!(run_loaded("gate, close, timer b, sweep, run"), "save b, evict Idle");
+    assert_eq!(
+        run_loaded("gate, close, move?, run, stay, timer b, sweep, run"),
+        "Pending, check, save b, evict Idle"
+    );
+}
+
+#[test]
+fn a_new_worker_gets_the_keys_again_that_are_saved_and_unused() {
+    assert_eq!(run_loaded("close, worker, run"), "evict Lost");
+    assert_eq!(run_loaded("worker, run, ready?"), "Ok(true)");
+    assert_eq!(run("arrive a, worker, run"), "claim, save a");
+}
+
+#[test]
+fn a_deletion_voids_the_copy_once_that_is_saved() {
+    assert_eq!(run_loaded("delete?, ready?"), "true, Err(CopyVoid)");
+    assert_eq!(run("arrive a, delete?, run, delete?"), "false, claim, save a, true");
 }
 
 #[test]
@@ -241,6 +288,10 @@ fn state_from_a_task_without_a_store_wins_and_is_at_risk_until_it_is_saved() {
         "1 at risk, claim, save a, 0 at risk"
     );
     assert_eq!(run("arrive a, crash"), "lost");
+    assert_eq!(
+        run("arrive a, open, step, ready?, run, ready?"),
+        "claim, Ok(false), save a, Ok(true)"
+    );
 }
 
 #[test]

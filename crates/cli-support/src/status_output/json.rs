@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 use crate::job_text;
 use crate::status_output::values::{
     Registration, caller_verdict, generation, has_too_few_requests, idlest, imbalance, job_name,
-    loses_by_drain, metrics, millionths, pause_ids, registration, seconds, slice, total_load,
-    units,
+    loses_by_drain, metrics, millionths, pause_ids, registration, seconds, slice, store,
+    total_load, units,
 };
 
 /// Returns the status of the cluster.
@@ -101,6 +101,11 @@ pub fn task_json(job: &pb::JobStatus, task: &pb::TaskStatus) -> Value {
         "sockets": task.closing_sockets + task.kept_sockets,
         "waits_for": (!task.waits_for.is_empty()).then_some(&task.waits_for),
         "loses_by_drain": loses_by_drain(task),
+        "store": store(task).map(|store| json!({
+            "latency_seconds": store.latency().map(|time| time.as_secs_f64()),
+            "unsaved_keys": store.unsaved_keys,
+            "problem": store.problem,
+        })),
     })
 }
 

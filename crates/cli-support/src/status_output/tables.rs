@@ -6,7 +6,7 @@ use crate::job_text;
 use crate::status_output::notices::{alarms, hints, incidents, paused, stale_warning};
 use crate::status_output::values::{
     Registration, generation, has_too_few_requests, idlest, imbalance, job_name, metrics,
-    registration, total_load, units,
+    registration, store, total_load, units,
 };
 use crate::text_table::TextTable;
 
@@ -122,7 +122,8 @@ pub fn job_table(jobs: &[pb::JobStatus]) -> TextTable {
     table
 }
 
-/// Returns the table of tasks. It has columns for metrics and responses if any task has some.
+/// Returns the table of tasks. It has columns for metrics, responses and the store if any task has
+/// some.
 pub fn task_table<'a>(jobs: impl IntoIterator<Item = &'a pb::JobStatus>) -> TextTable {
     let tasks: Vec<_> =
         jobs.into_iter().flat_map(|job| job.tasks.iter().map(move |task| (job, task))).collect();
@@ -135,6 +136,10 @@ pub fn task_table<'a>(jobs: impl IntoIterator<Item = &'a pb::JobStatus>) -> Text
     let has_responses = tasks.iter().any(|(_, task)| task.failure_share.is_some());
     if has_responses {
         heading.extend(["LATENCY", "FAILED%"]);
+    }
+    let has_stores = tasks.iter().any(|(_, task)| task.store.is_some());
+    if has_stores {
+        heading.push("STORE");
     }
 
     let mut table = TextTable::new(&heading);
@@ -164,6 +169,9 @@ pub fn task_table<'a>(jobs: impl IntoIterator<Item = &'a pb::JobStatus>) -> Text
                 task.failure_share
                     .map_or_else(String::new, |share| format!("{:.0}", share * 100.0)),
             ]);
+        }
+        if has_stores {
+            cells.push(store(task).map_or_else(|| "none".to_owned(), |store| store.summary()));
         }
         table.row(cells);
     }

@@ -4,6 +4,7 @@ use mandoline_core::closest::{closest, suggestion};
 use mandoline_core::load::Load;
 use mandoline_core::pause_flags::PauseId;
 use mandoline_core::slice::Slice;
+use mandoline_core::work_report::StoreReport;
 use mandoline_proto::pb;
 
 /// Returns the name of a job.
@@ -127,4 +128,9 @@ pub(super) fn seconds(millis: u64) -> String {
 
 pub(super) fn pause_ids(pauses: &[u64]) -> Vec<String> {
     pauses.iter().map(|id| PauseId(*id).to_string()).collect()
+}
+
+/// Returns the health of a task's store, if it has one.
+pub(super) fn store(task: &pb::TaskStatus) -> Option<StoreReport> {
+    task.store.clone()?.try_into().ok()
 }

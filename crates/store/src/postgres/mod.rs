@@ -11,7 +11,7 @@ use bytes::Bytes;
 use mandoline::key_engine::{Row, Stamp};
 use tokio_postgres::types::{FromSql, Type};
 
-use crate::backend::{Backend, DELETE_ROWS_MAX, FORMAT, Incarnation, read_stamp};
+use crate::backend::{Backend, DELETE_ROWS_MAX, DELETION_TIMEOUT, FORMAT, Incarnation, read_stamp};
 use crate::error::Error;
 use crate::postgres::connections::{Connections, Parameter, failure};
 
@@ -68,6 +68,32 @@ const DELETE_EMPTY_ROWS: &str = "
         LIMIT $2 FOR UPDATE SKIP LOCKED
     ))
     RETURNING true";
+/// Without the lock, one of two concurrent callers would fail.
+const DELETIONS_TABLE: &str = "
+    DO $$ BEGIN
+        PERFORM pg_advisory_xact_lock(hashtext('mandoline_store'));
+        CREATE TABLE IF NOT EXISTS mandoline_deletions (
+            job text, key bytea, expires timestamptz NOT NULL, PRIMARY KEY (job, key)
+        );
+    END $$";
+const REQUEST_DELETION: &str = "
+    INSERT INTO mandoline_deletions VALUES ($1, $2, now() + make_interval(secs => $3))
+    ON CONFLICT (job, key) DO UPDATE SET expires = excluded.expires";
+/// The lock on the request makes this exclude its withdrawal.
+const DELETE: &str = concat!(
+    "WITH request AS (
+        SELECT FROM mandoline_deletions AS d JOIN mandoline_jobs USING (job)
+        WHERE job = $1 AND key = $2 AND expires > now() AND incarnation = substring($3 FOR 8)
+        FOR UPDATE OF d
+    ), deleted AS (
+        UPDATE mandoline_state SET stamp = $3, version = $3, state = '', used_at = now()
+        WHERE job = $1 AND key = $2 AND stamp <= $3 AND EXISTS (SELECT FROM request)
+        RETURNING true
+    )
+    DELETE FROM mandoline_deletions WHERE job = $1 AND key = $2 AND EXISTS (SELECT FROM deleted)
+    RETURNING ",
+    durably!()
+);
 /// The start of the server changes with each restart and each failover, also behind a pooler.
 const EPOCH: &str = "SELECT (extract(epoch FROM pg_postmaster_start_time()) * 1e6)::bigint";
 
@@ -86,6 +112,11 @@ impl Postgres {
         parameters: &[Parameter<'_>],
     ) -> Result<Option<tokio_postgres::Row>, Error> {
         Ok(self.0.query(statement, parameters).await?.pop())
+    }
+
+    async fn has_deletions_table(&self) -> Result<bool, Error> {
+        let query = "SELECT WHERE to_regclass('mandoline_deletions') IS NOT NULL";
+        Ok(self.row(query, &[]).await?.is_some())
     }
 }
 
@@ -171,6 +202,44 @@ impl Backend for Postgres {
         let parameters: [Parameter<'_>; _] =
             [(&job, Type::TEXT), (&i64::from(DELETE_ROWS_MAX), Type::INT8)];
         Ok(self.0.query(DELETE_EMPTY_ROWS, &parameters).await?.len() as u64)
+    }
+
+    async fn state(&self, job: &str, key: &[u8]) -> Result<Option<Vec<u8>>, Error> {
+        let query = "SELECT state FROM mandoline_state WHERE job = $1 AND key = $2";
+        let row = self.row(query, &[(&job, Type::TEXT), (&key, Type::BYTEA)]).await?;
+        row.map(|row| column(&row, 0)).transpose()
+    }
+
+    async fn request_deletion(&self, job: &str, key: &[u8]) -> Result<(), Error> {
+        if !self.has_deletions_table().await? {
+            self.row(DELETIONS_TABLE, &[]).await?;
+        }
+        let seconds = DELETION_TIMEOUT.as_secs_f64();
+        let parameters: [Parameter<'_>; _] =
+            [(&job, Type::TEXT), (&key, Type::BYTEA), (&seconds, Type::FLOAT8)];
+        self.row(REQUEST_DELETION, &parameters).await.map(drop)
+    }
+
+    async fn deletions(&self, job: &str) -> Result<Vec<(Vec<u8>, bool)>, Error> {
+        // A failed query would be a line in the server's log each time.
+        if !self.has_deletions_table().await? {
+            return Ok(Vec::new());
+        }
+        let query = "SELECT key, expires > now() FROM mandoline_deletions WHERE job = $1";
+        let rows = self.0.query(query, &[(&job, Type::TEXT)]).await?;
+        rows.iter().map(|row| Ok((column(row, 0)?, column(row, 1)?))).collect()
+    }
+
+    async fn withdraw_deletion(&self, job: &str, key: &[u8]) -> Result<bool, Error> {
+        let query = "DELETE FROM mandoline_deletions WHERE job = $1 AND key = $2 RETURNING true";
+        Ok(self.row(query, &[(&job, Type::TEXT), (&key, Type::BYTEA)]).await?.is_some())
+    }
+
+    async fn delete(&self, job: &str, key: &[u8], stamp: Stamp) -> Result<(), Error> {
+        let stamp = &stamp.to_be_bytes()[..];
+        let parameters: [Parameter<'_>; _] =
+            [(&job, Type::TEXT), (&key, Type::BYTEA), (&stamp, Type::BYTEA)];
+        self.row(DELETE, &parameters).await.map(drop)
     }
 }
 

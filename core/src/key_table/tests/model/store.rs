@@ -7,6 +7,9 @@
 //! write that a caller has seen, or of any later one. That has to hold for each read, and for each
 //! row after each step, because all tasks may crash at any time.
 //!
+//! Half of the runs have a gate. It takes all output for a change, and its server has timers, drops
+//! rooms whose sockets close, and sometimes forgets a key. An operator deletes keys in all runs.
+//!
 //! The exception is a failover, which sets the row of a loaded key back. Its owner then has the
 //! only copy, so no fault may hit that copy until the owner is done with the store.
 
@@ -14,15 +17,17 @@ use super::{Attempt, KEYS, Step, Task, Version, Work, World, named};
 use crate::generation::Generation;
 use crate::key_table::entry::KeyState;
 use crate::key_table::{
-    Batch, Export, FlushStatus, KeyRight, NamedKey, StateDigest, StepResult, StoreStep, Ticket,
+    Export, FlushStatus, KeyRight, NamedKey, StateDigest, StepResult, StoreStep, Ticket,
 };
 use crate::stamp::Stamp;
 
 const DELETED: u8 = 0;
-/// The value of a write that has panicked halfway. No caller or row may ever have it.
-const HALF_CHANGED: u8 = 3;
+/// The value after a write that has panicked halfway, after a write to a key that the server had
+/// forgotten, and of a room that has lost its sockets. No caller or row may ever have it.
+const WRONG: u8 = 3;
 
 pub(super) struct StoreModel {
+    pub(super) is_gate: bool,
     rows: [Row; KEYS],
     /// The rows of a replica that lags.
     replica: [Row; KEYS],
@@ -51,10 +56,21 @@ pub(super) struct Statement {
     key: usize,
     step: StoreStep,
     write: Version,
+    /// Whether an export has found the mark missing.
+    lacks_mark: bool,
+    is_deletion: bool,
 }
 
 pub(super) enum StoreWork {
     Step(Statement),
+    /// A snapshot that waits for the flush of its key.
+    Snapshot(usize),
+    /// A response that a gate has yet to read from its server.
+    Unread {
+        key: usize,
+        token: Generation,
+        seen: Version,
+    },
     /// A response that shows a write, and is held until its ticket is saved.
     Response {
         key: usize,
@@ -66,13 +82,15 @@ pub(super) enum StoreWork {
 
 impl StoreWork {
     pub(super) const fn has_guard_of(&self, wanted: usize) -> bool {
-        matches!(self, Self::Response { key, .. } if *key == wanted)
+        matches!(self, Self::Response { key, .. } | Self::Unread { key, .. } if *key == wanted)
     }
 }
 
 impl World {
-    pub(super) const STORE_STEPS: [Step; 6] = [
+    pub(super) const STORE_STEPS: [Step; 8] = [
         Self::fail_over,
+        Self::act_unseen,
+        Self::begin_deletion,
         Self::begin_store_step,
         Self::begin_store_step,
         Self::land_delayed_statement,
@@ -114,6 +132,7 @@ impl World {
         let stored = entry.and_then(|it| it.stored.as_ref());
         let is_loaded = stored.is_some_and(|it| it.version().is_some() && !it.is_running())
             && table.copy(&named(key)).is_none()
+            && !self.tasks[me].application.lacks_mark[key]
             && self.right(me, key) == KeyRight::Owned;
         if is_loaded && self.may_lose_memory() && self.fails(10) {
             let store = self.database();
@@ -125,12 +144,41 @@ impl World {
         }
     }
 
+    /// Lets a gate's server forget a key, or change it by a timer.
+    fn act_unseen(&mut self, me: usize) {
+        let key = self.below(KEYS);
+        let has_state = self.tasks[me].application.memory.contains_key(&key);
+        if !self.database().is_gate || !has_state || !self.may_lose_memory() || !self.fails(15) {
+            return;
+        }
+        if self.below(2) == 0 {
+            self.tasks[me].application.memory.remove(&key);
+            self.tasks[me].application.lacks_mark[key] = true;
+        } else if self.tasks[me].has_guard(key) && !self.tasks[me].table.is_void(&named(key)) {
+            let value = self.below(3) as u8;
+            self.write_value(me, key, value);
+        }
+    }
+
+    fn begin_deletion(&mut self, me: usize) {
+        let key = self.below(KEYS);
+        if self.right(me, key) != KeyRight::Owned || !self.may_lose_memory() || !self.fails(60) {
+            return;
+        }
+        let token = self.tasks[me].announced[key].unwrap();
+        if let Some(stamp) = self.tasks[me].table.begin_deletion(&named(key), token) {
+            let deletion =
+                Statement { is_deletion: true, ..Statement::new(key, StoreStep::Save(stamp)) };
+            self.database().delayed.push(deletion);
+        }
+    }
+
     fn begin_store_step(&mut self, me: usize) {
         let rights: [KeyRight; KEYS] = std::array::from_fn(|key| self.right(me, key));
         if let Some((key, step)) =
             self.tasks[me].table.next_store_step(|key| rights[key.0 as usize])
         {
-            self.tasks[me].begin(Statement { key: key.hash.0 as usize, step, write: 0 });
+            self.tasks[me].begin(Statement::new(key.hash.0 as usize, step));
         }
     }
 
@@ -156,8 +204,15 @@ impl World {
     /// Runs a handler. It may run just after its task has lost the key.
     fn handle(&mut self, me: usize, key: usize, token: Generation) -> Option<StoreWork> {
         let found = self.tasks[me].in_memory(key);
-        if self.has_lease(me, key, token) {
+        let lacks_mark = self.tasks[me].application.lacks_mark[key];
+        if self.has_lease(me, key, token) && !lacks_mark {
             assert!(self.database().is_possible(key, found), "{key} is stale");
+        }
+        if self.database().is_gate {
+            let value = self.below(4) as u8;
+            let is_read = value == WRONG && !lacks_mark;
+            let seen = if is_read { found } else { self.write_value(me, key, value) };
+            return Some(StoreWork::Unread { key, token, seen });
         }
         if self.below(3) == 0 {
             let ticket = self.tasks[me].table.ticket(&named(key)).unwrap();
@@ -165,28 +220,46 @@ impl World {
         }
 
         let panics = self.may_lose_memory() && self.fails(40);
-        let value = if panics { HALF_CHANGED } else { self.below(3) as u8 };
+        let value = if panics { WRONG } else { self.below(3) as u8 };
         let seen = self.database().add_write(key, value);
         let task = &mut self.tasks[me];
         let ticket = task.table.note_change(&named(key)).ok();
         task.application.put(key, seen);
         if value == DELETED {
             task.table.clear_state(&named(key));
-        } else if value == HALF_CHANGED {
+        } else if value == WRONG {
             task.table.void_copy(&named(key));
             return None;
         }
         Some(StoreWork::Response { key, token, seen, ticket })
     }
 
+    /// Changes a key in a gate's server. The result is wrong if the state before was.
+    fn write_value(&mut self, me: usize, key: usize, value: u8) -> Version {
+        let before = self.tasks[me].in_memory(key);
+        let is_wrong =
+            self.tasks[me].application.lacks_mark[key] || self.database().value(before) == WRONG;
+        let write = self.database().add_write(key, if is_wrong { WRONG } else { value });
+        self.tasks[me].application.put(key, write);
+        write
+    }
+
     pub(super) fn finish_store_work(&mut self, me: usize, work: StoreWork) {
         let (key, token, seen, ticket) = match work {
             StoreWork::Step(statement) => return self.finish_step(me, statement),
+            StoreWork::Snapshot(key) => return self.continue_snapshot(me, key),
+            StoreWork::Unread { key, token, seen } => {
+                let ticket = self.tasks[me].table.note_change(&named(key)).ok();
+                let response =
+                    ticket.map(|it| StoreWork::Response { key, token, seen, ticket: Some(it) });
+                return self.go_on(me, key, response.map(Work::Store));
+            }
             StoreWork::Response { key, token, seen, ticket } => (key, token, seen, ticket),
         };
         let is_saved =
             ticket.map_or(Ok(true), |it| self.tasks[me].table.has_saved(&named(key), it));
         if is_saved == Ok(true) && self.has_lease(me, key, token) {
+            assert_ne!(self.database().value(seen), WRONG, "a caller sees a wrong {key}");
             self.database().possible[key].retain(|write| *write >= seen);
             self.history.served[key] += 1;
         }
@@ -203,14 +276,18 @@ impl World {
             }
             StoreStep::Import => {
                 self.tasks[me].application.put(key, statement.write);
+                self.tasks[me].application.lacks_mark[key] = false;
                 StepResult::Imported
             }
-            StoreStep::Export => {
+            StoreStep::Export(_) => {
                 // The application answers at any time between the call and its result.
                 if self.below(2) == 0 {
-                    statement.write = self.tasks[me].in_memory(key);
+                    self.tasks[me].export_into(&mut statement);
                 }
-                StepResult::Exported(self.database().digest(statement.write))
+                match statement.lacks_mark {
+                    true => StepResult::Refused,
+                    false => StepResult::Exported(self.database().digest(statement.write)),
+                }
             }
             _ => self.database().execute(&mut statement),
         };
@@ -248,27 +325,53 @@ impl World {
         if is_pending { Some(attempt) } else { self.offer(me, attempt.began, attempt.closed) }
     }
 
-    pub(super) fn export_saved(&mut self, me: usize, key: NamedKey, batch: &mut Batch<Version>) {
-        let write = self.tasks[me].in_memory(key.hash.0 as usize);
-        let status = self.tasks[me].table.flush(&key);
-        let store = self.database();
+    fn continue_snapshot(&mut self, me: usize, key: usize) {
+        if self.tasks[me].table.flush(&named(key)) == FlushStatus::Pending && !self.fails(30) {
+            return self.tasks[me].in_flight.push(Work::Store(StoreWork::Snapshot(key)));
+        }
+        let export = self.export_saved(me, &named(key));
+        self.tasks[me].table.end_snapshot(self.now, &named(key), export);
+    }
+
+    /// Returns `None` unless the key is flushed.
+    pub(super) fn export_saved(&mut self, me: usize, key: &NamedKey) -> Option<Export<Version>> {
+        let task = &mut self.tasks[me];
+        let write = task.in_memory(key.hash.0 as usize);
+        let status = task.table.flush(key);
+        task.table.end_flush(key);
+        let store = self.store.as_mut().unwrap();
         match status {
+            FlushStatus::Saved(_) if task.application.lacks_mark[key.hash.0 as usize] => {
+                task.table.void_copy(key);
+                Some(Export::Empty)
+            }
             FlushStatus::Saved(version) if store.value(write) != DELETED => {
                 store.exported.push((write, version));
-                batch.add(key, Export::State(store.exported.len() as Version - 1));
+                Some(Export::State(store.exported.len() as Version - 1))
             }
-            FlushStatus::Saved(_) | FlushStatus::NoCopy => batch.add(key, Export::Empty),
-            FlushStatus::Pending | FlushStatus::Failing => batch.add_failure(key),
+            FlushStatus::Saved(_) | FlushStatus::NoCopy => Some(Export::Empty),
+            FlushStatus::Pending | FlushStatus::Failing => None,
         }
+    }
+}
+
+impl Statement {
+    const fn new(key: usize, step: StoreStep) -> Self {
+        Self { key, step, write: 0, lacks_mark: false, is_deletion: false }
     }
 }
 
 impl Task {
     fn begin(&mut self, mut statement: Statement) {
-        if statement.step == StoreStep::Export {
-            statement.write = self.in_memory(statement.key);
+        if let StoreStep::Export(_) = statement.step {
+            self.export_into(&mut statement);
         }
         self.in_flight.push(Work::Store(StoreWork::Step(statement)));
+    }
+
+    fn export_into(&self, statement: &mut Statement) {
+        statement.write = self.in_memory(statement.key);
+        statement.lacks_mark = self.application.lacks_mark[statement.key];
     }
 
     fn in_memory(&self, key: usize) -> Version {
@@ -277,8 +380,9 @@ impl Task {
 }
 
 impl StoreModel {
-    pub(super) fn new() -> Self {
+    pub(super) fn new(is_gate: bool) -> Self {
         Self {
+            is_gate,
             rows: [Row::default(); KEYS],
             replica: [Row::default(); KEYS],
             set_back: None,
@@ -292,6 +396,7 @@ impl StoreModel {
     pub(super) fn import(&self, task: &mut Task, key: usize, index: Version, token: Generation) {
         let (write, version) = self.exported[index as usize];
         task.application.put(key, write);
+        task.application.lacks_mark[key] = false;
         task.table.note_carried(&named(key), token, Some(version), self.digest(write));
     }
 
@@ -304,6 +409,10 @@ impl StoreModel {
                 StepResult::Claimed(row.version, self.digest(row.write))
             }
             StoreStep::Save(stamp) if stamp >= row.stamp => {
+                if statement.is_deletion {
+                    self.possible[statement.key].clear();
+                    statement.write = self.add_write(statement.key, DELETED);
+                }
                 self.rows[statement.key] = Row { stamp, version: stamp, write: statement.write };
                 StepResult::Saved
             }
@@ -312,10 +421,14 @@ impl StoreModel {
         }
     }
 
+    pub(super) fn add_wrong_write(&mut self, key: usize) -> Version {
+        self.add_write(key, WRONG)
+    }
+
     fn add_write(&mut self, key: usize, value: u8) -> Version {
         let write = self.values.len() as Version;
         self.values.push(value);
-        self.possible[key].extend((value != HALF_CHANGED).then_some(write));
+        self.possible[key].extend((value != WRONG).then_some(write));
         write
     }
 

@@ -34,7 +34,7 @@ pub(super) async fn run(args: DevArgs) -> Result<ExitCode, UserError> {
     let began = Instant::now();
     let server = OwnServer::new(&args)?;
     let stop = on_signal_or_hangup()?;
-    let store = match &args.own_server.store {
+    let store = match &server.store {
         Some(path) => Some(StoreFile::open(path).await?),
         None => None,
     };

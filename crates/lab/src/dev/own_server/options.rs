@@ -26,11 +26,12 @@ pub(crate) struct OwnServerArgs {
     /// environment; with --key there is a proxy too
     #[arg(long, requires = "own_server")]
     linked: bool,
-    /// With --linked, give the servers an SQLite file as their store, so that their state outlasts
-    /// crashes and this command [default: mandoline-dev.sqlite]
+    /// Give the servers an SQLite file as their store, so that their state outlasts crashes and
+    /// this command; behind gates it needs --hook, and includes --carry [default:
+    /// mandoline-dev.sqlite]
     #[arg(long, value_name = "FILE", requires = "own_server")]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = DEFAULT_FILE)]
-    pub(super) store: Option<PathBuf>,
+    store: Option<PathBuf>,
     /// The server's path for a POST with the keys that it has to store and forget
     #[arg(long, value_name = "/PATH", requires = "own_server")]
     hook: Option<String>,
@@ -67,13 +68,6 @@ impl OwnServerArgs {
         spec: &JobSpec,
         key: Option<&KeyFrom>,
     ) -> Result<Launch, UserError> {
-        if self.store.is_some() {
-            return Err(UserError::new("--store needs --linked")
-                .because("only a program that links the library can use a store")
-                .try_this(
-                    "--carry, which keeps the state of any server through moves and deploys",
-                ));
-        }
         let key = key.ok_or_else(|| {
             UserError::new("--key is missing")
                 .because("it says which requests belong to the same server")
@@ -110,6 +104,7 @@ impl OwnServerArgs {
         if self.carry {
             options.extend(["--carry", "--idle-after=24h"].map(String::from));
         }
+        options.extend(self.store.is_some().then(|| "--store".to_owned()));
         options.extend(self.pause_sockets.then(|| "--pause-sockets".to_owned()));
         let mut words: Vec<OsString> = options.into_iter().map(OsString::from).collect();
         if let Some(file) = &self.service {
@@ -137,6 +132,8 @@ pub(super) struct OwnServer {
     pub(super) key: Option<KeyFrom>,
     pub(super) new_key: bool,
     pub(super) launch: Launch,
+    /// The SQLite file, if the service has a store.
+    pub(super) store: Option<PathBuf>,
 }
 
 impl OwnServer {
@@ -158,9 +155,15 @@ impl OwnServer {
         } else {
             flags.gated_launch(service, &spec, key.as_ref())?
         };
+        let default_store = || service.filter(|it| it.store).map(|_| DEFAULT_FILE.into());
+        let store = flags.store.clone().or_else(default_store);
+        if store.is_some() && spec.consistency != Consistency::Exclusive {
+            return Err(UserError::new("--store needs an exclusive job")
+                .because("only one server may have a key's state"));
+        }
         // With a store, the keys of a silent task lose nothing by moving on at once.
         if matches!(launch, Launch::Linked { .. } | Launch::Gated { carries: true, .. })
-            && flags.store.is_none()
+            && store.is_none()
         {
             spec.protect_state();
         }
@@ -169,7 +172,7 @@ impl OwnServer {
                 .because("they are options of the proxy, which runs only if it can find the key")
                 .try_this("add the key that your program uses, such as --key path:1"));
         }
-        Ok(Self { spec, key, new_key, launch })
+        Ok(Self { spec, key, new_key, launch, store })
     }
 }
 

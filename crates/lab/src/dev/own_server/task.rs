@@ -140,6 +140,7 @@ impl DevTask {
         // Ctrl-C must not reach the agent too, because a second signal cuts its drain short.
         command.process_group(0);
         isolate(command.as_std_mut(), output)?;
+        command.envs(self.store_url.iter().map(|url| (URL_VARIABLE, url)));
         Ok(command)
     }
 
