@@ -170,3 +170,30 @@ fn a_lost_file_is_named_and_no_second_ca_is_made() {
         assert!(!file.exists());
     }
 }
+
+#[test]
+fn the_url_of_a_store_is_in_one_private_file_and_a_later_run_keeps_it() {
+    let laptop = Laptop::new();
+    let service = "{job: rooms, key: path:0, command: run, hook: /_keys, store: true}";
+    fs::write(laptop.path("service.yaml"), service).unwrap();
+    let url = "postgres://gates:hunter2@db/state";
+    for (given, code, expected) in [
+        ("", 2, "put its URL into the variable MANDOLINE_STORE"),
+        ("sqlite:file", 2, "no SQLite file"),
+        ("postgres://gates:hunter2'@db/state", 2, "percent-encode it"),
+        (url, 0, " changed"),
+        ("", 0, "unchanged"),
+    ] {
+        let mut setup = mandoline(&["setup", "service.yaml"]);
+        let output = setup.env("MANDOLINE_STORE", given).current_dir(&laptop.0).output().unwrap();
+        let printed = text(&output.stdout) + &text(&output.stderr);
+        assert_eq!(output.status.code(), Some(code), "{printed}");
+        assert!(printed.contains(expected) && !printed.contains("hunter2"), "{printed}");
+    }
+
+    let variable = laptop.file_of("192.0.2.1", "credentials/store.env");
+    assert_eq!(variable, format!("MANDOLINE_STORE='{url}'\n"));
+    assert!(!laptop.file_of("192.0.2.1", "gate-rooms-1.env").contains("hunter2"));
+    let mode = fs::metadata(laptop.path("cluster/store.env")).unwrap().permissions().mode();
+    assert_eq!(mode & 0o077, 0);
+}

@@ -13,9 +13,10 @@ use crate::authority::{GATE_NAME, GateProof};
 use crate::files::digest;
 use crate::layout::{
     ASSIGNER_UNIT, JOB_FILE, JOIN_FILE, Layout, PROXY_CACHE, PROXY_SOCKET, PROXY_UNIT, READY_PORT,
-    Role, SERVICE_FILE, VARIABLES_FILE, drop_in,
+    Role, SERVICE_FILE, STORE_FILE, VARIABLES_FILE, drop_in,
 };
 use crate::roster::{Host, Roster};
+use crate::store_url;
 
 /// All that the files of a host follow from.
 pub(crate) struct HostFiles<'a> {
@@ -23,6 +24,7 @@ pub(crate) struct HostFiles<'a> {
     pub(crate) layout: &'a Layout,
     pub(crate) service: &'a Service,
     pub(crate) service_text: &'a str,
+    pub(crate) store_url: Option<&'a str>,
 }
 
 impl HostFiles<'_> {
@@ -38,6 +40,9 @@ impl HostFiles<'_> {
         }
         add(SERVICE_FILE, self.service_text.to_owned());
         add(JOB_FILE, self.job());
+        if let Some(url) = self.store_url {
+            add(STORE_FILE, store_url::file_text(url));
+        }
         add(HOST_CLIENT_FILE, self.client(Role::Operator));
 
         if self.layout.assigners.contains(&address) {
@@ -61,7 +66,8 @@ impl HostFiles<'_> {
 
     fn job(&self) -> String {
         let mut spec = self.service.job.clone();
-        if self.service.carry && self.roster.protects_state {
+        // With a store, the keys of a silent task lose nothing by moving on at once.
+        if self.service.carry && !self.service.store && self.roster.protects_state {
             spec.protect_state();
         }
         job_text::yaml(Some(&(&spec).into()))
@@ -170,10 +176,12 @@ MANDOLINE_TLS_CRL={REVOKED_FILE}
     fn gate_unit(&self) -> String {
         let user = own_user(Role::Gate);
         let directory = self.layout.directory.to_string_lossy().replace('%', "%%");
+        let store = self.store_url.map(|_| format!("EnvironmentFile={STORE_FILE}\n"));
+        let store = store.unwrap_or_default();
         format!(
             "\
 {user}WorkingDirectory={directory}
-# Your own variables, for the server and its gate.
+{store}# Your own variables, for the server and its gate.
 EnvironmentFile=-{VARIABLES_FILE}
 "
         )

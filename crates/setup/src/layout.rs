@@ -134,6 +134,8 @@ pub(crate) const SERVICE_FILE: &str = "/etc/mandoline/service.yaml";
 pub(crate) const JOB_FILE: &str = "/etc/mandoline/job.yaml";
 /// The operator's variables for servers and gates.
 pub(crate) const VARIABLES_FILE: &str = "/etc/mandoline/server.env";
+/// The variable with the URL of the store. Only root may read it, and systemd passes it to gates.
+pub(crate) const STORE_FILE: &str = "/etc/mandoline/credentials/store.env";
 pub(crate) const PROXY_CACHE: &str = "/var/cache/mandoline";
 /// It exists only while an assigner joins a running cluster.
 pub(crate) const JOIN_FILE: &str = "/etc/mandoline/assigner-join.env";

@@ -10,6 +10,7 @@ mod layout;
 mod authority;
 mod roster;
 mod bundle;
+mod store_url;
 mod host_files;
 mod setup;
 mod install;

@@ -18,11 +18,14 @@ use crate::files::{self, Readers, cannot};
 use crate::host_files::HostFiles;
 use crate::layout::{Layout, READY_PORT};
 use crate::roster::Roster;
+use crate::store_url;
 
 /// Writes a bundle of certificates and configuration for each host of a service
 ///
 /// Each host gets a proxy and your server behind a gate, and three hosts also get an assigner. Copy
 /// a host's bundle there, and run `mandoline install` on it. This command calls no host.
+///
+/// A service with `store: true` needs the URL of its database in the variable MANDOLINE_STORE.
 ///
 /// The folder of --dir keeps the CA's key and the list of hosts, so a later run only names changes:
 ///   mandoline setup service.yaml 10.0.0.1 10.0.0.2 10.0.0.3
@@ -60,10 +63,15 @@ impl SetupArgs {
         let layout = Layout::of(service).map_err(|error| error.at(&name))?;
 
         let _lock = files::lock(&self.dir)?;
+        let store_url = service.store.then(|| self.choose_store_url()).transpose()?;
+        let store_url = store_url.as_deref();
         let roster = &self.change_roster(&layout.job)?;
+        if let Some(url) = store_url {
+            files::write(&self.dir.join(STORE_FILE), &store_url::file_text(url), Readers::Nobody)?;
+        }
         let layout =
             &Layout { assigners: roster.assigners(), removed: roster.removed.clone(), ..layout };
-        let host_files = HostFiles { roster, layout, service, service_text };
+        let host_files = HostFiles { roster, layout, service, service_text, store_url };
         let mut table = TextTable::new(&["BUNDLE", "RUNS", "STATE"]);
         for host in &roster.hosts {
             let folder = self.bundle_folder(host.address);
@@ -79,6 +87,11 @@ impl SetupArgs {
         print_text(&format!("{table}\n{}", self.advice(roster, layout)));
         warn_of_few_assigners(layout);
         Ok(ExitCode::SUCCESS)
+    }
+
+    fn choose_store_url(&self) -> Result<String, UserError> {
+        let text = files::read(&self.dir.join(STORE_FILE))?.unwrap_or_default();
+        store_url::choose(store_url::in_file_text(&String::from_utf8_lossy(&text)))
     }
 
     /// Applies the options to the folder's roster, or to a new one. A refusal writes no file.
@@ -178,3 +191,4 @@ fn parse_host(text: &str) -> Result<IpAddr, &'static str> {
 
 const KEY_FILE: &str = "ca.key";
 const ROSTER_FILE: &str = "cluster.json";
+const STORE_FILE: &str = "store.env";

@@ -9,6 +9,7 @@ use mandoline_cli_support::output::print_text;
 use mandoline_core::spec::JobSpec;
 use mandoline_core::user_error::UserError;
 use mandoline_proto::pb;
+use mandoline_store::{BindOutcome, Database, TakeOver};
 
 /// The cluster of this host, by the operator's credentials.
 pub(super) struct Cluster(AssignerClient);
@@ -31,6 +32,19 @@ impl Cluster {
             let request = pb::ApplyJobRequest { spec: Some(spec.into()), if_version: None };
             self.0.change(request, "mandoline job list", AdminStub::apply_job).await?;
             print_text(&format!("applied the job {}\n", spec.name));
+        }
+        Ok(())
+    }
+
+    /// Binds a job to its store. It takes over no rows, because their cluster may still run.
+    pub(super) async fn bind_store(&self, spec: &JobSpec, url: &str) -> Result<(), UserError> {
+        let failure = || UserError::new("the job cannot use its store");
+        let generation = self.0.job_status(&spec.name).await?.and_then(|it| it.generation);
+        let generation = generation.ok_or_else(|| failure().because("the job is missing"))?;
+        let database = Database::create(url).await.map_err(|error| failure().because(error))?;
+        let outcome = database.bind(&spec.name, generation.incarnation, TakeOver::No).await;
+        if outcome.map_err(|error| failure().because(error))? == BindOutcome::Bound {
+            print_text(&format!("bound the job {} to its store\n", spec.name));
         }
         Ok(())
     }

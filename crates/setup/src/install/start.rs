@@ -10,6 +10,7 @@ use mandoline_config_values::text::printable;
 use mandoline_core::spec::JobSpec;
 use mandoline_core::user_error::UserError;
 use mandoline_distributor::node_address::{CLIENT_PORT, PEER_PORT};
+use mandoline_store::Database;
 use tokio::time::{Instant, sleep};
 
 use crate::files::{self, Readers};
@@ -19,8 +20,9 @@ use crate::install::installation::Installation;
 use crate::install::system::{is_active, last_lines, restarts, systemctl};
 use crate::layout::{
     ASSIGNER_UNIT, GateUnit, JOB_FILE, JOIN_FILE, Layout, PROXY_CACHE, PROXY_SOCKET, PROXY_UNIT,
-    READY_PORT, SERVICE_FILE, drop_in,
+    READY_PORT, SERVICE_FILE, STORE_FILE, drop_in,
 };
+use crate::store_url;
 
 /// A host whose files are in place.
 pub(super) struct Starter<'a> {
@@ -46,6 +48,12 @@ impl<'a> Starter<'a> {
 
     pub(super) async fn run(&self, job: &JobSpec) -> Result<HostState, UserError> {
         systemctl(&["daemon-reload"])?;
+        let store_url = self.store_url()?;
+        if let Some(url) = &store_url {
+            // A gate cannot start without the tables, and a wrong URL must not stop one that runs.
+            let failure = |error| UserError::new("the gates cannot use their store").because(error);
+            Database::create(url).await.map_err(failure)?;
+        }
         let before = self.find_cluster().await?;
         if self.has_assigner() {
             self.start_assigner(before.as_ref())?;
@@ -63,6 +71,9 @@ impl<'a> Starter<'a> {
         let view = self.wait_for_cluster().await?;
         self.cluster.remove_assigners(&view, &self.layout.removed).await?;
         self.cluster.apply_job(job, self.installation.has_replaced(JOB_FILE)).await?;
+        if let Some(url) = &store_url {
+            self.cluster.bind_store(job, url).await?;
+        }
         for gate in self.layout.gates() {
             if before.is_some() {
                 self.start_gate(&gate)?;
@@ -90,6 +101,14 @@ impl<'a> Starter<'a> {
             UserError::new("the cluster has no leader, so nothing was restarted")
                 .try_this("find the cause by `mandoline check`, and run this again")
         })
+    }
+
+    fn store_url(&self) -> Result<Option<String>, UserError> {
+        if !self.installation.manifest.digests.contains_key(STORE_FILE) {
+            return Ok(None);
+        }
+        let text = files::read(Path::new(STORE_FILE))?.unwrap_or_default();
+        Ok(store_url::in_file_text(&String::from_utf8_lossy(&text)))
     }
 
     fn has_assigner(&self) -> bool {
@@ -121,7 +140,7 @@ impl<'a> Starter<'a> {
     }
 
     fn start_gate(&self, gate: &GateUnit) -> Result<(), UserError> {
-        let files = [SERVICE_FILE, &gate.options_file];
+        let files = [SERVICE_FILE, STORE_FILE, &gate.options_file];
         self.start(&gate.unit, files.iter().any(|file| self.installation.has_replaced(file)))
     }
 

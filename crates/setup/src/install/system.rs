@@ -5,7 +5,7 @@ use std::process::{Command, Stdio};
 use mandoline_core::user_error::UserError;
 
 use crate::files::Readers;
-use crate::layout::Role;
+use crate::layout::{Role, STORE_FILE};
 
 /// Creates the users that are missing. The home of each is its unit's state directory.
 pub(super) fn create_users() -> Result<(), UserError> {
@@ -17,6 +17,9 @@ pub(super) fn create_users() -> Result<(), UserError> {
 
 /// Returns who may read a file of a bundle. Only root may change one.
 pub(super) fn readers_of(path: &str) -> Result<Readers, UserError> {
+    if path == STORE_FILE {
+        return Ok(Readers::Nobody);
+    }
     let role = Role::ALL.into_iter().find(|role| role.credentials_file() == path);
     let Some(role) = role else { return Ok(Readers::Everybody) };
     let Some(user) = role.user() else { return Ok(Readers::Nobody) };
