@@ -1,5 +1,6 @@
 //! Clients that count through the proxy, and record what they see.
 
+use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
@@ -8,6 +9,7 @@ use std::time::Duration;
 
 use mandoline_core::key_hash::SliceKey;
 use mandoline_tests::http::ask;
+use mandoline_tests::wait::until;
 use rand::{RngExt as _, SeedableRng as _};
 use rand_xoshiro::SplitMix64;
 use tokio::time::Instant;
@@ -29,21 +31,38 @@ pub(super) struct Clients {
     threads: Vec<JoinHandle<()>>,
 }
 
+/// What the servers understand.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Protocol {
+    Counters,
+    /// That of `tests/carry`, which counts each request.
+    CarriedCounters,
+    /// That of `lists.mjs`. The length of a list is its counter.
+    Lists,
+}
+
 struct Shared {
     proxy: SocketAddr,
-    /// Whether the servers are those of `tests/carry`, which count each request.
-    is_in_memory: bool,
+    protocol: Protocol,
+    /// For each list, the ids that responses have shown, each with the length up to it.
+    seen_ids: [Mutex<BTreeSet<(usize, String)>>; COUNTERS],
     began: Instant,
     stop: AtomicBool,
     histories: [Mutex<Vec<Operation>>; COUNTERS],
 }
 
 impl Clients {
-    pub(super) fn start(proxy: SocketAddr, is_in_memory: bool, seed: u64) -> Self {
+    pub(super) fn start(proxy: SocketAddr, protocol: Protocol, seed: u64) -> Self {
         let began = Instant::now();
         let stop = AtomicBool::new(false);
-        let shared =
-            Arc::new(Shared { proxy, is_in_memory, began, stop, histories: Default::default() });
+        let shared = Arc::new(Shared {
+            proxy,
+            protocol,
+            seen_ids: Default::default(),
+            began,
+            stop,
+            histories: Default::default(),
+        });
         let mut seeds = SplitMix64::seed_from_u64(seed);
         let client = |number| {
             let shared = Arc::clone(&shared);
@@ -51,7 +70,7 @@ impl Clients {
             thread::spawn(move || {
                 while !shared.stop.load(Ordering::Relaxed) {
                     let shared = Arc::clone(&shared);
-                    let increments = prng.random_bool(0.8) || is_in_memory;
+                    let increments = prng.random_bool(0.8) || protocol == Protocol::CarriedCounters;
                     let (done, ended) = mpsc::channel();
                     thread::spawn(move || {
                         shared.call(number % COUNTERS, increments);
@@ -86,6 +105,25 @@ impl Clients {
         }
         Ok((unanswered, restarts))
     }
+
+    /// Checks that each id that a response has shown is in its list, once and at that place.
+    /// Returns the number of these ids. Call this where the proxy can be reached.
+    pub(super) fn check_lists(&self) -> usize {
+        let check_list = |(list, seen): (usize, &Mutex<BTreeSet<(usize, String)>>)| {
+            let seen = seen.lock().unwrap().clone();
+            let all = until("the whole list", || {
+                let response = ask(self.shared.proxy, "GET", &format!("/lists/{list}"), "")?;
+                (response.status == 200 && response.body.ends_with('\n')).then_some(response.body)
+            });
+            let ids: Vec<&str> = all.trim().split(',').collect();
+            assert_eq!(BTreeSet::from_iter(&ids).len(), ids.len(), "list {list} has an id twice");
+            for (length, id) in &seen {
+                assert_eq!(ids.get(length - 1), Some(&&**id), "place {length} of list {list}");
+            }
+            seen.len()
+        };
+        self.shared.seen_ids.iter().enumerate().map(check_list).sum()
+    }
 }
 
 impl Drop for Clients {
@@ -110,10 +148,12 @@ impl Shared {
         };
         let method = if increments { "POST" } else { "GET" };
         // Gates find the key in the second segment, and the servers of `tests/carry` in the first.
-        let first = if self.is_in_memory { counter.to_string() } else { "counters".to_owned() };
-        let Some(answer) = ask(self.proxy, method, &format!("/{first}/{counter}"), "") else {
-            return;
+        let path = match self.protocol {
+            Protocol::Counters => format!("/counters/{counter}"),
+            Protocol::CarriedCounters => format!("/{counter}/{counter}"),
+            Protocol::Lists => format!("/lists/{counter}/{index}"),
         };
+        let Some(answer) = ask(self.proxy, method, &path, "") else { return };
         let answered = self.began.elapsed();
         match answer.status {
             200 if answer.body.contains(' ') => {
@@ -124,7 +164,13 @@ impl Shared {
             }
             // An answer can be cut after its head.
             200 if answer.body.ends_with('\n') => {
-                history()[index].answer = Some((answered, answer.body.trim().parse().unwrap()));
+                let body = answer.body.trim();
+                let (value, last_id) = body.split_once(':').unwrap_or((body, ""));
+                history()[index].answer = Some((answered, value.parse().unwrap()));
+                if !last_id.is_empty() {
+                    let seen = (value.parse().unwrap(), last_id.to_owned());
+                    self.seen_ids[counter].lock().unwrap().insert(seen);
+                }
             }
             // The proxy promises that no task has acted. So the request counts as a read without a
             // result.

@@ -1,8 +1,9 @@
-//! PostgreSQL with the fence of `docs/fencing.md`.
+//! PostgreSQL, as a store and with the fence of `docs/fencing.md`.
 
 use std::time::Duration;
 
 use mandoline_tests::postgres::{Postgres, USER};
+use mandoline_tests::process::Process;
 
 use crate::hosts::{Hosts, port_of};
 
@@ -10,7 +11,12 @@ const PAGE: &str = include_str!("../../../docs/fencing.md");
 
 /// A server on a host.
 pub(super) struct Database {
-    server: Postgres,
+    /// PgBouncer, if the variable `MANDOLINE_HISTORY_POOLER` is set.
+    _pooler: Option<Process>,
+    pub(super) server: Postgres,
+    host: usize,
+    /// The URL for a store.
+    pub(super) url: String,
     /// The settings for a connection.
     pub(super) settings: String,
 }
@@ -20,7 +26,11 @@ impl Database {
         let mut server = Postgres::create(5432);
         hosts.within(host, || server.start(&["-h", "*"]));
         let settings = format!("host={} user={USER} dbname=postgres", port_of(host, 0).ip());
-        let database = Self { server, settings };
+        let has_pooler = std::env::var_os("MANDOLINE_HISTORY_POOLER").is_some();
+        let address = port_of(host, if has_pooler { 6432 } else { 5432 });
+        let pooler = has_pooler.then(|| hosts.within(host, || server.start_pooler(address)));
+        let url = format!("postgres://{USER}@{address}/postgres");
+        let database = Self { _pooler: pooler, server, host, url, settings };
         database.run(statement("schema"));
         database.run("CREATE TABLE item (key text PRIMARY KEY, value bigint)");
         let example = include_str!("../../../examples/fenced_counter.rs");
@@ -30,6 +40,11 @@ impl Database {
         let uses = |name| gated.contains(statement(name));
         assert!(uses("load item") && uses("store item"), "the server does as the page says");
         database
+    }
+
+    /// Starts the server again after a crash.
+    pub(super) fn restart(&mut self, hosts: &Hosts) {
+        hosts.within(self.host, || self.server.start(&["-h", "*"]));
     }
 
     /// Makes the fence accept every token.

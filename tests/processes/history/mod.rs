@@ -1,8 +1,9 @@
 //! Counters of an exclusive job in PostgreSQL, under faults that a seed draws. Each history must be
 //! linearizable. Gates also reload meanwhile, and one run has counters that are only in memory.
+//! Another has lists of ids in the job's store, and there the database fails too.
 //!
-//! `MANDOLINE_HISTORY_SEED` and `MANDOLINE_HISTORY_MINUTES` choose a run. The seed fixes the
-//! faults, but not their timing.
+//! `MANDOLINE_HISTORY_SEED`, `MANDOLINE_HISTORY_MINUTES` and `MANDOLINE_HISTORY_FAULTS` choose a
+//! run, which ends when it has had both. The seed fixes the faults, but not their timing.
 
 mod checker;
 mod database;
@@ -13,7 +14,7 @@ use std::process::Command;
 use std::thread::sleep;
 use std::time::Duration;
 
-use mandoline_tests::command::mandoline;
+use mandoline_tests::command::{assert_success, mandoline};
 use mandoline_tests::paths::{needed_path, program, repository_path};
 use mandoline_tests::postgres::USER;
 use mandoline_tests::process::Process;
@@ -25,7 +26,7 @@ use tokio::time::Instant;
 
 use crate::callers::number;
 use crate::gate::children;
-use crate::history::clients::Clients;
+use crate::history::clients::{Clients, Protocol};
 use crate::history::database::Database;
 use crate::history::stalls::stall;
 use crate::hosted_cluster::{CALLERS, HostedCluster};
@@ -48,6 +49,8 @@ enum Counters {
     Gated,
     /// A server without a store, behind a gate with `--carry`.
     Carried,
+    /// A server with lists in a plain variable, behind a gate with `--store`.
+    Stored,
 }
 
 /// A fault, with its hosts.
@@ -65,6 +68,8 @@ enum Fault {
     PauseServer(usize),
     LoseDisk(usize),
     Cut(Vec<usize>, Vec<usize>),
+    CrashDatabase,
+    PauseDatabase,
 }
 
 /// All processes of a run. They end in this order.
@@ -87,11 +92,17 @@ impl Scene {
         // Carried state outlasts the shorter faults, as in a new set-up.
         let resume = if counters == Counters::Carried { "resume_within: 5s\n" } else { "" };
         cluster.apply(&format!("{SPEC}{resume}"));
+        if counters == Counters::Stored {
+            bind_store(&cluster, &database);
+        }
         let tasks = TASKS.map(|host| Some(start_task(counters, &cluster, &database, host))).into();
         let (proxy, address) = cluster.proxy("counters", 8080);
-        let clients = cluster
-            .hosts
-            .within(CALLERS, || Clients::start(address, counters == Counters::Carried, seed));
+        let protocol = match counters {
+            Counters::Rust | Counters::Gated => Protocol::Counters,
+            Counters::Carried => Protocol::CarriedCounters,
+            Counters::Stored => Protocol::Lists,
+        };
+        let clients = cluster.hosts.within(CALLERS, || Clients::start(address, protocol, seed));
         let scene = Self {
             counters,
             clients,
@@ -127,6 +138,8 @@ impl Scene {
                     sleep(*lead);
                 }
                 Fault::Cut(these, those) => self.cluster.hosts.cut(these, those),
+                Fault::CrashDatabase => self.database.server.crash(),
+                Fault::PauseDatabase => self.database.server.signal_all(Signal::STOP),
                 Fault::Stalls => {}
             }
         }
@@ -141,6 +154,10 @@ impl Scene {
                 Fault::Kill(host) | Fault::Stop(host) | Fault::KillServer(host) => {
                     // An agent may still drain, and has the port.
                     *self.process(host) = None;
+                    if self.counters == Counters::Stored {
+                        // A gate does not start without its database.
+                        until_reached(&self.cluster, &self.database, host);
+                    }
                     let task = start_task(self.counters, &self.cluster, &self.database, host);
                     *self.process(host) = Some(task);
                 }
@@ -151,6 +168,8 @@ impl Scene {
                 Fault::LoseDisk(host) => self.cluster.lose_disk(host),
                 Fault::Pause(host) => self.signal(host, Signal::CONT),
                 Fault::Cut(ref these, ref those) => self.cluster.hosts.mend(these, those),
+                Fault::CrashDatabase => self.database.restart(&self.cluster.hosts),
+                Fault::PauseDatabase => self.database.server.signal_all(Signal::CONT),
                 Fault::Stalls | Fault::Reloads(_) => {}
             }
         }
@@ -212,6 +231,22 @@ impl Scene {
     }
 }
 
+fn bind_store(cluster: &HostedCluster, database: &Database) {
+    let mut bind = mandoline(&["store", "bind", "counters", "--assigners", &cluster.list]);
+    bind.env("MANDOLINE_STORE", &database.url);
+    assert_success(&cluster.hosts.within(CALLERS, || bind.output().unwrap()));
+}
+
+/// Waits until a host can read the store.
+fn until_reached(cluster: &HostedCluster, database: &Database, host: usize) {
+    let mut show = mandoline(&["store", "show", "counters", "missing"]);
+    show.env("MANDOLINE_STORE", &database.url);
+    until("the database", || {
+        let status = cluster.hosts.within(host, || show.output().unwrap()).status;
+        (status.code() == Some(1)).then_some(())
+    });
+}
+
 fn start_task(
     counters: Counters,
     cluster: &HostedCluster,
@@ -243,12 +278,19 @@ fn start_task(
             task.arg(repository_path("tests/carry/counter.mjs"));
             task
         }
+        Counters::Stored => {
+            let mut task = mandoline(&["agent", "--job", "counters", "--name", &name]);
+            task.args(["--gate", &address, "--key", "path:1", "--hook", "/_keys", "--store"]);
+            task.args(["--", "node"]).arg(repository_path("tests/processes/history/lists.mjs"));
+            task.env("MANDOLINE_STORE", &database.url);
+            task
+        }
     };
     task.env("MANDOLINE_ASSIGNERS", &cluster.list);
     cluster.hosts.within(host, || Process::spawn(task))
 }
 
-/// Draws faults for the nodes, one task and the network. Each may have none.
+/// Draws faults for the nodes, one task, the network and the store. Each may have none.
 fn draw(prng: &mut SplitMix64, counters: Counters, leader: usize) -> Vec<Fault> {
     let node = if prng.random() { leader } else { NODES[prng.random_range(0..NODES.len())] };
     let task = TASKS[prng.random_range(0..TASKS.len())];
@@ -274,7 +316,11 @@ fn draw(prng: &mut SplitMix64, counters: Counters, leader: usize) -> Vec<Fault> 
         Fault::Cut(vec![task], NODES.into()),
         Fault::Cut(these, those),
     ];
-    let kinds = [&of_node[..], &of_task, &of_network].into_iter();
+    let cut_off = |hosts: &[usize]| Fault::Cut(hosts.into(), vec![DATABASE]);
+    let of_database =
+        [Fault::CrashDatabase, Fault::PauseDatabase, cut_off(&[task]), cut_off(&TASKS)];
+    let of_database = (counters == Counters::Stored).then_some(&of_database[..]);
+    let kinds = [&of_node[..], &of_task, &of_network].into_iter().chain(of_database);
     faults.extend(kinds.filter_map(|kind| kind.get(prng.random_range(0..kind.len() + 2)).cloned()));
     faults
 }
@@ -297,17 +343,24 @@ fn carried_memory_is_never_older_and_never_at_two_servers() {
     check_under_faults(Counters::Carried);
 }
 
+#[test]
+#[ignore = "needs PostgreSQL, Node, and the right to create network namespaces"]
+fn with_a_store_each_id_that_was_seen_stays_once_and_in_order() {
+    check_under_faults(Counters::Stored);
+}
+
 fn check_under_faults(counters: Counters) {
     let seed = number("MANDOLINE_HISTORY_SEED", 1);
     let minutes = number("MANDOLINE_HISTORY_MINUTES", 1);
     let mut scene = Scene::start(counters, seed);
     let mut prng = SplitMix64::seed_from_u64(seed);
     let end = Instant::now() + Duration::from_secs(60 * minutes);
-    let mut rounds = 0;
-    while Instant::now() < end {
+    let faults_min = number("MANDOLINE_HISTORY_FAULTS", 0);
+    let mut fault_count = 0;
+    while Instant::now() < end || fault_count < faults_min {
         let faults = draw(&mut prng, counters, scene.cluster.leader());
         scene.suffer(&faults, Duration::from_millis(prng.random_range(500..6_000)));
-        rounds += 1;
+        fault_count += faults.len() as u64;
     }
     let check = |scene: &Scene| {
         scene.clients.check().unwrap_or_else(|fault| panic!("seed {seed}: {fault}"))
@@ -317,10 +370,14 @@ fn check_under_faults(counters: Counters) {
         scene.reload_in_peace();
         assert_eq!(check(&scene).1, restarts, "seed {seed}: a reload without a fault lost memory");
     }
+    if counters == Counters::Stored {
+        let ids = scene.cluster.hosts.within(CALLERS, || scene.clients.check_lists());
+        println!("seed {seed}: all {ids} ids that were acknowledged or read are in their places");
+    }
     let answers: usize = scene.clients.answers().iter().sum();
     let reloaded = scene.reloads.iter().filter(|it| it.stdout().contains("reloaded in")).count();
     println!(
-        "seed {seed}: {rounds} rounds of faults, {answers} answers, {unanswered} increments without one; \
+        "seed {seed}: {fault_count} faults, {answers} answers, {unanswered} increments without one; \
          {reloaded} of {} reloads complete; a counter began anew {restarts} times",
         scene.reloads.len()
     );
