@@ -8,7 +8,7 @@
 first := format tidy
 linters := scripts dependencies runner
 test_builds := quick-tests test-programs clippy
-with_binary := week week-stored gate-store rooms systemd llm servers your-proxy manual autosharding
+with_binary := week rooms systemd llm your-proxy servers gate-store manual autosharding
 other_builds := released wheel
 with_test_programs := update history chart clients traces python packages
 background := simulator
@@ -19,7 +19,8 @@ group.rust := quick-tests tests processes traces simulator
 group.programs := $(with_binary) week-linked clients history
 group.shipping := chart update python packages
 group.default := $(group.lint) $(group.rust) $(group.programs) $(group.shipping)
-group.release := macos docs rules library benches sweeps older-updates hosts carry store-history gate-store-bench kubelet fuzz install
+group.release := macos docs rules library benches sweeps older-updates hosts carry kubelet fuzz install \
+  week-stored store-history gate-store-bench
 
 all: stage-release
 
