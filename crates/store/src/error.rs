@@ -10,7 +10,7 @@ use mandoline::JobName;
 pub enum Error {
     /// The variable with the URL is unset or empty.
     #[error(
-        "MANDOLINE_STORE is not set: give it a URL such as postgres://USER:PASSWORD@HOST/DATABASE, or sqlite:mandoline-dev.sqlite for the file of `mandoline dev --store`"
+        "MANDOLINE_STORE is not set: give it a URL such as postgres://USER:PASSWORD@HOST/DATABASE. On a laptop, start a linked program with `mandoline dev --linked --store`, and give other commands sqlite:mandoline-dev.sqlite"
     )]
     NoUrl,
     /// The URL is invalid, or names a file that cannot be read.
