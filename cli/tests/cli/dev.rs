@@ -46,6 +46,18 @@ fn a_server_that_cannot_start_ends_dev_with_its_own_words() {
 }
 
 #[test]
+fn a_server_that_is_killed_before_all_are_ready_starts_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let dies_once = "mkdir \"$0\" && kill -KILL $$; exit 3";
+    let options = ["dev", "--port-base", "0", "--tasks", "1", "--key", "path:0", "--"];
+    let server = ["sh", "-c", dies_once, &path_in(dir.path(), "started")];
+    let output = run(&[&options[..], &server].concat());
+    let printed = text(&output.stdout) + &text(&output.stderr);
+    assert!(printed.contains("has ended (exit status: 137), and starts again"), "{printed}");
+    assert!(printed.contains("server-1 has ended at its start (exit status: 3)"), "{printed}");
+}
+
+#[test]
 fn no_process_of_a_linked_programs_build_outlives_dev() {
     // Like cargo, the shell dies of SIGTERM and leaves its child behind.
     let build = "sleep 600 & echo compiler $!; wait";

@@ -66,7 +66,8 @@ impl DevTask {
     }
 
     /// Runs the task until `stop`, and returns whether it has then stopped cleanly. A task that
-    /// ends before the service is `ready` is an error. Later it starts again, as under systemd.
+    /// ends by itself before the service is `ready` is an error, because its command is likely
+    /// wrong. Otherwise it starts again, as under systemd.
     pub(super) async fn keep_running(
         self,
         ready: CancellationToken,
@@ -81,7 +82,7 @@ impl DevTask {
             if stop.is_cancelled() {
                 // The signal kills a process that has only just started, or that is still building.
                 return Ok(status.success() || status.signal() == Some(Signal::TERM.as_raw()));
-            } else if !ready.is_cancelled() {
+            } else if !ready.is_cancelled() && !was_killed(status) {
                 let address = match self.launch {
                     Launch::Gated { .. } => {
                         "the port in its variable PORT, or at {port} in its arguments"
@@ -166,6 +167,13 @@ impl DevTask {
         print_text(&format!("{} runs as process {}\n", self.name, program.id()));
         Ok(program.run_until(stop).await)
     }
+}
+
+/// Returns true if SIGKILL has ended a task, or the server behind a gate. The first server answers
+/// while the others still start, so a script that tries a crash may come before all are ready.
+fn was_killed(status: ExitStatus) -> bool {
+    let kill = Signal::KILL.as_raw();
+    status.signal() == Some(kill) || status.code() == Some(128 + kill)
 }
 
 /// Sends a command's output into a pipe, and hides the user's settings from the command, because
