@@ -16,7 +16,7 @@ use crate::key_hash::SliceKey;
 use crate::key_table::tests::model::store::{StoreModel, StoreWork};
 use crate::key_table::{
     Batch, Conditions, Export, KeyLimit, KeyOrigin, KeyRight, KeyTable, NamedKey, Placement,
-    Pressure, SocketStep, StateHome, UnloadCall, UnloadReason,
+    Pressure, SocketStep, StageError, StateHome, UnloadCall, UnloadReason,
 };
 use crate::slice::{Slice, union};
 use crate::time::Time;
@@ -150,6 +150,8 @@ struct Offer {
     states: Vec<(usize, Version)>,
     taken: BTreeSet<NamedKey>,
     refused: Vec<usize>,
+    /// The number of keys that found no room, and that the store has anyway.
+    skipped: usize,
 }
 
 struct Attempt {
@@ -620,6 +622,7 @@ impl World {
             states: batch.states().map(|(key, state)| (key.hash.0 as usize, *state)).collect(),
             taken: BTreeSet::new(),
             refused: Vec::new(),
+            skipped: 0,
         }));
         Some(Attempt { began, closed, batch, phase: Phase::Offered(self.now) })
     }
@@ -678,7 +681,7 @@ impl World {
     }
 
     fn take_next_key(&mut self, me: usize, mut offer: Offer) {
-        let tried = offer.taken.len() + offer.refused.len();
+        let tried = offer.taken.len() + offer.refused.len() + offer.skipped;
         let Some(&(key, state)) = offer.states.get(tried).filter(|_| !self.fails(15)) else {
             self.tasks[me].table.end_offer(self.now, &offer.ranges, Some(&offer.taken));
             if let Some(attempt) = &mut self.tasks[1 - me].attempt
@@ -691,8 +694,11 @@ impl World {
         };
 
         let is_late = self.fails(8);
+        // The origin decides how much room the key may take, and only a store has a low limit.
+        let is_drain = self.store.is_some() && self.below(2) == 0;
+        let origin = if is_drain { KeyOrigin::LeavingTask } else { KeyOrigin::StayingTask };
         let task = &mut self.tasks[me];
-        match task.table.stage(self.now, &named(key), offer.began, KeyOrigin::StayingTask) {
+        match task.table.stage(self.now, &named(key), offer.began, origin) {
             Ok(()) if is_late => {
                 task.in_flight.push(Work::LateImport { key, state, token: offer.began });
                 offer.refused.push(tried);
@@ -704,6 +710,7 @@ impl World {
                 task.table.keep_spare(&named(key), state, 1);
                 offer.taken.insert(named(key));
             }
+            Err(StageError::Full) if self.store.is_some() => offer.skipped += 1,
             Err(_) => offer.refused.push(tried),
         }
         self.tasks[me].in_flight.push(Work::Offer(offer));

@@ -5,8 +5,8 @@ use std::time::Duration;
 use crate::generation::Generation;
 use crate::key_hash::SliceKey;
 use crate::key_table::{
-    KeyLimit, KeyOrigin, KeyRight, KeyTable, NamedKey, Placement, StateDigest, StateHome,
-    StepResult, StoreStep,
+    Conditions, Export, KeyLimit, KeyOrigin, KeyRight, KeyTable, NamedKey, Placement, StateDigest,
+    StateHome, StepResult, StoreStep,
 };
 use crate::slice::Slice;
 use crate::stamp::Stamp;
@@ -21,6 +21,8 @@ struct Rig {
     row: Row,
     backup: Row,
     is_store_away: bool,
+    /// The first step of a chain that has begun, and has no answer yet.
+    pending: Option<StoreStep>,
     seen: Vec<String>,
 }
 
@@ -56,6 +58,7 @@ impl Rig {
             row,
             backup: row,
             is_store_away: false,
+            pending: None,
             seen: Vec::new(),
         }
     }
@@ -102,6 +105,8 @@ impl Rig {
             "noticed" => table.check_all_rows(),
             "away" | "back" => self.is_store_away = verb == "away",
             "run" => self.run_driver(),
+            "begin" => self.pending = table.next_store_step(|_| KeyRight::Owned).map(|it| it.1),
+            "copy" => self.copy_for_move(),
             "step" => _ = self.run_chain(),
             "first?" => {
                 self.seen.push(table.next_first_attempt(|_| KeyRight::Owned).is_some().to_string());
@@ -123,6 +128,13 @@ impl Rig {
         table.settle(Time::ZERO, Slice::FULL, |_| Some(here));
     }
 
+    fn copy_for_move(&mut self) {
+        let (mut batch, _) = self.table.begin_batch(&[Slice::FULL], Conditions::default());
+        batch.add(self.key.clone(), Export::State(()));
+        batch.note_receipt(1, &[]).unwrap();
+        self.table.end_batch(&batch, Conditions::default()).unwrap();
+    }
+
     /// Runs all chains and calls, until none is due.
     fn run_driver(&mut self) {
         loop {
@@ -139,7 +151,8 @@ impl Rig {
 
     /// Returns false if no chain is due.
     fn run_chain(&mut self) -> bool {
-        let mut next = self.table.next_store_step(|_| KeyRight::Owned).map(|(_, step)| step);
+        let begin = || self.table.next_store_step(|_| KeyRight::Owned).map(|(_, step)| step);
+        let mut next = self.pending.take().or_else(begin);
         let is_due = next.is_some();
         while let Some(step) = next {
             let result = self.execute(step);
@@ -238,6 +251,13 @@ fn a_gate_saves_what_a_timer_has_changed_before_the_key_leaves() {
         run_loaded("gate, close, move?, run, stay, timer b, sweep, run"),
         "Pending, check, save b, evict Idle"
     );
+}
+
+#[test]
+fn an_export_that_ends_after_a_move_has_copied_the_key_is_not_saved() {
+    // The copy lets the key's sockets close, and then the server drops the room.
+    assert_eq!(run_loaded("gate, move?, ., begin, copy, timer -, run"), "");
+    assert_eq!(run_loaded("gate, move?, ., begin, timer -, run"), "save -");
 }
 
 #[test]

@@ -326,7 +326,9 @@ impl World {
     }
 
     fn continue_snapshot(&mut self, me: usize, key: usize) {
-        if self.tasks[me].table.flush(&named(key)) == FlushStatus::Pending && !self.fails(30) {
+        // This needs no fault: if a move copies the key meanwhile, its flush never gets a turn.
+        let times_out = self.below(30) == 0;
+        if self.tasks[me].table.flush(&named(key)) == FlushStatus::Pending && !times_out {
             return self.tasks[me].in_flight.push(Work::Store(StoreWork::Snapshot(key)));
         }
         let export = self.export_saved(me, &named(key));
