@@ -5,8 +5,8 @@ use std::time::Duration;
 use crate::generation::Generation;
 use crate::key_hash::SliceKey;
 use crate::key_table::{
-    Conditions, Export, KeyLimit, KeyOrigin, KeyRight, KeyTable, NamedKey, Placement, StateDigest,
-    StateHome, StepResult, StoreStep,
+    Conditions, Export, KeyLimit, KeyOrigin, KeyRight, KeyTable, NamedKey, Placement, Pressure,
+    StateDigest, StateHome, StepResult, StoreStep,
 };
 use crate::slice::Slice;
 use crate::stamp::Stamp;
@@ -107,6 +107,13 @@ impl Rig {
             "run" => self.run_driver(),
             "begin" => self.pending = table.next_store_step(|_| KeyRight::Owned).map(|it| it.1),
             "copy" => self.copy_for_move(),
+            "cut" => {
+                let stop = Conditions { last_release: Pressure::Cut, ..Conditions::default() };
+                table.pause_socket(key);
+                let step = table.next_socket_step(now, key, KeyRight::Releasing, stop);
+                self.seen.push(format!("{step:?}"));
+                table.end_pause(key);
+            }
             "step" => _ = self.run_chain(),
             "first?" => {
                 self.seen.push(table.next_first_attempt(|_| KeyRight::Owned).is_some().to_string());
@@ -261,6 +268,11 @@ fn an_export_that_ends_after_a_move_has_copied_the_key_is_not_saved() {
 }
 
 #[test]
+fn a_socket_that_is_cut_without_a_copy_voids_its_key() {
+    assert_eq!(run_loaded("gate, cut, timer -, close, sweep, run"), "Close, evict Lost");
+}
+
+#[test]
 fn a_new_worker_gets_the_keys_again_that_are_saved_and_unused() {
     assert_eq!(run_loaded("close, worker, run"), "evict Lost");
     assert_eq!(run_loaded("worker, run, ready?"), "Ok(true)");
@@ -271,6 +283,7 @@ fn a_new_worker_gets_the_keys_again_that_are_saved_and_unused() {
 fn a_deletion_voids_the_copy_once_that_is_saved() {
     assert_eq!(run_loaded("delete?, ready?"), "true, Err(CopyVoid)");
     assert_eq!(run("arrive a, delete?, run, delete?"), "false, claim, save a, true");
+    assert_eq!(run_loaded("close, copy, delete?"), "false");
 }
 
 #[test]
