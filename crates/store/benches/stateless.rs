@@ -49,7 +49,9 @@ struct Load {
 }
 
 const KEYS: u64 = 1_000;
-const LOADS: [Load; 4] = [
+const LOADS: [Load; 5] = [
+    // This shows what HTTP alone costs, and so the limit of the next ratio.
+    Load { name: "only reads", clients: 32, keys: KEYS, write_every: u64::MAX },
     Load { name: "95 % reads", clients: 32, keys: KEYS, write_every: 20 },
     Load { name: "32 writers, one key", clients: 32, keys: 1, write_every: 1 },
     Load { name: "32 writers, 1,000 keys", clients: 32, keys: KEYS, write_every: 1 },
