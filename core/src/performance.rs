@@ -1,4 +1,4 @@
-//! Gives fewer keys to a task that responds more slowly than its peers, or that alone fails.
+//! Gives fewer keys to a task that responds more slowly than its peers, or that fails unlike them.
 //!
 //! The result is a weight, which multiplies the task's capacity in the planner. So loads keep their
 //! unit, a slice does not take the slowness of its task along, and all moves are ordinary ones.
@@ -43,7 +43,7 @@ pub struct TaskPerformance {
 pub enum TaskLimit {
     /// It responds more slowly than its peers.
     Slow(Ratio),
-    /// It alone has failed, and has not earned its keys back yet.
+    /// It has failed while most tasks did not, and has not earned its keys back yet.
     Failing(Ratio),
 }
 

@@ -20,6 +20,7 @@ use crate::region::REGION;
 use crate::task::{Capacity, Task};
 use crate::time::Time;
 
+pub(crate) use crate::replica_choice::outliers::ejections_max;
 pub use crate::replica_choice::outliers::{
     AttemptCounts, CONSECUTIVE_FAILURES, Ejection, OutlierDetector, OutlierReason,
 };

@@ -1,111 +1,191 @@
-//! Finds the one task that fails while the others do not, and lets it earn its keys back.
+//! Finds the tasks that fail while most others do not, and lets them earn their keys back.
+//!
+//! A failure may be the fault of a task, of its keys, or of something that all tasks share. Moving
+//! keys helps only in the first case, and in the other two it overloads healthy tasks. So:
+//!
+//! * A task is compared with the median of the others. A mean would hide a broken host, because
+//!   its tasks would excuse each other.
+//! * At most a third of the tasks are ejected, so that the rest can carry their load.
+//! * Keys that have ejected one task never count against another, until they have worked again.
+//!   Otherwise bad keys would empty one task after the other.
+//! * All ejections end when the median task fails too. They have not helped then, and may be the
+//!   cause. So the next attempt waits twice as long, or keys would swing back and forth.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use crate::assignment::Assignment;
 use crate::key_hash::SliceKey;
-use crate::performance::reading::Reading;
+use crate::performance::reading::{Reading, median};
+use crate::replica_choice::ejections_max;
 use crate::task::SessionId;
 
-/// The ejection of at most one task of a job.
+/// The ejections of a job's tasks.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Ejection {
-    stage: Stage,
-    /// The keys that failed before the last ejection, and their task. If they fail at their next
-    /// task too, the keys are at fault.
-    last_evidence: Option<(SessionId, BTreeSet<SliceKey>)>,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq)]
-enum Stage {
-    #[default]
-    Clear,
-    /// The task has failed for this many periods, each counted by its share of failures.
-    Suspected { task: SessionId, periods: f64 },
-    /// The task has this weight.
-    Ejected { task: SessionId, weight: f64 },
+    /// For how many periods in a row each task has failed. A period counts by its share of
+    /// failures.
+    suspected: BTreeMap<SessionId, f64>,
+    /// The weight of each ejected task.
+    ejected: BTreeMap<SessionId, f64>,
+    /// The keys that failed before an ejection and have not worked since, each with that task.
+    evidence: BTreeMap<SliceKey, SessionId>,
+    /// How often ejections were undone since all tasks last worked.
+    setbacks: u32,
 }
 
 impl Ejection {
-    /// Forgets a task that no longer serves.
+    /// Forgets the tasks that no longer serve.
     pub(super) fn sync(&mut self, assignment: &Assignment) {
-        if let Stage::Ejected { task, .. } = self.stage
-            && assignment.serving_tasks().all(|serving| serving.session != task)
-        {
-            self.stage = Stage::Clear;
-        }
+        self.ejected.retain(|task, _| assignment.serving_tasks().any(|it| it.session == *task));
     }
 
     /// Takes the readings of a period that was `elapsed_periods` times as long as usual.
     pub(super) fn judge(&mut self, readings: &[Reading], elapsed_periods: f64) {
-        if let Stage::Ejected { task, weight } = self.stage {
-            let own = readings.iter().find(|reading| reading.task == task);
-            let weight = own.map_or(1.0, |own| next_weight(weight, own, elapsed_periods));
-            self.stage = if weight < 1.0 { Stage::Ejected { task, weight } } else { Stage::Clear };
-            return;
+        // A task that is readmitted below has had too few keys in this period to be a peer.
+        let is_peer = |it: &&Reading| it.votes > 0 && !self.ejected.contains_key(&it.task);
+        let peers = Peers::of(readings.iter().filter(is_peer));
+        self.readmit(readings, elapsed_periods);
+        let is_shared = median(&peers.failure_rates).is_some_and(|rate| rate >= SHARED_ABOVE);
+        if is_shared && !self.ejected.is_empty() {
+            self.ejected.clear();
+            self.setbacks = SETBACKS_MAX.min(self.setbacks + 1);
+        } else if readings.iter().all(|it| it.failure_rate() < SHARED_ABOVE) {
+            self.setbacks = 0;
         }
-        let candidates = readings.iter().filter(|it| self.new_failing_keys(it) >= KEYS_MIN);
-        let worst =
-            candidates.max_by(|one, other| failure_rate([*one]).total_cmp(&failure_rate([*other])));
-        let before = std::mem::take(&mut self.stage);
-        let Some(worst) = worst.filter(|worst| fails_alone(worst, readings)) else { return };
-        let periods = match before {
-            Stage::Suspected { task, periods } if task == worst.task => {
-                periods + failure_rate([worst])
-            }
-            _ => failure_rate([worst]),
-        };
-        if periods < EJECT_AFTER_PERIODS {
-            self.stage = Stage::Suspected { task: worst.task, periods };
-        } else {
-            self.last_evidence = Some((worst.task, worst.failing_keys.iter().copied().collect()));
-            self.stage = Stage::Ejected { task: worst.task, weight: PROBE_WEIGHT };
+        for key in readings.iter().flat_map(|it| &it.good_keys) {
+            self.evidence.remove(key);
         }
+        self.eject_broken(&peers, ejections_max(readings.len()));
     }
 
     /// Returns the part of a task's capacity that counts, if it is ejected.
     pub(super) fn weight_of(&self, session: SessionId) -> Option<f64> {
-        match self.stage {
-            Stage::Ejected { task, weight } if task == session => Some(weight),
-            _ => None,
+        self.ejected.get(&session).copied()
+    }
+
+    /// Lets the weights of ejected tasks recover, and ends the ejections that are over.
+    fn readmit(&mut self, readings: &[Reading], elapsed_periods: f64) {
+        self.ejected.retain(|task, weight| {
+            let own = readings.iter().find(|reading| reading.task == *task);
+            *weight = own.map_or(1.0, |own| next_weight(*weight, own, elapsed_periods));
+            *weight < 1.0
+        });
+        // Healthy tasks may have left.
+        while self.ejected.len() > ejections_max(readings.len()) {
+            self.ejected.pop_last();
         }
     }
 
-    /// Counts the failing keys of a task that have not ejected another one.
-    fn new_failing_keys(&self, reading: &Reading) -> usize {
-        let used_evidence = self.last_evidence.as_ref().filter(|(task, _)| *task != reading.task);
-        let is_new = |key: &&SliceKey| used_evidence.is_none_or(|(_, keys)| !keys.contains(key));
-        reading.failing_keys.iter().filter(is_new).count()
+    fn eject_broken(&mut self, peers: &Peers<'_>, ejected_max: usize) {
+        let mut suspects = Vec::new();
+        for &own in &peers.readings {
+            if let Some(rate) = self.fair_failure_rate(own)
+                && peers.is_broken(own, rate)
+            {
+                suspects.push((own, self.suspected.get(&own.task).unwrap_or(&0.0) + rate));
+            }
+        }
+        // If there is no room for all of them, the worst go first.
+        suspects.sort_by(|(_, one), (_, other)| other.total_cmp(one));
+        self.suspected.clear();
+        let periods_min = EJECT_AFTER_PERIODS * f64::from(1_u32 << self.setbacks);
+        for (own, periods) in suspects {
+            if periods >= periods_min && self.ejected.len() < ejected_max {
+                self.eject(own);
+            } else {
+                self.suspected.insert(own.task, periods);
+            }
+        }
+    }
+
+    fn eject(&mut self, own: &Reading) {
+        self.ejected.insert(own.task, PROBE_WEIGHT);
+        // Keys that never get another request would stay for ever.
+        while self.evidence.len() > EVIDENCE_MAX {
+            self.evidence.pop_first();
+        }
+        for key in own.failing_keys.keys() {
+            self.evidence.entry(*key).or_insert(own.task);
+        }
+    }
+
+    /// Returns a task's share of failures, without the failing keys that have ejected another task.
+    /// `None` if too few failing keys are left.
+    fn fair_failure_rate(&self, own: &Reading) -> Option<f64> {
+        let is_used = |key: &SliceKey| self.evidence.get(key).is_some_and(|task| *task != own.task);
+        let counted = own.failing_keys.iter().filter(|(key, _)| !is_used(key));
+        let shares: Vec<f64> = counted.map(|(_, share)| *share).collect();
+        let votes = own.votes - (own.failing_keys.len() - shares.len());
+        (shares.len() >= KEYS_MIN).then(|| shares.iter().sum::<f64>() / votes as f64)
     }
 }
 
-/// Returns true if a task fails, the others do not, and the task is not merely full.
-fn fails_alone(own: &Reading, all: &[Reading]) -> bool {
-    let others = || all.iter().filter(|other| other.task != own.task && other.votes > 0);
-    let shared = failure_rate(others());
-    let usual_busy = others().map(Reading::busy_seconds).sum::<f64>() / others().count() as f64;
-    others().map(|other| other.votes).sum::<usize>() >= KEYS_MIN
-        && shared < SHARED_ABOVE
-        && failure_rate([own]) > 2.0 * shared + FAILING_ABOVE
-        && own.busy_seconds() <= usual_busy
+/// The tasks that have had requests, and are not ejected.
+struct Peers<'a> {
+    readings: Vec<&'a Reading>,
+    votes: usize,
+    busy_seconds: f64,
+    /// These two have a value for each task, and are sorted.
+    failure_rates: Vec<f64>,
+    requests: Vec<f64>,
+}
+
+impl<'a> Peers<'a> {
+    fn of(readings: impl Iterator<Item = &'a Reading>) -> Self {
+        let readings: Vec<&Reading> = readings.collect();
+        let sorted = |value: fn(&Reading) -> f64| {
+            let mut values: Vec<f64> = readings.iter().copied().map(value).collect();
+            values.sort_by(f64::total_cmp);
+            values
+        };
+        Self {
+            votes: readings.iter().map(|it| it.votes).sum(),
+            busy_seconds: readings.iter().map(|it| it.busy_seconds()).sum(),
+            failure_rates: sorted(Reading::failure_rate),
+            requests: sorted(Reading::requests),
+            readings,
+        }
+    }
+
+    /// Returns true if one of the peers fails at this rate, the others do not, and it is not merely
+    /// full.
+    fn is_broken(&self, own: &Reading, rate: f64) -> bool {
+        if self.votes - own.votes < KEYS_MIN {
+            return false;
+        }
+        let shared = median_without(&self.failure_rates, own.failure_rate());
+        shared < SHARED_ABOVE && rate > 2.0 * shared + FAILING_ABOVE && !self.is_full(own)
+    }
+
+    /// Returns true if load explains a task's failures. It then counts as slow, and keeps as many
+    /// keys as it can serve.
+    fn is_full(&self, own: &Reading) -> bool {
+        // A task that waits for a dead database looks as busy as one with a long queue, and both
+        // answer with timeouts. Only the number of requests tells them apart.
+        if own.failure_rate() >= ONLY_FAILURES_FROM && own.has_mostly_late_failures() {
+            return own.requests() > FLOODED_ABOVE * median_without(&self.requests, own.requests());
+        }
+        let others = (self.readings.len() - 1) as f64;
+        let busy = own.busy_seconds();
+        busy > (self.busy_seconds - busy) / others
+    }
+}
+
+/// Returns the lower median of two or more sorted values, without one of them.
+fn median_without(sorted: &[f64], own: f64) -> f64 {
+    let middle = (sorted.len() - 2) / 2;
+    if sorted[middle] < own { sorted[middle] } else { sorted[middle + 1] }
 }
 
 /// Returns the weight of an ejected task after a period.
 fn next_weight(weight: f64, own: &Reading, elapsed_periods: f64) -> f64 {
-    let failed = failure_rate([own]);
+    let failed = own.failure_rate();
     match own.votes {
         0 => weight * GROWTH_WHILE_IDLE.powf(elapsed_periods),
         _ if failed <= SHARED_ABOVE => weight * GROWTH.powf(elapsed_periods),
         _ if own.failing_keys.len() < KEYS_MIN => weight * GROWTH_IN_DOUBT.powf(elapsed_periods),
         _ => PROBE_WEIGHT.max(weight * (1.0 - failed)),
     }
-}
-
-/// Returns the mean share of failures among the keys of some tasks.
-fn failure_rate<'a>(readings: impl IntoIterator<Item = &'a Reading>) -> f64 {
-    let sum = |(failed, all), it: &Reading| (failed + it.failed_votes, all + it.votes);
-    let (failed, all) = readings.into_iter().fold((0.0, 0), sum);
-    failed / all.max(1) as f64
 }
 
 /// A task must fail for this many periods. Shorter failures end before moves would pay off.
@@ -122,5 +202,30 @@ const GROWTH_IN_DOUBT: f64 = 1.05;
 const KEYS_MIN: usize = 2;
 /// A task fails if this share of its keys does, beyond twice the share of the others.
 const FAILING_ABOVE: f64 = 0.4;
-/// If the other tasks fail on this share of their keys, a move would gain little.
+/// If the median task fails on this share of its keys, a move would gain little.
 const SHARED_ABOVE: f64 = 0.15;
+/// From this share of failures, a task counts as having no good responses. A few may be left from
+/// before its trouble, or may not need what is broken.
+const ONLY_FAILURES_FROM: f64 = 0.9;
+/// A task has more than its share of requests if it has this many times those of the median task.
+/// Smaller differences remain after balancing.
+const FLOODED_ABOVE: f64 = 1.5;
+/// The most keys that are remembered from earlier ejections. One ejection adds up to 64.
+const EVIDENCE_MAX: usize = 4_096;
+/// After this many setbacks, the wait before an ejection has grown to four minutes.
+const SETBACKS_MAX: u32 = 4;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_median_of_the_others_is_that_of_a_list_without_the_own_value() {
+        for sorted in [&[1.0, 2.0][..], &[1.0, 1.0, 2.0], &[1.0, 2.0, 2.0, 3.0, 4.0, 5.0]] {
+            for (index, own) in sorted.iter().enumerate() {
+                let others = [&sorted[..index], &sorted[index + 1..]].concat();
+                assert_eq!(Some(median_without(sorted, *own)), median(&others), "{sorted:?}");
+            }
+        }
+    }
+}

@@ -1,5 +1,6 @@
 //! The responses of one task in one period, key by key. A group of keys counts as one key.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use crate::answers::{Answer, AnswerKind, TaskAnswers};
@@ -17,11 +18,12 @@ pub(super) struct Reading {
     sample: TaskAnswers,
     /// The median time of each key that counts towards the task's speed, sorted.
     pub(super) times: Vec<Duration>,
-    /// The number of keys, and the sum of their shares of failures.
+    /// The number of keys.
     pub(super) votes: usize,
-    pub(super) failed_votes: f64,
-    /// The keys with a failure.
-    pub(super) failing_keys: Vec<SliceKey>,
+    /// The keys with a failure, each with its share of failures.
+    pub(super) failing_keys: BTreeMap<SliceKey, f64>,
+    /// The other keys.
+    pub(super) good_keys: Vec<SliceKey>,
 }
 
 impl Reading {
@@ -38,8 +40,8 @@ impl Reading {
             sample,
             times: Vec::new(),
             votes: 0,
-            failed_votes: 0.0,
-            failing_keys: Vec::new(),
+            failing_keys: BTreeMap::new(),
+            good_keys: Vec::new(),
         };
         let group = |answer: &Answer| Slice::group_around(answer.key).first();
         answers.sort_unstable_by_key(|answer| (group(answer), answer.took));
@@ -49,8 +51,11 @@ impl Reading {
             reading.times.extend(median(&timed.filter_map(work_time).collect::<Vec<_>>()));
             let failed = of_key.iter().filter(|answer| answer.kind == AnswerKind::Failed).count();
             reading.votes += 1;
-            reading.failed_votes += failed as f64 / of_key.len() as f64;
-            reading.failing_keys.extend((failed > 0).then(|| group(&of_key[0])));
+            if failed > 0 {
+                reading.failing_keys.insert(group(&of_key[0]), failed as f64 / of_key.len() as f64);
+            } else {
+                reading.good_keys.push(group(&of_key[0]));
+            }
         }
         reading.times.sort_unstable();
         let poll = long_poll_threshold(&reading.times);
@@ -71,6 +76,22 @@ impl Reading {
         let answers = self.sample.answers();
         let failed = answers.iter().filter(|answer| answer.kind == AnswerKind::Failed).count();
         (failed * 1_000_000).checked_div(answers.len()).map(|it| Ratio::from_millionths(it as u32))
+    }
+
+    /// Returns the mean share of failures among the task's keys.
+    pub(super) fn failure_rate(&self) -> f64 {
+        self.failing_keys.values().sum::<f64>() / self.votes.max(1) as f64
+    }
+
+    /// Returns true if most failures have taken as long as a timeout.
+    pub(super) fn has_mostly_late_failures(&self) -> bool {
+        let failures = self.sample.answers().iter().filter(|it| it.kind == AnswerKind::Failed);
+        2 * failures.clone().filter_map(work_time).count() > failures.count()
+    }
+
+    /// Returns the number of responses, scaled to an ordinary task.
+    pub(super) fn requests(&self) -> f64 {
+        self.sample.total() as f64 / self.capacity
     }
 
     /// Returns the seconds that the task has spent on responses, scaled to an ordinary task.

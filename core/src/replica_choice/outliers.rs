@@ -167,7 +167,7 @@ impl EjectionHistory {
 }
 
 /// Returns the number of tasks that may be ejected at a time: never all.
-fn ejections_max(tasks: usize) -> usize {
+pub(crate) fn ejections_max(tasks: usize) -> usize {
     if tasks < 2 { 0 } else { (tasks / EJECTED_ONE_OF).max(1) }
 }
 

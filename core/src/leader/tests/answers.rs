@@ -9,6 +9,7 @@ use crate::command::Command;
 use crate::feature::Feature;
 use crate::key_hash::SliceKey;
 use crate::leader::tests::{Scene, even, holder, kv};
+use crate::performance::TaskLimit;
 use crate::region::REGION;
 use crate::slice::Slice;
 use crate::spec::{BalanceBy, JobSpec};
@@ -23,16 +24,20 @@ const FIRST_IS_SLOW: Behaviour = |task, _| if task == 1 { (Timed, 200) } else { 
 
 /// Starts four tasks. `first` changes the first one.
 fn start(first: fn(&mut TaskInfo)) -> Scene {
+    start_tasks(4, first)
+}
+
+fn start_tasks(count: u64, first: fn(&mut TaskInfo)) -> Scene {
     let mut scene = Scene::new();
     let mut info = TaskInfo::new("t1".parse().unwrap(), 1, "t1:1".parse().unwrap());
     first(&mut info);
     scene.join(info);
-    (2..=4).for_each(|id| _ = scene.register(id));
+    (2..=count).for_each(|id| _ = scene.register(id));
     ask(&mut scene, 40, |_, _| WELL);
     scene
 }
 
-/// Asks for 200 keys every five seconds. Another caller reports no answers, as older ones do.
+/// Asks for 200 keys every five seconds.
 fn ask(scene: &mut Scene, seconds: u64, behaviour: Behaviour) {
     for _ in 0..seconds / 5 {
         let answer = |number: u64| {
@@ -41,18 +46,31 @@ fn ask(scene: &mut Scene, seconds: u64, behaviour: Behaviour) {
             let (kind, millis) = behaviour(task.0, number);
             Answer { key, task, took: Duration::from_millis(millis), kind }
         };
-        let answers = CallerAnswers::new((0..200).map(answer), 200);
-        let empty = |caller| CallerReport::empty(CallerId(caller), Duration::from_secs(5));
-        for report in [CallerReport { answers, ..empty(1) }, empty(2)] {
-            scene.leader.receive_caller_report(scene.now, &kv(), report.try_into().unwrap());
-        }
-        scene.pass(5, &[], even);
+        let answers = (0..200).map(answer).collect();
+        report(scene, answers);
     }
+}
+
+/// Reports the answers of five seconds. Another caller reports none, as older ones do.
+fn report(scene: &mut Scene, answers: Vec<Answer>) {
+    let total = answers.len() as u64;
+    let answers = CallerAnswers::new(answers, total);
+    let empty = |caller| CallerReport::empty(CallerId(caller), Duration::from_secs(5));
+    for report in [CallerReport { answers, ..empty(1) }, empty(2)] {
+        scene.leader.receive_caller_report(scene.now, &kv(), report.try_into().unwrap());
+    }
+    scene.pass(5, &[], even);
 }
 
 fn limits(scene: &Scene) -> String {
     let limit = |task| scene.leader.performance_of(&kv(), SessionId(task)).limit;
     (1..=4).filter_map(|task| Some(format!("t{task} {}", limit(task)?))).collect()
+}
+
+/// Returns the numbers of the ejected tasks, out of six.
+fn ejected(scene: &Scene) -> Vec<u64> {
+    let limit = |task| scene.leader.performance_of(&kv(), SessionId(task)).limit;
+    (1..=6).filter(|task| matches!(limit(*task), Some(TaskLimit::Failing(_)))).collect()
 }
 
 #[test]
@@ -63,7 +81,7 @@ fn only_a_task_that_alone_is_slow_or_fails_gets_fewer_keys() {
         ("slow", FIRST_IS_SLOW, &slow("2.8")),
         ("broken", FIRST_FAILS, ejected),
         ("for ever", |task, _| (Timed, if task == 1 { u64::MAX } else { 0 }), &slow("8.0")),
-        ("timeouts", |task, _| if task == 1 { (Failed, 30_000) } else { WELL }, &slow("8.0")),
+        ("timeouts", |task, _| if task == 1 { (Failed, 30_000) } else { WELL }, ejected),
         (
             "full",
             |task, key| {
@@ -81,7 +99,7 @@ fn only_a_task_that_alone_is_slow_or_fails_gets_fewer_keys() {
         ("named costs", |task, _| (Untimed, if task == 1 { 900 } else { 50 }), ""),
         ("polls", |task, key| if task == 1 && key % 2 == 0 { (Timed, 25_000) } else { WELL }, ""),
         ("bad keys", |_, key| if key < 20 { (Failed, 1) } else { WELL }, ""),
-        ("two fail", |task, _| if task < 3 { (Failed, 1) } else { WELL }, ""),
+        ("three fail", |task, _| if task < 4 { (Failed, 1) } else { WELL }, ""),
         ("all fail", |_, _| (Failed, 1), ""),
     ];
     for (name, behaviour, expected) in cases {
@@ -89,6 +107,63 @@ fn only_a_task_that_alone_is_slow_or_fails_gets_fewer_keys() {
         ask(&mut scene, 120, behaviour);
         assert_eq!(limits(&scene), expected, "{name}");
         assert_eq!(scene.keys_of(SessionId(1)) < 0.15, !expected.is_empty(), "{name}");
+    }
+}
+
+#[test]
+fn up_to_a_third_of_the_tasks_are_ejected_until_the_others_fail_too() {
+    let mut scene = start_tasks(6, |_| ());
+    let mut ejected_after = |seconds, behaviour| {
+        ask(&mut scene, seconds, behaviour);
+        ejected(&scene)
+    };
+    assert_eq!(ejected_after(40, |task, _| if task <= 2 { (Failed, 1) } else { WELL }), [1, 2]);
+    assert_eq!(ejected_after(40, |task, _| if task <= 3 { (Failed, 1) } else { WELL }), [1, 2]);
+    assert_eq!(ejected_after(20, |_, _| (Failed, 1)), []);
+    // The next attempt waits for longer.
+    assert_eq!(ejected_after(20, FIRST_FAILS), []);
+    assert_eq!(ejected_after(30, FIRST_FAILS), [1]);
+}
+
+#[test]
+fn keys_that_have_ejected_a_task_eject_no_other_until_they_have_worked() {
+    let mut scene = start_tasks(6, |_| ());
+    // One task gets only the first 20 keys, and four others share the rest.
+    let mut ejected_after = |their_task, their_kind| {
+        for _ in 0..8 {
+            let answer = |number: u64| {
+                let (task, kind) =
+                    if number < 20 { (their_task, their_kind) } else { (3 + number % 4, Timed) };
+                let key = SliceKey::of(&number.to_le_bytes());
+                Answer { key, task: SessionId(task), took: Duration::from_millis(50), kind }
+            };
+            report(&mut scene, (0..200).map(answer).collect());
+        }
+        ejected(&scene)
+    };
+    assert_eq!(ejected_after(1, Failed), [1]);
+    assert!(!ejected_after(2, Failed).contains(&2));
+    assert!(!ejected_after(2, Timed).contains(&2));
+    assert!(ejected_after(2, Failed).contains(&2));
+}
+
+#[test]
+fn a_task_with_only_timeouts_is_not_ejected_while_it_gets_more_than_its_share() {
+    for (requests, expected) in [(40, &[1][..]), (120, &[])] {
+        let mut scene = start_tasks(6, |_| ());
+        for _ in 0..8 {
+            let answer = |number: u64| {
+                let (task, kind, millis) = if number < requests {
+                    (1, Failed, 10_000)
+                } else {
+                    (2 + number % 5, Timed, 50)
+                };
+                let key = SliceKey::of(&number.to_le_bytes());
+                Answer { key, task: SessionId(task), took: Duration::from_millis(millis), kind }
+            };
+            report(&mut scene, (0..240).map(answer).collect());
+        }
+        assert_eq!(ejected(&scene), expected, "{requests} of 240 requests");
     }
 }
 
