@@ -130,7 +130,9 @@ impl ServerClient {
             }
         };
         drop(pending);
-        report_outcome(&admission, kind, response.as_ref(), clock.elapsed());
+        if let Some(latency) = clock.elapsed() {
+            report_outcome(&admission, kind, response.as_ref(), latency);
+        }
         match response {
             Ok(response) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
                 Box::pin(pass_on_socket(response, upgrade, admission, reply)).await;

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -21,23 +21,25 @@ pub(super) struct Upload {
 }
 
 /// Measures the time since the last part of a request, so that a slow caller does not make the
-/// server look slow.
+/// server look slow. It stops for good if the caller breaks off.
 #[derive(Clone)]
-pub(super) struct ServerClock(Arc<Mutex<Instant>>);
+pub(super) struct ServerClock(Arc<Mutex<Option<Instant>>>);
 
 impl ServerClock {
-    pub(super) fn elapsed(&self) -> Duration {
-        self.0.lock().expect("no holder of this lock panics").elapsed()
+    /// Returns `None` if the caller has cancelled its upload. Whatever the server does then says
+    /// nothing about its health.
+    pub(super) fn elapsed(&self) -> Option<Duration> {
+        self.began().as_ref().map(Instant::elapsed)
     }
 
-    fn restart(&self) {
-        *self.0.lock().expect("no holder of this lock panics") = Instant::now();
+    fn began(&self) -> MutexGuard<'_, Option<Instant>> {
+        self.0.lock().expect("no holder of this lock panics")
     }
 }
 
 impl Upload {
     pub(super) fn new(body: Incoming, overdue: CancellationToken) -> Self {
-        let clock = ServerClock(Arc::new(Mutex::new(Instant::now())));
+        let clock = ServerClock(Arc::new(Mutex::new(Some(Instant::now()))));
         Self { body, overdue: Box::pin(overdue.cancelled_owned()), clock }
     }
 
@@ -58,7 +60,8 @@ impl Body for Upload {
             return Poll::Ready(Some(Err(io::Error::other("the key left during the upload"))));
         }
         let mut frame = ready!(Pin::new(&mut self.body).poll_frame(context));
-        self.clock.restart();
+        let is_cancelled = matches!(frame, Some(Err(_)));
+        *self.clock.began() = (!is_cancelled).then(Instant::now);
         // Trailers reach a server of HTTP/2, which may merge them into the head.
         if let Some(Ok(frame)) = &mut frame
             && let Some(trailers) = frame.trailers_mut()

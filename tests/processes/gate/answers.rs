@@ -8,7 +8,7 @@ use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::wait::until;
 use serde_json::Value;
 
-use crate::gate::scene::Scene;
+use crate::gate::scene::{Caller, Scene};
 use crate::gate::server::{HookMode, Server};
 
 #[test]
@@ -26,6 +26,25 @@ fn behind_a_proxy_a_server_that_alone_fails_loses_its_keys() {
     let tasks = format!("a={},b={}", local(ports[0]), local(ports[1]));
     let _agent = scene.process("agent", &["--tasks", &tasks]);
     check_ejection(&scene, &a);
+}
+
+#[test]
+fn a_cancelled_upload_is_no_failure_of_the_server() {
+    let scene = Scene::start("consistency: exclusive\n");
+    let a = scene.start_gate("a", HookMode::Works, &[]);
+    a.until_served();
+    let mut keys = 0..;
+    let share = until("a share of failures", || {
+        let key = keys.next().unwrap();
+        let caller = Caller::post(a.address, &format!("/k{key}/upload"), 1_000);
+        a.server.until_seen(&format!("upload k{key}"));
+        drop(caller);
+        // The leader judges a period only once it has some answers.
+        (0..3).for_each(|_| assert_eq!(a.get("/ann").status, 200));
+        let tasks: Vec<Value> = serde_json::from_str(&scene.run("task list --json")).ok()?;
+        tasks[0]["failure_share"].as_f64()
+    });
+    assert!(share == 0.0, "{share}");
 }
 
 /// Lets the task `a` fail, which its agent does not notice. All clients are slow.
