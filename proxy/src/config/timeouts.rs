@@ -39,8 +39,8 @@ pub struct Timeouts {
     pub stall: Duration,
     /// How long an idle HTTP/1.1 connection to a task stays open.
     ///
-    /// This is below the 5 s of Node, the shortest common default. The proxy closes the connection
-    /// first, so it never sends a request into a closing one.
+    /// This is below the 2 s of gunicorn, the shortest common default. The proxy closes the
+    /// connection first, so it never sends a request into a closing one.
     #[serde(with = "AsDuration")]
     pub idle: Duration,
     /// For all the time that a request is held while its slice moves. This is several times the
@@ -74,7 +74,7 @@ impl Default for Timeouts {
             client_idle: Duration::from_secs(75),
             response: Duration::from_secs(60),
             stall: Duration::from_secs(300),
-            idle: Duration::from_secs(4),
+            idle: Duration::from_secs(1),
             hold: Duration::from_secs(30),
             pause: Duration::from_secs(300),
             tunnel: Duration::from_secs(300),

@@ -35,8 +35,9 @@ use crate::workers::Worker;
 /// The connections queued by the kernel for a worker. Beyond that, clients have to retry.
 const BACKLOG: i32 = 1024;
 
-/// The interval between checks for idle connections to tasks.
-const SWEEP_EVERY: Duration = Duration::from_secs(1);
+/// The interval between checks for idle connections to tasks. A connection's idle time counts from
+/// the last check, so this is the precision of `timeouts.idle`, and has to be well below it.
+const SWEEP_EVERY: Duration = Duration::from_millis(250);
 
 /// Opens the sockets of all workers on one address. Linux distributes the clients of a port among
 /// its sockets, so each worker gets its own. On a Unix socket or another system they share one.

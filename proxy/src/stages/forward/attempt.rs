@@ -350,7 +350,7 @@ fn task_verdict(result: &Result<UpstreamResponse, AttemptError>) -> Option<Verdi
 /// Sends a request to a gateway of the region that its key lives in, and to the next where one is
 /// not reached. There it may be forwarded once more, to its task.
 ///
-/// If packets to a region vanish, a request on a connection that was used in the last 4 s waits as
+/// If packets to a region vanish, a request on a connection that is still in the pool waits as
 /// long as those in progress: up to 20 s.
 async fn by_gateway(
     request: &ForwardedRequest<'_>,
