@@ -116,8 +116,9 @@ pub struct AgentArgs {
     ///
     /// The server gets SIGTERM half a second after the drain. Its other processes get it
     /// if it dies of that, or after half of --stop-within. After that time all get SIGKILL.
-    /// The exit code is 0 if that SIGTERM ended the server, and 128 plus the signal's number if
-    /// another signal did. It is 1 instead of 0 if the stop has lost a key or cut an answer. If the
+    /// The exit code is 0 if that SIGTERM ended the server, also with the code 143 of a JVM. It is
+    /// 128 plus the signal's number if another signal did.
+    /// It is 1 instead of 0 if the stop has lost a key or cut an answer. If the
     /// server ends by itself, its slices move away at once. An end with an error counts as a crash,
     /// for the job's `grace` and for the quarantine. The agent passes on SIGHUP, SIGQUIT, SIGUSR1
     /// and SIGUSR2, but it drains if its terminal closes.

@@ -62,6 +62,7 @@ use crate::started_servers::{Launch, StartedServers};
 use crate::task_args::MIN_INTERVAL;
 
 pub use crate::args::AgentArgs;
+pub use crate::child::is_ended_by;
 pub use crate::child::linked::LinkedProgram;
 pub use crate::child::reaper::{REAPER_COMMAND, ReaperArgs};
 pub use crate::probe::ProbeArgs;

@@ -169,7 +169,7 @@ impl Child {
         }
         self.kill_all().await;
         match self.status.unwrap_or_else(killed) {
-            status if was_running && status.signal() == Some(Signal::TERM.as_raw()) => {
+            status if was_running && is_ended_by(status, Signal::TERM) => {
                 survivors.map_or(ExitCode::SUCCESS, |_| exit_code(killed()))
             }
             status => exit_code(status),
@@ -309,13 +309,16 @@ impl ServerEnd {
     /// deploy may send them to the whole control group, and must not look like a key that crashes
     /// servers.
     pub(crate) fn is_crash(&self) -> bool {
-        // Shells and the JVM turn a signal into an exit code.
-        let is_by = |status: ExitStatus, signal: Signal| {
-            status.signal() == Some(signal.as_raw()) || status.code() == Some(128 + signal.as_raw())
-        };
-        self.status()
-            .is_some_and(|it| !it.success() && !is_by(it, Signal::TERM) && !is_by(it, Signal::INT))
+        self.status().is_some_and(|it| {
+            !it.success() && !is_ended_by(it, Signal::TERM) && !is_ended_by(it, Signal::INT)
+        })
     }
+}
+
+/// Returns true if a signal has ended a process. Shells, the JVM and the agent itself turn that
+/// into the exit code 128 plus the signal's number.
+pub fn is_ended_by(status: ExitStatus, signal: Signal) -> bool {
+    status.signal() == Some(signal.as_raw()) || status.code() == Some(128 + signal.as_raw())
 }
 
 /// Returns the agent's exit code after the server has ended by itself: the server's own, or 128

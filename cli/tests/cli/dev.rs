@@ -58,6 +58,16 @@ fn a_server_that_is_killed_before_all_are_ready_starts_again() {
 }
 
 #[test]
+fn the_exit_code_of_a_jvm_after_sigterm_is_a_clean_stop() {
+    let like_a_jvm = "trap 'exit 143' TERM; echo started; while :; do sleep 0.1; done";
+    let options = ["dev", "--port-base", "0", "--tasks", "1", "--key", "path:0", "--"];
+    let mut dev = Process::start(&[&options[..], &["sh", "-c", like_a_jvm]].concat());
+    dev.line("server-1 | started");
+    dev.signal(Signal::INT);
+    assert_eq!(dev.ended(), Some(0), "{}", dev.stdout());
+}
+
+#[test]
 fn no_process_of_a_linked_programs_build_outlives_dev() {
     // Like cargo, the shell dies of SIGTERM and leaves its child behind.
     let build = "sleep 600 & echo compiler $!; wait";

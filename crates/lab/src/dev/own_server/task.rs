@@ -4,11 +4,10 @@
 use std::ffi::OsString;
 use std::io::{self, BufRead as _, BufReader, PipeReader, PipeWriter, Read as _, Write as _};
 use std::net::SocketAddr;
-use std::os::unix::process::ExitStatusExt as _;
 use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
 
-use mandoline_agent::LinkedProgram;
+use mandoline_agent::{LinkedProgram, is_ended_by};
 use mandoline_cli_support::output::print_text;
 use mandoline_cli_support::ports;
 use mandoline_core::name::JobName;
@@ -81,8 +80,11 @@ impl DevTask {
             let status = self.run(&stop).await.map_err(cannot_run)?;
             if stop.is_cancelled() {
                 // The signal kills a process that has only just started, or that is still building.
-                return Ok(status.success() || status.signal() == Some(Signal::TERM.as_raw()));
-            } else if !ready.is_cancelled() && !was_killed(status) {
+                return Ok(status.success() || is_ended_by(status, Signal::TERM));
+            }
+            // The first server answers while the others still start, so a script that tries a
+            // crash may come before all are ready.
+            if !ready.is_cancelled() && !is_ended_by(status, Signal::KILL) {
                 let address = match self.launch {
                     Launch::Gated { .. } => {
                         "the port in its variable PORT, or at {port} in its arguments"
@@ -167,13 +169,6 @@ impl DevTask {
         print_text(&format!("{} runs as process {}\n", self.name, program.id()));
         Ok(program.run_until(stop).await)
     }
-}
-
-/// Returns true if SIGKILL has ended a task, or the server behind a gate. The first server answers
-/// while the others still start, so a script that tries a crash may come before all are ready.
-fn was_killed(status: ExitStatus) -> bool {
-    let kill = Signal::KILL.as_raw();
-    status.signal() == Some(kill) || status.code() == Some(128 + kill)
 }
 
 /// Sends a command's output into a pipe, and hides the user's settings from the command, because
