@@ -14,6 +14,7 @@ use mandoline::key_engine::{
 };
 use mandoline::{Generation, SliceKey};
 use mandoline_distributor::dial::random_seed;
+use mandoline_upstream::health_check::REDIRECT_ADVICE;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::time::timeout;
 use tracing::warn;
@@ -261,6 +262,7 @@ impl Handlers {
             }
             StatusCode::PAYLOAD_TOO_LARGE => "raise its limit for bodies at that path",
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => ACCESS_ADVICE,
+            _ if status.is_redirection() => REDIRECT_ADVICE,
             _ => "read the server's log",
         };
         // A text that differs for each key would fill the log, so only this status has the size.

@@ -15,6 +15,7 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use mandoline::key_engine::{NamedKey, UnloadReason};
 use mandoline_core::task::{Address, AddressError};
 use mandoline_core::user_error::chain;
+use mandoline_upstream::health_check::REDIRECT_ADVICE;
 use mandoline_upstream::request_head::HOOK_MARKER;
 use mandoline_upstream::spelling::plain_path;
 use serde::Deserialize;
@@ -254,6 +255,7 @@ fn busy_keys(
         }
         StatusCode::BAD_REQUEST | StatusCode::MISDIRECTED_REQUEST => return Err(HOST_ADVICE),
         StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => return Err(ACCESS_ADVICE),
+        _ if status.is_redirection() => return Err(REDIRECT_ADVICE),
         _ => return Err("read the server's log"),
     }
     let response =
@@ -283,6 +285,7 @@ mod tests {
             (409, r#"{"busy": ["ann", "Bob"]}"#, Err("not asked for")),
             (409, r#"{"busy": []}"#, Err("name the busy keys")),
             (409, "version conflict", Err("name the busy keys")),
+            (301, "", Err("such as the one to https")),
             (500, r#"{"busy": ["ann"]}"#, Err("read the server's log")),
         ] {
             let read =

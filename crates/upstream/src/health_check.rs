@@ -30,6 +30,9 @@ use crate::dial::{HttpVersion, Io, dial};
 use crate::http_client::connect;
 use crate::tls::UpstreamTls;
 
+/// What to do about a server that redirects a check, or a call of its hook.
+pub const REDIRECT_ADVICE: &str = "exempt that path from redirects, such as the one to https (in Django: SECURE_REDIRECT_EXEMPT), or give its final spelling";
+
 /// The kind of a health check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum HealthCheck {
@@ -181,6 +184,9 @@ async fn get(
     match response.status() {
         status if status.is_success() => Ok(()),
         StatusCode::BAD_REQUEST => Err(BadRequest(format!("{} for the host {host}", why()))),
+        status if status.is_redirection() => {
+            Err(Unhealthy(format!("{}: {REDIRECT_ADVICE}", why())))
+        }
         _ => Err(Unhealthy(why())),
     }
 }
