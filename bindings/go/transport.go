@@ -142,6 +142,10 @@ func (t *Transport) attempt(request *http.Request, body *requestBody, task *Task
 		discard(response)
 		return nil, refused
 	}
+	// After an upgrade the body is the connection, which belongs to the caller.
+	if response.StatusCode != http.StatusSwitchingProtocols && response.Body != http.NoBody {
+		response.Body = watchBody(response.Body, func() bool { return !t.Clerk.current.Load().has(task) })
+	}
 	return response, nil
 }
 

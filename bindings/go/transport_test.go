@@ -279,6 +279,29 @@ func TestALaterLossDoesNotCutTheResponse(t *testing.T) {
 	})
 }
 
+func TestABodyThatStallsFailsOnceItsTaskIsLost(t *testing.T) {
+	for _, method := range []string{"GET", "POST"} {
+		withTransport(t, func(t *testing.T, r routing) {
+			go func() { (<-r.tasks).stream() }()
+			response := must(r.transport.RoundTrip(newRequest(method, nil)))
+			defer response.Body.Close()
+			failure := make(chan error, 1)
+			go func() {
+				_, err := io.ReadAll(response.Body)
+				failure <- err
+			}()
+			for range 2 * stallTimeout / time.Second {
+				<-time.After(time.Second)
+				r.watch.send(":\n\n") // The clerk would leave a silent source.
+			}
+			equal(t, len(failure), 0)
+
+			r.watch.send(full("1.6", nil, `"tasks":[]`))
+			equal(t, <-failure, errStalled)
+		})
+	}
+}
+
 type closeSpy struct {
 	io.Reader
 	closed bool

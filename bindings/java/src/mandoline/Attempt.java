@@ -55,16 +55,16 @@ final class Attempt<T> {
 
     /** Throws if the request failed and must not be sent again. Asks {@code grantRetry} after a break. */
     Result<T> run(HttpClient http, Clerk clerk, BooleanSupplier grantRetry) throws IOException, InterruptedException {
-        Future<HttpResponse<T>> exchange = http.sendAsync(request, this::receive);
+        BooleanSupplier isLost = () -> !clerk.latest.get().hasSession(task.session());
+        Future<HttpResponse<T>> exchange = http.sendAsync(request, head -> receive(head, isLost));
         try {
             while (true) {
                 try {
                     HttpResponse<T> response = exchange.get(CHECK_MILLIS, MILLISECONDS);
                     return refusal == null ? new Result<>(response, null, null) : refused();
                 } catch (TimeoutException slow) {
-                    boolean isLost = !clerk.latest.get().hasSession(task.session());
                     boolean isRefused = refusal != null;
-                    if ((isRefused || (isLost && isRepeatable)) && !isDecided.getAndSet(true)) {
+                    if ((isRefused || (isRepeatable && isLost.getAsBoolean())) && !isDecided.getAndSet(true)) {
                         exchange.cancel(true);
                         return isRefused ? refused() : retry(Retry.LOST, "it left the job before it answered", null);
                     }
@@ -78,7 +78,7 @@ final class Attempt<T> {
         }
     }
 
-    private BodySubscriber<T> receive(ResponseInfo head) {
+    private BodySubscriber<T> receive(ResponseInfo head, BooleanSupplier isLost) {
         if (isReplayable) {
             refusalStatus = head.statusCode();
             refusal = Retry.read(head.statusCode(), head.headers()).orElse(null);
@@ -88,7 +88,7 @@ final class Attempt<T> {
         }
         long length = head.headers().firstValueAsLong("content-length").orElse(0);
         boolean buffers = isRepeatable && length > 0 && length <= BUFFER_MAX_BYTES;
-        return buffers ? new BufferedBody<>(() -> handOver(head)) : handOver(head);
+        return buffers ? new BufferedBody<>(() -> handOver(head)) : new WatchedBody<>(handOver(head), isLost);
     }
 
     private BodySubscriber<T> handOver(ResponseInfo head) {

@@ -210,6 +210,31 @@ final class RoutingClientTest {
         }
     }
 
+    static void failsABodyThatStallsAfterItsTaskIsLost() throws Exception {
+        try (var job = new Job()) {
+            var whole = job.send("POST", BODY);
+            Call frozen = job.old.next().write("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n1\r\nx\r\n");
+            var stream = background(() -> job.client.send("key", request("GET", BODY), BodyHandlers.ofInputStream()));
+            job.old.next().write("HTTP/1.1 200 OK\r\ncontent-length: 1000000\r\n\r\nx");
+            equal((int) 'x', stream.get().body().read());
+            // This body waits for its reader, and not for its task.
+            var unread = background(() -> job.client.send("key", request("GET", BODY), BodyHandlers.ofInputStream()));
+            Call slow = job.old.next().write("HTTP/1.1 200 OK\r\n\r\n");
+            unread.get();
+            var written = background(() -> {
+                slow.write("x".repeat(1 << 20)).socket().close();
+                return true;
+            });
+
+            job.publish(sole("1.6", 2, job.next.address()));
+            fails(IOException.class, "in the middle of its response", whole::get);
+            frozen.awaitHangUp();
+            fails(IOException.class, "", stream.get().body()::read);
+            equal(1 << 20, unread.get().body().readAllBytes().length);
+            written.get();
+        }
+    }
+
     static void aTimeoutNamesTheLastFailure() throws Exception {
         try (var job = new Job(); var dead = ScriptedServer.refusing()) {
             job.client = job.client.withTimeout(Duration.ZERO);
