@@ -205,7 +205,7 @@ pub fn schema() -> Value {
             },
             "duration": {
                 "type": "string",
-                "pattern": r"^([0-9]+(\.[0-9]*)?|\.[0-9]+) *(ms|s|m|h)$",
+                "pattern": r"^([0-9]+(\.[0-9]*)?|\.[0-9]+) *(ms|s|m|h|d)$",
                 "examples": ["500ms", "5s"],
             },
             "count": {

@@ -22,8 +22,8 @@ pub trait TextForm {
 
 impl TextForm for HumanDuration {
     const NAME: Option<&str> = Some("duration");
-    const ABOUT: &str = "A number with `ms`, `s`, `m` or `h`, such as `1.5s`.";
-    const PATTERN: Option<&str> = Some(r"^([0-9]+\.?[0-9]*|\.[0-9]+) ?(ms|s|m|h)$");
+    const ABOUT: &str = "A number with `ms`, `s`, `m`, `h` or `d`, such as `1.5s`.";
+    const PATTERN: Option<&str> = Some(r"^([0-9]+\.?[0-9]*|\.[0-9]+) ?(ms|s|m|h|d)$");
 }
 
 impl TextForm for Percentage {

@@ -12,7 +12,7 @@ use serde::de::{Deserialize, Deserializer, Error as _};
 use crate::number;
 use crate::text::parse_text;
 
-/// A length of time: `500ms`, `5s`, `2m`, `1h`.
+/// A length of time: `500ms`, `5s`, `2m`, `1h`, `7d`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HumanDuration(pub Duration);
 
@@ -28,7 +28,8 @@ pub struct Factor(pub Ratio);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ByteSize(pub u64);
 
-const DURATION_UNITS: &[(&str, f64)] = &[("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("h", 3_600.0)];
+const DURATION_UNITS: &[(&str, f64)] =
+    &[("ms", 1e-3), ("s", 1.0), ("m", 60.0), ("h", 3_600.0), ("d", 86_400.0)];
 const SIZE_UNITS: &[(&str, f64)] = &[
     ("B", 1.0),
     ("KiB", 1024.0),
@@ -68,7 +69,7 @@ macro_rules! with_unit {
 with_unit!(
     HumanDuration,
     read_duration,
-    "duration: give a number and a unit of ms, s, m or h, such as 500ms or 5s"
+    "duration: give a number and a unit of ms, s, m, h or d, such as 500ms or 5s"
 );
 with_unit!(Percentage, read_percentage, "share: give percent, such as 10%");
 with_unit!(Factor, read_factor, "factor: give a number or percent, such as 1.15 or 115%");
@@ -210,6 +211,7 @@ mod tests {
         for (text, millis) in [("500ms", 500), ("5s", 5_000), ("1.5s", 1_500), ("2m", 120_000)] {
             assert_eq!(text.parse(), Ok(HumanDuration(Duration::from_millis(millis))), "{text}");
         }
+        assert_eq!("7d".parse::<HumanDuration>(), "168h".parse());
         assert_eq!("10%".parse(), Ok(Percentage(Ratio::percent(10))));
         assert_eq!("0.5%".parse(), Ok(Percentage(Ratio::from_millionths(5_000))));
         assert_eq!("64MiB".parse(), Ok(ByteSize(64 << 20)));
@@ -225,7 +227,7 @@ mod tests {
     fn a_wrong_unit_is_refused_with_what_is_allowed() {
         for bad in ["5", "", "s", "5 parsecs", "-1s", "1e3s", "5S", "1.2.3s", "9999999h", "NaNs"] {
             let error = bad.parse::<HumanDuration>().unwrap_err().to_string();
-            assert!(error.contains("unit of ms, s, m or h"), "{error}");
+            assert!(error.contains("unit of ms, s, m, h or d"), "{error}");
         }
         for bad in ["10", "0.1", "5s", "%", "500000%"] {
             assert!(

@@ -89,7 +89,7 @@ pub(super) const BAD: &[&str] = &[
     "{shield: {rules: [{name: a, rate: 10}]}}",
     "{shield: {challenge: {work: 0}}}",
     "{shield: {overload: {concurrent: 0}}}",
-    "{shield: {challenge: {lifetime: 1d}}}",
+    "{shield: {challenge: {lifetime: 1w}}}",
     "{shield: {rules: [{name: a, rate: 10/s, burst: 0}]}}",
     "{shield: {rules: [{name: a, body_over: 10, action: refuse}]}}",
     "{lsten: '127.0.0.1:8080'}",
