@@ -1,5 +1,5 @@
-//! Logs with one JSON object a line: those of the proxy, nginx, Caddy, Traefik, Envoy and load
-//! balancers, by the names of their fields.
+//! Logs with one JSON object a line: those of the proxy, nginx, Caddy, Traefik, Envoy, Cloudflare
+//! and load balancers, by the names of their fields.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -54,8 +54,11 @@ impl<'a> JsonFields<'a> {
             match (&*name, value) {
                 // Caddy and Google's load balancers put the request into an inner object, and Caddy
                 // its headers into another.
-                ("request" | "httpRequest" | "headers", Value::Object(inner)) if !in_headers => {
-                    self.take_all(inner, header, name == "headers");
+                ("request" | "httpRequest", Value::Object(inner)) if !in_headers => {
+                    self.take_all(inner, header, false);
+                }
+                ("headers" | "RequestHeaders", Value::Object(inner)) if !in_headers => {
+                    self.take_all(inner, header, true);
                 }
                 (name, value) => self.take(name, value, header, in_headers),
             }
@@ -75,28 +78,40 @@ impl<'a> JsonFields<'a> {
         let request = &mut self.request;
         match name {
             "time" | "time_iso8601" | "time_local" | "timestamp" | "@timestamp" | "ts" | "msec"
-            | "start_time" | "StartUTC" | "requestTime" => self.take_time(value),
+            | "start_time" | "StartUTC" | "requestTime" | "EdgeStartTimestamp" => {
+                self.take_time(value);
+            }
             "client"
             | "remote_addr"
             | "client_ip"
             | "clientip"
             | "ClientHost"
+            | "ClientIP"
             | "remoteIp"
             | "ip"
             | "downstream_remote_address" => request.client = value.text(),
             // Caddy has this field beside `client_ip`, which is the client behind the proxies.
             "remote_ip" if request.client.is_empty() => request.client = value.text(),
             "user" | "remote_user" | "ClientUsername" | "user_id" => request.user = value.text(),
-            "host" | "http_host" | "RequestHost" | "authority" | "vhost" => {
+            "host" | "http_host" | "RequestHost" | "authority" | "vhost" | "ClientRequestHost" => {
                 request.site = value.text();
             }
-            "method" | "request_method" | "RequestMethod" | "requestMethod" | "httpMethod" => {
+            "method"
+            | "request_method"
+            | "RequestMethod"
+            | "requestMethod"
+            | "httpMethod"
+            | "ClientRequestMethod" => {
                 request.method = value.text();
             }
             "server_name" if request.site.is_empty() => request.site = value.text(),
-            "request_uri" | "RequestPath" | "requestUrl" => self.raw_target = value.into_text(),
+            "request_uri" | "RequestPath" | "requestUrl" | "ClientRequestURI" => {
+                self.raw_target = value.into_text();
+            }
             "request" => self.request_line = value.into_text(),
-            "path" | "uri" | "url" | "resourcePath" => self.path = value.into_text(),
+            "path" | "uri" | "url" | "resourcePath" | "ClientRequestPath" => {
+                self.path = value.into_text();
+            }
             "query" | "args" | "query_string" => request.query = value.into_text(),
             "bytes_out"
             | "body_bytes_sent"
@@ -104,10 +119,11 @@ impl<'a> JsonFields<'a> {
             | "size"
             | "bytes"
             | "responseSize"
+            | "EdgeResponseBytes"
             | "DownstreamContentSize" => request.bytes = value.into_number(),
             "upstream_time" | "upstream_response_time" => request.took = value.span(1.0),
-            "upstream_service_time" => request.took = value.span(1e-3),
-            "OriginDuration" => request.took = value.span(1e-9),
+            "upstream_service_time" | "OriginResponseDurationMs" => request.took = value.span(1e-3),
+            "OriginDuration" | "OriginResponseTime" => request.took = value.span(1e-9),
             // These include the client's time.
             "request_time" if request.took.is_none() => request.took = value.span(1.0),
             "duration" if self.is_caddy => request.took = value.span(1.0),
@@ -155,7 +171,7 @@ impl<'a> JsonFields<'a> {
 
 /// Returns true if a field has this header. Names differ: `header:x-user` (the proxy),
 /// `http_x_user` (nginx), `request_X-User` (Traefik), `x-user` among the headers (Caddy),
-/// `user_agent` (Envoy).
+/// `user_agent` (Envoy), `ClientRequestUserAgent` (Cloudflare).
 fn names_header(name: &str, wanted: &str, in_headers: bool) -> bool {
     let same = |name: &str| {
         name.len() == wanted.len()
@@ -165,6 +181,11 @@ fn names_header(name: &str, wanted: &str, in_headers: bool) -> bool {
     };
     if in_headers {
         return name.eq_ignore_ascii_case(wanted);
+    }
+    if let ("ClientRequestUserAgent", "user-agent") | ("ClientRequestReferer", "referer") =
+        (name, wanted)
+    {
+        return true;
     }
     let prefixed =
         ["header:", "http_", "request_"].iter().find_map(|prefix| name.strip_prefix(prefix));

@@ -69,6 +69,7 @@ fn each_format_is_told_by_a_line_and_gives_the_same_request() {
     let caddy = r#"{"level":"info","ts":1530570180.186,"logger":"http.log.access","msg":"handled request","request":{"remote_ip":"10.0.0.9","remote_port":"41342","client_ip":"10.0.0.1","proto":"HTTP/2.0","method":"GET","host":"shop.example.org","uri":"/cart/u1","headers":{"User-Agent":["curl/7.82.0"]}},"user_id":"","duration":0.048,"size":57,"status":200}"#;
     let traefik = r#"{"ClientAddr":"10.0.0.1:41","ClientHost":"10.0.0.1","ClientUsername":"-","DownstreamContentSize":57,"OriginDuration":48000000,"RequestHost":"shop.example.org","RequestMethod":"GET","RequestPath":"/cart/u1","StartUTC":"2018-07-02T22:23:00.186641641Z","level":"info","msg":"","time":"2018-07-02T22:23:01Z"}"#;
     let envoy_json = r#"{"start_time":"2018-07-02T22:23:00.186Z","method":"GET","path":"/cart/u1","authority":"shop.example.org","client_ip":"10.0.0.1","response_code":200,"upstream_service_time":"48","duration":226,"bytes_sent":57}"#;
+    let cloudflare = r#"{"ClientIP":"10.0.0.1","ClientRequestHost":"shop.example.org","ClientRequestMethod":"GET","ClientRequestURI":"/cart/u1","EdgeResponseBytes":57,"EdgeResponseStatus":200,"EdgeStartTimestamp":1530570180186641641,"OriginResponseDurationMs":48}"#;
     let docker = r#"{"log":"10.0.0.1 - - [02/Jul/2018:22:23:00 +0000] \"GET http://shop.example.org/cart/u1 HTTP/1.1\" 200 57\n","stream":"stdout","time":"2018-07-02T22:23:00.1Z"}"#;
     let alb = r#"https 2018-07-02T22:23:00.186641Z app/my-lb/50dc6c495c0c9188 10.0.0.1:2817 10.0.0.1:80 0.086 0.048 0.037 200 200 0 57 "GET https://shop.example.org:443/cart/u1 HTTP/1.1" "curl/7.46.0" ECDHE-RSA-AES128-GCM-SHA256 TLSv1.2 arn:aws:x "Root=1-58337281" "www.example.com""#;
     let elb = r#"2018-07-02T22:23:00.186641Z my-lb 10.0.0.1:2817 10.0.0.1:80 0.086 0.048 0.037 200 200 0 57 "GET http://shop.example.org:80/cart/u1 HTTP/1.1" "curl/7.38.0" - -"#;
@@ -81,6 +82,7 @@ fn each_format_is_told_by_a_line_and_gives_the_same_request() {
         ("json", caddy),
         ("json", traefik),
         ("json", envoy_json),
+        ("json", cloudflare),
         ("json", docker),
         ("alb", alb),
         ("alb", elb),
