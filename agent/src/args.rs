@@ -130,6 +130,8 @@ pub struct AgentArgs {
     /// The working directory that the service file gives its servers on hosts.
     #[arg(skip)]
     pub(crate) service_directory: Option<PathBuf>,
+    #[arg(skip)]
+    pub(crate) service_warning: Option<String>,
     #[command(flatten)]
     pub(crate) access: AccessArgs,
     #[command(flatten)]
@@ -156,6 +158,7 @@ impl AgentArgs {
         let service = Service::read(path)?;
         service.check_gated("agent").map_err(|error| error.at(path.display()))?;
         self.service_directory = Some(service.directory());
+        self.service_warning = service.warning(path);
         let Self { job, command, gate, health, .. } = self;
         if command.is_empty() {
             *command = service.command();

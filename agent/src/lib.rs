@@ -74,6 +74,9 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
     args.read_service()?;
     args.gate.add_implied_options();
     args.check_combination()?;
+    if let Some(why) = &args.service_warning {
+        tracing::warn!(why, "The service file may not mean what it says");
+    }
     if let Some(parent) = args.child_of {
         drop(tokio::spawn(exit_with_parent(parent)));
     }

@@ -81,7 +81,12 @@ impl Service {
 
     /// Returns the program and its arguments.
     pub fn command(&self) -> Vec<OsString> {
-        self.command.0.iter().map(OsString::from).collect()
+        self.command.words.iter().map(OsString::from).collect()
+    }
+
+    /// Returns a line about what the file probably does not mean. `path` is that of the file.
+    pub fn warning(&self, path: &Path) -> Option<String> {
+        self.command.warning.map(|warning| format!("{}: command: {warning}", path.display()))
     }
 
     /// Returns the servers' working directory on hosts.

@@ -157,6 +157,16 @@ fn the_files_of_a_bundle_pass_our_own_checks() {
 }
 
 #[test]
+fn a_glob_and_a_plain_port_443_are_accepted_with_warnings() {
+    let laptop = Laptop::new();
+    let service = "job: rooms\nkey: host\ncommand: java -jar app-*.jar\neach_host: {port: 443}\n";
+    fs::write(laptop.path("service.yaml"), service).unwrap();
+    let printed = laptop.run("setup service.yaml", 0);
+    assert!(printed.contains("warning: service.yaml: command: no shell expands *"), "{printed}");
+    assert!(printed.contains("warning: port 443 serves plain HTTP"), "{printed}");
+}
+
+#[test]
 fn a_lost_file_is_named_and_no_second_ca_is_made() {
     for (file, line, expected) in [
         ("ca.key", "setup service.yaml 192.0.2.4", "ca.key is missing"),

@@ -85,6 +85,10 @@ impl SetupArgs {
             Bundle::remove(&self.bundle_folder(*host))?;
         }
         print_text(&format!("{table}\n{}", self.advice(roster, layout)));
+        if let Some(warning) = service.warning(&self.service) {
+            eprintln!("warning: {warning}");
+        }
+        warn_of_plain_https_port(layout);
         warn_of_few_assigners(layout);
         Ok(ExitCode::SUCCESS)
     }
@@ -173,6 +177,14 @@ fn parts(layout: &Layout, host: IpAddr) -> String {
     format!("{assigner}proxy, {} server{plural}", layout.servers)
 }
 
+fn warn_of_plain_https_port(layout: &Layout) {
+    if layout.port == HTTPS_PORT {
+        eprintln!(
+            "warning: port {HTTPS_PORT} serves plain HTTP without TLS, so browsers cannot connect. End TLS at a load balancer, and give another port"
+        );
+    }
+}
+
 fn warn_of_few_assigners(layout: &Layout) {
     if layout.assigners.len() < 3 {
         let hosts: Vec<String> = layout.assigners.iter().map(IpAddr::to_string).collect();
@@ -189,6 +201,7 @@ fn parse_host(text: &str) -> Result<IpAddr, &'static str> {
     address.ok_or("give the host's IP address, without a port, such as 10.0.0.1")
 }
 
+const HTTPS_PORT: u16 = 443;
 const KEY_FILE: &str = "ca.key";
 const ROSTER_FILE: &str = "cluster.json";
 const STORE_FILE: &str = "store.env";

@@ -141,6 +141,11 @@ impl OwnServer {
         let flags = &args.own_server;
         let service = flags.service.as_deref().map(Service::read).transpose()?;
         let service = service.as_ref();
+        if let Some(warning) =
+            service.zip(flags.service.as_deref()).and_then(|(it, path)| it.warning(path))
+        {
+            eprintln!("warning: {warning}");
+        }
         let key = args.key.as_deref().map(parse_key).transpose()?;
         let key = key.or_else(|| service.map(|it| it.key.clone()));
         let new_key = flags.new_key || service.is_some_and(|it| it.new_key);
