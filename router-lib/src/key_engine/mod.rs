@@ -1,4 +1,4 @@
-//! The driver of a task's [`KeyTable`], for the gate and for `Keyed<T>`. It is no stable API.
+//! The driver of a task's `KeyTable`, for the gate and for `Keyed<T>`. It is no stable API.
 //!
 //! The table decides what happens to each key. This module gives it the slicelet's events and the
 //! time, calls the [`Application`] and the [`Store`], and talks to other tasks.

@@ -227,6 +227,8 @@ impl Builder {
     /// without a removal before, so that storage learns the new fencing token. Keep the slice's
     /// data then. In between, [`Slicelet::acquire`] refuses its keys. Work without a guard must
     /// stop by itself.
+    ///
+    /// [`Slicelet::acquire`]: crate::slicelet::Slicelet::acquire
     pub fn keep_memory(mut self) -> Self {
         self.keeps_memory = true;
         self
@@ -258,6 +260,8 @@ impl Builder {
     ///
     /// A move to a task without `finish_within` has no such call, so store in
     /// [`Builder::on_release`] whatever is left.
+    ///
+    /// [`Slicelet::acquire_when_open`]: crate::slicelet::Slicelet::acquire_when_open
     pub fn on_finish(
         mut self,
         call: impl Fn(&[Slice]) -> io::Result<Vec<StayingKey>> + Send + Sync + 'static,
@@ -339,6 +343,8 @@ impl Builder {
     }
 
     /// Sets how long [`Slicelet::shutdown`] waits for slices to move away. The default is 25 s.
+    ///
+    /// [`Slicelet::shutdown`]: crate::slicelet::Slicelet::shutdown
     pub fn grace(mut self, grace: Duration) -> Self {
         self.grace = Some(grace);
         self
