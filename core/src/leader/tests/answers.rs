@@ -121,8 +121,8 @@ fn up_to_a_third_of_the_tasks_are_ejected_until_the_others_fail_too() {
     assert_eq!(ejected_after(40, |task, _| if task <= 3 { (Failed, 1) } else { WELL }), [1, 2]);
     assert_eq!(ejected_after(20, |_, _| (Failed, 1)), []);
     // The next attempt waits for longer.
-    assert_eq!(ejected_after(20, FIRST_FAILS), []);
-    assert_eq!(ejected_after(30, FIRST_FAILS), [1]);
+    assert_eq!(ejected_after(30, FIRST_FAILS), []);
+    assert_eq!(ejected_after(20, FIRST_FAILS), [1]);
 }
 
 #[test]
