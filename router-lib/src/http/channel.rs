@@ -7,7 +7,8 @@
 //!
 //! A connection opens at the first call that needs it, has TCP keep-alive, and closes when its task
 //! leaves the job. All four kinds of calls are routed alike. A streaming call can be sent again to
-//! another task while little has been streamed.
+//! another task while little has been streamed. A response that [stalls](crate::http::stall) after
+//! its task has left ends with `UNAVAILABLE`.
 
 use std::collections::HashMap;
 use std::fmt;
@@ -17,6 +18,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use http::{Request, Response};
+use http_body_util::BodyExt as _;
 use hyper_util::client::legacy::connect::HttpConnector;
 use mandoline_core::task::SessionId;
 use mandoline_core::user_error::chain;
@@ -33,6 +35,7 @@ use crate::http::grpc_timeout;
 use crate::http::key::KeyFrom;
 use crate::http::replay::{BoxError, ReplayBody};
 use crate::http::route::{DEFAULT_TIMEOUT, Route, RouteError, RouteLayer, Routing, ToTask};
+use crate::http::stall::{Stalled, WatchedBody};
 use crate::sync::lock;
 
 /// The timeout for a connection to a task.
@@ -280,10 +283,18 @@ impl Service<Request<ReplayBody<Body>>> for TaskChannels {
     fn call(&mut self, request: Request<ReplayBody<Body>>) -> Self::Future {
         let to = request.extensions().get::<ToTask>().expect("routing addresses each request");
         let channel = self.channel(to);
+        let (clerk, to) = (self.clerk.clone(), to.clone());
+        let watch = |body| {
+            let to_status = |error: BoxError| match error.is::<Stalled>() {
+                true => Status::unavailable(error.to_string()),
+                false => Status::from_error(error),
+            };
+            Body::new(WatchedBody::new(body, clerk, Some(to)).map_err(to_status))
+        };
         Box::pin(async move {
             let mut channel = channel?;
             std::future::poll_fn(|cx| channel.poll_ready(cx)).await?;
-            Ok(channel.call(request.map(Body::new)).await?)
+            Ok(channel.call(request.map(Body::new)).await?.map(watch))
         })
     }
 }

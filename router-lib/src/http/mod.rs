@@ -73,6 +73,7 @@ mod connect;
 mod http2;
 pub mod verdict;
 pub mod route;
+pub mod stall;
 pub mod channel;
 pub mod load;
 pub mod ownership;

@@ -39,6 +39,7 @@ use crate::snapshot::{SendReceipt, Target};
 mod error;
 mod attempt;
 
+pub(super) use crate::http::route::attempt::wait_until_gone;
 pub use crate::http::route::error::RouteError;
 
 type RouteFuture<T, E> = Pin<Box<dyn Future<Output = Result<T, E>> + Send>>;
@@ -241,7 +242,8 @@ impl Routing {
 
 /// A layer for any HTTP client: it sends each request to its key's owner. Give it requests with
 /// only a path. The client should use TCP keep-alive, because a dead idle connection counts as a
-/// break.
+/// break. Put a [`StallLayer`](crate::http::stall::StallLayer) around the client, or a task that
+/// freezes in the middle of a body blocks its reader for ever.
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -254,12 +256,14 @@ impl Routing {
 /// use mandoline::Clerk;
 /// use mandoline::http::key::KeyFrom;
 /// use mandoline::http::route::RouteLayer;
+/// use mandoline::http::stall::StallLayer;
 /// use tower::{Layer, ServiceExt};
 ///
 /// # async fn f(clerk: Clerk) -> Result<(), Box<dyn std::error::Error>> {
 /// let mut connector = HttpConnector::new();
 /// connector.set_keepalive(Some(Duration::from_secs(10)));
 /// let client = Client::builder(TokioExecutor::new()).build(connector);
+/// let client = StallLayer::new(clerk.clone()).layer(client);
 /// let client = RouteLayer::new(clerk, KeyFrom::path(1)).layer(client);
 /// let request = Request::get("/kv/apple").body(Empty::<bytes::Bytes>::new())?;
 /// let answer = client.oneshot(request).await?;

@@ -235,7 +235,7 @@ where
 const LIVENESS_CHECK_AFTER: Duration = Duration::from_millis(100);
 
 /// Waits until a task is no longer part of the job: it has left, or the leader declared it lost.
-async fn wait_until_gone(clerk: &Clerk, to: &ToTask) {
+pub(in crate::http) async fn wait_until_gone(clerk: &Clerk, to: &ToTask) {
     sleep(LIVENESS_CHECK_AFTER).await;
     let mut changes = clerk.changes();
     loop {

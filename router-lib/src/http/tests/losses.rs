@@ -4,9 +4,11 @@ use std::convert::Infallible;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use futures_util::stream;
 use h2::Reason;
 use http::{Request, Response};
-use http_body_util::{BodyExt, Full};
+use http_body::Frame;
+use http_body_util::{BodyExt, Full, StreamBody};
 use hyper::body::Incoming;
 use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
@@ -19,6 +21,7 @@ use super::kit::{Fleet, TEST_TIMEOUT};
 use crate::http::http2::tests::accept_http2_request;
 use crate::http::key::KeyFrom;
 use crate::http::route::RouteLayer;
+use crate::http::stall::{STALL_TIMEOUT, StallLayer};
 
 #[tokio::test]
 async fn what_may_be_repeated_goes_to_the_next_owner_once_its_task_is_lost() {
@@ -80,6 +83,40 @@ async fn a_request_fails_when_its_second_task_is_lost() {
     let both = async { tokio::join!(response, losses).0 };
     let error = tokio::time::timeout(TEST_TIMEOUT, both).await.expect("it ends").unwrap_err();
     assert!(error.to_string().ends_with(&fleet.tasks[1].address.to_string()), "{error}");
+}
+
+#[tokio::test]
+async fn a_silent_body_fails_only_after_its_task_has_left() {
+    for is_grpc in [false, true] {
+        let mut fleet = Fleet::of(2).await;
+        fleet.tasks[0].serve(service_fn(|_: Request<Incoming>| async {
+            let silent = stream::pending::<Result<Frame<Bytes>, Infallible>>();
+            Ok::<_, Infallible>(Response::new(StreamBody::new(silent)))
+        }));
+        let request = Request::post("/kv/a").body(tonic::body::Body::empty()).unwrap();
+        let mut body = if is_grpc {
+            let channel = fleet.clerk.channel(KeyFrom::path(1));
+            channel.oneshot(request).await.unwrap().into_body()
+        } else {
+            let client = Client::builder(TokioExecutor::new()).build_http();
+            let client = StallLayer::new(fleet.clerk.clone()).layer(client);
+            let client = RouteLayer::new(fleet.clerk.clone(), KeyFrom::path(1)).layer(client);
+            tonic::body::Body::new(client.oneshot(request).await.unwrap().into_body())
+        };
+
+        // Only the waits for the body skip time, because the fleet has real sockets.
+        let mut read = async |limit| {
+            tokio::time::pause();
+            let frame = tokio::time::timeout(limit, body.frame()).await;
+            tokio::time::resume();
+            frame
+        };
+        assert!(read(STALL_TIMEOUT * 2).await.is_err(), "a task of the job may be silent");
+        fleet.give(&[(SliceKey::MIN, 2)]).await;
+        let error = read(STALL_TIMEOUT).await.expect("it ends").unwrap().unwrap_err();
+        assert!(error.message().contains("the task left the job"), "{error}");
+        assert!(!is_grpc || error.code() == tonic::Code::Unavailable, "{error}");
+    }
 }
 
 #[tokio::test]
