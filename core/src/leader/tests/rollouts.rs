@@ -189,6 +189,21 @@ fn a_restarted_task_stands_by_for_twelve_seconds() {
 }
 
 #[test]
+fn after_a_slow_step_of_a_rollout_a_restarted_task_is_filled_at_once() {
+    for (pause, is_filled) in [(5, false), (20, true), (200, false)] {
+        let mut scene = Scene::new();
+        let tasks: Vec<SessionId> = (1..=4).map(|id| scene.begin(id, id, "v1")).collect();
+        scene.pass(60, &[], uneven);
+        scene.restart(1, tasks[0], 2, "v1");
+        scene.pass(pause, &[], uneven);
+        let second = scene.restart(2, tasks[1], 2, "v1");
+        scene.pass(1, &[], uneven);
+        let keys = scene.keys_of(second);
+        assert!(if is_filled { keys > 0.15 } else { keys == 0.0 }, "after {pause} s: {keys}");
+    }
+}
+
+#[test]
 fn a_task_that_keeps_restarting_does_not_stop_balancing() {
     let mut scene = Scene::new();
     let tasks: Vec<SessionId> = (1..=4).map(|id| scene.begin(id, id, "")).collect();
