@@ -116,6 +116,7 @@ impl Proxy {
         };
         let shared = SharedByWorkers {
             config: Arc::clone(&config),
+            reloader: proxy.reloader.clone(),
             pauses,
             shared_listeners,
             open_connections: Arc::default(),
@@ -270,6 +271,7 @@ impl WorkerThread {
 struct SharedByWorkers {
     config: Arc<ActiveConfig>,
     pauses: Arc<PauseRegistry>,
+    reloader: Reloader,
     shared_listeners: Vec<Arc<SharedListener>>,
     open_connections: Arc<AtomicUsize>,
     tunnels: Arc<AtomicUsize>,
@@ -286,8 +288,16 @@ impl SharedByWorkers {
         counters: Arc<Counters>,
         messages: UnboundedReceiver<WorkerMessage>,
     ) -> io::Result<WorkerThread> {
-        let Self { config, pauses, shared_listeners, open_connections, tunnels, counts, stop } =
-            self;
+        let Self {
+            config,
+            reloader,
+            pauses,
+            shared_listeners,
+            open_connections,
+            tunnels,
+            counts,
+            stop,
+        } = self;
         spawn(format!("mandoline-proxy-{number}"), move || {
             let listener = |(index, socket): (usize, Socket)| -> io::Result<WorkerListener> {
                 Ok((Arc::clone(&shared_listeners[index]), ClientListener::new(socket)?))
@@ -298,7 +308,7 @@ impl SharedByWorkers {
                 worker.start();
                 worker.pool.spawn(handle_messages(Rc::clone(&worker), messages));
                 if number == 0 {
-                    worker.pool.spawn(keep_certificates_fresh(shared_listeners));
+                    worker.pool.spawn(keep_certificates_fresh(shared_listeners, reloader));
                 }
                 listen::run(worker, listeners, open_connections, stop).await;
             })
@@ -350,8 +360,8 @@ fn terminators(shared_listeners: &[Arc<SharedListener>]) -> impl Iterator<Item =
     shared_listeners.iter().filter_map(|shared_listener| shared_listener.tls.as_ref())
 }
 
-/// Reloads certificates whose files have changed.
-async fn keep_certificates_fresh(shared_listeners: Vec<Arc<SharedListener>>) {
+/// Reloads certificates whose files have changed, and follows the list in the configuration.
+async fn keep_certificates_fresh(shared_listeners: Vec<Arc<SharedListener>>, reloader: Reloader) {
     if terminators(&shared_listeners).next().is_none() {
         return;
     }
@@ -360,13 +370,16 @@ async fn keep_certificates_fresh(shared_listeners: Vec<Arc<SharedListener>>) {
     loop {
         ticks.tick().await;
         let shared_listeners = shared_listeners.clone();
+        let listeners = reloader.in_force().listeners.clone();
+        let reload = move || {
+            for (running, wanted) in shared_listeners.iter().zip(&listeners) {
+                if let Some((terminator, tls)) = running.tls.as_ref().zip(wanted.tls.as_ref()) {
+                    terminator.reload_if_changed(tls);
+                }
+            }
+        };
         // The thread itself reports a panic.
-        drop(
-            spawn_blocking(move || {
-                terminators(&shared_listeners).for_each(Terminator::reload_if_changed);
-            })
-            .await,
-        );
+        drop(spawn_blocking(reload).await);
     }
 }
 

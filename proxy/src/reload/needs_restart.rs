@@ -4,6 +4,7 @@
 use mandoline_core::user_error::UserError;
 
 use crate::config::ProxyConfig;
+use crate::config::listener::ListenerConfig;
 use crate::file::settings::ProxySettings;
 
 /// Fails if a new configuration changes a setting that needs a restart, and names the setting.
@@ -16,7 +17,7 @@ pub(crate) fn check_reload(
     let old = &old_settings.args;
     let new = &new_settings.args;
     let changes = [
-        ("listen", old_config.listeners != new_config.listeners),
+        ("listen", without_certificates(old_config) != without_certificates(new_config)),
         ("admin", old_config.admin != new_config.admin),
         ("workers", old_config.workers != new_config.workers),
         ("id", old_config.id != new_config.id),
@@ -38,6 +39,13 @@ pub(crate) fn check_reload(
         ))),
         None => Ok(()),
     }
+}
+
+/// Returns the listeners without their lists of certificates, which a running listener follows.
+fn without_certificates(config: &ProxyConfig) -> Vec<ListenerConfig> {
+    let mut listeners = config.listeners.clone();
+    listeners.iter_mut().flat_map(|it| &mut it.tls).for_each(|tls| tls.certificates.clear());
+    listeners
 }
 
 #[cfg(test)]

@@ -199,6 +199,24 @@ async fn changed_files_come_into_force_if_they_work() {
 }
 
 #[tokio::test]
+async fn a_reload_adds_a_certificate_and_an_expired_one_stops_no_other() {
+    let fixture = Fixture::with(Owners::none(), |config| {
+        with_tls(config, vec![files("first"), files("expired")]);
+    });
+    let open = dial(&fixture, "first.example", &[], None).await.unwrap();
+    assert!(dial(&fixture, "second.example", &[], None).await.is_err());
+
+    let three = vec![files("first"), files("expired"), files("second")];
+    let next = config(&fixture.owners, |config| with_tls(config, three));
+    fixture.proxy.reloader().reload(next.active()).await;
+    until("the new list to be in force", || fixture.stats().tls[0].reloads.taken == 1).await;
+    let stream = dial(&fixture, "second.example", &[], None).await.unwrap();
+    assert_eq!(shown(&stream), certificate("second"));
+
+    assert!(ask(open).await.unwrap().starts_with("HTTP/1.1 "));
+}
+
+#[tokio::test]
 async fn clients_show_certificates_where_they_are_asked_to() {
     let backend = Backend::echo("task").await;
     let authorities = pem("authority.pem");

@@ -33,10 +33,12 @@ pub struct ListenerTlsError(pub(crate) String);
 
 /// Checks the TLS files of a listener.
 pub fn check(listener: &ListenerConfig) -> Result<(), ListenerTlsError> {
-    match &listener.tls {
-        None => Ok(()),
-        Some(tls) => load(tls, listener.http2.is_some(), now()).map(drop).map_err(ListenerTlsError),
-    }
+    listener.tls.as_ref().map_or(Ok(()), check_files)
+}
+
+/// Checks TLS files that no listener has yet.
+pub fn check_files(tls: &ListenerTls) -> Result<(), ListenerTlsError> {
+    load(tls, true, now(), |_| false).map(drop).map_err(ListenerTlsError)
 }
 
 /// The settings loaded from a listener's files.
@@ -48,8 +50,14 @@ pub(crate) struct LoadedCertificates {
     pub(crate) valid_until: Vec<(PathBuf, i64)>,
 }
 
-/// Loads the files of a listener.
-pub(crate) fn load(tls: &ListenerTls, http2: bool, now: i64) -> Result<LoadedCertificates, String> {
+/// Loads the files of a listener. An expired certificate is an error, unless `tolerates` accepts its
+/// file and expiry time.
+fn load(
+    tls: &ListenerTls,
+    http2: bool,
+    now: i64,
+    tolerates: impl Fn(&(PathBuf, i64)) -> bool,
+) -> Result<LoadedCertificates, String> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut by_name = CertificatesByName::default();
     let mut valid_until = Vec::new();
@@ -57,7 +65,7 @@ pub(crate) fn load(tls: &ListenerTls, http2: bool, now: i64) -> Result<LoadedCer
         let (key, certificate) = certified(files, &provider)?;
         let file = files.chain.display();
         let until = certificate.not_after;
-        if until < now {
+        if until < now && !tolerates(&(files.chain.clone(), until)) {
             let since = now - until;
             return Err(format!("the certificate in {file} expired {since} s ago: renew it"));
         }
@@ -100,6 +108,18 @@ pub(crate) fn load(tls: &ListenerTls, http2: bool, now: i64) -> Result<LoadedCer
         config.ticketer = ticketer;
     }
     Ok(LoadedCertificates { config: Arc::new(config), constrained, valid_until })
+}
+
+/// Loads the files at the start. One expired certificate must not keep the others from being served.
+fn load_at_start(tls: &ListenerTls, http2: bool, now: i64) -> Result<LoadedCertificates, String> {
+    load(tls, http2, now, |_| false).or_else(|error| {
+        let loaded = load(tls, http2, now, |_| true)?;
+        if loaded.valid_until.iter().all(|(_, until)| *until < now) {
+            return Err(error);
+        }
+        error!(%error, "Clients will refuse one of the certificates");
+        Ok(loaded)
+    })
 }
 
 /// The ALPN names of HTTP/2 and HTTP/1.1.
@@ -174,7 +194,6 @@ impl ResolvesServerCert for CertificatesByName {
 
 /// The TLS settings of a listener, with their files.
 pub(crate) struct Terminator {
-    tls: ListenerTls,
     http2: bool,
     address: ListenAddress,
     loaded: ArcSwap<LoadedCertificates>,
@@ -183,26 +202,26 @@ pub(crate) struct Terminator {
 }
 
 struct TerminatorState {
-    stamps: Vec<Option<FileStamp>>,
+    stamps: Vec<(PathBuf, Option<FileStamp>)>,
     stats: TlsStats,
 }
 
 impl Terminator {
     /// Loads the files of a listener. Returns `None` if the listener has no TLS.
     pub(crate) fn new(listener: &ListenerConfig) -> Result<Option<Self>, ListenerTlsError> {
-        let Some(tls) = listener.tls.clone() else { return Ok(None) };
+        let Some(tls) = &listener.tls else { return Ok(None) };
         let http2 = listener.http2.is_some();
         let address = listener.address.clone();
         // Take the stamps before reading the files, so that a change in between is noticed later.
-        let stamps = file_stamps(&tls);
-        let loaded = load(&tls, http2, now()).map_err(ListenerTlsError)?;
+        let stamps = file_stamps(tls);
+        let loaded = load_at_start(tls, http2, now()).map_err(ListenerTlsError)?;
         let stats = TlsStats {
             address: address.to_string(),
             valid_until: loaded.valid_until.clone(),
             ..TlsStats::default()
         };
         let state = Mutex::new(TerminatorState { stamps, stats });
-        Ok(Some(Self { tls, http2, address, loaded: ArcSwap::from_pointee(loaded), state }))
+        Ok(Some(Self { http2, address, loaded: ArcSwap::from_pointee(loaded), state }))
     }
 
     /// Returns the settings in force.
@@ -210,16 +229,19 @@ impl Terminator {
         self.loaded.load_full()
     }
 
-    /// Reloads the files if they have changed. If they are invalid, the old settings stay in force.
-    pub(crate) fn reload_if_changed(&self) {
-        let stamps = file_stamps(&self.tls);
+    /// Reloads the files if they have changed, or if `tls` names others. If they are invalid, the
+    /// old settings stay in force.
+    pub(crate) fn reload_if_changed(&self, tls: &ListenerTls) {
+        let stamps = file_stamps(tls);
         let mut state = lock(&self.state);
         if state.stamps == stamps {
             return;
         }
         state.stamps = stamps;
         let address = &self.address;
-        match load(&self.tls, self.http2, now()) {
+        // A certificate that has expired while in use must not block the renewal of another.
+        let in_use = self.loaded();
+        match load(tls, self.http2, now(), |expired| in_use.valid_until.contains(expired)) {
             Ok(loaded) => {
                 state.stats.valid_until.clone_from(&loaded.valid_until);
                 self.loaded.store(Arc::new(loaded));
@@ -238,10 +260,10 @@ impl Terminator {
     }
 }
 
-fn file_stamps(tls: &ListenerTls) -> Vec<Option<FileStamp>> {
+fn file_stamps(tls: &ListenerTls) -> Vec<(PathBuf, Option<FileStamp>)> {
     let pairs = tls.certificates.iter().flat_map(|files| [&files.chain, &files.key]);
     let files: Vec<&PathBuf> = pairs.chain(tls.clients.authorities()).collect();
-    files.into_iter().map(|path| FileStamp::at(path)).collect()
+    files.into_iter().map(|path| (path.clone(), FileStamp::at(path))).collect()
 }
 
 /// The identity in a client's verified certificate.
