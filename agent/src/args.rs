@@ -55,7 +55,7 @@ use crate::task_args::{HealthArgs, SocketsOnMove, TaskInfoArgs};
 ///   mandoline agent --job docs --gate 127.0.0.1:9001 --key path:0 -- uvicorn main:app --port {port}
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
-#[command(group = ArgGroup::new("has_key").args(["key", "service"]).multiple(true))]
+#[command(group = ArgGroup::new("has_key").args(["key", "session_cookie", "service"]).multiple(true))]
 #[command(group = ArgGroup::new("has_command").args(["command", "service"]).multiple(true))]
 pub struct AgentArgs {
     /// A YAML file with the job, key, command, hook and health check of a gate's server; flags and
@@ -117,9 +117,10 @@ pub struct AgentArgs {
     /// The server gets SIGTERM half a second after the drain. Its other processes get it
     /// if it dies of that, or after half of --stop-within. After that time all get SIGKILL.
     /// The exit code is 0 if that SIGTERM ended the server, also with the code 143 of a JVM. It is
-    /// 128 plus the signal's number if another signal did.
-    /// It is 1 instead of 0 if the stop has lost a key or cut an answer. If the
-    /// server ends by itself, its slices move away at once. An end with an error counts as a crash,
+    /// 128 plus the signal's number if another signal did. It is 1 instead of 0 if the stop has
+    /// lost a key or cut an answer.
+    ///
+    /// If the server ends by itself, its slices move away at once. An end with an error is a crash,
     /// for the job's `grace` and for the quarantine. The agent passes on SIGHUP, SIGQUIT, SIGUSR1
     /// and SIGUSR2, but it drains if its terminal closes.
     ///
@@ -156,15 +157,19 @@ impl AgentArgs {
     pub(crate) fn read_service(&mut self) -> Result<(), UserError> {
         let Some(path) = &self.service else { return Ok(()) };
         let service = Service::read(path)?;
-        service.check_gated("agent").map_err(|error| error.at(path.display()))?;
+        service.check_gated().map_err(|error| error.at(path.display()))?;
         self.service_directory = Some(service.directory());
         self.service_warning = service.warning(path);
         let Self { job, command, gate, health, .. } = self;
         if command.is_empty() {
             *command = service.command();
         }
+        if gate.key().is_none() {
+            gate.key = service.session_cookie.is_none().then(|| service.key().clone());
+            gate.session_cookie = service.session_cookie;
+        }
         job.get_or_insert(service.job.name);
-        gate.key.get_or_insert(service.key);
+        gate.finish_within = gate.finish_within.or(service.finish_within);
         gate.carry |= service.carry;
         gate.pause_sockets |= service.pause_sockets;
         gate.store |= service.store;
@@ -350,6 +355,8 @@ pub(crate) mod tests {
             ("--gate 127.0.0.1:1 -- x", "--key <KEY>"),
             ("--gate 127.0.0.1:1 --key path:0", "COMMAND|--service"),
             ("--gate 127.0.0.1:1 --key path:0 --dns b:1 -- x", "cannot be used with"),
+            ("--gate 127.0.0.1:1 --key host --session-cookie s -- x", "cannot be used with"),
+            ("--gate 127.0.0.1:1 --session-cookie s=1 -- x", "not the name of a cookie"),
             ("--gate 127.0.0.1:1 --key path:0 --hook / -- x", "give a plain path"),
             ("--gate 127.0.0.1:1 --key path:0 --hook /a/../b -- x", "give a plain path"),
             ("--gate 127.0.0.1:1 --key json(/id) -- x", "it reads no bodies"),

@@ -7,18 +7,21 @@ use std::path::{Path, PathBuf};
 use http::uri::Authority;
 use mandoline::http::key::KeyFrom;
 use mandoline_cli_support::job_file::ServiceJob;
-use mandoline_config_values::text::{Text, from_text};
+use mandoline_config_values::text::Text;
 use mandoline_config_values::units::HumanDuration;
 use mandoline_config_values::yaml_file;
 use mandoline_core::spec::{Consistency, JobSpec};
+use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use mandoline_upstream::health_check::HealthCheck;
-use serde::Deserialize;
+use mandoline_upstream::session_cookie::SessionCookie;
 use serde::de::{Deserializer, Error as _};
+use serde::{Deserialize, Serialize};
 
+use crate::child::port::with_port;
 use crate::command_words::CommandWords;
 use crate::gate::hook::HookTarget;
-use crate::gate::options::check_key;
+use crate::gate::options::{check_finish_within, check_key};
 
 /// A server with its job and its key.
 #[derive(Debug, Deserialize)]
@@ -27,9 +30,9 @@ pub struct Service {
     /// The job.
     #[serde(deserialize_with = "job_spec")]
     pub job: JobSpec,
-    /// The place of the key in a request, for gates and proxies.
-    #[serde(deserialize_with = "from_text")]
-    pub key: KeyFrom,
+    key: Option<Text<KeyFrom>>,
+    /// The cookie that proxies give to new visitors, and that is the key.
+    pub session_cookie: Option<SessionCookie>,
     pub(crate) command: CommandWords,
     /// Whether the server links the library, and so runs without a gate.
     #[serde(default)]
@@ -46,12 +49,25 @@ pub struct Service {
     #[serde(default)]
     pub store: bool,
     pub(crate) idle_after: Option<HumanDuration>,
+    pub(crate) finish_within: Option<HumanDuration>,
     pub(crate) max_keys: Option<NonZeroUsize>,
     /// Whether proxies draw a key for a request without one.
     #[serde(default)]
     pub new_key: bool,
-    /// The settings that only `setup` reads.
+    /// The requests that are for this service, if it shares its hosts. Only `setup` reads this.
+    pub route: Option<ServiceRoute>,
+    /// The other settings that only `setup` reads.
     pub each_host: Option<HostSettings>,
+}
+
+/// The host names and paths of a service, as in the proxy's routes. An empty list matches all.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+pub struct ServiceRoute {
+    /// The host names.
+    pub host: Vec<String>,
+    /// The paths.
+    pub path: Vec<String>,
 }
 
 /// How a service runs on each host.
@@ -64,6 +80,21 @@ pub struct HostSettings {
     pub servers: Option<NonZeroU8>,
     /// The proxy's port.
     pub port: Option<NonZeroU16>,
+    /// The certificate with which the proxy serves HTTPS.
+    pub certificate: Option<PublicCertificate>,
+    /// The networks of the load balancers whose forwarding headers the proxy trusts.
+    #[serde(default)]
+    pub load_balancer: Vec<String>,
+}
+
+/// The files of a certificate on a host, which another program renews.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PublicCertificate {
+    /// The certificate with its intermediates.
+    pub chain: PathBuf,
+    /// Its private key.
+    pub key: PathBuf,
 }
 
 impl Service {
@@ -77,6 +108,47 @@ impl Service {
         let service: Self = yaml_file::parse(text, name)?;
         service.check().map_err(|error| error.at(name))?;
         Ok(service)
+    }
+
+    /// Returns the place of the key in a request, for gates and proxies.
+    pub fn key(&self) -> &KeyFrom {
+        let own = self.key.as_ref().map(|Text(key)| key);
+        let cookie = self.session_cookie.as_ref().map(SessionCookie::key);
+        own.or(cookie).expect("the file was checked")
+    }
+
+    /// Returns true if the server has a hook.
+    pub const fn has_hook(&self) -> bool {
+        self.hook.is_some()
+    }
+
+    /// Returns true if the keys are browser sessions that cannot move.
+    pub const fn keeps_sessions(&self) -> bool {
+        self.session_cookie.is_some() && !self.has_hook() && !self.linked
+    }
+
+    /// Returns true if only the servers' memory has the state of keys.
+    pub const fn has_only_copy(&self) -> bool {
+        (self.carry || self.linked || self.keeps_sessions()) && !self.store
+    }
+
+    /// Returns true if the file has a field that 0.1.0 would refuse.
+    pub fn has_fields_of_0_1_1(&self) -> bool {
+        let is_for_hosts =
+            |it: &HostSettings| it.certificate.is_some() || !it.load_balancer.is_empty();
+        self.session_cookie.is_some()
+            || self.linked
+            || self.pause_sockets
+            || self.store
+            || self.finish_within.is_some()
+            || self.max_keys.is_some()
+            || self.route.is_some()
+            || self.each_host.as_ref().is_some_and(is_for_hosts)
+    }
+
+    /// Returns the command for a server at this address, with its port in place of `{port}`.
+    pub fn command_at(&self, address: &Address) -> Vec<OsString> {
+        with_port(&self.command(), address)
     }
 
     /// Returns the program and its arguments.
@@ -95,12 +167,12 @@ impl Service {
         given.unwrap_or_else(|| format!("/opt/{}", self.job.name).into())
     }
 
-    /// Refuses a linked service, for a subcommand that starts gates.
-    pub fn check_gated(&self, subcommand: &str) -> Result<(), UserError> {
+    /// Refuses a linked service, for the agent.
+    pub(crate) fn check_gated(&self) -> Result<(), UserError> {
         if !self.linked {
             return Ok(());
         }
-        Err(UserError::new(format!("`mandoline {subcommand}` cannot run a linked service"))
+        Err(UserError::new("`mandoline agent` cannot run a linked service")
             .because("it puts each server behind a gate, but a linked program registers itself")
             .try_this("start the program directly, with the variables of docs/environment.md, or try it with `mandoline dev --service FILE`"))
     }
@@ -114,17 +186,31 @@ impl Service {
             ("carry", self.carry),
             ("pause_sockets", self.pause_sockets),
             ("idle_after", self.idle_after.is_some()),
+            ("finish_within", self.finish_within.is_some()),
             ("max_keys", self.max_keys.is_some()),
         ])
     }
 
     fn check(&self) -> Result<(), UserError> {
+        if self.key.is_none() && self.session_cookie.is_none() {
+            return Err(UserError::new("the field \"key\" is missing")
+                .try_this("key: path:0, or for browser sessions session_cookie: server"));
+        }
         if self.linked {
             self.check_linked()?;
         } else {
-            check_key(&self.key, self.hook.is_some())?;
+            check_key(self.key(), self.hook.is_some())?;
         }
-        let (need, why) = if self.new_key && !self.key.is_whole() {
+        check_finish_within("finish_within", self.finish_within)?;
+
+        let (need, why) = if self.session_cookie.is_some() && (self.key.is_some() || self.new_key) {
+            ("session_cookie goes without key and new_key", "the cookie is the key")
+        } else if self.keeps_sessions() && self.job.consistency != Consistency::Exclusive {
+            (
+                "session_cookie needs an exclusive job, or a hook",
+                "only there does a move wait for a live session",
+            )
+        } else if self.new_key && !self.key().is_whole() {
             ("new_key needs a key without a group", "the server takes the whole key as its id")
         } else if self.store && self.job.consistency != Consistency::Exclusive {
             ("store needs an exclusive job", "only one server may have a key's state")
@@ -192,6 +278,10 @@ mod tests {
             ("job: a, key: host, pause_sockets: true", "needs carry"),
             ("job: a, key: host, store: true", "store needs a hook"),
             ("job: {name: a, consistency: affinity}, key: host, store: true", "an exclusive job"),
+            ("job: a, key: host, session_cookie: s", "the cookie is the key"),
+            ("job: {name: a, consistency: affinity}, session_cookie: s", "an exclusive job"),
+            ("job: a, session_cookie: s, finish_within: 2d", "give 1s to 24h"),
+            ("job: a, key: host, each_host: {certificate: {chain: /a}}", "\"key\" is missing"),
             ("job: a, key: host, max_keys: 0", "max_keys"),
             ("job: a, key: host, each_host: {servers: 0}", "servers"),
         ] {

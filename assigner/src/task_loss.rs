@@ -83,6 +83,9 @@ impl TaskLoss {
             Some(LossCause::WorkerReplaced) => {
                 "find the cause in the server's log. Turn off limits that end a worker, such as gunicorn's --timeout and --max-requests"
             }
+            Some(LossCause::SessionsReset) => {
+                "to let a drain or a reload wait longer, raise `finish_within`. A stop waits only for --grace, so drain a task before you stop it"
+            }
             Some(LossCause::NoRoom) => "raise `max_keys`, add a task, or let keys expire sooner",
             Some(LossCause::OwnershipEnded) => {
                 "read the log of each task. If it was frozen or cut off, raise `resume_within` in the job's spec. A restore of the assigners also ends all ownership"

@@ -8,8 +8,9 @@ use mandoline_cli_support::server_defaults::LINGER;
 use mandoline_cli_support::status_output::{job_name, task_named};
 use mandoline_core::consent::{FINISH_WITHIN, GATE};
 use mandoline_core::name::TaskName;
+use mandoline_core::sticky::STICKY;
 use mandoline_core::user_error::UserError;
-use mandoline_core::work_report::{MovedKeys, describe_slice_losses};
+use mandoline_core::work_report::{MovedKeys, counted, describe_slice_losses};
 use mandoline_proto::pb;
 use tokio::time::{Instant, sleep};
 
@@ -35,6 +36,8 @@ pub(crate) struct DrainState {
     pub(crate) slices_lost_by_others: u64,
     /// The keys that have left the task since the drain began, if its state moves key by key.
     pub(crate) moved_keys: MovedKeys,
+    /// Whether the task's keys are browser sessions.
+    has_sessions: bool,
 }
 
 impl DrainState {
@@ -83,6 +86,13 @@ impl DrainState {
     }
 
     fn describe_losses(&self) -> Option<String> {
+        if self.has_sessions && self.lost_keys > 0 {
+            let reset = format!("it reset {}", counted(self.lost_keys, "live session"));
+            return Some(match self.cut_responses {
+                0 => reset,
+                cut => format!("{reset} and cut {}", counted(cut, "answer")),
+            });
+        }
         if self.has_own_losses() {
             let lost = describe_slice_losses(self.lost_slices, self.lost_keys, self.cut_responses);
             return Some(format!("it {lost}: read its log"));
@@ -172,9 +182,10 @@ impl<'a> DrainWait<'a> {
             let tasks: BTreeSet<&str> = job.losses.iter().map(|it| it.task.as_str()).collect();
             slices_lost_by_others = tasks.iter().map(|it| self.new_losses(&job, it).slices).sum();
         }
-        let before = task_named(&self.before, self.task.as_str()).map(moved_keys);
+        let before = task_named(&self.before, self.task.as_str());
         Ok(DrainState {
-            moved_keys: moved_keys(&task).since(before.unwrap_or_default()),
+            moved_keys: moved_keys(&task).since(before.map(moved_keys).unwrap_or_default()),
+            has_sessions: before.is_some_and(|task| label(task, STICKY.0).is_some()),
             task,
             lost_keys: own.keys,
             cut_responses: own.answers,

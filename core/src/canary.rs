@@ -53,6 +53,8 @@ pub struct Canary {
     baseline: BTreeMap<SliceKey, Tally>,
     /// The keys in the order in which they pass: those with the most successes first.
     candidates: Vec<SliceKey>,
+    /// Whether the new server gets only keys that a proxy has just made, because the others stick.
+    has_only_new_keys: bool,
     width: usize,
     /// When the last period ended, and the number of responses until then.
     last_period: (Time, usize),
@@ -101,16 +103,25 @@ impl Canary {
             began: now,
             baseline: tally_by_key(old.0.iter()),
             candidates: active.into_iter().take(KEYS_MAX).map(|(key, _)| key).collect(),
+            has_only_new_keys: false,
             width: FIRST_KEYS,
             last_period: (now, 0),
         })
+    }
+
+    /// Makes this the trial of a server with [sticky keys](crate::sticky). The active keys stay
+    /// where they are, so all other keys may pass, and the new ones among them decide.
+    #[must_use]
+    pub fn with_only_new_keys(self) -> Self {
+        Self { has_only_new_keys: true, ..self }
     }
 
     /// Returns the keys that may pass, or `None` if all may.
     pub fn keys(&self) -> Option<&[SliceKey]> {
         let count = self.candidates.len();
         let is_exhausted = self.width > FIRST_KEYS && self.width / 2 >= count;
-        (!is_exhausted).then(|| &self.candidates[..self.width.min(count)])
+        (!is_exhausted && !self.has_only_new_keys)
+            .then(|| &self.candidates[..self.width.min(count)])
     }
 
     /// Returns the verdict once there is one. Until then it lets more keys pass if they get too few
@@ -159,6 +170,7 @@ impl Canary {
         new.0.iter().filter_map(move |response| {
             let own = match self.baseline.get(&response.key) {
                 Some(tally) => tally.failure_rate(),
+                None if self.has_only_new_keys => overall,
                 // This key may always fail, so it counts only once.
                 None => unknown_keys.insert(response.key).then_some(overall)?,
             };
@@ -269,6 +281,19 @@ mod tests {
                 assert_eq!(run(rate, fails).0, 0, "{case}, at {rate} a second");
             }
         }
+    }
+
+    #[test]
+    fn one_new_session_can_reject_a_release_but_one_unknown_tenant_cannot() {
+        let [mut old, mut new] = [ResponseLog::default(), ResponseLog::default()];
+        (0..10).for_each(|key| old.note(Time::ZERO, SliceKey(key), false));
+        (0..3).for_each(|_| new.note(Time::ZERO, SliceKey(77), true));
+        let mut canary = Canary::begin(Time::ZERO, &old).unwrap();
+        assert_eq!(canary.judge(Time::ZERO, &old, &new), None);
+
+        let mut canary = canary.with_only_new_keys();
+        assert_eq!(canary.keys(), None);
+        assert!(canary.judge(Time::ZERO, &old, &new).unwrap().is_worse);
     }
 
     #[test]

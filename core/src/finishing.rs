@@ -14,9 +14,11 @@
 //! At the time limit, a move for balance is declined. A drain cuts the work and stores the keys
 //! instead, and declines only if that fails.
 //!
-//! During the trial of a reload (`canary`), only some keys may begin these steps.
+//! During the trial of a reload (`canary`), only some keys may begin these steps. A range with a
+//! [sticky key](crate::sticky) begins them only when that key is idle.
 
 mod work_table;
+mod sticky_keys;
 mod piece;
 
 use std::collections::BTreeMap;
@@ -31,6 +33,7 @@ use crate::time::Time;
 use crate::work_report::{NAMED_KEYS_MAX, PendingWork, StayReason, StayingKey};
 
 pub use crate::finishing::piece::StoreId;
+pub use crate::finishing::sticky_keys::{StickyKeys, StickyLimits};
 pub use crate::finishing::work_table::WorkId;
 
 /// The most slices, and the most single keys, that are closed at a time. So a drain goes at the
@@ -103,6 +106,8 @@ pub struct Finisher {
     deadline: Option<Time>,
     /// The only keys that may leave, in order, unless the task drains.
     canary_keys: Option<Vec<SliceKey>>,
+    /// The keys that stay while they are in use.
+    pub sticky: StickyKeys,
     work: WorkTable,
     pieces: Vec<Piece>,
     /// The pending calls that store keys. Their keys stay closed even if their hand-off ends.
@@ -136,6 +141,7 @@ impl Finisher {
             is_draining: false,
             deadline: None,
             canary_keys: None,
+            sticky: StickyKeys::default(),
             work: WorkTable::default(),
             pieces: Vec::new(),
             stores: BTreeMap::new(),
@@ -160,11 +166,13 @@ impl Finisher {
     /// Ends work. Returns true if a tick is due.
     pub fn end_work(&mut self, now: Time, id: WorkId) -> bool {
         self.work.end(id);
+        self.sticky.note_use(now, id.key);
         // The key has to close before its next request comes, which may be at once.
         let waiting =
             |piece: &Piece| piece.stage == Stage::Open && piece.only_key() == Some(id.key);
         if let Some(index) = self.pieces.iter().position(waiting)
             && !self.is_held_back(&self.pieces[index])
+            && !self.has_sticky_key(&self.pieces[index].ranges)
             && self.work.lasting(&self.pieces[index].ranges).next().is_none()
             && self.try_close(now, index)
         {
@@ -297,6 +305,9 @@ impl Finisher {
 
     /// Takes all steps that are due. Returns true if a demand has changed.
     pub fn tick(&mut self, now: Time, out: &mut Vec<FinishAction>) -> bool {
+        self.sticky.expire(now, &self.work);
+        self.sticky.update_hold(now, self.within, self.deadline);
+
         // The steps add pieces.
         let mut index = 0;
         while index < self.pieces.len() {
@@ -327,6 +338,7 @@ impl Finisher {
                 pending.busy_keys += u64::from(!is_unstored);
                 named.insert((staying.reason, Time::ZERO, staying.key), &staying.text);
             }
+            pending.sticky_keys += self.sticky.held(&piece.ranges).count() as u64;
             let mut last_key = None;
             for (key, work) in self.work.lasting(&piece.ranges) {
                 pending.answers += 1;
@@ -358,6 +370,11 @@ impl Finisher {
                 let began = piece.began;
                 let ranges = std::mem::take(&mut self.pieces[index].ranges);
                 out.extend(ranges.into_iter().map(|range| FinishAction::Decline(began, range)));
+                false
+            }
+            // A request in flight may make a key sticky while its piece closes.
+            Stage::Open | Stage::Closing { .. } if self.has_sticky_key(&piece.ranges) => {
+                self.keep_sticky_ranges(now, index);
                 false
             }
             Stage::Open if is_late && !self.may_close(piece) => false,
@@ -400,6 +417,23 @@ impl Finisher {
         let is_inside = |key: &SliceKey| piece.ranges.iter().any(|range| range.contains(*key));
         let keys: Vec<_> = self.canary_keys.iter().flatten().copied().filter(is_inside).collect();
         self.split_off(index, &keys, |key| key.open(now));
+    }
+
+    fn has_sticky_key(&self, ranges: &[Slice]) -> bool {
+        self.sticky.held(ranges).next().is_some()
+    }
+
+    /// Leaves a piece open with the ranges that have sticky keys, and lets its other keys go on.
+    fn keep_sticky_ranges(&mut self, now: Time, index: usize) {
+        let piece = &mut self.pieces[index];
+        piece.open(now);
+        let narrowed = if piece.is_narrowed { None } else { self.sticky.narrow(&piece.ranges) };
+        piece.is_narrowed |= narrowed.is_some();
+
+        let mut kept = narrowed.unwrap_or_else(|| piece.ranges.clone());
+        kept.retain(|range| self.has_sticky_key(&[*range]));
+        let others = self.pieces[index].split_others(kept);
+        self.pieces.extend(others);
     }
 
     /// Closes an open piece, if the attempt may succeed.

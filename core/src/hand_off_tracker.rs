@@ -20,6 +20,7 @@ use crate::key_hash::SliceKey;
 use crate::lease::Margin;
 use crate::name::JobName;
 use crate::slice::Slice;
+use crate::sticky::is_sticky;
 use crate::task::{SessionId, TaskPhase};
 use crate::time::Time;
 
@@ -52,6 +53,8 @@ pub(crate) struct HandOffTracker {
 struct TrackedHandOff {
     slice: Slice,
     transit: Transit,
+    /// Whether the owner has sticky keys.
+    is_sticky: bool,
     /// The step after the preparing phase.
     after_preparing: HandOffStep,
     /// When the phase ends, even without a message from the task.
@@ -108,9 +111,11 @@ impl HandOffTracker {
             };
             let batch_until = now + batch_delay(transit.step, assignment.tasks.len());
             let cuts = Vec::new();
+            let owner = transit.from.and_then(|from| assignment.tasks.get(&from));
             let new = TrackedHandOff {
                 slice,
                 transit,
+                is_sticky: owner.is_some_and(|task| is_sticky(&task.info)),
                 after_preparing,
                 deadline,
                 batch_until,
@@ -143,6 +148,18 @@ impl HandOffTracker {
     pub(crate) fn abort_to(&mut self, is_unwanted: impl Fn(SessionId) -> bool) {
         for hand_off in self.hand_offs.values_mut().filter(|it| is_unwanted(it.transit.to)) {
             hand_off.due = Some(HandOffStep::Abort);
+        }
+        self.schedule_next_step();
+    }
+
+    /// Releases the slices of an owner with sticky keys without its consent. Such an owner has
+    /// nothing to store, and only waits until its keys are idle.
+    pub(crate) fn overrule_sticky(&mut self, owner: SessionId) {
+        for hand_off in self.hand_offs.values_mut() {
+            let Transit { from, step, .. } = hand_off.transit;
+            if hand_off.is_sticky && from == Some(owner) && step == HandOffPhase::Finishing {
+                hand_off.due.get_or_insert(HandOffStep::Release);
+            }
         }
         self.schedule_next_step();
     }

@@ -34,6 +34,7 @@ pub mod sketch;
 pub mod hand_off;
 pub mod assignment;
 pub mod consent;
+pub mod sticky;
 pub mod reload;
 pub mod canary;
 pub mod work_report;

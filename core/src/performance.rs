@@ -233,6 +233,11 @@ impl PerformanceMonitor {
         self.tasks.keys().filter_map(|session| Some((*session, self.limit_of(*session)?)))
     }
 
+    /// Returns the ejected tasks that show no sign of recovery.
+    pub(crate) fn broken_tasks(&self) -> impl Iterator<Item = SessionId> {
+        self.ejection.broken_tasks()
+    }
+
     /// Returns the weights of the tasks that get fewer keys.
     pub(crate) fn weights(&self) -> BTreeMap<SessionId, Ratio> {
         self.limits().map(|(session, limit)| (session, limit.weight())).collect()

@@ -35,6 +35,8 @@ named_enum! {
         OwnershipEnded = "ownership_ended",
         /// A closure has panicked while it changed a value.
         Panic = "panic",
+        /// The keys were sticky and in use, but had to leave.
+        SessionsReset = "sessions_reset",
     }
 }
 
@@ -49,6 +51,7 @@ impl LossCause {
             Self::Stop => "it stopped before the state was stored or carried",
             Self::OwnershipEnded => "its ownership ended before the state was stored or carried",
             Self::Panic => "an update panicked",
+            Self::SessionsReset => "live sessions had to leave",
         }
     }
 }
@@ -93,6 +96,8 @@ pub struct PendingWork {
     pub unstored_keys: u64,
     /// The slices that stay because the transfer of their state has failed.
     pub unsent_slices: u64,
+    /// The sticky keys that are in use. Users know them as live sessions.
+    pub sticky_keys: u64,
     /// Some of the keys.
     pub named: Vec<StayingKey>,
     /// Why the latest key could not be carried.
@@ -291,7 +296,9 @@ impl PendingWork {
         ];
         let unsent = (self.unsent_slices > 0)
             .then(|| format!("{} whose transfer has failed", counted(self.unsent_slices, "slice")));
-        let parts: Vec<String> = parts.into_iter().filter_map(part).chain(unsent).collect();
+        let sticky = (self.sticky_keys > 0).then(|| counted(self.sticky_keys, "live session"));
+        let parts: Vec<String> =
+            parts.into_iter().filter_map(part).chain(unsent).chain(sticky).collect();
         (!parts.is_empty()).then(|| parts.join(", and "))
     }
 }

@@ -25,7 +25,15 @@ values! {
 numbered!(StayReason = StayReason { Unstored, Busy, Answering });
 message!(StayingKey = StayingKey { key, text, reason });
 message!(
-    PendingWork = PendingWork { answers, busy_keys, unstored_keys, unsent_slices, named, problem }
+    PendingWork = PendingWork {
+        answers,
+        busy_keys,
+        unstored_keys,
+        unsent_slices,
+        sticky_keys,
+        named,
+        problem
+    }
 );
 message!(Losses = Losses { keys, slices, answers, harmed, causes, problem; age = age_ms });
 message!(StateAtRisk = StateAtRisk { keys, slices });

@@ -25,6 +25,7 @@
 //! | `MANDOLINE_TOKEN_FILE` | none | a file with the token; or set `MANDOLINE_TOKEN` |
 //! | `MANDOLINE_TLS_CA` | no TLS | the CA of assigners and other tasks |
 //! | `MANDOLINE_TLS_CERT` | none | the task's certificate, with its key in `MANDOLINE_TLS_KEY` |
+//! | `MANDOLINE_TLS_NAME` | each task's host | the name in the certificates of all tasks of the job |
 //! | `MANDOLINE_INSECURE` | `false` | whether state may travel between hosts without TLS |
 
 mod variables;
@@ -42,8 +43,8 @@ use mandoline_distributor::connect::Connector;
 use crate::clerk::{self, Clerk};
 use crate::env::tls::TlsFiles;
 use crate::env::variables::{
-    ADVERTISE, ASSIGNERS, CAPACITY, INSECURE, JOB, LABELS, LISTEN, NAME, REVISION, TLS_CERT, TOKEN,
-    TOKEN_FILE, Variables, WATCH_LISTEN,
+    ADVERTISE, ASSIGNERS, CAPACITY, INSECURE, JOB, LABELS, LISTEN, NAME, REVISION, TLS_CERT,
+    TLS_NAME, TOKEN, TOKEN_FILE, Variables, WATCH_LISTEN,
 };
 use crate::slicelet::{self, Slicelet};
 
@@ -62,6 +63,8 @@ pub struct Environment {
     capacity: f64,
     revision: String,
     connector: Connector,
+    /// Set if other tasks prove a name, and not their hosts.
+    peer_connector: Option<Connector>,
     /// Set if the task has a certificate.
     peer_tls: Option<Arc<TlsFiles>>,
     is_insecure: bool,
@@ -106,6 +109,7 @@ impl Environment {
             .revision(&self.revision)
             .connector(self.connector.clone())
             .watch_address(&peer.to_string());
+        builder.peer_connector.clone_from(&self.peer_connector);
         if let Some(host) = peer_host {
             builder = builder.watch_host(host);
         }
@@ -159,6 +163,10 @@ impl Environment {
 
         let tls = TlsFiles::open(&variables)?.map(Arc::new);
         let connector = read_connector(&variables, tls.clone())?;
+        let name = variables.parse(TLS_NAME, str::parse::<String>)?;
+        let peer_connector = name.zip(tls.clone()).map(|(name, files)| {
+            connector.clone().with_tls_from(move || files.client().domain_name(&name))
+        });
         let peer_tls = tls.filter(|files| files.has_certificate());
         let is_insecure = variables.parse(INSECURE, str::parse::<bool>)?.unwrap_or(false);
         if peer_tls.is_none() && !is_insecure && !addresses.peer.ip().is_loopback() {
@@ -177,6 +185,7 @@ impl Environment {
             capacity: variables.parse(CAPACITY, parse_capacity)?.unwrap_or(1.0),
             revision: variables.parse(REVISION, str::parse)?.unwrap_or_default(),
             connector,
+            peer_connector,
             peer_tls,
             is_insecure,
         })

@@ -124,9 +124,16 @@ impl OwnedSlices {
     pub(crate) fn work_report(&self) -> Option<WorkReport> {
         let pending = self.pending_work();
         let counts_slices = self.transfers_state && self.view().holdings().is_some();
+        let sticky_keys = self.sticky_keys() as u64;
         let ledger = lock(&self.ledger);
         let has_content = pending.is_some() || counts_slices || !ledger.is_empty();
-        has_content.then(|| ledger.report(pending.unwrap_or_default()))
+        let report = has_content.then(|| ledger.report(pending.unwrap_or_default()))?;
+        Some(WorkReport { loaded_keys: report.loaded_keys + sticky_keys, ..report })
+    }
+
+    /// Counts the keys that stay while they are in use. A crash would lose their state.
+    pub(crate) fn sticky_keys(&self) -> usize {
+        self.work.as_ref().map_or(0, |work| work.finisher().sticky.count())
     }
 
     /// Returns the work that moves wait for, if the task finishes its work before a move.

@@ -33,6 +33,7 @@ use tracing::{Span, warn};
 use crate::gate::handlers::Handlers;
 use crate::gate::head::check_key_is_forwarded;
 use crate::gate::held_output::{Hold, OutputKind, Unsaved};
+use crate::gate::sessions;
 use crate::gate::state::GateState;
 
 /// The longest wait for the hook, or for space in the key table. A proxy holds a request as long.
@@ -298,6 +299,7 @@ pub(super) struct AdmissionRules {
     /// Only a server with a hook needs them.
     pub(super) keys: Option<ServerKeys>,
     pub(super) pauses_sockets: bool,
+    pub(super) keeps_sessions: bool,
 }
 
 /// The keys in a server's memory, and the handlers by which the engine reaches them.
@@ -359,6 +361,9 @@ impl AdmissionRules {
             Some(keys) if keys.engine.has_store() => Box::pin(keys.load(&permit)).await?,
             _ => None,
         };
+        if self.keeps_sessions {
+            sessions::note_request(&permit.slicelet, hash, &head.headers);
+        }
 
         // Other parts of a request often hold secrets.
         if self.key.is_public()

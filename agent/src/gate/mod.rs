@@ -19,6 +19,7 @@ mod workers;
 mod marks;
 mod handlers;
 mod head;
+mod sessions;
 mod held_output;
 mod admission;
 mod upload;
@@ -36,11 +37,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use mandoline::Slicelet;
 use mandoline::key_engine::{
     CarryConfig, EngineConfig, KeyEngine, KeyLimit, ServerState, TaskStatus, UnloadReason,
 };
 use mandoline::slicelet::{Builder, Health, SessionProblem, StartError, State};
+use mandoline::{Slice, Slicelet};
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use mandoline_upstream::health_check::{CheckFailure, HealthCheck};
@@ -88,7 +89,7 @@ impl Gate {
         check_address("--for", &server.address)?;
         let GateSetup { args, address, health, host, counts, clock, .. } = &*setup;
         let state = Arc::new(GateState::new(Arc::clone(counts), *clock));
-        let key = args.key.clone().expect("clap requires a key with --gate");
+        let key = args.key().cloned().expect("clap requires a key with --gate");
         let keys = args.hook.clone().map(|target| {
             let hook = Hook::new(target, &server, host.clone());
             let handlers = Arc::new(Handlers::new(hook, Arc::clone(&state), args.store));
@@ -105,6 +106,7 @@ impl Gate {
                 state,
                 keys,
                 pauses_sockets: args.pause_sockets,
+                keeps_sessions: args.keeps_sessions(),
             },
             client: ServerClient::new(&server, args),
             unanswered: Mutex::default(),
@@ -187,12 +189,15 @@ impl Gate {
         if let Some(engine) = self.engine() {
             builder = engine.configure(builder, Handle::current());
         }
+        if self.keeps_sessions() {
+            builder = sessions::configure(builder, &self.setup.args, &self.state().task);
+        }
         if self.is_on_trial() {
             // The leader begins to pass the keys as soon as it knows this server.
             self.set_canary_keys(Some(&[]));
         }
         let builder = builder.secret(self.setup.secret.clone());
-        let slicelet = Arc::new(builder.finish_within(self.setup.args.finish_within.0).start()?);
+        let slicelet = Arc::new(builder.finish_within(self.setup.args.finish_within()).start()?);
         self.task().register(Arc::clone(&slicelet));
         self.state().was_registered.store(true, Ordering::Relaxed);
         self.state().report_faults();
@@ -214,6 +219,7 @@ impl Gate {
         if let Some(engine) = self.engine() {
             engine.note_application_end();
         }
+        sessions::note_resets(self.task(), &[Slice::FULL]);
     }
 
     /// Lets the last responses finish until `cut_at`, and stores the keys that no other task has
@@ -223,6 +229,7 @@ impl Gate {
         if let Some(engine) = self.engine() {
             engine.store_rest(cut_at).await;
         }
+        sessions::note_resets(self.task(), &[Slice::FULL]);
     }
 
     /// Waits until callers have read the last bytes of their responses. Those that have not are cut
@@ -249,6 +256,14 @@ impl Gate {
 
     pub(crate) fn carries(&self) -> bool {
         self.engine().is_some_and(KeyEngine::carries)
+    }
+
+    pub(crate) fn keeps_sessions(&self) -> bool {
+        self.backend.rules.keeps_sessions
+    }
+
+    pub(crate) fn live_sessions(&self) -> usize {
+        self.task().slicelet().map_or(0, |slicelet| slicelet.sticky_keys())
     }
 
     pub(crate) fn has_store(&self) -> bool {
@@ -393,7 +408,7 @@ impl Gate {
     /// Waits until no caller needs the server or its session any more.
     pub(crate) async fn until_answered(&self) {
         if self.state().was_registered.load(Ordering::Relaxed) {
-            timeout(self.setup.args.finish_within.0, self.backend.until_answered()).await.ok();
+            timeout(self.setup.args.finish_within(), self.backend.until_answered()).await.ok();
             // In an affinity job, answers go on after their key has passed.
             self.task().until_idle().await;
         }

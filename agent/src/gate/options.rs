@@ -10,6 +10,7 @@ use mandoline::http::key::{KeyFrom, KeyInput};
 use mandoline_config_values::units::HumanDuration;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
+use mandoline_upstream::session_cookie::SessionCookie;
 
 use crate::gate::hook::HookTarget;
 use crate::gate::tls::TlsMode;
@@ -19,6 +20,13 @@ const FINISH_WITHIN_RANGE: RangeInclusive<Duration> =
     Duration::from_secs(1)..=Duration::from_secs(24 * 3_600);
 /// A gate needs about 70 MiB for this many keys, and a drain moves them within a minute or two.
 const DEFAULT_MAX_KEYS: usize = 100_000;
+/// Long enough for most downloads and streamed answers.
+const DEFAULT_FINISH_WITHIN: Duration = Duration::from_secs(5 * 60);
+const DEFAULT_IDLE_AFTER: Duration = Duration::from_secs(5 * 60);
+/// Tomcat keeps an idle session for 30 minutes, and PHP for 24.
+const SESSION_IDLE_AFTER: Duration = Duration::from_secs(30 * 60);
+/// A session is live for that time after its last request, so this lets a visit go on for as long.
+const SESSION_FINISH_WITHIN: Duration = Duration::from_secs(60 * 60);
 
 /// The gate.
 #[derive(Clone, Debug, Args)]
@@ -59,6 +67,18 @@ pub(crate) struct GateArgs {
     /// It cannot be in the body, or be the client's address.
     #[arg(long, env = "MANDOLINE_GATE_KEY", value_name = "KEY")]
     pub(crate) key: Option<KeyFrom>,
+    /// Take the cookie of the proxy's `session_cookie` as the key, for browser sessions
+    ///
+    /// Without --hook, a session stays at its server while it is live: from the return of its
+    /// cookie until --idle-after has passed without a request or socket. A drain or a reload waits
+    /// for it until --finish-within is over, and a stop until --grace is. The job must be exclusive.
+    #[arg(
+        long,
+        env = "MANDOLINE_GATE_SESSION_COOKIE",
+        value_name = "NAME",
+        conflicts_with = "key"
+    )]
+    pub(crate) session_cookie: Option<SessionCookie>,
     /// The server's path for a POST with the keys that it has to store and forget
     ///
     /// A gRPC server can take it at an address of its own, such as http://127.0.0.1:9100/unload.
@@ -109,24 +129,21 @@ pub(crate) struct GateArgs {
         value_parser = parse_method
     )]
     pub(crate) subscriptions: Vec<String>,
-    /// How long a key's answers and its hook may take before it moves
+    /// How long a key's answers and its hook may take before it moves [default: 5m, or 1h for
+    /// live sessions]
     ///
     /// After that a move for balance is called off, and a drain cuts the answers and stores the
     /// key. A stop cuts them shortly before the end of --grace.
-    #[arg(
-        long,
-        env = "MANDOLINE_GATE_FINISH_WITHIN",
-        default_value = "5m",
-        value_name = "DURATION"
-    )]
-    pub(crate) finish_within: HumanDuration,
+    #[arg(long, env = "MANDOLINE_GATE_FINISH_WITHIN", value_name = "DURATION")]
+    pub(crate) finish_within: Option<HumanDuration>,
     /// Let a move wait for each GET, for a server whose GETs must not run twice
     ///
     /// Otherwise the gate gives up a GET that has had no answer for 3 s, such as a long poll, and
     /// its caller repeats it at the key's next owner. So it does after the server has broken off.
     #[arg(long, env = "MANDOLINE_GATE_FINISH_GETS")]
     pub(crate) finish_gets: bool,
-    /// Tell the hook of keys that had no request or socket for this long [default: 5m]
+    /// Tell the hook of keys that had no request or socket for this long; without a hook, such a
+    /// session may move [default: 5m, or 30m for live sessions]
     #[arg(long, env = "MANDOLINE_GATE_IDLE_AFTER", value_name = "DURATION")]
     pub(crate) idle_after: Option<HumanDuration>,
     /// The most keys that the server has loaded [default: 100000]
@@ -145,8 +162,24 @@ impl GateArgs {
         self.hook.as_ref()?.at.as_ref()
     }
 
+    pub(crate) fn key(&self) -> Option<&KeyFrom> {
+        self.key.as_ref().or_else(|| self.session_cookie.as_ref().map(SessionCookie::key))
+    }
+
+    /// Returns true if the keys are sessions that cannot move, because the server has no hook.
+    pub(crate) const fn keeps_sessions(&self) -> bool {
+        self.session_cookie.is_some() && self.hook.is_none()
+    }
+
+    pub(crate) fn finish_within(&self) -> Duration {
+        let default =
+            if self.keeps_sessions() { SESSION_FINISH_WITHIN } else { DEFAULT_FINISH_WITHIN };
+        self.finish_within.map_or(default, |given| given.0)
+    }
+
     pub(crate) fn idle_after(&self) -> Duration {
-        self.idle_after.map_or(Duration::from_secs(5 * 60), |given| given.0)
+        let default = if self.keeps_sessions() { SESSION_IDLE_AFTER } else { DEFAULT_IDLE_AFTER };
+        self.idle_after.map_or(default, |given| given.0)
     }
 
     pub(crate) fn max_keys(&self) -> usize {
@@ -174,8 +207,10 @@ impl GateArgs {
             return Err(UserError::new("--carry needs --idle-after, such as 24h")
                 .because("a server without a store loses an idle key"));
         }
-        let (Some(_), Some(key)) = (self.gate, &self.key) else {
-            let options = if self.key.is_some() || self.hook.is_some() {
+        let (Some(_), Some(key)) = (self.gate, self.key()) else {
+            let options = if self.session_cookie.is_some() {
+                "--session-cookie and --hook"
+            } else if self.key.is_some() || self.hook.is_some() {
                 "--key and --hook"
             } else if self.gate_tls.is_some() || !self.subscriptions.is_empty() {
                 "--gate-tls and --subscriptions"
@@ -185,11 +220,19 @@ impl GateArgs {
             return Err(UserError::new(format!("{options} go with --gate"))
                 .try_this("--gate 127.0.0.1:9001 --key path:0 -- COMMAND"));
         };
-        if !FINISH_WITHIN_RANGE.contains(&self.finish_within.0) {
-            return Err(UserError::new(format!("--finish-within is {}", self.finish_within))
-                .try_this("give 1s to 24h"));
-        }
+        check_finish_within("--finish-within", self.finish_within)?;
         check_key(key, self.hook.is_some())
+    }
+}
+
+/// Checks the value of the option with this name.
+pub(crate) fn check_finish_within(
+    name: &str,
+    value: Option<HumanDuration>,
+) -> Result<(), UserError> {
+    match value.filter(|value| !FINISH_WITHIN_RANGE.contains(&value.0)) {
+        Some(value) => Err(UserError::new(format!("{name} is {value}")).try_this("give 1s to 24h")),
+        None => Ok(()),
     }
 }
 

@@ -10,9 +10,10 @@ use std::time::Duration;
 
 use mandoline::key_engine::KeyCounts;
 use mandoline::slicelet::{SessionProblem, State};
+use mandoline_config_values::units::HumanDuration;
 use mandoline_core::canary::{Canary, Verdict};
 use mandoline_core::user_error::UserError;
-use mandoline_core::work_report::{MovedKeys, describe_losses};
+use mandoline_core::work_report::{MovedKeys, counted, describe_losses};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
@@ -78,6 +79,7 @@ impl<'a> Pass<'a> {
         let failure = match self.pass_keys().await {
             Ok(()) => {
                 self.report_moved_keys().await;
+                self.report_live_sessions().await;
                 return self.judge(began.elapsed()).map_err(|failure| failure.to_string());
             }
             Err(Failure::Unfinished(failure)) => return Err(failure.to_string()),
@@ -100,7 +102,19 @@ impl<'a> Pass<'a> {
         }
     }
 
-    /// Judges a reload after which only the new server is left.
+    async fn report_live_sessions(&mut self) {
+        let count: usize = self.old.iter().map(|server| server.gate().live_sessions()).sum();
+        if count > 0 {
+            let sessions = counted(count as u64, "live session");
+            let limit = HumanDuration(self.new.gate().setup().args().finish_within());
+            self.report(format!(
+                "new sessions reach the new server. The old one runs on for {sessions}, for {limit} at most"
+            ))
+            .await;
+        }
+    }
+
+    /// Judges a reload whose new server has taken over.
     fn judge(&self, took: Duration) -> Result<String, UserError> {
         let crashed = self.old.iter().find(|server| server.agent.server_end.is_crash());
         let what = match (crashed, self.losses()) {
@@ -129,7 +143,10 @@ impl<'a> Pass<'a> {
             self.check_new_server().await?;
             let mut old = self.old.clone();
             old.retain(|server| !server.gone.is_cancelled());
-            if old.is_empty() {
+            // Live sessions may keep an old server for an hour, and that must not block the next
+            // release, or the reload of the next gate.
+            let has_new_sessions = self.new.gate().key_space() > 0;
+            if old.iter().all(|server| has_new_sessions && server.gate().live_sessions() > 0) {
                 return Ok(());
             }
             if let Some(rest) = self.follow("old", &old, &mut stall).await {
@@ -149,8 +166,12 @@ impl<'a> Pass<'a> {
         let Some(old) = old.filter(|_| new.is_on_trial()).map(|it| it.gate().clone()) else {
             return Ok(());
         };
-        let Some(mut canary) = Canary::begin(clock.now(), &old.responses()) else { return Ok(()) };
-        self.report("trying the new server with a few keys, for up to 15 s".to_owned()).await;
+        let Some(canary) = Canary::begin(clock.now(), &old.responses()) else { return Ok(()) };
+        let (mut canary, keys) = match new.keeps_sessions() {
+            true => (canary.with_only_new_keys(), "new sessions"),
+            false => (canary, "a few keys"),
+        };
+        self.report(format!("trying the new server with {keys}, for up to 15 s")).await;
 
         let Verdict { is_worse, responses, failures, expected_failures } = loop {
             self.check_new_server().await?;
@@ -261,7 +282,7 @@ impl<'a> Pass<'a> {
     }
 
     fn stall_limit(&self) -> Duration {
-        self.new.gate().setup().args().finish_within.0 + STALL_SLACK
+        self.new.gate().setup().args().finish_within() + STALL_SLACK
     }
 
     fn losses(&self) -> Option<String> {

@@ -54,6 +54,9 @@ pub(super) struct Piece {
     pub(super) is_cut: bool,
     /// Whether an attempt has closed sockets.
     pub(super) had_sockets: bool,
+    /// Whether its ranges were narrowed to its sticky keys. That happens only once, because each
+    /// further time would add slices.
+    pub(super) is_narrowed: bool,
     /// The earliest time to close a key whose requests overlap.
     pub(super) next_window: Time,
     /// The keys that the last store has kept back.
@@ -71,6 +74,7 @@ impl Piece {
             failures: 0,
             is_cut: false,
             had_sockets: false,
+            is_narrowed: false,
             next_window: now,
             staying: Vec::new(),
         }
@@ -96,6 +100,14 @@ impl Piece {
             Self { ranges: vec![range], staying, ..*self }
         };
         ranges.into_iter().map(one).collect()
+    }
+
+    /// Keeps only these ranges, and makes a piece of the others, if there are any.
+    pub(super) fn split_others(&mut self, kept: Vec<Slice>) -> Option<Self> {
+        let ranges = difference(&self.ranges, &kept);
+        self.ranges = kept;
+        let others = Self { ranges, is_narrowed: false, staying: Vec::new(), ..*self };
+        (!others.ranges.is_empty()).then_some(others)
     }
 
     /// Makes open pieces of the keys from `rest` on. Hashes spread evenly, so a part of half the

@@ -1,6 +1,11 @@
 //! Transcripts of a finisher. Keys are numbers, and slice n has the keys from 100 n to 100 n + 99.
 
+use std::sync::Arc;
+
 use super::*;
+use crate::assignment::{Assignment, SliceAssignment};
+use crate::reload::RELOAD;
+use crate::task::{SessionId, Task, TaskInfo, TaskPhase};
 
 const BEGAN: Generation = Generation { incarnation: 1, number: 7 };
 
@@ -10,6 +15,17 @@ struct Owner {
     work: Vec<WorkId>,
     stores: Vec<StoreId>,
     seen: Vec<String>,
+    assignment: Assignment,
+}
+
+const ME: SessionId = SessionId(1);
+
+/// Returns the session of the owner's task that a reload has started. The owner is number 0.
+fn session(reload: u64, phase: TaskPhase) -> (SessionId, Arc<Task>) {
+    let mut info = TaskInfo::new("a".parse().unwrap(), reload, "a:1".parse().unwrap());
+    info.labels.insert(RELOAD.to_owned(), reload.to_string());
+    let session = SessionId(ME.0 + reload);
+    (session, Arc::new(Task { phase, ..Task::new(session, info) }))
 }
 
 fn slice(number: u64) -> Slice {
@@ -25,10 +41,15 @@ fn show(ranges: &[Slice]) -> String {
 }
 
 impl Owner {
-    /// Makes an owner that may take a minute.
+    /// Makes an owner that may take a minute. Its sticky keys are idle after 20 s.
     fn new(state_path: StatePath) -> Self {
-        let finisher = Finisher::new(Duration::from_secs(60), state_path);
-        Self { finisher, now: Time::ZERO, work: Vec::new(), stores: Vec::new(), seen: Vec::new() }
+        let mut finisher = Finisher::new(Duration::from_secs(60), state_path);
+        let limits = StickyLimits { idle_after: Duration::from_secs(20), max_keys: 30 };
+        finisher.sticky = StickyKeys::new(limits);
+        let mut assignment = Assignment::exclusive("kv".parse().unwrap(), BEGAN);
+        assignment.tasks.extend([session(0, TaskPhase::Serving)]);
+        let (work, stores, seen) = Default::default();
+        Self { finisher, now: Time::ZERO, work, stores, seen, assignment }
     }
 
     /// Runs steps, and returns what happened. Each step takes a millisecond.
@@ -55,7 +76,27 @@ impl Owner {
             "over" => self.finisher.unseal(&[slice(numbers[0])]),
             "canary" => self.finisher.set_canary_keys(Some(keys.collect())),
             "all" => self.finisher.set_canary_keys(None),
-            "drain" => self.finisher.set_draining(self.now, true),
+            "drain" => {
+                self.assignment.tasks.extend([session(0, TaskPhase::Draining)]);
+                self.finisher.set_draining(self.now, true);
+            }
+            "reload" => self.assignment.tasks.extend([session(1, TaskPhase::Serving)]),
+            "rollback" => self.assignment.tasks.retain(|session, _| *session == ME),
+            "slices" => (1..numbers[0]).for_each(|number| {
+                let assigned =
+                    SliceAssignment { token: Generation { number, ..BEGAN }, ..Default::default() };
+                self.assignment.slices.set(slice(number), assigned);
+            }),
+            "stick" => keys.for_each(|key| {
+                if !self.finisher.sticky.add(self.now, key) {
+                    self.seen.push(format!("no room for {}", key.0));
+                }
+            }),
+            "unhealthy" => self.finisher.sticky.set_unhealthy(true),
+            "reset" => {
+                let keys = self.finisher.sticky.take(&[slice(numbers[0])]);
+                self.seen.push(format!("{} reset", keys.len()));
+            }
             "stop" => self.finisher.set_deadline(self.now + Duration::from_secs(numbers[0])),
             "wait" => (0..numbers[0] * 10).for_each(|_| self.tick(100)),
             "ok" | "busy" | "fail" => {
@@ -89,6 +130,7 @@ impl Owner {
 
     fn tick(&mut self, millis: u64) {
         self.now += Duration::from_millis(millis);
+        self.finisher.sticky.follow(self.now, &self.assignment, ME);
         let mut out = Vec::new();
         self.finisher.tick(self.now, &mut out);
         self.perform(out);
@@ -255,4 +297,67 @@ fn during_a_trial_only_its_keys_leave_and_the_others_do_not_run_out_of_time() {
 
     let mut owner = Owner::new(StatePath::Carry);
     assert_eq!(owner.run("canary, move 1, drain"), "store 100-199");
+}
+
+#[test]
+fn a_sticky_key_is_served_until_it_is_idle_and_the_rest_of_its_slice_leaves_at_once() {
+    check(&[
+        ("stick 5 7, move 0, ok", "store 0-4 6 8-99, seal 0-4 6 8-99"),
+        ("wait 15, ask 5, end 5, demand 5 7, pending", "None, None, 2 live sessions"),
+        ("wait 6, ok", "store 7, seal 7"),
+        ("ask 5, end 5, demand 5, wait 19", "None"),
+        ("wait 2, ok, reset 0", "store 5, seal 5, 0 reset"),
+    ]);
+}
+
+#[test]
+fn a_socket_keeps_its_key_sticky_and_a_move_for_balance_gives_up() {
+    check(&[
+        ("socket 5, stick 5, move 0, ok, wait 59, demand 5", "store 0-4 6-99, seal 0-4 6-99, None"),
+        ("wait 1, demand 5", "decline 5, None"),
+    ]);
+}
+
+#[test]
+fn a_key_that_becomes_sticky_while_its_slice_closes_stays() {
+    check(&[(
+        "ask 5, move 0, demand 5, stick 5, end 5, demand 5",
+        "Some(Wait), store 0-4 6-99, None",
+    )]);
+}
+
+#[test]
+fn sticky_keys_yield_to_a_limit_a_stop_and_bad_health() {
+    let held = ("socket 5, stick 5, move 0, ok, wait 30", "store 0-4 6-99, seal 0-4 6-99");
+    let reset = ("end 5, ok, reset 0", "store 5, seal 5, 1 reset");
+    check(&[held, ("drain, wait 59, demand 5, wait 2, demand 5", "None, Some(Cut)"), reset]);
+    check(&[held, ("stop 9, wait 8, demand 5, wait 2, demand 5", "None, Some(Cut)"), reset]);
+    check(&[held, ("unhealthy, demand 5", "Some(End)"), reset]);
+}
+
+#[test]
+fn the_limit_of_a_reload_runs_from_its_start_and_ends_with_a_rollback() {
+    let began = ("socket 5, stick 5, reload, wait 50", "");
+    let held = ("move 0, ok, wait 9, demand 5", "store 0-4 6-99, seal 0-4 6-99, None");
+    check(&[began, held, ("wait 2, demand 5", "Some(End)")]);
+    check(&[began, ("rollback, reload", ""), held, ("wait 2, demand 5", "None")]);
+}
+
+#[test]
+fn many_sticky_keys_share_a_few_ranges_and_further_ones_find_no_room() {
+    let mut owner = Owner::new(StatePath::Store);
+    // Sixteen pairs of keys, with gaps of one within a pair and of three between two.
+    let pairs = (0..16).flat_map(|pair| [6 * pair, 6 * pair + 2]);
+    owner.act("stick", &pairs.collect::<Vec<_>>());
+    let seen = owner.run("move 0");
+    assert!(seen.starts_with("no room for 90, no room for 92, store 1 3-5 9-11 15-17 "), "{seen}");
+    assert!(seen.ends_with(" 81-83 87-99"), "{seen}");
+}
+
+#[test]
+fn a_job_with_too_many_slices_divides_none_for_balance() {
+    check(&[
+        ("stick 5, slices 1000, move 0 1, ok", "store 100-199, seal 100-199"),
+        ("drain", "store 0-4 6-99"),
+    ]);
 }

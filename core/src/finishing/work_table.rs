@@ -50,6 +50,11 @@ impl WorkTable {
         self.work.get_mut(&id).map(change);
     }
 
+    /// Returns true if there is work on a key.
+    pub(super) fn has(&self, key: SliceKey) -> bool {
+        self.work.range(WorkId { key, number: 0 }..).next().is_some_and(|(id, _)| id.key == key)
+    }
+
     /// Returns the work on the keys of these ranges.
     pub(super) fn within(&self, ranges: &[Slice]) -> impl Iterator<Item = (SliceKey, &Work)> {
         let in_range = |range: &Slice| {

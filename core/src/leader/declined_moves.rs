@@ -34,6 +34,11 @@ impl DeclinedMoves {
         self.0.push_back(DeclinedMove { at: now, slice, owner });
     }
 
+    /// Lets the slices of an owner move again at once.
+    pub(super) fn forget(&mut self, owner: SessionId) {
+        self.0.retain(|declined| declined.owner != owner);
+    }
+
     /// Returns the indexes of the slices that stay.
     pub(super) fn staying(&self, now: Time, assignment: &Assignment) -> Vec<u32> {
         let backoff = |owner| match assignment.tasks.get(owner).map(|task| task.phase) {

@@ -35,6 +35,7 @@ use crate::restart::{RestartDenied, Restarts};
 use crate::returning_tasks::ReturningTasks;
 use crate::spec::Consistency;
 use crate::state::{ClusterState, Job};
+use crate::sticky::is_sticky;
 use crate::task::{SessionId, Task, TaskInfo, TaskPhase};
 use crate::time::Time;
 
@@ -191,7 +192,9 @@ impl JobLeader {
         self.crashes.sync(now, job);
         self.former_slices.sync(now, job);
         self.restarts.sync(now, job);
-        self.standby.sync(now, job);
+        if let Some(early_round) = self.standby.sync(now, job) {
+            self.rounds.bring_forward(early_round);
+        }
         self.loads.sync(assignment);
         self.performance.sync(job);
         let leaving = as_draining(Arc::clone(assignment), self.reloads.givers());
@@ -435,6 +438,7 @@ impl JobLeader {
 
     /// Proposes the next steps of the job's hand-offs, if any are due.
     pub(super) fn advance_hand_offs(&mut self, now: Time, job: &JobName, out: &mut Actions) {
+        self.performance.broken_tasks().for_each(|owner| self.hand_offs.overrule_sticky(owner));
         let liveness = &self.failures.liveness;
         let steps = self.hand_offs.propose(now, job, |session| liveness.is_away(session));
         out.extend(steps.map(LeaderAction::Propose));
@@ -466,6 +470,10 @@ impl JobLeader {
             // A weight changes only after several periods, so the excess is no spike.
             self.rounds.end_spike_wait();
         }
+        // The owner has kept these slices for sticky keys, which would go on failing.
+        let is_sticky =
+            |it: &SessionId| job.assignment.tasks.get(it).is_some_and(|it| is_sticky(&it.info));
+        self.performance.broken_tasks().filter(is_sticky).for_each(|it| self.declined.forget(it));
         self.loads.update_hints(job, &self.performance);
         if self.rounds.is_idle() {
             self.rounds.count_round(self.are_all_connected(&job.assignment));

@@ -63,6 +63,11 @@ impl Ejection {
         self.ejected.get(&session).copied()
     }
 
+    /// Returns the ejected tasks whose weight has hardly grown. A good period would raise it more.
+    pub(super) fn broken_tasks(&self) -> impl Iterator<Item = SessionId> {
+        self.ejected.iter().filter(|(_, weight)| **weight < PROBE_WEIGHT * GROWTH).map(|it| *it.0)
+    }
+
     /// Lets the weights of ejected tasks recover, and ends the ejections that are over.
     fn readmit(&mut self, readings: &[Reading], elapsed_periods: f64) {
         self.ejected.retain(|task, weight| {

@@ -4,6 +4,7 @@
 pub mod spelling;
 pub mod request_head;
 pub mod new_key;
+pub mod session_cookie;
 pub mod descriptors;
 pub mod tls;
 pub mod transport;

@@ -805,6 +805,9 @@ pub struct PendingWork {
     /// Why the latest key could not be carried, or empty. The leader reads 300 characters.
     #[prost(string, tag = "6")]
     pub problem: ::prost::alloc::string::String,
+    /// The keys that stay while they are in use, such as browser sessions.
+    #[prost(uint64, tag = "7")]
+    pub sticky_keys: u64,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct StayingKey {

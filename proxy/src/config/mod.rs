@@ -14,7 +14,6 @@ pub mod listener;
 pub mod upgrade;
 pub mod compression;
 pub mod script;
-pub mod session_cookie;
 pub mod path_rewrite;
 pub mod error_texts;
 pub mod cors;

@@ -5,6 +5,7 @@ use std::time::Duration;
 use mandoline::http::key::KeyFrom;
 use mandoline_config_values::units::{ByteSize, HumanDuration};
 use mandoline_core::name::JobName;
+use mandoline_upstream::session_cookie::SessionCookie;
 use mandoline_upstream::transport::UpstreamProtocol;
 use serde::Deserialize;
 
@@ -18,7 +19,6 @@ use crate::config::limits::ProxyLimits;
 use crate::config::path_rewrite::PathRewrite;
 use crate::config::route_table::Match;
 use crate::config::script::ScriptConfig;
-use crate::config::session_cookie::SessionCookie;
 use crate::config::timeouts::check_timeout;
 use crate::config::upgrade::{OnMove, Upgrade};
 

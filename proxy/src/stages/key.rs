@@ -53,9 +53,7 @@ pub(crate) async fn key<E: Effects>(
     // The key may have been elsewhere.
     let fault = body.as_ref().and_then(|body| body.fault.as_ref()).map(ToString::to_string);
     let may_draw = route.options().new_key && fault.is_none();
-    let refusal = |miss: KeyError| {
-        ProxyError::Key(fault.unwrap_or_else(|| format!("{miss}; the key is {}", key.describe())))
-    };
+    let refusal = |miss| ProxyError::Key(fault.unwrap_or_else(|| explain_miss(&miss, key)));
     let (key, translated) = match &route.lookup {
         None => {
             let found = match body {
@@ -83,6 +81,18 @@ pub(crate) async fn key<E: Effects>(
         }
     };
     Ok(found(request, admitted, key, translated))
+}
+
+/// Says why a request has no usable key at `place`. A browser's first requests have none at all, so
+/// that case also names the remedies.
+fn explain_miss(miss: &KeyError, place: &KeyFrom) -> String {
+    let cause = format!("{miss}; the key is {}", place.describe());
+    if !is_absent(miss) || place.reads_body() || !place.is_whole() {
+        return cause;
+    }
+    format!(
+        "{cause}. To serve / and static files too, let the key be first({place}, 'home'). For browser sessions, use session_cookie in place of a key"
+    )
 }
 
 /// Gives a request without a key at `place` a random one.

@@ -149,7 +149,9 @@ pub(crate) async fn enter<E: Effects>(
 
     if let Some(cookie) = &admitted.route.options().session_cookie {
         let is_https = request.client.is_https();
-        admitted.session = NewSession::begin(cookie, &mut request.head, is_https).map(Box::new);
+        admitted.session =
+            NewSession::begin(cookie, &admitted.job.owners.clerk, &mut request.head, is_https)
+                .map(Box::new);
         if admitted.session.is_some() {
             request.exchange.explain(|draft| draft.session(cookie.name()));
         }

@@ -3,11 +3,13 @@
 
 use http::header::{self, HeaderMap, HeaderValue};
 use http::request::Parts;
+use mandoline::clerk::Clerk;
 use mandoline::http::headers::lists;
 use mandoline::http::key::KeyInput;
+use mandoline_core::key_hash::SliceKey;
 use mandoline_core::key_source::KeyError;
-
-use crate::config::session_cookie::SessionCookie;
+use mandoline_core::sticky::choose_new_key;
+use mandoline_upstream::session_cookie::{NEW_SESSION, SessionCookie};
 
 /// A session that begins with this request.
 pub(crate) struct NewSession {
@@ -17,14 +19,20 @@ pub(crate) struct NewSession {
 
 impl NewSession {
     /// Adds a new cookie to a request that has none. The task sees it as if the client had sent it.
-    pub(crate) fn begin(cookie: &SessionCookie, head: &mut Parts, is_https: bool) -> Option<Self> {
+    /// `clerk` is that of the request's job.
+    pub(crate) fn begin(
+        cookie: &SessionCookie,
+        clerk: &Clerk,
+        head: &mut Parts,
+        is_https: bool,
+    ) -> Option<Self> {
         let known = cookie.key().bytes_in(&KeyInput { head, host: None, client: None, body: None });
         if !matches!(known, Err(KeyError::NoKey | KeyError::Empty)) {
             return None;
         }
-        let mut random = [0; 16];
-        getrandom::fill(&mut random).expect("the system has random numbers");
-        let value = format!("{:032x}", u128::from_ne_bytes(random));
+        let value = new_value(clerk);
+        head.headers.insert(NEW_SESSION, HeaderValue::from_static("1"));
+
         // The first cookie of a name counts.
         let mut pairs = format!("{}={value}", cookie.name()).into_bytes();
         for line in head.headers.get_all(header::COOKIE) {
@@ -43,11 +51,7 @@ impl NewSession {
 
     /// Gives the cookie to the client with the response, unless the task sets it itself.
     pub(crate) fn add_to(self, response: &mut HeaderMap) {
-        let sets_it = |line: &HeaderValue| {
-            let name = line.as_bytes().split(|b| *b == b'=').next().unwrap_or_default();
-            name.trim_ascii() == self.name.as_bytes()
-        };
-        if response.get_all(header::SET_COOKIE).iter().any(sets_it) {
+        if SessionCookie::is_set_by(&self.name, response) {
             return;
         }
         response.append(header::SET_COOKIE, self.set_cookie);
@@ -57,4 +61,15 @@ impl NewSession {
             response.append(header::CACHE_CONTROL, HeaderValue::from_static("private"));
         }
     }
+}
+
+/// Returns a random value whose key is not about to move. The candidates are consecutive numbers,
+/// which are as hard to guess as the first one.
+fn new_value(clerk: &Clerk) -> String {
+    let mut random = [0; 16];
+    getrandom::fill(&mut random).expect("the system has random numbers");
+    let first = u128::from_ne_bytes(random);
+    let candidate = |number: usize| format!("{:032x}", first.wrapping_add(number as u128));
+    let hash = |number| SliceKey::of(candidate(number).as_bytes());
+    candidate(clerk.assignment().map_or(0, |assignment| choose_new_key(&assignment, hash)))
 }

@@ -183,6 +183,7 @@ async fn a_request_without_one_usable_key_is_told_what_was_expected() {
             "the request has no key; the key is segment 1 of the path, counted from 0, as in /anything/KEY",
         ),
         ("path:1", "GET /kv/ HTTP/1.1", "", "the key is empty; "),
+        ("path:1", "GET /app.css HTTP/1.1", "", "let the key be first(path:1, 'home')"),
         (
             "path:1",
             "GET /kv/%x HTTP/1.1",

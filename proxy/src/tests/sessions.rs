@@ -33,7 +33,9 @@ async fn the_second_request_of_a_session_reaches_the_task_of_the_first() {
         let task = owner(session.as_bytes());
         assert!(first.contains(&format!("\r\n\r\n{task} ")), "{first}");
         assert!(first.contains(&format!("cookie: cart={session}; theme=dark; cart=")), "{first}");
+        assert!(first.contains("mandoline-new-session: 1"), "{first}");
         let second = fixture.talk(&get(&format!("cookie: cart={session}\r\n"))).await;
+        assert!(!second.contains("mandoline-new-session"), "{second}");
         assert!(second.contains(&format!("\r\n\r\n{task} ")), "{second}");
         assert!(begun(&second).is_none() && !second.contains("cache-control"), "{second}");
     }

@@ -86,6 +86,10 @@ async fn both_ends_use_renewed_files_and_ignore_broken_ones() {
     let port = slicelet.watch_address().unwrap().to_string().parse().unwrap();
     let connects = async || client.connector.connect(&port).await.is_ok();
     assert!(connects().await);
+    let named =
+        read_in(client_files.path().to_str().unwrap(), &format!("{changes} TLS_NAME=other"));
+    let refusal = named.unwrap().slicelet().peer_connector().connect(&port).await.unwrap_err();
+    assert!(format!("{refusal:?}").contains("other"), "{refusal:?}");
 
     install("new.pem", server_files.path());
     assert!(!connects().await, "the client still trusts only the old CA");

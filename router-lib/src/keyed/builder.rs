@@ -175,11 +175,11 @@ impl<T: Value> Builder<T> {
     }
 
     fn engine_config(&self, group: PeerGroup) -> Result<EngineConfig, slicelet::StartError> {
-        let slicelet::Builder { job, connector, peer_tls, .. } = &self.slicelet;
+        let slicelet::Builder { job, peer_tls, .. } = &self.slicelet;
         let carry = CarryConfig {
             job: JobName::new(job)
                 .map_err(|error| slicelet::StartError::Job(job.clone(), error))?,
-            connector: connector.clone().unshared(),
+            connector: self.slicelet.peer_connector().unshared(),
             has_tls: peer_tls.is_some(),
             group,
             time_per_key: MOVE_TIME_PER_KEY,

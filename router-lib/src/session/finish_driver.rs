@@ -31,6 +31,8 @@ const TICK_EVERY: Duration = Duration::from_millis(50);
 /// The time from a change to the next tick. A tick reads all work that moves wait for, so changes
 /// are batched.
 const TICK_SOON: Duration = Duration::from_millis(2);
+/// The time between two ticks without a move, which only find the sticky keys that are idle.
+const STICKY_TICK_EVERY: Duration = Duration::from_secs(1);
 
 /// The application's callback that stores ranges of keys, and returns the keys that have to stay.
 pub(crate) type FinishCallback = Arc<dyn Fn(&[Slice]) -> StoreResult + Send + Sync>;
@@ -111,6 +113,9 @@ impl FinishDriver {
         let mut actions = Vec::new();
         let mut finisher = work.finisher();
         finisher.set_draining(now, task.is_some_and(|task| task.phase == TaskPhase::Draining));
+        if let Some(task) = task.filter(|_| finisher.sticky.is_enabled()) {
+            finisher.sticky.follow(now, session.known(), task.session);
+        }
 
         if !self.to_unseal.is_empty() {
             finisher.unseal(&union(self.to_unseal.drain(..)));
@@ -140,7 +145,9 @@ impl FinishDriver {
 
         let has_changed = finisher.tick(now, &mut actions);
         let has_work = finisher.is_finishing() || !self.to_finish.is_empty();
-        self.next_tick = has_work.then(|| Instant::now() + TICK_EVERY);
+        let idle_pause = finisher.sticky.is_enabled().then_some(STICKY_TICK_EVERY);
+        let pause = has_work.then_some(TICK_EVERY).or(idle_pause);
+        self.next_tick = pause.map(|pause| Instant::now() + pause);
         drop((finisher, view));
         if has_changed {
             self.owned.changed.notify_waiters();

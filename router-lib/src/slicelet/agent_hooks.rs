@@ -1,6 +1,8 @@
 //! Hidden methods of a slicelet that only the agent's gate calls.
 
 use mandoline_access::certificate::CertificateName;
+use mandoline_core::key_hash::SliceKey;
+use mandoline_core::slice::Slice;
 use mandoline_core::work_report::ServerFaults;
 use tonic::Status;
 
@@ -12,6 +14,22 @@ impl Slicelet {
     /// Reports the server's faults. Each fault raises an alarm.
     pub fn report_server(&self, faults: ServerFaults) {
         lock(&self.owned.ledger).server = Some(faults);
+    }
+
+    /// Keeps a key here until it is idle. Call this while you have a guard of the key. Returns false
+    /// if the task has too many such keys.
+    pub fn add_sticky_key(&self, key: SliceKey) -> bool {
+        self.owned.work.as_ref().is_some_and(|work| work.finisher().sticky.add(work.now(), key))
+    }
+
+    /// Forgets and returns the sticky keys of slices that the task has lost.
+    pub fn take_sticky_keys(&self, slices: &[Slice]) -> Vec<SliceKey> {
+        self.owned.work.iter().flat_map(|work| work.finisher().sticky.take(slices)).collect()
+    }
+
+    /// Counts the sticky keys.
+    pub fn sticky_keys(&self) -> usize {
+        self.owned.sticky_keys()
     }
 
     /// Checks that a verified certificate with these names may call the job. The status is

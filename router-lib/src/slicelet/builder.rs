@@ -7,9 +7,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::finishing::StoreOutcome;
+use mandoline_core::finishing::{StickyLimits, StoreOutcome};
 use mandoline_core::report::Size;
 use mandoline_core::slice::Slice;
+use mandoline_core::sticky::STICKY;
 use mandoline_core::task::PullKey;
 use mandoline_core::work_report::StayingKey;
 use mandoline_distributor::connect::Connector;
@@ -89,6 +90,8 @@ pub struct Builder {
     pub(crate) finish_within: Option<Duration>,
     clock: LeaseClock,
     pub(crate) connector: Connector,
+    /// Replaces that connector for fetching state from other tasks.
+    pub(crate) peer_connector: Option<Connector>,
     calls: HandOffCallbacks,
     pub(crate) movable: Option<Arc<dyn Movable>>,
     /// The key of a gate that carries state itself.
@@ -96,6 +99,7 @@ pub struct Builder {
     secret: Option<TaskSecret>,
     cache: Option<PathBuf>,
     keeps_memory: bool,
+    sticky: StickyLimits,
 }
 
 impl Builder {
@@ -289,6 +293,13 @@ impl Builder {
         self
     }
 
+    /// Lets a gate keep keys while they are in use. It needs [`Builder::finish_within`].
+    #[doc(hidden)]
+    pub fn sticky_keys(mut self, limits: StickyLimits) -> Self {
+        self.sticky = limits;
+        self.label(STICKY.0, STICKY.1)
+    }
+
     /// Serves these gRPC services too, at the port of [`Builder::watch_address`].
     #[cfg(feature = "keyed")]
     pub(crate) fn peer_routes(mut self, routes: Routes) -> Self {
@@ -354,6 +365,12 @@ impl Builder {
     pub fn connector(mut self, connector: Connector) -> Self {
         // Its thread must not work for clerks.
         self.connector = connector.unshared();
+        self.peer_connector = None;
         self
+    }
+
+    /// Returns the connector for fetching state from other tasks.
+    pub(crate) fn peer_connector(&self) -> Connector {
+        self.peer_connector.as_ref().unwrap_or(&self.connector).clone()
     }
 }

@@ -13,7 +13,7 @@ use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 
 use crate::dev::control_plane::{ControlPlane, wait_for};
-use crate::dev::proxy::DevProxy;
+use crate::dev::proxy::{DevProxy, DevRoute};
 use crate::dev::tasks::DevTasks;
 use crate::dev::{DevArgs, program_name, with_short_rounds};
 
@@ -31,7 +31,8 @@ impl DevCluster {
         let plane = ControlPlane::start(args, &spec).await?;
         let tasks = DevTasks::start(&plane.job, &plane.client.addresses, args.tasks)?;
         wait_for(plane.newest.served_by(args.tasks.into()), "some slices have no task yet").await?;
-        let proxy = DevProxy::start(&plane, KeyFrom::path(1), false).await?;
+        let route = DevRoute { key: KeyFrom::path(1), new_key: false, session_cookie: None };
+        let proxy = DevProxy::start(&plane, route).await?;
         Ok(Self { tasks, proxy, plane })
     }
 

@@ -45,6 +45,7 @@ use crate::drive::{Driver, DriverLoad, Rate, ReplayPace, RunLimits, Speed};
 /// its variables HOST and PORT, or at {port} in its command:
 ///   mandoline dev --key path:0 -- npm start
 ///   mandoline dev --key header:x-user --hook /_keys --shuffle -- uvicorn main:app --port {port}
+///   mandoline dev --session-cookie server -- php -S 127.0.0.1:{port}    # browser sessions
 ///   mandoline dev --service service.yaml
 ///
 /// A Rust program that links the library runs without gates:
@@ -112,7 +113,9 @@ pub struct DevArgs {
 impl DevArgs {
     /// Returns false for a linked program without a key, because a proxy could not route for it.
     const fn has_proxy(&self) -> bool {
-        !self.own_server.is_given() || self.key.is_some() || self.own_server.service.is_some()
+        let OwnServerArgs { service, session_cookie, .. } = &self.own_server;
+        let has_key = self.key.is_some() || session_cookie.is_some() || service.is_some();
+        has_key || !self.own_server.is_given()
     }
 }
 

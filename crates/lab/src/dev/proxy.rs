@@ -13,11 +13,20 @@ use mandoline_proxy::active_config::RunningServices;
 use mandoline_proxy::config::ProxyConfig;
 use mandoline_proxy::listeners::sockets::SocketsError;
 use mandoline_proxy::proxy::{Proxy, ProxyStartError};
+use mandoline_upstream::session_cookie::SessionCookie;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 use crate::dev::control_plane::{ControlPlane, START_WITHIN};
 use crate::dev::first_attempts::FirstAttemptCounter;
+
+/// How the proxy finds the key of a request, or makes one.
+#[derive(Clone)]
+pub(crate) struct DevRoute {
+    pub(crate) key: KeyFrom,
+    pub(crate) new_key: bool,
+    pub(crate) session_cookie: Option<SessionCookie>,
+}
 
 /// A proxy for one job.
 pub(crate) struct DevProxy {
@@ -31,11 +40,7 @@ pub(crate) struct DevProxy {
 
 impl DevProxy {
     /// Starts the proxy once its clerk has the newest assignment.
-    pub(crate) async fn start(
-        plane: &ControlPlane,
-        key: KeyFrom,
-        new_key: bool,
-    ) -> Result<Self, UserError> {
+    pub(crate) async fn start(plane: &ControlPlane, route: DevRoute) -> Result<Self, UserError> {
         let ControlPlane { job, client, newest, listen, .. } = plane;
         let assigners = client.addresses.as_slice();
         let clerk = Clerk::builder(job.clone())
@@ -59,8 +64,9 @@ impl DevProxy {
             flags: flags.flags(),
             ..RunningServices::new([clerk.clone()])
         };
-        let mut config = ProxyConfig::new(*listen, key, job.clone());
-        config.routes[0].options.new_key = new_key;
+        let mut config = ProxyConfig::new(*listen, route.key, job.clone());
+        config.routes[0].options.new_key = route.new_key;
+        config.routes[0].options.session_cookie = route.session_cookie;
         let proxy = Proxy::start(config, services, &CancellationToken::new());
         let proxy = proxy.map_err(not_started)?;
         let reporting = tokio::spawn(proxy.pauses().report_to(flags.standing()));

@@ -34,10 +34,9 @@ use crate::tables::sqlite::SqliteTable;
     { "required": ["http"] },
 ])))]
 pub(crate) struct LookupSection {
-    /// A table in an SQLite file. It needs a build with `--features sqlite`.
+    /// A table in an SQLite file.
     sqlite: Option<SqliteSection>,
-    /// A table in PostgreSQL, over up to four connections. It needs a build with `--features
-    /// postgres`.
+    /// A table in PostgreSQL, over up to four connections.
     postgres: Option<PostgresSection>,
     /// A table behind an HTTP service, which gets up to 16 queries at a time.
     http: Option<HttpTableSection>,

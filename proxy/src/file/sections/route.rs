@@ -11,13 +11,13 @@ use mandoline_config_values::text::Text;
 use mandoline_config_values::yaml_file::deserializer::Spanned;
 use mandoline_core::name::JobName;
 use mandoline_core::user_error::UserError;
+use mandoline_upstream::session_cookie::SessionCookie;
 use serde::Deserialize;
 
 use crate::config::headers::HeaderKey;
 use crate::config::pattern::{RouteHostPattern, RoutePathPattern};
 use crate::config::route::{RouteConfig, RouteDestination, RouteOptions};
 use crate::config::route_table::{AmbiguousRoutes, Match};
-use crate::config::session_cookie::SessionCookie;
 
 /// A route: the requests that it matches, and their destination.
 #[derive(Clone, Debug, Deserialize)]

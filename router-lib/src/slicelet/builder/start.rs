@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mandoline_core::assignment::Assignment;
 use mandoline_core::consent::FINISH_WITHIN;
-use mandoline_core::finishing::StatePath;
+use mandoline_core::finishing::{StatePath, StickyKeys};
 use mandoline_core::generation::Generation;
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::session::AfterSession;
@@ -95,7 +95,7 @@ impl Builder {
         let cached = load_at_start(&mut self.cache, |path| load_assignment(path, &job));
         let hub = Hub::new();
         let transfers = self.movable.as_ref().map(|state| {
-            let connector = self.connector.clone();
+            let connector = self.peer_connector();
             let key = secret.pull_key_pair();
             TransferDriver::new(&job, info.incarnation, state, connector, key, SWITCH_TIMEOUT)
         });
@@ -127,6 +127,9 @@ impl Builder {
         };
         owned.work =
             self.finish_within.map(|within| KeyWork::new(within, state_path, self.clock.clone()));
+        if let Some(work) = &owned.work {
+            work.finisher().sticky = StickyKeys::new(self.sticky);
+        }
 
         let session = SessionConfig {
             job,

@@ -32,9 +32,9 @@ pub(super) fn greeting(
     let job = &plane.job;
     let program = program_name();
 
-    let (proxy_line, request) = match proxy.zip(server.key.as_ref()) {
-        Some((proxy, key)) => {
-            (format!("  proxy          http://{proxy}\n"), sample_request(key, proxy))
+    let (proxy_line, request) = match proxy.zip(server.route.as_ref()) {
+        Some((proxy, route)) => {
+            (format!("  proxy          http://{proxy}\n"), sample_request(&route.key, proxy))
         }
         None => {
             let first = addresses.first().unwrap_or(&"SERVER");

@@ -42,8 +42,8 @@ pub(super) async fn run(args: DevArgs) -> Result<ExitCode, UserError> {
     if let Some(store) = &store {
         store.take_over(&plane).await?;
     }
-    let proxy = match server.key.clone() {
-        Some(key) => Some(DevProxy::start(&plane, key, server.new_key).await?),
+    let proxy = match server.route.clone() {
+        Some(route) => Some(DevProxy::start(&plane, route).await?),
         None => None,
     };
     let ready = CancellationToken::new();
@@ -78,7 +78,9 @@ pub(super) async fn run(args: DevArgs) -> Result<ExitCode, UserError> {
     let (text, code) = match (outcome?, server.launch) {
         (true, _) => ("stopped\n", ExitCode::SUCCESS),
         // The last tasks have nobody to hand their state to, and may report that as a failure.
-        (false, Launch::Gated { carries: true, .. } | Launch::Linked { .. }) if store.is_none() => {
+        (false, Launch::Gated { has_only_copy: true, .. } | Launch::Linked { .. })
+            if store.is_none() =>
+        {
             ("stopped; the servers' memory is gone\n", ExitCode::SUCCESS)
         }
         (false, _) => {

@@ -4,13 +4,14 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args};
-use mandoline::http::key::KeyFrom;
 use mandoline_agent::AgentArgs;
 use mandoline_agent::service::{Service, refuse_gate_options};
 use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_core::user_error::UserError;
+use mandoline_upstream::session_cookie::SessionCookie;
 
 use crate::dev::own_server::store_file::DEFAULT_FILE;
+use crate::dev::proxy::DevRoute;
 use crate::dev::{DevArgs, parse_key, with_short_rounds};
 
 /// The user's own server.
@@ -22,6 +23,11 @@ pub(crate) struct OwnServerArgs {
     /// A YAML file with the job, key, command, hook and health check; flags override it
     #[arg(long, value_name = "FILE")]
     pub(crate) service: Option<PathBuf>,
+    /// For browser sessions, in place of --key: the proxy gives each new visitor a cookie of this
+    /// name, which your server must not use itself. Without --hook, a live session stays at its
+    /// server
+    #[arg(long, value_name = "NAME", requires = "own_server", conflicts_with_all = ["key", "new_key"])]
+    pub(crate) session_cookie: Option<SessionCookie>,
     /// Run without gates, for a program that links the library and reads its settings from the
     /// environment; with --key there is a proxy too
     #[arg(long, requires = "own_server")]
@@ -62,21 +68,45 @@ impl OwnServerArgs {
         self.service.is_some() || !self.command.is_empty()
     }
 
+    /// Returns the proxy's route. `key` is the value of --key.
+    fn route(
+        &self,
+        key: Option<&str>,
+        service: Option<&Service>,
+    ) -> Result<Option<DevRoute>, UserError> {
+        let (key, session_cookie) = match (key, &self.session_cookie, service) {
+            (Some(key), _, _) => (parse_key(key)?, None),
+            (None, Some(cookie), _) => (cookie.key().clone(), Some(cookie.clone())),
+            (None, None, Some(service)) => (service.key().clone(), service.session_cookie.clone()),
+            (None, None, None) => return Ok(None),
+        };
+        let new_key = self.new_key || service.is_some_and(|it| it.new_key);
+        Ok(Some(DevRoute { key, new_key, session_cookie }))
+    }
+
     fn gated_launch(
         &self,
         service: Option<&Service>,
         spec: &JobSpec,
-        key: Option<&KeyFrom>,
+        route: Option<&DevRoute>,
     ) -> Result<Launch, UserError> {
-        let key = key.ok_or_else(|| {
+        let route = route.ok_or_else(|| {
             UserError::new("--key is missing")
                 .because("it says which requests belong to the same server")
-                .try_this("--key path:0 for /KEY/.., --key query:room or --key header:x-user. For a program that links the library, give --linked")
+                .try_this("--key path:0 for /KEY/.., --key query:room or --key header:x-user. For browser sessions, give --session-cookie server. For a program that links the library, give --linked")
         })?;
-        let agent_words = self.agent_words(spec, key);
+        let agent_words = self.agent_words(spec, route);
         // Otherwise each gate would print the same error.
         AgentArgs::check_words(&[&["--gate=127.0.0.1:0".into()], &agent_words[..]].concat())?;
-        Ok(Launch::Gated { agent_words, carries: self.carry || service.is_some_and(|it| it.carry) })
+
+        let has_hook = self.hook.is_some() || service.is_some_and(Service::has_hook);
+        let keeps_sessions = route.session_cookie.is_some() && !has_hook;
+        if keeps_sessions && spec.consistency != Consistency::Exclusive {
+            return Err(UserError::new("--session-cookie needs an exclusive job, or --hook")
+                .because("only there does a move wait for a live session"));
+        }
+        let carries = self.carry || service.is_some_and(|it| it.carry);
+        Ok(Launch::Gated { agent_words, has_only_copy: carries || keeps_sessions })
     }
 
     fn linked_launch(&self, service: Option<&Service>) -> Result<Launch, UserError> {
@@ -97,8 +127,12 @@ impl OwnServerArgs {
     }
 
     /// Returns the last arguments of each agent.
-    fn agent_words(&self, spec: &JobSpec, key: &KeyFrom) -> Vec<OsString> {
-        let mut options = vec![format!("--job={}", spec.name), format!("--key={key}")];
+    fn agent_words(&self, spec: &JobSpec, route: &DevRoute) -> Vec<OsString> {
+        let key = match &route.session_cookie {
+            Some(cookie) => format!("--session-cookie={cookie}"),
+            None => format!("--key={}", route.key),
+        };
+        let mut options = vec![format!("--job={}", spec.name), key];
         options.extend(self.hook.iter().map(|path| format!("--hook={path}")));
         options.extend(self.health.iter().map(|path| format!("--health={path}")));
         if self.carry {
@@ -120,7 +154,11 @@ impl OwnServerArgs {
 #[derive(Clone)]
 pub(super) enum Launch {
     /// An agent runs the server behind its gate.
-    Gated { agent_words: Vec<OsString>, carries: bool },
+    Gated {
+        agent_words: Vec<OsString>,
+        /// Whether state is only in the servers' memory, unless there is a store.
+        has_only_copy: bool,
+    },
     /// The server links the library, and registers itself.
     Linked { command: Vec<OsString> },
 }
@@ -129,8 +167,7 @@ pub(super) enum Launch {
 pub(super) struct OwnServer {
     pub(super) spec: JobSpec,
     /// Only a linked program may have none, because it finds the key in a request itself.
-    pub(super) key: Option<KeyFrom>,
-    pub(super) new_key: bool,
+    pub(super) route: Option<DevRoute>,
     pub(super) launch: Launch,
     /// The SQLite file, if the service has a store.
     pub(super) store: Option<PathBuf>,
@@ -146,9 +183,7 @@ impl OwnServer {
         {
             eprintln!("warning: {warning}");
         }
-        let key = args.key.as_deref().map(parse_key).transpose()?;
-        let key = key.or_else(|| service.map(|it| it.key.clone()));
-        let new_key = flags.new_key || service.is_some_and(|it| it.new_key);
+        let route = flags.route(args.key.as_deref(), service)?;
         let mut spec = args.job.spec(service.map_or_else(default_spec, |it| it.job.clone()))?;
         if flags.shuffle && (args.tasks < 2 || spec.local_disks.is_some()) {
             return Err(UserError::new("--shuffle cannot move any key")
@@ -158,7 +193,7 @@ impl OwnServer {
         let launch = if flags.linked || service.is_some_and(|it| it.linked) {
             flags.linked_launch(service)?
         } else {
-            flags.gated_launch(service, &spec, key.as_ref())?
+            flags.gated_launch(service, &spec, route.as_ref())?
         };
         let default_store = || service.filter(|it| it.store).map(|_| DEFAULT_FILE.into());
         let store = flags.store.clone().or_else(default_store);
@@ -167,17 +202,17 @@ impl OwnServer {
                 .because("only one server may have a key's state"));
         }
         // With a store, the keys of a silent task lose nothing by moving on at once.
-        if matches!(launch, Launch::Linked { .. } | Launch::Gated { carries: true, .. })
+        if matches!(launch, Launch::Linked { .. } | Launch::Gated { has_only_copy: true, .. })
             && store.is_none()
         {
             spec.protect_state();
         }
-        if key.is_none() && (new_key || args.listen.is_some()) {
+        if route.is_none() && (flags.new_key || args.listen.is_some()) {
             return Err(UserError::new("--listen and --new-key need --key")
                 .because("they are options of the proxy, which runs only if it can find the key")
                 .try_this("add the key that your program uses, such as --key path:1"));
         }
-        Ok(Self { spec, key, new_key, launch, store })
+        Ok(Self { spec, route, launch, store })
     }
 }
 

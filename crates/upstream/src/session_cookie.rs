@@ -3,11 +3,15 @@
 use std::fmt;
 use std::str::FromStr;
 
+use http::header::{HeaderMap, HeaderName, SET_COOKIE};
 use mandoline::http::key::KeyFrom;
 use mandoline_config_values::invalid_text::{InvalidText, shown};
 use mandoline_config_values::read_from_text;
 use mandoline_config_values::text_form::TextForm;
 use mandoline_core::key_source::KeySource;
+
+/// In a request to a task: the proxy has just made the cookie, so the client has yet to return it.
+pub const NEW_SESSION: HeaderName = HeaderName::from_static("mandoline-new-session");
 
 /// A cookie in the syntax of `Set-Cookie`, without a value: `cart; Max-Age=86400`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -32,15 +36,23 @@ impl SessionCookie {
         &self.key
     }
 
+    /// Returns true if a response sets a cookie of this name.
+    pub fn is_set_by(name: &str, response: &HeaderMap) -> bool {
+        response.get_all(SET_COOKIE).iter().any(|line| {
+            let set = line.as_bytes().split(|byte| *byte == b'=').next().unwrap_or_default();
+            set.trim_ascii() == name.as_bytes()
+        })
+    }
+
     /// Returns the value of `Set-Cookie` for a new session.
-    pub(crate) fn with_value(&self, value: &str, is_https: bool) -> String {
+    pub fn with_value(&self, value: &str, is_https: bool) -> String {
         let Self { name, attributes, is_secure, .. } = self;
         let secure = if is_https || *is_secure { "; Secure" } else { "" };
         format!("{name}={value}{attributes}{secure}")
     }
 }
 
-read_from_text!(SessionCookie);
+read_from_text!(schema if feature = "schema"; SessionCookie);
 
 impl TextForm for SessionCookie {}
 

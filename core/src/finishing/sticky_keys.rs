@@ -1,0 +1,172 @@
+//! The [sticky keys](crate::sticky) of an owner: which of them are in use, and whether moves still
+//! wait for them.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use crate::assignment::Assignment;
+use crate::finishing::work_table::WorkTable;
+use crate::key_hash::SliceKey;
+use crate::reload::{reload_number, siblings};
+use crate::slice::{Slice, intersection};
+use crate::task::{SessionId, TaskPhase};
+use crate::time::Time;
+
+/// The most ranges of a moving slice that wait for sticky keys. Each adds two slices to the job, so
+/// neighbouring keys share a range, and only the widest gaps between them leave at once.
+const RANGES_MAX: usize = 16;
+/// Slices are divided only while the job has fewer than this many for each task. A range that
+/// outlasts its hand-off cannot merge with its neighbours before the next drain or reload, so
+/// balancing alone could add slices for ever. A leaving task may add as many again.
+const SLICES_PER_TASK_MAX: usize = 1_000;
+
+/// The settings of an owner with sticky keys. The default allows none.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct StickyLimits {
+    /// A key stops being sticky after this time without a request or a socket.
+    pub idle_after: Duration,
+    /// The most sticky keys. Clients can invent any number of keys.
+    pub max_keys: usize,
+}
+
+/// The keys that stay with their owner while they are in use.
+#[derive(Clone, Debug, Default)]
+pub struct StickyKeys {
+    limits: StickyLimits,
+    keys: BTreeMap<SliceKey, KeyUse>,
+    /// Each key once, by the time at which it may have become idle. A request does not reorder
+    /// this, so it costs only one look-up.
+    checks: BTreeSet<(Time, SliceKey)>,
+    is_unhealthy: bool,
+    /// When the task's drain or reload began.
+    leaving_since: Option<Time>,
+    /// How many slices the job may still get.
+    spare_slices: usize,
+    /// Whether moves wait for the keys, as of the last tick.
+    is_holding: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct KeyUse {
+    last_used: Time,
+    check_at: Time,
+}
+
+impl StickyKeys {
+    /// Makes an empty set.
+    pub fn new(limits: StickyLimits) -> Self {
+        Self { limits, is_holding: true, ..Self::default() }
+    }
+
+    /// Returns true if the owner may have sticky keys. Then it needs ticks even without moves.
+    pub const fn is_enabled(&self) -> bool {
+        self.limits.max_keys > 0
+    }
+
+    /// Makes a key sticky, while the owner has work on it. Returns false if there is no room.
+    pub fn add(&mut self, now: Time, key: SliceKey) -> bool {
+        let is_known = self.keys.contains_key(&key);
+        let has_room = self.keys.len() < self.limits.max_keys;
+        if !is_known && has_room {
+            self.insert(key, now);
+        }
+        is_known || has_room
+    }
+
+    /// Removes and returns the keys of ranges that the owner has lost.
+    pub fn take(&mut self, ranges: &[Slice]) -> Vec<SliceKey> {
+        let keys: Vec<SliceKey> = self.within(ranges).collect();
+        for key in &keys {
+            let KeyUse { check_at, .. } = self.keys.remove(key).expect("it was just found");
+            self.checks.remove(&(check_at, *key));
+        }
+        keys
+    }
+
+    /// Counts the keys.
+    pub fn count(&self) -> usize {
+        self.keys.len()
+    }
+
+    /// Records the owner's health. No move waits for the keys of a server that cannot serve them.
+    pub const fn set_unhealthy(&mut self, is_unhealthy: bool) {
+        self.is_unhealthy = is_unhealthy;
+    }
+
+    /// Reads from the newest assignment whether the owner is leaving, and how many slices there are.
+    pub fn follow(&mut self, now: Time, assignment: &Assignment, me: SessionId) {
+        let Some(task) = assignment.tasks.get(&me) else { return };
+        let is_replaced = siblings(assignment, me)
+            .any(|other| reload_number(&other.info) > reload_number(&task.info));
+        let is_leaving = is_replaced || task.phase == TaskPhase::Draining;
+        self.leaving_since = self.leaving_since.or(Some(now)).filter(|_| is_leaving);
+
+        let per_task = if is_leaving { 2 * SLICES_PER_TASK_MAX } else { SLICES_PER_TASK_MAX };
+        self.spare_slices =
+            (per_task * assignment.tasks.len()).saturating_sub(assignment.slices.count());
+    }
+
+    /// Records the end of a request or a socket.
+    pub(super) fn note_use(&mut self, now: Time, key: SliceKey) {
+        if let Some(key_use) = self.keys.get_mut(&key) {
+            key_use.last_used = now;
+        }
+    }
+
+    /// Forgets the keys that have become idle.
+    pub(super) fn expire(&mut self, now: Time, work: &WorkTable) {
+        let due = self.checks.extract_if(..=(now, SliceKey(u64::MAX)), |_| true);
+        for (_, key) in due.collect::<Vec<_>>() {
+            let KeyUse { last_used, .. } = self.keys.remove(&key).expect("each check has its key");
+            if work.has(key) {
+                self.insert(key, now);
+            } else if now.since(last_used) < self.limits.idle_after {
+                self.insert(key, last_used);
+            }
+        }
+    }
+
+    /// Decides whether moves still wait. A drain or a reload waits for `within` in all, however
+    /// often its hand-offs start over, and a stop waits until its `deadline`.
+    pub(super) fn update_hold(&mut self, now: Time, within: Duration, deadline: Option<Time>) {
+        let mut ends = self.leaving_since.map(|since| since + within).into_iter().chain(deadline);
+        self.is_holding = !self.is_unhealthy && ends.all(|end| now < end);
+    }
+
+    /// Returns the keys of these ranges that moves wait for.
+    pub(super) fn held(&self, ranges: &[Slice]) -> impl Iterator<Item = SliceKey> {
+        self.within(if self.is_holding { ranges } else { &[] })
+    }
+
+    /// Returns the narrowest few ranges that have all sticky keys of `ranges`. Returns `None` if
+    /// the job has too many slices for that.
+    pub(super) fn narrow(&mut self, ranges: &[Slice]) -> Option<Vec<Slice>> {
+        if self.spare_slices == 0 {
+            return None;
+        }
+        let keys: Vec<SliceKey> = self.within(ranges).collect();
+
+        // Each range begins at the first key, or at the key after one of the widest gaps.
+        let mut starts: Vec<usize> = (1..keys.len()).collect();
+        starts.sort_unstable_by_key(|&index| (Reverse(keys[index].0 - keys[index - 1].0), index));
+        starts.truncate(RANGES_MAX - 1);
+        starts.extend([0, keys.len()]);
+        starts.sort_unstable();
+
+        let range = |pair: &[usize]| Slice::new(*keys.get(pair[0])?, keys[pair[1] - 1]);
+        let narrowed: Vec<Slice> = starts.windows(2).filter_map(range).collect();
+        self.spare_slices = self.spare_slices.saturating_sub(2 * narrowed.len());
+        Some(intersection(&narrowed, ranges))
+    }
+
+    fn within(&self, ranges: &[Slice]) -> impl Iterator<Item = SliceKey> {
+        ranges.iter().flat_map(|it| self.keys.range(it.first()..=it.last())).map(|(key, _)| *key)
+    }
+
+    fn insert(&mut self, key: SliceKey, last_used: Time) {
+        let check_at = last_used + self.limits.idle_after;
+        self.keys.insert(key, KeyUse { last_used, check_at });
+        self.checks.insert((check_at, key));
+    }
+}
