@@ -8,7 +8,7 @@
 first := format tidy
 linters := scripts dependencies runner
 test_builds := quick-tests test-programs clippy
-with_binary := week rooms systemd llm your-proxy servers gate-store manual autosharding
+with_binary := week rooms systemd llm your-proxy servers gate-store sessions manual autosharding
 other_builds := released wheel
 with_test_programs := update history chart clients traces python packages
 background := simulator
@@ -20,7 +20,7 @@ group.programs := $(with_binary) week-linked clients history
 group.shipping := chart update python packages
 group.default := $(group.lint) $(group.rust) $(group.programs) $(group.shipping)
 group.release := macos docs rules library benches sweeps older-updates hosts carry kubelet fuzz install \
-  week-stored store-history gate-store-bench
+  week-stored store-history gate-store-bench services session-apps
 
 all: stage-release
 

@@ -20,9 +20,17 @@ OTHERS = [
     Other("docs/deploy.md", "gates:", "tests/manual/pages.py"),
     *(
         Other("docs/hosts.md", words, "tests/systemd/hosts")
-        for words in ["yaml 10.0.0.1", "scp", "curl", "haproxy.cfg", "reload", "yaml 10.0.0.4", "--remove", "--renew"]
+        for words in ["yaml 10.0.0.1", "scp -r", "curl", "haproxy.cfg", "reload", "yaml 10.0.0.4", "--remove", "--renew"]
     ),
     Other("docs/hosts.md", "snapshot restore", "tests/systemd/hosts"),
+    *(Other("docs/hosts.md", words, "tests/systemd/services") for words in ["dpkg --install", "dpkg --purge"]),
+    *(
+        Other("docs/services.md", words, "tests/systemd/services")
+        for words in ["live/example.com", "# carts.yaml", "setup carts.yaml", "--remove-service"]
+    ),
+    Other("docs/services.md", "load_balancer:", "cli/tests/cli/setup_services.rs"),
+    *(Other("docs/sessions.md", words, "tests/sessions/apps.test.mjs") for words in ["php -S", "streamlit run"]),
+    Other("docs/sessions.md", "session_cookie:", "tests/sessions/moves.test.mjs"),
     # The step `library`.
     Other(PROGRAM, "# Cargo.toml", "tests/program/build"),
     Other(PROGRAM, "src/main.rs", "tests/program/build"),

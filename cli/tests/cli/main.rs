@@ -5,6 +5,7 @@
 mod usage_errors;
 mod dev;
 mod setup;
+mod setup_services;
 mod sim_cluster;
 mod sim_fleet;
 mod sim_changes;

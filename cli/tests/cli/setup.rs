@@ -12,10 +12,10 @@ use mandoline_tests::wait::until;
 use tempfile::TempDir;
 
 /// An operator's folder, after the set-up of three hosts.
-struct Laptop(TempDir);
+pub(super) struct Laptop(TempDir);
 
 impl Laptop {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         let laptop = Self(tempfile::tempdir().unwrap());
         let service =
             "job: rooms\nkey: >-\n  first(header:x-room, 'a \"b\": #')\ncommand: npm start\n";
@@ -25,23 +25,23 @@ impl Laptop {
     }
 
     /// Replaces the cluster by a stored one of this format, whose keys are all P-384.
-    fn restore(&self, format: u8) {
+    pub(super) fn restore(&self, format: u8) {
         for name in ["ca.key", "cluster.json"] {
             let stored = repository_path(&format!("crates/setup/golden/{format}/{name}"));
             fs::copy(stored, self.path("cluster").join(name)).unwrap();
         }
     }
 
-    fn path(&self, name: &str) -> PathBuf {
+    pub(super) fn path(&self, name: &str) -> PathBuf {
         self.0.path().join(name)
     }
 
-    fn file_of(&self, host: &str, name: &str) -> String {
+    pub(super) fn file_of(&self, host: &str, name: &str) -> String {
         fs::read_to_string(self.path(&format!("cluster/{host}/etc/mandoline/{name}"))).unwrap()
     }
 
     #[track_caller]
-    fn run(&self, line: &str, code: i32) -> String {
+    pub(super) fn run(&self, line: &str, code: i32) -> String {
         let words: Vec<&str> = line.split_whitespace().collect();
         let output = mandoline(&words).current_dir(&self.0).output().unwrap();
         let printed = text(&output.stdout) + &text(&output.stderr);

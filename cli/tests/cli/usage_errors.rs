@@ -189,7 +189,6 @@ fn a_linked_service_goes_with_no_gate() {
         ("dev --service a.yaml --linked", "health: /h", "a.yaml: health needs a gate"),
         ("dev --service a.yaml", "linked: true, carry: true", "a.yaml: carry needs a gate"),
         ("agent --service a.yaml --gate 127.0.0.1:0", "linked: true", "cannot run a linked"),
-        ("setup a.yaml 192.0.2.1", "linked: true", "cannot run a linked"),
     ] {
         write_file(dir.path(), "a.yaml", &format!("{{job: a, key: host, command: x, {fields}}}"));
         let words: Vec<&str> = line.split(' ').collect();

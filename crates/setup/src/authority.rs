@@ -13,17 +13,31 @@ use rcgen::{
 use serde::{Deserialize, Serialize};
 
 use crate::files::digest;
-use crate::layout::Role;
 
 /// What callers expect in the certificate of a gate. All hosts must agree, so it never changes.
 #[derive(Clone, Copy, Default, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(crate) enum GateProof {
-    /// [`GATE_NAME`]. With its host's address, a server could pose as the assigner there.
+    /// The name of its service. With its host's address, a server could pose as the assigner there.
     Name,
-    /// For a roster of format 1.
+    /// For the first service of a roster of format 1.
     #[default]
     Address,
+}
+
+/// The holder of a certificate.
+pub(crate) struct Subject {
+    /// A name for people.
+    pub(crate) title: String,
+    /// The name that gives it rights.
+    pub(crate) uri: String,
+    /// What its callers expect, if it has any.
+    pub(crate) server_name: Option<ServerName>,
+}
+
+pub(crate) enum ServerName {
+    Host(String),
+    Address(IpAddr),
 }
 
 /// The CA's private key.
@@ -54,30 +68,18 @@ impl Authority {
     }
 
     /// Returns a new certificate, followed by its private key. `until` is in seconds since 1970.
-    pub(crate) fn issue(
-        &self,
-        role: Role,
-        host: IpAddr,
-        gate_proof: GateProof,
-        serial: u64,
-        until: i64,
-    ) -> String {
-        let mut params = params(&format!("{} at {host}", role.name()), until);
+    pub(crate) fn issue(&self, subject: Subject, serial: u64, until: i64) -> String {
+        let mut params = params(&subject.title, until);
         params.serial_number = Some(serial.into());
         params.use_authority_key_identifier_extension = true;
         params.is_ca = IsCa::ExplicitNoCa;
         params.key_usages = vec![DigitalSignature];
         params.extended_key_usages = vec![ClientAuth];
-        params.subject_alt_names = vec![SanType::URI(role.uri().try_into().expect("it is ASCII"))];
-        let server_name = match (role, gate_proof) {
-            (Role::Gate, GateProof::Name) => {
-                Some(SanType::DnsName(GATE_NAME.try_into().expect("it is ASCII")))
-            }
-            (Role::Gate, GateProof::Address) | (Role::Assigner, _) => {
-                Some(SanType::IpAddress(host))
-            }
-            (Role::Proxy | Role::Operator, _) => None,
-        };
+        params.subject_alt_names = vec![SanType::URI(subject.uri.try_into().expect("it is ASCII"))];
+        let server_name = subject.server_name.map(|name| match name {
+            ServerName::Host(name) => SanType::DnsName(name.try_into().expect("it is ASCII")),
+            ServerName::Address(address) => SanType::IpAddress(address),
+        });
         if let Some(name) = server_name {
             params.extended_key_usages.push(ServerAuth);
             params.subject_alt_names.push(name);
@@ -132,8 +134,6 @@ fn params(name: &str, until: i64) -> CertificateParams {
     params
 }
 
-/// Nobody looks this name up.
-pub(crate) const GATE_NAME: &str = "gate.mandoline.internal";
 pub(crate) const DAY_SECONDS: i64 = 24 * 3_600;
 /// Longer than most hosts live, so few operators ever have to renew.
 pub(crate) const CERTIFICATE_SECONDS: i64 = 5 * 365 * DAY_SECONDS;

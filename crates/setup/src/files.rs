@@ -51,10 +51,18 @@ pub(crate) fn remove(path: &Path) -> Result<(), UserError> {
     unless_missing(fs::remove_file(path)).map(drop).map_err(cannot("remove", path))
 }
 
-/// Writes one of our own records, with the number of its format.
-pub(crate) fn write_record(path: &Path, record: &impl Serialize) -> Result<(), UserError> {
+/// The content of `cluster.json`, `bundle.json` or `installed.json`.
+pub(crate) trait Record: Serialize {
+    /// Returns true if a version that knows only format 2 would misread it.
+    fn needs_newest_format(&self) -> bool;
+}
+
+/// Writes a record with the number of its format. That is the older one if possible, so that hosts
+/// can be updated after the operator's machine.
+pub(crate) fn write_record(path: &Path, record: &impl Record) -> Result<(), UserError> {
     let mut json = serde_json::to_value(record).expect("records have only text as keys");
-    json["format"] = FORMAT.into();
+    let format = if record.needs_newest_format() { FORMAT } else { ONE_SERVICE_FORMAT };
+    json["format"] = format.into();
     write(path, &format!("{json:#}\n"), Readers::Nobody)
 }
 
@@ -101,6 +109,8 @@ fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// The format of `cluster.json`, `bundle.json` and `installed.json`. Format 1 knows no gates with
-/// a name in their certificates.
-const FORMAT: u64 = 2;
+/// The newest format of records.
+const FORMAT: u64 = 3;
+/// It has one service behind gates, and no public certificate. Format 1 also knows no gates with a
+/// name in their certificates.
+const ONE_SERVICE_FORMAT: u64 = 2;

@@ -1,47 +1,42 @@
-//! The text of each file that a host gets.
+//! The text of each file that a host gets, except for those of a single service.
 
 use std::collections::BTreeMap;
+use std::fmt::Write as _;
 use std::net::{IpAddr, SocketAddr};
 
-use mandoline_agent::service::Service;
 use mandoline_cli_support::assigner_client::HOST_CLIENT_FILE;
-use mandoline_cli_support::job_text;
 use mandoline_distributor::node_address::{CLIENT_PORT, PEER_PORT};
 use serde_json::json;
 
-use crate::authority::{GATE_NAME, GateProof};
+use crate::entrance::{Entrance, RouteMatch, routes};
 use crate::files::digest;
 use crate::layout::{
-    ASSIGNER_UNIT, JOB_FILE, JOIN_FILE, Layout, PROXY_CACHE, PROXY_SOCKET, PROXY_UNIT, READY_PORT,
-    Role, SERVICE_FILE, STORE_FILE, VARIABLES_FILE, drop_in,
+    ASSIGNER_UNIT, CA_FILE, CERTIFICATE_TIMER, JOIN_FILE, Layout, PROXY_CACHE, PROXY_SOCKET,
+    PROXY_UNIT, READY_PORT, REVOKED_FILE, Role, certificate_copy, drop_in,
 };
 use crate::roster::{Host, Roster};
-use crate::store_url;
+use crate::service_files::{run_as, service_files};
+use crate::services::HostedService;
 
 /// All that the files of a host follow from.
 pub(crate) struct HostFiles<'a> {
     pub(crate) roster: &'a Roster,
     pub(crate) layout: &'a Layout,
-    pub(crate) service: &'a Service,
-    pub(crate) service_text: &'a str,
-    pub(crate) store_url: Option<&'a str>,
+    pub(crate) entrance: &'a Entrance,
+    pub(crate) services: &'a [HostedService],
 }
 
 impl HostFiles<'_> {
     /// Returns the texts by their paths.
     pub(crate) fn of(&self, host: &Host) -> BTreeMap<String, String> {
         let address = host.address;
-        let mut texts = BTreeMap::new();
+        let of_services = self.services.iter().flat_map(|it| service_files(self.roster, host, it));
+        let mut texts: BTreeMap<String, String> = of_services.collect();
         let mut add = |path: &str, text: String| texts.insert(path.to_owned(), text);
         add(CA_FILE, self.roster.ca_certificate.clone());
         add(REVOKED_FILE, self.roster.revocation_list.clone());
-        for (role, pem) in &host.credentials {
+        for (role, pem) in host.credentials.iter().filter(|(role, _)| Role::SHARED.contains(role)) {
             add(&role.credentials_file(), pem.clone());
-        }
-        add(SERVICE_FILE, self.service_text.to_owned());
-        add(JOB_FILE, self.job());
-        if let Some(url) = self.store_url {
-            add(STORE_FILE, store_url::file_text(url));
         }
         add(HOST_CLIENT_FILE, self.client(Role::Operator));
 
@@ -55,35 +50,34 @@ impl HostFiles<'_> {
         add("/etc/mandoline/proxy.yaml", self.proxy(address));
         add(&drop_in(PROXY_UNIT), own_user(Role::Proxy) + NO_CAPABILITIES);
         let listen = self.layout.listen(address);
-        add(&drop_in(PROXY_SOCKET), format!("[Socket]\nListenStream=\nListenStream={listen}\n"));
-
-        for gate in self.layout.gates() {
-            add(&gate.options_file, self.gate(SocketAddr::new(address, gate.port)));
-            add(&drop_in(&gate.unit), self.gate_unit());
+        // A proxy cannot begin or end TLS in a reload, and a change of this file restarts it.
+        let tls = if self.layout.has_https() { "# The proxy speaks TLS here.\n" } else { "" };
+        let socket = format!("[Socket]\nListenStream=\n{tls}ListenStream={listen}\n");
+        add(&drop_in(PROXY_SOCKET), socket);
+        if self.layout.has_https() {
+            add("/etc/systemd/system/mandoline-certificates.service", COPY_CERTIFICATES.to_owned());
+            add(&format!("/etc/systemd/system/{CERTIFICATE_TIMER}"), EACH_MINUTE.to_owned());
         }
         texts
     }
 
-    fn job(&self) -> String {
-        let mut spec = self.service.job.clone();
-        // With a store, the keys of a silent task lose nothing by moving on at once.
-        if self.service.carry && !self.service.store && self.roster.protects_state {
-            spec.protect_state();
-        }
-        job_text::yaml(Some(&(&spec).into()))
-    }
-
     fn rights(&self) -> String {
-        let [assigner, proxy, gate, operator] = Role::ALL.map(Role::uri);
-        let job = &self.layout.job;
+        let [assigner, proxy, operator] = Role::SHARED.map(Role::uri);
         let token = digest(&self.roster.operator_token);
+        let tasks = self.services.iter().fold(String::new(), |mut text, service| {
+            let job = service.job();
+            let caller =
+                if service.layout.is_first() { "gates".to_owned() } else { format!("job-{job}") };
+            let uri = service.layout.uri();
+            writeln!(text, "  {caller}: {{certificates: ['{uri}'], may: [serve {job}]}}").ok();
+            text
+        });
         format!(
             "\
 callers:
   nodes: {{certificates: ['{assigner}'], may: [peer]}}
   proxies: {{certificates: ['{proxy}'], may: [proxy]}}
-  gates: {{certificates: ['{gate}'], may: [serve {job}]}}
-  operators:
+{tasks}  operators:
     certificates: ['{operator}']
     tokens: ['{token}']
     may: [admin]
@@ -124,66 +118,53 @@ data_dir: /var/lib/mandoline-assigner
     fn proxy(&self, host: IpAddr) -> String {
         let listen = self.layout.listen(host);
         let ready_listen = SocketAddr::new(listen.ip(), READY_PORT);
+        let listener = self.listener(listen);
         let client = self.client(Role::Proxy);
-        let credentials = Role::Proxy.credentials_file();
-        let job = json!(self.layout.job);
-        let key = json!(self.service.key.to_string());
-        let new_key = self.service.new_key;
-        let name = self.gate_name_line("      name: ");
+        let trusted: Vec<String> = self.entrance.trusted.iter().map(ToString::to_string).collect();
+        let forwarded = match trusted[..] {
+            [] => String::new(),
+            _ => format!("forwarded: {{trusted: {}}}\n", json!(trusted)),
+        };
+        let jobs: String = self.services.iter().map(|service| self.proxy_job(service)).collect();
+        let routes: String = self.services.iter().flat_map(proxy_routes).collect();
         format!(
             "\
-listen: '{listen}'
-ready_listen: '{ready_listen}'
+{listener}ready_listen: '{ready_listen}'
 {client}cache_dir: {PROXY_CACHE}
-jobs:
-  {job}:
+{forwarded}jobs:
+{jobs}routes:
+{routes}"
+        )
+    }
+
+    fn listener(&self, listen: SocketAddr) -> String {
+        if !self.layout.has_https() {
+            return format!("listen: '{listen}'\n");
+        }
+        let head = format!("listeners:\n  - address: '{listen}'\n    tls:\n      certificates:\n");
+        self.layout.certificates.iter().map(certificate_copy).fold(head, |mut text, copy| {
+            writeln!(text, "        - {{chain: {copy}, key: {copy}}}").ok();
+            text
+        })
+    }
+
+    /// Returns how the proxy connects to a service's tasks. A linked program opens its port itself,
+    /// without TLS.
+    fn proxy_job(&self, HostedService { layout, .. }: &HostedService) -> String {
+        let job = json!(layout.job);
+        if layout.is_linked {
+            return format!("  {job}: {{}}\n");
+        }
+        let credentials = Role::Proxy.credentials_file();
+        let name = self.roster.host_name_of(layout).map(|name| format!("      name: {name}\n"));
+        let name = name.unwrap_or_default();
+        format!(
+            "  {job}:
     tls:
       ca: {CA_FILE}
       cert: {credentials}
       key: {credentials}
-{name}routes:
-  - {{job: {job}, key: {key}, new_key: {new_key}}}
-"
-        )
-    }
-
-    /// The command stays in the service file, so systemd expands nothing in it.
-    fn gate(&self, address: SocketAddr) -> String {
-        let assigners = self.assigners(CLIENT_PORT).join(",");
-        let credentials = Role::Gate.credentials_file();
-        let name = self.gate_name_line("MANDOLINE_GATE_TLS_NAME=");
-        format!(
-            "\
-MANDOLINE_SERVICE_FILE={SERVICE_FILE}
-MANDOLINE_GATE={address}
-MANDOLINE_GATE_TLS=mutual
-{name}MANDOLINE_ASSIGNERS={assigners}
-MANDOLINE_TLS_CA={CA_FILE}
-MANDOLINE_TLS_CERT={credentials}
-MANDOLINE_TLS_KEY={credentials}
-MANDOLINE_TLS_CRL={REVOKED_FILE}
-"
-        )
-    }
-
-    fn gate_name_line(&self, setting: &str) -> String {
-        match self.roster.gate_proof {
-            GateProof::Name => format!("{setting}{GATE_NAME}\n"),
-            GateProof::Address => String::new(),
-        }
-    }
-
-    fn gate_unit(&self) -> String {
-        let user = own_user(Role::Gate);
-        let directory = self.layout.directory.to_string_lossy().replace('%', "%%");
-        let store = self.store_url.map(|_| format!("EnvironmentFile={STORE_FILE}\n"));
-        let store = store.unwrap_or_default();
-        format!(
-            "\
-{user}WorkingDirectory={directory}
-{store}# Your own variables, for the server and its gate.
-EnvironmentFile=-{VARIABLES_FILE}
-"
+{name}"
         )
     }
 
@@ -202,11 +183,24 @@ fn access(role: Role) -> String {
     format!("access:\n  tls_ca: {CA_FILE}\n  tls_cert: {credentials}\n  tls_key: {credentials}\n")
 }
 
+/// Returns a line for each route of a service.
+fn proxy_routes(hosted: &HostedService) -> impl Iterator<Item = String> {
+    let service = &hosted.service;
+    let job = json!(hosted.job());
+    let key = match &service.session_cookie {
+        Some(cookie) => format!("session_cookie: {}", json!(cookie.to_string())),
+        None => format!("key: {}, new_key: {}", json!(service.key().to_string()), service.new_key),
+    };
+    let routes = routes(hosted).expect("the entrance has checked them");
+    routes.into_iter().map(move |RouteMatch { host, path }| {
+        let host = host.map(|it| format!("host: {}, ", json!(it.to_string()))).unwrap_or_default();
+        let path = path.map(|it| format!("path: {}, ", json!(it.to_string()))).unwrap_or_default();
+        format!("  - {{{host}{path}job: {job}, {key}}}\n")
+    })
+}
+
 fn own_user(role: Role) -> String {
-    let user = role.user().expect("only commands run as root");
-    // The empty value drops the package's folder, and its mode too.
-    let folder = format!("StateDirectory=\nStateDirectory={user}\nStateDirectoryMode=0700");
-    format!("[Service]\nUser={user}\n{folder}\n")
+    run_as(&role.user().expect("only commands run as root"))
 }
 
 const NO_CAPABILITIES: &str = "\
@@ -217,6 +211,32 @@ AmbientCapabilities=
 [Unit]
 Requires=mandoline-proxy.socket
 ";
-const CA_FILE: &str = "/etc/mandoline/ca.pem";
-const REVOKED_FILE: &str = "/etc/mandoline/revoked.pem";
+const COPY_CERTIFICATES: &str = "\
+# Only root can read the key of a public certificate, so the proxy has a copy.
+[Unit]
+Description=Copy renewed certificates for the Mandoline proxy
+
+[Service]
+Type=oneshot
+User=root
+ExecStart=mandoline install --certificates
+# The journal gets what the command prints, but not each start.
+SyslogLevel=notice
+LogLevelMax=notice
+NoNewPrivileges=yes
+ProtectSystem=strict
+ReadWritePaths=/etc/mandoline/credentials
+";
+/// A path unit can miss a renewal, because certbot replaces links.
+const EACH_MINUTE: &str = "\
+[Unit]
+Description=Look for renewed certificates for the Mandoline proxy
+
+[Timer]
+OnCalendar=minutely
+AccuracySec=1s
+
+[Install]
+WantedBy=timers.target
+";
 const ACCESS_FILE: &str = "/etc/mandoline/access.yaml";

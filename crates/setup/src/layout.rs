@@ -1,13 +1,13 @@
 //! What runs on a host: its users, units, ports and paths.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::num::{NonZeroU8, NonZeroU16};
-use std::path::PathBuf;
 
-use mandoline_agent::service::Service;
-use mandoline_core::user_error::UserError;
+use mandoline_agent::service::PublicCertificate;
 use mandoline_distributor::node_address::{CLIENT_PORT, PEER_PORT};
 use serde::{Deserialize, Serialize};
+
+use crate::files::digest;
+use crate::service_layout::{ServiceLayout, TaskUnit};
 
 /// The hosts of a cluster, and what each of them runs.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -16,53 +16,31 @@ pub(crate) struct Layout {
     pub(crate) assigners: Vec<IpAddr>,
     /// The hosts whose assigners have to leave the cluster.
     pub(crate) removed: Vec<IpAddr>,
-    pub(crate) job: String,
-    pub(crate) directory: PathBuf,
-    pub(crate) servers: u8,
+    /// The proxy's port for requests.
     pub(crate) port: u16,
+    /// With certificates, the proxy serves HTTPS.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) certificates: Vec<PublicCertificate>,
+    /// Format 2 has only this service, with its fields beside those above.
+    #[serde(flatten)]
+    pub(crate) oldest_service: ServiceLayout,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) later_services: Vec<ServiceLayout>,
 }
 
 impl Layout {
-    /// Returns the layout of a service, without hosts.
-    pub(crate) fn of(service: &Service) -> Result<Self, UserError> {
-        let settings = service.each_host.clone().unwrap_or_default();
-        let job = service.job.name.to_string();
-        let layout = Self {
-            assigners: Vec::new(),
-            removed: Vec::new(),
-            directory: service.directory(),
-            servers: settings.servers.map_or(1, NonZeroU8::get),
-            port: settings.port.map_or(80, NonZeroU16::get),
-            job,
-        };
-        let Self { directory, port, .. } = &layout;
-        let text = directory.to_string_lossy();
-        // A unit's file has no way to write these.
-        let is_plain = !text.contains(char::is_control) && !text.ends_with([' ', '\\']);
-        if !directory.is_absolute() || !is_plain || text.split('/').any(|part| part == "..") {
-            return Err(UserError::new(format!("each_host.directory is {directory:?}"))
-                .try_this("give a plain absolute path, such as /opt/rooms"));
-        }
-        let is_fixed = [CLIENT_PORT, PEER_PORT, ADMIN_PORT, READY_PORT].contains(port);
-        if is_fixed || layout.gates().any(|gate| gate.port == *port) {
-            return Err(UserError::new(format!("each_host.port is {port}, which Mandoline needs"))
-                .try_this("give another, such as 8080"));
-        }
-        Ok(layout)
+    pub(crate) fn services(&self) -> impl Iterator<Item = &ServiceLayout> {
+        [&self.oldest_service].into_iter().chain(&self.later_services)
     }
 
-    pub(crate) fn gates(&self) -> impl Iterator<Item = GateUnit> {
-        (1..=u16::from(self.servers)).map(|number| GateUnit {
-            unit: format!("mandoline-gate@{}-{number}.service", self.job),
-            options_file: format!("/etc/mandoline/gate-{}-{number}.env", self.job),
-            port: GATE_PORT_BASE + number,
-        })
+    pub(crate) fn tasks(&self) -> impl Iterator<Item = TaskUnit> {
+        self.services().flat_map(ServiceLayout::tasks)
     }
 
     /// Returns the ports of a host that other hosts have to reach.
     pub(crate) fn inner_ports(&self, host: IpAddr) -> impl Iterator<Item = u16> {
         let of_assigner = self.assigners.contains(&host).then_some([CLIENT_PORT, PEER_PORT]);
-        of_assigner.into_iter().flatten().chain(self.gates().map(|gate| gate.port))
+        of_assigner.into_iter().flatten().chain(self.tasks().flat_map(|task| task.ports()))
     }
 
     /// Returns the proxy's socket for requests.
@@ -72,13 +50,17 @@ impl Layout {
             IpAddr::V6(_) => (Ipv6Addr::UNSPECIFIED, self.port).into(),
         }
     }
-}
 
-/// One of the gates of a host.
-pub(crate) struct GateUnit {
-    pub(crate) unit: String,
-    pub(crate) options_file: String,
-    pub(crate) port: u16,
+    pub(crate) const fn has_https(&self) -> bool {
+        !self.certificates.is_empty()
+    }
+
+    /// Returns true if a version that knows only format 2 could not run it.
+    pub(crate) const fn needs_newest_format(&self) -> bool {
+        !self.later_services.is_empty()
+            || !self.oldest_service.is_first()
+            || self.oldest_service.has_new_fields
+    }
 }
 
 /// A kind of process, with a user, a certificate and rights of its own.
@@ -87,13 +69,15 @@ pub(crate) struct GateUnit {
 pub(crate) enum Role {
     Assigner,
     Proxy,
+    /// The tasks of the cluster's first service. [`ServiceLayout`] has the names of all services.
     Gate,
     /// The commands of root.
     Operator,
 }
 
 impl Role {
-    pub(crate) const ALL: [Self; 4] = [Self::Assigner, Self::Proxy, Self::Gate, Self::Operator];
+    /// The roles of Mandoline's own processes, which all services share.
+    pub(crate) const SHARED: [Self; 3] = [Self::Assigner, Self::Proxy, Self::Operator];
 
     pub(crate) const fn name(self) -> &'static str {
         match self {
@@ -120,6 +104,12 @@ impl Role {
     }
 }
 
+/// Returns the proxy's copy of a public certificate with its key. Only root can read the original.
+pub(crate) fn certificate_copy(PublicCertificate { chain, key }: &PublicCertificate) -> String {
+    let name = digest(format!("{}\n{}", chain.display(), key.display()));
+    format!("{CERTIFICATE_COPIES}/{}.pem", &name[..16])
+}
+
 /// Returns our drop-in of a unit. By its name, systemd reads it after the package's `common.conf`,
 /// and before the operator's `override.conf`.
 pub(crate) fn drop_in(unit: &str) -> String {
@@ -129,17 +119,14 @@ pub(crate) fn drop_in(unit: &str) -> String {
 pub(crate) const ASSIGNER_UNIT: &str = "mandoline-assigner.service";
 pub(crate) const PROXY_UNIT: &str = "mandoline-proxy.service";
 pub(crate) const PROXY_SOCKET: &str = "mandoline-proxy.socket";
+pub(crate) const CERTIFICATE_TIMER: &str = "mandoline-certificates.timer";
 
-pub(crate) const SERVICE_FILE: &str = "/etc/mandoline/service.yaml";
-pub(crate) const JOB_FILE: &str = "/etc/mandoline/job.yaml";
-/// The operator's variables for servers and gates.
-pub(crate) const VARIABLES_FILE: &str = "/etc/mandoline/server.env";
-/// The variable with the URL of the store. Only root may read it, and systemd passes it to gates.
-pub(crate) const STORE_FILE: &str = "/etc/mandoline/credentials/store.env";
+pub(crate) const CA_FILE: &str = "/etc/mandoline/ca.pem";
+pub(crate) const REVOKED_FILE: &str = "/etc/mandoline/revoked.pem";
+pub(crate) const CERTIFICATE_COPIES: &str = "/etc/mandoline/credentials/https";
 pub(crate) const PROXY_CACHE: &str = "/var/cache/mandoline";
 /// It exists only while an assigner joins a running cluster.
 pub(crate) const JOIN_FILE: &str = "/etc/mandoline/assigner-join.env";
 
 pub(crate) const ADMIN_PORT: u16 = 7480;
 pub(crate) const READY_PORT: u16 = 7481;
-const GATE_PORT_BASE: u16 = 9000;

@@ -1,17 +1,22 @@
-//! Puts a service on hosts with systemd (docs/hosts.md).
+//! Puts services on hosts with systemd (docs/hosts.md).
 //!
-//! `mandoline setup` runs on the operator's machine, and opens no socket. It keeps a CA and a list
-//! of hosts, and makes a bundle of plain files for each host from them. `mandoline install` runs on
-//! a host, puts these files in place, and starts the package's units. Both can be repeated after an
-//! interruption.
+//! `mandoline setup` runs on the operator's machine, and opens no socket. It keeps a CA and lists
+//! of hosts and services, and makes a bundle of plain files for each host from them. `mandoline
+//! install` runs on a host, puts these files in place, and starts the package's units. Both can be
+//! repeated after an interruption.
 
 mod files;
+mod service_layout;
 mod layout;
 mod authority;
 mod roster;
 mod bundle;
 mod store_url;
+mod services;
+mod entrance;
+mod service_files;
 mod host_files;
+mod warnings;
 mod setup;
 mod install;
 

@@ -1,26 +1,32 @@
-//! The operator's record of a cluster: its hosts, and all that the CA has signed for them.
+//! The operator's record of a cluster: its hosts and services, and all that the CA has signed.
 //!
 //! A signature is different each time. Since the roster keeps them, a bundle changes only for a
 //! reason.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::path::PathBuf;
 
 use mandoline_access::certificate::now;
 use mandoline_core::user_error::UserError;
 use ring::rand::{SystemRandom, generate};
 use serde::{Deserialize, Serialize};
 
-use crate::authority::{Authority, CERTIFICATE_SECONDS, GateProof};
-use crate::files::digest;
+use crate::authority::{Authority, CERTIFICATE_SECONDS, GateProof, ServerName, Subject};
+use crate::files::{Record, digest};
 use crate::layout::Role;
+use crate::service_layout::ServiceLayout;
 
 /// The content of `cluster.json`.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Roster {
     /// The CA's fingerprint.
     pub(crate) cluster: String,
+    /// The job of the first service.
     pub(crate) job: String,
+    /// The oldest first. A roster of 0.1.0 lacks this, and only its bundles have the service file.
+    #[serde(default)]
+    pub(crate) services: Vec<ServiceRecord>,
     pub(crate) ca_certificate: String,
     /// For the web page, since a browser has no certificate.
     pub(crate) operator_token: String,
@@ -40,13 +46,42 @@ pub(crate) struct Roster {
     pub(crate) revocation_list: String,
 }
 
+/// A service as `setup` last got it.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct ServiceRecord {
+    /// See [`ServiceLayout::number`].
+    pub(crate) number: u16,
+    /// Its file, as the operator has named it.
+    pub(crate) file: Option<PathBuf>,
+    pub(crate) text: String,
+}
+
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Host {
     pub(crate) address: IpAddr,
     has_assigner: bool,
     pub(crate) credentials: BTreeMap<Role, String>,
+    /// Those of all services but the first, by their jobs.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    service_credentials: BTreeMap<String, String>,
     /// Of all certificates that the host has ever had.
     serials: Vec<u64>,
+}
+
+impl Host {
+    /// Returns the certificate and key of a service's tasks.
+    pub(crate) fn credentials_of(&self, service: &ServiceLayout) -> &str {
+        if service.is_first() {
+            return &self.credentials[&Role::Gate];
+        }
+        &self.service_credentials[&service.job]
+    }
+}
+
+impl Record for Roster {
+    fn needs_newest_format(&self) -> bool {
+        self.services.iter().any(|service| service.number > 0)
+    }
 }
 
 impl Roster {
@@ -54,6 +89,7 @@ impl Roster {
         Self {
             cluster: authority.fingerprint(),
             job,
+            services: Vec::new(),
             ca_certificate: authority.certify_itself(),
             operator_token: digest(random::<32>()),
             valid_until: now() + CERTIFICATE_SECONDS,
@@ -67,8 +103,8 @@ impl Roster {
         }
     }
 
-    /// Adds and removes hosts, and issues the certificates that are missing.
-    pub(crate) fn change(
+    /// Adds and removes hosts. [`Self::issue_missing`] has to follow.
+    pub(crate) fn change_hosts(
         &mut self,
         authority: &Authority,
         add: &[IpAddr],
@@ -84,11 +120,11 @@ impl Roster {
         let first_new = self.hosts.len();
         for &address in add {
             if !self.has(address) {
-                let credentials = BTreeMap::new();
                 self.hosts.push(Host {
                     address,
                     has_assigner: false,
-                    credentials,
+                    credentials: BTreeMap::new(),
+                    service_credentials: BTreeMap::new(),
                     serials: vec![],
                 });
             }
@@ -101,14 +137,55 @@ impl Roster {
         if self.founders.is_empty() {
             self.founders = self.assigners();
         }
-        self.issue_missing(authority);
         Ok(())
     }
 
     /// Makes the next change issue all certificates anew.
     pub(crate) fn forget_certificates(&mut self) {
         self.valid_until = now() + CERTIFICATE_SECONDS;
-        self.hosts.iter_mut().for_each(|host| host.credentials.clear());
+        for host in &mut self.hosts {
+            host.credentials.clear();
+            host.service_credentials.clear();
+        }
+    }
+
+    /// Issues the certificates that the hosts lack for these services.
+    pub(crate) fn issue_missing(&mut self, authority: &Authority, services: &[&ServiceLayout]) {
+        let names: Vec<Option<String>> = services.iter().map(|it| self.host_name_of(it)).collect();
+        for host in &mut self.hosts {
+            let Host { address, has_assigner, credentials, service_credentials, serials } = host;
+            let mut issue = |name: &str, uri, server_name| {
+                let serial = u64::from_be_bytes(random());
+                serials.push(serial);
+                let subject = Subject { title: format!("{name} at {address}"), uri, server_name };
+                authority.issue(subject, serial, self.valid_until)
+            };
+
+            for role in Role::SHARED.into_iter().filter(|it| *has_assigner || *it != Role::Assigner)
+            {
+                let server_name = (role == Role::Assigner).then_some(ServerName::Address(*address));
+                credentials
+                    .entry(role)
+                    .or_insert_with(|| issue(role.name(), role.uri(), server_name));
+            }
+            for (service, name) in services.iter().zip(&names) {
+                let name = name.clone().map_or(ServerName::Address(*address), ServerName::Host);
+                let new = || issue(&service.user(), service.uri(), Some(name));
+                if service.is_first() {
+                    credentials.entry(Role::Gate).or_insert_with(new);
+                } else {
+                    service_credentials.entry(service.job.clone()).or_insert_with(new);
+                }
+            }
+            // A removed service's certificates give no rights, since the access file omits them.
+            service_credentials.retain(|job, _| services.iter().any(|it| it.job == *job));
+        }
+    }
+
+    /// Returns the name in a service's certificates, unless they have the address of their host.
+    pub(crate) fn host_name_of(&self, service: &ServiceLayout) -> Option<String> {
+        let has_address = service.is_first() && matches!(self.gate_proof, GateProof::Address);
+        (!has_address).then(|| service.host_name())
     }
 
     pub(crate) fn assigners(&self) -> Vec<IpAddr> {
@@ -154,18 +231,6 @@ impl Roster {
             host.has_assigner = true;
         }
     }
-
-    fn issue_missing(&mut self, authority: &Authority) {
-        for Host { address, has_assigner, credentials, serials } in &mut self.hosts {
-            for role in Role::ALL.into_iter().filter(|it| *has_assigner || *it != Role::Assigner) {
-                credentials.entry(role).or_insert_with(|| {
-                    let serial = u64::from_be_bytes(random());
-                    serials.push(serial);
-                    authority.issue(role, *address, self.gate_proof, serial, self.valid_until)
-                });
-            }
-        }
-    }
 }
 
 fn random<const BYTES: usize>() -> [u8; BYTES] {
@@ -188,7 +253,7 @@ mod tests {
                 let numbers = change.iter().filter(|number| number.signum() == sign);
                 numbers.map(|number| [10, 0, 0, number.unsigned_abs()].into()).collect()
             };
-            if let Err(error) = roster.change(&authority, &hosts(1), &hosts(-1)) {
+            if let Err(error) = roster.change_hosts(&authority, &hosts(1), &hosts(-1)) {
                 return error.line();
             }
         }

@@ -11,27 +11,34 @@ use mandoline_cli_support::output::print_text;
 use mandoline_cli_support::text_table::TextTable;
 use mandoline_config_values::yaml_file;
 use mandoline_core::user_error::UserError;
+use mandoline_core::work_report::counted;
 
 use crate::authority::{Authority, DAY_SECONDS};
-use crate::bundle::Bundle;
+use crate::bundle::{Bundle, below};
+use crate::entrance::{Entrance, routes};
 use crate::files::{self, Readers, cannot};
 use crate::host_files::HostFiles;
 use crate::layout::{Layout, READY_PORT};
-use crate::roster::Roster;
+use crate::roster::{Roster, ServiceRecord};
+use crate::service_layout::ServiceLayout;
+use crate::services::{self, HostedService};
 use crate::store_url;
+use crate::warnings::{self, ClusterPlan};
 
-/// Writes a bundle of certificates and configuration for each host of a service
+/// Writes a bundle of certificates and configuration for each host of your services
 ///
-/// Each host gets a proxy and your server behind a gate, and three hosts also get an assigner. Copy
-/// a host's bundle there, and run `mandoline install` on it. This command calls no host.
+/// Each host gets a proxy and the servers of each service, and three hosts also get an assigner.
+/// Copy a host's bundle there, and run `mandoline install` on it. This command calls no host.
 ///
 /// A service with `store: true` needs the URL of its database in the variable MANDOLINE_STORE.
 ///
-/// The folder of --dir keeps the CA's key and the list of hosts, so a later run only names changes:
+/// The folder of --dir keeps the CA's key, the hosts and the services, so a later run only names
+/// changes:
 ///   mandoline setup service.yaml 10.0.0.1 10.0.0.2 10.0.0.3
 ///   mandoline setup service.yaml 10.0.0.4                      # adds a host
 ///   mandoline setup service.yaml 10.0.0.5 --remove 10.0.0.2    # replaces one
 ///   mandoline setup service.yaml --renew
+///   mandoline setup chat.yaml                                  # adds or changes a second service
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub struct SetupArgs {
@@ -44,6 +51,9 @@ pub struct SetupArgs {
     /// Remove a host that you have shut down, and revoke its certificates
     #[arg(long, value_name = "HOST", value_delimiter = ',', value_parser = parse_host)]
     remove: Vec<IpAddr>,
+    /// Remove the service with this job from all hosts
+    #[arg(long, value_name = "JOB", value_delimiter = ',')]
+    remove_service: Vec<String>,
     /// Issue all certificates anew, for five years
     #[arg(long)]
     renew: bool,
@@ -55,23 +65,190 @@ pub struct SetupArgs {
 impl SetupArgs {
     /// Writes the bundles, and prints which of them have changed.
     pub fn run(self) -> Result<ExitCode, UserError> {
-        let name = self.service.display().to_string();
         // Other line ends alone must not restart the gates.
-        let service_text = &yaml_file::read_text(&self.service)?.replace("\r\n", "\n");
-        let service = &Service::parse(service_text, &name)?;
-        service.check_gated("setup").map_err(|error| error.at(&name))?;
-        let layout = Layout::of(service).map_err(|error| error.at(&name))?;
+        let text = yaml_file::read_text(&self.service)?.replace("\r\n", "\n");
+        let given = Service::parse(&text, &self.service.display().to_string())?;
+        let job = given.job.name.as_str();
 
+        // Nothing is written before all checks have passed.
         let _lock = files::lock(&self.dir)?;
-        let store_url = service.store.then(|| self.choose_store_url()).transpose()?;
-        let store_url = store_url.as_deref();
-        let roster = &self.change_roster(&layout.job)?;
-        if let Some(url) = store_url {
-            files::write(&self.dir.join(STORE_FILE), &store_url::file_text(url), Readers::Nobody)?;
+        let known = read_cluster(&self.dir)?;
+        let is_new = known.is_none();
+        let (authority, mut roster) = known.unwrap_or_else(|| {
+            let authority = Authority::generate();
+            let roster = Roster::new(&authority, job.to_owned());
+            (authority, roster)
+        });
+        let old_services = self.known_services(&roster, job)?;
+        let (old_assigners, old_hosts) = (roster.assigners(), roster.hosts.len());
+        let services = self.change_services(&old_services, job, &text)?;
+        let entrance = Entrance::of(&services)?;
+
+        roster.services = services.iter().map(|service| service.record.clone()).collect();
+        if self.renew {
+            roster.forget_certificates();
         }
-        let layout =
-            &Layout { assigners: roster.assigners(), removed: roster.removed.clone(), ..layout };
-        let host_files = HostFiles { roster, layout, service, service_text, store_url };
+        roster.change_hosts(&authority, &self.hosts, &self.remove)?;
+        roster.issue_missing(&authority, &Vec::from_iter(services.iter().map(|it| &it.layout)));
+        self.write_folder(&roster, &services, is_new.then_some(&authority))?;
+        let table = self.write_bundles(&roster, &entrance, &services)?;
+        print_text(&format!("{table}\n{}", self.advice(&roster, &entrance, &services)));
+
+        let assigners = &roster.assigners();
+        let after = ClusterPlan {
+            services: &services,
+            entrance: &entrance,
+            assigners,
+            hosts: roster.hosts.len(),
+        };
+        let mut warnings = Vec::from_iter(given.warning(&self.service));
+        if !old_services.is_empty() {
+            let entrance = &Entrance::of(&old_services)?;
+            let before = ClusterPlan {
+                services: &old_services,
+                entrance,
+                assigners: &old_assigners,
+                hosts: old_hosts,
+            };
+            warnings.extend(warnings::of_change(&before, &after));
+        }
+        for warning in warnings.into_iter().chain(warnings::of_settings(&after)) {
+            eprintln!("warning: {warning}");
+        }
+        Ok(ExitCode::SUCCESS)
+    }
+
+    /// Returns the services from before this run, which has the file of `job`.
+    fn known_services(&self, roster: &Roster, job: &str) -> Result<Vec<HostedService>, UserError> {
+        let mut records = roster.services.clone();
+        if records.is_empty() {
+            records.extend(self.record_from_bundles(roster)?);
+        }
+        if records.is_empty() && roster.job != job {
+            let dir = self.dir.display();
+            return Err(UserError::new(format!(
+                "{dir} lacks the file of its service {}",
+                roster.job
+            ))
+            .try_this("run `mandoline setup` with that file first"));
+        }
+        let read = |record| {
+            let hosted = HostedService::new(record)?;
+            let store_url = self.known_store_url(&hosted)?.filter(|_| hosted.service.store);
+            Ok(HostedService { store_url, ..hosted })
+        };
+        records.into_iter().map(read).collect()
+    }
+
+    /// Finds the service of a folder of 0.1.0.
+    fn record_from_bundles(&self, roster: &Roster) -> Result<Option<ServiceRecord>, UserError> {
+        for host in &roster.hosts {
+            let file = below(&self.bundle_folder(host.address), "/etc/mandoline/service.yaml");
+            let Some(text) = files::read(&file)? else { continue };
+            let text = String::from_utf8_lossy(&text).into_owned();
+            // That file may have been edited since, or be of another cluster.
+            if Service::parse(&text, "").is_ok_and(|it| it.job.name.as_str() == roster.job) {
+                return Ok(Some(ServiceRecord { number: 0, file: None, text }));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the services after this run. Only that of `job` takes its store from the environment.
+    fn change_services(
+        &self,
+        known: &[HostedService],
+        job: &str,
+        text: &str,
+    ) -> Result<Vec<HostedService>, UserError> {
+        let mut services = Vec::new();
+        for record in services::change(known, job, &self.service, text, &self.remove_service)? {
+            let mut hosted = HostedService::new(record)?;
+            if hosted.service.store {
+                let url = self.known_store_url(&hosted)?;
+                let url = if hosted.job() == job { Some(store_url::choose(url)?) } else { url };
+                hosted.store_url = Some(url.ok_or_else(|| {
+                    UserError::new(format!("{} is missing", hosted.store_file(&self.dir).display()))
+                        .try_this(format!(
+                            "restore it, or run this with the file of {} first",
+                            hosted.job()
+                        ))
+                })?);
+            }
+            if let Some(old) = known.iter().find(|old| old.job() == hosted.job()) {
+                check_is_same_service(old, &hosted)?;
+                self.check_is_own_store(old, &hosted, known)?;
+            }
+            services.push(hosted);
+        }
+        Ok(services)
+    }
+
+    /// Refuses the URL of another service in place of a service's own. It was probably left in the
+    /// environment by the last run.
+    fn check_is_own_store(
+        &self,
+        old: &HostedService,
+        new: &HostedService,
+        known: &[HostedService],
+    ) -> Result<(), UserError> {
+        let is_replaced = old.store_url.is_some() && old.store_url != new.store_url;
+        let owner = known.iter().find(|it| it.store_url.is_some() && it.store_url == new.store_url);
+        let Some(owner) = owner.filter(|_| is_replaced) else { return Ok(()) };
+        let file = new.store_file(&self.dir);
+        Err(UserError::new(format!("MANDOLINE_STORE has the URL of {}", owner.job())).try_this(
+            format!("unset it. If {} is to use that URL too, edit {}", new.job(), file.display()),
+        ))
+    }
+
+    fn known_store_url(&self, service: &HostedService) -> Result<Option<String>, UserError> {
+        let text = files::read(&service.store_file(&self.dir))?.unwrap_or_default();
+        Ok(store_url::in_file_text(&String::from_utf8_lossy(&text)))
+    }
+
+    /// Writes all but the bundles. Only a new folder gets the CA's key.
+    fn write_folder(
+        &self,
+        roster: &Roster,
+        services: &[HostedService],
+        new_authority: Option<&Authority>,
+    ) -> Result<(), UserError> {
+        let write = |name, text: &str| files::write(&self.dir.join(name), text, Readers::Nobody);
+        if let Some(authority) = new_authority {
+            write(".gitignore", "# This folder has private keys.\n*\n")?;
+            write(KEY_FILE, &authority.key_pem())?;
+        }
+        files::write_record(&self.dir.join(ROSTER_FILE), roster)?;
+        write("ca.pem", &roster.ca_certificate)?;
+        write("operators.token", &format!("{}\n", roster.operator_token))?;
+        for service in services {
+            if let Some(url) = &service.store_url {
+                files::write(
+                    &service.store_file(&self.dir),
+                    &store_url::file_text(url),
+                    Readers::Nobody,
+                )?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the bundles, and returns a table of them.
+    fn write_bundles(
+        &self,
+        roster: &Roster,
+        entrance: &Entrance,
+        services: &[HostedService],
+    ) -> Result<TextTable, UserError> {
+        let layout = &Layout {
+            assigners: roster.assigners(),
+            removed: roster.removed.clone(),
+            port: entrance.port,
+            certificates: entrance.certificates.clone(),
+            oldest_service: services[0].layout.clone(),
+            later_services: services[1..].iter().map(|service| service.layout.clone()).collect(),
+        };
+        let host_files = HostFiles { roster, layout, entrance, services };
         let mut table = TextTable::new(&["BUNDLE", "RUNS", "STATE"]);
         for host in &roster.hosts {
             let folder = self.bundle_folder(host.address);
@@ -84,48 +261,7 @@ impl SetupArgs {
         for host in &roster.removed {
             Bundle::remove(&self.bundle_folder(*host))?;
         }
-        print_text(&format!("{table}\n{}", self.advice(roster, layout)));
-        if let Some(warning) = service.warning(&self.service) {
-            eprintln!("warning: {warning}");
-        }
-        warn_of_plain_https_port(layout);
-        warn_of_few_assigners(layout);
-        Ok(ExitCode::SUCCESS)
-    }
-
-    fn choose_store_url(&self) -> Result<String, UserError> {
-        let text = files::read(&self.dir.join(STORE_FILE))?.unwrap_or_default();
-        store_url::choose(store_url::in_file_text(&String::from_utf8_lossy(&text)))
-    }
-
-    /// Applies the options to the folder's roster, or to a new one. A refusal writes no file.
-    fn change_roster(&self, job: &str) -> Result<Roster, UserError> {
-        let known = read_cluster(&self.dir)?;
-        let is_new = known.is_none();
-        let (authority, mut roster) = known.unwrap_or_else(|| {
-            let authority = Authority::generate();
-            let roster = Roster::new(&authority, job.to_owned());
-            (authority, roster)
-        });
-        if roster.job != job {
-            let dir = self.dir.display();
-            return Err(UserError::new(format!("{dir} is the cluster of the job {}", roster.job))
-                .try_this(format!("keep that name, or give {job} other hosts and another --dir")));
-        }
-        if self.renew {
-            roster.forget_certificates();
-        }
-        roster.change(&authority, &self.hosts, &self.remove)?;
-
-        let write = |name, text: &str| files::write(&self.dir.join(name), text, Readers::Nobody);
-        if is_new {
-            write(".gitignore", "# This folder has private keys.\n*\n")?;
-            write(KEY_FILE, &authority.key_pem())?;
-        }
-        files::write_record(&self.dir.join(ROSTER_FILE), &roster)?;
-        write("ca.pem", &roster.ca_certificate)?;
-        write("operators.token", &format!("{}\n", roster.operator_token))?;
-        Ok(roster)
+        Ok(table)
     }
 
     /// scp would take a name with a colon for that of a host.
@@ -133,10 +269,14 @@ impl SetupArgs {
         self.dir.join(host.to_string().replace(':', "_"))
     }
 
-    fn advice(&self, roster: &Roster, layout: &Layout) -> String {
+    fn advice(&self, roster: &Roster, entrance: &Entrance, services: &[HostedService]) -> String {
         let dir = self.dir.display();
-        let code = layout.directory.display();
-        let port = layout.port;
+        let code: Vec<_> =
+            services.iter().map(|it| it.layout.directory.to_string_lossy()).collect();
+        let code = code.join(" and ");
+        let port = entrance.describe();
+        let inner_ports: String =
+            services.iter().filter_map(|it| describe_ports(&it.layout)).collect();
         let certificates = match (roster.valid_until - now()) / DAY_SECONDS {
             days @ 1.. => format!("The certificates last for {days} days"),
             _ => "The certificates have run out, so run this with --renew".to_owned(),
@@ -145,8 +285,8 @@ impl SetupArgs {
             "\
 Copy each new or changed bundle to its host, which needs your code in {code}.
 Then run `sudo mandoline install BUNDLE` there, on one host after another, new hosts first.
-Each host takes requests at port {port}, and a load balancer's checks at :{READY_PORT}/readyz.
-{certificates}. Keep the folder {dir} safe: it has the CA's key.
+Each host takes requests at {port}, and a load balancer's checks at :{READY_PORT}/readyz.
+{inner_ports}{certificates}. Keep the folder {dir} safe: it has the CA's key.
 "
         )
     }
@@ -171,37 +311,50 @@ fn read_cluster(dir: &Path) -> Result<Option<(Authority, Roster)>, UserError> {
     }
 }
 
+/// Refuses a copy of another service's file that has a route of its own, but still the same job.
+fn check_is_same_service(old: &HostedService, new: &HostedService) -> Result<(), UserError> {
+    match warnings::replaced_file(old, new) {
+        Some(other) if routes(old)? != routes(new)? => {
+            Err(UserError::new(format!("the job {} belongs to the service of {other}", old.job()))
+                .try_this(format!(
+                    "give a second service another job. To change that one, edit {other}"
+                )))
+        }
+        _ => Ok(()),
+    }
+}
+
 fn parts(layout: &Layout, host: IpAddr) -> String {
     let assigner = if layout.assigners.contains(&host) { "assigner, " } else { "" };
-    let plural = if layout.servers == 1 { "" } else { "s" };
-    format!("{assigner}proxy, {} server{plural}", layout.servers)
+    let servers = layout.services().map(|service| {
+        let count = counted(service.servers.into(), "server");
+        if layout.later_services.is_empty() { count } else { format!("{count} of {}", service.job) }
+    });
+    format!("{assigner}proxy, {}", servers.collect::<Vec<_>>().join(", "))
 }
 
-fn warn_of_plain_https_port(layout: &Layout) {
-    if layout.port == HTTPS_PORT {
-        eprintln!(
-            "warning: port {HTTPS_PORT} serves plain HTTP without TLS, so browsers cannot connect. End TLS at a load balancer, and give another port"
-        );
-    }
-}
-
-fn warn_of_few_assigners(layout: &Layout) {
-    if layout.assigners.len() < 3 {
-        let hosts: Vec<String> = layout.assigners.iter().map(IpAddr::to_string).collect();
-        eprintln!(
-            "warning: while {} is down, no key moves, and an exclusive job serves no request. Of three hosts, any one may fail",
-            hosts.join(" or ")
-        );
-    }
+/// Returns a line about the ports of a service, unless they are those of the manual's first page.
+fn describe_ports(service: &ServiceLayout) -> Option<String> {
+    let ports: Vec<String> =
+        service.tasks().flat_map(|it| it.ports()).map(|it| it.to_string()).collect();
+    let caution = match service.is_linked {
+        true => {
+            " Let only them reach these ports, because a linked program takes requests without TLS."
+        }
+        false if service.is_first() => return None,
+        false => "",
+    };
+    Some(format!("The hosts call {} at port {}.{caution}\n", service.job, ports.join(", ")))
 }
 
 fn parse_host(text: &str) -> Result<IpAddr, &'static str> {
+    if text.ends_with(".yaml") || text.ends_with(".yml") {
+        return Err("give one service file in each run; the folder remembers the others");
+    }
     let address = text.trim().trim_matches(['[', ']']).parse().map(|it: IpAddr| it.to_canonical());
     let address = address.ok().filter(|it| !it.is_unspecified() && !it.is_multicast());
     address.ok_or("give the host's IP address, without a port, such as 10.0.0.1")
 }
 
-const HTTPS_PORT: u16 = 443;
 const KEY_FILE: &str = "ca.key";
 const ROSTER_FILE: &str = "cluster.json";
-const STORE_FILE: &str = "store.env";

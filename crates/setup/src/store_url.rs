@@ -1,4 +1,4 @@
-//! The URL of a service's store, on its way from the operator's environment to the gates.
+//! The URL of a service's store, on its way from the operator's environment to its tasks.
 
 use mandoline_core::user_error::UserError;
 use mandoline_store::{Error, URL_VARIABLE, url_from_env};

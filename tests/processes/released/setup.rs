@@ -71,3 +71,26 @@ fn a_released_folder_takes_another_host_and_new_certificates() {
     assert!(data.path("setup/192.0.2.6/bundle.json").exists());
     assert_ne!(certificate(), before);
 }
+
+#[test]
+fn a_released_folder_takes_a_second_service_and_its_first_stays_as_it_is() {
+    let data = data_with_ca_key();
+    let digests = |host| read_json(&data, &format!("setup/{host}/bundle.json"))["digests"].take();
+    let before = HOSTS.map(|(host, _)| digests(host));
+    let chat = "{job: chat, key: path:1, command: run, route: {path: /chat/*}}";
+    std::fs::write(data.path("chat.yaml"), chat).unwrap();
+    assert_success(&data.command("setup chat.yaml --dir setup").output().unwrap());
+
+    for ((host, _), before) in HOSTS.into_iter().zip(before) {
+        let after = digests(host);
+        assert!(after["/etc/mandoline/services/chat/service.yaml"].is_string(), "{after}");
+        // The drop-ins name the user and the folder of its data. The released data lacks the
+        // private keys, so the files of credentials cannot be compared.
+        let is_of_first = |path: &str| {
+            ["counters", "/service.yaml", "/job.yaml"].iter().any(|part| path.contains(part))
+        };
+        let files = before.as_object().unwrap().iter().filter(|(path, _)| is_of_first(path));
+        let same: Vec<bool> = files.map(|(path, digest)| after[path] == *digest).collect();
+        assert_eq!(same, [true; 6], "{before:#} {after:#}");
+    }
+}

@@ -1,7 +1,8 @@
 //! The checks of a host before anything changes there, and of the ports of other hosts.
 
+use std::collections::BTreeSet;
 use std::io;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::Path;
 use std::time::Duration;
 
@@ -13,8 +14,9 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::bundle::Manifest;
+use crate::install::certificates::{check as check_certificate, has_copy};
 use crate::install::system::{is_active, systemctl};
-use crate::layout::{ADMIN_PORT, ASSIGNER_UNIT, PROXY_SOCKET, PROXY_UNIT, READY_PORT};
+use crate::layout::{ADMIN_PORT, ASSIGNER_UNIT, Layout, PROXY_SOCKET, PROXY_UNIT, READY_PORT};
 
 /// Checks that this is the bundle's host, and that it has all that the units need.
 pub(super) fn check_host(Manifest { host, layout, .. }: &Manifest) -> Result<(), UserError> {
@@ -29,11 +31,24 @@ pub(super) fn check_host(Manifest { host, layout, .. }: &Manifest) -> Result<(),
         return Err(UserError::new("this host has no running systemd with Mandoline's units")
             .try_this("install the .deb or the .rpm first"));
     }
-    if !layout.directory.is_dir() {
-        return Err(UserError::new(format!("there is no folder {}", layout.directory.display()))
+    if let Some(service) = layout.services().find(|service| !service.directory.is_dir()) {
+        return Err(UserError::new(format!("there is no folder {}", service.directory.display()))
             .try_this("put your server's code there, or set each_host.directory"));
     }
-    Ok(())
+    // A certificate that is in use already must not block other changes when it expires.
+    layout.certificates.iter().filter(|it| !has_copy(it)).try_for_each(check_certificate)
+}
+
+/// Checks that no other program has the ports that a host's new tasks need.
+pub(super) fn check_new_ports(host: IpAddr, old: &Layout, new: &Layout) -> Result<(), UserError> {
+    let in_use: BTreeSet<u16> = old.tasks().flat_map(|task| task.ports()).collect();
+    let new_ports = new.tasks().flat_map(|task| task.ports()).filter(|port| !in_use.contains(port));
+    new_ports.map(|port| (host, port).into()).try_for_each(check_is_free)
+}
+
+fn check_is_free(address: SocketAddr) -> Result<(), UserError> {
+    let bound = ports::bind(address, "Mandoline", "");
+    bound.map(drop).map_err(|error| error.try_this("give that program another port"))
 }
 
 /// Checks that a first install would take nothing from other programs, or from an earlier cluster.
@@ -46,11 +61,7 @@ pub(super) fn check_unused(Manifest { host, layout, .. }: &Manifest) -> Result<(
             .try_this("take another host, or stop that Mandoline and move its files away"));
     }
     let inner = layout.inner_ports(*host).chain([READY_PORT]).map(|port| (*host, port).into());
-    for address in inner.chain([([127, 0, 0, 1], ADMIN_PORT).into()]) {
-        let bound = ports::bind(address, "Mandoline", "");
-        bound.map_err(|error| error.try_this("give that program another port"))?;
-    }
-    Ok(())
+    inner.chain([([127, 0, 0, 1], ADMIN_PORT).into()]).try_for_each(check_is_free)
 }
 
 /// Returns the addresses that take no connection from this host, each with the reason.

@@ -8,8 +8,12 @@ use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient};
 use mandoline_cli_support::output::print_text;
 use mandoline_core::spec::JobSpec;
 use mandoline_core::user_error::UserError;
+use mandoline_distributor::node_address::CLIENT_PORT;
 use mandoline_proto::pb;
 use mandoline_store::{BindOutcome, Database, TakeOver};
+use tonic::{Code, Response};
+
+use crate::service_layout::ServiceLayout;
 
 /// The cluster of this host, by the operator's credentials.
 pub(super) struct Cluster(AssignerClient);
@@ -71,6 +75,26 @@ impl Cluster {
     }
 }
 
+/// Returns true if the assigner of a host does not know a service's certificate. It learns of a
+/// service from its own bundle.
+pub(super) async fn is_refused_at(
+    host: IpAddr,
+    service: &ServiceLayout,
+) -> Result<bool, UserError> {
+    let credentials = Some(service.credentials_file().into());
+    let access =
+        AccessArgs { tls_cert: credentials.clone(), tls_key: credentials, ..AccessArgs::default() };
+    let address = SocketAddr::new(host, CLIENT_PORT).to_string().parse().expect("it has a port");
+    let client = AssignerClient::of_this_host(access, CALL_TIMEOUT)?.only(address);
+    let is_refused = async |admin: &mut AdminStub, request| {
+        let code = admin.get_job(request).await.err().map(|status| status.code());
+        Ok(Response::new(matches!(code, Some(Code::Unauthenticated | Code::PermissionDenied))))
+    };
+    // An assigner that is down refuses nobody, and the check of the ports names it.
+    let request = pb::GetJobRequest { name: service.job.clone() };
+    Ok(client.ask(request, is_refused).await.unwrap_or(false))
+}
+
 /// The nodes and tasks, as the leader sees them.
 pub(super) struct ClusterView(pb::StatusReply);
 
@@ -84,12 +108,13 @@ impl ClusterView {
         self.node_at(host).is_some_and(|it| it.voter && it.reachable && it.change.is_empty())
     }
 
-    /// Returns the addresses of a job's connected tasks.
-    pub(super) fn gates(&self, job: &str) -> Vec<SocketAddr> {
+    /// Returns the addresses of a job's connected tasks, those of their peer ports too.
+    pub(super) fn tasks(&self, job: &str) -> Vec<SocketAddr> {
         let jobs =
             self.0.jobs.iter().filter(|it| it.spec.as_ref().is_some_and(|it| it.name == job));
         let tasks = jobs.flat_map(|job| &job.tasks).filter(|task| task.connected);
-        tasks.filter_map(|it| it.task.as_ref()?.info.as_ref()?.address.parse().ok()).collect()
+        let infos = tasks.filter_map(|it| it.task.as_ref()?.info.as_ref());
+        infos.flat_map(|info| [info.address.parse(), info.watch.parse()]).flatten().collect()
     }
 
     /// Returns both addresses of each assigner that runs.

@@ -11,7 +11,7 @@ use mandoline_core::user_error::UserError;
 use serde::{Deserialize, Serialize};
 
 use crate::bundle::{Bundle, Manifest, below};
-use crate::files::{self, Readers, cannot, digest};
+use crate::files::{self, Readers, Record, cannot, digest};
 
 /// The content of `installed.json`.
 #[derive(Serialize, Deserialize)]
@@ -19,6 +19,12 @@ pub(super) struct Installation {
     pub(super) manifest: Manifest,
     /// The files that no process is known to have read yet, each with the digest of its old text.
     replaced: BTreeMap<String, String>,
+}
+
+impl Record for Installation {
+    fn needs_newest_format(&self) -> bool {
+        self.manifest.needs_newest_format()
+    }
 }
 
 impl Installation {
@@ -118,17 +124,18 @@ const RECORD: &str = "/etc/mandoline/installed.json";
 
 #[cfg(test)]
 mod tests {
-    use mandoline_agent::service::Service;
+    use serde_json::json;
 
     use super::*;
-    use crate::layout::Layout;
 
     const FILE: &str = "/etc/mandoline/proxy.yaml";
 
     fn bundle(text: &str) -> Bundle {
-        let service = Service::parse("{job: a, key: host, command: run}", "").unwrap();
+        let layout = json!({
+            "assigners": [], "removed": [], "port": 80, "job": "a", "directory": "/a", "servers": 1
+        });
         let texts = [(FILE.to_owned(), text.to_owned())].into();
-        Bundle::new("ours", [10, 0, 0, 1].into(), Layout::of(&service).unwrap(), texts)
+        Bundle::new("ours", [10, 0, 0, 1].into(), serde_json::from_value(layout).unwrap(), texts)
     }
 
     fn place(root: &Path, text: &str) -> Installation {

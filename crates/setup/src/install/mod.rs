@@ -2,31 +2,33 @@
 
 mod system;
 mod installation;
+mod certificates;
 mod checks;
 mod cluster;
 mod start;
 
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use clap::Args;
 use mandoline_cli_support::output::print_text;
-use mandoline_cli_support::{job_file, ports};
-use mandoline_config_values::yaml_file;
+use mandoline_cli_support::ports;
 use mandoline_core::user_error::UserError;
 use rustix::fs::Mode;
 
 use crate::bundle::{Bundle, Manifest};
+use crate::entrance::describe_port;
 use crate::files::{self, Readers};
-use crate::install::checks::{check_host, check_unused};
+use crate::install::checks::{check_host, check_new_ports, check_unused};
 use crate::install::installation::Installation;
 use crate::install::start::{HostState, Starter};
 use crate::install::system::{create_users, readers_of, systemctl};
-use crate::layout::{ASSIGNER_UNIT, JOB_FILE, VARIABLES_FILE};
+use crate::layout::{ASSIGNER_UNIT, CERTIFICATE_TIMER, Layout};
 
 /// Installs this host's bundle of `mandoline setup`, and starts its units
 ///
-/// It creates the users, puts the files into /etc, joins the cluster, and creates the job. With a
+/// It creates the users, puts the files into /etc, joins the cluster, and creates the jobs. With a
 /// changed bundle it restarts only the units that need it. Files that you have edited stay.
 ///
 /// It exits with 0 once the host serves, or waits only for hosts that are not installed yet. It
@@ -36,25 +38,40 @@ use crate::layout::{ASSIGNER_UNIT, JOB_FILE, VARIABLES_FILE};
 #[derive(Debug, Args)]
 pub struct InstallArgs {
     /// The bundle's folder
-    bundle: PathBuf,
+    #[arg(required_unless_present = "certificates")]
+    bundle: Option<PathBuf>,
+    /// Only give the proxy the public certificates that were renewed; a timer runs this each minute
+    #[arg(long, conflicts_with = "bundle")]
+    certificates: bool,
 }
 
 impl InstallArgs {
     /// Installs the bundle, and waits until the host serves.
     pub async fn run(self) -> Result<ExitCode, UserError> {
-        let bundle = Bundle::read(&self.bundle)?;
-        let Manifest { host, layout, .. } = &bundle.manifest;
-        check_host(&bundle.manifest)?;
         // The users of the units have to enter our folders.
         rustix::process::umask(Mode::WGRP | Mode::WOTH);
+        let Some(folder) = &self.bundle else { return copy_certificates() };
+        let bundle = Bundle::read(folder)?;
+        check_host(&bundle.manifest)?;
         let _lock = files::lock(Path::new("/etc/mandoline"))?;
         let installation = install_files(&bundle)?;
 
-        let job = job_file::parse(&yaml_file::read_text(Path::new(JOB_FILE))?, JOB_FILE)?;
-        match Starter::new(&installation)?.run(&job).await {
-            Ok(HostState::Serving) => {
+        let host = bundle.manifest.host;
+        match Starter::new(&installation)?.run().await {
+            Ok(HostState::Running(services)) => {
                 installation.finish(Path::new("/"))?;
-                print_text(&format!("{host} serves {} at port {}\n", layout.job, layout.port));
+                let layout = &bundle.manifest.layout;
+                certificates::remove_unused(layout)?;
+                let port = describe_port(layout.port, layout.has_https());
+                for (service, missing_hosts) in layout.services().zip(services) {
+                    let job = &service.job;
+                    print_text(&match missing_hosts.join(" and ") {
+                        hosts if hosts.is_empty() => format!("{host} serves {job} at {port}\n"),
+                        hosts => {
+                            format!("{host} has {job}, which waits for the install on {hosts}\n")
+                        }
+                    });
+                }
             }
             Ok(HostState::WaitingFor(hosts)) => {
                 let hosts = hosts.join(" and ");
@@ -69,12 +86,23 @@ impl InstallArgs {
     }
 }
 
+fn copy_certificates() -> Result<ExitCode, UserError> {
+    let installation = Installation::read(Path::new("/"))?;
+    let installation = installation.ok_or_else(|| {
+        UserError::new("this host has no bundle").try_this("run `sudo mandoline install BUNDLE`")
+    })?;
+    certificates::copy_all(&installation.manifest.layout).map(|()| ExitCode::SUCCESS)
+}
+
 fn install_files(bundle: &Bundle) -> Result<Installation, UserError> {
     let root = Path::new("/");
     let Manifest { host, layout, .. } = &bundle.manifest;
     let before = Installation::read(root)?;
     match &before {
-        Some(before) => before.check_successor(&bundle.manifest)?,
+        Some(before) => {
+            before.check_successor(&bundle.manifest)?;
+            check_new_ports(*host, &before.manifest.layout, layout)?;
+        }
         None => check_unused(&bundle.manifest)?,
     }
     let old_layout = before.as_ref().map(|it| &it.manifest.layout);
@@ -82,21 +110,36 @@ fn install_files(bundle: &Bundle) -> Result<Installation, UserError> {
         ports::bind(layout.listen(*host), "requests", "each_host.port")?;
     }
 
-    let old_gates = old_layout.into_iter().flat_map(|old| old.gates().skip(layout.servers.into()));
-    let mut old_units: Vec<String> = old_gates.map(|gate| gate.unit).collect();
-    let had_assigner = old_layout.is_some_and(|old| old.assigners.contains(host));
-    if had_assigner && !layout.assigners.contains(host) {
-        old_units.push(ASSIGNER_UNIT.to_owned());
-    }
-    for unit in old_units {
+    for unit in old_layout.map(|old| units_to_stop(*host, old, layout)).unwrap_or_default() {
         print_text(&format!("stopping {unit}\n"));
         systemctl(&["disable", "--now", &unit])?;
     }
 
-    create_users()?;
-    // An editor would create it for all to read.
-    if !Path::new(VARIABLES_FILE).exists() {
-        files::write(Path::new(VARIABLES_FILE), "", Readers::Nobody)?;
+    create_users(layout)?;
+    for file in layout.services().map(|service| PathBuf::from(service.variables_file())) {
+        // An editor would create it for all to read.
+        if !file.exists() {
+            files::write(&file, "", Readers::Nobody)?;
+        }
     }
-    Installation::place(root, bundle, before, readers_of)
+    // The proxy needs the copies as soon as its file names them.
+    if let Err(error) = certificates::copy_all(layout) {
+        if !layout.certificates.iter().all(certificates::has_copy) {
+            return Err(error);
+        }
+        eprintln!("warning: {}; it keeps the one that it has", error.line());
+    }
+    Installation::place(root, bundle, before, |path| readers_of(layout, path))
+}
+
+/// Returns the units that a host has run so far, and that its new layout lacks.
+fn units_to_stop(host: IpAddr, old: &Layout, new: &Layout) -> Vec<String> {
+    let units = |layout: &Layout| {
+        let assigner = layout.assigners.contains(&host).then_some(ASSIGNER_UNIT);
+        let timer = layout.has_https().then_some(CERTIFICATE_TIMER);
+        let shared = assigner.into_iter().chain(timer).map(str::to_owned);
+        layout.tasks().map(|task| task.unit).chain(shared).collect::<Vec<_>>()
+    };
+    let staying = units(new);
+    units(old).into_iter().filter(|unit| !staying.contains(unit)).collect()
 }

@@ -5,8 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::time::Duration;
 
+use mandoline_cli_support::job_file;
 use mandoline_cli_support::output::print_text;
 use mandoline_config_values::text::printable;
+use mandoline_config_values::yaml_file;
 use mandoline_core::spec::JobSpec;
 use mandoline_core::user_error::UserError;
 use mandoline_distributor::node_address::{CLIENT_PORT, PEER_PORT};
@@ -15,13 +17,14 @@ use tokio::time::{Instant, sleep};
 
 use crate::files::{self, Readers};
 use crate::install::checks::{closed_ports, demand_open};
-use crate::install::cluster::{Cluster, ClusterView};
+use crate::install::cluster::{Cluster, ClusterView, is_refused_at};
 use crate::install::installation::Installation;
 use crate::install::system::{is_active, last_lines, restarts, systemctl};
 use crate::layout::{
-    ASSIGNER_UNIT, GateUnit, JOB_FILE, JOIN_FILE, Layout, PROXY_CACHE, PROXY_SOCKET, PROXY_UNIT,
-    READY_PORT, SERVICE_FILE, STORE_FILE, drop_in,
+    ASSIGNER_UNIT, CERTIFICATE_TIMER, JOIN_FILE, Layout, PROXY_CACHE, PROXY_SOCKET, PROXY_UNIT,
+    READY_PORT, drop_in,
 };
+use crate::service_layout::{ServiceLayout, TaskUnit};
 use crate::store_url;
 
 /// A host whose files are in place.
@@ -34,9 +37,17 @@ pub(super) struct Starter<'a> {
 
 /// How far a host has come.
 pub(super) enum HostState {
-    Serving,
+    /// Its cluster runs. For each service, these hosts' assigners do not admit its tasks yet.
+    Running(Vec<Vec<String>>),
     /// Its units run, but the assigners of these hosts do not.
     WaitingFor(Vec<String>),
+}
+
+/// A service with what its files on the host say.
+struct InstalledService<'a> {
+    layout: &'a ServiceLayout,
+    job: JobSpec,
+    store_url: Option<String>,
 }
 
 impl<'a> Starter<'a> {
@@ -46,22 +57,29 @@ impl<'a> Starter<'a> {
         Ok(Self { installation, host: manifest.host, layout: &manifest.layout, cluster })
     }
 
-    pub(super) async fn run(&self, job: &JobSpec) -> Result<HostState, UserError> {
+    pub(super) async fn run(&self) -> Result<HostState, UserError> {
         systemctl(&["daemon-reload"])?;
-        let store_url = self.store_url()?;
-        if let Some(url) = &store_url {
-            // A gate cannot start without the tables, and a wrong URL must not stop one that runs.
-            let failure = |error| UserError::new("the gates cannot use their store").because(error);
-            Database::create(url).await.map_err(failure)?;
-        }
+        let services = self.layout.services().map(|service| self.read_service(service));
+        let services: Vec<InstalledService<'_>> = services.collect::<Result<_, _>>()?;
         let before = self.find_cluster().await?;
+        for service in &services {
+            match before {
+                // The proxy is not ready while it lacks a job, so this comes before all that may
+                // fail.
+                Some(_) => self.cluster.apply_job(&service.job, false).await?,
+                None => service.check_store().await?,
+            }
+        }
+
         if self.has_assigner() {
             self.start_assigner(before.as_ref())?;
         }
         self.start_proxy()?;
         if before.is_none() {
             // They wait for the cluster by themselves.
-            self.layout.gates().try_for_each(|gate| self.start_gate(&gate))?;
+            for service in self.layout.services() {
+                service.tasks().try_for_each(|task| self.start_task(service, &task))?;
+            }
             let missing = self.missing_assigners().await?;
             if !missing.is_empty() {
                 return Ok(HostState::WaitingFor(missing));
@@ -70,30 +88,75 @@ impl<'a> Starter<'a> {
 
         let view = self.wait_for_cluster().await?;
         self.cluster.remove_assigners(&view, &self.layout.removed).await?;
-        self.cluster.apply_job(job, self.installation.has_replaced(JOB_FILE)).await?;
-        if let Some(url) = &store_url {
-            self.cluster.bind_store(job, url).await?;
+        // The trouble of one service, such as a database that is down, must not stop the others.
+        let mut results = Vec::new();
+        for service in &services {
+            results.push(self.start_service(service, before.is_none()).await);
         }
-        for gate in self.layout.gates() {
-            if before.is_some() {
-                self.start_gate(&gate)?;
-            }
-            self.wait_for_gate(&gate).await?;
-        }
+        let missing_hosts = results.into_iter().collect::<Result<_, _>>()?;
         let ready_port = SocketAddr::new(self.host, READY_PORT);
         wait_for(PROXY_UNIT, async || closed_ports([ready_port]).await.is_empty().then_some(()))
             .await?;
 
         let view = self.cluster.view().await.unwrap_or(view);
-        demand_open(&closed_ports(view.assigners().chain(view.gates(&self.layout.job))).await)?;
-        Ok(HostState::Serving)
+        let tasks = self.layout.services().flat_map(|service| view.tasks(&service.job));
+        demand_open(&closed_ports(view.assigners().chain(tasks)).await)?;
+        Ok(HostState::Running(missing_hosts))
+    }
+
+    /// Applies a service's job, and restarts its outdated tasks one after another. Returns the hosts
+    /// that need its bundle before those tasks can register.
+    async fn start_service(
+        &self,
+        service: &InstalledService<'_>,
+        are_tasks_started: bool,
+    ) -> Result<Vec<String>, UserError> {
+        let InstalledService { layout, job, store_url } = service;
+        service.check_store().await?;
+        self.cluster.apply_job(job, self.installation.has_replaced(&layout.job_file())).await?;
+        if let Some(url) = store_url {
+            self.cluster.bind_store(job, url).await?;
+        }
+        let missing_hosts = self.hosts_that_refuse(layout).await?;
+        for task in layout.tasks() {
+            if !are_tasks_started {
+                self.start_task(layout, &task)?;
+            }
+            if missing_hosts.is_empty() {
+                self.wait_for_task(layout, &task).await?;
+            }
+        }
+        Ok(missing_hosts)
+    }
+
+    /// Returns the other hosts whose assigners do not know a service. One that has just got its
+    /// bundle takes some seconds to read the access file again.
+    async fn hosts_that_refuse(&self, service: &ServiceLayout) -> Result<Vec<String>, UserError> {
+        let deadline = Instant::now() + ACCESS_RELOAD_TIMEOUT;
+        let mut refusing = Vec::new();
+        for &host in
+            self.layout.assigners.iter().filter(|it| **it != self.host && !service.is_first())
+        {
+            while is_refused_at(host, service).await? {
+                if deadline <= Instant::now() {
+                    refusing.push(host.to_string());
+                    break;
+                }
+                sleep(REFUSAL_PAUSE).await;
+            }
+        }
+        Ok(refusing)
     }
 
     /// Returns the running cluster, if there is one. A host that serves already waits for a leader,
     /// because a restart without one would lose work.
     async fn find_cluster(&self) -> Result<Option<ClusterView>, UserError> {
-        let assignment = Path::new(PROXY_CACHE).join(format!("{}.assignment", self.layout.job));
-        if !assignment.exists() || !is_active(PROXY_UNIT) {
+        let assignment = |service: &ServiceLayout| {
+            Path::new(PROXY_CACHE).join(format!("{}.assignment", service.job))
+        };
+        if !self.layout.services().any(|service| assignment(service).exists())
+            || !is_active(PROXY_UNIT)
+        {
             return Ok(self.cluster.view().await);
         }
         let view = wait_for(PROXY_UNIT, async || self.cluster.view().await).await;
@@ -103,12 +166,14 @@ impl<'a> Starter<'a> {
         })
     }
 
-    fn store_url(&self) -> Result<Option<String>, UserError> {
-        if !self.installation.manifest.digests.contains_key(STORE_FILE) {
-            return Ok(None);
-        }
-        let text = files::read(Path::new(STORE_FILE))?.unwrap_or_default();
-        Ok(store_url::in_file_text(&String::from_utf8_lossy(&text)))
+    fn read_service(&self, layout: &'a ServiceLayout) -> Result<InstalledService<'a>, UserError> {
+        let file = layout.job_file();
+        let job = job_file::parse(&yaml_file::read_text(Path::new(&file))?, &file)?;
+        let file = layout.store_file();
+        let has_store = self.installation.manifest.digests.contains_key(&file);
+        let text = files::read(Path::new(&file))?.filter(|_| has_store).unwrap_or_default();
+        let store_url = store_url::in_file_text(&String::from_utf8_lossy(&text));
+        Ok(InstalledService { layout, job, store_url })
     }
 
     fn has_assigner(&self) -> bool {
@@ -135,13 +200,16 @@ impl<'a> Starter<'a> {
             print_text("stopping the proxy, because its port has changed\n");
             systemctl(&["stop", PROXY_UNIT, PROXY_SOCKET])?;
         }
+        if self.layout.has_https() {
+            systemctl(&["enable", "--now", CERTIFICATE_TIMER])?;
+        }
         systemctl(&["enable", "--now", PROXY_SOCKET])?;
         self.start(PROXY_UNIT, false)
     }
 
-    fn start_gate(&self, gate: &GateUnit) -> Result<(), UserError> {
-        let files = [SERVICE_FILE, STORE_FILE, &gate.options_file];
-        self.start(&gate.unit, files.iter().any(|file| self.installation.has_replaced(file)))
+    fn start_task(&self, service: &ServiceLayout, task: &TaskUnit) -> Result<(), UserError> {
+        let files = [&service.service_file(), &service.store_file(), &task.options_file];
+        self.start(&task.unit, files.iter().any(|file| self.installation.has_replaced(file)))
     }
 
     fn start(&self, unit: &str, is_outdated: bool) -> Result<(), UserError> {
@@ -186,11 +254,25 @@ impl<'a> Starter<'a> {
         Ok(view)
     }
 
-    async fn wait_for_gate(&self, gate: &GateUnit) -> Result<(), UserError> {
-        let address = SocketAddr::new(self.host, gate.port);
-        let is_registered = |view: &ClusterView| view.gates(&self.layout.job).contains(&address);
-        wait_for(&gate.unit, async || self.cluster.view().await.filter(is_registered).map(drop))
+    async fn wait_for_task(
+        &self,
+        service: &ServiceLayout,
+        task: &TaskUnit,
+    ) -> Result<(), UserError> {
+        let address = SocketAddr::new(self.host, task.port);
+        let is_registered = |view: &ClusterView| view.tasks(&service.job).contains(&address);
+        wait_for(&task.unit, async || self.cluster.view().await.filter(is_registered).map(drop))
             .await
+    }
+}
+
+impl InstalledService<'_> {
+    /// Creates the store's tables. A task cannot start without them, and a wrong URL must not stop
+    /// one that runs.
+    async fn check_store(&self) -> Result<(), UserError> {
+        let Some(url) = &self.store_url else { return Ok(()) };
+        let failure = UserError::new(format!("{} cannot use its store", self.layout.job));
+        Database::create(url).await.map(drop).map_err(|error| failure.because(error))
     }
 }
 
@@ -223,3 +305,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const RESTARTS_MAX: u32 = 3;
 const REMIND_EVERY: Duration = Duration::from_secs(10);
 const POLL_EVERY: Duration = Duration::from_millis(250);
+/// An assigner reads its access file every ten seconds.
+const ACCESS_RELOAD_TIMEOUT: Duration = Duration::from_secs(12);
+/// Each refusal is a line in the assigner's log.
+const REFUSAL_PAUSE: Duration = Duration::from_secs(2);

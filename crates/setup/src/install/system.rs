@@ -5,25 +5,39 @@ use std::process::{Command, Stdio};
 use mandoline_core::user_error::UserError;
 
 use crate::files::Readers;
-use crate::layout::{Role, STORE_FILE};
+use crate::layout::{Layout, Role};
+use crate::service_layout::ServiceLayout;
 
 /// Creates the users that are missing. The home of each is its unit's state directory.
-pub(super) fn create_users() -> Result<(), UserError> {
-    for user in Role::ALL.into_iter().filter_map(Role::user) {
+pub(super) fn create_users(layout: &Layout) -> Result<(), UserError> {
+    let shared = Role::SHARED.into_iter().filter_map(Role::user);
+    for user in shared.chain(layout.services().map(ServiceLayout::user)) {
         run("systemd-sysusers", &["--inline", &format!("u {user} - - /var/lib/{user}")])?;
     }
     Ok(())
 }
 
 /// Returns who may read a file of a bundle. Only root may change one.
-pub(super) fn readers_of(path: &str) -> Result<Readers, UserError> {
-    if path == STORE_FILE {
+pub(super) fn readers_of(layout: &Layout, path: &str) -> Result<Readers, UserError> {
+    if layout.services().any(|service| service.store_file() == path) {
         return Ok(Readers::Nobody);
     }
-    let role = Role::ALL.into_iter().find(|role| role.credentials_file() == path);
-    let Some(role) = role else { return Ok(Readers::Everybody) };
-    let Some(user) = role.user() else { return Ok(Readers::Nobody) };
-    let group = run("id", &["-g", &user])?.trim().parse();
+    if let Some(service) = layout.services().find(|service| service.credentials_file() == path) {
+        return group_of(&service.user());
+    }
+    match Role::SHARED.into_iter().find(|role| role.credentials_file() == path) {
+        Some(role) => readers_in(role),
+        None => Ok(Readers::Everybody),
+    }
+}
+
+/// Returns the readers of a file that is only for one role.
+pub(super) fn readers_in(role: Role) -> Result<Readers, UserError> {
+    role.user().map_or(Ok(Readers::Nobody), |user| group_of(&user))
+}
+
+fn group_of(user: &str) -> Result<Readers, UserError> {
+    let group = run("id", &["-g", user])?.trim().parse();
     group.map(Readers::Group).map_err(|_| UserError::new(format!("{user} has no group")))
 }
 
