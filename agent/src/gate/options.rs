@@ -71,7 +71,8 @@ pub(crate) struct GateArgs {
     ///
     /// Without --hook, a session stays at its server while it is live: from the return of its
     /// cookie until --idle-after has passed without a request or socket. A drain or a reload waits
-    /// for it until --finish-within is over, and a stop until --grace is. The job must be exclusive.
+    /// for it until --finish-within is over, and a stop until --grace is. The job must be
+    /// exclusive.
     #[arg(
         long,
         env = "MANDOLINE_GATE_SESSION_COOKIE",

@@ -94,7 +94,8 @@ impl StickyKeys {
         self.is_unhealthy = is_unhealthy;
     }
 
-    /// Reads from the newest assignment whether the owner is leaving, and how many slices there are.
+    /// Reads from the newest assignment whether the owner is leaving, and how many slices there
+    /// are.
     pub fn follow(&mut self, now: Time, assignment: &Assignment, me: SessionId) {
         let Some(task) = assignment.tasks.get(&me) else { return };
         let is_replaced = siblings(assignment, me)

@@ -105,8 +105,8 @@ EnvironmentFile=-{variables}
     )
 }
 
-/// Returns the lines that start a linked program. systemd takes no relative path for a program, so a
-/// shell finds that. It gets the words as arguments, and so expands nothing in them.
+/// Returns the lines that start a linked program. systemd takes no relative path for a program, so
+/// a shell finds that. It gets the words as arguments, and so expands nothing in them.
 fn start_lines(hosted: &HostedService, address: SocketAddr) -> String {
     let address = address.to_string().parse().expect("its port is not 0");
     let command = hosted.service.command_at(&address);

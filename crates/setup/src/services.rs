@@ -1,4 +1,5 @@
-//! The services of a cluster. Each run of `setup` gets the file of one, and the roster has the rest.
+//! The services of a cluster. Each run of `setup` gets the file of one, and the roster has the
+//! rest.
 
 use std::path::{Path, PathBuf};
 

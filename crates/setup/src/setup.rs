@@ -154,7 +154,8 @@ impl SetupArgs {
         Ok(None)
     }
 
-    /// Returns the services after this run. Only that of `job` takes its store from the environment.
+    /// Returns the services after this run. Only that of `job` takes its store from the
+    /// environment.
     fn change_services(
         &self,
         known: &[HostedService],

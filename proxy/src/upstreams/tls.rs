@@ -50,8 +50,8 @@ pub(crate) struct LoadedCertificates {
     pub(crate) valid_until: Vec<(PathBuf, i64)>,
 }
 
-/// Loads the files of a listener. An expired certificate is an error, unless `tolerates` accepts its
-/// file and expiry time.
+/// Loads the files of a listener. An expired certificate is an error, unless `tolerates` accepts
+/// its file and expiry time.
 fn load(
     tls: &ListenerTls,
     http2: bool,
@@ -110,7 +110,8 @@ fn load(
     Ok(LoadedCertificates { config: Arc::new(config), constrained, valid_until })
 }
 
-/// Loads the files at the start. One expired certificate must not keep the others from being served.
+/// Loads the files at the start. One expired certificate must not keep the others from being
+/// served.
 fn load_at_start(tls: &ListenerTls, http2: bool, now: i64) -> Result<LoadedCertificates, String> {
     load(tls, http2, now, |_| false).or_else(|error| {
         let loaded = load(tls, http2, now, |_| true)?;

@@ -16,8 +16,8 @@ impl Slicelet {
         lock(&self.owned.ledger).server = Some(faults);
     }
 
-    /// Keeps a key here until it is idle. Call this while you have a guard of the key. Returns false
-    /// if the task has too many such keys.
+    /// Keeps a key here until it is idle. Call this while you have a guard of the key. Returns
+    /// false if the task has too many such keys.
     pub fn add_sticky_key(&self, key: SliceKey) -> bool {
         self.owned.work.as_ref().is_some_and(|work| work.finisher().sticky.add(work.now(), key))
     }

@@ -104,8 +104,8 @@ impl<'a> Starter<'a> {
         Ok(HostState::Running(missing_hosts))
     }
 
-    /// Applies a service's job, and restarts its outdated tasks one after another. Returns the hosts
-    /// that need its bundle before those tasks can register.
+    /// Applies a service's job, and restarts its outdated tasks one after another. Returns the
+    /// hosts that need its bundle before those tasks can register.
     async fn start_service(
         &self,
         service: &InstalledService<'_>,
