@@ -20,9 +20,9 @@ OTHERS = [
     Other("docs/deploy.md", "gates:", "tests/manual/pages.py"),
     *(
         Other("docs/hosts.md", words, "tests/systemd/hosts")
-        for words in ["yaml 10.0.0.1", "scp -r", "curl", "haproxy.cfg", "reload", "yaml 10.0.0.4", "--remove", "--renew"]
+        for words in ["yaml 10.0.0.1", "scp -r", "curl", "haproxy.cfg", "yaml 10.0.0.4", "--remove", "--renew"]
     ),
-    Other("docs/hosts.md", "snapshot restore", "tests/systemd/hosts"),
+    *(Other("docs/hosts.md", words, "tests/systemd/hosts") for words in ["systemctl reload", "snapshot restore"]),
     *(Other("docs/hosts.md", words, "tests/systemd/services") for words in ["dpkg --install", "dpkg --purge"]),
     *(
         Other("docs/services.md", words, "tests/systemd/services")
