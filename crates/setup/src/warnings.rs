@@ -85,7 +85,7 @@ pub(crate) fn of_change(before: &ClusterPlan<'_>, after: &ClusterPlan<'_>) -> Ve
         let job = old.job();
         let Some(new) = after.services.iter().find(|new| new.job() == job) else {
             warnings.push(format!(
-                "the installs stop {job}, and the state in its memory is lost. Afterwards run `sudo mandoline job delete {job}` on one host"
+                "the installs stop {job}, and the state in its memory is lost. Afterwards run `sudo mandoline job delete {job} --force` on one host"
             ));
             continue;
         };
