@@ -34,6 +34,8 @@ export class Mandoline {
   #tasks = new Map();
   /** The latest session of each server that links the library. @type {Map<Server, number | undefined>} */
   #sessions = new Map();
+  /** The names of the servers that were frozen. @type {Set<string>} */
+  #frozen = new Set();
   #program;
   #units;
   #storeUrl;
@@ -148,6 +150,7 @@ export class Mandoline {
    */
   async freeze(server, seconds) {
     const before = await keysOf(server);
+    this.#frozen.add(server.name);
     this.#task(server).signal("SIGSTOP");
     await sleep(seconds * 1000);
     const after = await keysOf(server);
@@ -174,7 +177,8 @@ export class Mandoline {
 
   /** @param {boolean} isDue */
   async checkAlarm(isDue) {
-    const findAlarm = async () => (await this.#reportedLosses()).find((it) => !this.#namesStoredTask(it));
+    const findAlarm = async () =>
+      (await this.#reportedLosses()).find((it) => !this.#namesStoredTask(it) && !this.#isCutByFreeze(it));
     if (isDue) {
       await until("the alarm work_lost", findAlarm).catch((error) => this.misses.push(error.message));
       return;
@@ -203,6 +207,15 @@ export class Mandoline {
   /** @param {string} alarm */
   #namesStoredTask(alarm) {
     return [...this.#tasks.keys()].some(({ application, name }) => application.isStored && alarm.includes(name));
+  }
+
+  /**
+   * A request that is in flight when its gate freezes outlasts the lease. The gate has to cut its response, and
+   * rightly reports that. An alarm that also names lost state, or another task, does not match.
+   * @param {string} alarm
+   */
+  #isCutByFreeze(alarm) {
+    return this.#frozen.has(/^(\S+) cut \d+ answers?$/.exec(alarm)?.[1] ?? "");
   }
 
   /** Returns the texts of the alarms `work_lost`. */
