@@ -6,7 +6,7 @@ import { describe, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import WebSocket from "ws";
 import { until } from "../rooms/cluster.mjs";
-import { Dev, file, meanwhile, repeat, unevenly, Visitor } from "./dev.mjs";
+import { Dev, file, meanwhile, repeat, Visitor } from "./dev.mjs";
 
 /** The requests of a client that never returns its cookie. The step `session-apps` sends a million. */
 const CRAWLS = Number(process.env.MANDOLINE_CRAWLS ?? 3_000);
@@ -72,8 +72,8 @@ describe("sessions", { concurrency: 2 }, () => {
     const visitors = await repeat(30, () => Visitor.live(dev.url));
     for (const visitor of visitors) visitor.resets = 0;
     const servers = new Set(visitors.map((visitor) => visitor.last.server));
-    const pick = unevenly(visitors);
-    const visit = () => Promise.all([pick().visit(), sleep(10)]);
+    // Cookies are random, so a skew over all sessions may still load the servers evenly, and then no move begins.
+    const visit = inTurn(visitors.filter((visitor) => visitor.last.server === visitors[0].last.server));
 
     await meanwhile(visit, async () => {
       await until("a move to wait", async () => (await dev.tasks()).some((task) => task.waits_for?.includes("live")));
