@@ -62,9 +62,9 @@ async fn a_server_that_cannot_be_used_says_why() {
 #[ignore = "needs PostgreSQL"]
 async fn a_url_with_a_dead_host_uses_the_next() {
     // A listener with a full queue drops packets, as a host without power does.
-    let dead = free_address();
     let socket = TcpSocket::new_v4().unwrap();
-    socket.bind(dead).unwrap();
+    socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+    let dead = socket.local_addr().unwrap();
     let _listener = socket.listen(0).unwrap();
     let _queued = TcpStream::connect(dead).await.unwrap();
 
