@@ -7,9 +7,7 @@ from itertools import takewhile
 
 from links import CONTENTS, resolve
 from markdown import ROOT, blocks, spans
-from others import OTHERS
-from pages import TESTS
-from reader import own_blocks
+from pages import OTHERS, TESTS, own_blocks
 
 
 def learn_and_do() -> list[str]:
@@ -21,16 +19,15 @@ def learn_and_do() -> list[str]:
 
 def forgotten_blocks() -> Iterator[str]:
     """A test itself fails if it leaves out a block of its pages."""
-    followed = {page for _, _, pages in TESTS for page in pages}
+    followed = {block for test in TESTS for part in test.parts for block in own_blocks(part)}
     for page in learn_and_do():
-        if page not in followed:
-            yield from (f"{block}: nobody runs this block" for block in own_blocks(page))
+        yield from (f"{block}: nobody runs this block" for block in own_blocks(page) if block not in followed)
     for step in sorted({step for _, step, _ in TESTS}):
         if f'tests/manual/run "$mandoline" {step}\n' not in (ROOT / ".ci/steps" / step).read_text():
             yield f".ci/steps/{step} does not follow its pages"
     for page, words, runner, by in OTHERS:
         if sum(words in block.text for block in blocks(page)) != 1:
-            yield f"{page}: others.py expects exactly one block with {words!r}"
+            yield f"{page}: its tests expect exactly one block with {words!r}"
         if runner and (by or words) not in (ROOT / runner).read_text():
             yield f"{runner} does not run the block of {page} with {words!r}"
 

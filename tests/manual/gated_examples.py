@@ -7,6 +7,7 @@ from itertools import groupby
 
 from markdown import ROOT
 from reader import ASK, Reader, expect
+from test_kinds import Test
 
 STATUS = "curl -s -o /dev/null -w '%{http_code}\\n'"
 # The servers are the children of the gates, which are the children of `dev`.
@@ -193,3 +194,15 @@ def mcp(reader: Reader) -> None:
     (header,) = re.findall("mcp-session-id: [0-9a-f]{32}", output)
     reader.run(f"curl -fsS -X DELETE -H '{header}' {url}")
     reader.follow("kill")
+
+
+TESTS = [
+    Test(chat, "llm", ["examples/chat/README.md"]),
+    Test(chat_with_store, "llm", ["examples/chat/README.md"]),
+    Test(counter_in_node, "rooms", ["examples/counter/README.md"]),
+    Test(counter_in_python, "rooms", ["examples/counter/README.md"]),
+    Test(game, "rooms", ["examples/game/README.md"]),
+    Test(game_with_store, "rooms", ["examples/game/README.md"]),
+    Test(work_list, "rooms", ["examples/work-list/README.md"]),
+    Test(mcp, "rooms", ["examples/mcp/README.md"]),
+]

@@ -1,6 +1,7 @@
 """Reads the blocks, links and anchors of a Markdown file, as GitHub does."""
 
 import re
+import sys
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -22,12 +23,32 @@ class Block:
         return f"{self.page}:{self.line}"
 
 
-def blocks(page: str) -> list[Block]:
-    text = (ROOT / page).read_text()
-    return [
-        Block(page, line_of(found), found[3], re.sub(f"(?m)^{found[1]}", "", found[4]))
-        for found in FENCED.finditer(text)
+@dataclass(frozen=True)
+class Heading:
+    line: int
+    level: int
+
+
+def blocks(part: str) -> list[Block]:
+    """Returns the blocks of a page, or with `PAGE#ANCHOR` those of one section and its subsections."""
+    page, _, anchor = part.partition("#")
+    found = [
+        Block(page, line_of(fenced), fenced[3], re.sub(f"(?m)^{fenced[1]}", "", fenced[4]))
+        for fenced in FENCED.finditer((ROOT / page).read_text())
     ]
+    if not anchor:
+        return found
+    lines = section(page, anchor)
+    return [block for block in found if block.line in lines]
+
+
+def section(page: str, anchor: str) -> range:
+    """Returns the lines from a heading to the next one of the same or a higher level."""
+    all_headings = headings(page)
+    assert anchor in all_headings, f"{page} has no heading for #{anchor}"
+    first = all_headings[anchor]
+    ends = (other.line for other in all_headings.values() if other.line > first.line and other.level <= first.level)
+    return range(first.line, next(ends, sys.maxsize))
 
 
 def spans(page: str) -> list[tuple[int, str]]:
@@ -42,17 +63,21 @@ def links(page: str) -> list[tuple[int, str]]:
 
 
 def anchors(page: str) -> set[str]:
-    text = prose(page)
-    found: set[str] = set()
-    for heading in re.findall(r"^#{1,6} +(.*?)[ #]*$", text, re.MULTILINE):
-        shown = re.sub(r"\]\([^)]*\)", "", heading)
+    return set(headings(page)) | set(re.findall(r'<a (?:id|name)="([^"]+)"', SPAN.sub(blank, prose(page))))
+
+
+def headings(page: str) -> dict[str, Heading]:
+    """Returns the headings in order, by their anchors."""
+    found: dict[str, Heading] = {}
+    for heading in re.finditer(r"^(#{1,6}) +(.*?)[ #]*$", prose(page), re.MULTILINE):
+        shown = re.sub(r"\]\([^)]*\)", "", heading[2])
         anchor = first = re.sub(r"[^\w -]", "", shown.lower()).replace(" ", "-")
         repeats = 0
         while anchor in found:
             repeats += 1
             anchor = f"{first}-{repeats}"
-        found.add(anchor)
-    return found | set(re.findall(r'<a (?:id|name)="([^"]+)"', SPAN.sub(blank, text)))
+        found[anchor] = Heading(line_of(heading), len(heading[1]))
+    return found
 
 
 def prose(page: str) -> str:

@@ -6,20 +6,11 @@ import signal
 import subprocess
 from pathlib import Path
 
-from markdown import Block, blocks
-from others import OTHERS
+from markdown import Block
 
 # Waits for a port to open, and for an answer other than 503.
 ASK = "curl -fsS --retry 30 --retry-connrefused"
 FILE_NAME = re.compile(r"(?:#|//) ([\w-]+\.\w+)\n")
-
-
-def own_blocks(page: str) -> list[Block]:
-    """Returns the blocks that a reader has to follow. A `text` block is a picture or a formula."""
-    others = [other.words for other in OTHERS if other.page == page]
-    return [
-        block for block in blocks(page) if block.language != "text" and not any(words in block.text for words in others)
-    ]
 
 
 def expect(text: str, *patterns: str) -> None:
@@ -45,8 +36,8 @@ class Reader:
             )
         self.run("""trap 'echo "exit code $?: $BASH_COMMAND" >&2' ERR""")
 
-    def open(self, page: str) -> None:
-        self.unread += own_blocks(page)
+    def open(self, blocks: list[Block]) -> None:
+        self.unread += blocks
 
     def follow(self, words: str) -> str:
         """Runs the next block, or saves it if it names a file. Returns the output."""

@@ -1,0 +1,1 @@
+"""One module for each guide, with the tests that follow it."""
