@@ -3,7 +3,6 @@
 It has one stream. It does not reconnect, and it does not connect to endpoints.
 """
 
-import time
 import uuid
 from bisect import bisect_right
 from collections.abc import Iterator
@@ -45,15 +44,11 @@ class Assignment:
 class Client:
     def __init__(self, responses: Iterator[Any], requests: SimpleQueue[Any], generation: int) -> None:
         self.responses, self.requests, self.generation = responses, requests, generation
-        # When the latest assignment was decoded, and when it was ready for lookups, by `time.monotonic`.
-        self.decoded_at = self.ready_at = 0.0
 
     def receive(self) -> Assignment:
         """Reads the next assignment, validates it, and acknowledges it."""
         chunks, generation = self.read_chunks()
-        self.decoded_at = time.monotonic()
         assignment = validate(chunks, generation, self.generation)
-        self.ready_at = time.monotonic()
         accepted, error = bool(assignment.slices), "; ".join(assignment.problems)[:MAX_ERROR_CHARACTERS]
         self.requests.put(
             Request(assignment_ack={"generation": generation, "accepted": accepted, "error_message": error})

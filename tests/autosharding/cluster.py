@@ -20,7 +20,6 @@ JOBS = ["small", "large"]
 class Server(NamedTuple):
     name: str
     address: str
-    pid: int
 
 
 class ShardedJobs(Cluster):
@@ -33,7 +32,7 @@ class ShardedJobs(Cluster):
 
     def start_all(self) -> None:
         self.start_assigner("--autosharding")
-        self.servers.append(Server("assigner", self.assigner, self.processes["assigner"].pid))
+        self.servers.append(Server("assigner", self.assigner))
         self.start_job("small", [])
         # Each home becomes a slice. Without homes, so many slices need hundreds of tasks.
         borders = [number * 2**64 // LARGE_SLICES for number in range(LARGE_SLICES + 1)]
@@ -45,7 +44,8 @@ class ShardedJobs(Cluster):
         port = self.free_port()
         address = f"127.0.0.1:{port}"
         options = ["--autosharding", "--listen", address, "--upstream", self.assigner, "--job", ",".join(JOBS)]
-        self.servers.append(Server("distributor", address, self.start("distributor", "distributor", *options).pid))
+        self.start("distributor", "distributor", *options)
+        self.servers.append(Server("distributor", address))
         self.until("the distributor is ready", lambda: self.is_ready(port))
 
     def start_job(self, job: str, homes: list[dict[str, str]]) -> None:

@@ -1,7 +1,6 @@
 //! Measurements that need the helpers of these tests. Their results depend on the machine, so CI
 //! only compiles them. Run one at a time, on an idle machine.
 
-mod access_cost;
 #[cfg(target_os = "linux")]
 mod at_rest;
 mod fleet_sizes;

@@ -2,7 +2,7 @@
 //! ones use slicelets.
 
 mod cluster;
-pub(crate) mod scripted_task;
+mod scripted_task;
 mod load_reports;
 mod slow_tasks;
 

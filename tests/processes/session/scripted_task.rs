@@ -7,73 +7,61 @@ use mandoline_tests::wait::TEST_TIMEOUT;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::metadata::MetadataMap;
-use tonic::{Request, Status, Streaming};
+use tonic::{Status, Streaming};
 
-pub(crate) struct ScriptedTask {
+pub(super) struct ScriptedTask {
     requests: mpsc::Sender<pb::SessionRequest>,
     replies: Streaming<pb::SessionReply>,
 }
 
-pub(crate) fn info(name: &str, incarnation: u64, address: &str) -> pb::TaskInfo {
+pub(super) fn info(name: &str, incarnation: u64, address: &str) -> pb::TaskInfo {
     let name = name.to_owned();
     let address = address.to_owned();
     pb::TaskInfo { name, incarnation, address, ..Default::default() }
 }
 
-pub(crate) fn register(info: pb::TaskInfo) -> TaskMessage {
+pub(super) fn register(info: pb::TaskInfo) -> TaskMessage {
     let job = "kv".to_owned();
     TaskMessage::Register(pb::Register { job, info: Some(info), ..Default::default() })
 }
 
-pub(crate) fn attach(session: u64, incarnation: u64) -> TaskMessage {
+pub(super) fn attach(session: u64, incarnation: u64) -> TaskMessage {
     let job = "kv".to_owned();
     TaskMessage::Attach(pb::Attach { job, session, incarnation, ..Default::default() })
 }
 
 impl ScriptedTask {
     /// Opens a stream with this first message.
-    pub(crate) async fn open(address: &str, first: Option<TaskMessage>) -> Result<Self, Status> {
-        Self::open_with(address, &MetadataMap::new(), first).await
-    }
-
-    /// Opens a stream with these headers.
-    pub(crate) async fn open_with(
-        address: &str,
-        headers: &MetadataMap,
-        first: Option<TaskMessage>,
-    ) -> Result<Self, Status> {
+    pub(super) async fn open(address: &str, first: Option<TaskMessage>) -> Result<Self, Status> {
         let (requests, queue) = mpsc::channel(64);
         requests.try_send(pb::SessionRequest { request: first }).unwrap();
         let address = format!("http://{address}");
         let mut client = pb::tasks_client::TasksClient::connect(address).await.unwrap();
-        let mut request = Request::new(ReceiverStream::new(queue));
-        *request.metadata_mut() = headers.clone();
-        let replies = client.session(request).await?.into_inner();
+        let replies = client.session(ReceiverStream::new(queue)).await?.into_inner();
         Ok(Self { requests, replies })
     }
 
     /// Opens a stream that is refused, and returns the error.
-    pub(crate) async fn open_refused(address: &str, first: Option<TaskMessage>) -> Status {
+    pub(super) async fn open_refused(address: &str, first: Option<TaskMessage>) -> Status {
         match Self::open(address, first).await {
             Ok(mut raw) => raw.next().await.expect_err("a stream that is turned away"),
             Err(status) => status,
         }
     }
 
-    pub(crate) async fn send(&self, message: TaskMessage) {
+    pub(super) async fn send(&self, message: TaskMessage) {
         self.requests.send(pb::SessionRequest { request: Some(message) }).await.unwrap();
     }
 
     /// Returns the next reply, or `None` at the end.
-    pub(crate) async fn next(&mut self) -> Result<Option<Reply>, Status> {
+    pub(super) async fn next(&mut self) -> Result<Option<Reply>, Status> {
         let reply =
             timeout(TEST_TIMEOUT, self.replies.message()).await.expect("a reply in time")?;
         Ok(reply.map(|reply| reply.reply.unwrap()))
     }
 
     /// Skips replies until `pick` accepts one.
-    pub(crate) async fn wait_for<T>(
+    pub(super) async fn wait_for<T>(
         &mut self,
         what: &str,
         pick: impl Fn(&Reply) -> Option<T>,
@@ -91,14 +79,14 @@ impl ScriptedTask {
     }
 
     /// Returns the session from the first reply.
-    pub(crate) async fn session(&mut self) -> u64 {
+    pub(super) async fn session(&mut self) -> u64 {
         match self.next().await {
             Ok(Some(Reply::Attached(attached))) => attached.session,
             other => panic!("{other:?} instead of a session"),
         }
     }
 
-    pub(crate) async fn refused(&mut self) -> (pb::RefusedCode, String) {
+    pub(super) async fn refused(&mut self) -> (pb::RefusedCode, String) {
         let refused = |reply: &Reply| match reply {
             Reply::Refused(refused) => Some((refused.code(), refused.message.clone())),
             _ => None,
@@ -106,7 +94,7 @@ impl ScriptedTask {
         self.wait_for("a refusal", refused).await
     }
 
-    pub(crate) async fn granted(&mut self, request: u64) {
+    pub(super) async fn granted(&mut self, request: u64) {
         self.send(TaskMessage::Heartbeat(pb::Heartbeat { request, work: None })).await;
         let granted = |reply: &Reply| match reply {
             Reply::Grant(grant) => (grant.request == request).then_some(()),

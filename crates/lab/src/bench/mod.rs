@@ -11,7 +11,7 @@ mod rolling;
 mod pause;
 mod crash;
 mod reaction;
-pub mod route;
+mod route;
 mod echo;
 mod same_owner;
 mod backhaul;

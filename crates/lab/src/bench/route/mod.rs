@@ -10,7 +10,7 @@
 
 #[cfg(feature = "bench")]
 mod other_crates;
-pub mod sample;
+mod sample;
 
 use std::hint::black_box;
 use std::process::ExitCode;
@@ -26,14 +26,14 @@ use crate::bench::route::sample::{LookupKey, assignment, keys};
 use crate::cpu_clock::cpu_time;
 use crate::quantile::upper_median;
 
-/// Measures how long a look-up takes, compared with other crates
+/// Measures how long it takes to find a key's task, compared with other crates
 ///
 /// The other crates are built in only with a feature, since nothing else needs them:
 ///
 ///     cargo run --release --features bench -- bench route
 ///
-/// Exits with 1 if a goal is missed: 1.1 times the best other crate with the same hash, and half of
-/// the best as shipped.
+/// Exits with 1 if Mandoline misses a goal. It may take at most 1.1 times as long as the fastest
+/// other crate with the same hash function, and half as long as the fastest with its default one.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub struct RouteArgs {
@@ -170,7 +170,7 @@ fn rounded(nanos: f64) -> f64 {
 }
 
 fn ours(slices: u32) -> Vec<LookupContender> {
-    let clerk = Clerk::frozen(assignment(slices as usize, 1));
+    let clerk = Clerk::frozen(assignment(slices as usize));
     let mut router = clerk.router();
     let mut hashed = clerk.router();
     let key_hash = |key: &LookupKey| {

@@ -1,4 +1,4 @@
-//! The input of the look-up benchmarks: an assignment, and the keys to find in it.
+//! The input of the look-up benchmark: an assignment, and the keys to find in it.
 
 use std::sync::Arc;
 
@@ -10,15 +10,15 @@ use rand::{Rng, RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
 /// Number of tasks.
-pub const TASKS: u64 = 50;
+pub(super) const TASKS: u64 = 50;
 /// Number of keys: 1 MiB of them, more than fits in the second-level cache.
 const KEYS: usize = 1 << 16;
 
 /// A key as the look-ups get it.
-pub type LookupKey = [u8; 16];
+pub(super) type LookupKey = [u8; 16];
 
 /// Builds an assignment with random slice boundaries, spread over the tasks.
-pub fn assignment(slices: usize, replicas: u64) -> Arc<Assignment> {
+pub(super) fn assignment(slices: usize) -> Arc<Assignment> {
     let generation = Generation { incarnation: 1, number: 1 };
     let mut prng = SplitMix64::seed_from_u64(slices as u64);
     let mut assignment = Assignment::new("bench".parse().expect("a name"), generation);
@@ -32,9 +32,8 @@ pub fn assignment(slices: usize, replicas: u64) -> Arc<Assignment> {
     firsts.sort_unstable();
     firsts.dedup();
     let run = |first| {
-        let from = prng.random_range(0..TASKS);
-        let replica = |n| Replica { session: SessionId(1 + (from + n) % TASKS), since: generation };
-        let replicas = (0..replicas).map(replica).collect();
+        let session = SessionId(1 + prng.random_range(0..TASKS));
+        let replicas = [Replica { session, since: generation }].into_iter().collect();
         (SliceKey(first), SliceAssignment { replicas, ..SliceAssignment::default() })
     };
     assignment.slices = SliceMap::from_runs(firsts.into_iter().map(run).collect()).expect("sorted");
@@ -42,7 +41,7 @@ pub fn assignment(slices: usize, replicas: u64) -> Arc<Assignment> {
 }
 
 /// Draws the keys to find.
-pub fn keys() -> Vec<LookupKey> {
+pub(super) fn keys() -> Vec<LookupKey> {
     let mut prng = SplitMix64::seed_from_u64(7);
     let mut key = || {
         let mut key = [0; 16];
