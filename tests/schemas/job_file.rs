@@ -145,16 +145,23 @@ fn what_only_the_parser_can_tell_it_tells() {
     }
 }
 
+/// Returns the manual's section on job specs. The rest of its page has other kinds of YAML.
+fn documentation() -> &'static str {
+    let page = include_str!("../../docs/configuration.md");
+    let (_, rest) = page.split_once("\n## The job spec\n").expect("the page has this section");
+    rest.split_once("\n## ").map_or(rest, |(section, _)| section)
+}
+
 #[test]
 fn the_documentation_has_every_field() {
-    let page = include_str!("../../docs/job-spec.md");
+    let page = documentation();
     for (field, rules) in schema()["properties"].as_object().unwrap() {
         assert!(
             page.contains(&format!("| `{field}` |")),
-            "docs/job-spec.md has no row for {field}"
+            "docs/configuration.md has no row for {field}"
         );
-        let section = page.contains(&format!("\n### `{field}`\n"));
-        assert!(section || field == "name", "docs/job-spec.md has no section on {field}");
+        let section = page.contains(&format!("\n#### `{field}`\n"));
+        assert!(section || field == "name", "docs/configuration.md has no section on {field}");
         assert!(rules["description"].is_string(), "the schema does not say what {field} is");
     }
 }
@@ -169,7 +176,7 @@ fn each_bound_of_the_replicas_has_its_default() {
 
 #[test]
 fn the_documentation_has_good_examples() {
-    let page = include_str!("../../docs/job-spec.md");
+    let page = documentation();
     let examples: Vec<&str> =
         page.split("```yaml\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
     assert!(examples.len() > 5, "{examples:?}");
