@@ -27,12 +27,12 @@ def llm_and_picker(reader: Reader) -> None:
 
 
 TESTS = [
-    Test(llm_and_picker, "llm", ["docs/llm.md", "docs/picker.md"]),
+    Test(llm_and_picker, "llm", ["docs/llm.md"]),
 ]
 
 OTHERS = [
     # The step `llm` follows this page, but only the step `chart` has Helm.
-    Other("docs/picker.md", "pickers:", "tests/manual/guides/kubernetes.py"),
+    Other("docs/llm.md", "pickers:", "tests/manual/guides/kubernetes.py"),
     # Nobody applies this route, because it needs the Gateway API and a gateway's controller.
-    Other("docs/picker.md", "kind: HTTPRoute", None),
+    Other("docs/llm.md", "kind: HTTPRoute", None),
 ]
