@@ -8,7 +8,9 @@ import { tmpdir } from "node:os";
 import { dirname, join } from "node:path";
 import { test } from "node:test";
 import { chromium } from "playwright-core";
-import { file, PROGRAM, until } from "./cluster.mjs";
+import { PROGRAM } from "../node/process.mjs";
+import { until } from "../node/wait.mjs";
+import { file } from "./cluster.mjs";
 
 const PAGE = "http://127.0.0.1:8080/notes";
 const owner = async () => (await (await fetch("http://127.0.0.1:7400/api/v1/jobs/rooms/owner?key=notes")).json()).task;

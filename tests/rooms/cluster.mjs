@@ -1,36 +1,19 @@
 // An assigner with the job `rooms`, and its agents and proxies, as processes on loopback.
-// `MANDOLINE_BIN` names the program.
+// `MANDOLINE_BIN` names the binary.
 
-import { execFile, spawn } from "node:child_process";
+import { execFile } from "node:child_process";
 import { once } from "node:events";
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { setTimeout as sleep } from "node:timers/promises";
 import { fileURLToPath } from "node:url";
 import { promisify } from "node:util";
-
-export const PROGRAM = process.env.MANDOLINE_BIN ?? "mandoline";
-/** After this time something hangs. */
-const PATIENCE_MS = 120_000;
+import { ENVIRONMENT, PROGRAM, Process } from "../node/process.mjs";
+import { until } from "../node/wait.mjs";
 
 /** Returns the path of a file, relative to this folder. */
 export const file = (name) => fileURLToPath(new URL(name, import.meta.url));
-
-/** Waits until `look` returns something, without an error. */
-export async function until(what, look) {
-  let failure;
-  for (const end = Date.now() + PATIENCE_MS; Date.now() < end; await sleep(100)) {
-    try {
-      const found = await look();
-      if (found) return found;
-    } catch (error) {
-      failure = error;
-    }
-  }
-  throw new Error(`waited in vain for ${what}`, { cause: failure });
-}
 
 /** Below the ports that the system gives to clients. */
 let lastPort = 24_000 + (process.pid % 50) * 100;
@@ -54,35 +37,26 @@ export class Cluster {
   processes = [];
   /** The agent of each server, by its name. */
   agents = new Map();
-  log = "";
 
   static async start(spec = "") {
     const cluster = new Cluster();
     cluster.assigner = await freeAddress();
     const ports = ["--listen", cluster.assigner, "--peer-listen", await freeAddress()];
-    cluster.spawn(["assigner", "--init", "--data-dir", join(cluster.folder, "data"), ...ports]);
+    cluster.spawn("assigner", [PROGRAM, "assigner", "--init", "--data-dir", "data", ...ports]);
     writeFileSync(join(cluster.folder, "job.yaml"), `name: rooms\n${spec}`);
     await until("the job", () => cluster.run("job", "apply", join(cluster.folder, "job.yaml")));
     return cluster;
   }
 
-  spawn(args, variables = {}) {
-    const env = { ...process.env, MANDOLINE_ASSIGNERS: this.assigner, ...variables };
-    return this.adopt(spawn(PROGRAM, args, { env, stdio: ["ignore", "ignore", "pipe"] }));
-  }
-
-  /** Logs the errors of a process, and ends it with the cluster. */
-  adopt(child) {
-    child.stderr.on("data", (text) => {
-      this.log += text;
-    });
-    child.ended = once(child, "exit");
-    this.processes.push(child);
-    return child;
+  /** Starts a command that ends with the cluster. */
+  spawn(name, command, variables = {}) {
+    const options = { folder: this.folder, variables: { MANDOLINE_ASSIGNERS: this.assigner, ...variables } };
+    this.processes.push(new Process(name, command, options));
+    return this.processes.at(-1);
   }
 
   async run(...args) {
-    const options = { maxBuffer: 1 << 26 };
+    const options = { env: ENVIRONMENT, maxBuffer: 1 << 26 };
     return (await promisify(execFile)(PROGRAM, [...args, "--assigners", this.assigner], options)).stdout;
   }
 
@@ -94,7 +68,8 @@ export class Cluster {
   async proxy(key, ...options) {
     const [address, admin] = [await freeAddress(), await freeAddress()];
     const ports = ["--listen", address, "--admin", admin];
-    const proxy = this.spawn(["proxy", "--job", "rooms", "--key", key, ...ports, ...options]);
+    const command = [PROGRAM, "proxy", "--job", "rooms", "--key", key, ...ports, ...options];
+    const proxy = this.spawn(`proxy-${address}`, command);
     await until("the proxy", async () => (await fetch(`http://${admin}/readyz`)).ok);
     return Object.assign(proxy, { address });
   }
@@ -113,7 +88,8 @@ export class Cluster {
       "200ms",
       ...(gate ? ["--gate", address, ...gate] : []),
     ];
-    const agent = this.spawn(["agent", "--job", "rooms", ...options, "--", "node", script], { HOST, PORT, ...env });
+    const command = [PROGRAM, "agent", "--job", "rooms", ...options, "--", "node", script];
+    const agent = this.spawn(name, command, { HOST, PORT, ...env });
     this.agents.set(name, Object.assign(agent, { address, server }));
     const hasKeys = (task) => task.name === name && task.slices > 0;
     await until(`${name} to have keys`, async () => (await this.json("task", "list")).some(hasKeys));
@@ -124,8 +100,7 @@ export class Cluster {
   async stop(name) {
     const agent = this.agents.get(name);
     this.agents.delete(name);
-    agent.kill();
-    await agent.ended;
+    await agent.stop();
   }
 
   async owner(room) {
@@ -139,8 +114,7 @@ export class Cluster {
 
   async end() {
     await Promise.all([...this.agents.keys()].map((name) => this.stop(name)));
-    for (const child of this.processes) child.kill("SIGKILL");
-    await Promise.all(this.processes.map((child) => child.ended));
+    await Promise.all(this.processes.map((child) => child.stop("SIGKILL")));
     rmSync(this.folder, { recursive: true });
   }
 }
@@ -151,7 +125,7 @@ export async function withCluster(spec, use) {
   try {
     return await use(cluster);
   } catch (error) {
-    console.error(cluster.log.split("\n").slice(-60).join("\n"));
+    for (const child of cluster.processes) child.printLog();
     throw error;
   } finally {
     await cluster.end();

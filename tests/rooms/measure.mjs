@@ -4,12 +4,14 @@
 //
 // `hop` and `keys` need wrk, and `hop` also nginx. `storm` and `sockets` need a limit of 20,000 open files.
 
-import { execFileSync, spawn } from "node:child_process";
+import { execFileSync } from "node:child_process";
 import { readFileSync, writeFileSync } from "node:fs";
 import { join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
 import WebSocket from "ws";
-import { file, freeAddress, until, withCluster } from "./cluster.mjs";
+import { PROGRAM } from "../node/process.mjs";
+import { until } from "../node/wait.mjs";
+import { file, freeAddress, withCluster } from "./cluster.mjs";
 
 const ECHO = file("echo.mjs");
 const GATE = { gate: ["--key", "path:0", "--hook", "/_unload"] };
@@ -80,14 +82,14 @@ async function nginx(cluster, server) {
   const http = `access_log off; upstream app { server ${server}; keepalive 64; }`;
   const site = `server { listen ${address}; location / { ${pass} } }`;
   writeFileSync(config, `daemon off; master_process off; pid ${config}.pid; events {} http { ${http} ${site} }`);
-  return Object.assign(cluster.adopt(spawn("nginx", ["-e", "stderr", "-c", config])), { address });
+  return Object.assign(cluster.spawn("nginx", ["nginx", "-e", "stderr", "-c", config]), { address });
 }
 
 async function poolProxy(cluster, server) {
   const [address, admin, config] = [await freeAddress(), await freeAddress(), join(cluster.folder, "proxy.json")];
   const settings = { listen: address, admin, routes: [{ pool: "app" }], pools: { app: { servers: [server] } } };
   writeFileSync(config, JSON.stringify(settings));
-  return Object.assign(cluster.spawn(["proxy", "--config", config]), { address });
+  return Object.assign(cluster.spawn("proxy", [PROGRAM, "proxy", "--config", config]), { address });
 }
 
 const MEASURES = {

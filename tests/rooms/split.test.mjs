@@ -6,7 +6,8 @@ import { io } from "socket.io-client";
 import WebSocket from "ws";
 import { WebsocketProvider } from "y-websocket";
 import * as Y from "yjs";
-import { file, until, withCluster } from "./cluster.mjs";
+import { until } from "../node/wait.mjs";
+import { file, withCluster } from "./cluster.mjs";
 
 const ROOMS = Array.from({ length: 100 }, (_, number) => `room-${number}`);
 // Each provider listens for the end of the process.

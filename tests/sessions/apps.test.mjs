@@ -5,7 +5,7 @@ import { readFileSync } from "node:fs";
 import { test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import { chromium } from "playwright-core";
-import { until } from "../rooms/cluster.mjs";
+import { until } from "../node/wait.mjs";
 import { Dev, file, meanwhile, unevenly, Visitor } from "./dev.mjs";
 
 const SESSIONS = 30;

@@ -1,27 +1,15 @@
-// An application under `mandoline dev`, and its visitors. `MANDOLINE_BIN` names the program.
+// An application under `mandoline dev`, and its visitors. `MANDOLINE_BIN` names the binary.
 
-import { execFile, spawn } from "node:child_process";
-import { once } from "node:events";
+import { execFile } from "node:child_process";
 import { mkdtempSync, rmSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { fileURLToPath } from "node:url";
-import { PROGRAM, until } from "../rooms/cluster.mjs";
+import { ENVIRONMENT, PROGRAM, Process } from "../node/process.mjs";
+import { until } from "../node/wait.mjs";
 
 /** Returns the path of a file in this folder. */
 export const file = (name) => fileURLToPath(new URL(name, import.meta.url));
-
-/** A process with all that it has printed. */
-function start(words, folder) {
-  const child = spawn(PROGRAM, words, { cwd: folder, stdio: ["ignore", "pipe", "pipe"] });
-  const running = { child, output: "", ended: once(child, "exit") };
-  for (const stream of [child.stdout, child.stderr]) {
-    stream.on("data", (text) => {
-      running.output += text;
-    });
-  }
-  return running;
-}
 
 /** A running `mandoline dev`, in a folder of its own. */
 export class Dev {
@@ -32,12 +20,12 @@ export class Dev {
   static async start(context, files, options) {
     const dev = new Dev();
     for (const [name, text] of Object.entries(files)) dev.write(name, text);
-    const main = dev.#start(["dev", "--port-base=0", ...options]);
+    const main = dev.#start("dev", ["dev", "--port-base=0", ...options]);
     context.after(() => dev.#end(context));
-    await until("the service", () => main.output.includes("Press Ctrl-C"));
-    dev.url = /proxy +(\S+)/.exec(main.output)[1];
-    dev.assigner = /web page +http:\/\/([^/]+)/.exec(main.output)[1];
-    dev.gates = /new version .* reload (.*)/.exec(main.output)[1].split(" ");
+    await until("the service", () => main.log().includes("Press Ctrl-C"));
+    dev.url = /proxy +(\S+)/.exec(main.log())[1];
+    dev.assigner = /web page +http:\/\/([^/]+)/.exec(main.log())[1];
+    dev.gates = /new version .* reload (.*)/.exec(main.log())[1].split(" ");
     return dev;
   }
 
@@ -47,7 +35,7 @@ export class Dev {
 
   /** Starts a further gate, and waits until it has keys. */
   async join(name, options) {
-    const gate = this.#start([
+    const gate = this.#start(name, [
       "agent",
       `--name=${name}`,
       "--gate=127.0.0.1:0",
@@ -60,7 +48,7 @@ export class Dev {
 
   /** Runs a command, and returns its exit code and output. */
   run(...words) {
-    const env = { ...process.env, MANDOLINE_ASSIGNERS: this.assigner };
+    const env = { ...ENVIRONMENT, MANDOLINE_ASSIGNERS: this.assigner };
     return new Promise((resolve) => {
       execFile(PROGRAM, words, { env }, (error, stdout, stderr) => resolve({ code: error?.code ?? 0, stdout, stderr }));
     });
@@ -76,19 +64,18 @@ export class Dev {
 
   /** Stops all processes as Ctrl-C does, and returns the exit code of `dev`. */
   async stop() {
-    for (const { child } of this.#processes) child.kill("SIGINT");
-    const [[code]] = await Promise.all(this.#processes.map(({ ended }) => ended));
+    const [code] = await Promise.all(this.#processes.map((child) => child.stop("SIGINT")));
     return code;
   }
 
-  #start(words) {
-    this.#processes.push(start(words, this.folder));
+  #start(name, words) {
+    this.#processes.push(new Process(name, [PROGRAM, ...words], { folder: this.folder }));
     return this.#processes.at(-1);
   }
 
   async #end(context) {
     await this.stop();
-    if (!context.passed) for (const { output } of this.#processes) console.error(output.slice(-3000));
+    if (!context.passed) for (const child of this.#processes) child.printLog();
     rmSync(this.folder, { recursive: true });
   }
 }

@@ -5,7 +5,7 @@ import { once } from "node:events";
 import { describe, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
 import WebSocket from "ws";
-import { until } from "../rooms/cluster.mjs";
+import { until } from "../node/wait.mjs";
 import { Dev, file, meanwhile, repeat, Visitor } from "./dev.mjs";
 
 /** The requests of a client that never returns its cookie. The step `session-apps` sends a million. */
@@ -131,9 +131,8 @@ describe("sessions", { concurrency: 2 }, () => {
 
     const gate = await dev.join("second", [...SERVICE, "--grace=3s", "--finish-within=1h"]);
     await until("a session there", async () => (await Visitor.live(dev.url)).last.server !== visitor.last.server);
-    gate.child.kill("SIGTERM");
-    assert.deepEqual(await gate.ended, [1, null]);
-    assert.match(gate.output, /sessions_reset/);
+    assert.equal(await gate.stop(), 1);
+    assert.match(gate.log(), /sessions_reset/);
   });
 
   test("a client that never returns its cookie takes no room and delays no drain", async (context) => {

@@ -1,7 +1,7 @@
 // The user of one key: the writes that the service has acknowledged, and all that went wrong.
 
 import { setTimeout as sleep } from "node:timers/promises";
-import { until } from "./wait.mjs";
+import { until } from "./harness.mjs";
 
 /**
  * @typedef {"written" | "failed" | "cut" | "lost" | "reconnected" | "unavailable"} Kind

@@ -5,8 +5,9 @@ import { chmodSync, chownSync, mkdirSync, readFileSync } from "node:fs";
 import { join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
-import { Process } from "./process.mjs";
-import { until } from "./wait.mjs";
+import { startProcess, until } from "./harness.mjs";
+
+/** @import { Process } from "../node/process.mjs" */
 
 const DATA = "postgres";
 const PORT = "5432";
@@ -33,7 +34,7 @@ export class Postgres {
       chownSync(DATA, NOBODY, NOBODY);
     }
     const command = this.#asNobody("initdb", "--no-sync", "--no-locale", "--auth", "trust", "-U", USER, DATA);
-    const code = await new Process("initdb", command).ended();
+    const code = await startProcess("initdb", command).ended();
     if (code !== 0) throw new Error(`initdb ended with ${code}: see initdb.log`);
     await this.#start();
   }
@@ -51,7 +52,7 @@ export class Postgres {
   async #start() {
     // The host never crashes here, so commits need no fsync, which would wait for other programs' writes.
     const command = this.#asNobody("postgres", "-D", DATA, "-F", "-h", "127.0.0.1", "-p", PORT, "-k", "");
-    this.#server = new Process("postgres", command);
+    this.#server = startProcess("postgres", command);
     await until("PostgreSQL", () => promisify(execFile)(join(this.#programs, "pg_isready"), ["-d", this.url]));
   }
 

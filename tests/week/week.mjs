@@ -1,9 +1,9 @@
 // The applications with their servers and clients, and the course of one step.
 
 import { Client, KEYS } from "./client.mjs";
+import { until } from "./harness.mjs";
 import { Outage } from "./outage.mjs";
 import { Store } from "./store.mjs";
-import { until } from "./wait.mjs";
 
 /**
  * @import { Event } from "./client.mjs"

@@ -5,11 +5,13 @@
 import { execFile } from "node:child_process";
 import { writeFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
+import { ENVIRONMENT } from "../../node/process.mjs";
+import { waitFor } from "../../node/wait.mjs";
 import { KEYS } from "../client.mjs";
-import { ENVIRONMENT, Process } from "../process.mjs";
-import { until, untilListens, waitFor } from "../wait.mjs";
+import { startProcess, until, untilListens } from "../harness.mjs";
 import { unitVariables } from "./units.mjs";
 
+/** @import { Process } from "../../node/process.mjs" */
 /** @import { Application, Router, Server } from "../types.js" */
 
 const NODES = [7400, 7410, 7420];
@@ -87,7 +89,7 @@ export class Mandoline {
       MANDOLINE_LISTEN: `127.0.0.1:${port}`,
       ...this.#storeVariables(application),
     };
-    this.#tasks.set(server, new Process(name, application.command(port), variables));
+    this.#tasks.set(server, startProcess(name, application.command(port), variables));
     await untilListens(port);
     // After a crash, the session of the process before this one is listed until its lease has ended.
     const before = this.#sessions.get(server);
@@ -253,7 +255,7 @@ export class Mandoline {
    * @param {string[]} words
    */
   #spawn(unit, name, words, variables = {}) {
-    return new Process(name, [this.#program, ...words], { ...unitVariables(this.#units, unit), ...variables });
+    return startProcess(name, [this.#program, ...words], { ...unitVariables(this.#units, unit), ...variables });
   }
 
   /** Creates the job that `setup` would. @param {Application} application */

@@ -4,9 +4,9 @@
 import { writeFileSync } from "node:fs";
 import { setTimeout as sleep } from "node:timers/promises";
 import { KEYS } from "../client.mjs";
-import { Process } from "../process.mjs";
-import { until, untilListens } from "../wait.mjs";
+import { startProcess, until, untilListens } from "../harness.mjs";
 
+/** @import { Process } from "../../node/process.mjs" */
 /** @import { Application, Router, Server } from "../types.js" */
 
 const STORE_ON_SIGTERM = {
@@ -35,7 +35,7 @@ export class Ring {
     for (const application of new Set(servers.map((server) => server.application))) {
       const { name, port } = application;
       const command = ["nginx", "-e", "stderr", "-p", process.cwd(), "-c", `${name}.conf`];
-      this.#proxies.set(application, new Process(`nginx-${name}`, command));
+      this.#proxies.set(application, startProcess(`nginx-${name}`, command));
       await untilListens(port);
     }
   }
@@ -52,7 +52,7 @@ export class Ring {
   /** @param {Server} server */
   async startServer(server) {
     const { application, name, port, variables } = server;
-    this.#processes.set(server, new Process(name, application.command(port), { ...variables, ...STORE_ON_SIGTERM }));
+    this.#processes.set(server, startProcess(name, application.command(port), { ...variables, ...STORE_ON_SIGTERM }));
     await untilListens(port);
     this.#members.add(server);
     await this.#configure(application);

@@ -1,13 +1,9 @@
-// Waits for events. Only something that hangs reaches the limit.
+// Waits for the tests in Node. Only something that hangs reaches the limit.
 
-import { once } from "node:events";
-import { connect } from "node:net";
 import { setTimeout as sleep } from "node:timers/promises";
 
-/** Four times the longest answer. */
+/** Four times as long as the slowest response in the week. */
 const PATIENCE_MS = 120_000;
-/** A look may start a process, so faster ones would cost much CPU time. */
-const LOOK_EVERY_MS = 500;
 
 /**
  * Waits for a promise, and names it if it hangs.
@@ -30,9 +26,9 @@ export function waitFor(what, promise) {
  * @param {() => T | Promise<T>} look
  * @returns {Promise<T>}
  */
-export async function until(what, look) {
+export async function until(what, look, pollEveryMs = 100) {
   let cause;
-  for (const end = performance.now() + PATIENCE_MS; performance.now() < end; await sleep(LOOK_EVERY_MS)) {
+  for (const end = performance.now() + PATIENCE_MS; performance.now() < end; await sleep(pollEveryMs)) {
     try {
       const found = await waitFor(what, Promise.resolve(look()));
       if (found) return found;
@@ -41,13 +37,4 @@ export async function until(what, look) {
     }
   }
   throw new Error(`waited in vain for ${what}`, { cause });
-}
-
-/** @param {number} port */
-export function untilListens(port) {
-  return until(`port ${port}`, async () => {
-    const socket = connect(port, "127.0.0.1");
-    await once(socket, "connect");
-    return socket.destroy();
-  });
 }
