@@ -28,10 +28,8 @@ class Service(Cluster):
         self.admin_ports: dict[str, int] = {}
         self.start_assigner()
         self.apply({"name": "counters", "consistency": "exclusive"})
-        self.port, admin = self.free_port(), self.free_port()
-        ports = ["--listen", f"127.0.0.1:{self.port}", "--admin", f"127.0.0.1:{admin}"]
-        self.start("proxy", "proxy", "--job", "counters", "--key", key, "--new-key", *ports)
-        self.until("the proxy is ready", lambda: self.is_ready(admin))
+        self.port = self.free_port()
+        self.start_proxy(self.port, "--job", "counters", "--key", key, "--new-key")
 
     def start_gate(self, name: str, command: list[str] | None = None) -> None:
         """Without a command, the name of a gate begins with the language of its server."""

@@ -36,10 +36,7 @@ class Service(Cluster):
         self.env["MANDOLINE_STORE"] = database.url
         self.start_assigner()
         self.apply({"name": JOB, "consistency": "exclusive"})
-        admin = self.admin_ports["proxy"] = self.free_port()
-        ports = ["--listen", f"127.0.0.1:{self.port}", "--admin", f"127.0.0.1:{admin}"]
-        self.start("proxy", "proxy", "--job", JOB, "--key", "path:0", *ports)
-        self.until("the proxy is ready", lambda: self.is_ready(admin))
+        self.admin_ports["proxy"] = self.start_proxy(self.port, "--job", JOB, "--key", "path:0")
 
     def bind(self, *options: str) -> None:
         self.mandoline("store", "bind", JOB, *options)

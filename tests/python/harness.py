@@ -7,7 +7,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, closing, suppress
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
@@ -42,10 +42,7 @@ class Processes:
         self.processes: dict[str, subprocess.Popen[bytes]] = {}
 
     def spawn(self, name: str, *command: str) -> subprocess.Popen[bytes]:
-        with (self.folder / f"{name}.log").open("ab") as log:
-            process = self.processes[name] = subprocess.Popen(
-                command, cwd=self.folder, env=self.env, stdin=subprocess.DEVNULL, stdout=log, stderr=log
-            )
+        process = self.processes[name] = start_process(command, self.folder / f"{name}.log", self.folder, self.env)
         self.cleanup.callback(process.wait)
         self.cleanup.callback(process.kill)
         return process
@@ -72,6 +69,13 @@ class Cluster(Processes):
         listen = ["--listen", self.assigner, "--peer-listen", f"127.0.0.1:{self.peer_port}"]
         self.start("assigner", "assigner", *init, "--data-dir", "data", *listen, *options)
         self.until("the assigner is ready", self.assigner_is_ready)
+
+    def start_proxy(self, port: int, *options: str) -> int:
+        """Starts a proxy at this port, and waits until it is ready. Returns its admin port."""
+        admin = self.free_port()
+        self.start("proxy", "proxy", "--listen", f"127.0.0.1:{port}", "--admin", f"127.0.0.1:{admin}", *options)
+        self.until("the proxy is ready", lambda: self.is_ready(admin))
+        return admin
 
     def assigner_is_ready(self) -> bool:
         return self.is_ready(self.assigner_port)
@@ -107,6 +111,14 @@ def clean_environment() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if not name.startswith("MANDOLINE_")}
 
 
+def start_process(
+    command: Sequence[str], log: Path, folder: Path, env: Mapping[str, str], stdin: int = subprocess.DEVNULL
+) -> subprocess.Popen[bytes]:
+    """Starts a command in `folder`, and appends its output to `log`. The caller must end the process."""
+    with log.open("ab") as output:
+        return subprocess.Popen(command, cwd=folder, env=env, stdin=stdin, stdout=output, stderr=output)
+
+
 def run_json(command: list[str], env: Mapping[str, str], timeout_seconds: float, text: str = "") -> Any:
     """Runs a command of Mandoline with `text` as its input, checks that it succeeds, and returns its output."""
     command = [*command, "-o", "json"]
@@ -117,15 +129,22 @@ def run_json(command: list[str], env: Mapping[str, str], timeout_seconds: float,
     return json.loads(ended.stdout)
 
 
-def fetch(port: int, path: str, timeout_seconds: float) -> str | None:
-    """Returns the text of a page, if its status is 200."""
+def request(
+    port: int, method: str, path: str, timeout_seconds: float, headers: Mapping[str, str] | None = None
+) -> tuple[int, str]:
+    """Returns the status and the body of the response. The status is 0 if there is no response."""
     connection = HTTPConnection("127.0.0.1", port, timeout=timeout_seconds)
     with suppress(OSError, HTTPException), closing(connection):
-        connection.request("GET", path)
+        connection.request(method, path, headers=headers or {})
         response = connection.getresponse()
-        if response.status == 200:
-            return response.read().decode()
-    return None
+        return response.status, response.read().decode()
+    return 0, ""
+
+
+def fetch(port: int, path: str, timeout_seconds: float) -> str | None:
+    """Returns the text of a page, if its status is 200."""
+    status, text = request(port, "GET", path, timeout_seconds)
+    return text if status == 200 else None
 
 
 def cpu_seconds(pid: int) -> float:

@@ -1,6 +1,5 @@
 """An assigner, and jobs with gates and proxies. All of it ends with the process namespace of `run`."""
 
-import http.client
 import itertools
 import json
 import os
@@ -9,7 +8,7 @@ import subprocess
 import threading
 from pathlib import Path
 
-from harness import Waiter
+from harness import Waiter, request, start_process
 
 HERE = Path(__file__).resolve().parent
 # Only a test that hangs reaches this limit.
@@ -20,16 +19,8 @@ until = Waiter(TIMEOUT_SECONDS).until
 
 
 def ask(port: int, path: str, method: str = "GET") -> tuple[int, str]:
-    """Returns the status and the body. The status is 0 if there is no answer."""
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_SECONDS)
-    try:
-        connection.request(method, path, headers={"host": "shop.example"})
-        response = connection.getresponse()
-        return response.status, response.read().decode()
-    except (OSError, http.client.HTTPException):
-        return 0, ""
-    finally:
-        connection.close()
+    """Names the only host that the Django site allows."""
+    return request(port, method, path, TIMEOUT_SECONDS, {"host": "shop.example"})
 
 
 def mandoline(line: str, text: str = "") -> subprocess.CompletedProcess[str]:
@@ -43,11 +34,7 @@ class Process:
         self.port = port
         self.path = Path(os.environ["TMPDIR"]) / f"{threading.current_thread().name}-{port}.log"
         environment = os.environ | more | {"STARTED_BY": str(port)}
-        with self.path.open("wb") as log:
-            command = ["mandoline", *shlex.split(line)]
-            self.process = subprocess.Popen(
-                command, cwd=HERE / folder, env=environment, stdin=stdin, stdout=log, stderr=log
-            )
+        self.process = start_process(["mandoline", *shlex.split(line)], self.path, HERE / folder, environment, stdin)
 
     def log(self) -> str:
         return self.path.read_text()
