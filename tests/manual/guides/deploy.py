@@ -5,7 +5,7 @@ from reader import Reader, expect
 from test_kinds import Other, Test
 
 
-def deploy(reader: Reader) -> None:
+def reload(reader: Reader) -> None:
     save_counter(reader)
     expect(reader.follow("--carry"), "^1$")
     expect(reader.follow("sed"), "^started the new server", "^the new server is healthy", "^reloaded in", "^visit 2$")
@@ -13,17 +13,17 @@ def deploy(reader: Reader) -> None:
     expect(reader.log.read_text(), r"^  \| Error: oops$", "^the old server serves on, and nothing is lost$")
 
 
-def update(reader: Reader) -> None:
+def restart_and_change(reader: Reader) -> None:
     start_dev(reader)
-    promised = "band: 2% -> 5%", "job apply --plan", "is at version 2", "spec of version 1 again", "slices would move"
-    expect(reader.follow("job plan"), *promised)
     expect(reader.follow("task may-restart"), "kv-3 may restart")
     expect(reader.follow("curl"), '"may_restart":true')
+    promised = "band: 2% -> 5%", "job apply --plan", "is at version 2", "spec of version 1 again", "slices would move"
+    expect(reader.follow("job plan"), *promised)
 
 
 TESTS = [
-    Test(deploy, "rooms", ["docs/deploy.md"]),
-    Test(update, "manual", ["docs/update.md"]),
+    Test(reload, "rooms", ["docs/deploy.md#try-a-reload"]),
+    Test(restart_and_change, "manual", ["docs/deploy.md#the-restart-check", "docs/deploy.md#change-a-job-safely"]),
 ]
 
 OTHERS = [

@@ -1,11 +1,13 @@
-"""What a reader does in Install on hosts, and what the text promises."""
+"""What a reader does in Install on hosts and in Installation and sizes, and what the text promises."""
 
 from common_steps import expect_greeting
 from reader import Reader, expect
 from test_kinds import Other, Test
 
+HOSTS = "docs/hosts.md"
 
-def install(reader: Reader) -> None:
+
+def first_cluster(reader: Reader) -> None:
     reader.follow("--join")
     reader.follow("demo task")
     # A task that registers late gets its half of the keys a moment later.
@@ -19,19 +21,22 @@ def install(reader: Reader) -> None:
 
 
 TESTS = [
-    Test(install, "manual", ["docs/install.md"]),
+    Test(first_cluster, "manual", ["docs/installation.md#a-first-cluster"]),
 ]
 
 OTHERS = [
+    Other(HOSTS, "# service.yaml", "tests/systemd/cluster"),
+    *(Other(HOSTS, words, "tests/systemd/hosts") for words in ["yaml 10.0.0.1", "scp -r", "curl", "haproxy.cfg"]),
     *(
-        Other("docs/hosts.md", words, "tests/systemd/hosts")
-        for words in ["yaml 10.0.0.1", "scp -r", "curl", "haproxy.cfg", "yaml 10.0.0.4", "--remove", "--renew"]
+        Other(HOSTS, words, "tests/systemd/hosts")
+        for words in ["systemctl reload", "yaml 10.0.0.4", "--remove 10.0.0.2", "--renew", "snapshot restore"]
     ),
-    *(Other("docs/hosts.md", words, "tests/systemd/hosts") for words in ["systemctl reload", "snapshot restore"]),
-    *(Other("docs/hosts.md", words, "tests/systemd/services") for words in ["dpkg --install", "dpkg --purge"]),
     *(
-        Other("docs/services.md", words, "tests/systemd/services")
+        Other(HOSTS, words, "tests/systemd/services")
         for words in ["live/example.com", "# carts.yaml", "setup carts.yaml", "--remove-service"]
     ),
-    Other("docs/services.md", "load_balancer:", "cli/tests/cli/setup_services.rs"),
+    *(Other(HOSTS, words, "tests/systemd/services") for words in ["dpkg --install", "dpkg --purge"]),
+    Other(HOSTS, "load_balancer:", "cli/tests/cli/setup_services.rs"),
+    # This is a measurement with 1,500 tasks, which the reader runs to size a machine.
+    Other("docs/installation.md", "bench fleet", None),
 ]

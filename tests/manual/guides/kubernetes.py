@@ -1,4 +1,4 @@
-"""What a reader does in Kubernetes, and what the text promises."""
+"""What a reader does in Run on Kubernetes, and what the text promises."""
 
 import re
 from textwrap import indent
@@ -11,6 +11,14 @@ KUBERNETES = "docs/kubernetes.md"
 
 
 def kubernetes(reader: Reader) -> None:
+    render = f"helm template mandoline '{ROOT}/deploy/chart' --values values.yaml"
+    reader.follow("gates:")
+    manifests = reader.run(render)
+    expect(manifests, "^kind: StatefulSet\nmetadata:\n  name: rooms$")
+    expect(manifests, "^ +routes:\n +- job: rooms$")
+    reader.follow("agents:")
+    expect(reader.run(render), "--endpoint-slices.*my-server")
+
     sidecar = reader.take("name: agent").text
     pod = "apiVersion: v1\nkind: Pod\nmetadata: {name: kv-0}\nspec:\n  containers:\n"
     (reader.folder / "pod.yaml").write_text(pod + indent(sidecar, "    "))
@@ -25,17 +33,11 @@ def kubernetes(reader: Reader) -> None:
         mandoline {arguments.replace(",", "").replace("$(POD_IP)", "127.0.0.2")} &""")
     reader.wait_until("mandoline task list | grep -q '127.0.0.2:9000 *serving'")
 
-    render = f"helm template mandoline '{ROOT}/deploy/chart' --values values.yaml"
-    reader.follow("gates:")
-    manifests = reader.run(render)
-    expect(manifests, "--endpoint-slices.*my-server")
-    expect(manifests, "^kind: StatefulSet\nmetadata:\n  name: rooms$")
-
     (values,) = (block for block in blocks("docs/deploy.md") if "gates:" in block.text)
     (reader.folder / "values.yaml").write_text(values.text + "    networkPolicy: {enabled: true}\n")
     expect(reader.run(render), r"^ {8}- podSelector:\n +matchLabels: \{app: counters}", "- --carry$")
 
-    (values,) = (block for block in blocks("docs/picker.md") if "pickers:" in block.text)
+    (values,) = (block for block in blocks("docs/llm.md") if "pickers:" in block.text)
     (reader.folder / "values.yaml").write_text(values.text)
     expect(reader.run(render), "^kind: InferencePool\nmetadata:\n  name: chat$", "name: chat-picker")
 
