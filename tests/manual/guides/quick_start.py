@@ -1,5 +1,8 @@
 """What a reader does in Quick start, and what the text promises."""
 
+import json
+import time
+
 from common_steps import start_dev
 from markdown import blocks
 from reader import Reader, expect
@@ -19,6 +22,7 @@ def lose_a_count_in_a_move(reader: Reader) -> None:
     (shown,) = (block.text for block in blocks(PAGE) if "is ready" in block.text)
     assert shown.partition(" s: ")[2] in reader.run("cat ../dev")
 
+    wait_for_even_keys(reader)
     assert reader.follow("for user").split() == ["1", "2", "3", "1"]
     expect(reader.follow("explain"), "^key +ann$", "^hash +482c89484cbd62c8$", r"^task +server-\d ")
     expect(reader.follow("drain"), "^1$")
@@ -35,6 +39,19 @@ def keep_a_count_through_moves_and_a_deploy(reader: Reader) -> None:
     reader.wait_until("[ $(grep -c 'moved all keys' ../dev) -ge 3 ]")
     expect(reader.follow("reload"), "^127.0.0.1:7503: reloaded in", "^visit 9$")
     reader.run("kill -INT $!; wait $!")
+
+
+def wait_for_even_keys(reader: Reader) -> None:
+    """`dev` is ready before each task has its share of the keys, and a move would reset the count."""
+    before: list[float] = []
+    while True:
+        tasks = json.loads(reader.run("mandoline task list --json"))
+        shares = [task["key_share"] for task in tasks]
+        if shares == before and min(shares) > 0.2:
+            return
+        before = shares
+        # `dev` balances every second, so shares that stay the same for this long have settled.
+        time.sleep(2)
 
 
 TESTS = [
