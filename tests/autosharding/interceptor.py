@@ -1,4 +1,4 @@
-"""Runs the Python interceptor of docs/grpc.md, as the page prints it, in real calls to a server of grpcio."""
+"""Runs the Python interceptor of docs/client-protocols.md, as printed, in real calls to a server of grpcio."""
 
 import json
 import re
@@ -15,7 +15,7 @@ DOCS = Path(__file__).resolve().parents[2] / "docs"
 
 
 def documented_interceptor() -> str:
-    [code] = re.findall(r"```python\n(.*?)```", (DOCS / "grpc.md").read_text(), re.DOTALL)
+    [code] = re.findall(r"```python\n(.*?)```", (DOCS / "client-protocols.md").read_text(), re.DOTALL)
     names: dict[str, Any] = {"grpc": grpc, "xxhash": xxhash}
     exec(code, names)  # noqa: S102
     vectors = json.loads((DOCS / "key-vectors.json").read_text())["keys"]
