@@ -36,9 +36,11 @@ fn the_guide_and_the_readme_show_this_program_of_at_most_25_lines() {
     let (_comment, program) = source.split_once("\n\n").unwrap();
     assert!(program.lines().filter(|line| !line.is_empty()).count() <= 25);
 
-    for (page, line_before) in
-        [("docs/in-your-program.md", "// src/main.rs"), ("router-lib/README.md", "```rust,ignore")]
-    {
+    for (page, line_before) in [
+        ("README.md", "// examples/backhaul.rs"),
+        ("docs/library.md", "// src/main.rs"),
+        ("router-lib/README.md", "```rust,ignore"),
+    ] {
         let text = read_to_string(repository_path(page)).unwrap();
         let block = format!("{line_before}\n{program}```");
         assert!(text.contains(&block), "copy the code of examples/backhaul.rs to {page}");

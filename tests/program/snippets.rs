@@ -1,5 +1,6 @@
-//! The functions around the snippets of docs/in-your-program.md. `build` writes each snippet into
-//! its file. The comment after an `include!` is how the snippet begins on the page.
+//! The functions around the snippets of docs/library.md and docs/library-reference.md. `build`
+//! writes each snippet into its file. The comment after an `include!` is how the snippet begins on
+//! its page.
 
 #![allow(unused_variables, missing_docs)]
 

@@ -1,46 +1,93 @@
 """What a reader does in the guides to the library and the store, and what the text promises."""
 
+import re
+import textwrap
 import tomllib
 
-from markdown import ROOT
+from common_steps import start_dev
+from markdown import ROOT, blocks
 from reader import Reader, expect
 from test_kinds import Other, Test
 
-PROGRAM = "docs/in-your-program.md"
+LIBRARY = "docs/library.md"
+REFERENCE = "docs/library-reference.md"
+STORE = "docs/store.md"
 
 
-def in_your_program(reader: Reader) -> None:
+def library(reader: Reader) -> None:
+    check_test_dependency(reader.take("[dev-dependencies]").text)
+    check_test_is_doctest(reader.take("#[tokio::test]").text)
     expect(reader.follow("job apply"), "job hello is at version 1")
 
 
-def testing(reader: Reader) -> None:
-    wanted = tomllib.loads(reader.take("[dev-dependencies]").text)["dev-dependencies"]["mandoline"]
-    manifest = tomllib.loads((ROOT / wanted["path"].removeprefix("../mandoline/") / "Cargo.toml").read_text())
-    assert manifest["package"]["name"] == "mandoline", wanted
+def check_test_dependency(text: str) -> None:
+    """Cargo refuses a crate whose source differs between the dependencies and the dev-dependencies."""
+    wanted = tomllib.loads(text)["dev-dependencies"]["mandoline"]
+    (project,) = (block.text for block in blocks(LIBRARY) if block.text.startswith("# Cargo.toml"))
+    assert wanted["git"] == tomllib.loads(project)["dependencies"]["mandoline"]["git"], wanted
+
+    manifest = tomllib.loads((ROOT / "router-lib/Cargo.toml").read_text())
     assert set(wanted["features"]) <= set(manifest["features"]), wanted
 
 
+def check_test_is_doctest(text: str) -> None:
+    """The feature `testing` would cost a further build of the library, so the page shows a doctest's code."""
+    body = textwrap.dedent(text.partition("{\n")[2].partition("    Ok(())")[0])
+    comments = re.sub(r"(?m)^ */// ?", "", (ROOT / "router-lib/src/testing/maps.rs").read_text())
+    assert "assert_eq!" in body and body in comments, f"the example of `add_keyed` does not have:\n{body}"
+
+
+def store_behind_a_gate(reader: Reader) -> None:
+    reader.follow("createServer")
+    dev = reader.take("--store").text
+    start_dev(reader, dev)
+    expect(reader.run("cat ../dev"), "job app on 3 of your servers", "proxy +http://127.0.0.1:8080")
+
+    counts = reader.follow("for n in")
+    expect(counts, "^1 from process", "^2 from process", r"^3 from process \d+$")
+
+    # The reader replaces the page's process id by the last one in the output.
+    owner = counts.split()[-1]
+    after_crash = reader.run(re.sub(r"-KILL \d+", f"-KILL {owner}", reader.take("kill -KILL").text))
+    expect(after_crash, rf"^3 from process (?!{owner}$)\d+$")
+
+    # `dev` exits with 1 if it is stopped before it has replaced the dead server.
+    reader.wait_until("grep -q 'starts again' ../dev && [ $(mandoline task list app | grep -c ' serving ') = 3 ]")
+    reader.run("kill -INT $!; wait $!; rm ../dev")
+    start_dev(reader, dev)
+    expect(reader.follow("-X POST"), "^4 from process")
+
+    expect(reader.follow("store delete"), '^{"count":4}$')
+    expect(reader.run("curl -fsS http://127.0.0.1:8080/ann"), "^0 from process")
+    reader.run("kill -INT $!; wait $!")
+
+
 TESTS = [
-    Test(in_your_program, "manual", ["docs/in-your-program.md"]),
-    Test(testing, "manual", ["docs/testing.md"]),
+    Test(library, "manual", [LIBRARY]),
+    Test(store_behind_a_gate, "rooms", [STORE]),
 ]
 
 OTHERS = [
     # The step `library`.
-    Other(PROGRAM, "# Cargo.toml", "tests/program/build"),
-    Other(PROGRAM, "src/main.rs", "tests/program/build"),
-    Other(PROGRAM, "cargo build", "tests/program/carts"),
-    Other(PROGRAM, "$ curl -d apples", "tests/program/carts"),
-    Other(PROGRAM, "let cart = carts.entry(", "tests/program/snippets.rs"),
-    Other(PROGRAM, "reqwest = ", "tests/program/build"),
-    Other(PROGRAM, "src/bin/task.rs", "tests/program/build"),
-    Other(PROGRAM, "src/bin/caller.rs", "tests/program/build"),
-    Other(PROGRAM, "$ cargo run --bin task", "tests/program/run"),
-    Other(PROGRAM, "hyper-util = ", "tests/program/build"),
-    Other(PROGRAM, "use axum::{body::Body, http::Request};", "tests/program/snippets.rs"),
-    Other(PROGRAM, 'Clerk::builder("kv")', "tests/program/snippets.rs"),
-    Other(PROGRAM, "let target = clerk.route(", "tests/program/snippets.rs"),
-    Other(PROGRAM, "let guard = slicelet.acquire(", "tests/program/snippets.rs"),
+    Other(LIBRARY, "# Cargo.toml", "tests/program/build"),
+    Other(LIBRARY, "src/main.rs", "tests/program/build"),
+    Other(LIBRARY, "cargo build", "tests/program/carts"),
+    Other(LIBRARY, "$ curl -d apples", "tests/program/carts"),
+    Other(LIBRARY, "hyper-util = ", "tests/program/build"),
+    Other(LIBRARY, "use axum::{body::Body, http::Request};", "tests/program/snippets.rs"),
+    Other(LIBRARY, "reqwest = ", "tests/program/build"),
+    Other(LIBRARY, "src/bin/task.rs", "tests/program/build"),
+    Other(LIBRARY, "src/bin/caller.rs", "tests/program/build"),
+    Other(LIBRARY, "$ cargo run --bin task", "tests/program/run"),
+    Other(REFERENCE, "let cart = carts.entry(", "tests/program/snippets.rs"),
+    Other(REFERENCE, 'Clerk::builder("kv")', "tests/program/snippets.rs"),
+    Other(REFERENCE, "let target = clerk.route(", "tests/program/snippets.rs"),
+    Other(REFERENCE, "let guard = slicelet.acquire(", "tests/program/snippets.rs"),
+    Other(STORE, "# Cargo.toml", "tests/program/build"),
+    Other(STORE, "src/main.rs", "tests/program/build"),
+    Other(STORE, "cargo build", "tests/program/counters"),
+    Other(STORE, "$ for n in", "tests/program/counters"),
+    Other(STORE, "$ kill -KILL", "tests/program/counters"),
     # A test of the library's documentation.
     Other("docs/state-transfer.md", "impl State", "router-lib/src/transfer/mod.rs", by='state-transfer.md")]'),
 ]
