@@ -15,5 +15,5 @@ def expect_greeting(output: str) -> None:
 
 
 def save_counter(reader: Reader) -> None:
-    (counter,) = (block for block in blocks("docs/carry.md") if "createServer" in block.text)
+    (counter,) = (block for block in blocks("docs/keep-state.md") if block.text.startswith("// counter.mjs"))
     (reader.folder / "counter.mjs").write_text(counter.text)
