@@ -1,4 +1,4 @@
-// Sends a server's load to the assigners. docs/owner-call.md describes the call.
+// Sends a server's load to the assigners. docs/client-protocols.md describes the call.
 
 package mandoline
 

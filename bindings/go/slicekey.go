@@ -1,4 +1,4 @@
-// Where a key lands. docs/keys.md has the rule.
+// Where a key lands. docs/client-protocols.md has the rule.
 
 package mandoline
 

@@ -1,4 +1,4 @@
-// The token that a clerk shows to its sources. docs/access.md, "A new token", has the rules for a
+// The token that a clerk shows to its sources. docs/security.md, "A new token", has the rules for a
 // file.
 
 package mandoline

@@ -1,5 +1,5 @@
-//! The spec of a job: the settings made by its operator. `docs/job-spec.md` explains each field and
-//! when to change it.
+//! The spec of a job: the settings made by its operator. `docs/configuration.md#the-job-spec`
+//! explains each field and when to change it.
 
 mod check;
 

@@ -115,7 +115,7 @@ agents: []
 # `imagePullPolicy`. These replace the chart's own: `podSecurityContext`, `securityContext`, `startupProbe`, `readinessProbe`, `livenessProbe`.
 gates: []
 
-# Endpoint pickers for a gateway, one entry for each job. They use the secret `proxies-token`. docs/picker.md has an example.
+# Endpoint pickers for a gateway, one entry for each job. They use the secret `proxies-token`. docs/llm.md#the-endpoint-picker has an example.
 #   job        the job of the model servers
 #   gateway    the pods that may call: {namespace: gateways, podLabels: {..}}. Without `namespace`: the chart's
 #   pool       optional: the model servers, for an InferencePool with the job's name: {podLabels: {app: vllm}, port: 8000}

@@ -1,4 +1,4 @@
-"""Finds the commands and examples under Learn and Do that no test runs."""
+"""Finds the commands and examples of the guides that no test runs."""
 
 import re
 import subprocess
@@ -10,17 +10,20 @@ from markdown import ROOT, blocks, spans
 from pages import OTHERS, TESTS, own_blocks
 
 
-def learn_and_do() -> list[str]:
-    """Returns the page that begins each item of the two lists."""
+def tested_pages() -> list[str]:
+    """Returns the README, the guides, and the reference pages that have steps to follow."""
     contents = (ROOT / CONTENTS).read_text()
-    lists = contents[contents.index("\n## Learn\n") : contents.index("\n## Look up\n")]
-    return [resolve(CONTENTS, link) for link in re.findall(r"^- \[.*?\]\((.*?)\)", lists, re.MULTILINE)]
+    guides = contents.partition("\n## Guides\n")[2].partition("\n## ")[0]
+    listed = {resolve(CONTENTS, link) for link in re.findall(r"^- \[.*?\]\((.*?)\)", guides, re.MULTILINE)}
+    assert listed, f"{CONTENTS} lists no guides"
+    followed = {part.partition("#")[0] for test in TESTS for part in test.parts}
+    return sorted(listed | followed | {other.page for other in OTHERS})
 
 
 def forgotten_blocks() -> Iterator[str]:
     """A test itself fails if it leaves out a block of its pages."""
     followed = {block for test in TESTS for part in test.parts for block in own_blocks(part)}
-    for page in learn_and_do():
+    for page in tested_pages():
         yield from (f"{block}: nobody runs this block" for block in own_blocks(page) if block not in followed)
     for step in sorted({step for _, step, _ in TESTS}):
         if f'tests/manual/run "$mandoline" {step}\n' not in (ROOT / ".ci/steps" / step).read_text():
@@ -34,7 +37,7 @@ def forgotten_blocks() -> Iterator[str]:
 
 def unknown_commands(program: str) -> Iterator[str]:
     """Commands in prose and tables have placeholders, so only their subcommands and options are checked."""
-    for page in learn_and_do():
+    for page in tested_pages():
         for line, span in spans(page):
             if not (found := re.search(r"(?:^|\| |sudo -u \w+ )mandoline ([a-z].*)", span)):
                 continue

@@ -89,7 +89,8 @@ impl Client {
 }
 
 impl Table {
-    /// Returns the first endpoint for a key, whose hash is in the header as `docs/grpc.md` says.
+    /// Returns the first endpoint for a key, whose hash is in the header as
+    /// `docs/client-protocols.md#grpcs-own-clients` says.
     pub(crate) fn owner(&self, key: &[u8]) -> &str {
         let header = Bytes::from(format!("{:016x}", SliceKey::of(key).0));
         &self.slices.range(..=header).next_back().unwrap().1[0]

@@ -1,4 +1,4 @@
-// The example of docs/rooms.md, started by its one command, in two tabs of Chromium.
+// The example of docs/keep-state.md#a-whole-application, started by its one command, in two tabs of Chromium.
 
 import assert from "node:assert/strict";
 import { execFileSync, spawn } from "node:child_process";

@@ -1,4 +1,5 @@
-//! The autosharding protocol of gRPC's own clients (gRFC A119). `docs/grpc.md` describes its use.
+//! The autosharding protocol of gRPC's own clients (gRFC A119).
+//! `docs/client-protocols.md#grpcs-own-clients` describes its use.
 //!
 //! The protocol has no deltas, so a client gets all slices after each move. All clients of a job
 //! share one encoding. A slow client skips outdated assignments.

@@ -1,4 +1,5 @@
-//! `/api/v1/jobs/JOB/load`: a load report by one HTTP call. `docs/owner-call.md` describes it.
+//! `/api/v1/jobs/JOB/load`: a load report by one HTTP call.
+//! `docs/client-protocols.md#the-http-calls` describes it.
 //!
 //! At each round the leader divides a caller's requests by the seconds that its reports cover, so a
 //! report that comes twice changes no rate. If a round has no report of a caller, its last one

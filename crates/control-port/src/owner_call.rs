@@ -1,5 +1,5 @@
 //! `/api/v1/jobs/JOB/owner`: the task of a key by one HTTP call, for programs without a library and
-//! for other proxies. `docs/owner-call.md` describes it.
+//! for other proxies. `docs/client-protocols.md#the-http-calls` describes it.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

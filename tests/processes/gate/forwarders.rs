@@ -1,4 +1,4 @@
-//! One table of HTTP cases for all that forward requests. `docs/forwarding.md` explains the
+//! One table of HTTP cases for all that forward requests. `docs/gate.md#forwarding` explains the
 //! differences.
 
 use std::collections::BTreeSet;

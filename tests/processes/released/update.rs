@@ -1,6 +1,6 @@
 //! Updates a cluster of each released commit to today's build, one assigner after another, while
 //! callers continue. Tasks and proxies of both versions run all the time, under leaders of both
-//! versions. Then the cluster goes from one token to names, as `docs/access.md` says. The program
+//! versions. Then the cluster goes from one token to names, as `docs/security.md` says. The program
 //! of a commit is `$MANDOLINE_RELEASED/COMMIT/mandoline`.
 
 use std::path::Path;

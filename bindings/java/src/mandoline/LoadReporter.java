@@ -1,4 +1,4 @@
-// Sends a server's load to a source, by the load call of docs/owner-call.md. Only one thread may
+// Sends a server's load to a source, by the load call of docs/client-protocols.md. Only one thread may
 // use it.
 package mandoline;
 

@@ -1,4 +1,4 @@
-// Turns keys into slice keys, by the rule of docs/keys.md.
+// Turns keys into slice keys, by the rule of docs/client-protocols.md.
 package mandoline;
 
 import static java.nio.charset.StandardCharsets.UTF_8;

@@ -1,4 +1,4 @@
-// The token in a file that may change. docs/access.md, "A new token", has the rules.
+// The token in a file that may change. docs/security.md, "A new token", has the rules.
 package mandoline;
 
 import static java.lang.System.Logger.Level.WARNING;
