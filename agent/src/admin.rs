@@ -50,7 +50,10 @@ pub(crate) async fn serve_admin(
 async fn liveness(State(current): State<CurrentAgent>) -> (StatusCode, &'static str) {
     let agent = current();
     if agent.is_silent.load(Relaxed) {
-        (StatusCode::SERVICE_UNAVAILABLE, "the server has answered nothing for a minute\n")
+        (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "the server has not responded to any request for a minute\n",
+        )
     } else {
         (StatusCode::OK, "ok\n")
     }
@@ -66,9 +69,9 @@ async fn readiness(State(current): State<CurrentAgent>) -> (StatusCode, String) 
         "the server's hook fails"
     } else if agent.gate.as_ref().is_some_and(Gate::refuses_memory) {
         // A rollout has to stop here, or the last old server would find nobody to take its keys.
-        "the server refuses the memory of other servers"
+        "the server rejects the state of keys from other servers"
     } else if healthy_servers(&agent) == 0 {
-        "no server is healthy, or all leave"
+        "no server is healthy, or all are leaving"
     } else if !agent.serving().values().any(is_registered) {
         "no leader has registered the task"
     } else {
@@ -102,7 +105,7 @@ const SERVERS: [MetricRow<AgentContext>; 2] = [
     }),
     MetricRow::gauge(
         "mandoline_agent_servers_healthy",
-        "Servers that have passed their last check, and do not leave.",
+        "Servers that have passed their last check, and are not leaving.",
         |agent| healthy_servers(agent) as i64,
     ),
 ];
@@ -118,12 +121,14 @@ const GATE: [MetricRow<KeyCounts>; 5] = [
     ),
     MetricRow::counter(
         "mandoline_agent_keys_carried",
-        "Keys that have arrived with their memory.",
+        "Keys that have arrived with their state.",
         |gate| gate.carried_keys.load(Relaxed),
     ),
-    MetricRow::counter("mandoline_agent_answers_cut", "Answers that the gate has cut.", |gate| {
-        gate.cut_responses.load(Relaxed)
-    }),
+    MetricRow::counter(
+        "mandoline_agent_answers_cut",
+        "Responses that the gate has aborted.",
+        |gate| gate.cut_responses.load(Relaxed),
+    ),
     MetricRow::counter("mandoline_agent_hook_failures", "Calls of the hook that failed.", |gate| {
         gate.failed_hook_calls.load(Relaxed)
     }),

@@ -23,61 +23,68 @@ use crate::server_list::{ServerArgs, ServerUrl, default_name};
 use crate::service::Service;
 use crate::task_args::{HealthArgs, SocketsOnMove, TaskInfoArgs};
 
-/// Registers unchanged HTTP or gRPC servers as tasks, while they pass a health check
+/// Runs a sidecar that registers your HTTP or gRPC servers as the tasks of a job
 ///
-/// One server, started by you or by the agent:
+/// Your server needs no Mandoline library. The agent checks the server's health, and sends the
+/// heartbeats for it.
+///
+/// Register one server, which you start yourself or the agent starts for you:
 ///   mandoline agent --job kv --for http://127.0.0.1:9000 --health /livez
 ///   mandoline agent --job kv --for grpc://127.0.0.1:9000 --name kv-0 -- ./server --port 9000
 ///
-/// One server that owns its keys, such as rooms or counters. Its callers use the gate:
+/// The gate is the agent's proxy mode. Callers send their requests to the gate, which forwards only
+/// those for keys that the server owns. Use it for state such as rooms or counters:
 ///   mandoline agent --job rooms --gate 127.0.0.1:9001 --key path:0 --hook /_unload -- node server.js
 ///   mandoline agent --service service.yaml --gate 127.0.0.1:9001
 ///
-/// Several servers:
+/// Register several servers:
 ///   mandoline agent --job kv --tasks kv-0=10.0.0.7:9000,kv-1=10.0.0.8:9000 --health /livez
 ///   mandoline agent --job kv --dns kv.internal:9000
 ///   mandoline agent --job kv --file tasks.txt         # one task per line: NAME=HOST:PORT zone=a
 ///   mandoline agent --job kv --endpoint-slices default/kv  # the pods of a Kubernetes service
 ///
-/// A server gets keys once it is healthy. The agent moves them to other tasks when the server
-/// becomes unhealthy, when it leaves the list, and when the agent stops. On SIGTERM the agent waits
-/// until this is done. A server that is missing in a DNS answer stays while it is healthy. With
-/// --endpoint-slices, the pods keep their keys when the agent stops, and the next agent takes them
-/// over.
+/// A server gets keys once it is healthy. The agent moves the keys to other tasks when the server
+/// becomes unhealthy, when the server leaves the list, and when the agent stops. Moving all keys
+/// away is called a drain, and on SIGTERM the agent waits for the drain before it exits. There are
+/// two exceptions. A server that is missing from a DNS response stays for as long as it is healthy.
+/// With --endpoint-slices, the pods keep their keys when the agent stops, and the next agent takes
+/// them over.
 ///
-/// Send requests through `mandoline proxy` or a clerk: they also report the load of each server.
-/// With `-- COMMAND` the agent starts the server, forwards signals to it, and stops it after the
-/// drain.
+/// Send requests through `mandoline proxy` or a clerk (the library's client), because these also
+/// report the load of each server. With `-- COMMAND` the agent starts the server, forwards signals
+/// to it, and stops it after the drain.
 ///
-/// Jobs with `consistency: exclusive` need --gate, or the server could serve keys that it has lost.
-/// A server behind a gate listens at --for, or without it at the address in its variables HOST and
-/// PORT. If it reads neither, write {port} in its command:
+/// A job with `consistency: exclusive` needs --gate, because otherwise a server could serve keys
+/// that it no longer owns. A server behind a gate listens at the address in --for. Without that
+/// option, it listens at the address in the environment variables HOST and PORT. If your server
+/// reads neither variable, write {port} in its command:
 ///   mandoline agent --job docs --gate 127.0.0.1:9001 --key path:0 -- uvicorn main:app --port {port}
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 #[command(group = ArgGroup::new("has_key").args(["key", "session_cookie", "service"]).multiple(true))]
 #[command(group = ArgGroup::new("has_command").args(["command", "service"]).multiple(true))]
 pub struct AgentArgs {
-    /// A YAML file with the job, key, command, hook and health check of a gate's server; flags and
-    /// environment variables override it
+    /// A service file: YAML with the job, key, command, hook and health check of the server behind
+    /// a gate. Flags and environment variables override the file
     #[arg(long, env = "MANDOLINE_SERVICE_FILE", value_name = "FILE", requires = "gate")]
     service: Option<PathBuf>,
-    /// The job of the servers
+    /// The job that the servers join as tasks
     #[arg(long, env = "MANDOLINE_JOB", required_unless_present = "service")]
     job: Option<JobName>,
     #[command(flatten)]
     pub(crate) servers: ServerArgs,
     #[command(flatten)]
     pub(crate) kubernetes: KubernetesArgs,
-    /// The task's name, the same after each restart [default: its address, such as 127.0.0.1-9000]
+    /// The task's name, which should stay the same across restarts [default: its address, such as
+    /// 127.0.0.1-9000]
     #[arg(long, env = "MANDOLINE_NAME")]
     pub(crate) name: Option<TaskName>,
-    /// The server's address for callers, if it is not the one in --for
+    /// The address at which callers reach the server, if it differs from the one in --for
     #[arg(long, env = "MANDOLINE_ADVERTISE", value_name = "HOST:PORT")]
     pub(crate) advertise: Option<Address>,
     #[command(flatten)]
     pub(crate) health: HealthArgs,
-    /// Time between two reads of the file or the DNS name
+    /// How often to read the file of --file, or to resolve the name of --dns
     #[arg(long, env = "MANDOLINE_LIST_EVERY", default_value = "2s", value_name = "DURATION")]
     pub(crate) list_every: HumanDuration,
     /// Addresses of the assigners [default: 127.0.0.1:7400]
@@ -94,38 +101,40 @@ pub struct AgentArgs {
     /// Serve /metrics, /livez and /readyz at this address, without TLS [default: no such port]
     #[arg(long, env = "MANDOLINE_AGENT_ADMIN", value_name = "IP:PORT")]
     pub(crate) admin: Option<SocketAddr>,
-    /// Send SIGTERM to this process after the drain
+    /// Send SIGTERM to the process with this id after the drain
     #[arg(long, value_name = "PID", conflicts_with = "command")]
     pub(crate) then_stop: Option<u32>,
-    /// End at once when this process is no longer the parent
+    /// Exit immediately when the process with this id is no longer the parent
     #[arg(long, value_name = "PID", hide = true)]
     pub(crate) child_of: Option<u32>,
-    /// After the drain, wait this long at most until a model server has ended its answers, by its
-    /// /metrics
+    /// After the drain, wait up to this long for a model server to finish its responses
     ///
-    /// The agent reads that page without TLS. If it cannot use the page, it warns and goes on. The
-    /// server of COMMAND may use the rest of this time after its SIGTERM.
+    /// The agent reads the number of requests in flight from the server's /metrics, without TLS. If
+    /// the agent cannot use that page, it logs a warning and does not wait. A server that was
+    /// started as COMMAND may use the rest of this time to exit after its SIGTERM.
     #[arg(long, env = "MANDOLINE_FINISH_ANSWERS", value_name = "DURATION")]
     pub(crate) finish_answers: Option<HumanDuration>,
     /// How long COMMAND may take to stop before the agent kills it
     #[arg(long, env = "MANDOLINE_STOP_WITHIN", default_value = "10s", value_name = "DURATION")]
     pub(crate) stop_within: HumanDuration,
-    /// Start the server of --for with this command, and exit with its exit code
+    /// The command that starts your server; the agent exits with the server's exit code
     ///
-    /// `{port}` in a word without spaces or quotes stands for the server's port.
+    /// The agent replaces `{port}` by the server's port, in each word that has no spaces or quotes.
     ///
-    /// The server gets SIGTERM half a second after the drain. Its other processes get it
-    /// if it dies of that, or after half of --stop-within. After that time all get SIGKILL.
-    /// The exit code is 0 if that SIGTERM ended the server, also with the code 143 of a JVM. It is
-    /// 128 plus the signal's number if another signal did. It is 1 instead of 0 if the stop has
-    /// lost a key or cut an answer.
+    /// The server gets SIGTERM half a second after the drain. Any processes that it has started get
+    /// SIGTERM when the server dies of that signal, or after half of --stop-within. When
+    /// --stop-within expires, all of them get SIGKILL.
     ///
-    /// If the server ends by itself, its slices move away at once. An end with an error is a crash,
-    /// for the job's `grace` and for the quarantine. The agent passes on SIGHUP, SIGQUIT, SIGUSR1
-    /// and SIGUSR2, but it drains if its terminal closes.
+    /// The exit code is 0 if the agent's SIGTERM ended the server, which includes the code 143 of a
+    /// JVM. If another signal ended the server, the code is 128 plus the signal's number. The code
+    /// is 1 instead of 0 if the shutdown lost a key's state or aborted a response.
     ///
-    /// If an agent with --gate gets SIGKILL, all processes of its server end. Without --gate they
-    /// run on. `mandoline reload` makes a gate start a new version beside the old one.
+    /// If the server exits by itself, its slices move away immediately. An exit with an error
+    /// counts as a crash, both for the job's `grace` and for the quarantine. The agent forwards
+    /// SIGHUP, SIGQUIT, SIGUSR1 and SIGUSR2 to the server, but it drains if its terminal closes.
+    ///
+    /// If an agent with --gate gets SIGKILL, all processes of its server are killed too. Without
+    /// --gate they keep running. To start a new version beside the old one, use `mandoline reload`.
     #[arg(last = true, value_name = "COMMAND")]
     pub(crate) command: Vec<OsString>,
     /// The working directory that the service file gives its servers on hosts.
@@ -190,8 +199,8 @@ impl AgentArgs {
     /// given one.
     pub(crate) fn check_combination(&self) -> Result<(), UserError> {
         if self.kubernetes.port.is_some() && self.servers.endpoint_slices.is_none() {
-            return Err(UserError::new("--port goes with --endpoint-slices")
-                .try_this("write the port behind the host, such as --dns kv.internal:9000"));
+            return Err(UserError::new("--port needs --endpoint-slices")
+                .try_this("write the port after the host, such as --dns kv.internal:9000"));
         }
         self.gate.check()?;
         if self.gate.gate.is_some() {

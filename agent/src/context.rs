@@ -208,7 +208,10 @@ impl AgentContext {
             losses += gate.losses_in_stop();
         }
         if losses > 0 {
-            error!(losses, "Agent ends with keys that were not stored, or answers that were cut");
+            error!(
+                losses,
+                "Agent ends with keys that were not stored, or responses that were aborted"
+            );
         }
         if losses > 0 && of_server == ExitCode::SUCCESS { ExitCode::from(1) } else { of_server }
     }

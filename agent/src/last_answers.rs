@@ -33,10 +33,13 @@ async fn wait_for_responses(agent: &AgentContext, server: &Address, within: Dura
     match timeout(within, until_idle(server)).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => {
-            warn!(%server, error, "Cannot wait for the last answers: /metrics cannot be used");
+            warn!(%server, error, "Cannot wait for the requests in flight: /metrics cannot be used");
         }
         Err(_) => {
-            warn!(?within, "Server still answers; raise --finish-answers to wait longer");
+            warn!(
+                ?within,
+                "Server still has requests in flight; raise --finish-answers to wait longer"
+            );
             agent.cut_requests.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -55,7 +58,7 @@ async fn until_idle(server: &Address) -> Result<(), String> {
             Ok(requests) => {
                 failures = 0;
                 if std::mem::replace(&mut logged, requests) != requests {
-                    info!(requests, "Waiting for the last answers");
+                    info!(requests, "Waiting for the requests in flight");
                 }
             }
             Err(error) if failures == RETRIES => return Err(error),

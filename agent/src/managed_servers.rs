@@ -95,7 +95,7 @@ async fn wait_for_job(agent: &AgentContext) -> Result<(), UserError> {
                 if agent.gate.as_ref().is_some_and(Gate::carries) =>
             {
                 return Err(UserError::new(format!("--carry needs job {job} to be exclusive"))
-                    .because("otherwise a key moves before its memory has arrived")
+                    .because("otherwise a key moves before its state has arrived")
                     .try_this("set `consistency: exclusive` in the job's spec"));
             }
             Ok(Some(pb::Consistency::Affinity))

@@ -134,7 +134,7 @@ impl Registrar {
         let left = limit.saturating_sub(self.began.elapsed()).max(self.agent.health.timeout);
         timeout(left, gate.try_hook())
             .await
-            .unwrap_or_else(|_| Err("it accepts connections, but gives no answer".to_owned()))
+            .unwrap_or_else(|_| Err("it accepts connections, but does not respond".to_owned()))
     }
 
     /// Decides `/livez`. A server that has never answered is starting, which may take any time.

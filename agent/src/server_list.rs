@@ -26,39 +26,39 @@ use crate::server_entry::{ServerEntry, name_from_address};
 #[derive(Debug, Args)]
 #[group(multiple = false)]
 pub(crate) struct ServerArgs {
-    /// One server: http://HOST:PORT, https://HOST:PORT, grpc://HOST:PORT, tcp://HOST:PORT or
-    /// HOST:PORT
+    /// Register one server, at http://HOST:PORT, https://HOST:PORT, grpc://HOST:PORT,
+    /// tcp://HOST:PORT or HOST:PORT
     #[arg(long = "for", env = "MANDOLINE_FOR", value_name = "URL", required_unless_present_any = ["tasks", "dns", "file", "endpoint_slices", "gate", "service"])]
     pub(crate) server: Option<ServerUrl>,
-    /// A list of servers
+    /// Register each server in this list
     #[arg(long, env = "MANDOLINE_TASKS", value_name = "NAME=HOST:PORT,..", value_delimiter = ',')]
     pub(crate) tasks: Option<Vec<ServerEntry>>,
-    /// A DNS name: each of its addresses is a task
+    /// Register each address of this DNS name as a task
     ///
-    /// A DNS response may hold only some of the addresses, so a server leaves the list only when it
-    /// is unhealthy and was missing from three responses in a row. If another service may get its
-    /// address, give --health a path that only your service answers.
+    /// A DNS response may contain only some of the addresses, so a server leaves the list only when
+    /// it is unhealthy and was missing from three responses in a row. If another service could get
+    /// that server's address, give --health a path that only your service serves.
     ///
-    /// The agent uses one address family: IPv4 if a server is healthy there at the start, else
-    /// IPv6. It switches when only servers of the other family answer. If some servers have only
-    /// IPv4 and others only IPv6, use --tasks or --file.
+    /// The agent uses one address family: IPv4 if a server is healthy there at the start, and IPv6
+    /// otherwise. It switches when only servers of the other family respond. If some servers have
+    /// only IPv4 and others only IPv6, use --tasks or --file.
     #[arg(long, env = "MANDOLINE_DNS", value_name = "HOST:PORT")]
     dns: Option<Address>,
-    /// A file with one server per line: NAME=HOST:PORT, then labels such as zone=a; the agent
-    /// follows changes
+    /// Register the servers in this file, and follow its changes. Each line has NAME=HOST:PORT, and
+    /// then labels such as zone=a
     ///
-    /// `#` starts a comment. A change counts once the agent has read it twice, so a half-written
-    /// file does no harm. If the file becomes unreadable, has a bad line or names no task, the
-    /// tasks stay as they were. A server whose address or labels change drains and registers again,
-    /// so its keys move.
+    /// `#` starts a comment. A change takes effect once the agent has read it twice, so a
+    /// half-written file does no harm. If the file becomes unreadable, has an invalid line or names
+    /// no task, the tasks stay as they were. A server whose address or labels change drains and
+    /// registers again, so its keys move.
     #[arg(long, env = "MANDOLINE_FILE", value_name = "FILE")]
     file: Option<PathBuf>,
-    /// A Kubernetes service: each of its pods is a task, named after the pod; the agent follows
-    /// changes
+    /// Register each pod of this Kubernetes service as a task with the pod's name, and follow the
+    /// service's changes
     ///
-    /// A pod becomes a task when it is ready and healthy, and its zone becomes the label `zone`. It
-    /// drains when it is unready or terminates, unless no other pod is ready. A pod that disappears
-    /// from the service leaves after 10 s.
+    /// A pod becomes a task when it is ready and healthy, and its zone becomes the label `zone`.
+    /// The task drains when its pod is not ready or is terminating, unless no other pod is ready. A
+    /// pod that disappears from the service leaves the job after 10 s.
     #[arg(long, env = "MANDOLINE_ENDPOINT_SLICES", value_name = "NAMESPACE/SERVICE")]
     pub(crate) endpoint_slices: Option<ServiceName>,
 }

@@ -174,7 +174,7 @@ impl Service {
         }
         Err(UserError::new("`mandoline agent` cannot run a linked service")
             .because("it puts each server behind a gate, but a linked program registers itself")
-            .try_this("start the program directly, with the variables of docs/environment.md, or try it with `mandoline dev --service FILE`"))
+            .try_this("start the program directly, with the environment variables in docs/configuration.md, or try it with `mandoline dev --service FILE`"))
     }
 
     /// Refuses the fields that only a gate reads.
@@ -208,25 +208,28 @@ impl Service {
         } else if self.keeps_sessions() && self.job.consistency != Consistency::Exclusive {
             (
                 "session_cookie needs an exclusive job, or a hook",
-                "only there does a move wait for a live session",
+                "a move waits for a live session only in an exclusive job",
             )
         } else if self.new_key && !self.key().is_whole() {
             ("new_key needs a key without a group", "the server takes the whole key as its id")
         } else if self.store && self.job.consistency != Consistency::Exclusive {
             ("store needs an exclusive job", "only one server may have a key's state")
         } else if self.store && !self.linked && self.hook.is_none() {
-            ("store needs a hook", "the server gives and takes its memory at the hook's path")
+            ("store needs a hook", "the gate reads and writes each key's state at the hook's path")
         } else if self.store {
             // It includes `carry`, and an idle key is loaded again.
             return Ok(());
         } else if self.carry && self.hook.is_none() {
-            ("carry needs a hook", "the server gives and takes its memory at the hook's path")
+            ("carry needs a hook", "the gate reads and writes each key's state at the hook's path")
         } else if self.pause_sockets && !self.carry {
-            ("pause_sockets needs carry", "sockets pause while their key's memory is copied")
+            ("pause_sockets needs carry", "sockets pause while their key's state is copied")
         } else if self.carry && self.idle_after.is_none() {
-            ("carry needs idle_after, such as 24h", "a server without a store loses an idle key")
+            (
+                "carry needs idle_after, such as 24h",
+                "without a store, evicting an idle key loses its state",
+            )
         } else if self.carry && self.job.consistency != Consistency::Exclusive {
-            ("carry needs an exclusive job", "the next server has to wait for a key's memory")
+            ("carry needs an exclusive job", "the next server has to wait for a key's state")
         } else {
             return Ok(());
         };

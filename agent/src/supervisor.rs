@@ -106,7 +106,9 @@ impl Supervisor {
             return Ok(());
         }
         Err(UserError::new(format!("{} went into the background", self.child.program))
-            .because("the agent has to see the server's end, so it has stopped the server")
+            .because(
+                "the agent could not notice when the server exits, so it has stopped the server",
+            )
             .try_this("keep the command after `--` in the foreground: leave out --daemon, -d or &"))
     }
 

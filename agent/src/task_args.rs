@@ -20,27 +20,30 @@ pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// What assigners learn of the tasks.
 #[derive(Clone, Debug, Args)]
 pub(crate) struct TaskInfoArgs {
-    /// Capacity of each server, as a multiple of an ordinary task; in a file, a task can have its
-    /// own: capacity=3
+    /// How much load each server can take, as a multiple of an ordinary task
     ///
-    /// If a capacity in the file is not a number from 0.001 to 1000000, the agent warns and uses
-    /// this one.
+    /// In the file of --file, each server can have its own value, such as capacity=3. If that value
+    /// is not a number from 0.001 to 1000000, the agent logs a warning and uses this option
+    /// instead.
     #[arg(long, env = "MANDOLINE_CAPACITY", default_value_t = 1.0, value_name = "TIMES")]
     pub(crate) capacity: f64,
-    /// Labels for placement, such as zone=a,region=eu; in a file, each task can have more
+    /// Labels that the job's placement rules can use, such as zone=a,region=eu. In the file of
+    /// --file, each server can have more
     #[arg(long, env = "MANDOLINE_LABELS", value_name = "KEY=VALUE,..", value_delimiter = ',')]
     pub(crate) label: Vec<Label>,
-    /// Version of the servers' program: during a rollout, slices move to the newest
+    /// The version of your server. During a rollout, slices move to the tasks with the newest one
     #[arg(long, env = "MANDOLINE_REVISION", default_value = "", hide_default_value = true)]
     pub(crate) revision: String,
-    /// How long the agent waits for a server's slices to move to other tasks
+    /// How long a shutdown waits for a server's slices to move to other tasks
     ///
-    /// Within this time it also waits for requests under way, and for the WebSockets that proxies
-    /// are closing. A drain that closes many sockets moves slice by slice, but after half of this
-    /// time the rest moves at once. Without a leader, the agent waits for 8 s at most.
+    /// Within this time the agent also waits for requests in flight, and for the WebSockets that
+    /// proxies are closing. A drain that has to close many sockets moves one slice at a time, but
+    /// after half of this time it moves all the rest at once. If the assigners have no leader, the
+    /// agent waits for 8 s at most.
     #[arg(long, env = "MANDOLINE_GRACE", default_value_t = GRACE, value_name = "DURATION")]
     pub(crate) grace: HumanDuration,
-    /// What proxies do with a server's WebSockets when their key moves; a route's on_move wins
+    /// What proxies do with a server's WebSockets when their key moves. A route's `on_move`
+    /// overrides this option
     #[arg(long, env = "MANDOLINE_ON_MOVE", value_enum, default_value_t = SocketsOnMove::Close)]
     pub(crate) on_move: SocketsOnMove,
 }
@@ -50,43 +53,44 @@ pub(crate) struct TaskInfoArgs {
 pub(crate) enum SocketsOnMove {
     /// Close them, so clients reconnect to the new owner
     Close,
-    /// Close them, and also end the event streams that answer a GET
+    /// Close them, and also end server-sent event streams that respond to a GET
     CloseAll,
-    /// Leave them open, so a room can be split over two servers
+    /// Leave them open, although the clients of one room may then be on two servers
     Keep,
 }
 
 /// The health checks.
 #[derive(Debug, Args)]
 pub(crate) struct HealthArgs {
-    /// Health check: tcp (the server accepts a connection), /PATH or http://HOST:PORT/PATH (it
-    /// answers 2xx), grpc or grpc:SERVICE (grpc.health.v1 returns SERVING) [default: grpc for a
-    /// grpc:// server, else tcp]
+    /// How to check a server's health [default: grpc for a grpc:// server, else tcp]
+    ///
+    /// With `tcp`, the server has to accept a connection. With `/PATH` or `http://HOST:PORT/PATH`,
+    /// it has to respond with 2xx. With `grpc` or `grpc:SERVICE`, its grpc.health.v1 has to return
+    /// SERVING.
     #[arg(long, env = "MANDOLINE_HEALTH", value_name = "CHECK")]
     pub(crate) health: Option<HealthCheck>,
-    /// The header Host of health checks and of the hook, for a server that accepts only its own
-    /// name [default: the server's address]
+    /// The Host header to send in health checks and calls of the hook, for a server that accepts
+    /// only its own name [default: the server's address]
     #[arg(long, env = "MANDOLINE_HOST_HEADER", value_name = "NAME")]
     pub(crate) host_header: Option<Authority>,
-    /// Time between two health checks of a server
+    /// How often to check each server's health
     #[arg(long, env = "MANDOLINE_EVERY", default_value = "1s", value_name = "DURATION")]
     every: HumanDuration,
     /// Timeout of a health check [default: 1s for tcp, else 5s]
     #[arg(long, env = "MANDOLINE_WITHIN", value_name = "DURATION")]
     within: Option<HumanDuration>,
-    /// Successful checks in a row that make a server healthy
+    /// How many checks in a row a server has to pass to count as healthy
     #[arg(long, env = "MANDOLINE_HEALTHY_AFTER", default_value_t = 1, value_name = "CHECKS", value_parser = clap::value_parser!(u32).range(1..))]
     healthy_after: u32,
-    /// Failed checks in a row that make a server unhealthy
+    /// How many checks in a row a server has to fail to count as unhealthy
     ///
-    /// The keys of an unhealthy server move at once, however many sockets that closes, but only to
-    /// servers that pass their checks. If there are none, it keeps its keys. If it has left and
-    /// becomes healthy again, its task has the label `mandoline-health=recovered`.
+    /// The keys of an unhealthy server move immediately, however many sockets that closes, but only
+    /// to servers that pass their checks. If there is no such server, the unhealthy one keeps its
+    /// keys. A server that has left and becomes healthy again rejoins with the label
+    /// `mandoline-health=recovered`.
     #[arg(long, env = "MANDOLINE_UNHEALTHY_AFTER", default_value_t = 3, value_name = "CHECKS", value_parser = clap::value_parser!(u32).range(1..))]
     unhealthy_after: u32,
-    /// Fail if a server does not become healthy within this time [default: no limit]
-    ///
-    /// The exit code is then 2.
+    /// Exit with 2 if a server does not become healthy within this time [default: no limit]
     #[arg(long, env = "MANDOLINE_HEALTHY_WITHIN", value_name = "DURATION")]
     pub(crate) healthy_within: Option<HumanDuration>,
 }

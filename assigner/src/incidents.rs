@@ -36,7 +36,7 @@ impl IncidentKind {
     /// Returns what happened to the tasks, as the predicate of a sentence.
     pub(crate) const fn predicate(self) -> &'static str {
         match self {
-            Self::TaskLost => "crashed or fell silent",
+            Self::TaskLost => "crashed or stopped sending heartbeats",
             Self::LeaseEnded => "stopped serving for lack of a lease",
         }
     }
@@ -343,7 +343,7 @@ pub(crate) mod tests {
         let (log, _) = applied(Consistency::Affinity, 40, vec![end(EndReason::Lost)]);
         assert_eq!(log.counts(&kv()), IncidentCounts::default());
         let shown = log.summaries(&kv(), at(100)).remove(0);
-        assert_eq!(shown.what, "a crashed or fell silent, once within 15 minutes");
+        assert_eq!(shown.what, "a crashed or stopped sending heartbeats, once within 15 minutes");
         assert_eq!(shown.before_ms, 60_000);
         assert_eq!(log.summaries(&kv(), at(40 + SHOWN_FOR.as_secs())), []);
         log.retain_jobs(&ClusterState::default());

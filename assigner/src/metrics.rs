@@ -325,7 +325,7 @@ const CHURN: [MetricRow<Job>; 4] = [
 const INCIDENTS: [MetricRow<IncidentCounts>; 2] = [
     MetricRow::counter(
         "mandoline_assigner_job_tasks_lost",
-        "Tasks that crashed or fell silent.",
+        "Tasks that crashed or stopped sending heartbeats.",
         |counts| counts.tasks_lost,
     ),
     MetricRow::counter(
@@ -344,7 +344,7 @@ const LOSSES: [MetricRow<LossCounts>; 2] = [
     ),
     MetricRow::counter(
         "mandoline_assigner_job_answers_cut",
-        "Answers that were cut, as reported to this node.",
+        "Responses that were aborted, as reported to this node.",
         |counts| counts.answers,
     ),
 ];

@@ -18,7 +18,7 @@ use mandoline_core::user_error::UserError;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde_json::{Value, json};
 
-/// Gives callers names and rights of their own, by a file that the servers read
+/// Manages the access file, which gives each caller its own name and permissions
 ///
 /// Example: mandoline access init --job carts
 #[derive(Debug, Subcommand)]
@@ -30,10 +30,11 @@ pub(crate) enum AccessCommand {
 
 /// Writes an access file, and a token for each caller in it
 ///
-/// The file has the digests of the tokens, so it is no secret. Give it to all assigners,
-/// distributors and proxies with --access-file, and each process its own token with --token-file.
-/// Example:
+/// The access file contains only the digests of the tokens, so it is not a secret. Give it to all
+/// assigners, distributors and proxies with --access-file, and give each process its own token with
+/// --token-file.
 ///
+/// Example:
 ///   mandoline access init --dir access --job carts --job sessions
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
@@ -41,7 +42,7 @@ pub(crate) struct InitArgs {
     /// Folder for the files
     #[arg(long, default_value = "access", value_name = "DIR")]
     dir: PathBuf,
-    /// Job whose tasks get a token of their own; several times for several jobs
+    /// A job whose tasks get a token of their own; repeat the option for more jobs
     #[arg(long, value_name = "JOB")]
     job: Vec<Text<JobName>>,
 }
@@ -51,23 +52,24 @@ pub(crate) struct InitArgs {
 /// For a token that you have already, `printf %s "$TOKEN" | sha256sum` prints the digest.
 #[derive(Debug, Args)]
 pub(crate) struct TokenArgs {
-    /// The file, which must not exist yet
+    /// The file for the token, which must not exist yet
     file: PathBuf,
 }
 
-/// Checks an access file, and shows who may do what
+/// Checks an access file, and shows the permissions of each caller
 ///
 /// Under `certificates`, write a URI or a host name from the certificate's `subjectAltName`,
-/// without the prefix that OpenSSL prints: `ann.example.org`, and not `DNS:ann.example.org`. A
-/// subject such as `CN=ann`, a mail address and an IP address prove no name, so the check fails for
-/// them.
+/// without the prefix that OpenSSL prints: `ann.example.org`, not `DNS:ann.example.org`. A subject
+/// such as `CN=ann`, an email address or an IP address cannot identify a caller, so the check
+/// rejects these.
 ///
-/// The certificate itself must have version 3, and must not be a CA. Its key must have no password,
-/// and be RSA of 2048 to 4096 bits, Ed25519, P-256 or P-384. So must the key of the CA, which signs
-/// with SHA-256 or SHA-384 if it has P-256 or P-384.
+/// The certificate itself must be X.509 version 3, and must not be a CA. Its key must have no
+/// password, and must be RSA of 2048 to 4096 bits, Ed25519, P-256 or P-384. The same holds for the
+/// CA's key. A CA with a P-256 or P-384 key must sign with SHA-256 or SHA-384.
 ///
-/// A server's host name must be a valid DNS name: `*.assigner.prod` works, but `*.assigner` and
-/// `worker.1` do not. A caller may have such a name, unless a CA of its chain has name constraints.
+/// A host name in a server certificate must be a valid DNS name: `*.assigner.prod` works, but
+/// `*.assigner` and `worker.1` do not. A caller's certificate may have such an invalid name, unless
+/// a CA in its chain has name constraints.
 ///
 /// If a caller's certificate has an `extendedKeyUsage`, that must include `clientAuth`.
 #[derive(Debug, Args)]
@@ -138,7 +140,7 @@ fn first_callers(jobs: &[Text<JobName>]) -> Result<Vec<(&str, String)>, UserErro
 
 const HEAD: &str = "\
 # Who may do what. The same file for all assigners, distributors and proxies (--access-file); they read it again by themselves.
-# Rights: call, serve, operate JOB; write DOCUMENT; purge HOST; proxy; admin; peer. `carts*` means all names that begin so.
+# Permissions: call, serve, operate JOB; write DOCUMENT; purge HOST; proxy; admin; peer. `carts*` means all names that begin so.
 # A caller may also prove its name by certificates: [host.example.org, 'spiffe://example.org/shop']
 callers:
 ";
@@ -175,7 +177,7 @@ fn check(args: &CheckArgs) -> Result<(), UserError> {
     }
     args.output.print(&callers.all().map(caller_json).collect(), table);
     for name in without_rights(&callers) {
-        eprintln!("warning: {name} may do nothing: write its rights after `may`");
+        eprintln!("warning: {name} may do nothing: write its permissions after `may`");
     }
     Ok(())
 }

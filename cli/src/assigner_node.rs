@@ -21,10 +21,10 @@ use serde::Deserialize;
 
 pub(crate) use mandoline_assigner::raft::LOG_TARGET as RAFT_LOG_TARGET;
 
-/// Runs a node of the control plane
+/// Runs an assigner: one node of the cluster that decides which task owns which keys
 ///
-/// There are two ways to start a cluster. A node that restarts finds its cluster on its disk and
-/// needs neither.
+/// There are two ways to start a new cluster. A node that restarts needs neither, because it finds
+/// its cluster in its data directory.
 ///
 ///   Start one node, then let others join:
 ///     mandoline assigner --init --data-dir a
@@ -33,8 +33,8 @@ pub(crate) use mandoline_assigner::raft::LOG_TARGET as RAFT_LOG_TARGET;
 ///   Start several nodes at once, each with the same list:
 ///     mandoline assigner --peers 10.0.0.1,10.0.0.2,10.0.0.3 --advertise 10.0.0.1 --listen 10.0.0.1:7400 ..
 ///
-/// Every option can also be set in the environment or in a YAML file (--config). In the file, its
-/// name has `_` for `-`:
+/// Every option can also be set in the environment or in a YAML file (--config). In the file, write
+/// `_` in place of `-`:
 ///
 ///   listen: 127.0.0.1:7400
 ///   peer_listen: 127.0.0.1:7401
@@ -62,8 +62,8 @@ pub(crate) struct AssignerArgs {
     /// Directory for the log and snapshots [default: mandoline-data]
     #[arg(long, env = "MANDOLINE_DATA_DIR", value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Starts a new cluster of these nodes, including this one; give every node the same list in
-    /// the same order
+    /// Start a new cluster of these nodes, including this one. Give every node the same list in the
+    /// same order
     #[arg(
         long,
         env = "MANDOLINE_PEERS",
@@ -72,7 +72,7 @@ pub(crate) struct AssignerArgs {
         conflicts_with_all = ["init", "join"]
     )]
     peers: Option<Vec<Text<NodeAddress>>>,
-    /// Starts a new cluster of one node; others can join it
+    /// Start a new cluster of one node, which others can join
     #[arg(
         long,
         env = "MANDOLINE_INIT",
@@ -82,10 +82,10 @@ pub(crate) struct AssignerArgs {
         conflicts_with = "join"
     )]
     init: Option<bool>,
-    /// Joins the cluster of the node at this peer address
+    /// Join the cluster of the node at this peer address
     #[arg(long, env = "MANDOLINE_JOIN", value_name = "HOST:PEER_PORT")]
     join: Option<Text<Address>>,
-    /// Experimental: also serves the autosharding protocol of gRPC's own clients (gRFC A119)
+    /// Experimental: also serve the autosharding protocol of gRPC's own clients (gRFC A119)
     #[arg(
         long,
         env = "MANDOLINE_AUTOSHARDING",
@@ -94,14 +94,16 @@ pub(crate) struct AssignerArgs {
         default_missing_value = "true"
     )]
     autosharding: Option<bool>,
-    /// File with the token of operators. With it, tasks and proxies can change nothing by their own
-    /// token: only callers with this one can change jobs, pauses, documents and members, and only
-    /// nodes with it can join. Give all nodes the same file
+    /// A file with a separate token for operators; give all nodes the same file
     ///
-    /// Operators give this token to commands by --token-file. Distributors, proxies and tasks
-    /// accept only the cluster's token. While one member lacks the operators' token, the cluster's
-    /// token may be enough to join. To change the token, use a file with two lines, as for the
-    /// cluster's.
+    /// With this option, only callers that have the operators' token can change jobs, pauses,
+    /// documents and members, and only nodes that have it can join. So tasks and proxies, which
+    /// have the cluster's token, can change nothing.
+    ///
+    /// Operators pass this token to commands with --token-file. Distributors, proxies and tasks
+    /// accept only the cluster's token. As long as one member lacks the operators' token, the
+    /// cluster's token may be enough to join. To rotate the token, use a file with two lines, as
+    /// for the cluster's token.
     #[arg(
         long,
         env = "MANDOLINE_OPERATOR_TOKEN_FILE",
@@ -243,7 +245,7 @@ fn data_dir_warning(data: &Path) -> Option<String> {
     }
     // The root of a file system may have this folder.
     let other = entries(data).into_iter().find(|entry| !entry.ends_with("lost+found"))?;
-    Some(format!("which has other things, such as {}: check --data-dir", other.display()))
+    Some(format!("which contains other files, such as {}: check --data-dir", other.display()))
 }
 
 #[cfg(test)]

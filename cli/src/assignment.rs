@@ -22,13 +22,13 @@ use serde_json::{Value, json};
 use crate::admin_commands::AdminArgs;
 use crate::key_selector::KeySelector;
 
-/// Assignments: which task serves which keys
+/// Shows and controls a job's assignment: which task serves which keys
 #[derive(Debug, Subcommand)]
 pub(crate) enum AssignmentCommand {
-    /// Shows a job's slices with their tasks, load and age; exits with 1 if there is no such job
+    /// Shows a job's slices (its ranges of keys) with their tasks, load and age
     ///
-    /// The load is up to a minute old. `mandoline hot kv` shows the keys that have the most load
-    /// right now.
+    /// The load can be up to a minute old. To see which keys have the most load right now, use
+    /// `mandoline hot`. The command exits with 1 if the job does not exist.
     ///
     /// Examples:
     ///   mandoline assignment show kv

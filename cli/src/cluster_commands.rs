@@ -12,7 +12,7 @@ use serde_json::json;
 
 use crate::admin_commands::AdminArgs;
 
-/// Nodes of the control plane
+/// Shows, adds and removes the assigner nodes of the cluster
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
     /// Shows the nodes, the leader, and how much of the log each node has
@@ -22,10 +22,12 @@ pub(crate) enum ClusterCommand {
     Status(AdminArgs),
     /// Makes a running node a voting member
     ///
-    /// A new node adds itself: start it with `mandoline assigner --join HOST:7401`. This command is
-    /// for a node that was removed or has remained a learner.
+    /// You rarely need this command, because a new node adds itself when you start it with
+    /// `mandoline assigner --join HOST:7401`. Use it for a node that was removed, or that has
+    /// remained a learner (a member without a vote).
     ///
-    /// It also sets the new address of a member, which a node usually announces by itself.
+    /// The command can also set a member's new address, although a node usually announces that by
+    /// itself.
     Add {
         /// The node's number, as `cluster status` shows it
         #[arg(value_parser = parse_node_number)]
@@ -35,7 +37,7 @@ pub(crate) enum ClusterCommand {
         #[command(flatten)]
         ask: AdminArgs,
     },
-    /// Removes a node from the cluster for good; its number is not used again
+    /// Removes a node from the cluster permanently; its number is never reused
     Remove {
         /// The node's number, as `cluster status` shows it
         #[arg(value_parser = parse_node_number)]
@@ -45,8 +47,8 @@ pub(crate) enum ClusterCommand {
     },
     /// Transfers leadership to another node, within milliseconds
     ///
-    /// Prints the new leader. Exits with 1 if you named a node and a different one was elected.
-    /// `mandoline audit` lists each transfer that began, whichever node was elected.
+    /// The command prints the new leader, and exits with 1 if you named a node but a different one
+    /// was elected. `mandoline audit` lists every transfer that began, whichever node was elected.
     Transfer {
         /// The new leader [default: any node with an up-to-date log]
         #[arg(value_parser = parse_node_number)]

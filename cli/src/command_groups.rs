@@ -5,10 +5,10 @@ use clap::Command;
 /// Each heading with its commands, in the order in which a new user needs them.
 pub(crate) const GROUPS: [(&str, &[&str]); 7] = [
     ("First steps", &["dev", "setup", "install", "reload"]),
-    ("Look", &["status", "check", "explain", "top", "hot", "moves", "audit", "debug"]),
-    ("Change jobs", &["job", "task", "assignment", "what-if", "store"]),
-    ("Change proxies", &["config", "pause", "purge", "shield"]),
-    ("Keep the cluster", &["cluster", "access", "snapshot"]),
+    ("Inspect", &["status", "check", "explain", "top", "hot", "moves", "audit", "debug"]),
+    ("Manage jobs", &["job", "task", "assignment", "what-if", "store"]),
+    ("Manage proxies", &["config", "pause", "purge", "shield"]),
+    ("Manage the cluster", &["cluster", "access", "snapshot"]),
     ("Run one process", &["agent", "proxy", "assigner", "distributor", "picker"]),
     ("Tools", &["sim", "bench", "demo", "completions"]),
 ];

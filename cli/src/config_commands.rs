@@ -17,17 +17,18 @@ use serde_json::{Value, json};
 
 use crate::admin_commands::{self, AdminArgs, time};
 
-/// Configuration of all proxies: versioned documents, such as routes, scripts and key files
+/// Manages versioned documents for all proxies, such as routes, scripts and key files
 ///
-/// Proxies with `documents` in their file use them within a second. They keep them without
-/// assigners, and over a restart.
+/// The assigners store the documents. A proxy that has `documents` in its configuration file
+/// applies a change within a second. It keeps its documents while the assigners are down, and
+/// across a restart.
 #[derive(Debug, Subcommand)]
 #[command(verbatim_doc_comment)]
 pub(crate) enum ConfigCommand {
     /// Creates or replaces a document
     ///
-    /// Warns of a mistake in a configuration (.yaml) or a script (.lua). Proxies may keep the
-    /// former version for it.
+    /// The command warns if a configuration (.yaml) or a script (.lua) has a mistake. Proxies may
+    /// then keep using the previous version.
     ///
     /// Examples:
     ///   mandoline config set routes/carts.yaml carts.yaml --why 'carts has a new path'
@@ -38,8 +39,8 @@ pub(crate) enum ConfigCommand {
         name: DocumentName,
         /// The file with its new text; `-` reads standard input
         file: PathBuf,
-        /// Refuse a document with a mistake. Only names that end with .yaml, .yml or .lua are
-        /// checked
+        /// Reject a document that has a mistake. Only documents whose names end with .yaml, .yml or
+        /// .lua are checked
         #[arg(long)]
         strict: bool,
         #[command(flatten)]
@@ -64,16 +65,16 @@ pub(crate) enum ConfigCommand {
         #[command(flatten)]
         ask: AdminArgs,
     },
-    /// Sets a document to the text of an earlier version; also brings back a deleted one
+    /// Restores an earlier version of a document, even of a deleted one
     ///
     /// Example: mandoline config rollback routes/carts.yaml --to 3
     Rollback {
         /// The document's name
         name: DocumentName,
-        /// The version with the text [default: the one before the newest]
+        /// The version to restore [default: the one before the newest]
         #[arg(long, value_name = "VERSION")]
         to: Option<u64>,
-        /// Reason, shown by `config history` [default: the version]
+        /// The reason for the change, which `config history` shows [default: the restored version]
         #[arg(long, value_name = "TEXT")]
         why: Option<ChangeReason>,
         #[command(flatten)]
@@ -94,7 +95,7 @@ pub(crate) struct ChangeArgs {
     /// Change the document only if it is at this version (0: only if it does not exist)
     #[arg(long, value_name = "VERSION")]
     if_version: Option<u64>,
-    /// Reason, shown by `config history`
+    /// The reason for the change, which `config history` shows
     #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
     why: ChangeReason,
     #[command(flatten)]

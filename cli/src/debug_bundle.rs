@@ -21,18 +21,18 @@ use crate::jobs::history_json;
 use crate::moves::{changes_json, move_json};
 use crate::pause::pauses_json;
 
-/// Tools for bug reports
+/// Collects information for bug reports
 #[derive(Debug, Subcommand)]
 pub(crate) enum DebugCommand {
     /// Collects what a bug report needs in one file, without secrets
     ///
-    /// It has the status, the alarms and the metrics of all nodes, and the specs, moves and changes
-    /// of all jobs. So it shows the names and addresses of tasks and operators, and the paths of
-    /// pauses. It has no tokens and no text of documents.
+    /// The file contains the status, alarms and metrics of all nodes, and the specs, moves and
+    /// changes of all jobs. So it reveals the names and addresses of tasks and operators, and the
+    /// paths of pauses. It contains no tokens, and not the text of any document.
     ///
     /// Example: mandoline debug bundle mandoline-debug.tar.gz
     Bundle {
-        /// The new file
+        /// The file to write
         #[arg(default_value = "mandoline-debug.tar.gz")]
         file: PathBuf,
         #[command(flatten)]

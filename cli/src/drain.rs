@@ -71,7 +71,7 @@ impl DrainState {
                 format!("still has {sockets} sockets, which are being closed")
             }
             pb::TaskStatus { last_requests: requests @ 1.., .. } => {
-                format!("still has {requests} requests under way")
+                format!("still has {requests} requests in flight")
             }
             pb::TaskStatus { kept_sockets: sockets @ 1.., .. } => format!(
                 "is drained, but {sockets} sockets stay open until you stop it: `on_move: close` in their route would close them"

@@ -17,10 +17,10 @@ use serde_json::{Value, json};
 use crate::admin_commands::{AdminArgs, JobArg, time};
 use crate::moves::{move_json, moves_table};
 
-/// Explains a key: its task, since when, why it moved there, and whether it will stay
+/// Shows which task owns a key, since when, why it moved there, and whether it will stay
 ///
-/// The last move of a key is known however old it is. Older ones are listed if they are among the
-/// newest 1,000 moves of the job.
+/// The key's last move is always shown, however old it is. Earlier moves are listed if they are
+/// among the job's newest 1,000 moves.
 ///
 /// Examples:
 ///   mandoline explain kv user-17
@@ -35,7 +35,7 @@ pub(crate) struct ExplainArgs {
     key: Option<String>,
     #[arg(long = "key", value_name = "KEY", conflicts_with = "key", hide = true)]
     key_option: Option<String>,
-    /// The key's hash, as other commands show it
+    /// Explain the key with this hash, as other commands print it, in place of KEY
     #[arg(long, value_name = "HEX", conflicts_with_all = ["key", "key_option"])]
     slice_key: Option<SliceKey>,
     #[command(flatten)]

@@ -18,14 +18,15 @@ use crate::admin_commands::AdminArgs;
 
 /// Shows the hot keys of a job, hottest first, with their tasks
 ///
-/// The load comes from the latest reports of the tasks, in units per second. A request is one unit
-/// unless the application sets another cost. If no task or proxy reported a key's text, the table
-/// shows `@` and the key's hash. A hot group is shown by its range, with the load of the members
-/// that have no row of their own. If no key stands out, the table shows the busiest slices.
+/// The load comes from the tasks' latest reports, in units per second. A request counts as one
+/// unit, unless the application sets another cost. If no task or proxy has reported a key's text,
+/// the table shows `@` and the key's hash. A hot group of keys is shown as its range, with the load
+/// of those members that have no row of their own. If no key stands out, the table shows the
+/// busiest slices.
 ///
-/// A proxy or a gate reports the text of a key only if it is the host or a segment of the path,
-/// because other keys are often secrets. With an access file, you need the right `operate` to see
-/// these texts.
+/// A proxy or a gate reports the text of a key only if the key is the host or a segment of the
+/// path, because other keys are often secrets. If the cluster has an access file, you need the
+/// permission `operate` to see these texts.
 ///
 /// Examples:
 ///   mandoline hot kv
@@ -35,7 +36,7 @@ use crate::admin_commands::AdminArgs;
 pub(crate) struct HotArgs {
     /// The job's name
     job: JobName,
-    /// How many keys to show at most
+    /// The largest number of keys to show
     #[arg(short = 'n', long, default_value_t = 20, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..=1_000))]
     most: u32,
     #[command(flatten)]

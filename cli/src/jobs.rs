@@ -19,13 +19,13 @@ use serde_json::{Value, json};
 use crate::admin_commands::{AdminArgs, read, time};
 use crate::planning::{apply_plan, show_plan};
 
-/// Jobs: one for each sharded service
+/// Creates, shows and deletes jobs; a job is one sharded service
 #[derive(Debug, Subcommand)]
 pub(crate) enum JobCommand {
     /// Creates or updates a job from a spec file
     ///
-    /// A spec is YAML or JSON. Fields that you leave out have their defaults. The most important
-    /// fields, with their defaults:
+    /// A spec holds the job's settings, as YAML or JSON. Fields that you leave out get their
+    /// defaults. These are the most important fields, with their defaults:
     ///
     ///   name: kv
     ///   band: 2%                # a task may always have this much more load than the mean
@@ -35,7 +35,7 @@ pub(crate) enum JobCommand {
     ///   report_every: 5s
     ///   balance_every: 10s
     ///
-    /// All fields: docs/job-spec.md.
+    /// docs/configuration.md describes all fields.
     ///
     /// Examples:
     ///   mandoline job apply kv.yaml
@@ -46,8 +46,9 @@ pub(crate) enum JobCommand {
         /// The spec file; `-` reads standard input
         #[arg(required_unless_present = "plan")]
         file: Option<PathBuf>,
-        /// Carry out a plan of `job plan` or `what-if`. Refuses if the spec or the tasks have
-        /// changed since. Slices that the balancer has moved since stay where they are
+        /// Carry out a plan from `job plan` or `what-if`. This fails if the spec or the tasks have
+        /// changed since the plan was made. Slices that the balancer has moved in the meantime stay
+        /// where they are
         #[arg(long, value_name = "ID", conflicts_with_all = ["file", "if_version"])]
         plan: Option<String>,
         /// Apply only if the job is at this version (0: only if it does not exist)
@@ -56,11 +57,11 @@ pub(crate) enum JobCommand {
         #[command(flatten)]
         ask: AdminArgs,
     },
-    /// Shows what `apply` would change and move, why, and the effect on load; changes nothing
+    /// Previews `apply`: what would change and move, why, and the effect on the load
     ///
-    /// The plan has the moves that the balancer would make now. `mandoline job apply --plan ID`
-    /// makes them. You have an hour for that, while the spec and the tasks stay as they are. The
-    /// job need not exist yet.
+    /// The command changes nothing. It prints a plan with the moves that the balancer would make
+    /// now, and `mandoline job apply --plan ID` carries them out. A plan is valid for an hour, as
+    /// long as the spec and the tasks do not change. The job does not have to exist yet.
     ///
     /// Example: mandoline job plan kv.yaml
     #[command(verbatim_doc_comment)]
@@ -70,7 +71,7 @@ pub(crate) enum JobCommand {
         #[command(flatten)]
         ask: AdminArgs,
     },
-    /// Checks a spec as `apply` does, without asking an assigner
+    /// Checks a spec as `apply` does, without contacting an assigner
     Validate {
         /// The spec file; `-` reads standard input
         file: PathBuf,
@@ -97,7 +98,7 @@ pub(crate) enum JobCommand {
         #[command(flatten)]
         ask: AdminArgs,
     },
-    /// Applies the spec of an earlier version again
+    /// Restores an earlier version of a job's spec
     ///
     /// Examples:
     ///   mandoline job rollback kv
@@ -106,23 +107,23 @@ pub(crate) enum JobCommand {
     Rollback {
         /// The job's name
         name: JobName,
-        /// The version with the spec [default: the one before the newest]
+        /// The version to restore [default: the one before the newest]
         #[arg(long, value_name = "VERSION")]
         to: Option<u64>,
         #[command(flatten)]
         ask: AdminArgs,
     },
-    /// Deletes a job; refuses while it has tasks, unless --force is given
+    /// Deletes a job; a job that still has tasks needs --force
     ///
-    /// Callers keep the last assignment. If you make the job again, they follow the new one. Tasks
-    /// that still run join it.
+    /// Callers keep using the last assignment. If you create the job again, callers follow its new
+    /// assignment, and tasks that are still running join it.
     ///
     /// Example: mandoline job delete kv
     Delete {
         /// The job's name
         name: JobName,
-        /// Delete the job though it has tasks: they lose their keys. In an exclusive job this waits
-        /// for their leases
+        /// Delete the job even if it has tasks, which then lose their keys. In an exclusive job,
+        /// the command waits for their leases to expire
         #[arg(long)]
         force: bool,
         #[command(flatten)]

@@ -40,15 +40,21 @@ use mandoline_core::user_error::UserError;
 use crate::admin_commands::AdminArgs;
 use crate::logging::LogFormat;
 
-/// Spreads the keys of a stateful service over its tasks, and tells every caller which task owns a
-/// key
+/// Spreads the keys of a stateful service over its processes, and tells every caller which process
+/// owns a key
+///
+/// A job is one sharded service, and its tasks are the processes that serve it. The assigners
+/// divide a job's keys into ranges, called slices, and move slices between tasks to balance the
+/// load.
 ///
 /// Start with `mandoline dev`: it runs everything on this machine and suggests commands to try.
 #[derive(Debug, Parser)]
 #[command(name = "mandoline", version, long_version = long_version(), propagate_version = true)]
 struct Cli {
-    /// Format of the log; MANDOLINE_LOG sets the level, such as info or mandoline_assigner=debug
+    /// The format of the log. The environment variable MANDOLINE_LOG sets the level, such as info
+    /// or mandoline_assigner=debug
     #[arg(long, global = true, value_enum, default_value_t, env = "MANDOLINE_LOG_FORMAT")]
+    #[arg(help_heading = "Logging")]
     log_format: LogFormat,
     #[command(subcommand)]
     command: CliCommand,
@@ -59,22 +65,24 @@ enum CliCommand {
     Dev(Box<mandoline_lab::dev::DevArgs>),
     Setup(mandoline_setup::SetupArgs),
     Install(mandoline_setup::InstallArgs),
-    /// Shows nodes, leader, jobs, tasks, load and generations
+    /// Shows the assigner nodes and their leader, and each job with its tasks and load
     ///
-    /// MAX/MEAN and MIN/MEAN are the load of a job's busiest and idlest task over the mean. KEYS%
-    /// is a task's share of all keys. LATENCY is the median time of its recent answers, and FAILED%
-    /// their share of failures.
+    /// MAX/MEAN and MIN/MEAN are the load of a job's busiest and least busy task, divided by the
+    /// mean load. KEYS% is a task's share of all keys. LATENCY is the median time of the task's
+    /// recent responses, and FAILED% is the share of them that failed. A job's generation is the
+    /// version of its assignment.
     ///
     /// Example: mandoline status --json | jq '.jobs[].generation'
     Status(AdminArgs),
-    /// Asks every node what needs your attention, and says what to do
+    /// Checks the cluster for problems, and says what to do about each
     ///
-    /// It looks at the nodes, their clocks, certificates, disks and versions, and at the tasks,
-    /// moves and callers of each job. Exits with 1 if there is an alarm.
+    /// The command asks every node. It checks the nodes with their clocks, certificates, disks and
+    /// versions, and the tasks, moves and callers of each job. It exits with 1 if there is an
+    /// alarm.
     ///
-    /// It also shows the crashes and ended leases of the last 15 minutes, hints, and jobs that
-    /// never had a task, which are no alarms. And it lists refused calls and purges by caller, as
-    /// each node has counted them since its start.
+    /// It also shows things that are not alarms: the crashes and expired leases of the last 15
+    /// minutes, hints, and jobs that have never had a task. Finally, it lists the refused calls and
+    /// the purges of each caller, which each node counts from its own start.
     ///
     /// Example: mandoline check || page-me
     Check(AdminArgs),
@@ -137,7 +145,7 @@ fn long_version() -> &'static str {
     &VERSION
 }
 
-/// The sample service
+/// Runs the sample service, an in-memory cache
 #[derive(Debug, Subcommand)]
 enum DemoCommand {
     Task(Box<mandoline_lab::demo_task::TaskArgs>),

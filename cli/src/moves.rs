@@ -16,7 +16,8 @@ use crate::admin_commands::{AdminArgs, time};
 
 /// Shows the latest moves of a job with their reasons, oldest first
 ///
-/// A move is listed from the start of its hand-off, and leaves the list if that is cancelled.
+/// A move appears in the list when its hand-off starts, and disappears if the hand-off is
+/// cancelled.
 ///
 /// Example: mandoline moves kv --newest 20
 #[derive(Debug, Args)]
@@ -88,15 +89,17 @@ pub(crate) fn moves_table(moves: &[pb::MoveRecord]) -> TextTable {
 
 /// Shows the latest changes by operators, oldest first: who changed what, and when
 ///
-/// The assigners keep the newest 1,000. Their log files have all of them. A name is what the caller
-/// said, such as ann@laptop, followed by the address of the call.
+/// The assigners keep the newest 1,000 changes, and their log files have all of them. Each entry
+/// shows the name that the caller claimed, such as ann@laptop, followed by the address that the
+/// call came from.
 ///
-/// With an access file, the name that the caller has proved comes first, in brackets. No caller can
-/// write brackets itself. A node that joins or moves is listed by its id and address.
+/// If the cluster has an access file, the caller's authenticated name comes first, in brackets. A
+/// caller cannot forge it, because a claimed name cannot contain brackets. A node that joins or
+/// changes its address is listed by its id and address.
 ///
-/// Only the last address of a line counts, because a caller may write others into its name. Without
-/// an access file or an operators' token, a caller can invent that address, too. During an update,
-/// it can be that of an earlier assigner that forwarded the call.
+/// Trust only the last address in a line, because a caller can put other addresses into its name.
+/// Without an access file or an operators' token, a caller can forge the last address too. During
+/// an upgrade, it can be the address of an older assigner that forwarded the call.
 ///
 /// Example: mandoline audit --newest 20
 #[derive(Debug, Args)]

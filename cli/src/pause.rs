@@ -22,13 +22,14 @@ use crate::key_selector::{KeySelector, slice_of_key};
 /// Polling interval of `pause wait`.
 const POLL_EVERY: Duration = Duration::from_millis(100);
 
-/// Pauses: proxies hold requests for a while, then release them gradually
+/// Makes proxies hold requests for a while, and then release them gradually
 #[derive(Debug, Subcommand)]
 pub(crate) enum PauseCommand {
-    /// Makes all proxies hold requests that match every given option, until `pause end` or --for
+    /// Starts a pause: all proxies hold the requests that match every option that you give
     ///
-    /// Give at least one of --job, --slice, --key, --host, --path and --method. Exits with 2 for an
-    /// unknown job, or if there are 1,000 pauses already.
+    /// The pause lasts until you run `pause end`, or until --for expires. Give at least one of
+    /// --job, --slice, --key, --host, --path and --method. The command exits with 2 if the job does
+    /// not exist, or if there are already 1,000 pauses.
     ///
     /// Examples:
     ///   mandoline pause add --job kv --for 30s --why 'schema change'
@@ -39,16 +40,17 @@ pub(crate) enum PauseCommand {
     Add {
         #[command(flatten)]
         scope: ScopeArgs,
-        /// Longest duration of the pause, by the clock of each proxy: 1s to 1h
+        /// How long the pause lasts at most, from 1s to 1h. Each proxy measures this by its own
+        /// clock
         #[arg(long = "for", value_name = "DURATION")]
         lasts: HumanDuration,
-        /// Duration of the gradual release of held requests at the end
+        /// When the pause ends, spread the release of the held requests over this time
         #[arg(long, default_value = "5s", value_name = "DURATION")]
         release_over: HumanDuration,
-        /// What happens to held requests when --for is over
+        /// What happens to the held requests when --for expires
         #[arg(long, value_enum, default_value_t)]
         then: ExpiryAction,
-        /// Reason, shown by `pause list`
+        /// The reason for the pause, which `pause list` shows
         #[arg(long, default_value = "", value_name = "TEXT", hide_default_value = true)]
         why: ChangeReason,
         #[command(flatten)]
@@ -58,9 +60,10 @@ pub(crate) enum PauseCommand {
     ///
     /// `mandoline status` shows them too.
     List(AdminArgs),
-    /// Ends a pause and releases its requests; run it again with another --over to change the speed
+    /// Ends a pause and releases its requests
     ///
-    /// Exits with 2 if the pause is over.
+    /// To change the speed of a release in progress, run the command again with another --over. It
+    /// exits with 2 if the pause is already over.
     ///
     /// Examples:
     ///   mandoline pause end p7 --over 10s
@@ -73,18 +76,21 @@ pub(crate) enum PauseCommand {
         /// End all pauses
         #[arg(long, conflicts_with = "id")]
         all: bool,
-        /// Duration of the gradual release of held requests [default: --release-over of
+        /// Spread the release of the held requests over this time [default: the --release-over of
         /// `pause add`]
         #[arg(long, value_name = "DURATION")]
         over: Option<HumanDuration>,
         #[command(flatten)]
         ask: AdminArgs,
     },
-    /// Waits until no proxy has requests in flight that match a pause; exits with 1 after --within
+    /// Waits until no request that matches a pause is in flight at any proxy
     ///
-    /// By then, the pause is in force in all proxies that are connected to the leader. A new leader
-    /// waits ten seconds for reports from all proxies. A proxy that stops says so, and is not
-    /// waited for. A silent one is waited for ten seconds.
+    /// When the command succeeds, the pause is in force in all proxies that are connected to the
+    /// leader. It exits with 1 if that takes longer than --within.
+    ///
+    /// A new leader first waits ten seconds for the reports of all proxies. A proxy that shuts down
+    /// tells the leader, so the command does not wait for it. If a proxy stops reporting without
+    /// notice, the command waits ten seconds for it.
     ///
     /// Example: mandoline pause wait p7 --within 20s && ./maintenance.sh
     #[command(verbatim_doc_comment)]
@@ -102,22 +108,22 @@ pub(crate) enum PauseCommand {
 /// The requests to hold. At least one of these options is required.
 #[derive(Debug, Args)]
 pub(crate) struct ScopeArgs {
-    /// Requests for this job
+    /// Hold requests for this job
     #[arg(long)]
     job: Option<JobName>,
-    /// Requests for keys in this range: FIRST..LAST in hex, both included, or group:GROUP
+    /// Hold requests for keys in this range: FIRST..LAST in hex, both included, or group:GROUP
     #[arg(long, value_name = "FIRST..LAST", conflicts_with = "key")]
     slice: Option<KeySelector>,
-    /// Requests for this key
+    /// Hold requests for this key
     #[arg(long)]
     key: Option<String>,
-    /// Requests for this host, without a port; *.example.com for every name below
+    /// Hold requests for this host, given without a port; *.example.com matches all subdomains
     #[arg(long)]
     host: Option<String>,
-    /// Requests for this path and the paths below it
+    /// Hold requests for this path and the paths below it
     #[arg(long)]
     path: Option<String>,
-    /// Requests with one of these methods
+    /// Hold requests with one of these methods
     #[arg(long = "method", value_name = "METHOD,..", value_delimiter = ',')]
     methods: Vec<String>,
 }
@@ -141,7 +147,7 @@ pub(crate) enum ExpiryAction {
     /// Proxies release them over the time in --release-over
     #[default]
     GoOn,
-    /// Proxies answer them with 503
+    /// Proxies respond to them with 503
     Fail,
 }
 
@@ -275,7 +281,7 @@ impl PauseEntry {
         let bad = || UserError::new("the assigner sent an invalid pause");
         let pause = status.pause.map(Pause::try_from).transpose();
         let pause = pause.map_err(|error| bad().because(error))?;
-        let pause = pause.ok_or_else(|| bad().because("the pause is missing in the answer"))?;
+        let pause = pause.ok_or_else(|| bad().because("the pause is missing from the response"))?;
         Ok(Self { pause, progress: status.progress })
     }
 

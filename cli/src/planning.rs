@@ -24,11 +24,11 @@ use crate::moves::move_json;
 /// How many moves the text output shows. JSON has up to 1,000.
 const MOVES_SHOWN: usize = 20;
 
-/// Shows what would move if tasks left, joined, or served more replicas; changes nothing
+/// Previews what would move if tasks left or joined, or slices had more replicas
 ///
-/// The plan has the moves that the balancer would make now. `mandoline job apply --plan ID` makes
-/// them. You have an hour for that, while the spec and the tasks stay as they are. For a change of
-/// the spec, use `mandoline job plan`.
+/// The command changes nothing. It prints a plan with the moves that the balancer would make now,
+/// and `mandoline job apply --plan ID` carries them out. A plan is valid for an hour, as long as
+/// the spec and the tasks do not change. To preview a change of the spec, use `mandoline job plan`.
 ///
 /// Examples:
 ///   mandoline what-if kv --drain zone=a
@@ -50,13 +50,13 @@ pub(crate) struct WhatIfArgs {
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
 pub(crate) struct ChangeArgs {
-    /// Tasks that drain: names, or labels such as zone=a
+    /// Suppose that these tasks drain. Give their names, or labels such as zone=a
     #[arg(long, value_name = "TASK,..", value_delimiter = ',')]
     drain: Vec<String>,
-    /// Number of tasks that join, like those that are there
+    /// Suppose that this many tasks join, similar to the existing ones
     #[arg(long, value_name = "+COUNT", value_parser = parse_added_tasks, allow_hyphen_values = true)]
     tasks: Option<u32>,
-    /// Number of tasks that serve each slice
+    /// Suppose that this many tasks serve each slice
     #[arg(long, value_name = "COUNT", value_parser = clap::value_parser!(u32).range(1..))]
     replicas: Option<u32>,
 }

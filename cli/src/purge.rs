@@ -12,10 +12,10 @@ use serde_json::json;
 
 use crate::admin_commands::AdminArgs;
 
-/// Makes the caches of all proxies forget responses, within a second
+/// Removes responses from the caches of all proxies, within a second
 ///
-/// A path stands for all its queries, and `*` at its end for all that follows. A proxy that is
-/// away forgets them when it is back.
+/// A path matches with any query string, and a `*` at its end matches everything that follows. A
+/// proxy that is disconnected removes the responses when it reconnects.
 ///
 /// Examples:
 ///   mandoline purge https://shop.example/products/17
@@ -24,13 +24,13 @@ use crate::admin_commands::AdminArgs;
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct PurgeArgs {
-    /// URLs, or paths on all hosts
+    /// The URLs to purge; a path without a host is purged on all hosts
     #[arg(value_name = "URL", required_unless_present = "groups")]
     urls: Vec<String>,
-    /// A group that responses name in `Cache-Groups`; repeatable
+    /// Purge the responses that name this group in `Cache-Groups`; repeat the option for more
     #[arg(long = "group", value_name = "GROUP")]
     groups: Vec<String>,
-    /// The host of the groups and paths [default: all hosts]
+    /// Purge the groups and paths only on this host [default: all hosts]
     #[arg(long)]
     host: Option<String>,
     #[command(flatten)]

@@ -9,9 +9,9 @@ use clap_complete::Shell;
 use mandoline_cli_support::output::print_text;
 use mandoline_core::user_error::UserError;
 
-/// Prints the file by which a shell completes commands and options
+/// Prints a script with which your shell completes commands and options
 ///
-/// Packages install it. Without a package, write it to where your shell looks, such as
+/// The packages install this script. Without a package, write it to where your shell looks for it:
 ///
 ///   mandoline completions bash > ~/.local/share/bash-completion/completions/mandoline
 ///   mandoline completions fish > ~/.config/fish/completions/mandoline.fish

@@ -16,17 +16,17 @@ use serde_json::json;
 
 use crate::admin_commands::{AdminArgs, time};
 
-/// Snapshots: backups of the whole cluster
+/// Backs up and restores the whole cluster
 ///
-/// A snapshot has all jobs with their history, all documents and the running pauses. It has no
-/// certificates and no tokens.
+/// A snapshot contains all jobs with their history, all documents and the active pauses. It
+/// contains no certificates and no tokens.
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
-    /// Saves the cluster to a file
+    /// Saves a snapshot of the cluster to a file
     ///
-    /// Any node can do it, even if the others are lost. The file is replaced only by a whole one.
-    /// Only you can read it. If the file has a snapshot of another cluster, that is kept as
-    /// FILE.previous.
+    /// Any node can provide the snapshot, even if the others are lost. An existing file is replaced
+    /// only once the new one is complete, and only your user can read the file. If the existing
+    /// file holds a snapshot of another cluster, it is kept as FILE.previous.
     ///
     /// Example: mandoline snapshot save "backup-$(date +%F).snapshot"
     Save {
@@ -35,22 +35,22 @@ pub(crate) enum SnapshotCommand {
         #[command(flatten)]
         ask: AdminArgs,
     },
-    /// Checks a snapshot, and shows what it has
+    /// Checks a snapshot, and shows what it contains
     Verify {
         /// The file
         file: PathBuf,
         #[command(flatten)]
         output: OutputArgs,
     },
-    /// Prepares an empty data directory, so that its node founds a cluster from a snapshot
+    /// Restores a snapshot into an empty data directory, from which a node starts a new cluster
     ///
-    /// Use it if a majority of the nodes has lost its disks. Stop all nodes first, and empty their
-    /// data directories. Restore on one node, and start that node with --init. Or restore on the
-    /// first node of the --peers list, and start all nodes.
+    /// Use this if a majority of the nodes have lost their disks. First stop all nodes, and empty
+    /// their data directories. Then restore on one node, and start that node with --init. Or
+    /// restore on the first node of the --peers list, and start all nodes.
     ///
-    /// Tasks and callers go on by themselves. The keys of exclusive jobs have no owner for the
-    /// first minute, because the old owners may still serve them. State that moves with its keys is
-    /// discarded.
+    /// Tasks and callers reconnect by themselves. The keys of exclusive jobs have no owner for the
+    /// first minute, because the old owners may still be serving them. Tasks discard the state that
+    /// moves with their keys.
     ///
     /// Example: mandoline snapshot restore backup.snapshot --data-dir /var/lib/mandoline
     Restore {
@@ -83,8 +83,10 @@ pub(crate) async fn run(command: SnapshotCommand) -> Result<ExitCode, UserError>
 async fn save(file: &Path, ask: &AdminArgs) -> Result<(), UserError> {
     let is_stdout = file == Path::new("-");
     if is_stdout && std::io::stdout().is_terminal() {
-        return Err(UserError::new("a snapshot is no text for a terminal")
-            .try_this("mandoline snapshot save backup.snapshot"));
+        return Err(UserError::new(
+            "a snapshot is binary data, so it is not printed to a terminal",
+        )
+        .try_this("mandoline snapshot save backup.snapshot"));
     }
     let content = fetch(&ask.client()?).await?;
     let backup = decode(&content)

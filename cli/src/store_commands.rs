@@ -17,24 +17,24 @@ use tokio::time::{Instant, sleep};
 
 use crate::admin_commands::AdminArgs;
 
-/// The database in which a job's tasks save their state
+/// Manages the store: the database in which a job's tasks save their state
 #[derive(Debug, Subcommand)]
 pub(crate) enum StoreCommand {
-    /// Lets this cluster's tasks save a job's keys in a database; exits with 1 if there is no such
-    /// job
+    /// Binds a job to a database, so that this cluster's tasks can save their state there
     ///
-    /// The variable MANDOLINE_STORE has the URL of the database, as it does for the tasks. There is
-    /// no option for it, because the process list would show the password.
+    /// Put the database's URL into the environment variable MANDOLINE_STORE, as for the tasks.
+    /// There is no option for the URL, because the process list would show the password.
     ///
-    /// This creates the tables if they are missing. Tasks of any other cluster are then refused, so
-    /// that a test cluster with this URL cannot take the keys.
+    /// The command creates the tables if they are missing. From then on, the store refuses the
+    /// tasks of any other cluster, so that a test cluster with the same URL cannot take over the
+    /// keys. The command exits with 1 if the job does not exist.
     ///
     /// Example: mandoline store bind carts
     Bind {
         /// The job's name
         job: JobName,
-        /// Take the job's rows from the cluster that has used them so far, such as after a restore
-        /// of the assigners. Stop that cluster's tasks first
+        /// Take over the job's rows from the cluster that has used them so far, for example after
+        /// you have restored the assigners. Stop that cluster's tasks first
         #[arg(long)]
         take_over: bool,
         #[command(flatten)]
@@ -42,7 +42,7 @@ pub(crate) enum StoreCommand {
     },
     /// Prints the saved state of a key; exits with 1 if it has none
     ///
-    /// This reads the database that the variable MANDOLINE_STORE names, and calls no task.
+    /// The command reads the database in MANDOLINE_STORE directly, and calls no task.
     ///
     /// Example: mandoline store show carts user-17
     Show {
@@ -50,7 +50,7 @@ pub(crate) enum StoreCommand {
         job: JobName,
         /// The key, as the application writes it
         key: String,
-        /// Write the bytes as they are, such as into a file
+        /// Print the bytes unchanged, for example to redirect them to a file
         #[arg(long)]
         raw: bool,
         #[command(flatten)]
@@ -58,9 +58,9 @@ pub(crate) enum StoreCommand {
     },
     /// Deletes the saved state of a key; exits with 1 if it has none
     ///
-    /// This is safe while the job runs. The key's owner drops its copy, and deletes the state
-    /// without reading it. Requests that are using the key fail, and its sockets close. It takes
-    /// about a second, and needs the variable MANDOLINE_STORE.
+    /// This is safe while the job runs. The key's owner evicts its copy, and deletes the saved
+    /// state without reading it. Requests in flight for the key fail, and its sockets close. The
+    /// command takes about a second, and needs the environment variable MANDOLINE_STORE.
     ///
     /// Example: mandoline store delete carts user-17
     Delete {

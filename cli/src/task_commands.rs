@@ -15,7 +15,7 @@ use serde_json::json;
 use crate::admin_commands::{AdminArgs, JobArg, no_such_job};
 use crate::drain::DrainWait;
 
-/// Tasks: the processes that serve a job
+/// Lists and drains tasks: the processes that serve a job
 #[derive(Debug, Subcommand)]
 pub(crate) enum TaskCommand {
     /// Lists the tasks of all jobs, or of one
@@ -33,16 +33,16 @@ pub(crate) enum TaskCommand {
     Drain {
         #[command(flatten)]
         which: TaskSelector,
-        /// Wait until the task can be stopped; exits with 1 if that takes longer than --within, or
-        /// if the task loses work
+        /// Wait until the task can be stopped. Exit with 1 if that takes longer than --within, or
+        /// if the task loses state or aborts requests
         #[arg(long)]
         wait: bool,
         /// How long --wait waits [default: 1m, plus the --finish-within of a gate]
         #[arg(long, value_name = "DURATION")]
         within: Option<HumanDuration>,
-        /// Drain in a job with `local_disks`, although the keys leave their data behind
+        /// Allow a drain in a job with `local_disks`, although the keys leave their data behind
         ///
-        /// With --job, this also takes the slices of a task that is away.
+        /// With --job, this also reassigns the slices of a task that is not running.
         #[arg(long)]
         without_data: bool,
         #[command(flatten)]
@@ -50,19 +50,20 @@ pub(crate) enum TaskCommand {
     },
     /// Asks whether a task may restart now; if not, prints the reason and exits with 1
     ///
-    /// After a yes, the task counts as leaving for ten seconds, so two tasks that ask at the same
-    /// time do not both get a yes.
+    /// After a yes, the task counts as leaving for ten seconds, so that two tasks that ask at the
+    /// same time do not both get a yes.
     ///
-    /// The answer is no if more than the job's `max_unavailable` tasks would then be away. A task
-    /// is away while it drains, is in its grace period, is not heard by the leader or has a yes,
-    /// and for two minutes after it has left. The answer is also no if no other task could take
-    /// over in an exclusive job, or if a slice of a replicated job has no other replica that stays.
+    /// The answer is no if more tasks than the job's `max_unavailable` would then be unavailable. A
+    /// task is unavailable while it drains, is in its grace period, has stopped sending heartbeats
+    /// or has just got a yes, and for two minutes after it has left. The answer is also no if no
+    /// other task could take over in an exclusive job, or if a slice of a replicated job would be
+    /// left without a replica.
     ///
-    /// If state moves with its keys, the other tasks also need room for them. A yes comes with a
-    /// warning if the keys are unlikely to move within the task's grace period.
+    /// If state moves with its keys, the other tasks also need room for those keys. A yes comes
+    /// with a warning if the keys are unlikely to move within the task's grace period.
     ///
-    /// A new leader says no for ten seconds. For two minutes it counts all tasks that are not back,
-    /// even those that left long ago.
+    /// A new leader says no for its first ten seconds. For its first two minutes, it counts every
+    /// task that has not reconnected as unavailable, even one that left long ago.
     ///
     /// Example: until mandoline task may-restart kv-3; do sleep 2; done && kill $PID
     MayRestart {
@@ -73,9 +74,10 @@ pub(crate) enum TaskCommand {
     },
     /// Confirms that the missing tasks of a job are lost, and gives their slices to other tasks
     ///
-    /// If too many tasks are missing at once, the job's brake stops all reassignment.
-    /// `mandoline status` shows the missing tasks. Confirm only if you know that they no longer
-    /// serve. The keys of an exclusive job still wait for the leases of their owners to expire.
+    /// If too many tasks go missing at once, the assigners stop reassigning the job's slices. This
+    /// is called the brake, and `mandoline status` then shows the missing tasks. Confirm only if
+    /// you know that these tasks have stopped serving. In an exclusive job, the keys still wait for
+    /// the leases of their owners to expire.
     ///
     /// Example: mandoline task believe-lost kv
     #[command(verbatim_doc_comment)]

@@ -20,9 +20,10 @@ const REFRESH_EVERY: Duration = Duration::from_secs(2);
 const ENTER_ALTERNATE_SCREEN: &str = "\x1b[?1049h\x1b[?25l";
 const LEAVE_ALTERNATE_SCREEN: &str = "\x1b[?25h\x1b[?1049l";
 
-/// Shows the busiest tasks of a job, every two seconds; without a job, all jobs
+/// Shows a live view of a job's busiest tasks, or of all jobs if you name none
 ///
-/// Ctrl-C ends it. For scripts use `mandoline status --json`.
+/// The view refreshes every two seconds, until you press Ctrl-C. In scripts, use `mandoline status
+/// --json`.
 ///
 /// Example: mandoline top kv
 #[derive(Debug, Args)]

@@ -155,7 +155,7 @@ fn an_agent_outside_of_a_cluster_says_what_it_needs() {
             &["--endpoint-slices", "kv"],
             "\"kv\" is no service: give NAMESPACE/SERVICE, such as default/kv",
         ),
-        (&["--dns", "kv:1", "--port", "http"], "--port goes with --endpoint-slices"),
+        (&["--dns", "kv:1", "--port", "http"], "--port needs --endpoint-slices"),
     ] {
         let mut command = mandoline(&[&["agent", "--job", "kv"], args].concat());
         let bad = command.env_remove("KUBERNETES_SERVICE_HOST").output().unwrap();

@@ -172,7 +172,7 @@ fn assigners_start_all_at_once_and_each_caller_has_its_own_rights() {
         let applied = call(("Job", "apply-kv"), &["job", "apply", "-"], spec);
         assert_success(&applied);
     }
-    for (job, expected) in [("kv", "kv-0"), ("carts", "it needs the right `serve carts`")] {
+    for (job, expected) in [("kv", "kv-0"), ("carts", "it needs the permission `serve carts`")] {
         let drain = ["task", "drain", "kv-0", "--job", job];
         let refused = text(&call(("StatefulSet", "kv"), &drain, "").stderr);
         assert!(refused.contains(expected), "{refused}");

@@ -190,7 +190,7 @@ impl Child {
         if let Some(processes) = self.remaining() {
             warn!(
                 processes,
-                "Server outlasts SIGKILL; if it changes its user, run the agent as root"
+                "Server is still running after SIGKILL; if it changes its user, run the agent as root"
             );
         }
     }

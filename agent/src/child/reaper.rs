@@ -133,7 +133,7 @@ impl ReaperArgs {
 /// Returns the start of the command line of a reaper.
 pub(super) fn reaper_command() -> Result<Command, UserError> {
     let own = std::env::current_exe()
-        .map_err(|error| UserError::new("cannot find this program's file").because(error))?;
+        .map_err(|error| UserError::new("cannot find the path of this binary").because(error))?;
     // A reload may come after an update of the package has replaced the file.
     let mut command = Command::new(if own.exists() { &own } else { Path::new("/proc/self/exe") });
     command.arg0(own).arg(REAPER_COMMAND);

@@ -62,13 +62,15 @@ pub(super) enum GateError {
     Unloading,
     #[error("the server accepts no connection: retry in a moment")]
     Unreachable(Generation),
-    #[error("the server broke off before it answered; the request may have had an effect")]
+    #[error(
+        "the server closed the connection before it responded; the request may have had an effect"
+    )]
     Broken,
-    #[error("the server gave no valid answer; the request may have had an effect")]
+    #[error("the server gave no valid response; the request may have had an effect")]
     InvalidResponse,
     #[error("the key is moving to another task: call again")]
     SubscriptionEnded,
-    #[error("the key had to leave before its server answered; the request may have had an effect")]
+    #[error("the key had to move before its server responded; the request may have had an effect")]
     Cut,
     #[error(
         "the key has over {STORED_KEY_MAX_BYTES} bytes, which the store cannot take: send a shorter one"

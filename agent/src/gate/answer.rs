@@ -96,13 +96,13 @@ impl Body for ResponseBody {
             BodyEnd::OwesStatus => ready!(self.frames.poll_recv(context)).flatten(),
             BodyEnd::Plain => {
                 let next = ready!(self.frames.poll_recv(context));
-                let next = next.ok_or_else(|| io::Error::other("the answer was cut"));
+                let next = next.ok_or_else(|| io::Error::other("the response was aborted"));
                 return Poll::Ready(next.transpose());
             }
         };
         let frame = frame.unwrap_or_else(|| {
             Frame::trailers(unavailable_because(
-                "mandoline: the key has moved, or its server broke off",
+                "mandoline: the key has moved, or its server closed the connection",
             ))
         });
         if frame.is_trailers() {

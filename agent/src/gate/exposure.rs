@@ -20,7 +20,9 @@ pub(super) fn check_address(option: &str, server: &Address) -> Result<(), UserEr
     }
     if sockets.iter().any(accepts) {
         return Err(UserError::new(format!("a server already listens at {server}"))
-            .because("it may have another agent, or keys in its memory that it has lost")
+            .because(
+                "it may have another agent, or still hold the state of keys that it no longer owns",
+            )
             .try_this("stop that server, or give this one another port"));
     }
     Ok(())

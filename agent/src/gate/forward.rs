@@ -271,7 +271,7 @@ impl ServerClient {
         kind: RequestKind,
         admission: &Admission,
     ) -> GateError {
-        debug!(key = %admission.key, error = chain(error), "Server gave no answer");
+        debug!(key = %admission.key, error = chain(error), "Server gave no response");
         match error.source().and_then(|source| source.downcast_ref::<hyper::Error>()) {
             _ if error.is_connect() => {
                 GateError::Unreachable(admission.permit.slicelet.generation())

@@ -134,7 +134,7 @@ impl Handlers {
         let text = format!("mandoline-probe-{:016x}", random_seed());
         let export = self.get(&text, None).await.and_then(|it| self.read_export(it));
         if !matches!(export.map_err(|error| error.to_string())?, Export::Empty) {
-            let how = "finds a key that the server cannot have: answer 204 then";
+            let how = "returns state for a key that the server cannot have: respond with 204 for an unknown key";
             return Err(self.failure("GET", how));
         }
         let key = NamedKey { hash: SliceKey::of(text.as_bytes()), text: text.into() };
@@ -153,7 +153,7 @@ impl Handlers {
         if writes == WRITES_WITHOUT_STATE_MAX && !self.has_seen_state.load(Ordering::Relaxed) {
             warn!(
                 writes,
-                "Writes succeed, but the server returns no state for their keys, so nothing is saved; let it file its state under the header mandoline-gate-key"
+                "Writes succeed, but the server returns no state for their keys, so nothing is saved; make it keep each key's state under the value of the header mandoline-gate-key"
             );
         }
     }
@@ -177,7 +177,7 @@ impl Handlers {
 
         let evicted = self.get(&key.text, None).await.map_err(|error| error.to_string())?;
         if evicted.headers().get(MARK).is_some_and(|mark| !mark.is_empty()) {
-            let how = "returns a mandoline-mark for a key that POST has evicted: forget the mark together with the key's state";
+            let how = "returns a mandoline-mark for a key that POST has evicted: evict the mark together with the key's state";
             return Err(self.failure("GET", how));
         }
         Ok(())
@@ -244,11 +244,11 @@ impl Handlers {
                 self.has_missed_import.store(false, Ordering::Relaxed);
                 return Ok(response);
             }
-            Ok(Err(error)) => format!("got no answer: {error}"),
+            Ok(Err(error)) => format!("got no response: {error}"),
             Err(_) if self.marks.is_some() => format!(
-                "got no answer within {within:?}: with a store, the server has to answer it during other requests, so give it threads"
+                "got no response within {within:?}: with a store, the server has to respond to it while it handles other requests, so give it threads"
             ),
-            Err(_) => format!("got no answer within {within:?}"),
+            Err(_) => format!("got no response within {within:?}"),
         };
         Err(self.failure(method, &why))
     }
@@ -258,7 +258,7 @@ impl Handlers {
             StatusCode::NOT_FOUND
             | StatusCode::METHOD_NOT_ALLOWED
             | StatusCode::NOT_IMPLEMENTED => {
-                "add that handler, which answers 204 if it has nothing to return"
+                "add that handler, which responds with 204 if it has nothing to return"
             }
             StatusCode::PAYLOAD_TOO_LARGE => "raise its limit for bodies at that path",
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => ACCESS_ADVICE,

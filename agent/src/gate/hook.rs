@@ -166,11 +166,11 @@ impl Hook {
         let response = match timeout(HOOK_TIMEOUT, self.exchange(reason, keys)).await {
             Ok(Ok(response)) => response,
             Ok(Err(error)) => {
-                return Err(failed(format!("POST {path} got no answer: {error}"), false));
+                return Err(failed(format!("POST {path} got no response: {error}"), false));
             }
             Err(_) => {
                 let why = format!(
-                    "POST {path} got no answer within {HOOK_TIMEOUT:?}: give the hook's work a timeout"
+                    "POST {path} got no response within {HOOK_TIMEOUT:?}: give the hook's work a timeout"
                 );
                 return Err(HookError { why, has_responded: false });
             }

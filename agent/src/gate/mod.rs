@@ -240,7 +240,7 @@ impl Gate {
         }
         let open = self.setup.port.close(LAST_READS_TIMEOUT).await as u64;
         if open > 0 {
-            warn!(connections = open, "Callers have not read the end of their answers");
+            warn!(connections = open, "Callers have not read the end of their responses");
             self.task().add_losses_in_stop(open);
         }
     }

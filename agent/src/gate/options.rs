@@ -32,20 +32,22 @@ const SESSION_FINISH_WITHIN: Duration = Duration::from_secs(60 * 60);
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "The gate")]
 pub(crate) struct GateArgs {
-    /// Take the server's requests at this address, and pass on only those for keys that it owns
+    /// Run as a proxy at this address, and forward only requests for keys that the server owns
     ///
-    /// The gate takes HTTP/1.1, WebSocket, HTTP/2 and gRPC. For 0.0.0.0, add --advertise. It
-    /// speaks HTTP/2 to the server if --for begins with `grpc://`, and adds the caller's address to
-    /// `x-forwarded-for`. The agent ends with an error if another process has the server's port. A
-    /// server that listens on all addresses raises an alarm, because callers could go around the
-    /// gate. With `--gate-tls mutual` that is an error, too.
+    /// The gate accepts HTTP/1.1, WebSocket, HTTP/2 and gRPC. If it listens on 0.0.0.0, also give
+    /// --advertise. It speaks HTTP/2 to the server if --for begins with `grpc://`, and it adds the
+    /// caller's address to `x-forwarded-for`.
     ///
-    /// A request gets 400 if it has no key, or a path that a server may read as another: with a `.`
-    /// or `..` segment, a backslash, or two slashes at its start.
+    /// The agent exits with an error if another process has the server's port. A server that
+    /// listens on all addresses raises an alarm, because callers could bypass the gate. With
+    /// `--gate-tls mutual`, such a server is an error.
     ///
-    /// In an affinity job the next owner does not wait. Answers finish after the move, and then the
-    /// hook has ten attempts to store their key. There `mandoline-since` may also change without a
-    /// move.
+    /// A request gets 400 if it has no key, or if the server could read its path as a different
+    /// one. That is a path with a `.` or `..` segment, a backslash, or two slashes at its start.
+    ///
+    /// In an affinity job, the next owner of a key does not wait for the old one. The requests in
+    /// flight finish after the move, and then the hook gets ten attempts to save the key. In such a
+    /// job, the header `mandoline-since` may also change although the key has not moved.
     #[arg(
         long,
         env = "MANDOLINE_GATE",
@@ -54,25 +56,25 @@ pub(crate) struct GateArgs {
         conflicts_with_all = ["tasks", "dns", "file", "endpoint_slices"]
     )]
     pub(crate) gate: Option<SocketAddr>,
-    /// Speak TLS at the gate, with --tls-cert and --tls-key [default: no TLS]
+    /// Accept TLS at the gate, with the certificate of --tls-cert and --tls-key [default: no TLS]
     #[arg(long, env = "MANDOLINE_GATE_TLS", value_enum, value_name = "MODE")]
     pub(crate) gate_tls: Option<TlsMode>,
-    /// The host name in the certificates of all gates of the job. With --carry, a gate expects it
-    /// of the others [default: the address of each]
+    /// The host name that the certificates of all gates of the job contain. With --carry, a gate
+    /// checks for this name when it calls another gate [default: the other gate's address]
     #[arg(long, env = "MANDOLINE_GATE_TLS_NAME", requires = "gate_tls", value_name = "NAME")]
     pub(crate) gate_tls_name: Option<String>,
-    /// The place of the key in a request, the same as for the callers: path:0, header:x-room,
-    /// query:room
+    /// Where a request has its key, such as path:0, header:x-room or query:room
     ///
-    /// It cannot be in the body, or be the client's address.
+    /// Give the same value as to the proxy or the other callers. The key cannot be in the body, and
+    /// cannot be the client's address.
     #[arg(long, env = "MANDOLINE_GATE_KEY", value_name = "KEY")]
     pub(crate) key: Option<KeyFrom>,
-    /// Take the cookie of the proxy's `session_cookie` as the key, for browser sessions
+    /// Shard browser sessions: use the cookie of the proxy's `session_cookie` as the key
     ///
-    /// Without --hook, a session stays at its server while it is live: from the return of its
-    /// cookie until --idle-after has passed without a request or socket. A drain or a reload waits
-    /// for it until --finish-within is over, and a stop until --grace is. The job must be
-    /// exclusive.
+    /// Without --hook, a session stays on its server while it is live. A session becomes live when
+    /// the browser first sends its cookie back, and stays live until it has had no request or open
+    /// socket for --idle-after. A drain or a reload waits for live sessions until --finish-within
+    /// expires, and a shutdown waits until --grace expires. The job must be exclusive.
     #[arg(
         long,
         env = "MANDOLINE_GATE_SESSION_COOKIE",
@@ -80,48 +82,59 @@ pub(crate) struct GateArgs {
         conflicts_with = "key"
     )]
     pub(crate) session_cookie: Option<SessionCookie>,
-    /// The server's path for a POST with the keys that it has to store and forget
+    /// The hook: a path on your server to which the gate POSTs the keys to save and evict
     ///
-    /// A gRPC server can take it at an address of its own, such as http://127.0.0.1:9100/unload.
-    /// Otherwise callers get 404 for every path that begins with this one. While the hook has a
-    /// key, the key's requests wait, for 10 s at most. A call may take a minute. If it fails, or
-    /// answers 409 with {"busy": ["KEY"]}, those keys stay and are served, and the gate asks again
-    /// later.
+    /// A gRPC server can serve the hook at a separate address, such as
+    /// http://127.0.0.1:9100/unload. Otherwise the hook shares the server's port, and the gate
+    /// returns 404 to callers for every path that begins with the hook's path.
     ///
-    /// The gate's calls have the header `mandoline-hook: 1`, which it removes from the requests of
-    /// callers. Let the hook answer 403 without it.
+    /// While the hook saves a key, new requests for that key wait for up to 10 s. A call of the
+    /// hook may take up to a minute. If the call fails, or returns 409 with {"busy": ["KEY"]}, the
+    /// server keeps serving those keys, and the gate tries again later.
     ///
-    /// If a key is lost while the server works on a request for it, the hook gets the key when the
-    /// server has answered, or after a minute. Only then does the gate admit the key again.
+    /// The gate's calls have the header `mandoline-hook: 1`, which the gate removes from the
+    /// requests of callers. Your hook should return 403 if that header is missing.
+    ///
+    /// If the task loses a key while the server is handling a request for it, the gate calls the
+    /// hook once the server has responded, or after a minute. Only then does the gate accept
+    /// requests for that key again.
     #[arg(long, env = "MANDOLINE_GATE_HOOK", value_name = "/PATH")]
     pub(crate) hook: Option<HookTarget>,
-    /// Move the server's memory along with its keys; a crash still loses it
+    /// Copy each key's state to the next server when the key moves; a crash still loses the state
     ///
-    /// The server answers GET HOOK?key=KEY with the key's bytes, or with 204 if it has none. PUT
-    /// HOOK?key=KEY replaces the key's state. A key moves only after the next server has taken its
-    /// bytes, of which it may have 16 MiB. The job must be exclusive, and all its gates need this
-    /// option. Without a store the server loses an idle key, so --idle-after has no default here.
+    /// The gate reads the state by GET HOOK?key=KEY, to which the server responds with the
+    /// serialised state, or with 204 if it has none. The next gate writes it by PUT HOOK?key=KEY,
+    /// which replaces the key's state. A key moves only after the next server has accepted its
+    /// state, which can be up to 16 MiB.
+    ///
+    /// The job must be exclusive, and all its gates need this option. Without a store, evicting an
+    /// idle key loses its state, so you have to choose --idle-after yourself.
     #[arg(long, env = "MANDOLINE_GATE_CARRY")]
     pub(crate) carry: bool,
-    /// With --carry, take a key's memory before its WebSockets and event streams close
+    /// With --carry, copy a key's state before closing its WebSockets and event streams
     ///
-    /// The gate pauses them, and closes them only when it has a copy of the key. So a server that
-    /// drops empty rooms loses none. What the server does when they close has no effect on the key.
-    /// Without this option, the connections close first, and the gate carries what is left.
+    /// Use this for a server that deletes a room when its last client leaves. The gate pauses the
+    /// connections, and closes them only when it has a copy of the state. Changes that the server
+    /// makes when the connections close are not carried. Without this option, the connections close
+    /// first, and the gate carries the state that is left.
     #[arg(long, env = "MANDOLINE_GATE_PAUSE_SOCKETS")]
     pub(crate) pause_sockets: bool,
-    /// Save each key's state in a database before the server's output leaves, so that a crash loses
-    /// no acknowledged write
+    /// Save each key's state in a database before the server's responses and messages leave the
+    /// gate, so that a crash loses no acknowledged write
     ///
-    /// The variable MANDOLINE_STORE has the database's URL, and the server does not inherit it. Run
-    /// `mandoline store bind JOB` once before. This includes --carry and --pause-sockets. A PUT
-    /// comes before each key's first request, with a header `mandoline-mark`. Each GET has to
-    /// return that mark, and has to be answered during other requests.
+    /// Put the database's URL into the environment variable MANDOLINE_STORE, which the server does
+    /// not inherit. Run `mandoline store bind JOB` once before you start the gates. This option
+    /// includes --carry and --pause-sockets.
+    ///
+    /// Before the first request for a key, the gate sends a PUT to the hook with the header
+    /// `mandoline-mark`. The server has to return that mark with each GET of the key's state, and
+    /// has to respond to such a GET while it handles other requests.
     #[arg(long, env = "MANDOLINE_GATE_STORE")]
     pub(crate) store: bool,
-    /// The gRPC methods whose clients call again by themselves, such as chat.Chat/Watch
+    /// The gRPC methods whose clients reconnect by themselves, such as chat.Chat/Watch
     ///
-    /// A move ends their calls at once, with UNAVAILABLE. It waits for all other calls.
+    /// When a key moves, the gate ends the calls of these methods immediately, with UNAVAILABLE. It
+    /// waits for the calls of all other methods to finish.
     #[arg(
         long,
         env = "MANDOLINE_GATE_SUBSCRIPTIONS",
@@ -130,29 +143,31 @@ pub(crate) struct GateArgs {
         value_parser = parse_method
     )]
     pub(crate) subscriptions: Vec<String>,
-    /// How long a key's answers and its hook may take before it moves [default: 5m, or 1h for
-    /// live sessions]
+    /// How long a move waits for a key's requests in flight and for its hook [default: 5m, or 1h
+    /// for live sessions]
     ///
-    /// After that a move for balance is called off, and a drain cuts the answers and stores the
-    /// key. A stop cuts them shortly before the end of --grace.
+    /// When this time expires, a move that only balances load is cancelled, but a drain aborts the
+    /// responses and saves the key. A shutdown aborts them shortly before --grace expires.
     #[arg(long, env = "MANDOLINE_GATE_FINISH_WITHIN", value_name = "DURATION")]
     pub(crate) finish_within: Option<HumanDuration>,
-    /// Let a move wait for each GET, for a server whose GETs must not run twice
+    /// Make a move wait for every GET request, for a server whose GETs must not run twice
     ///
-    /// Otherwise the gate gives up a GET that has had no answer for 3 s, such as a long poll, and
-    /// its caller repeats it at the key's next owner. So it does after the server has broken off.
+    /// Without this option, a move abandons a GET that has had no response for 3 s, such as a long
+    /// poll, and the caller retries it at the key's next owner. The caller also retries a GET if
+    /// the server closes the connection without a response.
     #[arg(long, env = "MANDOLINE_GATE_FINISH_GETS")]
     pub(crate) finish_gets: bool,
-    /// Tell the hook of keys that had no request or socket for this long; without a hook, such a
-    /// session may move [default: 5m, or 30m for live sessions]
+    /// Ask the hook to evict a key that has had no request or open socket for this long. Without a
+    /// hook, a session may move after this time [default: 5m, or 30m for live sessions]
     #[arg(long, env = "MANDOLINE_GATE_IDLE_AFTER", value_name = "DURATION")]
     pub(crate) idle_after: Option<HumanDuration>,
-    /// The most keys that the server has loaded [default: 100000]
+    /// The largest number of keys that the server may have loaded [default: 100000]
     ///
-    /// From nine tenths of the limit, the hook gets the least recently used keys. With --carry and
-    /// no store, the server would lose those. So from half of the limit the gate evicts the keys
-    /// that have no state, and others only if a new key finds no room. With a hook the gate keeps
-    /// the text of each loaded key, so this also limits its memory.
+    /// At 90 % of the limit, the gate starts asking the hook to evict the least recently used keys.
+    /// With --carry and no store, that would lose their state. So in that case the gate starts at
+    /// half of the limit, evicts the keys that have no state, and evicts others only if there is no
+    /// room for a new key. A gate with a hook keeps the text of each loaded key, so this option
+    /// also limits the gate's own memory.
     #[arg(long, env = "MANDOLINE_GATE_MAX_KEYS", value_name = "KEYS")]
     pub(crate) max_keys: Option<NonZeroUsize>,
 }
@@ -198,15 +213,15 @@ impl GateArgs {
         if self.carry && self.hook.is_none() {
             let option = if self.store { "--store" } else { "--carry" };
             return Err(UserError::new(format!("{option} goes with --gate and --hook"))
-                .because("the server gives and takes the bytes of its keys at the hook's path"));
+                .because("the gate reads and writes each key's state at the hook's path"));
         }
         if self.pause_sockets && !self.carry {
             return Err(UserError::new("--pause-sockets goes with --carry")
-                .because("the gate pauses sockets while it copies the memory of their key"));
+                .because("the gate pauses sockets while it copies the state of their key"));
         }
         if self.carry && !self.store && self.idle_after.is_none() {
             return Err(UserError::new("--carry needs --idle-after, such as 24h")
-                .because("a server without a store loses an idle key"));
+                .because("without a store, evicting an idle key loses its state"));
         }
         let (Some(_), Some(key)) = (self.gate, self.key()) else {
             let options = if self.session_cookie.is_some() {

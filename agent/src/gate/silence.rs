@@ -87,7 +87,9 @@ impl SilenceWatch {
                 Some(_) => ServerState::Late,
             };
             if server == ServerState::GivenUp && state.task.conditions().server != server {
-                warn!("Server answers nothing, so its keys leave without waiting for it");
+                warn!(
+                    "Server does not respond to any request, so its keys move without waiting for it"
+                );
             }
             state.task.change(|conditions| conditions.server = server);
             sleep(PROBE_EVERY).await;

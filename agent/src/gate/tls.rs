@@ -17,12 +17,12 @@ use mandoline_distributor::connect::Connector;
 /// What the gate demands of its callers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum TlsMode {
-    /// Take callers with and without TLS, while you turn it on
+    /// Accept callers with and without TLS, for the time in which you roll TLS out
     Optional,
-    /// Take only callers with TLS
+    /// Accept only callers that use TLS
     Required,
-    /// Also demand a certificate of --tls-ca. If the assigners have an access file, it has to name
-    /// a caller with the right to call the job
+    /// Also require a client certificate signed by --tls-ca. If the assigners have an access file,
+    /// the certificate has to name a caller with permission to call the job
     Mutual,
 }
 

@@ -75,7 +75,7 @@ impl Gate {
     /// state.
     pub(crate) async fn return_spares(&self) {
         let Some(engine) = self.engine().filter(|it| it.has_spares()) else { return };
-        info!("New server has ended; passing its untouched keys back with their memory");
+        info!("New server has ended; moving the keys that had no request back with their state");
         self.task().change(|conditions| conditions.has_server_ended = true);
         self.set_standing(Standing::Rejected);
 

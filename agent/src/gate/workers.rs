@@ -47,7 +47,7 @@ pub(super) async fn watch_workers(tree: ProcessTree, server: &Address, state: &G
                 if streak == CONFIRMING_SCANS {
                     warn!(
                         workers,
-                        "Server has several workers, so a key can be in the memory of each; start it with one worker, and run one gate for each worker that you need"
+                        "Server has several workers, so each can have its own copy of a key's state; start it with one worker, and run one gate for each worker that you need"
                     );
                 }
                 if streak >= CONFIRMING_SCANS {
@@ -96,7 +96,7 @@ pub(super) async fn watch_replacements(
             info!("Server has replaced its worker process, so its keys are loaded again");
         } else {
             warn!(
-                "Server has lost its worker process, which had the memory of its keys; read the server's log"
+                "Server has lost its worker process, which had the state of its keys; read the server's log"
             );
         }
         engine.note_worker_replaced(seen_at);

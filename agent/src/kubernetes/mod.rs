@@ -28,17 +28,17 @@ use crate::server_entry::ServerEntry;
 /// Details of `--endpoint-slices`.
 #[derive(Debug, Args)]
 pub(crate) struct KubernetesArgs {
-    /// The name of the service's port, if it has several
+    /// With --endpoint-slices, the name of the service's port, if the service has several
     ///
-    /// A pod that lacks this port is no task, and the log says so.
+    /// A pod without this port does not become a task, and the agent logs the reason.
     // Not MANDOLINE_PORT: Kubernetes sets that in each pod if there is a service `mandoline`.
     #[arg(long, env = "MANDOLINE_PORT_NAME", value_name = "NAME")]
     pub(crate) port: Option<String>,
-    /// Folder with `token` and `ca.crt` for the Kubernetes API server at KUBERNETES_SERVICE_HOST
+    /// The folder with `token` and `ca.crt` for the Kubernetes API server
     ///
-    /// Outside of a cluster, set KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT yourself. If
-    /// the API server fails or refuses the agent, the agent retries with a backoff of 0.5 s to 30
-    /// s, or after the time in Retry-After.
+    /// The agent finds the API server by KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT, which
+    /// you have to set yourself outside a cluster. If the API server fails or refuses a request,
+    /// the agent retries with a backoff of 0.5 to 30 seconds, or after the time in Retry-After.
     #[arg(
         long,
         env = "MANDOLINE_SERVICE_ACCOUNT",

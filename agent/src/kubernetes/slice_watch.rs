@@ -171,7 +171,7 @@ async fn read_all(body: Body) -> Result<Vec<u8>, UserError> {
 
 fn parse<'a, T: Deserialize<'a>>(json: &'a [u8]) -> Result<T, UserError> {
     let unexpected =
-        |error| UserError::new(format!("the API server's answer has an unknown form: {error}"));
+        |error| UserError::new(format!("the API server's response has an unknown format: {error}"));
     serde_json::from_slice(json).map_err(unexpected)
 }
 

@@ -62,7 +62,7 @@ pub(super) async fn drain_task(
                 if let Some(requests @ 1..) = requests
                     && agent.finish_answers.is_none()
                 {
-                    warn!(%task, requests, "Requests are still under way; raise --grace to wait longer");
+                    warn!(%task, requests, "Requests are still in flight; raise --grace to wait longer");
                     agent.cut_requests.fetch_add(requests, Ordering::Relaxed);
                     slicelet.report_cut_answers(requests, &[]);
                 }

@@ -12,35 +12,40 @@ use mandoline_core::user_error::UserError;
 use crate::reload::connect::connect;
 use crate::reload::socket::{ReloadOrder, ReloadReport};
 
-/// Replaces the server of a gate by a new version, key by key
+/// Deploys a new version of the server behind a gate, and moves its keys over
 ///
-/// The gate starts its command again, on a new port. Once the new server is healthy, each key
-/// passes to it after its answers have ended: by the hook, or with its memory. Then the old server
-/// stops. No key leaves the machine.
+/// The gate runs its command again, so that the new server starts on a new port beside the old one.
+/// Once the new server is healthy, each key moves to it when the key's requests in flight have
+/// finished. The old server saves the key's state in its hook, or, with --carry, the gate copies
+/// the state across. Then the old server stops. No key leaves the machine.
 ///
-/// In an exclusive job a few active keys pass first, as a canary, for about 20 responses or 15 s.
+/// In an exclusive job, a few active keys move first as a canary, for about 20 responses or 15 s.
 ///
-/// If the new server does not become healthy, ends, refuses a key's memory or fails clearly more
-/// often than the old one, the old one serves on. The command then prints the new server's last
-/// lines, and exits with 1.
+/// The old server keeps serving if the new one does not become healthy, exits, rejects a key's
+/// state, or fails clearly more requests than the old one. The command then prints the last lines
+/// of the new server's output, and exits with 1.
 ///
-/// Run it on the gate's machine, as the gate's user or as root. Ctrl-C does not end the reload.
+/// Run this command on the gate's machine, as the gate's user or as root. Ctrl-C does not cancel
+/// the reload.
 ///
-/// A program that links the library has no gate, so deploy it by a rolling restart.
+/// A service that links the library has no gate, so deploy it by a rolling restart.
 ///
 /// Example: mandoline reload 127.0.0.1:9001
 #[derive(Debug, Args)]
 pub struct ReloadArgs {
-    /// The gate's address, as in its --gate; several gates reload in turn, until one fails
+    /// The gate's address, as given to its --gate. If you name several gates, they reload one after
+    /// another, and the first failure stops the command
     #[arg(env = "MANDOLINE_GATE", value_name = "IP:PORT", value_parser = parse_gate, required = true)]
     gates: Vec<SocketAddr>,
-    /// Version of the new server, for `mandoline status` [default: that of the old one]
+    /// The version of the new server, which `mandoline status` shows [default: the old server's
+    /// version]
     #[arg(long, env = "MANDOLINE_REVISION")]
     revision: Option<String>,
-    /// Fail if the new server is not healthy within this time [default: as for the gate, else 1m]
+    /// Fail if the new server is not healthy within this time [default: the gate's
+    /// --healthy-within, or else 1m]
     #[arg(long, value_name = "DURATION")]
     healthy_within: Option<HumanDuration>,
-    /// Pass all keys at once, and do not judge the new server's responses
+    /// Skip the canary: move all keys at once, however many of the new server's responses fail
     #[arg(long)]
     no_canary: bool,
 }

@@ -97,9 +97,10 @@ impl Reloader {
         check_user(operator.peer_user().ok(), geteuid().as_raw())?;
         let order = timeout(ORDER_TIMEOUT, operator.receive::<ReloadOrder>()).await;
         let order = order.ok().and_then(Result::ok);
-        let order = order.ok_or_else(|| UserError::new("the gate cannot read the order"))?;
+        let order =
+            order.ok_or_else(|| UserError::new("the gate cannot read the reload request"))?;
         let mut reloads = self.reloads.try_lock().map_err(|_| {
-            UserError::new("a reload is under way").try_this("run this again when it has ended")
+            UserError::new("a reload is in progress").try_this("run this again when it has ended")
         })?;
         *reloads += 1;
         let (agent, entry) = self.prepare(order, *reloads)?;

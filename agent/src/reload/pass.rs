@@ -94,7 +94,7 @@ impl<'a> Pass<'a> {
         if moved.are_all_empty() {
             warn!(
                 keys = moved.empty,
-                "Old server had no state for any key; if it should have, let it file its state under the header mandoline-gate-key"
+                "Old server had no state for any key; if it should have, make it keep each key's state under the value of the header mandoline-gate-key"
             );
         }
         if let Some(line) = moved.describe() {
@@ -187,7 +187,7 @@ impl<'a> Pass<'a> {
                 .because(format!(
                     "{result}, where the old one would fail about {expected_failures}"
                 ))
-                .try_this("mend the release. If these failures are intended, give --no-canary");
+                .try_this("fix the new version. If these failures are intended, give --no-canary");
             return Err(Failure::Rejected(failure));
         }
         self.report(format!("the new server has passed the canary: {result}")).await;
@@ -232,7 +232,7 @@ impl<'a> Pass<'a> {
             let ended = || UserError::new("the new server has ended").because(status);
             failure.get().cloned().unwrap_or_else(ended)
         } else if let Some(why) = gate.refusal() {
-            UserError::new("the new server does not take a key's memory").because(why)
+            UserError::new("the new server rejects a key's state").because(why)
         } else if gate.has_become_unhealthy() {
             UserError::new("the new server has become unhealthy").try_this("read the gate's log")
         } else {
@@ -264,7 +264,7 @@ impl<'a> Pass<'a> {
             stall.restart();
             line
         } else if space == 0 {
-            format!("waiting for the last answers, and for the end of the {which} server")
+            format!("waiting for the {which} server to finish its requests and exit")
         } else {
             match givers.iter().find_map(|server| server.gate().waits_for()) {
                 Some(work) => format!("the {which} server still has {work}"),

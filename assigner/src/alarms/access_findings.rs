@@ -29,13 +29,12 @@ pub(super) fn access_findings(
 
     if let Some(problem) = file.problem() {
         let what = format!("the access file of {me} cannot be used: {problem}");
-        let advice = "correct it: `mandoline access check FILE` reads it. Until then the callers from before stay in force";
+        let advice = "correct the file, and check it with `mandoline access check FILE`. Until then the previous file stays in use";
         add(AlarmKind::AccessFileInvalid, me, what, advice);
     }
     if let Some(problem) = revocation_problem {
         let what = format!("the revocation list of {me} cannot be used: {problem}");
-        let advice =
-            "write the file of --tls-crl anew. Until then the list from before stays in force";
+        let advice = "replace the file of --tls-crl. Until then the previous list stays in use";
         add(AlarmKind::AccessFileInvalid, me, what, advice);
     }
 
@@ -44,7 +43,7 @@ pub(super) fn access_findings(
     for (node, report) in reports.filter(|(_, report)| report.access_file != file.fingerprint()) {
         let what = match report.access_file {
             0 => format!("{node} has no access file, and {me} has one"),
-            _ => format!("{node} has another access file than {me}"),
+            _ => format!("{node} has a different access file from {me}"),
         };
         add(AlarmKind::AccessFilesDiffer, node, what, "give all assigners the same --access-file");
     }
@@ -161,14 +160,14 @@ mod tests {
         let ours = file.fingerprint();
         assert_eq!(found(ours), Vec::<String>::new());
         assert_eq!(found(0), ["n2 has no access file, and n1 has one"]);
-        assert_eq!(found(callers("n2").fingerprint()), ["n2 has another access file than n1"]);
+        assert_eq!(found(callers("n2").fingerprint()), ["n2 has a different access file from n1"]);
         // The callers from before stay in force, so the files still agree.
         *content.lock().unwrap() = Err("no callers".to_owned());
         file.reload();
         assert_eq!(found(ours), ["the access file of n1 cannot be used: no callers"]);
         *content.lock().unwrap() = Ok(callers("n2"));
         file.reload();
-        assert_eq!(found(ours), ["n2 has another access file than n1"]);
+        assert_eq!(found(ours), ["n2 has a different access file from n1"]);
         let broken = Some("crl.pem: it is empty".to_owned());
         let found = access_findings(&guard, broken, &healthy().status);
         assert_eq!(found[0].what, "the revocation list of n1 cannot be used: crl.pem: it is empty");

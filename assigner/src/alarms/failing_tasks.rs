@@ -114,7 +114,7 @@ fn describe_link(task: &TaskInfo, callers: &[Option<IpAddr>]) -> (String, String
         count => format!("{count} callers, one at {from},"),
     };
     (
-        format!("{who} failed to connect to {name}, though the leader hears that task"),
+        format!("{who} failed to connect to {name}, though the leader gets that task's heartbeats"),
         format!(
             "check the network from {from} to {address}. If it works, check that {name} accepts connections there, and its certificate"
         ),

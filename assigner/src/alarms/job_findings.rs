@@ -129,7 +129,7 @@ pub(super) fn job_findings(
 fn brake_advice(brake: &ActiveBrake) -> &'static str {
     let mut verdicts = brake.hold.missing.values().flatten();
     if brake.hold.is_total {
-        "no task is heard, but each keeps its keys. If the servers run, check their agent and their network to the assigners; else start them"
+        "all tasks have stopped sending heartbeats, but each keeps its keys. If the servers run, check their agent and their network to the assigners; else start them"
     } else if verdicts.any(|(verdict, _)| *verdict == CallerVerdict::Served) {
         "callers still reach missing tasks, so check the network from those to the assigners"
     } else {
@@ -209,7 +209,7 @@ pub(super) fn store_findings(job: &Job, stores: &BTreeMap<SessionId, StoreReport
             about: AlarmSubject::Job(job.spec.name.clone()),
             detail: format!("{task} store"),
             what: format!("at {task}, {}", store.problem.as_ref()?),
-            advice: "mend that cause, and the task recovers without a restart. Its log has more"
+            advice: "fix that cause, and the task recovers without a restart. Its log has more"
                 .to_owned(),
         })
     };
@@ -251,7 +251,7 @@ pub(super) fn server_findings(
         };
         if *workers > 1 {
             let what = format!(
-                "the server of {task} has {workers} workers, so a key can be in the memory of each"
+                "the server of {task} has {workers} workers, so each can have its own copy of a key's state"
             );
             let advice =
                 "start the server with one worker, and run one gate for each worker that you need";
@@ -287,7 +287,9 @@ fn drains_without_carrier(job: &Job) -> Vec<Finding> {
             about: AlarmSubject::Job(job.spec.name.clone()),
             detail: format!("{task} carry"),
             what: format!("keys of {task} cannot move to {others} without --carry, so they stay"),
-            advice: format!("restart {others} with --carry, or drain. Do not stop {task} before"),
+            advice: format!(
+                "restart {others} with --carry, or drain. Do not stop {task} until then"
+            ),
         }
     };
     draining.map(|task| finding(&task.info.name)).collect()
@@ -368,7 +370,7 @@ pub(super) fn caller_findings(lagging: Vec<LaggingWatcher>) -> Vec<Finding> {
                 about: AlarmSubject::Job(job),
                 detail: number.to_string(),
                 what: format!("{name} rejects the assignment: {why}"),
-                advice: "check that its gRPC version fits this protocol (docs/grpc.md). It still uses the old assignment"
+                advice: "check that its gRPC version fits this protocol (docs/client-protocols.md). It still uses the old assignment"
                     .to_owned(),
             };
         }

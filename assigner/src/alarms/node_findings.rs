@@ -104,8 +104,8 @@ fn cluster_findings(me: NodeId, is_leader: bool, facts: &NodeFacts) -> Vec<Findi
             add(
                 AlarmKind::VersionsDiffer,
                 about.clone(),
-                format!("{node} runs another version of mandoline than {me}"),
-                "finish the update. New functions wait until all nodes have them",
+                format!("{node} runs a different version of mandoline from {me}"),
+                "finish the upgrade. New features stay off until all nodes have them",
             );
         } else if facts.has_operator_token && lacks_operator_token(member) {
             add(

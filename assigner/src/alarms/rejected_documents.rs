@@ -58,7 +58,7 @@ impl RejectedDocuments {
                     report.proxy
                 ),
                 advice: format!(
-                    "correct it: mandoline config set {document} FILE; the proxy goes on with the former version"
+                    "correct it: mandoline config set {document} FILE; until then the proxy uses the previous version"
                 ),
             })
         });

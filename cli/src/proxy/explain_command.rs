@@ -28,12 +28,13 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Explains how a proxy would treat a request, stage by stage
 ///
-/// No request is sent to a task. A running proxy answers from its configuration, its pauses and the
-/// state of its tasks. With --config, the answer comes from a file alone and is less complete.
+/// No request is sent to a task. A running proxy bases the explanation on its configuration, its
+/// pauses and the state of its tasks. With --config, the explanation comes from the file alone and
+/// is less complete.
 ///
-/// It shows the route and why similar ones do not match, the caller, what rules and scripts do, the
-/// key, the pauses that hold the request, the chosen task and the timeouts. It asks no lookup's
-/// table and no auth service, and changes no counter.
+/// The output shows the route and why similar routes do not match, the caller, what rules and
+/// scripts do, the key, the pauses that hold the request, the chosen task and the timeouts. The
+/// proxy does not query lookup tables or an auth service for this, and changes no counter.
 ///
 /// Examples:
 ///   mandoline proxy explain --url http://shop.example.com/carts/1 --header 'x-user: bob'
@@ -99,7 +100,7 @@ async fn explain_from_proxy(proxy: &Address, query: &str) -> Result<Value, UserE
     };
     let body = match timeout(RESPONSE_TIMEOUT, get(proxy, &format!("/explain?{query}"))).await {
         Ok(body) => body.map_err(failed)?,
-        Err(_) => return Err(failed(format!("no answer within {RESPONSE_TIMEOUT:?}"))),
+        Err(_) => return Err(failed(format!("no response within {RESPONSE_TIMEOUT:?}"))),
     };
     serde_json::from_slice(&body).map_err(|error| failed(error.to_string()))
 }

@@ -13,14 +13,14 @@ use mandoline_proxy::file::SCHEMA;
 use mandoline_proxy::file::options::ProxyArgs;
 use mandoline_proxy::process;
 
-/// Sends each request to the task that owns its key
+/// Runs a reverse proxy that sends each request to the task that owns its key
 ///
 /// Examples:
 ///   mandoline proxy --job kv --key path:1
 ///   mandoline proxy --job carts --key header:x-user --listen 0.0.0.0:8080 --assigners a:7400,b:7400,c:7400
 ///
-/// Every option can also be set in the environment or in a YAML file (--config). In the file, its
-/// name has `_` for `-`:
+/// Every option can also be set in the environment or in a YAML file (--config). In the file, write
+/// `_` in place of `-`:
 ///
 ///   listen: 127.0.0.1:8080
 ///   job: kv

@@ -23,17 +23,17 @@ use mandoline_sim::input_lines::InputError;
 use mandoline_sim::log_reader::{RequestLog, SkippedLines};
 use serde_json::{Value, json};
 
-/// The rules and limits that protect tasks
+/// Shows and tests the proxy's shield: the rules and rate limits that protect tasks
 #[derive(Debug, Subcommand)]
 pub(crate) enum ShieldCommand {
-    /// Prints the default rules, as a configuration file could have them
+    /// Prints the default rules, in the format of the configuration file
     Rules,
     Test(Box<ShieldTestArgs>),
 }
 
-/// Says what a shield would have done to the requests of an access log
+/// Shows what the shield would have done to the requests in an access log
 ///
-/// Without --config it has the default rules alone.
+/// Without --config, only the default rules apply.
 ///
 /// Examples:
 ///   mandoline shield test /var/log/nginx/access.log
@@ -44,14 +44,14 @@ pub(crate) struct ShieldTestArgs {
     /// The access log, compressed or not; - reads standard input
     #[arg(value_name = "LOG")]
     log: PathBuf,
-    /// The proxy's configuration file with the section shield
+    /// The proxy's configuration file, which must have the section `shield`
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
     /// Folder with the documents that the configuration file includes
     #[arg(long, value_name = "DIR", requires = "config")]
     documents: Option<PathBuf>,
     /// Format of the log: common, json, w3c, cloudfront, alb, haproxy, envoy, or the proxy's
-    /// access_log.format [default: found in the first lines]
+    /// access_log.format [default: detected from the first lines]
     #[arg(long)]
     format: Option<Text<AccessLogFormat>>,
     #[command(flatten)]

@@ -22,7 +22,7 @@ use serde::Deserialize;
 
 /// Runs your tests of routes and scripts, without a network
 ///
-/// A test names a request, and what should become of it:
+/// A test describes a request, and what the proxy should do with it:
 ///
 ///   config: proxy.yaml
 ///   lookups: {shops: {a.example: shard-7}}
@@ -34,18 +34,19 @@ use serde::Deserialize;
 ///       request: {url: 'http://shop.example.com/carts/1', headers: {x-user: ann}}
 ///       expect: {route: carts, job: carts, key: ann, headers: {x-plan: gold}}
 ///
-/// Above the tests, `config` names the proxy's file, `documents` a folder with its documents, and
-/// `lookups` has the results of each lookup by key. A test has these fields:
+/// At the top of the file, `config` names the proxy's configuration file, `documents` names a
+/// folder with its documents, and `lookups` gives the result of each lookup for each key. A test
+/// has these fields:
 ///
 ///   name      what the test shows
 ///   request   url, and optionally method, headers, client and body
-///   times     how often the request comes; the last one counts
+///   times     how often to send the request; only the last result is checked
 ///   response  the task's status and headers, for a script's function `respond`
 ///   expect    any of route, job, key, group, tags, headers, status, text and response_headers;
 ///             a header with the value null must be absent
 ///
-/// The tests apply the rules of the shield, and do not count its limits. The exit code is 1 if a
-/// test fails, and 2 if a file is invalid.
+/// The tests apply the shield's rules, but not its limits. The exit code is 1 if a test fails, and
+/// 2 if a file is invalid.
 ///
 /// Example:
 ///   mandoline proxy test proxy-tests.yaml

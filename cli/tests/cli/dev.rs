@@ -42,7 +42,7 @@ fn a_server_that_cannot_start_ends_dev_with_its_own_words() {
     let printed = text(&output.stdout) + &text(&output.stderr);
     assert_eq!(output.status.code(), Some(2), "{printed}");
     assert!(printed.contains("server-1 | no module it's 5% $A"), "{printed}");
-    assert!(printed.contains("server-1 has ended at its start (exit status: 3)"), "{printed}");
+    assert!(printed.contains("server-1 exited while starting (exit status: 3)"), "{printed}");
 }
 
 #[test]
@@ -54,7 +54,7 @@ fn a_server_that_is_killed_before_all_are_ready_starts_again() {
     let output = run(&[&options[..], &server].concat());
     let printed = text(&output.stdout) + &text(&output.stderr);
     assert!(printed.contains("has ended (exit status: 137), and starts again"), "{printed}");
-    assert!(printed.contains("server-1 has ended at its start (exit status: 3)"), "{printed}");
+    assert!(printed.contains("server-1 exited while starting (exit status: 3)"), "{printed}");
 }
 
 #[test]

@@ -95,7 +95,7 @@ impl Caller {
                 let name = &caller.name;
                 self.counts.refuse(name, &format!("may not `{need}`"));
                 Err(Status::permission_denied(format!(
-                    "{name} may not do this: it needs the right `{need}` in the access file of this server"
+                    "{name} may not do this: it needs the permission `{need}` in the access file of this server"
                 )))
             }
             _ => Ok(()),
@@ -238,7 +238,7 @@ impl CallCounts {
             calls,
             caller,
             why,
-            "Refused calls: compare the callers' tokens and rights with those of this process"
+            "Refused calls: compare the callers' tokens and permissions with those of this process"
         );
     }
 

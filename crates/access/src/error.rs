@@ -4,7 +4,7 @@
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum CallersError {
     /// The verb is unknown.
-    #[error("{0:?} is no right: use {1}")]
+    #[error("{0:?} is not a permission: use {1}")]
     Verb(String, String),
     /// The name is missing.
     #[error(
@@ -17,7 +17,7 @@ pub enum CallersError {
         what: &'static str,
     },
     /// There is more text than a right has.
-    #[error("{0:?} has more words than a right: write each right as an item of its own")]
+    #[error("{0:?} has more words than a permission: write each permission as an item of its own")]
     Words(String),
     /// A wildcard stands elsewhere than at its end.
     #[error("{0:?} has a `*` elsewhere than at its end")]

@@ -145,7 +145,10 @@ mod tests {
         let nodes = "callers:\n  nodes: {certificates: [n1], may: [peer]}\n";
         for (rest, expected) in [
             ("  a: {tokens: [DIGEST], may: [own x]}", "access.yaml:3:"),
-            ("  a: {tokens: [DIGEST], may: [own x]}", "\"own\" is no right: use call, serve"),
+            (
+                "  a: {tokens: [DIGEST], may: [own x]}",
+                "\"own\" is not a permission: use call, serve",
+            ),
             ("  a: {tokens: [DIGEST], may: [serve]}", "`serve` needs a job"),
             ("  a: {tokens: [DIGEST], may: [serve a b]}", "more words"),
             ("  a: {tokens: [DIGEST], may: ['serve a*b']}", "elsewhere than at its end"),

@@ -46,11 +46,11 @@ struct HostClientFile {
 /// The addresses of the assigners, and the access to them.
 #[derive(Clone, Debug, clap::Args)]
 pub struct ClientArgs {
-    /// Addresses of the assigners: the first one that answers gets the command [default: those of
-    /// `mandoline install` on this host, else 127.0.0.1:7400]
+    /// Addresses of the assigners. The command goes to the first one that responds [default: those
+    /// that `mandoline install` set up on this host, else 127.0.0.1:7400]
     #[arg(long, env = "MANDOLINE_ASSIGNERS", value_name = "HOST:PORT,..", value_delimiter = ',')]
     pub assigners: Vec<Address>,
-    /// How long to wait for an answer
+    /// How long to wait for a response
     #[arg(long, default_value = "10s", value_name = "DURATION")]
     pub timeout: HumanDuration,
     /// Security of the connection.
@@ -227,7 +227,7 @@ impl AssignerClient {
     }
 
     fn timeout_message(&self) -> String {
-        format!("no answer within {}", HumanDuration(self.timeout))
+        format!("no response within {}", HumanDuration(self.timeout))
     }
 }
 

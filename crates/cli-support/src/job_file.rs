@@ -192,7 +192,7 @@ pub fn schema() -> Value {
         "$schema": "https://json-schema.org/draft/2020-12/schema",
         "title": "Mandoline job spec",
         "description":
-            "What an operator asks of a job. docs/job-spec.md says what each field does and when to change it.",
+            "The settings of a job. docs/configuration.md says what each field does and when to change it.",
         "type": "object",
         "additionalProperties": false,
         "required": ["name"],

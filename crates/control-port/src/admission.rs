@@ -209,7 +209,7 @@ impl CurrentAccess {
             match self.admission.repeat() {
                 Ok(caller) if caller.has_rights_of(&self.caller) => {}
                 Ok(_) => {
-                    let why = "the rights of this caller have changed: connect again";
+                    let why = "the permissions of this caller have changed: connect again";
                     return Poll::Ready(Status::unavailable(why));
                 }
                 Err(status) => return Poll::Ready(status),

@@ -40,23 +40,23 @@ use serde::Deserialize;
 use tokio::sync::watch;
 use tracing::warn;
 
-/// Passes assignments on from the assigners to any number of callers
+/// Runs a relay that passes assignments from the assigners to many callers
 ///
 /// Examples:
 ///   mandoline distributor --job kv --upstream 127.0.0.1:7400
 ///   mandoline distributor --job kv,carts --upstream a:7400,b:7400 --listen 0.0.0.0:7600 --cache-dir /var/lib/mandoline
 ///   mandoline proxy --job kv --assigners 127.0.0.1:7600       # callers use it like an assigner
 ///
-/// It holds the assignments of its jobs in memory and sends each change once to every watcher.
-/// While all assigners are down, it serves the last assignments, also to new callers. With
-/// --cache-dir it does so even after a restart.
+/// A distributor keeps the assignments of its jobs in memory, and sends each change once to every
+/// caller that watches them. While all assigners are down, it serves the last assignments, even to
+/// new callers. With --cache-dir it can also do so after a restart.
 ///
-/// Only assigners register tasks and take the load reports of clerks and proxies. So these need the
-/// assigners' addresses too. The distributor passes reports by plain HTTP on to an assigner among
-/// its upstreams.
+/// Only assigners register tasks and accept the load reports of clerks and proxies, so these
+/// processes need the assigners' addresses too. If a report arrives by plain HTTP, the distributor
+/// forwards it to an assigner in --upstream.
 ///
-/// The same port serves the watch by server-sent events, /livez, /readyz (ready once the assignment
-/// of every job is known) and /metrics.
+/// The same port also serves the assignments as server-sent events, and /livez, /readyz and
+/// /metrics. The distributor is ready once it knows the assignment of every job.
 #[derive(Debug, Default, Args, Deserialize)]
 #[command(verbatim_doc_comment)]
 #[serde(deny_unknown_fields, default)]
@@ -68,17 +68,18 @@ pub struct DistributorArgs {
     /// The jobs to serve
     #[arg(long = "job", env = "MANDOLINE_JOB", value_name = "JOB,..", value_delimiter = ',')]
     jobs: Option<Vec<Text<JobName>>>,
-    /// Assigners or distributors to follow; it uses any one that answers [default: 127.0.0.1:7400]
+    /// The assigners or distributors to get assignments from; any one that responds is used
+    /// [default: 127.0.0.1:7400]
     #[arg(long, env = "MANDOLINE_UPSTREAM", value_name = "HOST:PORT,..", value_delimiter = ',')]
     upstream: Option<Vec<Text<Address>>>,
     /// Address for callers [default: 127.0.0.1:7600]
     #[arg(long, env = "MANDOLINE_LISTEN", value_name = "IP:PORT")]
     listen: Option<Text<SocketAddr>>,
-    /// Directory for the last assignment of each job, to start from if no assigner answers
-    /// [default: none]
+    /// A directory in which to save each job's last assignment, so that the distributor can start
+    /// while no assigner responds [default: none]
     #[arg(long, env = "MANDOLINE_CACHE_DIR", value_name = "DIR")]
     cache_dir: Option<PathBuf>,
-    /// Experimental: also serves the autosharding protocol of gRPC's own clients (gRFC A119)
+    /// Experimental: also serve the autosharding protocol of gRPC's own clients (gRFC A119)
     #[arg(
         long,
         env = "MANDOLINE_AUTOSHARDING",

@@ -42,9 +42,9 @@ use crate::demo::store::Store;
 ///   mandoline demo task --name kv-0 --listen 127.0.0.1:9000
 ///   curl -i -X PUT -d hello 127.0.0.1:9000/kv/greeting
 ///
-/// The task answers 421 for keys of other tasks. Send requests through `mandoline proxy` to reach
-/// the right task. On SIGTERM, the task drains: it serves until its slices have moved away, then
-/// stops.
+/// The task responds with 421 to requests for the keys of other tasks, so send requests through
+/// `mandoline proxy`. On SIGTERM, the task drains: it serves until its slices have moved away, and
+/// then exits.
 #[derive(Debug, Default, Args, Deserialize)]
 #[command(verbatim_doc_comment)]
 #[serde(deny_unknown_fields, default)]
@@ -53,7 +53,7 @@ pub struct TaskArgs {
     #[arg(long, env = "MANDOLINE_CONFIG", value_name = "FILE")]
     #[serde(skip)]
     config: Option<PathBuf>,
-    /// The task's name; keep it over restarts
+    /// The task's name, which should stay the same across restarts
     #[arg(long, env = "MANDOLINE_NAME")]
     name: Option<Text<TaskName>>,
     /// Address to serve at [default: 127.0.0.1:9000]
@@ -62,13 +62,13 @@ pub struct TaskArgs {
     /// Address that others use to reach this task [default: the address of --listen]
     #[arg(long, env = "MANDOLINE_ADVERTISE", value_name = "HOST:PORT")]
     advertise: Option<Text<Address>>,
-    /// Address for tasks that take over slices and fetch their values, and for watches of the
-    /// assignment. If others can reach it, it needs TLS and a token, or --insecure [default: a free
-    /// port beside --listen]
+    /// The address at which other tasks fetch the values of slices that they take over, and at
+    /// which other processes can watch the assignment. If other machines can reach it, it needs TLS
+    /// and a token, or --insecure [default: a free port beside --listen]
     #[arg(long, env = "MANDOLINE_WATCH_LISTEN", value_name = "IP:PORT")]
     watch_listen: Option<Text<SocketAddr>>,
-    /// File for the last assignment, so that the task can restart while no assigner answers; not
-    /// for exclusive jobs [default: a file in ~/.cache/mandoline]
+    /// A file in which to save the last assignment, so that the task can restart while no assigner
+    /// responds. It does not help an exclusive job [default: a file in ~/.cache/mandoline]
     #[arg(long, env = "MANDOLINE_CACHE", value_name = "FILE")]
     cache: Option<PathBuf>,
     /// Job of this task [default: kv]
@@ -88,7 +88,8 @@ pub struct TaskArgs {
         value_delimiter = ','
     )]
     labels: Option<Vec<Text<Label>>>,
-    /// Version of this program; during a rollout, slices move to the newest [default: none]
+    /// The version of this task. During a rollout, slices move to the tasks with the newest one
+    /// [default: none]
     #[arg(long, env = "MANDOLINE_REVISION")]
     revision: Option<String>,
     /// Memory for values [default: 256MiB]

@@ -13,7 +13,8 @@ use mandoline_core::user_error::UserError;
 /// Without these options, the port has the certificate and the callers of the cluster.
 #[derive(Debug, clap::Args)]
 pub(crate) struct GatewayAccess {
-    /// Certificate for the gateways' port alone, PEM; it may be self-signed [default: --tls-cert]
+    /// A separate certificate for the port that gateways call, as PEM. It may be self-signed
+    /// [default: --tls-cert]
     ///
     /// The picker reloads it when its files change.
     #[arg(
@@ -31,8 +32,8 @@ pub(crate) struct GatewayAccess {
         requires = "gateway_tls_cert"
     )]
     gateway_tls_key: Option<PathBuf>,
-    /// Ask gateways for no token, on any address; let a firewall or a network policy admit only
-    /// them
+    /// Accept gateways without a token, on any address. Use a firewall or a network policy to keep
+    /// other callers out
     #[arg(long, env = "MANDOLINE_ANY_GATEWAY")]
     any_gateway: bool,
 }

@@ -54,9 +54,9 @@ use crate::service::{Picker, PickerService};
 
 /// Tells a gateway which model server gets each request of an LLM session
 ///
-/// It is an endpoint picker of the Gateway API's inference extension, and speaks Envoy's ext_proc.
-/// All pickers of a job follow one assignment, so you can run any number of them.
-/// If you have no gateway, use `mandoline proxy --key llm-session` instead.
+/// This is an endpoint picker for the inference extension of the Kubernetes Gateway API, and it
+/// speaks Envoy's ext_proc protocol. All pickers of a job follow the same assignment, so you can
+/// run any number of them. If you have no gateway, use `mandoline proxy --key llm-session` instead.
 ///
 /// Example:
 ///   mandoline agent --job chat --for 10.0.0.7:8000 --health /health   # for each server, by IP address
@@ -70,10 +70,10 @@ pub struct PickerArgs {
     /// The job of the model servers
     #[arg(long, env = "MANDOLINE_JOB")]
     job: JobName,
-    /// Where a request names its session, such as header:x-user; the default knows the usual
-    /// clients
+    /// Where a request names its session, such as header:x-user. The default recognises the
+    /// sessions of common LLM clients
     ///
-    /// Only with the default do responses have the header `x-session-token`. The token names the
+    /// Responses have the header `x-session-token` only with the default. The token names the
     /// session and not a server, so it stays valid when servers leave.
     #[arg(long, env = "MANDOLINE_KEY", value_name = "WHERE", default_value = "llm-session")]
     key: KeyFrom,
@@ -88,37 +88,40 @@ pub struct PickerArgs {
     /// Addresses of the assigners [default: 127.0.0.1:7400]
     #[arg(long, env = "MANDOLINE_ASSIGNERS", value_name = "HOST:PORT,..", value_delimiter = ',')]
     assigners: Option<Vec<Address>>,
-    /// Answer 503 and fail the readiness check if no assigner has sent updates for this long
+    /// Respond with 503 and fail the readiness check if no assigner has sent updates for this long
     /// [default: no limit]
     ///
     /// The picker routes again one second after it has reconnected.
     #[arg(long, env = "MANDOLINE_MAX_STALENESS", value_name = "DURATION")]
     max_staleness: Option<HumanDuration>,
-    /// Answer 429 if more tokens than this wait at the chosen server [default: no limit]
+    /// Respond with 429 if more than this many tokens are queued at the chosen server [default: no
+    /// limit]
     ///
-    /// Keep it above the queue at which sessions spill, or the picker refuses requests while other
-    /// servers are idle. That queue is the job's cap times the mean queue, plus 2,000 tokens, plus
-    /// 16 for each cached token of the prompt beyond the first 1,024.
+    /// Keep this limit above the queue length at which sessions spill over to another server.
+    /// Otherwise the picker rejects requests while other servers are idle. That length is the job's
+    /// cap times the mean queue, plus 2,000 tokens, plus 16 for each cached token of the prompt
+    /// beyond the first 1,024.
     #[arg(long, env = "MANDOLINE_MAX_QUEUE", value_name = "TOKENS")]
     max_queue: Option<u64>,
-    /// Whether all turns of an LLM session pass this picker, which may then place sessions away
-    /// from their owners [default: a guess, by the servers' metrics]
+    /// Whether every turn of an LLM session passes through this picker. If so, the picker may place
+    /// a session on a server other than its owner [default: guessed from the servers' metrics]
     #[arg(long, env = "MANDOLINE_LLM_ALONE", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     llm_alone: Option<bool>,
-    /// Further servers to name, for the gateway's retries; Envoy's ORIGINAL_DST takes none
+    /// How many fallback servers to name for the gateway's retries
     ///
-    /// They come in the key's own order. Envoy needs the policy `override_host` for such a list. If
-    /// a fallback serves a request, the load counts there, the first server counts as failed, and
+    /// The fallbacks come in an order that depends on the key. Envoy needs the policy
+    /// `override_host` for such a list, because ORIGINAL_DST accepts no fallbacks. If a fallback
+    /// serves a request, the load counts for that server, the first server counts as failed, and
     /// the session's next turn returns to its owner.
     #[arg(long, env = "MANDOLINE_FALLBACKS", value_name = "N", default_value_t = 0)]
     fallbacks: usize,
-    /// The longest body to hold while looking for its session; a longer one gets 413
+    /// The largest request body to buffer while looking for its session. A larger one gets 413
     // The largest request that the hosted APIs accept.
     #[arg(long, env = "MANDOLINE_MAX_BODY", value_name = "SIZE", default_value = "32MiB")]
     max_body: ByteSize,
-    /// The memory for all held bodies together; beyond it requests get 503
+    /// The memory for all buffered bodies together. When it is used up, requests get 503
     ///
-    /// Only the gateway's timeout for requests limits how long a slow client occupies it.
+    /// A slow client occupies this memory until the gateway's request timeout expires.
     // Some six hundred prompts of 100,000 tokens.
     #[arg(long, env = "MANDOLINE_BODY_MEMORY", value_name = "SIZE", default_value = "256MiB")]
     body_memory: ByteSize,
@@ -126,22 +129,22 @@ pub struct PickerArgs {
     /// from clients' requests
     #[arg(long, env = "MANDOLINE_MODEL_REWRITE")]
     model_rewrite: bool,
-    /// Remember the parents that headers name, so that sub-agents of any depth join their root; for
-    /// a single picker
+    /// Remember each sub-agent's parent, so that sub-agents of any depth go to the server of their
+    /// root session. Use this only with a single picker
     ///
-    /// Without it, children join their parent and all agents of Codex join their root, but other
-    /// grandchildren go by their parent's id. Each picker has a table of its own, of 100,000
-    /// sub-agents, so several pickers may disagree.
+    /// Without this option, a child goes with its parent, and all agents of Codex go with their
+    /// root, but other grandchildren are routed by their parent's id. Each picker has its own table
+    /// of 100,000 sub-agents, so several pickers may disagree.
     #[arg(long, env = "MANDOLINE_FOLLOW_PARENTS")]
     follow_parents: bool,
-    /// After SIGTERM: how long to accept new requests, while gateways notice the failing readiness
-    /// check
+    /// How long to keep accepting new requests after SIGTERM, so that gateways have time to notice
+    /// the failing readiness check
     // Two health checks at a usual interval.
     #[arg(long, env = "MANDOLINE_LINGER", value_name = "DURATION", default_value = "5s")]
     linger: HumanDuration,
-    /// After that: how long to wait for the answers in progress
+    /// How long to wait for requests in flight once --linger has expired
     ///
-    /// In Kubernetes, keep terminationGracePeriodSeconds above the sum of --linger and this.
+    /// In Kubernetes, keep terminationGracePeriodSeconds above the sum of --linger and --grace.
     // The timeout of OpenAI's and Anthropic's clients.
     #[arg(long, env = "MANDOLINE_GRACE", value_name = "DURATION", default_value = "10m")]
     grace: HumanDuration,
@@ -185,7 +188,7 @@ pub async fn run(args: PickerArgs) -> Result<ExitCode, UserError> {
         if timeout(args.grace.0, picker.streams.wait()).await.is_err() {
             warn!(
                 streams = picker.streams.len(),
-                "Ending answers that are in progress: raise --grace to let them finish"
+                "Aborting responses that are in flight: raise --grace to let them finish"
             );
         }
         Ok(())

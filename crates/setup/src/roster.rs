@@ -215,7 +215,7 @@ impl Roster {
         let assigners = self.assigners();
         let leaving = assigners.iter().filter(|address| remove.contains(address)).count();
         if leaving > 0 && 2 * leaving >= assigners.len() {
-            return Err(UserError::new("the remaining assigners would be no majority")
+            return Err(UserError::new("the remaining assigners would not be a majority")
                 .try_this("have three hosts installed, and replace one at a time"));
         }
         Ok(())
@@ -268,8 +268,8 @@ mod tests {
             (&[&[1, 2, 3], &[4, 3, 2, 1]], "[1, 2, 3]"),
             (&[&[1, 2, 3, 4], &[5, -2], &[5, -2]], "[1, 3, 5]"),
             (&[&[1, 2, 3, 4], &[-1]], "[2, 3, 4]"),
-            (&[&[1, 2, 3], &[4, 5, -1, -2]], "no majority"),
-            (&[&[1], &[2, -1]], "no majority"),
+            (&[&[1, 2, 3], &[4, 5, -1, -2]], "not be a majority"),
+            (&[&[1], &[2, -1]], "not be a majority"),
             (&[&[1, 2, 1]], "10.0.0.1 is given twice"),
             (&[&[1], &[-7]], "has no host 10.0.0.7"),
             (&[&[]], "needs 1 to 100 hosts"),

@@ -28,12 +28,14 @@ use crate::warnings::{self, ClusterPlan};
 /// Writes a bundle of certificates and configuration for each host of your services
 ///
 /// Each host gets a proxy and the servers of each service, and three hosts also get an assigner.
-/// Copy a host's bundle there, and run `mandoline install` on it. This command calls no host.
+/// This command only writes files, and connects to no host. Copy each bundle to its host, and run
+/// `mandoline install` there.
 ///
-/// A service with `store: true` needs the URL of its database in the variable MANDOLINE_STORE.
+/// A service with `store: true` needs the URL of its database in the environment variable
+/// MANDOLINE_STORE.
 ///
-/// The folder of --dir keeps the CA's key, the hosts and the services, so a later run only names
-/// changes:
+/// The folder of --dir keeps the key of the certificate authority (CA), the hosts and the services,
+/// so a later run only has to name what changes:
 ///   mandoline setup service.yaml 10.0.0.1 10.0.0.2 10.0.0.3
 ///   mandoline setup service.yaml 10.0.0.4                      # adds a host
 ///   mandoline setup service.yaml 10.0.0.5 --remove 10.0.0.2    # replaces one
@@ -54,7 +56,7 @@ pub struct SetupArgs {
     /// Remove the service with this job from all hosts
     #[arg(long, value_name = "JOB", value_delimiter = ',')]
     remove_service: Vec<String>,
-    /// Issue all certificates anew, for five years
+    /// Issue new certificates for all hosts, valid for five years
     #[arg(long)]
     renew: bool,
     /// Folder for the CA and the bundles
@@ -280,7 +282,7 @@ impl SetupArgs {
             services.iter().filter_map(|it| describe_ports(&it.layout)).collect();
         let certificates = match (roster.valid_until - now()) / DAY_SECONDS {
             days @ 1.. => format!("The certificates last for {days} days"),
-            _ => "The certificates have run out, so run this with --renew".to_owned(),
+            _ => "The certificates have expired, so run this with --renew".to_owned(),
         };
         format!(
             "\

@@ -102,7 +102,7 @@ pub(crate) fn of_change(before: &ClusterPlan<'_>, after: &ClusterPlan<'_>) -> Ve
             && old.layout.servers == 1
         {
             warnings.push(format!(
-                "the install restarts the only server of {job}, and its memory is lost. Add a second server or host, and install that one first"
+                "the install restarts the only server of {job}, and its state is lost. Add a second server or host, and install that one first"
             ));
         }
     }
@@ -164,7 +164,7 @@ fn breaking_change(
     } else if old.store_url.is_some() && !is_same_database(old, new) {
         ("the store's database changes", "no key moves between tasks with different databases")
     } else if !new.service.linked && carries(&old.service) != carries(&new.service) {
-        ("`carry` changes", "memory moves only between gates that both have it")
+        ("`carry` changes", "state moves only between gates that both have that setting")
     } else {
         return None;
     })

@@ -26,7 +26,7 @@ pub enum Error {
     NoTables,
     /// A later version of Mandoline has changed the tables.
     #[error(
-        "the store's tables have format {0}, which only newer versions of mandoline can use: update this program"
+        "the store's tables have format {0}, which only newer versions of mandoline can use: update this binary"
     )]
     NewerFormat(i32),
     /// No cluster may use the job's rows yet.

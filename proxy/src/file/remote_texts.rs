@@ -150,7 +150,7 @@ impl RemoteTexts {
             let fetching = tokio::spawn(Arc::clone(self).fetch(text.clone()));
             TextFetch { why: None, task: fetching.abort_handle() }
         });
-        let why = fetch.why.clone().unwrap_or_else(|| "the fetch is under way".to_owned());
+        let why = fetch.why.clone().unwrap_or_else(|| "the fetch is in progress".to_owned());
         Err(UserError::new(format!("{url} is not there yet")).because(why))
     }
 

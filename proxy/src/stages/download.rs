@@ -232,10 +232,10 @@ const UNREAD_BODY_TIMEOUT: Duration = Duration::from_millis(500);
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DownloadError {
     /// The task broke off.
-    #[error("the task's answer broke off")]
+    #[error("the task's response was aborted")]
     Task(#[source] ExchangeError),
     /// The task fell silent.
-    #[error("the task's answer stopped coming")]
+    #[error("the task's response stalled")]
     Stalled,
 }
 

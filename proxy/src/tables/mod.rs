@@ -30,7 +30,7 @@ pub enum LookupTable {
 #[derive(Debug, thiserror::Error)]
 pub enum TableStartError {
     /// The program was built without support for this database, which this Cargo feature adds.
-    #[error("this program was built without {0}: build it with --features {1}")]
+    #[error("this binary was built without {0}: build it with --features {1}")]
     NotBuilt(&'static str, &'static str),
     /// The thread cannot be started.
     #[error("cannot start the lookup thread")]
@@ -84,7 +84,7 @@ mod tests {
             (true, Ok(_)) => {}
             (false, Err(error)) => assert_eq!(
                 error.to_string(),
-                "this program was built without SQLite: build it with --features sqlite"
+                "this binary was built without SQLite: build it with --features sqlite"
             ),
             (is_built, started) => panic!("{is_built}: {started:?}"),
         }

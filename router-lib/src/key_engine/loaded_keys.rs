@@ -406,7 +406,7 @@ impl LoadedKeys {
 
     fn report(&self, KeyReport { lost, displaced, arrived, moved, voided, rewritten }: &KeyReport) {
         if *displaced > 0 {
-            warn!("Server has to forget keys to make room; raise {}", self.limit_name);
+            warn!("Server has to evict keys to make room; raise {}", self.limit_name);
             self.status.note_lost_keys(lost, LossCause::NoRoom);
         } else if !lost.is_empty() {
             self.status.note_lost_keys(lost, self.status.conditions().cause_of_loss());

@@ -178,7 +178,7 @@ impl TaskStatus {
         // Thousands may be cut at once.
         let count = self.count_losses(&self.counts.cut_responses, 1);
         if count.is_power_of_two() {
-            warn!(%key, so_far = count, "Answer was cut, because its key had to leave");
+            warn!(%key, so_far = count, "Response was aborted, because its key had to move");
         }
         if let Some(slicelet) = self.slicelet() {
             slicelet.report_cut_answers(1, &[key]);

@@ -69,7 +69,7 @@ def an_image_that_crashes(chart: Chart) -> None:
 
 
 def an_image_that_refuses_the_memory(chart: Chart) -> None:
-    check_bad_image(chart, "refusing", lambda: "refuses the memory" in get_in_pod(chart, "chat-2", 7490, "/readyz"))
+    check_bad_image(chart, "refusing", lambda: "rejects the state" in get_in_pod(chart, "chat-2", 7490, "/readyz"))
 
 
 def new_proxies(chart: Chart) -> None:

@@ -342,4 +342,4 @@ pub(super) fn until_shown(scene: &Scene, command: &str, text: &str) {
     until(text, || scene.run(command).contains(text).then_some(()));
 }
 
-pub(super) const STAYS: &str = "Keys stay, because their memory cannot be carried";
+pub(super) const STAYS: &str = "Keys stay, because their state cannot be carried";

@@ -57,7 +57,7 @@ fn a_refusal_shows_in_the_probe_and_a_busy_key_stays_whole() {
     b.server.set_carry(CarryMode::Refuses);
     scene.pin(&b);
     a.agent.event(STAYS, &[]);
-    assert!(ask(admin, "GET", "/readyz", "").unwrap().body.contains("refuses the memory"));
+    assert!(ask(admin, "GET", "/readyz", "").unwrap().body.contains("rejects the state"));
     b.server.until_seen("lost ann");
     assert_eq!(add(a.address, "ann", "2"), "12");
 
@@ -88,7 +88,7 @@ fn a_server_without_the_handler_gets_no_keys() {
     let mut a = scene.start_gate("a", HookMode::Missing, CARRY);
     a.server.set_carry(CarryMode::Missing);
     a.server.set_hook(HookMode::Works);
-    a.agent.event("Health check failed", &[("why", "cannot have: answer 204")]);
+    a.agent.event("Health check failed", &[("why", "cannot have: respond with 204")]);
     assert_eq!(a.get("/ann").status, 503);
 }
 

@@ -21,7 +21,7 @@ fn a_crash_is_reported_with_the_number_of_its_keys() {
         add(a.address, key, "1");
     }
     kill_process(Pid::from_raw(child_of(&a.agent)).unwrap(), Signal::KILL).unwrap();
-    until_status_says(&scene, "crashed or fell silent");
+    until_status_says(&scene, "crashed or stopped sending heartbeats");
     let status = until_status_says(&scene, "a lost the state of 3 keys, because its server ended");
     assert!(!status.contains("may have lost"), "{status}");
 }

@@ -181,7 +181,7 @@ fn a_key_passes_after_its_answer_and_other_changes_are_refused_meanwhile() {
     let (mut reload, new, mut talk) = gate.reload_halfway();
     reload.command.line("the old server still has 1 answer (ann)");
     assert_eq!(gate.headers("ann"), before);
-    assert_fails(&["reload", &gate.address.to_string()], 2, "a reload is under way");
+    assert_fails(&["reload", &gate.address.to_string()], 2, "a reload is in progress");
     assert!(scene.run("task drain a").contains("task a is reloading"));
 
     // Its caller may have chosen the old session, and would give up when that ends.
@@ -189,7 +189,7 @@ fn a_key_passes_after_its_answer_and_other_changes_are_refused_meanwhile() {
     new.until_seen("slow bob");
     old.finish_slow_request();
     assert!(talk.rest().ends_with(b"data: done\n\n\r\n0\r\n\r\n"));
-    reload.command.line("waiting for the last answers");
+    reload.command.line("waiting for the old server to finish its requests");
     new.finish_slow_request();
     assert_eq!(slow.status(), 200);
 

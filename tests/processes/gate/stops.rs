@@ -98,7 +98,7 @@ fn an_answer_that_outlasts_the_grace_is_lost_only_if_it_outlasts_finish_answers_
         let _b = start_plain(&scene, "b", &[]);
         a.agent.signal(Signal::TERM);
         if finishes {
-            a.agent.event("Waiting for the last answers", &[]);
+            a.agent.event("Waiting for the requests in flight", &[]);
             a.server.finish_slow_request();
             assert!(text(&talk.rest()).contains("data: done"));
             assert!(!scene.run("status").contains("work_lost"));

@@ -125,7 +125,7 @@ pub(super) fn require_for(caller: &Caller, need: Need<'_>, thing: &str) -> Resul
         Need::Operate(job) if !sees(caller, job) && !caller.may(need) => {
             caller.count_refusal(&format!("may not `operate` the job of a {thing}"));
             Err(Status::permission_denied(format!(
-                "{} may not do this: it needs the right `operate` for the job of this {thing}",
+                "{} may not do this: it needs the permission `operate` for the job of this {thing}",
                 caller.name().unwrap_or_default()
             )))
         }

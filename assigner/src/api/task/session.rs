@@ -118,7 +118,7 @@ impl SessionContext {
             "the address {address} of its task for {job} belongs to a task of {owner}"
         ));
         let message = format!(
-            "address {address} belongs to a task of job {owner}: give this task its own; if {owner} has the wrong address, stop that task; if one process serves both jobs, add the right `serve {owner}` to this caller"
+            "address {address} belongs to a task of job {owner}: give this task its own; if {owner} has the wrong address, stop that task; if one process serves both jobs, add the permission `serve {owner}` to this caller"
         );
         Err(Refusal { code: RefusalCode::AddressTaken, message })
     }

@@ -16,11 +16,11 @@ pub fn stale_warning(status: &pb::StatusReply) -> String {
     }
     let node = status.node;
     let last_contact = match status.leader_heard_ms {
-        Some(before) => format!("last heard one {} ago", age(Duration::from_millis(before))),
-        None => "has heard none since its start".to_owned(),
+        Some(before) => format!("last heard from one {} ago", age(Duration::from_millis(before))),
+        None => "has not heard from one since it started".to_owned(),
     };
     let mut text = format!(
-        "STALE  n{node} gets no answer from a leader, and {last_contact}: it does not know which nodes and tasks work\n"
+        "STALE  n{node} gets no response from a leader, and {last_contact}: it does not know which nodes and tasks work\n"
     );
     let mut specs = status.jobs.iter().filter_map(|job| job.spec.as_ref());
     if specs.any(|spec| spec.consistency() == pb::Consistency::Exclusive) {

@@ -34,7 +34,7 @@ use crate::quantile::nearest_index;
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct CrashArgs {
-    /// How often to kill an owner (SIGKILL)
+    /// How many times to kill an owner (SIGKILL)
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..=1_000))]
     kills: u16,
     /// Print the results as one JSON object on a line; everything else goes to stderr

@@ -33,7 +33,7 @@ use crate::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
 use crate::drive::{Driver, DriverLoad, Rate, RunLimits};
 use crate::quantile::nearest_rank;
 
-/// Kills the leader again and again under load, and measures how long the cluster has none
+/// Kills the leader repeatedly under load, and measures how long the cluster has no leader
 ///
 /// Starts assigners, tasks and a proxy as separate processes on loopback, with data in a temporary
 /// directory. They stop with this command. Exits with 1 if a request failed or an acknowledged
@@ -43,10 +43,10 @@ use crate::quantile::nearest_rank;
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct FailoverArgs {
-    /// How often to kill the leader (SIGKILL)
+    /// How many times to kill the leader (SIGKILL)
     #[arg(long, default_value_t = 20)]
     kills: u32,
-    /// How often to stop the leader (SIGTERM) after that; it hands over first
+    /// How many times to then stop the leader gracefully (SIGTERM), so that it hands over first
     #[arg(long, default_value_t = 10)]
     polite: u32,
     /// Number of assigner nodes

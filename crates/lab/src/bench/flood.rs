@@ -49,10 +49,10 @@ use crate::quantile::upper_median;
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct FloodArgs {
-    /// How often to repeat each flood; the median counts
+    /// How many times to repeat each flood; the result is the median
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
-    /// Length of a flood, and of the rest before it, in milliseconds
+    /// Length of a flood, and of the quiet period before it, in milliseconds
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(50..=60_000))]
     window_ms: u64,
     /// Run only these floods

@@ -25,11 +25,11 @@ use crate::bench::processes::{Cluster, START_WITHIN};
 use crate::bench::raw_client::RawClient;
 use crate::quantile::nearest_index;
 
-/// Moves a slice of an exclusive job to and fro, and measures how long no task serves it
+/// Moves a slice of an exclusive job back and forth, and measures how long no task serves it
 ///
 /// Starts three assigners and two tasks as separate processes on loopback, with data in a temporary
-/// directory. They stop with this command. Exits with 1 if both tasks ever answered for the key at
-/// the same time.
+/// directory. They stop with this command. Exits with 1 if both tasks ever served the key at the
+/// same time.
 ///
 /// Example: mandoline bench handoff --moves 100 --json
 #[derive(Debug, Args)]

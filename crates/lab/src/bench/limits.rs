@@ -26,13 +26,14 @@ use crate::bench::interruptible::{STOPPED, until_stopped};
 use crate::bench::processes::{Cluster, ProxyOptions, START_WITHIN};
 use crate::bench::raw_client::RawClient;
 
-/// Measures how well limits hold over all proxies, also when one is killed
+/// Measures how accurately all proxies together enforce a limit, also when one is killed
 ///
 /// Starts an assigner, a task and proxies as separate processes on loopback. They stop with this
 /// command.
 ///
-/// Exits with 1 if the admitted requests differ from the limit on a rate by more than 2 %, or 10 %
-/// after the kill, or if as many are beyond the limit on requests in flight.
+/// Exits with 1 if the admitted requests differ from the rate limit by more than 2 %, or by more
+/// than 10 % after the kill. It also exits with 1 if the same shares of requests exceed the limit
+/// on requests in flight.
 ///
 /// Example: mandoline bench limits --json
 #[derive(Debug, Args)]

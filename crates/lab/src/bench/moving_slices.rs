@@ -35,7 +35,7 @@ use crate::bench::moving_slices::moves::{MoveCounter, MovedSlices, SliceMover, w
 use crate::bench::processes::Cluster;
 use crate::drive::histogram::Histogram;
 
-/// Moves slices of an exclusive job all the time under load, and measures how many requests notice
+/// Keeps moving slices of an exclusive job under load, and measures the effect on requests
 ///
 /// Starts assigners and tasks as separate processes on loopback, with data in a temporary
 /// directory. They stop with this command. Exits with 1 if a request failed.

@@ -27,7 +27,7 @@ use crate::bench::interruptible::{STOPPED, until_stopped};
 use crate::bench::processes::{HAPROXY, Process, free_port};
 use crate::bench::raw_client::RawClient;
 
-/// Measures whether a flood by a few clients keeps others from a slow service
+/// Measures whether a few clients that flood a slow service lock the other clients out
 ///
 /// Starts a service and proxies as separate processes on loopback. They stop with this command.
 /// HAProxy is compared if it is installed.
@@ -42,7 +42,7 @@ pub(crate) struct OverloadArgs {
     /// Number of clients; one in a hundred takes part in the flood
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u32).range(100..=10_000))]
     clients: u32,
-    /// What the flood sends, as a multiple of what the service can do
+    /// The rate of the flood, as a multiple of the service's capacity
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u32).range(1..=200))]
     times: u32,
     /// Time without and with the flood, in seconds

@@ -35,80 +35,96 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::dev::cluster::DevCluster;
-use crate::dev::own_server::options::OwnServerArgs;
+use crate::dev::own_server::options::{OWN_SERVER_HEADING, OwnServerArgs};
 use crate::dev::report::RunReport;
 use crate::drive::{Driver, DriverLoad, Rate, ReplayPace, RunLimits, Speed};
 
 /// Runs your own server, or a sample cache, as a sharded service on this machine
 ///
-/// Your own server runs three times behind gates, in an exclusive job. It listens at the address in
-/// its variables HOST and PORT, or at {port} in its command:
+/// Give the command that starts your server, and say where a request has its key. `dev` starts
+/// three copies, each behind a gate: a sidecar that forwards only the requests for the keys of its
+/// copy. The job is exclusive, so each key has one owner at a time. Your server has to listen at
+/// the address in the environment variables HOST and PORT, or at {port} in its command:
 ///   mandoline dev --key path:0 -- npm start
 ///   mandoline dev --key header:x-user --hook /_keys --shuffle -- uvicorn main:app --port {port}
 ///   mandoline dev --session-cookie server -- php -S 127.0.0.1:{port}    # browser sessions
 ///   mandoline dev --service service.yaml
 ///
-/// A Rust program that links the library runs without gates:
+/// A Rust service that links the library runs without gates:
 ///   mandoline dev --linked --shuffle -- cargo run
 ///
-/// The sample cache runs in one process with the assigners and the proxy:
+/// Without a command, `dev` runs a sample cache in one process with the assigners and the proxy:
 ///   mandoline dev                                        # then try the commands that it prints
 ///   mandoline dev --load zipf:0.99 --rate 2000           # a skewed load, and how evenly it is spread
 ///   mandoline dev --replay access.log --key path --speed 60 --for 2m --json
 ///   mandoline dev --data-dir ./dev                       # keeps its data, so a restart continues
 ///
-/// With load, it prints a line every second: requests per second, the share that reached the right
-/// task at the first try, the busiest task's load over the mean, slices, moves, the share of load
-/// and keys moved so far, and the generation.
+/// Under load, `dev` prints a line every second. The line shows the requests per second, the share
+/// of them that reached the right task at the first try, and the busiest task's load divided by the
+/// mean. Then come the numbers of slices and moves, the shares of load and keys that have moved so
+/// far, and the generation (the version of the assignment).
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 #[command(group = ArgGroup::new("has_keys").args(["replay", "command", "service"]).multiple(true))]
 pub struct DevArgs {
     /// Where a request has its key, such as path:0, query:NAME, header:NAME or cookie:NAME
     ///
-    /// With --replay it is a part of an access log's line: one of these, or path, target, host (the
-    /// client), site, user, referer or agent.
+    /// With --replay, this option names a part of each line of the access log. That is one of the
+    /// above, or path, target, host (the client), site, user, referer or agent.
     #[arg(long, value_name = "PART", requires = "has_keys")]
+    #[arg(help_heading = OWN_SERVER_HEADING)]
     key: Option<String>,
-    /// Number of tasks; 3 for your own server
+    #[command(flatten)]
+    own_server: OwnServerArgs,
+    /// The number of tasks; with your own server, the default is 3
     #[arg(default_value_ifs = [("command", IsPresent, "3"), ("service", IsPresent, "3")])]
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=200))]
+    #[arg(help_heading = CLUSTER_HEADING)]
     tasks: u16,
-    /// Number of assigner nodes; 3 tolerate the loss of one, 5 the loss of two; 1 for your own
-    /// server
+    /// The number of assigner nodes; with your own server, the default is 1. Three nodes tolerate
+    /// the loss of one, and five the loss of two
     #[arg(default_value_ifs = [("command", IsPresent, "1"), ("service", IsPresent, "1")])]
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=9))]
+    #[arg(help_heading = CLUSTER_HEADING)]
     assigners: u16,
-    /// Directory for the assigners' logs; a restart with the same directory continues [default: a
-    /// temporary directory]
+    /// The directory for the assigners' data. A restart with the same directory continues where it
+    /// stopped [default: a temporary directory]
     #[arg(long, value_name = "DIR")]
+    #[arg(help_heading = CLUSTER_HEADING)]
     data_dir: Option<PathBuf>,
-    #[command(flatten)]
-    load: LoadArgs,
-    /// Stop after this time; a recording is repeated until then
-    #[arg(long = "for", value_name = "DURATION")]
-    length: Option<HumanDuration>,
-    /// Print the results as one JSON object on a line; everything else goes to stderr
-    #[arg(long)]
-    json: bool,
-    /// The first node's port for callers; its peer port is the next one, and each further node adds
-    /// ten; 0 picks free ports
-    #[arg(long, default_value_t = 7400, value_name = "PORT")]
-    port_base: u16,
     /// Address of the proxy [default: 127.0.0.1:8080, or a free port with --port-base 0]
     #[arg(long, value_name = "IP:PORT")]
+    #[arg(help_heading = CLUSTER_HEADING)]
     listen: Option<SocketAddr>,
-    #[command(flatten)]
+    /// The first assigner's port for callers. Its port for peers is the next one, and each further
+    /// assigner adds ten. 0 picks free ports
+    #[arg(long, default_value_t = 7400, value_name = "PORT")]
+    #[arg(help_heading = CLUSTER_HEADING)]
+    port_base: u16,
+    /// Stop after this time. A recording of --replay is repeated until then
+    #[arg(long = "for", value_name = "DURATION")]
+    #[arg(help_heading = CLUSTER_HEADING)]
+    length: Option<HumanDuration>,
+    #[command(flatten, next_help_heading = CLUSTER_HEADING)]
     job: JobArgs,
+    #[command(flatten, next_help_heading = SAMPLE_HEADING)]
+    load: LoadArgs,
     /// Add a task after this time
     #[arg(long, value_name = "DURATION")]
+    #[arg(help_heading = SAMPLE_HEADING)]
     add_task_at: Option<HumanDuration>,
     /// Drain and stop a task after this time
     #[arg(long, value_name = "DURATION")]
+    #[arg(help_heading = SAMPLE_HEADING)]
     drain_task_at: Option<HumanDuration>,
-    #[command(flatten)]
-    own_server: OwnServerArgs,
+    /// Print the results as one JSON object on a line; everything else goes to stderr
+    #[arg(long)]
+    #[arg(help_heading = SAMPLE_HEADING)]
+    json: bool,
 }
+
+const CLUSTER_HEADING: &str = "The cluster and the job";
+const SAMPLE_HEADING: &str = "The sample cache and its load";
 
 impl DevArgs {
     /// Returns false for a linked program without a key, because a proxy could not route for it.
@@ -133,10 +149,11 @@ struct LoadArgs {
     /// access_log.format [default: detected from the first lines]
     #[arg(long, value_name = "FORMAT", requires = "replay")]
     format: Option<AccessLogFormat>,
-    /// Requests per second [default: 1000]. A miss in the cache costs one more, which fills it
+    /// Requests per second. Each cache miss causes one more request, which fills the cache
+    /// [default: 1000]
     #[arg(long, value_name = "PER_SECOND")]
     rate: Option<Rate>,
-    /// Replay by the recorded times, this many times faster
+    /// Replay the requests at their recorded times, sped up by this factor
     #[arg(long, value_name = "TIMES", requires = "replay", conflicts_with = "rate")]
     speed: Option<Speed>,
     /// Seed of the generated load: the same seed draws the same keys
@@ -166,8 +183,8 @@ impl LoadArgs {
 /// The job.
 #[derive(Debug, Args)]
 struct JobArgs {
-    /// Job spec, in the format of `job apply`; fields that the file omits get the defaults of a
-    /// job, not those of dev
+    /// A file with the job spec, as for `job apply`. Fields that the file omits get the usual
+    /// defaults of a job, not those of `dev`
     #[arg(long, value_name = "FILE")]
     spec: Option<PathBuf>,
     /// How often tasks report their load [default: 500ms, or as in the spec]

@@ -56,9 +56,11 @@ pub(super) fn check_unused(Manifest { host, layout, .. }: &Manifest) -> Result<(
     let units = [ASSIGNER_UNIT, PROXY_UNIT].into_iter().filter(|unit| is_active(unit));
     let files = CLUSTER_FILES.into_iter().filter(|file| Path::new(file).exists());
     if let Some(found) = files.chain(units).next() {
-        return Err(UserError::new("this host has a Mandoline that no bundle has installed")
-            .because(format!("there is {found}"))
-            .try_this("take another host, or stop that Mandoline and move its files away"));
+        return Err(UserError::new(
+            "this host already has a Mandoline that was not installed from a bundle",
+        )
+        .because(format!("there is {found}"))
+        .try_this("take another host, or stop that Mandoline and move its files away"));
     }
     let inner = layout.inner_ports(*host).chain([READY_PORT]).map(|port| (*host, port).into());
     inner.chain([([127, 0, 0, 1], ADMIN_PORT).into()]).try_for_each(check_is_free)

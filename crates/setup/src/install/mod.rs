@@ -26,13 +26,15 @@ use crate::install::start::{HostState, Starter};
 use crate::install::system::{create_users, readers_of, systemctl};
 use crate::layout::{ASSIGNER_UNIT, CERTIFICATE_TIMER, Layout};
 
-/// Installs this host's bundle of `mandoline setup`, and starts its units
+/// Installs a bundle from `mandoline setup` on this host, and starts its units
 ///
-/// It creates the users, puts the files into /etc, joins the cluster, and creates the jobs. With a
-/// changed bundle it restarts only the units that need it. Files that you have edited stay.
+/// The command creates the system users, puts the files into /etc, joins the cluster, and creates
+/// the jobs. If you install a changed bundle, it restarts only the systemd units that need it. It
+/// keeps files that you have edited.
 ///
-/// It exits with 0 once the host serves, or waits only for hosts that are not installed yet. It
-/// exits with 1 if the files are in place, but the host does not work. Running it again is safe.
+/// It exits with 0 once the host serves requests, or is only waiting for hosts that are not
+/// installed yet. It exits with 1 if the files are in place but the host does not work. Running it
+/// again is safe.
 ///
 /// Example: sudo mandoline install 10.0.0.1
 #[derive(Debug, Args)]
@@ -40,7 +42,7 @@ pub struct InstallArgs {
     /// The bundle's folder
     #[arg(required_unless_present = "certificates")]
     bundle: Option<PathBuf>,
-    /// Only give the proxy the public certificates that were renewed; a timer runs this each minute
+    /// Only copy renewed public certificates to the proxy. A systemd timer runs this every minute
     #[arg(long, conflicts_with = "bundle")]
     certificates: bool,
 }

@@ -295,8 +295,9 @@ async fn wait_for<T>(unit: &str, poll: impl AsyncFn() -> Option<T>) -> Result<T,
         sleep(POLL_EVERY).await;
     };
     eprint!("{}", printable(&last_lines(unit)));
-    Err(UserError::new(format!("{unit} {what}"))
-        .try_this("mend the cause in its log above, and run this again. systemd keeps trying"))
+    Err(UserError::new(format!("{unit} {what}")).try_this(
+        "fix the cause that its log above shows, and run this again. systemd keeps trying",
+    ))
 }
 
 /// As long as a reload gives a new server.

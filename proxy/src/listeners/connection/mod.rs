@@ -112,7 +112,7 @@ enum OpenError {
     Handshake(#[source] io::Error),
     #[error("the TLS handshake took too long")]
     SlowHandshake,
-    #[error("too many TLS handshakes are under way")]
+    #[error("too many TLS handshakes are in progress")]
     Handshakes,
 }
 

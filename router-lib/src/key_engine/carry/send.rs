@@ -188,7 +188,7 @@ impl Sender {
         lock(&self.batch_size).note_offer(bytes, began.elapsed(), receipt.is_ok());
 
         let CarryReceipt { tried, refused } =
-            receipt.map_err(|why| format!("task {task} takes no memory: {why}"))?;
+            receipt.map_err(|why| format!("task {task} accepts no state: {why}"))?;
         debug!(%task, keys = tried, refused = refused.len(), "Next owner has answered an offer");
 
         // The causes may all differ, and a batch can have thousands of keys.
@@ -204,7 +204,7 @@ impl Sender {
             slicelet.report_move_problem(why);
         }
         if self.problems.is_new(why) {
-            warn!(why, "Keys stay, because their memory cannot be carried");
+            warn!(why, "Keys stay, because their state cannot be carried");
         }
     }
 }

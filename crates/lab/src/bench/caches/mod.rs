@@ -28,19 +28,19 @@ use crate::bench::processes::{HAPROXY, NGINX};
 /// Compares Mandoline with nginx and HAProxy in front of real caches
 ///
 /// Starts caches (nginx) and balancers as separate processes on loopback. They stop with this
-/// command. It takes about seven minutes. The cases:
+/// command, which takes about seven minutes. It measures three cases:
 ///   steady  six caches
 ///   grown   two caches, then six
 ///   slow    four caches at half of their capacity, but one is four times slower
 ///
-/// HITS%, BUSIEST% (of the mean) and FAILED% are those of the time after the warm-up and the
-/// change. HIGHEST-RATE is the last step without a failed request, in requests a second.
+/// HITS%, BUSIEST% (relative to the mean) and FAILED% cover the time after the warm-up and the
+/// change. HIGHEST-RATE is the highest rate without a failed request, in requests per second.
 ///
 /// Example: mandoline bench caches --json
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct CachesArgs {
-    /// The keys of the requests
+    /// The distribution of the requests' keys
     #[arg(long, default_value = "zipf:0.99,keys=100000")]
     load: Workload,
     /// Requests per second that one cache can serve

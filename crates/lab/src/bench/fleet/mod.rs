@@ -45,10 +45,10 @@ pub(crate) struct FleetArgs {
     /// Measure only these cases
     #[arg(long, value_enum, value_delimiter = ',', value_name = "CASE,..")]
     only: Vec<FleetCase>,
-    /// The tasks of the leader
+    /// The number of tasks that report to the leader
     #[arg(long, default_value_t = 10_000, value_parser = value_parser!(u16).range(1..=TASKS_MAX as i64))]
     tasks: u16,
-    /// The slices of each of these tasks
+    /// The number of slices of each of these tasks
     #[arg(long, default_value_t = SLICES_EACH, value_parser = value_parser!(u64).range(SLICES_EACH..=2 * SLICES_EACH))]
     slices_each: u64,
     /// How long to measure the leader, in seconds. It plans every 10 s, and stores loads every 60 s
@@ -63,7 +63,7 @@ pub(crate) struct FleetArgs {
     /// How many tasks register, or watchers connect, at the same moment
     #[arg(long, default_value_t = 1_000, value_parser = value_parser!(u16).range(1..=TASKS_MAX as i64))]
     at_once: u16,
-    /// Measure another build of this program in place of the running one
+    /// Measure this `mandoline` binary in place of the running one
     #[arg(long, value_name = "FILE")]
     program: Option<PathBuf>,
     /// Print the results as one JSON object on a line; everything else goes to stderr
@@ -87,7 +87,7 @@ enum FleetCase {
     SlowWatchers,
     /// Watchers of each kind connect at the same moment
     Connects,
-    /// Three assigners, a distributor with the watchers, and a proxy; only if --only names it
+    /// Three assigners, a distributor with the watchers, and a proxy; runs only if --only names it
     Sizes,
 }
 

@@ -42,7 +42,7 @@ use crate::bench::proxy::ratios::{RoundCosts, median};
 /// Needs their Debian packages, and names the missing ones; see crates/lab/bench/proxy/README.md.
 /// Everything runs on loopback and stops with this command. The figures hold for this machine at
 /// this moment, so they do not change the exit code: it is 1 only if requests failed. A proxy that
-/// answers no request ends the run with an error.
+/// serves no request ends the run with an error.
 ///
 /// Examples:
 ///   mandoline bench proxy --quick
@@ -55,23 +55,24 @@ pub(crate) struct ProxyBenchArgs {
     /// Run for less than a minute: four rounds of one second
     #[arg(long, conflicts_with_all = ["rounds", "seconds"])]
     quick: bool,
-    /// How often to load each proxy
+    /// How many times to put load on each proxy
     #[arg(long, default_value_t = 11, value_parser = clap::value_parser!(u16).range(1..=1_000))]
     rounds: u16,
     /// Length of each load, in seconds
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=600))]
     seconds: u16,
-    /// Load all proxies at the same time, and start them anew for each round. Their requests cost
-    /// more, but the ratios vary less
+    /// Put load on all proxies at the same time, and restart them for each round. Each request then
+    /// costs more, but the ratios between the proxies vary less
     #[arg(long)]
     together: bool,
     /// Measure only these proxies
     #[arg(long, value_enum, value_delimiter = ',', value_name = "NAME,..")]
     only: Vec<ProxyContender>,
-    /// Measure another build of this program in place of the running one
+    /// Measure this `mandoline` binary in place of the running one
     #[arg(long, value_name = "FILE")]
     program: Option<PathBuf>,
-    /// Also measure another build of this program, as `other`, with the configuration of `bare`
+    /// Also measure this `mandoline` binary, under the name `other`, with the configuration of
+    /// `bare`
     #[arg(long, value_name = "FILE")]
     beside: Option<PathBuf>,
     /// Print the results as one JSON object on a line; everything else goes to stderr

@@ -27,19 +27,21 @@ use crate::bench::soak::usage::{GROWTH_MAX_PERCENT, UsageLog};
 use crate::drive::run_stats::RunTotals;
 use crate::drive::{Driver, DriverLoad, RunLimits};
 
-/// Plays a busy day in an hour, and checks that memory, files, threads and disk stop growing
+/// Runs a busy day in an hour, and checks that memory, files, threads and disk stop growing
 ///
-/// Tasks, callers, jobs, routes, pauses and purges come and go, while requests pass a proxy. The
-/// command starts a distributor and that proxy, and three assigners unless you name yours. It
-/// compares the end of the run with its middle. After an hour or more, it exits with 1 if something
-/// grew by over 5 %, or if the run cannot tell.
-/// It allows two more files or threads. Memory and disk grow in steps of 2 MiB, so a small process
-/// can fail without a leak: the samples of --json tell a step from a leak.
+/// Tasks, callers, jobs, routes, pauses and purges come and go, while requests pass through a
+/// proxy. The command starts a distributor and that proxy, and three assigners unless you name your
+/// own. It compares the end of the run with its middle. After a run of an hour or more, it exits
+/// with 1 if something grew by over 5 %, or if the result is inconclusive.
 ///
-/// With --assigners, use a cluster for tests. The run pushes older entries out of `mandoline audit`
-/// and out of the list of purges, and each proxy with a cache searches it once a second. The run
-/// removes its jobs and its document at its end, and after Ctrl-C; their names begin with `soak-`.
-/// With TLS, it starts no distributor.
+/// Two more files or threads do not count as growth. Memory and disk grow in steps of 2 MiB, so a
+/// small process can fail without a leak. The samples of --json show whether it was a step or a
+/// leak.
+///
+/// With --assigners, use a test cluster. The run pushes older entries out of `mandoline audit` and
+/// out of the list of purges, and makes each proxy with a cache search that cache once a second.
+/// The run removes its jobs and its document when it ends, also after Ctrl-C; their names begin
+/// with `soak-`. With TLS, it starts no distributor.
 ///
 /// Examples:
 ///   mandoline bench soak
@@ -50,7 +52,8 @@ pub(crate) struct SoakArgs {
     /// How long to run
     #[arg(long = "for", default_value = "1h", value_name = "DURATION")]
     length: HumanDuration,
-    /// Assigners of your own cluster. The token needs all rights [default: three new ones]
+    /// The assigners of your own cluster. The token needs all permissions [default: three new
+    /// assigners]
     #[arg(long, value_name = "HOST:PORT,..", value_delimiter = ',')]
     assigners: Vec<Address>,
     /// Print the results and all samples as one JSON object on a line

@@ -81,7 +81,7 @@ pub(super) async fn run(args: DevArgs) -> Result<ExitCode, UserError> {
         (false, Launch::Gated { has_only_copy: true, .. } | Launch::Linked { .. })
             if store.is_none() =>
         {
-            ("stopped; the servers' memory is gone\n", ExitCode::SUCCESS)
+            ("stopped; the servers' state is gone\n", ExitCode::SUCCESS)
         }
         (false, _) => {
             ("stopped, but a server has failed or lost work; see above\n", ExitCode::FAILURE)

@@ -14,47 +14,52 @@ use crate::dev::own_server::store_file::DEFAULT_FILE;
 use crate::dev::proxy::DevRoute;
 use crate::dev::{DevArgs, parse_key, with_short_rounds};
 
+/// The heading of these options in `--help`.
+pub(in crate::dev) const OWN_SERVER_HEADING: &str = "Your own server";
+
 /// The user's own server.
 #[derive(Debug, Args)]
-#[command(next_help_heading = "Your own server")]
+#[command(next_help_heading = OWN_SERVER_HEADING)]
 #[command(group = ArgGroup::new("own_server").args(["command", "service"]).multiple(true)
     .conflicts_with_all(["load", "replay", "rate", "json", "add_task_at", "drain_task_at"]))]
 pub(crate) struct OwnServerArgs {
-    /// A YAML file with the job, key, command, hook and health check; flags override it
+    /// A service file: YAML with the job, key, command, hook and health check. Flags override the
+    /// file
     #[arg(long, value_name = "FILE")]
     pub(crate) service: Option<PathBuf>,
-    /// For browser sessions, in place of --key: the proxy gives each new visitor a cookie of this
-    /// name, which your server must not use itself. Without --hook, a live session stays at its
-    /// server
+    /// Shard browser sessions, in place of --key. The proxy gives each new visitor a cookie of this
+    /// name, which your server must not use itself. Without --hook, a session stays on its server
+    /// while it is in use
     #[arg(long, value_name = "NAME", requires = "own_server", conflicts_with_all = ["key", "new_key"])]
     pub(crate) session_cookie: Option<SessionCookie>,
-    /// Run without gates, for a program that links the library and reads its settings from the
-    /// environment; with --key there is a proxy too
+    /// Run without gates, for a service that links the library and reads its settings from the
+    /// environment. With --key, a proxy runs too
     #[arg(long, requires = "own_server")]
     linked: bool,
-    /// Give the servers an SQLite file as their store, so that their state outlasts crashes and
-    /// this command; behind gates it needs --hook, and includes --carry [default:
+    /// Save the servers' state in an SQLite file, so that it survives crashes and restarts of this
+    /// command. Behind gates, this needs --hook and includes --carry [default:
     /// mandoline-dev.sqlite]
     #[arg(long, value_name = "FILE", requires = "own_server")]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = DEFAULT_FILE)]
     store: Option<PathBuf>,
-    /// The server's path for a POST with the keys that it has to store and forget
+    /// The hook: a path on your server to which the gate POSTs the keys to save and evict
     #[arg(long, value_name = "/PATH", requires = "own_server")]
     hook: Option<String>,
-    /// A path at which a healthy server answers 2xx [default: it accepts connections]
+    /// A path at which a healthy server responds with 2xx [default: the server only has to accept
+    /// connections]
     #[arg(long, value_name = "/PATH", requires = "own_server")]
     health: Option<String>,
-    /// Move the server's memory along with its keys, by GET and PUT at the hook's path; a key is
-    /// forgotten after an idle day
+    /// Copy each key's state to the next server when the key moves, by GET and PUT at the hook's
+    /// path. A key that is idle for a day is evicted
     #[arg(long, requires = "own_server")]
     carry: bool,
-    /// With --carry, take a key's memory before its WebSockets and event streams close
+    /// With --carry, copy a key's state before closing its WebSockets and event streams
     #[arg(long, requires = "own_server")]
     pause_sockets: bool,
-    /// Give a request without a key a random one, in the header Mandoline-New-Key
+    /// Give each request that has no key a random one, in the header Mandoline-New-Key
     #[arg(long, requires = "own_server")]
     new_key: bool,
-    /// Keep moving all keys, to show whether their state survives a move
+    /// Keep moving all keys between the servers, to test whether their state survives a move
     #[arg(long, requires = "own_server")]
     pub(super) shuffle: bool,
     /// The command that starts your server
@@ -103,7 +108,7 @@ impl OwnServerArgs {
         let keeps_sessions = route.session_cookie.is_some() && !has_hook;
         if keeps_sessions && spec.consistency != Consistency::Exclusive {
             return Err(UserError::new("--session-cookie needs an exclusive job, or --hook")
-                .because("only there does a move wait for a live session"));
+                .because("a move waits for a live session only in an exclusive job"));
         }
         let carries = self.carry || service.is_some_and(|it| it.carry);
         Ok(Launch::Gated { agent_words, has_only_copy: carries || keeps_sessions })

@@ -14,7 +14,11 @@ use crate::dev::own_server::options::Launch;
 pub(super) async fn until_ready(plane: &ControlPlane, launch: &Launch, tasks: u16) {
     let served = plane.newest.served_by(tasks.into());
     if let Launch::Gated { .. } = launch {
-        return remind_until(served, "all servers are healthy; their lines above say why").await;
+        return remind_until(
+            served,
+            "all servers are healthy; their output above shows what is wrong",
+        )
+        .await;
     }
     let goal = format!(
         "all servers have joined the job {}. If the build is over, check that the program calls Keyed::from_env or Environment::read; any other server runs without --linked",

@@ -91,8 +91,8 @@ impl DevTask {
                     }
                     Launch::Linked { .. } => "the address in its variable MANDOLINE_LISTEN",
                 };
-                return Err(UserError::new(format!("{name} has ended at its start ({status})"))
-                    .try_this(format!("read its lines above. The command has to run on, and to listen at {address}")));
+                return Err(UserError::new(format!("{name} exited while starting ({status})"))
+                    .try_this(format!("read its output above. The command has to keep running, and to listen at {address}")));
             }
             let has_run_long = began.elapsed() > PAUSE_MAX;
             pause = if has_run_long { PAUSE_MIN } else { (2 * pause).clamp(PAUSE_MIN, PAUSE_MAX) };
