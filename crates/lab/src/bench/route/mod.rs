@@ -36,7 +36,7 @@ use crate::quantile::upper_median;
 /// other crate with the same hash function, and half as long as the fastest with its default one.
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
-pub struct RouteArgs {
+pub(super) struct RouteArgs {
     /// Number of batches for each contender; the result is their median
     #[arg(long, default_value_t = 101, value_parser = clap::value_parser!(u16).range(3..=10_000))]
     batches: u16,
@@ -102,7 +102,7 @@ impl LookupContender {
 }
 
 /// Runs the benchmark until its end or a signal.
-pub async fn run(args: RouteArgs) -> Result<ExitCode, UserError> {
+pub(super) async fn run(args: RouteArgs) -> Result<ExitCode, UserError> {
     let stop = shutdown_signal::on_signal()?;
     // Measures on its own thread, away from the runtime's other tasks.
     let measuring = tokio::task::spawn_blocking(move || measure(&args));
