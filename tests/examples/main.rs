@@ -17,7 +17,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::{Command, Output, Stdio};
 
-use mandoline_tests::command::{assert_success, command_of, run};
+use mandoline_tests::command::{assert_success, command_of};
 use mandoline_tests::jobs::until_job_applied;
 use mandoline_tests::nodes::SingleNode;
 use mandoline_tests::paths::{program, repository_path};
@@ -29,21 +29,21 @@ use serde_json::Value;
 /// An assigner with one job.
 struct Scene {
     assigner: String,
-    _node: SingleNode,
+    node: SingleNode,
 }
 
 impl Scene {
     /// Creates a job with this spec.
     fn start(spec: &str) -> Self {
         let node = SingleNode::spawn(&[]);
-        let assigner = node.address.to_string();
+        let assigner = node.assigner.clone();
         until_job_applied(&assigner, spec);
-        Self { assigner, _node: node }
+        Self { assigner, node }
     }
 
     /// Runs an operator's command.
     fn operator(&self, args: &[&str]) -> Output {
-        run(&[args, &["--assigners", &self.assigner]].concat())
+        self.node.run(args)
     }
 
     /// Waits until this many tasks serve the job, and then freezes it. Otherwise keys could move,

@@ -12,7 +12,7 @@ use mandoline_proto::pb;
 use mandoline_proto::pb::assignments_client::AssignmentsClient;
 use mandoline_tests::command::{run, text};
 use mandoline_tests::http::ask;
-use mandoline_tests::jobs::{apply_job, cluster_with_job};
+use mandoline_tests::jobs::{apply_job, cluster_with_job, cluster_with_task};
 use mandoline_tests::paths::{needed_path, program, tls_file};
 use mandoline_tests::ports::{free_address, free_ports, local};
 use mandoline_tests::process::Process;
@@ -85,9 +85,7 @@ async fn a_move_and_a_caller_that_hang_are_alarms() {
         prepare_within: 10 * long,
         ..JobSpec::new("kv".parse().unwrap())
     };
-    let cluster = cluster_with_job(1, &pb::JobSpec::from(&spec)).await;
-    let _serves = cluster.start_task("kv-0").unwrap();
-    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
+    let (cluster, _serves) = cluster_with_task(&pb::JobSpec::from(&spec)).await;
 
     // This caller has room for a part of the first assignment, and reads nothing.
     let endpoint = Endpoint::from_shared(format!("http://{}", cluster.nodes[0].client)).unwrap();
@@ -221,9 +219,7 @@ fn a_certificate_that_expires_is_an_alarm() {
 async fn a_hint_is_shown_everywhere_and_fails_no_check() {
     let metrics = vec![pb::Metric { name: "memory".to_owned(), band: 200_000 }];
     let spec = pb::JobSpec { metrics, balance_every_ms: 500, ..kv() };
-    let cluster = cluster_with_job(1, &spec).await;
-    let _task = cluster.start_task("kv-0").unwrap();
-    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
+    let (cluster, _task) = cluster_with_task(&spec).await;
     let assigner = cluster.addresses()[0].to_string();
     let command = |name| run(&[name, "--assigners", &assigner]);
     let hint = "hint metric_missing: job kv: no task reports a value above zero for memory";
@@ -244,7 +240,7 @@ async fn a_crash_is_shown_everywhere_and_only_repeated_ones_fail_the_check() {
     let cluster = cluster_with_job(1, &(&spec).into()).await;
     let assigner = cluster.addresses()[0].to_string();
     let command = |name| run(&[name, "--assigners", &assigner]);
-    let incident = "incident task_lost: job kv: kv-0 crashed or fell silent";
+    let incident = "incident task_lost: job kv: kv-0 crashed or stopped sending heartbeats";
     let is_gone = async |cluster: &Cluster| {
         cluster.status(0).await.ok()?.jobs.pop()?.tasks.is_empty().then_some(())
     };

@@ -7,9 +7,9 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt as _;
 
 use mandoline_tests::command::{assert_fails, json, run, text};
+use mandoline_tests::nodes::spawn_node;
 use mandoline_tests::paths::{path_in, program, tls_file, write_file};
 use mandoline_tests::ports::{free_address, free_addresses};
-use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use serde_json::Value;
 
@@ -199,9 +199,8 @@ fn soak_measures_each_process_of_a_cluster_with_tls_and_cleans_up() {
     let certificate = tls_file("node.pem");
     let key = tls_file("node.key");
     let access = ["--tls-ca", &authority, "--token-file", &token];
-    let node = ["assigner", "--init", "--listen", &assigner, "--peer-listen", &peer];
-    let own = ["--data-dir", &data, "--tls-cert", &certificate, "--tls-key", &key];
-    let _node = Process::start(&[&node[..], &own, &access].concat());
+    let own = ["--init", "--tls-cert", &certificate, "--tls-key", &key];
+    let _node = spawn_node(&assigner, &peer, &data, &[&own[..], &access].concat());
     let to_cluster = [&["--assigners", &assigner], &access[..]].concat();
     let output_of = |args: &[&str]| run(&[args, &to_cluster].concat());
     until("a leader", || {

@@ -8,22 +8,23 @@ use std::path::Path;
 use std::process::Command;
 
 use mandoline_proto::pb;
-use mandoline_tests::command::{json, mandoline, run, text};
+use mandoline_tests::command::{json, run, text};
 use mandoline_tests::http::{ask, until_ready};
 use mandoline_tests::jobs::apply_job;
-use mandoline_tests::ports::{free_ports, local};
+use mandoline_tests::nodes::node_command;
+use mandoline_tests::paths::{path_in, program};
+use mandoline_tests::ports::{free_addresses, free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use prost::Message as _;
 
 /// Returns the command that starts a node with its data in `dir`, and the node's address.
 fn node(dir: &Path) -> (Command, SocketAddr) {
-    let ports = free_ports(2);
-    let listen = local(ports[0]).to_string();
-    let peer = local(ports[1]).to_string();
-    let data = dir.join("data");
-    let args = ["assigner", "--init", "--listen", &listen, "--peer-listen", &peer, "--data-dir"];
-    (mandoline(&[&args[..], &[data.to_str().unwrap()]].concat()), local(ports[0]))
+    let [listen, peer] = free_addresses();
+    let data = path_in(dir, "data");
+    let mut command = node_command(program(), &listen.to_string(), &peer.to_string(), &data);
+    command.arg("--init");
+    (command, listen)
 }
 
 /// Sends raw bytes by HTTP/1.1, and returns the status of the answer.

@@ -8,11 +8,11 @@ use std::process::Command;
 use mandoline_lab::bench::processes::ProxyOptions;
 use mandoline_tests::command::text;
 use mandoline_tests::http::ask;
-use mandoline_tests::jobs::cluster_with_job;
+use mandoline_tests::jobs::cluster_with_task;
 use mandoline_tests::paths::{needed_path, repository_path};
 use mandoline_tests::ports::free_address;
 use mandoline_tests::process::Process;
-use mandoline_tests::wait::{TEST_TIMEOUT, until};
+use mandoline_tests::wait::until;
 use serde_json::Value;
 
 use crate::callers::{Callers, kv};
@@ -74,9 +74,7 @@ fn series(prometheus: SocketAddr, query: &str) -> Option<usize> {
 #[ignore = "needs Prometheus"]
 async fn each_panel_finds_data() {
     let programs = needed_path("MANDOLINE_PROMETHEUS");
-    let cluster = cluster_with_job(1, &kv()).await;
-    let _task = cluster.start_task("kv-0").unwrap();
-    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
+    let (cluster, _task) = cluster_with_task(&kv()).await;
     let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
     let _callers = Callers::start(proxy.address, 60);
     let config = cluster.dir().join("prometheus.yml");

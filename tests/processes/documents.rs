@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-use mandoline_tests::command::{json, run, run_with, text};
+use mandoline_tests::command::{run, text};
 use mandoline_tests::http::{ask, metrics_page};
 use mandoline_tests::nodes::SingleNode;
 use mandoline_tests::ports::{free_address, free_addresses};
@@ -13,31 +13,21 @@ use mandoline_tests::wait::until;
 
 const HELLO: &str = "routes: [{name: hello, path: /hello, job: kv, key: host}]\n";
 
-/// An assigner, which can die.
+/// An assigner, and a folder for the files of its proxies.
 pub(super) struct Scene {
     pub(super) assigner: String,
-    node: Option<SingleNode>,
+    pub(super) node: SingleNode,
     pub(super) dir: tempfile::TempDir,
 }
 
 impl Scene {
     pub(super) fn start(more: &[&str]) -> Self {
-        let dir = tempfile::tempdir().unwrap();
         let node = SingleNode::start(more);
-        let assigner = node.address.to_string();
-        Self { assigner, node: Some(node), dir }
-    }
-
-    /// Runs a command with a text as its input, and checks its exit code and its output.
-    pub(super) fn check(&self, args: &[&str], input: &str, code: i32, expected: &str) {
-        let output = run_with(&[args, &["--assigners", &self.assigner]].concat(), input);
-        let printed = text(&output.stdout) + &text(&output.stderr);
-        assert_eq!(output.status.code(), Some(code), "{args:?}: {printed}");
-        assert!(printed.contains(expected), "{args:?} does not say {expected:?}: {printed}");
+        Self { assigner: node.assigner.clone(), node, dir: tempfile::tempdir().unwrap() }
     }
 
     pub(super) fn set(&self, name: &str, input: &str) {
-        self.check(&["config", "set", name, "-"], input, 0, "was set");
+        self.node.check_with(&["config", "set", name, "-"], input, 0, "was set");
     }
 }
 
@@ -131,7 +121,7 @@ fn documents_reach_ten_proxies_and_outlive_the_assigners() {
     let explained = text(&run(&["proxy", "explain", "--proxy", &admin, "--url", url]).stdout);
     assert!(explained.contains("the document routes/hello.yaml, version 1"), "{explained}");
 
-    drop(scene.node.take());
+    scene.node.kill();
     drop(proxies.remove(0).process);
     let restarted = TestProxy::start(&folder, 0, &scene.assigner);
     for path in ["/own", "/hello", "/other"] {
@@ -152,7 +142,7 @@ fn mistakes_elsewhere_do_not_hold_documents_up() {
         proxy.requests
     );
     until("the mistake to be reported", || {
-        let output = run(&["check", "--assigners", &scene.assigner]);
+        let output = scene.node.run(&["check"]);
         text(&output.stdout).contains(&named).then_some(())
     });
     assert_eq!(proxy.edit("path: /own,", "path: /own, script: 'document:own.lua',"), 200);
@@ -193,7 +183,7 @@ fn a_document_beyond_its_limits_keeps_its_former_version() {
     proxy.reaches("/carts", true);
     scene.set("routes/carts.yaml", &route("/stolen", "sessions"));
     until("the mistake to be reported", || {
-        let output = run(&["check", "--assigners", &scene.assigner]);
+        let output = scene.node.run(&["check"]);
         text(&output.stdout).contains("this document may not lead to sessions").then_some(())
     });
     assert!(proxy.routes("/carts") && !proxy.routes("/stolen"));
@@ -223,7 +213,7 @@ fn a_distributor_has_documents_from_its_cache() {
     let first = distributor();
     until("the documents to be cached", || cache.join("documents").exists().then_some(()));
     drop(first);
-    drop(scene.node.take());
+    scene.node.kill();
     let _second = distributor();
     let proxy = TestProxy::start(scene.dir.path(), 0, &relay);
     proxy.reaches("/hello", true);
@@ -238,27 +228,27 @@ fn operators_change_documents_by_version() {
     let scene = Scene::start(&["--operator-token-file", token]);
     let name = "routes/hello.yaml";
     let set = ["config", "set", name, "-"];
-    scene.check(&set, HELLO, 2, "needs the token of operators");
-    scene.check(&["purge", "/a"], "", 0, "1 purge is on the way");
+    scene.node.check_with(&set, HELLO, 2, "needs the token of operators");
+    scene.node.check(&["purge", "/a"], 0, "1 purge is on the way");
     let with = |args: &[&str], input: &str, code: i32, expected: &str| {
-        scene.check(&[args, &["--token-file", token]].concat(), input, code, expected);
+        scene.node.check_with(&[args, &["--token-file", token]].concat(), input, code, expected);
     };
     with(&set, HELLO, 0, "is at version 1");
     with(&set, HELLO, 0, "is at version 1");
     with(&[&set[..], &["--if-version", "1"]].concat(), "routes: []\n", 0, "is at version 2");
     with(&[&set[..], &["--if-version", "1"]].concat(), HELLO, 2, "is at version 2, not 1: read it");
-    scene.check(&["config", "get", name], "", 0, "routes: []");
-    scene.check(&["config", "get", name, "--at", "1"], "", 0, HELLO);
+    scene.node.check(&["config", "get", name], 0, "routes: []");
+    scene.node.check(&["config", "get", name, "--at", "1"], 0, HELLO);
     let strict = [&set[..], &["--strict"]].concat();
     with(&strict, "routes: [{jbo: kv}]\n", 2, "did you mean \"job\"?");
     with(&["config", "delete", name], "", 0, "was deleted");
-    scene.check(&["config", "get", name], "", 2, "there is no document routes/hello.yaml");
+    scene.node.check(&["config", "get", name], 2, "there is no document routes/hello.yaml");
     with(&["config", "rollback", name, "--to", "1"], "", 0, "is at version 4");
-    scene.check(&["config", "get", name], "", 0, HELLO);
+    scene.node.check(&["config", "get", name], 0, HELLO);
     with(&["config", "rollback", "none"], "", 2, "there is no document none");
     with(&["config", "set", "../x", "-"], "", 2, "is no name for a document");
     with(&set, &"x".repeat(300_000), 2, "the limit is 262144");
-    let list = json(&["config", "history", name, "-o", "json", "--assigners", &scene.assigner]);
+    let list = scene.node.json(&["config", "history", name]);
     let versions: Vec<_> = list.as_array().unwrap().iter().map(|one| &one["version"]).collect();
     assert_eq!(versions, [4, 3, 2, 1]);
     assert_eq!(list[0]["why"], "back to version 1");

@@ -6,6 +6,7 @@ use std::ops::RangeInclusive;
 
 use mandoline_tests::command::{assert_success, run, run_with};
 use mandoline_tests::http::{ask, until_ready};
+use mandoline_tests::nodes::spawn_node;
 use mandoline_tests::ports::local;
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
@@ -53,9 +54,9 @@ impl HostedCluster {
     pub(crate) fn start_node(&mut self, host: usize, more: &[&str]) {
         let [listen, peer] = [CLIENT_PORT, PEER_PORT].map(|port| port_of(host, port).to_string());
         let dir = self.data.path().join(host.to_string());
-        let own = ["assigner", "--insecure", "--listen", &listen, "--peer-listen", &peer];
-        let args = [&own[..], &["--data-dir", dir.to_str().unwrap()], more].concat();
-        self.nodes[host - 1] = Some(self.hosts.within(host, || Process::start(&args)));
+        let flags = [&["--insecure"], more].concat();
+        let spawn = || spawn_node(&listen, &peer, dir.to_str().unwrap(), &flags);
+        self.nodes[host - 1] = Some(self.hosts.within(host, spawn));
     }
 
     /// Kills a node, wipes its disk, and has it join as a new one.

@@ -11,7 +11,7 @@ use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
 use mandoline_tests::command::{run, run_with, text};
 use mandoline_tests::http::ask;
-use mandoline_tests::jobs::cluster_with_job;
+use mandoline_tests::jobs::{cluster_with_job, cluster_with_task};
 use mandoline_tests::paths::path_in;
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
@@ -25,9 +25,7 @@ use crate::callers::kv;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_hottest_key_is_shown_as_its_callers_write_it() {
-    let cluster = cluster_with_job(1, &kv()).await;
-    let task = cluster.start_task("kv-0").unwrap();
-    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
+    let (cluster, task) = cluster_with_task(&kv()).await;
     let assigners = cluster.addresses()[0].to_string();
     until("the hottest key to be named", || {
         for _ in 0..100 {

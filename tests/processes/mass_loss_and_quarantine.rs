@@ -8,9 +8,8 @@ use std::thread::JoinHandle;
 use std::time::Duration;
 
 use mandoline_core::key_hash::SliceKey;
-use mandoline_tests::command::{assert_fails, assert_success, json, mandoline, run, text};
+use mandoline_tests::command::{assert_fails, assert_success, mandoline, text};
 use mandoline_tests::http::{ask, metrics_page};
-use mandoline_tests::jobs::apply_job;
 use mandoline_tests::nodes::SingleNode;
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
@@ -20,48 +19,25 @@ use serde_json::Value;
 
 use crate::alarms::raised;
 
-struct Scene {
-    assigner: String,
-    node: SingleNode,
+fn task_args<'a>(node: &'a SingleNode, name: &'a str, listen: &'a str) -> Vec<&'a str> {
+    node.to(&["demo", "task", "--name", name, "--listen", listen])
 }
 
-impl Scene {
-    /// Starts a node and a job.
-    fn start(spec: &str) -> Self {
-        let node = SingleNode::start(&[]);
-        let assigner = node.address.to_string();
-        apply_job(&assigner, spec);
-        Self { assigner, node }
-    }
+fn job(node: &SingleNode) -> Value {
+    node.json(&["job", "get", "kv"])
+}
 
-    fn to<'a>(&'a self, args: &[&'a str]) -> Vec<&'a str> {
-        [args, &["--assigners", &self.assigner]].concat()
-    }
-
-    fn task<'a>(&'a self, name: &'a str, listen: &'a str) -> Vec<&'a str> {
-        self.to(&["demo", "task", "--name", name, "--listen", listen])
-    }
-
-    fn job(&self) -> Value {
-        json(&self.to(&["job", "get", "kv", "-o", "json"]))
-    }
-
-    fn metric(&self, name: &str) -> String {
-        let page = metrics_page(self.node.address);
-        let begins = format!("mandoline_assigner_{name}{{job=\"kv\"}} ");
-        let line = page.lines().find_map(|line| line.strip_prefix(&begins));
-        line.unwrap_or_else(|| panic!("no {name}: {page}")).to_owned()
-    }
-
-    fn refused(&self, args: &[&str], expected: &str) {
-        assert_fails(&self.to(args), 2, expected);
-    }
+fn metric(node: &SingleNode, name: &str) -> String {
+    let page = metrics_page(node.address);
+    let begins = format!("mandoline_assigner_{name}{{job=\"kv\"}} ");
+    let line = page.lines().find_map(|line| line.strip_prefix(&begins));
+    line.unwrap_or_else(|| panic!("no {name}: {page}")).to_owned()
 }
 
 /// Waits until this many tasks serve.
-fn serving(scene: &Scene, count: usize) {
+fn serving(node: &SingleNode, count: usize) {
     until("all tasks to serve", || {
-        let tasks = scene.job()["tasks"].clone();
+        let tasks = job(node)["tasks"].clone();
         let tasks = tasks.as_array()?;
         let serve = tasks.iter().all(|task| task["slices"].as_u64() > Some(0));
         (tasks.len() == count && serve).then_some(())
@@ -70,66 +46,66 @@ fn serving(scene: &Scene, count: usize) {
 
 /// Waits until a round of the balancer, one a second, moves nothing. Tasks that joined late may
 /// still get slices.
-fn at_rest(scene: &Scene) -> Value {
+fn at_rest(node: &SingleNode) -> Value {
     until("the balancer to rest", || {
-        let before = scene.job();
+        let before = job(node);
         std::thread::sleep(Duration::from_millis(1_500));
-        let now = scene.job();
+        let now = job(node);
         (now["churn"] == before["churn"]).then_some(now)
     })
 }
 
 #[test]
 fn most_tasks_stopped_at_once_lose_nothing_until_somebody_knows_better() {
-    let scene = Scene::start("name: kv\nheartbeat: 200ms\nbalance_every: 1s\nlease: 2s\n");
+    let node = SingleNode::with_job("name: kv\nheartbeat: 200ms\nbalance_every: 1s\nlease: 2s\n");
     let tasks: Vec<Process> = (0..5)
-        .map(|index| Process::start(&scene.task(&format!("kv-{index}"), "127.0.0.1:0")))
+        .map(|index| Process::start(&task_args(&node, &format!("kv-{index}"), "127.0.0.1:0")))
         .collect();
-    serving(&scene, 5);
-    scene.refused(&["task", "believe-lost", "--job", "kv"], "its brake is off");
-    scene.refused(&["task", "believe-lost", "--job", "nope"], "there is no job nope");
-    assert_eq!(scene.metric("brake_holding"), "0");
+    serving(&node, 5);
+    assert_fails(&node.to(&["task", "believe-lost", "--job", "kv"]), 2, "its brake is off");
+    assert_fails(&node.to(&["task", "believe-lost", "--job", "nope"]), 2, "there is no job nope");
+    assert_eq!(metric(&node, "brake_holding"), "0");
 
     let stop = |signal| tasks[..3].iter().for_each(|task| task.signal(signal));
     let held = |count: usize| {
         until("the brake to hold", || {
-            let job = scene.job();
+            let job = job(&node);
             (job["brake"]["missing"].as_array()?.len() == count).then_some(job)
         })
     };
-    let before = at_rest(&scene);
+    let before = at_rest(&node);
     stop(Signal::STOP);
     let during = held(3);
     assert_eq!(during["brake"]["tasks"], 5);
     assert_eq!(during["tasks"].as_array().unwrap().len(), 5, "{during}");
     assert_eq!((&during["churn"], &during["unserved"]), (&before["churn"], &0.into()));
     assert_eq!(
-        (scene.metric("brake_holding"), scene.metric("brake_missing_tasks")),
+        (metric(&node, "brake_holding"), metric(&node, "brake_missing_tasks")),
         ("1".into(), "3".into())
     );
-    raised(&scene.assigner, "tasks_missing");
-    let status = text(&run(&scene.to(&["status"])).stdout);
+    raised(&node.assigner, "tasks_missing");
+    let status = text(&node.run(&["status"]).stdout);
     assert!(status.contains("ALARM  job kv: 3 of 5 tasks are missing at once"), "{status}");
     assert!(status.contains("mandoline task believe-lost kv"), "{status}");
-    assert_eq!(ask(scene.node.address, "GET", "/readyz", "").unwrap().status, 200);
+    assert_eq!(ask(node.address, "GET", "/readyz", "").unwrap().status, 200);
 
     stop(Signal::CONT);
-    until("the brake to let go", || scene.job()["brake"].is_null().then_some(()));
+    until("the brake to let go", || job(&node)["brake"].is_null().then_some(()));
     until("all tasks to be connected", || {
-        let tasks = scene.job()["tasks"].clone();
+        let tasks = job(&node)["tasks"].clone();
         tasks.as_array()?.iter().all(|task| task["connected"] == true).then_some(())
     });
-    let after = scene.job();
+    let after = job(&node);
     assert_eq!(after["tasks"].as_array().unwrap().len(), 5);
     assert_eq!(after["churn"]["moves"], before["churn"]["moves"], "all well without a move");
 
     stop(Signal::STOP);
     held(3);
-    let output = run(&scene.to(&["task", "believe-lost", "--job", "kv"]));
+    let output = node.run(&["task", "believe-lost", "--job", "kv"]);
     assert_success(&output);
     assert_eq!(text(&output.stdout), "confirmed as lost: kv-0, kv-1, kv-2\n");
     until("the others to serve everything", || {
-        let job = scene.job();
+        let job = job(&node);
         let left = job["tasks"].as_array()?.len();
         (left == 2 && job["unserved"] == 0 && job["brake"].is_null()).then_some(())
     });
@@ -183,7 +159,7 @@ impl Drop for Supervisor {
 
 #[test]
 fn a_key_that_crashes_tasks_is_confined_to_one_and_shown() {
-    let scene = Scene::start(
+    let node = SingleNode::with_job(
         "name: kv\nheartbeat: 100ms\nbalance_every: 1s\nlease: 2s\nbrake: 100%\nconfine_after: 3\n",
     );
     let ports = free_ports(4);
@@ -191,12 +167,12 @@ fn a_key_that_crashes_tasks_is_confined_to_one_and_shown() {
         .map(|index| {
             let name = format!("kv-{index}");
             let listen = local(ports[index]).to_string();
-            let args = scene.task(&name, &listen);
+            let args = task_args(&node, &name, &listen);
             let args = [&args[..], &["--crash-on", "poison"]].concat();
             Supervisor::start(args.into_iter().map(str::to_owned).collect())
         })
         .collect();
-    serving(&scene, 4);
+    serving(&node, 4);
     // A caller keeps requesting the key from the task that serves it.
     let ask_all = || {
         for port in &ports {
@@ -212,16 +188,16 @@ fn a_key_that_crashes_tasks_is_confined_to_one_and_shown() {
     };
     let quarantine = until("the key to be quarantined", || {
         ask_all();
-        scene.job()["confined"].as_array()?.iter().find(has_key).cloned()
+        job(&node)["confined"].as_array()?.iter().find(has_key).cloned()
     });
     assert!(quarantine["crashes"].as_array().unwrap().len() >= 3, "{quarantine}");
     let keeper = quarantine["task"].as_str().unwrap().to_owned();
-    let status = text(&run(&scene.to(&["status"])).stdout);
+    let status = text(&node.run(&["status"]).stdout);
     let expected =
         format!("crashes tasks and is quarantined on {keeper}, which serves nothing else");
     assert!(status.contains(&expected) && status.contains("assignment release kv"), "{status}");
-    assert_ne!(scene.metric("job_confined"), "0");
-    raised(&scene.assigner, "keys_quarantined");
+    assert_ne!(metric(&node, "job_confined"), "0");
+    raised(&node.assigner, "keys_quarantined");
 
     // From here on, no other task crashes, even with many requests. A task with an old assignment
     // may still crash once more.
@@ -248,8 +224,8 @@ fn a_key_that_crashes_tasks_is_confined_to_one_and_shown() {
     assert_eq!(crashes(&others), others_before, "no other died");
 
     let slice = quarantine["slice"].as_str().unwrap();
-    assert_success(&run(&scene.to(&["assignment", "release", "kv", slice])));
-    scene.refused(&["assignment", "release", "kv", slice], "has no quarantine of");
-    scene.refused(&["assignment", "release", "nope", slice], "there is no job nope");
+    assert_success(&node.run(&["assignment", "release", "kv", slice]));
+    assert_fails(&node.to(&["assignment", "release", "kv", slice]), 2, "has no quarantine of");
+    assert_fails(&node.to(&["assignment", "release", "nope", slice]), 2, "there is no job nope");
     println!("crashes by task: {:?}", crashes(&[0, 1, 2, 3]));
 }

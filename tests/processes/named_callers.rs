@@ -11,6 +11,7 @@ use mandoline_core::spec::JobSpec;
 use mandoline_proto::pb;
 use mandoline_tests::command::{assert_success, json, run, run_with, text};
 use mandoline_tests::http::ask;
+use mandoline_tests::nodes::spawn_node;
 use mandoline_tests::paths::{path_in, repository_path, tls_file, write_file};
 use mandoline_tests::ports::{free_address, free_ports, local};
 use mandoline_tests::process::Process;
@@ -54,22 +55,10 @@ fn a_certificate_proves_a_name_and_a_wrong_one_says_why() {
         let listen = &ports[2 * index];
         let peer = &ports[2 * index + 1];
         let data = dir.path(&index.to_string());
-        let args = ["assigner", "--listen", listen, "--peer-listen", peer, "--data-dir", &data];
-        let certificate = "node.pem";
-        let key = "node.key";
-        let revoked = tls_file("callers.crl");
-        let own = [
-            "--tls-cert",
-            &tls_file(certificate),
-            "--tls-key",
-            &tls_file(key),
-            "--tls-crl",
-            &revoked,
-        ]
-        .map(ToOwned::to_owned);
-        let own: Vec<&str> = own.iter().map(String::as_str).collect();
+        let [certificate, key, revoked] = ["node.pem", "node.key", "callers.crl"].map(tls_file);
+        let own = ["--tls-cert", &certificate, "--tls-key", &key, "--tls-crl", &revoked];
         let more = ["--tls-ca", &authorities, "--access-file", &access_file];
-        Process::start(&[&args[..], &own, &more, start].concat())
+        spawn_node(listen, peer, &data, &[&own[..], &more, start].concat())
     };
     let first = node(0, &["--init"]);
     let as_caller = |name: &str, at: &str, args: &[&str]| {
@@ -101,9 +90,9 @@ fn a_certificate_proves_a_name_and_a_wrong_one_says_why() {
         (
             "carts",
             &["assignment", "freeze", "sessions"][..],
-            "carts may not do this: it needs the right `operate sessions`",
+            "carts may not do this: it needs the permission `operate sessions`",
         ),
-        ("carts", &["audit"], "needs the right `admin`"),
+        ("carts", &["audit"], "needs the permission `admin`"),
         (
             "stranger",
             &status,
@@ -136,7 +125,7 @@ fn a_certificate_proves_a_name_and_a_wrong_one_says_why() {
             .map(|alarm| alarm["what"].to_string())
     };
     let what = until("the alarm about the file", || alarm("access_file_invalid"));
-    assert!(what.contains("is no right"), "{what}");
+    assert!(what.contains("is not a permission"), "{what}");
     assert!(as_caller("carts", &ports[0], &freeze).status.success());
     dir.write("access.yaml", &access.replace("operate carts", "call carts"));
     until("carts to lose a right", || {
@@ -374,8 +363,8 @@ fn teams_are_apart() {
         let listen = &ports[2 * index];
         let peer = &ports[2 * index + 1];
         let data = dir.path(&index.to_string());
-        let args = ["assigner", "--listen", listen, "--peer-listen", peer, "--data-dir", &data];
-        start(&[&args[..], how, &shared].concat(), "nodes")
+        let own = ["--token-file", &token("nodes")];
+        spawn_node(listen, peer, &data, &[how, &shared, &own].concat())
     };
     let _first = node(0, &["--init", "--autosharding"]);
     let _second = node(1, &["--join", &ports[1]]);
@@ -542,13 +531,9 @@ impl TeamNode {
         let [port, peer] = <[u16; 2]>::try_from(free_ports(2)).unwrap();
         let port = local(port).to_string();
         let peer = local(peer).to_string();
-        let address_flags =
-            ["--listen", &port, "--peer-listen", &peer, "--data-dir", &dir.path("data")];
-        let access = ["--access-file", &dir.path("access/access.yaml")];
+        let access = ["--init", "--access-file", &dir.path("access/access.yaml")];
         let token = ["--token-file", &dir.path("access/nodes.token")];
-        let node = Process::start(
-            &[&["assigner", "--init"], &address_flags[..], &access, &token].concat(),
-        );
+        let node = spawn_node(&port, &peer, &dir.path("data"), &[&access[..], &token].concat());
         let started = Self { dir, port, _node: node };
         for job in ["carts", "sessions"] {
             until("the job to be made", || {
@@ -618,7 +603,7 @@ fn the_job_of_another_team_is_refused_and_not_called_missing() {
         let refused = node.run("carts", command, "");
         let why = text(&refused.stderr);
         assert_eq!(refused.status.code(), Some(2), "{command:?}: {why}");
-        assert!(why.contains("needs the right `call "), "{command:?}: {why}");
+        assert!(why.contains("needs the permission `call "), "{command:?}: {why}");
     }
     let check = text(&node.run("operators", &["check"], "").stdout);
     assert!(check.contains("call sessions"), "{check}");

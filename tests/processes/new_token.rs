@@ -115,8 +115,7 @@ fn only_nodes_with_the_operators_token_join() {
         let data = path(&format!("n{index}"));
         let client = &ports[2 * index];
         let peer = &ports[2 * index + 1];
-        let args = ["assigner", "--listen", client, "--peer-listen", peer, "--data-dir", &data];
-        Process::start(&[&args[..], &["--token-file", &token], more].concat())
+        spawn_node(client, peer, &data, &[&["--token-file", &token], more].concat())
     };
     let ask_as = |file: &str, args: &[&str]| {
         json(&[args, &["-o", "json", "--assigners", &ports[0], "--token-file", file]].concat())

@@ -1,87 +1,31 @@
 //! Pauses by the command line. They go from the log to all followers of the flags, survive
 //! restarts, and work through a real proxy.
 
-use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline::flags::Follower;
 use mandoline_core::pause_flags::{Flags, PauseCounts, PauseId, PausePhase, PauseReport};
-use mandoline_tests::command::{json, run, text};
-use mandoline_tests::http::{ask, metrics_page, until_ready};
-use mandoline_tests::jobs::apply_job;
-use mandoline_tests::nodes::{Nodes, spawn_node};
-use mandoline_tests::paths::path_in;
+use mandoline_tests::command::{assert_success, run, text};
+use mandoline_tests::http::{ask, metrics_page};
+use mandoline_tests::nodes::{Nodes, SingleNode};
 use mandoline_tests::ports::{free_address, free_ports, local};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use serde_json::Value;
 use tokio::time::Instant;
 
-/// A test's own assigner, which can die and come back.
-struct Scene {
-    assigner: String,
-    http: SocketAddr,
-    peer: String,
-    node: Option<Process>,
-    data: tempfile::TempDir,
+const SPEC: &str = "name: kv\n";
+
+/// Adds a pause of the job, and returns its id.
+fn add_pause(node: &SingleNode, lasts: &str, more: &[&str]) -> String {
+    let added = node.json(&[&["pause", "add", "--job", "kv", "--for", lasts], more].concat());
+    added["pause"].as_str().unwrap().to_owned()
 }
 
-impl Scene {
-    fn start() -> Self {
-        let data = tempfile::tempdir().unwrap();
-        let ports = free_ports(2);
-        let http = local(ports[0]);
-        let peer = local(ports[1]).to_string();
-        let mut scene = Self { assigner: http.to_string(), http, peer, node: None, data };
-        scene.start_node(&["--init"]);
-        apply_job(&scene.assigner, "name: kv\n");
-        scene
-    }
-
-    fn start_node(&mut self, first: &[&str]) {
-        let node =
-            spawn_node(&self.assigner, &self.peer, &path_in(self.data.path(), "node"), first);
-        until_ready(self.http);
-        self.node = Some(node);
-    }
-
-    fn kill_node(&mut self) {
-        drop(self.node.take());
-    }
-
-    fn to<'a>(&'a self, args: &[&'a str]) -> Vec<&'a str> {
-        [args, &["--assigners", &self.assigner]].concat()
-    }
-
-    /// Adds a pause of the job, and returns its id.
-    fn pause(&self, lasts: &str, more: &[&str]) -> String {
-        let add = ["pause", "add", "--job", "kv", "--for", lasts, "-o", "json"];
-        let added = json(&self.to(&[&add[..], more].concat()));
-        added["pause"].as_str().unwrap().to_owned()
-    }
-
-    fn list(&self) -> Vec<Value> {
-        let list = json(&self.to(&["pause", "list", "-o", "json"]));
-        list.as_array().unwrap().clone()
-    }
-
-    /// Runs a command, and returns its exit code and its output.
-    fn ends(&self, args: &[&str]) -> (Option<i32>, String) {
-        let output = run(&self.to(args));
-        (output.status.code(), text(&output.stdout) + &text(&output.stderr))
-    }
-
-    fn check(&self, args: &[&str], code: i32, expected: &str) {
-        let (found, printed) = self.ends(args);
-        assert_eq!(found, Some(code), "{args:?}: {printed}");
-        assert!(printed.contains(expected), "{args:?} does not say {expected:?}: {printed}");
-    }
-
-    fn follow(&self, cache: Option<&Path>) -> Follower {
-        follow(&self.assigner, cache)
-    }
+fn list_pauses(node: &SingleNode) -> Vec<Value> {
+    node.json(&["pause", "list"]).as_array().unwrap().clone()
 }
 
 fn follow(source: &str, cache: Option<&Path>) -> Follower {
@@ -112,62 +56,61 @@ fn reaches(follower: &Follower, wanted: &str) {
 
 #[test]
 fn a_pause_is_added_followed_ended_and_gone_and_nonsense_is_refused() {
-    let scene = Scene::start();
-    let early = scene.follow(None);
-    assert_eq!(scene.list(), [] as [Value; 0]);
-    scene.check(&["pause", "add", "--job", "kv"], 2, "--for");
-    scene.check(&["pause", "add", "--job", "kv", "--for", "0s"], 2, "give 1s to 3600s");
-    scene.check(&["pause", "add", "--job", "kv", "--for", "2h"], 2, "give 1s to 3600s");
-    scene.check(&["pause", "add", "--for", "30s"], 2, "does not say which requests to hold");
-    scene.check(&["pause", "add", "--job", "no", "--for", "30s"], 2, "there is no job no");
-    scene.check(&["pause", "add", "--slice", "f..0", "--for", "30s"], 2, "is no slice");
-    scene.check(&["pause", "add", "--path", "carts", "--for", "30s"], 2, "is no path");
-    scene.check(&["pause", "end", "p9"], 2, "there is no pause p9");
-    scene.check(&["pause", "wait", "p9"], 1, "there is no pause p9");
-    scene.check(&["pause", "end", "--all"], 0, "there are no pauses");
+    let node = SingleNode::with_job(SPEC);
+    let early = follow(&node.assigner, None);
+    assert_eq!(list_pauses(&node), [] as [Value; 0]);
+    node.check(&["pause", "add", "--job", "kv"], 2, "--for");
+    node.check(&["pause", "add", "--job", "kv", "--for", "0s"], 2, "give 1s to 3600s");
+    node.check(&["pause", "add", "--job", "kv", "--for", "2h"], 2, "give 1s to 3600s");
+    node.check(&["pause", "add", "--for", "30s"], 2, "does not say which requests to hold");
+    node.check(&["pause", "add", "--job", "no", "--for", "30s"], 2, "there is no job no");
+    node.check(&["pause", "add", "--slice", "f..0", "--for", "30s"], 2, "is no slice");
+    node.check(&["pause", "add", "--path", "carts", "--for", "30s"], 2, "is no path");
+    node.check(&["pause", "end", "p9"], 2, "there is no pause p9");
+    node.check(&["pause", "wait", "p9"], 1, "there is no pause p9");
+    node.check(&["pause", "end", "--all"], 0, "there are no pauses");
 
     let first =
-        scene.pause("50s", &["--why", "disk swap", "--path", "/kv", "--method", "PUT,POST"]);
+        add_pause(&node, "50s", &["--why", "disk swap", "--path", "/kv", "--method", "PUT,POST"]);
     assert_eq!(first, "p1");
-    let listed = scene.list();
+    let listed = list_pauses(&node);
     assert_eq!((&listed[0]["pause"], &listed[0]["state"]), (&"p1".into(), &"holding".into()));
     assert_eq!(listed[0]["scope"]["methods"], serde_json::json!(["PUT", "POST"]));
     assert_eq!((&listed[0]["why"], &listed[0]["for"]), (&"disk swap".into(), &"50s".into()));
-    scene.check(&["pause", "list"], 0, "job kv, path /kv, method PUT or POST  disk swap");
-    scene.check(&["status"], 0, "requests are paused: p1");
+    node.check(&["pause", "list"], 0, "job kv, path /kv, method PUT or POST  disk swap");
+    node.check(&["status"], 0, "requests are paused: p1");
     reaches(&early, "p1 holding");
-    let late = scene.follow(None);
+    let late = follow(&node.assigner, None);
     reaches(&late, "p1 holding");
 
     // Long enough to be seen on a slow machine.
-    assert_eq!(scene.pause("10s", &["--then", "fail"]), "p2");
+    assert_eq!(add_pause(&node, "10s", &["--then", "fail"]), "p2");
     reaches(&late, "p1 holding, p2 holding");
-    scene.check(&["pause", "end", "p1", "--over", "1h"], 2, "at most 600s");
-    scene.check(&["pause", "end", "p1", "--over", "1s"], 0, "ended: p1");
-    scene.check(&["pause", "wait", "p1"], 1, "was ended");
+    node.check(&["pause", "end", "p1", "--over", "1h"], 2, "at most 600s");
+    node.check(&["pause", "end", "p1", "--over", "1s"], 0, "ended: p1");
+    node.check(&["pause", "wait", "p1"], 1, "was ended");
     // One is removed some time after its release, the other at its own end.
     reaches(&late, "");
     reaches(&early, "");
-    assert_eq!(scene.list(), [] as [Value; 0]);
-    assert_eq!(scene.pause("30s", &[]), "p3", "an id is given once");
-    scene.check(&["pause", "end", "--all", "--over", "0s"], 0, "ended: p3");
+    assert_eq!(list_pauses(&node), [] as [Value; 0]);
+    assert_eq!(add_pause(&node, "30s", &[]), "p3", "an id is given once");
+    node.check(&["pause", "end", "--all", "--over", "0s"], 0, "ended: p3");
 }
 
 #[test]
 fn waiting_ends_when_every_proxy_holds_and_nothing_is_in_flight() {
-    let scene = Scene::start();
-    let proxy = scene.follow(None);
+    let node = SingleNode::with_job(SPEC);
+    let proxy = follow(&node.assigner, None);
     let standing = proxy.standing();
-    let pause = scene.pause("10m", &[]);
+    let pause = add_pause(&node, "10m", &[]);
     reaches(&proxy, "p1 holding");
-    let progress = || scene.list()[0]["progress"].clone();
+    let progress = || list_pauses(&node)[0]["progress"].clone();
     // The proxy is known, but has not reported that it holds requests.
     until("the proxy to be known", || (progress()["proxies"] == 1).then_some(()));
     assert_eq!((&progress()["heard"], &progress()["quiet"]), (&0.into(), &false.into()));
-    let wait = |within| ["pause", "wait", &pause, "--within", within].map(str::to_owned);
-    let waits = |within| {
-        let args = wait(within);
-        scene.ends(&args.iter().map(String::as_str).collect::<Vec<_>>())
+    let waits = |within: &str| {
+        let output = node.run(&["pause", "wait", &pause, "--within", within]);
+        (output.status.code(), text(&output.stdout) + &text(&output.stderr))
     };
     assert!(waits("100ms").1.contains("in force in 0 of 1 proxies"));
     let version = proxy.flags().borrow().version;
@@ -200,31 +143,30 @@ fn waiting_ends_when_every_proxy_holds_and_nothing_is_in_flight() {
 
 #[test]
 fn a_pause_outlives_the_assigner_and_comes_back_with_its_disk_and_not_once_it_was_ended() {
-    let mut scene = Scene::start();
-    let cache = scene.data.path().join("flags");
-    let follower = scene.follow(Some(&cache));
-    scene.pause("10m", &[]);
+    let mut node = SingleNode::with_job(SPEC);
+    let folder = tempfile::tempdir().unwrap();
+    let cache = folder.path().join("flags");
+    let follower = follow(&node.assigner, Some(&cache));
+    add_pause(&node, "10m", &[]);
     reaches(&follower, "p1 holding");
-    scene.kill_node();
+    node.kill();
     assert_eq!(shown(&follower), "p1 holding", "who knew it still does");
     // A restarted proxy without an assigner knows the pause, too, and ends it at the same time.
     until("the flags on disk", || cache.exists().then_some(()));
-    let restarted = scene.follow(Some(&cache));
+    let restarted = follow(&node.assigner, Some(&cache));
     let lasts = restarted.flags().borrow().pauses[&PauseId(1)].order.lasts;
     assert!(lasts < Duration::from_secs(600), "{lasts:?}");
-    scene.start_node(&[]);
-    assert_eq!(scene.list()[0]["state"], "holding");
-    scene.pause("10m", &[]);
+    node.start_again();
+    assert_eq!(list_pauses(&node)[0]["state"], "holding");
+    add_pause(&node, "10m", &[]);
     for known in [&follower, &restarted] {
         reaches(known, "p1 holding, p2 holding");
     }
-    let (code, printed) = scene.ends(&["pause", "end", "--all", "--over", "0s"]);
-    assert_eq!(code, Some(0), "{printed}");
+    assert_success(&node.run(&["pause", "end", "--all", "--over", "0s"]));
     reaches(&follower, "");
-    scene.kill_node();
-    scene.start_node(&[]);
-    assert_eq!(scene.list(), [] as [Value; 0], "what was ended stays so");
-    assert_eq!(scene.pause("10m", &[]), "p3");
+    node.restart();
+    assert_eq!(list_pauses(&node), [] as [Value; 0], "what was ended stays so");
+    assert_eq!(add_pause(&node, "10m", &[]), "p3");
     for known in [&follower, &restarted] {
         reaches(known, "p3 holding");
     }
@@ -264,27 +206,27 @@ fn a_leader_that_dies_takes_no_pause_with_it() {
 
 #[test]
 fn a_distributor_passes_pauses_on() {
-    let scene = Scene::start();
+    let node = SingleNode::with_job(SPEC);
     let listen = free_address().to_string();
-    let start = ["distributor", "--job", "kv", "--upstream", &scene.assigner, "--listen", &listen];
+    let start = ["distributor", "--job", "kv", "--upstream", &node.assigner, "--listen", &listen];
     let _distributor = Process::start(&start);
-    scene.pause("10m", &[]);
+    add_pause(&node, "10m", &[]);
     let follower = follow(&listen, None);
     reaches(&follower, "p1 holding");
-    scene.check(&["pause", "end", "p1", "--over", "0s"], 0, "ended: p1");
+    node.check(&["pause", "end", "p1", "--over", "0s"], 0, "ended: p1");
     reaches(&follower, "");
 }
 
 #[test]
 fn a_proxy_holds_while_it_is_paused_and_lets_go_by_its_own_clock_with_the_assigner_dead() {
-    let mut scene = Scene::start();
+    let mut node = SingleNode::with_job(SPEC);
     let ports = free_ports(3);
     let task = local(ports[0]).to_string();
     let listen = local(ports[1]).to_string();
     let admin = local(ports[2]).to_string();
-    let _task = Process::start(&scene.to(&["demo", "task", "--name", "kv-0", "--listen", &task]));
+    let _task = Process::start(&node.to(&["demo", "task", "--name", "kv-0", "--listen", &task]));
     let proxy = ["proxy", "--job", "kv", "--listen", &listen, "--admin", &admin];
-    let _proxy = Process::start(&scene.to(&proxy));
+    let _proxy = Process::start(&node.to(&proxy));
     let put = |key: &str| {
         let began = Instant::now();
         let response = ask(local(ports[1]), "PUT", &format!("/kv/{key}"), "x");
@@ -293,27 +235,27 @@ fn a_proxy_holds_while_it_is_paused_and_lets_go_by_its_own_clock_with_the_assign
     until("the job to be served", || put("a").filter(|(status, _)| *status < 300));
 
     // Ended by the log.
-    let pause = scene.pause("10m", &["--release-over", "0s"]);
-    let progress = || scene.list()[0]["progress"].clone();
+    let pause = add_pause(&node, "10m", &["--release-over", "0s"]);
+    let progress = || list_pauses(&node)[0]["progress"].clone();
     until("the proxy to hold", || (progress()["heard"] == 1).then_some(()));
     std::thread::scope(|scope| {
         let held = scope.spawn(|| put("b"));
         until("the request to be held", || (progress()["held"] == 1).then_some(()));
-        scene.check(&["pause", "wait", &pause, "--within", "2m"], 0, "requests held: 1");
+        node.check(&["pause", "wait", &pause, "--within", "2m"], 0, "requests held: 1");
         assert!(!held.is_finished());
-        scene.check(&["pause", "end", &pause], 0, "ended");
+        node.check(&["pause", "end", &pause], 0, "ended");
         let (status, _) = held.join().unwrap().unwrap();
         assert!(status < 300, "{status}");
     });
 
     // Ended by the proxy's clock. The request must arrive before that, even on a slow machine.
-    scene.pause("10s", &["--release-over", "0s"]);
+    add_pause(&node, "10s", &["--release-over", "0s"]);
     let holds = || {
         let page = metrics_page(local(ports[2]));
         page.contains("pause=\"p2\"")
     };
     until("the proxy to hear", || holds().then_some(()));
-    scene.kill_node();
+    node.kill();
     let (status, took) = put("c").unwrap();
     assert!(status < 300 && took > Duration::from_millis(500), "{status} {took:?}");
 }

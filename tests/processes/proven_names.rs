@@ -4,9 +4,9 @@ use mandoline_distributor::connect::Connector;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
 use mandoline_tests::command::{assert_success, mandoline, run_with};
+use mandoline_tests::nodes::spawn_node;
 use mandoline_tests::paths::{path_in, write_file};
 use mandoline_tests::ports::{free_ports, local};
-use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use serde_json::Value;
 use tonic::metadata::MetadataValue;
@@ -60,9 +60,8 @@ fn each_change_has_the_name_that_its_caller_has_proved() {
         let listen = &ports[2 * index];
         let peer = &ports[2 * index + 1];
         let data = path(&format!("data-{index}"));
-        let args = ["assigner", "--listen", listen, "--peer-listen", peer, "--data-dir", &data];
         let own = ["--tls-cert", &certificate, "--tls-key", &key, "--tls-ca", &authority];
-        Process::start(&[&args[..], &own, &["--access-file", &access], how].concat())
+        spawn_node(listen, peer, &data, &[&own[..], &["--access-file", &access], how].concat())
     };
     let _nodes = [node(0, &["--init"]), node(1, &["--join", &ports[1]])];
     let as_operator = |number: usize, args: &[&str], input: &str| {

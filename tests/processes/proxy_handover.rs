@@ -13,7 +13,7 @@ use hyper_util::client::legacy::Client;
 use hyper_util::rt::TokioExecutor;
 use mandoline_core::spec::JobSpec;
 use mandoline_tests::http::{ask, until_ready};
-use mandoline_tests::jobs::cluster_with_job;
+use mandoline_tests::jobs::cluster_with_task;
 use mandoline_tests::paths::program;
 use mandoline_tests::ports::{free_address, free_ports, local};
 use mandoline_tests::process::Process;
@@ -57,9 +57,7 @@ async fn keep_asking(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_processes_hand_over_under_load_and_no_request_fails() {
-    let cluster = cluster_with_job(1, &(&JobSpec::new("kv".parse().unwrap())).into()).await;
-    let _task = cluster.start_task("kv-0").unwrap();
-    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
+    let (cluster, _task) = cluster_with_task(&(&JobSpec::new("kv".parse().unwrap())).into()).await;
     let assigner = cluster.addresses()[0].to_string();
     let file = cluster.dir().join("proxy.handover");
     let ports = free_ports(3);
@@ -123,9 +121,7 @@ async fn ten_processes_hand_over_under_load_and_no_request_fails() {
 /// proxies start and stop.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_service_managers_socket_is_served_from_and_outlives_the_process() {
-    let cluster = cluster_with_job(1, &(&JobSpec::new("kv".parse().unwrap())).into()).await;
-    let _task = cluster.start_task("kv-0").unwrap();
-    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
+    let (cluster, _task) = cluster_with_task(&(&JobSpec::new("kv".parse().unwrap())).into()).await;
     let assigner = cluster.addresses()[0].to_string();
     let held = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let listen = held.local_addr().unwrap();
@@ -163,9 +159,7 @@ async fn a_service_managers_socket_is_served_from_and_outlives_the_process() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_load_balancer_learns_of_a_stop_while_the_proxy_still_serves() {
-    let cluster = cluster_with_job(1, &(&JobSpec::new("kv".parse().unwrap())).into()).await;
-    let _task = cluster.start_task("kv-0").unwrap();
-    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
+    let (cluster, _task) = cluster_with_task(&(&JobSpec::new("kv".parse().unwrap())).into()).await;
     let [listen, ready] = [free_address(), free_address()];
     let assigner = &cluster.addresses()[0];
     let line = format!(

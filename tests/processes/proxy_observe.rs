@@ -11,11 +11,11 @@ use mandoline_core::spec::JobSpec;
 use mandoline_lab::bench::processes::{Cluster, TaskProcess};
 use mandoline_tests::command::{run, text};
 use mandoline_tests::http::{ask, metrics_page, until_ready};
-use mandoline_tests::jobs::cluster_with_job;
+use mandoline_tests::jobs::cluster_with_task;
 use mandoline_tests::paths::program;
 use mandoline_tests::ports::free_addresses;
 use mandoline_tests::process::Process;
-use mandoline_tests::wait::{TEST_TIMEOUT, until};
+use mandoline_tests::wait::until;
 use rustix::process::{Pid, Signal};
 use serde_json::Value;
 
@@ -55,9 +55,8 @@ struct Scene {
 
 impl Scene {
     async fn start() -> Self {
-        let cluster = cluster_with_job(1, &(&JobSpec::new("kv".parse().unwrap())).into()).await;
-        let task = cluster.start_task("kv-0").unwrap();
-        cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
+        let (cluster, task) =
+            cluster_with_task(&(&JobSpec::new("kv".parse().unwrap())).into()).await;
         let [listen, admin] = free_addresses();
         let config = cluster.dir().join("proxy.yaml");
         let log = cluster.dir().join("access.log");

@@ -11,11 +11,11 @@ use mandoline_core::spec::JobSpec;
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
 use mandoline_tests::command::{assert_success, run};
 use mandoline_tests::http::{HttpResponse, ask, metrics_page, try_ask};
-use mandoline_tests::jobs::cluster_with_job;
+use mandoline_tests::jobs::cluster_with_task;
 use mandoline_tests::paths::repository_path;
 use mandoline_tests::ports::{free_addresses, free_ports, local};
 use mandoline_tests::process::Process;
-use mandoline_tests::wait::{TEST_TIMEOUT, until};
+use mandoline_tests::wait::until;
 use rustix::process::Signal;
 
 /// Changing the zone replaces the clerk each time, and a new clerk has no assignment at first.
@@ -181,9 +181,8 @@ struct Scene {
 
 impl Scene {
     async fn start() -> Self {
-        let cluster = cluster_with_job(1, &(&JobSpec::new("kv".parse().unwrap())).into()).await;
-        let task = cluster.start_task("kv-0").unwrap();
-        cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
+        let (cluster, task) =
+            cluster_with_task(&(&JobSpec::new("kv".parse().unwrap())).into()).await;
         let file = cluster.dir().join("proxy.yaml");
         save(&file, PLAIN);
         let flags = vec!["--config".to_owned(), file.display().to_string()];

@@ -83,7 +83,7 @@ fn all_proxies_forget_what_is_purged() {
     let both = [&near, &far];
     let [near_a, far_a] = both.map(|proxy| proxy.ask("GET", "/a"));
     let [near_b, far_b] = both.map(|proxy| proxy.ask("GET", "/b"));
-    scene.check(&["purge", "/a"], "", 0, "1 purge is on the way to all proxies");
+    scene.node.check(&["purge", "/a"], 0, "1 purge is on the way to all proxies");
     near.forgets("/a", &near_a);
     far.forgets("/a", &far_a);
     assert_eq!(both.map(|proxy| proxy.ask("GET", "/b")), [near_b.clone(), far_b.clone()]);
@@ -91,8 +91,8 @@ fn all_proxies_forget_what_is_purged() {
     // One proxy is away for two purges, and catches up.
     let [near_a, far_a] = both.map(|proxy| proxy.ask("GET", "/a"));
     drop(first);
-    scene.check(&["purge", "http://127.0.0.1:1/*", "--group", "other"], "", 0, "2 purges are");
-    scene.check(&["purge", "/b*"], "", 0, "1 purge is");
+    scene.node.check(&["purge", "http://127.0.0.1:1/*", "--group", "other"], 0, "2 purges are");
+    scene.node.check(&["purge", "/b*"], 0, "1 purge is");
     near.forgets("/b", &near_b);
     assert_eq!(far.ask("GET", "/b"), far_b);
     let _second = distributor();
@@ -108,7 +108,7 @@ fn all_proxies_forget_what_is_purged() {
         text(&purges.stdout).contains(&line).then_some(())
     });
     assert_eq!(far.ask("GET", "/a"), far_a, "it is another host there");
-    scene.check(&["purge", "--group", "shop"], "", 0, "1 purge is");
+    scene.node.check(&["purge", "--group", "shop"], 0, "1 purge is");
     far.forgets("/a", &far_a);
-    scene.check(&["purge", "a.html"], "", 2, "\"a.html\" is no path: begin with '/'");
+    scene.node.check(&["purge", "a.html"], 2, "\"a.html\" is no path: begin with '/'");
 }

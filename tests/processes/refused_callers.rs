@@ -6,6 +6,7 @@ use std::fs;
 use mandoline_access::caller_token::TokenDigest;
 use mandoline_tests::command::run_with;
 use mandoline_tests::http::ask;
+use mandoline_tests::nodes::spawn_node;
 use mandoline_tests::paths::path_in;
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
@@ -34,9 +35,8 @@ fn a_refused_process_says_why_and_takes_up_a_corrected_access_file() {
     let ports = free_ports(4);
     let [assigner, peer, proxy, admin] =
         [0, 1, 2, 3].map(|index: usize| local(ports[index]).to_string());
-    let args = ["assigner", "--init", "--listen", &assigner, "--peer-listen", &peer];
-    let file = ["--data-dir", &path("data"), "--access-file", &path("access.yaml")];
-    let _node = Process::start(&[&args[..], &file, &["--token-file", &nodes]].concat());
+    let flags = ["--init", "--access-file", &path("access.yaml"), "--token-file", &nodes];
+    let _node = spawn_node(&assigner, &peer, &path("data"), &flags);
     let apply = ["job", "apply", "-", "--assigners", &assigner, "--token-file", &ann];
     until("the job", || run_with(&apply, "name: kv\n").status.success().then_some(()));
 
@@ -46,8 +46,11 @@ fn a_refused_process_says_why_and_takes_up_a_corrected_access_file() {
     let args = ["proxy", "--job", "kv", "--key", "path:1", "--listen", &proxy, "--admin", &admin];
     let follower = Process::start(&[&args[..], &with, &[&proxies]].concat());
     for (process, expected) in [
-        (&task, "tasks may not do this: it needs the right `serve kv` in the access file"),
-        (&follower, "proxies may not do this: it needs the right `call kv` in the access file"),
+        (&task, "tasks may not do this: it needs the permission `serve kv` in the access file"),
+        (
+            &follower,
+            "proxies may not do this: it needs the permission `call kv` in the access file",
+        ),
     ] {
         process.until_logged(expected);
     }

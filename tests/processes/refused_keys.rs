@@ -9,7 +9,7 @@ use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_lab::bench::processes::ProxyOptions;
 use mandoline_tests::command::run;
 use mandoline_tests::http::{HttpResponse, ask};
-use mandoline_tests::jobs::cluster_with_job;
+use mandoline_tests::jobs::{cluster_with_job, cluster_with_task};
 use mandoline_tests::ports::free_addresses;
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
@@ -37,9 +37,7 @@ async fn an_exclusive_key_is_held_while_no_assigner_answers_and_then_the_cause_i
         heartbeat: Duration::from_millis(500),
         ..JobSpec::new("kv".parse().unwrap())
     };
-    let mut cluster = cluster_with_job(1, &(&spec).into()).await;
-    let task = cluster.start_task("kv-0").unwrap();
-    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
+    let (mut cluster, task) = cluster_with_task(&(&spec).into()).await;
     let patient = cluster.start_proxy("patient", ProxyOptions::default()).await.unwrap();
     let flags = vec!["--hold-wait".to_owned(), "1s".to_owned()];
     let hasty = ProxyOptions { flags, ..ProxyOptions::default() };

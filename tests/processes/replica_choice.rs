@@ -9,7 +9,7 @@ use mandoline_lab::bench::processes::{Cluster, ProxyOptions};
 use mandoline_proto::pb;
 use mandoline_tests::command::{json, run, text};
 use mandoline_tests::http::{ask as get, metrics_page};
-use mandoline_tests::jobs::cluster_with_job;
+use mandoline_tests::jobs::{cluster_with_job, cluster_with_task};
 use mandoline_tests::wait::TEST_TIMEOUT;
 use serde_json::Value;
 
@@ -103,9 +103,7 @@ async fn callers_stay_in_their_zone_until_a_task_there_fails() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_assignment_that_may_be_too_old_is_not_gone_by_where_callers_say_so() {
-    let mut cluster = cluster_with_job(1, &spread()).await;
-    let _task = cluster.start_task("kv-0").unwrap();
-    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
+    let (mut cluster, _task) = cluster_with_task(&spread()).await;
     let strict = cluster.start_proxy("strict", flags("--max-staleness 500ms")).await.unwrap();
     let any = cluster.start_proxy("any", ProxyOptions::default()).await.unwrap();
     let status = |address| get(address, "PUT", "/kv/key", "").map(|response| response.status);

@@ -5,7 +5,7 @@ use std::fs;
 use mandoline_core::internal_jobs::LIMITS_JOB;
 use mandoline_lab::bench::processes::{ProxyOptions, ProxyProcess};
 use mandoline_tests::http::{ask, metrics_page};
-use mandoline_tests::jobs::cluster_with_job;
+use mandoline_tests::jobs::cluster_with_task;
 use mandoline_tests::ports::free_addresses;
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
@@ -17,9 +17,7 @@ const LIMIT: usize = 6;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_limit_holds_over_proxies_also_when_one_is_killed() {
-    let cluster = cluster_with_job(1, &kv()).await;
-    let _task = cluster.start_task("kv-0").unwrap();
-    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
+    let (cluster, _task) = cluster_with_task(&kv()).await;
     let file = cluster.dir().join("shield.yaml");
     let rule = format!("{{name: each-key, rate: {LIMIT}/h, by: key}}");
     fs::write(&file, format!("{{routes: [{{job: kv}}], shield: {{rules: [{rule}]}}}}")).unwrap();

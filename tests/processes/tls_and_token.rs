@@ -2,6 +2,7 @@
 
 use mandoline_tests::command::{assert_fails, assert_success, run, run_with};
 use mandoline_tests::http::ask;
+use mandoline_tests::nodes::spawn_node;
 use mandoline_tests::paths::{path_in, tls_file};
 use mandoline_tests::ports::{free_ports, local};
 use mandoline_tests::process::Process;
@@ -28,9 +29,8 @@ fn a_cluster_speaks_tls_and_asks_for_the_token() {
         let listen = at(2 * index);
         let peer = at(2 * index + 1);
         let data = path(&index.to_string());
-        let args = ["assigner", "--listen", &listen, "--peer-listen", &peer, "--data-dir", &data];
         let own = ["--peers", &members, "--tls-cert", &certificate, "--tls-key", &key];
-        Process::start(&[&args[..], &own, &caller].concat())
+        spawn_node(&listen, &peer, &data, &[&own[..], &caller].concat())
     };
     let _nodes = [node(0), node(1)];
     let assigners = format!("{},{}", at(0), at(2));

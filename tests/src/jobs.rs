@@ -1,6 +1,6 @@
 //! Creates jobs, and starts tasks of the sample service. `assigners` is the value of `--assigners`.
 
-use mandoline_lab::bench::processes::Cluster;
+use mandoline_lab::bench::processes::{Cluster, TaskProcess};
 use mandoline_proto::pb;
 
 use crate::command::{assert_success, run_with};
@@ -13,6 +13,15 @@ pub async fn cluster_with_job(nodes: usize, spec: &pb::JobSpec) -> Cluster {
     let cluster = Cluster::start(program(), nodes).await.unwrap();
     cluster.apply(spec, TEST_TIMEOUT).await.unwrap();
     cluster
+}
+
+/// Starts one node, the job `kv` with this spec, and its task `kv-0`. Returns when the task serves
+/// all keys.
+pub async fn cluster_with_task(spec: &pb::JobSpec) -> (Cluster, TaskProcess) {
+    let cluster = cluster_with_job(1, spec).await;
+    let task = cluster.start_task("kv-0").unwrap();
+    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
+    (cluster, task)
 }
 
 /// Applies a spec in YAML. The first attempt must succeed.

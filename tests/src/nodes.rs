@@ -3,13 +3,13 @@
 
 use std::net::SocketAddr;
 use std::path::Path;
-use std::process::Output;
+use std::process::{Command, Output};
 
 use rustix::process::Signal;
 use serde_json::Value;
 use tempfile::TempDir;
 
-use crate::command::{assert_success, command_of, json, run};
+use crate::command::{assert_success, command_of, json, run, run_with, text};
 use crate::http::until_ready;
 use crate::jobs::{apply_job, demo_task};
 use crate::paths::{path_in, program};
@@ -17,10 +17,17 @@ use crate::ports::{free_addresses, free_ports, local};
 use crate::process::Process;
 use crate::wait::until;
 
-/// Starts an assigner node with these addresses for clients and peers, and further flags.
+/// Returns the command for an assigner node with these addresses for clients and peers.
+pub fn node_command(program: &Path, listen: &str, peer: &str, data_dir: &str) -> Command {
+    let args = ["assigner", "--listen", listen, "--peer-listen", peer, "--data-dir", data_dir];
+    command_of(program, &args)
+}
+
+/// Starts such a node with further flags.
 pub fn spawn_node(listen: &str, peer: &str, data_dir: &str, flags: &[&str]) -> Process {
-    let node = ["assigner", "--listen", listen, "--peer-listen", peer, "--data-dir", data_dir];
-    Process::start(&[&node[..], flags].concat())
+    let mut command = node_command(program(), listen, peer, data_dir);
+    command.args(flags);
+    Process::spawn(command)
 }
 
 /// A node that founds a cluster alone, by `--init`.
@@ -28,6 +35,8 @@ pub struct SingleNode {
     pub process: Process,
     /// The address for clients.
     pub address: SocketAddr,
+    /// The same address as text, for `--assigners`.
+    pub assigner: String,
     pub data: TempDir,
     /// The address for other nodes.
     pub peer: SocketAddr,
@@ -36,40 +45,93 @@ pub struct SingleNode {
 impl SingleNode {
     /// Starts the node, and waits until it is ready.
     pub fn start(flags: &[&str]) -> Self {
-        let node = Self::spawn(flags);
-        until_ready(node.address);
+        Self::spawn(flags).when_ready()
+    }
+
+    /// Starts the node, and creates a job from a spec in YAML.
+    #[track_caller]
+    pub fn with_job(spec: &str) -> Self {
+        let node = Self::start(&[]);
+        apply_job(&node.assigner, spec);
         node
     }
 
-    /// Does the same with another build.
+    /// Starts the node from another build, and waits until it is ready.
     pub fn start_program(program: &Path) -> Self {
-        let node = Self::spawn_program(program, &[]);
-        until_ready(node.address);
-        node
+        Self::spawn_program(program, &[], &[]).when_ready()
+    }
+
+    /// Starts the node with this value of `MANDOLINE_LOG`, and waits until it is ready.
+    pub fn start_logging(filter: &str) -> Self {
+        Self::spawn_program(program(), &[], &[("MANDOLINE_LOG", filter)]).when_ready()
     }
 
     /// Starts the node, and returns at once.
     pub fn spawn(flags: &[&str]) -> Self {
-        Self::spawn_program(program(), flags)
+        Self::spawn_program(program(), flags, &[])
     }
 
-    fn spawn_program(program: &Path, flags: &[&str]) -> Self {
+    fn spawn_program(program: &Path, flags: &[&str], variables: &[(&str, &str)]) -> Self {
         let data = tempfile::tempdir().unwrap();
         let [address, peer] = free_addresses();
-        let mut node = command_of(program, &["assigner", "--init", "--data-dir"]);
-        node.arg(data.path()).args(flags);
-        node.args(["--listen", &address.to_string(), "--peer-listen", &peer.to_string()]);
-        let process = Process::spawn(node);
-        Self { process, address, data, peer }
+        let assigner = address.to_string();
+        let data_dir = data.path().to_str().unwrap();
+        let mut command = node_command(program, &assigner, &peer.to_string(), data_dir);
+        command.arg("--init").args(flags).envs(variables.iter().copied());
+        Self { process: Process::spawn(command), address, assigner, data, peer }
     }
 
-    /// Kills the node, starts it again without further flags, and waits until it is ready.
-    pub fn restart(&mut self) {
+    fn when_ready(self) -> Self {
+        until_ready(self.address);
+        self
+    }
+
+    /// Kills the node, and waits until it is gone.
+    pub fn kill(&mut self) {
         self.process.signal(Signal::KILL);
         self.process.ended();
-        let [listen, peer] = [self.address, self.peer].map(|address| address.to_string());
-        self.process = spawn_node(&listen, &peer, self.data.path().to_str().unwrap(), &[]);
+    }
+
+    /// Starts a killed node with its data and without further flags, and waits until it is ready.
+    pub fn start_again(&mut self) {
+        let data_dir = self.data.path().to_str().unwrap();
+        self.process = spawn_node(&self.assigner, &self.peer.to_string(), data_dir, &[]);
         until_ready(self.address);
+    }
+
+    pub fn restart(&mut self) {
+        self.kill();
+        self.start_again();
+    }
+
+    /// Returns the arguments of a command, with the flag that sends it to this node.
+    pub fn to<'a>(&'a self, args: &[&'a str]) -> Vec<&'a str> {
+        [args, &["--assigners", &self.assigner]].concat()
+    }
+
+    /// Runs an operator's command against this node.
+    pub fn run(&self, args: &[&str]) -> Output {
+        run(&self.to(args))
+    }
+
+    /// Runs an operator's command that must succeed, and returns its output as JSON.
+    pub fn json(&self, args: &[&str]) -> Value {
+        json(&self.to(&[args, &["-o", "json"]].concat()))
+    }
+
+    /// Runs a command, and asserts its exit code and a part of what it prints on either stream.
+    #[track_caller]
+    pub fn check(&self, args: &[&str], code: i32, expected: &str) {
+        self.check_with(args, "", code, expected);
+    }
+
+    /// Does the same with a text on standard input.
+    #[track_caller]
+    pub fn check_with(&self, args: &[&str], input: &str, code: i32, expected: &str) {
+        let output = run_with(&self.to(args), input);
+        let printed = text(&output.stdout) + &text(&output.stderr);
+        assert_eq!(output.status.code(), Some(code), "{args:?}: {printed}");
+        assert!(printed.contains(expected), "{args:?} does not say {expected:?}: {printed}");
     }
 }
 

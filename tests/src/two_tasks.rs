@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use crate::command::{assert_fails, json, run_with, text};
+use crate::command::{assert_fails, run_with, text};
 use crate::nodes::SingleNode;
 use crate::process::Process;
 use crate::wait::until;
@@ -17,11 +17,9 @@ pub struct Scene {
 impl Scene {
     /// Starts a node, a job and two tasks that both serve.
     pub fn start() -> Self {
-        let node = SingleNode::start(&[]);
-        let assigner = node.address.to_string();
-        let mut scene = Self { assigner, node, tasks: vec![] };
         let spec = "name: kv\nheartbeat: 500ms\nreport_every: 500ms\nbalance_every: 1s\n";
-        scene.run_with(&["job", "apply", "-"], spec);
+        let node = SingleNode::with_job(spec);
+        let mut scene = Self { assigner: node.assigner.clone(), node, tasks: vec![] };
         for (name, labels) in [("kv-0", "zone=a,region=us"), ("kv-1", "zone=b,region=eu")] {
             let listen = ["--listen", "127.0.0.1:0", "--assigners", &scene.assigner];
             let args = [&["demo", "task", "--name", name, "--label", labels], &listen[..]].concat();
@@ -42,11 +40,11 @@ impl Scene {
     }
 
     pub fn to<'a>(&'a self, args: &[&'a str]) -> Vec<&'a str> {
-        [args, &["--assigners", &self.assigner]].concat()
+        self.node.to(args)
     }
 
     pub fn json(&self, args: &[&str]) -> Value {
-        json(&[args, &["-o", "json", "--assigners", &self.assigner]].concat())
+        self.node.json(args)
     }
 
     pub fn run_with(&self, args: &[&str], input: &str) -> String {

@@ -44,7 +44,7 @@ impl Scene {
     }
 
     pub(super) fn with_node(node: SingleNode, spec: &str, log_filter: &'static str) -> Self {
-        let assigner = node.address.to_string();
+        let assigner = node.assigner.clone();
         let often = "report_every: 500ms\nbalance_every: 1s\n";
         let pace = if spec.contains("report_every") { "" } else { often };
         let spec = format!("name: rooms\n{pace}{spec}");

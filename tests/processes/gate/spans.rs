@@ -1,10 +1,7 @@
 //! An operator follows a request and a move through the debug logs.
 
 use mandoline::SliceKey;
-use mandoline_tests::command::mandoline;
-use mandoline_tests::http::until_ready;
 use mandoline_tests::nodes::SingleNode;
-use mandoline_tests::ports::free_addresses;
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use serde_json::{Value, json};
@@ -14,7 +11,7 @@ use crate::gate::{CLOSE, EXCLUSIVE};
 
 #[test]
 fn a_request_and_its_move_have_the_same_fields_in_all_processes() {
-    let scene = Scene::with_node(debug_node(), EXCLUSIVE, "debug");
+    let scene = Scene::with_node(SingleNode::start_logging("debug"), EXCLUSIVE, "debug");
     let (a, b) = scene.two_gates();
     let mut long_request = Caller::post(a.address, "/ann/talk", 0);
     assert_eq!(long_request.status(), 200);
@@ -37,17 +34,6 @@ fn a_request_and_its_move_have_the_same_fields_in_all_processes() {
     until_span(&b.agent, "Task prepares for a slice", |span| *span == its_move);
     a.server.finish_slow_request();
     until_span(&a.agent, "Task releases a slice", |span| *span == its_move);
-}
-
-fn debug_node() -> SingleNode {
-    let data = tempfile::tempdir().unwrap();
-    let [address, peer] = free_addresses();
-    let mut command = mandoline(&["assigner", "--init", "--listen", &address.to_string()]);
-    command.args(["--peer-listen", &peer.to_string(), "--data-dir"]).arg(data.path());
-    command.env("MANDOLINE_LOG", "debug");
-    let process = Process::spawn(command);
-    until_ready(address);
-    SingleNode { process, address, data, peer }
 }
 
 /// Waits for an event with this message in a matching span, and returns the span.
