@@ -1,8 +1,10 @@
 //! An owner's consent to a move.
 //!
-//! A lease limits only an owner that is silent. An owner with the label [`FINISH_WITHIN`] gets the
-//! phase `Finishing` before each release: its lease is renewed as usual while it finishes its work,
-//! and it answers when it is done (`docs/internals/protocol.md`, section 3).
+//! A release gives the owner at most one lease to finish its work on a slice, which is too short
+//! for long requests. But that limit is only needed for an owner that has stopped sending
+//! heartbeats. So an owner with the label [`FINISH_WITHIN`] gets the phase `Finishing` before the
+//! release. Its lease is renewed as usual while it finishes its work, and it tells the leader when
+//! it is done (`docs/internals/protocol.md`, section 3).
 
 use std::time::Duration;
 
@@ -16,8 +18,8 @@ pub const FINISH_WITHIN: &str = "mandoline-finish-within";
 /// The label of a gate. A gate always answers `Expect: 100-continue`, once it has admitted the
 /// request.
 pub const GATE: (&str, &str) = ("mandoline-gate", "yes");
-/// The label of a gate that carries its server's memory to the next owner, and takes the memory of
-/// others. Its value says how other gates connect: `plain` or `tls`.
+/// The label of a task that sends its keys' state to the next owner, and accepts the state of other
+/// tasks. Its value says how they connect: `plain` or `tls`.
 pub const CARRY: &str = "mandoline-carry";
 /// The label of a task that saves its keys in a store. Its value is the id of that database.
 pub const STORE: &str = "mandoline-store";
@@ -70,28 +72,40 @@ pub fn lacks_store_of(task: &TaskInfo, owner: &TaskInfo) -> bool {
 /// Returns how long the owner may take, if a hand-off needs its consent. The next owner must have
 /// the label too, because earlier versions cannot follow a slice that is divided on its way.
 pub fn consent_within(assignment: &Assignment, transit: &Transit) -> Option<Duration> {
-    let limit = |session| finish_within(&assignment.tasks.get(&session)?.info);
-    limit(transit.to).and(limit(transit.from?)).filter(|_| assignment.is_exclusive())
+    let owner = assignment.tasks.get(&transit.from?)?;
+    let next = assignment.tasks.get(&transit.to)?;
+    if !assignment.is_exclusive() || finish_within(&next.info).is_none() {
+        return None;
+    }
+    finish_within(&owner.info)
 }
 
-/// Returns true if a slice's hand-off would lose memory that its owner has to carry.
-///
-/// The owner carries it before it consents, and the next owner has to take it. That task uses the
-/// memory only if its token is the generation in which the hand-off began, because that proves the
-/// consent. So the owner's token must be lower. `allows_consent` tells whether `Feature::Consent`
-/// is on.
+/// Returns true if a slice's owner carries state, but this hand-off could not deliver it.
+/// `allows_consent` tells whether `Feature::Consent` is on.
 pub(crate) fn loses_memory(
     assignment: &Assignment,
     assigned: &SliceAssignment,
     allows_consent: bool,
 ) -> bool {
     let Some(transit) = assigned.transit.as_deref() else { return false };
-    let carrier = |session| assignment.tasks.get(&session).filter(|it| carries(&it.info));
-    let Some(owner) = transit.from.and_then(carrier) else { return false };
-    let can_carry = carrier(transit.to)
-        .is_some_and(|next| !lacks_store_of(&next.info, &owner.info))
-        && allows_consent
-        && consent_within(assignment, transit).is_some()
-        && assigned.token < transit.id.began;
-    !can_carry
+    let Some(owner) = transit.from.and_then(|from| assignment.tasks.get(&from)) else {
+        return false;
+    };
+    if !carries(&owner.info) {
+        return false;
+    }
+
+    let next = assignment.tasks.get(&transit.to);
+    let next_accepts_state =
+        next.is_some_and(|next| carries(&next.info) && !lacks_store_of(&next.info, &owner.info));
+
+    // The owner sends the state before it consents, so a hand-off without consent sends none.
+    let has_consent = allows_consent && consent_within(assignment, transit).is_some();
+
+    // The next owner uses the state only if its token is the generation in which the hand-off
+    // began, because that proves the consent. Tokens must grow, so it can get that token only if
+    // the current one is lower.
+    let can_prove_consent = assigned.token < transit.id.began;
+
+    !(next_accepts_state && has_consent && can_prove_consent)
 }

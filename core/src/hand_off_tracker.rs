@@ -4,6 +4,14 @@
 //! of each phase, and the messages from tasks. A new leader starts each deadline anew, and tasks
 //! repeat their messages to it (`docs/internals/protocol.md`, section 3).
 //!
+//! A phase ends when a task sends the message that the phase waits for, or else at its deadline:
+//!
+//! | phase | waits for | at the deadline |
+//! |---|---|---|
+//! | `Preparing` | the next task to be ready | the hand-off goes on regardless |
+//! | `Finishing` | the owner to consent | the hand-off is aborted |
+//! | `Releasing` | the owner to acknowledge | the owner's right has lapsed, so the slice moves |
+//!
 //! A job has at most one hand-off command in progress. Steps that become due meanwhile go into the
 //! next command, so that a leaving task with a thousand slices does not cause a thousand
 //! generations. For the same reason, the hand-offs of a large job wait a moment for those that
@@ -29,7 +37,8 @@ const STEPS_MAX: usize = 10_000;
 /// Up to this many tasks, generations are so cheap that hand-offs gain nothing by waiting for each
 /// other.
 const SMALL_JOB_TASKS: usize = 12;
-/// How much longer than its own limit an owner has for its answer: time to store the keys.
+/// How long the leader waits for an answer beyond the owner's own limit, so that the owner has time
+/// to save its keys.
 const ANSWER_SLACK: Duration = Duration::from_secs(120);
 
 /// The hand-offs of one job.
@@ -63,20 +72,15 @@ struct TrackedHandOff {
     batch_until: Time,
     /// The next step, if a message from a task has triggered it.
     due: Option<HandOffStep>,
-    /// The further cuts, if that step divides the slice.
+    /// If `due` divides the slice, the other keys at which to divide it in the same command.
     cuts: Vec<SliceKey>,
 }
 
 impl HandOffTracker {
-    /// Updates the hand-offs after a change of the assignment.
-    ///
-    /// The preparing phase lasts for `prepare_timeout`, unless [`Self::note_progress`] extends it.
-    /// The releasing phase lasts until the owner's right to the slice has certainly ended: one
-    /// lease from when this leader first saw the phase. That is no earlier than the start of its
-    /// leadership, and no earlier than the release was applied. `allows_consent` tells whether
+    /// Updates the hand-offs after a change of the assignment. `allows_consent` tells whether
     /// `Feature::Consent` is on.
     ///
-    /// A hand-off that would lose its owner's memory is aborted. Returns the slice and the owner of
+    /// A hand-off that would lose its owner's state is aborted. Returns the slice and the owner of
     /// each hand-off that this call has aborted for that reason.
     pub(crate) fn sync(
         &mut self,
@@ -89,19 +93,26 @@ impl HandOffTracker {
         self.prepare_timeout = prepare_timeout;
         let mut refused = Vec::new();
         let mut old = std::mem::take(&mut self.hand_offs);
-        // From the end, so that the pieces of a divided slice still find it.
+
+        // The pieces of a divided slice inherit its deadline from `old`. The first piece has the id
+        // of the whole and removes that entry, so we go backwards to visit it last.
         for index in (0..assignment.slices.count()).rev() {
             let assigned = assignment.slices.value_at(index);
             let Some(transit) = assigned.transit.as_deref().copied() else { continue };
             let slice = assignment.slices.slice_at(index);
+            let owner = transit.from.and_then(|from| assignment.tasks.get(&from));
             let consent = if allows_consent { consent_within(assignment, &transit) } else { None };
+
             let deadline = match transit.step {
                 HandOffPhase::Preparing => now + prepare_timeout,
                 HandOffPhase::Finishing => finishing_deadline(&old, transit.id)
                     .unwrap_or_else(|| now + consent.unwrap_or_default() + ANSWER_SLACK),
+                // Only grants from before the release count for this slice. Their renewals were
+                // sent before this leader first saw the phase, so one lease from then the owner has
+                // certainly stopped.
                 HandOffPhase::Releasing => {
-                    let from = transit.from.and_then(|from| assignment.tasks.get(&from)?.lease);
-                    now + margin.leader_lease(from.unwrap_or_default())
+                    let lease = owner.and_then(|owner| owner.lease).unwrap_or_default();
+                    now + margin.leader_lease(lease)
                 }
             };
             let after_preparing = match consent {
@@ -109,31 +120,28 @@ impl HandOffTracker {
                 None if assigned.replicas.is_exclusive() => HandOffStep::Release,
                 None => HandOffStep::Switch,
             };
-            let batch_until = now + batch_delay(transit.step, assignment.tasks.len());
-            let cuts = Vec::new();
-            let owner = transit.from.and_then(|from| assignment.tasks.get(&from));
-            let new = TrackedHandOff {
-                slice,
-                transit,
-                is_sticky: owner.is_some_and(|task| is_sticky(&task.info)),
-                after_preparing,
-                deadline,
-                batch_until,
-                due: None,
-                cuts,
+
+            // A hand-off keeps its deadline and its due step until its phase or its keys change.
+            let mut hand_off = match old.remove(&transit.id) {
+                Some(known) if known.slice == slice && known.transit == transit => known,
+                _ => TrackedHandOff {
+                    slice,
+                    transit,
+                    is_sticky: owner.is_some_and(|task| is_sticky(&task.info)),
+                    after_preparing,
+                    deadline,
+                    batch_until: now + batch_delay(transit.step, assignment.tasks.len()),
+                    due: None,
+                    cuts: Vec::new(),
+                },
             };
 
-            let known = old.remove(&transit.id);
-            let mut hand_off =
-                known.filter(|it| (it.slice, it.transit) == (slice, transit)).unwrap_or(new);
-            let leaves = |task: SessionId| {
-                assignment.tasks.get(&task).is_none_or(|task| task.phase == TaskPhase::Draining)
-            };
-            if leaves(transit.to) {
+            if is_leaving(assignment, transit.to) {
                 hand_off.due = Some(HandOffStep::Abort);
             } else if loses_memory(assignment, assigned, allows_consent)
-                && hand_off.due.replace(HandOffStep::Abort) != Some(HandOffStep::Abort)
+                && hand_off.due != Some(HandOffStep::Abort)
             {
+                hand_off.due = Some(HandOffStep::Abort);
                 refused.extend(transit.from.map(|owner| (slice, owner)));
             }
             self.hand_offs.insert(transit.id, hand_off);
@@ -144,7 +152,7 @@ impl HandOffTracker {
         refused
     }
 
-    /// Calls off the hand-offs to tasks that should get no slices.
+    /// Aborts the hand-offs to tasks that should get no slices.
     pub(crate) fn abort_to(&mut self, is_unwanted: impl Fn(SessionId) -> bool) {
         for hand_off in self.hand_offs.values_mut().filter(|it| is_unwanted(it.transit.to)) {
             hand_off.due = Some(HandOffStep::Abort);
@@ -173,9 +181,11 @@ impl HandOffTracker {
         self.next_step = self.hand_offs.values().map(|hand_off| self.propose_at(hand_off)).min();
     }
 
+    /// Removes the proposed steps that have taken effect, so that the next command can be proposed.
+    /// We are not told which command was applied, but an applied step ends its hand-off or changes
+    /// it so that the step does not fit any more.
     fn forget_applied_steps(&mut self) {
         let Self { hand_offs, proposed, .. } = self;
-        // A step that was applied has changed its hand-off.
         proposed
             .retain(|(id, step)| hand_offs.get(id).is_some_and(|hand_off| hand_off.allows(*step)));
     }
@@ -221,18 +231,21 @@ impl HandOffTracker {
                 && hand_off.transit.step == HandOffPhase::Finishing
                 && hand_off.due.is_none()
         })?;
+
         let slice = hand_off.slice;
         let step = match answer {
             OwnerAnswer::Clear => HandOffStep::Release,
             OwnerAnswer::Decline => HandOffStep::Abort,
             OwnerAnswer::Divide(mut cuts) => {
-                // The answer may be from before an earlier division.
+                // The answer may predate an earlier division, so some cuts may lie outside this
+                // piece.
                 cuts.retain(|at| slice.split_at(*at).is_some());
                 let at = cuts.pop()?;
                 hand_off.cuts = cuts;
                 HandOffStep::Divide { at }
             }
         };
+
         self.note_due(id, step);
         (step == HandOffStep::Abort).then_some(slice)
     }
@@ -248,11 +261,14 @@ impl HandOffTracker {
         }
     }
 
+    /// Makes a step due, unless one is due already: tasks repeat their messages, and none of them
+    /// may override an abort.
     fn note_due(&mut self, id: HandOffId, step: HandOffStep) {
         let Some(hand_off) = self.hand_offs.get_mut(&id).filter(|hand_off| hand_off.due.is_none())
         else {
             return;
         };
+
         hand_off.due = Some(step);
         *self.pending_in_batch.get_mut(&hand_off.batch_until).expect("`sync` has counted it") -= 1;
         let propose_at = self.propose_at(&self.hand_offs[&id]);
@@ -261,15 +277,19 @@ impl HandOffTracker {
 
     /// Returns when the next step of a hand-off is to be proposed.
     fn propose_at(&self, hand_off: &TrackedHandOff) -> Time {
-        let is_batch_incomplete =
-            || self.pending_in_batch.get(&hand_off.batch_until).is_some_and(|n| *n > 0);
+        const AT_ONCE: Time = Time::ZERO;
+
         match hand_off.due {
             None => hand_off.deadline,
-            Some(step) if step != HandOffStep::Abort && is_batch_incomplete() => {
-                hand_off.batch_until
-            }
-            Some(_) => Time::ZERO,
+            Some(HandOffStep::Abort) => AT_ONCE,
+            Some(_) if self.is_batch_incomplete(hand_off) => hand_off.batch_until,
+            Some(_) => AT_ONCE,
         }
+    }
+
+    /// Returns true if a hand-off of the same batch is still waiting for a message from its task.
+    fn is_batch_incomplete(&self, hand_off: &TrackedHandOff) -> bool {
+        self.pending_in_batch.get(&hand_off.batch_until).is_some_and(|pending| *pending > 0)
     }
 
     /// Records a proposal that failed or has no known result. Steps that are still due are proposed
@@ -293,17 +313,18 @@ impl HandOffTracker {
             return None;
         }
         self.retry_at = None;
+
+        // A command costs one generation however many steps it has, so it takes every due step,
+        // including those that could still wait for their batch.
         let due = self.hand_offs.iter().flat_map(|(id, hand_off)| {
-            let step = hand_off.due_step(now);
-            let step = step
-                .map(|step| if is_away(hand_off.transit.to) { HandOffStep::Abort } else { step });
-            let divides = matches!(step, Some(HandOffStep::Divide { .. }));
-            let cuts: &[SliceKey] = if divides { &hand_off.cuts } else { &[] };
-            let steps =
-                step.into_iter().chain(cuts.iter().map(|at| HandOffStep::Divide { at: *at }));
-            steps.map(|step| (*id, step))
+            let mut step = hand_off.due_step(now);
+            if step.is_some() && is_away(hand_off.transit.to) {
+                step = Some(HandOffStep::Abort);
+            }
+            hand_off.with_further_cuts(step).map(|step| (*id, step))
         });
         self.proposed = due.take(STEPS_MAX).collect();
+
         let job = job.clone();
         let steps = self.proposed.clone();
         (!steps.is_empty()).then_some(Command::HandOff { job, steps })
@@ -330,15 +351,24 @@ impl TrackedHandOff {
         self.transit.step == HandOffPhase::Preparing && self.due.is_none()
     }
 
+    /// Returns the step that a task's message or the deadline has made due.
     fn due_step(&self, now: Time) -> Option<HandOffStep> {
-        self.due.or_else(|| {
-            (self.deadline <= now).then_some(match self.transit.step {
-                HandOffPhase::Preparing => self.after_preparing,
-                // The owner lives, and may have work that a release would cut.
-                HandOffPhase::Finishing => HandOffStep::Abort,
-                HandOffPhase::Releasing => HandOffStep::Lapsed,
-            })
+        if self.due.is_some() || now < self.deadline {
+            return self.due;
+        }
+        Some(match self.transit.step {
+            HandOffPhase::Preparing => self.after_preparing,
+            // The owner still has its session, and may have work that a release would abort.
+            HandOffPhase::Finishing => HandOffStep::Abort,
+            HandOffPhase::Releasing => HandOffStep::Lapsed,
         })
+    }
+
+    /// Returns a step, followed by the other cuts if it is a division.
+    fn with_further_cuts(&self, step: Option<HandOffStep>) -> impl Iterator<Item = HandOffStep> {
+        let divides = matches!(step, Some(HandOffStep::Divide { .. }));
+        let cuts: &[SliceKey] = if divides { &self.cuts } else { &[] };
+        step.into_iter().chain(cuts.iter().map(|at| HandOffStep::Divide { at: *at }))
     }
 
     /// Returns true if a step is possible in the current phase.
@@ -358,7 +388,13 @@ impl TrackedHandOff {
     }
 }
 
-/// Returns the deadline of a slice that was finishing already, whole or as a part of another one.
+/// Returns true if a task is draining or gone, so that it should get no more slices.
+fn is_leaving(assignment: &Assignment, session: SessionId) -> bool {
+    assignment.tasks.get(&session).is_none_or(|task| task.phase == TaskPhase::Draining)
+}
+
+/// Returns the deadline of a slice that was finishing already, whole or as a part of another one. A
+/// new deadline for each piece would let an owner extend its time by dividing the slice.
 fn finishing_deadline(old: &BTreeMap<HandOffId, TrackedHandOff>, piece: HandOffId) -> Option<Time> {
     let (id, whole) = old.range(..=piece).next_back()?;
     let contains_piece = id.began == piece.began && whole.slice.contains(piece.first);
@@ -369,9 +405,9 @@ fn finishing_deadline(old: &BTreeMap<HandOffId, TrackedHandOff>, piece: HandOffI
 /// caller some work, so a larger job waits longer. The times are from `bench moving`.
 fn batch_delay(phase: HandOffPhase, tasks: usize) -> Duration {
     let (delay_per_task, max_delay) = match phase {
-        // The owner still serves.
+        // The owner still serves the slice, so no request notices the delay.
         HandOffPhase::Preparing => (Duration::from_micros(2_500), Duration::from_millis(100)),
-        // Requests for the slice wait.
+        // Requests for the slice may be waiting, so the delay adds to their latency.
         HandOffPhase::Finishing | HandOffPhase::Releasing => {
             (Duration::from_micros(500), Duration::from_millis(20))
         }

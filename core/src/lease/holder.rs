@@ -1,4 +1,9 @@
 //! The task's end of the lease: which slices a session may serve, and until when.
+//!
+//! A task serves a slice only while the newest assignment names its session and, in an exclusive
+//! job, its lease has not expired. Assignments and grants arrive separately, and [`LeaseHolder`]
+//! combines them. It also turns the hand-offs in each assignment into actions: a *release* for a
+//! slice that leaves this task, and the steps that prepare an *incoming* slice.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -13,8 +18,8 @@ use crate::slice::Slice;
 use crate::task::SessionId;
 use crate::time::Time;
 
-/// How many unanswered renewals to remember. An answer to an older one would hardly extend the
-/// lease.
+/// The most renewals that can wait for a grant, and the most grants that can wait for an
+/// assignment. Dropping either is safe, because the lease then only ends earlier.
 const SENT_MAX: usize = 16;
 
 /// An event at a task.
@@ -84,7 +89,7 @@ pub struct HeldSlice {
     pub since: Generation,
     /// Its fencing token.
     pub token: Generation,
-    /// The hand-off that it is released for, if any, and the end of the right to it.
+    /// If the slice is being released: its hand-off, and when the task must stop work on it.
     pub release: Option<(HandOffId, Time)>,
 }
 
@@ -122,28 +127,49 @@ pub struct LeaseHolder {
     lease: Option<Duration>,
     /// The number of the last renewal.
     last_request: u64,
-    /// Unanswered renewals, each with its number and the time it was sent.
-    sent: VecDeque<(u64, Time)>,
+    /// The renewals that have not been granted yet, oldest first.
+    sent: VecDeque<SentRenewal>,
     /// The session may serve while `now < until`, and never later than by the leader's count.
     /// `None` before the first grant.
     until: Option<Time>,
     /// Grants that take effect once their generation is installed.
-    pending: VecDeque<(Time, Generation)>,
+    pending: VecDeque<PendingGrant>,
     /// The newest assignment from the session's stream.
     known: Option<Arc<Assignment>>,
     releases: BTreeMap<HandOffId, PendingRelease>,
-    incoming: BTreeMap<HandOffId, (IncomingSlice, HandOffPhase)>,
+    incoming: BTreeMap<HandOffId, PendingArrival>,
     /// Incoming slices that the application is ready for.
     ready: BTreeSet<HandOffId>,
 }
 
+#[derive(Clone, Copy, Debug)]
+struct SentRenewal {
+    request: u64,
+    sent_at: Time,
+}
+
+/// A grant that names a generation which this task has not installed yet.
+#[derive(Clone, Copy, Debug)]
+struct PendingGrant {
+    until: Time,
+    generation: Generation,
+}
+
+/// An incoming slice, as the newest assignment shows it.
+#[derive(Clone, Copy, Debug)]
+struct PendingArrival {
+    incoming: IncomingSlice,
+    phase: HandOffPhase,
+}
+
+/// A slice that this task was told to release, until an assignment shows the outcome.
 #[derive(Clone, Copy, Debug)]
 struct PendingRelease {
     slice: Slice,
     /// The generation since which the slice is held. If the slice comes back with another one, it
     /// had another owner in between.
     since: Generation,
-    /// When the right to the slice ends: with the last grant before the release.
+    /// The end of the lease when the release began. Later grants do not extend it for this slice.
     until: Option<Time>,
     is_acknowledged: bool,
 }
@@ -168,7 +194,10 @@ impl LeaseHolder {
 
     /// Handles an event.
     pub fn handle(&mut self, now: Time, event: LeaseEvent, out: &mut Vec<LeaseAction>) {
+        // The timer may be late. If the lease has expired, the session must end before the event is
+        // handled, or a late grant could revive it.
         self.tick(now, out);
+
         match event {
             LeaseEvent::Connected { session, lease } => self.on_connected(session, lease, out),
             LeaseEvent::Granted { session, request, generation } => {
@@ -214,9 +243,10 @@ impl LeaseHolder {
         if self.session.is_none() {
             return;
         }
+
         self.last_request += 1;
         if self.lease.is_some() {
-            self.sent.push_back((self.last_request, now));
+            self.sent.push_back(SentRenewal { request: self.last_request, sent_at: now });
             self.sent.drain(..self.sent.len().saturating_sub(SENT_MAX));
         }
         out.push(LeaseAction::Renew(self.last_request));
@@ -254,9 +284,11 @@ impl LeaseHolder {
 
     /// Returns the held slice that contains a key.
     pub fn held(&self, now: Time, key: SliceKey) -> Option<HeldSlice> {
+        // An exclusive task holds nothing before its first grant, or after its lease has expired.
         if self.lease.is_some() && self.until.is_none_or(|until| until <= now) {
             return None;
         }
+
         let (slice, assigned) = self.known.as_ref()?.get(key);
         self.held_slice(slice, assigned)
     }
@@ -273,6 +305,7 @@ impl LeaseHolder {
     }
 
     fn on_connected(&mut self, session: SessionId, lease: Option<Duration>, out: &mut Actions) {
+        // A reconnect within the same session keeps the lease and the slices.
         if self.session != Some(session) {
             self.end(out);
             self.session = Some(session);
@@ -300,17 +333,22 @@ impl LeaseHolder {
             return;
         }
         let Some(lease) = self.lease else { return };
-        let Some(index) = self.sent.iter().position(|(number, _)| *number == request) else {
+        let Some(index) = self.sent.iter().position(|sent| sent.request == request) else {
             return;
         };
-        let (_, sent) = self.sent[index];
-        // Earlier renewals would extend the lease less.
+
+        // We count from when the renewal was sent, because the leader cannot have started its own
+        // count before that. The grant itself may have been delayed for any length of time.
+        let until = self.sent[index].sent_at + self.margin.holder_lease(lease);
+        // A grant for an earlier renewal could not extend the lease beyond this one.
         self.sent.drain(..=index);
-        let until = sent + self.margin.holder_lease(lease);
+
+        // The grant's generation may have taken a slice from this task. Extending the lease before
+        // we have installed that generation would extend it for that slice too.
         if self.known.as_ref().is_some_and(|known| generation <= known.generation) {
             self.extend(now, until, out);
         } else if self.pending.len() < SENT_MAX {
-            self.pending.push_back((until, generation));
+            self.pending.push_back(PendingGrant { until, generation });
         }
     }
 
@@ -328,6 +366,8 @@ impl LeaseHolder {
             return;
         }
 
+        // The order matters. New releases must record the end of the lease before the grants that
+        // waited for this assignment extend it.
         self.sync_hand_offs(session, &assignment, out);
         let newest = assignment.generation;
         self.known = Some(assignment);
@@ -342,56 +382,32 @@ impl LeaseHolder {
         for (slice, assigned) in assignment.slices.iter() {
             let Some(transit) = assigned.transit.as_deref() else { continue };
             if is_release(transit, session) {
-                // The last grant that counts for this slice. Grants with or after this assignment
-                // extend only the other slices.
                 let Some(Replica { since, .. }) = assigned.replicas.of(session) else { continue };
-                let first =
-                    PendingRelease { slice, since, until: self.until, is_acknowledged: false };
-                let known = self.releases.get(&transit.id).copied();
-                releases.insert(transit.id, known.unwrap_or(first));
-                if known.is_none() {
-                    let id = transit.id;
-                    let to = transit.to;
-                    let until = first.until.unwrap_or(Time::ZERO);
-                    out.push(LeaseAction::Release(DepartingSlice { id, slice, to, until }));
-                }
+                releases.insert(transit.id, self.follow_release(slice, since, transit, out));
             } else if transit.to == session {
-                let arrival = IncomingSlice { id: transit.id, slice, from: transit.from };
-                arrivals.insert(transit.id, (arrival, transit.step));
-                let mut before = self.incoming.get(&transit.id);
-                // The first piece of a divided slice keeps the id, but has other keys.
-                if before.take_if(|(whole, _)| whole.slice != slice).is_some() {
-                    self.ready.remove(&transit.id);
-                    out.push(LeaseAction::Discard(transit.id));
-                }
-                let before = before.map(|(_, phase)| *phase);
-                if before.is_none() {
-                    out.push(LeaseAction::Prepare(arrival));
-                }
-                if transit.step == HandOffPhase::Releasing
-                    && before != Some(HandOffPhase::Releasing)
-                {
-                    out.push(LeaseAction::Fetch(transit.id));
-                }
+                arrivals.insert(transit.id, self.follow_arrival(slice, transit, out));
             }
         }
 
-        let own = |slice: Slice| assignment.get(slice.first()).1.replicas.of(session);
+        // An assignment does not say how a hand-off ended, and this task may have skipped
+        // generations. So we infer the outcome from the generation since which we hold the slice.
         for (id, release) in &self.releases {
-            let is_still_held = own(release.slice).is_some_and(|own| own.since == release.since);
-            if !releases.contains_key(id) && is_still_held {
+            let was_aborted = !releases.contains_key(id)
+                && held_since(assignment, session, release.slice) == Some(release.since);
+            if was_aborted {
                 out.push(LeaseAction::Resume(*id));
             }
         }
-        for (id, (arrival, _)) in &self.incoming {
-            if !arrivals.contains_key(id) {
-                // If the slice came another way, another owner may have written to it in between.
-                let came_by_hand_off = own(arrival.slice).is_some_and(|own| own.since == id.began);
-                out.push(if came_by_hand_off {
-                    LeaseAction::Arrived(*id)
-                } else {
-                    LeaseAction::Discard(*id)
-                });
+        for (id, arrival) in &self.incoming {
+            if arrivals.contains_key(id) {
+                continue;
+            }
+            if held_since(assignment, session, arrival.incoming.slice) == Some(id.began) {
+                out.push(LeaseAction::Arrived(*id));
+            } else {
+                // Either the slice did not come, or it came another way. In that case another owner
+                // may have written to it after we fetched its state.
+                out.push(LeaseAction::Discard(*id));
             }
         }
 
@@ -400,14 +416,66 @@ impl LeaseHolder {
         self.incoming = arrivals;
     }
 
+    /// Returns the release of a slice that is leaving, and begins the release if it is new.
+    fn follow_release(
+        &self,
+        slice: Slice,
+        since: Generation,
+        transit: &Transit,
+        out: &mut Actions,
+    ) -> PendingRelease {
+        let Transit { id, to, .. } = *transit;
+        if let Some(release) = self.releases.get(&id) {
+            return *release;
+        }
+
+        // Without our acknowledgement, the leader gives the slice away one lease after it applied
+        // the release, even if we keep renewing. So our right to the slice ends with the current
+        // lease.
+        let until = self.until.unwrap_or(Time::ZERO);
+        out.push(LeaseAction::Release(DepartingSlice { id, slice, to, until }));
+        PendingRelease { slice, since, until: self.until, is_acknowledged: false }
+    }
+
+    /// Returns the new state of an incoming slice, and asks for the steps that have become due.
+    fn follow_arrival(
+        &mut self,
+        slice: Slice,
+        transit: &Transit,
+        out: &mut Actions,
+    ) -> PendingArrival {
+        let Transit { id, from, step: phase, .. } = *transit;
+        let incoming = IncomingSlice { id, slice, from };
+        let mut before = self.incoming.get(&id).copied();
+
+        // The first piece of a divided slice keeps the id but has fewer keys, so it must be
+        // prepared again, like the other pieces.
+        if before.is_some_and(|before| before.incoming.slice != slice) {
+            self.ready.remove(&id);
+            out.push(LeaseAction::Discard(id));
+            before = None;
+        }
+
+        // Both steps can be due at once, if we skipped the generations of the earlier phases.
+        if before.is_none() {
+            out.push(LeaseAction::Prepare(incoming));
+        }
+        let was_releasing = before.is_some_and(|before| before.phase == HandOffPhase::Releasing);
+        if phase == HandOffPhase::Releasing && !was_releasing {
+            out.push(LeaseAction::Fetch(id));
+        }
+
+        PendingArrival { incoming, phase }
+    }
+
     /// Extends the lease by the grants that have waited for a generation up to `newest`.
     fn apply_pending_grants(&mut self, now: Time, newest: Generation, out: &mut Actions) {
-        let grants = std::mem::take(&mut self.pending);
-        let (due, pending): (VecDeque<_>, _) =
-            grants.into_iter().partition(|(_, generation)| *generation <= newest);
-        self.pending = pending;
-        for (until, _) in due {
-            self.extend(now, until, out);
+        for grant in std::mem::take(&mut self.pending) {
+            if grant.generation <= newest {
+                self.extend(now, grant.until, out);
+            } else {
+                self.pending.push_back(grant);
+            }
         }
     }
 
@@ -421,14 +489,21 @@ impl LeaseHolder {
         if self.session.is_none() {
             return;
         }
-        let last_request = self.last_request;
+
+        // Renewals keep their numbering, so that a response to the old session cannot be mistaken
+        // for a response to the new one.
         let old = std::mem::replace(self, Self::new(self.margin));
-        // Numbers continue, so that an answer to the old session is not mistaken for one to the
-        // new.
-        self.last_request = last_request;
+        self.last_request = old.last_request;
+
         out.push(LeaseAction::Hold(Vec::new()));
         out.extend(old.incoming.into_keys().map(LeaseAction::Discard));
     }
+}
+
+/// Returns the generation since which a session has held the first key of a slice, if it does.
+fn held_since(assignment: &Assignment, session: SessionId, slice: Slice) -> Option<Generation> {
+    let (_, assigned) = assignment.get(slice.first());
+    assigned.replicas.of(session).map(|replica| replica.since)
 }
 
 fn is_release(transit: &Transit, session: SessionId) -> bool {

@@ -1,4 +1,9 @@
 //! The leader's end of the lease: which renewals to grant, and when each lease is certainly over.
+//!
+//! A leader may have been deposed without knowing it, so it asks a quorum to confirm its leadership
+//! before it grants anything. One confirmation serves all renewals that arrived before it began,
+//! and only one is in progress at a time. So the number of quorum rounds does not grow with the
+//! number of tasks.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -57,15 +62,19 @@ impl LeaseTable {
         self.leases.remove(&session);
     }
 
-    /// Adds a renewal, unless the session is being ended. Returns true if leadership must be
-    /// confirmed.
+    /// Queues a renewal, unless the session is unknown or being ended. Returns true if the caller
+    /// must start a confirmation of leadership.
     pub fn request(&mut self, now: Time, renewal: Renewal) -> bool {
         let Some(lease) = self.leases.get_mut(&renewal.session).filter(|lease| !lease.is_denied)
         else {
             return false;
         };
+
+        // The lease counts from the arrival, before we know whether the renewal will be granted. If
+        // it is not granted, the leader only waits longer than necessary, which is safe.
         lease.renewed = now;
-        // Only the newest renewal of a session counts.
+
+        // A newer renewal extends the lease further, so it replaces one that is still waiting.
         self.waiting.retain(|other| other.session != renewal.session);
         self.waiting.push(renewal);
         self.begin_confirmation()
@@ -75,12 +84,16 @@ impl LeaseTable {
     /// confirmation must begin.
     pub fn confirmed(&mut self, is_leader: bool) -> (Vec<Renewal>, bool) {
         let mut granted = self.confirming.take().unwrap_or_default();
+        // The leader may have decided to end a session while the confirmation was in progress.
         granted.retain(|renewal| {
             is_leader && self.leases.get(&renewal.session).is_some_and(|lease| !lease.is_denied)
         });
         (granted, self.begin_confirmation())
     }
 
+    /// Moves the waiting renewals into a new confirmation. Returns false if there are none, or if
+    /// another confirmation is in progress. They cannot join that one, because the quorum may have
+    /// responded before they arrived.
     fn begin_confirmation(&mut self) -> bool {
         if self.confirming.is_some() || self.waiting.is_empty() {
             return false;
@@ -105,7 +118,9 @@ impl LeaseTable {
         self.leases.get(&session).is_some_and(|lease| lease.is_denied)
     }
 
-    /// Denies further renewals to a session, before its end is proposed.
+    /// Denies all further renewals of a session. Call this before proposing the end of the session:
+    /// a grant between the proposal and its commit would let the task serve slices that are about
+    /// to get another owner.
     pub fn deny(&mut self, session: SessionId) {
         if let Some(lease) = self.leases.get_mut(&session) {
             lease.is_denied = true;

@@ -1,11 +1,16 @@
-//! An owner's slices on their way out, and its answers to the leader.
+//! The owner's side of a hand-off with consent: the slices that are leaving this task, and its
+//! answers to the leader.
 //!
-//! The application *seals* keys: it finishes its work on them, and begins no more. Two rules keep a
-//! release from finding work under way:
+//! The application *seals* a key when it has finished its work on the key and will begin no more.
+//! Two rules ensure that a release never finds work in progress:
 //!
-//! * The owner clears a slice only if all of it is sealed. If a part is, it asks for a division.
-//! * A sealed key opens only when the assignment shows that its hand-off is over, because the
-//!   leader may act on an answer at any time before.
+//! * The owner answers `Clear` only if the whole slice is sealed. If only a part is, it asks the
+//!   leader to divide the slice, so that the sealed keys need not wait for the busy ones.
+//! * A sealed key opens again only when an assignment shows that its hand-off is over. An answer
+//!   cannot be taken back, because the leader may act on it at any time until then.
+//!
+//! All pieces of a divided slice keep the generation in which the hand-off began, but each has its
+//! own id. So the methods here find hand-offs by that generation and a range of keys.
 
 use std::collections::BTreeMap;
 
@@ -33,7 +38,8 @@ struct Departure {
 }
 
 impl Departures {
-    /// Follows a new assignment. Returns the answers for slices that it has divided.
+    /// Updates the departures from a new assignment, and tells the application which keys to finish
+    /// and which to unseal. Returns the answers for the pieces of newly divided slices.
     pub(super) fn follow(
         &mut self,
         me: SessionId,
@@ -46,11 +52,14 @@ impl Departures {
         for (slice, assigned) in assignment.slices.iter() {
             let own = assigned.transit.as_deref().filter(|transit| transit.from == Some(me));
             let Some(&Transit { id, step: phase, .. }) = own else { continue };
+
             let is_finishing = phase == HandOffPhase::Finishing;
             let mut departure =
                 Departure { slice, is_finishing, sealed: Vec::new(), is_declined: false };
             match before.whole_of(id) {
                 Some(whole) => {
+                    // A piece inherits the seals of the slice that it was cut from. If it is sealed
+                    // as a whole, its requests are waiting, so we answer before the next heartbeat.
                     departure.sealed = intersection(&[slice], &whole.sealed);
                     departure.is_declined = whole.is_declined;
                     if slice != whole.slice {
@@ -58,16 +67,22 @@ impl Departures {
                     }
                 }
                 None if is_finishing => begun.push(SessionAction::Finish(id.began, slice)),
+                // The leader has not asked for consent, so there is nothing to answer.
                 None => continue,
             }
             self.0.insert(id, departure);
         }
 
+        // Keys that no piece covers any more have either moved or stayed, so their seals end.
         for (id, old) in before.0 {
-            let left: Vec<Slice> =
-                self.within(id.began, old.slice).map(|(_, it)| it.slice).collect();
-            out.extend(difference(&[old.slice], &left).into_iter().map(SessionAction::Unseal));
+            let pieces = self.within(id.began, old.slice);
+            let still_leaving: Vec<Slice> = pieces.map(|(_, piece)| piece.slice).collect();
+            let ended = difference(&[old.slice], &still_leaving);
+            out.extend(ended.into_iter().map(SessionAction::Unseal));
         }
+
+        // A key's next hand-off may begin in the assignment that ends its last one. The application
+        // must hear of the end first, or that would undo the new request to finish.
         out.append(&mut begun);
         answers
     }
@@ -101,13 +116,17 @@ impl Departures {
     ) -> Vec<TaskMessage> {
         let touched = keys.iter().flat_map(|range| self.within(began, *range));
         let mut ids: Vec<HandOffId> = touched.map(|(id, _)| *id).collect();
+        // The ranges are sorted, so several mentions of one hand-off are adjacent.
         ids.dedup();
-        let answer = |id| {
-            let departure = self.0.get_mut(&id)?;
-            change(departure);
-            departure.answer(id)
-        };
-        ids.into_iter().filter_map(answer).collect()
+
+        let mut answers = Vec::new();
+        for id in ids {
+            if let Some(departure) = self.0.get_mut(&id) {
+                change(departure);
+                answers.extend(departure.answer(id));
+            }
+        }
+        answers
     }
 
     /// Returns the hand-offs of a generation that have a key of this range.
@@ -116,9 +135,14 @@ impl Departures {
         began: Generation,
         range: Slice,
     ) -> impl Iterator<Item = (&HandOffId, &Departure)> {
-        let at = |first| HandOffId { began, first };
-        let first = self.whole_of(at(range.first())).map_or(range, |whole| whole.slice).first();
-        self.0.range(at(first)..=at(range.last()))
+        let mut start = HandOffId { began, first: range.first() };
+        let end = HandOffId { began, first: range.last() };
+
+        // An id names the first key of its slice, which may lie before the range.
+        if let Some(whole) = self.whole_of(start) {
+            start.first = whole.slice.first();
+        }
+        self.0.range(start..=end)
     }
 
     /// Returns the hand-off with this id, or the one that it is a piece of.
@@ -131,12 +155,13 @@ impl Departures {
 impl Departure {
     /// Returns the answer for the leader, if one is due.
     ///
-    /// Sealed keys come first, because their requests wait. So a declined slice is divided, and
-    /// only its busy pieces stay.
+    /// Seals take precedence over a decline, because requests for sealed keys are waiting. So a
+    /// declined slice with sealed keys is divided first, and only its busy pieces stay.
     fn answer(&self, id: HandOffId) -> Option<TaskMessage> {
         if !self.is_finishing {
             return None;
         }
+
         let answer = match self.sealed[..] {
             [] => self.is_declined.then_some(OwnerAnswer::Decline)?,
             [all] if all == self.slice => OwnerAnswer::Clear,
