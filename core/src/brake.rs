@@ -8,9 +8,10 @@
 //! So the brake *holds*: the leader reassigns nothing until it knows more. The tasks may come back,
 //! their callers may report success or failure, or an operator may declare them lost.
 //!
-//! A job of any size also keeps its last tasks, since nobody else could take their keys. If all are
-//! silent, their agent or their link to the assigners may be down. Tasks of an affinity job serve
-//! meanwhile. Exclusive owners stop with their leases, and get their keys back when they return.
+//! A job of any size also keeps its last tasks, since nobody else could take their keys. If all of
+//! them stop sending heartbeats, the cause may be their agent or their link to the assigners. Tasks
+//! of an affinity job keep serving meanwhile. Exclusive owners stop when their leases expire, and
+//! get their keys back when they return.
 //!
 //! A hold has no time limit. Waiting is safe in any job, because the assignment stays as it is. But
 //! keys of tasks that really are gone stay unserved, so the shell must report a hold loudly.
@@ -60,12 +61,13 @@ pub enum CallerVerdict {
 pub struct HeadCount<'a> {
     /// Sessions that were silent long enough to be lost.
     pub missing: &'a BTreeSet<SessionId>,
-    /// The number of quiet sessions, including the missing ones. The others are about to go
-    /// missing.
+    /// The number of sessions whose heartbeats are overdue. It includes the missing ones, and those
+    /// that are about to go missing.
     pub quiet: usize,
     /// The number of all sessions.
     pub tasks: usize,
-    /// Sessions that an operator has declared lost.
+    /// Sessions that are lost as soon as they are missing, for instance because an operator has
+    /// declared them lost.
     pub declared_lost: &'a BTreeSet<SessionId>,
 }
 
@@ -107,6 +109,7 @@ impl Brake {
     pub fn judge(&mut self, now: Time, count: HeadCount<'_>) -> BTreeSet<SessionId> {
         debug_assert!(count.missing.len() <= count.quiet, "missing sessions are quiet");
         debug_assert!(count.quiet <= count.tasks, "quiet sessions are among all");
+
         let lease = self.limits.lease;
         self.lost.retain(|at| now.since(*at) < lease);
         let confirmed = self.known_lost(now, count);
@@ -115,17 +118,21 @@ impl Brake {
         }
 
         let unconfirmed = count.missing.len() - confirmed.len();
-        // Sessions that are known to be lost say nothing about the others.
-        let too_many = self.too_many(count.quiet - confirmed.len(), count.tasks - confirmed.len());
         let tasks = self.hold.as_ref().map_or(count.tasks + self.lost.len(), |hold| hold.tasks);
+
+        // Confirmed losses are left out, because they are no sign that the leader is cut off.
+        let too_many = self.too_many(count.quiet - confirmed.len(), count.tasks - confirmed.len());
         let are_all_quiet = count.quiet == count.tasks;
         let is_mass_loss = too_many && (tasks >= TASKS_MIN || are_all_quiet);
+
         let should_hold = match &self.hold {
             None => is_mass_loss,
-            // While tasks come back, each return gives the others another lease of time.
             Some(hold) => {
-                unconfirmed > 0
-                    && (is_mass_loss || hold.last_return.is_some_and(|at| now.since(at) < lease))
+                // Tasks come back one by one. If the hold ended as soon as few enough were missing,
+                // we would lose the last of them just before they return. So each return gives the
+                // others another lease of time.
+                let are_returning = hold.last_return.is_some_and(|at| now.since(at) < lease);
+                unconfirmed > 0 && (is_mass_loss || are_returning)
             }
         };
 
@@ -134,6 +141,7 @@ impl Brake {
             self.lost.extend(std::iter::repeat_n(now, unconfirmed));
             return count.missing.clone();
         }
+
         if unconfirmed > 0 {
             let hold = self.hold.get_or_insert_with(|| Hold {
                 since: now,
@@ -156,8 +164,11 @@ impl Brake {
     /// reported.
     pub fn hear_callers(&mut self, now: Time, verdicts: &BTreeMap<SessionId, CallerVerdict>) {
         let Some(hold) = &mut self.hold else { return };
-        // An owner without a lease fails all requests, though it lives and has its state.
+
+        // When all owners are cut off from the leader, their leases expire and they refuse every
+        // request, although they are alive and have their state. Failures then prove nothing.
         let trusts_callers = !hold.is_total || self.limits.consistency == Consistency::Affinity;
+
         for (session, entry) in &mut hold.missing {
             let before = entry.take();
             if !trusts_callers {
@@ -173,16 +184,22 @@ impl Brake {
     /// Returns the missing sessions that an operator has declared lost, or whose callers have
     /// reported failure for a whole lease.
     fn known_lost(&self, now: Time, count: HeadCount<'_>) -> BTreeSet<SessionId> {
-        let fails = |session: &SessionId| {
-            let entry = self.hold.as_ref().and_then(|hold| hold.missing.get(session)).copied();
-            entry.flatten().is_some_and(|(verdict, since)| {
-                verdict == CallerVerdict::Failing && now.since(since) >= self.limits.lease
-            })
-        };
-        let known = |session: &&SessionId| count.declared_lost.contains(session) || fails(session);
-        count.missing.iter().filter(known).copied().collect()
+        let missing = count.missing.iter().copied();
+        missing
+            .filter(|it| count.declared_lost.contains(it) || self.has_failed_for_a_lease(now, *it))
+            .collect()
     }
 
+    fn has_failed_for_a_lease(&self, now: Time, session: SessionId) -> bool {
+        let Some(hold) = &self.hold else { return false };
+        match hold.missing.get(&session).copied().flatten() {
+            Some((CallerVerdict::Failing, since)) => now.since(since) >= self.limits.lease,
+            Some((CallerVerdict::Served, _)) | None => false,
+        }
+    }
+
+    /// Returns true if more than the allowed share of the tasks is away. Losses within the last
+    /// lease count too, or a job could lose all of its tasks one after another without a hold.
     fn too_many(&self, away: usize, tasks: usize) -> bool {
         let away = (away + self.lost.len()) as u128;
         let all = (tasks + self.lost.len()) as u128;
@@ -199,6 +216,7 @@ impl Hold {
         if self.missing.len() < before || (was_total && !self.is_total) {
             self.last_return = Some(now);
         }
+
         for session in missing {
             self.missing.entry(*session).or_insert(None);
         }

@@ -1,5 +1,9 @@
 //! Forecasts the load of the next round from smoothed measurements.
 //!
+//! Even under steady load, the count of a slice's requests differs from round to round. A planner
+//! that followed the raw counts would keep moving slices for nothing. So the forecast averages
+//! them, and also works out how far the result can be trusted:
+//!
 //! - An *estimate* is the moving average of a slice's load (`smoothing`).
 //! - *Counting noise* is the random variation of a count of n requests: about sqrt(n).
 //! - The *error* is how far the estimated load of a task is typically off.
@@ -17,7 +21,7 @@ use crate::assignment::Assignment;
 use crate::forecast::accuracy::{ErrorHistory, RoundErrors, TaskLoads};
 use crate::forecast::smoothing::{Estimate, to_f64};
 use crate::load::Load;
-use crate::load_table::LoadTable;
+use crate::load_table::{LoadTable, Measurement};
 use crate::report::{HotKey, load_within};
 use crate::session_index::PerSession;
 use crate::slice::Slice;
@@ -57,12 +61,15 @@ impl Forecast {
         let total: Load = assignment.slices.iter().map(|(_, assigned)| assigned.load).sum();
         let mean = total.share(1, assignment.tasks.len().max(1) as u128);
         let estimate = assignment.slices.map(|_, assigned| {
-            // A slice with several replicas was once hot enough for them. How long ago is unknown.
+            // The long-run load is not stored. But a slice with several replicas was once hot
+            // enough for them, so we assume such a load. Otherwise a new leader could remove the
+            // replicas of a slice that is quiet just now.
             let replicas = assigned.replicas.as_slice().len();
             let past_load =
                 mean.share(if replicas > 1 { replicas as u128 } else { 0 }, REPLICA_LOAD_DIVISOR);
             Estimate::new(assigned.load, assigned.load.max(past_load), 1)
         });
+
         Self {
             has_measurements: has_load(&estimate),
             estimate,
@@ -77,23 +84,25 @@ impl Forecast {
 
     /// Takes the measurements since the last round.
     pub fn update(&mut self, assignment: &Assignment, table: &LoadTable) {
+        // If slices were split or merged since the last round, the estimates follow them first.
         if let Cow::Owned(estimate) = self.estimate_of(assignment) {
             self.estimate = estimate;
         }
+
         let window = table.window();
         let tasks = self.update_estimates(assignment, table);
         self.hot = self.updated_hot_keys(table, window);
 
         let errors = RoundErrors::of(&tasks);
         self.tasks = tasks;
-        // Without measurements there was no forecast to compare with.
+        // The first measurement had no forecast, so its deviation would say nothing.
         if self.has_measurements {
             self.history.note_deviation(errors.deviation);
         }
         self.has_measurements = self.has_measurements || has_load(&self.estimate);
 
         let measurements = self.mean_sample_size();
-        // An early round may have no reports. That makes the estimates no more certain.
+        // A round that was brought forward may have no reports. The error then stays as it was.
         if !window.is_zero() {
             self.error = self.uncertainty(assignment, window, measurements);
             let seconds = window.as_secs_f64() * measurements;
@@ -113,13 +122,18 @@ impl Forecast {
         let threshold = smoothing.change_threshold(assignment.slices.count());
         let mut tasks = assignment.per_task::<Option<TaskLoads>>();
         let mut measurements = table.measurements(assignment).into_iter();
+
         for ((_, assigned), estimate) in assignment.slices.iter().zip(self.estimate.values_mut()) {
             let replicas = assigned.replicas.as_slice();
             let expected = estimate.load().each_of(replicas.len());
+
             let mut sum = Load::ZERO;
             let mut max_window = Duration::ZERO;
             for (replica, measured) in replicas.iter().zip(&mut measurements) {
-                let (window, measured) = measured.unwrap_or((Duration::ZERO, expected));
+                // We assume that a replica without a report had the expected load. Counting it as
+                // zero would make the slice look colder than it is.
+                let Measurement { window, load: measured } =
+                    measured.unwrap_or(Measurement { window: Duration::ZERO, load: expected });
                 if let Some(task) = tasks.get_mut(replica.session) {
                     let task = task.get_or_insert_default();
                     task.expected += expected;
@@ -130,6 +144,8 @@ impl Forecast {
             }
 
             if !max_window.is_zero() {
+                // The long-run load rises faster than it falls, so noise alone would push it up.
+                // That is why it follows a lower bound of the measurement.
                 let min_load = lower_bound(sum, max_window);
                 let usual = smoothing.drift(estimate.usual, min_load);
                 *estimate = if self.has_measurements {
@@ -153,13 +169,17 @@ impl Forecast {
     fn uncertainty(&self, assignment: &Assignment, window: Duration, measurements: f64) -> Ratio {
         let total: Load = self.estimate.values().map(Estimate::load).sum();
         let requests = total.units() * window.as_secs_f64();
-        // The variance of a count equals the count, and averaging divides it.
-        let variance = requests / measurements;
         let tasks = assignment.tasks.len().max(1) as f64;
         let mean = (requests / tasks).max(1.0);
+
+        // Real requests come in bursts, so loads deviate more than independent requests would. The
+        // burstiness compares the observed deviation with that of pure counting noise.
         let noise = (requests / tasks).sqrt() / mean;
         let burstiness = (to_f64(self.history.deviation()) / noise.max(1e-9)).max(1.0);
         let widening = burstiness.powf(to_f64(self.smoothing.burst_exponent()));
+
+        // The variance of a count equals the count, and averaging divides it.
+        let variance = requests / measurements;
         let error = (variance / tasks).sqrt() / mean * widening;
         Ratio::from_millionths((error * 1e6).min(1e6) as u32)
     }
@@ -179,42 +199,48 @@ impl Forecast {
     /// half their load. Keys with a slice of their own are left out, because their slice is
     /// measured.
     fn updated_hot_keys(&self, table: &LoadTable, window: Duration) -> Vec<HotKey> {
-        let find = |list: &[HotKey], hot: &HotKey| {
-            list.binary_search_by_key(&hot.place(), HotKey::place).ok()
-        };
-        let threshold = self.smoothing.change_threshold(self.estimate.count());
-        // A few requests for a key are chance.
+        // A few requests for the same key can be chance.
         let seconds = window.as_secs_f64();
-        let is_significant =
-            |hot: &HotKey| hot.load.milli() as f64 * seconds >= HOT_REQUESTS_MIN * 1_000.0;
-        let reported: Vec<HotKey> = table.hot_keys().into_iter().filter(is_significant).collect();
+        let mut reported = table.hot_keys();
+        reported.retain(|hot| hot.load.milli() as f64 * seconds >= HOT_REQUESTS_MIN * 1_000.0);
 
-        let faded = self.hot.iter().filter(|hot| find(&reported, hot).is_none());
-        let faded = faded.map(|hot| HotKey { load: hot.load.share(1, 2), ..*hot });
-        let smoothed = reported.iter().map(|hot| match find(&self.hot, hot) {
-            Some(index) => {
-                let load = self.hot[index].load;
-                let old = Estimate::new(load, load, u8::MAX);
-                HotKey {
-                    load: self.smoothing.blend(old, hot.load, window, threshold).load(),
-                    ..*hot
+        let threshold = self.smoothing.change_threshold(self.estimate.count());
+        let mut hot = Vec::new();
+        for new in &reported {
+            let load = match find_hot_key(&self.hot, new) {
+                Some(old) => {
+                    let old = Estimate::new(old.load, old.load, u8::MAX);
+                    self.smoothing.blend(old, new.load, window, threshold).load()
                 }
-            }
-            None => *hot,
-        });
+                None => new.load,
+            };
+            hot.push(HotKey { load, ..*new });
+        }
 
-        let mut hot: Vec<HotKey> =
-            smoothed.chain(faded).filter(|hot| hot.load > Load::ZERO).collect();
+        // Tasks report only their hottest keys, so a key that is missing may still have load. It
+        // fades over several rounds.
+        for old in &self.hot {
+            if find_hot_key(&reported, old).is_none() {
+                hot.push(HotKey { load: old.load.share(1, 2), ..*old });
+            }
+        }
+
+        hot.retain(|hot| hot.load > Load::ZERO);
         hot.sort_unstable();
-        hot.retain_mut(|hot| {
-            let own = hot.slice();
-            let around = || self.estimate.touching(own);
-            let load: Load = around().map(|(_, estimate)| estimate.load()).sum();
-            hot.load = hot.load.min(load);
-            let is_cut_out = around().all(|(slice, _)| slice.overlap(own) == Some(slice));
-            !is_cut_out && hot.load.milli() * HOT_LOAD_DIVISOR >= load.milli()
-        });
-        hot
+        hot.into_iter().filter_map(|hot| self.fit_into_slice(hot)).collect()
+    }
+
+    /// Limits a hot key's load to that of its slice, because the two are smoothed separately.
+    /// Returns `None` if the key has a slice of its own, or has become negligible.
+    fn fit_into_slice(&self, hot: HotKey) -> Option<HotKey> {
+        let own = hot.slice();
+        if self.estimate.touching(own).all(|(slice, _)| slice.overlap(own) == Some(slice)) {
+            return None;
+        }
+
+        let around: Load = self.estimate.touching(own).map(|(_, estimate)| estimate.load()).sum();
+        let load = hot.load.min(around);
+        (load.milli() * HOT_LOAD_DIVISOR >= around.milli()).then_some(HotKey { load, ..hot })
     }
 
     /// Returns the previous estimate of a slice. If it was split or merged since, the long-run load
@@ -223,14 +249,17 @@ impl Forecast {
         if let Some(same) = cursor.exactly(slice) {
             return *same;
         }
+
         let usual = |(part, estimate): (Slice, &Estimate)| {
             let within = self.load_within(part, estimate.load(), slice).milli();
             match (estimate.load().milli(), part.overlap(slice)) {
+                // The part has no current load to go by, so we share by width.
                 (0, Some(common)) => estimate.usual.share(common.width(), part.width()),
                 (load, _) => estimate.usual.share(within.into(), load.max(1).into()),
             }
         };
         let usual = self.estimate.touching(slice).map(usual).sum();
+
         let (_, Estimate { age, .. }) = self.estimate.get(slice.first());
         Estimate::new(self.load_of(slice), usual, *age)
     }
@@ -303,6 +332,12 @@ impl Forecast {
     pub fn surprise(&self) -> Ratio {
         self.history.median_surprise()
     }
+}
+
+/// Returns the entry for the same key or group in a sorted list.
+fn find_hot_key<'a>(list: &'a [HotKey], hot: &HotKey) -> Option<&'a HotKey> {
+    let index = list.binary_search_by_key(&hot.place(), HotKey::place).ok()?;
+    Some(&list[index])
 }
 
 /// Returns a lower bound of a load despite counting noise: two standard deviations less.

@@ -19,8 +19,10 @@
 //! | `round_schedule` | when is the next round due? |
 //! | `reloads` | which session of a task that reloads gets its slices? |
 //!
-//! Each job has at most one plan or change in progress. Events in the meantime are handled after
-//! that.
+//! The leader never changes the cluster state itself. It proposes a command, and later learns from
+//! an event that the command was applied or has failed. A plan is valid only for the generation on
+//! which it is based, so each job has at most one plan in progress, from the start of planning
+//! until the plan is applied. Anything else that needs a plan waits until then.
 
 mod event;
 mod hold_off;
@@ -84,8 +86,8 @@ impl Leader {
         Self::with_margin(now, state, Margin::STANDARD)
     }
 
-    /// Starts to lead with another margin for clocks. Tests use it to show the purpose of the
-    /// margin.
+    /// Starts to lead with another margin for clocks. Tests use it to show what goes wrong without
+    /// one.
     pub fn with_margin(now: Time, state: &ClusterState, margin: Margin) -> Self {
         let mut leader = Self {
             jobs: BTreeMap::new(),
@@ -132,7 +134,8 @@ impl Leader {
                 self.with_job(&job, |leader| leader.drain_pace.hurry(now, session));
             }
             LeaderEvent::HealthChecked { job, session, report } => {
-                // A late report of an ended session must not stay.
+                // The report may arrive after its session has ended, and must not bring the session
+                // back into the health table.
                 if let (Some(leader), Ok(job)) = (self.jobs.get_mut(&job), state.job(&job))
                     && job.assignment.tasks.contains_key(&session)
                 {
@@ -151,6 +154,7 @@ impl Leader {
                 self.claim_address(now, state, &job, &address);
             }
             LeaderEvent::RenewalRequested { job, session, request } => {
+                // An exclusive task sends renewals in place of heartbeats.
                 self.with_job(&job, |leader| leader.failures.liveness.note_alive(now, session));
                 if self.leases.request(now, Renewal { job, session, request }) {
                     out.push(LeaderAction::ConfirmLeadership);
@@ -198,8 +202,10 @@ impl Leader {
     pub fn tick(&mut self, now: Time, state: &ClusterState, out: &mut Vec<LeaderAction>) {
         self.end_hold_off(now, state, out);
         self.forget_deleted(state);
+
         let pauses = self.pauses.due_commands(now, &state.flags);
         out.extend(pauses.into_iter().map(LeaderAction::Propose));
+
         for (name, leader) in &mut self.jobs {
             if let Ok(job) = state.job(name) {
                 leader.tick(now, job, &mut self.leases, out);
@@ -213,8 +219,8 @@ impl Leader {
         jobs.chain(self.hold_off.ends).chain(self.pauses.deadline()).min()
     }
 
-    /// Makes a job's next balancing round due now, without a wait for a spike to pass. `tick`
-    /// begins it.
+    /// Makes a job's next balancing round due now, and lets it move excess load without waiting for
+    /// a spike to pass. The next `tick` begins the round.
     pub fn balance_now(&mut self, now: Time, job: &JobName) {
         self.with_job(job, |leader| {
             leader.rounds.bring_forward(now);
@@ -378,6 +384,7 @@ impl Leader {
         if claiming.assignment.tasks.values().any(|task| task.info.address.is_same(address)) {
             return;
         }
+
         for (name, leader) in &mut self.jobs {
             if let Ok(other) = state.job(name) {
                 leader.failures.note_address_conflict(now, &other.assignment, address);
@@ -397,10 +404,14 @@ impl Leader {
         for Renewal { job, session, request } in renewals {
             let Ok(known) = state.job(&job) else { continue };
             if known.assignment.tasks.contains_key(&session) {
+                // We name the generation of this moment, and not that of the arrival. The task
+                // installs it before it extends its lease, and so learns of every release that was
+                // applied before this grant.
                 let generation = known.assignment.generation;
                 out.push(LeaderAction::Grant { job, session, request, generation });
             }
         }
+
         if needs_confirmation {
             out.push(LeaderAction::ConfirmLeadership);
         }
@@ -470,9 +481,13 @@ impl Leader {
             self.forget_deleted(state);
             return None;
         };
+
         let leader =
             self.jobs.entry(name.clone()).or_insert_with(|| JobLeader::new(now, job, self.margin));
         leader.sync(now, job, state);
+
+        // The failure detector is updated later, in `on_applied`. So it still lists the sessions
+        // that have just ended, whose leases we can forget.
         let tasks = &job.assignment.tasks;
         let sessions = leader.failures.liveness.sessions();
         for session in sessions.filter(|session| !tasks.contains_key(session)) {

@@ -1,13 +1,18 @@
 //! Tracks which sessions of a job are alive, and decides which are lost.
 //!
-//! A broken connection is noticed at once, but proves nothing: the task has one heartbeat to open
-//! another. A silent task has three heartbeats.
+//! A session goes through these stages when its task stops sending heartbeats:
+//!
+//! 1. It is *quiet* after one and a half heartbeats, or as soon as its connection breaks. The brake
+//!    counts quiet sessions to tell whether many tasks are vanishing at once.
+//! 2. It is *missing* after three heartbeats, or one heartbeat after its connection broke. A broken
+//!    connection alone proves nothing, because the task may be about to open another. The owner in
+//!    an exclusive job is never missing before its lease is over.
+//! 3. It is *lost* if the brake agrees, which it does unless too many tasks are quiet at once. A
+//!    job may also give a missing owner time to *resume*, because its keys would start empty
+//!    elsewhere.
 //!
 //! The leader may be at fault itself. If it checks late, heartbeats may still be unread in its
-//! queue, so every task gets more time. If too many tasks go missing at once, the brake decides
-//! whether they are lost.
-//!
-//! A job may also give a missing owner more time, because its keys would start empty elsewhere.
+//! queue, so every task gets more time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -22,8 +27,9 @@ const SILENT_HEARTBEATS: u32 = 3;
 /// How many heartbeats a task has to reconnect after its connection broke. Its first attempt comes
 /// within 200 ms.
 const BROKEN_HEARTBEATS: u32 = 1;
-/// A task is quiet after this many half heartbeats of silence. A living task is never silent for so
-/// long. If tasks vanish together, all are quiet by the time the first one times out.
+/// A task is quiet after this many half heartbeats without a message, which a healthy task never
+/// reaches. If several tasks vanish together, all of them are quiet by the time the first one goes
+/// missing, so the brake sees the whole loss at once.
 const QUIET_HALF_HEARTBEATS: u32 = 3;
 
 /// The last signs of life of a job's sessions. Soft state: a new leader starts anew.
@@ -43,6 +49,8 @@ struct SessionHealth {
     /// The duration of an owner's lease by the leader's clock. Until it is over, no other task can
     /// get the owner's slices.
     lease: Option<Duration>,
+    /// When the timeout began. That is the last message, unless the leader has given the session
+    /// more time since.
     silent_since: Time,
     /// When the session was last known to be alive: its last message, or the end of its connection.
     last_alive: Time,
@@ -126,9 +134,11 @@ impl Liveness {
     /// connection broke, it came over a newer one.
     pub fn note_alive(&mut self, now: Time, session: SessionId) {
         if self.ends_shared_silence(now, session) {
-            // The other owners are about to return too, and their state is worth another lease.
+            // The cause was probably on our side or in the network, so the other owners are about
+            // to return too. Waiting one more lease for them is cheaper than losing their state.
             self.restart_timeouts(now);
         }
+
         if let Some(health) = self.sessions.get_mut(&session)
             && health.connection != ConnectionState::Lost
         {
@@ -206,17 +216,9 @@ impl Liveness {
     /// Returns newly lost sessions, once each. Sessions in `presumed_lost` are lost as soon as they
     /// are missing, even if the brake holds or they could still be resumed.
     pub fn tick(&mut self, now: Time, presumed_lost: &BTreeSet<SessionId>) -> Vec<SessionId> {
-        let due = |health: &SessionHealth| self.lost_at(health).filter(|at| *at <= now);
-        if let Some(first) = self.sessions.values().filter_map(due).min() {
-            if now.since(first) > self.heartbeat {
-                // This loop was delayed, so heartbeats may be waiting unread in its queue.
-                self.restart_timeouts(now);
-            }
-            let is_due = |health: &SessionHealth| self.lost_at(health).is_some_and(|at| at <= now);
-            let missing: Vec<SessionId> = self.sessions_where(is_due).collect();
-            self.mark(missing.iter(), ConnectionState::Missing);
-        }
+        self.mark_missing(now);
 
+        // Owners that may still resume their sessions are not put before the brake yet.
         let (awaited, missing): (BTreeSet<SessionId>, BTreeSet<SessionId>) = self
             .sessions_where(|health| health.connection == ConnectionState::Missing)
             .partition(|it| self.may_resume(now, *it) && !presumed_lost.contains(it));
@@ -233,17 +235,36 @@ impl Liveness {
             now,
             HeadCount { missing: &missing, quiet, tasks, declared_lost: presumed_lost },
         );
+
         self.mark(lost.iter(), ConnectionState::Lost);
         self.last_judged = (self.brake.hold.is_some() || !awaited.is_empty()).then_some(now);
         lost.into_iter().collect()
     }
 
+    /// Marks the sessions whose timeout has expired as missing.
+    fn mark_missing(&mut self, now: Time) {
+        let Some(first) = self.first_timeout().filter(|first| *first <= now) else { return };
+
+        // If we are more than a heartbeat late, this process was stalled, and heartbeats may be
+        // waiting unread in its queue. Blaming the tasks would end healthy sessions.
+        if now.since(first) > self.heartbeat {
+            self.restart_timeouts(now);
+        }
+
+        let is_due = |health: &SessionHealth| self.lost_at(health).is_some_and(|at| at <= now);
+        let missing: Vec<SessionId> = self.sessions_where(is_due).collect();
+        self.mark(missing.iter(), ConnectionState::Missing);
+    }
+
+    fn first_timeout(&self) -> Option<Time> {
+        self.sessions.values().filter_map(|health| self.lost_at(health)).min()
+    }
+
     /// Returns when to call `tick` next.
     pub fn deadline(&self) -> Option<Time> {
-        let first = self.sessions.values().filter_map(|health| self.lost_at(health)).min();
         // A missing session is reconsidered at every heartbeat.
         let recheck = self.last_judged.map(|judged_at| judged_at + self.heartbeat);
-        first.into_iter().chain(recheck).min()
+        self.first_timeout().into_iter().chain(recheck).min()
     }
 
     fn sessions_where(
@@ -277,23 +298,32 @@ impl Liveness {
         }
     }
 
-    /// Returns true if all owners fell silent together, and this one is the first to return. After
-    /// a whole lease of silence, the brake waits for the others instead.
+    /// Returns true if all owners stopped sending heartbeats at about the same time, and this one
+    /// is the first to return. After a whole lease, the brake waits for the others instead.
     fn ends_shared_silence(&self, now: Time, session: SessionId) -> bool {
         let quiet_after = self.heartbeat * QUIET_HALF_HEARTBEATS / 2;
         let Some(first) = self.sessions.get(&session) else { return false };
         let has_lease = first.lease.is_some_and(|lease| now < first.silent_since + lease);
-        let is_silent = |health: &SessionHealth| now.since(health.silent_since) > quiet_after;
-        let fell_silent_too = |health: &SessionHealth| {
-            is_silent(health) && first.silent_since.since(health.last_alive) <= quiet_after
-        };
-        has_lease && is_silent(first) && self.sessions.values().all(fell_silent_too)
+        if !has_lease || now.since(first.silent_since) <= quiet_after {
+            return false;
+        }
+
+        // A task that stopped well before this one has a problem of its own. We compare with
+        // `last_alive`, which extra time does not reset, so that a dead task cannot be given more
+        // time again and again.
+        self.sessions.values().all(|other| {
+            now.since(other.silent_since) > quiet_after
+                && first.silent_since.since(other.last_alive) <= quiet_after
+        })
     }
 
+    /// Returns when a session times out, or `None` if it has already.
     fn lost_at(&self, health: &SessionHealth) -> Option<Time> {
         let silent = health.silent_since + self.heartbeat * SILENT_HEARTBEATS;
         match (health.connection, health.lease) {
             (ConnectionState::Lost | ConnectionState::Missing, _) => None,
+            // An owner's slices cannot move before its lease is over, so a broken connection does
+            // not shorten its timeout.
             (_, Some(lease)) => Some(silent.max(health.silent_since + lease)),
             (ConnectionState::Broken(at), None) => {
                 Some(silent.min(at + self.heartbeat * BROKEN_HEARTBEATS))
@@ -302,6 +332,7 @@ impl Liveness {
         }
     }
 
+    /// Gives every session that has not timed out its whole timeout again.
     fn restart_timeouts(&mut self, now: Time) {
         for health in self.sessions.values_mut() {
             match &mut health.connection {

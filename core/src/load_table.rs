@@ -1,5 +1,9 @@
-//! The leader's table of load reports until the next balancing round, and the corrections that
-//! apply to them.
+//! Collects the tasks' load reports on the leader, until the next balancing round reads them.
+//!
+//! A task's own count can mislead: an overloaded task counts only the requests that it accepted,
+//! and a server without the library counts nothing. So callers may report the load that they
+//! *offered*, and the table corrects the tasks' figures with it (`caller_reports` works out the
+//! corrections).
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Add;
@@ -22,8 +26,7 @@ pub struct LoadTable {
     pub(crate) corrections: LoadCorrections,
 }
 
-/// Corrections to the tasks' reports, based on the load offered by callers. An overloaded task
-/// counts only the requests it took, and a faulty one may report anything.
+/// Corrections to the tasks' reports, based on the load offered by callers.
 #[derive(Clone, Debug, Default)]
 pub struct LoadCorrections {
     /// The load offered to each replica of a slice, sorted, without overlap.
@@ -68,8 +71,13 @@ pub struct OfferedLoad {
     pub window: Duration,
 }
 
-/// For how long a load was measured, and the load.
-pub(crate) type Measurement = (Duration, Load);
+/// The mean load of one replica over a period.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Measurement {
+    /// The length of the period. The longer it is, the less of the load is due to chance.
+    pub(crate) window: Duration,
+    pub(crate) load: Load,
+}
 
 /// A replica whose load is to be found in the reports of its task.
 struct ReplicaLookup {
@@ -104,8 +112,8 @@ impl LoadTable {
     /// Returns what the task of each replica has measured on its slice, in order of the slices and
     /// their replicas. Only windows that began after the task got the slice count.
     pub(crate) fn served(&self, assignment: &Assignment) -> Vec<Option<Measurement>> {
-        // Reads the reports task by task. Neighbouring slices have different tasks, so their order
-        // would miss the cache.
+        // Neighbouring slices have different tasks, so going through the slices in order would jump
+        // between reports and miss the CPU cache. We first group the replicas by task.
         let empty_list =
             |report: &Report| (report.session, Vec::with_capacity(report.slices.len()));
         let mut lookups: PerSession<Vec<ReplicaLookup>> = self.newest().map(empty_list).collect();
@@ -123,11 +131,15 @@ impl LoadTable {
             }
         }
 
+        // Both collections have one entry for each task that has reported, in the same order.
         for ((session, lookups), reports) in lookups.iter().zip(self.reports.values()) {
             let scale = self.corrections.other_units.get(&session);
-            let scaled = |(window, load)| (window, scale.map_or(load, |scale| scale.apply(load)));
             for &ReplicaLookup { index, slice, since } in lookups {
-                served[index] = mean_load(reports, since, slice).map(scaled);
+                let Some(mut measurement) = mean_load(reports, since, slice) else { continue };
+                if let Some(scale) = scale {
+                    measurement.load = scale.apply(measurement.load);
+                }
+                served[index] = Some(measurement);
             }
         }
         served
@@ -140,6 +152,8 @@ impl LoadTable {
         if offered.is_empty() && suspects.is_empty() && silent.is_empty() {
             return served;
         }
+
+        // The offered loads are sorted like the slices, so one pass over both matches them up.
         let mut offered = offered.iter().peekable();
         let mut unread = served.iter_mut();
         for (slice, assigned) in assignment.slices.iter() {
@@ -152,8 +166,7 @@ impl LoadTable {
         served
     }
 
-    /// Corrects what `session` has `served` on a slice. The callers' value replaces the task's if
-    /// it is higher beyond chance. For a suspect task it also replaces a higher one.
+    /// Corrects what `session` has `served` on a slice by what callers have `offered` to it.
     fn corrected(
         &self,
         session: SessionId,
@@ -165,13 +178,18 @@ impl LoadTable {
         let Some(offered) = offered else {
             return if is_suspect || is_silent { None } else { served };
         };
+
+        let by_callers = Measurement { window: offered.window, load: offered.per_replica };
         match served {
-            Some((window, load)) if is_suspect => Some((window, load.min(offered.per_replica))),
-            _ if is_silent => Some((offered.window, offered.per_replica)),
-            Some((window, load)) if !offered.is_beyond(load, window) => Some((window, load)),
-            // Callers report only their hottest slices. A missing one says nothing.
-            None if offered.per_replica == Load::ZERO => None,
-            Some(_) | None => Some((offered.window, offered.per_replica)),
+            Some(served) if is_suspect => {
+                Some(Measurement { load: served.load.min(by_callers.load), ..served })
+            }
+            _ if is_silent => Some(by_callers),
+            Some(served) if offered.is_beyond(served) => Some(by_callers),
+            Some(served) => Some(served),
+            // Callers report only their hottest slices, so zero from them means "unknown".
+            None if by_callers.load == Load::ZERO => None,
+            None => Some(by_callers),
         }
     }
 
@@ -189,11 +207,14 @@ impl LoadTable {
     /// through the round counts half on each task.
     pub fn hot_keys(&self) -> Vec<HotKey> {
         let mut reported = Vec::new();
-        let trusted = |session: &SessionId| {
-            !self.corrections.suspects.contains(session)
-                && !self.corrections.other_units.contains_key(session)
-        };
-        for (_, reports) in self.reports.iter().filter(|(session, _)| trusted(session)) {
+        for (session, reports) in &self.reports {
+            let LoadCorrections { suspects, other_units, .. } = &self.corrections;
+            if suspects.contains(session) || other_units.contains_key(session) {
+                continue;
+            }
+
+            // Each report counts by its share of the task's total time. That total is not zero,
+            // because a checked report covers at least a millisecond.
             let span: u128 = reports.iter().map(|report| report.window.as_millis()).sum();
             for report in reports {
                 let window = report.window.as_millis();
@@ -204,6 +225,7 @@ impl LoadTable {
                 }));
             }
         }
+
         let mut sum = Vec::new();
         merge_by_key(&mut sum, &reported, Load::add);
         merge_by_key(&mut sum, &self.corrections.hot, Load::max);
@@ -224,7 +246,9 @@ impl LoadTable {
     }
 }
 
-/// Returns the mean load of a slice in the reports that began at `since` or later.
+/// Returns the mean load of a slice in the reports that began at generation `since` or later. An
+/// earlier report includes time in which the task did not have the slice, so its load would be too
+/// low.
 fn mean_load(reports: &VecDeque<Report>, since: Generation, slice: Slice) -> Option<Measurement> {
     let mut span = 0;
     let mut area = 0;
@@ -235,8 +259,10 @@ fn mean_load(reports: &VecDeque<Report>, since: Generation, slice: Slice) -> Opt
             area += u128::from(load.milli()) * millis;
         }
     }
+
     let load = Load::from_milli(u64::try_from(area.checked_div(span)?).unwrap_or(u64::MAX));
-    Some((Duration::from_millis(u64::try_from(span).unwrap_or(u64::MAX)), load))
+    let window = Duration::from_millis(u64::try_from(span).unwrap_or(u64::MAX));
+    Some(Measurement { window, load })
 }
 
 /// Callers must exceed a task by this many standard deviations of counting noise to override it.
@@ -246,13 +272,15 @@ const BEYOND_SIGMAS: u128 = 3;
 impl OfferedLoad {
     /// Returns true if each replica was offered more than it `served`, beyond chance. Counts one
     /// unit as one request.
-    fn is_beyond(&self, served: Load, window: Duration) -> bool {
-        let window = self.window.min(window).as_millis();
+    fn is_beyond(&self, served: Measurement) -> bool {
+        let window = self.window.min(served.window).as_millis();
         let count = |load: Load| u128::from(load.milli()) * window / 1_000_000;
         let offered = count(self.per_replica);
-        let served = count(served);
+        let served = count(served.load);
         let more = offered.saturating_sub(served);
-        // The variance of a difference of counts is their sum.
+
+        // The variance of a difference of counts is their sum. We compare squares to avoid taking
+        // its root.
         more * more > BEYOND_SIGMAS * BEYOND_SIGMAS * (offered + served).max(1)
     }
 }
@@ -281,8 +309,9 @@ mod tests {
             session: SessionId,
             since: Generation,
             slice: Slice,
-        ) -> Option<Measurement> {
-            self.measurements(&holding(&[(slice, &[Replica { session, since }])]))[0]
+        ) -> Option<(Duration, Load)> {
+            let assignment = holding(&[(slice, &[Replica { session, since }])]);
+            self.measurements(&assignment)[0].map(|it| (it.window, it.load))
         }
 
         /// Returns the load offered by callers to a slice, if known.
@@ -352,7 +381,7 @@ mod tests {
             (slice(25, 29), &[one]),
         ]);
         let served = table.served(&assignment);
-        let loads: Vec<_> = served.iter().map(|it| it.map(|(_, load)| load.milli())).collect();
+        let loads: Vec<_> = served.iter().map(|it| it.map(|it| it.load.milli())).collect();
         assert_eq!(loads, [Some(30), None, Some(10), Some(31), Some(6)]);
     }
 }

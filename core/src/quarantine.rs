@@ -74,7 +74,8 @@ pub struct Crash {
 pub struct Quarantine {
     /// The keys.
     pub slice: Slice,
-    /// The keeper, by name, so that the quarantine survives restarts.
+    /// The *keeper*: the task that serves the range. It is identified by name, so that the
+    /// quarantine survives its restarts.
     pub task: TaskName,
     /// The evidence, oldest first.
     pub crashes: Vec<Crash>,
@@ -115,6 +116,7 @@ struct SuspectRanges {
 }
 
 /// The crash of a task that held suspect ranges.
+#[derive(Clone, Copy)]
 struct SuspectCrash {
     /// The index in `CrashHistory::crashes`.
     index: usize,
@@ -173,22 +175,16 @@ impl CrashHistory {
         if self.crashes.iter().any(|crash| crash.session == session) {
             return;
         }
+
         let new = TaskLifetime { joined_at: self.began, last_seen: at };
         let lifetime = self.lifetimes.entry(task.info.name.clone()).or_insert(new);
         lifetime.last_seen = at;
         let joined = lifetime.joined_at;
 
-        let since = |generation: Generation| {
-            let known = self.generations.range(generation..).next();
-            match known {
-                Some((known, at)) if *known == generation => *at,
-                _ => self.began,
-            }
-            .max(joined)
-        };
-        let held = assignment
-            .of(session)
-            .map(|(slice, replica)| (slice, at.since(since(replica.since)) + precision));
+        let held = assignment.of(session).map(|(slice, replica)| {
+            let received = self.generations.get(&replica.since).copied().unwrap_or(self.began);
+            (slice, at.since(received.max(joined)) + precision)
+        });
         let record = CrashRecord {
             session,
             task: task.info.name.clone(),
@@ -198,6 +194,7 @@ impl CrashHistory {
             tasks: assignment.serving_tasks().count(),
             held: held.take(HELD_MAX).collect(),
         };
+
         self.crashes.push_back(record);
         self.crashes.drain(..self.crashes.len().saturating_sub(CRASHES_MAX));
     }
@@ -216,6 +213,7 @@ impl CrashHistory {
                 assignment.tasks.values().rev().take_while(|it| it.session > crash.session);
             later.any(|it| it.info.incarnation == crash.incarnation && it.info.name == crash.task)
         };
+
         let survivors = self.crashes.iter().filter(|crash| has_survived(crash));
         let survivors: Vec<SessionId> = survivors.map(|crash| crash.session).collect();
         self.crashes.retain(|crash| !survivors.contains(&crash.session));
@@ -229,74 +227,78 @@ impl CrashHistory {
     }
 
     /// Returns the ranges to quarantine, if there is evidence from at least `min_crashes` crashes.
-    /// Zero: never.
+    /// A value of zero turns quarantines off.
     pub fn propose(&mut self, now: Time, min_crashes: u32) -> Option<QuarantineProposal> {
         self.crashes.retain(|crash| now.since(crash.at) < REMEMBERED);
-        if min_crashes == 0 || self.crashes.len() < (min_crashes as usize).max(2) {
+
+        // A single crash cannot single out any of the task's keys.
+        let needed = (min_crashes as usize).max(2);
+        if min_crashes == 0 || self.crashes.len() < needed {
             return None;
         }
-        let suspects = self.suspects();
-        let significant = suspects.into_iter().filter(|SuspectRanges { crashes, slices }| {
-            crashes.len() >= (min_crashes as usize).max(2)
-                && self.is_beyond_chance(now, crashes, slices)
-        });
-        // The most crashes win, and then the fewest keys.
+
+        let significant =
+            self.suspects().into_iter().filter(|SuspectRanges { crashes, slices }| {
+                crashes.len() >= needed && self.is_beyond_chance(now, crashes, slices)
+            });
+        // We prefer the ranges that explain the most crashes, and among those the narrowest.
         let SuspectRanges { crashes, slices } = significant.max_by(|a, b| {
             let by_crashes = a.crashes.len().cmp(&b.crashes.len());
             by_crashes.then_with(|| width(&b.slices).cmp(&width(&a.slices)))
         })?;
-        let evidence = |SuspectCrash { index, held }: &SuspectCrash| {
+
+        let evidence = crashes.iter().map(|SuspectCrash { index, held }| {
             let CrashRecord { session, task, at, .. } = &self.crashes[*index];
             Crash { session: *session, task: task.clone(), before: now.since(*at), held: *held }
-        };
-        let evidence = crashes.iter().map(evidence).collect();
-        Some(QuarantineProposal { slices, crashes: evidence })
+        });
+        Some(QuarantineProposal { slices, crashes: evidence.collect() })
     }
 
     /// Returns the ranges that several crashed tasks held.
     fn suspects(&self) -> Vec<SuspectRanges> {
+        // Slices may have been split or merged between the crashes. So we cut the key space at the
+        // edges of all of them. Between two edges, all keys have had the same holders.
         let mut edges = BTreeSet::new();
         for (slice, _) in self.crashes.iter().flat_map(|crash| &crash.held) {
             edges.insert(slice.first());
             edges.extend(slice.last().next());
         }
-
-        let mut suspects: BTreeMap<Vec<usize>, (Vec<Duration>, Vec<Slice>)> = BTreeMap::new();
         let edges: Vec<_> = edges.into_iter().collect();
+
+        // Ranges with the same crashes are equally suspect, so we group them by those crashes.
+        let mut suspects: BTreeMap<Vec<usize>, SuspectRanges> = BTreeMap::new();
         for (at, first) in edges.iter().enumerate() {
-            let (indexes, times) = self.holders(*first);
-            if indexes.len() < 2 {
+            let crashes = self.holders(*first);
+            if crashes.len() < 2 {
                 continue;
             }
-            let next = edges.get(at + 1).and_then(|next| next.previous());
-            let last = next.unwrap_or(SliceKey::MAX);
+
+            let last = edges.get(at + 1).and_then(|next| next.previous()).unwrap_or(SliceKey::MAX);
             let range = Slice::new(*first, last).expect("edges are in order");
-            let (longest, slices) =
-                suspects.entry(indexes).or_insert_with(|| (times.clone(), Vec::new()));
-            for (longest, time) in longest.iter_mut().zip(times) {
-                *longest = time.max(*longest);
+            let group = suspects
+                .entry(crashes.iter().map(|crash| crash.index).collect())
+                .or_insert_with(|| SuspectRanges { crashes: crashes.clone(), slices: Vec::new() });
+            for (longest, crash) in group.crashes.iter_mut().zip(crashes) {
+                longest.held = longest.held.max(crash.held);
             }
-            slices.push(range);
+            group.slices.push(range);
         }
-        suspects
-            .into_iter()
-            .map(|(indexes, (times, slices))| {
-                let crashes = indexes.into_iter().zip(times);
-                let crashes = crashes.map(|(index, held)| SuspectCrash { index, held }).collect();
-                SuspectRanges { crashes, slices: union(slices) }
-            })
-            .collect()
+
+        let groups = suspects.into_values();
+        groups.map(|group| SuspectRanges { slices: union(group.slices), ..group }).collect()
     }
 
     /// Returns the crashed tasks that held a key one after the other, with the times that they had
     /// held it. Only the first of them may have held it for long, because the key was there before
     /// it became fatal.
-    fn holders(&self, key: SliceKey) -> (Vec<usize>, Vec<Duration>) {
-        let held = self.crashes.iter().enumerate();
-        let held = held.filter_map(|(index, crash)| Some((index, crash.held_for(key)?)));
-        let held: Vec<(usize, Duration)> = held.collect();
-        let from = held.iter().rposition(|(_, held)| *held > CRASH_DELAY_MAX).unwrap_or(0);
-        held[from..].iter().copied().unzip()
+    fn holders(&self, key: SliceKey) -> Vec<SuspectCrash> {
+        let crashes = self.crashes.iter().enumerate();
+        let mut holders: Vec<SuspectCrash> = crashes
+            .filter_map(|(index, crash)| Some(SuspectCrash { index, held: crash.held_for(key)? }))
+            .collect();
+
+        let first = holders.iter().rposition(|crash| crash.held > CRASH_DELAY_MAX).unwrap_or(0);
+        holders.split_off(first)
     }
 
     /// Returns true if the crashes on a range are beyond chance. They must also involve several
@@ -306,13 +308,17 @@ impl CrashHistory {
         let record = |crash: &SuspectCrash| &self.crashes[crash.index];
         let first = record(&crashes[0]);
         let last = record(&crashes[crashes.len() - 1]);
+
+        // If one task crashes again and again, its host may be at fault. And if the range is most
+        // of what the last task had, the crashes have not narrowed anything down.
         let names: BTreeSet<&TaskName> = crashes.iter().map(|crash| &record(crash).task).collect();
         let last_width: u128 = last.held.iter().map(|(slice, _)| slice.width()).sum();
         if names.len() < 2 || slices.len() > QUARANTINES_MAX || width(slices) * 2 > last_width {
             return false;
         }
 
-        // The rate of crashes for other reasons.
+        // The rest is the formula at the top of this file. The crashes that do not involve the
+        // range give the rate at which tasks crash for other reasons.
         let others = (self.crashes.len() - crashes.len()) as f64;
         let observed_seconds = now.since(self.began).min(REMEMBERED).as_secs_f64().max(1.0);
         let mut holder_chance = first.held.len() as f64;
@@ -325,7 +331,9 @@ impl CrashHistory {
                 .max(others / observed_seconds * held)
                 .min(1.0);
         }
-        // All crashes from the first to the last of these, with or without the range.
+
+        // The more unrelated crashes lie in between, the more ways there are to find such a pattern
+        // by chance.
         let all = crashes[crashes.len() - 1].index - crashes[0].index + 1;
         holder_chance.min(1.0) * timing_chance * binomial(all - 1, crashes.len() - 1)
             <= SIGNIFICANCE_LEVEL

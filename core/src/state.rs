@@ -3,6 +3,11 @@
 //!
 //! Every node applies the same commands and gets the same state. Only this module mints generations
 //! and sessions. A command that does not fit the state is refused, and changes nothing.
+//!
+//! The state may have changed between the proposal of a command and its turn in the log, so each
+//! command is checked here, whatever its sender has checked. During an upgrade, nodes of different
+//! versions must still reach the same state. That is why a new rule applies only once its
+//! [`Feature`] is on.
 
 mod command_error;
 mod records;
@@ -134,18 +139,26 @@ impl ClusterState {
     /// Applies a command, or refuses it without changing anything.
     pub fn apply(&mut self, entry: impl Into<LogEntry>) -> Result<ApplyResult, CommandError> {
         let LogEntry { command, origin } = entry.into();
+
+        // The record for the audit log is made first, because it refers to the state before the
+        // command. It is kept only if the command succeeds.
         let change = origin.as_ref().and_then(|origin| {
             let at = origin.at;
             let by = origin.by.clone()?;
             Some(OperatorChange { at, by, what: self.describe(&command).into() })
         });
         let before = self.assignment_before_cancellations(&command);
+
         let result = self.apply_and_label(command, origin)?;
+
+        // A move enters the history when it is planned, so it has to leave the history again if its
+        // hand-off is aborted.
         if let Some((before, delta)) = before.zip(result.delta.as_ref())
             && let Some(job) = self.jobs.get_mut(&delta.job)
         {
             job.forget_cancelled_moves(&before, delta.slices.iter().map(|(slice, _)| *slice));
         }
+
         if let Some(change) = change {
             Arc::make_mut(&mut self.changes).push(change);
         }
@@ -273,9 +286,11 @@ impl ClusterState {
         if let Some(known) = self.cluster {
             return Err(CommandError::AlreadyFounded(known));
         }
+
         self.cluster = Some(id);
         self.last_node = self.last_node.max(nodes);
         self.incarnation = self.incarnation.max(incarnation);
+
         // The flags must be newer than those of an earlier cluster whose proxies are still running.
         Arc::make_mut(&mut self.flags).version.incarnation = self.incarnation;
         Arc::make_mut(&mut self.documents).version.incarnation = self.incarnation;
@@ -298,6 +313,7 @@ impl ClusterState {
         if self.flags.pauses.len() >= PAUSES_MAX {
             return Err(CommandError::Limit { what: "pauses of a cluster", max: PAUSES_MAX });
         }
+
         self.last_pause += 1;
         let id = PauseId(self.last_pause);
         debug_assert!(self.flags.pauses.keys().next_back() < Some(&id), "ids of pauses grow");
@@ -371,26 +387,28 @@ impl ClusterState {
         if let Some((_, field)) = Feature::needed_by(&spec).find(|(it, _)| !self.has(*it)) {
             return Err(CommandError::FieldTooNew(field));
         }
+
         let known = self.jobs.get(&spec.name);
         if known.is_some_and(|job| job.deleting) {
             return Err(CommandError::JobIsDeleted(spec.name));
         }
+
         let version = known.map_or(0, |job| job.version);
         if let Some(expected) = if_version.filter(|expected| *expected != version) {
             return Err(CommandError::Version { job: spec.name, version, expected });
         }
+
         let kind = known.map(|job| job.spec.consistency);
         let asked = spec.consistency;
         if let Some(kind) = kind.filter(|kind| *kind != asked) {
             return Err(CommandError::Consistency { job: spec.name, kind, asked });
         }
 
-        let gets_disks = |job: &Job| job.spec.local_disks.is_none() && spec.local_disks.is_some();
-        if known.is_some_and(|job| gets_disks(job) && job.has_forgotten_owners()) {
+        let gets_disks =
+            spec.local_disks.is_some() && known.is_some_and(|job| job.spec.local_disks.is_none());
+        if gets_disks && known.is_some_and(Job::has_forgotten_owners) {
             return Err(CommandError::DisksUnknown(spec.name));
         }
-        // A new generation invalidates a plan in progress, which would still move slices.
-        let gets_disks = known.is_some_and(gets_disks);
         if version == 0 && self.jobs.len() >= JOBS_MAX {
             return Err(CommandError::Limit { what: "jobs of a cluster", max: JOBS_MAX });
         }
@@ -399,9 +417,12 @@ impl ClusterState {
         let job =
             self.jobs.entry(spec.name.clone()).or_insert_with(|| Job::new(spec.clone(), first));
         job.set_spec(spec, origin);
-        // Callers learn of the cap only from the assignment.
-        let differs = gets_disks || job.assignment.spill != job.spill();
-        let delta = differs.then(|| job.advance_generation(vec![], vec![]));
+
+        // A new spec needs a new generation in two cases. Callers learn the settings for spill only
+        // from the assignment. And when a job gets local disks, a plan in progress could still move
+        // slices, unless a new generation makes it outdated.
+        let needs_generation = gets_disks || job.assignment.spill != job.spill();
+        let delta = needs_generation.then(|| job.advance_generation(vec![], vec![]));
         Ok(ApplyResult { delta, reply: CommandReply::Version(job.version) })
     }
 
@@ -420,12 +441,14 @@ impl ClusterState {
             return Err(CommandError::PlanOutdated(name.clone()));
         }
 
+        // The commands are applied to a copy, so that nothing changes if one of them is refused.
         let before = Arc::clone(&before.assignment);
         let mut next = self.clone();
         for command in commands {
             next.apply_and_label(command, origin.cloned())?;
         }
 
+        // The commands may have made several generations, but watchers get a single delta.
         let job = next.job(name)?;
         let after = Arc::clone(&job.assignment);
         let version = job.version;
@@ -445,6 +468,7 @@ impl ClusterState {
         if !tasks.is_empty() && !force {
             return Err(CommandError::JobHasTasks(name.clone(), tasks.len()));
         }
+
         // An owner serves until its lease ends. If the job came back before that, a slice could
         // have two owners.
         if tasks.values().any(|task| task.lease.is_some()) {
@@ -479,8 +503,10 @@ impl ClusterState {
 
         let same_process =
             |task: &Task| task.info.name == info.name && task.info.incarnation == info.incarnation;
-        // A process that declares its own session stopped has lost its lease and needs a new
-        // session.
+
+        // A process that registers twice, for instance because the reply was lost, gets the same
+        // session again. But if it declares that session stopped, it has lost its lease and needs a
+        // new one.
         let is_still_running = |task: &Task| same_process(task) && Some(task.session) != stopped;
         if let Some(same) = job.find(is_still_running) {
             return Ok(CommandReply::Session(same.session).into());
@@ -495,6 +521,8 @@ impl ClusterState {
         };
         let stopped = stopped.filter(|session| job.task(*session).is_ok_and(may_declare_stopped));
 
+        // Names and addresses are unique within a job, except among the sessions of a task that
+        // reloads.
         let is_sibling = |task: &Task| may_reload && may_join(&task.info, &info);
         let conflicts = |task: &Task| Some(task.session) != stopped && !is_sibling(task);
         if let Some(other) = job.find(|task| task.info.name == info.name && conflicts(task)) {
@@ -507,6 +535,7 @@ impl ClusterState {
             let name = other.info.name.clone();
             return Err(CommandError::AddressTaken { address: info.address, session, name });
         }
+
         if job.assignment.tasks.len() >= TASKS_MAX {
             return Err(CommandError::Limit { what: "tasks of a job", max: TASKS_MAX });
         }
@@ -522,6 +551,7 @@ impl ClusterState {
             }
             _ => job.begin_session(task, stopped),
         };
+
         if let Some(origin) = origin {
             job.began.insert(new_session, origin.at);
         }
@@ -540,6 +570,7 @@ impl ClusterState {
         if task.phase == phase {
             return Ok(CommandReply::Done.into());
         }
+
         let task = Arc::new(Task { phase, ..task.clone() });
         let delta = job.advance_generation(vec![TaskChange::Set(task)], vec![]);
         Ok(ApplyResult { delta: Some(delta), reply: CommandReply::Done })

@@ -5,9 +5,10 @@
 //! They are asked only if every source has failed, and only for a while, because a peer may be cut
 //! off without knowing.
 //!
-//! A source without contact to a leader reports that, and ends its streams. The watcher then looks
-//! for a better one. It stays live meanwhile, until that source fails too: all nodes may be without
-//! a leader, and then nothing changes.
+//! A source that has lost contact with the leader says so and ends its streams, and the watcher
+//! looks for a better one. The watcher still counts as live during that search, unless the
+//! leaderless source fails too. The reason is that the whole cluster may be without a leader, in
+//! which case no newer assignment exists.
 //!
 //! Three guarantees hold for any input in any order: the known assignment never goes back, invalid
 //! updates are never installed, and the known assignment is kept while no source can be reached.
@@ -38,7 +39,7 @@ use crate::watch::local_copy::{LocalCopy, UpdateResult};
 use crate::watch::source_rotation::SourceRotation;
 use crate::watch::stream_phase::{StreamDeadlines, StreamPhase};
 
-/// The longest wait before the first retry. Callers do not notice it.
+/// The longest wait before the first retry. It is short enough that callers do not notice it.
 pub const BACKOFF_FIRST: Duration = Duration::from_millis(100);
 /// The longest wait between retries. Twenty thousand watchers then make four thousand attempts a
 /// second, which a node can handle.
@@ -58,10 +59,10 @@ pub const UNKNOWN_JOB_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a source may lag behind a generation seen elsewhere before the watcher asks another
 /// one.
 pub const BEHIND_TIMEOUT: Duration = Duration::from_millis(500);
-/// The minimum time between changes of source for that reason, and the pause after all sources were
-/// asked in vain. A report of a generation that never existed must not cause much traffic.
+/// The minimum time between two changes of source because of lag. A report of a generation that
+/// never existed must not cause much traffic.
 pub const BEHIND_EVERY: Duration = Duration::from_secs(1);
-/// See `BEHIND_EVERY`.
+/// How long to ignore lag after all sources were asked in vain for a generation.
 pub const BEHIND_REST: Duration = Duration::from_secs(30);
 /// How long to stay with a peer before trying the sources again.
 pub const PEER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -256,6 +257,7 @@ impl Watcher {
         if self.deadline().is_none_or(|deadline| now < deadline) {
             return;
         }
+
         match &self.phase {
             StreamPhase::Waiting { .. } => self.ask(now, out),
             StreamPhase::Opening { .. } => self.fail(now, "the source did not answer", out),
@@ -272,6 +274,8 @@ impl Watcher {
         self.phase.deadline()
     }
 
+    /// Returns true if a stream is the newest one and has not been closed. During the pause after a
+    /// failure, `self.stream` still has the id of the closed stream.
     fn is_current(&self, stream: StreamId) -> bool {
         stream == self.stream && !matches!(self.phase, StreamPhase::Waiting { .. })
     }
@@ -279,14 +283,19 @@ impl Watcher {
     fn ask(&mut self, now: Time, out: &mut Vec<WatchAction>) {
         self.stream.0 += 1;
         self.phase = StreamPhase::Opening { since: now };
+
+        // A source that is not told a generation begins with a full assignment.
         let known = if self.copy.needs_full() { None } else { self.copy.generation() };
         out.push(WatchAction::Ask { stream: self.stream, source: self.sources.current, known });
     }
 
+    /// Records that the source has accepted the stream. Updates call this too, so it does nothing
+    /// if the stream is open already.
     fn on_opened(&mut self, now: Time) {
         if !matches!(self.phase, StreamPhase::Opening { .. }) {
             return;
         }
+
         self.contact.note_answer(self.stream);
         let needs_full = self.copy.needs_full();
         let is_fallback = self.sources.is_fallback();
@@ -296,7 +305,11 @@ impl Watcher {
             ..StreamDeadlines::default()
         };
         self.phase = StreamPhase::Open { since: now, deadlines };
+
         self.limit_lag(now);
+
+        // A source sends nothing while our assignment is current, so we cannot wait for an update
+        // to count as live.
         if !needs_full {
             self.mark_live(now);
         }
@@ -321,6 +334,8 @@ impl Watcher {
             UpdateResult::Confirmed => self.settle(now),
             UpdateResult::Outdated => {}
             UpdateResult::NeedsFull(why) => {
+                // A delta did not fit our copy. That need not be the fault of the source, so we ask
+                // the same one for a full assignment, without a pause.
                 self.mark_not_live(now, why);
                 self.ask(now, out);
             }
@@ -330,11 +345,15 @@ impl Watcher {
 
     fn on_unknown_job(&mut self, now: Time) {
         self.on_opened(now);
+
+        // This source may be behind the others, so we move on after a while. If it is the only one,
+        // we stay, because the stream continues once the job exists.
         let has_others = self.sources.count > 1;
         let until = has_others.then(|| now + jitter(&mut self.prng, UNKNOWN_JOB_TIMEOUT));
         if let StreamPhase::Open { deadlines, .. } = &mut self.phase {
             *deadlines = StreamDeadlines { unknown: until, ..StreamDeadlines::default() };
         }
+
         let job = &self.copy.job;
         let why = format!("the source does not know job {job}: `mandoline job apply` makes one");
         self.mark_not_live(now, WatchProblem::UnknownJob(why.into()));
@@ -346,8 +365,9 @@ impl Watcher {
         // If there is no other source, another stream would not help.
         if sources > 1 && self.lag.note_seen(generation, known, sources) {
             self.limit_lag(now);
-            // Another task gets updates, so the sources may be back too. Retry soon, once for each
-            // generation.
+
+            // Somebody has received a newer generation, so the sources are probably reachable
+            // again. We cut the backoff short, but only once for each generation.
             if let StreamPhase::Waiting { until } = &mut self.phase {
                 self.sources.reset_backoff();
                 *until = (*until).min(now + jitter(&mut self.prng, BACKOFF_FIRST));
@@ -381,7 +401,8 @@ impl Watcher {
     /// Leaves the source. The next one is asked after a pause.
     fn fail(&mut self, now: Time, why: impl Into<WatchProblem>, out: &mut Vec<WatchAction>) {
         if let StreamPhase::Open { since, deadlines } = &self.phase {
-            // A stream that lasted was good, so count failures from zero.
+            // Only a stream that lasted resets the backoff. Otherwise a source that accepts streams
+            // and drops them at once would be retried at full speed.
             if now.since(*since) >= BACKOFF_MAX {
                 self.sources.reset_backoff();
             }
@@ -389,10 +410,15 @@ impl Watcher {
                 self.lag.note_missed(now);
             }
         }
+
         let may_go_back = self.contact.note_end(now, self.stream, self.sources.current);
         let pause = self.sources.advance(&mut self.prng);
         self.phase = StreamPhase::Waiting { until: now + jitter(&mut self.prng, pause) };
-        if !(may_go_back && matches!(self.state, WatchState::Live { .. })) {
+
+        // While we can go back to a leaderless source, we are only looking for a better one. If
+        // that search fails, we have been stale since the last working stream ended.
+        let stays_live = may_go_back && matches!(self.state, WatchState::Live { .. });
+        if !stays_live {
             self.mark_not_live(self.contact.ended_at.unwrap_or(now), why);
         }
         out.push(WatchAction::Close);

@@ -78,30 +78,16 @@ pub(super) struct SpikeWait {
 /// The beginning and the end of a round.
 impl<'a> Draft<'a> {
     pub(super) fn new(round: &'a Round, tuning: &'a Tuning) -> Self {
-        let slices = PartSlices::new(&round.assignment.slices);
-        let is_complete = |values: usize| values == slices.count();
-        debug_assert!(is_complete(round.loads.len()), "a round has one load a slice");
-        debug_assert!(
-            round.usual.is_empty() || is_complete(round.usual.len()),
-            "usual loads are complete"
-        );
-        debug_assert!(
-            round.costs.is_empty() || is_complete(round.costs.len()),
-            "costs are complete"
-        );
-        debug_assert!(
-            round.metrics.iter().all(|it| is_complete(it.loads.len())),
-            "metrics are complete"
-        );
-        debug_assert!(round.hot.is_sorted_by_key(|hot| hot.key), "hot keys are in order");
-        debug_assert!(round.ongoing.returns.is_sorted(), "returned slices are in order");
+        debug_assert_consistent(round);
 
+        let slices = PartSlices::new(&round.assignment.slices);
         let totals = LoadTotals::new(round, tuning);
         let mut holders = Holders::new(round);
         let capacity = holders.capacities(round);
         let mean = scale(totals.weight(), 1_000, capacity.iter().sum());
         let budget = ChurnBudget::new(round, totals.load, mean, capacity.len());
 
+        // In a job that allows only one replica, no slice is heavy enough for a second.
         let heavy_above = match round.policy.spec.replicas.max {
             1 => u64::MAX,
             _ => tuning.split_above.of(mean),
@@ -210,10 +196,12 @@ impl Draft<'_> {
         if self.fixed.is_moving(part) {
             return None;
         }
+
         let whole = self.slices.of(part);
         let (lower, upper) = whole.split_at(at)?;
         let load = self.load(part);
         let low = low.min(load);
+
         let holders = self.replicas.of(part).to_vec();
         let weights =
             [low + self.totals.reserve_on(lower), load - low + self.totals.reserve_on(upper)];
@@ -228,6 +216,9 @@ impl Draft<'_> {
         let new = self.slices.cut(part, [lower, upper]);
         self.fixed.copy(part, new);
         self.log.splits.push(Edit::Split { at, low: Load::from_milli(low) });
+
+        // If the part has moved in this round, the new piece has moved with it, for the same
+        // reason.
         if self.has_moved(part) {
             self.log.copy_moves(part, new);
         }
@@ -253,6 +244,7 @@ impl Draft<'_> {
         debug_assert!(!self.fixed.is_moving(part), "a part in a hand-off stays");
         debug_assert!(from.is_none_or(|from| self.replicas.has(part, from)), "the giver has it");
         debug_assert!(to.is_none_or(|to| !self.replicas.has(part, to)), "the taker lacks it");
+
         self.log.shift(part, to, reason);
         if let (Some(from), Some(to)) = (from, to) {
             self.replace(part, from, to);
@@ -261,7 +253,9 @@ impl Draft<'_> {
             let new = old.filter(|holder| Some(*holder) != from).chain(to).collect();
             self.put(part, new);
         }
-        // Other replicas change little, so they keep their position in the order by key space.
+
+        // Only these two are reordered by key space. The share of the other replicas changes too
+        // little to matter.
         from.into_iter().chain(to).for_each(|holder| self.holders.update_order(holder));
     }
 
@@ -306,6 +300,7 @@ impl Draft<'_> {
             meter.take(from, share);
             meter.add(to, share);
         }
+
         let load = self.load(part) / replicas;
         let space = space_of(self.slices.of(part)) / replicas;
         self.holders.take(from, load, space);
@@ -316,6 +311,7 @@ impl Draft<'_> {
     fn put(&mut self, part: PartId, new: Vec<HolderId>) {
         let old = self.replicas.of(part);
         self.meters.iter_mut().for_each(|meter| meter.reassign(part, old, &new));
+
         let load = self.load(part);
         let space = space_of(self.slices.of(part));
         for holder in old {
@@ -333,4 +329,21 @@ impl Draft<'_> {
         let whole = Slice::new(first, last).expect("parts are in key order");
         self.log.merges.push(Edit::Merge(whole));
     }
+}
+
+/// Checks that the lists of a round fit its assignment, and are sorted where phases rely on that.
+fn debug_assert_consistent(round: &Round) {
+    let is_complete = |values: usize| values == round.assignment.slices.count();
+    debug_assert!(is_complete(round.loads.len()), "a round has one load a slice");
+    debug_assert!(
+        round.usual.is_empty() || is_complete(round.usual.len()),
+        "usual loads are complete"
+    );
+    debug_assert!(round.costs.is_empty() || is_complete(round.costs.len()), "costs are complete");
+    debug_assert!(
+        round.metrics.iter().all(|it| is_complete(it.loads.len())),
+        "metrics are complete"
+    );
+    debug_assert!(round.hot.is_sorted_by_key(|hot| hot.key), "hot keys are in order");
+    debug_assert!(round.ongoing.returns.is_sorted(), "returned slices are in order");
 }

@@ -14,6 +14,7 @@ pub(super) fn merge(draft: &mut Draft<'_>) {
     if draft.round.policy.frozen || draft.holders.has_newcomer() {
         return;
     }
+
     let slices = &draft.round.assignment.slices;
     let runs = cold_runs(draft, |first, part| {
         may_join(slices.value_at(first.index()), slices.value_at(part.index()))
@@ -36,9 +37,11 @@ pub(super) fn cold_runs(
     if spare == 0 {
         return Vec::new();
     }
+
     let cold = |meter: MeterId| draft.tuning.merge_below.of(draft.meters[meter].limits.mean);
     let cold: Vec<u64> = draft.meters.all().map(cold).collect();
     let count = draft.round.assignment.slices.count();
+
     let mut runs = Vec::new();
     // The first part of the run, and its weight on each meter.
     let mut first = PartId::at(0);
@@ -46,6 +49,9 @@ pub(super) fn cold_runs(
     for part in (0..count).map(PartId::at) {
         let own = || draft.meters.iter().map(|meter| meter.weight(part));
         weights.iter_mut().zip(own()).for_each(|(weight, own)| *weight += own);
+
+        // A run grows while it stays cold on every meter. Each part that joins it saves one slice,
+        // and we stop when the job has no slices to spare.
         let is_in_run = part > first
             && spare > 0
             && weights.iter().zip(&cold).all(|(weight, cold)| weight < cold)
@@ -56,6 +62,7 @@ pub(super) fn cold_runs(
             && !draft.fixed.is_moving(first)
             && !draft.fixed.is_moving(part)
             && joins(first, part);
+
         if is_in_run {
             spare -= 1;
         } else {
@@ -64,6 +71,7 @@ pub(super) fn cold_runs(
             weights.iter_mut().zip(own()).for_each(|(weight, own)| *weight = own);
         }
     }
+
     runs.push(first.index()..count);
     runs.retain(|run| run.len() > 1);
     runs

@@ -57,20 +57,29 @@ pub fn preview(round: &Round) -> RoundPreview {
 
 fn draft<'a>(round: &'a Round, tuning: &'a Tuning) -> draft::Draft<'a> {
     let mut draft = draft::Draft::new(round, tuning);
+
+    // Cuts move nothing. They come first, so that the later phases have parts that fit.
     split::isolate(&mut draft); // cuts hot keys and groups out
     split::split_groups(&mut draft); // splits heavy groups by their members
     split::split(&mut draft); // makes slices small enough to move
+
+    // Next come the moves that are required. A part that is pinned or quarantined is fixed before
+    // any other phase can choose a task for it.
     pin::pin(&mut draft); // applies pins and home regions
     pin::quarantine(&mut draft); // isolates keys that crash tasks
     pin::give_back(&mut draft); // returns slices to tasks that are back
     place::place(&mut draft); // finds tasks for unserved slices
     replicate::replicate(&mut draft); // sets the replicas of hot slices
+
+    // Only then do we even out load, because the moves above have changed who is overloaded.
     draft.spike_wait = spike_wait::decide(&draft); // lets a spike pass
     if !draft.spike_wait.waits {
         key_space::level(&mut draft); // evens out key space
         shed::shed(&mut draft); // moves load off hot tasks
         fill::fill(&mut draft); // moves load to cold tasks
     }
+
+    // Merging comes last, because only parts that end up on the same tasks can merge.
     merge::merge(&mut draft); // merges cold neighbours
     draft
 }

@@ -19,14 +19,20 @@ use crate::task::{Task, TaskPhase};
 /// moved now would move again when the old task restarts.
 pub(super) fn place(draft: &mut Draft<'_>) {
     let wanted = (draft.round.policy.spec.replicas.min as usize).min(draft.holders.serving_count());
+
+    // The list was made before any part was cut, so the new pieces are checked here.
     let mut vacant = std::mem::take(&mut draft.vacant);
     let cuts = draft.slices.added();
     vacant.extend(cuts.filter(|part| is_vacant(draft, *part, wanted)));
     vacant.retain(|part| !draft.fixed.is_quarantined(*part));
+
     if !draft.budget.is_free {
         let cold = vacant.iter().copied().filter(|part| draft.is_cold(*part)).collect();
         vacant.extend(key_space::cut_wide(draft, cold));
     }
+
+    // Heavy parts go first, while there is still room for them. The light ones then even out what
+    // remains.
     vacant.sort_by_key(|part| Reverse(draft.share(LOAD, *part)));
 
     let runs = if vacant.is_empty() { Vec::new() } else { leaving_runs(draft) };
@@ -35,8 +41,7 @@ pub(super) fn place(draft: &mut Draft<'_>) {
         let leaving = holders.filter(|holder| !draft.holders[*holder].serving);
         for from in leaving.collect::<Vec<HolderId>>() {
             evict(draft, part, from);
-            let run = runs.get(runs.partition_point(|run| run.end <= part.index()));
-            if let Some(run) = run.filter(|run| run.contains(&part.index())) {
+            if let Some(run) = run_around(&runs, part) {
                 take_along(draft, run.clone(), part, from);
             }
         }
@@ -73,6 +78,12 @@ fn leaving_runs(draft: &Draft<'_>) -> Vec<Range<usize>> {
     cold_runs(draft, |_, part| !draft.fixed.has(part) && is_vacant(draft, part, 0))
 }
 
+/// Returns the run that contains a part. The runs are sorted and do not overlap.
+fn run_around(runs: &[Range<usize>], part: PartId) -> Option<&Range<usize>> {
+    let index = runs.partition_point(|run| run.end <= part.index());
+    runs.get(index).filter(|run| run.contains(&part.index()))
+}
+
 /// Moves the other parts of a run to the task that has taken `taken`.
 fn take_along(draft: &mut Draft<'_>, run: Range<usize>, taken: PartId, from: HolderId) {
     let [to] = *draft.replicas.of(taken) else { return };
@@ -93,6 +104,7 @@ fn replicas_for_unserved(draft: &Draft<'_>, part: PartId) -> usize {
     if is_light || round.policy.frozen || !draft.replicas.of(part).is_empty() {
         return 0;
     }
+
     let max_replicas = (round.policy.spec.replicas.max as usize).min(draft.holders.serving_count());
     usize::try_from(weight.div_ceil(tuning.grow_to.of(mean).max(1)))
         .map_or(max_replicas, |n| n.min(max_replicas))
@@ -123,9 +135,13 @@ fn evict(draft: &mut Draft<'_>, part: PartId, from: HolderId) {
 /// Finds the best task for a part. The newest revision and the home region come first where there
 /// is a choice.
 fn choose_taker(draft: &mut Draft<'_>, part: PartId, from: Option<HolderId>) -> Option<HolderId> {
+    // A task that has come back from a crash gets its own slices again.
     if let Some(back) = draft.returned(part).filter(|back| draft.may_take(part, *back, from)) {
         return Some(back);
     }
+
+    // A cold part adds next to no load, so the least loaded task would collect all of them, and be
+    // overloaded when they warm up. We spread them by key space instead.
     if !draft.budget.is_free && draft.is_cold(part) {
         if !draft.holders.is_sorted_by_space() {
             draft.holders.sort_by_space();
@@ -134,6 +150,7 @@ fn choose_taker(draft: &mut Draft<'_>, part: PartId, from: Option<HolderId>) -> 
             return Some(to);
         }
     }
+
     least_loaded(draft, part, from)
 }
 
@@ -149,15 +166,22 @@ fn least_loaded(draft: &mut Draft<'_>, part: PartId, from: Option<HolderId>) -> 
     draft.meters[LOAD].sort();
     let draft = &*draft;
     let coldest = || draft.meters[LOAD].ordered().map(|(_, holder)| holder);
+
+    if let Some(holder) = newest(draft, part, from, coldest().take(CHOICE_MAX)) {
+        return Some(holder);
+    }
+
     // With a reservation, load is assumed on all keys, so the holder with the fewest keys has the
     // most room.
     let is_reserved = draft.round.policy.spec.reservation.millionths() > 0;
     let choices = if is_reserved { RESERVED_CHOICES } else { 1 };
-    let fits = |holder: &HolderId| draft.may_take(part, *holder, from);
-    let fitting = coldest().take(CHOICE_MAX).filter(fits).take(choices);
-    let found = newest(draft, part, from, coldest().take(CHOICE_MAX));
-    let found = found.or_else(|| fitting.min_by_key(|holder| draft.holders[*holder].space));
-    found.or_else(|| coldest().find(|holder| !draft.replicas.has(part, *holder)))
+    let allowed = coldest().take(CHOICE_MAX).filter(|holder| draft.may_take(part, *holder, from));
+    if let Some(holder) = allowed.take(choices).min_by_key(|holder| draft.holders[*holder].space) {
+        return Some(holder);
+    }
+
+    // Serving the part matters more than the rules of placement, so any task will do.
+    coldest().find(|holder| !draft.replicas.has(part, *holder))
 }
 
 /// In a rollout, finds the first task of the newest revision that has room for a part.
@@ -168,9 +192,11 @@ fn newest(
     mut candidates: impl Iterator<Item = HolderId>,
 ) -> Option<HolderId> {
     let limit = draft.meters[LOAD].limits.ceiling;
-    let has_headroom = |holder: HolderId| draft.meters[LOAD].pressure(holder) < limit;
-    let is_newest = |holder: HolderId| draft.holders[holder].newest && has_headroom(holder);
-    candidates.find(|holder| is_newest(*holder) && draft.may_take(part, *holder, from))
+    candidates.find(|&holder| {
+        draft.holders[holder].newest
+            && draft.meters[LOAD].pressure(holder) < limit
+            && draft.may_take(part, holder, from)
+    })
 }
 
 /// How many of the least loaded tasks to try before accepting any.

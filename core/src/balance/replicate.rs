@@ -14,6 +14,7 @@ pub(super) fn replicate(draft: &mut Draft<'_>) {
     if draft.round.policy.frozen || draft.holders.serving_count() == 0 {
         return;
     }
+
     let bounds = draft.round.policy.spec.replicas;
     let max_replicas = (bounds.max as usize).min(draft.holders.serving_count());
     let min = (bounds.min as usize).min(draft.holders.serving_count()).max(1);
@@ -32,11 +33,12 @@ pub(super) fn replicate(draft: &mut Draft<'_>) {
             continue;
         }
 
-        // When a task joins without slices, another has probably left together with its replicas.
-        // This makes up for them.
+        // When a task joins without slices, another has probably left, and its replicas with it. We
+        // then use the lower threshold, so that those replicas are replaced.
         let is_eager = has_newcomer && replicas > 1;
-        // The current number is enough while no replica carries more than `above`. Otherwise none
-        // may carry more than `to`.
+
+        // There are two thresholds, so that the number does not flap: replicas are added only when
+        // each carries more than `above`, and then until none carries more than `to`.
         let replicas_for = |weight: u64, above: Ratio, to: Ratio| {
             let above = if is_eager { to } else { above };
             if weight / replicas as u64 > above.of(mean) {
@@ -49,6 +51,8 @@ pub(super) fn replicate(draft: &mut Draft<'_>) {
         let needed_usually = replicas_for(usual, tuning.split_above, tuning.split_to);
         let wanted = needed_now.max(needed_usually).min(max_replicas);
 
+        // Replicas are removed only if the rest could easily carry both the current and the
+        // long-run load, because hot slices tend to become hot again.
         let below = tuning.shrink_below.of(mean).max(1);
         let carried = weight.max(usual);
         if replicas > max_replicas || (replicas > min && carried / (replicas as u64 - 1) < below) {
@@ -62,7 +66,8 @@ pub(super) fn replicate(draft: &mut Draft<'_>) {
 
 fn shrink(draft: &mut Draft<'_>, part: PartId, target: usize) {
     let mut holders = draft.replicas.of(part).to_vec();
-    // Leaving tasks go first, then misplaced ones, then the most loaded.
+    // The holders at the end of this order lose their replicas: first those that are leaving, then
+    // misplaced ones, then the most loaded.
     holders.sort_by_key(|holder| {
         let leaves = !draft.holders[*holder].serving;
         let is_misplaced = !draft.may_hold(part, *holder, Some(*holder));
@@ -77,17 +82,21 @@ fn shrink(draft: &mut Draft<'_>, part: PartId, target: usize) {
 pub(super) fn grow(draft: &mut Draft<'_>, part: PartId, wanted: usize) {
     let old = draft.replicas.of(part).to_vec();
     let weight = draft.meters[LOAD].weight(part);
-    // The load of the new replicas comes out of the budget.
+
+    // The load that the new replicas take over is charged to the budget, so we add only as many as
+    // it can pay for.
     let mut wanted = wanted;
     while wanted > old.len()
         && weight / wanted as u64 * (wanted - old.len()) as u64 > draft.budget.left()
     {
         wanted -= 1;
     }
+
     let added = takers(draft, part, wanted.saturating_sub(old.len()));
     if added.is_empty() {
         return;
     }
+
     let share = weight / (old.len() + added.len()) as u64;
     draft.budget.spend(share * added.len() as u64);
     draft.assign(part, old.into_iter().chain(added).collect(), Reason::Replicate);

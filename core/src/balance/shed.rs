@@ -34,7 +34,10 @@ fn relieve(draft: &mut Draft<'_>, meter: MeterId) {
 
     let was_overloaded: Vec<bool> =
         draft.holders.all().map(|holder| draft.meters[meter].pressure(holder) > limit).collect();
-    // Only the next report tells which of the new pieces are heavy, so their holders wait for it.
+
+    // Holders in `stuck` are left alone for the rest of this round. A metric is known only for
+    // whole slices, so a holder whose slices we split must wait for the next report to tell which
+    // pieces are heavy.
     let mut stuck = match meter {
         LOAD => BTreeSet::new(),
         _ => split_by_metric(draft, meter, &was_overloaded),
@@ -43,8 +46,8 @@ fn relieve(draft: &mut Draft<'_>, meter: MeterId) {
     draft.meters[meter].sort();
 
     let mut unsplittable = None;
-    // Each step gives load away, displaces a part, or gives up on a task. More steps than this
-    // would go in circles.
+    // A displaced part can overload its taker, so the same holder may come up several times. The
+    // bound keeps holders from passing load around forever.
     for _ in 0..4 * draft.holders.count() + 16 {
         let overloaded =
             draft.meters[meter].ordered().rev().take_while(|(pressure, _)| *pressure > limit);
@@ -52,10 +55,16 @@ fn relieve(draft: &mut Draft<'_>, meter: MeterId) {
         else {
             return;
         };
+
         give(draft, meter, hot);
-        // The taker of a displaced part must make room. For a metric the load often forbids that.
-        let is_overloaded = draft.meters[meter].pressure(hot) > limit;
-        if is_overloaded && (meter != LOAD || !displace(draft, hot, &mut unsplittable)) {
+        if draft.meters[meter].pressure(hot) <= limit {
+            continue;
+        }
+
+        // The taker of a displaced part must make room by giving other parts away. We try that only
+        // for the load, because the load's limits often forbid such moves for another metric.
+        let has_displaced = meter == LOAD && displace(draft, hot, &mut unsplittable);
+        if !has_displaced {
             stuck.insert(hot);
         }
     }
@@ -73,6 +82,8 @@ fn give(draft: &mut Draft<'_>, meter: MeterId, hot: HolderId) {
     }
 }
 
+/// Moves whole parts off a holder, to takers whose pressure stays under the limit that `below`
+/// selects.
 fn give_parts(
     draft: &mut Draft<'_>,
     meter: MeterId,
@@ -81,11 +92,15 @@ fn give_parts(
 ) {
     let give_to = draft.meters[meter].limits.give_to;
     let excess = |draft: &Draft<'_>| draft.meters[meter].above(hot, give_to);
+
+    // A part much larger than the excess would move more load than necessary. The bound shrinks
+    // with each move, which also ends the moves once the excess is gone.
     let mut largest = draft.tuning.overshoot.of(excess(draft));
     let mut parts = draft.replicas.parts_of(hot);
     parts.retain(|part| (1..=largest).contains(&draft.share(meter, *part)));
     parts.retain(|part| !draft.fixed.has(*part));
     let parts = best_first(draft.scores(meter, &parts, excess(draft)));
+
     draft.meters[meter].detach(hot);
     for part in parts {
         if draft.share(meter, part) <= largest
@@ -115,15 +130,15 @@ fn give_piece(draft: &mut Draft<'_>, meter: MeterId, hot: HolderId) {
         return;
     }
 
-    let can_be_cut = |draft: &Draft<'_>, part: &PartId| {
+    let parts = draft.replicas.parts_of(hot);
+    let can_be_cut = |part: &PartId| {
         draft.replicas.of(*part).len() == 1
             && draft.slices.of(*part).width() > 1
             && !draft.fixed.has(*part)
     };
-    let parts = draft.replicas.parts_of(hot);
     let heaviest = parts
         .into_iter()
-        .filter(|part| can_be_cut(draft, part))
+        .filter(can_be_cut)
         .max_by_key(|part| (draft.share(meter, *part), Reverse(*part)));
     let Some(part) = heaviest else { return };
 
@@ -135,6 +150,8 @@ fn give_piece(draft: &mut Draft<'_>, meter: MeterId, hot: HolderId) {
         return;
     }
 
+    // We assume that the load lies evenly within the part, so the piece gets its share of the
+    // width.
     let slice = draft.slices.of(part);
     let below = u128::from(piece) * (slice.width() >> 1) / u128::from(weight) * 2;
     let Some(at) = u64::try_from(below).ok().and_then(|below| slice.first().0.checked_add(below))
@@ -149,13 +166,14 @@ fn give_piece(draft: &mut Draft<'_>, meter: MeterId, hot: HolderId) {
     }
 }
 
-/// Relieves a task with two large parts, where no single move helps. One of the two goes to a task
-/// with enough room beside its own unsplittable load. That task is then too hot, and sheds load
-/// that can be split.
+/// Relieves a hot task whose load is in large parts that cannot be split and fit nowhere. Returns
+/// false if no move helps.
 ///
-/// Moves the smallest sufficient part of a hot task to the holder with the least load that cannot
-/// be split. Returns false if no move helps. `cache` is that load of each holder, computed on first
-/// use and kept up to date.
+/// One of these parts goes to the holder with the least unsplittable load of its own, even if that
+/// overloads the holder. The holder can then make room by shedding load that can be split.
+///
+/// `cache` is the unsplittable load of each holder. It is computed on first use and kept up to
+/// date.
 fn displace(draft: &mut Draft<'_>, hot: HolderId, cache: &mut Option<Vec<u64>>) -> bool {
     let limits = draft.meters[LOAD].limits;
     let excess = draft.meters[LOAD].above(hot, limits.give_to);
@@ -173,8 +191,9 @@ fn displace(draft: &mut Draft<'_>, hot: HolderId, cache: &mut Option<Vec<u64>>) 
 
     let unsplittable = cache.get_or_insert_with(|| unsplittable_loads(draft));
     candidates.sort_unstable();
-    // Tries the smallest part that is enough, then larger ones, then smaller ones from the largest
-    // down.
+
+    // We try the smallest part that removes nine tenths of the excess, then the larger ones, and
+    // then the smaller ones from the largest down.
     let enough = candidates.partition_point(|(share, _)| *share < excess - excess / 10);
     candidates[..enough].reverse();
     candidates.rotate_left(enough);

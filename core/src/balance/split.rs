@@ -17,12 +17,15 @@ pub(super) fn isolate(draft: &mut Draft<'_>) {
     if draft.round.policy.frozen {
         return;
     }
+
     let max_parts = draft.parts_max();
     let threshold = draft.tuning.isolate_above.of(draft.meters[LOAD].limits.mean);
     let round = draft.round;
     let mut hot: Vec<_> =
         round.hot.iter().filter(|hot| hot.load.milli() > threshold && threshold > 0).collect();
-    // If there are more hot keys than slices left, the hottest come first.
+
+    // If the job cannot have enough slices for all hot keys, the hottest come first. Each needs up
+    // to two cuts.
     hot.sort_by_key(|hot| (Reverse(hot.load), hot.key));
     for hot in hot {
         if draft.slices.count() + 2 > max_parts {
@@ -52,6 +55,7 @@ pub(super) fn split_groups(draft: &mut Draft<'_>) {
     if draft.round.policy.frozen || draft.round.distrusts_load() {
         return;
     }
+
     let mean = draft.meters[LOAD].limits.mean;
     let heavy = draft.tuning.grow_above.of(mean);
     let light = draft.tuning.merge_below.of(mean);
@@ -60,6 +64,7 @@ pub(super) fn split_groups(draft: &mut Draft<'_>) {
         draft.meters[LOAD].weight(*part) > heavy
             && Slice::group_around(slice().first()).contains(slice().last())
     };
+
     let mut parts: Vec<PartId> = draft.slices.all().filter(is_heavy_group).collect();
     while let Some(part) = parts.pop() {
         if draft.meters[LOAD].weight(part) > light.max(1)
@@ -87,6 +92,7 @@ pub(super) fn split_by_metric(
             && !draft.fixed.has(*part)
             && draft.replicas.of(*part).iter().any(|holder| overloaded[holder.index()])
     };
+
     let mut holders = BTreeSet::new();
     for part in draft.slices.all().filter(is_heavy).collect::<Vec<_>>() {
         let mut pieces = vec![part];
@@ -111,11 +117,14 @@ pub(super) fn split(draft: &mut Draft<'_>) {
     if draft.slices.count() >= wanted {
         return;
     }
-    // The heap returns the greatest entry, so reverse the slice to get the lowest among equals.
+
+    // The heap returns the greatest entry. The slice is reversed so that the lowest keys come first
+    // among parts of equal weight.
     let entry = |draft: &Draft<'_>, part: PartId| {
         (draft.meters[LOAD].weight(part), Reverse(draft.slices.of(part)), part)
     };
     let mut heap: BinaryHeap<_> = draft.slices.all().map(|part| entry(draft, part)).collect();
+
     while draft.slices.count() < wanted
         && let Some((_, _, part)) = heap.pop()
     {

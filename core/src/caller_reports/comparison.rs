@@ -82,13 +82,13 @@ impl OfferedSums {
             let replicas = assigned.replicas.as_slice();
             let each = sum.load.each_of(replicas.len());
             for (replica, served) in replicas.iter().zip(&mut served) {
-                let Some(((_, served), task)) = served.zip(tasks.get_mut(replica.session)) else {
+                let Some((served, task)) = served.zip(tasks.get_mut(replica.session)) else {
                     continue;
                 };
                 let task = task.get_or_insert_default();
-                task.has_counted |= served > Load::ZERO;
+                task.has_counted |= served.load > Load::ZERO;
                 if !sum.is_ambiguous {
-                    task.served += served;
+                    task.served += served.load;
                     task.offered += each;
                     task.is_significant =
                         requests(task.offered, self.window) >= SIGNIFICANT_REQUESTS;

@@ -47,8 +47,8 @@ const JUDGE_HEALTH_AFTER: Duration = Duration::from_millis(50);
 /// The time until an unhealthy task is judged again: the default interval of the other tasks'
 /// checks. Its own next report may be late, if its server hangs.
 const JUDGE_HEALTH_EVERY: Duration = Duration::from_secs(1);
-/// How long reloads stop balancing: twice as long as an answer may take by default. A key that
-/// stays busy for hours must not keep the load uneven.
+/// How long reloads suspend balancing: twice as long as a response may take by default. Without a
+/// limit, a key that stays busy for hours would keep the load uneven.
 const RELOAD_HOLD_MAX: Duration = Duration::from_secs(600);
 
 /// The leader's soft state for one job.
@@ -110,13 +110,14 @@ impl JobLeader {
         }
     }
 
-    /// Takes over the settings and hand-offs of the job, before any decision.
+    /// Copies the settings and hand-offs of the job from the cluster state.
     pub(super) fn sync(&mut self, now: Time, job: &Job, state: &ClusterState) {
         self.failures.liveness.set_limits(job.spec.heartbeat, (&job.spec).into());
         self.failures.liveness.set_resume_within(job.spec.resume_within.unwrap_or_default());
         self.hold_off = state.hold_off && job.spec.consistency == Consistency::Exclusive;
         self.next_removal = job.deleting.then(|| self.next_removal.unwrap_or(now));
         self.sync_reloads(now, job);
+
         let allows_consent = state.has(Feature::Consent);
         let refused = self.hand_offs.sync(
             now,
@@ -125,6 +126,7 @@ impl JobLeader {
             self.margin,
             allows_consent,
         );
+        // Without this, the next plan would begin the same move again.
         for (slice, owner) in refused {
             self.declined.note(now, slice, owner);
         }
@@ -142,12 +144,14 @@ impl JobLeader {
             self.remove_deleted(now, job, leases, out);
             return;
         }
-        // The state may be ahead of the last event.
+
+        // A command may have been applied whose event has not reached us yet.
         self.sync_reloads(now, job);
         self.end_lost_sessions(now, job, leases, out);
         self.advance_reloads(now, job, out);
         self.advance_hand_offs(now, &job.spec.name, out);
         self.release_reserved(now, job, out);
+
         if self.rounds.next_round <= now {
             self.begin_round(now, job, out);
         }
@@ -157,6 +161,7 @@ impl JobLeader {
         if self.rounds.is_idle() && self.next_eviction.take_if(|at| *at <= now).is_some() {
             self.evict_unhealthy(now, job, out);
         }
+
         out.extend(self.loads.store(now, &job.assignment).map(LeaderAction::Propose));
     }
 
@@ -165,11 +170,15 @@ impl JobLeader {
         if let Some(next) = self.next_removal {
             return next;
         }
+
+        // `tick` handles these two timers only while no plan is in progress. Until then an overdue
+        // one would wake the shell in a busy loop.
         let next_plan = if self.rounds.is_idle() {
             self.drain_pace.deadline().into_iter().chain(self.next_eviction).min()
         } else {
             None
         };
+
         let timers = [
             self.failures.deadline(),
             self.hand_offs.deadline(),
@@ -186,6 +195,7 @@ impl JobLeader {
         if job.deleting {
             return;
         }
+
         let assignment = &job.assignment;
         self.failures.sync(now, assignment, self.margin);
         self.health.sync(assignment);
@@ -205,8 +215,10 @@ impl JobLeader {
         for session in self.drain_notices.due(assignment) {
             out.push(LeaderAction::Drained { job: job.spec.name.clone(), session });
         }
+
         self.advance_reloads(now, job, out);
         self.advance_hand_offs(now, &job.spec.name, out);
+
         if self.rounds.is_idle() && (self.crashes.has_new_quarantine || is_urgent(job)) {
             let even_out = self.has_only_new_tasks(assignment);
             self.plan(now, job, even_out, out);
@@ -219,9 +231,10 @@ impl JobLeader {
             return;
         }
         self.rounds.spike_wait_rounds = plan.patience;
+
         if job.assignment.generation != plan.base {
-            // Another command came first. Urgent work is still urgent, and the rest should not wait
-            // for a whole round.
+            // The assignment changed while we planned, so the plan would be refused. We plan again:
+            // at once for an emergency, and otherwise after a short pause.
             self.rounds.retry(now);
             self.on_applied(now, job, out);
         } else if !plan.edits.is_empty() {
@@ -254,6 +267,7 @@ impl JobLeader {
             self.advance_reloads(now, job, out);
             self.advance_hand_offs(now, &job.spec.name, out);
         }
+
         match report.health {
             Health::Passing => {
                 if self.former_slices.note_recovery(now, session) {
@@ -288,9 +302,9 @@ impl JobLeader {
 
     /// Handles a failed proposal to end a session.
     ///
-    /// A session with a renewable lease is watched again. A denied session is over, even if it
-    /// sends heartbeats: otherwise it might keep unserved slices forever. Its end is proposed until
-    /// it succeeds.
+    /// A session that is denied renewals can never serve again, even if it sends heartbeats. Its
+    /// slices would stay unserved forever, so we propose its end until that succeeds. Any other
+    /// session is simply watched again.
     pub(super) fn on_end_failed(&mut self, now: Time, session: SessionId, is_denied: bool) {
         if is_denied {
             self.failures.retry_end(now, session);
@@ -311,18 +325,21 @@ impl JobLeader {
         out: &mut Actions,
     ) -> Option<SessionId> {
         let predecessor = job.assignment.tasks.values().find(|task| task.info.name == info.name);
-        // An owner serves until its lease ends, unless its own process declares that it has
-        // stopped.
-        let is_replaceable = |task: &&Arc<Task>| {
-            task.lease.is_none()
-                && task.info.incarnation != info.incarnation
-                && !may_join(&task.info, info)
-        };
-        let Some(predecessor) = predecessor.filter(is_replaceable) else { return stopped };
+        let Some(predecessor) = predecessor else { return stopped };
+
+        // An owner may serve until its lease ends, so only its own process can declare that it has
+        // stopped. The same process registering again, or a reload, needs no replacement.
+        let is_owner = predecessor.lease.is_some();
+        let is_same_process = predecessor.info.incarnation == info.incarnation;
+        if is_owner || is_same_process || may_join(&predecessor.info, info) {
+            return stopped;
+        }
+
+        // A task that may still be running keeps its name, whatever the new process declares.
         if !self.failures.liveness.is_away(predecessor.session) {
-            // It is connected, so it keeps the name.
             return None;
         }
+
         self.returning.note_crash(now, predecessor.session, &job.assignment);
         self.note_crash(now, predecessor.session, job, out);
         Some(predecessor.session)
@@ -343,9 +360,11 @@ impl JobLeader {
     /// are over.
     fn remove_deleted(&mut self, now: Time, job: &Job, leases: &mut LeaseTable, out: &mut Actions) {
         self.next_removal = Some(now + RETRY_AFTER);
-        let sessions = || job.assignment.tasks.keys();
-        sessions().for_each(|session| leases.deny(*session));
-        if sessions().all(|session| leases.is_over(now, *session)) {
+
+        for session in job.assignment.tasks.keys() {
+            leases.deny(*session);
+        }
+        if job.assignment.tasks.keys().all(|session| leases.is_over(now, *session)) {
             out.push(LeaderAction::Propose(Command::RemoveJob { job: job.spec.name.clone() }));
         }
     }
@@ -358,28 +377,37 @@ impl JobLeader {
         leases: &mut LeaseTable,
         out: &mut Actions,
     ) {
-        let end = |session| end_as_lost(job, session);
-        out.extend(self.failures.take_ends_to_retry(now).into_iter().map(end));
+        for session in self.failures.take_ends_to_retry(now) {
+            out.push(end_as_lost(job, session));
+        }
+
         for session in self.failures.take_lost_sessions(now, job, &self.loads.caller_reports) {
             if !leases.is_over(now, session) {
-                // The task may still believe that it owns its slices.
+                // The failure detector only suspects. The lease table decides, because the task may
+                // believe that it owns its slices until the lease is over.
                 self.failures.liveness.undo_loss(now, session);
                 continue;
             }
+
+            // From here on a late renewal must not be granted, although the session exists until
+            // its end is committed.
             leases.deny(session);
             self.note_crash(now, session, job, out);
-            out.push(end(session));
+            out.push(end_as_lost(job, session));
         }
     }
 
     /// Records a crashed task, and proposes a quarantine if certain keys seem to cause crashes.
     fn note_crash(&mut self, now: Time, session: SessionId, job: &Job, out: &mut Actions) {
-        // A crash during a reload is most likely the fault of the new version, and not of a key.
+        // Some losses are no evidence against a key. A crash during a reload is most likely the
+        // fault of the new version, and a task whose relay was lost has probably not crashed at
+        // all. Keys on local disks cannot move to a quarantine.
         let is_reloading = siblings(&job.assignment, session).next().is_some();
         let has_lost_relay = self.failures.liveness.has_lost_relay(session);
         if has_lost_relay || job.spec.local_disks.is_some() || is_reloading {
             return;
         }
+
         let at = self.failures.liveness.last_alive(session).unwrap_or(now);
         let quarantine = self.crashes.note_crash(now, at, session, job);
         out.extend(quarantine.map(LeaderAction::Propose));
@@ -398,6 +426,9 @@ impl JobLeader {
         let is_connected = |session| self.failures.liveness.is_connected(session);
         let is_keeper = |task: &Task| job.quarantines.iter().any(|it| it.task == task.info.name);
         let mut verdict = self.health.judge(&job.assignment, is_connected, is_keeper);
+
+        // Keys on a local disk cannot move. The slices of a giver go to its own receiver, and not
+        // to other tasks.
         if job.spec.local_disks.is_some() {
             verdict.evicted.clear();
         }
@@ -407,8 +438,11 @@ impl JobLeader {
 
     fn sync_reloads(&mut self, now: Time, job: &Job) {
         self.reloads = Reloads::find(&job.assignment, &self.health);
-        self.reloading_since =
-            self.reloading_since.or(Some(now)).filter(|_| !self.reloads.is_empty());
+        if self.reloads.is_empty() {
+            self.reloading_since = None;
+        } else {
+            self.reloading_since.get_or_insert(now);
+        }
     }
 
     /// Proposes to pass the slices of givers to their receivers, once these pass their checks.
@@ -420,10 +454,14 @@ impl JobLeader {
         if ready.is_empty() {
             return;
         }
+
+        // A slice that arrived at a giver would have to move again at once.
         self.hand_offs.abort_to(|session| ready.is_giver(session));
         if !self.rounds.is_idle() {
             return;
         }
+
+        // Givers are paced like draining tasks, so that their sockets do not all close at once.
         let leaving = as_draining(Arc::clone(&job.assignment), ready.givers());
         let mut staying = self.declined.staying(now, &leaving);
         staying.extend(self.drain_pace.waiting(now, &leaving));
@@ -438,7 +476,11 @@ impl JobLeader {
 
     /// Proposes the next steps of the job's hand-offs, if any are due.
     pub(super) fn advance_hand_offs(&mut self, now: Time, job: &JobName, out: &mut Actions) {
-        self.performance.broken_tasks().for_each(|owner| self.hand_offs.overrule_sticky(owner));
+        // Waiting until sticky keys are idle makes no sense on a task that fails their requests.
+        for owner in self.performance.broken_tasks() {
+            self.hand_offs.overrule_sticky(owner);
+        }
+
         let liveness = &self.failures.liveness;
         let steps = self.hand_offs.propose(now, job, |session| liveness.is_away(session));
         out.extend(steps.map(LeaderAction::Propose));
@@ -470,11 +512,9 @@ impl JobLeader {
             // A weight changes only after several periods, so the excess is no spike.
             self.rounds.end_spike_wait();
         }
-        // The owner has kept these slices for sticky keys, which would go on failing.
-        let is_sticky =
-            |it: &SessionId| job.assignment.tasks.get(it).is_some_and(|it| is_sticky(&it.info));
-        self.performance.broken_tasks().filter(is_sticky).for_each(|it| self.declined.forget(it));
+        self.forget_declines_of_broken_tasks(&job.assignment);
         self.loads.update_hints(job, &self.performance);
+
         if self.rounds.is_idle() {
             self.rounds.count_round(self.are_all_connected(&job.assignment));
             let even_out = self.balance_hold(now, job).is_none();
@@ -485,13 +525,25 @@ impl JobLeader {
         }
     }
 
+    /// Lets the planner move the slices that a broken task has declined to give up for the sake of
+    /// its sticky keys. If they stayed, requests for those keys would go on failing.
+    fn forget_declines_of_broken_tasks(&mut self, assignment: &Assignment) {
+        for session in self.performance.broken_tasks() {
+            if assignment.tasks.get(&session).is_some_and(|task| is_sticky(&task.info)) {
+                self.declined.forget(session);
+            }
+        }
+    }
+
     /// Returns the next round, as far as it is known now: with all reports since the last round.
     pub(super) fn next_round(&self, now: Time, job: &Job) -> NextRound {
+        // Looking ahead must not affect the real round, so we work on a copy.
         let mut ahead = self.clone();
         let due = self.rounds.next_round.since(now);
-        // Until all tasks have reported, also on slices that they have just got, the load of some
-        // is newer than that of others. Moves between them would mean nothing. The last round has
-        // used all that is known.
+
+        // If only some tasks have reported since the last round or the last moves, their load is
+        // newer than that of the others, and the comparison would suggest pointless moves. In that
+        // case we keep the forecast of the last round.
         let is_complete = self.loads.has_reports_of(self.served.reporting_tasks())
             && self.served.recent_moves(job).is_empty();
         if due.is_zero() || is_complete {
@@ -501,8 +553,8 @@ impl JobLeader {
         ahead.rounds.count_round(ahead.are_all_connected(&job.assignment));
         let mut round = ahead.round(now, job);
         if !due.is_zero() && job.spec.balance_every >= job.spec.report_every * 2 {
-            // By then all tasks will have reported since the last moves, so their callers know of
-            // them.
+            // By the time of the round, all tasks will have reported since the last moves, so those
+            // moves will not count as recent.
             round.iter_mut().for_each(|round| round.ongoing.recent_moves.clear());
         }
 
@@ -521,6 +573,7 @@ impl JobLeader {
         } else {
             ahead.balance_hold(now, job)
         };
+
         let round = round.map(|round| match hold {
             Some(_) if !round.fresh => round.emergencies_only(),
             _ => round,
@@ -532,8 +585,9 @@ impl JobLeader {
     fn balance_hold(&self, now: Time, job: &Job) -> Option<BalanceHold> {
         let has_empty_task = self.standby.tasks().any(|it| self.failures.liveness.is_connected(it));
         let all_connected = self.are_all_connected(&job.assignment);
-        // While the brake holds, it is unknown which tasks will be there.
+
         if !all_connected && self.failures.liveness.hold().is_some() {
+            // While the brake holds, it is unknown which tasks will remain.
             Some(BalanceHold::Brake)
         } else if self.reloading_since.is_some_and(|since| now < since + RELOAD_HOLD_MAX) {
             Some(BalanceHold::Reload)
@@ -565,6 +619,7 @@ impl JobLeader {
     fn plan(&mut self, now: Time, job: &Job, even_out: bool, out: &mut Actions) {
         let Some(round) = self.round(now, job) else { return };
         let round = if even_out || round.fresh { round } else { round.emergencies_only() };
+
         self.former_slices.note_evictions(now, &round.assignment);
         self.crashes.has_new_quarantine = false;
         self.rounds.begin_plan(round.assignment.generation);
@@ -582,38 +637,43 @@ impl JobLeader {
             return self.reloads.is_empty().then(|| first_placement(now, job));
         }
 
+        // The planner does not follow hand-offs, evictions or reloads itself. We show it the
+        // assignment as it will be when they are over, and list the slices that it must leave
+        // alone.
         let (assignment, mut moving) = after_hand_offs(job, &self.hand_offs);
         let HealthVerdict { evicted, avoided } = self.judge_health(job);
         let assignment = self.reloads.after_passes(as_draining(assignment, evicted), &mut moving);
-        let are_all_healthy = avoided.is_empty();
         moving.extend(self.drain_pace.waiting(now, &assignment));
         moving.extend(self.declined.staying(now, &assignment));
+
+        // Without a serving task there is nowhere to put a slice.
         assignment.serving_tasks().next()?;
-        let liveness = &self.failures.liveness;
-        let sessions = assignment.tasks.keys().copied();
+
+        // Until some load has been measured, moves lose no state. So a new job is evened out at
+        // once, unless it is in doubt which of its tasks will stay.
         let measured = self.loads.round(&assignment, policy(job));
+        let liveness = &self.failures.liveness;
+        let fresh = measured.fresh
+            && avoided.is_empty()
+            && liveness.hold().is_none()
+            && self.reloads.is_empty();
+
+        let away = assignment.tasks.keys().copied().filter(|session| liveness.is_away(*session));
+        let ongoing = OngoingChanges {
+            recent_moves: self.served.recent_moves(job),
+            moving,
+            away: away.chain(avoided).collect(),
+            returns: self.returning.slices_to_return(now, &assignment),
+            former_slices: if measured.policy.frozen {
+                Vec::new()
+            } else {
+                self.former_slices.due(now, &assignment)
+            },
+        };
         Some(Round {
             now,
-            ongoing: OngoingChanges {
-                recent_moves: self.served.recent_moves(job),
-                moving,
-                away: sessions
-                    .filter(|session| liveness.is_away(*session))
-                    .chain(avoided)
-                    .collect(),
-                returns: self.returning.slices_to_return(now, &assignment),
-                former_slices: if measured.policy.frozen {
-                    Vec::new()
-                } else {
-                    self.former_slices.due(now, &assignment)
-                },
-            },
-            // Until something was measured, moves lose nothing. So a new job becomes even at once,
-            // if its tasks are connected.
-            fresh: measured.fresh
-                && are_all_healthy
-                && liveness.hold().is_none()
-                && self.reloads.is_empty(),
+            ongoing,
+            fresh,
             patience: self.rounds.spike_wait_rounds,
             weights: self.performance.weights(),
             sockets: self.loads.closed_by_moves(now, &assignment),
@@ -669,6 +729,7 @@ fn after_hand_offs(job: &Job, hand_offs: &HandOffTracker) -> (Arc<Assignment>, V
     if hand_offs.is_empty() {
         return (Arc::clone(assignment), moving);
     }
+
     let mut settled = assignment.as_ref().clone();
     for (index, assigned) in settled.slices.values_mut().enumerate() {
         if let Some(replicas) = assigned.settled() {
