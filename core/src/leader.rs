@@ -38,25 +38,19 @@ mod standby;
 mod reloads;
 mod next_round;
 mod job_leader;
+mod queries;
 
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::brake::Hold;
-use crate::caller_reports::{CallerLimitError, CallerTotals, CheckedCallerReport};
+use crate::caller_reports::{CallerLimitError, CheckedCallerReport};
 use crate::command::Command;
-use crate::hints::Hint;
-use crate::hot_keys::HotRange;
 use crate::leader::hold_off::HoldOff;
 use crate::leader::job_leader::JobLeader;
 use crate::lease::{LeaseTable, Margin, Renewal};
-use crate::load::Load;
 use crate::name::{JobName, TaskName};
 use crate::pause_tracker::PauseTracker;
-use crate::performance::TaskPerformance;
 use crate::restart::RestartDenied;
-use crate::sizes::MetricValues;
-use crate::sockets::TaskSockets;
 use crate::state::{ClusterState, CommandError, Job};
 use crate::task::{Address, SessionId, TaskInfo};
 use crate::time::Time;
@@ -276,20 +270,6 @@ impl Leader {
         Some(leader.loads.caller_reports.receive(now, report))
     }
 
-    /// Returns the hottest parts of a job and its total load. The parts are keys if tasks or
-    /// callers report any, and slices otherwise.
-    pub fn hottest(
-        &self,
-        state: &ClusterState,
-        job: &JobName,
-        limit: usize,
-    ) -> (Vec<HotRange>, Load) {
-        match (self.jobs.get(job), state.job(job)) {
-            (Some(leader), Ok(job)) => leader.loads.hottest(&job.assignment, limit),
-            _ => Default::default(),
-        }
-    }
-
     /// Returns the next round of a job, as it would be planned now. Returns `None` if there is no
     /// such job.
     pub fn next_round(
@@ -312,68 +292,6 @@ impl Leader {
             hold_off: self.hold_off.clone(),
             pauses: self.pauses.clone(),
         })
-    }
-
-    /// Returns the load of a task, as of the last round.
-    pub fn load_of(&self, job: &JobName, session: SessionId) -> Load {
-        self.jobs.get(job).map(|leader| leader.loads.load_of(session)).unwrap_or_default()
-    }
-
-    /// Returns true if the load of a task rests on too few requests to tell it from chance.
-    pub fn has_too_few_requests(&self, job: &JobName, session: SessionId) -> bool {
-        self.jobs.get(job).is_some_and(|leader| leader.loads.has_too_few_requests(session))
-    }
-
-    /// Returns a task's recent latency and failure rate, and the resulting limit.
-    pub fn performance_of(&self, job: &JobName, session: SessionId) -> TaskPerformance {
-        self.jobs.get(job).map(|leader| leader.performance.of(session)).unwrap_or_default()
-    }
-
-    /// Returns true if a task is connected to this node.
-    pub fn is_connected(&self, job: &JobName, session: SessionId) -> bool {
-        self.jobs.get(job).is_some_and(|leader| leader.failures.liveness.is_connected(session))
-    }
-
-    /// Returns the metrics of a task, as of the job's last round.
-    pub fn metrics_of(&self, job: &JobName, session: SessionId) -> MetricValues {
-        self.jobs.get(job).map(|leader| leader.loads.sizes.of_task(session)).unwrap_or_default()
-    }
-
-    /// Returns the open sockets of each task of a job that has any, as of the newest reports.
-    pub fn sockets(&self, now: Time, job: &JobName) -> BTreeMap<SessionId, TaskSockets> {
-        self.jobs.get(job).map(|leader| leader.loads.sockets(now)).unwrap_or_default()
-    }
-
-    /// Returns the hints of each job that has any.
-    pub fn hints(&self) -> impl Iterator<Item = (&JobName, &[Hint])> {
-        let all = self.jobs.iter().map(|(job, leader)| (job, leader.loads.hints.hints()));
-        all.filter(|(_, hints)| !hints.is_empty())
-    }
-
-    /// Returns the tasks of each job whose servers are unhealthy.
-    pub fn unhealthy_tasks(&self) -> BTreeMap<JobName, Vec<SessionId>> {
-        let jobs = self.jobs.iter();
-        jobs.map(|(job, leader)| (job.clone(), leader.health.unhealthy().collect())).collect()
-    }
-
-    /// Returns the hold of a job's brake, if there is one.
-    pub fn brake_hold(&self, job: &JobName) -> Option<&Hold> {
-        self.jobs.get(job)?.failures.liveness.hold()
-    }
-
-    /// Returns all holds in progress.
-    pub fn brake_holds(&self) -> impl Iterator<Item = (&JobName, &Hold)> {
-        self.jobs.iter().filter_map(|(job, leader)| Some((job, leader.failures.liveness.hold()?)))
-    }
-
-    /// Returns the totals of the callers' load reports for each job, as of its last round.
-    pub fn all_caller_totals(&self) -> impl Iterator<Item = (&JobName, &CallerTotals)> {
-        self.jobs.iter().map(|(job, leader)| (job, &leader.loads.caller_reports.totals))
-    }
-
-    /// Returns the totals of the callers' load reports for a job, as of its last round.
-    pub fn caller_totals(&self, job: &JobName) -> Option<&CallerTotals> {
-        Some(&self.jobs.get(job)?.loads.caller_reports.totals)
     }
 
     /// Reports the address of a new task to all failure detectors, because a missing task of

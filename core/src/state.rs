@@ -16,27 +16,27 @@ mod sessions;
 mod pins;
 mod plans;
 mod hand_off_steps;
+mod registration;
+mod job_commands;
+mod proxy_commands;
+mod describe;
 mod spill_labels;
 mod restore;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
 
 use crate::assignment::Assignment;
 use crate::closest::closest;
 use crate::command::{ClusterId, Command, LogEntry, NodeId};
 use crate::delta::{Delta, TaskChange};
-use crate::document_store::{DocumentEdit, DocumentError, DocumentStore};
+use crate::document_store::DocumentStore;
 use crate::feature::Feature;
 use crate::generation::Generation;
 use crate::name::JobName;
 use crate::origin::EntryOrigin;
-use crate::pause_flags::PausePhase;
-use crate::pause_flags::{Flags, PAUSES_MAX, Pause, PauseId, PauseOrder, check_release};
-use crate::reload::{SIBLINGS_MAX, may_join};
-use crate::spec::JobSpec;
-use crate::task::{SessionId, TASKS_MAX, Task, TaskInfo, TaskPhase};
+use crate::pause_flags::{Flags, PauseId};
+use crate::task::{SessionId, Task, TaskPhase};
 
 pub use command_error::CommandError;
 pub use job::{Churn, Job};
@@ -181,37 +181,6 @@ impl ClusterState {
         Some(Arc::clone(&job.assignment))
     }
 
-    /// Describes a command to people. Unlike its `Display`, this names tasks.
-    pub fn describe(&self, command: &Command) -> String {
-        let name = |job: &JobName, session: &SessionId| {
-            let task = self.jobs.get(job).and_then(|job| job.assignment.tasks.get(session));
-            task.map_or_else(|| session.to_string(), |task| task.info.name.to_string())
-        };
-        match command {
-            Command::Drain { job, session } => format!("drain {} of {job}", name(job, session)),
-            Command::Undrain { job, session } => format!("undrain {} of {job}", name(job, session)),
-            Command::DeclareLost { job, sessions } => {
-                let names: Vec<String> = sessions.iter().map(|it| name(job, it)).collect();
-                format!("declare tasks of {job} lost: {}", names.join(", "))
-            }
-            Command::ReleaseReserved { job, task, .. } => {
-                format!("give the slices of the absent task {task} of {job} to other tasks")
-            }
-            Command::ApplyJob { spec, .. } => {
-                let version = self.jobs.get(&spec.name).map_or(0, |job| job.version) + 1;
-                format!("set job {} to version {version}", spec.name)
-            }
-            Command::ApplyTogether { job, commands, .. } => {
-                let by_hand = |command: &&Command| !matches!(command, Command::ApplyPlan { .. });
-                let mut all: Vec<String> =
-                    commands.iter().filter(by_hand).map(|command| self.describe(command)).collect();
-                all.push(format!("apply a plan to {job}"));
-                all.join(", ")
-            }
-            _ => command.to_string(),
-        }
-    }
-
     fn apply_command(&mut self, command: Command, origin: Option<EntryOrigin>) -> Applied {
         match command {
             Command::FoundCluster { id, nodes, incarnation } => {
@@ -305,65 +274,6 @@ impl ClusterState {
         Ok(CommandReply::Done.into())
     }
 
-    fn add_pause(&mut self, order: PauseOrder) -> Applied {
-        order.check()?;
-        if let Some(job) = &order.scope.job {
-            self.job(job)?;
-        }
-        if self.flags.pauses.len() >= PAUSES_MAX {
-            return Err(CommandError::Limit { what: "pauses of a cluster", max: PAUSES_MAX });
-        }
-
-        self.last_pause += 1;
-        let id = PauseId(self.last_pause);
-        debug_assert!(self.flags.pauses.keys().next_back() < Some(&id), "ids of pauses grow");
-        let pause = Pause { id, order, phase: PausePhase::Holding };
-        self.change_flags(|pauses| {
-            pauses.insert(id, pause);
-        });
-        Ok(CommandReply::Pause(id).into())
-    }
-
-    fn end_pause(&mut self, id: PauseId, over: Duration) -> Applied {
-        check_release(over)?;
-        let known = self.flags.pauses.get(&id).ok_or(CommandError::NoSuchPause(id))?;
-        let phase = PausePhase::Releasing { over };
-        if known.phase != phase {
-            self.change_flags(|pauses| {
-                pauses.entry(id).and_modify(|pause| pause.phase = phase);
-            });
-        }
-        Ok(CommandReply::Done.into())
-    }
-
-    fn clear_pause(&mut self, id: PauseId) -> Applied {
-        if !self.flags.pauses.contains_key(&id) {
-            return Err(CommandError::NoSuchPause(id));
-        }
-        self.change_flags(|pauses| {
-            pauses.remove(&id);
-        });
-        Ok(CommandReply::Done.into())
-    }
-
-    /// Changes the pauses, and mints the next version of the flags.
-    fn change_flags(&mut self, change: impl FnOnce(&mut BTreeMap<PauseId, Pause>)) {
-        let flags = Arc::make_mut(&mut self.flags);
-        flags.version = flags.version.next();
-        change(&mut flags.pauses);
-    }
-
-    fn edit_document(&mut self, edit: DocumentEdit) -> Applied {
-        if !self.has(Feature::Documents) {
-            return Err(DocumentError::NotSupported.into());
-        }
-        let (store, version) = self.documents.edited(edit)?;
-        if store.version != self.documents.version {
-            self.documents = Arc::new(store);
-        }
-        Ok(CommandReply::Version(version).into())
-    }
-
     fn job_mut(&mut self, name: &JobName) -> Result<&mut Job, CommandError> {
         if !self.jobs.contains_key(name) {
             return Err(self.no_such_job(name));
@@ -375,55 +285,6 @@ impl ClusterState {
         let known: Vec<&str> = self.jobs.keys().map(JobName::as_str).collect();
         let meant = closest(name.as_str(), &known).and_then(|meant| meant.parse().ok());
         CommandError::NoSuchJob { job: name.clone(), meant }
-    }
-
-    fn apply_job(
-        &mut self,
-        spec: JobSpec,
-        if_version: Option<u64>,
-        origin: Option<EntryOrigin>,
-    ) -> Applied {
-        spec.check()?;
-        if let Some((_, field)) = Feature::needed_by(&spec).find(|(it, _)| !self.has(*it)) {
-            return Err(CommandError::FieldTooNew(field));
-        }
-
-        let known = self.jobs.get(&spec.name);
-        if known.is_some_and(|job| job.deleting) {
-            return Err(CommandError::JobIsDeleted(spec.name));
-        }
-
-        let version = known.map_or(0, |job| job.version);
-        if let Some(expected) = if_version.filter(|expected| *expected != version) {
-            return Err(CommandError::Version { job: spec.name, version, expected });
-        }
-
-        let kind = known.map(|job| job.spec.consistency);
-        let asked = spec.consistency;
-        if let Some(kind) = kind.filter(|kind| *kind != asked) {
-            return Err(CommandError::Consistency { job: spec.name, kind, asked });
-        }
-
-        let gets_disks =
-            spec.local_disks.is_some() && known.is_some_and(|job| job.spec.local_disks.is_none());
-        if gets_disks && known.is_some_and(Job::has_forgotten_owners) {
-            return Err(CommandError::DisksUnknown(spec.name));
-        }
-        if version == 0 && self.jobs.len() >= JOBS_MAX {
-            return Err(CommandError::Limit { what: "jobs of a cluster", max: JOBS_MAX });
-        }
-
-        let first = Generation { incarnation: self.incarnation, number: self.last_deleted + 1 };
-        let job =
-            self.jobs.entry(spec.name.clone()).or_insert_with(|| Job::new(spec.clone(), first));
-        job.set_spec(spec, origin);
-
-        // A new spec needs a new generation in two cases. Callers learn the settings for spill only
-        // from the assignment. And when a job gets local disks, a plan in progress could still move
-        // slices, unless a new generation makes it outdated.
-        let needs_generation = gets_disks || job.assignment.spill != job.spill();
-        let delta = needs_generation.then(|| job.advance_generation(vec![], vec![]));
-        Ok(ApplyResult { delta, reply: CommandReply::Version(job.version) })
     }
 
     fn apply_together(
@@ -457,106 +318,6 @@ impl ClusterState {
             (before.generation != after.generation).then(|| Delta::between(&before, &after));
         *self = next;
         Ok(ApplyResult { delta, reply: CommandReply::Version(version) })
-    }
-
-    fn delete_job(&mut self, name: &JobName, force: bool) -> Applied {
-        if !self.has(Feature::Origins) {
-            return Err(CommandError::CannotDeleteJobs);
-        }
-        let job = self.job_mut(name)?;
-        let tasks = &job.assignment.tasks;
-        if !tasks.is_empty() && !force {
-            return Err(CommandError::JobHasTasks(name.clone(), tasks.len()));
-        }
-
-        // An owner serves until its lease ends. If the job came back before that, a slice could
-        // have two owners.
-        if tasks.values().any(|task| task.lease.is_some()) {
-            job.deleting = true;
-            return Ok(CommandReply::Done.into());
-        }
-        Ok(self.remove_job(name))
-    }
-
-    fn remove_job(&mut self, name: &JobName) -> ApplyResult {
-        if let Some(job) = self.jobs.remove(name) {
-            self.last_deleted = self.last_deleted.max(job.assignment.generation.number);
-        }
-        CommandReply::Done.into()
-    }
-
-    fn register(
-        &mut self,
-        job: &JobName,
-        info: TaskInfo,
-        stopped: Option<SessionId>,
-        origin: Option<&EntryOrigin>,
-    ) -> Applied {
-        info.check()?;
-        let new_session = SessionId(self.last_session + 1);
-        let may_resume = self.has(Feature::Resume);
-        let may_reload = self.has(Feature::Reload);
-        let job = self.job_mut(job)?;
-        if job.deleting {
-            return Err(CommandError::JobIsDeleted(job.spec.name.clone()));
-        }
-
-        let same_process =
-            |task: &Task| task.info.name == info.name && task.info.incarnation == info.incarnation;
-
-        // A process that registers twice, for instance because the reply was lost, gets the same
-        // session again. But if it declares that session stopped, it has lost its lease and needs a
-        // new one.
-        let is_still_running = |task: &Task| same_process(task) && Some(task.session) != stopped;
-        if let Some(same) = job.find(is_still_running) {
-            return Ok(CommandReply::Session(same.session).into());
-        }
-
-        // Only a session of the same name can be declared stopped. An owner's session can only be
-        // declared stopped by its own process, because nobody else knows that it has stopped
-        // serving.
-        let may_declare_stopped = |task: &Task| match task.lease {
-            None => task.info.name == info.name,
-            Some(_) => same_process(task),
-        };
-        let stopped = stopped.filter(|session| job.task(*session).is_ok_and(may_declare_stopped));
-
-        // Names and addresses are unique within a job, except among the sessions of a task that
-        // reloads.
-        let is_sibling = |task: &Task| may_reload && may_join(&task.info, &info);
-        let conflicts = |task: &Task| Some(task.session) != stopped && !is_sibling(task);
-        if let Some(other) = job.find(|task| task.info.name == info.name && conflicts(task)) {
-            let session = other.session;
-            let address = other.info.address.clone();
-            return Err(CommandError::NameTaken { name: info.name, session, address });
-        }
-        if let Some(other) = job.find(|task| task.info.address == info.address && conflicts(task)) {
-            let session = other.session;
-            let name = other.info.name.clone();
-            return Err(CommandError::AddressTaken { address: info.address, session, name });
-        }
-
-        if job.assignment.tasks.len() >= TASKS_MAX {
-            return Err(CommandError::Limit { what: "tasks of a job", max: TASKS_MAX });
-        }
-        let siblings = job.assignment.tasks.values().filter(|task| is_sibling(task));
-        if siblings.count() >= SIBLINGS_MAX {
-            return Err(CommandError::Limit { what: "servers of a task", max: SIBLINGS_MAX });
-        }
-
-        let task = Task { lease: job.spec.owner_lease(), ..Task::new(new_session, info) };
-        let delta = match stopped {
-            Some(stopped) if may_resume && task.lease.is_some() => {
-                job.resume_session(task, stopped)
-            }
-            _ => job.begin_session(task, stopped),
-        };
-
-        if let Some(origin) = origin {
-            job.began.insert(new_session, origin.at);
-        }
-        self.last_session = new_session.0;
-        Ok(ApplyResult { delta: Some(delta), reply: CommandReply::Session(new_session) })
     }
 
     fn set_frozen(&mut self, job: &JobName, frozen: bool) -> Applied {

@@ -36,6 +36,7 @@ use crate::caller_reports::{CallerId, CallerLoad, CallerReport};
 use crate::command::EndReason;
 use crate::hand_off::{HandOffId, HandOffPhase, Transit};
 use crate::key_hash::SliceKey;
+use crate::load::Load;
 use crate::report::Report;
 use crate::slice::Slice;
 use crate::spec::{Consistency, JobSpec, Ratio};

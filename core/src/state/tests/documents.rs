@@ -1,7 +1,7 @@
 //! Documents in the log: their versions, and what makes room for others.
 
 use super::*;
-use crate::document_store::{DOCUMENT_VERSIONS_MAX, DocumentError};
+use crate::document_store::{DOCUMENT_VERSIONS_MAX, DocumentEdit, DocumentError};
 use crate::documents::{DOCUMENT_MAX_BYTES, DOCUMENTS_MAX, DOCUMENTS_MAX_BYTES, DocumentName};
 
 fn with_documents() -> ClusterState {

@@ -2,7 +2,9 @@
 //! restore.
 
 use super::*;
-use crate::pause_flags::{AtEnd, LASTS_MAX, PauseScope, RELEASE_MAX, ScopeError};
+use crate::pause_flags::{
+    AtEnd, LASTS_MAX, PAUSES_MAX, PauseOrder, PauseScope, RELEASE_MAX, ScopeError,
+};
 
 fn order(job: Option<&str>) -> PauseOrder {
     let job = job.map(|job| job.parse().unwrap());

@@ -15,6 +15,8 @@ mod records;
 mod deletion;
 mod random;
 
+use std::time::Duration;
+
 use super::*;
 use crate::assignment::{Assignment, Replica, SliceAssignment};
 use crate::command::EndReason;
@@ -25,7 +27,8 @@ use crate::name::TaskName;
 use crate::pause_flags::PauseError;
 use crate::plan::{Edit, Move, Plan, Reason};
 use crate::slice::Slice;
-use crate::spec::{Band, Consistency, PINS_MAX, Pin, Ratio, Spill};
+use crate::spec::{Band, Consistency, JobSpec, PINS_MAX, Pin, Ratio, Spill};
+use crate::task::TaskInfo;
 
 fn kv() -> JobName {
     "kv".parse().unwrap()

@@ -5,7 +5,7 @@ use super::transcript::Scene;
 use super::*;
 use crate::key_hash::SliceKey;
 use crate::origin::WallTime;
-use crate::pause_flags::{AtEnd, PauseScope};
+use crate::pause_flags::{AtEnd, PauseOrder, PauseScope};
 
 const NEW: ClusterId = ClusterId(8);
 
