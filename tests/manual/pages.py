@@ -14,6 +14,7 @@ from guides import (
     regions,
     security,
     servers,
+    simulator,
 )
 from markdown import Block, blocks
 from test_kinds import Other, Test
@@ -26,6 +27,7 @@ GUIDES = [
     llm,
     proxy,
     regions,
+    simulator,
     hosts,
     kubernetes,
     deploy,
