@@ -90,7 +90,7 @@ impl DrainState {
             let reset = format!("it reset {}", counted(self.lost_keys, "live session"));
             return Some(match self.cut_responses {
                 0 => reset,
-                cut => format!("{reset} and cut {}", counted(cut, "answer")),
+                cut => format!("{reset} and aborted {}", counted(cut, "response")),
             });
         }
         if self.has_own_losses() {

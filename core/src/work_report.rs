@@ -269,7 +269,7 @@ impl MovedKeys {
 }
 
 impl PendingWork {
-    /// Describes the work, such as `3 answers (ann, bob)`. Returns `None` if there is none. Without
+    /// Describes the work, such as `3 responses (ann, bob)`. Returns `None` if there is none. Without
     /// `shows_texts`, keys are named by their hashes.
     pub fn describe(&self, shows_texts: bool) -> Option<String> {
         let part = |(count, reason, one, many): (u64, StayReason, &str, &str)| {
@@ -292,7 +292,7 @@ impl PendingWork {
                 "keys that cannot be stored",
             ),
             (self.busy_keys, StayReason::Busy, "busy key", "busy keys"),
-            (self.answers, StayReason::Answering, "answer", "answers"),
+            (self.answers, StayReason::Answering, "response", "responses"),
         ];
         let unsent = (self.unsent_slices > 0)
             .then(|| format!("{} whose transfer has failed", counted(self.unsent_slices, "slice")));
@@ -342,7 +342,7 @@ impl Losses {
     }
 }
 
-/// Describes losses as the predicate of a sentence, such as `cut 3 answers`.
+/// Describes losses as the predicate of a sentence, such as `aborted 3 responses`.
 pub fn describe_losses(keys: u64, answers: u64) -> String {
     describe_slice_losses(0, keys, answers)
 }
@@ -355,7 +355,7 @@ pub fn describe_slice_losses(slices: u64, keys: u64, answers: u64) -> String {
         _ => format!("{} and {}", counted(slices, "slice"), counted(keys, "key")),
     };
     let lost = format!("lost the state of {state}");
-    let cut = format!("cut {}", counted(answers, "answer"));
+    let cut = format!("aborted {}", counted(answers, "response"));
     match (slices, keys, answers) {
         (_, _, 0) => lost,
         (0, 0, _) => cut,

@@ -253,7 +253,7 @@ tests:
         alertname: MandolineWorkLost
         exp_alerts:
           - exp_labels: {severity: "page", alarm: "work_lost"}
-            exp_annotations: {summary: "A task has lost the state of keys or has cut answers", runbook: "docs/operations.md#work_lost"}
+            exp_annotations: {summary: "A task has lost the state of keys or has aborted responses", runbook: "docs/operations.md#work_lost"}
   - interval: 1m
     input_series:
       - {series: 'mandoline_assigner_alarms{alarm="store_failing",instance="a"}', values: '0 0 1x10'}

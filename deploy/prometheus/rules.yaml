@@ -161,7 +161,7 @@ groups:
         expr: max by (alarm) (mandoline_assigner_alarms{alarm="work_lost"}) > 0
         labels: {severity: page}
         annotations:
-          summary: A task has lost the state of keys or has cut answers
+          summary: A task has lost the state of keys or has aborted responses
           runbook: docs/operations.md#work_lost
       - alert: MandolineStoreFailing
         expr: max by (alarm) (mandoline_assigner_alarms{alarm="store_failing"}) > 0

@@ -107,7 +107,7 @@ impl PortGuard {
                 Err(Status::unavailable("no leader has named the callers yet"))
             }
             Some(callers) if !may_call(callers) => Err(Status::permission_denied(format!(
-                "the certificate names no caller with the right `call {job}`: add it to the access file of the assigners"
+                "the certificate names no caller with the permission `call {job}`: add it to the access file of the assigners"
             ))),
             _ => Ok(()),
         }
@@ -175,4 +175,4 @@ impl PortGuard {
     }
 }
 
-const UNKNOWN_CALLER: &str = "only callers with the right to call this job may watch it here: show a token or certificate that the cluster's access file has, by --token-file or --tls-cert";
+const UNKNOWN_CALLER: &str = "only callers with the permission to call this job may watch it here: show a token or certificate that the cluster's access file has, by --token-file or --tls-cert";

@@ -172,7 +172,7 @@ fn short_requests_and_sockets_end_before_the_store_and_sealed_keys_open_with_the
 fn a_busy_key_is_served_with_its_sockets_and_follows_when_it_is_quiet() {
     check(&[
         ("ask 5, socket 5, wait 1, move 0, ok", "store 0-4 6-99, seal 0-4 6-99"),
-        ("wait 30, ask 5, demand 5, pending", "None, 2 answers (k5)"),
+        ("wait 30, ask 5, demand 5, pending", "None, 2 responses (k5)"),
         ("end 5, end 5, demand 5, end 5, ok", "Some(Wait), store 5, seal 5"),
     ]);
 }

@@ -422,11 +422,11 @@ mod tests {
         let last = timeout(TEST_TIMEOUT, async { while let Ok(Some(_)) = open.message().await {} });
         last.await.expect("callers have to prove themselves again");
         let by_name = [
-            ("other", None, "only callers with the right to call this job"),
+            ("other", None, "only callers with the permission to call this job"),
             ("own", None, ""),
             ("ann's", None, ""),
             ("ended", None, "the token of old ended on 2020-01-01"),
-            ("other", Some(""), "only callers with the right to call this job"),
+            ("other", Some(""), "only callers with the permission to call this job"),
             ("own", Some(""), ""),
             ("ann's", Some(""), ""),
             ("other", Some("ann"), ""),

@@ -49,7 +49,7 @@ impl Slicelet {
         }
     }
 
-    /// Describes the work that moves wait for, such as `3 answers (ann, bob)`.
+    /// Describes the work that moves wait for, such as `3 responses (ann, bob)`.
     pub fn waits_for(&self) -> Option<String> {
         self.owned.pending_work()?.describe(true)
     }

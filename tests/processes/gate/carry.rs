@@ -107,7 +107,7 @@ fn a_move_waits_for_a_request_in_flight_and_takes_its_write_along<S: Carrier>() 
     let (scene, a, b) = carriers::<S>(EXCLUSIVE);
     let mut caller = slow_request(&a, "/ann/slow-add");
     scene.pin(&b);
-    until_shown(&scene, "task list", "1 answer (ann)");
+    until_shown(&scene, "task list", "1 response (ann)");
     a.server.finish_slow_request();
     assert_eq!(caller.status(), 200);
     assert_eq!(add(b.address, "ann", "2"), "1+2");
@@ -117,7 +117,7 @@ fn a_cancelled_drain_leaves_the_key_whole<S: Carrier>() {
     let (scene, a, b) = carriers::<S>(EXCLUSIVE);
     let mut caller = slow_request(&a, "/ann/slow-add");
     scene.run("task drain a");
-    until_shown(&scene, "task list", "1 answer (ann)");
+    until_shown(&scene, "task list", "1 response (ann)");
     scene.run("task undrain a");
     a.server.finish_slow_request();
     assert_eq!(caller.status(), 200);

@@ -24,8 +24,8 @@ fn a_move_waits_for_answers_then_closes_streams_then_calls_the_hook() {
 
     // This takes longer than the lease.
     let printed = scene.run("task drain a --wait --within 3s");
-    assert_eq!(printed, "task a still has 1 slices, and waits for 1 answer (ann)\n");
-    assert!(scene.run("explain rooms ann").contains("waits for 1 answer (ann)"));
+    assert_eq!(printed, "task a still has 1 slices, and waits for 1 response (ann)\n");
+    assert!(scene.run("explain rooms ann").contains("waits for 1 response (ann)"));
     assert_eq!(a.get("/ann").status, 200);
 
     a.server.set_hook(HookMode::Hangs);
@@ -54,7 +54,7 @@ fn at_its_limit_a_drain_cuts_visibly_stores_the_key_and_says_so() {
     a.server.until_seen("upload ann");
 
     let printed = scene.run("task drain a --wait");
-    assert_eq!(printed, "task a is drained, but it cut 3 answers: read its log\n");
+    assert_eq!(printed, "task a is drained, but it aborted 3 responses: read its log\n");
     assert!(text(&talk.rest()).ends_with("data: hello\n\n\r\n"), "it has no last chunk");
     assert_eq!(uploader.status(), 502);
     assert_eq!(recent_events(&a), ["upload ann", "moved ann"]);
@@ -131,7 +131,7 @@ fn a_gate_can_be_told_to_finish_each_get() {
     let mut poll = Caller::send(a.address, "/ann/slow", CLOSE);
     a.server.until_seen("slow ann");
     a.agent.signal(Signal::TERM);
-    a.agent.event("Drain waits for the server", &[("waits_for", "1 answer (ann)")]);
+    a.agent.event("Drain waits for the server", &[("waits_for", "1 response (ann)")]);
     a.server.finish_slow_request();
     assert_eq!(poll.status(), 200);
     assert_eq!(a.agent.ended(), Some(0));

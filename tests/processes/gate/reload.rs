@@ -179,7 +179,7 @@ fn a_key_passes_after_its_answer_and_other_changes_are_refused_meanwhile() {
     let old_process = gate.agent.line("at ").rsplit(' ').next().unwrap().to_owned();
     let before = gate.headers("ann");
     let (mut reload, new, mut talk) = gate.reload_halfway();
-    reload.command.line("the old server still has 1 answer (ann)");
+    reload.command.line("the old server still has 1 response (ann)");
     assert_eq!(gate.headers("ann"), before);
     assert_fails(&["reload", &gate.address.to_string()], 2, "a reload is in progress");
     assert!(scene.run("task drain a").contains("task a is reloading"));

@@ -217,7 +217,7 @@ export class Mandoline {
    * @param {string} alarm
    */
   #isCutByFreeze(alarm) {
-    return this.#frozen.has(/^(\S+) cut \d+ answers?$/.exec(alarm)?.[1] ?? "");
+    return this.#frozen.has(/^(\S+) aborted \d+ responses?$/.exec(alarm)?.[1] ?? "");
   }
 
   /** Returns the texts of the alarms `work_lost`. */
