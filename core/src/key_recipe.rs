@@ -242,12 +242,23 @@ impl KeyRecipe {
         self.has_part(|part| matches!(part, Self::Part(KeySource::Path(_)) | Self::Pattern(_)))
     }
 
-    /// Returns true if the key is the host or a segment of the path, or the beginning of one.
+    /// Returns true if the key can only come from the host, the path or a constant. Operators see
+    /// such keys by name. Other parts of a request often hold secrets.
     pub const fn is_public(&self) -> bool {
         match self {
-            Self::Cut(recipe, _) => recipe.is_public(),
-            Self::Part(KeySource::Path(_) | KeySource::Host) | Self::Pattern(_) => true,
+            Self::Part(KeySource::Path(_) | KeySource::Host) | Self::Pattern(_) | Self::Text(_) => {
+                true
+            }
+            Self::Cut(recipe, _) | Self::Lower(recipe) => recipe.is_public(),
+            Self::First(recipes) | Self::Any(recipes) => Self::are_public(recipes),
             _ => false,
+        }
+    }
+
+    const fn are_public(recipes: &[Self]) -> bool {
+        match recipes {
+            [] => true,
+            [first, rest @ ..] => first.is_public() && Self::are_public(rest),
         }
     }
 

@@ -127,8 +127,8 @@ impl KeyFrom {
         matches!(self.0, KeyRule::Part(_))
     }
 
-    /// Returns true if the key is the host or a segment of the path. Other parts of a request often
-    /// hold secrets.
+    /// Returns true if the key can only come from the host, the path or a constant. Other parts of
+    /// a request often hold secrets.
     pub const fn is_public(&self) -> bool {
         matches!(&self.0, KeyRule::Part(part) if part.is_public())
     }
@@ -321,10 +321,19 @@ mod tests {
     #[test]
     fn only_the_host_and_the_path_are_public() {
         let is_public = |text: &str| text.parse::<KeyFrom>().unwrap().is_public();
-        assert!(["host", "path:1", "path(/shops/{key}/*)"].into_iter().all(is_public));
-        for secret in
-            ["header:a", "cookie:a", "query:a", "jwt(sub)", "client", "prefix(path:1, 4KiB)"]
-        {
+        let public =
+            ["host", "path:1", "path(/shops/{key}/*)", "lower(host)", "first(path:1, 'home')"];
+        assert!(public.into_iter().all(is_public));
+        for secret in [
+            "header:a",
+            "cookie:a",
+            "query:a",
+            "jwt(sub)",
+            "client",
+            "prefix(path:1, 4KiB)",
+            "first(path:1, cookie:a)",
+            "lower(header:a)",
+        ] {
             assert!(!is_public(secret), "{secret}");
         }
     }
