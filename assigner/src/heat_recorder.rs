@@ -1,4 +1,5 @@
-//! Records the load of each job over keys and time while this node leads. A new leader begins anew.
+//! Records the load of each job over time, by key and by task, while this node leads. A new leader
+//! begins anew.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,14 +17,21 @@ use tokio::time::{MissedTickBehavior, interval};
 
 use crate::leader_loop::{LeaderHandle, TaskMeasurement};
 use crate::raft::Consensus;
+use crate::task_load_history::{LoadSample, TaskLoadHistory};
 use crate::wall_clock::wall_time;
 
 /// Each minute has a column. Frequent checks find the start of each minute within seconds.
 const CHECK_EVERY: Duration = Duration::from_secs(5);
 
-/// The maps of all jobs. Clones share them.
+/// The recorded load of all jobs. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub struct HeatRecorder(Arc<Mutex<HeatMaps>>);
+pub struct HeatRecorder(Arc<Mutex<Recording>>);
+
+#[derive(Debug, Default)]
+struct Recording {
+    maps: HeatMaps,
+    tasks: TaskLoadHistory,
+}
 
 impl HeatRecorder {
     /// Records until the end of the node.
@@ -35,14 +43,14 @@ impl HeatRecorder {
             tick.tick().await;
             if consensus.role().borrow().leader_term().is_none() {
                 // The maps would have a gap for the time in which another node leads.
-                *self.lock() = HeatMaps::default();
+                *self.lock() = Recording::default();
                 last_minute = 0;
                 continue;
             }
             let minute = wall_time().as_millis() / 60_000;
             if minute + 1 < last_minute {
                 // The clock was ahead and was corrected.
-                *self.lock() = HeatMaps::default();
+                *self.lock() = Recording::default();
             } else if minute <= last_minute {
                 continue;
             }
@@ -51,21 +59,29 @@ impl HeatRecorder {
             for (name, job) in &state.jobs {
                 let next = leader.next_round(name.clone()).await;
                 let slices = slice_loads(job, next.as_deref());
-                let busiest = busiest(job, &leader.measurements(name.clone()).await);
-                let mut maps = self.lock();
-                maps.record(name, minute, &slices, busiest);
+                let measurements = leader.measurements(name.clone()).await;
+                let sample = LoadSample::new(job, &measurements, wall_time().as_millis());
+                let mut recording = self.lock();
+                recording.maps.record(name, minute, &slices, busiest(job, &measurements));
+                recording.tasks.record(name, sample);
             }
-            let mut maps = self.lock();
-            maps.retain(|job| state.jobs.contains_key(job));
+            let mut recording = self.lock();
+            recording.maps.retain(|job| state.jobs.contains_key(job));
+            recording.tasks.retain(|job| state.jobs.contains_key(job));
         }
+    }
+
+    /// Returns the loads of a job's tasks after a minute, oldest first.
+    pub fn task_loads_after(&self, job: &JobName, minute: u64) -> Vec<LoadSample> {
+        self.lock().tasks.after(job, minute)
     }
 
     /// Returns the columns of a job after a minute, oldest first.
     pub fn columns_after(&self, job: &JobName, minute: u64) -> Vec<HeatColumn> {
-        self.lock().columns_after(job, minute)
+        self.lock().maps.columns_after(job, minute)
     }
 
-    fn lock(&self) -> MutexGuard<'_, HeatMaps> {
+    fn lock(&self) -> MutexGuard<'_, Recording> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

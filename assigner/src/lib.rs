@@ -14,6 +14,7 @@ mod peer_transport;
 pub mod sessions;
 pub mod leader_loop;
 pub mod alarms;
+pub mod task_load_history;
 pub mod heat_recorder;
 pub mod metrics;
 pub mod api;

@@ -87,6 +87,45 @@ impl Browser {
         self.call("POST", "execute/sync", &json!({"script": script, "args": []}))
     }
 
+    /// Waits until a script returns true in the page.
+    pub(crate) fn until_true(&self, what: &str, script: &str) {
+        until(what, || (self.run(script) == true).then_some(()));
+    }
+
+    pub(crate) fn until_shown(&self, text: &str) {
+        self.until_true(text, &format!("return document.body.innerText.includes({})", json!(text)));
+    }
+
+    /// Makes every request of a page fail. Only Chromium can.
+    pub(crate) fn go_offline(&self) {
+        let conditions = json!({"offline": true, "latency": 0, "throughput": 0});
+        self.call(
+            "POST",
+            "chromium/network_conditions",
+            &json!({"network_conditions": conditions}),
+        );
+    }
+
+    /// Returns the errors in the console since the last call: those of scripts, and requests that
+    /// have failed or were blocked. Only Chromium can.
+    pub(crate) fn errors(&self) -> Vec<String> {
+        let log = self.call("POST", "se/log", &json!({"type": "browser"}));
+        let errors = log.as_array().unwrap().iter().filter(|entry| entry["level"] == "SEVERE");
+        errors.map(|entry| entry["message"].to_string()).collect()
+    }
+
+    /// Returns true if a canvas has more colours than an empty chart with its grey axes.
+    pub(crate) fn is_drawn(&self, selector: &str) -> bool {
+        let script = format!(
+            "const canvas = document.querySelector({});
+             const {{data}} = canvas.getContext('2d').getImageData(0, 0, canvas.width, canvas.height);
+             const isColour = (_, at) => at % 4 === 0 && data[at + 3] > 100 && Math.abs(data[at] - data[at + 2]) > 30;
+             return data.some(isColour)",
+            json!(selector)
+        );
+        self.run(&script) == true
+    }
+
     /// Returns the problems that axe finds in the page, of all kinds that it knows.
     pub(crate) fn barriers(&self) -> Vec<String> {
         let axe = needed_path("MANDOLINE_AXE");
@@ -120,5 +159,5 @@ fn capabilities(kind: BrowserKind) -> Value {
         BrowserKind::ChromiumWithoutCookies => cookies = 2,
     }
     let preferences = json!({"profile.default_content_setting_values.cookies": cookies});
-    json!({"goog:chromeOptions": {"args": arguments, "prefs": preferences}})
+    json!({"goog:chromeOptions": {"args": arguments, "prefs": preferences}, "goog:loggingPrefs": {"browser": "SEVERE"}})
 }

@@ -11,7 +11,7 @@ use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::nodes::SingleNode;
 use mandoline_tests::paths::{program, write_file};
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
-use serde_json::{Value, json};
+use serde_json::Value;
 
 use crate::browser::{Browser, BrowserKind};
 use crate::callers::{Callers, kv};
@@ -25,16 +25,6 @@ pub(crate) fn page_data(node: SocketAddr, job: &str) -> Option<Value> {
     let mut lines = BufReader::new(stream).lines().map_while(Result::ok);
     let event = lines.find_map(|line| line.strip_prefix("data: ").map(str::to_owned))?;
     serde_json::from_str(&event).ok()
-}
-
-/// Waits until a script returns true in the page.
-fn until_true(browser: &Browser, what: &str, script: &str) {
-    until(what, || (browser.run(script) == true).then_some(()));
-}
-
-fn until_shown(browser: &Browser, text: &str) {
-    let script = format!("return document.body.innerText.includes({})", json!(text));
-    until_true(browser, text, &script);
 }
 
 /// Returns whether a drawing has several colours.
@@ -67,67 +57,72 @@ async fn an_operator_sees_load_moves_and_reasons_and_survives_a_lost_node() {
     command(&["pause", "add", "--path", "/x", "--for", "10m", "--why", why]);
 
     for browser in [&browser, &dark] {
-        browser.open(&format!("http://{node}/ui/"));
-        until_shown(browser, &shown);
+        browser.open(&format!("http://{node}/ui/#/cluster"));
+        browser.until_shown(&shown);
         assert_eq!(browser.run("return document.images.length"), 0);
-        until_shown(browser, "follower");
+        browser.until_shown("follower");
         assert_eq!(browser.barriers(), Vec::<String>::new(), "the overview");
-        browser.run("document.querySelector('td a').click()");
-        until_shown(browser, "Load of the tasks");
-        until_true(browser, "the heat map", IS_DRAWN);
-        until_shown(browser, "has the least");
-        until_shown(browser, "The keys with the most load");
+
+        // With one job, the page opens on that job.
+        browser.open(&format!("http://{node}/ui/"));
+        browser.until_shown("Load over time");
+        browser.until_shown(&shown);
+        until("the lines of the tasks", || browser.is_drawn(".lines").then_some(()));
+        browser.until_true("the heat map", IS_DRAWN);
+        browser.until_shown("has the least");
+        browser.until_true("a hot key", "return document.querySelector('td.key') !== null");
         let has_history = "return document.querySelector('.busiest').checkVisibility()";
-        until_true(browser, "the busiest task over time", has_history);
+        browser.until_true("the busiest task over time", has_history);
         assert_eq!(browser.barriers(), Vec::<String>::new(), "the job");
         assert_eq!(browser.title(), "kv - Mandoline");
+        assert_eq!(browser.errors(), Vec::<String>::new());
     }
     drop(dark);
 
     let has_address_and_age = "const places = [...document.querySelectorAll('details')].find((it) => it.innerText.startsWith('Addresses'));
         places.open = true;
         return /kv-0\\t127.0.0.1:\\d+\\t.*\\t\\d+ (s|min)/.test(places.innerText)";
-    until_true(&browser, "the address and the age of a task", has_address_and_age);
+    browser.until_true("the address and the age of a task", has_address_and_age);
     let callers =
         "return /Proxies and callers\\s+1\\b/i.test(document.querySelector('.facts').innerText)";
-    until_true(&browser, "the number of proxies", callers);
+    browser.until_true("the number of proxies", callers);
 
     command(&["task", "drain", "kv-0"]);
     let drained =
         "return document.querySelector('.rounds summary').innerText.endsWith('task stops')";
-    until_true(&browser, "the moves of a drain in one row", drained);
+    browser.until_true("the moves of a drain in one row", drained);
     browser.run("document.querySelector('.rounds summary').click()");
     let opened = "const from = document.querySelector('.rounds td');
         return from.checkVisibility() && from.innerText === 'kv-0'";
-    until_true(&browser, "each of them", opened);
+    browser.until_true("each of them", opened);
     browser.resize(1_280, 900);
     let cut = "return [...document.querySelectorAll('.scroll')].every((it) => it.scrollWidth <= it.clientWidth)";
-    until_true(&browser, "whole names of slices", cut);
+    browser.until_true("whole names of slices", cut);
     // The old task serves the key until the new one is ready.
     let explained = "document.querySelector('input').value = 'key-7';
         document.querySelector('form button').click();
         return document.querySelector('.answer').innerText.includes('kv-1 at 127.0.0.1:')";
-    until_true(&browser, "the next task of a key", explained);
-    until_shown(&browser, "Moves of this slice");
+    browser.until_true("the next task of a key", explained);
+    browser.until_shown("Moves of this slice");
     browser.run(
         "document.querySelector('.heat').dispatchEvent(new KeyboardEvent('keydown', {key: 'ArrowDown'}))",
     );
-    until_shown(&browser, "keys whose hash begins with 01:");
+    browser.until_shown("keys whose hash begins with 01:");
     assert_eq!(browser.barriers(), Vec::<String>::new(), "the answer");
     // 1280 pixels at 400 %.
     browser.resize(320, 640);
     let fits = "return document.documentElement.scrollWidth <= innerWidth";
-    until_true(&browser, "the page to fit", fits);
+    browser.until_true("the page to fit", fits);
 
     cluster.kill_node(follower);
     let moved = format!("return location.host !== '{node}' && location.hash === '#/job/kv'");
-    until_true(&browser, "the page of another node", &moved);
-    until_shown(&browser, "Load of the tasks");
-    until_shown(&browser, "member_unreachable");
+    browser.until_true("the page of another node", &moved);
+    browser.until_shown("Load over time");
+    browser.until_shown("member_unreachable");
     browser.run("scrollTo(0, document.body.scrollHeight)");
     let seen = "const alarms = document.querySelector('#alarms');
         return alarms.checkVisibility() && alarms.getBoundingClientRect().top >= 0";
-    until_true(&browser, "the alarms beside the connection, wherever the reader is", seen);
+    browser.until_true("the alarms beside the connection, wherever the reader is", seen);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -140,7 +135,7 @@ async fn a_job_is_found_among_many_and_is_no_problem_before_its_first_task() {
         cluster.apply(&spec, TEST_TIMEOUT).await.unwrap();
     }
     browser.open(&format!("http://{}/ui/", cluster.nodes[0].client));
-    until_shown(&browser, "job-11");
+    browser.until_shown("job-11");
     assert_eq!(browser.run("return document.querySelectorAll('td.bad').length"), 0);
     browser.run(
         "const input = document.querySelector('input');
@@ -149,7 +144,7 @@ async fn a_job_is_found_among_many_and_is_no_problem_before_its_first_task() {
     );
     let found = "const rows = [...document.querySelector('tbody').rows];
         return rows.length === 1 && rows[0].innerText.startsWith('job-7\\tno task yet')";
-    until_true(&browser, "the job", found);
+    browser.until_true("the job", found);
 }
 
 /// Returns the answer to a request with another header, or with another host.
@@ -201,11 +196,11 @@ fn a_cluster_with_a_token_asks_for_it() {
     let response = ask(client, "GET", "/ui/api/events", "").unwrap();
     assert_eq!(response.status, 401, "{}", response.body);
     browser.open(&format!("http://{client}/ui/"));
-    until_shown(&browser, "This cluster has a token");
+    browser.until_shown("This cluster has a token");
     assert_eq!(browser.barriers(), Vec::<String>::new());
     browser.run(
         "document.querySelector('input').value = '0123456789abcdef0123456789abcdef';
          document.querySelector('form button').click()",
     );
-    until_shown(&browser, "leader");
+    browser.until_shown("leader");
 }

@@ -5,4 +5,4 @@ pub mod task;
 pub mod proxies;
 pub mod admin;
 pub mod restart_check;
-pub(crate) mod web_page;
+pub mod web_page;

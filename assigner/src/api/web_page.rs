@@ -36,17 +36,31 @@ const UPDATE_EVERY: Duration = Duration::from_secs(2);
 /// The most open pages of a node.
 const PAGES_MAX: usize = 200;
 
+/// The style sheet, which the simulator's report has too.
+pub const STYLE: &str = include_str!("web_page/style.css");
+/// The scripts that draw the load of tasks, for that report. Each follows those that it imports.
+pub const CHART_SCRIPTS: [&str; 3] = [ELEMENTS, CANVAS, LOAD_CHARTS];
+
+const ELEMENTS: &str = include_str!("web_page/elements.js");
+const CANVAS: &str = include_str!("web_page/canvas.js");
+const LOAD_CHARTS: &str = include_str!("web_page/load_charts.js");
+
 /// The files of the page, as they are in the repository.
-const FILES: [(&str, &str, &str); 9] = [
+const FILES: [(&str, &str, &str); 14] = [
     ("", "text/html; charset=utf-8", include_str!("web_page/index.html")),
-    ("style.css", "text/css; charset=utf-8", include_str!("web_page/style.css")),
-    ("main.js", SCRIPT, include_str!("web_page/main.js")),
+    ("style.css", "text/css; charset=utf-8", STYLE),
+    ("elements.js", SCRIPT, ELEMENTS),
+    ("canvas.js", SCRIPT, CANVAS),
+    ("load_charts.js", SCRIPT, LOAD_CHARTS),
+    ("history_charts.js", SCRIPT, include_str!("web_page/history_charts.js")),
     ("connection.js", SCRIPT, include_str!("web_page/connection.js")),
-    ("elements.js", SCRIPT, include_str!("web_page/elements.js")),
     ("overview.js", SCRIPT, include_str!("web_page/overview.js")),
     ("moves.js", SCRIPT, include_str!("web_page/moves.js")),
+    ("tasks.js", SCRIPT, include_str!("web_page/tasks.js")),
+    ("key_search.js", SCRIPT, include_str!("web_page/key_search.js")),
+    ("history.js", SCRIPT, include_str!("web_page/history.js")),
     ("job.js", SCRIPT, include_str!("web_page/job.js")),
-    ("charts.js", SCRIPT, include_str!("web_page/charts.js")),
+    ("main.js", SCRIPT, include_str!("web_page/main.js")),
 ];
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 

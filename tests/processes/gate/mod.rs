@@ -25,6 +25,7 @@ mod tls;
 mod local_disks;
 mod answers;
 mod spans;
+mod web_page;
 
 use std::net::{Ipv4Addr, TcpListener};
 

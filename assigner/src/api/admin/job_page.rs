@@ -1,5 +1,6 @@
 //! The JSON for the web page of one job: its tasks, hot keys, rounds and moves.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use mandoline_core::balance::{RoundPreview, preview};
@@ -7,11 +8,13 @@ use mandoline_core::generation::Generation;
 use mandoline_core::hot_keys::HotRange;
 use mandoline_core::leader::NextRound;
 use mandoline_core::load::Load;
+use mandoline_core::name::TaskName;
 use mandoline_core::plan::{Move, Reason};
+use mandoline_core::reload::reload_number;
 use mandoline_core::slice::Slice;
 use mandoline_core::spec::Ratio;
 use mandoline_core::state::{Job, PastMove};
-use mandoline_core::task::{SessionId, TaskPhase};
+use mandoline_core::task::{SessionId, Task, TaskPhase};
 use mandoline_core::work_report::StoreReport;
 use mandoline_proto::pb;
 use serde_json::{Value, json};
@@ -23,6 +26,8 @@ use crate::leader_loop::TaskMeasurement;
 const TASKS_SHOWN: usize = 50;
 const ROUNDS_SHOWN: usize = 20;
 const MOVES_SHOWN: usize = 50;
+/// The rows of tasks that fail, drain or reload, and of moves in progress.
+const CHANGES_SHOWN: usize = 10;
 /// The points of the curve with the load of all tasks.
 const CURVE_POINTS: usize = 200;
 
@@ -61,11 +66,27 @@ pub(super) fn describe(
     // The first and the last task are always among the points.
     let point = |index: usize| round(order[index * (order.len() - 1) / (points - 1).max(1)].0);
 
+    let reloads = reload_roles(job);
+    // Such tasks have little load, so in a large job they are not among the busiest.
+    let is_faulty = |session: &SessionId| {
+        stores.get(session).is_some_and(|store| store.problem.is_some())
+            || measurements.get(session).is_some_and(|task| {
+                !task.connected || task.avoided_by > 0 || task.performance.limit.is_some()
+            })
+    };
+    let is_changing = |session: &SessionId| {
+        tasks[session].phase == TaskPhase::Draining || reloads.contains_key(session)
+    };
+    let faulty = order.iter().filter(|(_, it)| is_faulty(it));
+    let changing = order.iter().filter(|(_, it)| is_changing(it) && !is_faulty(it));
+    let (moving, slices_moving) = moves_in_progress(job);
+
     let task = |(ratio, session): &(f64, SessionId)| {
         let task = &tasks[session];
         let measurement = measurements.get(session);
         json!({
             "name": task.info.name.as_str(),
+            "session": session.0,
             "address": task.info.address.as_str(),
             "zone": task.info.labels.get("zone"),
             "revision": task.info.revision,
@@ -75,6 +96,7 @@ pub(super) fn describe(
             "load": measurement.map(|measurement| round(measurement.load.units())),
             "of_mean": next_preview.as_ref().map(|_| round(*ratio)),
             "draining": task.phase == TaskPhase::Draining,
+            "reload": reloads.get(session),
             "connected": measurement.is_none_or(|measurement| measurement.connected),
             "avoided_by": measurement.map_or(0, |measurement| measurement.avoided_by),
             "store": stores.get(session).map(|store| json!({ "text": store.summary(), "is_failing": store.problem.is_some() })),
@@ -98,11 +120,49 @@ pub(super) fn describe(
         "ceiling": next_preview.as_ref().map(|next_preview| ratio_as_f64(next_preview.ceiling)),
         "curve": (0..points).map(point).collect::<Value>(),
         "busiest": order.iter().take(TASKS_SHOWN).map(task).collect::<Value>(),
+        "notable": faulty.chain(changing).take(CHANGES_SHOWN).map(task).collect::<Value>(),
+        "moving": moving,
+        "slices_moving": slices_moving,
         "idlest": order.iter().rfind(|(_, it)| tasks[it].phase == TaskPhase::Serving).map(task),
         "moves": job.history.iter().rev().take(MOVES_SHOWN).map(|it| past_move(job, it)).collect::<Value>(),
         "rounds": past_rounds(job),
         "move_marks": move_marks(job),
     })
+}
+
+/// Finds the sessions of tasks that reload, and says whether each has the old server or the new.
+fn reload_roles(job: &Job) -> BTreeMap<SessionId, &'static str> {
+    let mut by_name: BTreeMap<&TaskName, Vec<&Task>> = BTreeMap::new();
+    for task in job.assignment.tasks.values() {
+        by_name.entry(&task.info.name).or_default().push(task);
+    }
+
+    let mut roles = BTreeMap::new();
+    for mut siblings in by_name.into_values().filter(|siblings| siblings.len() > 1) {
+        siblings.sort_by_key(|task| Reverse(reload_number(&task.info)));
+        for (rank, task) in siblings.iter().enumerate() {
+            roles.insert(task.session, if rank == 0 { "new" } else { "old" });
+        }
+    }
+    roles
+}
+
+/// Groups the hand-offs by their tasks and phase. Returns the largest groups, and the number of
+/// slices in all of them.
+fn moves_in_progress(job: &Job) -> (Value, usize) {
+    let mut groups = BTreeMap::new();
+    for transit in job.assignment.slices.iter().filter_map(|(_, it)| it.transit.as_deref()) {
+        *groups.entry((transit.from, transit.to, transit.step)).or_insert(0) += 1;
+    }
+    let total = groups.values().sum();
+    let mut groups: Vec<_> = groups.into_iter().collect();
+    groups.sort_by_key(|(_, slices)| Reverse(*slices));
+
+    let name = |session| Some(job.assignment.tasks.get(&session)?.info.name.as_str());
+    let rows = groups.into_iter().take(CHANGES_SHOWN).map(|((from, to, phase), slices)| {
+        json!({ "from": from.and_then(name), "to": name(to), "phase": phase.to_string(), "slices": slices })
+    });
+    (rows.collect(), total)
 }
 
 /// Counts the slices of each task.
@@ -243,11 +303,31 @@ mod tests {
     use mandoline_core::balance::{self, BalancePolicy, Round};
     use mandoline_core::command::Command;
     use mandoline_core::name::JobName;
+    use mandoline_core::reload::RELOAD;
     use mandoline_core::spec::JobSpec;
     use mandoline_core::state::ClusterState;
     use mandoline_core::task::TaskInfo;
 
     use super::*;
+
+    #[test]
+    fn the_newest_server_of_a_reloading_task_is_the_new_one() {
+        let kv: JobName = "kv".parse().unwrap();
+        let mut state = ClusterState::default();
+        state
+            .apply(Command::ApplyJob { spec: JobSpec::new(kv.clone()), if_version: None })
+            .unwrap();
+        let mut job = state.job(&kv).unwrap().clone();
+        for (session, name, reload) in [(1, "a", "2"), (2, "a", "1"), (3, "b", "5")] {
+            let mut info = TaskInfo::new(name.parse().unwrap(), session, "h:1".parse().unwrap());
+            info.labels.insert(RELOAD.to_owned(), reload.to_owned());
+            let task = Arc::new(Task::new(SessionId(session), info));
+            Arc::make_mut(&mut job.assignment).tasks.insert(task.session, task);
+        }
+
+        let roles: Vec<_> = reload_roles(&job).into_iter().collect();
+        assert_eq!(roles, [(SessionId(1), "new"), (SessionId(2), "old")]);
+    }
 
     #[test]
     fn a_round_is_explained_by_the_loads_before_it() {

@@ -34,6 +34,7 @@ use crate::heat_recorder::{busiest, slice_loads};
 use crate::incidents::{IncidentKind, SessionEnd};
 use crate::leader_loop::TaskMeasurement;
 use crate::raft::{MemberStatus, RaftRole};
+use crate::task_load_history::{LoadSample, SampledLoads};
 use crate::wall_clock::wall_time;
 
 /// The tasks that went away: enough for a rollout of a small job.
@@ -124,6 +125,7 @@ async fn own_data(
         let callers = context.leader.caller_totals().get(&name).map(|totals| totals.callers);
         let stores = context.leader.work.stores(&name);
         let heat = heat_columns(context, &name, heat_after);
+        let mut task_loads = context.heat.task_loads_after(&name, heat_after);
 
         // Planning and sorting may take milliseconds, and heartbeats run beside this.
         let job_page = spawn_blocking(move || {
@@ -133,6 +135,8 @@ async fn own_data(
             let mut page = describe(job, next.as_deref(), &measurements, &stores, &slices);
             page["now"] = loads.into_iter().map(|load| round(load.units())).collect();
             page["busiest_now"] = busiest(job, &measurements).map(ratio_as_f64).into();
+            task_loads.push(LoadSample::new(job, &measurements, wall_time().as_millis()));
+            page["task_loads"] = task_loads.iter().map(load_sample).collect();
             page["hot"] = hot_keys(job, &hottest);
             page["hints"] = hints.iter().map(hint).collect();
             Ok::<_, CommandError>(page)
@@ -161,6 +165,22 @@ fn heat_columns(context: &AdminContext, name: &JobName, heat_after: u64) -> Valu
             json!([column.minute, cells(&mut column.loads()), column.busiest.map(ratio_as_f64)])
         })
         .collect()
+}
+
+/// Returns the time of a sample, and the load of each line of the chart by its name.
+fn load_sample(sample: &LoadSample) -> Value {
+    let units = |load: &Load| round(load.units());
+    let loads: Value = match &sample.loads {
+        SampledLoads::Each(tasks) => {
+            tasks.iter().map(|(name, load)| (name.as_str(), units(load))).collect()
+        }
+        SampledLoads::Spread { busiest, median, idlest } => json!({
+            "the busiest task": units(busiest),
+            "the median task": units(median),
+            "the idlest task": units(idlest),
+        }),
+    };
+    json!([sample.at_ms, loads])
 }
 
 /// Describes the cluster: nodes, pauses, and the alarms of all nodes.

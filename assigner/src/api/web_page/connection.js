@@ -3,7 +3,7 @@
 /**
  * @typedef {{node: number, address: string, role: string, answers: boolean}} Node
  * @typedef {{name: string, job: string, node: number, what: string, advice: string, seconds: number}} Alarm
- * @typedef {{id: string, scope: string, why: string, seconds: number, releasing: boolean}} Pause
+ * @typedef {{id: string, job: string | null, scope: string, why: string, seconds: number, releasing: boolean}} Pause
  * @typedef {{name: string, exclusive: boolean, tasks: number, slices: number, unserved: number, load: number | null,
  *   moves: number, frozen: boolean}} JobLine
  * @typedef {{at: number, by: string, generation?: string, slice: string, from: string, to: string, reason: string,
@@ -13,7 +13,8 @@
  * @typedef {{name: string, address: string, slices: number, load: number | null, of_mean: number | null,
  *   keys?: number, draining: boolean, connected: boolean, avoided_by: number,
  *   limited?: string | null, store?: {text: string, is_failing: boolean} | null, zone?: string | null,
- *   revision?: string, began?: number | null}} Task
+ *   revision?: string, began?: number | null, session?: number, reload?: "old" | "new" | null}} Task
+ * @typedef {{from: string | null, to: string, phase: string, slices: number}} MovingSlices
  * @typedef {[minute: number, loads: number[], busiest?: number | null]} HeatColumn
  * @typedef {{key: string, load: number, share: number, tasks: string[]}} HotKey
  * @typedef {{name: string, what: string, advice: string}} Hint
@@ -22,7 +23,8 @@
  *   ceiling: number | null, curve: number[], busiest: Task[], moves: Move[], rounds?: Round[],
  *   idlest?: Task | null, busiest_now?: number | null, hot?: HotKey[], hints?: Hint[], callers?: number | null,
  *   move_marks: [minute: number, reason: string, count: number][], now: number[], heat: HeatColumn[],
- *   incidents?: Hint[], gone?: {name: string, why: string, at: number}[]}} Job
+ *   incidents?: Hint[], gone?: {name: string, why: string, at: number}[], notable?: Task[],
+ *   moving?: MovingSlices[], slices_moving?: number, task_loads?: [at: number, loads: Record<string, number>][]}} Job
  * @typedef {{cluster: string | null, leader: number | null, at: number, nodes: Node[], jobs: JobLine[],
  *   pauses: Pause[], alarms: Alarm[], job?: Job}} ClusterData
  * @typedef {{node: number, data: ClusterData}} News

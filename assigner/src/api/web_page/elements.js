@@ -2,7 +2,7 @@
 
 /**
  * @typedef {Node | string} Child
- * @typedef {{text: string, href?: string, mark?: string}} Cell
+ * @typedef {{text: string, href?: string, mark?: string, bar?: number}} Cell A bar is a share of the cell's width.
  */
 
 /** Escapes marks that turn the direction of a text, and control characters, as the command line does.
@@ -52,7 +52,7 @@ export class Table {
     const table = element(
       "table",
       {},
-      element("caption", {}, title),
+      ...(title ? [element("caption", {}, title)] : []),
       element("thead", {}, element("tr", {}, ...cells)),
       this.body,
     );
@@ -66,8 +66,11 @@ export class Table {
       const row = this.body.rows[index] ?? this.body.insertRow();
       cells.forEach((content, column) => {
         const cell = row.cells[column] ?? row.insertCell();
-        const { text, href, mark } = typeof content === "string" ? { text: content, href: "", mark: "" } : content;
-        cell.className = [this.numbers[column] ? "number" : "", mark ?? ""].join(" ").trim();
+        const { text, href, mark, bar } =
+          typeof content === "string" ? /** @type {Cell} */ ({ text: content }) : content;
+        const classes = [this.numbers[column] && "number", mark, bar !== undefined && "bar"];
+        cell.className = classes.filter(Boolean).join(" ");
+        if (bar !== undefined) cell.style.setProperty("--share", `${bar * 100}%`);
         if (!href) {
           setText(cell, text);
           return;
@@ -86,6 +89,9 @@ const minutes = new Intl.DateTimeFormat("en-GB", { hour: "2-digit", minute: "2-d
 
 /** @param {number} value */
 export const number = (value) => digits.format(value);
+
+/** @param {number} share */
+export const percent = (share) => `${number(share * 100)} %`;
 
 /** Only the leader knows loads.
  * @param {number | null} value

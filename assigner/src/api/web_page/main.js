@@ -14,6 +14,11 @@ let view = new Overview();
 
 const connection = new Connection(
   ({ data }) => {
+    // Most clusters have one job, and a table with one row would only cost a click.
+    if (["", "#/"].includes(location.hash) && data.jobs.length === 1) {
+      location.replace(`#/job/${encodeURIComponent(data.jobs[0].name)}`);
+      return;
+    }
     if (!view.elements[0].isConnected) main.replaceChildren(...view.elements);
     view.update(data);
     const count = data.alarms.length;
@@ -42,7 +47,7 @@ function askToken() {
   input.focus();
 }
 
-/** Shows the view that the address names: `#/` or `#/job/NAME`. */
+/** Shows the view that the address names: `#/job/NAME`, or else the cluster. */
 function show() {
   const [, kind, name = ""] = location.hash.split("/");
   const job = kind === "job" ? decodeName(name) : "";

@@ -1,6 +1,6 @@
-// Moves of slices: their reasons in words, and the list of rounds.
+// Moves of slices: their reasons in words, those in progress, and the list of rounds.
 
-import { element, number, section, Table, time } from "./elements.js";
+import { element, number, section, setText, Table, time } from "./elements.js";
 
 /**
  * @typedef {import("./connection.js").Move} Move
@@ -58,6 +58,7 @@ export function moveTable(title, moves, isOneRound) {
     "Slice",
     "Load per second#",
   ]);
+  table.element.classList.add("prose");
   table.update(
     moves.map((move) => {
       // Slices without load move to even out the number of keys.
@@ -68,7 +69,7 @@ export function moveTable(title, moves, isOneRound) {
         move.from || "none",
         move.to || "none",
         move.by && !isOneRound ? `${reason}, by ${move.by}` : reason,
-        move.slice,
+        { text: move.slice, mark: "hash" },
         number(move.load),
       ];
     }),
@@ -76,13 +77,55 @@ export function moveTable(title, moves, isOneRound) {
   return table.element;
 }
 
+/** What a move waits for, by the phase of its hand-off.
+ * @type {Record<string, string>} */
+const WAITS_FOR = {
+  preparing: "the new task to prepare",
+  finishing: "requests in flight, and the state",
+  releasing: "the old task to let go",
+};
+
+/** The moves in progress, and below them the newest rounds. */
+export class MoveList {
+  /** @param {string} job */
+  constructor(job) {
+    this.table = new Table("In progress", ["From", "To", "Slices#", "Waiting for"]);
+    this.table.element.classList.add("prose");
+    this.remark = element("p");
+    this.rounds = new RoundList(job);
+    this.element = section("Moves", {}, this.table.element, this.remark, this.rounds.element);
+  }
+
+  /** @param {import("./connection.js").Job} job */
+  update(job) {
+    const moving = job.moving ?? [];
+    this.table.element.hidden = moving.length === 0;
+    this.table.update(
+      moving.map(({ from, to, slices, phase }) => [
+        from ?? "none",
+        from === to ? "its new server" : to,
+        number(slices),
+        WAITS_FOR[phase] ?? phase,
+      ]),
+    );
+    const omitted = (job.slices_moving ?? 0) - moving.reduce((sum, group) => sum + group.slices, 0);
+    const more = omitted > 0 ? `Other tasks are moving ${slices(omitted)}.` : "";
+    const none = job.moving ? "No move is in progress." : "The leader is too old to list the moves in progress.";
+    setText(this.remark, moving.length === 0 ? none : more);
+    this.rounds.update((job.rounds ?? []).slice(0, ROUNDS_MAX), job.moves);
+  }
+}
+
+/** So many rounds are about as high as the hot keys beside them. `mandoline moves` lists older ones. */
+const ROUNDS_MAX = 8;
+
 /** The newest rounds that moved slices. Each opens to show its moves. */
-export class RoundList {
+class RoundList {
   /** @param {string} job */
   constructor(job) {
     this.job = job;
     this.list = element("div", { class: "rounds" });
-    this.element = section("Newest moves", { class: "wide", hidden: "" }, this.list);
+    this.element = element("div", { hidden: "" }, element("h3", {}, "Newest"), this.list);
   }
 
   /** Adds new rounds and removes old ones. The others stay as they are, open or not.

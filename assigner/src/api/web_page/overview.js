@@ -47,6 +47,20 @@ export class AlarmList {
   }
 }
 
+/** The pauses that hold requests in the proxies. It is hidden while there are none. */
+export class PauseList {
+  constructor() {
+    this.table = new Table("Pauses", ["Pause", "Requests", "Lasts at most", "Reason"]);
+    this.element = element("section", { class: "wide", hidden: "" }, this.table.element);
+  }
+
+  /** @param {import("./connection.js").Pause[]} pauses */
+  update(pauses) {
+    this.element.hidden = pauses.length === 0;
+    this.table.update(pauses.map((pause) => [pause.id, pause.scope, length(pause.seconds), pause.why]));
+  }
+}
+
 export class Overview {
   constructor() {
     this.alarms = new AlarmList();
@@ -56,15 +70,14 @@ export class Overview {
     this.wanted = element("input", { type: "search", autocomplete: "off", spellcheck: "false" });
     this.wanted.addEventListener("input", () => this.#updateJobs());
     this.search = element("label", { hidden: "" }, "Find a job", this.wanted);
-    this.nodes = new Table("Assigners", ["Node", "Address", "Role", "Answers"]);
-    this.pauses = new Table("Pauses", ["Pause", "Requests", "Lasts at most", "Reason"]);
-    this.paused = element("section", { hidden: "" }, this.pauses.element);
+    this.nodes = new Table("Assigners", ["Node", "Address", "Role", "Reachable"]);
+    this.pauses = new PauseList();
     this.elements = [
       element("h1", {}, "Cluster"),
       this.alarms.element,
       element("section", { class: "wide" }, this.search, this.jobs.element),
       element("section", {}, this.nodes.element),
-      this.paused,
+      this.pauses.element,
     ];
   }
 
@@ -82,9 +95,9 @@ export class Overview {
         node.answers || data.leader === null ? (node.answers ? "yes" : "unknown") : { text: "no", mark: "bad" },
       ]),
     );
-    this.paused.hidden = data.pauses.length === 0;
-    this.pauses.update(data.pauses.map((pause) => [pause.id, pause.scope, length(pause.seconds), pause.why]));
+    this.pauses.update(data.pauses);
   }
+
   #updateJobs() {
     const wanted = this.search.hidden ? "" : this.wanted.value.trim().toLowerCase();
     const found = this.known.filter((job) => job.name.toLowerCase().includes(wanted));

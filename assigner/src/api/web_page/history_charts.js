@@ -1,5 +1,6 @@
-// The drawings: load over keys and time, moves and the busiest task over time, and the load of the tasks.
+// The charts of the last hours, minute by minute: the load by hash, the moves, and the busiest task.
 
+import { BOTTOM, begin, COLOURS, LEFT, nameAxis } from "./canvas.js";
 import { minuteText, number, printable } from "./elements.js";
 
 /** @typedef {import("./connection.js").HeatColumn} HeatColumn */
@@ -8,11 +9,6 @@ const dark = matchMedia("(prefers-color-scheme: dark)");
 /** From no load to the most, on a light and on a dark page. */
 const LIGHT = ["#f3efe6", "#fbc45c", "#ee7b31", "#b8344b", "#5a1a5e", "#210b33"];
 const DARK = ["#171512", "#46205a", "#972d5c", "#e0553a", "#fbab3a", "#fdf5b8"];
-/** Colours that remain distinct for people who see fewer of them. */
-const REASONS = ["#3b78b5", "#e08a1e", "#7a5aa6", "#2f9e77", "#c94f4f", "#8a8f3c", "#4bb0c4", "#a86b4c"];
-/** The space for the axes: their names and labels. */
-const LEFT = 58;
-const BOTTOM = 20;
 /** A new cluster has an axis of this many minutes. A longer one would be mostly empty at the first look. */
 const MINUTES_MIN = 3;
 const MINUTES_MAX = 360;
@@ -35,38 +31,7 @@ function shade(share, stops) {
  * @param {string[]} reasons
  * @param {string} reason
  */
-export const reasonColour = (reasons, reason) => REASONS[reasons.indexOf(reason) % REASONS.length];
-
-/** Prepares a canvas for its size on the screen.
- * @param {HTMLCanvasElement} canvas
- */
-function begin(canvas) {
-  const { clientWidth: width, clientHeight: height } = canvas;
-  const ratio = window.devicePixelRatio || 1;
-  const [wide, high] = [Math.round(width * ratio), Math.round(height * ratio)];
-  if (canvas.width !== wide || canvas.height !== high) [canvas.width, canvas.height] = [wide, high];
-  const context = canvas.getContext("2d");
-  if (!context || width === 0) return null;
-  context.setTransform(ratio, 0, 0, ratio, 0, 0);
-  context.clearRect(0, 0, width, height);
-  const style = getComputedStyle(canvas);
-  context.font = `12px ${style.fontFamily}`;
-  context.fillStyle = style.getPropertyValue("--quiet");
-  return { context, width, height, style };
-}
-
-/** Writes the name of a vertical axis from bottom to top.
- * @param {CanvasRenderingContext2D} context
- * @param {string} name
- * @param {number} bottom
- */
-function nameAxis(context, name, bottom) {
-  context.save();
-  context.translate(11, bottom);
-  context.rotate(-Math.PI / 2);
-  context.fillText(name, 0, 0);
-  context.restore();
-}
+export const reasonColour = (reasons, reason) => COLOURS[reasons.indexOf(reason) % COLOURS.length];
 
 /** Returns the first minute of the time axis, and the number of its minutes.
  * @param {number} first
@@ -334,41 +299,4 @@ export function drawBusiest(canvas, ratios, axis) {
     const x = LEFT + ((minute - axis.start) / axis.length) * wide;
     context.fillRect(x, high - tall, Math.max(wide / axis.length - 1, 1), tall);
   }
-}
-
-/** Draws the load of the tasks, from the busiest to the least busy, with the mean and the limit.
- * @param {HTMLCanvasElement} canvas
- * @param {number[]} curve
- * @param {number | null} ceiling
- * @param {string[]} names Those of the first tasks.
- */
-export function drawCurve(canvas, curve, ceiling, names) {
-  const drawing = begin(canvas);
-  if (!drawing) return;
-  const { context, width, height, style } = drawing;
-  const [wide, high] = [width - LEFT, height - BOTTOM];
-  const most = Math.max(...curve, ceiling ?? 0, 1) * 1.1;
-  const bar = wide / Math.max(curve.length, 1);
-  curve.forEach((ratio, index) => {
-    const isOver = ceiling !== null && ratio > ceiling;
-    context.fillStyle = style.getPropertyValue(isOver ? "--alarm" : "--accent");
-    const top = high * (1 - ratio / most);
-    context.fillRect(LEFT + index * bar, top, Math.max(bar - (bar > 4 ? 2 : 0), 1), high - top);
-  });
-  const line = (/** @type {number} */ ratio, /** @type {string} */ label, /** @type {number} */ shift) => {
-    const y = high * (1 - ratio / most);
-    context.fillStyle = style.getPropertyValue("--text");
-    context.fillRect(LEFT, y, wide, 1);
-    context.fillText(label, LEFT - 40, y + shift);
-  };
-  if (ceiling !== null) line(ceiling, `${Math.round(ceiling * 100)} %`, -3);
-  line(1, "100 %", 11);
-  context.fillStyle = style.getPropertyValue("--quiet");
-  const fits = (/** @type {string} */ name) => context.measureText(name).width < bar - 4;
-  if (names.length === curve.length && names.every(fits)) {
-    for (const [index, name] of names.entries()) context.fillText(name, LEFT + index * bar, height - 5);
-  } else {
-    context.fillText("tasks, the busiest first, as in the table", LEFT, height - 5);
-  }
-  nameAxis(context, "of the mean load", high - 10);
 }

@@ -1,0 +1,133 @@
+//! The load of each task in the last half hour, so that the web page opens with a chart.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use mandoline_core::load::Load;
+use mandoline_core::name::{JobName, TaskName};
+use mandoline_core::state::Job;
+use mandoline_core::task::SessionId;
+
+use crate::leader_loop::TaskMeasurement;
+
+/// The loads of a job's tasks at one time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct LoadSample {
+    /// The time in milliseconds since 1970.
+    pub at_ms: u64,
+    /// The loads.
+    pub loads: SampledLoads,
+}
+
+/// The lines of the chart at one time.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SampledLoads {
+    /// The load of each task, by name.
+    Each(Vec<(TaskName, Load)>),
+    /// The spread of the loads, if there are too many tasks to draw.
+    Spread {
+        /// The highest load.
+        busiest: Load,
+        /// The load in the middle.
+        median: Load,
+        /// The lowest load.
+        idlest: Load,
+    },
+}
+
+impl LoadSample {
+    /// Takes a sample. Only the leader has measurements, so on other nodes it is empty.
+    pub fn new(job: &Job, measurements: &BTreeMap<SessionId, TaskMeasurement>, at_ms: u64) -> Self {
+        let loads = measurements.iter().filter_map(|(session, measurement)| {
+            Some((&job.assignment.tasks.get(session)?.info.name, measurement.load))
+        });
+        Self { at_ms, loads: SampledLoads::of(loads) }
+    }
+}
+
+impl SampledLoads {
+    fn of<'a>(sessions: impl Iterator<Item = (&'a TaskName, Load)>) -> Self {
+        // A task that reloads has several sessions, but keeps its one line in the chart.
+        let mut by_name: BTreeMap<&TaskName, Load> = BTreeMap::new();
+        for (name, load) in sessions {
+            *by_name.entry(name).or_default() += load;
+        }
+        if by_name.len() <= LINES_MAX {
+            return Self::Each(
+                by_name.into_iter().map(|(name, load)| (name.clone(), load)).collect(),
+            );
+        }
+
+        let mut loads: Vec<Load> = by_name.into_values().collect();
+        loads.sort_unstable();
+        Self::Spread {
+            busiest: loads[loads.len() - 1],
+            median: loads[loads.len() / 2],
+            idlest: loads[0],
+        }
+    }
+}
+
+/// The newest samples of each job.
+#[derive(Debug, Default)]
+pub(crate) struct TaskLoadHistory(BTreeMap<JobName, VecDeque<LoadSample>>);
+
+impl TaskLoadHistory {
+    pub(crate) fn record(&mut self, job: &JobName, sample: LoadSample) {
+        let samples = self.0.entry(job.clone()).or_default();
+        if samples.len() == SAMPLES_MAX {
+            samples.pop_front();
+        }
+        samples.push_back(sample);
+    }
+
+    /// Forgets deleted jobs.
+    pub(crate) fn retain(&mut self, exists: impl Fn(&JobName) -> bool) {
+        self.0.retain(|job, _| exists(job));
+    }
+
+    /// Returns the samples of a job after a minute, oldest first.
+    pub(crate) fn after(&self, job: &JobName, minute: u64) -> Vec<LoadSample> {
+        let samples = self.0.get(job).into_iter().flatten();
+        samples.filter(|sample| sample.at_ms / 60_000 > minute).cloned().collect()
+    }
+}
+
+/// More lines would only fill the chart.
+const LINES_MAX: usize = 100;
+/// One for each minute. For the 20,000 tasks of a full cluster, that is about 15 MB.
+const SAMPLES_MAX: usize = 30;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sample(names: &[TaskName]) -> SampledLoads {
+        SampledLoads::of(names.iter().zip((1..).map(Load::from_milli)))
+    }
+
+    #[test]
+    fn the_sessions_of_a_reloading_task_make_one_line() {
+        let names = ["a", "b", "a"].map(|name| name.parse::<TaskName>().unwrap());
+        let each =
+            vec![(names[0].clone(), Load::from_milli(4)), (names[1].clone(), Load::from_milli(2))];
+        assert_eq!(sample(&names), SampledLoads::Each(each));
+    }
+
+    #[test]
+    fn a_large_job_has_only_its_spread() {
+        let names: Vec<TaskName> = (0..101).map(|n| format!("t{n}").parse().unwrap()).collect();
+        let [busiest, median, idlest] = [101, 51, 1].map(Load::from_milli);
+        assert_eq!(sample(&names), SampledLoads::Spread { busiest, median, idlest });
+    }
+
+    #[test]
+    fn old_samples_make_room_and_a_page_gets_only_those_that_it_lacks() {
+        let job: JobName = "kv".parse().unwrap();
+        let mut history = TaskLoadHistory::default();
+        for minute in 1..=40 {
+            history.record(&job, LoadSample { at_ms: minute * 60_000, loads: sample(&[]) });
+        }
+        assert_eq!(history.after(&job, 0)[0].at_ms, 11 * 60_000);
+        assert_eq!(history.after(&job, 38).len(), 2);
+    }
+}
