@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use mandoline_core::balance::Tuning;
 
+use crate::cache_service::log_replay::ReplayOutcome;
 use crate::contest::PolicyOutcome;
 use crate::interval::{GrowingIntervals, Interval};
 use crate::percentile::Percentiles;
@@ -181,30 +182,69 @@ impl Advice {
         warnings
     }
 
-    /// Answers in a sentence or two whether sharding by this key would help.
-    pub fn verdict(&self, survey: &LoadSurvey, outcomes: &[PolicyOutcome]) -> String {
-        let p99 = |name: &str| Some(result(outcomes, name)?.0.p99);
-        let tasks = self.tasks;
-        let answer = match (p99(self.chosen_policy(outcomes)), p99("ring")) {
-            _ if survey.keys() == 1 => "No: there is one key only.".to_owned(),
-            (Some(best), Some(ring)) => {
-                let one = p99("mandoline, one task a key").filter(|one| *one > EVEN_ENOUGH);
-                let (answer, otherwise) = match one {
-                    _ if best > EVEN_ENOUGH => ("Only in part", String::new()),
-                    Some(one) => (
-                        "Only if several tasks may serve one key",
-                        format!(" With one task for each key it gets {one:.1} times."),
-                    ),
-                    None => ("Yes", String::new()),
-                };
-                format!(
-                    "{answer}: the busiest of {tasks} tasks gets {best:.1} times the mean load.{otherwise}\n\
-                     With consistent hashing it gets {ring:.1} times."
-                )
-            }
-            _ => "The log is too short to tell.".to_owned(),
+    /// Answers whether sharding by this key would help, and gives the figures behind the answer.
+    ///
+    /// It compares Mandoline with a ring both at peaks and in a typical interval, because the two
+    /// can differ. It is a plain yes only if both favour Mandoline.
+    pub fn verdict(
+        &self,
+        survey: &LoadSurvey,
+        outcomes: &[PolicyOutcome],
+        caches: &[ReplayOutcome],
+    ) -> String {
+        const QUESTION: &str = "Would sharding by this key help?";
+        if survey.keys() == 1 {
+            return format!("{QUESTION} No: there is one key only.\n");
+        }
+        let policy = self.chosen_policy(outcomes);
+        let (Some((ours, _)), Some((ring, _))) =
+            (result(outcomes, policy), result(outcomes, "ring"))
+        else {
+            return format!("{QUESTION} The log is too short to tell.\n");
         };
-        format!("Would sharding by this key help? {answer}\n")
+        if survey.keys() as f64 > survey.requests as f64 * UNIQUE_KEYS_MAX {
+            return format!(
+                "{QUESTION} No: hardly any key is requested twice. Choose another key.\n"
+            );
+        }
+
+        let peak = Comparison { ours: ours.p99, ring: ring.p99 };
+        // The replay is closer to a real cluster than the contest, but it has the default spec. So
+        // it speaks for the suggested spec only if that is the default too.
+        let is_default = self.choose(outcomes) == SpecChoice { replicas: false, spill: false };
+        let (typical, source) = match Comparison::of_replay(caches).filter(|_| is_default) {
+            Some(replayed) => (replayed, "BUSIEST in the second table"),
+            None => (Comparison { ours: ours.p50, ring: ring.p50 }, "P50 in the same rows"),
+        };
+        let without_replicas = result(outcomes, "mandoline, one task a key")
+            .map(|(one, _)| one.p99)
+            .filter(|one| *one > EVEN_ENOUGH);
+
+        let answer = if peak.ours > EVEN_ENOUGH {
+            "Only in part"
+        } else if without_replicas.is_some() {
+            "Only if several tasks may serve one key"
+        } else {
+            "Yes"
+        };
+        let caveat = match (peak.favours_us(), typical.favours_us()) {
+            (true, true) => "",
+            (true, false) => " But except at peaks, a hash ring is about as even or better.",
+            (false, true) => " But at peaks, a hash ring is about as even or better.",
+            (false, false) => " But a hash ring is about as even or better.",
+        };
+
+        let mut text = format!(
+            "{QUESTION} {answer}.{caveat}\n\
+             At peaks, the busiest of {} tasks gets {:.2} times the mean load, and on a ring {:.2} times\n\
+             (P99 in the rows `{policy}` and `ring` of the first table).\n\
+             In a typical interval it gets {:.2} times, and on a ring {:.2} times ({source}).\n",
+            self.tasks, peak.ours, peak.ring, typical.ours, typical.ring
+        );
+        if let Some(one) = without_replicas {
+            let _ = writeln!(text, "With one task for each key, it gets {one:.2} times at peaks.");
+        }
+        text
     }
 
     /// Describes the load and its limits.
@@ -244,11 +284,18 @@ impl Advice {
         };
         let _ = match self.replicas {
             1 => writeln!(text, "No key needs replicas."),
+            replicas if p99 * f64::from(tasks) <= 1.0 => writeln!(
+                text,
+                "At its hottest, the key has {:.1} times one task's share, so one task can carry it. If replicas are\n\
+                 allowed, the planner gives it {replicas}, to leave room for peaks.",
+                p99 * f64::from(tasks)
+            ),
             replicas => writeln!(
                 text,
                 "At its hottest, the key has {:.1} times one task's share: too much for an even load. With {replicas} replicas, each has\n\
-                 at most a third of a task's share.",
-                p99 * f64::from(tasks)
+                 {:.1} times a task's share.",
+                p99 * f64::from(tasks),
+                p99 * f64::from(tasks) / f64::from(replicas)
             ),
         };
         let _ = writeln!(
@@ -368,6 +415,24 @@ fn result(outcomes: &[PolicyOutcome], name: &str) -> Option<(Percentiles, f64)> 
     Some((found.imbalance?, found.load_churn))
 }
 
+/// The busiest task's load over the mean, with Mandoline and on a ring.
+#[derive(Clone, Copy, Debug)]
+struct Comparison {
+    ours: f64,
+    ring: f64,
+}
+
+impl Comparison {
+    fn of_replay(caches: &[ReplayOutcome]) -> Option<Self> {
+        let busiest = |name: &str| Some(caches.iter().find(|it| it.policy == name)?.busiest);
+        Some(Self { ours: busiest("mandoline")?, ring: busiest("ring")? })
+    }
+
+    fn favours_us(self) -> bool {
+        self.ours < self.ring * REQUIRED_RATIO
+    }
+}
+
 /// The options of the suggested spec.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct SpecChoice {
@@ -377,11 +442,14 @@ struct SpecChoice {
     spill: bool,
 }
 
-/// A more complex spec must bring the imbalance below this part of the simpler one's.
+/// A result counts as better than another only below this part of its imbalance. A smaller gain is
+/// not worth a more complex spec, or leaving a ring that works.
 const REQUIRED_RATIO: f64 = 0.97;
 /// Up to this ratio of the busiest task to the mean, a load counts as even: tasks usually have that
 /// much headroom.
 const EVEN_ENOUGH: f64 = 1.5;
+/// With more keys for each request than this, a task would hardly ever find a key in its memory.
+const UNIQUE_KEYS_MAX: f64 = 0.95;
 /// The number of hottest keys to show.
 const HOTTEST: usize = 5;
 /// Spill is advised if the planner alone exceeds this imbalance once in a hundred intervals: twice
@@ -465,6 +533,17 @@ mod tests {
         );
     }
 
+    #[test]
+    fn a_key_that_fits_on_one_task_is_not_called_too_hot() {
+        let survey = survey(50, 30_000, 100_000);
+        let advice = Advice::new(&survey, &vec![interval(12, 88); 30], Duration::from_secs(60), 5);
+        let description = advice.describe(&survey);
+        assert!(
+            description.contains("0.6 times one task's share, so one task can"),
+            "{description}"
+        );
+    }
+
     /// Results of policies, each with the 99th percentile of its imbalance.
     fn outcomes(found: &[(&str, f64)]) -> Vec<PolicyOutcome> {
         let outcome = |(policy, p99): &(&str, f64)| PolicyOutcome {
@@ -500,7 +579,7 @@ mod tests {
                     (spec.contains("replicas:"), spec.contains("spill:")),
                     (replicas, spill)
                 );
-                let verdict = advice.verdict(&survey, &outcomes);
+                let verdict = advice.verdict(&survey, &outcomes, &[]);
                 assert!(verdict.contains(&format!("help? {answer}")), "{verdict}");
                 let found = advice.compare(&outcomes);
                 assert!(found.contains(description), "{found}");
@@ -518,6 +597,58 @@ mod tests {
             "If each key may be served by one task only",
         );
         check(1.5, 1.6, 1.9, 1.3, true, false, "Only if", "On this load ring is more even");
+    }
+
+    #[test]
+    fn the_verdict_agrees_with_both_tables() {
+        let survey = survey(1_000, 100_000, 200_000);
+        let advice = Advice::new(&survey, &vec![interval(1, 999); 30], Duration::from_secs(60), 4);
+        let replayed = |(policy, busiest)| ReplayOutcome {
+            policy,
+            hit_rate: 0.9,
+            busiest,
+            busiest_by_time: None,
+        };
+        // Mandoline always has 1.30 at peaks and 1.18 in a typical interval.
+        for (ring_peak, ring_typical, answer) in [
+            (1.40, 1.35, "Yes."),
+            (1.40, 1.16, "Yes. But except at peaks, a hash ring is about as even or better."),
+            (1.31, 1.25, "Yes. But at peaks, a hash ring is about as even or better."),
+            (1.20, 1.16, "Yes. But a hash ring is about as even or better."),
+        ] {
+            let outcomes = outcomes(&[("mandoline", 1.3), ("ring", ring_peak)]);
+            let caches = [("mandoline", 1.18), ("ring", ring_typical)].map(replayed);
+            let verdict = advice.verdict(&survey, &outcomes, &caches);
+            assert!(verdict.contains(&format!("help? {answer}\n")), "{verdict}");
+            for figure in [1.3, 1.18, ring_peak, ring_typical] {
+                assert!(verdict.contains(&format!(" {figure:.2} times")), "{verdict}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_replay_without_replicas_does_not_judge_a_spec_with_them() {
+        let survey = survey(50, 30_000, 100_000);
+        let advice = Advice::new(&survey, &vec![interval(50, 50); 30], Duration::from_secs(60), 5);
+        let outcomes =
+            outcomes(&[("mandoline", 1.2), ("mandoline, one task a key", 2.5), ("ring", 2.5)]);
+        let caches = ["mandoline", "ring"].map(|policy| ReplayOutcome {
+            policy,
+            hit_rate: 0.9,
+            busiest: 2.5,
+            busiest_by_time: None,
+        });
+        let verdict = advice.verdict(&survey, &outcomes, &caches);
+        assert!(verdict.contains("typical interval it gets 1.10 times"), "{verdict}");
+    }
+
+    #[test]
+    fn keys_that_never_repeat_are_not_worth_sharding() {
+        let costs = (0..100).map(|key| (key.to_string().into(), 1)).collect();
+        let survey = LoadSurvey { requests: 100, span: Duration::from_secs(60), costs };
+        let advice = Advice::new(&survey, &[interval(1, 99)], Duration::from_secs(60), 2);
+        let verdict = advice.verdict(&survey, &outcomes(&[("mandoline", 1.1), ("ring", 1.4)]), &[]);
+        assert!(verdict.contains("No: hardly any key"), "{verdict}");
     }
 
     #[test]

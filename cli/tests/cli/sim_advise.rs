@@ -69,7 +69,7 @@ fn a_log_from_standard_input_gives_the_same_advice() {
     let piped = run_with(&args("-"), &log);
     assert!(read.status.success() && !read.stdout.is_empty(), "{}", text(&read.stderr));
     // The next table contains measured times.
-    let advice = |output: &[u8]| text(output).split("\n\nWith ").next().map(str::to_owned);
+    let advice = |output: &[u8]| text(output).split("\n\nWith 6 tasks").next().map(str::to_owned);
     assert_eq!(advice(&piped.stdout), advice(&read.stdout));
     assert!(text(&piped.stderr).contains("read as an access log in the format common"));
 }

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use clap::Args;
 use mandoline_cli_support::progress::ProgressLine;
-use mandoline_cli_support::text_table::TextTable;
 use mandoline_config_values::units::HumanDuration;
 use mandoline_core::name::JobName;
 use mandoline_core::spec::JobSpec;
@@ -23,6 +22,7 @@ use serde::Serialize;
 
 use crate::cpu_clock;
 use crate::sim::balance::{self, PolicyJson};
+use crate::sim::explained_table::ExplainedTable;
 use crate::sim::recorded_load::{self, RecordedLoadFile};
 use crate::sim::{self, failure};
 
@@ -148,11 +148,15 @@ fn cache_text(caches: Option<&CacheResults>, survey: &LoadSurvey) -> String {
     let Some(CacheResults { requests, keys_per_task, policies }) = caches else {
         return format!("Caches are simulated for up to {} tasks.\n", log_replay::TASKS_MAX);
     };
-    let mut heading = vec!["POLICY", "HITS%", "BUSIEST"];
+    let mut columns = vec![
+        ("POLICY", "Mandoline, a hash ring, or a ring that passes over busy tasks"),
+        ("HITS%", "the requests that found their key in the task's cache"),
+        ("BUSIEST", "the busiest task's requests over the mean, in a typical interval"),
+    ];
     if policies[0].busiest_by_time.is_some() {
-        heading.push("BUSIEST BY TIME");
+        columns.push(("BUSIEST BY TIME", "the same for the time that requests took in the log"));
     }
-    let mut table = TextTable::new(&heading);
+    let mut table = ExplainedTable::new(&columns);
     for ReplayOutcome { policy, hit_rate, busiest, busiest_by_time } in policies {
         let hits = format!("{:.1}", 100.0 * hit_rate);
         let ratios = [busiest].into_iter().chain(busiest_by_time).map(|it| format!("{it:.2}"));
@@ -203,7 +207,8 @@ fn text(
     outcomes: &[PolicyOutcome],
     caches: Option<&CacheResults>,
 ) -> String {
-    let mut parts = vec![advice.verdict(survey, outcomes), advice.describe(survey)];
+    let replayed = caches.map_or(&[][..], |caches| &caches.policies);
+    let mut parts = vec![advice.verdict(survey, outcomes, replayed), advice.describe(survey)];
     if !outcomes.is_empty() {
         let tasks = args.tasks;
         let is_shown = |name: &PolicyName| outcomes.iter().any(|it| it.policy == name.to_string());
