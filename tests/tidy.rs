@@ -123,19 +123,12 @@ fn comments_wrap_at_100_columns() {
 #[test]
 fn the_architecture_names_only_files_that_exist() {
     let page = read(&root().join("ARCHITECTURE.md"));
-    let mut folder = "proxy/src";
-    let mut missing = Vec::new();
-    for line in page.lines() {
-        // In the code map, a heading names the folder of the files below it.
-        if let Some(heading) = line.strip_prefix("### `") {
-            folder = heading.trim_end_matches('`');
-        }
-        let codes = line.split('`').skip(1).step_by(2);
-        let paths = codes.filter(|code| code.contains('/') || code.ends_with(".rs"));
-        let exists =
-            |path: &&str| ["", folder].iter().any(|it| root().join(it).join(path).exists());
-        missing.extend(paths.filter(|path| !exists(path)).map(str::to_owned));
-    }
+    let codes = page.lines().flat_map(|line| line.split('`').skip(1).step_by(2));
+    let paths = codes.filter(|code| code.contains('/') || code.ends_with(".rs"));
+    // The table of the proxy's folders is relative to `proxy/src`.
+    let exists =
+        |path: &&str| ["", "proxy/src"].iter().any(|it| root().join(it).join(path).exists());
+    let missing: Vec<String> = paths.filter(|path| !exists(path)).map(str::to_owned).collect();
     report("ARCHITECTURE.md names only files that exist", &missing);
 }
 
@@ -283,8 +276,14 @@ fn modules_are_listed_in_order_of_use() {
 }
 
 #[test]
-fn only_three_commands_link_the_assigner() {
-    let allowed = ["cli/src/assigner_node.rs", "cli/src/snapshots.rs", "crates/lab/src/dev/"];
+fn few_commands_link_the_assigner() {
+    let allowed = [
+        "cli/src/assigner_node.rs",
+        "cli/src/snapshots.rs",
+        "crates/lab/src/dev/",
+        // It takes only the charts of the web page.
+        "crates/lab/src/sim/rounds/report.rs",
+    ];
     let broken = sources().into_iter().filter(|(name, text)| {
         let is_command = ["cli/src/", "crates/lab/src/", "crates/cli-support/src/"]
             .iter()
@@ -293,7 +292,7 @@ fn only_three_commands_link_the_assigner() {
         is_command && !is_allowed && text.contains("use mandoline_assigner::")
     });
     let broken: Vec<String> = broken.map(|(name, _)| name).collect();
-    report("only `assigner`, `dev` and `snapshot` import `mandoline_assigner`", &broken);
+    report("only `assigner`, `dev`, `snapshot` and `sim` import `mandoline_assigner`", &broken);
 }
 
 #[test]

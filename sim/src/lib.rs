@@ -26,6 +26,7 @@ pub mod policy;
 pub mod scenario;
 pub mod contest;
 pub mod registry;
+pub mod rebalancing;
 pub mod sensitivity;
 pub mod virtual_job;
 mod lru;

@@ -44,6 +44,8 @@ pub const ALL: [(PolicyName, &str); 10] = [
     ),
 ];
 
+/// The virtual nodes of `ring` for each task.
+pub(crate) const RING_NODES: u32 = 1_000;
 /// The band of `slicer+band`: how far above the mean a task may be. Most other measurements use the
 /// same.
 const SLICER_BAND: f64 = 0.10;
@@ -98,7 +100,7 @@ impl PolicyName {
             "slicer" => planned(slicer(None)),
             "slicer+band" => planned(slicer(Some(SLICER_BAND))),
             "dicer" => planned(Dicer::new(DicerConfig { replicas_max, ..DicerConfig::default() })),
-            "ring" => planned(ConsistentHash::new(1_000)),
+            "ring" => planned(ConsistentHash::new(RING_NODES)),
             "ring-100" => planned(ConsistentHash::new(100)),
             "bounded-ring" => Box::new(BoundedRing::new(BOUNDED_NODES, BOUND, seed)),
             "static" => planned(StaticSplit::default()),

@@ -38,6 +38,7 @@ mod regions;
 mod sse_and_key_vectors;
 mod owner_call;
 mod web_page;
+mod sim_report;
 mod large_cluster;
 mod alarms;
 mod autosharding;

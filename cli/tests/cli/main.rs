@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod usage_errors;
+mod command_reference;
 mod dev;
 mod setup;
 mod setup_services;
@@ -11,5 +12,6 @@ mod sim_fleet;
 mod sim_changes;
 mod sim_chaos;
 mod sim_balance;
+mod sim_rounds;
 mod sim_advise;
 mod sim_llm;

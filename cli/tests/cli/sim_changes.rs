@@ -8,8 +8,12 @@ use mandoline_tests::command::{json, run, run_with, text};
 fn each_case_has_a_row_for_each_balancer() {
     let args = ["sim", "changes", "--case", "grow-zipf", "--case", "spike", "--seeds", "1"];
     let printed = text(&run(&args).stdout);
+    let (table, legend) = printed.split_once("\n\n").unwrap();
+    for heading in table.lines().next().unwrap().split_whitespace() {
+        assert!(legend.contains(&format!("  {heading}  ")), "{heading} is not explained");
+    }
     let rows: Vec<Vec<&str>> =
-        printed.lines().map(|line| line.split_whitespace().take(2).collect()).collect();
+        table.lines().map(|line| line.split_whitespace().take(2).collect()).collect();
     assert_eq!(rows.len(), 7, "{printed}");
     assert_eq!(rows[1..3], [["grow-zipf", "mandoline"], ["grow-zipf", "ring"]]);
     assert_eq!(rows[6], ["spike", "bounded-ring"]);

@@ -15,7 +15,7 @@ use mandoline_core::forecast::{Forecast, Smoothing};
 use mandoline_core::generation::Generation;
 use mandoline_core::load::Load;
 use mandoline_core::load_table::LoadTable;
-use mandoline_core::plan;
+use mandoline_core::plan::{self, Edit, Move};
 use mandoline_core::report::{HOT_MAX, HotKey, Report};
 use mandoline_core::spec::{Band, JobSpec, Ratio, ReplicaBounds};
 use mandoline_core::task::{Capacity, SessionId, Task, TaskInfo};
@@ -40,6 +40,8 @@ pub struct Mandoline {
     /// The session of each task. A task that comes back gets a new one.
     sessions: BTreeMap<u32, SessionId>,
     last_session: u64,
+    /// The steps of the last plan.
+    edits: Vec<Edit>,
     clairvoyant: bool,
     /// The length of an interval in the reports, and the thousandths of a unit that each of its
     /// counts stands for.
@@ -70,6 +72,7 @@ impl Mandoline {
             usual: Vec::new(),
             sessions: BTreeMap::new(),
             last_session: 0,
+            edits: Vec::new(),
             clairvoyant: false,
             window: Duration::from_secs(1),
             count_milli: 1_000,
@@ -96,6 +99,24 @@ impl Mandoline {
     /// Returns the assignment of the last plan.
     pub(crate) fn assignment(&self) -> &Assignment {
         &self.assignment
+    }
+
+    /// Returns the moves of the last plan, in order.
+    pub(crate) fn moves(&self) -> impl Iterator<Item = &Move> {
+        self.edits.iter().filter_map(|edit| match edit {
+            Edit::Move(step) => Some(step),
+            Edit::Split { .. } | Edit::Merge(_) => None,
+        })
+    }
+
+    /// Returns the load that the last plan has expected for all slices together.
+    pub(crate) fn forecast_total(&self) -> Load {
+        self.loads.iter().copied().sum()
+    }
+
+    /// Returns the fleet's id of each session.
+    pub(crate) fn task_ids(&self) -> BTreeMap<SessionId, u32> {
+        self.sessions.iter().map(|(id, session)| (*session, *id)).collect()
     }
 
     fn set_members(&mut self, members: &[FleetMember]) {
@@ -223,14 +244,14 @@ impl Planner for Mandoline {
             fresh: self.forecast.is_fresh(),
             ..Planning::new(Arc::clone(&self.assignment), self.loads.clone(), policy)
         };
-        let plan = balance::plan_with(&planning, &self.tuning);
+        self.edits = balance::plan_with(&planning, &self.tuning).edits;
         drop(planning);
-        if plan.edits.is_empty() {
+        if self.edits.is_empty() {
             return;
         }
         let generation = self.assignment.generation.next();
         let (slices, _) =
-            plan::apply(&plan.edits, &self.assignment.slices, generation, &plan::never_hands_over)
+            plan::apply(&self.edits, &self.assignment.slices, generation, &plan::never_hands_over)
                 .expect("the plan fits");
         let assignment = Arc::make_mut(&mut self.assignment);
         assignment.slices = slices;
@@ -238,8 +259,7 @@ impl Planner for Mandoline {
     }
 
     fn layout(&self) -> Layout {
-        let ids: BTreeMap<SessionId, u32> =
-            self.sessions.iter().map(|(id, session)| (*session, *id)).collect();
+        let ids = self.task_ids();
         self.assignment.slices.map(|_, assigned| {
             assigned.replicas.as_slice().iter().map(|replica| ids[&replica.session]).collect()
         })

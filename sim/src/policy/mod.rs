@@ -93,7 +93,22 @@ pub struct PlannerPolicy<P> {
 
 /// Makes a competing policy of a planner.
 pub fn planned(planner: impl Planner + 'static) -> Box<dyn CompetingPolicy> {
-    Box::new(PlannerPolicy { planner, layout: None })
+    Box::new(PlannerPolicy::new(planner))
+}
+
+impl<P> PlannerPolicy<P> {
+    pub(crate) const fn new(planner: P) -> Self {
+        Self { planner, layout: None }
+    }
+
+    pub(crate) const fn planner(&self) -> &P {
+        &self.planner
+    }
+
+    /// Returns the layout of the interval that was served last.
+    pub(crate) const fn served_layout(&self) -> Option<&Layout> {
+        self.layout.as_ref()
+    }
 }
 
 impl<P: Planner> CompetingPolicy for PlannerPolicy<P> {

@@ -1,4 +1,4 @@
-//! `mandoline sim balance`: compares balancing policies on the same load, by the same measures.
+//! `mandoline sim balance`: its options, and the comparison of balancing policies on the same load.
 
 use std::fmt::Write as _;
 use std::path::PathBuf;
@@ -7,7 +7,6 @@ use std::str::FromStr;
 
 use clap::{Args, ValueEnum};
 use mandoline_cli_support::progress::ProgressLine;
-use mandoline_cli_support::text_table::TextTable;
 use mandoline_config_values::units::HumanDuration;
 use mandoline_core::user_error::UserError;
 use mandoline_sim::access_log::{AccessLogFormat, KeyPart};
@@ -15,16 +14,23 @@ use mandoline_sim::contest::{Contest, PolicyFactory, PolicyOutcome};
 use mandoline_sim::fleet::{Fleet, FleetEvents};
 use mandoline_sim::registry::{self, PolicyName};
 use mandoline_sim::scenario::{Scenario, ScenarioError, ScenarioSpec};
+use mandoline_sim::timed_request::TimedRequest;
 use serde::Serialize;
 
 use crate::cpu_clock;
+use crate::sim::explained_table::ExplainedTable;
 use crate::sim::recorded_load::{self, RecordedLoadFile};
+use crate::sim::rounds::words::KeyNames;
+use crate::sim::rounds::{self, Listing, RoundOptions};
 use crate::sim::{self, failure, plot};
 
-/// Compares balancing policies on the same load
+/// Shows a rebalancing round by round, or compares balancing policies on the same load
 ///
 /// In each interval, a policy sees the load of the previous one and assigns keys to tasks. It is
 /// judged on the next load: how even it is, and how much had to move.
+///
+/// With --rounds or --html, you watch Mandoline's planner beside a hash ring: each task's load,
+/// what moved and why. Without them, you get a table that compares all policies.
 ///
 /// The load is generated (--workload) or recorded (--trace). A generated load is a list of words:
 ///   zipf:ALPHA or uniform     first: the distribution of requests over keys
@@ -45,6 +51,7 @@ use crate::sim::{self, failure, plot};
 /// Exit code: 0, 2 (invalid input), 130 (Ctrl-C).
 ///
 /// Examples:
+///   mandoline sim balance --tasks 5 --events scale --rounds --html report.html
 ///   mandoline sim balance --tasks 100 --workload zipf:0.99,keys=1000000,drift
 ///   mandoline sim balance --tasks 20 --workload zipf:1.2,fail --policy mandoline --policy ring
 ///   mandoline sim balance --tasks 20 --trace trace.tsv.zst --interval 5m --plot out.svg
@@ -52,6 +59,12 @@ use crate::sim::{self, failure, plot};
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct BalanceArgs {
+    /// Follow Mandoline's planner round by round: each task's load, what moved and why
+    #[arg(long, conflicts_with_all = ["policies", "plot"])]
+    rounds: bool,
+    /// Write the rounds to one HTML file with a time slider, which needs no network
+    #[arg(long, value_name = "FILE.html", conflicts_with_all = ["policies", "plot"])]
+    html: Option<PathBuf>,
     /// Policy to compare; may be given several times [default: all]
     #[arg(long = "policy", value_name = "NAME", long_help = policy_help())]
     policies: Vec<PolicyName>,
@@ -169,9 +182,56 @@ impl FromStr for Seeds {
     }
 }
 
-/// Runs all policies, and prints the results.
+/// Runs the simulation, and prints the results.
 pub(crate) fn run(args: &BalanceArgs) -> Result<ExitCode, UserError> {
-    let scenario = scenario(args)?;
+    if args.rounds || args.html.is_some() {
+        follow_rounds(args)?;
+    } else {
+        compare_policies(args)?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn follow_rounds(args: &BalanceArgs) -> Result<(), UserError> {
+    let Seeds(seeds) = &args.seeds;
+    let [seed] = seeds[..] else {
+        return Err(UserError::new("--rounds and --html follow a single run")
+            .try_this("name one seed with a comma after it, such as `--seeds 7,`"));
+    };
+    let listing = match args.output {
+        ResultFormat::Csv => {
+            return Err(UserError::new("the rounds cannot be printed as CSV")
+                .try_this("use --json, which prints one object for each round"));
+        }
+        ResultFormat::Json => Listing::Json,
+        ResultFormat::Table if args.json => Listing::Json,
+        ResultFormat::Table if args.rounds => Listing::Text,
+        ResultFormat::Table => Listing::SummaryOnly,
+    };
+
+    if let (Some(trace), Some(html)) = (&args.recording.trace, &args.html) {
+        if trace.canonicalize().is_ok_and(|trace| html.canonicalize().is_ok_and(|it| it == trace)) {
+            return Err(UserError::new("the report would overwrite the recorded load")
+                .try_this("give --html another file than --trace"));
+        }
+        let warning = "the report names the hottest keys, so do not share it if they are secret";
+        recorded_load::remark([warning.to_owned()]);
+    }
+
+    let mut names = KeyNames::default();
+    let scenario = scenario(args, &mut |request| names.learn(&request.key))?;
+    let options = RoundOptions {
+        seed,
+        tasks: args.tasks,
+        replicas_max: args.replicas_max,
+        listing,
+        html: args.html.as_deref(),
+    };
+    rounds::run(&scenario, names, &options)
+}
+
+fn compare_policies(args: &BalanceArgs) -> Result<(), UserError> {
+    let scenario = scenario(args, &mut |_| {})?;
     let count = scenario.count();
     let warmup = scenario.warmup();
     if count <= warmup {
@@ -218,10 +278,11 @@ pub(crate) fn run(args: &BalanceArgs) -> Result<ExitCode, UserError> {
                 "{name}: {} tasks, {count} intervals, the first {warmup} as warm-up",
                 args.tasks
             );
-            sim::print(&format!("{head}\n\n{}", table(&outcomes)))?;
+            let next = "To watch the planner at work, add --rounds or --html report.html.";
+            sim::print(&format!("{head}\n\n{}\n{next}\n", table(&outcomes)))?;
         }
     }
-    Ok(ExitCode::SUCCESS)
+    Ok(())
 }
 
 /// Returns each policy of `--policy` once, or all if none is named.
@@ -238,7 +299,11 @@ fn chosen_policies(args: &BalanceArgs) -> Vec<PolicyName> {
     names
 }
 
-fn scenario(args: &BalanceArgs) -> Result<Scenario, UserError> {
+/// Builds the scenario. If the load is recorded, calls `each` for every request.
+fn scenario(
+    args: &BalanceArgs,
+    each: &mut dyn FnMut(&TimedRequest),
+) -> Result<Scenario, UserError> {
     let refuse = |error: ScenarioError| failure(&error);
     let Some(file) = args.recording.file() else {
         let mut words =
@@ -259,7 +324,7 @@ fn scenario(args: &BalanceArgs) -> Result<Scenario, UserError> {
     let fleet = Fleet::new(args.tasks, events).map_err(|error| failure(&error))?;
     let HumanDuration(interval) = args.interval;
     let intervals_max = args.intervals.map(|count| count as usize);
-    let recording = file.intervals(interval, intervals_max, &mut |_| {})?;
+    let recording = file.intervals(interval, intervals_max, each)?;
     recorded_load::remark(recording.remarks.iter().cloned());
     recorded_load::remark(recorded_load::few_keys(recording.keys() as u64, args.tasks));
     let name = file.path.file_name().unwrap_or(file.path.as_os_str()).to_string_lossy();
@@ -350,8 +415,18 @@ fn csv(outcomes: &[PolicyOutcome]) -> String {
 
 /// Formats the results as a table, and explains its columns.
 pub(crate) fn table(outcomes: &[PolicyOutcome]) -> String {
-    let mut table = TextTable::new(&[
-        "POLICY", "P50", "P90", "P99", "MAX", "LOAD%", "KEYS%", "MOVES", "MS50", "MS99", "SLICES",
+    let mut table = ExplainedTable::new(&[
+        ("POLICY", "the way of assigning keys to tasks; `sim balance --help` describes each"),
+        ("P50", "the busiest task's load over the mean in a typical interval; 1 is perfectly even"),
+        ("P90", "the same, exceeded in one interval of ten"),
+        ("P99", "the same, exceeded in one interval of a hundred"),
+        ("MAX", "the same, in the worst interval"),
+        ("LOAD%", "the share of the load that changes its task in an interval, on average"),
+        ("KEYS%", "the same for the share of all possible keys"),
+        ("MOVES", "the number of slices (ranges of keys) that changed their task in the whole run"),
+        ("MS50", "the CPU time of a typical plan, in milliseconds"),
+        ("MS99", "the same, exceeded by one plan of a hundred"),
+        ("SLICES", "the number of slices, or of a ring's points, at the end"),
     ]);
     for outcome in outcomes {
         let imbalance = outcome.imbalance.map_or_else(Default::default, |i| {
@@ -366,10 +441,7 @@ pub(crate) fn table(outcomes: &[PolicyOutcome]) -> String {
         let cells = [outcome.policy.clone()].into_iter().chain(imbalance).chain(churn);
         table.row(cells.chain(counts).chain(plan).chain([outcome.slices.to_string()]));
     }
-    let mut text = format!(
-        "{table}\nP50 to MAX: the busiest task's load over the mean, over the intervals. LOAD%, KEYS%: the share of load and\n\
-         of key space that is newly on a task, a mean an interval. MS: CPU time of a plan.\n"
-    );
+    let mut text = table.to_string();
     for outcome in outcomes.iter().filter(|outcome| outcome.unserved > 0.0) {
         let share = outcome.unserved * 100.0;
         let _ = writeln!(text, "{} left {share:.3} % of the load without a task.", outcome.policy);

@@ -6,7 +6,6 @@ use std::process::ExitCode;
 use clap::{Args, ValueEnum};
 use mandoline_cli_support::job_file;
 use mandoline_cli_support::progress::ProgressLine;
-use mandoline_cli_support::text_table::TextTable;
 use mandoline_config_values::yaml_file;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::spec::JobSpec;
@@ -19,6 +18,7 @@ use mandoline_sim::virtual_job::Reporters;
 use serde::Serialize;
 
 use crate::sim;
+use crate::sim::explained_table::ExplainedTable;
 use crate::sim::recorded_load::{self, RecordedLoadFile};
 
 /// The keys of a trace that are used. A run at 1,000 requests a second needs so many.
@@ -28,12 +28,6 @@ const TRACE_KEYS_MAX: usize = 1_200_000;
 ///
 /// Sends single requests to tasks with an LRU cache each. The real leader balances them by their
 /// load reports. A run lasts 20 simulated minutes, and its change comes after 5.
-///
-/// BUSIEST, IDLEST:  a task's requests over the mean, in minutes 2 to 10 after the change
-/// HITS%:            cache hits in the first 10 minutes
-/// KEYS:             a task's least and most key space over the even share, after 5 minutes
-/// MOVED%:           the key space that moved in the first 5 minutes, and in each later one
-/// SETTLED:          the last minute that moved over 3 % of the key space
 ///
 /// There are 3,000 keys. With uniform load the caches have room for all of them and a fifth more.
 /// With Zipf load (0.99) a task caches 250. The ring has 160 points a task, and the bounded ring
@@ -186,17 +180,26 @@ fn trace_keys(path: &Path, key: Option<&KeyPart>) -> Result<Vec<SliceKey>, UserE
     Ok(keys)
 }
 
-fn table(results: &[CaseJson]) -> TextTable {
-    let mut table = TextTable::new(&[
-        "CASE",
-        "POLICY",
-        "BUSIEST",
-        "IDLEST",
-        "HITS%",
-        "KEYS",
-        "MOVED%",
-        "MOVED%/MIN",
-        "SETTLED",
+fn table(results: &[CaseJson]) -> ExplainedTable {
+    let mut table = ExplainedTable::new(&[
+        ("CASE", "what happens in the run; --help describes each"),
+        (
+            "POLICY",
+            "Mandoline, a hash ring, or a ring that passes over tasks above 1.15 times the mean",
+        ),
+        (
+            "BUSIEST",
+            "the busiest task's requests over the mean, in minutes 2 to 10 after the change",
+        ),
+        ("IDLEST", "the same for the task with the fewest requests"),
+        (
+            "HITS%",
+            "the requests that found their key in a cache, in the 10 minutes after the change",
+        ),
+        ("KEYS", "the least and the most keys on a task over an even share, 5 minutes after it"),
+        ("MOVED%", "the share of all keys that changed their task in those 5 minutes"),
+        ("MOVED%/MIN", "the same in each later minute"),
+        ("SETTLED", "the last minute after the change in which more than 3 % of the keys moved"),
     ]);
     for CaseJson { case, policies } in results {
         for figures in policies {

@@ -48,7 +48,7 @@ static STOP: AtomicBool = AtomicBool::new(false);
 ///   convergence   a minute after the last fault, every watcher has the newest assignment
 ///   imported      a new owner's state is what the old owner sent in that hand-off
 ///   memory        a task keeps its data after its lease only if nobody else has had the slice
-///   consent       a release that needs the owner's consent finds no request under way
+///   consent       a release that needs the owner's consent finds no request in flight
 ///   service       over steady links, with one leader, no reachable key is unserved for 40 s
 ///   leader        if a node with a current log reaches a majority, there is a leader within 20 s
 ///   kept          an affinity job keeps its tasks if all live but reach no node

@@ -5,7 +5,6 @@ use std::process::ExitCode;
 
 use clap::Args;
 use mandoline_cli_support::progress::ProgressLine;
-use mandoline_cli_support::text_table::TextTable;
 use mandoline_core::user_error::UserError;
 use mandoline_sim::chaos::{self, ChaosReport, PlannerSummary};
 use mandoline_sim::percentile::Percentiles;
@@ -13,6 +12,7 @@ use serde::Serialize;
 
 use crate::cpu_clock;
 use crate::sim;
+use crate::sim::explained_table::ExplainedTable;
 
 /// Compares our planner with Dicer on the recorded rounds of Dicer's chaos test
 ///
@@ -99,7 +99,17 @@ impl From<&ChaosReport> for ChaosJson {
 }
 
 fn as_text(report: &ChaosReport) -> String {
-    let mut table = TextTable::new(&["FIGURE", "SIDE", "P50", "P90", "P99", "MAX"]);
+    let mut table = ExplainedTable::new(&[
+        (
+            "FIGURE",
+            "over and under: the busiest task above and the idlest below the mean, relative to\nmax_load_hint; churn: the share of the load that moves; ms: the CPU time of a plan",
+        ),
+        ("SIDE", "our planner, or the recorded results of Dicer's"),
+        ("P50", "the figure in a typical round"),
+        ("P90", "the figure that one round of ten exceeds"),
+        ("P99", "the figure that one round of a hundred exceeds"),
+        ("MAX", "the figure in the worst round"),
+    ]);
     let mut rows = |figure: &str, digits, of: fn(&PlannerSummary) -> Percentiles| {
         for (name, side) in [("mandoline", &report.mandoline), ("dicer", &report.dicer)] {
             let Percentiles { p50, p90, p99, max } = of(side);

@@ -6,7 +6,6 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use clap::{Args, value_parser};
 use mandoline_cli_support::progress::ProgressLine;
-use mandoline_cli_support::text_table::TextTable;
 use mandoline_core::assignment::Assignment;
 use mandoline_core::delta::Delta;
 use mandoline_core::state::JOBS_MAX;
@@ -19,21 +18,15 @@ use mandoline_sim::outage::scenario::{OutagePhase, OutageScenario, PhaseCost};
 use serde::Serialize;
 
 use crate::sim;
+use crate::sim::explained_table::ExplainedTable;
 
 /// Simulates jobs in several regions, with constant deploys and the loss of one region
 ///
 /// Each minute, one task in a hundred drains and restarts. In the middle of the run, the tasks of
-/// one region fall silent for five minutes, or for a quarter of a shorter run. Each job has a
+/// one region are unreachable for five minutes, or for a quarter of a shorter run. Each job has a
 /// leader of its own.
 ///
-/// The table has a row for each size of job and each phase, with the mean of these jobs:
-///   MOVED       the load that went to another task, in percent of the job's load
-///   UNSERVED_S  the seconds in which some key had no living task, in the worst job
-///   LOST_S      the load without a living task, in seconds of a job's whole load
-///   MAX/MEAN    the busiest task at the end of the phase, in the worst job
-///   UPDATES/S   the changes of a job's assignment
-///   WATCHER     KiB/s that one watcher of a job receives
-///   TASKS       MiB/s that the leaders send to all tasks of these jobs
+/// The table has a row for each size of job and each phase, and explains its columns.
 ///
 /// Examples:
 ///   mandoline sim fleet --jobs 3x200 --minutes 1440
@@ -182,18 +175,21 @@ impl FleetRow {
     }
 }
 
-fn table(rows: &[FleetRow]) -> TextTable {
-    let mut table = TextTable::new(&[
-        "JOBS",
-        "PHASE",
-        "SECONDS",
-        "MOVED",
-        "UNSERVED_S",
-        "LOST_S",
-        "MAX/MEAN",
-        "UPDATES/S",
-        "WATCHER",
-        "TASKS",
+fn table(rows: &[FleetRow]) -> ExplainedTable {
+    let mut table = ExplainedTable::new(&[
+        ("JOBS", "the number of jobs, times the tasks of each; the row has their mean"),
+        ("PHASE", "the part of the run: only deploys, a region is down, or that region is back"),
+        ("SECONDS", "the length of that phase"),
+        ("MOVED", "the load that went to another task, in percent of the job's load"),
+        ("UNSERVED_S", "the seconds in which some key had no running task, in the worst job"),
+        ("LOST_S", "the load without a running task, in seconds of a job's whole load"),
+        (
+            "MAX/MEAN",
+            "the busiest task's load over the mean at the end of the phase, in the worst job",
+        ),
+        ("UPDATES/S", "the changes of a job's assignment in a second"),
+        ("WATCHER", "the KiB a second that one watcher of a job receives"),
+        ("TASKS", "the MiB a second that the leaders send to all tasks of these jobs"),
     ]);
     for row in rows {
         let rates = [row.updates_per_second, row.watcher_kib_per_second, row.tasks_mib_per_second];

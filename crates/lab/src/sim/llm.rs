@@ -7,7 +7,6 @@ use std::process::ExitCode;
 use clap::Args;
 use mandoline_cli_support::job_file;
 use mandoline_cli_support::progress::ProgressLine;
-use mandoline_cli_support::text_table::TextTable;
 use mandoline_config_values::yaml_file;
 use mandoline_core::user_error::UserError;
 use mandoline_sim::fleet::Fleet;
@@ -17,19 +16,13 @@ use mandoline_sim::llm::formats;
 use mandoline_sim::llm::trace::LlmTrace;
 use serde_json::{Value, json};
 
+use crate::sim::explained_table::ExplainedTable;
 use crate::sim::{self, failure};
 
 /// Reads a trace of LLM requests, and shows the effect of routing them by session
 ///
 /// Replays the trace on simulated model servers, once for each policy and number of routers. Prints
 /// the cache hits, the time to the first token, and the balance.
-///
-/// HITS%:                 the cached tokens over the tokens of all prompts
-/// FIRST-TOKEN-P50, P99:  the seconds from a request to its first token
-/// BUSIEST/MEAN:          the prompt tokens that the busiest server has computed, over the mean
-/// SPILLED%:              the requests that did not go to the owner of their slice; a single router
-///                        places many new sessions elsewhere
-/// MOVED%:                the load that a balancing round moves, as a mean
 ///
 /// Policies:
 ///   round-robin  each router takes the servers in turn
@@ -153,16 +146,16 @@ fn text(args: &LlmArgs, trace: &LlmTrace, outcomes: &[LlmOutcome]) -> String {
     text
 }
 
-fn table(outcomes: &[LlmOutcome]) -> TextTable {
-    let mut table = TextTable::new(&[
-        "POLICY",
-        "ROUTERS",
-        "HITS%",
-        "FIRST-TOKEN-P50",
-        "P99",
-        "BUSIEST/MEAN",
-        "SPILLED%",
-        "MOVED%",
+fn table(outcomes: &[LlmOutcome]) -> ExplainedTable {
+    let mut table = ExplainedTable::new(&[
+        ("POLICY", "the way of assigning keys to tasks; --help describes each"),
+        ("ROUTERS", "the number of routers that share the requests"),
+        ("HITS%", "the share of all prompt tokens that a server had in its cache"),
+        ("FIRST-TOKEN-P50", "the seconds from a typical request to its first token"),
+        ("P99", "the same, exceeded by one request of a hundred"),
+        ("BUSIEST/MEAN", "the prompt tokens that the busiest server has computed, over the mean"),
+        ("SPILLED%", "the requests that went to another server than the owner of their slice"),
+        ("MOVED%", "the share of the load that a balancing round moves, on average"),
     ]);
     let percent = |share: f64| format!("{:.1}", share * 100.0);
     for outcome in outcomes {

@@ -5,7 +5,9 @@
 //! because there is nothing to clean up.
 
 mod recorded_load;
+mod explained_table;
 mod plot;
+mod rounds;
 mod balance;
 mod dicer_chaos;
 mod sensitivity;

@@ -5,7 +5,6 @@ use std::process::ExitCode;
 
 use clap::Args;
 use mandoline_cli_support::progress::ProgressLine;
-use mandoline_cli_support::text_table::TextTable;
 use mandoline_core::user_error::UserError;
 use mandoline_sim::queues::case::QueueCase;
 use mandoline_sim::queues::experiment::{QueueExperiment, QueueFigures};
@@ -13,22 +12,19 @@ use serde::Serialize;
 
 use crate::sim;
 use crate::sim::changes::{job_spec, keep_named};
+use crate::sim::explained_table::ExplainedTable;
 
 /// Shows what slow and failing servers cost, with Mandoline and with a ring
 ///
 /// Sends 10 to 36 requests a second to four servers, for 300 keys or 20 tenants. A server has two
 /// workers, a cache and a queue of 12, beyond which requests fail. The real leader gets the
-/// answers. A run lasts 11 simulated minutes, and its trouble begins after 5. The policy `counts`
+/// responses. A run lasts 11 simulated minutes, and its trouble begins after 5. The policy `counts`
 /// is Mandoline with `balance_by: counts`.
-///
-/// FAILED%, HITS%:  from a minute after the change, or from the change if tasks come or go
-/// MOVES:           how often the mean key has changed its task since the change
-/// SHARE:           the requests of the first task in the last minute, over the mean
 ///
 /// Cases in which moves help:
 ///   half, half-tenants, slow     the first server has half or a quarter of the speed
 ///   slow-polls, slow-passes      a third of it, beside long polls or for two minutes
-///   errors, errors-tenants       the first server answers only 500
+///   errors, errors-tenants       the first server responds only with 500
 ///   errors-pass                  the same for two minutes
 ///   costly                       6 of 100 keys cost 20 times as much
 ///   autoscale                    the load doubles twice, and 3, 6, 3 and 5 tasks follow it
@@ -100,8 +96,18 @@ pub(crate) fn run(args: &QueuesArgs) -> Result<ExitCode, UserError> {
     Ok(ExitCode::SUCCESS)
 }
 
-fn table(results: &[CaseJson]) -> TextTable {
-    let mut table = TextTable::new(&["CASE", "POLICY", "FAILED%", "HITS%", "MOVES", "SHARE"]);
+fn table(results: &[CaseJson]) -> ExplainedTable {
+    let mut table = ExplainedTable::new(&[
+        ("CASE", "what happens in the run; --help describes each"),
+        ("POLICY", "Mandoline, Mandoline with `balance_by: counts`, or a hash ring"),
+        (
+            "FAILED%",
+            "failed requests, from a minute after the change, or at once if tasks come or go",
+        ),
+        ("HITS%", "the requests that found their key in a cache, in the same period"),
+        ("MOVES", "how often a key has changed its task since the change, on average"),
+        ("SHARE", "the requests of the first task over the mean, in the last minute"),
+    ]);
     for CaseJson { case, policies } in results {
         for figures in policies {
             table.row([
