@@ -1,4 +1,4 @@
-//! The file that describes a service, for the agent, `dev` and `setup` (docs/service-file.md).
+//! The file that describes a service, for the agent, `dev` and `setup` (docs/configuration.md).
 
 use std::ffi::OsString;
 use std::num::{NonZeroU8, NonZeroU16, NonZeroUsize};
