@@ -81,9 +81,12 @@ pub struct Clerk {
 
 struct ClerkInner {
     job: JobName,
+    /// The newest assignment, in the form that lookups read without a lock.
     snapshot: Arc<ArcSwap<Snapshot>>,
+    /// The same assignment, for callers that wait for a change.
     current: watch::Receiver<Option<Arc<Assignment>>>,
     state: watch::Receiver<WatchState>,
+    /// The newest generation that a caller has seen elsewhere: see [`Clerk::refresh`].
     seen: watch::Sender<Option<Generation>>,
     clock: TokioClock,
     /// The last time at which a source was sending updates.
@@ -95,7 +98,7 @@ struct ClerkInner {
     /// The load that callers of this clerk offer, if it is counted.
     offered: Option<Arc<OfferCounters>>,
     sockets: SocketTable,
-    /// The counts of each task, which outlive the snapshots.
+    /// The counts of requests to each task. They are held here so that they outlive the snapshots.
     _task_health: Arc<TaskHealthTable>,
     stop: CancellationToken,
     /// The task that updates the rest; none for a frozen clerk. It ends by itself soon after
@@ -123,6 +126,7 @@ impl Clerk {
         let known = changes.borrow().clone();
         let (mut inner, mut publisher, _seen) =
             ClerkInner::new(job, known, initial_state(false), Locality::default());
+
         let stop = inner.stop.clone();
         let follow = async move {
             loop {
@@ -137,6 +141,7 @@ impl Clerk {
                 }
             }
         };
+
         inner.updates = Some(spawn_shared(async move {
             stop.run_until_cancelled(follow).await;
         })?);
@@ -175,6 +180,7 @@ impl Clerk {
             let found = snapshot.find(key, next_turn)?;
             return Ok(Target::new(snapshot, key, found));
         };
+
         let routed = self.spill(cap, &snapshot, key)?;
         Ok(Target::new(snapshot, key, routed.found).with_spill(routed.sent, routed.is_spilled))
     }
@@ -218,6 +224,7 @@ impl Clerk {
         if age.is_some_and(|ago| ago <= max_age) {
             return Ok(());
         }
+
         let generation = self.inner.snapshot.load().assignment().generation;
         let lasting = now.since(Time::ZERO);
         let state = self.state();
@@ -236,7 +243,8 @@ impl Clerk {
         self.inner.snapshot.load().avoided().map(Arc::clone).collect()
     }
 
-    /// Out of line, so that jobs without spill pay for one comparison only.
+    /// Routes a key in a job with spill. This is kept out of line, so that jobs without spill pay
+    /// for only one comparison.
     #[cold]
     #[inline(never)]
     fn spill(&self, cap: Ratio, snapshot: &Snapshot, key: SliceKey) -> Result<SpillRoute, NoTask> {
@@ -355,11 +363,13 @@ impl Clerk {
     /// source does not send that generation soon, the clerk asks another source.
     pub fn refresh(&self, seen: Generation) {
         let known = self.inner.snapshot.load().assignment().generation;
-        let update = |newest_seen: &mut Option<Generation>| {
+
+        // Every refused request may call this, so we wake the clerk's thread only for a generation
+        // that we lack.
+        self.inner.seen.send_if_modified(|newest_seen| {
             *newest_seen = (*newest_seen).max(Some(seen));
             seen > known
-        };
-        self.inner.seen.send_if_modified(update);
+        });
     }
 
     /// Returns how up to date the clerk is.
@@ -382,11 +392,14 @@ impl ClerkInner {
         state: WatchState,
         locality: Locality,
     ) -> (Self, ClerkPublisher, watch::Receiver<Option<Generation>>) {
+        // Until the first assignment arrives, lookups read an empty one, so they need no special
+        // case.
         let nothing = || Arc::new(Assignment::new(job.clone(), Generation::ZERO));
         let task_health = TaskHealthTable::new(locality);
         let first = Snapshot::counted(known.clone().unwrap_or_else(nothing), &task_health);
         let snapshot = Arc::new(ArcSwap::from_pointee(first));
         let last_contact = Arc::new(LastContact::new(&state));
+
         let (assignments, current) = watch::channel(known);
         let (states, state) = watch::channel(state);
         let (seen, seen_receiver) = watch::channel(None);

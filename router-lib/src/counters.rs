@@ -1,9 +1,13 @@
-//! Load by slice, counted for every request.
+//! Counts the load of each slice. Every request passes through here, so it only adds to one atomic
+//! and takes no lock.
 //!
-//! A request adds to one relaxed atomic and takes no lock. Threads add in separate lanes, so that
-//! they do not share a cache line (measured: 10 ns instead of 90). A change of the assignment
-//! neither loses a count nor doubles one: see `owned_slices/current_view.rs`, which drains replaced
-//! counters until no thread can add to them.
+//! If all threads added to the same counter, they would contend for its cache line (measured: 90 ns
+//! instead of 10). So each counter exists once in each of several *lanes*, and a thread always uses
+//! the same lane. A report sums the lanes.
+//!
+//! Counters belong to one assignment, and a thread may still add to them after a new assignment has
+//! replaced them. `owned_slices/current_view.rs` keeps draining such counters until no thread has
+//! them, so that no count is lost or doubled.
 
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -60,6 +64,7 @@ impl SliceCounters {
 
     /// Adds to the counter of a slice, given by its index.
     pub(crate) fn add(&self, index: usize, thousandths: u64) {
+        // Relaxed is enough, because a counter publishes no other memory.
         let lane = lane() & (self.lanes.len() - 1);
         self.lanes[lane][index].fetch_add(thousandths, Ordering::Relaxed);
     }
@@ -67,7 +72,8 @@ impl SliceCounters {
     /// Returns the count of a slice and resets it to zero.
     pub(crate) fn take(&self, index: usize) -> u64 {
         let cells = self.lanes.iter().map(|lane| &lane[index]);
-        // A load is much cheaper than a swap, and most slices belong to other tasks.
+        // Most slices belong to other tasks and stay at zero, so we read before the costlier swap.
+        // If a request is added in between, the next report gets it.
         let counted = cells.filter(|cell| cell.load(Ordering::Relaxed) != 0);
         counted.map(|cell| cell.swap(0, Ordering::Relaxed)).fold(0, u64::saturating_add)
     }
@@ -106,12 +112,15 @@ impl ServedTotals {
         line.thousandths.fetch_add(thousandths, Ordering::Relaxed);
     }
 
-    /// Returns the number of requests and their cost.
+    /// Returns the number of requests, and their cost in thousandths of a unit.
     pub(crate) fn sum(&self) -> (u64, u64) {
-        let each = self.lanes.iter().map(|line| {
-            (line.requests.load(Ordering::Relaxed), line.thousandths.load(Ordering::Relaxed))
-        });
-        each.fold((0, 0), |sum, line| (sum.0 + line.0, sum.1.saturating_add(line.1)))
+        let mut requests = 0;
+        let mut thousandths = 0_u64;
+        for lane in &self.lanes {
+            requests += lane.requests.load(Ordering::Relaxed);
+            thousandths = thousandths.saturating_add(lane.thousandths.load(Ordering::Relaxed));
+        }
+        (requests, thousandths)
     }
 }
 
@@ -141,6 +150,8 @@ fn spread<V>(counted: u64, slice: Slice, slices: &SliceMap<V>, into: &mut [u64])
     for (index, sum) in indexes.clone().zip(&mut into[indexes]) {
         let part =
             slices.slice_at(index).overlap(slice).expect("the slices in between overlap the slice");
+
+        // We round the running total, and not each part, so that the parts add up exactly.
         covered += part.width();
         let due = share(counted, covered, slice.width());
         *sum = sum.saturating_add(due - given);
@@ -151,7 +162,8 @@ fn spread<V>(counted: u64, slice: Slice, slices: &SliceMap<V>, into: &mut [u64])
 /// Returns `counted * covered / width`, rounded down, and exactly `counted` if `covered` is
 /// `width`.
 fn share(counted: u64, covered: u128, width: u128) -> u64 {
-    // Widths go up to 2^64: halve both until the product fits.
+    // The whole key space has the width 2^64. We halve both widths in that case, so that both
+    // factors fit in 64 bits.
     let shift = u32::from(width > u128::from(u64::MAX));
     let share = u128::from(counted) * (covered >> shift) / (width >> shift);
     u64::try_from(share).expect("no part is more than the whole")
@@ -170,7 +182,8 @@ pub(crate) fn lanes() -> usize {
     lanes_for(1, threads())
 }
 
-/// Returns the lane of this thread, to be reduced to the number of lanes.
+/// Returns a number for this thread. Callers mask it with their number of lanes, which is a power
+/// of two.
 #[inline]
 pub(crate) fn lane() -> usize {
     LANE.with(|lane| *lane)

@@ -12,12 +12,13 @@ use crate::clerk::error::{NotReady, WaitMovedError, WaitTimeout};
 use crate::clerk::{Clerk, SnapshotGuard};
 use crate::snapshot::Target;
 
-/// The pause before a caller asks again for a key that its owner is storing.
+/// How long a caller waits before it retries a key that the owner has closed in order to save it.
 const CLOSED_KEY_PAUSE: Duration = Duration::from_millis(20);
 
-/// Returns true if an assignment shows the slice of a key settled. It must be newer than
-/// `task_generation`, the generation in the releasing task's response. It must not show the slice
-/// as being released.
+/// Returns true if it is worth retrying a key that a task has refused because of a hand-off.
+///
+/// That is so once the assignment is newer than `task_generation`, the generation in the task's
+/// response, and does not show the key's slice as being released.
 pub fn is_settled(assignment: &Assignment, key: SliceKey, task_generation: Generation) -> bool {
     assignment.generation > task_generation && !assignment.get(key).1.is_releasing()
 }
@@ -61,16 +62,17 @@ impl Clerk {
         timeout: Duration,
     ) -> Result<Target<SnapshotGuard>, WaitMovedError> {
         self.refresh(task_generation);
+
         let settled = async {
             let newest = self.wait_until(|newest| is_settled(newest, key, task_generation)).await;
-            let transit = newest.get(key).1.transit.as_deref();
-            // The owner has closed the key for a moment, and may open it without a new assignment.
-            if transit.is_some_and(|it| {
-                it.step == HandOffPhase::Finishing && task_generation < it.id.began
-            }) {
+            if is_closed_by_owner(&newest, key, task_generation) {
+                // If the save fails, the owner serves the key again and no new assignment arrives.
+                // So there is nothing to wait for, and we retry after a pause. Without the pause,
+                // the caller would retry in a tight loop.
                 tokio::time::sleep(CLOSED_KEY_PAUSE).await;
             }
         };
+
         match tokio::time::timeout(timeout, settled).await {
             Ok(()) => Ok(self.route_at(key)?),
             Err(_) => {
@@ -85,9 +87,23 @@ impl Clerk {
         let mut current = self.inner.current.clone();
         let condition =
             |current: &Option<Arc<Assignment>>| current.as_deref().is_some_and(&condition);
+
         match current.wait_for(condition).await.ok().and_then(|newest| newest.clone()) {
             Some(newest) => newest,
-            None => std::future::pending().await, // no more changes
+            // The clerk gets no more updates, as with a frozen one, so the condition will never
+            // hold. Only the caller's timeout ends the wait.
+            None => std::future::pending().await,
         }
     }
+}
+
+/// Returns true if a refusal probably came from an owner that has closed the key to save it.
+///
+/// In the phase `Finishing`, the assignment still names the old owner, which closes its keys one by
+/// one. It refuses a closed key with a generation from before the hand-off began, as if it lagged,
+/// so that callers of every version retry without waiting for a newer assignment.
+fn is_closed_by_owner(newest: &Assignment, key: SliceKey, task_generation: Generation) -> bool {
+    let (_, assigned) = newest.get(key);
+    let Some(transit) = assigned.transit.as_deref() else { return false };
+    transit.step == HandOffPhase::Finishing && task_generation < transit.id.began
 }

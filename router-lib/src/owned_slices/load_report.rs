@@ -20,12 +20,20 @@ use crate::sync::lock;
 /// The most entries of a report (some 3 MB of the 4 MiB limit for messages). Beyond it neighbours
 /// are reported together, as if their load were even.
 const REPORT_MAX_SLICES: usize = 100_000;
-/// The bytes for slices and sizes in a report, at 31 bytes a slice, to stay below 4 MiB.
+/// The bytes that slices, sockets and sizes may take in a report, so that it stays below 4 MiB.
 const REPORT_MAX_BYTES: usize = 3_900_000;
+
+// The estimated size of each kind of entry on the wire.
+const SLICE_BYTES: usize = 31;
+const SOCKET_COUNT_BYTES: usize = 40;
+const SIZE_BYTES: usize = 40;
+const METRIC_BYTES: usize = 8;
 
 /// The current report period: turns counts into a report at its end.
 pub(crate) struct ReportPeriod {
     began: Instant,
+    /// The generation that was installed when the period began. The leader ignores the load of
+    /// slices that this task got later, because they were counted for only a part of the period.
     generation: Generation,
     every: Duration,
     ends: Instant,
@@ -55,6 +63,7 @@ impl ReportPeriod {
     /// Ends the period and starts the next one. There is no report without a session.
     pub(crate) fn close(&mut self, owned: &OwnedSlices, now: Instant) -> Option<Report> {
         self.ends = now + self.every;
+
         // A period this short cannot be measured. Its counts go into the next one.
         let window = now.duration_since(self.began);
         if window < Duration::from_millis(1) {
@@ -70,59 +79,73 @@ impl ReportPeriod {
         let generation = std::mem::replace(&mut self.generation, view.assignment().generation);
         self.began = now;
 
+        // We check this only after taking the counts, so that requests from a time without a
+        // session do not inflate the first report of the next one.
         let session = view.session?;
-        let slices = (0..slice_counts.len())
-            .filter(|index| view.mine[*index] || slice_counts[*index] > 0)
-            .map(|index| {
-                (view.assignment().slices.slice_at(index), per_second(slice_counts[index], window))
-            })
-            .collect();
-        let mut report =
-            Report::new(session, generation, window, merge_neighbours(slices, REPORT_MAX_SLICES));
+        let slices = merge_neighbours(slice_loads(&view, &slice_counts, window), REPORT_MAX_SLICES);
+        let mut report = Report::new(session, generation, window, slices);
 
+        // The leader refuses a report with a hot key outside of its slices.
         let mut hot = sample.hot_keys(window);
         hot.retain(|hot| hot.is_group || view.owns(hot.key));
         hot.retain(|hot| report.load_around(hot.slice()).is_some());
         report.texts =
             view.hot.key_texts.of(hot.iter().filter(|hot| !hot.is_group).map(|hot| hot.key));
         report.hot = hot;
-        // Samples are estimates, and a request between the two reads is counted in only one of
-        // them.
+
+        // A hot key can appear to have more load than its slice, because its load is estimated from
+        // a sample, and the sample and the counters are not read at the same instant.
         report.clamp();
 
         report.sockets = owned.sockets.counts(view.assignment(), Some(session));
         report.misrouting = lock(&owned.misrouting).callers(now);
         report.answers = owned.answers.take();
-        report.sizes = owned.meter.as_ref().map_or_else(Vec::new, |meter| {
-            let used = report.slices.len() * 31 + report.sockets.len() * 40;
-            let budget_bytes = REPORT_MAX_BYTES.saturating_sub(used);
-            measured_sizes(meter, &view, budget_bytes)
-        });
+
+        // Sizes come last, because they get the room that is left in the message.
+        if let Some(meter) = &owned.meter {
+            let used =
+                report.slices.len() * SLICE_BYTES + report.sockets.len() * SOCKET_COUNT_BYTES;
+            report.sizes = measured_sizes(meter, &view, REPORT_MAX_BYTES.saturating_sub(used));
+        }
         Some(report)
     }
 }
 
+/// Returns the load of each slice that the task has, or has counted requests for. Its idle slices
+/// are included, because to the leader a missing slice means "unknown", and not "no load".
+fn slice_loads(view: &OwnershipView, counts: &[u64], window: Duration) -> Vec<(Slice, Load)> {
+    let slices = &view.assignment().slices;
+    (0..counts.len())
+        .filter(|index| view.mine[*index] || counts[*index] > 0)
+        .map(|index| (slices.slice_at(index), per_second(counts[index], window)))
+        .collect()
+}
+
 /// Returns the application's sizes for the task's slices: sorted, each once, and as many as fit.
-fn measured_sizes(meter: &SliceMeter, view: &OwnershipView, mut budget_bytes: usize) -> Vec<Size> {
+fn measured_sizes(meter: &SliceMeter, view: &OwnershipView, budget_bytes: usize) -> Vec<Size> {
     let held: Vec<Slice> = view.held().into_iter().map(|(slice, _)| slice).collect();
+
     // The callback belongs to the application: its panic must not end the session.
     let Ok(mut sizes) = catch_unwind(AssertUnwindSafe(|| meter(&held))) else {
         tracing::error!(slices = held.len(), "The meter panicked; the report has no sizes");
         return Vec::new();
     };
+
+    // The leader refuses a whole report if its sizes overlap or have too many metrics. A mistake in
+    // the callback should not cost us the load figures, so we drop such sizes here.
     let measured = sizes.len();
     sizes.retain(|size| {
         held.binary_search(&size.slice).is_ok() && size.metrics.len() <= METRICS_MAX
     });
     sizes.sort_by_key(|size| size.slice);
     sizes.dedup_by_key(|size| size.slice);
-    let fit = sizes.iter().take_while(|size| {
-        let left = budget_bytes.checked_sub(40 + 8 * size.metrics.len());
-        budget_bytes = left.unwrap_or(0);
-        left.is_some()
+
+    let mut used_bytes = 0;
+    sizes.retain(|size| {
+        used_bytes += SIZE_BYTES + METRIC_BYTES * size.metrics.len();
+        used_bytes <= budget_bytes
     });
-    let fit = fit.count();
-    sizes.truncate(fit);
+
     if sizes.len() < measured {
         tracing::warn!(
             told = measured,
@@ -152,6 +175,7 @@ fn merge_neighbours(mut slices: Vec<(Slice, Load)>, max: usize) -> Vec<(Slice, L
                 }
             }
         }
+
         slices = fewer;
         if slices.len() == before {
             // No neighbours are left. Slices beyond the limit are not reported, and keep their last
