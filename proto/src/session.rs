@@ -1,4 +1,9 @@
-//! The messages on a session's stream.
+//! Converts the messages on a session's stream between their wire form and the types of `core`.
+//!
+//! A task begins its stream with an *opening*, which either registers a new session or attaches to
+//! an existing one. Later messages name no session: the assigner takes it from the stream, so a
+//! task cannot speak for another. Messages are checked as they are read, and a load report comes
+//! out as a `CheckedReport`, whose order and limits `core` can rely on.
 
 use std::ops::RangeInclusive;
 use std::time::Duration;
@@ -42,7 +47,9 @@ pub fn opening_message(opening: &Opening, secret: &TaskSecret) -> pb::SessionReq
     let job = opening.job.to_string();
     let known = opening.known.map(Into::into);
     let secret = Bytes::copy_from_slice(secret.expose());
+    // Assigners send the reply `callers` only to tasks that say that they understand it.
     let takes_callers = true;
+
     let request = match opening.request {
         OpeningRequest::Register { ref info, stopped, has_two_clusters } => {
             Request::Register(pb::Register {
@@ -116,8 +123,12 @@ pub fn task_message(
     session: SessionId,
     message: pb::SessionRequest,
 ) -> Result<TaskMessage, WireError> {
-    let newer = || WireError::new("request", "is unknown to this version of the assigner");
-    Ok(match message.request.ok_or_else(newer)? {
+    // Protobuf decodes a case that this version does not know as no case at all.
+    let Some(request) = message.request else {
+        return Err(WireError::new("request", "is unknown to this version of the assigner"));
+    };
+
+    Ok(match request {
         Request::Heartbeat(pb::Heartbeat { request, .. }) => TaskMessage::Heartbeat(request),
         Request::Report(measured) => TaskMessage::Report(Box::new(report(session, measured)?)),
         Request::Health(health) => TaskMessage::Health(health.try_into()?),
@@ -152,6 +163,7 @@ impl Field<pb::OwnerAnswer> for (HandOffId, OwnerAnswer) {
         if message.cuts.len() > CUTS_MAX {
             return Err(WireError::new("cuts", format!("has more than {CUTS_MAX} keys")));
         }
+
         let answer = match message.consent() {
             pb::Consent::Clear => OwnerAnswer::Clear,
             pb::Consent::Divide => OwnerAnswer::Divide(read(message.cuts, "cuts")?),
@@ -211,10 +223,12 @@ pub fn leader_message(reply: Reply) -> Option<LeaderMessage> {
                 pb::RefusedCode::AddressTaken => RefusalCode::AddressTaken,
                 pb::RefusedCode::NoSuchSession => RefusalCode::NoSuchSession,
                 pb::RefusedCode::Limit => RefusalCode::Limit,
+                // A code from a newer assigner is read as `Unspecified`.
                 pb::RefusedCode::Invalid | pb::RefusedCode::Unspecified => RefusalCode::Invalid,
             };
             LeaderMessage::Refused(Refusal { code, message: refused.message })
         }
+        // These are for the shell, and not for the state machine of the session.
         Reply::Update(_) | Reply::Warning(_) | Reply::Callers(_) => return None,
     })
 }
@@ -238,6 +252,7 @@ impl Field<pb::Attached> for SessionSettings {
         let node = |id| (id != 0).then_some(NodeId(id));
         let interval =
             |millis| INTERVAL_MILLIS.contains(&millis).then(|| Duration::from_millis(millis));
+
         Ok(Self {
             session: read(attached.session, "session")?,
             heartbeat: interval(attached.heartbeat_ms).unwrap_or(FIRST_HEARTBEAT),

@@ -106,6 +106,9 @@ impl AssignmentFollower {
         let mut state = self.watcher.state().clone();
         let mut is_leaderless = true;
         on_event(FollowerEvent::Leaderless(Some(Instant::now())));
+
+        // Each turn gives the watcher one input, carries out its actions, and reports its new
+        // state. All decisions are the watcher's.
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
@@ -122,6 +125,8 @@ impl AssignmentFollower {
                     }
                 }
             }
+
+            // Replacing `events` drops the previous stream, which closes it.
             for action in out.drain(..) {
                 match action {
                     WatchAction::Ask { stream, source, known } => {
@@ -136,6 +141,7 @@ impl AssignmentFollower {
                     }
                 }
             }
+
             if *self.watcher.state() != state {
                 let previous = std::mem::replace(&mut state, self.watcher.state().clone());
                 self.log(&previous, &state);
@@ -200,6 +206,7 @@ fn open(
         known: known.map(Into::into),
         watcher: upstream.watcher.clone(),
     };
+
     let opening = async move {
         let source = connector
             .share(&address)
@@ -213,6 +220,7 @@ fn open(
             }
         }
     };
+
     let events = stream::once(opening).flat_map(move |opened| match opened {
         Ok((response, source)) => {
             let leaderless = leaderless(id, response.metadata());
@@ -229,6 +237,8 @@ fn leaderless(id: StreamId, metadata: &MetadataMap) -> Option<WatchEvent> {
     metadata.contains_key(LEADERLESS).then_some(WatchEvent::Leaderless(id))
 }
 
+/// Turns the messages of an open stream into events. However the stream ends, the last event is
+/// `Failed`, so that the watcher moves on to another source.
 fn listen(
     id: StreamId,
     messages: Streaming<pb::Update>,
@@ -252,7 +262,9 @@ fn listen(
                     break format!("{address} broke the stream: {}", status.message());
                 }
             };
+
             let event = match update {
+                // A large assignment comes in several parts, and this was not the last one.
                 Ok(None) => continue,
                 Ok(Some(Update::Full(full))) => WatchEvent::Full(id, Arc::new(full)),
                 Ok(Some(Update::Delta(delta))) => WatchEvent::Delta(id, delta),
@@ -261,6 +273,9 @@ fn listen(
             };
             return Some(([Some(event), None], Some((messages, assembler, source))));
         };
+
+        // A source may give its lack of a leader as the reason for ending the stream. That event
+        // must come first, because the watcher ignores a stream once it has failed.
         Some(([leaderless_event, Some(WatchEvent::Failed(id, why))], None))
     });
     events.flat_map(|events| stream::iter(events.into_iter().flatten()))

@@ -1,9 +1,11 @@
-//! The assignments of all jobs, the flags and the documents, for many watchers. Each watcher gets
-//! everything once and deltas after that. A message is encoded once and shared by all watchers.
+//! Passes the assignments of all jobs, the flags and the documents on to many watchers. Each
+//! watcher gets a full assignment once, and deltas after that. A message is encoded once and shared
+//! by all watchers.
 //!
-//! A watcher pulls, so a slow one has no queue. When it returns, it gets the deltas that it missed,
-//! or everything if they are gone. `publish` never waits for a watcher. It is called from the task
-//! that applies commands.
+//! `publish` is called from the task that applies commands, so it must never wait for a watcher.
+//! That is why watchers have no queues: the hub keeps the newest assignment and a few recent
+//! deltas, and each watcher pulls from them when it is ready. A slow watcher gets the deltas that
+//! it has missed, or a full assignment if they are gone.
 
 mod frame;
 pub mod documents;
@@ -117,6 +119,8 @@ impl Hub {
     ///
     /// Quick, and never waits. An assignment that is not newer changes nothing.
     pub fn publish(&self, assignment: Arc<Assignment>, delta: Option<&Delta>) {
+        // We encode the delta before taking the lock. The full assignment is encoded only when a
+        // watcher needs it, which for most generations is never.
         let delta =
             delta.filter(|delta| delta.slices.len() <= DELTA_SLICES_MAX).map(EncodedDelta::new);
         let encoded = Arc::new(EncodedAssignment {
@@ -124,6 +128,7 @@ impl Hub {
             frames: OnceCell::new(),
             text: SharedText::default(),
         });
+
         let mut topics = lock(&self.inner.topics);
         let topic = get_or_insert_topic(&mut topics, &assignment.job);
         let mut log = lock(&topic.log);
@@ -131,6 +136,9 @@ impl Hub {
         if known.is_some_and(|known| known >= assignment.generation) {
             return;
         }
+
+        // The deltas must lead to the newest assignment without a gap. If this step has no fitting
+        // delta, the earlier ones are useless, and every watcher gets a full assignment.
         match delta.filter(|delta| Some(delta.from) == known && delta.to == assignment.generation) {
             Some(delta) => {
                 if log.deltas.len() == DELTAS_MAX {
@@ -140,6 +148,8 @@ impl Hub {
             }
             None => log.deltas.clear(),
         }
+
+        // Watchers are woken last, when the log has what they will look for.
         log.latest = Some(encoded);
         topic.current.send_replace(Some(assignment));
     }
@@ -150,6 +160,8 @@ impl Hub {
         if known(&self.inner.flags.borrow()).is_some_and(|version| version >= flags.version) {
             return;
         }
+
+        // Newer flags may have been published while we encode these, so we compare again.
         let frame = Frame::new(&encode_flags(&flags));
         self.inner.flags.send_if_modified(|current| {
             let is_newer = known(current) < Some(flags.version);
@@ -169,6 +181,7 @@ impl Hub {
     pub fn subscribe_flags(&self) -> Result<FlagsSubscription, TooManyWatchers> {
         let slot = WatcherSlot::take(&self.inner)?;
         let mut changed = self.inner.flags.subscribe();
+        // A new receiver counts the current value as seen, but the watcher does not have it yet.
         changed.mark_changed();
         Ok(FlagsSubscription { changed, _slot: slot })
     }

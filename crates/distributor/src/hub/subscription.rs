@@ -58,10 +58,13 @@ impl Subscription {
         known: Option<Generation>,
     ) -> Result<Self, TooManyWatchers> {
         let slot = WatcherSlot::take(&hub.inner)?;
+
+        // We subscribe under the lock, because a topic without receivers may be removed as idle.
         let mut topics = lock(&hub.inner.topics);
         let topic = get_or_insert_topic(&mut topics, job);
         let changed = topic.current.subscribe();
         drop(topics);
+
         let hub = hub.clone();
         let number = topic.watchers.add(name, known);
         Ok(Self {
@@ -88,11 +91,15 @@ impl Subscription {
             if let Some(frame) = self.pending.pop() {
                 return frame;
             }
+
+            // We mark the channel as seen before we read the log. In the other order, a change in
+            // between would not wake us.
             self.changed.borrow_and_update();
             match self.next_message() {
                 NextMessage::Delta(frame, _) => return frame,
                 NextMessage::Unknown => return Frame::new(&encode_unknown(&self.topic.job)),
                 NextMessage::Full(encoded) => {
+                    // The call may be cancelled at this await, so we record nothing before it.
                     let frames = encoded.frames().await;
                     self.record_sent(Some(encoded.assignment.generation));
                     self.pending = frames.iter().rev().cloned().collect();
@@ -128,7 +135,7 @@ impl Subscription {
         self.topic.watchers.note(self.number, sent_generation);
     }
 
-    /// The topic has the sender, so this ends only after a change.
+    /// Waits for a change of the job. The channel cannot close, because our topic holds its sender.
     async fn wait_for_change(&mut self) {
         if self.changed.changed().await.is_err() {
             std::future::pending::<()>().await;
@@ -146,11 +153,13 @@ impl Subscription {
             return NextMessage::Unknown;
         };
         self.has_sent_unknown = false;
+
         // A watcher with a newer generation waits until the hub has caught up.
         if self.sent_generation.is_some_and(|sent| sent >= encoded.assignment.generation) {
             return NextMessage::Nothing;
         }
-        // Most watchers lack only the newest delta.
+
+        // Most watchers lack only the newest delta, so we search from the end.
         match log.deltas.iter().rfind(|delta| Some(delta.from) == self.sent_generation) {
             Some(delta) => {
                 self.record_sent(Some(delta.to));
@@ -163,8 +172,8 @@ impl Subscription {
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        // The receiver of this subscription still counts. So a receiver of another channel replaces
-        // it first.
+        // Fields are dropped only after this function, so our receiver would keep the topic from
+        // looking idle. We drop it early by replacing it.
         self.changed = watch::channel(None).1;
         self.topic.watchers.remove(self.number);
         remove_if_idle(&mut lock(&self.hub.inner.topics), &self.topic.job);
