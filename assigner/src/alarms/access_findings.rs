@@ -40,10 +40,10 @@ pub(super) fn access_findings(
 
     let reports = status.members.iter().filter(|member| member.node != me);
     let reports = reports.filter_map(|member| Some((member.node, member.report.as_ref()?)));
-    for (node, report) in reports.filter(|(_, report)| report.access_file != file.fingerprint()) {
+    for (node, report) in reports.filter(|(_, it)| it.access_file != Some(file.fingerprint())) {
         let what = match report.access_file {
-            0 => format!("{node} has no access file, and {me} has one"),
-            _ => format!("{node} has a different access file from {me}"),
+            None => format!("{node} has no access file, and {me} has one"),
+            Some(_) => format!("{node} has a different access file from {me}"),
         };
         add(AlarmKind::AccessFilesDiffer, node, what, "give all assigners the same --access-file");
     }
@@ -152,15 +152,16 @@ mod tests {
         let access = AccessConfig { callers: Some(file.clone()), ..AccessConfig::default() };
         let guard = AccessGuard::new(&access);
         let mut status = healthy().status;
-        let mut found = |other: u64| {
+        let mut found = |other: Option<u64>| {
             status.members[1].report.as_mut().unwrap().access_file = other;
             let found = access_findings(&guard, None, &status).into_iter();
             found.map(|finding| finding.what).collect::<Vec<_>>()
         };
-        let ours = file.fingerprint();
+        let ours = Some(file.fingerprint());
         assert_eq!(found(ours), Vec::<String>::new());
-        assert_eq!(found(0), ["n2 has no access file, and n1 has one"]);
-        assert_eq!(found(callers("n2").fingerprint()), ["n2 has a different access file from n1"]);
+        assert_eq!(found(None), ["n2 has no access file, and n1 has one"]);
+        let theirs = Some(callers("n2").fingerprint());
+        assert_eq!(found(theirs), ["n2 has a different access file from n1"]);
         // The callers from before stay in force, so the files still agree.
         *content.lock().unwrap() = Err("no callers".to_owned());
         file.reload();

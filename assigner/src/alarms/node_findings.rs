@@ -238,7 +238,7 @@ fn member_behind(member: &MemberStatus, status: &RaftStatus) -> Option<Finding> 
 fn has_other_version(member: &MemberStatus, features: &[u32]) -> bool {
     member.report.as_ref().is_some_and(|report| {
         let known = report.features.iter().filter(|it| **it != Feature::OperatorToken.number());
-        report.version != env!("CARGO_PKG_VERSION") || !known.eq(features)
+        report.version.as_deref() != Some(env!("CARGO_PKG_VERSION")) || !known.eq(features)
     })
 }
 
@@ -262,12 +262,11 @@ pub(super) mod tests {
             matched: None,
             reachable: true,
             report: (id != 1).then(|| PeerReport {
-                version: env!("CARGO_PKG_VERSION").to_owned(),
+                version: Some(env!("CARGO_PKG_VERSION").to_owned()),
                 features: vec![2, 3],
                 clock_ahead_ms: Some(-900),
-                write_time: None,
-                longest_write: Duration::ZERO,
-                access_file: 0,
+                disk: None,
+                access_file: None,
                 lacks_quorum: false,
             }),
             change: None,

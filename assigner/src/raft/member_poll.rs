@@ -116,8 +116,8 @@ async fn leave_slow_disk(node: &RaftNode, raft: &Raft, is_reachable: impl Fn(Nod
     let successors = raft.voter_ids().map(NodeId).filter(|voter| is_reachable(*voter));
     // All disks may have become slow at once, so the slowest of a successor's latest writes counts.
     let successors = successors.filter_map(|successor| {
-        let report = node.peer_reports.get(successor)?;
-        report.write_time.is_some().then_some((report.longest_write, successor))
+        let disk = node.peer_reports.get(successor)?.disk?;
+        Some((disk.longest, successor))
     });
     if let Some((faster, successor)) = successors.min()
         && faster * TRANSFER_MIN_SPEEDUP < own

@@ -5,11 +5,14 @@
 //! another implementation could replace it without a change elsewhere
 //! (`docs/internals/adr/0008-openraft-0.10.md`).
 //!
-//! Read downward. `types` and `wire` define the log, and `record` its form on disk. `disk`,
-//! `disk_writer` and `log` store it, and `state_machine` applies it. `peer`, `network` and
-//! `peer_service` connect the nodes. `runner` runs openraft, and `node` and `bootstrap` make a
-//! process a member. `member_poll` learns the features that the other members support. The modules
-//! after it have the methods of [`Consensus`], by job.
+//! A command enters in `proposals`, is written to disk by `log`, reaches the other nodes through
+//! `network`, and is applied by `state_machine`. Read those four first.
+//!
+//! Each module uses only those above it in the list. `types` and `wire` define the log, and
+//! `record` its form on disk. `disk`, `disk_writer` and `log` store it, and `state_machine` applies
+//! it. `peer`, `network` and `peer_service` connect the nodes. `runner` runs openraft, and `node`
+//! and `bootstrap` make a process a member. `member_poll` learns the features that the other
+//! members support. The modules after it have the methods of [`Consensus`], by job.
 
 pub mod types;
 pub(crate) mod wire;
@@ -69,7 +72,7 @@ pub use crate::raft::leader_link::LeaderLink;
 pub use crate::raft::members::{ADD_MEMBER_TIMEOUT, MemberError};
 pub use crate::raft::membership_change::MemberTransition;
 use crate::raft::node::RaftNode;
-pub use crate::raft::peer_reports::PeerReport;
+pub use crate::raft::peer_reports::{PeerReport, WriteTimes};
 use crate::raft::peer_service::PeerService;
 pub use crate::raft::proposals::{COMMAND_BYTES_MAX, ProposeError};
 pub use crate::raft::role::{LeaderAddress, RaftRole};

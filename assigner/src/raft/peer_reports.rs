@@ -1,5 +1,8 @@
-//! What the other members say about themselves each second: their version, their clock and their
+//! What the other members report about themselves each second: their version, their clock and their
 //! disk.
+//!
+//! Members of older versions leave fields out, which arrive as zero or as empty text. Those values
+//! become `None` here, so that no other code mistakes them for measurements.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -12,37 +15,55 @@ use mandoline_proto::pb;
 /// What a member says about itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerReport {
-    /// Its version of mandoline. Empty: an older one that does not say.
-    pub version: String,
+    /// Its version of mandoline, if it reports one.
+    pub version: Option<String>,
     /// The numbers of the log features that it supports.
     pub features: Vec<u32>,
-    /// How far its clock is ahead of this node's, in milliseconds. The round trip makes it a little
-    /// inexact.
+    /// How far its clock is ahead of this node's in milliseconds, if it reports its time. The delay
+    /// of the reply makes this slightly too low.
     pub clock_ahead_ms: Option<i64>,
-    /// How long its disk takes for a write with its syncs. `None`: an older member does not say.
-    pub write_time: Option<Duration>,
-    /// The longest of its latest writes. Zero if it does not say.
-    pub longest_write: Duration,
-    /// Identifies its access file. Zero: it has none.
-    pub access_file: u64,
-    /// Whether it acts as the leader, although no quorum answers it.
+    /// The speed of its disk, if it reports that.
+    pub disk: Option<WriteTimes>,
+    /// The fingerprint of its access file, if it has one.
+    pub access_file: Option<u64>,
+    /// Whether it acts as the leader, although no quorum responds to it.
     pub lacks_quorum: bool,
+}
+
+/// How long a member's disk takes for a write, including its syncs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct WriteTimes {
+    /// The shortest of its latest writes, which shows a lasting delay and ignores outliers.
+    pub shortest: Duration,
+    /// The longest of its latest writes.
+    pub longest: Duration,
 }
 
 impl PeerReport {
     /// Reads a reply that arrived at `now`.
     pub(crate) fn new(reply: &pb::RaftHelloReply, now: WallTime) -> Self {
-        let ahead = i64::try_from(reply.at_ms).ok().zip(i64::try_from(now.as_millis()).ok());
+        // A member that reports its disk sends at least 1 ms, however fast the disk is.
+        let disk = (reply.write_ms != 0).then(|| WriteTimes {
+            shortest: Duration::from_millis(reply.write_ms),
+            longest: Duration::from_millis(reply.longest_write_ms),
+        });
+
         Self {
-            version: reply.version.clone(),
+            version: (!reply.version.is_empty()).then(|| reply.version.clone()),
             features: reply.features.clone(),
-            clock_ahead_ms: ahead.filter(|(at, _)| *at != 0).map(|(at, now)| at - now),
-            write_time: (reply.write_ms != 0).then(|| Duration::from_millis(reply.write_ms)),
-            longest_write: Duration::from_millis(reply.longest_write_ms),
-            access_file: reply.access_file,
+            clock_ahead_ms: clock_ahead_ms(reply.at_ms, now),
+            disk,
+            access_file: (reply.access_file != 0).then_some(reply.access_file),
             lacks_quorum: reply.lacks_quorum,
         }
     }
+}
+
+fn clock_ahead_ms(peer_time_ms: u64, now: WallTime) -> Option<i64> {
+    if peer_time_ms == 0 {
+        return None;
+    }
+    Some(i64::try_from(peer_time_ms).ok()? - i64::try_from(now.as_millis()).ok()?)
 }
 
 /// The latest report of each other member.
@@ -68,22 +89,32 @@ impl PeerReports {
         self.reports().get(&node).is_some_and(|report| report.lacks_quorum)
     }
 
-    /// Returns the longest of a member's latest writes, or zero if that is unknown.
+    /// Returns the longest of a member's latest writes. Callers add it to a timeout, so it is zero
+    /// if it is unknown.
     pub(crate) fn longest_write(&self, node: NodeId) -> Duration {
-        self.reports().get(&node).map(|report| report.longest_write).unwrap_or_default()
+        let disk = self.reports().get(&node).and_then(|report| report.disk);
+        disk.map_or(Duration::ZERO, |disk| disk.longest)
     }
 
-    /// Returns the time in which a majority of all members writes, this one included. A leader
-    /// needs no others. `time` reads the time of a member.
+    /// Returns the time within which a majority of the members has finished a write. A commit needs
+    /// only a majority, so slower members do not delay it.
+    ///
+    /// `own` is this node's time, and `time` selects the comparable time of another member.
     pub(crate) fn majority(
         &self,
         own: Duration,
-        time: impl Fn(&PeerReport) -> Duration,
+        time: impl Fn(WriteTimes) -> Duration,
     ) -> Duration {
-        let mut times: Vec<Duration> = self.reports().values().map(time).collect();
+        // A member that does not report its disk counts as fast, so it lengthens no timeout.
+        let mut times: Vec<Duration> =
+            self.reports().values().map(|it| it.disk.map_or(Duration::ZERO, &time)).collect();
         if times.is_empty() {
+            // We know of no other member whose writes we would wait for.
             return Duration::ZERO;
         }
+
+        // A majority of n members is n / 2 + 1, so the slowest member of the fastest majority has
+        // the index n / 2. For example, with times of 5, 6 and 900 ms the result is 6 ms.
         times.push(own);
         times.sort_unstable();
         times[times.len() / 2]
@@ -107,7 +138,7 @@ mod tests {
                 let reply = pb::RaftHelloReply { write_ms: *write_ms, ..Default::default() };
                 reports.note(NodeId(node), PeerReport::new(&reply, WallTime::from_millis(0)));
             }
-            reports.majority(ms(own), |report| report.write_time.unwrap_or_default())
+            reports.majority(ms(own), |disk| disk.shortest)
         };
         assert_eq!(majority(900, &[]), ms(0), "a single node waits for nobody");
         assert_eq!(majority(900, &[5, 6]), ms(6));

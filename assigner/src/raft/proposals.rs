@@ -80,10 +80,13 @@ impl Consensus {
         mut entry: Arc<LogEntry>,
     ) -> Result<ApplyResult, ProposeError> {
         check_size(&entry)?;
+
         let timings = self.node.raft.timings();
         let deadline = Instant::now() + timings.proposal_timeout;
-        // After this time, a leader is found or certainly missing.
+        // An election may be in progress, which this node may win. By this time, it has either
+        // found a leader or there is none.
         let search_deadline = (Instant::now() + self.node.raft.step_down_timeout()).min(deadline);
+
         loop {
             let raft = self.node.raft.current().filter(|raft| !self.is_unnamed(raft));
             let forward = match raft {
@@ -91,6 +94,10 @@ impl Consensus {
                 Some(raft) => {
                     self.add_origin(&mut entry, by.as_ref());
                     let response = timeout_at(deadline, raft.client_write(entry.clone())).await;
+
+                    // Only the reply that this node is not the leader allows another attempt. After
+                    // a timeout or any other error, the entry may still be committed, and a retry
+                    // could apply it twice.
                     match response.map_err(|_| ProposeError::Unknown)? {
                         Ok(response) => {
                             return Ok(response.data.expect("every command has a result")?);
@@ -103,6 +110,7 @@ impl Consensus {
                     }
                 }
             };
+
             if self.has_ended() {
                 return Err(ProposeError::Stopped);
             }
@@ -114,8 +122,12 @@ impl Consensus {
         }
     }
 
-    /// Proposes a command of the leader of `term`, in that term and no later one. In between
-    /// another node may have led, with other knowledge. There is no retry.
+    /// Proposes a command that this node decided as the leader of `term`. It is written only in
+    /// that term, and is not retried.
+    ///
+    /// If this node was deposed and elected again, another leader may have granted renewals in
+    /// between. A decision from the earlier term, such as that a lease is over, could then be
+    /// wrong.
     pub async fn propose_in(
         &self,
         term: u64,
@@ -124,6 +136,7 @@ impl Consensus {
         let mut entry = Arc::new(LogEntry::from(command));
         check_size(&entry)?;
         self.add_origin(&mut entry, None);
+
         let raft = self.node.raft.current().ok_or(ProposeError::NotLeader { leader: None })?;
         let leader = LeaderId::new(term, raft.metrics().borrow_watched().id);
         let (responder, receiver) = ProgressResponder::complete_only();
@@ -131,6 +144,7 @@ impl Consensus {
         if write.await.is_err() {
             return Err(self.interruption());
         }
+
         match timeout(self.node.raft.timings().proposal_timeout, receiver).await {
             Err(_) => Err(ProposeError::Unknown),
             Ok(Err(_)) => Err(self.interruption()),
@@ -153,10 +167,14 @@ impl Consensus {
     /// than the call.
     pub async fn confirm_leadership(&self) -> Result<(), ProposeError> {
         let raft = self.node.raft.current().ok_or(ProposeError::NotLeader { leader: None })?;
+
+        // `ReadIndex` asks a quorum each time. Raft's own leader lease would be cheaper, but would
+        // add another assumption about clocks to the leases of tasks.
         let read = LinearizerOption::from(ReadPolicy::ReadIndex)
             .with_wait_timeout(self.node.raft.step_down_timeout());
         let confirmation =
             timeout(self.node.raft.timings().proposal_timeout, raft.ensure_linearizable(read));
+
         match confirmation.await {
             Err(_) => Err(ProposeError::Unknown),
             Ok(Ok(_)) => Ok(()),
@@ -170,8 +188,7 @@ impl Consensus {
         }
     }
 
-    /// Adds the origin to an entry, if every member can read it. A new cluster says so only once it
-    /// has its identity.
+    /// Adds the time and the operator to an entry, once every member supports that feature.
     fn add_origin(&self, entry: &mut Arc<LogEntry>, by: Option<&Operator>) {
         if entry.origin.is_none() && self.node.state.get().has(Feature::Origins) {
             let origin = EntryOrigin { at: wall_time(), by: by.cloned() };

@@ -147,7 +147,7 @@ impl RaftRunner {
     /// peer, and a slow disk.
     fn majority_reply_time(&self) -> Duration {
         let own = self.log.writer().write_time();
-        let write = self.peer_reports.majority(own, |report| report.write_time.unwrap_or_default());
+        let write = self.peer_reports.majority(own, |disk| disk.shortest);
         self.dialer.round_trips().farthest() + if_slow(write)
     }
 
@@ -173,7 +173,7 @@ impl RaftRunner {
     /// fast.
     pub(crate) fn slow_write_time(&self) -> Duration {
         let own = self.log.writer().longest_write();
-        if_slow(self.peer_reports.majority(own, |report| report.longest_write))
+        if_slow(self.peer_reports.majority(own, |disk| disk.longest))
     }
 
     /// Returns true if the peers answer so much faster or slower that this node needs other

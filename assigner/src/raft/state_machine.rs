@@ -6,8 +6,8 @@
 //! state of many jobs is not copied for every command.
 //!
 //! The listener is a function, called in the order of the log, from the one task that applies
-//! commands. It must be quick and must not wait. It is the distributor's hub, and only puts a delta
-//! into the single slot of each watcher. So no queue can grow between Raft and the hub.
+//! commands. It must be quick and must not wait. It publishes the change to the distributor's hub,
+//! which never waits for a watcher. So no queue can grow between Raft and the hub.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -163,16 +163,21 @@ impl StateMachine {
     ) -> Result<ApplyResult, CommandError> {
         let job = job_of(&entry.command).cloned();
         let entry = Arc::unwrap_or_clone(entry);
+
+        // The lock is released before the listener is called, so that readers never wait for it.
         let (result, assignment, flags, documents) = {
             let mut state = self.state.lock();
             let version = state.flags.version;
             let documents_version = state.documents.version;
+
+            // An incident describes a session that the command removes, so we read it first.
             let incident = SessionEnd::of(&entry, &state);
             self.state.incidents.record_last_report(&entry, &state);
             let result = Arc::make_mut(&mut state).apply(entry);
             if let Some(incident) = incident {
                 self.state.incidents.record(incident, &state);
             }
+
             let assignment =
                 job.as_ref().and_then(|job| state.jobs.get(job).map(|job| job.assignment.clone()));
             let flags = (state.flags.version != version).then(|| Arc::clone(&state.flags));
@@ -180,6 +185,7 @@ impl StateMachine {
                 .then(|| Arc::clone(&state.documents));
             (result, assignment, flags, documents)
         };
+
         if let Some(documents) = documents {
             self.notify(ApplyEvent::DocumentsChanged { documents });
         }
@@ -259,6 +265,8 @@ impl RaftStateMachine<Types> for BorrowedStateMachine {
                     None
                 }
             };
+
+            // The proposer is told last, so that it finds its change in the state and in the hub.
             self.applied = Some(entry.log_id);
             self.progress.send_replace(self.applied);
             if let Some(responder) = responder {
@@ -280,7 +288,11 @@ impl RaftStateMachine<Types> for BorrowedStateMachine {
             move || decode(&bytes)
         });
         let state = Arc::new(state.await.map_err(io::Error::other)??);
+
+        // The snapshot must be on disk before we use it, because Raft then discards the log that it
+        // replaces.
         self.snapshots.save(meta, snapshot).await?;
+
         *self.state.lock() = state.clone();
         self.state.incidents.retain_jobs(&state);
         self.applied = meta.last_log_id;

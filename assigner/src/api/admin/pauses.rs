@@ -1,4 +1,8 @@
-//! Pauses: their start, their end and their progress.
+//! The admin calls that start, end and list pauses. During a pause, proxies hold the requests in
+//! its scope instead of forwarding them.
+//!
+//! The pauses themselves are in the replicated state, so any node can list them. Their progress
+//! comes from the proxies' reports, which only the leader has.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,7 +10,7 @@ use std::time::Duration;
 
 use mandoline_access::caller::Caller;
 use mandoline_core::command::Command;
-use mandoline_core::pause_flags::{Pause, PauseId, PauseOrder, check_release};
+use mandoline_core::pause_flags::{PauseId, PauseOrder, check_release};
 use mandoline_core::pause_tracker::PauseProgress;
 use mandoline_core::state::{CommandError, CommandReply};
 use mandoline_proto::error::{WireError, need};
@@ -46,19 +50,26 @@ pub(super) async fn end(
     let pb::EndPauseRequest { id, over_ms } = *request.get_ref();
     let id = pause_id(id, "id")?;
     let over = over_ms.map(Duration::from_millis);
-    let checked = over.map_or(Ok(()), check_release);
-    checked.map_err(|error| WireError::new("over_ms", error))?;
+    if let Some(over) = over {
+        check_release(over).map_err(|error| WireError::new("over_ms", error))?;
+    }
+
     let by = operator_of(&request);
     let caller = Caller::of(request.extensions());
     at_leader!(context, request, end_pause, async {
         let state = context.consensus.state();
-        let known = state.flags.pauses.get(&id);
-        let scope = known.map(|pause| pb::Scope::from(&pause.order.scope));
+        let order = state.flags.pauses.get(&id).map(|pause| &pause.order);
+
+        // The permission depends on the scope of the pause, which the request does not contain. If
+        // we do not know the pause, only an administrator may go on.
+        let scope = order.map(|order| pb::Scope::from(&order.scope));
         require_for(&caller, of_pause(scope.as_ref()), "pause")?;
-        let known = known.map(|pause| pause.order.release_over);
-        // A new leader may not have applied the pause yet, so its release time is unknown here.
-        // Then the proposal finds out whether the pause exists.
-        let over = over.or(known).unwrap_or_default();
+
+        // An unknown pause is no error yet, because a new leader may not have applied it. The
+        // proposal finds out whether it exists.
+        let over = over.or_else(|| order.map(|order| order.release_over)).unwrap_or_default();
+
+        // While we hold the state, applying the command would have to copy it.
         drop(state);
         context.change(&by, Command::EndPause { id, over }).await?;
         Ok(pb::EndPauseReply {})
@@ -71,27 +82,35 @@ pub(super) async fn list(
     context: &AdminContext,
     request: Request<pb::ListPausesRequest>,
 ) -> Result<pb::ListPausesReply, Status> {
-    let wanted = request.get_ref().id;
+    // No pause has the id 0, which stands for all of them.
+    let wanted = match request.get_ref().id {
+        0 => None,
+        id => Some(PauseId(id)),
+    };
     let caller = Caller::of(request.extensions());
+
     let leader_reply = ask_leader!(context, LEADER_STATUS_TIMEOUT, request, list_pauses);
-    if let Some(known) = leader_reply.await? {
-        return Ok(known);
+    if let Some(reply) = leader_reply.await? {
+        return Ok(reply);
     }
+
+    // Either this node is the leader, or no leader has responded and we list what we know.
     let progress = progress_here(context).await;
     let flags = Arc::clone(&context.consensus.state().flags);
-    if wanted != 0 && !flags.pauses.contains_key(&PauseId(wanted)) {
-        return Err(refused(&CommandError::NoSuchPause(PauseId(wanted))));
+    if let Some(id) = wanted
+        && !flags.pauses.contains_key(&id)
+    {
+        return Err(refused(&CommandError::NoSuchPause(id)));
     }
-    let is_wanted =
-        |pause: &&Pause| (wanted == 0 || pause.id.0 == wanted) && sees_pause(&caller, pause);
-    let status = |pause: &Pause| pb::PauseStatus {
-        pause: Some(pause.into()),
-        progress: progress.get(&pause.id).map(pause_progress),
-    };
-    Ok(pb::ListPausesReply {
-        version: Some(flags.version.into()),
-        pauses: flags.pauses.values().filter(is_wanted).map(status).collect(),
-    })
+
+    let mut pauses = Vec::new();
+    for pause in flags.pauses.values() {
+        if wanted.is_none_or(|id| id == pause.id) && sees_pause(&caller, pause) {
+            let progress = progress.get(&pause.id).map(pause_progress);
+            pauses.push(pb::PauseStatus { pause: Some(pause.into()), progress });
+        }
+    }
+    Ok(pb::ListPausesReply { version: Some(flags.version.into()), pauses })
 }
 
 /// Returns the progress of all pauses if this node leads, because proxies report to the leader.
@@ -99,8 +118,10 @@ async fn progress_here(context: &AdminContext) -> BTreeMap<PauseId, PauseProgres
     if context.consensus.role().borrow().leader_term().is_none() {
         return BTreeMap::new();
     }
+
     let pauses = context.consensus.state().flags.pauses.keys().copied().collect();
     let progress = context.leader.progress(pauses).await;
+
     // A deposed leader has received no reports for a while, and would show all pauses as quiet.
     match context.consensus.confirm_leadership().await {
         Ok(()) => progress,
