@@ -15,6 +15,7 @@ pub(crate) mod service_holds;
 pub(crate) mod capacity;
 pub(crate) mod pause_registry;
 pub(crate) mod worker_queues;
+pub(crate) mod task_departures;
 pub(crate) mod owner_queue;
 pub(crate) mod in_flight;
 pub(crate) mod ended_pauses;

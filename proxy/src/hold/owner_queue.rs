@@ -5,9 +5,8 @@
 //! slices of the task have none for a second or more. The requests here had no effect yet or may be
 //! repeated, so they wait for the next assignment instead of failing.
 
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
 use std::rc::Rc;
-use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline::Clerk;
@@ -15,11 +14,11 @@ use mandoline::clerk::is_settled;
 use mandoline_core::assignment::Assignment;
 use mandoline_core::generation::Generation;
 use mandoline_core::key_hash::SliceKey;
-use mandoline_core::reload::share_process;
-use mandoline_core::task::{SessionId, Task};
+use mandoline_core::task::SessionId;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
+use crate::hold::task_departures::TaskDepartures;
 use crate::hold::worker_queues::{BoundedQueue, ReleaseSignal, WorkerQueues};
 
 /// The longest wait for a new owner after the old one could not be reached. The leader takes up to
@@ -58,15 +57,8 @@ pub(crate) struct OwnerQueue {
     pub(crate) wait_max: Duration,
     wakeup: Rc<Notify>,
     is_retired: Cell<bool>,
-    // The latest assignment that this worker has applied.
-    newest: RefCell<Option<Arc<Assignment>>>,
-    // Sessions that have ended while their process goes on in another one, after a reload or a
-    // lapse of its lease. That session may be answering the requests on their connections.
-    replaced: RefCell<Vec<Arc<Task>>>,
-    // Wakes requests in flight when a task has gone.
-    departures: Notify,
-    // The time at which the job lost its last task, while it has none.
-    all_tasks_lost_at: Cell<Option<Instant>>,
+    /// The tasks that have left the job. The loop in `run` keeps them up to date.
+    pub(crate) departures: TaskDepartures,
 }
 
 impl OwnerQueue {
@@ -79,10 +71,7 @@ impl OwnerQueue {
             wait_max,
             wakeup,
             is_retired: Cell::default(),
-            newest: RefCell::default(),
-            replaced: RefCell::default(),
-            departures: Notify::default(),
-            all_tasks_lost_at: Cell::default(),
+            departures: TaskDepartures::default(),
         }
     }
 
@@ -97,57 +86,13 @@ impl OwnerQueue {
         self.queue.waiting.borrow().last_with_key(key).copied()
     }
 
-    /// Waits until a task is no longer part of the job, because the leader declared it lost or it
-    /// left. The assignment `chosen_by` named the task.
-    ///
-    /// Call this as soon as the task is chosen. The task was in the worker's latest assignment
-    /// then, so its removal cannot be missed.
-    pub(crate) async fn task_gone(&self, session: SessionId, chosen_by: Generation) {
-        loop {
-            self.departures.notified().await;
-            let newest = self.newest.borrow();
-            let is_gone = |newest: &Arc<Assignment>| {
-                newest.generation >= chosen_by && !newest.tasks.contains_key(&session)
-            };
-            if newest.as_ref().is_some_and(is_gone) {
-                return;
-            }
-        }
-    }
-
     /// Returns true if a key without an owner will probably get one soon: the job has tasks, or had
     /// one a moment ago that may be restarting.
     pub(crate) fn expects_owner(&self) -> bool {
-        let has_tasks = |known: Arc<Assignment>| !known.tasks.is_empty();
-        let was_lately = |since: Instant| since.elapsed() < OWNER_WAIT;
-        self.clerk.assignment().is_some_and(has_tasks)
-            || self.newest.borrow().clone().is_some_and(has_tasks)
-            || self.all_tasks_lost_at.get().is_some_and(was_lately)
-    }
-
-    /// Applies an assignment, and wakes requests in flight if a task has gone. Calls `on_lease_end`
-    /// for tasks whose lease has ended.
-    fn apply_assignment(&self, newest: &Arc<Assignment>, on_lease_end: &impl Fn(SessionId)) {
-        let Some(before) = self.newest.replace(Some(Arc::clone(newest))) else { return };
-        match (before.tasks.is_empty(), newest.tasks.is_empty()) {
-            (false, true) => self.all_tasks_lost_at.set(Some(Instant::now())),
-            (_, false) => self.all_tasks_lost_at.set(None),
-            (true, true) => {}
-        }
-        let is_gone = |task: &&Arc<Task>| !newest.tasks.contains_key(&task.session);
-        let mut gone = before.tasks.values().filter(is_gone).peekable();
-        if gone.peek().is_none() {
-            return;
-        }
-        self.departures.notify_waiters();
-        if newest.is_exclusive() {
-            let mut replaced = self.replaced.borrow_mut();
-            replaced.extend(gone.cloned());
-            let has_ended = |task: &mut Arc<Task>| {
-                !newest.tasks.values().any(|other| share_process(&task.info, &other.info))
-            };
-            replaced.extract_if(.., has_ended).for_each(|task| on_lease_end(task.session));
-        }
+        // The clerk may know of a new task before this worker does. And if the clerk has just lost
+        // the last task, only the worker still knows that there was one.
+        self.clerk.assignment().is_some_and(|newest| !newest.tasks.is_empty())
+            || self.departures.had_tasks_within(OWNER_WAIT)
     }
 
     /// Releases requests once their key has an owner, until `retire` is called. Calls
@@ -158,19 +103,26 @@ impl OwnerQueue {
         loop {
             let newest = changes.borrow_and_update().clone();
             let due = newest.and_then(|newest| {
-                self.apply_assignment(&newest, &on_lease_end);
-                let is_ready = |key, awaited: &WaitCondition| awaited.is_met(&newest, key);
-                self.queue.release(Instant::now(), ReleaseSignal::Go, is_ready)
+                self.departures.follow(&newest, &on_lease_end);
+                self.release_ready(&newest)
             });
             if self.is_retired.get() {
                 return;
             }
+
             tokio::select! {
-                // Without the clerk's thread there are no more changes.
+                // A closed channel is always ready, so we stop polling it once the clerk has ended.
                 changed = changes.changed(), if is_source_open => is_source_open = changed.is_ok(),
                 () = self.wakeup.notified() => {}
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
             }
         }
+    }
+
+    /// Releases the next requests whose condition an assignment meets. They are released in steps,
+    /// so this returns the time of the next step if others remain.
+    fn release_ready(&self, newest: &Assignment) -> Option<Instant> {
+        let is_ready = |key, awaited: &WaitCondition| awaited.is_met(newest, key);
+        self.queue.release(Instant::now(), ReleaseSignal::Go, is_ready)
     }
 }

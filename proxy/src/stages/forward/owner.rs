@@ -314,7 +314,7 @@ impl OwnerSearch<'_> {
         tokio::select! {
             biased;
             outcome = result => return self.record_attempt_end(outcome),
-            () = queue.task_gone(target.session(), target.generation) => {}
+            () = queue.departures.task_gone(target.session(), target.generation) => {}
         }
 
         let retries = retries.after_loss(target.session(), request.is_idempotent());
