@@ -9,7 +9,10 @@ use bytes::{Buf, Bytes, BytesMut};
 
 use crate::event::{ConnectionError, Event, StreamError};
 use crate::flow::{ReceiveWindow, SendWindow, WINDOW_BYTES, WINDOW_MAX};
-use crate::frame::{self, ErrorCode, FrameHead, HEAD_BYTES, PAYLOAD_BYTES, PREFACE};
+use crate::frame::{
+    self, ErrorCode, Flags, FrameHead, FrameKind, HEAD_BYTES, PAYLOAD_BYTES, PREFACE, Setting,
+    StreamId,
+};
 use crate::head::PartialBlock;
 use crate::hpack::{Decoder, Encoder};
 use crate::stream::Stream;
@@ -46,9 +49,9 @@ pub struct Connection {
     pub(crate) output: BytesMut,
     pub(crate) encoder: Encoder,
     pub(crate) decoder: Decoder,
-    pub(crate) streams: BTreeMap<u32, Stream>,
+    pub(crate) streams: BTreeMap<StreamId, Stream>,
     // The newest stream that the client has opened.
-    pub(crate) last_stream_id: u32,
+    pub(crate) last_stream_id: StreamId,
     // The number of streams that are open in at least one direction.
     pub(crate) open_streams: usize,
     pub(crate) peer: PeerSettings,
@@ -61,7 +64,7 @@ pub struct Connection {
     owes_preface: bool,
     has_settings: bool,
     // Streams that this side has reset. Frames that were already in flight for them are not errors.
-    pub(crate) recent_resets: VecDeque<u32>,
+    pub(crate) recent_resets: VecDeque<StreamId>,
     pub(crate) flood: FloodCounters,
 }
 
@@ -103,7 +106,7 @@ impl Connection {
     pub fn client(scheme: &'static str, limits: ConnectionLimits) -> Self {
         let mut this = Self::new(Side::Client, scheme, limits);
         this.output.extend_from_slice(PREFACE);
-        this.send_settings(&[(frame::ENABLE_PUSH, 0)]);
+        this.send_settings(&[(Setting::ENABLE_PUSH, 0)]);
         this
     }
 
@@ -111,8 +114,8 @@ impl Connection {
     pub fn server(limits: ConnectionLimits) -> Self {
         let mut this = Self::new(Side::Server, "", limits);
         this.send_settings(&[
-            (frame::MAX_CONCURRENT_STREAMS, limits.streams),
-            (frame::ENABLE_CONNECT_PROTOCOL, 1),
+            (Setting::MAX_CONCURRENT_STREAMS, limits.streams),
+            (Setting::ENABLE_CONNECT_PROTOCOL, 1),
         ]);
         this
     }
@@ -125,7 +128,7 @@ impl Connection {
             encoder: Encoder::default(),
             decoder: Decoder::default(),
             streams: BTreeMap::new(),
-            last_stream_id: 0,
+            last_stream_id: StreamId::CONNECTION,
             open_streams: 0,
             peer: PeerSettings { max_streams: DEFAULT_MAX_STREAMS, initial_window: WINDOW_BYTES },
             send: SendWindow::new(WINDOW_BYTES),
@@ -147,16 +150,16 @@ impl Connection {
     }
 
     /// Sends the settings.
-    fn send_settings(&mut self, own: &[(u16, u32)]) {
+    fn send_settings(&mut self, own: &[(Setting, u32)]) {
         let header_bytes = u32::try_from(self.limits.header_bytes).unwrap_or(u32::MAX);
         let common = [
-            (frame::INITIAL_WINDOW_SIZE, self.limits.stream_window),
-            (frame::MAX_HEADER_LIST_SIZE, header_bytes),
+            (Setting::INITIAL_WINDOW_SIZE, self.limits.stream_window),
+            (Setting::MAX_HEADER_LIST_SIZE, header_bytes),
         ];
         frame::settings(&[own, &common].concat(), &mut self.output);
         let more = self.limits.connection_window.saturating_sub(WINDOW_BYTES);
         if more > 0 {
-            frame::frame(frame::WINDOW_UPDATE, 0, 0, &more.to_be_bytes(), &mut self.output);
+            frame::window_update(StreamId::CONNECTION, more, &mut self.output);
         }
     }
 
@@ -164,7 +167,7 @@ impl Connection {
     /// unparsed input.
     pub fn is_in_head(&self, buffer: &[u8]) -> bool {
         let is_cut = FrameHead::read(buffer)
-            .is_some_and(|head| matches!(head.kind, frame::HEADERS | frame::CONTINUATION));
+            .is_some_and(|head| matches!(head.kind, FrameKind::HEADERS | FrameKind::CONTINUATION));
         !self.has_settings || self.block.is_some() || is_cut
     }
 
@@ -207,7 +210,7 @@ impl Connection {
                 return Err(SIZE);
             }
             let owes_settings = self.side == Side::Server && !self.has_settings;
-            if owes_settings && (head.kind != frame::SETTINGS || head.has(frame::ACK)) {
+            if owes_settings && (head.kind != FrameKind::SETTINGS || head.has(Flags::ACK)) {
                 return Err(PROTOCOL);
             }
             if buffer.len() < HEAD_BYTES + head.length {
@@ -228,38 +231,38 @@ impl Connection {
             return self.continuation(block, head, &payload);
         }
         match head.kind {
-            frame::DATA => self.receive_data(head, payload),
-            frame::HEADERS => self.begin_block(head, payload),
-            frame::PRIORITY_FRAME if head.length != 5 => Err(SIZE),
-            frame::PRIORITY_FRAME if head.stream == 0 => Err(PROTOCOL),
-            frame::PRIORITY_FRAME => {
+            FrameKind::DATA => self.receive_data(head, payload),
+            FrameKind::HEADERS => self.begin_block(head, payload),
+            FrameKind::PRIORITY if head.length != 5 => Err(SIZE),
+            FrameKind::PRIORITY if head.stream == StreamId::CONNECTION => Err(PROTOCOL),
+            FrameKind::PRIORITY => {
                 self.flood.empty += 1;
-                if payload.get_u32() & WINDOW_MAX == head.stream {
+                if StreamId::from_wire(payload.get_u32()) == head.stream {
                     self.fail(head.stream, StreamError::Protocol);
                 }
                 Ok(())
             }
-            frame::RST_STREAM if head.length != 4 => Err(SIZE),
-            frame::RST_STREAM if self.is_idle(head.stream) => Err(PROTOCOL),
-            frame::RST_STREAM => {
+            FrameKind::RST_STREAM if head.length != 4 => Err(SIZE),
+            FrameKind::RST_STREAM if self.is_idle(head.stream) => Err(PROTOCOL),
+            FrameKind::RST_STREAM => {
                 self.fail(head.stream, StreamError::Reset(ErrorCode(payload.get_u32())));
                 self.count_reset()
             }
-            frame::SETTINGS => self.receive_settings(head, payload),
-            frame::PING if head.length != 8 => Err(SIZE),
-            frame::PING if head.stream != 0 => Err(PROTOCOL),
-            frame::PING if head.has(frame::ACK) => {
+            FrameKind::SETTINGS => self.receive_settings(head, payload),
+            FrameKind::PING if head.length != 8 => Err(SIZE),
+            FrameKind::PING if head.stream != StreamId::CONNECTION => Err(PROTOCOL),
+            FrameKind::PING if head.has(Flags::ACK) => {
                 if payload[..] == SHUTDOWN_PING[..] {
                     self.leave(ErrorCode::NO_ERROR);
                 }
                 Ok(())
             }
-            frame::PING => self.acknowledge(frame::PING, &payload),
-            frame::GOAWAY if head.stream != 0 => Err(PROTOCOL),
-            frame::GOAWAY => self.receive_goaway(payload),
-            frame::WINDOW_UPDATE => self.receive_window_update(head, payload),
+            FrameKind::PING => self.acknowledge(FrameKind::PING, &payload),
+            FrameKind::GOAWAY if head.stream != StreamId::CONNECTION => Err(PROTOCOL),
+            FrameKind::GOAWAY => self.receive_goaway(payload),
+            FrameKind::WINDOW_UPDATE => self.receive_window_update(head, payload),
             // Push is never enabled, and a continuation has to follow its block.
-            frame::PUSH_PROMISE | frame::CONTINUATION => Err(PROTOCOL),
+            FrameKind::PUSH_PROMISE | FrameKind::CONTINUATION => Err(PROTOCOL),
             // Unknown frame types are ignored (RFC 9113, 4.1).
             _ => {
                 self.flood.empty += 1;
@@ -269,13 +272,13 @@ impl Connection {
     }
 
     /// Returns true if a stream was never opened.
-    pub(crate) const fn is_idle(&self, id: u32) -> bool {
+    pub(crate) fn is_idle(&self, id: StreamId) -> bool {
         // A server ignores new streams after its `GOAWAY`.
-        id.is_multiple_of(2) || (id > self.last_stream_id && !self.has_sent_goaway())
+        !id.is_client_initiated() || (id > self.last_stream_id && !self.has_sent_goaway())
     }
 
     /// Ends a stream early.
-    pub(crate) fn fail(&mut self, id: u32, error: StreamError) {
+    pub(crate) fn fail(&mut self, id: StreamId, error: StreamError) {
         let reason = error.reason();
         let Some(stream) = self.streams.get_mut(&id) else {
             if let Some(reason) = reason {
@@ -312,7 +315,7 @@ impl Connection {
     }
 
     /// Returns true if frames for a stream that is gone may have been in flight when it ended.
-    pub(crate) fn may_come_late(&self, id: u32) -> bool {
+    pub(crate) fn may_come_late(&self, id: StreamId) -> bool {
         self.side == Side::Client
             || self.recent_resets.contains(&id)
             || (self.has_sent_goaway() && id > self.last_stream_id)
@@ -331,10 +334,10 @@ impl Connection {
             return Err(FLOW);
         }
         let data = unpadded(head, &mut payload)?;
-        let is_end = head.has(frame::END_STREAM);
+        let is_end = head.has(Flags::END_STREAM);
         self.flood.empty += u32::from(data.is_empty() && !is_end);
         let Some(stream) = self.streams.get_mut(&head.stream) else {
-            self.receive.take(length, 0, &mut self.output);
+            self.receive.take(length, StreamId::CONNECTION, &mut self.output);
             return if self.may_come_late(head.stream) {
                 Ok(())
             } else {
@@ -350,7 +353,7 @@ impl Connection {
             (!stream.receive_data(data.len(), is_end)).then_some(StreamError::Body)
         };
         if let Some(error) = error {
-            self.receive.take(length, 0, &mut self.output);
+            self.receive.take(length, StreamId::CONNECTION, &mut self.output);
             if !(error == StreamError::Closed && self.may_come_late(head.stream)) {
                 self.fail(head.stream, error);
             }
@@ -359,7 +362,7 @@ impl Connection {
         let token = stream.token;
         let padding = length - u32::try_from(data.len()).map_err(|_| SIZE)?;
         if padding > 0 {
-            self.receive.take(padding, 0, &mut self.output);
+            self.receive.take(padding, StreamId::CONNECTION, &mut self.output);
             stream.receive.take(padding, head.stream, &mut self.output);
         }
         if is_end {
@@ -375,24 +378,24 @@ impl Connection {
         head: FrameHead,
         mut payload: Bytes,
     ) -> Result<(), ConnectionError> {
-        if head.stream != 0 {
+        if head.stream != StreamId::CONNECTION {
             return Err(PROTOCOL);
         }
-        if !payload.len().is_multiple_of(6) || (head.has(frame::ACK) && !payload.is_empty()) {
+        if !payload.len().is_multiple_of(6) || (head.has(Flags::ACK) && !payload.is_empty()) {
             return Err(SIZE);
         }
         self.flood.empty += 1;
         self.has_settings = true;
-        if head.has(frame::ACK) {
+        if head.has(Flags::ACK) {
             return Ok(());
         }
 
         while payload.has_remaining() {
-            let setting = payload.get_u16();
+            let setting = Setting(payload.get_u16());
             let value = payload.get_u32();
             match setting {
-                frame::MAX_CONCURRENT_STREAMS => self.peer.max_streams = value as usize,
-                frame::INITIAL_WINDOW_SIZE => {
+                Setting::MAX_CONCURRENT_STREAMS => self.peer.max_streams = value as usize,
+                Setting::INITIAL_WINDOW_SIZE => {
                     let increment = i64::from(value) - i64::from(self.peer.initial_window);
                     self.peer.initial_window = value;
                     let fits = self.streams.values_mut().all(|stream| stream.send.grow(increment));
@@ -400,29 +403,29 @@ impl Connection {
                         return Err(FLOW);
                     }
                 }
-                frame::ENABLE_PUSH if value > 1 => return Err(PROTOCOL),
+                Setting::ENABLE_PUSH if value > 1 => return Err(PROTOCOL),
                 // The value is checked but not used, because frames above the default size would
                 // delay other streams.
-                frame::MAX_FRAME_SIZE if !(16_384..1 << 24).contains(&value) => {
+                Setting::MAX_FRAME_SIZE if !(16_384..1 << 24).contains(&value) => {
                     return Err(PROTOCOL);
                 }
                 _ => {}
             }
         }
         self.events.push_back(Event::SendCapacity);
-        self.acknowledge(frame::SETTINGS, b"")
+        self.acknowledge(FrameKind::SETTINGS, b"")
     }
 
-    fn acknowledge(&mut self, kind: u8, payload: &[u8]) -> Result<(), ConnectionError> {
+    fn acknowledge(&mut self, kind: FrameKind, payload: &[u8]) -> Result<(), ConnectionError> {
         self.flood.empty += 1;
         self.flood.queued_acks =
             if self.output.is_empty() { 1 } else { self.flood.queued_acks + 1 };
-        frame::frame(kind, frame::ACK, 0, payload, &mut self.output);
+        frame::write(kind, Flags::ACK, StreamId::CONNECTION, payload, &mut self.output);
         if self.flood.queued_acks > QUEUED_ACKS_MAX { Err(CALM) } else { Ok(()) }
     }
 
     fn receive_goaway(&mut self, mut payload: Bytes) -> Result<(), ConnectionError> {
-        let last = payload.try_get_u32().map_err(|_| SIZE)? & WINDOW_MAX;
+        let last = StreamId::from_wire(payload.try_get_u32().map_err(|_| SIZE)?);
         // A client that sends `GOAWAY` still waits for its responses.
         if self.side == Side::Client {
             self.is_leaving = true;
@@ -443,7 +446,7 @@ impl Connection {
             return Err(SIZE);
         }
         let increment = i64::from(payload.get_u32() & WINDOW_MAX);
-        if head.stream == 0 {
+        if head.stream == StreamId::CONNECTION {
             if increment == 0 {
                 return Err(PROTOCOL);
             }
@@ -466,7 +469,7 @@ impl Connection {
 
 /// Takes the padding off a payload.
 pub(crate) fn unpadded(head: FrameHead, payload: &mut Bytes) -> Result<Bytes, ConnectionError> {
-    if head.has(frame::PADDED) {
+    if head.has(Flags::PADDED) {
         let padding = usize::from(payload.try_get_u8().map_err(|_| SIZE)?);
         payload.truncate(payload.len().checked_sub(padding).ok_or(PROTOCOL)?);
     }

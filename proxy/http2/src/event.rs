@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use http::header::HeaderMap;
 
-use crate::frame::ErrorCode;
+use crate::frame::{ErrorCode, StreamId};
 use crate::head::{Http2HeadError, Http2RequestHead, Http2ResponseHead};
 
 /// An event that the peer's frames have caused.
@@ -15,7 +15,7 @@ pub enum Event {
     /// A request. The caller has to [accept](crate::connection::Connection::accept) it.
     Request {
         /// The stream identifier. The stream gets its token when the caller accepts it.
-        id: u32,
+        id: StreamId,
         /// The head, or `None` if it is too large.
         head: Option<Box<Http2RequestHead>>,
         /// True if there is no body.

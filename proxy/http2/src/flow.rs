@@ -2,7 +2,7 @@
 
 use bytes::BytesMut;
 
-use crate::frame::{WINDOW_UPDATE, frame};
+use crate::frame::{self, StreamId};
 
 /// The window of a new stream, and of a connection, unless a setting changes it.
 pub const WINDOW_BYTES: u32 = 65_535;
@@ -34,10 +34,10 @@ impl ReceiveWindow {
     }
 
     /// Counts consumed bytes, and writes a `WINDOW_UPDATE` once they reach the threshold.
-    pub fn take(&mut self, bytes: u32, stream: u32, to: &mut BytesMut) {
+    pub fn take(&mut self, bytes: u32, stream: StreamId, to: &mut BytesMut) {
         self.consumed += bytes;
         if self.consumed >= self.update_threshold.max(1) {
-            frame(WINDOW_UPDATE, 0, stream, &self.consumed.to_be_bytes(), to);
+            frame::window_update(stream, self.consumed, to);
             self.left += self.consumed;
             self.consumed = 0;
         }

@@ -6,6 +6,7 @@ use http::uri::{self, Authority, PathAndQuery, Scheme};
 use http::{Method, StatusCode, Uri};
 use mandoline_http1::head::spare_headers;
 
+use crate::frame::StreamId;
 use crate::hpack::{Field, Http2FieldName, Pseudo};
 
 /// The head of a response.
@@ -44,7 +45,7 @@ pub enum Http2HeadError {
 /// A header block that goes on in the next frame.
 #[derive(Debug)]
 pub(crate) struct PartialBlock {
-    pub(crate) stream: u32,
+    pub(crate) stream: StreamId,
     pub(crate) is_end: bool,
     pub(crate) bytes: BytesMut,
     pub(crate) frames: usize,

@@ -5,8 +5,7 @@ use bytes::{Buf, Bytes, BytesMut};
 
 use crate::connection::{CALM, Connection, PROTOCOL, SIZE, Side, unpadded};
 use crate::event::{ConnectionError, Event, StreamError};
-use crate::flow::WINDOW_MAX;
-use crate::frame::{self, ErrorCode, FrameHead};
+use crate::frame::{ErrorCode, Flags, FrameHead, FrameKind, StreamId};
 use crate::head::{Fields, Http2HeadError, PartialBlock};
 use crate::stream::Stream;
 
@@ -21,15 +20,15 @@ impl Connection {
     ) -> Result<(), ConnectionError> {
         self.flood.heads = self.flood.heads.saturating_add(1);
         let mut block = unpadded(head, &mut payload)?;
-        let is_end = head.has(frame::END_STREAM);
-        if head.has(frame::PRIORITY) {
-            let dependency = block.try_get_u32().map_err(|_| SIZE)? & WINDOW_MAX;
+        let is_end = head.has(Flags::END_STREAM);
+        if head.has(Flags::PRIORITY) {
+            let dependency = StreamId::from_wire(block.try_get_u32().map_err(|_| SIZE)?);
             block.try_get_u8().map_err(|_| SIZE)?;
             if dependency == head.stream {
                 return Err(PROTOCOL);
             }
         }
-        if head.has(frame::END_HEADERS) {
+        if head.has(Flags::END_HEADERS) {
             return self.headers(head.stream, block, is_end);
         }
         let bytes = BytesMut::from(&block[..]);
@@ -43,7 +42,7 @@ impl Connection {
         head: FrameHead,
         payload: &[u8],
     ) -> Result<(), ConnectionError> {
-        if head.kind != frame::CONTINUATION || head.stream != block.stream {
+        if head.kind != FrameKind::CONTINUATION || head.stream != block.stream {
             return Err(PROTOCOL);
         }
         block.bytes.extend_from_slice(payload);
@@ -52,19 +51,19 @@ impl Connection {
         if block.bytes.len() > max_bytes || block.frames > BLOCK_MAX_FRAMES {
             return Err(CALM);
         }
-        if head.has(frame::END_HEADERS) {
+        if head.has(Flags::END_HEADERS) {
             return self.headers(block.stream, block.bytes.freeze(), block.is_end);
         }
         self.block = Some(block);
         Ok(())
     }
 
-    fn headers(&mut self, id: u32, block: Bytes, is_end: bool) -> Result<(), ConnectionError> {
+    fn headers(&mut self, id: StreamId, block: Bytes, is_end: bool) -> Result<(), ConnectionError> {
         let mut fields = Fields::new(self.limits.header_bytes);
         let decoded = self.decoder.decode(&block, |field| fields.add(field));
         decoded.map_err(|_| ConnectionError(ErrorCode::COMPRESSION_ERROR))?;
         if self.is_idle(id) {
-            return if self.side == Side::Server && !id.is_multiple_of(2) {
+            return if self.side == Side::Server && id.is_client_initiated() {
                 self.request(id, fields, is_end);
                 Ok(())
             } else {
@@ -99,7 +98,7 @@ impl Connection {
     }
 
     /// Opens a stream for a request.
-    fn request(&mut self, id: u32, fields: Fields, is_end: bool) {
+    fn request(&mut self, id: StreamId, fields: Fields, is_end: bool) {
         self.last_stream_id = id;
         if self.open_streams >= self.limits.streams as usize {
             return self.write_reset(id, ErrorCode::REFUSED_STREAM);

@@ -5,8 +5,7 @@ use http::header::{self, HeaderMap, HeaderValue};
 use http::{Method, StatusCode, Uri};
 
 use crate::connection::{Connection, SHUTDOWN_PING, Side};
-use crate::flow::WINDOW_MAX;
-use crate::frame::{self, ErrorCode, PAYLOAD_BYTES};
+use crate::frame::{self, ErrorCode, Flags, FrameKind, PAYLOAD_BYTES, StreamId};
 use crate::head::path;
 use crate::stream::Stream;
 
@@ -21,7 +20,7 @@ impl Connection {
 
     /// Returns true if no more streams can be opened.
     pub const fn is_leaving(&self) -> bool {
-        self.is_leaving || self.last_stream_id >= WINDOW_MAX - 2
+        self.is_leaving || self.last_stream_id.0 >= StreamId::MAX.0 - 2
     }
 
     /// Returns the number of streams that may still be opened at this moment.
@@ -38,8 +37,11 @@ impl Connection {
         target: &Uri,
         headers: &HeaderMap,
         is_end: bool,
-    ) -> u32 {
-        let id = if self.last_stream_id == 0 { 1 } else { self.last_stream_id + 2 };
+    ) -> StreamId {
+        let id = match self.last_stream_id {
+            StreamId::CONNECTION => StreamId(1),
+            StreamId(last) => StreamId(last + 2),
+        };
         self.last_stream_id = id;
         self.open_streams += 1;
         let mut stream = Stream::new(token, self.peer.initial_window, self.limits.stream_window);
@@ -62,14 +64,14 @@ impl Connection {
     }
 
     /// Sets the token of a request's stream. Call this before the next read.
-    pub fn accept(&mut self, id: u32, token: usize) {
+    pub fn accept(&mut self, id: StreamId, token: usize) {
         if let Some(stream) = self.streams.get_mut(&id) {
             stream.token = token;
         }
     }
 
     /// Sends the head of a response, which may be an interim one.
-    pub fn respond(&mut self, id: u32, status: StatusCode, headers: &HeaderMap, is_end: bool) {
+    pub fn respond(&mut self, id: StreamId, status: StatusCode, headers: &HeaderMap, is_end: bool) {
         let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.is_send_closed) else {
             return;
         };
@@ -82,25 +84,25 @@ impl Connection {
     }
 
     /// Writes the encoded header block, in as many frames as it needs.
-    fn write_block(&mut self, stream: u32, is_end: bool) {
+    fn write_block(&mut self, stream: StreamId, is_end: bool) {
         let mut rest = self.encoder.block();
-        let mut kind = frame::HEADERS;
-        let mut flags = if is_end { frame::END_STREAM } else { 0 };
+        let mut kind = FrameKind::HEADERS;
+        let mut flags = if is_end { Flags::END_STREAM } else { Flags::NONE };
         loop {
             let (payload, next) = rest.split_at(rest.len().min(PAYLOAD_BYTES));
             if next.is_empty() {
-                flags |= frame::END_HEADERS;
-                return frame::frame(kind, flags, stream, payload, &mut self.output);
+                let flags = flags | Flags::END_HEADERS;
+                return frame::write(kind, flags, stream, payload, &mut self.output);
             }
-            frame::frame(kind, flags, stream, payload, &mut self.output);
+            frame::write(kind, flags, stream, payload, &mut self.output);
             rest = next;
-            kind = frame::CONTINUATION;
-            flags = 0;
+            kind = FrameKind::CONTINUATION;
+            flags = Flags::NONE;
         }
     }
 
     /// Returns the number of bytes that the other side lets a stream send at this moment.
-    pub fn send_window(&self, id: u32) -> usize {
+    pub fn send_window(&self, id: StreamId) -> usize {
         // Data for a closed stream is discarded, so the stream sets no limit.
         let window = self.streams.get(&id).map_or(usize::MAX, |stream| stream.send.left());
         window.min(self.send.left())
@@ -108,7 +110,7 @@ impl Connection {
 
     /// Sends as much of a piece of a body as the other side allows, and removes those bytes from
     /// `data`. `is_end` is true for the last piece.
-    pub fn send(&mut self, id: u32, data: &mut Bytes, is_end: bool) {
+    pub fn send(&mut self, id: StreamId, data: &mut Bytes, is_end: bool) {
         let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.is_send_closed) else {
             // The other side wants no more of it.
             return data.clear();
@@ -120,9 +122,9 @@ impl Connection {
                 return;
             }
             let is_last = is_end && length == data.len();
-            let flags = if is_last { frame::END_STREAM } else { 0 };
+            let flags = if is_last { Flags::END_STREAM } else { Flags::NONE };
             if length > 0 || is_last {
-                frame::frame(frame::DATA, flags, id, &data[..length], &mut self.output);
+                frame::write(FrameKind::DATA, flags, id, &data[..length], &mut self.output);
             }
             stream.send.send(length);
             self.send.send(length);
@@ -138,7 +140,7 @@ impl Connection {
     }
 
     /// Sends trailers, which end a body.
-    pub fn send_trailers(&mut self, id: u32, trailers: &HeaderMap) {
+    pub fn send_trailers(&mut self, id: StreamId, trailers: &HeaderMap) {
         let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.is_send_closed) else {
             return;
         };
@@ -150,9 +152,9 @@ impl Connection {
     }
 
     /// Lets the other side send more, after the reader of a body has consumed `bytes`.
-    pub fn take(&mut self, id: u32, bytes: usize) {
+    pub fn take(&mut self, id: StreamId, bytes: usize) {
         let bytes = u32::try_from(bytes).expect("a frame is short");
-        self.receive.take(bytes, 0, &mut self.output);
+        self.receive.take(bytes, StreamId::CONNECTION, &mut self.output);
         if let Some(stream) = self.streams.get_mut(&id).filter(|stream| !stream.is_receive_closed) {
             stream.receive.take(bytes, id, &mut self.output);
         }
@@ -160,8 +162,9 @@ impl Connection {
 
     /// Removes a stream. If it is still open, resets it with `reason`, or by default with `CANCEL`
     /// or `NO_ERROR`. `untaken` is the number of received bytes that the caller has not consumed.
-    pub fn close(&mut self, id: u32, untaken: usize, reason: Option<ErrorCode>) {
-        self.receive.take(u32::try_from(untaken).unwrap_or(u32::MAX), 0, &mut self.output);
+    pub fn close(&mut self, id: StreamId, untaken: usize, reason: Option<ErrorCode>) {
+        let untaken = u32::try_from(untaken).unwrap_or(u32::MAX);
+        self.receive.take(untaken, StreamId::CONNECTION, &mut self.output);
         let Some(stream) = self.streams.remove(&id) else { return };
         if !(stream.is_send_closed && stream.is_receive_closed) {
             self.open_streams -= 1;
@@ -174,31 +177,27 @@ impl Connection {
 
     /// Sends a `PING` to check that the peer is alive.
     pub fn ping(&mut self) {
-        frame::frame(frame::PING, 0, 0, b"are you?", &mut self.output);
+        frame::ping(b"are you?", &mut self.output);
     }
 
     /// Begins a graceful shutdown: asks the client to open no more streams. New streams are
     /// accepted until the client acknowledges that.
     pub fn graceful_shutdown(&mut self) {
         if !self.is_leaving {
-            self.write_goaway(WINDOW_MAX, ErrorCode::NO_ERROR);
-            frame::frame(frame::PING, 0, 0, SHUTDOWN_PING, &mut self.output);
+            frame::goaway(StreamId::MAX, ErrorCode::NO_ERROR, &mut self.output);
+            frame::ping(SHUTDOWN_PING, &mut self.output);
         }
     }
 
     /// Sends `GOAWAY`. The caller closes the socket when the open streams have ended.
     pub fn leave(&mut self, reason: ErrorCode) {
         self.is_leaving = true;
-        self.write_goaway(if self.side == Side::Server { self.last_stream_id } else { 0 }, reason);
-    }
-
-    fn write_goaway(&mut self, last: u32, reason: ErrorCode) {
-        let payload = u64::from(last) << 32 | u64::from(reason.0);
-        frame::frame(frame::GOAWAY, 0, 0, &payload.to_be_bytes(), &mut self.output);
+        let last = if self.side == Side::Server { self.last_stream_id } else { StreamId(0) };
+        frame::goaway(last, reason, &mut self.output);
     }
 
     /// Sends `RST_STREAM`, which closes a stream in both directions.
-    pub(crate) fn write_reset(&mut self, id: u32, reason: ErrorCode) {
+    pub(crate) fn write_reset(&mut self, id: StreamId, reason: ErrorCode) {
         frame::reset(id, reason, &mut self.output);
         if self.side == Side::Server {
             if self.recent_resets.len() == RECENT_RESETS_MAX {

@@ -16,7 +16,7 @@ use http_body::{Frame, SizeHint};
 use mandoline_http1::framing::content_length;
 use mandoline_http2::connection::Connection;
 use mandoline_http2::event::{ConnectionError, Event, StreamError};
-use mandoline_http2::frame::ErrorCode;
+use mandoline_http2::frame::{ErrorCode, StreamId};
 use mandoline_http2::head::Http2ResponseHead;
 use slab::Slab;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -244,7 +244,7 @@ pub(crate) async fn close_connection(
 pub(crate) struct StreamHandle {
     pub(crate) streams: Rc<RefCell<Streams>>,
     pub(crate) token: usize,
-    pub(crate) id: u32,
+    pub(crate) id: StreamId,
 }
 
 impl StreamHandle {

@@ -10,7 +10,7 @@ use futures_util::future::{BoxFuture, join_all};
 use http::{HeaderMap, HeaderValue, Response};
 use http_body::Frame;
 use http_body_util::{BodyExt, StreamBody};
-use mandoline_http2::frame::{self, FrameHead, HEAD_BYTES};
+use mandoline_http2::frame::{self, Flags, FrameHead, FrameKind, HEAD_BYTES, StreamId};
 use mandoline_upstream::transport::{UpstreamProtocol, UpstreamTransport};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -192,12 +192,24 @@ async fn answer_badly(mut stream: TcpStream) {
             && received.len() >= HEAD_BYTES + head.length
         {
             received.advance(HEAD_BYTES + head.length);
-            requests += usize::from(head.kind == frame::HEADERS);
-            if requests == 2 && head.kind == frame::HEADERS {
-                let flags = frame::END_HEADERS | frame::END_STREAM;
+            requests += usize::from(head.kind == FrameKind::HEADERS);
+            if requests == 2 && head.kind == FrameKind::HEADERS {
+                let flags = Flags::END_HEADERS | Flags::END_STREAM;
                 // `:status: 200`, and a header in capitals that is kept for later.
-                frame::frame(frame::HEADERS, flags, 3, b"\x88\x40\x01X\x01y", &mut responses);
-                frame::frame(frame::HEADERS, flags, 1, b"\x88\x40\x01x\x01y", &mut responses);
+                frame::write(
+                    FrameKind::HEADERS,
+                    flags,
+                    StreamId(3),
+                    b"\x88\x40\x01X\x01y",
+                    &mut responses,
+                );
+                frame::write(
+                    FrameKind::HEADERS,
+                    flags,
+                    StreamId(1),
+                    b"\x88\x40\x01x\x01y",
+                    &mut responses,
+                );
             }
         }
         stream.write_all_buf(&mut responses).await.unwrap();

@@ -12,7 +12,7 @@ use http::{Method, StatusCode, Uri};
 use mandoline_http1::framing::content_length;
 use mandoline_http2::connection::{Connection, ConnectionLimits};
 use mandoline_http2::event::Event;
-use mandoline_http2::frame::{self, PREFACE};
+use mandoline_http2::frame::{self, Flags, FrameKind, PREFACE, StreamId};
 use tokio::io;
 
 use crate::common::{block_on, pieces};
@@ -38,13 +38,14 @@ fn frames(mut input: &[u8]) -> BytesMut {
     while let Some(&[length, kind, flags, stream]) = input.split_off(..4)
         && let Some(payload) = input.split_off(..usize::from(length))
     {
-        frame::frame(kind, flags, stream.into(), payload, &mut frames);
+        let stream = StreamId(stream.into());
+        frame::write(FrameKind(kind), Flags(flags), stream, payload, &mut frames);
     }
     frames
 }
 
 /// The heads of requests, by stream.
-type Requests = BTreeMap<u32, (Method, Uri, HeaderMap)>;
+type Requests = BTreeMap<StreamId, (Method, Uri, HeaderMap)>;
 
 /// Acts as a server. It answers every second request at once, and leaves the others open.
 fn serve<'a>(pieces: impl Iterator<Item = &'a [u8]>) -> Requests {
@@ -60,12 +61,12 @@ fn serve<'a>(pieces: impl Iterator<Item = &'a [u8]>) -> Requests {
                 streams.follow(event, &mut server);
                 continue;
             };
-            assert!(requests.keys().all(|earlier| *earlier < id), "stream {id} is not new");
-            server.accept(id, id as usize);
+            assert!(requests.keys().all(|earlier| *earlier < id), "{id:?} is not new");
+            server.accept(id, id.0 as usize);
             let length = head.as_ref().and_then(|head| stated_length(&head.headers));
-            streams.set(id as usize, Stage::Body { remaining: length }, is_end);
+            streams.set(id.0 as usize, Stage::Body { remaining: length }, is_end);
             requests.extend(head.map(|head| (id, (head.method, head.target, head.headers))));
-            if id % 4 == 1 {
+            if id.0 % 4 == 1 {
                 server.respond(id, StatusCode::OK, &HeaderMap::new(), false);
                 server.send(id, &mut Bytes::from_static(b"answer"), true);
             }
@@ -90,7 +91,7 @@ fn call(from_server: &[u8]) -> bool {
         streams.follow(event, &mut client);
     }
     for id in [1, 3, 5] {
-        client.close(id, 0, None);
+        client.close(StreamId(id), 0, None);
     }
     has_response
 }
@@ -129,12 +130,12 @@ impl Streams {
                 let subtract =
                     |remaining: u64| remaining.checked_sub(data.len() as u64).expect("a long body");
                 self.set(token, Stage::Body { remaining: remaining.map(subtract) }, is_end);
-                connection.take(token as u32, data.len());
+                connection.take(StreamId(token as u32), data.len());
             }
             Event::Trailers { token, .. } => self.set(token, self.0[&token], true),
             Event::Ended { token, .. } => {
                 self.set(token, Stage::Closed, false);
-                connection.close(token as u32, 0, None);
+                connection.close(StreamId(token as u32), 0, None);
             }
             Event::SendCapacity => {}
         }
@@ -160,7 +161,8 @@ async fn requests_by_h2(input: &[u8]) -> Requests {
     let Ok(mut server) = handshake.await else { return requests };
     while let Some(Ok((request, response))) = server.accept().await {
         let (head, _) = request.into_parts();
-        requests.insert(response.stream_id().as_u32(), (head.method, head.uri, head.headers));
+        let id = StreamId(response.stream_id().as_u32());
+        requests.insert(id, (head.method, head.uri, head.headers));
     }
     requests
 }

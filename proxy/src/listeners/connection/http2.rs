@@ -22,7 +22,7 @@ use std::time::Duration;
 use bytes::BytesMut;
 use mandoline_http2::connection::{Connection, ConnectionLimits};
 use mandoline_http2::event::{ConnectionError, Event};
-use mandoline_http2::frame::ErrorCode;
+use mandoline_http2::frame::{ErrorCode, StreamId};
 use mandoline_http2::head::Http2RequestHead;
 use tokio::time::Instant;
 use tracing::debug;
@@ -217,7 +217,7 @@ impl Http2Driver {
         &self,
         streams: &mut Streams,
         now: Instant,
-        id: u32,
+        id: StreamId,
         head: Option<Box<Http2RequestHead>>,
         is_end: bool,
     ) {

@@ -36,11 +36,11 @@ fn head(stream: u32, fields: &[(&str, &[u8])], to: &mut BytesMut) {
             block.put_slice(text);
         }
     }
-    frame::frame(frame::HEADERS, frame::END_HEADERS, stream, &block, to);
+    frame::write(FrameKind::HEADERS, Flags::END_HEADERS, StreamId(stream), &block, to);
 }
 
 fn data(stream: u32, data: &[u8], to: &mut BytesMut) {
-    frame::frame(frame::DATA, frame::END_STREAM, stream, data, to);
+    frame::write(FrameKind::DATA, Flags::END_STREAM, StreamId(stream), data, to);
 }
 
 fn read(client: &mut Connection, buffer: &mut BytesMut) -> Result<Vec<String>, ConnectionError> {
@@ -52,12 +52,12 @@ fn read(client: &mut Connection, buffer: &mut BytesMut) -> Result<Vec<String>, C
 }
 
 /// Returns the types and streams of the frames that wait to be written.
-fn written(client: &mut Connection) -> Vec<(u8, u32)> {
+fn written(client: &mut Connection) -> Vec<(FrameKind, u32)> {
     let output = client.output();
     let mut frames = Vec::new();
     while let Some(head) = FrameHead::read(output) {
         output.advance(HEAD_BYTES + head.length);
-        frames.push((head.kind, head.stream));
+        frames.push((head.kind, head.stream.0));
     }
     frames
 }
@@ -80,10 +80,10 @@ fn a_malformed_response_ends_its_own_stream_and_the_next_can_refer_to_its_fields
         data(1, b"ignored", &mut buffer);
         // The newest entry of the table has index 62.
         let block = [0x88, 0x80 | 62];
-        frame::frame(
-            frame::HEADERS,
-            frame::END_HEADERS | frame::END_STREAM,
-            3,
+        frame::write(
+            FrameKind::HEADERS,
+            Flags::END_HEADERS | Flags::END_STREAM,
+            StreamId(3),
             &block,
             &mut buffer,
         );
@@ -91,7 +91,7 @@ fn a_malformed_response_ends_its_own_stream_and_the_next_can_refer_to_its_fields
         assert_eq!(events.len(), 2, "{events:?}");
         assert_eq!(events[0], "Ended { token: 0, error: Head(Malformed) }", "{bad:?}");
         assert!(events[1].contains("token: 1") && events[1].contains("\"x-after\": \"kept\""));
-        assert_eq!(written(&mut client), [(frame::RST_STREAM, 1)]);
+        assert_eq!(written(&mut client), [(FrameKind::RST_STREAM, 1)]);
     }
 }
 
@@ -116,14 +116,17 @@ fn a_server_may_send_what_was_taken_and_no_more() {
     let mut buffer = BytesMut::new();
     let full = [b'x'; 1000];
     head(1, &[(":status", b"200")], &mut buffer);
-    frame::frame(frame::DATA, 0, 1, &full, &mut buffer);
+    frame::write(FrameKind::DATA, Flags::NONE, StreamId(1), &full, &mut buffer);
     assert_eq!(read(&mut client, &mut buffer).unwrap().len(), 2);
-    client.take(1, 499);
+    client.take(StreamId(1), 499);
     assert_eq!(written(&mut client), []);
-    client.take(1, 1);
-    assert_eq!(written(&mut client), [(frame::WINDOW_UPDATE, 0), (frame::WINDOW_UPDATE, 1)]);
-    frame::frame(frame::DATA, 0, 1, &full[..500], &mut buffer);
-    frame::frame(frame::DATA, 0, 1, b"x", &mut buffer);
+    client.take(StreamId(1), 1);
+    assert_eq!(
+        written(&mut client),
+        [(FrameKind::WINDOW_UPDATE, 0), (FrameKind::WINDOW_UPDATE, 1)]
+    );
+    frame::write(FrameKind::DATA, Flags::NONE, StreamId(1), &full[..500], &mut buffer);
+    frame::write(FrameKind::DATA, Flags::NONE, StreamId(1), b"x", &mut buffer);
     let events = read(&mut client, &mut buffer).unwrap();
     assert!(events[0].starts_with("Data"), "{events:?}");
     assert_eq!(events[1], "Ended { token: 0, error: Window }");
@@ -134,7 +137,7 @@ fn a_client_sends_what_the_server_allows() {
     let mut client = client(0);
     let mut buffer = BytesMut::new();
     frame::settings(
-        &[(frame::INITIAL_WINDOW_SIZE, 10), (frame::MAX_CONCURRENT_STREAMS, 1)],
+        &[(Setting::INITIAL_WINDOW_SIZE, 10), (Setting::MAX_CONCURRENT_STREAMS, 1)],
         &mut buffer,
     );
     read(&mut client, &mut buffer).unwrap();
@@ -145,19 +148,25 @@ fn a_client_sends_what_the_server_allows() {
     client.output().clear();
     let mut body = Bytes::from_static(b"0123456789abc");
     client.send(id, &mut body, true);
-    assert_eq!((&body[..], written(&mut client)), (&b"abc"[..], vec![(frame::DATA, 1)]));
-    frame::frame(frame::WINDOW_UPDATE, 0, 1, &[0, 0, 0, 5], &mut buffer);
+    assert_eq!((&body[..], written(&mut client)), (&b"abc"[..], vec![(FrameKind::DATA, 1)]));
+    frame::write(FrameKind::WINDOW_UPDATE, Flags::NONE, StreamId(1), &[0, 0, 0, 5], &mut buffer);
     assert_eq!(read(&mut client, &mut buffer).unwrap(), ["SendCapacity"]);
     client.send(id, &mut body, true);
     assert!(body.is_empty());
-    assert_eq!(written(&mut client), [(frame::DATA, 1)]);
+    assert_eq!(written(&mut client), [(FrameKind::DATA, 1)]);
 }
 
 #[test]
 fn a_server_that_leaves_says_which_requests_it_has_not_seen() {
     let mut client = client(3);
     let mut buffer = BytesMut::new();
-    frame::frame(frame::GOAWAY, 0, 0, &[0, 0, 0, 3, 0, 0, 0, 0], &mut buffer);
+    frame::write(
+        FrameKind::GOAWAY,
+        Flags::NONE,
+        StreamId(0),
+        &[0, 0, 0, 3, 0, 0, 0, 0],
+        &mut buffer,
+    );
     assert_eq!(read(&mut client, &mut buffer).unwrap(), ["Ended { token: 2, error: Unprocessed }"]);
     assert!(client.is_leaving() && client.stream_capacity() == 0);
     head(1, &[(":status", b"200")], &mut buffer);
@@ -170,23 +179,23 @@ fn a_long_head_takes_several_frames() {
     let mut headers = HeaderMap::new();
     headers.insert("x-long", "x".repeat(40_000).parse().unwrap());
     client.open(0, &Method::GET, &Uri::from_static("/"), &headers, true);
-    let kinds: Vec<u8> = written(&mut client).into_iter().map(|(kind, _)| kind).collect();
-    assert_eq!(kinds, [frame::HEADERS, frame::CONTINUATION, frame::CONTINUATION]);
+    let kinds: Vec<FrameKind> = written(&mut client).into_iter().map(|(kind, _)| kind).collect();
+    assert_eq!(kinds, [FrameKind::HEADERS, FrameKind::CONTINUATION, FrameKind::CONTINUATION]);
 }
 
 /// What a server may send in answer to two requests.
 fn conversation() -> BytesMut {
     let mut buffer = BytesMut::new();
-    frame::settings(&[(frame::INITIAL_WINDOW_SIZE, 10)], &mut buffer);
+    frame::settings(&[(Setting::INITIAL_WINDOW_SIZE, 10)], &mut buffer);
     head(1, &[(":status", b"103"), ("link", b"a")], &mut buffer);
     head(1, &[(":status", b"200"), ("content-length", b"3")], &mut buffer);
     head(3, &[(":status", b"200"), ("x", b"y")], &mut buffer);
-    frame::frame(frame::PING, 0, 0, &[0; 8], &mut buffer);
-    frame::frame(frame::DATA, frame::PADDED, 3, b"\x02abc\0\0", &mut buffer);
+    frame::write(FrameKind::PING, Flags::NONE, StreamId(0), &[0; 8], &mut buffer);
+    frame::write(FrameKind::DATA, Flags::PADDED, StreamId(3), b"\x02abc\0\0", &mut buffer);
     data(1, b"abc", &mut buffer);
     // Trailers in two pieces.
-    frame::frame(frame::HEADERS, frame::END_STREAM, 3, &[0x40, 1, b'a'], &mut buffer);
-    frame::frame(frame::CONTINUATION, frame::END_HEADERS, 3, &[1, b'b'], &mut buffer);
+    frame::write(FrameKind::HEADERS, Flags::END_STREAM, StreamId(3), &[0x40, 1, b'a'], &mut buffer);
+    frame::write(FrameKind::CONTINUATION, Flags::END_HEADERS, StreamId(3), &[1, b'b'], &mut buffer);
     buffer
 }
 

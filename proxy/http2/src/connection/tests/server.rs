@@ -28,7 +28,13 @@ fn server() -> Connection {
 fn head(stream: u32, more: &[u8], to: &mut BytesMut) {
     // GET, http, / and a host
     let block = [&[0x82, 0x86, 0x84, 0x01, 1, b'a'], more].concat();
-    frame::frame(frame::HEADERS, frame::END_HEADERS | frame::END_STREAM, stream, &block, to);
+    frame::write(
+        FrameKind::HEADERS,
+        Flags::END_HEADERS | Flags::END_STREAM,
+        StreamId(stream),
+        &block,
+        to,
+    );
 }
 
 /// Accepts each request. Its token is its stream.
@@ -36,7 +42,7 @@ fn read(server: &mut Connection, buffer: &mut BytesMut) -> Result<Vec<String>, C
     let mut events = Vec::new();
     while let Some(event) = server.read(buffer)? {
         if let Event::Request { id, .. } = event {
-            server.accept(id, id as usize);
+            server.accept(id, id.0 as usize);
         }
         events.push(format!("{event:?}"));
     }
@@ -44,12 +50,12 @@ fn read(server: &mut Connection, buffer: &mut BytesMut) -> Result<Vec<String>, C
 }
 
 /// Returns the types, streams and payloads of the frames that wait to be written.
-fn written(server: &mut Connection) -> Vec<(u8, u32, Bytes)> {
+fn written(server: &mut Connection) -> Vec<(FrameKind, u32, Bytes)> {
     let output = server.output();
     let mut frames = Vec::new();
     while let Some(head) = FrameHead::read(output) {
         output.advance(HEAD_BYTES);
-        frames.push((head.kind, head.stream, output.split_to(head.length).freeze()));
+        frames.push((head.kind, head.stream.0, output.split_to(head.length).freeze()));
     }
     frames
 }
@@ -97,8 +103,8 @@ fn a_malformed_request_ends_its_own_stream_and_the_next_can_refer_to_its_fields(
         head(3, &[0x80 | 62], &mut buffer);
         let events = read(&mut server, &mut buffer).unwrap();
         assert_eq!(events.len(), 1, "{bad:x?}: {events:?}");
-        assert!(events[0].contains("id: 3") && events[0].contains("\"after\": \"kept\""));
-        let reset = [(frame::RST_STREAM, 1, Bytes::from_static(&[0, 0, 0, 1]))];
+        assert!(events[0].contains("id: StreamId(3)") && events[0].contains("\"after\": \"kept\""));
+        let reset = [(FrameKind::RST_STREAM, 1, Bytes::from_static(&[0, 0, 0, 1]))];
         assert_eq!(written(&mut server), reset);
     }
 }
@@ -112,7 +118,7 @@ fn requests_beyond_the_limit_are_refused_until_one_is_over() {
     }
     assert_eq!(read(&mut server, &mut buffer).unwrap().len(), 3);
     assert_eq!(written(&mut server)[0].2[..], ErrorCode::REFUSED_STREAM.0.to_be_bytes());
-    server.respond(3, StatusCode::OK, &HeaderMap::new(), true);
+    server.respond(StreamId(3), StatusCode::OK, &HeaderMap::new(), true);
     head(9, b"", &mut buffer);
     assert_eq!(read(&mut server, &mut buffer).unwrap().len(), 1);
 }
@@ -123,8 +129,8 @@ fn resets_may_be_half_of_the_requests_and_some() {
         let mut server = server();
         let mut buffer = BytesMut::new();
         for request in 0..5000 {
-            let id = 2 * request + 1;
-            head(id, b"", &mut buffer);
+            let id = StreamId(2 * request + 1);
+            head(id.0, b"", &mut buffer);
             if request % (whole + 1) == 0 {
                 frame::reset(id, ErrorCode::CANCEL, &mut buffer);
             }
@@ -144,14 +150,14 @@ fn a_server_that_leaves_serves_what_is_on_its_way() {
     let mut buffer = BytesMut::new();
     server.graceful_shutdown();
     let frames = written(&mut server);
-    assert_eq!((frames[0].0, frames[1].0), (frame::GOAWAY, frame::PING));
+    assert_eq!((frames[0].0, frames[1].0), (FrameKind::GOAWAY, FrameKind::PING));
     head(1, b"", &mut buffer);
-    frame::frame(frame::PING, frame::ACK, 0, &frames[1].2, &mut buffer);
+    frame::write(FrameKind::PING, Flags::ACK, StreamId(0), &frames[1].2, &mut buffer);
     // This one comes too late, with all that belongs to it.
     head(3, b"", &mut buffer);
-    frame::frame(frame::DATA, frame::END_STREAM, 3, b"x", &mut buffer);
+    frame::write(FrameKind::DATA, Flags::END_STREAM, StreamId(3), b"x", &mut buffer);
     let events = read(&mut server, &mut buffer).unwrap();
-    assert!(events.len() == 1 && events[0].contains("id: 1"), "{events:?}");
+    assert!(events.len() == 1 && events[0].contains("id: StreamId(1)"), "{events:?}");
     // The goodbye names the last stream that counts.
     assert_eq!(written(&mut server)[0].2[..], [0, 0, 0, 1, 0, 0, 0, 0]);
     assert!(server.is_leaving());
@@ -160,13 +166,19 @@ fn a_server_that_leaves_serves_what_is_on_its_way() {
 #[test]
 fn whatever_a_client_sends_is_read_or_refused() {
     let mut whole = BytesMut::from(PREFACE);
-    frame::settings(&[(frame::INITIAL_WINDOW_SIZE, 10)], &mut whole);
+    frame::settings(&[(Setting::INITIAL_WINDOW_SIZE, 10)], &mut whole);
     head(1, b"\x40\x01a\x01b", &mut whole);
-    frame::frame(frame::HEADERS, frame::END_HEADERS, 3, b"\x83\x86\x84\x01\x01a\xbe", &mut whole);
-    frame::frame(frame::DATA, frame::PADDED, 3, b"\x02abc\0\0", &mut whole);
-    frame::frame(frame::WINDOW_UPDATE, 0, 3, &[0, 0, 0, 1], &mut whole);
-    frame::frame(frame::HEADERS, frame::END_STREAM, 3, b"\x40\x01c", &mut whole);
-    frame::frame(frame::CONTINUATION, frame::END_HEADERS, 3, b"\x01d", &mut whole);
+    frame::write(
+        FrameKind::HEADERS,
+        Flags::END_HEADERS,
+        StreamId(3),
+        b"\x83\x86\x84\x01\x01a\xbe",
+        &mut whole,
+    );
+    frame::write(FrameKind::DATA, Flags::PADDED, StreamId(3), b"\x02abc\0\0", &mut whole);
+    frame::write(FrameKind::WINDOW_UPDATE, Flags::NONE, StreamId(3), &[0, 0, 0, 1], &mut whole);
+    frame::write(FrameKind::HEADERS, Flags::END_STREAM, StreamId(3), b"\x40\x01c", &mut whole);
+    frame::write(FrameKind::CONTINUATION, Flags::END_HEADERS, StreamId(3), b"\x01d", &mut whole);
     assert_eq!(read(&mut Connection::server(LIMITS), &mut whole.clone()).unwrap().len(), 6);
     let mut prng = SplitMix64::seed_from_u64(7);
     let mut refused = 0;
