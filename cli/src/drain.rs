@@ -59,10 +59,10 @@ impl DrainState {
         let losses = self.describe_losses();
         let state = match &self.task {
             pb::TaskStatus { slices: slices @ 1.., waits_for, .. } if waits_for.is_empty() => {
-                format!("still has {slices} slices")
+                format!("still has {}", counted(*slices, "slice"))
             }
             pb::TaskStatus { slices: slices @ 1.., waits_for, .. } => {
-                format!("still has {slices} slices, and waits for {waits_for}")
+                format!("still has {}, and waits for {waits_for}", counted(*slices, "slice"))
             }
             pb::TaskStatus { waits_for, .. } if !waits_for.is_empty() => {
                 format!("waits for {waits_for}")

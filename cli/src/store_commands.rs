@@ -172,6 +172,7 @@ async fn find_state(
     let state = database.state(job, key).await.map_err(UserError::new)?;
     if state.is_none() {
         eprintln!("job {job} has no saved state for the key {}", one_line(key));
+        eprintln!("  try: check the job's name with `mandoline job list`; `dev` calls its job app");
     }
     Ok(state)
 }

@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use crate::consent::has_only_copy;
 use crate::forecast::Forecast;
 use crate::performance::PerformanceMonitor;
+use crate::reload::siblings;
 use crate::sizes::Sizes;
 use crate::spec::{Consistency, RESUME_WITHIN_FOR_STATE};
 use crate::state::Job;
@@ -145,6 +146,10 @@ fn underused_task(job: &Job, forecast: &Forecast) -> Option<Hint> {
         .filter(|(task, keys)| *keys < UNDERUSED_BELOW * mean_keys * capacity_of(task))
         .filter(|(task, _)| task.phase == TaskPhase::Serving && !is_keeper(task) && !is_busy(task))
         .min_by(|(_, one), (_, other)| one.total_cmp(other))?;
+    // In a reload, a task's keys pass between its sessions, so one of them has few or none.
+    if siblings(&job.assignment, task.session).next().is_some() {
+        return None;
+    }
     let name = &task.info.name;
     let fair_share = mean_keys * capacity_of(task);
     Some(Hint {

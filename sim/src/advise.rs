@@ -209,12 +209,16 @@ impl Advice {
         }
 
         let peak = Comparison { ours: ours.p99, ring: ring.p99 };
-        // The replay is closer to a real cluster than the contest, but it has the default spec. So
-        // it speaks for the suggested spec only if that is the default too.
+        // Both tables have a typical interval, and their rings differ in their luck. The verdict
+        // takes the one that favours Mandoline less. The replay has the default spec, so it counts
+        // only if that is also the suggested one.
+        let in_contest = Comparison { ours: ours.p50, ring: ring.p50 };
         let is_default = self.choose(outcomes) == SpecChoice { replicas: false, spill: false };
-        let (typical, source) = match Comparison::of_replay(caches).filter(|_| is_default) {
-            Some(replayed) => (replayed, "BUSIEST in the second table"),
-            None => (Comparison { ours: ours.p50, ring: ring.p50 }, "P50 in the same rows"),
+        let (typical, source) = match Comparison::of_replay(caches) {
+            Some(replayed) if is_default && replayed.ratio() > in_contest.ratio() => {
+                (replayed, "BUSIEST in the second table")
+            }
+            _ => (in_contest, "P50 in the same rows"),
         };
         let without_replicas = result(outcomes, "mandoline, one task a key")
             .map(|(one, _)| one.p99)
@@ -243,6 +247,9 @@ impl Advice {
         );
         if let Some(one) = without_replicas {
             let _ = writeln!(text, "With one task for each key, it gets {one:.2} times at peaks.");
+        }
+        if policy == "mandoline+spill" {
+            text.push_str("These figures need spill: callers pass over a busy owner, which suits only caches.\n");
         }
         text
     }
@@ -428,8 +435,12 @@ impl Comparison {
         Some(Self { ours: busiest("mandoline")?, ring: busiest("ring")? })
     }
 
+    fn ratio(self) -> f64 {
+        self.ours / self.ring
+    }
+
     fn favours_us(self) -> bool {
-        self.ours < self.ring * REQUIRED_RATIO
+        self.ratio() < REQUIRED_RATIO
     }
 }
 
@@ -616,7 +627,8 @@ mod tests {
             (1.31, 1.25, "Yes. But at peaks, a hash ring is about as even or better."),
             (1.20, 1.16, "Yes. But a hash ring is about as even or better."),
         ] {
-            let outcomes = outcomes(&[("mandoline", 1.3), ("ring", ring_peak)]);
+            let mut outcomes = outcomes(&[("mandoline", 1.3), ("ring", ring_peak)]);
+            outcomes[1].imbalance.as_mut().unwrap().p50 = 1.3;
             let caches = [("mandoline", 1.18), ("ring", ring_typical)].map(replayed);
             let verdict = advice.verdict(&survey, &outcomes, &caches);
             assert!(verdict.contains(&format!("help? {answer}\n")), "{verdict}");

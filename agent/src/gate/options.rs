@@ -213,7 +213,8 @@ impl GateArgs {
         if self.carry && self.hook.is_none() {
             let option = if self.store { "--store" } else { "--carry" };
             return Err(UserError::new(format!("{option} goes with --gate and --hook"))
-                .because("the gate reads and writes each key's state at the hook's path"));
+                .because("the gate reads and writes each key's state at the hook's path")
+                .try_this("add --hook PATH; under `mandoline dev`, a program that links the library needs --linked instead"));
         }
         if self.pause_sockets && !self.carry {
             return Err(UserError::new("--pause-sockets goes with --carry")

@@ -190,7 +190,11 @@ impl<'a> Pass<'a> {
                 .try_this("fix the new version. If these failures are intended, give --no-canary");
             return Err(Failure::Rejected(failure));
         }
-        self.report(format!("the new server has passed the canary: {result}")).await;
+        let news = match responses {
+            0 => "no request has reached the new server, so it goes on untested".to_owned(),
+            _ => format!("the new server has passed the canary: {result}"),
+        };
+        self.report(news).await;
         Ok(())
     }
 

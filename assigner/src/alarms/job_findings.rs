@@ -189,7 +189,10 @@ pub(super) fn work_findings(
             (0, 0) => return None,
             (0, _) => ("transfer slices", READ_LOGS),
             _ if is_keyed(info) => ("transfer values", READ_LOGS),
-            _ => ("store keys", "check the store and the task's log"),
+            _ => (
+                "store keys",
+                "read the task's log, which has the error of your server's hook or of the store",
+            ),
         };
         let task = &info.name;
         let why = work.problem.as_ref().map(|why| format!(": {why}")).unwrap_or_default();

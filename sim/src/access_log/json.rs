@@ -52,9 +52,9 @@ impl<'a> JsonFields<'a> {
     fn take_all(&mut self, fields: Fields<'a>, header: Option<&str>, in_headers: bool) {
         for (name, value) in fields {
             match (&*name, value) {
-                // Caddy and Google's load balancers put the request into an inner object, and Caddy
-                // its headers into another.
-                ("request" | "httpRequest", Value::Object(inner)) if !in_headers => {
+                // Caddy, pino and Google's load balancers put the request into an inner object,
+                // and Caddy and pino its headers into another.
+                ("request" | "req" | "httpRequest", Value::Object(inner)) if !in_headers => {
                     self.take_all(inner, header, false);
                 }
                 ("headers" | "RequestHeaders", Value::Object(inner)) if !in_headers => {

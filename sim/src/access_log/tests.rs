@@ -194,3 +194,9 @@ fn what_is_wrong_with_a_line_is_named() {
     let problem = json.parse(COMBINED).unwrap_err();
     assert_eq!(json.explain(COMBINED, problem), LogProblem::Other(AccessLogFormat::Common));
 }
+
+#[test]
+fn the_request_of_a_pino_log_is_found() {
+    let line = r#"{"level":30,"time":1530570180186,"req":{"method":"GET","url":"/cart/u1","headers":{"host":"shop"}}}"#;
+    assert_eq!(keys(line, &["path"]), "path=/cart/u1");
+}

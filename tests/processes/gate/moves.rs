@@ -24,7 +24,7 @@ fn a_move_waits_for_answers_then_closes_streams_then_calls_the_hook() {
 
     // This takes longer than the lease.
     let printed = scene.run("task drain a --wait --within 3s");
-    assert_eq!(printed, "task a still has 1 slices, and waits for 1 response (ann)\n");
+    assert_eq!(printed, "task a still has 1 slice, and waits for 1 response (ann)\n");
     assert!(scene.run("explain rooms ann").contains("waits for 1 response (ann)"));
     assert_eq!(a.get("/ann").status, 200);
 

@@ -5,8 +5,12 @@ use super::*;
 use crate::command::ClusterId;
 use crate::consent::{FINISH_WITHIN, OwnerAnswer};
 use crate::feature::Feature;
+use crate::forecast::Forecast;
 use crate::health::{Health, HealthReport};
+use crate::hints::{HintKind, HintTracker};
+use crate::performance::PerformanceMonitor;
 use crate::reload::{RELOAD, SIBLINGS_MAX};
+use crate::sizes::Sizes;
 use crate::task::{SecretDigest, TaskPhase};
 
 const OLD: SessionId = SessionId(1);
@@ -224,4 +228,21 @@ fn only_the_same_process_gets_a_further_session() {
         state.apply(register(gate(1, reload))).unwrap();
     }
     assert!(matches!(state.apply(register(gate(1, 9))), Err(CommandError::Limit { .. })));
+}
+
+#[test]
+fn an_empty_session_of_a_reloading_task_gets_no_hint() {
+    for (task, reload, is_underused) in [(1, 1, false), (4, 0, true)] {
+        let mut state = job(spec()).state;
+        state.apply(register(gate(task, reload))).unwrap();
+        let job = state.job(&kv()).unwrap();
+        let forecast = Forecast::new(&job.assignment);
+
+        let mut tracker = HintTracker::default();
+        for _ in 0..100 {
+            tracker.end_round(job, &forecast, &Sizes::default(), &PerformanceMonitor::default());
+        }
+        let has_hint = tracker.hints().iter().any(|hint| hint.kind == HintKind::TaskUnderused);
+        assert_eq!(has_hint, is_underused, "t{task}");
+    }
 }

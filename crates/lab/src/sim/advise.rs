@@ -149,7 +149,10 @@ fn cache_text(caches: Option<&CacheResults>, survey: &LoadSurvey) -> String {
         return format!("Caches are simulated for up to {} tasks.\n", log_replay::TASKS_MAX);
     };
     let mut columns = vec![
-        ("POLICY", "Mandoline, a hash ring, or a ring that passes over busy tasks"),
+        (
+            "POLICY",
+            "Mandoline, a hash ring, or a ring that passes over busy tasks. These rings have\n160 points a task, like nginx's, so their luck differs from that of the ring above",
+        ),
         ("HITS%", "the requests that found their key in the task's cache"),
         ("BUSIEST", "the busiest task's requests over the mean, in a typical interval"),
     ];
@@ -208,7 +211,11 @@ fn text(
     caches: Option<&CacheResults>,
 ) -> String {
     let replayed = caches.map_or(&[][..], |caches| &caches.policies);
-    let mut parts = vec![advice.verdict(survey, outcomes, replayed), advice.describe(survey)];
+    let mut parts = vec![advice.verdict(survey, outcomes, replayed)];
+    if !advice.warnings.is_empty() {
+        parts.push(format!("Beware:\n- {}\n", advice.warnings.join("\n- ")));
+    }
+    parts.push(advice.describe(survey));
     if !outcomes.is_empty() {
         let tasks = args.tasks;
         let is_shown = |name: &PolicyName| outcomes.iter().any(|it| it.policy == name.to_string());
@@ -219,9 +226,6 @@ fn text(
         parts.push(advice.compare(outcomes));
     }
     parts.push(cache_text(caches, survey));
-    if !advice.warnings.is_empty() {
-        parts.push(format!("Beware:\n- {}\n", advice.warnings.join("\n- ")));
-    }
     let spec = advice.spec(args.job.as_str(), outcomes);
     parts.push(format!("A job spec to start with (`mandoline job apply FILE`):\n\n{spec}"));
     parts.join("\n")

@@ -107,7 +107,7 @@ pub(crate) struct BalanceArgs {
 struct RecordingArgs {
     /// Recorded load: a trace (`seconds key [weight [bytes]]`) or an access log, plain, gzip or
     /// zstd; - reads standard input
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, visible_alias = "log", value_name = "FILE")]
     trace: Option<PathBuf>,
     /// The part of an access log's line that is the key: path, path:N, query:NAME, header:NAME,
     /// cookie:NAME, target, host (the client), site, user, referer, agent
