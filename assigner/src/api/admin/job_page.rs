@@ -123,7 +123,7 @@ pub(super) fn describe(
         "notable": faulty.chain(changing).take(CHANGES_SHOWN).map(task).collect::<Value>(),
         "moving": moving,
         "slices_moving": slices_moving,
-        "idlest": order.iter().rfind(|(_, it)| tasks[it].phase == TaskPhase::Serving).map(task),
+        "idlest": order.iter().rfind(|(_, it)| !is_changing(it)).map(task),
         "moves": job.history.iter().rev().take(MOVES_SHOWN).map(|it| past_move(job, it)).collect::<Value>(),
         "rounds": past_rounds(job),
         "move_marks": move_marks(job),

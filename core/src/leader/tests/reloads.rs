@@ -237,10 +237,11 @@ fn an_empty_session_of_a_reloading_task_gets_no_hint() {
         state.apply(register(gate(task, reload))).unwrap();
         let job = state.job(&kv()).unwrap();
         let forecast = Forecast::new(&job.assignment);
+        let performance = PerformanceMonitor::new(Time::ZERO, &job.assignment);
 
         let mut tracker = HintTracker::default();
         for _ in 0..100 {
-            tracker.end_round(job, &forecast, &Sizes::default(), &PerformanceMonitor::default());
+            tracker.end_round(job, &forecast, &Sizes::default(), &performance);
         }
         let has_hint = tracker.hints().iter().any(|hint| hint.kind == HintKind::TaskUnderused);
         assert_eq!(has_hint, is_underused, "t{task}");
