@@ -269,8 +269,8 @@ impl MovedKeys {
 }
 
 impl PendingWork {
-    /// Describes the work, such as `3 responses (ann, bob)`. Returns `None` if there is none. Without
-    /// `shows_texts`, keys are named by their hashes.
+    /// Describes the work, such as `3 responses (ann, bob)`. Returns `None` if there is none.
+    /// Without `shows_texts`, keys are named by their hashes.
     pub fn describe(&self, shows_texts: bool) -> Option<String> {
         let part = |(count, reason, one, many): (u64, StayReason, &str, &str)| {
             let name = |it: &StayingKey| match &it.text {
