@@ -114,7 +114,9 @@ export class Visitor {
       return false;
     }
     const answer = JSON.parse(text);
-    if (answer.count !== this.last.count + 1) this.resets += 1;
+    // The count alone can miss a reset: a session may return to a server that still has its first request.
+    const hasMoved = this.last.count > 0 && answer.server !== this.last.server;
+    if (hasMoved || answer.count !== this.last.count + 1) this.resets += 1;
     this.last = answer;
     return true;
   }
