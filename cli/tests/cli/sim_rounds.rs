@@ -22,7 +22,7 @@ fn each_round_has_its_events_its_moves_with_reasons_and_each_load() {
     let rounds: Vec<&str> = printed.split("\n\n").filter(|it| it.starts_with("Round ")).collect();
     assert_eq!(rounds.len(), 60, "{printed}");
     assert!(rounds[0].contains("the key \"key-1\" is hot"), "{}", rounds[0]);
-    assert!(rounds[1].contains("had too much load"), "{}", rounds[1]);
+    assert!(rounds[1].contains("a hot key needed more tasks"), "{}", rounds[1]);
 
     let failure = rounds[20];
     let (_, event) = failure.split_once("event  ").unwrap();
