@@ -236,8 +236,11 @@ fn serve(policy: &mut impl CompetingPolicy, members: &[FleetMember], load: &Inte
 }
 
 /// Returns the stopped task that this move replaces, if it replaces one.
+///
+/// The move need not have the reason `Lost`: if the planner places a slice and moves it on within
+/// the same plan, only the last reason is kept.
 fn stopped_holder(before: &Layout, step: &Move, members: &[FleetMember]) -> Option<u32> {
-    if step.from.is_some() || !matches!(step.reason, Reason::First | Reason::Lost) {
+    if step.from.is_some() || step.reason == Reason::Replicate {
         return None;
     }
     let (_, holders) = before.get(step.slice.first());
@@ -304,6 +307,16 @@ mod tests {
         let share: f64 = lost.map(|group| group.share).sum();
         assert!((0.2..0.3).contains(&share), "one of four tasks had {share} of the load");
         assert_eq!(rounds[40].events, [Event::Joined(stopped.clone())]);
+    }
+
+    #[test]
+    fn a_slice_that_leaves_a_task_for_its_load_names_that_task() {
+        let scenario = scenario("zipf:1.1,keys=500,rate=500,fail", 4);
+        let moves = Rebalancing::new(&scenario, 1, None).flat_map(|round| round.moves);
+        let for_load: Vec<MoveGroup> = moves.filter(|it| it.reason == Reason::Load).collect();
+
+        assert!(!for_load.is_empty());
+        assert!(for_load.iter().all(|group| group.from.is_some()), "{for_load:?}");
     }
 
     #[test]
