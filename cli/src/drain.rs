@@ -68,13 +68,14 @@ impl DrainState {
                 format!("waits for {waits_for}")
             }
             pb::TaskStatus { closing_sockets: sockets @ 1.., .. } => {
-                format!("still has {sockets} sockets, which are being closed")
+                format!("still has {} to close", counted(*sockets, "socket"))
             }
             pb::TaskStatus { last_requests: requests @ 1.., .. } => {
-                format!("still has {requests} requests in flight")
+                format!("still has {} in flight", counted(*requests, "request"))
             }
             pb::TaskStatus { kept_sockets: sockets @ 1.., .. } => format!(
-                "is drained, but {sockets} sockets stay open until you stop it: `on_move: close` in their route would close them"
+                "is drained, but keeps {} open until you stop it: `on_move: close` in the route would close sockets when their key moves",
+                counted(*sockets, "socket")
             ),
             _ if losses.is_some() => "is drained".to_owned(),
             _ => "is drained: you can stop it".to_owned(),

@@ -41,7 +41,7 @@ pub struct ProxyArgs {
     #[arg(long, env = "MANDOLINE_ADMIN", value_name = "IP:PORT")]
     #[cfg_attr(test, schemars(with = "Option<Text<SocketAddr>>", extend("default" = "127.0.0.1:7480")))]
     pub admin: Option<SocketAddr>,
-    /// Address that serves only /readyz, for a load balancer. After SIGINT it answers 503, while
+    /// Address that serves only /readyz, for a load balancer. After SIGINT it returns 503, while
     /// the proxy takes requests for 15 s more [default: none]
     #[arg(long, env = "MANDOLINE_READY_LISTEN", value_name = "IP:PORT")]
     #[cfg_attr(test, schemars(with = "Option<Text<SocketAddr>>"))]
@@ -76,7 +76,7 @@ pub struct ProxyArgs {
     #[arg(long, env = "MANDOLINE_ASSIGNERS", value_name = "HOST:PORT,..", value_delimiter = ',')]
     #[cfg_attr(test, schemars(extend("default" = ["127.0.0.1:7400"])))]
     pub assigners: Option<Vec<Text<Address>>>,
-    /// Other proxies and tasks to ask for the assignment while no assigner answers: their
+    /// Other proxies and tasks to ask for the assignment while no assigner replies: their
     /// --watch-listen addresses
     #[arg(long, env = "MANDOLINE_WATCH_PEERS", value_name = "HOST:PORT,..", value_delimiter = ',')]
     pub watch_peers: Option<Vec<Text<Address>>>,
@@ -111,7 +111,7 @@ pub struct ProxyArgs {
     /// their owners [default: a guess, by the servers' metrics]
     #[arg(long, env = "MANDOLINE_LLM_ALONE", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     pub llm_alone: Option<bool>,
-    /// File for the last assignment, to start from if no assigner answers; with `routes`, set it
+    /// File for the last assignment, to start from if no assigner replies; with `routes`, set it
     /// under `jobs` [default: none]
     #[arg(long, env = "MANDOLINE_CACHE", value_name = "FILE")]
     pub cache: Option<PathBuf>,

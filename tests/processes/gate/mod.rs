@@ -280,7 +280,7 @@ fn without_a_gate_a_drain_waits_for_the_sockets_that_close_and_names_those_that_
     assert_eq!(closes.agent.ended(), Some(0));
 
     let _socket = open_at(&keeps);
-    assert!(scene.run("task drain b --wait").contains("but 1 sockets stay open until you stop it"));
+    assert!(scene.run("task drain b --wait").contains("but keeps 1 socket open until you stop it"));
     keeps.agent.signal(Signal::TERM);
     keeps.agent.event("Sockets stay open until the server stops", &[("sockets", "1")]);
 }
