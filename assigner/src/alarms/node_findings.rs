@@ -382,7 +382,7 @@ pub(super) mod tests {
         report(&mut facts).clock_ahead_ms = Some(2_500);
         report(&mut facts).features = vec![];
         let found: Vec<_> = node_findings(&facts).into_iter().map(|it| it.what).collect();
-        assert!(found[0].contains("another version") && found[1].contains("2.5 s ahead of"));
+        assert!(found[0].contains("different version") && found[1].contains("2.5 s ahead of"));
         facts.status.role = RaftRole::Follower { leader: None };
         assert_eq!(node_findings(&facts).len(), 2, "only the leader compares clocks");
     }
