@@ -126,6 +126,27 @@ fn up_to_a_third_of_the_tasks_are_ejected_until_the_others_fail_too() {
 }
 
 #[test]
+fn at_no_time_is_more_than_a_third_ejected() {
+    let three_fail: Behaviour = |task, _| if task <= 3 { (Failed, 1) } else { WELL };
+    let mut scene = start_tasks(7, |_| ());
+    let mut counts = Vec::new();
+    for _ in 0..12 {
+        ask(&mut scene, 5, three_fail);
+        counts.push(ejected(&scene).len());
+    }
+    assert_eq!(counts.iter().max(), Some(&2), "{counts:?}");
+
+    // A third of the five tasks that are left is one.
+    let two_fail: Behaviour = |task, _| if task <= 2 { (Failed, 1) } else { WELL };
+    let mut scene = start_tasks(6, |_| ());
+    ask(&mut scene, 40, two_fail);
+    assert_eq!(ejected(&scene), [1, 2]);
+    scene.propose(Command::Drain { job: kv(), session: SessionId(6) });
+    ask(&mut scene, 15, two_fail);
+    assert_eq!(ejected(&scene), [1]);
+}
+
+#[test]
 fn keys_that_have_ejected_a_task_eject_no_other_until_they_have_worked() {
     let mut scene = start_tasks(6, |_| ());
     // One task gets only the first 20 keys, and four others share the rest.

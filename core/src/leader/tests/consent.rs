@@ -5,8 +5,11 @@ use rand_xoshiro::SplitMix64;
 
 use super::exclusive_job::{Stage, spec};
 use super::*;
+use crate::answers::{Answer, AnswerKind, CallerAnswers};
+use crate::caller_reports::{CallerId, CallerReport};
 use crate::consent::{CARRY, FINISH_WITHIN, OwnerAnswer, STORE};
 use crate::feature::Feature;
+use crate::sticky::STICKY;
 
 const A: SessionId = SessionId(1);
 const B: SessionId = SessionId(2);
@@ -72,6 +75,23 @@ fn owner(stage: &Stage, key: SliceKey) -> SessionId {
 /// Returns a key in the middle of a slice on its way.
 fn moving_key(stage: &Stage) -> SliceKey {
     stage.assignment().get(stage.transits()[0].id.first).0.middle().unwrap()
+}
+
+/// Lets a caller report for 40 s that all requests to the task `A` fail, which ejects it.
+fn eject_a(stage: &mut Stage) {
+    let window = Duration::from_secs(5);
+    for _ in 0..8 {
+        let response = |number: u64| {
+            let key = SliceKey::of(&number.to_le_bytes());
+            let task = owner(stage, key);
+            let kind = if task == A { AnswerKind::Failed } else { AnswerKind::Timed };
+            Answer { key, task, took: Duration::from_millis(50), kind }
+        };
+        let answers = CallerAnswers::new((0..200).map(response), 200);
+        let report = CallerReport { answers, ..CallerReport::empty(CallerId(1), window) };
+        stage.leader.receive_caller_report(stage.now, &kv(), report.try_into().unwrap());
+        stage.pass(5_000, &[]);
+    }
 }
 
 #[test]
@@ -173,6 +193,32 @@ fn a_declined_key_stays_for_ten_minutes_unless_its_owner_drains() {
             stage.pass(2 * MINUTE, &[]);
         }
         assert!(is_moving(&stage), "drains: {drains}");
+    }
+}
+
+#[test]
+fn an_ejected_owner_has_no_say_over_its_keys_if_they_are_only_sticky() {
+    for is_sticky in [false, true] {
+        let labels = [(FINISH_WITHIN, "300")].into_iter().chain(is_sticky.then_some(STICKY));
+        let labels: BTreeMap<_, _> = labels.map(|(name, it)| (name.into(), it.into())).collect();
+        let mut stage = job(&[Feature::Consent], &[]);
+        stage.register_with(1, labels.clone());
+        stage.hand_over_all();
+        stage.register_with(2, labels.clone());
+
+        // The owner declines to give up a key. The pin asks for that move again as soon as it may.
+        prepare_all(&mut stage);
+        let key = moving_key(&stage);
+        let busy = cut_out(&mut stage, key);
+        hand_over_all_but(&mut stage, busy);
+        answer(&mut stage, A, busy.id, OwnerAnswer::Decline);
+        let slice = Slice::new(key, key).unwrap();
+        stage.agree(Command::Pin { job: kv(), slice, task: "t2".parse().unwrap() });
+
+        eject_a(&mut stage);
+        prepare_all(&mut stage);
+        stage.pass(10_000, &[]);
+        assert_eq!(owner(&stage, key), if is_sticky { B } else { A }, "sticky: {is_sticky}");
     }
 }
 
