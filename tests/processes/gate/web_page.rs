@@ -16,7 +16,10 @@ fn an_operator_watches_a_drain_wait_for_a_request() {
     browser.until_shown("No move is in progress.");
 
     until("the hot key's name", || {
-        (0..20).for_each(|_| assert_eq!(a.get("/%3Cimg%20src=x%3E").status, 200));
+        // The key is not pinned, so either gate may own it. The other one refuses the request.
+        for gate in [&a, &b] {
+            (0..20).for_each(|_| drop(gate.get("/%3Cimg%20src=x%3E")));
+        }
         let name = browser.run("return document.querySelector('td.key')?.innerText ?? null");
         (name == "<img src=x>").then_some(())
     });
