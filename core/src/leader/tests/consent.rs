@@ -77,6 +77,19 @@ fn moving_key(stage: &Stage) -> SliceKey {
     stage.assignment().get(stage.transits()[0].id.first).0.middle().unwrap()
 }
 
+/// Lets the task `A` decline to give up a key that is on its way to `B`, and returns that key. A
+/// pin makes the leader ask for the move again as soon as it may.
+fn decline_and_pin_a_key(stage: &mut Stage) -> SliceKey {
+    prepare_all(stage);
+    let key = moving_key(stage);
+    let busy = cut_out(stage, key);
+    hand_over_all_but(stage, busy);
+    answer(stage, A, busy.id, OwnerAnswer::Decline);
+    let slice = Slice::new(key, key).unwrap();
+    stage.agree(Command::Pin { job: kv(), slice, task: "t2".parse().unwrap() });
+    key
+}
+
 /// Lets a caller report for 40 s that all requests to the task `A` fail, which ejects it.
 fn eject_a(stage: &mut Stage) {
     let window = Duration::from_secs(5);
@@ -177,13 +190,7 @@ fn a_declined_key_stays_for_ten_minutes_unless_its_owner_drains() {
     for drains in [false, true] {
         let mut stage = consenting(1);
         join(&mut stage, 2, Some("300"));
-        prepare_all(&mut stage);
-        let key = moving_key(&stage);
-        let busy = cut_out(&mut stage, key);
-        hand_over_all_but(&mut stage, busy);
-        answer(&mut stage, A, busy.id, OwnerAnswer::Decline);
-        let slice = Slice::new(key, key).unwrap();
-        stage.agree(Command::Pin { job: kv(), slice, task: "t2".parse().unwrap() });
+        let key = decline_and_pin_a_key(&mut stage);
         let is_moving = |stage: &Stage| stage.assignment().get(key).1.transit.is_some();
         stage.pass(9 * MINUTE, &[]);
         assert!(!is_moving(&stage) && owner(&stage, key) == A);
@@ -205,15 +212,7 @@ fn an_ejected_owner_has_no_say_over_its_keys_if_they_are_only_sticky() {
         stage.register_with(1, labels.clone());
         stage.hand_over_all();
         stage.register_with(2, labels.clone());
-
-        // The owner declines to give up a key. The pin asks for that move again as soon as it may.
-        prepare_all(&mut stage);
-        let key = moving_key(&stage);
-        let busy = cut_out(&mut stage, key);
-        hand_over_all_but(&mut stage, busy);
-        answer(&mut stage, A, busy.id, OwnerAnswer::Decline);
-        let slice = Slice::new(key, key).unwrap();
-        stage.agree(Command::Pin { job: kv(), slice, task: "t2".parse().unwrap() });
+        let key = decline_and_pin_a_key(&mut stage);
 
         eject_a(&mut stage);
         prepare_all(&mut stage);
