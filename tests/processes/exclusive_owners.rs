@@ -9,7 +9,7 @@ use mandoline_core::feature::Feature;
 use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions, TaskProcess, page};
 use mandoline_proto::pb;
-use mandoline_tests::command::run;
+use mandoline_tests::command::{assert_success, run};
 use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::wait::TEST_TIMEOUT;
 use rustix::process::Signal;
@@ -89,10 +89,16 @@ async fn a_crashed_owner_keeps_its_keys_until_its_lease_is_over() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_owner_that_slept_answers_for_nothing_that_went_meanwhile() {
-    let (_cluster, owner, other) = two_tasks(&job(Consistency::Exclusive)).await;
+    let (cluster, owner, other) = two_tasks(&job(Consistency::Exclusive)).await;
     let key = key_of(&owner).await;
     owner.process.signal(Signal::STOP).unwrap();
     until_served(&other, key, Instant::now()).await;
+
+    // A task that wakes up joins the job again. Within milliseconds, the leader would then give it
+    // half of the slices, perhaps with this key.
+    let assigner = cluster.nodes[0].client.to_string();
+    assert_success(&run(&["assignment", "freeze", "kv", "--assigners", &assigner]));
+
     // This request arrives during the suspension, and the task answers it afterwards.
     let request = tokio::spawn(async move { ask(&mut None, owner.address, "GET", key).await });
     tokio::task::yield_now().await;
@@ -102,7 +108,10 @@ async fn an_owner_that_slept_answers_for_nothing_that_went_meanwhile() {
     for _ in 0..20 {
         assert!(!serves(owner.address, key).await, "it has one owner");
     }
-    assert!(serves(other.address, key).await);
+
+    cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
+    assert!(!serves(owner.address, key).await, "its new session does not bring the key back");
+    until_served(&other, key, Instant::now()).await;
 }
 
 /// Waits until a task has slices and the assignment stays as it is: after a task joins, several
