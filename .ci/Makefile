@@ -12,6 +12,8 @@ with_binary := week rooms systemd llm your-proxy servers gate-store sessions man
 other_builds := released wheel
 with_test_programs := update history chart clients traces python packages
 background := simulator
+release_builds := carry gate-store-bench kubelet install sweeps fuzz rules macos docs benches
+release_checks := hosts services session-apps library older-updates week-stored store-history
 
 # The groups. GitHub has one job for each of the first four, whose steps share their builds.
 group.lint := $(first) $(linters) clippy
@@ -19,10 +21,9 @@ group.rust := quick-tests tests processes traces simulator
 group.programs := $(with_binary) week-linked clients history
 group.shipping := chart update python packages
 group.default := $(group.lint) $(group.rust) $(group.programs) $(group.shipping)
-group.release := macos docs rules library benches sweeps older-updates hosts carry kubelet fuzz install \
-  week-stored store-history gate-store-bench services session-apps
+group.release := $(release_builds) $(release_checks)
 
-all: stage-release
+all: stage-release-builds stage-release-checks
 
 stage-first:
 	$(call run,2,$(first))
@@ -60,8 +61,12 @@ stage-with-test-programs: stage-processes stage-other-builds
 stage-background: stage-test-builds
 	$(call run,1,$(background))
 
-stage-release: stage-with-test-programs stage-background
-	$(call run,1,$(group.release))
+# The steps of the first list mostly compile or simulate, and those of the second mostly wait.
+stage-release-builds: stage-with-test-programs stage-background
+	$(call run,1,$(release_builds))
+
+stage-release-checks: stage-with-test-programs stage-background
+	$(call run,1,$(release_checks))
 
 # $(call run,COUNT,STEPS) runs the chosen ones of these steps, COUNT at a time.
 run = @$(if $(filter $(chosen),$2),$(MAKE) -f .ci/Makefile -j$1 $(filter $(chosen),$2),:)
