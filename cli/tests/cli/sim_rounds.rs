@@ -83,6 +83,21 @@ fn ten_thousand_rounds_give_a_small_report() {
 }
 
 #[test]
+fn a_report_goes_by_rank_in_all_rounds_if_one_has_too_many_tasks_for_names() {
+    let dir = tempfile::tempdir().unwrap();
+    let html = dir.path().join("report.html");
+    let has_names = |tasks: &str| {
+        let args = ["sim", "balance", "--tasks", tasks, "--workload", "uniform,rate=100,scale"];
+        printed(&[&args[..], &["--html", html.to_str().unwrap()]].concat());
+        fs::read_to_string(&html).unwrap().contains(r#""tasks":["task-"#)
+    };
+
+    // `scale` adds tasks for a part of the run.
+    assert!(has_names("10"));
+    assert!(!has_names("90"));
+}
+
+#[test]
 fn options_that_do_not_fit_are_refused() {
     let cases: [(&[&str], &str); 4] = [
         (&["--rounds", "--seeds", "3"], "--seeds 7,"),

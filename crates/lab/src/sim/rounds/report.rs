@@ -102,7 +102,13 @@ impl Report {
         frame.add_moves(round, names);
     }
 
-    pub(super) fn into_html(self, title: &str, summary: &[String]) -> String {
+    pub(super) fn into_html(mut self, title: &str, summary: &[String]) -> String {
+        // A line of the chart follows either a name or a rank through the whole run. So if any
+        // round has too many tasks for names, all rounds go by rank.
+        if self.tasks_max > TASKS_MAX {
+            self.frames.iter_mut().for_each(Frame::order_by_rank);
+        }
+
         let data = ReportData { title, summary, notes: self.notes(), frames: &self.frames };
         // Keys and the title are the user's text. Without a `<` they cannot end the script element,
         // and `report.js` shows them only as text.
@@ -148,6 +154,12 @@ impl Frame {
         if round.tasks.len() <= TASKS_MAX {
             self.tasks.extend(round.tasks.iter().map(|id| task_name(*id)));
         }
+    }
+
+    fn order_by_rank(&mut self) {
+        self.tasks.clear();
+        self.mandoline.loads.sort_by(|a, b| b.total_cmp(a));
+        self.ring.loads.sort_by(|a, b| b.total_cmp(a));
     }
 
     fn add_events(&mut self, round: &RoundRecord, names: &KeyNames) {
