@@ -95,6 +95,11 @@ impl NewestAssignment {
         self.wait_for(is_served).await;
     }
 
+    /// Waits until each task has about its share of the keys, and no slice is moving.
+    pub(crate) async fn evenly_spread(&self) {
+        self.wait_for(|known| known.as_deref().is_some_and(is_evenly_spread)).await;
+    }
+
     /// Waits until every task has left.
     pub(crate) async fn without_tasks(&self) {
         self.wait_for(|known| known.as_ref().is_none_or(|known| known.tasks.is_empty())).await;
@@ -110,6 +115,17 @@ impl NewestAssignment {
         drop(self.assignment.clone().wait_for(holds).await);
     }
 }
+
+fn is_evenly_spread(assignment: &Assignment) -> bool {
+    let shares = assignment.key_shares();
+    let mean = shares.iter().sum::<f64>() / shares.len() as f64;
+    let is_moving = assignment.slices.iter().any(|(_, assigned)| assigned.transit.is_some());
+    !is_moving && shares.iter().all(|share| *share >= EVEN_FROM * mean)
+}
+
+/// A task has about its share from this part of the mean on. The planner comes closer, but stops
+/// before the shares are equal.
+const EVEN_FROM: f64 = 0.9;
 
 /// Publishes and records each assignment of one hub, unless another hub has delivered it or a newer
 /// one.
@@ -147,6 +163,7 @@ mod tests {
     use mandoline_core::assignment::Replica;
     use mandoline_core::generation::Generation;
     use mandoline_core::slice::Slice;
+    use mandoline_core::task::{Task, TaskInfo};
 
     use super::*;
 
@@ -158,6 +175,23 @@ mod tests {
         assigned.replicas = [replica].into_iter().collect();
         assignment.slices.set(Slice::FULL, assigned);
         Arc::new(assignment)
+    }
+
+    #[test]
+    fn keys_are_evenly_spread_only_if_each_task_has_about_its_share() {
+        // The second task's keys begin at this hash.
+        let cases = [(u64::MAX, false), (3 << 62, false), (0x84 << 56, true), (1 << 63, true)];
+        for (boundary, expected) in cases {
+            let mut spread = Arc::unwrap_or_clone(assignment(1, 1));
+            let second = assignment(1, 2).get(SliceKey(0)).1.clone();
+            spread.slices.set(Slice::new(SliceKey(boundary), SliceKey(u64::MAX)).unwrap(), second);
+            for id in [1, 2] {
+                let address = format!("127.0.0.1:{id}").parse().unwrap();
+                let info = TaskInfo::new(format!("t{id}").parse().unwrap(), id, address);
+                spread.tasks.insert(SessionId(id), Arc::new(Task::new(SessionId(id), info)));
+            }
+            assert_eq!(is_evenly_spread(&spread), expected, "{boundary:x}");
+        }
     }
 
     #[tokio::test(start_paused = true)]

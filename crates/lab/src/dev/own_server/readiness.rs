@@ -10,8 +10,17 @@ use tokio::time::{sleep, timeout};
 use crate::dev::control_plane::ControlPlane;
 use crate::dev::own_server::options::Launch;
 
-/// Waits for this many tasks. There is no limit, because a command may first compile its server.
+/// Waits until this many tasks serve, and then briefly until they have shared out the keys.
 pub(super) async fn until_ready(plane: &ControlPlane, launch: &Launch, tasks: u16) {
+    until_serving(plane, launch, tasks).await;
+
+    // The first task gets all keys, and passes them on as the others join. Until then, a key that
+    // the user tries may change its server between two requests.
+    timeout(SPREAD_TIMEOUT, plane.newest.evenly_spread()).await.ok();
+}
+
+/// There is no limit, because a command may first compile its server.
+async fn until_serving(plane: &ControlPlane, launch: &Launch, tasks: u16) {
     let served = plane.newest.served_by(tasks.into());
     if let Launch::Gated { .. } = launch {
         return remind_until(
@@ -47,6 +56,9 @@ async fn remind_until(reached: impl Future<Output = ()>, goal: &str) {
     }
 }
 
+/// Tasks without state share out the keys within a second. Pins, or requests that have begun early,
+/// can keep them uneven, and the service works all the same.
+const SPREAD_TIMEOUT: Duration = Duration::from_secs(3);
 /// Most servers start sooner, so their users see no reminder.
 const REMIND_EVERY: Duration = Duration::from_secs(15);
 /// A person does not notice this delay.
