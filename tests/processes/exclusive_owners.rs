@@ -64,6 +64,12 @@ async fn key_of(owner: &TaskProcess) -> usize {
     }
 }
 
+/// Returns a key that stays with `owner`. Right after a join, a key may be on its way out.
+async fn settled_key_of(cluster: &Cluster, owner: &TaskProcess) -> usize {
+    slices_of(cluster, &owner.name).await;
+    key_of(owner).await
+}
+
 /// Waits until a task serves a key, and returns the time since `since`.
 async fn until_served(task: &TaskProcess, key: usize, since: Instant) -> Duration {
     while !serves(task.address, key).await {
@@ -74,8 +80,8 @@ async fn until_served(task: &TaskProcess, key: usize, since: Instant) -> Duratio
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_crashed_owner_keeps_its_keys_until_its_lease_is_over() {
-    let (_cluster, mut owner, other) = two_tasks(&job(Consistency::Exclusive)).await;
-    let key = key_of(&owner).await;
+    let (cluster, mut owner, other) = two_tasks(&job(Consistency::Exclusive)).await;
+    let key = settled_key_of(&cluster, &owner).await;
     assert!(!serves(other.address, key).await, "it has one owner");
     let killed = Instant::now();
     owner.process.kill();
@@ -90,12 +96,12 @@ async fn a_crashed_owner_keeps_its_keys_until_its_lease_is_over() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_owner_that_slept_answers_for_nothing_that_went_meanwhile() {
     let (cluster, owner, other) = two_tasks(&job(Consistency::Exclusive)).await;
-    let key = key_of(&owner).await;
+    let key = settled_key_of(&cluster, &owner).await;
     owner.process.signal(Signal::STOP).unwrap();
     until_served(&other, key, Instant::now()).await;
 
-    // A task that wakes up joins the job again. Within milliseconds, the leader would then give it
-    // half of the slices, perhaps with this key.
+    // A task that wakes up joins the job again. Within milliseconds, the leader would then give
+    // that task half of the slices, perhaps with this key.
     let assigner = cluster.nodes[0].client.to_string();
     assert_success(&run(&["assignment", "freeze", "kv", "--assigners", &assigner]));
 

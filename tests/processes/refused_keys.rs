@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use mandoline_core::spec::{Consistency, JobSpec};
-use mandoline_lab::bench::processes::ProxyOptions;
+use mandoline_lab::bench::processes::{ProxyOptions, TaskProcess};
 use mandoline_tests::command::run;
 use mandoline_tests::http::{HttpResponse, ask};
 use mandoline_tests::jobs::{cluster_with_job, cluster_with_task};
@@ -61,18 +61,21 @@ async fn an_exclusive_key_is_held_while_no_assigner_answers_and_then_the_cause_i
 async fn an_affinity_key_is_served_also_if_the_proxy_learns_late_that_it_has_moved() {
     // Unlike `kv()`, this job has rounds, which carry out pins.
     let cluster = cluster_with_job(1, &(&JobSpec::new("kv".parse().unwrap())).into()).await;
-    let tasks = ["kv-0", "kv-1"].map(|name| cluster.start_task(name).unwrap());
-    cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
     let assigner = cluster.addresses()[0].to_string();
-    let pin = |to: &str| {
-        let pinned = run(&["assignment", "pin", "kv", ALL, to, "--assigners", &assigner]);
+    let pin = |to: &TaskProcess| {
+        let pinned = run(&["assignment", "pin", "kv", ALL, &to.name, "--assigners", &assigner]);
         assert!(pinned.status.success(), "{pinned:?}");
-        let address = tasks.iter().find(|task| task.name == to).unwrap().address;
         until("the task to serve the key", || {
-            ask(address, "PUT", KEY, "1").filter(|response| response.status < 300)
+            ask(to.address, "PUT", KEY, "1").filter(|response| response.status < 300)
         });
     };
-    pin("kv-0");
+
+    // The pin comes before the second task, so that its join does not move the key.
+    let first = cluster.start_task("kv-0").unwrap();
+    cluster.served("kv", 1, TEST_TIMEOUT).await.unwrap();
+    pin(&first);
+    let second = cluster.start_task("kv-1").unwrap();
+    cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
 
     // The proxy gets assignments only from this distributor.
     let [between, listen, admin] = free_addresses();
@@ -96,7 +99,7 @@ async fn an_affinity_key_is_served_also_if_the_proxy_learns_late_that_it_has_mov
     });
 
     distributor.signal(Signal::STOP);
-    pin("kv-1");
+    pin(&second);
     let response = ask_held(listen, admin, || distributor.signal(Signal::CONT));
     assert!(response.status < 300, "{response:?}");
 }

@@ -24,7 +24,7 @@ fn end_server(task: &mut Task, signal: Signal) {
 fn unhealthy_servers_keep_their_keys_until_one_of_them_is_healthy() {
     let scene = Scene::start(EXCLUSIVE);
     let [mut a, b] = ["a", "b"].map(|name| start(&scene, name));
-    scene.pin(&a);
+    scene.settle_at(&a);
     let before = a.until_served();
     b.server.set_healthy(false);
     a.server.set_healthy(false);
