@@ -42,7 +42,7 @@ def keep_a_count_through_moves_and_a_deploy(reader: Reader) -> None:
 
 
 def wait_for_even_keys(reader: Reader) -> None:
-    """`dev` waits for this too, but for too short a time on a busy machine. A move would reset the count."""
+    """A move would reset the count. `dev` also waits for even keys, but may give up on a busy machine."""
     before: list[float] = []
     while True:
         tasks = json.loads(reader.run("mandoline task list --json"))

@@ -123,8 +123,8 @@ fn is_evenly_spread(assignment: &Assignment) -> bool {
     !is_moving && shares.iter().all(|share| *share >= EVEN_FROM * mean)
 }
 
-/// A task has about its share from this part of the mean on. The planner comes closer, but stops
-/// before the shares are equal.
+/// Keys count as evenly spread if each task has at least this fraction of the mean share. In a job
+/// without load, the planner stops within about 5 % of the mean.
 const EVEN_FROM: f64 = 0.9;
 
 /// Publishes and records each assignment of one hub, unless another hub has delivered it or a newer

@@ -22,7 +22,7 @@ use tokio_util::sync::CancellationToken;
 use crate::dev::control_plane::ControlPlane;
 use crate::dev::own_server::greeting::greeting;
 use crate::dev::own_server::options::{Launch, OwnServer};
-use crate::dev::own_server::readiness::until_ready;
+use crate::dev::own_server::readiness::{until_keys_are_spread, until_ready};
 use crate::dev::own_server::shuffle::shuffle;
 use crate::dev::own_server::store_file::StoreFile;
 use crate::dev::own_server::task::DevTask;
@@ -52,6 +52,7 @@ pub(super) async fn run(args: DevArgs) -> Result<ExitCode, UserError> {
     let serve = async {
         until_ready(&plane, &server.launch, args.tasks).await;
         ready.cancel();
+        until_keys_are_spread(&plane).await;
         let proxy = proxy.as_ref().map(DevProxy::address);
         print_text(&greeting(&plane, &server, proxy, began.elapsed()));
         tokio::select! {

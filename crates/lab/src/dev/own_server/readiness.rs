@@ -10,17 +10,8 @@ use tokio::time::{sleep, timeout};
 use crate::dev::control_plane::ControlPlane;
 use crate::dev::own_server::options::Launch;
 
-/// Waits until this many tasks serve, and then briefly until they have shared out the keys.
+/// Waits for this many tasks. There is no limit, because a command may first compile its server.
 pub(super) async fn until_ready(plane: &ControlPlane, launch: &Launch, tasks: u16) {
-    until_serving(plane, launch, tasks).await;
-
-    // The first task gets all keys, and passes them on as the others join. Until then, a key that
-    // the user tries may change its server between two requests.
-    timeout(SPREAD_TIMEOUT, plane.newest.evenly_spread()).await.ok();
-}
-
-/// There is no limit, because a command may first compile its server.
-async fn until_serving(plane: &ControlPlane, launch: &Launch, tasks: u16) {
     let served = plane.newest.served_by(tasks.into());
     if let Launch::Gated { .. } = launch {
         return remind_until(
@@ -47,6 +38,12 @@ async fn until_serving(plane: &ControlPlane, launch: &Launch, tasks: u16) {
         let goal = format!("{} listens at {address}, as in MANDOLINE_LISTEN", task.info.name);
         remind_until(listening, &goal).await;
     }
+}
+
+/// Waits briefly until the tasks have shared out the keys. The first task gets all keys, and passes
+/// them on as the others join. Meanwhile, a key may change its server between two requests.
+pub(super) async fn until_keys_are_spread(plane: &ControlPlane) {
+    timeout(SPREAD_TIMEOUT, plane.newest.evenly_spread()).await.ok();
 }
 
 async fn remind_until(reached: impl Future<Output = ()>, goal: &str) {
