@@ -12,8 +12,9 @@ with_binary := week rooms systemd llm your-proxy servers gate-store sessions man
 other_builds := released wheel
 with_test_programs := update history chart clients traces python packages
 background := simulator
-release_builds := carry kubelet install sweeps fuzz rules macos docs benches
+release_builds := carry install sweeps fuzz rules macos docs benches
 release_checks := hosts services session-apps library older-updates week-stored store-history
+release_alone := kubelet gate-store-bench
 
 # The groups. GitHub has one job for each of the first four, whose steps share their builds.
 group.lint := $(first) $(linters) clippy
@@ -21,9 +22,9 @@ group.rust := quick-tests tests processes traces simulator
 group.programs := $(with_binary) week-linked clients history
 group.shipping := chart update python packages
 group.default := $(group.lint) $(group.rust) $(group.programs) $(group.shipping)
-group.release := $(release_builds) $(release_checks) gate-store-bench
+group.release := $(release_builds) $(release_checks) $(release_alone)
 
-all: stage-release-bench
+all: stage-release-alone
 
 stage-first:
 	$(call run,2,$(first))
@@ -61,17 +62,17 @@ stage-with-test-programs: stage-processes stage-other-builds
 stage-background: stage-test-builds
 	$(call run,1,$(background))
 
-# The steps of the first list mostly compile or simulate, and those of the second mostly wait. All
-# steps that replace the optimised binary are in the first list, so that they do not overlap.
+# The steps of the first list mostly compile or simulate, and those of the second mostly wait. Only
+# steps of the first list replace the optimised binary.
 stage-release-builds: stage-with-test-programs stage-background
 	$(call run,1,$(release_builds))
 
 stage-release-checks: stage-with-test-programs stage-background
 	$(call run,1,$(release_checks))
 
-# It prints figures, so it has the machine to itself.
-stage-release-bench: stage-release-builds stage-release-checks
-	$(call run,1,gate-store-bench)
+# An emulated machine needs all cores, and a bench needs them for its figures.
+stage-release-alone: stage-release-builds stage-release-checks
+	$(call run,1,$(release_alone))
 
 # $(call run,COUNT,STEPS) runs the chosen ones of these steps, COUNT at a time.
 run = @$(if $(filter $(chosen),$2),$(MAKE) -f .ci/Makefile -j$1 $(filter $(chosen),$2),:)

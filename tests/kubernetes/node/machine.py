@@ -27,13 +27,19 @@ def start_cluster(folder: Path, prepared: Path, program: Path) -> None:
         subprocess.run(["kubectl", "create", "-f", "-"], input=json.dumps(volume(index)), text=True, check=True)
     disk = write_second_disk(folder, prepared, program)
     forwards = ",".join(f"hostfwd=tcp:127.0.0.1:{port}-:{port}" for port in (KUBELET_PORT, NODE_PORT))
-    command = ["qemu-system-x86_64", "-accel", "kvm" if os.access("/dev/kvm", os.W_OK) else "tcg,tb-size=2048"]
+    command = ["qemu-system-x86_64", "-accel", "kvm" if has_hardware_kvm() else "tcg,tb-size=2048"]
     command += ["-smp", "2", "-m", "6G", "-nodefaults", "-display", "none", "-serial", f"file:{folder}/node.log"]
     command += ["-kernel", "kernel", "-initrd", "initrd", "-snapshot", "-nic", f"user,model=virtio,{forwards}"]
     command += ["-append", f"root=/dev/vda rw console=ttyS0 quiet net.ifnames=0 {FAST_EMULATION}"]
     for file in "disk", disk:
         command += ["-drive", f"file={file},format=raw,if=virtio"]
     subprocess.Popen(command, cwd=prepared)
+
+
+def has_hardware_kvm() -> bool:
+    """Some virtual machines offer KVM without the processor's support, and then cannot boot an ordinary kernel."""
+    flags = Path("/proc/cpuinfo").read_text().split()
+    return os.access("/dev/kvm", os.W_OK) and ("vmx" in flags or "svm" in flags)
 
 
 def volume(index: int) -> Object:
