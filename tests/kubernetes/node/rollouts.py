@@ -39,7 +39,9 @@ def install(chart: Chart) -> None:
     ports = json.dumps({"spec": {"ports": [{"port": 80, "nodePort": NODE_PORT}]}})
     chart.run(f"kubectl patch service proxy --patch '{ports}'")
     url = f"http://127.0.0.1:{NODE_PORT}/kv/greeting"
-    assert chart.run(f"curl -fs --retry 9 --retry-all-errors -m 10 -X PUT -d hello {url}; curl -fs {url}") == "hello"
+    # The node opens the changed port a moment later.
+    curl = "curl -fsS --max-time 10 --retry 9 --retry-delay 2 --retry-all-errors"
+    assert chart.run(f"{curl} -X PUT -d hello {url}; {curl} {url}") == "hello"
     operate(chart, "job apply - <<<'{name: chat, consistency: exclusive}'")
     chart.run(page_commands("CN=gate").replace("rooms", "chat"))
     set_image(chart, "1")
