@@ -33,6 +33,7 @@ mod lru;
 pub mod cache_service;
 pub mod changes;
 pub mod queues;
+mod load_survey;
 pub mod advise;
 pub mod llm;
 pub mod chaos;
