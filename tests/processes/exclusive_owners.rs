@@ -117,7 +117,7 @@ async fn an_owner_that_slept_answers_for_nothing_that_went_meanwhile() {
 
     cluster.served("kv", 2, TEST_TIMEOUT).await.unwrap();
     assert!(!serves(owner.address, key).await, "its new session does not bring the key back");
-    until_served(&other, key, Instant::now()).await;
+    assert!(serves(other.address, key).await);
 }
 
 /// Waits until a task has slices and the assignment stays as it is: after a task joins, several

@@ -39,8 +39,10 @@ def install(chart: Chart) -> None:
     ports = json.dumps({"spec": {"ports": [{"port": 80, "nodePort": NODE_PORT}]}})
     chart.run(f"kubectl patch service proxy --patch '{ports}'")
     url = f"http://127.0.0.1:{NODE_PORT}/kv/greeting"
-    # The node opens the changed port a moment later.
-    curl = "curl -fsS --max-time 10 --retry 9 --retry-delay 2 --retry-all-errors"
+    # The node opens the changed port a moment later. Any response shows that, even an error. From then on, no request
+    # may fail.
+    until("the node's port", lambda: chart.attempt(f"curl --max-time 10 http://127.0.0.1:{NODE_PORT}").returncode == 0)
+    curl = "curl -fsS --max-time 10"
     assert chart.run(f"{curl} -X PUT -d hello {url}; {curl} {url}") == "hello"
     operate(chart, "job apply - <<<'{name: chat, consistency: exclusive}'")
     chart.run(page_commands("CN=gate").replace("rooms", "chat"))
