@@ -83,6 +83,18 @@ fn ten_thousand_rounds_give_a_small_report() {
 }
 
 #[test]
+fn a_thousand_tasks_give_a_small_report() {
+    let dir = tempfile::tempdir().unwrap();
+    let html = dir.path().join("report.html");
+    let args = ["sim", "balance", "--tasks", "1000", "--workload", "uniform,keys=5000,rate=20"];
+    printed(&[&args[..], &["--html", html.to_str().unwrap()]].concat());
+
+    let html = fs::read_to_string(html).unwrap();
+    assert!(html.contains("The 1000 tasks are summarised"));
+    assert!(html.len() < 1 << 19, "{} bytes", html.len());
+}
+
+#[test]
 fn a_report_goes_by_rank_in_all_rounds_if_one_has_too_many_tasks_for_names() {
     let dir = tempfile::tempdir().unwrap();
     let html = dir.path().join("report.html");

@@ -13,6 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use tempfile::TempDir;
 use tokio_util::sync::CancellationToken;
 
+use crate::browser::{Browser, BrowserKind};
 use crate::gate::carry::add;
 use crate::gate::scene::{Caller, Scene};
 use crate::gate::server::{CarryMode, HEALTH, HOOK, HookMode, Server};
@@ -197,6 +198,26 @@ fn a_key_passes_after_its_answer_and_other_changes_are_refused_meanwhile() {
     assert_grown(&before, &gate.headers("ann"));
     assert_eq!(add(gate.address, "ann", "2"), "12");
     assert!(!std::path::Path::new("/proc").join(old_process).exists());
+}
+
+#[test]
+#[ignore = "needs browsers"]
+fn the_web_page_shows_both_servers_until_the_reload_ends() {
+    let browser = Browser::start(BrowserKind::Chromium);
+    let scene = Scene::start(EXCLUSIVE);
+    let (gate, old) = Gate::start(&scene, CARRY);
+    browser.open(&format!("http://{}/ui/", scene.assigner));
+
+    let (reload, _new, mut talk) = gate.reload_halfway();
+    browser.until_shown("reloading: old server");
+    browser.until_shown("reloading: new server");
+
+    old.finish_slow_request();
+    talk.rest();
+    reload.ends(0, &["reloaded in"]);
+    let is_over = "return !document.body.innerText.includes('reloading')";
+    browser.until_true("the end of the reload", is_over);
+    assert_eq!(browser.errors(), Vec::<String>::new());
 }
 
 #[test]
