@@ -1,9 +1,13 @@
 //! What each database has to do for the engine. All cases run with SQLite and with PostgreSQL.
 
+use std::pin::pin;
+use std::time::Duration;
+
 use bytes::Bytes;
 use mandoline::key_engine::{Row, STORED_KEY_MAX_BYTES, Stamp, Store as _};
 use mandoline_store::{BindOutcome, Database, Error, TakeOver};
 use mandoline_tests::paths::repository_path;
+use tokio::time::timeout;
 
 use crate::kit::{INCARNATION, Place, bound, job, stamp};
 
@@ -184,6 +188,20 @@ async fn tables_of_format_1_are_read(place: &Place) {
         Ok(Some(row(stamp(1, 7), "cart")))
     );
     check_stamps(&database).await;
+}
+
+#[tokio::test]
+async fn a_new_sqlite_store_waits_for_another_writer() {
+    let place = Place::sqlite();
+    let url = place.url();
+    let other = rusqlite::Connection::open(url.strip_prefix("sqlite:").unwrap()).unwrap();
+    other.execute_batch("CREATE TABLE unrelated (number integer); BEGIN IMMEDIATE").unwrap();
+
+    let mut creation = pin!(Database::create(&url));
+    let early = timeout(Duration::from_millis(200), &mut creation).await;
+    assert!(early.is_err(), "it has not waited: {early:?}");
+    other.execute_batch("ROLLBACK").unwrap();
+    creation.await.unwrap();
 }
 
 #[tokio::test]

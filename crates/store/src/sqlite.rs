@@ -5,16 +5,20 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline::key_engine::{Row, Stamp};
-use rusqlite::{Connection, OpenFlags, OptionalExtension as _, TransactionBehavior, params};
+use rusqlite::{
+    Connection, ErrorCode, OpenFlags, OptionalExtension as _, TransactionBehavior, params,
+};
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::backend::{Backend, DELETE_ROWS_MAX, DELETION_TIMEOUT, FORMAT, Incarnation, read_stamp};
 use crate::error::Error;
 
 /// How long a statement waits for its turn, in this process and then for the file's lock.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
+/// Another process that switches the file to a write-ahead log needs about this long.
+const SWITCH_RETRY_EVERY: Duration = Duration::from_millis(10);
 
 const TABLES: &str = "
     CREATE TABLE IF NOT EXISTS mandoline_store (format INTEGER NOT NULL, id TEXT NOT NULL);
@@ -96,6 +100,21 @@ impl Sqlite {
         })
         .await
     }
+
+    /// The switch asks for the write lock while it holds a read lock. If another connection has the
+    /// write lock, SQLite fails at once, because the two could wait for each other. So this method
+    /// does the waiting, without a lock on the file.
+    async fn switch_to_wal(&self) -> Result<(), Error> {
+        let deadline = Instant::now() + LOCK_TIMEOUT;
+        loop {
+            let result = self.read(|db| Ok(db.pragma_update(None, "journal_mode", "wal"))).await?;
+            let code = result.as_ref().err().and_then(rusqlite::Error::sqlite_error_code);
+            if code != Some(ErrorCode::DatabaseBusy) || Instant::now() >= deadline {
+                return result.map_err(failure);
+            }
+            sleep(SWITCH_RETRY_EVERY).await;
+        }
+    }
 }
 
 #[tonic::async_trait]
@@ -117,7 +136,7 @@ impl Backend for Sqlite {
 
     async fn create_tables(&self) -> Result<(), Error> {
         // With a write-ahead log, a commit needs one sync, and readers do not block it.
-        self.read(|db| db.pragma_update(None, "journal_mode", "wal")).await?;
+        self.switch_to_wal().await?;
         self.write(|db| db.execute_batch(TABLES).and_then(|()| db.execute(IDENTITY, [FORMAT])))
             .await?;
         Ok(())
