@@ -104,16 +104,17 @@ async fn a_silent_body_fails_only_after_its_task_has_left() {
             tonic::body::Body::new(client.oneshot(request).await.unwrap().into_body())
         };
 
-        // Only the waits for the body skip time, because the fleet has real sockets.
-        let mut read = async |limit| {
-            tokio::time::pause();
-            let frame = tokio::time::timeout(limit, body.frame()).await;
-            tokio::time::resume();
-            frame
-        };
-        assert!(read(STALL_TIMEOUT * 2).await.is_err(), "a task of the job may be silent");
+        // Only this wait skips time, because the fleet has real sockets.
+        tokio::time::pause();
+        let frame = tokio::time::timeout(STALL_TIMEOUT * 2, body.frame()).await;
+        assert!(frame.is_err(), "a task of the job may be silent");
+        tokio::time::resume();
+
+        // The clerk's thread wakes its watchers one after another, so `give` may return before the
+        // body is woken. A paused clock would jump to the timeout in that gap.
         fleet.give(&[(SliceKey::MIN, 2)]).await;
-        let error = read(STALL_TIMEOUT).await.expect("it ends").unwrap().unwrap_err();
+        let frame = tokio::time::timeout(STALL_TIMEOUT, body.frame()).await;
+        let error = frame.expect("it ends").unwrap().unwrap_err();
         assert!(error.message().contains("the task left the job"), "{error}");
         assert!(!is_grpc || error.code() == tonic::Code::Unavailable, "{error}");
     }
