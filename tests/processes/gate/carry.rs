@@ -246,6 +246,7 @@ fn a_frozen_owner_acknowledges_no_write_after_its_key_has_left<S: Carrier>() {
     assert_eq!(caller.status(), 502);
     until_shown(&scene, "check", "work_lost");
 
+    scene.until_listed(&a);
     scene.pin(&a);
     assert_eq!(add(a.address, "ann", "3"), "23");
 }

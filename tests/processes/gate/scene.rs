@@ -106,6 +106,15 @@ impl Scene {
         (a, b)
     }
 
+    /// Waits until the leader lists a task. A task that was frozen beyond its lease can need a
+    /// heartbeat to register again, and the leader refuses a pin to it until then.
+    pub(super) fn until_listed<S>(&self, task: &Task<S>) {
+        until("the task to be listed", || {
+            let tasks = json(&["task", "list", "--json", "--assigners", &self.assigner]);
+            tasks.as_array()?.iter().any(|listed| listed["name"] == task.name).then_some(())
+        });
+    }
+
     /// Moves the key `ann` to a task, and waits until that task serves it for good.
     pub(super) fn settle_at<S>(&self, task: &Task<S>) {
         self.pin(task);
