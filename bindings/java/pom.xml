@@ -4,7 +4,7 @@
   <modelVersion>4.0.0</modelVersion>
   <groupId>mandoline</groupId>
   <artifactId>mandoline</artifactId>
-  <version>0.1.1</version>
+  <version>0.2.0</version>
   <name>Mandoline</name>
   <description>Lets Java callers and servers follow the keys of a job that Mandoline shards</description>
   <licenses>

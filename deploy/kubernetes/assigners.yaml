@@ -49,7 +49,7 @@ spec:
             weight: 100
       containers:
         - name: assigner
-          image: mandoline:0.1.1
+          image: mandoline:0.2.0
           args: [assigner]
           env:
             - name: POD_NAME

@@ -53,7 +53,7 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: proxy
-          image: mandoline:0.1.1
+          image: mandoline:0.2.0
           args: [proxy, --config, /etc/mandoline/proxy.yaml]
           env:
             - {name: MANDOLINE_TOKEN_FILE, value: /access/token}

@@ -44,7 +44,7 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: kv
-          image: mandoline:0.1.1
+          image: mandoline:0.2.0
           args: [demo, task]
           env:
             - name: MANDOLINE_NAME
@@ -101,7 +101,7 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: apply
-          image: mandoline:0.1.1
+          image: mandoline:0.2.0
           args: [job, apply, /jobs/kv.yaml]
           env:
             - {name: MANDOLINE_ASSIGNERS, value: 'assigner-0.assigner:7400,assigner-1.assigner:7400,assigner-2.assigner:7400'}

@@ -65,7 +65,7 @@ def write_second_disk(folder: Path, prepared: Path, program: Path) -> Path:
     config = (folder / "kubeconfig").read_text().replace(str(folder), "/mnt").replace("127.0.0.1", "10.0.2.2")
     (files / "kubeconfig").write_text(config.replace("{server:", "{tls-server-name: 127.0.0.1, server:"))
     (files / "images.tar").write_bytes(chat_images(prepared / "python.tar", program))
-    variables = os.environ | {"VERSION": "0.1.1", "SOURCE_DATE_EPOCH": "0"}
+    variables = os.environ | {"VERSION": "0.2.0", "SOURCE_DATE_EPOCH": "0"}
     subprocess.run([REPOSITORY / "deploy/image", program, program, files / "mandoline.tar"], env=variables, check=True)
     subprocess.run(["mke2fs", "-q", "-t", "ext4", "-d", files, disk, "2G"], check=True)
     return disk

@@ -11,7 +11,7 @@ from installation import Installation, until
 
 UPGRADE = "helm upgrade mandoline deploy/chart --reuse-values"
 SERVER = ["python3", "-m", "http.server", "--bind", "127.0.0.1", "8000"]
-GATE: Object = {"job": "files", "image": "files:0.1.1", "command": SERVER, "port": 8000, "key": "path:0", "replicas": 2}
+GATE: Object = {"job": "files", "image": "files:0.2.0", "command": SERVER, "port": 8000, "key": "path:0", "replicas": 2}
 
 
 def an_update_from_the_released_chart_keeps_the_cluster(chart: Installation) -> None:
@@ -26,7 +26,7 @@ def an_update_from_the_released_chart_keeps_the_cluster(chart: Installation) -> 
     secrets = "kubectl get secrets --field-selector type=Opaque -o yaml"
     before = members(chart), chart.run(secrets)
 
-    chart.run("helm upgrade mandoline mandoline-0.1.1.tgz --reset-then-reuse-values")
+    chart.run("helm upgrade mandoline mandoline-0.2.0.tgz --reset-then-reuse-values")
     chart.wait_for_pods()
     assert "released" not in chart.run("kubectl get statefulsets,deployments -o wide")
     assert (members(chart), chart.run(secrets)) == before
@@ -37,7 +37,7 @@ def an_update_from_the_released_chart_keeps_the_cluster(chart: Installation) -> 
     # A gate's image brings its own program, which may stay the released one.
     chart.operate("job apply - <<<'name: files'")
     (chart.folder / "old.json").write_text(json.dumps({"gates": [GATE | {"image": "files:released", "replicas": 1}]}))
-    chart.run("helm upgrade mandoline mandoline-0.1.1.tgz --reuse-values --values old.json")
+    chart.run("helm upgrade mandoline mandoline-0.2.0.tgz --reuse-values --values old.json")
     chart.run("kubectl wait statefulset/files --for='jsonpath={.status.readyReplicas}=1' --timeout=5m")
     chart.wait_for_answer(f"{chart.endpoint('files-0', 9000)}/etc/", "Directory listing")
 
@@ -104,7 +104,7 @@ def check_store(chart: Installation, gates: list[Object]) -> None:
     chart.operate("job apply - <<<'{name: counters, consistency: exclusive}'")
 
     server = ["python3", "-c", (REPOSITORY / "examples/counter/counter.py").read_text()]
-    gate = {"job": "counters", "image": "counters:0.1.1", "command": server, "key": "path:0", "hook": "/_keys"}
+    gate = {"job": "counters", "image": "counters:0.2.0", "command": server, "key": "path:0", "hook": "/_keys"}
     gate_with_store = gate | {"replicas": 1, "storeSecret": {"name": "counters-store"}}
     (chart.folder / "store.json").write_text(json.dumps({"gates": [*gates, gate_with_store]}))
     notes = chart.run(f"{UPGRADE} --values store.json")
