@@ -15,6 +15,7 @@ mod kubernetes;
 mod server_list;
 mod child;
 mod task_args;
+mod hook_target;
 mod gate;
 mod hangup;
 mod signals;

@@ -20,8 +20,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::child::port::with_port;
 use crate::command_words::CommandWords;
-use crate::gate::hook::HookTarget;
 use crate::gate::options::{check_finish_within, check_key};
+use crate::hook_target::HookTarget;
 
 /// A server with its job and its key.
 #[derive(Debug, Deserialize)]

@@ -1,7 +1,6 @@
 //! The server's hook: one POST that names the keys to forget.
 
 use std::collections::BTreeSet;
-use std::str::FromStr;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -13,16 +12,16 @@ use hyper_util::client::legacy::Client;
 use hyper_util::client::legacy::connect::HttpConnector;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use mandoline::key_engine::{NamedKey, UnloadReason};
-use mandoline_core::task::{Address, AddressError};
+use mandoline_core::task::Address;
 use mandoline_core::user_error::chain;
 use mandoline_upstream::health_check::REDIRECT_ADVICE;
 use mandoline_upstream::request_head::HOOK_MARKER;
-use mandoline_upstream::spelling::plain_path;
 use serde::Deserialize;
 use serde_json::json;
 use tokio::time::{Instant, timeout};
 
 use crate::child::port::port_of;
+use crate::hook_target::HookTarget;
 use crate::server_list::ServerUrl;
 
 /// The longest wait for the hook.
@@ -39,38 +38,6 @@ pub(crate) const HOST_ADVICE: &str = "if it accepts only its own name, give --ho
 /// What to do about a server that answers 401 or 403.
 pub(super) const ACCESS_ADVICE: &str =
     "at that path, require the header mandoline-hook in place of logins and checks against CSRF";
-
-/// The address and path of the hook.
-#[derive(Clone, Debug)]
-pub(crate) struct HookTarget {
-    /// The address, if it is not the server's.
-    pub(super) at: Option<Address>,
-    path: PathAndQuery,
-}
-
-impl FromStr for HookTarget {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let advice = "give a plain path, such as /_mandoline/unload, or http://127.0.0.1:PORT/PATH";
-        let (at, path) = match text.strip_prefix("http://") {
-            Some(rest) => {
-                let (at, path) = rest.split_at(rest.find('/').ok_or(advice)?);
-                (Some(at.parse().map_err(|error: AddressError| error.to_string())?), path)
-            }
-            None => (None, text),
-        };
-        let is_plain = path.len() > 1
-            && path.starts_with('/')
-            && !path.contains(['?', '#'])
-            && !path.contains("..")
-            && plain_path(path).eq_ignore_ascii_case(path.as_bytes());
-        if !is_plain {
-            return Err(advice.to_owned());
-        }
-        Ok(Self { at, path: path.parse().map_err(|_| advice)? })
-    }
-}
 
 /// A call that has failed.
 pub(super) struct HookError {

@@ -12,8 +12,8 @@ use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use mandoline_upstream::session_cookie::SessionCookie;
 
-use crate::gate::hook::HookTarget;
 use crate::gate::tls::TlsMode;
+use crate::hook_target::HookTarget;
 
 /// With less time, each move for balance would be called off. The library allows no more.
 const FINISH_WITHIN_RANGE: RangeInclusive<Duration> =
