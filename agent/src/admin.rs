@@ -88,7 +88,7 @@ async fn metrics(State(current): State<CurrentAgent>) -> impl IntoResponse {
     if let Some(gate) = &agent.gate {
         let counts = [(labels, &*gate.setup().counts)];
         record(&page, &GATE, &counts);
-        if gate.has_store() {
+        if gate.policy().has_store() {
             record(&page, &STORE, &counts);
         }
     }

@@ -24,6 +24,7 @@ use crate::child::ServerEnd;
 use crate::child::tree::ProcessTree;
 use crate::gate::Gate;
 use crate::server_entry::ServerEntry;
+use crate::state_policy::StatePolicy;
 use crate::task_args::{SocketsOnMove, TaskInfoArgs};
 
 /// Timeout for calls to assigners.
@@ -152,8 +153,9 @@ impl AgentContext {
         ];
         // The last labels are reserved for the task's secret, and for a gate's time to finish its
         // work. A gate that carries needs two more, and one for a store.
-        let carries = self.gate.as_ref().is_some_and(Gate::carries);
-        let has_store = self.gate.as_ref().is_some_and(Gate::has_store);
+        let policy = self.gate.as_ref().map(Gate::policy);
+        let carries = policy.is_some_and(StatePolicy::carries);
+        let has_store = policy.is_some_and(StatePolicy::has_store);
         let reserved =
             1 + usize::from(has_gate) + 2 * usize::from(carries) + usize::from(has_store);
         let max_labels = LABELS_MAX - reserved;

@@ -8,7 +8,7 @@ use mandoline_upstream::spelling::plain_path;
 
 /// The address and path of the hook.
 #[derive(Clone, Debug)]
-pub(crate) struct HookTarget {
+pub struct HookTarget {
     /// The address, if it is not the server's.
     pub(crate) at: Option<Address>,
     pub(crate) path: PathAndQuery,

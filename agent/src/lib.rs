@@ -15,7 +15,8 @@ mod kubernetes;
 mod server_list;
 mod child;
 mod task_args;
-mod hook_target;
+pub mod hook_target;
+pub mod state_policy;
 mod gate;
 mod hangup;
 mod signals;
@@ -23,6 +24,8 @@ mod command_words;
 pub mod service;
 mod context;
 mod args;
+mod config;
+mod start;
 mod admin;
 mod probe;
 mod last_traffic;
@@ -40,7 +43,6 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use futures_util::TryFutureExt as _;
 use mandoline_cli_support::ports;
-use mandoline_cli_support::server_defaults::default_assigners;
 use mandoline_config_values::units::HumanDuration;
 use mandoline_control_port::access_config::connector;
 use mandoline_core::user_error::UserError;
@@ -49,61 +51,57 @@ use rustix::process::{Signal, kill_process};
 use tracing::{error, info};
 
 use crate::admin::serve_admin;
-use crate::args::OpenGate;
-use crate::child::container::warn_of_container;
 use crate::child::directory::WorkingDirectory;
 use crate::child::{ServerEnd, find_process};
+use crate::config::{AgentConfig, ProcessConfig};
 use crate::context::AgentContext;
 use crate::last_answers::wait_for_last_requests;
 use crate::managed_servers::{TasksAtEnd, register_all};
 use crate::reload::serve_reloads;
-use crate::server_list::ServerSource;
 use crate::signals::{StopNotice, exit_with_parent, signals};
+use crate::start::{OpenGate, OpenServers};
 use crate::started_servers::{Launch, StartedServers};
-use crate::task_args::MIN_INTERVAL;
 
 pub use crate::args::AgentArgs;
 pub use crate::child::is_ended_by;
 pub use crate::child::linked::LinkedProgram;
 pub use crate::child::reaper::{REAPER_COMMAND, ReaperArgs};
+pub use crate::config::check_gate_words;
 pub use crate::probe::ProbeArgs;
 pub use crate::reload::command::ReloadArgs;
 pub use crate::signals::on_signal_or_hangup;
 
 /// Runs until a signal stops the process, or until the command has ended.
-pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
-    args.read_service()?;
-    args.gate.add_implied_options();
-    args.check_combination()?;
-    if let Some(why) = &args.service_warning {
-        tracing::warn!(why, "The service file may not mean what it says");
-    }
+pub async fn run(args: AgentArgs) -> Result<ExitCode, UserError> {
     if let Some(parent) = args.child_of {
         drop(tokio::spawn(exit_with_parent(parent)));
     }
-    let job = args.job();
-    let access = args.access.load()?;
-    let chooses_port = args.gate.gate.is_some() && args.servers.server.is_none();
-    let gate = args.open_gate(&access).await?;
-    if gate.is_some() {
-        warn_of_container(&args.command);
+    let config = AgentConfig::try_from(args)?;
+    if let Some(why) = &config.warning {
+        tracing::warn!(why, "The service file may not mean what it says");
     }
-    let is_grpc = args.servers.server.as_ref().is_some_and(|server| server.grpc);
-    let server = args.servers.server.as_ref().map(|server| server.address.clone());
-    let stop_within = args.stop_within.0;
-    let directory = WorkingDirectory::find(args.service_directory);
-    let launch = Launch { command: args.command, directory, chooses_port, stop_within };
+    let access = config.access.load()?;
+    let OpenServers { source, entries, every, server, advertise, gate } =
+        OpenServers::open(&config.job, config.mode, config.identity, &config.health, &access)
+            .await?;
+    let is_grpc = server.as_ref().is_some_and(|server| server.grpc);
+    let server = server.map(|server| server.address);
+    let ProcessConfig { command, directory, stop_within, finish_answers, then_stop } =
+        config.process;
+    let directory = WorkingDirectory::find(directory);
+    let chooses_port = gate.as_ref().is_some_and(|gate| gate.has_chosen_port);
+    let launch = Launch { command, directory, chooses_port, stop_within };
     let started = Arc::new(StartedServers::new(launch));
 
     let agent = Arc::new(AgentContext {
-        job,
-        assigners: args.assigners.unwrap_or_else(default_assigners),
+        job: config.job,
+        assigners: config.assigners,
         connector: connector(&access),
-        advertise: args.advertise,
-        info: args.task,
-        health: args.health.schedule(is_grpc),
-        healthy_within: args.health.healthy_within.map(|HumanDuration(limit)| limit),
-        finish_answers: args.finish_answers.map(|within| within.0),
+        advertise,
+        info: config.task,
+        health: config.health.schedule(is_grpc),
+        healthy_within: config.health.healthy_within.map(|HumanDuration(limit)| limit),
+        finish_answers,
         gate: gate.as_ref().map(|it| it.gate.clone()),
         started: OnceLock::new(),
         is_silent: AtomicBool::default(),
@@ -113,7 +111,7 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
         serving: Mutex::default(),
     });
     let stop_notice = StopNotice::default();
-    if let Some(address) = args.admin {
+    if let Some(address) = config.admin {
         let (first, started) = (Arc::clone(&agent), Arc::clone(&started));
         let current =
             move || Arc::clone(started.in_service().first().map_or(&first, |it| &it.agent));
@@ -128,18 +126,10 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
         ));
     }
 
-    let then_stop = args.then_stop.map(find_process).transpose()?;
-    let (servers, entries) =
-        ServerSource::open(args.servers, args.kubernetes, args.name, &agent.health)?;
-    let every = match servers {
-        // It waits for changes itself.
-        ServerSource::EndpointSlices(_) => MIN_INTERVAL,
-        _ => args.list_every.0.max(MIN_INTERVAL),
-    };
-
+    let then_stop = then_stop.map(find_process).transpose()?;
     if started.launch.command.is_empty() {
         let stop = on_signal_or_hangup()?;
-        if register_all(Arc::clone(&agent), servers, entries, every, stop).await?
+        if register_all(Arc::clone(&agent), source, entries, every, stop).await?
             == TasksAtEnd::Registered
         {
             info!("Agent stopped; the next agent takes the tasks over");
@@ -160,12 +150,14 @@ pub async fn run(mut args: AgentArgs) -> Result<ExitCode, UserError> {
     let server = server.expect("a command goes with one server");
     let signals = signals(&stop_notice)?;
     let register =
-        |stop| register_all(Arc::clone(&agent), servers, entries, every, stop).map_ok(drop);
+        |stop| register_all(Arc::clone(&agent), source, entries, every, stop).map_ok(drop);
     if started.start(Arc::clone(&agent), server, None, register).await?.is_none() {
         return Ok(ExitCode::from(2));
     }
     let gate = async {
-        let Some(OpenGate { gate, listener, bound, task }) = gate else { return pending().await };
+        let Some(OpenGate { gate, listener, bound, task, .. }) = gate else {
+            return pending().await;
+        };
         // Each proxied socket takes two file descriptors.
         descriptors::raise();
         tokio::select! {

@@ -9,6 +9,7 @@ use std::time::Duration;
 use mandoline_cli_support::assigner_client::AssignerClient;
 use mandoline_cli_support::status_output::similar_job;
 use mandoline_core::name::{JobName, TaskName};
+use mandoline_core::spec::Consistency;
 use mandoline_core::user_error::UserError;
 use mandoline_proto::pb;
 use tokio::sync::mpsc;
@@ -81,30 +82,14 @@ pub(crate) enum TasksAtEnd {
     Registered,
 }
 
-/// Waits until the job exists, and logs the reason once. Fails if the job needs a gate.
+/// Waits until the job exists, and logs the reason once. Fails if it is of the wrong kind.
 async fn wait_for_job(agent: &AgentContext) -> Result<(), UserError> {
     let job = &agent.job;
     let client = agent.client();
     let mut last_problem = None;
     loop {
         let why = match consistency(job, &client).await {
-            Ok(Some(pb::Consistency::Exclusive)) if agent.gate.is_none() => {
-                return Err(exclusive_job_error(job));
-            }
-            Ok(Some(pb::Consistency::Affinity))
-                if agent.gate.as_ref().is_some_and(Gate::carries) =>
-            {
-                return Err(UserError::new(format!("--carry needs job {job} to be exclusive"))
-                    .because("otherwise a key moves before its state has arrived")
-                    .try_this("set `consistency: exclusive` in the job's spec"));
-            }
-            Ok(Some(pb::Consistency::Affinity))
-                if agent.gate.as_ref().is_some_and(Gate::has_hook) =>
-            {
-                warn!(%job, "Job is not exclusive, so a key moves before it is stored, and is lost if the hook fails; set `consistency: exclusive` to prevent that");
-                return Ok(());
-            }
-            Ok(Some(_)) => return Ok(()),
+            Ok(Some(consistency)) => return check_job(agent, consistency),
             Ok(None) => {
                 let jobs = client.status().await.unwrap_or_default().jobs;
                 let suggestion = similar_job(job.as_str(), &jobs);
@@ -125,13 +110,30 @@ async fn wait_for_job(agent: &AgentContext) -> Result<(), UserError> {
     }
 }
 
+/// Fails if the agent cannot serve a job of this kind safely.
+fn check_job(agent: &AgentContext, consistency: Consistency) -> Result<(), UserError> {
+    let job = &agent.job;
+    let is_exclusive = consistency == Consistency::Exclusive;
+    let Some(policy) = agent.gate.as_ref().map(Gate::policy) else {
+        return if is_exclusive { Err(exclusive_job_error(job)) } else { Ok(()) };
+    };
+    policy.check_job(consistency).map_err(|error| error.at(format!("job {job}")))?;
+    if policy.hook().is_some() && !is_exclusive {
+        warn!(%job, "Job is not exclusive, so a key moves before it is stored, and is lost if the hook fails; set `consistency: exclusive` to prevent that");
+    }
+    Ok(())
+}
+
 /// Returns the job's consistency, or `None` if the job does not exist.
 async fn consistency(
     job: &JobName,
     client: &AssignerClient,
-) -> Result<Option<pb::Consistency>, UserError> {
+) -> Result<Option<Consistency>, UserError> {
     let status = client.job_status(job).await?;
-    Ok(status.map(|status| status.spec.unwrap_or_default().consistency()))
+    Ok(status.map(|status| match status.spec.unwrap_or_default().consistency() {
+        pb::Consistency::Exclusive => Consistency::Exclusive,
+        _ => Consistency::Affinity,
+    }))
 }
 
 /// The servers of the list.
@@ -247,7 +249,7 @@ const RETRY_EVERY: Duration = Duration::from_secs(1);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::args::tests::context;
+    use crate::config::tests::context;
     use crate::context::{LastCheck, ServingTask};
 
     #[tokio::test]

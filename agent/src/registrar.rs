@@ -364,7 +364,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_server_that_has_answered_and_then_is_silent_for_a_minute_is_not_alive() {
-        let agent = Arc::new(crate::args::tests::context("--job kv --for a:1"));
+        let agent = Arc::new(crate::config::tests::context("--job kv --for a:1"));
         let own = rustix::process::getpid();
         let tree = ProcessTree { reaper: own, main: own };
         agent.started.get_or_init(|| StartedServer { tree, has_chosen_port: false });

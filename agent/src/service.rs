@@ -10,7 +10,7 @@ use mandoline_cli_support::job_file::ServiceJob;
 use mandoline_config_values::text::Text;
 use mandoline_config_values::units::HumanDuration;
 use mandoline_config_values::yaml_file;
-use mandoline_core::spec::{Consistency, JobSpec};
+use mandoline_core::spec::JobSpec;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use mandoline_upstream::health_check::HealthCheck;
@@ -20,44 +20,66 @@ use serde::{Deserialize, Serialize};
 
 use crate::child::port::with_port;
 use crate::command_words::CommandWords;
-use crate::gate::options::{check_finish_within, check_key};
+use crate::gate::config::{LimitOptions, check_finish_within, check_key};
+use crate::gate::options::GateFields;
 use crate::hook_target::HookTarget;
+use crate::state_policy::{ServerKind, Spelling, StateOptions};
 
 /// A server with its job and its key.
-#[derive(Debug, Deserialize)]
-#[serde(deny_unknown_fields)]
+#[derive(Debug)]
 pub struct Service {
     /// The job.
-    #[serde(deserialize_with = "job_spec")]
     pub job: JobSpec,
-    key: Option<Text<KeyFrom>>,
+    key: KeyFrom,
     /// The cookie that proxies give to new visitors, and that is the key.
     pub session_cookie: Option<SessionCookie>,
-    pub(crate) command: CommandWords,
-    /// Whether the server links the library, and so runs without a gate.
-    #[serde(default)]
-    pub linked: bool,
-    pub(crate) hook: Option<Text<HookTarget>>,
-    pub(crate) health: Option<Text<HealthCheck>>,
-    pub(crate) host_header: Option<Text<Authority>>,
-    /// Whether memory moves along with its keys.
-    #[serde(default)]
-    pub carry: bool,
-    #[serde(default)]
-    pub(crate) pause_sockets: bool,
-    /// Whether the state of keys is saved in a database.
-    #[serde(default)]
-    pub store: bool,
-    pub(crate) idle_after: Option<HumanDuration>,
-    pub(crate) finish_within: Option<HumanDuration>,
-    pub(crate) max_keys: Option<NonZeroUsize>,
     /// Whether proxies draw a key for a request without one.
-    #[serde(default)]
     pub new_key: bool,
+    command: CommandWords,
+    /// Whether the servers have gates, and what happens to their state.
+    pub kind: ServerKind,
+    pub(crate) gate: GateSettings,
     /// The requests that are for this service, if it shares its hosts. Only `setup` reads this.
     pub route: Option<ServiceRoute>,
     /// The other settings that only `setup` reads.
     pub each_host: Option<HostSettings>,
+}
+
+/// The fields that configure a gate, as the file has them, because flags may override each one.
+#[derive(Debug)]
+pub(crate) struct GateSettings {
+    pub(crate) health: Option<HealthCheck>,
+    pub(crate) host_header: Option<Authority>,
+    state: StateOptions,
+    limits: LimitOptions,
+}
+
+/// The file, before its fields are checked against each other.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct ServiceFile {
+    #[serde(deserialize_with = "job_spec")]
+    job: JobSpec,
+    key: Option<Text<KeyFrom>>,
+    session_cookie: Option<SessionCookie>,
+    command: CommandWords,
+    #[serde(default)]
+    linked: bool,
+    hook: Option<Text<HookTarget>>,
+    health: Option<Text<HealthCheck>>,
+    host_header: Option<Text<Authority>>,
+    #[serde(default)]
+    carry: bool,
+    pause_sockets: Option<bool>,
+    #[serde(default)]
+    store: bool,
+    idle_after: Option<HumanDuration>,
+    finish_within: Option<HumanDuration>,
+    max_keys: Option<NonZeroUsize>,
+    #[serde(default)]
+    new_key: bool,
+    route: Option<ServiceRoute>,
+    each_host: Option<HostSettings>,
 }
 
 /// The host names and paths of a service, as in the proxy's routes. An empty list matches all.
@@ -105,31 +127,13 @@ impl Service {
 
     /// Reads the text of the file `name`.
     pub fn parse(text: &str, name: &str) -> Result<Self, UserError> {
-        let service: Self = yaml_file::parse(text, name)?;
-        service.check().map_err(|error| error.at(name))?;
-        Ok(service)
+        let file: ServiceFile = yaml_file::parse(text, name)?;
+        file.into_service().map_err(|error| error.at(name))
     }
 
     /// Returns the place of the key in a request, for gates and proxies.
-    pub fn key(&self) -> &KeyFrom {
-        let own = self.key.as_ref().map(|Text(key)| key);
-        let cookie = self.session_cookie.as_ref().map(SessionCookie::key);
-        own.or(cookie).expect("the file was checked")
-    }
-
-    /// Returns true if the server has a hook.
-    pub const fn has_hook(&self) -> bool {
-        self.hook.is_some()
-    }
-
-    /// Returns true if the keys are browser sessions that cannot move.
-    pub const fn keeps_sessions(&self) -> bool {
-        self.session_cookie.is_some() && !self.has_hook() && !self.linked
-    }
-
-    /// Returns true if only the servers' memory has the state of keys.
-    pub const fn has_only_copy(&self) -> bool {
-        (self.carry || self.linked || self.keeps_sessions()) && !self.store
+    pub const fn key(&self) -> &KeyFrom {
+        &self.key
     }
 
     /// Returns true if the file has a field that 0.1.0 would refuse.
@@ -137,11 +141,11 @@ impl Service {
         let is_for_hosts =
             |it: &HostSettings| it.certificate.is_some() || !it.load_balancer.is_empty();
         self.session_cookie.is_some()
-            || self.linked
-            || self.pause_sockets
-            || self.store
-            || self.finish_within.is_some()
-            || self.max_keys.is_some()
+            || self.kind.is_linked()
+            || self.gate.state.pause_sockets.is_some()
+            || self.kind.has_store()
+            || self.gate.limits.finish_within.is_some()
+            || self.gate.limits.max_keys.is_some()
             || self.route.is_some()
             || self.each_host.as_ref().is_some_and(is_for_hosts)
     }
@@ -167,73 +171,82 @@ impl Service {
         given.unwrap_or_else(|| format!("/opt/{}", self.job.name).into())
     }
 
-    /// Refuses a linked service, for the agent.
-    pub(crate) fn check_gated(&self) -> Result<(), UserError> {
-        if !self.linked {
-            return Ok(());
+    /// Returns the settings for a gate. Fails for a linked service.
+    pub(crate) fn gate_fields(&self) -> Result<GateFields, UserError> {
+        if self.kind.is_linked() {
+            return Err(UserError::new("`mandoline agent` cannot run a linked service")
+                .because("it puts each server behind a gate, but a linked program registers itself")
+                .try_this("start the program directly, with the environment variables in docs/configuration.md, or try it with `mandoline dev --service FILE`"));
         }
-        Err(UserError::new("`mandoline agent` cannot run a linked service")
-            .because("it puts each server behind a gate, but a linked program registers itself")
-            .try_this("start the program directly, with the environment variables in docs/configuration.md, or try it with `mandoline dev --service FILE`"))
+        Ok(GateFields {
+            key: Some(self.key.clone()),
+            session_cookie: self.session_cookie.clone(),
+            state: self.gate.state.clone(),
+            limits: self.gate.limits,
+        })
     }
 
     /// Refuses the fields that only a gate reads.
     pub fn check_linked(&self) -> Result<(), UserError> {
+        self.gate.refuse_all()
+    }
+}
+
+impl GateSettings {
+    fn refuse_all(&self) -> Result<(), UserError> {
+        let Self { health, host_header, state, limits } = self;
         refuse_gate_options(&[
-            ("hook", self.hook.is_some()),
-            ("health", self.health.is_some()),
-            ("host_header", self.host_header.is_some()),
-            ("carry", self.carry),
-            ("pause_sockets", self.pause_sockets),
-            ("idle_after", self.idle_after.is_some()),
-            ("finish_within", self.finish_within.is_some()),
-            ("max_keys", self.max_keys.is_some()),
+            ("hook", state.hook.is_some()),
+            ("health", health.is_some()),
+            ("host_header", host_header.is_some()),
+            ("carry", state.carry),
+            ("pause_sockets", state.pause_sockets == Some(true)),
+            ("idle_after", limits.idle_after.is_some()),
+            ("finish_within", limits.finish_within.is_some()),
+            ("max_keys", limits.max_keys.is_some()),
         ])
     }
+}
 
-    fn check(&self) -> Result<(), UserError> {
-        if self.key.is_none() && self.session_cookie.is_none() {
-            return Err(UserError::new("the field \"key\" is missing")
-                .try_this("key: path:0, or for browser sessions session_cookie: server"));
-        }
-        if self.linked {
-            self.check_linked()?;
-        } else {
-            check_key(self.key(), self.hook.is_some())?;
-        }
-        check_finish_within("finish_within", self.finish_within)?;
-
-        let (need, why) = if self.session_cookie.is_some() && (self.key.is_some() || self.new_key) {
-            ("session_cookie goes without key and new_key", "the cookie is the key")
-        } else if self.keeps_sessions() && self.job.consistency != Consistency::Exclusive {
-            (
-                "session_cookie needs an exclusive job, or a hook",
-                "a move waits for a live session only in an exclusive job",
-            )
-        } else if self.new_key && !self.key().is_whole() {
-            ("new_key needs a key without a group", "the server takes the whole key as its id")
-        } else if self.store && self.job.consistency != Consistency::Exclusive {
-            ("store needs an exclusive job", "only one server may have a key's state")
-        } else if self.store && !self.linked && self.hook.is_none() {
-            ("store needs a hook", "the gate reads and writes each key's state at the hook's path")
-        } else if self.store {
-            // It includes `carry`, and an idle key is loaded again.
-            return Ok(());
-        } else if self.carry && self.hook.is_none() {
-            ("carry needs a hook", "the gate reads and writes each key's state at the hook's path")
-        } else if self.pause_sockets && !self.carry {
-            ("pause_sockets needs carry", "sockets pause while their key's state is copied")
-        } else if self.carry && self.idle_after.is_none() {
-            (
-                "carry needs idle_after, such as 24h",
-                "without a store, evicting an idle key loses its state",
-            )
-        } else if self.carry && self.job.consistency != Consistency::Exclusive {
-            ("carry needs an exclusive job", "the next server has to wait for a key's state")
-        } else {
-            return Ok(());
+impl ServiceFile {
+    fn into_service(self) -> Result<Service, UserError> {
+        let key = self.find_key()?;
+        let Self { carry, pause_sockets, store, finish_within, idle_after, max_keys, .. } = self;
+        let gate = GateSettings {
+            health: self.health.map(|Text(check)| check),
+            host_header: self.host_header.map(|Text(host)| host),
+            state: StateOptions { hook: self.hook.map(|it| it.0), carry, pause_sockets, store },
+            limits: LimitOptions { finish_within, idle_after, max_keys },
         };
-        Err(UserError::new(need).because(why))
+
+        let kind = if self.linked {
+            gate.refuse_all()?;
+            ServerKind::Linked { has_store: store }
+        } else {
+            check_key(&key, gate.state.hook.is_some())?;
+            check_finish_within("finish_within", finish_within)?;
+            let has_cookie = self.session_cookie.is_some();
+            ServerKind::Gated(gate.state.clone().into_policy(has_cookie, Spelling::Fields)?)
+        };
+        kind.check_job(self.job.consistency)?;
+
+        let Self { job, session_cookie, new_key, command, route, each_host, .. } = self;
+        Ok(Service { job, key, session_cookie, new_key, command, kind, gate, route, each_host })
+    }
+
+    fn find_key(&self) -> Result<KeyFrom, UserError> {
+        match (&self.key, &self.session_cookie) {
+            (None, None) => Err(UserError::new("the field \"key\" is missing")
+                .try_this("key: path:0, or for browser sessions session_cookie: server")),
+            (None, Some(cookie)) if !self.new_key => Ok(cookie.key().clone()),
+            (_, Some(_)) => Err(UserError::new("session_cookie goes without key and new_key")
+                .because("the cookie is the key")),
+            (Some(Text(key)), None) if self.new_key && !key.is_whole() => {
+                Err(UserError::new("new_key needs a key without a group")
+                    .because("the server takes the whole key as its id"))
+            }
+            (Some(Text(key)), None) => Ok(key.clone()),
+        }
     }
 }
 
@@ -251,6 +264,8 @@ fn job_spec<'de, D: Deserializer<'de>>(from: D) -> Result<JobSpec, D::Error> {
 
 #[cfg(test)]
 mod tests {
+    use mandoline_core::spec::Consistency;
+
     use super::*;
 
     fn parse(fields: &str) -> Result<Service, UserError> {
@@ -277,10 +292,16 @@ mod tests {
             ("job: a, key: json(/id)", "it reads no bodies"),
             ("job: a, key: host, hook: h", "give a plain path"),
             ("job: a, key: host, carry: true", "needs a hook"),
-            ("job: a, key: host, carry: true, hook: /h", "needs idle_after"),
             ("job: a, key: host, pause_sockets: true", "needs carry"),
             ("job: a, key: host, store: true", "store needs a hook"),
-            ("job: {name: a, consistency: affinity}, key: host, store: true", "an exclusive job"),
+            (
+                "job: {name: a, consistency: affinity}, key: host, hook: /h, store: true",
+                "an exclusive job",
+            ),
+            (
+                "job: {name: a, consistency: affinity}, key: host, linked: true, store: true",
+                "an exclusive job",
+            ),
             ("job: a, key: host, session_cookie: s", "the cookie is the key"),
             ("job: {name: a, consistency: affinity}, session_cookie: s", "an exclusive job"),
             ("job: a, session_cookie: s, finish_within: 2d", "give 1s to 24h"),

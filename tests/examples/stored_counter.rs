@@ -123,9 +123,5 @@ fn a_second_cluster_gets_the_rows_only_by_a_take_over() {
 
 #[test]
 fn a_gated_server_with_a_store_needs_a_hook() {
-    assert_fails(
-        &["dev", "--store", "--key", "path:0", "--", "true"],
-        2,
-        "--store goes with --gate and --hook",
-    );
+    assert_fails(&["dev", "--store", "--key", "path:0", "--", "true"], 2, "--store needs a hook");
 }

@@ -3,19 +3,20 @@
 use std::ffi::OsString;
 use std::path::Path;
 
-use tracing::warn;
+use mandoline_core::user_error::UserError;
 
 /// The programs whose containers are no descendants of theirs.
 const CLIENTS: [&str; 4] = ["docker", "docker-compose", "podman", "nerdctl"];
 const STARTING_VERBS: [&str; 4] = ["run", "up", "start", "exec"];
 
-/// Warns if a gate could not kill its server. SIGKILL ends only the client of such a command.
-pub(crate) fn warn_of_container(command: &[OsString]) {
-    if starts_container(command) {
-        warn!(
-            "Server runs in a container that the gate cannot kill, so it may outlive its lease; run the agent inside the container instead"
-        );
+/// Fails if a gate could not kill its server. SIGKILL ends only the client of such a command.
+pub(crate) fn refuse_container(command: &[OsString]) -> Result<(), UserError> {
+    if !starts_container(command) {
+        return Ok(());
     }
+    Err(UserError::new("a gate cannot run a command that starts a container")
+        .because("it could not kill that server, which would then keep changing keys that other servers own")
+        .try_this("run the agent inside the container, with the server's own command"))
 }
 
 /// The client may come after a wrapper such as `sudo`, or be in the text of `sh -c`.

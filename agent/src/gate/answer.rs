@@ -178,7 +178,7 @@ impl BodyWriter {
     }
 }
 
-/// Copies a subscription of a gate with `--pause-sockets`. When its key leaves, the server's side
+/// Copies a subscription of a gate that pauses sockets. When its key leaves, the server's side
 /// stays open and unread until the key's state is copied.
 async fn copy_with_pauses(
     body: impl Stream<Item = io::Result<Frame<Bytes>>>,

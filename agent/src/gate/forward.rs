@@ -30,11 +30,11 @@ use tracing::debug;
 
 use crate::gate::admission::{Admission, GateError, refusal_by};
 use crate::gate::answer::RequestKind;
+use crate::gate::config::GateConfig;
 use crate::gate::head::remove_path_overrides;
 use crate::gate::held_output::Unsaved;
 use crate::gate::hook::POOL_IDLE_TIMEOUT;
 use crate::gate::key_headers::{remove_forged, set_key, set_ownership, value};
-use crate::gate::options::GateArgs;
 use crate::gate::reply::{
     Reply, WEBSOCKET, count, cut_error, is_websocket, pass_on_body, pass_on_socket,
 };
@@ -67,7 +67,7 @@ pub(super) struct ServerClient {
 }
 
 impl ServerClient {
-    pub(super) fn new(server: &ServerUrl, args: &GateArgs) -> Self {
+    pub(super) fn new(server: &ServerUrl, config: &GateConfig) -> Self {
         let mut connector = HttpConnector::new();
         connector.set_nodelay(true);
         let client = Client::builder(TokioExecutor::new())
@@ -81,8 +81,8 @@ impl ServerClient {
             authority: server.address.as_str().parse().expect("an address is an authority"),
             is_http2: server.grpc,
             client,
-            repeats_gets: !args.finish_gets,
-            subscriptions: args.subscriptions.clone(),
+            repeats_gets: !config.finishes_gets,
+            subscriptions: config.subscriptions.clone(),
         }
     }
 

@@ -11,6 +11,7 @@
 mod key_headers;
 pub(crate) mod hook;
 mod tls;
+pub(crate) mod config;
 pub(crate) mod options;
 mod exposure;
 pub(crate) mod state;
@@ -53,6 +54,7 @@ use tracing::warn;
 use crate::child::tree::ProcessTree;
 use crate::gate::admission::{AdmissionRules, ServerKeys};
 use crate::gate::backends::Backend;
+use crate::gate::config::GateLimits;
 use crate::gate::exposure::{check_address, check_is_private};
 use crate::gate::forward::ServerClient;
 use crate::gate::handlers::Handlers;
@@ -63,6 +65,7 @@ use crate::gate::state::{GateState, Standing};
 use crate::gate::tls::{TlsMode, peer_connector};
 use crate::gate::workers::{watch_replacements, watch_workers};
 use crate::server_list::ServerUrl;
+use crate::state_policy::{Sockets, StatePolicy};
 use crate::task_args::RESPONSE_TIMEOUT;
 
 /// The time for callers to read what the gate has buffered, which is at most a few hundred KiB.
@@ -87,28 +90,28 @@ impl Gate {
         reload: u64,
     ) -> Result<Self, UserError> {
         check_address("--for", &server.address)?;
-        let GateSetup { args, address, health, host, counts, clock, .. } = &*setup;
+        let GateSetup { config, address, health, host, counts, clock, .. } = &*setup;
         let state = Arc::new(GateState::new(Arc::clone(counts), *clock));
-        let key = args.key().cloned().expect("clap requires a key with --gate");
-        let keys = args.hook.clone().map(|target| {
-            let hook = Hook::new(target, &server, host.clone());
-            let handlers = Arc::new(Handlers::new(hook, Arc::clone(&state), args.store));
-            let config = engine_config(&setup, key.is_public());
+        let keys = config.state.hook().map(|target| {
+            let hook = Hook::new(target.clone(), &server, host.clone());
+            let handlers =
+                Arc::new(Handlers::new(hook, Arc::clone(&state), config.state.has_store()));
+            let application = Arc::clone(&handlers) as _;
             let engine =
-                KeyEngine::new(Arc::clone(&handlers) as _, Arc::clone(&state.task), config);
+                KeyEngine::new(application, Arc::clone(&state.task), engine_config(&setup));
             ServerKeys { engine, handlers }
         });
         let backend = Arc::new(Backend {
             reload,
             rules: AdmissionRules {
-                key,
+                key: config.key.clone(),
                 address: address.clone(),
                 state,
                 keys,
-                pauses_sockets: args.pause_sockets,
-                keeps_sessions: args.keeps_sessions(),
+                pauses_sockets: config.state.sockets() == Sockets::Pause,
+                keeps_sessions: config.state.keeps_sessions(),
             },
-            client: ServerClient::new(&server, args),
+            client: ServerClient::new(&server, config),
             unanswered: Mutex::default(),
         });
         let silence = Arc::new(SilenceWatch::new(server.address.clone(), health.clone()));
@@ -144,7 +147,7 @@ impl Gate {
     pub(crate) async fn try_hook(&self) -> Result<(), String> {
         let Some(keys) = self.keys() else { return self.try_request().await };
         keys.handlers.hook.call(UnloadReason::Lost, &[]).await.map_err(|error| error.why)?;
-        if self.carries() { keys.handlers.probe().await } else { Ok(()) }
+        if self.policy().carries() { keys.handlers.probe().await } else { Ok(()) }
     }
 
     /// Demands any response of a reload's new server, if no other check does. The kernel accepts
@@ -171,7 +174,7 @@ impl Gate {
         let result = addresses.try_for_each(check_is_private);
         self.state().change_faults(|faults| faults.is_exposed = result.is_err());
         if let Err(error) = &result
-            && self.setup.args.gate_tls != Some(TlsMode::Mutual)
+            && self.setup.config.tls != Some(TlsMode::Mutual)
         {
             warn!(why = error.line(), "Callers can go around the gate");
             return Ok(());
@@ -189,15 +192,16 @@ impl Gate {
         if let Some(engine) = self.engine() {
             builder = engine.configure(builder, Handle::current());
         }
-        if self.keeps_sessions() {
-            builder = sessions::configure(builder, &self.setup.args, &self.state().task);
+        if self.policy().keeps_sessions() {
+            builder = sessions::configure(builder, self.setup.config.limits, &self.state().task);
         }
         if self.is_on_trial() {
             // The leader begins to pass the keys as soon as it knows this server.
             self.set_canary_keys(Some(&[]));
         }
         let builder = builder.secret(self.setup.secret.clone());
-        let slicelet = Arc::new(builder.finish_within(self.setup.args.finish_within()).start()?);
+        let slicelet =
+            Arc::new(builder.finish_within(self.setup.config.limits.finish_within).start()?);
         self.task().register(Arc::clone(&slicelet));
         self.state().was_registered.store(true, Ordering::Relaxed);
         self.state().report_faults();
@@ -250,24 +254,12 @@ impl Gate {
         self.task().unregister();
     }
 
-    pub(crate) fn has_hook(&self) -> bool {
-        self.keys().is_some()
-    }
-
-    pub(crate) fn carries(&self) -> bool {
-        self.engine().is_some_and(KeyEngine::carries)
-    }
-
-    pub(crate) fn keeps_sessions(&self) -> bool {
-        self.backend.rules.keeps_sessions
+    pub(crate) fn policy(&self) -> &StatePolicy {
+        &self.setup.config.state
     }
 
     pub(crate) fn live_sessions(&self) -> usize {
         self.task().slicelet().map_or(0, |slicelet| slicelet.sticky_keys())
-    }
-
-    pub(crate) fn has_store(&self) -> bool {
-        self.setup.store.is_some()
     }
 
     pub(crate) fn is_hook_failing(&self) -> bool {
@@ -321,18 +313,19 @@ impl Gate {
     }
 }
 
-fn engine_config(setup: &GateSetup, has_public_keys: bool) -> EngineConfig {
-    let GateSetup { args, job, access, group, store, .. } = setup;
-    let carry = args.carry.then(|| CarryConfig {
+fn engine_config(setup: &GateSetup) -> EngineConfig {
+    let GateSetup { config, job, access, group, store, .. } = setup;
+    let carry = config.state.carries().then(|| CarryConfig {
         job: job.clone(),
-        connector: peer_connector(access, args.gate_tls_name.clone()),
-        has_tls: args.gate_tls.is_some(),
+        connector: peer_connector(access, config.tls_name.clone()),
+        has_tls: config.tls.is_some(),
         group: group.clone(),
         time_per_key: MOVE_TIME_PER_KEY,
         store: store.clone(),
     });
-    let limit = KeyLimit::Evict { max_keys: args.max_keys(), idle_after: args.idle_after() };
-    EngineConfig { limit, limit_name: "--max-keys", has_public_keys, carry }
+    let GateLimits { max_keys, idle_after, .. } = config.limits;
+    let limit = KeyLimit::Evict { max_keys, idle_after };
+    EngineConfig { limit, limit_name: "--max-keys", has_public_keys: config.key.is_public(), carry }
 }
 
 /// The server's part in a reload.
@@ -408,7 +401,9 @@ impl Gate {
     /// Waits until no caller needs the server or its session any more.
     pub(crate) async fn until_answered(&self) {
         if self.state().was_registered.load(Ordering::Relaxed) {
-            timeout(self.setup.args.finish_within(), self.backend.until_answered()).await.ok();
+            timeout(self.setup.config.limits.finish_within, self.backend.until_answered())
+                .await
+                .ok();
             // In an affinity job, answers go on after their key has passed.
             self.task().until_idle().await;
         }

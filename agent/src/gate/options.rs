@@ -1,35 +1,23 @@
-//! The gate's options.
+//! The gate's flags, and how they combine with a service file.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::num::NonZeroUsize;
-use std::ops::RangeInclusive;
-use std::time::Duration;
 
 use clap::Args;
-use mandoline::http::key::{KeyFrom, KeyInput};
+use clap::builder::BoolishValueParser;
+use mandoline::http::key::KeyFrom;
 use mandoline_config_values::units::HumanDuration;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use mandoline_upstream::session_cookie::SessionCookie;
 
+use crate::gate::config::{GateConfig, LimitOptions, check_finish_within, check_key};
 use crate::gate::tls::TlsMode;
 use crate::hook_target::HookTarget;
-
-/// With less time, each move for balance would be called off. The library allows no more.
-const FINISH_WITHIN_RANGE: RangeInclusive<Duration> =
-    Duration::from_secs(1)..=Duration::from_secs(24 * 3_600);
-/// A gate needs about 70 MiB for this many keys, and a drain moves them within a minute or two.
-const DEFAULT_MAX_KEYS: usize = 100_000;
-/// Long enough for most downloads and streamed answers.
-const DEFAULT_FINISH_WITHIN: Duration = Duration::from_secs(5 * 60);
-const DEFAULT_IDLE_AFTER: Duration = Duration::from_secs(5 * 60);
-/// Tomcat keeps an idle session for 30 minutes, and PHP for 24.
-const SESSION_IDLE_AFTER: Duration = Duration::from_secs(30 * 60);
-/// A session is live for that time after its last request, so this lets a visit go on for as long.
-const SESSION_FINISH_WITHIN: Duration = Duration::from_secs(60 * 60);
+use crate::state_policy::{Spelling, StateOptions};
 
 /// The gate.
-#[derive(Clone, Debug, Args)]
+#[derive(Debug, Args)]
 #[command(next_help_heading = "The gate")]
 pub(crate) struct GateArgs {
     /// Run as a proxy at this address, and forward only requests for keys that the server owns
@@ -55,20 +43,20 @@ pub(crate) struct GateArgs {
         requires_all = ["has_key", "has_command"],
         conflicts_with_all = ["tasks", "dns", "file", "endpoint_slices"]
     )]
-    pub(crate) gate: Option<SocketAddr>,
+    gate: Option<SocketAddr>,
     /// Accept TLS at the gate, with the certificate of --tls-cert and --tls-key [default: no TLS]
     #[arg(long, env = "MANDOLINE_GATE_TLS", value_enum, value_name = "MODE")]
-    pub(crate) gate_tls: Option<TlsMode>,
+    gate_tls: Option<TlsMode>,
     /// The host name that the certificates of all gates of the job contain. With --carry, a gate
     /// checks for this name when it calls another gate [default: the other gate's address]
     #[arg(long, env = "MANDOLINE_GATE_TLS_NAME", requires = "gate_tls", value_name = "NAME")]
-    pub(crate) gate_tls_name: Option<String>,
+    gate_tls_name: Option<String>,
     /// Where a request has its key, such as path:0, header:x-room or query:room
     ///
     /// Give the same value as to the proxy or the other callers. The key cannot be in the body, and
     /// cannot be the client's address.
     #[arg(long, env = "MANDOLINE_GATE_KEY", value_name = "KEY")]
-    pub(crate) key: Option<KeyFrom>,
+    key: Option<KeyFrom>,
     /// Shard browser sessions: use the cookie of the proxy's `session_cookie` as the key
     ///
     /// Without --hook, a session stays on its server while it is live. A session becomes live when
@@ -81,7 +69,7 @@ pub(crate) struct GateArgs {
         value_name = "NAME",
         conflicts_with = "key"
     )]
-    pub(crate) session_cookie: Option<SessionCookie>,
+    session_cookie: Option<SessionCookie>,
     /// The hook: a path on your server to which the gate POSTs the keys to save and evict
     ///
     /// A gRPC server can serve the hook at a separate address, such as
@@ -99,7 +87,7 @@ pub(crate) struct GateArgs {
     /// hook once the server has responded, or after a minute. Only then does the gate accept
     /// requests for that key again.
     #[arg(long, env = "MANDOLINE_GATE_HOOK", value_name = "/PATH")]
-    pub(crate) hook: Option<HookTarget>,
+    hook: Option<HookTarget>,
     /// Copy each key's state to the next server when the key moves; a crash still loses the state
     ///
     /// The gate reads the state by GET HOOK?key=KEY, to which the server responds with the
@@ -107,30 +95,33 @@ pub(crate) struct GateArgs {
     /// which replaces the key's state. A key moves only after the next server has accepted its
     /// state, which can be up to 16 MiB.
     ///
-    /// The job must be exclusive, and all its gates need this option. Without a store, evicting an
-    /// idle key loses its state, so you have to choose --idle-after yourself.
+    /// The job must be exclusive, and all its gates need this option. Evicting an idle key would
+    /// lose its state, so keys stay in memory unless you give --idle-after.
     #[arg(long, env = "MANDOLINE_GATE_CARRY")]
-    pub(crate) carry: bool,
-    /// With --carry, copy a key's state before closing its WebSockets and event streams
+    carry: bool,
+    /// With --carry, copy a key's state before closing its WebSockets and event streams [default:
+    /// true]
     ///
-    /// Use this for a server that deletes a room when its last client leaves. The gate pauses the
-    /// connections, and closes them only when it has a copy of the state. Changes that the server
-    /// makes when the connections close are not carried. Without this option, the connections close
-    /// first, and the gate carries the state that is left.
-    #[arg(long, env = "MANDOLINE_GATE_PAUSE_SOCKETS")]
-    pub(crate) pause_sockets: bool,
+    /// The gate pauses the connections, and closes them only when it has a copy of the state. So a
+    /// server that deletes a room when its last client leaves loses no room in a move. With
+    /// --pause-sockets=false, the connections close first, and the gate carries the state that the
+    /// server's close handlers leave. With --store, sockets always pause.
+    #[arg(long, env = "MANDOLINE_GATE_PAUSE_SOCKETS", value_name = "BOOL")]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    #[arg(value_parser = BoolishValueParser::new(), hide_possible_values = true)]
+    pause_sockets: Option<bool>,
     /// Save each key's state in a database before the server's responses and messages leave the
     /// gate, so that a crash loses no acknowledged write
     ///
     /// Put the database's URL into the environment variable MANDOLINE_STORE, which the server does
     /// not inherit. Run `mandoline store bind JOB` once before you start the gates. This option
-    /// includes --carry and --pause-sockets.
+    /// includes --carry.
     ///
     /// Before the first request for a key, the gate sends a PUT to the hook with the header
     /// `mandoline-mark`. The server has to return that mark with each GET of the key's state, and
     /// has to respond to such a GET while it handles other requests.
     #[arg(long, env = "MANDOLINE_GATE_STORE")]
-    pub(crate) store: bool,
+    store: bool,
     /// The gRPC methods whose clients reconnect by themselves, such as chat.Chat/Watch
     ///
     /// When a key moves, the gate ends the calls of these methods immediately, with UNAVAILABLE. It
@@ -142,25 +133,26 @@ pub(crate) struct GateArgs {
         value_delimiter = ',',
         value_parser = parse_method
     )]
-    pub(crate) subscriptions: Vec<String>,
+    subscriptions: Vec<String>,
     /// How long a move waits for a key's requests in flight and for its hook [default: 5m, or 1h
     /// for live sessions]
     ///
     /// When this time expires, a move that only balances load is cancelled, but a drain aborts the
     /// responses and saves the key. A shutdown aborts them shortly before --grace expires.
     #[arg(long, env = "MANDOLINE_GATE_FINISH_WITHIN", value_name = "DURATION")]
-    pub(crate) finish_within: Option<HumanDuration>,
+    finish_within: Option<HumanDuration>,
     /// Make a move wait for every GET request, for a server whose GETs must not run twice
     ///
     /// Without this option, a move abandons a GET that has had no response for 3 s, such as a long
     /// poll, and the caller retries it at the key's next owner. The caller also retries a GET if
     /// the server closes the connection without a response.
     #[arg(long, env = "MANDOLINE_GATE_FINISH_GETS")]
-    pub(crate) finish_gets: bool,
+    finish_gets: bool,
     /// Ask the hook to evict a key that has had no request or open socket for this long. Without a
-    /// hook, a session may move after this time [default: 5m, or 30m for live sessions]
+    /// hook, a session may move after this time [default: 5m; 30m for live sessions; never with
+    /// --carry and no store]
     #[arg(long, env = "MANDOLINE_GATE_IDLE_AFTER", value_name = "DURATION")]
-    pub(crate) idle_after: Option<HumanDuration>,
+    idle_after: Option<HumanDuration>,
     /// The largest number of keys that the server may have loaded [default: 100000]
     ///
     /// At 90 % of the limit, the gate starts asking the hook to evict the least recently used keys.
@@ -169,102 +161,64 @@ pub(crate) struct GateArgs {
     /// room for a new key. A gate with a hook keeps the text of each loaded key, so this option
     /// also limits the gate's own memory.
     #[arg(long, env = "MANDOLINE_GATE_MAX_KEYS", value_name = "KEYS")]
-    pub(crate) max_keys: Option<NonZeroUsize>,
+    max_keys: Option<NonZeroUsize>,
+}
+
+/// The settings of a gate that a service file has. Flags override them.
+#[derive(Debug, Default)]
+pub(crate) struct GateFields {
+    pub(crate) key: Option<KeyFrom>,
+    pub(crate) session_cookie: Option<SessionCookie>,
+    pub(crate) state: StateOptions,
+    pub(crate) limits: LimitOptions,
 }
 
 impl GateArgs {
-    /// Returns the hook's address, if it is not the server's.
-    pub(crate) fn hook_address(&self) -> Option<&Address> {
-        self.hook.as_ref()?.at.as_ref()
-    }
-
-    pub(crate) fn key(&self) -> Option<&KeyFrom> {
-        self.key.as_ref().or_else(|| self.session_cookie.as_ref().map(SessionCookie::key))
-    }
-
-    /// Returns true if the keys are sessions that cannot move, because the server has no hook.
-    pub(crate) const fn keeps_sessions(&self) -> bool {
-        self.session_cookie.is_some() && self.hook.is_none()
-    }
-
-    pub(crate) fn finish_within(&self) -> Duration {
-        let default =
-            if self.keeps_sessions() { SESSION_FINISH_WITHIN } else { DEFAULT_FINISH_WITHIN };
-        self.finish_within.map_or(default, |given| given.0)
-    }
-
-    pub(crate) fn idle_after(&self) -> Duration {
-        let default = if self.keeps_sessions() { SESSION_IDLE_AFTER } else { DEFAULT_IDLE_AFTER };
-        self.idle_after.map_or(default, |given| given.0)
-    }
-
-    pub(crate) fn max_keys(&self) -> usize {
-        self.max_keys.map_or(DEFAULT_MAX_KEYS, NonZeroUsize::get)
-    }
-
-    /// Turns on the options that `--store` includes.
-    pub(crate) const fn add_implied_options(&mut self) {
-        self.carry |= self.store;
-        self.pause_sockets |= self.store;
-    }
-
-    /// Checks that the options fit each other.
-    pub(crate) fn check(&self) -> Result<(), UserError> {
-        if self.carry && self.hook.is_none() {
-            let option = if self.store { "--store" } else { "--carry" };
-            return Err(UserError::new(format!("{option} goes with --gate and --hook"))
-                .because("the gate reads and writes each key's state at the hook's path")
-                .try_this("add --hook PATH; under `mandoline dev`, a program that links the library needs --linked instead"));
-        }
-        if self.pause_sockets && !self.carry {
-            return Err(UserError::new("--pause-sockets goes with --carry")
-                .because("the gate pauses sockets while it copies the state of their key"));
-        }
-        if self.carry && !self.store && self.idle_after.is_none() {
-            return Err(UserError::new("--carry needs --idle-after, such as 24h")
-                .because("without a store, evicting an idle key loses its state"));
-        }
-        let (Some(_), Some(key)) = (self.gate, self.key()) else {
-            let options = if self.session_cookie.is_some() {
-                "--session-cookie and --hook"
-            } else if self.key.is_some() || self.hook.is_some() {
-                "--key and --hook"
-            } else if self.gate_tls.is_some() || !self.subscriptions.is_empty() {
-                "--gate-tls and --subscriptions"
-            } else {
-                return Ok(());
-            };
-            return Err(UserError::new(format!("{options} go with --gate"))
-                .try_this("--gate 127.0.0.1:9001 --key path:0 -- COMMAND"));
+    /// Returns the gate's settings, or `None` for an agent without a gate.
+    pub(crate) fn into_config(self, file: GateFields) -> Result<Option<GateConfig>, UserError> {
+        let Some(listen) = self.gate else { return self.check_unused().map(|()| None) };
+        let (key, cookie) = match (self.key, self.session_cookie) {
+            (None, None) => (file.key, file.session_cookie),
+            flags => flags,
         };
-        check_finish_within("--finish-within", self.finish_within)?;
-        check_key(key, self.hook.is_some())
-    }
-}
+        let key = key.or_else(|| cookie.as_ref().map(|cookie| cookie.key().clone()));
+        let key = key.expect("clap requires a key or a service file with --gate");
 
-/// Checks the value of the option with this name.
-pub(crate) fn check_finish_within(
-    name: &str,
-    value: Option<HumanDuration>,
-) -> Result<(), UserError> {
-    match value.filter(|value| !FINISH_WITHIN_RANGE.contains(&value.0)) {
-        Some(value) => Err(UserError::new(format!("{name} is {value}")).try_this("give 1s to 24h")),
-        None => Ok(()),
+        let Self { hook, carry, pause_sockets, store, finish_within, idle_after, max_keys, .. } =
+            self;
+        let state = StateOptions { hook, carry, pause_sockets, store }.or(file.state);
+        let state = state.into_policy(cookie.is_some(), Spelling::Flags)?;
+        check_key(&key, state.hook().is_some())?;
+        check_finish_within("--finish-within", finish_within)?;
+        let limits = LimitOptions { finish_within, idle_after, max_keys }.or(file.limits);
+        Ok(Some(GateConfig {
+            listen,
+            tls: self.gate_tls,
+            tls_name: self.gate_tls_name,
+            key,
+            limits: limits.with_defaults(&state),
+            state,
+            subscriptions: self.subscriptions,
+            finishes_gets: self.finish_gets,
+        }))
     }
-}
 
-/// Checks that a gate can find this key, and name it to a hook.
-pub(crate) fn check_key(key: &KeyFrom, has_hook: bool) -> Result<(), UserError> {
-    if key.reads_body() || reads_client(key) {
-        return Err(UserError::new(format!("the gate cannot use the key {key}"))
-            .because("it reads no bodies, and does not know the address of a proxy's client")
-            .try_this("send the key in the path, the query or a header"));
+    /// Fails if an agent without a gate has an option whose promise only a gate can keep.
+    fn check_unused(&self) -> Result<(), UserError> {
+        let options = if self.session_cookie.is_some() {
+            "--session-cookie and --hook"
+        } else if self.key.is_some() || self.hook.is_some() {
+            "--key and --hook"
+        } else if self.carry || self.store || self.pause_sockets == Some(true) {
+            "--carry, --store and --pause-sockets"
+        } else if self.gate_tls.is_some() || !self.subscriptions.is_empty() {
+            "--gate-tls and --subscriptions"
+        } else {
+            return Ok(());
+        };
+        Err(UserError::new(format!("{options} go with --gate"))
+            .try_this("--gate 127.0.0.1:9001 --key path:0 -- COMMAND"))
     }
-    if has_hook && !key.is_whole() {
-        return Err(UserError::new(format!("the hook cannot name the grouped key {key}"))
-            .try_this("use one part of the request as the key"));
-    }
-    Ok(())
 }
 
 /// Returns the path of a gRPC method.
@@ -277,14 +231,6 @@ fn parse_method(text: &str) -> Result<String, &'static str> {
         }
         _ => Err("give SERVICE/METHOD, with the package, such as chat.v1.Chat/Watch"),
     }
-}
-
-/// Returns true if the client's address can be the key.
-fn reads_client(key: &KeyFrom) -> bool {
-    let (head, ()) = http::Request::new(()).into_parts();
-    let has_key =
-        |client| key.find_in(&KeyInput { head: &head, host: None, client, body: None }).is_ok();
-    has_key(Some(Ipv4Addr::LOCALHOST.into())) && !has_key(None)
 }
 
 /// Returns a free address on loopback, for a server without `--for`.

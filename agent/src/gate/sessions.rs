@@ -15,13 +15,13 @@ use mandoline_core::work_report::LossCause;
 use mandoline_upstream::session_cookie::NEW_SESSION;
 use tracing::warn;
 
-use crate::gate::options::GateArgs;
+use crate::gate::config::GateLimits;
 
 /// Lets a task keep its live sessions, and report those that it loses.
-pub(super) fn configure(builder: Builder, args: &GateArgs, task: &Arc<TaskStatus>) -> Builder {
+pub(super) fn configure(builder: Builder, limits: GateLimits, task: &Arc<TaskStatus>) -> Builder {
     let task = Arc::clone(task);
     builder
-        .sticky_keys(StickyLimits { idle_after: args.idle_after(), max_keys: args.max_keys() })
+        .sticky_keys(StickyLimits { idle_after: limits.idle_after, max_keys: limits.max_keys })
         // The server still has its sessions after an outage of the assigners.
         .keep_memory()
         .on_removed(move |slices| note_resets(&task, slices))

@@ -14,14 +14,14 @@ use mandoline_proto::task_secret::TaskSecret;
 use mandoline_upstream::health_check::HealthCheckSchedule;
 
 use crate::gate::backends::Backends;
+use crate::gate::config::GateConfig;
 use crate::gate::exposure::check_address;
 use crate::gate::listen::GatePort;
-use crate::gate::options::GateArgs;
 use crate::gate::tls::GateTls;
 
 /// The parts of a gate that outlast a reload.
 pub(crate) struct GateSetup {
-    pub(super) args: GateArgs,
+    pub(crate) config: GateConfig,
     pub(super) job: JobName,
     /// The gate's address for callers.
     pub(super) address: Address,
@@ -40,26 +40,26 @@ pub(crate) struct GateSetup {
 
 impl GateSetup {
     pub(crate) async fn new(
-        args: GateArgs,
+        config: GateConfig,
         job: JobName,
         address: Address,
         health: HealthCheckSchedule,
         host: Option<Authority>,
         access: AccessConfig,
     ) -> Result<Self, UserError> {
-        if let Some(address) = args.hook_address() {
+        if let Some(address) = config.hook_address() {
             check_address("--hook", address)?;
         }
-        let name = args.gate_tls_name.as_deref();
-        let tls = args.gate_tls.map(|mode| GateTls::new(mode, name, &access)).transpose()?;
+        let name = config.tls_name.as_deref();
+        let tls = config.tls.map(|mode| GateTls::new(mode, name, &access)).transpose()?;
         let backends = Arc::new(Backends::new(address.clone()));
         let group = PeerGroup::default();
-        let peers = args.carry.then(|| group.routes());
+        let peers = config.state.carries().then(|| group.routes());
         let port = Arc::new(GatePort::new(backends, peers, tls));
         let secret = TaskSecret::random();
-        let store = if args.store { Some(open_store(&address).await?) } else { None };
+        let store = if config.state.has_store() { Some(open_store(&address).await?) } else { None };
         Ok(Self {
-            args,
+            config,
             job,
             address,
             health,
@@ -72,10 +72,6 @@ impl GateSetup {
             counts: Arc::default(),
             clock: TokioClock::start(),
         })
-    }
-
-    pub(crate) const fn args(&self) -> &GateArgs {
-        &self.args
     }
 
     /// Serves callers, until the port fails.

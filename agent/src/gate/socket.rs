@@ -1,6 +1,6 @@
 //! Carries a WebSocket while its key is owned.
 //!
-//! When the key leaves, both sides get a close frame. With `--pause-sockets` the socket first
+//! When the key leaves, both sides get a close frame. If the gate carries state, the socket first
 //! stands still until the key's state is copied. The gate reads nothing meanwhile, so TCP slows
 //! down a side that goes on sending.
 

@@ -148,7 +148,7 @@ impl Reloader {
     /// Checks that no option names a port, which the old server would still have.
     fn check_ports(&self, agent: &AgentContext) -> Result<(), UserError> {
         let launch = &self.servers.launch;
-        let has_hook_port = agent.gate.iter().any(|it| it.setup().args().hook_address().is_some());
+        let has_hook_port = agent.gate.iter().any(|it| it.setup().config.hook_address().is_some());
         let (option, advice) = if !launch.chooses_port && !names_port(&launch.command) {
             (
                 "--for",

@@ -106,7 +106,7 @@ impl<'a> Pass<'a> {
         let count: usize = self.old.iter().map(|server| server.gate().live_sessions()).sum();
         if count > 0 {
             let sessions = counted(count as u64, "live session");
-            let limit = HumanDuration(self.new.gate().setup().args().finish_within());
+            let limit = HumanDuration(self.new.gate().setup().config.limits.finish_within);
             self.report(format!(
                 "new sessions reach the new server. The old one runs on for {sessions}, for {limit} at most"
             ))
@@ -167,7 +167,7 @@ impl<'a> Pass<'a> {
             return Ok(());
         };
         let Some(canary) = Canary::begin(clock.now(), &old.responses()) else { return Ok(()) };
-        let (mut canary, keys) = match new.keeps_sessions() {
+        let (mut canary, keys) = match new.policy().keeps_sessions() {
             true => (canary.with_only_new_keys(), "new sessions"),
             false => (canary, "a few keys"),
         };
@@ -286,7 +286,7 @@ impl<'a> Pass<'a> {
     }
 
     fn stall_limit(&self) -> Duration {
-        self.new.gate().setup().args().finish_within() + STALL_SLACK
+        self.new.gate().setup().config.limits.finish_within + STALL_SLACK
     }
 
     fn losses(&self) -> Option<String> {

@@ -43,7 +43,7 @@ pub(crate) fn run_as(user: &str) -> String {
 fn job(roster: &Roster, HostedService { service, layout, .. }: &HostedService) -> String {
     let mut spec = service.job.clone();
     // With a store, the keys of a silent task lose nothing by moving on at once.
-    if service.has_only_copy() && (roster.protects_state || !layout.is_first()) {
+    if service.kind.has_only_copy() && (roster.protects_state || !layout.is_first()) {
         spec.protect_state();
     }
     job_text::yaml(Some(&(&spec).into()))

@@ -53,7 +53,7 @@ impl ServiceLayout {
             number,
             directory,
             servers: servers.map_or(1, NonZeroU8::get),
-            is_linked: service.linked,
+            is_linked: service.kind.is_linked(),
             has_new_fields: service.has_fields_of_0_1_1(),
         })
     }

@@ -136,7 +136,8 @@ impl SetupArgs {
         }
         let read = |record| {
             let hosted = HostedService::new(record)?;
-            let store_url = self.known_store_url(&hosted)?.filter(|_| hosted.service.store);
+            let store_url =
+                self.known_store_url(&hosted)?.filter(|_| hosted.service.kind.has_store());
             Ok(HostedService { store_url, ..hosted })
         };
         records.into_iter().map(read).collect()
@@ -167,7 +168,7 @@ impl SetupArgs {
         let mut services = Vec::new();
         for record in services::change(known, job, &self.service, text, &self.remove_service)? {
             let mut hosted = HostedService::new(record)?;
-            if hosted.service.store {
+            if hosted.service.kind.has_store() {
                 let url = self.known_store_url(&hosted)?;
                 let url = if hosted.job() == job { Some(store_url::choose(url)?) } else { url };
                 hosted.store_url = Some(url.ok_or_else(|| {

@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 
 use mandoline_agent::service::Service;
+use mandoline_agent::state_policy::StatePolicy;
 use mandoline_proxy::config::pattern::RoutePathPattern;
 
 use crate::entrance::{Entrance, HTTPS_PORT, routes};
@@ -92,12 +93,12 @@ pub(crate) fn of_change(before: &ClusterPlan<'_>, after: &ClusterPlan<'_>) -> Ve
         warnings.extend(of_service(old, new));
 
         let restarts = old.record.text != new.record.text || before.assigners != after.assigners;
-        if restarts && old.service.keeps_sessions() {
+        if restarts && old.service.kind.policy().is_some_and(StatePolicy::keeps_sessions) {
             warnings.push(format!(
                 "each install restarts the servers of {job}, which waits for live sessions for only five minutes. To wait longer, first run `sudo mandoline task drain TASK --wait` for the tasks of that host"
             ));
         } else if restarts
-            && old.service.has_only_copy()
+            && old.service.kind.has_only_copy()
             && before.hosts == 1
             && old.layout.servers == 1
         {
@@ -154,16 +155,16 @@ fn breaking_change(
     old: &HostedService,
     new: &HostedService,
 ) -> Option<(&'static str, &'static str)> {
-    let carries = |service: &Service| service.carry || service.store;
+    let carries = |service: &Service| service.kind.policy().map(StatePolicy::carries);
     Some(if old.service.key() != new.service.key() {
         ("the key changes", "hosts with different keys refuse each other's requests")
-    } else if old.service.linked != new.service.linked {
+    } else if old.service.kind.is_linked() != new.service.kind.is_linked() {
         ("`linked` changes", "state cannot move between gates and linked programs")
     } else if old.store_url.is_some() && new.store_url.is_none() {
         ("the store is turned off", "the new tasks do not load what it has saved")
     } else if old.store_url.is_some() && !is_same_database(old, new) {
         ("the store's database changes", "no key moves between tasks with different databases")
-    } else if !new.service.linked && carries(&old.service) != carries(&new.service) {
+    } else if carries(&old.service) != carries(&new.service) {
         ("`carry` changes", "state moves only between gates that both have that setting")
     } else {
         return None;

@@ -45,7 +45,7 @@ impl Carrier for Server {
     const EXPORT_FAILED: &str = "GET /_unload?key=KEY got 500";
     const IMPORT_FAILED: &str = "at task b, PUT /_unload?key=KEY got 422";
     const IMPORT_HANGS: &str = "takes over 5s to import a key";
-    const NOT_EXCLUSIVE: &str = "--carry needs job rooms to be exclusive";
+    const NOT_EXCLUSIVE: &str = "job rooms: carrying state needs an exclusive job";
 
     fn start_task(scene: &Scene, name: &'static str, grace_seconds: Option<u32>) -> Task {
         let grace = grace_seconds.map(|seconds| format!("--grace={seconds}s"));

@@ -21,7 +21,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::dev::control_plane::ControlPlane;
 use crate::dev::own_server::greeting::greeting;
-use crate::dev::own_server::options::{Launch, OwnServer};
+use crate::dev::own_server::options::OwnServer;
 use crate::dev::own_server::readiness::{until_keys_are_spread, until_ready};
 use crate::dev::own_server::shuffle::shuffle;
 use crate::dev::own_server::store_file::StoreFile;
@@ -76,17 +76,13 @@ pub(super) async fn run(args: DevArgs) -> Result<ExitCode, UserError> {
         proxy.stop().await;
     }
     plane.stop().await;
-    let (text, code) = match (outcome?, server.launch) {
-        (true, _) => ("stopped\n", ExitCode::SUCCESS),
+    let (text, code) = if outcome? {
+        ("stopped\n", ExitCode::SUCCESS)
+    } else if server.kind.has_only_copy() {
         // The last tasks have nobody to hand their state to, and may report that as a failure.
-        (false, Launch::Gated { has_only_copy: true, .. } | Launch::Linked { .. })
-            if store.is_none() =>
-        {
-            ("stopped; the servers' state is gone\n", ExitCode::SUCCESS)
-        }
-        (false, _) => {
-            ("stopped, but a server has failed or lost work; see above\n", ExitCode::FAILURE)
-        }
+        ("stopped; the servers' state is gone\n", ExitCode::SUCCESS)
+    } else {
+        ("stopped, but a server has failed or lost work; see above\n", ExitCode::FAILURE)
     };
     print_text(text);
     Ok(code)

@@ -4,8 +4,9 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args};
-use mandoline_agent::AgentArgs;
+use mandoline_agent::check_gate_words;
 use mandoline_agent::service::{Service, refuse_gate_options};
+use mandoline_agent::state_policy::ServerKind;
 use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_core::user_error::UserError;
 use mandoline_upstream::session_cookie::SessionCookie;
@@ -50,12 +51,14 @@ pub(crate) struct OwnServerArgs {
     #[arg(long, value_name = "/PATH", requires = "own_server")]
     health: Option<String>,
     /// Copy each key's state to the next server when the key moves, by GET and PUT at the hook's
-    /// path. A key that is idle for a day is evicted
+    /// path
     #[arg(long, requires = "own_server")]
     carry: bool,
-    /// With --carry, copy a key's state before closing its WebSockets and event streams
-    #[arg(long, requires = "own_server")]
-    pause_sockets: bool,
+    /// With --carry, copy a key's state before closing its WebSockets and event streams [default:
+    /// true]
+    #[arg(long, value_name = "BOOL", requires = "own_server", hide_possible_values = true)]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    pause_sockets: Option<bool>,
     /// Give each request that has no key a random one, in the header Mandoline-New-Key
     #[arg(long, requires = "own_server")]
     new_key: bool,
@@ -91,10 +94,9 @@ impl OwnServerArgs {
 
     fn gated_launch(
         &self,
-        service: Option<&Service>,
         spec: &JobSpec,
         route: Option<&DevRoute>,
-    ) -> Result<Launch, UserError> {
+    ) -> Result<(Launch, ServerKind), UserError> {
         let route = route.ok_or_else(|| {
             UserError::new("--key is missing")
                 .because("it says which requests belong to the same server")
@@ -102,24 +104,16 @@ impl OwnServerArgs {
         })?;
         let agent_words = self.agent_words(spec, route);
         // Otherwise each gate would print the same error.
-        AgentArgs::check_words(&[&["--gate=127.0.0.1:0".into()], &agent_words[..]].concat())?;
-
-        let has_hook = self.hook.is_some() || service.is_some_and(Service::has_hook);
-        let keeps_sessions = route.session_cookie.is_some() && !has_hook;
-        if keeps_sessions && spec.consistency != Consistency::Exclusive {
-            return Err(UserError::new("--session-cookie needs an exclusive job, or --hook")
-                .because("a move waits for a live session only in an exclusive job"));
-        }
-        let carries = self.carry || service.is_some_and(|it| it.carry);
-        Ok(Launch::Gated { agent_words, has_only_copy: carries || keeps_sessions })
+        let policy = check_gate_words(&agent_words)?;
+        Ok((Launch::Gated { agent_words }, ServerKind::Gated(policy)))
     }
 
-    fn linked_launch(&self, service: Option<&Service>) -> Result<Launch, UserError> {
+    fn linked_launch(&self, service: Option<&Service>) -> Result<(Launch, ServerKind), UserError> {
         refuse_gate_options(&[
             ("--hook", self.hook.is_some()),
             ("--health", self.health.is_some()),
             ("--carry", self.carry),
-            ("--pause-sockets", self.pause_sockets),
+            ("--pause-sockets", self.pause_sockets.is_some()),
         ])?;
         if let Some((service, file)) = service.zip(self.service.as_ref()) {
             service.check_linked().map_err(|error| error.at(file.display()))?;
@@ -128,7 +122,8 @@ impl OwnServerArgs {
             Some(service) if self.command.is_empty() => service.command(),
             _ => self.command.clone(),
         };
-        Ok(Launch::Linked { command })
+        let has_store = self.store.is_some() || service.is_some_and(|it| it.kind.has_store());
+        Ok((Launch::Linked { command }, ServerKind::Linked { has_store }))
     }
 
     /// Returns the last arguments of each agent.
@@ -140,11 +135,9 @@ impl OwnServerArgs {
         let mut options = vec![format!("--job={}", spec.name), key];
         options.extend(self.hook.iter().map(|path| format!("--hook={path}")));
         options.extend(self.health.iter().map(|path| format!("--health={path}")));
-        if self.carry {
-            options.extend(["--carry", "--idle-after=24h"].map(String::from));
-        }
+        options.extend(self.carry.then(|| "--carry".to_owned()));
         options.extend(self.store.is_some().then(|| "--store".to_owned()));
-        options.extend(self.pause_sockets.then(|| "--pause-sockets".to_owned()));
+        options.extend(self.pause_sockets.map(|pauses| format!("--pause-sockets={pauses}")));
         let mut words: Vec<OsString> = options.into_iter().map(OsString::from).collect();
         if let Some(file) = &self.service {
             words.extend(["--service".into(), file.into()]);
@@ -159,11 +152,7 @@ impl OwnServerArgs {
 #[derive(Clone)]
 pub(super) enum Launch {
     /// An agent runs the server behind its gate.
-    Gated {
-        agent_words: Vec<OsString>,
-        /// Whether state is only in the servers' memory, unless there is a store.
-        has_only_copy: bool,
-    },
+    Gated { agent_words: Vec<OsString> },
     /// The server links the library, and registers itself.
     Linked { command: Vec<OsString> },
 }
@@ -174,6 +163,7 @@ pub(super) struct OwnServer {
     /// Only a linked program may have none, because it finds the key in a request itself.
     pub(super) route: Option<DevRoute>,
     pub(super) launch: Launch,
+    pub(super) kind: ServerKind,
     /// The SQLite file, if the service has a store.
     pub(super) store: Option<PathBuf>,
 }
@@ -195,21 +185,16 @@ impl OwnServer {
                 .because("it needs two tasks or more, and a job without local_disks"));
         }
 
-        let launch = if flags.linked || service.is_some_and(|it| it.linked) {
+        let (launch, kind) = if flags.linked || service.is_some_and(|it| it.kind.is_linked()) {
             flags.linked_launch(service)?
         } else {
-            flags.gated_launch(service, &spec, route.as_ref())?
+            flags.gated_launch(&spec, route.as_ref())?
         };
-        let default_store = || service.filter(|it| it.store).map(|_| DEFAULT_FILE.into());
-        let store = flags.store.clone().or_else(default_store);
-        if store.is_some() && spec.consistency != Consistency::Exclusive {
-            return Err(UserError::new("--store needs an exclusive job")
-                .because("only one server may have a key's state"));
-        }
+        kind.check_job(spec.consistency)?;
+        let store_file = || flags.store.clone().unwrap_or_else(|| DEFAULT_FILE.into());
+        let store = kind.has_store().then(store_file);
         // With a store, the keys of a silent task lose nothing by moving on at once.
-        if matches!(launch, Launch::Linked { .. } | Launch::Gated { has_only_copy: true, .. })
-            && store.is_none()
-        {
+        if kind.has_only_copy() {
             spec.protect_state();
         }
         if route.is_none() && (flags.new_key || args.listen.is_some()) {
@@ -217,7 +202,7 @@ impl OwnServer {
                 .because("they are options of the proxy, which runs only if it can find the key")
                 .try_this("add the key that your program uses, such as --key path:1"));
         }
-        Ok(Self { spec, route, launch, store })
+        Ok(Self { spec, route, launch, kind, store })
     }
 }
 

@@ -108,7 +108,7 @@ impl DevTask {
         let name = self.name.clone();
         let printer = spawn_blocking(move || print_lines(&name, output));
         let status = match &self.launch {
-            Launch::Gated { agent_words, .. } => self.run_gate(agent_words, writer, stop).await,
+            Launch::Gated { agent_words } => self.run_gate(agent_words, writer, stop).await,
             Launch::Linked { command } => self.run_linked(command, writer, stop).await,
         };
         drop(timeout(LAST_LINES_TIMEOUT, printer).await);
