@@ -24,6 +24,7 @@ use tracing::{info, warn};
 
 use crate::child::port::{PortWatch, WrongPort};
 use crate::context::{AgentContext, LastCheck, ServingTask, StartedServer};
+use crate::gate::contract::Unfit;
 use crate::gate::hook::HOST_ADVICE;
 use crate::gate::state::Standing;
 use crate::gate::{Gate, is_relieved};
@@ -114,7 +115,7 @@ impl Registrar {
         self.note_response(!matches!(outcome, Err(CheckFailure::Unanswered(_))));
         Ok(match outcome {
             Ok(()) => match &self.agent.gate {
-                Some(gate) if self.slicelet.is_none() => self.try_hook(gate).await,
+                Some(gate) if self.slicelet.is_none() => self.try_hook(gate).await?,
                 _ => Ok(()),
             },
             Err(CheckFailure::Unhealthy(why)) => Err(why),
@@ -126,15 +127,26 @@ impl Registrar {
         })
     }
 
-    /// Tries the hook. One that hangs must not outlast `--healthy-within`.
-    async fn try_hook(&self, gate: &Gate) -> Result<(), String> {
-        let Some(limit) = self.agent.healthy_within.filter(|_| !self.was_healthy) else {
-            return gate.try_hook().await;
+    /// Tries the hook. One that hangs must not outlast `--healthy-within`. The outer error ends the
+    /// agent.
+    async fn try_hook(&self, gate: &Gate) -> Result<Result<(), String>, UserError> {
+        // Later, a server that replaces its worker gracefully has two for a while.
+        let tree = self.agent.started.get().filter(|_| !self.was_healthy).map(|it| it.tree);
+        let tried = Box::pin(gate.try_hook(tree));
+        let result = match self.agent.healthy_within.filter(|_| !self.was_healthy) {
+            Some(limit) => {
+                let left = limit.saturating_sub(self.began.elapsed());
+                let silence = || "it accepts connections, but does not respond".to_owned();
+                let tried = timeout(left.max(self.agent.health.timeout), tried).await;
+                tried.unwrap_or_else(|_| Err(silence().into()))
+            }
+            None => tried.await,
         };
-        let left = limit.saturating_sub(self.began.elapsed()).max(self.agent.health.timeout);
-        timeout(left, gate.try_hook())
-            .await
-            .unwrap_or_else(|_| Err("it accepts connections, but does not respond".to_owned()))
+        match result {
+            Ok(()) => Ok(Ok(())),
+            Err(Unfit::NotYet(why)) => Ok(Err(why)),
+            Err(Unfit::Refused(error)) => Err(error),
+        }
     }
 
     /// Decides `/livez`. A server that has never answered is starting, which may take any time.

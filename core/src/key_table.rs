@@ -68,8 +68,8 @@ const RUNS_ON_FOR: Duration = Duration::from_secs(300);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyLimit {
     /// For an application that does not say which keys have state, or that has a store. Each
-    /// requested key counts, so old keys have to make room. If memory has the only copy, the empty
-    /// ones go first.
+    /// requested key counts, so old keys have to make room. If memory has the only copy, only
+    /// empty keys go.
     Evict {
         /// The most keys in the table.
         max_keys: usize,
@@ -106,8 +106,8 @@ pub struct TableFull;
 pub struct KeyReport {
     /// The keys whose state was lost.
     pub lost: Vec<SliceKey>,
-    /// How many of them had to make room for new keys.
-    pub displaced: usize,
+    /// The keys whose state was lost because the application has forgotten them.
+    pub forgotten: Vec<SliceKey>,
     /// The number of keys that have arrived with their state.
     pub arrived: u64,
     /// The keys that the task has released to their next owner.
@@ -135,8 +135,6 @@ pub struct KeyTable<S> {
     store_queues: StoreQueues,
     /// Whether the application's state can change without the table's knowledge.
     has_hidden_changes: bool,
-    /// The state of keys that were last used before this time has been reported as lost.
-    process_began: Time,
     /// The ranges for which a batch has begun, and which the task has not lost since.
     sending: Vec<Slice>,
     /// The generations of the hand-offs in which a next owner may have got state.
@@ -161,7 +159,6 @@ impl<S: Clone> KeyTable<S> {
             spares: Spares::new(0),
             store_queues: StoreQueues::default(),
             has_hidden_changes: false,
-            process_began: Time::ZERO,
             sending: Vec::new(),
             offered_in: BTreeSet::new(),
             receiving: Vec::new(),
@@ -217,19 +214,28 @@ impl<S: Clone> KeyTable<S> {
         }
     }
 
-    /// Returns the keys whose state has ended with a process of the application, which still ran at
-    /// `seen_at`. They stay loaded, because its successor may have new state for them already.
-    /// With a store, no state has ended, and the keys are loaded again.
-    pub fn note_process_replaced(&mut self, seen_at: Time) -> Vec<SliceKey> {
-        if self.home == StateHome::Store {
-            self.void_unused_copies();
-            return Vec::new();
+    /// Records that the application has forgotten a key by itself, so anything that it has for the
+    /// key is wrong. The key's users fail, and the key is evicted before its next one. Without a
+    /// store, its state is lost.
+    pub fn note_forgotten(&mut self, key: &NamedKey) {
+        let has_only_copy = self.home == StateHome::Memory
+            && self.keys.get(key).is_some_and(KeyEntry::has_own_state)
+            && !self.copies.contains_key(key);
+        if has_only_copy {
+            self.report.forgotten.push(key.hash);
         }
-        let since = std::mem::replace(&mut self.process_began, seen_at);
-        let had_state = |(key, entry): &(&NamedKey, &KeyEntry)| {
-            entry.has_state_since(since) && !self.copies.contains_key(key)
-        };
-        self.keys.iter().filter(had_state).map(|(key, _)| key.hash).collect()
+        self.void_copy(key);
+    }
+
+    /// Looks for the keys that have ended with a process of the application. Their next requests
+    /// would otherwise find that out, and fail. With a store, it is cheaper to load all keys again.
+    /// Without one they are probed, because the successor may have some of them already.
+    pub fn note_process_replaced(&mut self) {
+        match self.home {
+            StateHome::Store => self.void_unused_copies(),
+            StateHome::Memory => self.probe_all(),
+            StateHome::Storage => {}
+        }
     }
 
     /// Counts the keys of which the application has state.
@@ -294,7 +300,8 @@ impl<S: Clone> KeyTable<S> {
         let mut entry = KeyEntry::new(now);
         entry.users = 1;
         if let KeyLimit::Evict { .. } = self.limit {
-            if self.is_full() {
+            // An old key gets its room back even if new keys have filled the table meanwhile.
+            if self.is_full() && !self.copies.contains_key(key) {
                 self.search.is_room_wanted = true;
                 return false;
             }

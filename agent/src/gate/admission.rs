@@ -9,132 +9,34 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
-use http::header::CONTENT_TYPE;
+use http::Response;
 use http::request::Parts;
-use http::{HeaderValue, Response, StatusCode};
-use mandoline::http::headers::{BROKEN, SPILL, STORE_ERROR};
+use mandoline::http::headers::{SPILL, remove_rare};
 use mandoline::http::key::KeyFrom;
 use mandoline::http::rejection::Rejection;
 use mandoline::key_engine::{
-    KeyEngine, KeyUse, LoadError, NamedKey, PauseEnd, Permit, STORED_KEY_MAX_BYTES, ServerState,
-    WorkingCopy,
+    KeyUse, LoadError, NamedKey, PauseEnd, Permit, STORED_KEY_MAX_BYTES, ServerState, WorkingCopy,
 };
 use mandoline::{Generation, SliceKey, Slicelet};
 use mandoline_access::certificate::CertificateName;
 use mandoline_core::task::Address;
 use mandoline_distributor::spans::record_key;
-use mandoline_upstream::new_key::{AmbiguousPath, NewKey, check_segments, is_absent};
-use mandoline_upstream::request_head::InvalidHead;
+use mandoline_upstream::new_key::{NewKey, check_segments, is_absent};
 use mandoline_upstream::spelling::PathForms;
 use tokio::time::{Instant, timeout_at};
-use tonic::{Code, Status};
+use tonic::Code;
 use tracing::{Span, warn};
 
-use crate::gate::handlers::Handlers;
+use crate::gate::error::GateError;
 use crate::gate::head::check_key_is_forwarded;
 use crate::gate::held_output::{Hold, OutputKind, Unsaved};
+use crate::gate::key_headers::MARK;
+use crate::gate::server_keys::{MarkedCopy, ServerKeys};
 use crate::gate::sessions;
 use crate::gate::state::GateState;
 
 /// The longest wait for the hook, or for space in the key table. A proxy holds a request as long.
 pub(super) const ADMIT_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Why the gate answers a request itself.
-#[derive(Debug, thiserror::Error)]
-pub(super) enum GateError {
-    #[error(transparent)]
-    Rejected(#[from] Rejection),
-    #[error(transparent)]
-    Head(#[from] InvalidHead),
-    #[error(
-        "the path must begin with one slash, and have no backslash and no . or .. segment: send the resolved path"
-    )]
-    Path,
-    #[error(transparent)]
-    AmbiguousPath(#[from] AmbiguousPath),
-    #[error("{0}")]
-    Forbidden(String),
-    #[error("this path is not served")]
-    HookPath,
-    #[error("the key is not UTF-8, so the server's hook could not name it")]
-    KeyEncoding,
-    #[error("the server is still storing this key, or has no room for it: retry in a moment")]
-    Unloading,
-    #[error("the server accepts no connection: retry in a moment")]
-    Unreachable(Generation),
-    #[error(
-        "the server closed the connection before it responded; the request may have had an effect"
-    )]
-    Broken,
-    #[error("the server gave no valid response; the request may have had an effect")]
-    InvalidResponse,
-    #[error("the key is moving to another task: call again")]
-    SubscriptionEnded,
-    #[error("the key had to move before its server responded; the request may have had an effect")]
-    Cut,
-    #[error(
-        "the key has over {STORED_KEY_MAX_BYTES} bytes, which the store cannot take: send a shorter one"
-    )]
-    KeyTooLong,
-    #[error(
-        "the key cannot be served from the store at the moment: retry, and see the gate's log for the cause"
-    )]
-    NotLoaded,
-    #[error(transparent)]
-    NotSaved(#[from] Unsaved),
-}
-
-impl GateError {
-    /// Returns the response. Only a request that the server has not seen gets a refusal, which
-    /// callers always repeat. After a break they decide as they would without a gate.
-    pub(super) fn response(&self, is_grpc: bool) -> Response<Bytes> {
-        let (status, code) = match self {
-            Self::Rejected(rejection) => return rejection.answer(is_grpc),
-            Self::Unreachable(generation) => {
-                // Callers treat this like a task without a lease: they wait for another owner.
-                let response = Rejection::NoLease { generation: *generation }.answer(is_grpc);
-                return response
-                    .map(|text| if is_grpc { text } else { format!("{self}\n").into() });
-            }
-            Self::Head(InvalidHead::TransferCoding) => {
-                (StatusCode::NOT_IMPLEMENTED, Code::Unimplemented)
-            }
-            Self::Head(InvalidHead::Expectation) => {
-                (StatusCode::EXPECTATION_FAILED, Code::Unimplemented)
-            }
-            Self::Head(InvalidHead::Malformed(_))
-            | Self::Path
-            | Self::AmbiguousPath(_)
-            | Self::KeyEncoding => (StatusCode::BAD_REQUEST, Code::InvalidArgument),
-            Self::HookPath => (StatusCode::NOT_FOUND, Code::Unimplemented),
-            Self::Forbidden(_) => (StatusCode::FORBIDDEN, Code::PermissionDenied),
-            Self::KeyTooLong => {
-                (StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, Code::InvalidArgument)
-            }
-            Self::Unloading | Self::SubscriptionEnded | Self::NotLoaded => {
-                (StatusCode::SERVICE_UNAVAILABLE, Code::Unavailable)
-            }
-            Self::Broken | Self::Cut | Self::NotSaved(_) => {
-                (StatusCode::BAD_GATEWAY, Code::Unavailable)
-            }
-            Self::InvalidResponse => (StatusCode::BAD_GATEWAY, Code::Internal),
-        };
-        let mut response = if is_grpc {
-            Status::new(code, self.to_string()).into_http()
-        } else {
-            let head = Response::builder().status(status);
-            let head = head.header(CONTENT_TYPE, "text/plain; charset=utf-8");
-            head.body(format!("{self}\n").into()).expect("the head is valid")
-        };
-        let cause = match self {
-            Self::Broken if !is_grpc => Some(BROKEN),
-            Self::NotLoaded | Self::NotSaved(_) => Some(STORE_ERROR),
-            _ => None,
-        };
-        response.headers_mut().extend(cause.map(|name| (name, HeaderValue::from_static("1"))));
-        response
-    }
-}
 
 /// The sender of a request.
 #[derive(Clone, Copy)]
@@ -157,14 +59,8 @@ pub(super) struct Admission {
     pub(super) is_exclusive: bool,
     /// Whether a socket or a subscription pauses before it ends.
     pub(super) pauses_sockets: bool,
-    /// Only a gate with a store has this.
-    stored: Option<StoredKey>,
-}
-
-/// A request's key, in a gate with a store.
-struct StoredKey {
-    copy: WorkingCopy,
-    handlers: Arc<Handlers>,
+    /// Only a gate that carries state has this.
+    copy: Option<MarkedCopy>,
 }
 
 impl Admission {
@@ -173,27 +69,59 @@ impl Admission {
         (!self.is_exclusive || self.permit.guard.still_owned()) && !self.is_void()
     }
 
-    /// Returns true if the task owns the key, but has to load it from the store again.
+    /// Returns true if the task owns the key, but the server's copy must not be used any more.
     pub(super) fn is_void(&self) -> bool {
-        let is_void = self.stored.as_ref().is_some_and(|stored| stored.copy.is_void());
-        is_void && self.permit.guard.still_owned()
+        self.carried_key().is_some_and(KeyUse::is_void) && self.permit.guard.still_owned()
     }
 
-    pub(super) const fn has_store(&self) -> bool {
-        self.stored.is_some()
+    pub(super) fn has_store(&self) -> bool {
+        self.working_copy().is_some()
     }
 
     /// Returns what makes the request's output wait for the store, if the gate has one.
     pub(super) fn hold(&self, kind: OutputKind) -> Option<Hold> {
-        let copy = self.stored.as_ref()?.copy.clone();
-        Some(Hold::new(copy, kind, Arc::clone(&self.state.held_bytes)))
+        Some(Hold::new(self.working_copy()?, kind, Arc::clone(&self.state.held_bytes)))
     }
 
-    /// Records that the request was a write, has succeeded, and is saved.
-    pub(super) fn note_saved_write(&self) {
-        if let Some(stored) = &self.stored {
-            stored.handlers.note_saved_write();
+    /// Returns the error for a request whose key has become void.
+    pub(super) fn void_error(&self) -> GateError {
+        if self.has_store() { Unsaved::Voided.into() } else { GateError::Forgotten }
+    }
+
+    /// Passes a response only if it comes from the copy of the key that the gate saves or carries.
+    pub(super) async fn check_mark<B>(
+        &self,
+        mut response: Response<B>,
+        is_write: bool,
+    ) -> Result<Response<B>, GateError> {
+        let Some((copy, key_use)) = self.copy.as_ref().zip(self.carried_key()) else {
+            remove_rare(response.headers_mut(), &MARK);
+            return Ok(response);
+        };
+        let Err(why) = copy.mark.check_response(&response, is_write) else {
+            response.headers_mut().remove(MARK);
+            return Ok(response);
+        };
+
+        // A server that handles one request at a time could otherwise not answer the gate's GET.
+        drop(response);
+        self.abandon();
+        Box::pin(copy.drop_if_forgotten(key_use)).await;
+        if self.is_void() {
+            return Err(self.void_error());
         }
+        if self.state.unproven_log.is_due(Instant::now()) {
+            warn!(key = %self.key, %why, "Response does not prove its copy of the key, so the caller gets 502");
+        }
+        Err(why.into())
+    }
+
+    fn carried_key(&self) -> Option<&KeyUse> {
+        self.permit.key_use.as_ref().filter(|_| self.copy.is_some())
+    }
+
+    fn working_copy(&self) -> Option<WorkingCopy> {
+        self.permit.key_use.as_ref()?.working_copy()
     }
 
     /// Records a response that its caller has not got whole, because its key had to leave.
@@ -230,7 +158,7 @@ impl Admission {
     /// Like `Permit::leaving`, but reads the lease's clock at each poll. A gate that was frozen has
     /// to pause before it passes on that a client has left meanwhile.
     pub(super) async fn until_leaving(&self) {
-        let key_use = self.permit.key_use.as_ref().filter(|_| self.stored.is_some());
+        let key_use = self.carried_key();
         let mut leaving = pin!(async {
             tokio::select! {
                 () = self.permit.leaving() => {}
@@ -304,33 +232,14 @@ pub(super) struct AdmissionRules {
     pub(super) keeps_sessions: bool,
 }
 
-/// The keys in a server's memory, and the handlers by which the engine reaches them.
-pub(super) struct ServerKeys {
-    pub(super) engine: KeyEngine,
-    pub(super) handlers: Arc<Handlers>,
-}
-
-impl ServerKeys {
-    /// Waits until the server has a request's key from the store.
-    async fn load(&self, permit: &Permit) -> Result<Option<StoredKey>, GateError> {
-        let loaded = if permit.try_load() { Ok(()) } else { permit.load().await };
-        loaded.map_err(|error| match error {
-            LoadError::NotOwner(why) => Rejection::from(why).into(),
-            LoadError::Unavailable if self.handlers.has_missed_import() => {
-                GateError::Unreachable(permit.slicelet.generation())
-            }
-            LoadError::Unavailable => GateError::NotLoaded,
-        })?;
-        let copy = permit.key_use.as_ref().and_then(KeyUse::working_copy);
-        Ok(copy.map(|copy| StoredKey { copy, handlers: Arc::clone(&self.handlers) }))
-    }
-}
-
 impl AdmissionRules {
     /// Checks a request's path, and finds its key.
     pub(super) fn read_key(&self, head: &Parts, span: &Span) -> Result<RequestKey, GateError> {
         self.check_path(head.uri.path())?;
         check_key_is_forwarded(head, &self.key)?;
+        if self.keys.is_some() && head.headers.contains_key(MARK) {
+            return Err(GateError::ForgedMark);
+        }
         let key = self.find_key(head)?;
         record_key(span, key.hash, || Some(self.state.task.slicelet()?.assignment()));
         Ok(key)
@@ -353,15 +262,25 @@ impl AdmissionRules {
                 if keys.engine.has_store() && named.text.len() > STORED_KEY_MAX_BYTES {
                     return Err(GateError::KeyTooLong);
                 }
-                timeout_at(deadline, keys.engine.admit(&named)).await
+                let admitted = async {
+                    tokio::select! {
+                        biased;
+                        permit = keys.engine.admit(&named) => Some(permit),
+                        () = keys.engine.until_no_room_for(&named) => None,
+                    }
+                };
+                timeout_at(deadline, admitted).await.transpose().ok_or(GateError::Full)?
             }
             None => timeout_at(deadline, Permit::acquire(&self.state.task, hash)).await,
         };
         let permit = permit.map_err(|_| GateError::Unloading)?.map_err(Rejection::from);
         let permit = permit.inspect_err(|why| self.note_rejection(head, caller, why))?;
-        let stored = match &self.keys {
-            Some(keys) if keys.engine.has_store() => Box::pin(keys.load(&permit)).await?,
-            _ => None,
+        let (permit, copy) = match self.keys.as_ref().filter(|keys| keys.engine.carries()) {
+            Some(keys) => {
+                let (permit, copy) = self.load(keys, permit, deadline).await?;
+                (permit, Some(copy))
+            }
+            None => (permit, None),
         };
         if self.keeps_sessions {
             sessions::note_request(&permit.slicelet, hash, &head.headers);
@@ -384,8 +303,50 @@ impl AdmissionRules {
             pauses_sockets: self.pauses_sockets,
             permit,
             state: Arc::clone(&self.state),
-            stored,
+            copy,
         })
+    }
+
+    /// Waits until the server has a marked copy of a request's key: that of the store, or else an
+    /// empty one if the key is new.
+    async fn load(
+        &self,
+        keys: &ServerKeys,
+        mut permit: Permit,
+        deadline: Instant,
+    ) -> Result<(Permit, MarkedCopy), GateError> {
+        let slicelet = Arc::clone(&permit.slicelet);
+        // The request has had no effect, so its caller may try the next owner of a dead server.
+        let failure = |otherwise| match keys.handlers.has_missed_import() {
+            true => GateError::Unreachable(slicelet.generation()),
+            false => otherwise,
+        };
+        let key = permit.key_use.as_ref().expect("the engine made the permit").key().clone();
+
+        if !permit.try_load() {
+            Box::pin(permit.load()).await.map_err(|error| match error {
+                LoadError::NotOwner(why) => Rejection::from(why).into(),
+                LoadError::Unavailable => failure(GateError::NotLoaded),
+            })?;
+        }
+        if let Some(copy) = keys.copy_of(&key) {
+            return Ok((permit, copy));
+        }
+        if keys.engine.has_store() {
+            return Err(GateError::NotLoaded);
+        }
+
+        let begun = timeout_at(deadline, Box::pin(keys.begin(&key, permit))).await;
+        permit = begun.map_err(|_| GateError::NotBegun)?.map_err(|why| {
+            if self.state.begin_log.is_due(Instant::now()) {
+                warn!(why, "Server does not take a new key, so its request fails");
+            }
+            failure(GateError::NotBegun)
+        })?;
+        if !permit.guard.still_owned() {
+            return Err(refusal_by(&slicelet, key.hash).into());
+        }
+        Ok((permit, keys.copy_of(&key).ok_or(GateError::NotBegun)?))
     }
 
     /// Returns the request's own key, or else the one that a proxy has drawn for it.

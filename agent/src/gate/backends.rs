@@ -18,7 +18,8 @@ use tokio_util::task::TaskTracker;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 use tracing::Span;
 
-use crate::gate::admission::{ADMIT_TIMEOUT, Admission, AdmissionRules, Caller, GateError};
+use crate::gate::admission::{ADMIT_TIMEOUT, Admission, AdmissionRules, Caller};
+use crate::gate::error::GateError;
 use crate::gate::forward::ServerClient;
 
 /// The pauses of a request whose key passes between two servers. Most passes take two commits.

@@ -28,11 +28,11 @@ use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
-use crate::gate::admission::{Admission, GateError, refusal_by};
+use crate::gate::admission::{Admission, refusal_by};
 use crate::gate::answer::RequestKind;
 use crate::gate::config::GateConfig;
+use crate::gate::error::GateError;
 use crate::gate::head::remove_path_overrides;
-use crate::gate::held_output::Unsaved;
 use crate::gate::hook::POOL_IDLE_TIMEOUT;
 use crate::gate::key_headers::{remove_forged, set_key, set_ownership, value};
 use crate::gate::reply::{
@@ -130,14 +130,19 @@ impl ServerClient {
             }
         };
         drop(pending);
-        if let Some(latency) = clock.elapsed() {
+        let latency = clock.elapsed();
+        let response = match response {
+            Ok(response) => admission.check_mark(response, is_write).await,
+            Err(error) => Err(error),
+        };
+        if let Some(latency) = latency {
             report_outcome(&admission, kind, response.as_ref(), latency);
         }
         match response {
             Ok(response) if response.status() == StatusCode::SWITCHING_PROTOCOLS => {
                 Box::pin(pass_on_socket(response, upgrade, admission, reply)).await;
             }
-            Ok(response) => pass_on_body(response, kind, is_write, admission, reply).await,
+            Ok(response) => pass_on_body(response, kind, admission, reply).await,
             Err(error) => {
                 count(&admission, None);
                 drop(reply.send(Err(error)));
@@ -211,7 +216,7 @@ impl ServerClient {
         }
         if may_repeat && server == ServerState::Responsive {
             admission.abandon();
-            return Err(if is_void { Unsaved::Voided.into() } else { admission.refusal().into() });
+            return Err(if is_void { admission.void_error() } else { admission.refusal().into() });
         }
 
         // The end of a server may show before the break of its connections.
@@ -333,7 +338,9 @@ fn report_outcome(
     let may_time = request != RequestKind::Subscription;
     let kind = match response {
         Ok(response) => answer_kind(response, may_time && !response.headers().contains_key(COST)),
-        Err(GateError::Broken | GateError::InvalidResponse) => AnswerKind::Failed,
+        Err(GateError::Broken | GateError::InvalidResponse | GateError::Unproven(_)) => {
+            AnswerKind::Failed
+        }
         Err(_) => return,
     };
     admission.state.note_outcome(admission.key, kind == AnswerKind::Failed);

@@ -1,50 +1,57 @@
 //! The server as the key engine sees it. It has three handlers at the hook's path: POST evicts
-//! keys, and with `--carry`, GET exports a key and PUT imports one. With a store, the last two also
+//! keys, and if the gate carries state, GET exports a key and PUT imports one. The last two also
 //! pass a mark: see `marks`.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{HeaderValue, Method, Response, StatusCode, header, request};
+use http::{HeaderValue, Method, Response, StatusCode, Version, header, request};
+use mandoline::http::headers::lists;
 use mandoline::key_engine::{
     Application, CALL_TIMEOUT, Export, ExportError, HashedState, ImportError, NamedKey, Ownership,
     STATE_MAX_BYTES, StateDigest, UnloadReason,
 };
-use mandoline::{Generation, SliceKey};
-use mandoline_distributor::dial::random_seed;
 use mandoline_upstream::health_check::REDIRECT_ADVICE;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 use tokio::time::timeout;
-use tracing::warn;
 
 use crate::gate::hook::{ACCESS_ADVICE, HOOK_TIMEOUT, Hook};
-use crate::gate::key_headers::{set_key, set_ownership};
-use crate::gate::marks::{MARK, Marks};
+use crate::gate::key_headers::{MARK, set_key, set_ownership};
+use crate::gate::marks::{Mark, Marks, Presence};
 use crate::gate::state::GateState;
-
-/// The gate warns if this many writes have succeeded, and no key has had any state.
-const WRITES_WITHOUT_STATE_MAX: u64 = 20;
 
 /// The client of the handlers.
 pub(super) struct Handlers {
     pub(super) hook: Hook,
     state: Arc<GateState>,
-    /// Only a gate with a store has them.
-    marks: Option<Marks>,
+    /// It stays empty in a gate that does not carry state.
+    pub(super) marks: Marks,
     /// Whether a PUT has had no response, and no call has had one since.
     has_missed_import: AtomicBool,
-    has_seen_state: AtomicBool,
-    saved_writes: AtomicU64,
+    /// Whether the server has left the mark out of a 304, as Django's middleware does.
+    has_bare_304: AtomicBool,
+}
+
+/// Why a PUT has failed.
+pub(super) enum PutError {
+    Failed(ImportError),
+    /// The server has taken the state, but has not returned its mark.
+    Unmarked,
 }
 
 #[tonic::async_trait]
 impl Application for Handlers {
     async fn export(&self, key: &NamedKey) -> Result<Export<Bytes>, ExportError> {
         let response = self.get(&key.text, None).await?;
-        self.check_mark(&key.text, &response)?;
-        if self.marks.as_ref().is_some_and(|marks| marks.is_busy(&key.text, response.headers())) {
+        if self.lacks_mark(&key.text, &response) {
+            return match self.marks.of(&key.text) {
+                Some((_, Presence::Certain)) => Err(forgotten()),
+                _ => Ok(Export::Empty),
+            };
+        }
+        if self.marks.is_busy(&key.text, response.headers()) {
             return Ok(Export::Busy);
         }
         self.read_export(response)
@@ -55,19 +62,27 @@ impl Application for Handlers {
         key: &NamedKey,
         saved: Option<StateDigest>,
     ) -> Result<Option<HashedState>, ExportError> {
-        let marks = self.marks.as_ref().expect("only a gate with a store saves");
-        let etag = saved.and_then(|digest| marks.etag_of(&key.text, digest));
-        let response = self.get(&key.text, etag.clone()).await?;
-        self.check_mark(&key.text, &response)?;
-        marks.note_busy(&key.text, response.headers());
-        if etag.is_some() && response.status() == StatusCode::NOT_MODIFIED {
+        let saved = saved.filter(|_| !self.has_bare_304.load(Ordering::Relaxed));
+        let etag = saved.and_then(|digest| self.marks.etag_of(&key.text, digest));
+        let is_conditional = etag.is_some();
+        let mut response = self.get(&key.text, etag).await?;
+        if response.status() == StatusCode::NOT_MODIFIED && !response.headers().contains_key(MARK) {
+            // HTTP lets a 304 leave out most headers, so this says nothing about the copy.
+            response = self.get(&key.text, None).await?;
+            let is_intact = self.marks.is_returned(&key.text, response.headers());
+            self.has_bare_304.fetch_or(is_intact, Ordering::Relaxed);
+        }
+        if self.lacks_mark(&key.text, &response) {
+            return Err(forgotten());
+        }
+        self.marks.note_busy(&key.text, response.headers());
+        if is_conditional && response.status() == StatusCode::NOT_MODIFIED {
             return Ok(None);
         }
 
         let headers = response.headers().clone();
         let state = HashedState::try_from(self.read_export(response)?)?;
-        marks.note_state(&key.text, &headers, state.digest);
-        self.has_seen_state.fetch_or(!state.bytes.is_empty(), Ordering::Relaxed);
+        self.marks.note_state(&key.text, &headers, state.digest);
         Ok(Some(state))
     }
 
@@ -81,21 +96,10 @@ impl Application for Handlers {
         state: Bytes,
         ownership: Ownership,
     ) -> Result<(), ImportError> {
-        let head = self.request(Method::PUT, &key.text);
-        let mut head = head.header(header::CONTENT_TYPE, "application/octet-stream");
-        head = head.header(header::CONTENT_LENGTH, state.len());
-        // The server gets the headers that the key's requests will have.
-        if let Some(headers) = head.headers_mut() {
-            set_ownership(headers, ownership.since, ownership.token);
-            set_key(headers, key.text.as_bytes());
-            headers.extend(self.marks.iter().map(|marks| (MARK, marks.renew(&key.text))));
-        }
-        let size = format!(" for {} bytes", state.len());
-        let response = self.send("PUT", head, state, HOOK_TIMEOUT).await;
-        self.has_missed_import.fetch_or(response.is_err(), Ordering::Relaxed);
-        match response.map_err(ImportError::Unanswered)?.status() {
-            status if status.is_success() => Ok(()),
-            status => Err(ImportError::Refused(self.refusal("PUT", status, &size))),
+        match self.put(key, state, ownership).await {
+            Ok(_) => Ok(()),
+            Err(PutError::Failed(error)) => Err(error),
+            Err(PutError::Unmarked) => Err(ImportError::Refused(self.failure("PUT", UNMARKED))),
         }
     }
 
@@ -104,41 +108,31 @@ impl Application for Handlers {
         reason: UnloadReason,
         keys: &[NamedKey],
     ) -> Result<Vec<NamedKey>, String> {
+        keys.iter().for_each(|key| self.marks.begin_eviction(&key.text));
         let busy = self.hook.call(reason, keys).await;
         if busy.as_ref().err().is_none_or(|error| error.has_responded) {
             self.state.note_response();
         }
         let busy = busy.inspect_err(|_| self.count_failure()).map_err(|error| error.why)?;
-        if let Some(marks) = &self.marks {
-            keys.iter().filter(|key| !busy.contains(key)).for_each(|key| marks.remove(&key.text));
+        for key in keys {
+            match busy.contains(key) {
+                true => self.marks.confirm(&key.text),
+                false => self.marks.remove(&key.text),
+            }
         }
         Ok(busy)
     }
 }
 
 impl Handlers {
-    pub(super) fn new(hook: Hook, state: Arc<GateState>, has_store: bool) -> Self {
+    pub(super) fn new(hook: Hook, state: Arc<GateState>) -> Self {
         Self {
             hook,
             state,
-            marks: has_store.then(Marks::default),
+            marks: Marks::default(),
             has_missed_import: AtomicBool::new(false),
-            has_seen_state: AtomicBool::new(false),
-            saved_writes: AtomicU64::new(0),
+            has_bare_304: AtomicBool::new(false),
         }
-    }
-
-    /// Asks for a key that the server cannot have. A server without the handler may answer any path
-    /// with 200, and would lose the keys that it gets.
-    pub(super) async fn probe(&self) -> Result<(), String> {
-        let text = format!("mandoline-probe-{:016x}", random_seed());
-        let export = self.get(&text, None).await.and_then(|it| self.read_export(it));
-        if !matches!(export.map_err(|error| error.to_string())?, Export::Empty) {
-            let how = "returns state for a key that the server cannot have: respond with 204 for an unknown key";
-            return Err(self.failure("GET", how));
-        }
-        let key = NamedKey { hash: SliceKey::of(text.as_bytes()), text: text.into() };
-        if self.marks.is_some() { self.probe_mark(&key).await } else { Ok(()) }
     }
 
     /// Returns true if the server may have ended, because a PUT has had no response.
@@ -146,45 +140,47 @@ impl Handlers {
         self.has_missed_import.load(Ordering::Relaxed)
     }
 
-    /// Records a request that may have changed its key, and was saved. A mark cannot show that a
-    /// server files its state under another text than the gate's key, but this can.
-    pub(super) fn note_saved_write(&self) {
-        let writes = self.saved_writes.fetch_add(1, Ordering::Relaxed) + 1;
-        if writes == WRITES_WITHOUT_STATE_MAX && !self.has_seen_state.load(Ordering::Relaxed) {
-            warn!(
-                writes,
-                "Writes succeed, but the server returns no state for their keys, so nothing is saved; make it keep each key's state under the value of the header mandoline-gate-key"
-            );
+    /// Gives the server a new copy of a key, and returns its mark.
+    pub(super) async fn put(
+        &self,
+        key: &NamedKey,
+        state: Bytes,
+        ownership: Ownership,
+    ) -> Result<Mark, PutError> {
+        let mark = self.marks.renew(&key.text);
+        let head = self.request(Method::PUT, &key.text).header(MARK, mark.header());
+        let mut head = head.header(header::CONTENT_TYPE, "application/octet-stream");
+        head = head.header(header::CONTENT_LENGTH, state.len());
+        // The server gets the headers that the key's requests will have.
+        if let Some(headers) = head.headers_mut() {
+            set_ownership(headers, ownership.since, ownership.token);
+            set_key(headers, key.text.as_bytes());
         }
+
+        let size = format!(" for {} bytes", state.len());
+        let response = self.send("PUT", head, state, HOOK_TIMEOUT).await;
+        self.has_missed_import.fetch_or(response.is_err(), Ordering::Relaxed);
+        let response = response.map_err(|why| PutError::Failed(ImportError::Unanswered(why)))?;
+        if !response.status().is_success() {
+            let why = self.refusal("PUT", response.status(), &size);
+            return Err(PutError::Failed(ImportError::Refused(why)));
+        }
+        mark.check(response.headers()).map_err(|_| PutError::Unmarked)?;
+        self.marks.confirm(&key.text);
+        Ok(mark)
     }
 
-    /// Takes a new key through all three handlers.
-    async fn probe_mark(&self, key: &NamedKey) -> Result<(), String> {
-        let ownership = Ownership { since: Generation::ZERO, token: Generation::ZERO };
-        self.import(key, Bytes::new(), ownership).await.map_err(|why| {
-            format!("{why}. With a store, a PUT with an empty body and a header mandoline-mark begins a new key")
-        })?;
-        let loaded = self.export(key).await;
-        self.evict(UnloadReason::Lost, std::slice::from_ref(key)).await?;
-        match loaded {
-            Ok(_) => {}
-            Err(ExportError::Forgotten(_)) => {
-                let how = "does not return the header mandoline-mark of the key's PUT, which a store needs: keep it with the key's state, as docs/store.md shows";
-                return Err(self.failure("GET", how));
-            }
-            Err(error) => return Err(error.to_string()),
+    /// Asks whether the server still has the copy of a key's last PUT.
+    pub(super) async fn has_copy(&self, key: &str) -> Result<bool, ExportError> {
+        let response = self.get(key, None).await?;
+        match response.status() {
+            status if status.is_success() => Ok(!self.lacks_mark(key, &response)),
+            status => Err(ExportError::Failed(self.refusal("GET", status, ""))),
         }
-
-        let evicted = self.get(&key.text, None).await.map_err(|error| error.to_string())?;
-        if evicted.headers().get(MARK).is_some_and(|mark| !mark.is_empty()) {
-            let how = "returns a mandoline-mark for a key that POST has evicted: evict the mark together with the key's state";
-            return Err(self.failure("GET", how));
-        }
-        Ok(())
     }
 
     /// Asks the server for the bytes of a key, unless they still have this tag.
-    async fn get(
+    pub(super) async fn get(
         &self,
         key: &str,
         etag: Option<HeaderValue>,
@@ -196,31 +192,45 @@ impl Handlers {
         self.send("GET", head, Bytes::new(), CALL_TIMEOUT).await.map_err(ExportError::Failed)
     }
 
-    /// Fails if a response describes another state than the one that the last PUT has begun.
-    fn check_mark(&self, key: &str, response: &Response<Vec<u8>>) -> Result<(), ExportError> {
-        let status = response.status();
-        let describes_state = status.is_success() || status == StatusCode::NOT_MODIFIED;
-        match &self.marks {
-            Some(marks) if describes_state && !marks.is_returned(key, response.headers()) => {
-                Err(ExportError::Forgotten(FORGOTTEN.to_owned()))
-            }
-            _ => Ok(()),
+    /// Describes a call that has failed, and counts it.
+    pub(super) fn failure(&self, method: &str, how: &str) -> String {
+        self.count_failure();
+        format!("{method} {}?key=KEY {how}", self.hook.path)
+    }
+
+    /// Reads the response to a GET. A server that fails after the head of a 200 must not seem to
+    /// return less state than it has.
+    pub(super) fn read_export(
+        &self,
+        response: Response<Vec<u8>>,
+    ) -> Result<Export<Bytes>, ExportError> {
+        let (head, body) = response.into_parts();
+        let has_clear_end = head.version == Version::HTTP_2
+            || head.headers.contains_key(header::CONTENT_LENGTH)
+            || lists(head.headers.get_all(header::TRANSFER_ENCODING), "chunked");
+        let invalid = |how: &str| Err(ExportError::InvalidState(self.failure("GET", how)));
+        match head.status {
+            StatusCode::OK if body.len() > STATE_MAX_BYTES => invalid(&format!(
+                "returns over {} MiB: make the state smaller",
+                STATE_MAX_BYTES >> 20
+            )),
+            StatusCode::OK if !has_clear_end => invalid(
+                "returns 200 with neither a length nor chunks, so the gate cannot tell whether it has the whole state: send Content-Length",
+            ),
+            StatusCode::OK if body.is_empty() => invalid(
+                "returns 200 with an empty body: respond with 204 if the key has no state, and otherwise look in the server's log for an error of its serialiser",
+            ),
+            StatusCode::OK => Ok(Export::State(body.into_boxed_slice().into())),
+            StatusCode::NO_CONTENT => Ok(Export::Empty),
+            status => Err(ExportError::Failed(self.refusal("GET", status, ""))),
         }
     }
 
-    fn read_export(&self, response: Response<Vec<u8>>) -> Result<Export<Bytes>, ExportError> {
-        let (head, body) = response.into_parts();
-        match head.status {
-            StatusCode::OK if body.len() > STATE_MAX_BYTES => {
-                let how =
-                    format!("returns over {} MiB: make the state smaller", STATE_MAX_BYTES >> 20);
-                Err(ExportError::InvalidState(self.failure("GET", &how)))
-            }
-            StatusCode::OK => Ok(Export::State(body.into_boxed_slice().into())),
-            StatusCode::NO_CONTENT => Ok(Export::Empty),
-            StatusCode::CONFLICT => Ok(Export::Busy),
-            status => Err(ExportError::Failed(self.refusal("GET", status, ""))),
-        }
+    /// Returns true if a response describes another copy than the one that the last PUT has begun.
+    fn lacks_mark(&self, key: &str, response: &Response<Vec<u8>>) -> bool {
+        let status = response.status();
+        let describes_state = status.is_success() || status == StatusCode::NOT_MODIFIED;
+        describes_state && !self.marks.is_returned(key, response.headers())
     }
 
     fn request(&self, method: Method, key: &str) -> request::Builder {
@@ -245,10 +255,9 @@ impl Handlers {
                 return Ok(response);
             }
             Ok(Err(error)) => format!("got no response: {error}"),
-            Err(_) if self.marks.is_some() => format!(
-                "got no response within {within:?}: with a store, the server has to respond to it while it handles other requests, so give it threads"
+            Err(_) => format!(
+                "got no response within {within:?}: the server has to respond to it while it handles other requests, so give it threads"
             ),
-            Err(_) => format!("got no response within {within:?}"),
         };
         Err(self.failure(method, &why))
     }
@@ -260,6 +269,9 @@ impl Handlers {
             | StatusCode::NOT_IMPLEMENTED => {
                 "add that handler, which responds with 204 if it has nothing to return"
             }
+            StatusCode::CONFLICT if method == "GET" => {
+                "return the state of a busy key too, with the header mandoline-busy: 1"
+            }
             StatusCode::PAYLOAD_TOO_LARGE => "raise its limit for bodies at that path",
             StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => ACCESS_ADVICE,
             _ if status.is_redirection() => REDIRECT_ADVICE,
@@ -270,14 +282,14 @@ impl Handlers {
         self.failure(method, &format!("got {status}{size}: {advice}"))
     }
 
-    fn failure(&self, method: &str, how: &str) -> String {
-        self.count_failure();
-        format!("{method} {}?key=KEY {how}", self.hook.path)
-    }
-
     fn count_failure(&self) {
         self.state.task.counts().failed_hook_calls.fetch_add(1, Ordering::Relaxed);
     }
 }
 
+fn forgotten() -> ExportError {
+    ExportError::Forgotten(FORGOTTEN.to_owned())
+}
+
 const FORGOTTEN: &str = "the server has not returned its mandoline-mark. It has replaced its worker process, or has evicted the key by itself";
+pub(super) const UNMARKED: &str = "does not return its header mandoline-mark";

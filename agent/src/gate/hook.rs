@@ -63,7 +63,7 @@ pub(super) struct Hook {
     is_http2: bool,
     /// The client for POSTs. They are rare, and a kept connection may be closing at that moment.
     client: Client<HttpConnector, Full<Bytes>>,
-    /// The client for the calls of `--carry`. With a connection for each key, ports would run out.
+    /// The client for GETs and PUTs. With a connection for each key, ports would run out.
     pooled_client: Client<HttpConnector, Full<Bytes>>,
     /// When the last call ended, if it failed.
     failed_at: Mutex<Option<Instant>>,
@@ -110,6 +110,21 @@ impl Hook {
         result
     }
 
+    /// Returns true if the hook carries out a call that lacks the gate's marker.
+    pub(super) async fn accepts_strangers(&self) -> Result<bool, String> {
+        let (mut head, body) = self.eviction(UnloadReason::Lost, &[]);
+        head.headers_mut().and_then(|headers| headers.remove(HOOK_MARKER));
+        match timeout(HOOK_TIMEOUT, self.send(head, body, RESPONSE_MAX_BYTES)).await {
+            Ok(Ok(response)) => Ok(response.status().is_success()),
+            // Closing the connection is a refusal, too.
+            Ok(Err(_)) => Ok(false),
+            Err(_) => Err(format!(
+                "POST {} without the header mandoline-hook got no response within {HOOK_TIMEOUT:?}: respond with 403",
+                self.path
+            )),
+        }
+    }
+
     /// Returns true if the server gives any response to a call without keys. That says nothing
     /// about its store.
     pub(super) async fn is_responsive(&self) -> bool {
@@ -130,7 +145,9 @@ impl Hook {
             }
             HookError { why, has_responded }
         };
-        let response = match timeout(HOOK_TIMEOUT, self.exchange(reason, keys)).await {
+        let (head, body) = self.eviction(reason, keys);
+        let response = match timeout(HOOK_TIMEOUT, self.send(head, body, RESPONSE_MAX_BYTES)).await
+        {
             Ok(Ok(response)) => response,
             Ok(Err(error)) => {
                 return Err(failed(format!("POST {path} got no response: {error}"), false));
@@ -155,11 +172,8 @@ impl Hook {
         })
     }
 
-    async fn exchange(
-        &self,
-        reason: UnloadReason,
-        keys: &[NamedKey],
-    ) -> Result<Response<Vec<u8>>, String> {
+    /// Returns the POST that names keys to evict.
+    fn eviction(&self, reason: UnloadReason, keys: &[NamedKey]) -> (request::Builder, Bytes) {
         let reason = match reason {
             UnloadReason::Idle => "idle",
             UnloadReason::Moved | UnloadReason::Left => "moved",
@@ -168,7 +182,7 @@ impl Hook {
         let keys: Vec<&str> = keys.iter().map(|key| &*key.text).collect();
         let head = self.request(Method::POST, "").header(header::CONTENT_TYPE, "application/json");
         let body = json!({"reason": reason, "keys": keys}).to_string();
-        self.send(head, body.into(), RESPONSE_MAX_BYTES).await
+        (head, body.into())
     }
 
     /// Begins a request for the hook's path. A `query` starts with its question mark.

@@ -16,8 +16,11 @@ const GATE_KEY: HeaderName = HeaderName::from_static("mandoline-gate-key");
 const FENCING_TOKEN: HeaderName = HeaderName::from_static("mandoline-fencing-token");
 /// The generation since which no other task has had the key.
 const SINCE: HeaderName = HeaderName::from_static("mandoline-since");
-static RESERVED: [HeaderName; 6] =
-    [GATE_KEY, FENCING_TOKEN, SINCE, NEW_KEY, NEW_KEY_SEED, HOOK_MARKER];
+/// Names one copy of a key's state: see `marks`. It never comes with a caller's request, because a
+/// server could then return it without looking at its copy.
+pub(super) const MARK: HeaderName = HeaderName::from_static("mandoline-mark");
+static RESERVED: [HeaderName; 7] =
+    [GATE_KEY, FENCING_TOKEN, SINCE, MARK, NEW_KEY, NEW_KEY_SEED, HOOK_MARKER];
 
 /// All bytes but the unreserved characters of RFC 3986, which no decoder changes.
 const ENCODED_BYTES: &AsciiSet =

@@ -30,8 +30,9 @@ use tonic::transport::server::Connected as _;
 use tower::ServiceExt as _;
 use tracing::{Instrument as _, debug, warn};
 
-use crate::gate::admission::{Caller, GateError};
+use crate::gate::admission::Caller;
 use crate::gate::backends::{Backends, Dispatch};
+use crate::gate::error::GateError;
 use crate::gate::forward::STREAM_WINDOW_BYTES;
 use crate::gate::head::normalize;
 use crate::gate::reply::{GateBody, GateResponse};

@@ -1,30 +1,90 @@
-//! Notices a server that has silently lost a key, in a gate with a store.
+//! Notices a server that has used another copy of a key than the one that the gate has given it.
 //!
-//! A server may replace its worker process, or evict keys by itself. Its next request would then
-//! make a fresh state, and the gate would save that over the good one. So each PUT has a random
-//! *mark*, which the server keeps with the key's state, and each GET has to return it.
+//! A server may have a second worker process, replace its worker, evict keys by itself, or read a
+//! key's name in its own way. A write would then succeed on a copy that the gate never saves or
+//! carries. So each PUT has a random *mark*, which the server keeps with the key's state. The
+//! hook's GET has to return that mark, and so does the response to each write.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use http::header::{ETAG, HeaderMap, HeaderName, HeaderValue};
+use http::{Response, StatusCode};
 use mandoline::key_engine::StateDigest;
 use mandoline_distributor::dial::random_seed;
 
-use crate::gate::key_headers::value;
+use crate::gate::key_headers::{MARK, value};
 
-/// The header with the mark.
-pub(super) const MARK: HeaderName = HeaderName::from_static("mandoline-mark");
 /// In the response to a GET: the server works on the key without a request, so it must not move. A
-/// 409 cannot say that, because the key's output needs its bytes all the same.
+/// status cannot say that, because a store needs the key's bytes all the same.
 const BUSY: HeaderName = HeaderName::from_static("mandoline-busy");
+
+/// The name of one copy of a key's state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Mark(u64);
+
+/// Why a server's response must not reach its caller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Unproven {
+    #[error(
+        "the head of the server's response lacks the header mandoline-mark, so the change may not be kept: let the server send the mark that it keeps with the key's state, as docs/gate.md shows"
+    )]
+    Missing,
+    #[error(
+        "the server has responded with the wrong mandoline-mark, so it has used another copy of the key's state: retry, and if that fails too, let the server find the state by the header mandoline-gate-key"
+    )]
+    Wrong,
+}
+
+impl Mark {
+    pub(super) fn header(self) -> HeaderValue {
+        value(format_args!("{:016x}", self.0))
+    }
+
+    /// Checks that a head has this mark, and no other.
+    pub(super) fn check(self, headers: &HeaderMap) -> Result<(), Unproven> {
+        let mut found = headers.get_all(MARK).into_iter().peekable();
+        found.peek().ok_or(Unproven::Missing)?;
+        let own = self.header();
+        found.all(|it| *it == own).then_some(()).ok_or(Unproven::Wrong)
+    }
+
+    /// Checks the response to a caller's request. Only one that may acknowledge a change needs the
+    /// mark, so a server's static files and errors need no care.
+    pub(super) fn check_response<B>(
+        self,
+        response: &Response<B>,
+        is_write: bool,
+    ) -> Result<(), Unproven> {
+        let (status, headers) = (response.status(), response.headers());
+        // gRPC's errors come with the status 200.
+        let is_grpc_error = headers.get("grpc-status").is_some_and(|code| code != "0");
+        let is_accepted = (status.is_success() || status.is_redirection()) && !is_grpc_error;
+        let needs_mark = status == StatusCode::SWITCHING_PROTOCOLS || (is_write && is_accepted);
+        match self.check(headers) {
+            Err(Unproven::Missing) if !needs_mark => Ok(()),
+            result => result,
+        }
+    }
+}
 
 /// The marks of a server's keys, each from its PUT until its eviction.
 #[derive(Default)]
 pub(super) struct Marks(Mutex<HashMap<Arc<str>, MarkedKey>>);
 
+/// Whether the server has the copy with a mark.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Presence {
+    /// It has taken the copy, so it must still have it.
+    Certain,
+    /// The PUT has not succeeded, or the server was asked to evict the key. So it is no loss if the
+    /// copy is missing.
+    InDoubt,
+}
+
 struct MarkedKey {
-    mark: u64,
+    mark: Mark,
+    presence: Presence,
     /// The `ETag` of the last state that the server has returned under this mark.
     etag: Option<(HeaderValue, StateDigest)>,
     /// Whether the key was busy in the last export for a save.
@@ -33,16 +93,31 @@ struct MarkedKey {
 
 impl Marks {
     /// Draws the mark for a PUT. Earlier marks and tags of the key are outdated.
-    pub(super) fn renew(&self, key: &Arc<str>) -> HeaderValue {
-        let mark = random_seed();
-        self.lock().insert(Arc::clone(key), MarkedKey { mark, etag: None, was_busy: false });
-        as_header(mark)
+    pub(super) fn renew(&self, key: &Arc<str>) -> Mark {
+        let mark = Mark(random_seed());
+        let marked = MarkedKey { mark, presence: Presence::InDoubt, etag: None, was_busy: false };
+        self.lock().insert(Arc::clone(key), marked);
+        mark
+    }
+
+    /// Returns the mark of a key's last PUT, unless the key was evicted since.
+    pub(super) fn of(&self, key: &str) -> Option<(Mark, Presence)> {
+        self.lock().get(key).map(|it| (it.mark, it.presence))
+    }
+
+    /// Records that the server has shown its copy of a key.
+    pub(super) fn confirm(&self, key: &str) {
+        self.set_presence(key, Presence::Certain);
+    }
+
+    /// Records that the server is asked to evict a key. It may do so even if the call fails.
+    pub(super) fn begin_eviction(&self, key: &str) {
+        self.set_presence(key, Presence::InDoubt);
     }
 
     /// Returns true if a response has the mark of the key's last PUT.
     pub(super) fn is_returned(&self, key: &str, response: &HeaderMap) -> bool {
-        let mark = self.lock().get(key).map(|it| it.mark);
-        mark.is_some_and(|mark| response.get(MARK) == Some(&as_header(mark)))
+        self.of(key).is_some_and(|(mark, _)| mark.check(response).is_ok())
     }
 
     /// Records the `ETag` of a response that has the right mark, and a state with this digest.
@@ -76,13 +151,15 @@ impl Marks {
         self.lock().remove(key);
     }
 
+    fn set_presence(&self, key: &str, presence: Presence) {
+        if let Some(marked) = self.lock().get_mut(key) {
+            marked.presence = presence;
+        }
+    }
+
     fn lock(&self) -> MutexGuard<'_, HashMap<Arc<str>, MarkedKey>> {
         self.0.lock().expect("no holder of this lock panics")
     }
-}
-
-fn as_header(mark: u64) -> HeaderValue {
-    value(format_args!("{mark:016x}"))
 }
 
 #[cfg(test)]
@@ -94,7 +171,8 @@ mod tests {
         let marks = Marks::default();
         let key = Arc::from("ann");
         let [saved, other] = [1, 2].map(|byte| StateDigest([byte; 32]));
-        let response = HeaderMap::from_iter([(MARK, marks.renew(&key)), (ETAG, value("7"))]);
+        let mark = marks.renew(&key).header();
+        let response = HeaderMap::from_iter([(MARK, mark), (ETAG, value("7"))]);
         assert!(marks.is_returned("ann", &response) && !marks.is_returned("bob", &response));
 
         marks.note_state("ann", &response, saved);
@@ -103,5 +181,32 @@ mod tests {
         marks.renew(&key);
         assert!(!marks.is_returned("ann", &response));
         assert_eq!(marks.etag_of("ann", saved), None);
+    }
+
+    #[test]
+    fn only_a_response_that_may_acknowledge_a_change_needs_the_mark() {
+        use Unproven::{Missing, Wrong};
+        let right = ("mandoline-mark", "0000000000000007");
+        let wrong = ("mandoline-mark", "0000000000000008");
+        for (is_write, status, headers, expected) in [
+            (true, 200, &[right][..], Ok(())),
+            (true, 200, &[right, right], Ok(())),
+            (true, 200, &[], Err(Missing)),
+            (true, 303, &[], Err(Missing)),
+            (true, 200, &[right, wrong], Err(Wrong)),
+            (true, 404, &[], Ok(())),
+            (true, 500, &[wrong], Err(Wrong)),
+            (true, 200, &[("grpc-status", "5")], Ok(())),
+            (true, 200, &[("grpc-status", "0")], Err(Missing)),
+            (false, 200, &[], Ok(())),
+            (false, 200, &[wrong], Err(Wrong)),
+            (false, 101, &[], Err(Missing)),
+            (false, 101, &[right], Ok(())),
+        ] {
+            let head = Response::builder().status(status);
+            let head = headers.iter().fold(head, |head, (name, value)| head.header(*name, *value));
+            let checked = Mark(7).check_response(&head.body(()).unwrap(), is_write);
+            assert_eq!(checked, expected, "{is_write} {status} {headers:?}");
+        }
     }
 }

@@ -19,9 +19,12 @@ mod silence;
 mod workers;
 mod marks;
 mod handlers;
+pub(crate) mod contract;
+mod server_keys;
 mod head;
 mod sessions;
 mod held_output;
+mod error;
 mod admission;
 mod upload;
 mod answer;
@@ -52,18 +55,20 @@ use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use crate::child::tree::ProcessTree;
-use crate::gate::admission::{AdmissionRules, ServerKeys};
+use crate::gate::admission::AdmissionRules;
 use crate::gate::backends::Backend;
 use crate::gate::config::GateLimits;
+use crate::gate::contract::{Unfit, check_handlers, check_marker};
 use crate::gate::exposure::{check_address, check_is_private};
 use crate::gate::forward::ServerClient;
 use crate::gate::handlers::Handlers;
 use crate::gate::hook::{FAILING_FOR, Hook};
+use crate::gate::server_keys::ServerKeys;
 use crate::gate::setup::GateSetup;
 use crate::gate::silence::SilenceWatch;
 use crate::gate::state::{GateState, Standing};
 use crate::gate::tls::{TlsMode, peer_connector};
-use crate::gate::workers::{watch_replacements, watch_workers};
+use crate::gate::workers::{refuse_several_workers, watch_replacements, watch_workers};
 use crate::server_list::ServerUrl;
 use crate::state_policy::{Sockets, StatePolicy};
 use crate::task_args::RESPONSE_TIMEOUT;
@@ -94,12 +99,11 @@ impl Gate {
         let state = Arc::new(GateState::new(Arc::clone(counts), *clock));
         let keys = config.state.hook().map(|target| {
             let hook = Hook::new(target.clone(), &server, host.clone());
-            let handlers =
-                Arc::new(Handlers::new(hook, Arc::clone(&state), config.state.has_store()));
+            let handlers = Arc::new(Handlers::new(hook, Arc::clone(&state)));
             let application = Arc::clone(&handlers) as _;
             let engine =
                 KeyEngine::new(application, Arc::clone(&state.task), engine_config(&setup));
-            ServerKeys { engine, handlers }
+            ServerKeys::new(engine, handlers)
         });
         let backend = Arc::new(Backend {
             reload,
@@ -143,11 +147,21 @@ impl Gate {
         self.note_server_end();
     }
 
-    /// Calls the hook without keys. A server whose hook does not work must get no keys.
-    pub(crate) async fn try_hook(&self) -> Result<(), String> {
-        let Some(keys) = self.keys() else { return self.try_request().await };
-        keys.handlers.hook.call(UnloadReason::Lost, &[]).await.map_err(|error| error.why)?;
-        if self.policy().carries() { keys.handlers.probe().await } else { Ok(()) }
+    /// Tries the hook, because a server whose hook does not work must get no keys. `tree` has the
+    /// server's processes, if it has to have only one worker.
+    pub(crate) async fn try_hook(&self, tree: Option<ProcessTree>) -> Result<(), Unfit> {
+        let Some(ServerKeys { handlers, .. }) = self.keys() else {
+            return Ok(self.try_request().await?);
+        };
+        handlers.hook.call(UnloadReason::Lost, &[]).await.map_err(|error| error.why)?;
+        let checked = if self.policy().carries() { check_handlers(handlers).await } else { Ok(()) };
+
+        // Several workers also fail those checks at random, so they are the cause to name.
+        if let Some(tree) = tree {
+            refuse_several_workers(tree, self.server()).await.map_err(Unfit::Refused)?;
+        }
+        checked?;
+        check_marker(&handlers.hook).await
     }
 
     /// Demands any response of a reload's new server, if no other check does. The kernel accepts

@@ -81,7 +81,8 @@ pub(crate) struct GateArgs {
     /// server keeps serving those keys, and the gate tries again later.
     ///
     /// The gate's calls have the header `mandoline-hook: 1`, which the gate removes from the
-    /// requests of callers. Your hook should return 403 if that header is missing.
+    /// requests of callers. Your hook has to return 403 if that header is missing, or else the gate
+    /// refuses to start. It also refuses a server with several worker processes.
     ///
     /// If the task loses a key while the server is handling a request for it, the gate calls the
     /// hook once the server has responded, or after a minute. Only then does the gate accept
@@ -93,7 +94,11 @@ pub(crate) struct GateArgs {
     /// The gate reads the state by GET HOOK?key=KEY, to which the server responds with the
     /// serialised state, or with 204 if it has none. The next gate writes it by PUT HOOK?key=KEY,
     /// which replaces the key's state. A key moves only after the next server has accepted its
-    /// state, which can be up to 16 MiB.
+    /// state, which can be up to 16 MiB. A PUT with an empty body begins a new key.
+    ///
+    /// Each PUT has the header `mandoline-mark`, which the server keeps with the key's state. The
+    /// server has to return that mark in its responses to the PUT, to the GET, and to each write or
+    /// WebSocket upgrade of the key. Otherwise the caller gets 502.
     ///
     /// The job must be exclusive, and all its gates need this option. Evicting an idle key would
     /// lose its state, so keys stay in memory unless you give --idle-after.
@@ -117,9 +122,7 @@ pub(crate) struct GateArgs {
     /// not inherit. Run `mandoline store bind JOB` once before you start the gates. This option
     /// includes --carry.
     ///
-    /// Before the first request for a key, the gate sends a PUT to the hook with the header
-    /// `mandoline-mark`. The server has to return that mark with each GET of the key's state, and
-    /// has to respond to such a GET while it handles other requests.
+    /// The server has to respond to the hook's GET while it handles other requests.
     #[arg(long, env = "MANDOLINE_GATE_STORE")]
     store: bool,
     /// The gRPC methods whose clients reconnect by themselves, such as chat.Chat/Watch
@@ -157,8 +160,8 @@ pub(crate) struct GateArgs {
     ///
     /// At 90 % of the limit, the gate starts asking the hook to evict the least recently used keys.
     /// With --carry and no store, that would lose their state. So in that case the gate starts at
-    /// half of the limit, evicts the keys that have no state, and evicts others only if there is no
-    /// room for a new key. A gate with a hook keeps the text of each loaded key, so this option
+    /// half of the limit, evicts only the keys that have no state, and responds with 507 if there is
+    /// no room for a new key. A gate with a hook keeps the text of each loaded key, so this option
     /// also limits the gate's own memory.
     #[arg(long, env = "MANDOLINE_GATE_MAX_KEYS", value_name = "KEYS")]
     max_keys: Option<NonZeroUsize>,

@@ -15,9 +15,11 @@ use mandoline::http::headers::{
 use tokio::sync::oneshot;
 use tracing::debug;
 
-use crate::gate::admission::{Admission, GateError};
+use crate::gate::admission::Admission;
 use crate::gate::answer::{RequestKind, ResponseBody};
-use crate::gate::held_output::{HeldOutput, OutputKind, Piece, Unsaved};
+use crate::gate::error::GateError;
+use crate::gate::held_output::{HeldOutput, OutputKind, Piece};
+use crate::gate::key_headers::MARK;
 use crate::gate::socket::carry_socket;
 
 pub(super) static WEBSOCKET: HeaderValue = HeaderValue::from_static("websocket");
@@ -32,7 +34,6 @@ pub(super) type Reply = oneshot::Sender<Result<GateResponse, GateError>>;
 pub(super) async fn pass_on_body(
     response: Response<Incoming>,
     kind: RequestKind,
-    is_write: bool,
     admission: Admission,
     reply: Reply,
 ) {
@@ -52,12 +53,8 @@ pub(super) async fn pass_on_body(
         Some(frame) => frame.ok().and_then(|frame| frame.into_data().ok()),
         None => (is_whole && first.is_none()).then(Bytes::new),
     };
-    let is_good_write = is_write && head.status.is_success();
     if let Some(whole) = whole {
         let saved = hold_whole_output(OutputKind::Response, &admission).await;
-        if saved.is_ok() && is_good_write {
-            admission.note_saved_write();
-        }
         let response = Response::from_parts(head, Either::Left(Full::new(whole)));
         return drop(reply.send(saved.map(|()| response)));
     }
@@ -65,6 +62,7 @@ pub(super) async fn pass_on_body(
     Box::pin(async move {
         let (writer, reader) = ResponseBody::new(&head.headers, kind);
         let frames = stream::iter(first).chain(BodyStream::new(body)).map_err(io::Error::other);
+        let frames = frames.map_ok(remove_mark_from_trailers);
         let mut body = HeldOutput::new(frames, admission.hold(writer.output_kind()));
         if let Err(error) = hold_head(&mut body, &admission).await {
             if !body.is_complete() {
@@ -72,13 +70,17 @@ pub(super) async fn pass_on_body(
             }
             return drop(reply.send(Err(error)));
         }
-        if is_good_write {
-            admission.note_saved_write();
-        }
         drop(reply.send(Ok(Response::from_parts(head, Either::Right(reader)))));
         writer.copy(body, admission).await;
     })
     .await;
+}
+
+fn remove_mark_from_trailers(mut frame: Frame<Bytes>) -> Frame<Bytes> {
+    if let Some(trailers) = frame.trailers_mut() {
+        trailers.remove(MARK);
+    }
+    frame
 }
 
 /// Waits until output that the gate has read to its end may go to the caller.
@@ -114,7 +116,7 @@ async fn hold_head<P: Piece>(
 
 /// Returns the error for a response that may not go to its caller.
 pub(super) fn cut_error(admission: &Admission) -> GateError {
-    if admission.is_void() { Unsaved::Voided.into() } else { GateError::Cut }
+    if admission.is_void() { admission.void_error() } else { GateError::Cut }
 }
 
 /// Passes on a response that begins a WebSocket, and then carries that.

@@ -8,6 +8,7 @@ use mandoline::key_engine::{KeyCounts, TaskStatus};
 use mandoline_core::canary::ResponseLog;
 use mandoline_core::work_report::ServerFaults;
 use mandoline_distributor::clock::TokioClock;
+use mandoline_distributor::log_throttle::LogThrottle;
 
 /// What reloads have made of a server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -30,6 +31,9 @@ pub(super) struct GateState {
     pub(super) is_on_trial: AtomicBool,
     /// The bytes of its output that wait for the store.
     pub(super) held_bytes: Arc<AtomicUsize>,
+    /// For the warnings about responses without the right mark, and about new keys that fail.
+    pub(super) unproven_log: LogThrottle,
+    pub(super) begin_log: LogThrottle,
     standing: Mutex<Standing>,
     responses: Mutex<ResponseLog>,
     /// The clock of that log. All servers of a gate share it.
@@ -45,6 +49,8 @@ impl GateState {
             has_responded: AtomicBool::new(false),
             is_on_trial: AtomicBool::new(false),
             held_bytes: Arc::default(),
+            unproven_log: LogThrottle::default(),
+            begin_log: LogThrottle::default(),
             standing: Mutex::default(),
             responses: Mutex::default(),
             clock,

@@ -12,10 +12,11 @@ use std::time::Duration;
 
 use mandoline::key_engine::KeyEngine;
 use mandoline_core::task::Address;
+use mandoline_core::user_error::UserError;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 use tracing::{info, warn};
 
 use crate::child::port::port_of;
@@ -34,14 +35,36 @@ const CONFIRMING_SCANS: usize = 3;
 /// The time between two checks that the worker still exists. Each is one system call.
 const CHECK_WORKER_EVERY: Duration = Duration::from_millis(250);
 
+/// Fails if a server that has just started has several workers. If the system does not show them,
+/// only the marks of the server's responses guard against them.
+pub(super) async fn refuse_several_workers(
+    tree: ProcessTree,
+    server: &Address,
+) -> Result<(), UserError> {
+    let mut streak = 0;
+    // A scan finds nothing if the server is slow to accept its connection.
+    for _ in 0..2 * CONFIRMING_SCANS {
+        match scan(tree, server).await {
+            Some(workers @ 2..) if streak + 1 == CONFIRMING_SCANS => {
+                return Err(UserError::new(format!("the server has several workers ({workers})"))
+                    .because("each would have its own copy of a key's state, and the hook reaches only one of them")
+                    .try_this("start the server with one worker, and run one gate for each worker that you need"));
+            }
+            Some(2..) => streak += 1,
+            Some(_) => break,
+            None => {}
+        }
+    }
+    Ok(())
+}
+
 /// Counts the workers, for as long as the server runs.
 pub(super) async fn watch_workers(tree: ProcessTree, server: &Address, state: &GateState) {
     state.task.until_registered().await;
     let mut pause = PAUSE_MIN;
     let mut streak = 0;
     loop {
-        let server = server.clone();
-        match spawn_blocking(move || count_workers(tree, &server)).await.ok().flatten() {
+        match scan(tree, server).await {
             Some(workers @ 2..) => {
                 streak += 1;
                 if streak == CONFIRMING_SCANS {
@@ -69,7 +92,7 @@ pub(super) async fn watch_workers(tree: ProcessTree, server: &Address, state: &G
     }
 }
 
-/// Reports the state of each worker that the server replaces, for as long as the server runs.
+/// Tells the engine of each worker that the server replaces, for as long as the server runs.
 pub(super) async fn watch_replacements(
     tree: ProcessTree,
     server: &Address,
@@ -85,9 +108,7 @@ pub(super) async fn watch_replacements(
 
     loop {
         let worker = until_worker_is_found(tree, server).await;
-        let mut seen_at = Instant::now();
         while test_kill_process(worker) != Err(Errno::SRCH) {
-            seen_at = Instant::now();
             sleep(CHECK_WORKER_EVERY).await;
         }
         // A wrapper such as npm ends just after its child, and then the cause is the server's end.
@@ -99,8 +120,13 @@ pub(super) async fn watch_replacements(
                 "Server has lost its worker process, which had the state of its keys; read the server's log"
             );
         }
-        engine.note_worker_replaced(seen_at);
+        engine.note_worker_replaced();
     }
+}
+
+async fn scan(tree: ProcessTree, server: &Address) -> Option<u32> {
+    let server = server.clone();
+    spawn_blocking(move || count_workers(tree, &server)).await.ok().flatten()
 }
 
 async fn until_worker_is_found(tree: ProcessTree, server: &Address) -> Pid {

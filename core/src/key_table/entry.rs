@@ -12,7 +12,7 @@ use crate::slice::Slice;
 use crate::time::Time;
 
 /// A key counts as having state after this many probes without a clear result. Otherwise one key
-/// that cannot be exported would keep all new keys out of a full table.
+/// that cannot be exported would make all new keys of a full table wait for their timeout.
 pub(super) const UNCLEAR_PROBES_MAX: u8 = 3;
 
 /// A key with its text. Keys are ordered by their slice keys.
@@ -121,8 +121,9 @@ impl KeyEntry {
 
     /// Returns true if the application may have state for the key that is worth keeping.
     pub(super) const fn has_state(&self) -> bool {
-        use {KeyState::*, UnloadReason::Lost};
-        !self.is_empty && !matches!(self.state, Due(Lost) | Calling(Lost) | Stale | Cleared)
+        !self.is_empty
+            && !self.is_lost()
+            && !matches!(self.state, KeyState::Stale | KeyState::Cleared)
     }
 
     /// Returns true if that state is of the task's own ownership. A late offer can stage a key that
@@ -131,9 +132,10 @@ impl KeyEntry {
         self.has_state() && !matches!(self.state, KeyState::Staged)
     }
 
-    /// Returns true if the key may have state, and has had a user since a time.
-    pub(super) fn has_state_since(&self, time: Time) -> bool {
-        self.has_state() && (self.users > 0 || self.last_used >= time)
+    /// Returns true if the application has to evict the key, because its state must not be used.
+    pub(super) const fn is_lost(&self) -> bool {
+        use {KeyState::*, UnloadReason::Lost};
+        matches!(self.state, Due(Lost) | Calling(Lost))
     }
 
     /// Returns true if the key has come from a task without a store, and has yet to be saved.

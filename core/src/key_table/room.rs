@@ -5,8 +5,8 @@
 //! a table that is filling up *probes* its unused keys: it asks the server for their state, and
 //! evicts those that have none.
 //!
-//! A *search* probes each key that was used since its last probe. A key with state is evicted only
-//! as a last resort: a new key waits, and a search of the full table has freed nothing.
+//! A *search* probes each key that was used since its last probe. A key with state is never evicted
+//! to make room. If a search of the full table frees nothing, the new keys that wait are refused.
 
 use crate::key_table::KeyTable;
 use crate::key_table::batch::Export;
@@ -27,6 +27,8 @@ pub(super) struct RoomSearch {
     pub(super) is_search_wanted: bool,
     /// Whether the last search began because of such a key, and no key has left since.
     pub(super) is_exhausted: bool,
+    /// The number of searches that have found no room for the keys that waited.
+    failures: u64,
 }
 
 impl<S: Clone> KeyTable<S> {
@@ -80,7 +82,26 @@ impl<S: Clone> KeyTable<S> {
         self.index.set(key, entry, state);
     }
 
-    /// Begins a search if one is due, or evicts keys with state if searching is of no use.
+    /// Counts the searches that have found no room. A new key that begins to wait reads this.
+    pub const fn failed_searches(&self) -> u64 {
+        self.search.failures
+    }
+
+    /// Returns true if a new key has to be refused, because a search has failed during its wait.
+    pub fn has_no_room_for(&self, key: &NamedKey, failed_searches_before: u64) -> bool {
+        self.search.failures > failed_searches_before
+            && self.is_full()
+            && !self.keys.contains_key(key)
+            && !self.copies.contains_key(key)
+    }
+
+    /// Begins a search of all unused keys, even of those that are known to have had state.
+    pub(super) fn probe_all(&mut self) {
+        self.keys.values_mut().for_each(|entry| entry.is_state_confirmed = false);
+        self.search.queue = self.keys.keys().cloned().collect();
+    }
+
+    /// Begins a search if one is due, or refuses the new keys if searching is of no use.
     pub(super) fn make_room(&mut self, now: Time, max_keys: usize) {
         let staying = self.keys.values().filter(|entry| !is_leaving(entry)).count();
         let search = &mut self.search;
@@ -100,9 +121,7 @@ impl<S: Clone> KeyTable<S> {
         // The search has skipped the keys that were in use, and some of its probes may have failed.
         let is_in_doubt = |entry: &KeyEntry| entry.needs_probe(now) && entry.probes_left > 0;
         if is_blocked && was_exhausted && !self.keys.values().any(is_in_doubt) {
-            // Each of these keys is lost, so they are few. But one at a time would cost a search
-            // for each new key.
-            self.evict_oldest(max_keys.div_ceil(100));
+            self.search.failures += 1;
         } else if is_blocked || is_wanted || has_grown {
             let candidates = self.keys.iter().filter(|(_, entry)| entry.needs_probe(now));
             search.queue = candidates.map(|(key, _)| key.clone()).collect();

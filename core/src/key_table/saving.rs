@@ -8,7 +8,8 @@
 //! application evicts it, and the next request loads the key again.
 //!
 //! A gate cannot see the changes of its server. So it takes each piece of output for a change, and
-//! also exports a key that is about to leave, because a timer may have changed it.
+//! because a timer may change a key without output, it also exports the key some times afterwards,
+//! and when the key is about to leave.
 //!
 //! `stored_key` has the steps of one key. This file says when they may run, and in which order the
 //! keys get their turn.
@@ -17,12 +18,12 @@ use std::collections::VecDeque;
 
 use crate::generation::Generation;
 use crate::key_hash::SliceKey;
-use crate::key_table::KeyTable;
 use crate::key_table::conditions::KeyRight;
 use crate::key_table::entry::{KeyEntry, KeyState, NamedKey, UnloadReason};
 use crate::key_table::stored_key::{
     ChainOutcome, StateDigest, StepQueue, StepResult, StoreStep, StoredKey, Ticket,
 };
+use crate::key_table::{KeyTable, StateHome};
 use crate::stamp::Stamp;
 use crate::time::Time;
 
@@ -104,7 +105,11 @@ impl<S: Clone> KeyTable<S> {
 
     /// Returns true if the users of a loaded key have to fail.
     pub fn is_void(&self, key: &NamedKey) -> bool {
-        self.valid_copy(key).is_none()
+        match self.home {
+            StateHome::Store => self.valid_copy(key).is_none(),
+            StateHome::Memory => self.keys.get(key).is_some_and(KeyEntry::is_lost),
+            StateHome::Storage => false,
+        }
     }
 
     /// Voids the working copy of a key, such as after half a change.
@@ -266,6 +271,20 @@ impl<S: Clone> KeyTable<S> {
     pub(super) fn queue_store_work(&mut self, key: &NamedKey) {
         if let Some(stored) = self.keys.get_mut(key).and_then(KeyEntry::valid_copy_mut) {
             self.store_queues.add(key, stored);
+        }
+    }
+
+    /// Asks for a round of each key whose application may have changed it without any output.
+    pub(super) fn look_for_hidden_changes(&mut self, now: Time) {
+        if !self.has_hidden_changes || self.home != StateHome::Store {
+            return;
+        }
+        for (key, entry) in self.keys.iter_mut().filter(|it| it.1.state() == KeyState::Loaded) {
+            if let Some(stored) = entry.valid_copy_mut()
+                && stored.ask_if_quiet(now)
+            {
+                self.store_queues.add(key, stored);
+            }
         }
     }
 

@@ -19,8 +19,15 @@
 //! Each line is a *chain* of steps, and a key has one chain at a time. The state's bytes stay with
 //! the driver, which passes them from one step to the next.
 
+use std::time::Duration;
+
 use crate::generation::Generation;
 use crate::stamp::Stamp;
+use crate::time::Time;
+
+/// The time from a key's last output to the first round that looks for a change by a timer. Most
+/// timers are short. The pause then doubles, so a key that stays quiet costs few exports.
+const FIRST_QUIET_PAUSE: Duration = Duration::from_secs(1);
 
 /// A digest of a key's serialised state. It must resist collisions, because callers choose the
 /// state, and an equal digest skips a save.
@@ -89,6 +96,17 @@ enum WorkingCopy {
     Claimed(Generation),
 }
 
+/// When to look for a change that has had no output.
+#[derive(Clone, Copy)]
+enum QuietRounds {
+    /// An application starts no timers for a copy that no request has used.
+    Unused,
+    /// The key has had output since the last sweep.
+    Used,
+    /// The next round is due `at` this time, after this `pause`.
+    Waiting { at: Time, pause: Duration },
+}
+
 pub(super) struct StoredKey {
     /// The newest fencing token with which the task has got the key.
     token: Generation,
@@ -104,6 +122,7 @@ pub(super) struct StoredKey {
     is_adopted: bool,
     changes: Demand,
     checks: Demand,
+    quiet_rounds: QuietRounds,
     /// Whether a flush was asked for, and no request came since.
     has_flush: bool,
     step: Option<StoreStep>,
@@ -147,6 +166,7 @@ impl StoredKey {
             is_adopted: false,
             changes: Demand::default(),
             checks: Demand::default(),
+            quiet_rounds: QuietRounds::Unused,
             has_flush: false,
             step: None,
             has_failed: false,
@@ -186,6 +206,22 @@ impl StoredKey {
     pub(super) const fn note_change(&mut self) {
         self.changes.ask();
         self.has_flush = false;
+        self.quiet_rounds = QuietRounds::Used;
+    }
+
+    /// Asks for a round if the key has been quiet for long enough. Returns true then.
+    pub(super) fn ask_if_quiet(&mut self, now: Time) -> bool {
+        let (is_due, pause) = match self.quiet_rounds {
+            QuietRounds::Used => (false, FIRST_QUIET_PAUSE),
+            // A flush has a round of its own, and a move relies on the version that it finds.
+            QuietRounds::Waiting { at, pause } if at <= now && !self.has_flush => (true, pause * 2),
+            QuietRounds::Unused | QuietRounds::Waiting { .. } => return false,
+        };
+        self.quiet_rounds = QuietRounds::Waiting { at: now + pause, pause };
+        if is_due {
+            self.changes.ask();
+        }
+        is_due
     }
 
     /// Asks for a check, unless the task has nothing that the database could have lost.

@@ -63,9 +63,8 @@ impl<S: Clone> KeyTable<S> {
                 Due(_) | Flushing(_) | Loaded | Probing => Due(reason),
             };
             // A key with a copy is lost only when that copy is dropped.
-            let is_only_state = entry.has_state_since(self.process_began)
-                && entry.is_at_risk(self.home)
-                && !self.copies.contains_key(key);
+            let is_only_state =
+                entry.has_state() && entry.is_at_risk(self.home) && !self.copies.contains_key(key);
             if reason == Lost && is_only_state {
                 self.report.lost.push(key.hash);
             }
@@ -101,6 +100,7 @@ impl<S: Clone> KeyTable<S> {
     /// is the *sweep*, so it also retries the steps of the store that have failed.
     pub fn unload_idle(&mut self, now: Time) {
         self.retry_store_work();
+        self.look_for_hidden_changes(now);
         let KeyLimit::Evict { max_keys, idle_after } = self.limit else { return };
         let used_room = self.count(KeyState::Loaded) + self.count(KeyState::Stale);
         let is_crowded = used_room >= max_keys - max_keys / 10;
@@ -276,7 +276,7 @@ impl<S: Clone> KeyTable<S> {
     }
 
     /// Begins to unload this many of the least recently used keys.
-    pub(super) fn evict_oldest(&mut self, count: usize) {
+    fn evict_oldest(&mut self, count: usize) {
         let mut unused: Vec<_> = self.keys.iter_mut().filter(|(_, it)| it.is_unused()).collect();
         if count < unused.len() {
             unused.select_nth_unstable_by_key(count, |(_, entry)| entry.last_used);
@@ -284,10 +284,6 @@ impl<S: Clone> KeyTable<S> {
         }
         for (key, entry) in unused {
             self.index.set(key, entry, KeyState::Due(UnloadReason::Idle));
-            if self.home == StateHome::Memory {
-                self.report.displaced += 1;
-                self.report.lost.push(key.hash);
-            }
         }
     }
 

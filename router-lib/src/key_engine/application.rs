@@ -109,4 +109,4 @@ pub(super) fn digest_of(state: &[u8]) -> StateDigest {
     StateDigest(digest(&SHA256, state).as_ref().try_into().expect("SHA-256 has 32 bytes"))
 }
 
-const BUSY: &str = "the server answers GET with 409: with a store, return the bytes even of a busy key, with the header mandoline-busy";
+const BUSY: &str = "the key is busy, so its state cannot be saved yet";

@@ -306,13 +306,6 @@ impl LoadedKeys {
         self.change(|table, _| slices.iter().for_each(|slice| table.remove(*slice, is_exclusive)));
     }
 
-    /// Reports the keys of a worker process that has ended after `seen_at`.
-    pub(super) fn note_worker_replaced(&self, seen_at: Instant) {
-        let seen_at = Time::ZERO + (seen_at - self.started);
-        let lost = self.with(|table, _| table.note_process_replaced(seen_at));
-        self.status.note_lost_keys(&lost, LossCause::WorkerReplaced);
-    }
-
     /// Waits until no key is left that the application may store, or until it makes no progress.
     pub(super) async fn until_all_stored(&self, cut_at: Instant) {
         let mut fewest = usize::MAX;
@@ -404,13 +397,11 @@ impl LoadedKeys {
         self.change(|table, now| table.end_call(now, &call, busy.as_deref().ok()));
     }
 
-    fn report(&self, KeyReport { lost, displaced, arrived, moved, voided, rewritten }: &KeyReport) {
-        if *displaced > 0 {
-            warn!("Server has to evict keys to make room; raise {}", self.limit_name);
-            self.status.note_lost_keys(lost, LossCause::NoRoom);
-        } else if !lost.is_empty() {
+    fn report(&self, KeyReport { lost, forgotten, arrived, moved, voided, rewritten }: &KeyReport) {
+        if !lost.is_empty() {
             self.status.note_lost_keys(lost, self.status.conditions().cause_of_loss());
         }
+        self.status.note_lost_keys(forgotten, LossCause::WorkerReplaced);
         if *arrived > 0 {
             self.status.counts().carried_keys.fetch_add(*arrived, Ordering::Relaxed);
         }

@@ -154,6 +154,13 @@ impl KeyEngine {
         }
     }
 
+    /// Waits until a new key has to be refused, because all keys of the full table have their only
+    /// copy in memory. Race this against [`Self::admit`].
+    pub async fn until_no_room_for(&self, key: &NamedKey) {
+        let before = self.keys.with(|table, _| table.failed_searches());
+        self.keys.until(|table| table.has_no_room_for(key, before)).await;
+    }
+
     /// Lets the application store the keys that no other task has taken, and counts the rest as
     /// lost. Call this after [`TaskStatus::finish_requests`], while the session lasts.
     pub async fn store_rest(&self, cut_at: Instant) {
@@ -174,10 +181,9 @@ impl KeyEngine {
         self.lose_all();
     }
 
-    /// Reports the state of a worker process as lost, although the application goes on. The worker
-    /// still ran at `seen_at`.
-    pub fn note_worker_replaced(&self, seen_at: Instant) {
-        self.keys.note_worker_replaced(seen_at);
+    /// Looks for the keys that have ended with a worker process, although the application goes on.
+    pub fn note_worker_replaced(&self) {
+        self.keys.change(|table, _| table.note_process_replaced());
     }
 
     /// Returns true if the application's end would lose state.

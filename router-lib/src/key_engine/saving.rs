@@ -30,11 +30,6 @@ impl WorkingCopy {
         self.keys.until_saved(&self.key, ticket).await
     }
 
-    /// Returns true if the key has to be loaded again, so no further output may pass.
-    pub fn is_void(&self) -> bool {
-        self.keys.with(|table, _| table.is_void(&self.key))
-    }
-
     /// Returns the key to its last saved state.
     pub fn void(&self) {
         self.keys.change(|table, _| table.void_copy(&self.key));
@@ -83,11 +78,22 @@ impl KeyUse {
         self.keys.has_store()
     }
 
+    /// Records that the application has forgotten the key by itself. With a store the key is loaded
+    /// again, and without one its state is lost.
+    pub fn note_forgotten(&self) {
+        self.keys.change(|table, _| table.note_forgotten(self.key()));
+    }
+
+    /// Returns true if the key has to be loaded again, so no further output may pass.
+    pub fn is_void(&self) -> bool {
+        self.keys.with(|table, _| table.is_void(self.key()))
+    }
+
     /// Waits until the key has to be loaded again, possibly for ever.
     pub async fn until_void(&self) {
         loop {
             let voided = self.keys.voided.notified();
-            if self.keys.has_store() && self.keys.with(|table, _| table.is_void(self.key())) {
+            if self.is_void() {
                 return;
             }
             voided.await;
@@ -110,8 +116,14 @@ impl LoadedKeys {
     /// Exports a key that gets no requests. With a store, the key's row has the state first.
     pub(super) async fn export(&self, key: &NamedKey) -> Result<Export<ExportedState>, String> {
         if !self.has_store() {
-            let export = self.application.export(key).await.map_err(|error| error.to_string())?;
-            return Ok(export.map(|bytes| ExportedState { bytes, version: None }));
+            return match self.application.export(key).await {
+                Ok(export) => Ok(export.map(|bytes| ExportedState { bytes, version: None })),
+                Err(ExportError::Forgotten(_)) => {
+                    self.change(|table, _| table.note_forgotten(key));
+                    Ok(Export::Empty)
+                }
+                Err(error) => Err(error.to_string()),
+            };
         }
 
         let version = match self.flush(key).await {

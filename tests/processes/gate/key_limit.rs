@@ -40,13 +40,18 @@ fn a_crawler_evicts_no_key_with_state_and_no_write_that_races_with_a_probe() {
 }
 
 #[test]
-fn a_gate_that_is_full_of_state_loses_only_its_oldest_key_to_a_new_one() {
+fn a_gate_that_is_full_of_state_refuses_new_keys_until_one_is_empty() {
     let scene = Scene::start(EXCLUSIVE);
     let a = start(&scene, "a", "10");
-    fill(a.address, "k", 11);
-    let evicted = a.server.events();
-    assert_eq!((evicted, a.server.memory().len()), (vec!["idle k0".to_owned()], 10));
-    until_shown(&scene, "check", "a lost the state of 1 key");
+    fill(a.address, "k", 10);
+    let refused = ask(a.address, "POST", "/new/add", "1").unwrap();
+    assert!(refused.status == 507 && refused.body.contains("raise --max-keys"), "{refused:?}");
+    (0..10).for_each(|n| assert_eq!(add(a.address, &format!("k{n}"), "2"), "12"));
+
+    assert_eq!(ask(a.address, "POST", "/k0/remove", "").unwrap().status, 200);
+    assert_eq!(ask(a.address, "POST", "/new/add", "1").unwrap().body, "1");
+    assert_eq!(a.server.events(), ["idle k0"]);
+    assert!(!scene.run("status").contains("work_lost"));
 }
 
 #[test]

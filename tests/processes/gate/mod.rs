@@ -13,6 +13,7 @@ mod forwarders;
 mod heads;
 mod carry;
 mod carry_handlers;
+mod contract;
 mod key_limit;
 mod paused_sockets;
 mod store;
@@ -43,7 +44,7 @@ use crate::gate::server::{HOOK, HookMode, Server};
 
 const EXCLUSIVE: &str = "consistency: exclusive\n";
 const SHORT_LEASE: &str = "consistency: exclusive\nlease: 2s\nheartbeat: 250ms\n";
-const CARRY: &[&str] = &["--carry", "--idle-after", "1h"];
+const CARRY: &[&str] = &["--carry"];
 const REGISTERED: &str = "Task is registered";
 const CLOSE: &str = "connection: close";
 

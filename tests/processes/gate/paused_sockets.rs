@@ -1,4 +1,4 @@
-//! With `--pause-sockets`, a server that drops a room when its connection closes loses no room.
+//! With `--carry`, a server that drops a room when its connection closes loses no room.
 
 use std::io::Write as _;
 use std::net::TcpStream;
@@ -15,8 +15,7 @@ use crate::gate::{CARRY, EXCLUSIVE, SHORT_LEASE};
 
 /// Starts two gates. The first has the room `ann`, with one message from its socket.
 fn occupied_room(scene: &Scene) -> (Task, Task, Caller) {
-    let options = [CARRY, &["--pause-sockets"]].concat();
-    let (a, b) = scene.two_different_gates(&options, &options);
+    let (a, b) = scene.two_different_gates(CARRY, CARRY);
     let mut player = Caller::upgrade(a.address, "/ann/room");
     player.say(b'1');
     assert_eq!(player.hear(), b'1');
@@ -42,6 +41,21 @@ fn a_room_arrives_with_its_acknowledged_messages_and_no_later_one_is_acknowledge
 }
 
 #[test]
+fn close_handlers_change_the_carried_state_if_the_user_turns_the_pause_off() {
+    let scene = Scene::start(EXCLUSIVE);
+    let (a, b) = scene.two_different_gates(&[CARRY, &["--pause-sockets=false"]].concat(), CARRY);
+    let mut listener = Caller::send(a.address, "/ann/lobby", "connection: close");
+    assert_eq!(listener.status(), 200);
+    a.server.set_carry(CarryMode::Busy);
+    add(a.address, "ann", "1");
+
+    // The key cannot leave for as long as it has state, which only its close handler removes.
+    scene.pin(&b);
+    b.until_served();
+    assert_eq!(add(b.address, "ann", "2"), "2");
+}
+
+#[test]
 fn a_refused_move_resumes_the_socket() {
     let scene = Scene::start(EXCLUSIVE);
     let (a, b, mut player) = occupied_room(&scene);
@@ -57,8 +71,7 @@ fn a_refused_move_resumes_the_socket() {
 #[test]
 fn a_lobby_with_an_event_stream_arrives() {
     let scene = Scene::start(EXCLUSIVE);
-    let options = [CARRY, &["--pause-sockets"]].concat();
-    let (a, b) = scene.two_different_gates(&options, &options);
+    let (a, b) = scene.two_different_gates(CARRY, CARRY);
     let mut listener = Caller::send(a.address, "/ann/lobby", "connection: close");
     assert_eq!(listener.status(), 200);
     add(a.address, "ann", "1");

@@ -9,11 +9,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::{DefaultBodyLimit, Path, RawQuery, Request, State};
-use axum::middleware::map_request;
+use axum::middleware::{Next, from_fn_with_state, map_request};
 use axum::response::Response;
 use axum::routing::{any, post};
 use futures_util::{StreamExt as _, stream};
-use http::{HeaderMap, HeaderValue, StatusCode};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use hyper_util::rt::TokioIo;
 use mandoline_tests::wait::until;
 use percent_encoding::percent_decode_str;
@@ -38,6 +38,8 @@ pub(super) enum HookMode {
     Busy,
     /// It answers 404, whatever the call says.
     Missing,
+    /// It works, and does not check that a call comes from the gate.
+    Unguarded,
 }
 
 /// What the handlers of `--carry` do.
@@ -52,10 +54,14 @@ pub(super) enum CarryMode {
     Hangs,
     /// A GET gets 500 for each key with memory.
     ExportFails,
-    /// A GET gets 409 for each key with memory.
+    /// A GET calls each key with memory busy.
     Busy,
     /// A GET gets 200 for every key, as from a route for all paths.
     Missing,
+    /// A GET gets 200 and no bytes for each key with memory, as after an error of a serialiser.
+    ExportsNothing,
+    /// No response has a mark but that to a GET, as from a server for 0.1.1.
+    Unmarked,
 }
 
 /// The running server.
@@ -69,7 +75,7 @@ struct Shared {
     hook: watch::Sender<HookMode>,
     carry: watch::Sender<CarryMode>,
     memory: Mutex<BTreeMap<String, Vec<u8>>>,
-    /// The marks of a gate with a store.
+    /// The marks of a gate that carries state.
     marks: Mutex<BTreeMap<String, HeaderValue>>,
     exports: AtomicU64,
     /// The gate's headers of the last PUT, without the marker.
@@ -85,6 +91,13 @@ impl Shared {
         self.events.lock().unwrap().push(event);
     }
 
+    /// Records a call of the hook, unless it belongs to the gate's check at its start.
+    fn note_call(&self, call: &str, key: &str) {
+        if !is_probe(key) {
+            self.note(format!("{call} {key}"));
+        }
+    }
+
     fn forget(&self, key: &str) {
         self.marks.lock().unwrap().remove(key);
         self.memory.lock().unwrap().remove(key);
@@ -98,6 +111,7 @@ impl Server {
 
     /// A gate of 0.1.0 does not mark its calls, so its server must not require the marker.
     pub(super) fn start_with(address: SocketAddr, hook: HookMode, requires_marker: bool) -> Self {
+        let requires_marker = requires_marker && hook != HookMode::Unguarded;
         let hook = watch::Sender::new(hook);
         let slow_requests = Semaphore::new(0);
         let shared = Arc::new(Shared {
@@ -118,7 +132,6 @@ impl Server {
             handlers = handlers.layer(map_request(require_marker));
         }
         let routes = Router::new()
-            .route(HOOK, handlers.layer(DefaultBodyLimit::disable()))
             .route("/", post(create))
             .route("/{key}/add", post(add).layer(DefaultBodyLimit::disable()))
             .route("/{key}/slow-add", post(slow_add))
@@ -136,7 +149,9 @@ impl Server {
             .route("/{key}/lobby", any(lobby))
             .route("/{key}/poll", any(poll))
             .route("/{key}/room", any(room))
-            .route("/{key}/socket", any(socket));
+            .route("/{key}/socket", any(socket))
+            .layer(from_fn_with_state(Arc::clone(&shared), add_mark))
+            .route(HOOK, handlers.layer(DefaultBodyLimit::disable()));
         let mut runtime = tokio::runtime::Builder::new_multi_thread();
         let runtime = runtime.worker_threads(1).enable_all().build().unwrap();
         let listener = runtime.block_on(tokio::net::TcpListener::bind(address)).unwrap();
@@ -204,6 +219,18 @@ async fn health(State(shared): State<Arc<Shared>>) -> StatusCode {
     }
 }
 
+/// Marks each response by the copy that the key has when its request arrives. A key that ends in
+/// `.json` stands for the key without that ending, as in some frameworks' routes.
+async fn add_mark(State(shared): State<Arc<Shared>>, request: Request, next: Next) -> Response {
+    let key = request.headers().get("mandoline-gate-key").map(|key| key.to_str().unwrap());
+    let key = percent_decode_str(key.unwrap_or_default()).decode_utf8_lossy();
+    let mark = shared.marks.lock().unwrap().get(key.trim_end_matches(".json")).cloned();
+    let mark = mark.filter(|_| *shared.carry.borrow() != CarryMode::Unmarked);
+    let mut response = next.run(request).await;
+    response.headers_mut().extend(mark.map(|mark| (HeaderName::from_static(MARK), mark)));
+    response
+}
+
 async fn require_marker(request: Request) -> Result<Request, StatusCode> {
     let is_marked = request.headers().get("mandoline-hook").is_some_and(|value| value == "1");
     if is_marked { Ok(request) } else { Err(StatusCode::FORBIDDEN) }
@@ -213,7 +240,7 @@ async fn unload(State(shared): State<Arc<Shared>>, body: Bytes) -> (StatusCode, 
     let call: Value = serde_json::from_slice(&body).unwrap();
     let reason = call["reason"].as_str().unwrap();
     for key in call["keys"].as_array().unwrap() {
-        shared.note(format!("{reason} {}", key.as_str().unwrap()));
+        shared.note_call(reason, key.as_str().unwrap());
     }
     let mut mode = shared.hook.subscribe();
     let is_due = |mode: &HookMode| *mode != HookMode::Hangs || reason != "moved";
@@ -242,14 +269,15 @@ async fn give(
     if let Some(mark) = shared.marks.lock().unwrap().get(&key) {
         headers.insert(MARK, mark.clone());
     }
-    if *shared.hook.borrow() == HookMode::Busy {
+    let is_busy = *shared.carry.borrow() == CarryMode::Busy && memory.is_some();
+    if is_busy || *shared.hook.borrow() == HookMode::Busy {
         headers.insert("mandoline-busy", HeaderValue::from_static("1"));
     }
     let (status, body) = match (*shared.carry.borrow(), memory) {
         (CarryMode::Missing, _) => (StatusCode::OK, Vec::new()),
         (_, None) => (StatusCode::NO_CONTENT, Vec::new()),
         (CarryMode::ExportFails, Some(_)) => (StatusCode::INTERNAL_SERVER_ERROR, Vec::new()),
-        (CarryMode::Busy, Some(_)) => (StatusCode::CONFLICT, Vec::new()),
+        (CarryMode::ExportsNothing, Some(_)) => (StatusCode::OK, Vec::new()),
         (_, Some(memory)) => (StatusCode::OK, memory),
     };
     (status, headers, body)
@@ -260,20 +288,36 @@ async fn take(
     query: RawQuery,
     mut all: HeaderMap,
     body: Bytes,
-) -> StatusCode {
+) -> (StatusCode, HeaderMap) {
     let key = key_of(query);
-    shared.note(format!("put {key}"));
-    let mut mode = shared.carry.subscribe();
-    match *mode.wait_for(|mode| *mode != CarryMode::Hangs).await.unwrap() {
-        CarryMode::Refuses => return StatusCode::UNPROCESSABLE_ENTITY,
-        CarryMode::TooLarge => return StatusCode::PAYLOAD_TOO_LARGE,
-        _ => {}
+    // A new key has no bytes that the server could refuse.
+    if !body.is_empty() {
+        shared.note_call("put", &key);
+        let mut mode = shared.carry.subscribe();
+        match *mode.wait_for(|mode| *mode != CarryMode::Hangs).await.unwrap() {
+            CarryMode::Refuses => return (StatusCode::UNPROCESSABLE_ENTITY, HeaderMap::new()),
+            CarryMode::TooLarge => return (StatusCode::PAYLOAD_TOO_LARGE, HeaderMap::new()),
+            _ => {}
+        }
     }
     all.remove("mandoline-hook");
-    shared.marks.lock().unwrap().extend(all.remove(MARK).map(|mark| (key.clone(), mark)));
-    *shared.put_headers.lock().unwrap() = gate_headers(&all);
-    shared.memory.lock().unwrap().insert(key, body.into());
-    StatusCode::NO_CONTENT
+    let mark = all.remove(MARK);
+    shared.marks.lock().unwrap().extend(mark.clone().map(|mark| (key.clone(), mark)));
+    if !body.is_empty() {
+        *shared.put_headers.lock().unwrap() = gate_headers(&all);
+        shared.memory.lock().unwrap().insert(key, body.into());
+    } else {
+        shared.memory.lock().unwrap().remove(&key);
+    }
+    let mark = mark.filter(|_| *shared.carry.borrow() != CarryMode::Unmarked);
+    (
+        StatusCode::NO_CONTENT,
+        mark.map(|it| (HeaderName::from_static(MARK), it)).into_iter().collect(),
+    )
+}
+
+fn is_probe(key: &str) -> bool {
+    key.starts_with("mandoline-probe-")
 }
 
 fn key_of(RawQuery(query): RawQuery) -> String {

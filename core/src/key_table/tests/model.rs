@@ -13,6 +13,7 @@ use rand_xoshiro::Xoshiro256PlusPlus;
 
 use crate::generation::Generation;
 use crate::key_hash::SliceKey;
+use crate::key_table::entry::KeyEntry;
 use crate::key_table::tests::model::store::{StoreModel, StoreWork};
 use crate::key_table::{
     Batch, Conditions, Export, KeyLimit, KeyOrigin, KeyRight, KeyTable, NamedKey, Placement,
@@ -204,12 +205,13 @@ impl World {
     }
 
     /// Work ends more often than it begins.
-    const STEPS: [Step; 15] = [
+    const STEPS: [Step; 16] = [
         Self::lead,
         Self::learn,
         Self::announce,
         Self::watch_lease,
         Self::sweep,
+        Self::forget,
         Self::begin_request,
         Self::begin_restore,
         Self::begin_probe,
@@ -231,7 +233,7 @@ impl World {
         let task = &mut self.tasks[me];
         let report = task.table.take_report();
         self.history.arrivals += report.arrived;
-        for key in report.lost.iter().map(|key| key.0 as usize) {
+        for key in report.lost.iter().chain(&report.forgotten).map(|key| key.0 as usize) {
             self.history.reported.insert(match (&copies[key], task.table.copy(&named(key))) {
                 // A snapshot of a key that is lost already may have a late handler's write.
                 (Some(Export::State(dropped)), None) if *dropped != UNACKNOWLEDGED => *dropped,
@@ -363,6 +365,20 @@ impl World {
 
     // --- The application.
 
+    /// Lets a gate's server lose a key together with its mark, as when it replaces its worker. The
+    /// store's model has a step of its own for that.
+    fn forget(&mut self, me: usize) {
+        let key = self.below(KEYS);
+        let is_gate = self.store.is_none() && matches!(self.limit, KeyLimit::Evict { .. });
+        let task = &self.tasks[me];
+        let is_loaded = task.table.keys.get(&named(key)).is_some_and(KeyEntry::is_unused);
+        if is_gate && is_loaded && self.faults == Faults::LostSessions && self.fails(30) {
+            let application = &mut self.tasks[me].application;
+            application.memory.remove(&key);
+            application.lacks_mark[key] = true;
+        }
+    }
+
     fn begin_request(&mut self, me: usize) {
         let key = self.below(KEYS);
         let is_open = self.right(me, key) == KeyRight::Owned;
@@ -386,8 +402,7 @@ impl World {
     fn begin_probe(&mut self, me: usize) {
         let task = &mut self.tasks[me];
         if let Some(key) = task.table.next_probe(self.now) {
-            let state = task.application.memory.get(&(key.hash.0 as usize)).copied();
-            let export = state.map_or(Export::Empty, Export::State);
+            let export = task.export(&key);
             task.in_flight.push(Work::Probe { key, export });
         }
     }
@@ -398,8 +413,7 @@ impl World {
             let key = task.table.next_snapshot().map(|key| key.hash.0 as usize);
             task.in_flight.extend(key.map(StoreWork::Snapshot).map(Work::Store));
         } else if let Some(key) = task.table.next_snapshot() {
-            let state = task.application.memory.get(&(key.hash.0 as usize)).copied();
-            let export = state.map_or(Export::Empty, Export::State);
+            let export = task.export(&key);
             task.in_flight.push(Work::Snapshot { key, export });
         }
     }
@@ -516,7 +530,10 @@ impl World {
     fn import(&mut self, me: usize, key: usize, state: Version, token: Generation) {
         match &self.store {
             Some(store) => store.import(&mut self.tasks[me], key, state, token),
-            None => self.tasks[me].application.put(key, state),
+            None => {
+                self.tasks[me].application.put(key, state);
+                self.tasks[me].application.lacks_mark[key] = false;
+            }
         }
     }
 
@@ -526,6 +543,12 @@ impl World {
             self.tasks[me].table.create_state(&named(key)).unwrap();
             self.tasks[me].application.memory.insert(key, UNACKNOWLEDGED);
             return;
+        }
+
+        // The response lacks the mark, so the caller gets an error.
+        if self.tasks[me].application.lacks_mark[key] {
+            self.tasks[me].application.memory.insert(key, UNACKNOWLEDGED);
+            return self.tasks[me].table.note_forgotten(&named(key));
         }
 
         let found = self.tasks[me].application.memory.get(&key).copied();
@@ -567,6 +590,8 @@ impl World {
             let key = named.hash.0 as usize;
             let application = &mut self.tasks[me].application;
             application.memory.remove(&key);
+            // Without a store, the gate begins the key anew after any call that has evicted it.
+            application.lacks_mark[key] &= self.store.is_some();
             let runs_on = std::mem::take(&mut application.has_abandoned_handler[key]);
             if runs_on && is_answered && call.reason == UnloadReason::Moved {
                 application.memory.insert(key, UNACKNOWLEDGED);
@@ -635,10 +660,6 @@ impl World {
                 batch.end_before(key.hash);
                 break;
             }
-            let Task { table, application, .. } = &self.tasks[me];
-            let state =
-                table.spare(&key).or_else(|| application.memory.get(&(key.hash.0 as usize)));
-            let state = state.copied();
             match self.tasks[me].table.copy(&key) {
                 Some(copy) => batch.add(key, copy),
                 None if self.fails(15) => batch.add(key, Export::Busy),
@@ -647,7 +668,12 @@ impl World {
                     Some(export) => batch.add(key, export),
                     None => batch.add_failure(key),
                 },
-                None => batch.add(key, state.map_or(Export::Empty, Export::State)),
+                None => {
+                    let task = &mut self.tasks[me];
+                    let spare = task.table.spare(&key).copied().map(Export::State);
+                    let export = spare.unwrap_or_else(|| task.export(&key));
+                    batch.add(key, export);
+                }
             }
         }
         batch
@@ -724,6 +750,16 @@ impl Assignment {
 }
 
 impl Task {
+    /// Asks the application of a task without a store for a key.
+    fn export(&mut self, key: &NamedKey) -> Export<Version> {
+        let index = key.hash.0 as usize;
+        if self.application.lacks_mark[index] {
+            self.table.note_forgotten(key);
+            return Export::Empty;
+        }
+        self.application.memory.get(&index).copied().map_or(Export::Empty, Export::State)
+    }
+
     /// Returns true if the application has state for a key, which the table is not discarding.
     fn keeps(&self, key: usize) -> bool {
         let is_tracked = self.table.keys.contains_key(&named(key));

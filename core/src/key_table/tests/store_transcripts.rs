@@ -86,11 +86,17 @@ impl Rig {
             "arrive" => self.arrive(words[0], version),
             "move?" => self.seen.push(format!("{:?}", table.flush(key))),
             "sweep" => table.unload_idle(now),
+            "at" => {
+                let seconds = str::from_utf8(words).unwrap().parse().unwrap();
+                table.look_for_hidden_changes(now + Duration::from_secs(seconds));
+                self.seen.push(format!("{seconds}s"));
+                self.run_driver();
+            }
             "risk?" => self.seen.push(format!("{} at risk", table.keys_at_risk())),
             "gate" => table.expect_hidden_changes(),
             "timer" => self.memory = words[0],
             "stay" => table.end_flush(key),
-            "worker" => assert_eq!(table.note_process_replaced(now), []),
+            "worker" => table.note_process_replaced(),
             "delete?" => {
                 self.seen.push(table.begin_deletion(key, self.token).is_some().to_string());
             }
@@ -258,6 +264,15 @@ fn a_gate_saves_what_a_timer_has_changed_before_the_key_leaves() {
         run_loaded("gate, close, move?, run, stay, timer b, sweep, run"),
         "Pending, check, save b, evict Idle"
     );
+}
+
+#[test]
+fn a_gate_looks_for_changes_by_timers_ever_less_often() {
+    let steps = "gate, write b, run, ., close, at 0, timer c, at 1, timer d, at 2, at 3, timer e, at 6, at 7";
+    assert_eq!(run_loaded(steps), "0s, 1s, save c, 2s, 3s, save d, 6s, 7s, save e");
+    let used_again = "gate, write b, at 0, at 1, at 3, write c, at 4, ., timer d, at 5";
+    assert_eq!(run_loaded(used_again), "5s, save d");
+    assert_eq!(run_loaded("write b, at 0, ., timer c, at 1"), "1s", "a library sees each change");
 }
 
 #[test]

@@ -73,7 +73,9 @@ fn run_with(limit: KeyLimit, home: StateHome, steps: &str) -> String {
                 seen.extend(keys.iter().map(|key| format!("{} leaves", key.text)));
             }
             ("restore?", name) => seen.push(format!("{:?}", table.begin_restore(now, &key(name)))),
-            ("worker", _) => seen.push(format!("{} gone", table.note_process_replaced(now).len())),
+            ("worker", _) => table.note_process_replaced(),
+            ("forgot", name) => table.note_forgotten(&key(name)),
+            ("void?", name) => seen.push(format!("void {}", table.is_void(&key(name)))),
             ("closing", _) => right = KeyRight::Releasing,
             ("ended", _) => table.lose_all(),
             ("release", _) => {
@@ -143,7 +145,8 @@ fn run_with(limit: KeyLimit, home: StateHome, steps: &str) -> String {
             ("fail", _) => table.end_call(now, &calls.remove(0), None),
             ("ack?", _) => seen.push(format!("ack {}", table.unstored(Slice::FULL).count() == 0)),
             ("lost?", _) => seen.push(format!("{} lost", table.take_report().lost.len())),
-            ("displaced?", _) => seen.push(format!("{} displaced", table.take_report().displaced)),
+            ("gone?", _) => seen.push(format!("{} gone", table.take_report().forgotten.len())),
+            ("room?", name) => seen.push(format!("room {}", !table.has_no_room_for(&key(name), 0))),
             ("wait", _) => {}
             _ => panic!("no step {step}"),
         }
@@ -257,7 +260,7 @@ fn no_probe_evicts_a_key_that_may_still_get_state() {
 }
 
 #[test]
-fn an_only_copy_makes_room_only_if_a_new_key_waits_and_no_key_is_empty() {
+fn a_new_key_is_refused_if_no_key_is_empty() {
     let full = |rest| {
         let seen = run_in_memory(evict(3), &format!("ask a b c, idle 600, found a b c, {rest}"));
         seen.strip_prefix("Probe a b c, ").unwrap().to_owned()
@@ -268,17 +271,17 @@ fn an_only_copy_makes_room_only_if_a_new_key_waits_and_no_key_is_empty() {
         "d waits, Probe b, d waits, Idle b, 0 lost"
     );
     assert_eq!(
-        full("ask a d, idle 600, found a, ask d, idle 600, ok, ask d, lost?"),
-        "d waits, Probe a, d waits, Idle b, 1 lost"
+        full("ask a d, idle 600, found a, ask d, room? d, idle 600, room? d, room? a, lost?"),
+        "d waits, Probe a, d waits, room true, room false, room true, 0 lost"
     );
     assert_eq!(
-        full("ask b d, idle 600, empty b, ok, ask d e, idle 600, displaced?"),
-        "d waits, Probe b, Idle b, e waits, Probe d, 0 displaced"
+        full("ask b d, idle 600, empty b, ok, ask d e, idle 600, room? e"),
+        "d waits, Probe b, Idle b, e waits, Probe d, room true"
     );
 }
 
 #[test]
-fn no_only_copy_makes_room_while_another_key_may_be_empty() {
+fn no_new_key_is_refused_while_another_key_may_be_empty() {
     let full = |rest| {
         let seen = run_in_memory(evict(2), &format!("ask a, idle 600, found a, {rest}"));
         seen.strip_prefix("Probe a, ").unwrap().replace("c waits, ", "")
@@ -286,15 +289,25 @@ fn no_only_copy_makes_room_while_another_key_may_be_empty() {
     let retry = "ask c, idle 600";
     assert_eq!(full(format!("open b, {retry}, close b, {retry}")), "Probe b", "b was in use");
     let failures = format!(", {retry}, empty b, fail").repeat(5);
-    assert!(full(format!("ask b{failures}, {retry}, lost?")).ends_with("Probe b, 0 lost"));
+    assert!(full(format!("ask b{failures}, {retry}, room? c")).ends_with("Probe b, room true"));
     let silence = format!(", {retry}, unanswered b").repeat(3);
-    assert_eq!(full(format!("ask b{silence}, {retry}")), "Probe b, Probe b, Probe b, Idle a");
+    assert_eq!(
+        full(format!("ask b{silence}, {retry}, room? c")),
+        "Probe b, Probe b, Probe b, room false"
+    );
 }
 
 #[test]
-fn a_key_that_cannot_be_evicted_does_not_keep_new_keys_out() {
-    let steps = "ask a, removed, fail, ask b c, idle 600, found b, ask c, idle 600";
-    assert_eq!(run_in_memory(evict(2), steps), "Lost a, c waits, Lost a, Probe b, c waits, Idle b");
+fn a_key_that_cannot_be_evicted_does_not_keep_new_keys_waiting() {
+    let steps = "ask a, removed, fail, ask b c, idle 600, found b, ask c, idle 600, room? c";
+    let expected = "Lost a, c waits, Lost a, Probe b, c waits, room false";
+    assert_eq!(run_in_memory(evict(2), steps), expected);
+}
+
+#[test]
+fn a_key_whose_move_is_cancelled_comes_back_into_a_full_table() {
+    let steps = "ask a, export, taken, release, ok, own, ask b, restore a, keys?";
+    assert_eq!(run_in_memory(evict(1), steps), "Moved a, 2 of 2 loaded");
 }
 
 #[test]
@@ -404,9 +417,16 @@ fn after_a_crash_the_keys_without_a_request_leave_by_their_spares() {
 }
 
 #[test]
-fn the_keys_of_a_replaced_worker_stay_loaded_and_count_once() {
-    let steps = "ask a b c, worker, ask a b, worker, ask a, keys?, removed, lost?";
-    assert_eq!(run_in_memory(evict(9), steps), "3 gone, 2 gone, 3 of 3 loaded, Lost a b c, 1 lost");
+fn only_the_keys_that_a_replaced_worker_has_taken_along_are_lost() {
+    let steps = "ask a b, worker, found a, forgot b, empty b, ok, gone?, keys?, worker";
+    let expected = "Probe a b, Lost b, 1 gone, 1 of 1 loaded, Probe a";
+    assert_eq!(run_in_memory(evict(9), steps), expected);
+}
+
+#[test]
+fn a_forgotten_key_fails_its_users_and_counts_once() {
+    let steps = "open a, void? a, forgot a, forgot a, void? a, ask a, close a, ok, ask a, gone?";
+    assert_eq!(run_in_memory(evict(9), steps), "void false, void true, a waits, Lost a, 1 gone");
 }
 
 #[test]

@@ -344,7 +344,7 @@ impl World {
         let store = self.store.as_mut().unwrap();
         match status {
             FlushStatus::Saved(_) if task.application.lacks_mark[key.hash.0 as usize] => {
-                task.table.void_copy(key);
+                task.table.note_forgotten(key);
                 Some(Export::Empty)
             }
             FlushStatus::Saved(version) if store.value(write) != DELETED => {

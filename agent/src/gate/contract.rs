@@ -1,0 +1,97 @@
+//! Checks that a server keeps the contract of the hook, before the server gets its first key.
+
+use bytes::Bytes;
+use http::{Response, StatusCode};
+use mandoline::key_engine::{Application as _, ExportError, NamedKey, Ownership, UnloadReason};
+use mandoline::{Generation, SliceKey};
+use mandoline_core::user_error::UserError;
+use mandoline_distributor::dial::random_seed;
+
+use crate::gate::handlers::{Handlers, PutError, UNMARKED};
+use crate::gate::hook::Hook;
+use crate::gate::key_headers::MARK;
+
+/// Why a server gets no keys.
+pub(crate) enum Unfit {
+    /// A call has failed, as it may while the server starts. The gate tries again.
+    NotYet(String),
+    /// The server would lose or expose state, and only a change to the server can mend that.
+    Refused(UserError),
+}
+
+impl From<String> for Unfit {
+    fn from(why: String) -> Self {
+        Self::NotYet(why)
+    }
+}
+
+/// Checks that only the gate can use the hook. The gate keeps callers from the hook's path, but
+/// cannot know every way in which a server finds a path.
+pub(super) async fn check_marker(hook: &Hook) -> Result<(), Unfit> {
+    if !hook.accepts_strangers().await? {
+        return Ok(());
+    }
+    let error = UserError::new(format!("the hook {} accepts calls from anyone", hook.path))
+        .because("a caller who finds another path to the hook could evict or replace any key")
+        .try_this(
+            "at that path, respond with 403 unless the request has the header `mandoline-hook: 1`",
+        );
+    Err(Unfit::Refused(error))
+}
+
+/// Takes a key that the server cannot have through all three handlers.
+pub(super) async fn check_handlers(handlers: &Handlers) -> Result<(), Unfit> {
+    let text = format!("mandoline-probe-{:016x}", random_seed());
+    let key = NamedKey { hash: SliceKey::of(text.as_bytes()), text: text.into() };
+
+    // A server without the handler may answer any path with 200.
+    let unknown = get(handlers, &key).await?;
+    if unknown.status() == StatusCode::OK {
+        let how = "returns state for a key that the server cannot have: respond with 204 for an unknown key";
+        return Err(handlers.failure("GET", how).into());
+    }
+    handlers.read_export(unknown).map_err(|error| error.to_string())?;
+
+    let begun = check_new_key(handlers, &key).await;
+    let evicted = handlers.evict(UnloadReason::Lost, std::slice::from_ref(&key)).await;
+    begun?;
+    evicted?;
+    if get(handlers, &key).await?.headers().get(MARK).is_some_and(|mark| !mark.is_empty()) {
+        let how = "returns a mandoline-mark for a key that POST has evicted: evict the mark together with the key's state";
+        return Err(handlers.failure("GET", how).into());
+    }
+    Ok(())
+}
+
+async fn get(handlers: &Handlers, key: &NamedKey) -> Result<Response<Vec<u8>>, String> {
+    handlers.get(&key.text, None).await.map_err(|error| error.to_string())
+}
+
+async fn check_new_key(handlers: &Handlers, key: &NamedKey) -> Result<(), Unfit> {
+    let ownership = Ownership { since: Generation::ZERO, token: Generation::ZERO };
+    match handlers.put(key, Bytes::new(), ownership).await {
+        Ok(_) => {}
+        Err(PutError::Failed(why)) => {
+            return Err(format!("{why}. A PUT with an empty body begins a new key").into());
+        }
+        Err(PutError::Unmarked) => {
+            let error = UserError::new(handlers.failure("PUT", UNMARKED))
+                .because("without the mark, the gate cannot tell whether a write has changed the copy of a key that it saves or carries")
+                .try_this(MARK_ADVICE);
+            return Err(Unfit::Refused(error));
+        }
+    }
+
+    match handlers.export(key).await {
+        Ok(_) => Ok(()),
+        Err(ExportError::Forgotten(_)) => {
+            let how = "does not return the header mandoline-mark of the key's PUT: keep it with the key's state, as docs/gate.md shows";
+            Err(handlers.failure("GET", how).into())
+        }
+        Err(error) => Err(error.to_string().into()),
+    }
+}
+
+const MARK_ADVICE: &str = "keep the PUT's mark with the key's state: `entry.mark = request.headers['mandoline-mark']`. \
+Then add `response.setHeader('mandoline-mark', entry.mark)` to the PUT, to the hook's GET, and to each write and WebSocket upgrade of that key. \
+If you have copied keys.ts or keys.py, copy today's file instead";

@@ -1,0 +1,84 @@
+//! The keys of a server with a hook. Before a request reaches a server whose state is carried, the
+//! server needs a marked copy of the key, and afterwards the response has to prove that copy.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use mandoline::key_engine::{Application as _, KeyEngine, KeyUse, NamedKey, Ownership, Permit};
+use tokio::sync::Mutex;
+
+use crate::gate::handlers::Handlers;
+use crate::gate::marks::{Mark, Presence};
+
+/// New keys are spread over this many locks. So a PUT that hangs delays few other keys, and a key
+/// needs no lock of its own.
+const BEGIN_LOCKS: usize = 256;
+
+/// The engine of a server with a hook, and the client by which it calls that hook.
+pub(super) struct ServerKeys {
+    pub(super) engine: KeyEngine,
+    pub(super) handlers: Arc<Handlers>,
+    begin_locks: Box<[Arc<Mutex<()>>]>,
+}
+
+/// The copy of a key's state that a request has to use.
+pub(super) struct MarkedCopy {
+    pub(super) mark: Mark,
+    handlers: Arc<Handlers>,
+}
+
+impl ServerKeys {
+    pub(super) fn new(engine: KeyEngine, handlers: Arc<Handlers>) -> Self {
+        Self { engine, handlers, begin_locks: (0..BEGIN_LOCKS).map(|_| Arc::default()).collect() }
+    }
+
+    /// Returns the copy of a key, if the server is known to have it.
+    pub(super) fn copy_of(&self, key: &NamedKey) -> Option<MarkedCopy> {
+        let (mark, presence) = self.handlers.marks.of(&key.text)?;
+        let copy = || MarkedCopy { mark, handlers: Arc::clone(&self.handlers) };
+        (presence == Presence::Certain).then(copy)
+    }
+
+    /// Gives the server an empty copy of a new key, in a gate without a store.
+    pub(super) async fn begin(&self, key: &NamedKey, permit: Permit) -> Result<Permit, String> {
+        let lock = &self.begin_locks[key.hash.0 as usize % BEGIN_LOCKS];
+        let turn = Arc::clone(lock).lock_owned().await;
+        let (handlers, key) = (Arc::clone(&self.handlers), key.clone());
+
+        // The PUT keeps its turn and its key even if the caller leaves. Otherwise it could land
+        // after the next request's write, and replace that.
+        let task = tokio::spawn(async move {
+            let result = begin_in_turn(&handlers, &key, &permit).await;
+            drop(turn);
+            result.map(|()| permit)
+        });
+        task.await.map_err(|error| error.to_string())?
+    }
+}
+
+impl MarkedCopy {
+    /// Drops the key if the server no longer has this copy. A response without the mark does not
+    /// prove that, and a caller must not be able to discard state by a path that has no mark.
+    pub(super) async fn drop_if_forgotten(&self, key_use: &KeyUse) {
+        if let Ok(false) = self.handlers.has_copy(&key_use.key().text).await {
+            key_use.note_forgotten();
+        }
+    }
+}
+
+async fn begin_in_turn(handlers: &Handlers, key: &NamedKey, permit: &Permit) -> Result<(), String> {
+    let has_copy = match handlers.marks.of(&key.text) {
+        None => false,
+        Some((_, Presence::Certain)) => true,
+        // After a failed eviction, the server may still have the only copy.
+        Some((_, Presence::InDoubt)) => {
+            handlers.has_copy(&key.text).await.map_err(|error| error.to_string())?
+        }
+    };
+    if has_copy {
+        handlers.marks.confirm(&key.text);
+        return Ok(());
+    }
+    let ownership = Ownership { since: permit.guard.since(), token: permit.guard.fencing_token() };
+    handlers.import(key, Bytes::new(), ownership).await.map_err(|error| error.to_string())
+}
