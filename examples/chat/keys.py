@@ -1,7 +1,7 @@
 """Keeps one value for each key, and answers the calls of a gate with `--hook /_keys` and `--carry` or `--store`.
 
 Copy this file as it is. It works with any ASGI framework, such as FastAPI, Starlette or Django, and
-needs a gate of Mandoline 0.1.1.
+needs a gate of Mandoline 0.1.1 or later.
 """
 
 import json
@@ -15,6 +15,9 @@ from urllib.parse import parse_qs, quote, unquote
 # The most that a gate carries for one key.
 BODY_MAX_BYTES = 16 * 1024 * 1024
 MARK_IN_SCOPE = "mandoline.mark"
+# No PUT has this mark, so the gate rejects even a read from an entry that it has not loaded.
+WRONG_MARK = b"none"
+RESPONSE_HEADS = "http.response.start", "websocket.accept", "websocket.http.response.start"
 
 T = TypeVar("T")
 Message = MutableMapping[str, Any]
@@ -40,7 +43,7 @@ def key_of(request: Request) -> str:
     """Returns a request's key as the gate spells it. State under any other text would not move."""
     key = request.headers.get("mandoline-gate-key")
     if key is None:
-        raise LookupError("no header mandoline-gate-key: call through a gate of 0.1.1, with a key of up to 1,024 bytes")
+        raise LookupError("no header mandoline-gate-key: call through a gate, with a key of up to 1,024 bytes")
     return unquote(key)
 
 
@@ -48,19 +51,20 @@ def key_of(request: Request) -> str:
 class _Entry(Generic[T]):
     """What the server knows about a key. Each PUT makes a new entry."""
 
-    # A gate with a store sends a mark with each PUT, and saves only state that comes back with it. An entry that a
-    # request has made has no mark, so its fresh value cannot replace the saved state.
+    # The gate sends a mark with each PUT, and accepts only state and responses that come back with it. An entry that
+    # a request has made has no mark, so its fresh value cannot replace the real state. A gate of 0.1.1 with `--carry`
+    # sends no marks at all, so such an entry still serves requests.
     mark: bytes | None = None
     value: T | None = None
     # Counts the calls of `set`, because a new value may repeat the version of the old one.
     generation: int = 0
-    # The last GET has seen the key busy, so the saved state may lack the work's result.
+    # The last GET has seen the key busy, so the gate's copy may lack the work's result.
     was_busy: bool = False
 
 
 @dataclass(kw_only=True)
 class Keys(Generic[T]):
-    """With a store, `get`, `set` and `remove` raise LookupError if the key was forgotten after a request began."""
+    """`get`, `set` and `remove` raise LookupError if the key was forgotten after a request began."""
 
     # The number of the format that `pack` writes, from 1. Raise it when older versions could not read the bytes.
     format: int
@@ -90,12 +94,16 @@ class Keys(Generic[T]):
         self._entry_of(request.scope, key_of(request)).value = None
 
     def middleware(self, app: App) -> App:
-        """Answers the gate in front of `app`, so that its logins and limits on bodies do not apply."""
+        """Answers the gate in front of `app`, so that its logins and limits on bodies do not apply.
+
+        It also gives each response of `app` its key's mark. So make it the outermost middleware, because the gate
+        rejects a response to a write that lacks the mark, even a redirect.
+        """
 
         async def serve(scope: Message, receive: Receive, send: Send) -> None:
             if scope["type"] != "http" or scope["path"] != "/_keys":
                 if key := dict(scope.get("headers", ())).get(b"mandoline-gate-key"):
-                    self._entry_of(scope, unquote(key))
+                    send = _with_mark(send, self._entry_of(scope, unquote(key)).mark or WRONG_MARK)
                 return await app(scope, receive, send)
             status, body, headers = await self._answer(scope, receive)
             await send({"type": "http.response.start", "status": status, "headers": list(headers.items())})
@@ -125,7 +133,9 @@ class Keys(Generic[T]):
         if body is None:
             return 413, b"", {}
         if scope["method"] == "PUT":
-            return self._import(key, body, headers.get(b"mandoline-mark")), b"", {}
+            mark = headers.get(b"mandoline-mark")
+            status = self._import(key, body, mark)
+            return status, b"", {b"mandoline-mark": mark} if mark and status == 204 else {}
         call = json.loads(body)
         busy = [key for key in call["keys"] if not self._unload(key, call["reason"])]
         return (409, json.dumps({"busy": busy}).encode(), {}) if busy else (204, b"", {})
@@ -140,7 +150,7 @@ class Keys(Generic[T]):
         if value is None:
             return 204, b"", headers
         if is_busy:
-            # The gate saves a busy key, but does not move it or close its sockets.
+            # The gate may save a busy key, but does not move it or close its sockets.
             headers[b"mandoline-busy"] = b"1"
         if entry.mark and self.version:
             headers[b"etag"] = f'"{generation}-{quote(str(self.version(value)))}"'.encode()
@@ -164,10 +174,24 @@ class Keys(Generic[T]):
         """Returns False if the key is busy, and stays."""
         entry = self._entries.get(key, _Entry())
         # A key that is lost may belong to another server, so it cannot stay.
-        if reason != "lost" and (entry.was_busy or (entry.value is not None and self.is_busy(entry.value))):
-            return False
+        if reason != "lost":
+            if entry.value is not None and self.is_busy(entry.value):
+                return False
+            if entry.was_busy:
+                # One refusal lets the gate fetch the work's result. More would keep the key for ever if no GET comes.
+                entry.was_busy = False
+                return False
         self._entries.pop(key, None)
         return True
+
+
+def _with_mark(send: Send, mark: bytes) -> Send:
+    async def send_marked(message: Message) -> None:
+        if message["type"] in RESPONSE_HEADS:
+            message = {**message, "headers": [*(message.get("headers") or ()), (b"mandoline-mark", mark)]}
+        await send(message)
+
+    return send_marked
 
 
 async def _read_body(receive: Receive) -> bytes | None:

@@ -1,11 +1,16 @@
 // Gives each key one object, and answers the calls of a gate with `--hook /_keys` and either
-// `--carry` or `--store`. Copy this file as it is. It needs a gate of Mandoline 0.1.1.
+// `--carry` or `--store`. Copy this file as it is. It needs a gate of Mandoline 0.1.1 or later.
 
+import type { EventEmitter } from "node:events";
 import type { IncomingMessage, OutgoingHttpHeaders, ServerResponse } from "node:http";
 import { unescape as percentDecode } from "node:querystring";
+import type { Duplex } from "node:stream";
 
 /** The most that a gate carries for one key. */
 const BODY_MAX_BYTES = 16 * 1024 * 1024;
+
+/** No PUT has this mark, so the gate rejects even a read from an entry that it has not loaded. */
+const WRONG_MARK = "none";
 
 const KEY_HAS_LEFT = "the key has left or was loaded again since this request began: end its session";
 
@@ -19,15 +24,16 @@ type Request = Pick<IncomingMessage, "headers">;
 /** What the server knows about a key. Each PUT makes a new entry. */
 interface Entry<T> {
   /**
-   * A gate with a store sends a mark with each PUT, and saves only state that comes back with it. An
-   * entry that a request has made has no mark, so its fresh object cannot replace the saved state.
+   * The gate sends a mark with each PUT, and accepts only state and responses that come back with it. An
+   * entry that a request has made has no mark, so its fresh object cannot replace the real state.
+   * A gate of 0.1.1 with `--carry` sends no marks at all, so such an entry still serves requests.
    */
   readonly mark?: string;
   object?: T;
   loading?: Promise<T>;
   /** Counts the objects that were dropped, because the next one may repeat their versions. */
   generation: number;
-  /** The last GET has seen the key busy, so the saved state may lack the work's result. */
+  /** The last GET has seen the key busy, so the gate's copy may lack the work's result. */
   wasBusy?: boolean;
 }
 
@@ -67,12 +73,13 @@ export interface Lifecycle<T> {
 export function keyOf(request: Request): string {
   const key = request.headers["mandoline-gate-key"];
   if (typeof key === "string") return percentDecode(key);
-  throw new Error("no header mandoline-gate-key: call through a gate of 0.1.1, with a key of up to 1,024 bytes");
+  throw new Error("no header mandoline-gate-key: call through a gate, with a key of up to 1,024 bytes");
 }
 
 export class Keys<T extends object> {
   readonly #entries = new Map<string, Entry<T>>();
   readonly #marksAtArrival = new WeakMap<Request, string | undefined>();
+  readonly #markedServers = new WeakSet<EventEmitter>();
   readonly #lifecycle: Lifecycle<T>;
 
   constructor(lifecycle: Lifecycle<T>) {
@@ -81,7 +88,7 @@ export class Keys<T extends object> {
 
   /**
    * Returns the object of a request's key. All requests share one load, and one that failed is tried again.
-   * With a store, it also fails if the key was forgotten after the request's arrival. The handshake of a
+   * It also fails if the key was forgotten after the request's arrival. The handshake of a
    * Socket.IO session can be that old, so catch the error there, and disconnect the client.
    */
   async get(request: Request): Promise<T> {
@@ -105,13 +112,18 @@ export class Keys<T extends object> {
   /**
    * Answers a request if it is for the hook's path, and returns true then. Call this before any body
    * parser, because the limits of those are far below the size of a key's state.
+   *
+   * From its first call on, all responses of the request's server get their key's mark. That includes
+   * WebSockets and Socket.IO, because the gate calls the hook before it passes on any request.
    */
   answerGate(request: IncomingMessage, response: ServerResponse): boolean {
-    const [path, query] = (request.url ?? "").split("?");
-    if (path !== "/_keys") {
-      if (request.headers["mandoline-gate-key"]) this.#entryOf(request);
+    const { server } = request.socket as { server?: EventEmitter };
+    if (server) this.#markAllResponses(server);
+    if (!isForHook(request)) {
+      this.#markResponse(request, response);
       return false;
     }
+    const [, query] = (request.url ?? "").split("?");
     this.#answer(request, new URLSearchParams(query).get("key") ?? "").then(
       ([status, body, headers]) => response.writeHead(status, headers).end(body),
       (error) => {
@@ -120,6 +132,45 @@ export class Keys<T extends object> {
       },
     );
     return true;
+  }
+
+  /** This wraps `emit`, because Socket.IO hides its requests from the server's other listeners. */
+  #markAllResponses(server: EventEmitter): void {
+    if (this.#markedServers.has(server)) return;
+    this.#markedServers.add(server);
+    const emit = server.emit.bind(server);
+    server.emit = (event, ...values) => {
+      if (event === "request" || event === "checkContinue") this.#markResponse(values[0], values[1]);
+      if (event === "upgrade") this.#markUpgrade(values[0], values[1]);
+      return emit(event, ...values);
+    };
+  }
+
+  #markResponse(request: IncomingMessage, response: ServerResponse): void {
+    const mark = !isForHook(request) && this.#markOf(request);
+    if (mark) response.setHeader("mandoline-mark", mark);
+  }
+
+  /** A WebSocket library writes its response straight to the connection, so the mark goes into the first write. */
+  #markUpgrade(request: Request, connection: Duplex): void {
+    const mark = this.#markOf(request);
+    if (!mark) return;
+    const { write } = connection;
+    const addMark = (head: string) => head.replace(/^HTTP\/.*\r\n/, (line) => `${line}mandoline-mark: ${mark}\r\n`);
+    connection.write = (head: string | Uint8Array, ...rest: unknown[]) => {
+      connection.write = write;
+      const marked =
+        typeof head === "string" ? addMark(head) : Buffer.from(addMark(Buffer.from(head).toString("latin1")), "latin1");
+      return Reflect.apply(write, connection, [marked, ...rest]);
+    };
+  }
+
+  /** Returns the mark of the only entry that a request may use, or nothing if the request has no key. */
+  #markOf(request: Request): string | undefined {
+    if (!request.headers["mandoline-gate-key"]) return undefined;
+    // The first call for a request records the mark.
+    this.#entryOf(request);
+    return this.#marksAtArrival.get(request) ?? WRONG_MARK;
   }
 
   /**
@@ -176,13 +227,13 @@ export class Keys<T extends object> {
   }
 
   /**
-   * Answers at once, because the gate holds the key's output meanwhile. A load runs only for a key
-   * without state, so "no state" is the right answer until the load has ended.
+   * Answers at once, because a gate with a store holds the key's output meanwhile. A load runs only
+   * for a key without state, so "no state" is the right answer until the load has ended.
    */
   #snapshot(entry: Entry<T>, knownTag?: string): Reply {
     const { object } = entry;
     const headers: OutgoingHttpHeaders = { "mandoline-mark": entry.mark };
-    // The gate saves a busy key, but does not move it or close its sockets.
+    // The gate may save a busy key, but does not move it or close its sockets.
     entry.wasBusy = this.#isBusy(entry);
     if (entry.wasBusy) headers["mandoline-busy"] = "1";
     if (!object || this.#lifecycle.isEmpty?.(object)) return [204, undefined, headers];
@@ -199,9 +250,10 @@ export class Keys<T extends object> {
   }
 
   #import(key: string, body: Buffer, mark?: string): Reply {
+    const accepted: Reply = [204, undefined, mark ? { "mandoline-mark": mark } : {}];
     if (mark && body.length === 0) {
       this.#replace(key, { mark, generation: 0 });
-      return [204];
+      return accepted;
     }
     const [firstLine, digits] = /^format (\d{1,9})\n/.exec(body.toString("latin1", 0, 20)) ?? ["", "0"];
     const format = Number(digits);
@@ -211,7 +263,7 @@ export class Keys<T extends object> {
     }
     const object = this.#lifecycle.unpack(body.subarray(firstLine.length), format);
     this.#replace(key, { mark, object, generation: 0 });
-    return [204];
+    return accepted;
   }
 
   /** Returns false if the object is busy, and stays. */
@@ -220,7 +272,12 @@ export class Keys<T extends object> {
     if (!entry) return true;
     if (reason !== "lost") {
       if (!entry.mark) await entry.loading?.catch(() => {});
-      if (entry.wasBusy || this.#isBusy(entry)) return false;
+      if (this.#isBusy(entry)) return false;
+      if (entry.wasBusy) {
+        // One refusal lets the gate fetch the work's result. More would keep the key for ever if no GET comes.
+        entry.wasBusy = false;
+        return false;
+      }
       if (entry.object) await this.#lifecycle.store?.(entry.object, key);
     }
     if (this.#entries.get(key) === entry) this.#replace(key, undefined);
@@ -245,6 +302,10 @@ export class Keys<T extends object> {
     entry.generation++;
     if (object) this.#lifecycle.close?.(object);
   }
+}
+
+function isForHook({ url }: IncomingMessage): boolean {
+  return url?.split("?")[0] === "/_keys";
 }
 
 /** Returns nothing for a body above the limit. It reads on to the end, so that the response reaches the gate. */

@@ -2,7 +2,7 @@
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
-import { createServer, type IncomingMessage, type ServerResponse } from "node:http";
+import { createServer, type IncomingMessage, type ServerResponse, request as send } from "node:http";
 import type { AddressInfo } from "node:net";
 import { type TestContext, test } from "node:test";
 import { Keys, type Lifecycle } from "../../examples/game/keys.js";
@@ -37,7 +37,7 @@ async function serve(context: TestContext, lifecycle: Partial<Lifecycle<Note>>) 
   const put = (key: string, mark: string, text?: string) =>
     call("PUT", key, text && `format 2\n${JSON.stringify({ text })}`, { "mandoline-mark": mark });
   const unload = (reason: string, ...keys: string[]) => call("POST", "", JSON.stringify({ reason, keys }));
-  return { keys, hook, call, put, unload };
+  return { keys, server, hook, call, put, unload };
 }
 
 /** Returns a `load` that waits until the test calls `finish`. */
@@ -117,10 +117,10 @@ test("an empty object has no state for the gate", async (context) => {
 
 test("an empty PUT with a mark is a key without state, until its first request", async (context) => {
   const { keys, call, put, unload } = await serve(context, {});
-  assert.deepEqual([await call("GET", "a"), await put("a", "m1"), await call("GET", "a")], ["204", "204", "204 m1"]);
+  assert.deepEqual([await call("GET", "a"), await put("a", "m1"), await call("GET", "a")], ["204", "204 m1", "204 m1"]);
   await keys.get(requestFor("a"));
   assert.equal(await call("GET", "a"), '200 m1 format 2\n{"text":"a"}');
-  assert.deepEqual([await put("a", "m2"), await call("GET", "a")], ["204", "204 m2"]);
+  assert.deepEqual([await put("a", "m2"), await call("GET", "a")], ["204 m2", "204 m2"]);
   assert.deepEqual([await unload("lost", "a"), await call("GET", "a")], ["204", "204"]);
   // Without a mark, these are zero bytes of format 0.
   assert.equal(await call("PUT", "a", ""), "422");
@@ -190,7 +190,7 @@ test("a key with a mark leaves only after a GET has seen the result of its work"
   assert.equal(await call("GET", "a"), '200 m1 "0-busy" (busy) format 2\n{"text":"busy"}');
   assert.equal(await call("GET", "a", undefined, { "if-none-match": '"0-busy"' }), '304 m1 "0-busy" (busy)');
   (await keys.get(requestFor("a"))).text = "done";
-  assert.deepEqual([await unload("moved", "a"), await unload("idle", "a")], [busy, busy]);
+  assert.equal(await unload("moved", "a"), busy);
   assert.equal(await call("GET", "a"), '200 m1 "0-done" format 2\n{"text":"done"}');
   assert.deepEqual([await unload("moved", "a"), await call("GET", "a")], ["204", "204"]);
   await put("a", "m2", "busy");
@@ -198,11 +198,56 @@ test("a key with a mark leaves only after a GET has seen the result of its work"
   assert.deepEqual([await unload("lost", "a"), await call("GET", "a")], ["204", "204"]);
 });
 
+test("a key whose work has ended is refused only once, even if no GET comes", async (context) => {
+  const { keys, call, put, unload } = await serve(context, { isBusy: ({ text }) => text === "busy" });
+  const busy = '409 {"busy":["a"]}';
+  await put("a", "m1", "busy");
+  await call("GET", "a");
+  assert.equal(await unload("idle", "a"), busy);
+  (await keys.get(requestFor("a"))).text = "done";
+  assert.deepEqual([await unload("idle", "a"), await unload("idle", "a")], [busy, "204"]);
+});
+
+test("each response has the mark of its request's arrival, even if answerGate does not see it", async (context) => {
+  const { server, hook, put } = await serve(context, {});
+  const markOf = async (headers: Record<string, string>) => {
+    const request = send(new URL("/other", hook), { headers, agent: false }).end();
+    const [response] = await once(request, headers.upgrade ? "upgrade" : "response");
+    response.socket.destroy();
+    return response.headers["mandoline-mark"];
+  };
+  assert.equal(await put("a", "m1", "saved"), "204 m1");
+
+  // Socket.IO replaces the listeners in the same way.
+  const [answerGate] = server.listeners("request");
+  let replaceEntry = async () => {};
+  server.removeAllListeners("request").on("request", async (request, response) => {
+    if (request.url !== "/other") return answerGate(request, response);
+    await replaceEntry();
+    response.writeHead(302, { location: "/" }).end();
+  });
+  server.on("upgrade", ({ headers }, connection) => {
+    const head = "HTTP/1.1 101 Switching Protocols\r\nconnection: upgrade\r\nupgrade: test\r\n\r\n";
+    connection.write(headers.upgrade === "bytes" ? Buffer.from(head) : head);
+    connection.end();
+  });
+
+  const upgrades = ["text", "bytes"].map((upgrade) => ({ connection: "upgrade", upgrade }));
+  for (const more of [{}, ...upgrades]) {
+    const requests = [requestFor("a").headers, requestFor("unknown").headers, {}];
+    const marks = await Promise.all(requests.map((headers) => markOf({ ...headers, ...more })));
+    assert.deepEqual(marks, ["m1", "none", undefined]);
+  }
+  replaceEntry = async () => assert.equal(await put("a", "m2"), "204 m2");
+  assert.deepEqual([await markOf(requestFor("a").headers), await markOf(requestFor("a").headers)], ["m1", "m2"]);
+});
+
 test("a handler that outlives its key cannot change the state of a later PUT", async (context) => {
   const { keys, call, put, unload } = await serve(context, {});
   const arrive = () => {
-    const request = { url: "/a", ...requestFor("a") };
-    assert.equal(keys.answerGate(request as unknown as IncomingMessage, {} as ServerResponse), false);
+    const request = { url: "/a", socket: {}, ...requestFor("a") };
+    const response = { setHeader() {} };
+    assert.equal(keys.answerGate(request as unknown as IncomingMessage, response as unknown as ServerResponse), false);
     return request;
   };
   const beforeAnyPut = arrive();
@@ -218,7 +263,7 @@ test("a handler that outlives its key cannot change the state of a later PUT", a
   assert.equal(await call("GET", "a"), '200 m2 format 2\n{"text":"saved"}');
 });
 
-test("without a store, a session that outlives a PUT gets the new object", async (context) => {
+test("behind a gate without marks, a session that outlives a PUT gets the new object", async (context) => {
   const { keys, call } = await serve(context, {});
   const handshake = requestFor("a");
   await keys.get(handshake);

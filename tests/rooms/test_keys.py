@@ -3,6 +3,7 @@
 import asyncio
 import json
 import unittest
+from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 from unittest.mock import Mock
 from urllib.parse import quote
@@ -70,6 +71,25 @@ def call(
     return b" ".join(filter(None, words)).decode()
 
 
+def marks_of(keys: Keys[str], key: str, head: Message, meanwhile: Callable[[], object] = lambda: None) -> list[bytes]:
+    """Returns the marks in the response to a request whose handler calls `meanwhile`, and then sends `head`."""
+    sent: list[Message] = []
+
+    async def app(scope: Message, receive: Receive, send: Send) -> None:
+        await asyncio.to_thread(meanwhile)
+        await send(head)
+
+    async def send(message: Message) -> None:
+        sent.append(message)
+
+    async def run() -> None:
+        headers = [(b"mandoline-gate-key", key.encode())] if key else []
+        await keys.middleware(app)({"type": head["type"].split(".")[0], "path": "/", "headers": headers}, Mock(), send)
+
+    asyncio.run(run())
+    return [value for name, value in sent[0].get("headers", ()) if name == b"mandoline-mark"]
+
+
 def unload(keys: Keys[str], reason: str, *names: str) -> str:
     return call(keys, "POST", "", json.dumps({"reason": reason, "keys": names}).encode())
 
@@ -110,11 +130,11 @@ class KeysTest(unittest.TestCase):
 
     def test_an_empty_put_with_a_mark_is_a_key_without_a_value(self) -> None:
         keys = replace(NOTES)
-        self.assertEqual([call(keys, "GET", "a"), call(keys, "PUT", "a", mark="m1")], ["204", "204"])
+        self.assertEqual([call(keys, "GET", "a"), call(keys, "PUT", "a", mark="m1")], ["204", "204 m1"])
         self.assertEqual([keys.get(request_for("a")), call(keys, "GET", "a")], [None, "204 m1"])
         keys.set(request_for("a"), "new")
         self.assertEqual(call(keys, "GET", "a"), "200 m1 format 2\nnew")
-        self.assertEqual([call(keys, "PUT", "a", mark="m2"), call(keys, "GET", "a")], ["204", "204 m2"])
+        self.assertEqual([call(keys, "PUT", "a", mark="m2"), call(keys, "GET", "a")], ["204 m2", "204 m2"])
         # Without a mark, these are zero bytes of format 0.
         with self.assertLogs():
             self.assertEqual(call(keys, "PUT", "a"), "422")
@@ -136,12 +156,32 @@ class KeysTest(unittest.TestCase):
         self.assertEqual(call(keys, "GET", "a"), '200 m1 "0-4" (busy) format 2\nbusy')
         self.assertEqual(call(keys, "GET", "a", unless='"0-4"'), '304 m1 "0-4" (busy)')
         keys.set(request_for("a"), "done")
-        self.assertEqual([unload(keys, "moved", "a"), unload(keys, "idle", "a")], [busy, busy])
+        self.assertEqual(unload(keys, "moved", "a"), busy)
         self.assertEqual(call(keys, "GET", "a"), '200 m1 "1-4" format 2\ndone')
         self.assertEqual([unload(keys, "moved", "a"), call(keys, "GET", "a")], ["204", "204"])
         call(keys, "PUT", "a", b"format 2\nbusy", mark="m2")
         call(keys, "GET", "a")
         self.assertEqual([unload(keys, "lost", "a"), call(keys, "GET", "a")], ["204", "204"])
+
+    def test_a_key_whose_work_has_ended_is_refused_only_once_even_if_no_get_comes(self) -> None:
+        keys = replace(NOTES, is_busy=lambda note: note == "busy")
+        busy = '409 {"busy": ["a"]}'
+        call(keys, "PUT", "a", b"format 2\nbusy", mark="m1")
+        call(keys, "GET", "a")
+        self.assertEqual(unload(keys, "idle", "a"), busy)
+        keys.set(request_for("a"), "done")
+        self.assertEqual([unload(keys, "idle", "a"), unload(keys, "idle", "a")], [busy, "204"])
+
+    def test_each_response_has_the_mark_of_its_requests_arrival(self) -> None:
+        keys = replace(NOTES)
+        self.assertEqual(call(keys, "PUT", "a", b"format 2\nsaved", mark="m1"), "204 m1")
+        with self.assertLogs():
+            self.assertEqual(call(keys, "PUT", "a", b"format 3\n", mark="refused"), "422")
+        redirect: Message = {"type": "http.response.start", "status": 302, "headers": [(b"location", b"/")]}
+        for head in redirect, {"type": "websocket.accept"}, {"type": "websocket.http.response.start"}:
+            self.assertEqual([marks_of(keys, key, head) for key in ("a", "unknown", "")], [[b"m1"], [b"none"], []])
+        self.assertEqual(marks_of(keys, "a", redirect, lambda: call(keys, "PUT", "a", mark="m2")), [b"m1"])
+        self.assertEqual(marks_of(keys, "a", redirect), [b"m2"])
 
     def test_a_handler_that_outlives_its_key_cannot_change_the_state_of_a_later_put(self) -> None:
         keys = replace(NOTES)
@@ -156,7 +196,7 @@ class KeysTest(unittest.TestCase):
             self.assertRaisesRegex(LookupError, "the key has left", keys.remove, request)
         self.assertEqual(call(keys, "GET", "a"), "200 m2 format 2\nsaved")
 
-    def test_without_a_store_a_session_that_outlives_a_put_gets_the_new_value(self) -> None:
+    def test_behind_a_gate_without_marks_a_session_that_outlives_a_put_gets_the_new_value(self) -> None:
         keys = replace(NOTES)
         handshake = arrive(keys, "a", "http")
         call(keys, "PUT", "a", b"format 2\nback")
