@@ -7,8 +7,8 @@ import { text } from "node:stream/consumers";
 /** @import { IncomingMessage, ServerResponse } from "node:http" */
 
 /**
- * The gate sends a mark with each key's state, and saves only state that comes back with that mark. Both
- * are in one object, so a server that loses a count cannot have its fresh one saved over the old one.
+ * The gate sends a mark with each key's state, and accepts only state and responses that come back with that
+ * mark. Both are in one object, so a server that loses a count cannot pass a fresh one off as the old one.
  * @type {Map<string, {count: number, mark?: string}>}
  */
 const counters = new Map();
@@ -19,6 +19,8 @@ function answerCaller(request, response) {
   if (!key) return response.writeHead(400).end("the gate has sent no key\n");
   const counter = counters.get(key) ?? { count: 0 };
   counters.set(key, counter);
+  // Without a mark the gate would let a read pass, so a count that it has not loaded gets a wrong one.
+  response.setHeader("mandoline-mark", counter.mark ?? "none");
   // Change the state first. The gate holds the response until it has saved the state.
   if (request.method === "POST") counter.count++;
   if (request.method === "DELETE") counter.count = 0;
@@ -34,12 +36,14 @@ async function answerGate(request, response) {
     if (request.method === "GET") {
       const counter = counters.get(key);
       if (counter?.mark) response.setHeader("mandoline-mark", counter.mark);
-      // No bytes mean no state, both here and in a PUT.
+      // A key without state gets 204 here, and has an empty body in a PUT.
       if (counter?.count) return response.end(String(counter.count));
     } else if (request.method === "PUT") {
       const count = Number(await text(request));
       if (!Number.isSafeInteger(count)) return response.writeHead(422).end();
-      counters.set(key, { count, mark: request.headers["mandoline-mark"]?.toString() });
+      const mark = request.headers["mandoline-mark"]?.toString();
+      counters.set(key, { count, mark });
+      if (mark) response.setHeader("mandoline-mark", mark);
     } else {
       for (const key of JSON.parse(await text(request)).keys) counters.delete(key);
     }

@@ -9,8 +9,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from threading import Lock
 from urllib.parse import parse_qs, unquote
 
-# The gate sends a mark with each key's state, and saves only state that comes back with that mark. Both
-# are in one entry, so a server that loses a count cannot have its fresh one saved over the old one.
+# The gate sends a mark with each key's state, and accepts only state and responses that come back with that
+# mark. Both are in one entry, so a server that loses a count cannot pass a fresh one off as the old one.
 counters: dict[str, tuple[int, str]] = {}
 lock = Lock()
 
@@ -40,7 +40,8 @@ class Handler(BaseHTTPRequestHandler):
         count = {"POST": count + 1, "DELETE": 0}.get(self.command, count)
         # Change the state first. The gate holds the response until it has saved the state.
         counters[key] = count, mark
-        return 200, f"{count}\n", ""
+        # Without a mark the gate would let a read pass, so a count that it has not loaded gets a wrong one.
+        return 200, f"{count}\n", mark or "none"
 
     def answer_gate(self, key: str, body: bytes) -> tuple[int, str, str]:
         # Only the gate can send this header.
@@ -48,13 +49,14 @@ class Handler(BaseHTTPRequestHandler):
             return 403, "", ""
         if self.command == "GET":
             count, mark = counters.get(key, (0, ""))
-            # No bytes mean no state, both here and in a PUT.
+            # A key without state gets 204 here, and has an empty body in a PUT.
             return (200, str(count), mark) if count else (204, "", mark)
         if self.command == "PUT":
-            counters[key] = int(body or 0), self.headers.get("mandoline-mark", "")
-        else:
-            for leaving in json.loads(body)["keys"]:
-                counters.pop(leaving, None)
+            mark = self.headers.get("mandoline-mark", "")
+            counters[key] = int(body or 0), mark
+            return 204, "", mark
+        for leaving in json.loads(body)["keys"]:
+            counters.pop(leaving, None)
         return 204, "", ""
 
 
