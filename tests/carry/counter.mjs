@@ -3,10 +3,11 @@
 import { randomUUID } from "node:crypto";
 import { existsSync } from "node:fs";
 import { createServer } from "node:http";
-import { json } from "node:stream/consumers";
+import { json, text } from "node:stream/consumers";
 
 const isBad = existsSync("bad-release");
-const states = new Map();
+/** Each key has the `mark` of its PUT, and a `state` from its first write on. */
+const entries = new Map();
 createServer(async (request, response) => {
   const url = new URL(request.url, "http://server");
   if (url.pathname !== "/_keys") {
@@ -14,19 +15,25 @@ createServer(async (request, response) => {
     if (isBad && url.pathname !== "/_unload") return response.writeHead(500).end();
     if (request.method !== "POST") return response.writeHead(404).end();
     const [, key, bytes] = url.pathname.split("/");
-    if (!states.has(key)) states.set(key, { id: randomUUID(), count: 0, padding: "x".repeat(Number(bytes) || 0) });
-    const state = states.get(key);
+    const entry = entries.get(key) ?? {};
+    entries.set(key, entry);
+    entry.state ??= { id: randomUUID(), count: 0, padding: "x".repeat(Number(bytes) || 0) };
+    response.setHeader("mandoline-mark", entry.mark ?? "none");
     response.setHeader("since", request.headers["mandoline-since"] ?? "");
-    return response.end(`${state.id} ${++state.count}`);
+    return response.end(`${entry.state.id} ${++entry.state.count}`);
   }
   if (request.headers["mandoline-hook"] !== "1") return response.writeHead(403).end();
   const key = url.searchParams.get("key");
-  if (request.method === "GET" && states.has(key)) {
-    return response.end(JSON.stringify(states.get(key)));
-  } else if (request.method === "PUT") {
-    states.set(key, await json(request));
-  } else if (request.method === "POST") {
-    for (const key of (await json(request)).keys) states.delete(key);
+  if (request.method === "POST") {
+    for (const key of (await json(request)).keys) entries.delete(key);
+    return response.writeHead(204).end();
   }
+  if (request.method === "PUT") {
+    const body = await text(request);
+    entries.set(key, { mark: request.headers["mandoline-mark"], state: body ? JSON.parse(body) : undefined });
+  }
+  const { mark, state } = entries.get(key) ?? {};
+  if (mark) response.setHeader("mandoline-mark", mark);
+  if (request.method === "GET" && state) return response.end(JSON.stringify(state));
   response.writeHead(204).end();
 }).listen(process.env.PORT, process.env.HOST);

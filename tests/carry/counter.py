@@ -9,7 +9,8 @@ from typing import Any
 from urllib.parse import parse_qs, urlsplit
 
 IS_BAD = Path("bad-release").exists()
-states: dict[str, Any] = {}
+# Each key has the mark of its PUT, and a state that is empty until its first write.
+entries: dict[str, tuple[str, dict[str, Any]]] = {}
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -31,32 +32,37 @@ class Handler(BaseHTTPRequestHandler):
         return True
 
     def do_GET(self) -> None:
-        state = states.get(self.queried_key())
-        self.answer("" if state is None else json.dumps(state))
+        mark, state = entries.get(self.queried_key(), ("", {}))
+        self.answer(json.dumps(state) if state else "", mark)
 
     def do_PUT(self) -> None:
-        states[self.queried_key()] = json.loads(self.body)
-        self.answer("")
+        mark = self.headers.get("mandoline-mark", "")
+        entries[self.queried_key()] = mark, json.loads(self.body or "{}")
+        self.answer("", mark)
 
     def do_POST(self) -> None:
         if self.path == "/_keys":
             for key in json.loads(self.body)["keys"]:
-                states.pop(key, None)
+                entries.pop(key, None)
             self.answer("")
             return
         if IS_BAD:
             self.send_error(500)
             return
         _, key, size = self.path.split("/")
-        state = states.setdefault(key, {"id": str(uuid.uuid4()), "count": 0, "padding": "x" * int(size)})
+        mark, state = entries.setdefault(key, ("", {}))
+        if not state:
+            state.update(id=str(uuid.uuid4()), count=0, padding="x" * int(size))
         state["count"] += 1
-        self.answer(f"{state['id']} {state['count']}")
+        self.answer(f"{state['id']} {state['count']}", mark or "none")
 
     def queried_key(self) -> str:
         return parse_qs(urlsplit(self.path).query).get("key", [""])[0]
 
-    def answer(self, text: str) -> None:
+    def answer(self, text: str, mark: str = "") -> None:
         self.send_response_only(200 if text else 204)
+        if mark:
+            self.send_header("mandoline-mark", mark)
         if text:
             self.send_header("content-length", str(len(text)))
         self.end_headers()

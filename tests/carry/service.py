@@ -36,7 +36,7 @@ class Service(Cluster):
         admin = self.admin_ports[name] = self.free_port()
         address = self.gates[name] = f"127.0.0.1:{self.free_port()}"
         options = ["--job", "counters", "--name", name, "--key", self.key, "--hook", "/_keys"]
-        options += ["--gate", address, "--admin", f"127.0.0.1:{admin}", "--carry", "--idle-after", "24h"]
+        options += ["--gate", address, "--admin", f"127.0.0.1:{admin}", "--carry"]
         self.start(name, "agent", *options, "--", *(command or SERVERS[name[:-2]]))
         self.until(f"{name} is ready", lambda: self.is_ready(admin))
 

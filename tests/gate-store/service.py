@@ -163,5 +163,5 @@ def lists_server(name: str, *options: str) -> list[str]:
     return ["node", str(SERVERS / "lists.mjs"), name, *options]
 
 
-def gunicorn(*options: str) -> list[str]:
-    return ["gunicorn", "--chdir", str(SERVERS), "-b", "127.0.0.1:{port}", *options, "wsgi_lists"]
+def gunicorn(*options: str, application: str = "wsgi_lists") -> list[str]:
+    return ["gunicorn", "--pythonpath", str(SERVERS), "-b", "127.0.0.1:{port}", *options, application]

@@ -3,6 +3,7 @@
 import os
 import re
 import signal
+import subprocess
 import threading
 import time
 from collections import Counter
@@ -12,7 +13,8 @@ from functools import partial
 from pathlib import Path
 
 import grpc
-from cluster import PORTS, TIMEOUT_SECONDS, Job, Process, ask, mandoline, until
+from cluster import HERE, PORTS, TIMEOUT_SECONDS, Job, Process, ask, mandoline, until
+from harness import REPOSITORY
 
 HTTP = "--key path:0 --hook /_unload"
 UVICORN = f"{HTTP} -- uvicorn asgi_app:app --port {{port}}"
@@ -38,7 +40,7 @@ def a_process_in_a_session_of_its_own_ends_with_its_gate() -> None:
     gate.kill()
 
 
-def only_several_workers_raise_the_alarm() -> None:
+def several_workers_are_refused_with_a_hook_and_raise_the_alarm_without() -> None:
     # `check` shows one alarm of a kind for each job.
     single = [
         Job("npm").gate("npm", f"{HTTP} -- npm start", "express"),
@@ -47,18 +49,21 @@ def only_several_workers_raise_the_alarm() -> None:
     ]
     for gate in single:
         gate.until_logged("Task is registered")
-    commands = {
-        "uvicorn-2": (f"{UVICORN} --workers 2", "python"),
-        "gunicorn-2": (f"{GUNICORN} --workers 2", "python"),
-        "cluster-2": (f"{HTTP} -- node cluster.mjs", "express"),
-    }
-    several = [Job(name).gate(name, line, folder) for name, (line, folder) in commands.items()]
-    for name in commands:
-        until(name, partial(has_alarm, f"the server of {name} has 2 workers"))
+    refused = [
+        Job("uvicorn-2").gate("a", f"{UVICORN} --workers 2"),
+        Job("gunicorn-2").gate("a", f"{GUNICORN} --workers 2"),
+        Job("cluster-2").gate("a", f"{HTTP} -- node cluster.mjs", "express"),
+    ]
+    hookless = Job("hookless").gate("hookless", "--key path:0 -- node cluster.mjs", "express")
+    for gate in refused:
+        assert gate.process.wait(TIMEOUT_SECONDS) == 2, gate.log()
+        assert "several workers" in gate.log() and "Task is registered" not in gate.log(), gate.log()
+        assert not gate.processes()
+    until("the alarm", partial(has_alarm, "the server of hookless has 2 workers"))
     assert has_alarm("the server of npm listens on all addresses")
     assert not any("several workers" in gate.log() for gate in single)
     with ThreadPoolExecutor() as threads:
-        list(threads.map(Process.kill, single + several))
+        list(threads.map(Process.kill, [*single, hookless]))
 
 
 def has_alarm(text: str) -> bool:
@@ -132,6 +137,38 @@ def a_move_ends_subscriptions_of_grpc_at_once() -> None:
     assert echo(proxied) == b"hi"
     first.stop()
     second.kill()
+
+
+def grpc_has_its_mark_in_the_initial_metadata() -> None:
+    port, hook = next(PORTS), next(PORTS)
+    options = f"--key header:x-key --for grpc://127.0.0.1:{port} --health tcp --hook http://127.0.0.1:{hook}/keys"
+    job = Job("grpc-marks")
+    gate = job.gate("a", f"{options} --carry -- python3 grpc_counters.py {{port}} {hook}")
+    job.until_spread(1)
+    channel = grpc.insecure_channel(f"127.0.0.1:{job.proxy('header:x-key').port}")
+
+    def call(method: str) -> "grpc._CallFuture[bytes]":
+        return unary(channel, method).future(b"", metadata=KEY, timeout=TIMEOUT_SECONDS)
+
+    first = call("Count")
+    assert first.result() == b"1" and "mandoline-mark" not in dict(first.initial_metadata())
+    assert list(watch(channel)(b"", metadata=KEY, timeout=TIMEOUT_SECONDS)) == [b"2"]
+    assert call("Refuse").code() == grpc.StatusCode.NOT_FOUND
+    assert "mandoline-mark" in call("Unmarked").details()
+    assert call("Count").result() == b"3"
+    gate.kill()
+
+
+def the_helper_file_marks_each_response(name: str, command: str, folder: str, ways: list[str]) -> None:
+    """visit.mjs counts in each way, and fails on any response that it does not expect."""
+    job = Job(name)
+    line = f"--key query:room --hook /_keys --carry -- {command}"
+    gate = job.gate("a", line, folder, PYTHONPATH=str(REPOSITORY / "examples/chat"))
+    job.until_spread(1)
+    visit = ["node", str(HERE / "express/visit.mjs"), str(job.proxy("query:room").port), *ways]
+    ended = subprocess.run(visit, capture_output=True, text=True, timeout=TIMEOUT_SECONDS, check=False)
+    assert ended.returncode == 0 and ended.stdout.split() == [str(1 + index) for index in range(len(ways))], ended
+    gate.kill()
 
 
 def a_cancel_reaches_a_server_that_nobody_waits_for() -> None:
@@ -218,9 +255,20 @@ CASES: dict[str, Callable[[], None]] = {
     "go": partial(gets_keys_drains_and_leaves_nothing, "go", f"{HTTP} -- go run .", "go"),
     "dev": dev_stores_the_keys_at_its_end_and_leaves_nothing,
     "grpc": a_move_ends_subscriptions_of_grpc_at_once,
+    "grpc-marks": grpc_has_its_mark_in_the_initial_metadata,
+    "keys-ts": partial(
+        the_helper_file_marks_each_response,
+        "keys-ts",
+        "node --import tsx rooms.mjs",
+        "express",
+        ["polling", "websocket", "upgrade", "ws", "http"],
+    ),
+    "keys-py": partial(
+        the_helper_file_marks_each_response, "keys-py", "uvicorn asgi_rooms:app --port {port}", "python", ["ws", "http"]
+    ),
     "cancel": a_cancel_reaches_a_server_that_nobody_waits_for,
     "session": a_process_in_a_session_of_its_own_ends_with_its_gate,
     "terminal": a_server_takes_no_input_from_a_terminal,
-    "workers": only_several_workers_raise_the_alarm,
+    "workers": several_workers_are_refused_with_a_hook_and_raise_the_alarm_without,
     "disks": no_tenant_on_a_local_disk_gets_an_empty_database,
 }

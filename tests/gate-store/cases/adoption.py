@@ -3,7 +3,7 @@
 from history import History
 from service import JOB, Service
 
-CARRY = "--carry --idle-after 24h"
+CARRY = "--carry"
 BUSY = ["ann", "bob", "cyd"]
 QUIET = [f"quiet{number}" for number in range(30)]
 

@@ -3,10 +3,9 @@
 import subprocess
 from contextlib import closing
 
-from harness import REPOSITORY
 from history import History, assert_store_error
 from postgres import PASSWORD
-from service import JOB, Service
+from service import JOB, Service, lists_server
 
 
 def wrong_database(service: Service, history: History) -> None:
@@ -59,14 +58,14 @@ def other_cluster(service: Service, history: History) -> None:
     history.check()
 
 
-def server_without_marks(service: Service, history: History) -> None:
-    server = ["node", str(REPOSITORY / "tests/carry/counter.mjs")]
-    service.start("unmarked", *service.gate_command("unmarked", server=server))
-    service.until("the cause is in the log", lambda: "mandoline-mark" in service.log("unmarked"))
+def wrong_handlers(service: Service, history: History) -> None:
+    for option, cause in [("unmarked", "mandoline-mark"), ("open", "mandoline-hook")]:
+        ended = service.run(*service.gate_command(option, server=lists_server(option, option)))
+        assert ended.returncode == 2 and cause in ended.stderr, ended
     service.start_gate("a")
     history.append("ann", "bob", "cyd")
     assert service.tasks().keys() == {"a"}
     history.check()
 
 
-CASES = [wrong_database, sqlite_on_a_network, other_cluster, server_without_marks]
+CASES = [wrong_database, sqlite_on_a_network, other_cluster, wrong_handlers]

@@ -9,18 +9,20 @@ MIB = 1 << 20
 
 
 def failing_get(service: Service, history: History) -> None:
-    faults = ["500", "409", "hang"]
+    # The last two come from a serialiser that fails after the head: an empty body, and one without a length.
+    faults = ["500", "409", "hang", "200", "unframed"]
     service.start_gate("a")
     history.append(*faults)
     for fault in faults:
         service.control("a", "fail", key=fault, fault=fault)
 
-    with history.busy("healthy"), ThreadPoolExecutor() as pool:
+    with history.busy("healthy"), ThreadPoolExecutor(len(faults)) as pool:
         for response in pool.map(history.try_append, faults):
             assert_store_error(response, 502)
         service.until_store_fails("GET")
         history.append("new")
     assert len(history.failures) == len(faults), history.failures
+    assert [history.saved(fault) for fault in faults] == [history.seen[fault] for fault in faults]
 
     for fault in faults:
         service.control("a", "fail", key=fault, fault="")
@@ -62,6 +64,15 @@ def large_state(service: Service, history: History) -> None:
     history.check()
 
 
+def timer_without_output(service: Service, history: History) -> None:
+    service.start_gate("a")
+    history.append("ann")
+    history.seen["ann"].append(history.append_by_timer("a", "ann"))
+    service.until("the change is saved", lambda: history.saved("ann") == history.seen["ann"])
+    # An eviction would save the change too.
+    assert "ann" not in service.control("a", "report")["forgotten"]
+
+
 def timer_before_move(service: Service, history: History) -> None:
     service.start_gates("a", "b")
     (key,) = service.keys_of("a", 1)
@@ -81,4 +92,4 @@ def timer_before_eviction(service: Service, history: History) -> None:
     assert "work_lost" not in service.alarms()
 
 
-CASES = [failing_get, etags, large_state, timer_before_move, timer_before_eviction]
+CASES = [failing_get, etags, large_state, timer_without_output, timer_before_move, timer_before_eviction]

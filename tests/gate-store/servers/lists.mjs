@@ -1,4 +1,4 @@
-// Keeps a list of ids for each key: `node lists.mjs NAME [etag]`. It works with `--store` and with `--carry`.
+// Keeps a list of ids for each key: `node lists.mjs NAME [OPTION]`. It works with `--store` and with `--carry`.
 //
 //   POST /KEY?id=ID    appends ID. With `&padding=BYTES`, the state gets that much random text
 //   GET /KEY           answers with the list
@@ -7,7 +7,12 @@
 //   POST /KEY/held     sends nothing until the test calls `/_test/emit`
 //
 // When its last member leaves, a room drops its list. Tests call `/_test/..` at the server's own port, which is in
-// the file NAME.port.
+// the file NAME.port. The options are:
+//
+//   etag               the hook's GET has an ETag
+//   lowercase          requests use their key in lower case, but the hook does not
+//   unmarked           only the hook's GET returns the mark
+//   open               the hook does not check that a call comes from the gate
 import { randomBytes } from "node:crypto";
 import { writeFileSync } from "node:fs";
 import { createServer } from "node:http";
@@ -23,7 +28,7 @@ import { WebSocketServer } from "ws";
 const [name, option] = process.argv.slice(2);
 /** @type {Map<string, Entry>} */
 const entries = new Map();
-/** The keys whose GET fails, each with a status or "hang". @type {Map<string, string>} */
+/** The keys whose GET fails, each with a status, "hang" or "unframed". @type {Map<string, string>} */
 const faults = new Map();
 const report = { pid: process.pid, not_modified: 0, forgotten: /** @type {Record<string, string>} */ ({}) };
 
@@ -34,6 +39,7 @@ const server = createServer(async (request, response) => {
 
   const key = keyOf(request);
   const entry = entryOf(key);
+  if (option !== "unmarked") response.setHeader("mandoline-mark", markOf(key));
   if (url.pathname.endsWith("/events")) {
     response.writeHead(200, { "content-type": "text/event-stream" }).flushHeaders();
     join(key, response, (id) => response.write(`data: ${id}\n\n`));
@@ -48,7 +54,9 @@ const server = createServer(async (request, response) => {
     response.end(JSON.stringify(entry.state.ids));
   }
 });
-new WebSocketServer({ server }).on("connection", (socket, request) => {
+const sockets = new WebSocketServer({ server });
+sockets.on("headers", (headers, request) => headers.push(`mandoline-mark: ${markOf(keyOf(request))}`));
+sockets.on("connection", (socket, request) => {
   const key = keyOf(request);
   join(key, socket, (id) => socket.send(id));
   socket.on("message", (id) => append(entryOf(key), String(id)));
@@ -59,7 +67,13 @@ server.listen(Number(process.env.PORT), process.env.HOST);
 
 /** @param {Request} request */
 function keyOf(request) {
-  return decodeURIComponent(String(request.headers["mandoline-gate-key"]));
+  const key = decodeURIComponent(String(request.headers["mandoline-gate-key"]));
+  return option === "lowercase" ? key.toLowerCase() : key;
+}
+
+/** @param {string} key */
+function markOf(key) {
+  return entryOf(key).mark ?? "none";
 }
 
 /** @param {string} key */
@@ -90,7 +104,7 @@ function join(key, connection, member) {
 
 /** @param {Request} request @param {URL} url @param {Response} response */
 async function hook(request, url, response) {
-  if (request.headers["mandoline-hook"] !== "1") return response.writeHead(403).end();
+  if (option !== "open" && request.headers["mandoline-hook"] !== "1") return response.writeHead(403).end();
   const key = url.searchParams.get("key") ?? "";
   if (request.method === "GET") return pack(key, request, response);
   if (request.method === "PUT") return unpack(key, request, response);
@@ -107,10 +121,13 @@ async function hook(request, url, response) {
 function pack(key, request, response) {
   const fault = faults.get(key);
   if (fault === "hang") return;
+  const entry = entries.get(key);
+  // A serialiser has failed after the head, and only the end of the connection ends the body.
+  if (fault === "unframed")
+    return request.socket.end(`HTTP/1.0 200 OK\r\nmandoline-mark: ${entry?.mark}\r\n\r\n{"ids":[`);
+  if (entry?.mark) response.setHeader("mandoline-mark", entry.mark);
   if (fault) return response.writeHead(Number(fault)).end();
 
-  const entry = entries.get(key);
-  if (entry?.mark) response.setHeader("mandoline-mark", entry.mark);
   if (!entry?.state.ids.length) return response.writeHead(204).end();
   if (option === "etag") {
     // Versions begin again at each PUT, so a gate that kept an ETag over a PUT would miss a change.
@@ -134,6 +151,7 @@ async function unpack(key, request, response) {
   const entry = entryOf(key);
   if (body) entry.state = JSON.parse(body);
   entry.mark = request.headers["mandoline-mark"]?.toString();
+  if (entry.mark && option !== "unmarked") response.setHeader("mandoline-mark", entry.mark);
   response.writeHead(204).end();
 }
 

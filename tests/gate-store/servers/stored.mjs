@@ -9,7 +9,8 @@ const entries = new Map();
 createServer(async (request, response) => {
   const url = new URL(request.url ?? "", "http://server");
   if (url.pathname !== "/_keys") {
-    const profile = entries.get(url.pathname.slice(1))?.profile ?? decode("");
+    const { profile, mark } = entries.get(url.pathname.slice(1)) ?? { profile: decode(""), mark: "none" };
+    response.setHeader("mandoline-mark", mark);
     if (request.method === "POST") visit(profile, url);
     return response.end(String(profile.visits));
   }
@@ -18,7 +19,9 @@ createServer(async (request, response) => {
   const key = url.searchParams.get("key") ?? "";
   const entry = entries.get(key);
   if (request.method === "PUT") {
-    entries.set(key, { profile: decode(await text(request)), mark: String(request.headers["mandoline-mark"]) });
+    const mark = String(request.headers["mandoline-mark"]);
+    entries.set(key, { profile: decode(await text(request)), mark });
+    response.setHeader("mandoline-mark", mark);
   } else if (request.method === "POST") {
     for (const key of /** @type {{ keys: string[] }} */ (await json(request)).keys) entries.delete(key);
   } else if (entry) {

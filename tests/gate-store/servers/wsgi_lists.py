@@ -22,7 +22,8 @@ def application(request: WSGIEnvironment, start_response: StartResponse) -> list
     sent = request["wsgi.input"].read()
     with lock:
         if request["PATH_INFO"] != "/_keys":
-            status, mark, body = "200 OK", "", serve(request, query)
+            mark, body = serve(request, query)
+            status = "200 OK"
         elif request.get("HTTP_MANDOLINE_HOOK") == "1":
             mark, body = hook(request, query.get("key", ""), sent)
             status = "200 OK" if body else "204 No Content"
@@ -32,12 +33,14 @@ def application(request: WSGIEnvironment, start_response: StartResponse) -> list
     return [body]
 
 
-def serve(request: WSGIEnvironment, query: dict[str, str]) -> bytes:
-    ids = entries.setdefault(unquote(request["HTTP_MANDOLINE_GATE_KEY"]), Entry()).ids
+def serve(request: WSGIEnvironment, query: dict[str, str]) -> tuple[str, bytes]:
+    """Returns the mark and the body of the response."""
+    entry = entries.setdefault(unquote(request["HTTP_MANDOLINE_GATE_KEY"]), Entry())
+    mark = entry.mark or "none"
     if request["REQUEST_METHOD"] == "GET":
-        return json.dumps(ids).encode()
-    ids.append(query["id"])
-    return b"x" * int(query.get("reply", 1))
+        return mark, json.dumps(entry.ids).encode()
+    entry.ids.append(query["id"])
+    return mark, b"x" * int(query.get("reply", 1))
 
 
 def hook(request: WSGIEnvironment, key: str, sent: bytes) -> tuple[str, bytes]:
@@ -47,7 +50,7 @@ def hook(request: WSGIEnvironment, key: str, sent: bytes) -> tuple[str, bytes]:
         return entry.mark, json.dumps({"ids": entry.ids}).encode() if entry.ids else b""
     if request["REQUEST_METHOD"] == "PUT":
         entries[key] = Entry(request.get("HTTP_MANDOLINE_MARK", ""), json.loads(sent)["ids"] if sent else [])
-    else:
-        for forgotten in json.loads(sent)["keys"]:
-            entries.pop(forgotten, None)
+        return entries[key].mark, b""
+    for forgotten in json.loads(sent)["keys"]:
+        entries.pop(forgotten, None)
     return "", b""

@@ -24,7 +24,7 @@ GATE: Object = {
     "key": "path:1",
     "hook": "/_keys",
     "tlsSecret": "chat-tls",
-    "args": ["--carry", "--idle-after=24h"],
+    "args": ["--carry"],
 }
 ROUTES = [
     {"path": "/sessions", "methods": ["POST"], "job": "chat", "key": "path:1", "new_key": True},

@@ -8,7 +8,8 @@ from typing import Any
 
 FORMAT = int(os.environ["FORMAT"])
 WORDS_PER_SECOND = 10
-sessions: dict[str, Any] = {}
+# Each key has the mark of its PUT, and a session that is empty until its creation.
+entries: dict[str, tuple[str, dict[str, Any]]] = {}
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -27,57 +28,61 @@ class Handler(BaseHTTPRequestHandler):
             self.send_error(411)
             return False
         self.body = self.rfile.read(int(self.headers.get("content-length", 0))).decode()
+        self.key = self.headers.get("mandoline-gate-key") or self.path.removeprefix("/_keys?key=")
+        self.mark, self.session = entries.get(self.key, ("", {}))
         return True
 
     def do_GET(self) -> None:
-        if self.key() in sessions:
-            self.answer(200, sessions[self.key()])
+        if self.session:
+            self.answer(200, self.session)
         else:
             self.answer(204 if self.path.startswith("/_keys") else 404)
 
     def do_PUT(self) -> None:
-        session = json.loads(self.body)
-        if session["format"] != FORMAT:
+        session = json.loads(self.body or "{}")
+        if session and session["format"] != FORMAT:
             self.answer(422)
             return
-        sessions[self.key()] = session
+        self.mark = self.headers["mandoline-mark"]
+        entries[self.key] = self.mark, session
         self.answer(204)
 
     def do_POST(self) -> None:
         if self.path == "/_keys":
             for key in json.loads(self.body)["keys"]:
-                sessions.pop(key, None)
+                entries.pop(key, None)
             self.answer(204)
         elif self.path == "/sessions":
-            key = self.headers["mandoline-new-key"]
-            sessions[key] = {"format": FORMAT, "turns": []}
-            self.answer(201, {"id": key})
-        elif self.key() in sessions:
-            self.stream(sessions[self.key()], self.body)
+            self.session.update(format=FORMAT, turns=[])
+            self.answer(201, {"id": self.key})
+        elif self.session:
+            self.stream(self.body)
         else:
             self.answer(404)
 
-    def stream(self, session: Any, question: str) -> None:
-        self.send_response_only(200)
+    def stream(self, question: str) -> None:
+        self.begin_response(200)
         self.send_header("content-type", "text/event-stream")
         self.send_header("transfer-encoding", "chunked")
         self.end_headers()
         for word in question.split()[::WORDS_PER_SECOND]:
             time.sleep(1)
             self.send_chunk(f"data: {word}\n\n")
-        session["turns"].append({"question": question})
+        self.session["turns"].append({"question": question})
         self.send_chunk("data: [DONE]\n\n")
         self.send_chunk("")
 
     def send_chunk(self, text: str) -> None:
         self.wfile.write(f"{len(text):x}\r\n{text}\r\n".encode())
 
-    def key(self) -> str:
-        return self.path.removeprefix("/sessions/").removeprefix("/_keys?key=")
+    def begin_response(self, status: int) -> None:
+        self.send_response_only(status)
+        if self.mark:
+            self.send_header("mandoline-mark", self.mark)
 
     def answer(self, status: int, content: Any = None) -> None:
         body = b"" if status == 204 else json.dumps(content or {}).encode()
-        self.send_response_only(status)
+        self.begin_response(status)
         if body:
             self.send_header("content-length", str(len(body)))
         self.end_headers()

@@ -12,6 +12,7 @@ createServer(async (request, response) => {
     const [, , key, id] = url.pathname.split("/");
     const list = lists.get(key) ?? { ids: [] };
     lists.set(key, list);
+    response.setHeader("mandoline-mark", list.mark ?? "none");
     if (request.method === "POST") list.ids.push(id);
     return response.end(id ? `${list.ids.length}:${list.ids.at(-1) ?? ""}\n` : `${list.ids}\n`);
   }
@@ -20,9 +21,12 @@ createServer(async (request, response) => {
   const body = await text(request);
   const list = lists.get(key);
   if (request.method === "GET" && list?.mark) {
-    return response.setHeader("mandoline-mark", list.mark).end(list.ids.join());
+    response.setHeader("mandoline-mark", list.mark);
+    if (list.ids.length > 0) return response.end(list.ids.join());
   } else if (request.method === "PUT") {
-    lists.set(key, { ids: body ? body.split(",") : [], mark: String(request.headers["mandoline-mark"]) });
+    const mark = String(request.headers["mandoline-mark"]);
+    lists.set(key, { ids: body ? body.split(",") : [], mark });
+    response.setHeader("mandoline-mark", mark);
   } else if (request.method === "POST") {
     for (const key of JSON.parse(body).keys) lists.delete(key);
   }

@@ -320,7 +320,7 @@ export class Mandoline {
 /** @param {Application} application */
 function hookOptions({ isOnlyInMemory, isStored }) {
   if (isStored) return ["--hook", "/_keys", "--store", "--max-keys", String(MAX_STORED_KEYS)];
-  if (isOnlyInMemory) return ["--hook", "/_keys", "--carry", "--idle-after", "24h", "--max-keys", String(MAX_KEYS)];
+  if (isOnlyInMemory) return ["--hook", "/_keys", "--carry", "--max-keys", String(MAX_KEYS)];
   return ["--hook", "/_unload"];
 }
 
