@@ -104,7 +104,7 @@ fn every_file_says_what_it_is() {
 #[test]
 fn comments_wrap_at_100_columns() {
     let mut broken = Vec::new();
-    for (name, text) in sources().iter().filter(|(name, _)| !name.starts_with("tests/released/")) {
+    for (name, text) in sources() {
         let mut is_code = false;
         for (number, line) in (1..).zip(text.lines()) {
             let Some(comment) = line.trim_start().strip_prefix("//") else { continue };

@@ -50,7 +50,7 @@ def all_links(files: list[str]) -> Iterator[tuple[str, str]]:
             for line, link in links(file):
                 if not re.match(r"[a-z]+:", link):
                     yield f"{file}:{line}", resolve(file, link)
-        elif not file.startswith("tests/released/") and (ROOT / file).is_file():
+        elif not file.startswith("tests/stored/") and (ROOT / file).is_file():
             for found in MENTION.finditer((ROOT / file).read_text(errors="replace")):
                 if found[1]:
                     yield f"{file}:{line_of(found)}", found[1]

@@ -1,113 +1,110 @@
-//! A server that relies on the hook and on `--carry` of the gate of commit 8b30d465. That gate does
-//! not mark its own calls, so only the path tells them from those of clients. The server has to
-//! work behind every later gate as it is.
+//! A server for gates of the released version and of today's, with a text for each key. `POST
+//! /JOB/KEY` appends to the text, and other methods return the gate's headers as JSON.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
 
 use axum::Router;
-use axum::extract::{Path, RawQuery, State};
-use axum::routing::{get, post};
+use axum::extract::{Path, RawQuery, Request, State};
+use axum::middleware::map_request;
+use axum::response::{IntoResponse as _, Response};
+use axum::routing::post;
+use bytes::Bytes;
 use http::{HeaderMap, StatusCode};
-use percent_encoding::percent_decode_str;
 use serde_json::{Value, json};
-use tokio::sync::watch;
 
 pub(crate) const HOOK: &str = "/_keys";
+const MARK: &str = "mandoline-mark";
 
-#[derive(Default)]
-pub(crate) struct Memory {
-    pub(crate) texts: BTreeMap<String, String>,
-    /// The keys for which the gate's GET gets 409.
-    pub(crate) busy_for_get: BTreeSet<String>,
-    /// The keys for which the gate's POST gets 409.
-    pub(crate) busy_for_post: BTreeSet<String>,
+/// The calls that the hook takes.
+#[derive(Clone, Copy)]
+pub(crate) enum Hook {
+    OnlyPost,
+    Handlers,
 }
 
-pub(crate) type SharedMemory = watch::Sender<Memory>;
+/// The keys that a server has loaded.
+pub(crate) type Memory = Arc<Mutex<BTreeMap<String, Entry>>>;
 
-pub(crate) fn routes(memory: SharedMemory) -> Router {
-    let export = async |State(memory), RawQuery(query)| {
-        export(&memory, query).ok_or(StatusCode::BAD_REQUEST)
+#[derive(Default)]
+pub(crate) struct Entry {
+    pub(crate) state: Vec<u8>,
+    /// The header with the mark, if the gate's PUT had one.
+    mark: HeaderMap,
+}
+
+pub(crate) fn routes(hook: Hook, memory: Memory) -> Router {
+    let calls = match hook {
+        Hook::OnlyPost => post(evict),
+        Hook::Handlers => post(evict).get(export).put(import),
     };
-    let import = async |State(memory), RawQuery(query), headers, body: String| {
-        import(&memory, query, &headers, body).ok_or(StatusCode::BAD_REQUEST)
-    };
-    let forget = async |State(memory), headers, body: String| {
-        forget(&memory, &headers, &body).ok_or(StatusCode::BAD_REQUEST)
-    };
-    let create = async |headers| new_key(&headers).ok_or(StatusCode::BAD_REQUEST);
     Router::new()
-        .route(HOOK, get(export).put(import).post(forget))
-        .route("/kv", post(create))
-        .route("/kv/{key}", post(append))
+        .route(HOOK, calls.layer(map_request(require_marker)))
+        .route("/{job}/{key}", post(append).get(show_headers).put(show_headers))
         .with_state(memory)
 }
 
-/// Appends the body to the key's text, and returns the whole text.
+/// Appends the body to the key's state, and returns the whole state.
 async fn append(
-    State(memory): State<SharedMemory>,
-    Path(key): Path<String>,
-    body: String,
-) -> String {
-    let mut whole = String::new();
-    memory.send_modify(|memory| {
-        let text = memory.texts.entry(key).or_default();
-        text.push_str(&body);
-        whole.clone_from(text);
+    State(memory): State<Memory>,
+    Path((_, key)): Path<(String, String)>,
+    body: Bytes,
+) -> (HeaderMap, Vec<u8>) {
+    let mut memory = memory.lock().unwrap();
+    let entry = memory.entry(key).or_default();
+    entry.state.extend(body);
+    (entry.mark.clone(), entry.state.clone())
+}
+
+async fn show_headers(headers: HeaderMap) -> String {
+    let header = |name: &str| headers.get(name).map(|value| value.to_str().unwrap());
+    let shown = json!({
+        "mandoline-fencing-token": header("mandoline-fencing-token"),
+        "mandoline-since": header("mandoline-since"),
     });
-    whole
+    shown.to_string()
 }
 
-/// Returns the key of `--new-key`, if it has the released form.
-fn new_key(headers: &HeaderMap) -> Option<String> {
-    let key = headers.get("mandoline-new-key")?.to_str().ok()?;
-    (key == format!("{:032x}", u128::from_str_radix(key, 16).ok()?)).then(|| key.to_owned())
+async fn require_marker(request: Request) -> Result<Request, StatusCode> {
+    let is_marked = request.headers().get("mandoline-hook").is_some_and(|value| value == "1");
+    if is_marked { Ok(request) } else { Err(StatusCode::FORBIDDEN) }
 }
 
-fn export(memory: &SharedMemory, query: Option<String>) -> Option<(StatusCode, String)> {
-    let key = key_in(&query?)?;
-    let memory = memory.borrow();
-    Some(match memory.texts.get(&key) {
-        _ if memory.busy_for_get.contains(&key) => (StatusCode::CONFLICT, String::new()),
-        Some(text) => (StatusCode::OK, text.clone()),
-        None => (StatusCode::NO_CONTENT, String::new()),
-    })
-}
-
-fn import(
-    memory: &SharedMemory,
-    query: Option<String>,
-    headers: &HeaderMap,
-    text: String,
-) -> Option<()> {
-    let key = key_in(&query?)?;
-    headers.get("content-type").filter(|kind| *kind == "application/octet-stream")?;
-    headers.get("mandoline-fencing-token").filter(|token| token.len() == 32)?;
-    headers.get("mandoline-since")?;
-    memory.send_modify(|memory| drop(memory.texts.insert(key, text)));
-    Some(())
-}
-
-fn forget(memory: &SharedMemory, headers: &HeaderMap, body: &str) -> Option<(StatusCode, String)> {
-    headers.get("content-type").filter(|kind| *kind == "application/json")?;
-    let call: Value = serde_json::from_str(body).ok()?;
-    let reason = call["reason"].as_str().filter(|it| ["moved", "idle", "lost"].contains(it))?;
-    let mut busy = Vec::new();
-    for key in call["keys"].as_array().filter(|keys| keys.len() <= 500)? {
-        let key = key.as_str()?;
-        if reason != "lost" && memory.borrow().busy_for_post.contains(key) {
-            busy.push(key);
-        } else {
-            memory.send_modify(|memory| drop(memory.texts.remove(key)));
+async fn export(State(memory): State<Memory>, query: RawQuery) -> Response {
+    match memory.lock().unwrap().get(&key_in(query)) {
+        None => StatusCode::NO_CONTENT.into_response(),
+        Some(Entry { state, mark }) if state.is_empty() => {
+            (StatusCode::NO_CONTENT, mark.clone()).into_response()
         }
+        Some(Entry { state, mark }) => (mark.clone(), state.clone()).into_response(),
     }
-    Some(match busy.is_empty() {
-        true => (StatusCode::NO_CONTENT, String::new()),
-        false => (StatusCode::CONFLICT, json!({ "busy": busy }).to_string()),
-    })
 }
 
-fn key_in(query: &str) -> Option<String> {
-    let encoded = query.split('&').find_map(|pair| pair.strip_prefix("key="))?;
-    Some(percent_decode_str(encoded).decode_utf8().ok()?.into_owned())
+async fn import(
+    State(memory): State<Memory>,
+    query: RawQuery,
+    headers: HeaderMap,
+    body: Bytes,
+) -> (StatusCode, HeaderMap) {
+    let mut mark = HeaderMap::new();
+    if let Some(value) = headers.get(MARK) {
+        mark.insert(MARK, value.clone());
+    }
+    let entry = Entry { state: body.to_vec(), mark: mark.clone() };
+    memory.lock().unwrap().insert(key_in(query), entry);
+    (StatusCode::NO_CONTENT, mark)
+}
+
+async fn evict(State(memory): State<Memory>, body: Bytes) -> StatusCode {
+    let call: Value = serde_json::from_slice(&body).unwrap();
+    for key in call["keys"].as_array().unwrap() {
+        memory.lock().unwrap().remove(key.as_str().unwrap());
+    }
+    StatusCode::NO_CONTENT
+}
+
+fn key_in(RawQuery(query): RawQuery) -> String {
+    let query = query.unwrap();
+    let mut pairs = form_urlencoded::parse(query.as_bytes());
+    pairs.find(|(name, _)| name == "key").unwrap().1.into_owned()
 }

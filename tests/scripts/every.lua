@@ -1,4 +1,4 @@
--- Uses each field and each function that scripts of commit 8fcb333 have. `scripts.yaml` says what comes of it.
+-- Uses each field and each function that scripts have. `tests.yaml` has the results.
 function admit(request)
   if request.path == "/carts/answer" then
     answer(418, "no\n", { ["x-why"] = "tea" })

@@ -1,5 +1,5 @@
 # Tests of `every.lua`, for `mandoline proxy test`.
-config: scripts-proxy.yaml
+config: proxy.yaml
 lookups: {plans: {acme: gold}}
 tests:
   - name: a request has its fields, and gets its headers, job and key

@@ -56,27 +56,22 @@ impl SingleNode {
         node
     }
 
-    /// Starts the node from another build, and waits until it is ready.
-    pub fn start_program(program: &Path) -> Self {
-        Self::spawn_program(program, &[], &[]).when_ready()
-    }
-
     /// Starts the node with this value of `MANDOLINE_LOG`, and waits until it is ready.
     pub fn start_logging(filter: &str) -> Self {
-        Self::spawn_program(program(), &[], &[("MANDOLINE_LOG", filter)]).when_ready()
+        Self::spawn_with(&[], &[("MANDOLINE_LOG", filter)]).when_ready()
     }
 
     /// Starts the node, and returns at once.
     pub fn spawn(flags: &[&str]) -> Self {
-        Self::spawn_program(program(), flags, &[])
+        Self::spawn_with(flags, &[])
     }
 
-    fn spawn_program(program: &Path, flags: &[&str], variables: &[(&str, &str)]) -> Self {
+    fn spawn_with(flags: &[&str], variables: &[(&str, &str)]) -> Self {
         let data = tempfile::tempdir().unwrap();
         let [address, peer] = free_addresses();
         let assigner = address.to_string();
         let data_dir = data.path().to_str().unwrap();
-        let mut command = node_command(program, &assigner, &peer.to_string(), data_dir);
+        let mut command = node_command(program(), &assigner, &peer.to_string(), data_dir);
         command.arg("--init").args(flags).envs(variables.iter().copied());
         Self { process: Process::spawn(command), address, assigner, data, peer }
     }

@@ -26,10 +26,11 @@ pub fn needed_path(variable: &str) -> PathBuf {
     path
 }
 
-/// Returns the binary of a released commit.
-pub fn released_program(commit: &str) -> PathBuf {
-    let path = needed_path("MANDOLINE_RELEASED").join(commit).join("mandoline");
-    assert!(path.exists(), "build {commit}, and copy its program to {}", path.display());
+/// Returns the binary of the released version, from which a rolling update has to work.
+pub fn released_program() -> PathBuf {
+    const COMMIT: &str = "faca4e13";
+    let path = needed_path("MANDOLINE_RELEASED").join(COMMIT).join("mandoline");
+    assert!(path.exists(), "build {COMMIT}, and copy its program to {}", path.display());
     path
 }
 

@@ -20,7 +20,7 @@ def an_update_from_the_released_chart_keeps_the_cluster(chart: Installation) -> 
         mkdir released; git -C {REPOSITORY} archive {commit} deploy | tar -x -C released
         helm package released/deploy/chart --app-version released --destination released
         helm package deploy/chart""")
-    chart.install("released/mandoline-0.1.0.tgz", {"gates": [GATE | {"replicas": 0}]}, jobs=("kv", "files"))
+    chart.install("released/mandoline-0.1.1.tgz", {"gates": [GATE | {"replicas": 0}]}, jobs=("kv", "files"))
     chart.check_proxy()
     chart.operate("job apply - <<<'name: carts'")
     secrets = "kubectl get secrets --field-selector type=Opaque -o yaml"

@@ -1,9 +1,8 @@
 //! The cases of `--carry` that only a gate has, because they are about the HTTP handlers of its
-//! server, or about older gates. `carry.rs` has the rest.
+//! server. `carry.rs` has the rest.
 
 use mandoline_tests::command::{run, text};
 use mandoline_tests::http::ask;
-use mandoline_tests::paths::released_program;
 use mandoline_tests::ports::free_address;
 
 use crate::gate::carry::{STAYS, add, carriers, until_shown};
@@ -90,18 +89,4 @@ fn a_server_without_the_handler_gets_no_keys() {
     a.server.set_hook(HookMode::Works);
     a.agent.event("Health check failed", &[("why", "cannot have: respond with 204")]);
     assert_eq!(a.get("/ann").status, 503);
-}
-
-#[test]
-#[ignore = "needs the program of a80eeecd"]
-fn no_key_goes_to_a_gate_from_a80eeecd() {
-    let mut scene = Scene::start(EXCLUSIVE);
-    let a = scene.start_gate("a", HookMode::Works, CARRY);
-    assert_eq!(add(a.address, "ann", "1"), "1");
-    scene.program = released_program("a80eeecd");
-    let b = scene.start_gate("b", HookMode::Works, &[]);
-    until_shown(&scene, "task list", &b.address.to_string());
-    scene.run("task drain a");
-    until_shown(&scene, "check", "keys of a cannot move to b without --carry");
-    assert_eq!(add(a.address, "ann", "2"), "12");
 }

@@ -4,8 +4,7 @@ use std::net::{SocketAddr, TcpListener};
 
 use mandoline_tests::command::{assert_fails, command_of};
 use mandoline_tests::http::ask;
-use mandoline_tests::nodes::SingleNode;
-use mandoline_tests::paths::{program, released_program, write_file};
+use mandoline_tests::paths::{program, write_file};
 use mandoline_tests::ports::{free_address, free_addresses};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
@@ -154,23 +153,6 @@ fn reloads_under_load_fail_no_request_and_lose_no_write() {
     let scene = Scene::start(EXCLUSIVE);
     let (gate, first) = Gate::start(&scene, CARRY);
     check_reloads_under_load(&scene, &gate, first);
-}
-
-#[test]
-#[ignore = "needs the program of a80eeecd"]
-fn a_proxy_from_a80eeecd_follows_a_reload_and_its_assigner_refuses_one() {
-    let mut scene = Scene::start(EXCLUSIVE);
-    let (gate, first) = Gate::start(&scene, CARRY);
-    scene.program = released_program("a80eeecd");
-    check_reloads_under_load(&scene, &gate, first);
-
-    let mut scene = Scene::with_node(SingleNode::start_program(&scene.program), EXCLUSIVE, "info");
-    scene.program = program().to_owned();
-    let (gate, _old) = Gate::start(&scene, &[]);
-    let reload = gate.reload(GOOD, &[]);
-    let _new = Server::start(reload.address, HookMode::Works);
-    reload.ends(1, &["update all assigners", "nothing is lost"]);
-    assert_eq!(add(gate.address, "ann", "2"), "12");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Starts processes in a copy of released data, on free ports.
+//! Starts processes in a copy of stored data, on free ports.
 
 use std::collections::BTreeMap;
 use std::io::Write;
@@ -15,9 +15,9 @@ use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use regex::bytes::{Captures, Regex};
 
-use super::{copy, released};
+use super::{copy, stored};
 
-/// A copy of `data/COMMIT`. Its configurations and cached assignments have this run's addresses.
+/// A copy of `tests/stored/COMMIT`. Its configurations and cached assignments have this run's addresses.
 pub(super) struct DataCopy {
     folder: tempfile::TempDir,
     ports: BTreeMap<u16, u16>,
@@ -34,7 +34,7 @@ impl DataCopy {
             silent: TcpListener::bind("127.0.0.1:0").unwrap(),
             clock: None,
         };
-        copy(&released("data").join(commit), data.folder.path());
+        copy(&stored(commit), data.folder.path());
         data.relocate(data.folder.path());
         data
     }
@@ -44,7 +44,7 @@ impl DataCopy {
         Self { clock: Some(time), ..self }
     }
 
-    /// Returns this run's address for a port in the released files.
+    /// Returns this run's address for a port in the stored files.
     pub(super) fn address(&self, port: u16) -> SocketAddr {
         self.ports.get(&port).map_or_else(|| self.silent.local_addr().unwrap(), |port| local(*port))
     }

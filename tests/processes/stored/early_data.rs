@@ -1,4 +1,4 @@
-//! Data directories and caches of released versions open without loss.
+//! The data directories and caches of the versions before the packs open without loss.
 
 use std::net::TcpListener;
 use std::path::Path;
@@ -14,9 +14,9 @@ use mandoline_tests::wait::until;
 use serde_json::Value;
 
 use super::data_copy::{DataCopy, assert_held, assert_metrics};
-use super::{copy, read_released, released};
+use super::{copy, read_stored, stored};
 
-/// Released versions with a new format on disk: directories of `data`.
+/// Versions with a new format on disk: directories of `tests/stored`.
 const VERSIONS: [&str; 2] = ["0e6fa17", "ef604e8"];
 /// Those that have documents.
 const WITH_DOCUMENTS: [&str; 1] = ["ef604e8"];
@@ -43,11 +43,11 @@ fn assigner(data: &Path, flags: &[&str]) -> (Process, String) {
 fn an_assigner_has_everything_that_its_disk_held() {
     for version in VERSIONS.into_iter().chain(WITH_RECORDS) {
         let folder = tempfile::tempdir().unwrap();
-        copy(&released("data").join(version), folder.path());
+        copy(&stored(version), folder.path());
         let (_assigner, client) = assigner(&folder.path().join("a"), &[]);
         let now = json(&["job", "list", "-o", "json", "--assigners", &client]);
         let then: Value =
-            serde_json::from_str(&read_released(&format!("data/{version}/jobs.json"))).unwrap();
+            serde_json::from_str(&read_stored(&format!("{version}/jobs.json"))).unwrap();
         let now = now.as_array().unwrap();
         let then = then.as_array().unwrap();
         assert_eq!(now.len(), then.len());
@@ -86,7 +86,7 @@ fn an_assigner_has_everything_that_its_disk_held() {
 
 #[test]
 fn a_saved_snapshot_can_be_read() {
-    let file = released("data/7db1ec9/cluster.snapshot").display().to_string();
+    let file = stored("7db1ec9/cluster.snapshot").display().to_string();
     let found = json(&["snapshot", "verify", &file, "-o", "json"]);
     assert_eq!((&found["jobs"][0]["name"], &found["jobs"][0]["tasks"]), (&"kv".into(), &2.into()));
 }
@@ -97,7 +97,7 @@ fn a_proxy_starts_from_its_cache() {
     let nobody = silent.local_addr().unwrap().to_string();
     for version in VERSIONS {
         let folder = tempfile::tempdir().unwrap();
-        copy(&released("data").join(version), folder.path());
+        copy(&stored(version), folder.path());
         let cache = folder.path().join("kv.assignment").display().to_string();
         let [listen, admin] = free_ports(2)[..] else { unreachable!("two were asked for") };
         let listen = local(listen).to_string();
@@ -120,7 +120,7 @@ fn a_proxy_starts_from_its_cache() {
         });
         let state: Value = serde_json::from_str(&page.body).unwrap();
         let then: Value =
-            serde_json::from_str(&read_released(&format!("data/{version}/jobs.json"))).unwrap();
+            serde_json::from_str(&read_stored(&format!("{version}/jobs.json"))).unwrap();
         assert_eq!(state["jobs"][0]["generation"], then[0]["generation"]);
         assert_eq!(
             (&state["jobs"][0]["tasks"], &state["jobs"][0]["slices"]),
@@ -137,7 +137,7 @@ fn a_proxy_has_the_documents_of_its_cache() {
     let nobody = silent.local_addr().unwrap();
     for version in WITH_DOCUMENTS {
         let folder = tempfile::tempdir().unwrap();
-        copy(&released("data").join(version), folder.path());
+        copy(&stored(version), folder.path());
         let [listen, admin] = free_ports(2)[..] else { unreachable!("two were asked for") };
         let config = format!(
             "{{listen: '{}', admin: '{}', assigners: ['{nobody}'],
@@ -176,7 +176,7 @@ pub(super) fn compare(then: &Value, now: &Value, field_path: &str, differs: &mut
 fn an_assigner_has_all_that_8fcb333_kept_after_a_restore_too() {
     for is_restored in [false, true] {
         let folder = tempfile::tempdir().unwrap();
-        copy(&released("data/8fcb333"), folder.path());
+        copy(&stored("8fcb333"), folder.path());
         let path = |name: &str| path_in(folder.path(), name);
         let (_assigner, client) = if is_restored {
             let restore =
@@ -195,7 +195,7 @@ fn an_assigner_has_all_that_8fcb333_kept_after_a_restore_too() {
             false => "change the address of node n1",
         };
         until(last_change, || run_json("audit").to_string().contains(last_change).then_some(()));
-        let jobs: Value = serde_json::from_str(&read_released("data/8fcb333/jobs.json")).unwrap();
+        let jobs: Value = serde_json::from_str(&read_stored("8fcb333/jobs.json")).unwrap();
         let now = run_json("job list");
         for (then, now) in jobs.as_array().unwrap().iter().zip(now.as_array().unwrap()) {
             let then = generation_of(then);
@@ -203,7 +203,7 @@ fn an_assigner_has_all_that_8fcb333_kept_after_a_restore_too() {
             assert!(if is_restored { now > then } else { now >= then }, "{then:?}, {now:?}");
         }
 
-        let transcript = read_released("data/8fcb333/found.txt");
+        let transcript = read_stored("8fcb333/found.txt");
         let mut command_line = "";
         let mut differs = vec![];
         for line in transcript.lines().filter(|line| !line.starts_with('#')) {

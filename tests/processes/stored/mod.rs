@@ -1,29 +1,9 @@
-//! Checks that today's build still offers everything that released commits did.
-//! `tests/released/README.md` explains why.
+//! The data that any version has written opens whole. `tests/stored/README.md` lists the formats.
 
-#[path = "../../released/8fcb333/library.rs"]
-mod library_8fcb333;
-#[path = "../../released/45b1b9f7/library.rs"]
-mod library_45b1b9f7;
-#[path = "../../released/a80eeecd/library.rs"]
-mod library_a80eeecd;
-#[path = "../../released/a80eeecd/server.rs"]
-mod server_a80eeecd;
-#[path = "../../released/8b30d465/library.rs"]
-mod library_8b30d465;
-#[path = "../../released/8b30d465/server.rs"]
-mod server_8b30d465;
-mod wire;
-mod surface;
-mod files;
-mod headers;
-mod agents;
 mod data_copy;
-mod data;
-mod data_packs;
+mod early_data;
+mod packs;
 mod setup;
-mod update;
-mod carry;
 
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpStream};
@@ -34,35 +14,16 @@ use mandoline_tests::http::HttpResponse;
 use mandoline_tests::paths::repository_path;
 use mandoline_tests::wait::TEST_TIMEOUT;
 
-/// The released commits, with the folder of `tests/released` for what each of them added.
-const VERSIONS: [(&str, &str); 5] = [
-    ("0e6fa17", "."),
-    ("8fcb333", "8fcb333"),
-    ("45b1b9f7", "45b1b9f7"),
-    ("a80eeecd", "a80eeecd"),
-    ("8b30d465", "8b30d465"),
-];
-
-/// Returns the path of a released file. These files never change.
-fn released(name: &str) -> PathBuf {
-    repository_path("tests/released").join(name)
+/// Returns the path of a stored file. These files never change.
+fn stored(name: &str) -> PathBuf {
+    repository_path("tests/stored").join(name)
 }
 
-/// Returns the content of a released file.
-fn read_released(name: &str) -> String {
-    let path = released(name);
+/// Returns the content of a stored file.
+fn read_stored(name: &str) -> String {
+    let path = stored(name);
     let bytes = std::fs::read(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()));
     text(&bytes)
-}
-
-/// Returns the content of the file that each released commit has by this name.
-fn read_from_all_releases(name: &str) -> String {
-    VERSIONS.map(|(_, folder)| read_released(&format!("{folder}/{name}"))).concat()
-}
-
-/// Replaces placeholders such as `SERVER` by this run's addresses.
-fn fill_placeholders(text: &str, placeholders: &[(&str, String)]) -> String {
-    placeholders.iter().fold(text.to_owned(), |text, (name, value)| text.replace(name, value))
 }
 
 fn copy(from: &Path, to: &Path) {
@@ -75,16 +36,6 @@ fn copy(from: &Path, to: &Path) {
             false => drop(std::fs::copy(entry.path(), to).unwrap()),
         }
     }
-}
-
-/// Copies the files that configurations name, such as certificates and scripts, to the folder of a
-/// process.
-fn copy_config(folder: &Path) {
-    for (_, version) in VERSIONS {
-        copy(&released(version).join("config"), folder);
-    }
-    let documents = released("data/8fcb333/documents");
-    std::fs::copy(documents, folder.join("documents")).unwrap();
 }
 
 /// Sends a request such as `GET /` with these headers. The host is `address`, unless they name one.

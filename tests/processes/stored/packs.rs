@@ -15,18 +15,20 @@ use mandoline_core::feature::Feature;
 use mandoline_core::hand_off::Transit;
 use mandoline_proto::pb;
 use mandoline_tests::command::{assert_success, generation_of, text};
+use mandoline_tests::http::ask;
 use mandoline_tests::paths::program;
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use serde_json::{Value, json};
 use tokio_util::sync::CancellationToken;
 
-use super::agents::{AgentOptions, assert_new_owner};
-use super::data::compare;
 use super::data_copy::{DataCopy, assert_held, assert_metrics};
-use super::{read_released, send};
+use super::early_data::compare;
+use super::{read_stored, send};
+use crate::hooked_agents::AgentOptions;
+use crate::hooked_server::Hook;
 
-/// A folder of `data`, and the facts in which it differs from the others.
+/// A folder of `tests/stored`, and the facts in which it differs from the others.
 struct Pack {
     commit: &'static str,
     /// The stored pause lasts an hour.
@@ -86,7 +88,7 @@ const PACKS: [Pack; 3] = [
 const LATER_PACKS: [&str; 2] = ["a80eeecd", "8b30d465"];
 const AFFINITY_JOBS: [&str; 3] = ["kv", "pages", "web"];
 
-// The ports in the released files.
+// The ports in the stored files.
 const ASSIGNER: u16 = 35900;
 const PEER: u16 = 35901;
 const KV_0: u16 = 35950;
@@ -135,8 +137,8 @@ fn run_json(data: &DataCopy, caller: &str, line: &str) -> Value {
     serde_json::from_slice(&output.stdout).unwrap()
 }
 
-fn read_released_list(commit: &str, name: &str) -> Vec<Value> {
-    serde_json::from_str(&read_released(&format!("data/{commit}/{name}"))).unwrap()
+fn read_stored_list(commit: &str, name: &str) -> Vec<Value> {
+    serde_json::from_str(&read_stored(&format!("{commit}/{name}"))).unwrap()
 }
 
 #[test]
@@ -146,13 +148,13 @@ fn an_assigner_has_all_records_after_a_restore_too() {
         let _assigner = start_assigner(&data, is_restored);
         let jobs = run_json(&data, "ann", "job list");
         let mut differs = vec![];
-        for (index, job) in read_released_list(commit, "jobs.json").iter().enumerate() {
+        for (index, job) in read_stored_list(commit, "jobs.json").iter().enumerate() {
             compare(&job["spec"], &jobs[index]["spec"], "spec", &mut differs);
             let then = generation_of(job);
             let now = generation_of(&jobs[index]);
             assert!(if is_restored { now > then } else { now >= then }, "{then:?}, {now:?}");
         }
-        for entry in read_released(&format!("data/{commit}/found.txt")).split("\n$ ").skip(1) {
+        for entry in read_stored(&format!("{commit}/found.txt")).split("\n$ ").skip(1) {
             let (command_line, then) = entry.split_once('\n').expect("an answer follows");
             // A restored pause depends on the clock, so it has a test of its own.
             if command_line != "pause list" || !is_restored {
@@ -189,7 +191,7 @@ async fn tasks_keep_their_labels_and_slices_and_a_restore_ends_only_exclusive_ta
     for (commit, is_restored) in assigner_cases() {
         let data = assigner_data(commit, is_restored);
         let node = start_raft_node(&data).await;
-        let then: Vec<Value> = read_released_list(commit, "tasks.json")
+        let then: Vec<Value> = read_stored_list(commit, "tasks.json")
             .iter()
             .filter(|task| !is_restored || AFFINITY_JOBS.iter().any(|job| task["job"] == *job))
             .map(|task| json!([task["name"], task["capacity"], task["labels"], task["slices"]]))
@@ -217,7 +219,7 @@ async fn unfinished_hand_offs_and_the_slices_of_an_absent_disk_are_kept() {
     let data = assigner_data("8b30d465", false);
     let node = start_raft_node(&data).await;
     for job in ["counters", "tenants"] {
-        let shown = read_released(&format!("data/8b30d465/{job}.json"));
+        let shown = read_stored(&format!("8b30d465/{job}.json"));
         let then: Value = serde_json::from_str(&shown).unwrap();
         let name: JobName = job.parse().unwrap();
         let slices = until("the node to apply its log", || {
@@ -322,7 +324,7 @@ fn a_distributor_names_owners_from_its_caches() {
         ];
         let further = owners.iter().map(|&(caller, job, task)| (caller, job, 200, Some(task)));
         for (caller, job, status, task) in common.into_iter().chain(further) {
-            let token = read_released(&format!("data/{commit}/tokens/{caller}"));
+            let token = read_stored(&format!("{commit}/tokens/{caller}"));
             let header = format!("authorization: Bearer {}", token.trim());
             let request = format!("GET /api/v1/jobs/{job}/owner?key=user-17");
             let page = until("the distributor to read its cache", || {
@@ -364,20 +366,27 @@ fn a_restored_pause_ends_at_its_original_time() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_gate_fences_out_the_token_that_a_server_has_stored() {
     for commit in LATER_PACKS {
-        let headers = read_released(&format!("data/{commit}/gate-headers.json"));
-        let stored = serde_json::from_str(&headers).unwrap();
+        let headers = read_stored(&format!("{commit}/gate-headers.json"));
+        let earlier: Value = serde_json::from_str(&headers).unwrap();
         let data = assigner_data(commit, false);
         let _assigner = start_assigner(&data, false);
         let assigner = data.address(ASSIGNER);
         let token = data.path("tokens/agents");
         let options = AgentOptions {
             program: program(),
-            is_gate: true,
+            hook: Some(Hook::OnlyPost),
             flags: &format!("--job rooms --assigners {assigner} --token-file {}", token.display()),
+            store_url: None,
             log_folder: &data.path("."),
         };
         let (_agent, server) = options.start("rooms-1").await;
-        assert_new_owner(&stored, &server.gate_headers());
+        let response = until("the key to be served", || {
+            ask(server.address, "GET", "/rooms/notes", "").filter(|it| it.status == 200)
+        });
+        let later: Value = serde_json::from_str(&response.body).unwrap();
+        let tokens = [&earlier, &later].map(|it| it["mandoline-fencing-token"].as_str().unwrap());
+        assert!(tokens[1].len() == 32 && tokens[0] < tokens[1], "{tokens:?}");
+        assert_ne!(earlier["mandoline-since"], later["mandoline-since"].as_str().unwrap());
     }
 }
 

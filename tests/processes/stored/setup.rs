@@ -1,4 +1,4 @@
-//! `mandoline setup` continues with the folder and the service file of a released version.
+//! `mandoline setup` continues with the folder and the service file of an earlier version.
 
 use mandoline_tests::command::{assert_success, text};
 use ring::digest::{SHA256, digest};
@@ -8,19 +8,19 @@ use rustls::pki_types::PrivatePkcs8KeyDer;
 use rustls::pki_types::pem::PemObject as _;
 use serde_json::Value;
 
-use super::data::compare;
 use super::data_copy::DataCopy;
-use super::read_released;
+use super::early_data::compare;
+use super::read_stored;
 
-/// The hosts of the released folder, and whether each has an assigner.
+/// The hosts of the stored folder, and whether each has an assigner.
 const HOSTS: [(&str, bool); 4] =
     [("192.0.2.1", true), ("192.0.2.3", true), ("192.0.2.4", false), ("192.0.2.5", true)];
 
-/// Returns a copy of the released data. That has no private keys, so the copy gets another key for
+/// Returns a copy of the stored data. That has no private keys, so the copy gets another key for
 /// its CA, and that key's fingerprint as the name of its cluster.
 fn data_with_ca_key() -> DataCopy {
     let data = DataCopy::new("8b30d465", &[]);
-    let key = read_released("8b30d465/config/ca.key");
+    let key = read_stored("ca-p384.key");
     std::fs::write(data.path("setup/ca.key"), &key).unwrap();
     let bundles = HOSTS.map(|(host, _)| format!("setup/{host}/bundle.json"));
     for name in bundles.iter().map(String::as_str).chain(["setup/cluster.json"]) {
@@ -45,7 +45,7 @@ fn read_json(data: &DataCopy, name: &str) -> Value {
 }
 
 #[test]
-fn a_released_folder_keeps_its_hosts_certificates_revocations_and_token() {
+fn a_stored_folder_keeps_its_hosts_certificates_revocations_and_token() {
     let data = data_with_ca_key();
     let roster = read_json(&data, "setup/cluster.json");
     let output = data.command("setup service.yaml --dir setup").output().unwrap();
@@ -62,7 +62,7 @@ fn a_released_folder_keeps_its_hosts_certificates_revocations_and_token() {
 }
 
 #[test]
-fn a_released_folder_takes_another_host_and_new_certificates() {
+fn a_stored_folder_takes_another_host_and_new_certificates() {
     let data = data_with_ca_key();
     let certificate = || read_json(&data, "setup/cluster.json")["hosts"][0]["credentials"].take();
     let before = certificate();
@@ -73,7 +73,7 @@ fn a_released_folder_takes_another_host_and_new_certificates() {
 }
 
 #[test]
-fn a_released_folder_takes_a_second_service_and_its_first_stays_as_it_is() {
+fn a_stored_folder_takes_a_second_service_and_its_first_stays_as_it_is() {
     let data = data_with_ca_key();
     let digests = |host| read_json(&data, &format!("setup/{host}/bundle.json"))["digests"].take();
     let before = HOSTS.map(|(host, _)| digests(host));
@@ -84,7 +84,7 @@ fn a_released_folder_takes_a_second_service_and_its_first_stays_as_it_is() {
     for ((host, _), before) in HOSTS.into_iter().zip(before) {
         let after = digests(host);
         assert!(after["/etc/mandoline/services/chat/service.yaml"].is_string(), "{after}");
-        // The drop-ins name the user and the folder of its data. The released data lacks the
+        // The drop-ins name the user and the folder of its data. The stored data lacks the
         // private keys, so the files of credentials cannot be compared.
         let is_of_first = |path: &str| {
             ["counters", "/service.yaml", "/job.yaml"].iter().any(|part| path.contains(part))

@@ -1,7 +1,6 @@
-//! Updates a cluster of each released commit to today's build, one assigner after another, while
+//! Updates a cluster of the released version to today's build, one assigner after another, while
 //! callers continue. Tasks and proxies of both versions run all the time, under leaders of both
-//! versions. Then the cluster goes from one token to names, as `docs/security.md` says. The program
-//! of a commit is `$MANDOLINE_RELEASED/COMMIT/mandoline`.
+//! versions. Then the cluster goes from one token to names, as `docs/security.md` says.
 
 use std::path::Path;
 use std::process::{Command, Output};
@@ -10,16 +9,15 @@ use std::time::Duration;
 use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_lab::bench::processes::{Cluster, ClusterAccess, Process, ProxyOptions};
 use mandoline_tests::command::{assert_success, text};
-use mandoline_tests::paths::{program, released_program};
+use mandoline_tests::paths::{path_in, program, released_program, repository_path};
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 use serde_json::Value;
-use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-use super::agents::{AgentOptions, Server};
-use super::released;
-use crate::alarms::raised;
+use super::{assigners, restart_node, stop};
 use crate::callers::{Callers, assert_none};
+use crate::hooked_agents::{AgentOptions, Server};
+use crate::hooked_server::Hook;
 
 const TASKS: usize = 4;
 /// Number of keys.
@@ -49,8 +47,9 @@ async fn start_task(cluster: &mut Cluster, name: &str, kind: TaskKind, program: 
         let token = cluster.access.task_flags.join(" ");
         let options = AgentOptions {
             program,
-            is_gate: kind == TaskKind::Gate,
+            hook: (kind == TaskKind::Gate).then_some(Hook::OnlyPost),
             flags: &format!("--job kv --assigners {} {token}", assigners(cluster)),
+            store_url: None,
             log_folder: cluster.dir(),
         };
         let (agent, server) = options.start(name).await;
@@ -59,22 +58,9 @@ async fn start_task(cluster: &mut Cluster, name: &str, kind: TaskKind, program: 
     Task { name: name.to_owned(), kind, process, server }
 }
 
-/// Stops an assigner with SIGTERM, and restarts it with this program and its old data.
-pub(super) async fn restart_node(cluster: &mut Cluster, index: usize, program: &Path) {
-    let mut process = cluster.nodes[index].process.take().expect("it runs");
-    process.terminate().unwrap();
-    let ended = process.wait_ended(TEST_TIMEOUT).await.unwrap();
-    assert!(ended.success(), "{ended}: {}", process.log_tail());
-    program.clone_into(&mut cluster.program);
-    cluster.start_node(index).unwrap();
-    cluster.settled(TEST_TIMEOUT).await.unwrap();
-}
-
-/// Does the same with a task, and waits until all keys are served.
+/// Restarts a task with this program, and waits until all keys are served.
 async fn restart_task(cluster: &mut Cluster, task: &mut Task, program: &Path) {
-    task.process.terminate().unwrap();
-    let ended = task.process.wait_ended(TEST_TIMEOUT).await.unwrap();
-    assert!(ended.success(), "{ended}: {}", task.process.log_tail());
+    stop(&mut task.process).await;
     *task = start_task(cluster, &task.name, task.kind, program).await;
     cluster.served("kv", TASKS, TEST_TIMEOUT).await.unwrap();
 }
@@ -97,18 +83,10 @@ async fn fail_health_checks(cluster: &Cluster, tasks: &[Task]) {
     }
 }
 
-pub(super) fn assigners(cluster: &Cluster) -> String {
-    let clients: Vec<String> = cluster.nodes.iter().map(|node| node.client.to_string()).collect();
-    clients.join(",")
-}
-
 /// Runs an operator's command with this program. It must succeed.
 fn operate(program: &Path, cluster: &Cluster, words: &str) {
-    let token = match cluster.access.authorization {
-        Some(_) => format!(" --token-file {}", cluster.dir().join("operators").display()),
-        None => String::new(),
-    };
-    let output = run_command(program, &assigners(cluster), &format!("{words}{token}"));
+    let token = token_flags(cluster, "operators").join(" ");
+    let output = run_command(program, &assigners(cluster), &format!("{words} {token}"));
     assert!(output.status.success(), "{} {words}: {}", program.display(), text(&output.stderr));
 }
 
@@ -171,26 +149,8 @@ async fn name_callers(cluster: &mut Cluster) {
     assert!(all.any(|by| by.starts_with("[operators] ")), "{changes}");
 }
 
-async fn update_from(commit: &str, kind: TaskKind) {
-    // A released leader keeps a core busy, so two clusters at a time would starve each other.
-    static ONE_AT_A_TIME: Mutex<()> = Mutex::const_new(());
-    let _turn = ONE_AT_A_TIME.lock().await;
-    let old = released_program(commit);
-    let consistencies: &[_] = match kind {
-        TaskKind::Library => &[Consistency::Affinity, Consistency::Exclusive],
-        TaskKind::Agent => &[Consistency::Affinity],
-        TaskKind::Gate => &[Consistency::Exclusive],
-    };
-    for &consistency in consistencies {
-        println!("updating with a job of the kind {consistency:?}");
-        update(&old, consistency, kind, commit).await;
-    }
-}
-
-/// Updates a cluster of the binary `old`. Only later ones know documents, and limits for all
-/// proxies together.
-async fn update(old: &Path, consistency: Consistency, kind: TaskKind, commit: &str) {
-    let knows_documents = commit != "0e6fa17";
+async fn update(consistency: Consistency, kind: TaskKind) {
+    let old = &*released_program();
     let new = program();
     let spec = JobSpec {
         consistency,
@@ -199,9 +159,7 @@ async fn update(old: &Path, consistency: Consistency, kind: TaskKind, commit: &s
         ..JobSpec::new("kv".parse().unwrap())
     };
     let mut cluster = Cluster::describe(old, 3).unwrap();
-    if knows_documents {
-        share_token(&mut cluster);
-    }
+    share_token(&mut cluster);
     let mut cluster = cluster.start_nodes().await.unwrap();
     cluster.apply(&(&spec).into(), TEST_TIMEOUT).await.unwrap();
 
@@ -215,13 +173,9 @@ async fn update(old: &Path, consistency: Consistency, kind: TaskKind, commit: &s
     let mut proxies = vec![];
     for (name, program) in [("old-proxy", old), ("new-proxy", new)] {
         program.clone_into(&mut cluster.program);
-        let config = released("8fcb333/config/update.yaml").display().to_string();
-        let flags = match knows_documents {
-            true => {
-                [vec!["--config".to_owned(), config], token_flags(&cluster, "proxies")].concat()
-            }
-            false => vec![],
-        };
+        let config = path_in(&repository_path("tests/update"), "limits.yaml");
+        let flags =
+            [vec!["--config".to_owned(), config], token_flags(&cluster, "proxies")].concat();
         let options = ProxyOptions { flags, ..ProxyOptions::default() };
         proxies.push(cluster.start_proxy(name, options).await.unwrap());
     }
@@ -242,55 +196,40 @@ async fn update(old: &Path, consistency: Consistency, kind: TaskKind, commit: &s
         let by = [new, old][step % 2];
         operate(by, &cluster, "assignment freeze kv");
         operate(by, &cluster, "assignment unfreeze kv");
-        if knows_documents {
-            operate(by, &cluster, "config set a.yaml Cargo.toml");
-        } else if step == 3 {
-            // The leader could not read documents yet, so a new node refuses them.
-            let node = cluster.nodes[first].client.to_string();
-            let output = run_command(new, &node, "config set a.yaml Cargo.toml");
-            let stderr = text(&output.stderr);
-            assert!(stderr.contains("too old") && !output.status.success(), "{stderr}");
-            assert_eq!(raised(&node, "versions_differ")["node"], leader + 1);
-        }
+        operate(by, &cluster, "config set a.yaml Cargo.toml");
         restart_task(&mut cluster, &mut tasks[step % TASKS], by).await;
-    }
-    // Later agents report their health checks, so the leader has no reason to warn of them.
-    if kind != TaskKind::Library && commit == "a80eeecd" {
-        until("the leader to name an old agent", || {
-            let mut nodes = cluster.nodes.iter().flat_map(|node| &node.process);
-            nodes.any(|node| node.log().contains("update that agent")).then_some(())
-        });
     }
     fail_health_checks(&cluster, &tasks[..2]).await;
     operate(new, &cluster, "config set a.yaml Cargo.toml");
     for program in [old, new] {
-        let known = ["status", "job get kv", "assignment show kv", "moves kv", "pause list"];
-        let later =
-            ["config list", "job history kv", "audit", "explain --job kv --key 1", "hot kv"];
-        for command in known.into_iter().chain(later.into_iter().filter(|_| knows_documents)) {
+        for command in [
+            "status",
+            "job get kv",
+            "assignment show kv",
+            "moves kv",
+            "pause list",
+            "config list",
+            "job history kv",
+            "audit",
+            "explain --job kv --key 1",
+            "hot kv",
+        ] {
             operate(program, &cluster, command);
         }
     }
-    if knows_documents {
-        // Tasks of the old version know only the token that all share.
-        for task in [1, 3] {
-            restart_task(&mut cluster, &mut tasks[task], new).await;
-        }
-        name_callers(&mut cluster).await;
-        restart_task(&mut cluster, &mut tasks[0], new).await;
+    // These are the last tasks of the old version.
+    for task in [1, 3] {
+        restart_task(&mut cluster, &mut tasks[task], new).await;
     }
+    name_callers(&mut cluster).await;
+    restart_task(&mut cluster, &mut tasks[0], new).await;
+
     let updated = Instant::now();
     let keys = (0..KEYS).collect::<Vec<_>>();
     for (callers, version) in callers.into_iter().zip(["old", "new"]) {
         until("an answer for every key", || callers.answered(&keys, updated).then_some(()));
         let outcomes = callers.stop().await;
-        // The first two released proxies give up after half a second while a key moves.
-        let gives_up = version == "old" && ["0e6fa17", "8fcb333"].contains(&commit);
         let failed = outcomes.iter().filter(|outcome| !outcome.is_good());
-        let (excused, failed): (Vec<_>, Vec<_>) = failed.partition(|outcome| {
-            gives_up && outcome.response.as_ref().is_ok_and(|it| it.body.contains("key is moving"))
-        });
-        assert!(excused.len() * 1_000 <= outcomes.len(), "{excused:?}");
         assert_none(&format!("requests by the {version} proxy failed"), failed);
         if kind != TaskKind::Library {
             let refused =
@@ -301,55 +240,25 @@ async fn update(old: &Path, consistency: Consistency, kind: TaskKind, commit: &s
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the program of 8b30d465"]
-async fn callers_go_on_during_an_update_from_8b30d465() {
-    update_from("8b30d465", TaskKind::Library).await;
+#[ignore = "needs the released program"]
+async fn callers_of_an_affinity_job_go_on() {
+    update(Consistency::Affinity, TaskKind::Library).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the program of 8b30d465"]
-async fn agents_go_on_during_an_update_from_8b30d465() {
-    update_from("8b30d465", TaskKind::Agent).await;
+#[ignore = "needs the released program"]
+async fn callers_of_an_exclusive_job_go_on() {
+    update(Consistency::Exclusive, TaskKind::Library).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the program of 8b30d465"]
-async fn gates_go_on_during_an_update_from_8b30d465() {
-    update_from("8b30d465", TaskKind::Gate).await;
+#[ignore = "needs the released program"]
+async fn agents_go_on() {
+    update(Consistency::Affinity, TaskKind::Agent).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the program of a80eeecd"]
-async fn callers_go_on_during_an_update_from_a80eeecd() {
-    update_from("a80eeecd", TaskKind::Library).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the program of a80eeecd"]
-async fn agents_go_on_during_an_update_from_a80eeecd() {
-    update_from("a80eeecd", TaskKind::Agent).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the program of a80eeecd"]
-async fn gates_go_on_during_an_update_from_a80eeecd() {
-    update_from("a80eeecd", TaskKind::Gate).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the program of 45b1b9f7"]
-async fn callers_go_on_during_an_update_from_45b1b9f7() {
-    update_from("45b1b9f7", TaskKind::Library).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the program of 8fcb333"]
-async fn callers_go_on_during_an_update_from_8fcb333() {
-    update_from("8fcb333", TaskKind::Library).await;
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "needs the program of 0e6fa17"]
-async fn callers_go_on_during_an_update_from_0e6fa17() {
-    update_from("0e6fa17", TaskKind::Library).await;
+#[ignore = "needs the released program"]
+async fn gates_go_on() {
+    update(Consistency::Exclusive, TaskKind::Gate).await;
 }

@@ -1,1 +1,0 @@
-routes: [{no_such_field: 1}]

@@ -1,2 +1,0 @@
-name: kv
-band: 4%

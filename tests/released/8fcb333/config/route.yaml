@@ -1,2 +1,0 @@
-routes:
-  - {path: /carts/*, job: kv, key: path:1}

@@ -1,2 +1,0 @@
-name: web
-return_slices: true
