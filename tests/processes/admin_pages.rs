@@ -21,7 +21,7 @@ async fn a_gate_has_probes_and_metrics() {
     let options = AgentOptions {
         program: program(),
         hook: Some(Hook::Handlers),
-        flags: &format!("--job kv --carry --admin {admin} --assigners {assigner}"),
+        flags: &format!("--job kv --carry --idle-after 24h --admin {admin} --assigners {assigner}"),
         store_url: None,
         log_folder: node.data.path(),
     };

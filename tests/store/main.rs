@@ -5,4 +5,5 @@
 mod kit;
 mod statements;
 mod maps;
+mod stored_values;
 mod postgres;

@@ -3,6 +3,7 @@
 mod data_copy;
 mod early_data;
 mod packs;
+mod stores;
 mod setup;
 
 use std::io::{Read, Write};

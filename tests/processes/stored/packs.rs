@@ -42,7 +42,7 @@ struct Pack {
     owners: &'static [(&'static str, &'static str, &'static str)],
 }
 
-const PACKS: [Pack; 3] = [
+const PACKS: [Pack; 4] = [
     Pack {
         commit: "45b1b9f7",
         during_pause: "2026-12-29 02:00:00",
@@ -82,14 +82,39 @@ const PACKS: [Pack; 3] = [
         ],
         owners: &[("agents", "rooms", "rooms-0"), ("agents", "web", "web-0")],
     },
+    Pack {
+        commit: "faca4e13",
+        during_pause: "2027-01-04 22:10:00",
+        after_pause: "2027-01-04 23:10:00",
+        visible_jobs: &[
+            ("agents", "carts counters drafts notes pages rooms shop tenants web"),
+            ("cluster", ALL_JOBS_OF_FACA4E13),
+            ("operators", ALL_JOBS_OF_FACA4E13),
+        ],
+        generations: &[
+            ("kv", 5),
+            ("ledger", 3),
+            ("rooms", 3),
+            ("web", 11),
+            ("counters", 80),
+            ("pages", 7),
+            ("carts", 68),
+            ("notes", 69),
+        ],
+        owners: &[("agents", "rooms", "rooms-0"), ("agents", "web", "web-0")],
+    },
 ];
+const ALL_JOBS_OF_FACA4E13: &str =
+    "carts chat counters drafts full kv ledger notes pages rooms shop tenants web";
 
 /// The packs that also have a gate's headers, and a node that has founded a second cluster.
-const LATER_PACKS: [&str; 2] = ["a80eeecd", "8b30d465"];
+const LATER_PACKS: [&str; 3] = ["a80eeecd", "8b30d465", "faca4e13"];
+/// The packs whose log ends in the middle of a drain and of a reload.
+const PACKS_WITH_HAND_OFFS: [&str; 2] = ["8b30d465", "faca4e13"];
 const AFFINITY_JOBS: [&str; 3] = ["kv", "pages", "web"];
 
 // The ports in the stored files.
-const ASSIGNER: u16 = 35900;
+pub(super) const ASSIGNER: u16 = 35900;
 const PEER: u16 = 35901;
 const KV_0: u16 = 35950;
 const KV_1: u16 = 35951;
@@ -103,7 +128,7 @@ fn assigner_cases() -> impl Iterator<Item = (&'static str, bool)> {
 }
 
 /// Returns the assigner's data directory, or one that is restored from the snapshot.
-fn assigner_data(commit: &str, is_restored: bool) -> DataCopy {
+pub(super) fn assigner_data(commit: &str, is_restored: bool) -> DataCopy {
     let data = DataCopy::new(commit, &[ASSIGNER, PEER]);
     if is_restored {
         std::fs::remove_dir_all(data.path("a")).unwrap();
@@ -115,7 +140,7 @@ fn assigner_data(commit: &str, is_restored: bool) -> DataCopy {
 }
 
 /// Starts the assigner, and waits until it has recorded the restore or its new address.
-fn start_assigner(data: &DataCopy, is_restored: bool) -> Process {
+pub(super) fn start_assigner(data: &DataCopy, is_restored: bool) -> Process {
     let (flag, change) = match is_restored {
         true => ("--init", "restore the cluster from a snapshot"),
         false => ("", "change the address of node n1"),
@@ -216,21 +241,23 @@ fn task_rows(assignment: &Assignment) -> impl Iterator<Item = Value> {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unfinished_hand_offs_and_the_slices_of_an_absent_disk_are_kept() {
-    let data = assigner_data("8b30d465", false);
-    let node = start_raft_node(&data).await;
-    for job in ["counters", "tenants"] {
-        let shown = read_stored(&format!("8b30d465/{job}.json"));
-        let then: Value = serde_json::from_str(&shown).unwrap();
-        let name: JobName = job.parse().unwrap();
-        let slices = until("the node to apply its log", || {
-            let state = node.state();
-            let assignment = &state.jobs.get(&name)?.assignment;
-            let generation = assignment.generation.to_string();
-            (then["generation"] == generation).then(|| slice_rows(assignment))
-        });
-        assert_eq!(slices, then["slices"], "{job}");
+    for commit in PACKS_WITH_HAND_OFFS {
+        let data = assigner_data(commit, false);
+        let node = start_raft_node(&data).await;
+        for job in ["counters", "tenants"] {
+            let shown = read_stored(&format!("{commit}/{job}.json"));
+            let then: Value = serde_json::from_str(&shown).unwrap();
+            let name: JobName = job.parse().unwrap();
+            let slices = until("the node to apply its log", || {
+                let state = node.state();
+                let assignment = &state.jobs.get(&name)?.assignment;
+                let generation = assignment.generation.to_string();
+                (then["generation"] == generation).then(|| slice_rows(assignment))
+            });
+            assert_eq!(slices, then["slices"], "{commit}: {job}");
+        }
+        node.stop().await;
     }
-    node.stop().await;
 }
 
 /// Returns the slices as `assignment show -o json` has recorded them.
