@@ -22,7 +22,7 @@ metadata:
   name: assigner
   labels: {app: assigner, app.kubernetes.io/name: mandoline, app.kubernetes.io/instance: mandoline}
   # By this, `helm upgrade` knows whether it would replace the pods.
-  annotations: {checksum/pods: '7074a241c49568c4dc17a0dc7218609f482e593f99306f6e9d90ee4cef9cde21'}
+  annotations: {checksum/pods: '90acc97529184f0aaf46965fcfae851cf1fb515c0c8c160d8045b41c5772e93d'}
 spec:
   serviceName: assigner
   replicas: 3
