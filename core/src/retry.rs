@@ -1,7 +1,7 @@
 //! Whether a request is sent again after a failed attempt, and what it waits for first.
 //!
 //! If no task has acted on a request, it may always be sent again. If a task got the request and
-//! gave no response, it is sent again only if it is idempotent (RFC 9110, 9.2.2), and only once.
+//! gave no response, it is sent again only if it is idempotent ([`Idempotence`]), and only once.
 //! The request may be what crashes its task, so it must not go from one task to the next.
 //!
 //! The proxy and the library both follow this policy, each with its own pauses and timeouts.
@@ -11,6 +11,42 @@ use std::cmp::Ordering;
 
 use crate::generation::Generation;
 use crate::task::SessionId;
+
+/// In which jobs a request may take effect twice.
+///
+/// HTTP calls PUT and DELETE idempotent (RFC 9110, 9.2.2), but that holds only if nobody else
+/// writes between the two attempts. In an exclusive job the first attempt's change can outlive its
+/// task, and another client may have seen it and written after it. A second attempt would then undo
+/// an acknowledged write. So there only reads are idempotent, unless the user declares more.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Idempotence {
+    /// The request only reads, or the user has declared it idempotent.
+    Always,
+    /// The request may run twice in an affinity job or a pool, which promise no order of writes.
+    UnlessExclusive,
+    /// The request must not run twice.
+    Never,
+}
+
+impl Idempotence {
+    /// Classifies a request by its HTTP method.
+    pub fn of_method(method: &str) -> Self {
+        match method {
+            "GET" | "HEAD" | "OPTIONS" => Self::Always,
+            "PUT" | "DELETE" | "TRACE" | "QUERY" => Self::UnlessExclusive,
+            _ => Self::Never,
+        }
+    }
+
+    /// Returns true if the request is idempotent in a job of this kind.
+    pub const fn holds(self, is_exclusive: bool) -> bool {
+        match self {
+            Self::Always => true,
+            Self::UnlessExclusive => !is_exclusive,
+            Self::Never => false,
+        }
+    }
+}
 
 /// The retry policy, with the state of one request.
 #[derive(Clone, Copy, Debug, Default)]
@@ -141,6 +177,17 @@ mod tests {
     #[test]
     fn a_request_that_may_have_had_an_effect_is_not_repeated() {
         check(&[(Unreached, Some(LiveOwner)), (Broken { task: A, is_idempotent: false }, None)]);
+    }
+
+    #[test]
+    fn in_an_exclusive_job_only_reads_are_idempotent() {
+        let idempotent = |is_exclusive| {
+            let methods = "GET HEAD OPTIONS PUT DELETE TRACE QUERY POST PATCH CONNECT MOVE get";
+            let holds = |method: &&str| Idempotence::of_method(method).holds(is_exclusive);
+            methods.split(' ').filter(holds).collect::<Vec<_>>().join(" ")
+        };
+        assert_eq!(idempotent(true), "GET HEAD OPTIONS");
+        assert_eq!(idempotent(false), "GET HEAD OPTIONS PUT DELETE TRACE QUERY");
     }
 
     #[test]

@@ -169,6 +169,9 @@ impl<'a> Attempts<'a> {
 
     /// Records that the connection broke after the task may have got the request. Returns false if
     /// the request must not be sent again: it is not idempotent, or has broken off before.
+    ///
+    /// In an [exclusive job](Target::is_exclusive), a write that sets or deletes a value is not
+    /// idempotent, because another client may write between the two attempts.
     #[must_use]
     pub fn broke_off(&mut self, is_idempotent: bool) -> bool {
         let Some(task) = self.last_task else { return is_idempotent };

@@ -336,6 +336,12 @@ impl<H: Deref<Target = Snapshot>> Target<H> {
         self.snapshot.assignment.slices.value_at(self.snapshot.index_of(self.key))
     }
 
+    /// Returns true if the job is exclusive. There, do not send a write again that the task may
+    /// have got, not even a PUT: it could undo another client's later write.
+    pub fn is_exclusive(&self) -> bool {
+        self.snapshot.assignment.is_exclusive()
+    }
+
     /// Returns true if the owner is releasing the slice. No task accepts new work on it then.
     pub fn is_releasing(&self) -> bool {
         self.snapshot.is_any_releasing && self.assigned().is_releasing()

@@ -3,7 +3,9 @@
 //!
 //! A request is sent again only if no task has acted on it: a task refused it ([`Rejection`]), or
 //! none was reached. A request that broke off may have had an effect. It is sent again only if it
-//! is idempotent: by its method (RFC 9110, 9.2.2), or by [`Idempotent`] in its extensions.
+//! is idempotent: by its method, or by [`Idempotent`] in its extensions. GET, HEAD and OPTIONS are
+//! idempotent in any job. PUT and DELETE are not in an exclusive job, because their second attempt
+//! could undo a write that another client has made after the first.
 //!
 //! Only retries of this last kind need the retry budget, since the others caused no work. An
 //! unreachable task is tried again after growing pauses. Every retry needs the body, of which the
@@ -49,7 +51,7 @@ type RouteFuture<T, E> = Pin<Box<dyn Future<Output = Result<T, E>> + Send>>;
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The mark of an idempotent request, in its extensions. Such a request may be sent again after it
-/// broke off.
+/// broke off, even if its first attempt took effect and other clients have written since.
 #[derive(Clone, Copy, Debug)]
 pub struct Idempotent;
 
@@ -180,11 +182,12 @@ impl Routing {
             last_error = None;
             let next = self.destination(&target, failed_task.take());
             let generation = target.generation();
+            let is_idempotent = routed.idempotence().holds(target.is_exclusive());
             drop(target);
             let (session, response) = match next {
                 Destination::Task(task) => {
                     attempts.send_to(task.to.session);
-                    (Some(task.to.session), routed.send_to_task(task).await)
+                    (Some(task.to.session), routed.send_to_task(task, is_idempotent).await)
                 }
                 Destination::Region(region) => {
                     (None, routed.send_to_gateway(&region, generation).await)
@@ -203,9 +206,9 @@ impl Routing {
                     (error, true)
                 }
                 Err(SendError::BrokeOff(error)) => {
-                    (error, attempts.broke_off(routed.is_idempotent()) && budget.withdraw())
+                    (error, attempts.broke_off(is_idempotent) && budget.withdraw())
                 }
-                Err(SendError::Lost(error)) => (error, attempts.lost(routed.is_idempotent())),
+                Err(SendError::Lost(error)) => (error, attempts.lost(is_idempotent)),
             };
             if !may_retry {
                 return Err(error);
@@ -244,6 +247,9 @@ impl Routing {
 /// only a path. The client should use TCP keep-alive, because a dead idle connection counts as a
 /// break. Put a [`StallLayer`](crate::http::stall::StallLayer) around the client, or a task that
 /// freezes in the middle of a body blocks its reader for ever.
+///
+/// The client must neither retry nor follow redirects by itself. A failed connection in such a
+/// second step would look as if no task had got the request, and the layer would repeat a write.
 ///
 /// ```no_run
 /// use std::time::Duration;

@@ -15,6 +15,7 @@ use http_body::Body;
 use hyper_util::client::legacy;
 use mandoline_core::generation::Generation;
 use mandoline_core::key_hash::SliceKey;
+use mandoline_core::retry::Idempotence;
 use mandoline_core::task::Address;
 use tokio::time::sleep;
 use tower::{Service, ServiceExt};
@@ -66,7 +67,11 @@ where
 {
     /// Sends the request to a task.
     // Takes `&mut`, because the client need not be `Sync`.
-    pub(super) async fn send_to_task(&mut self, task: NextTask) -> Result<Response<R>, SendError> {
+    pub(super) async fn send_to_task(
+        &mut self,
+        task: NextTask,
+        is_idempotent: bool,
+    ) -> Result<Response<R>, SendError> {
         let NextTask { to, mut call, receipt, is_spilled } = task;
         let request = self.task_request(&to, is_spilled)?;
         if let (Some(call), Some(limit)) = (&mut call, grpc_timeout::of(&self.head.headers)) {
@@ -79,7 +84,7 @@ where
             biased;
             result = &mut sending => result,
             () = wait_until_gone(self.routing.clerk(), &to) => {
-                if self.is_idempotent() && self.body.rewind() {
+                if is_idempotent && self.body.rewind() {
                     let source = "the task was declared lost before it answered".into();
                     return Err(SendError::Lost(RouteError::Task { address: to.address, source }));
                 }
@@ -103,7 +108,7 @@ where
                     call.finish(verdict(&response));
                 }
 
-                if is_broken(&response) && self.is_idempotent() && self.body.rewind() {
+                if is_broken(&response) && is_idempotent && self.body.rewind() {
                     let source = "the server behind its gate broke off".into();
                     return Err(SendError::BrokeOff(RouteError::Task {
                         address: to.address,
@@ -209,10 +214,13 @@ where
         if self.body.rewind() { Some(refusal) } else { None }
     }
 
-    /// Returns true if the request is idempotent.
-    pub(super) fn is_idempotent(&self) -> bool {
+    /// Returns in which jobs the request may take effect twice.
+    pub(super) fn idempotence(&self) -> Idempotence {
         let Parts { method, extensions, .. } = &self.head;
-        method.is_idempotent() || extensions.get::<Idempotent>().is_some()
+        match extensions.get::<Idempotent>() {
+            Some(Idempotent) => Idempotence::Always,
+            None => Idempotence::of_method(method.as_str()),
+        }
     }
 
     /// Classifies an error. It is final if the body cannot be rewound.

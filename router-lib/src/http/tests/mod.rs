@@ -5,6 +5,7 @@ mod bad_input;
 mod regions;
 mod kit;
 mod losses;
+mod repeated_writes;
 mod layers;
 mod choices;
 mod stubs;
