@@ -187,7 +187,7 @@ async fn tokens_and_certificates_are_replaced_and_nothing_fails() {
     };
     let _tasks = ["owners-0", "owners-1", "visits-0", "visits-1"].map(start_task);
     let routes = PathBuf::from(machines.file("proxy", "proxy.yaml"));
-    let both = "routes:\n  - {job: visits, key: 'path:1'}\n  - {job: owners, key: 'path:1', methods: [PUT]}\n";
+    let both = "routes:\n  - {job: visits, key: 'path:1'}\n  - {job: owners, key: 'path:1', methods: [PUT], idempotent_methods: [PUT]}\n";
     fs::write(&routes, both).unwrap();
     let args = ["proxy", "--config", routes.to_str().unwrap(), "--assigners", &assigners];
     let more = ["--listen", &at(6), "--admin", &at(7), "--workers", "1"];

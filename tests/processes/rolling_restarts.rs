@@ -48,7 +48,7 @@ async fn check(spec: &JobSpec) {
     let mut tasks: Vec<TaskProcess> =
         (0..TASKS).map(|index| cluster.start_task(&format!("kv-{index}")).unwrap()).collect();
     cluster.served("kv", TASKS, TEST_TIMEOUT).await.unwrap();
-    let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await.unwrap();
+    let proxy = cluster.start_proxy("proxy", ProxyOptions::repeating_puts()).await.unwrap();
     let callers = Callers::start(proxy.address, KEYS);
     until_all_carry(&cluster, "all to carry something").await;
     for (index, task) in tasks.iter_mut().enumerate() {

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+use http::Method;
 use mandoline::http::key::KeyFrom;
+use mandoline_config_values::text::Text;
 use mandoline_config_values::units::{ByteSize, HumanDuration};
 use mandoline_core::name::JobName;
 use mandoline_upstream::session_cookie::SessionCookie;
@@ -69,6 +71,10 @@ pub struct RouteOptions {
     /// Whether the tasks are model servers. By default they are if `key` contains `llm-session` or
     /// `conversation`.
     pub llm: Option<bool>,
+    /// Further methods whose requests the proxy may send again after a task may have carried them
+    /// out. Name only writes that do no harm if they run again after other clients' writes.
+    #[cfg_attr(test, schemars(with = "Vec<String>"))]
+    pub idempotent_methods: Vec<Text<Method>>,
     /// Overrides the `protocol` of the job or pool.
     pub protocol: Option<UpstreamProtocol>,
     /// Overrides `timeouts.response`. On routes to model servers the default is at least 10m.
@@ -97,6 +103,12 @@ impl RouteOptions {
     /// Returns the protocols that a client may switch to.
     pub(crate) fn upgrades(&self) -> &[Upgrade] {
         self.upgrades.as_deref().unwrap_or(&DEFAULT_UPGRADES)
+    }
+
+    /// Returns true if `idempotent_methods` names this method, in upper or lower case.
+    pub(crate) fn declares_idempotent(&self, method: &Method) -> bool {
+        let mut declared = self.idempotent_methods.iter();
+        declared.any(|Text(declared)| declared.as_str().eq_ignore_ascii_case(method.as_str()))
     }
 }
 

@@ -178,6 +178,8 @@ impl ProxySettings {
             let to = RouteDestination::Job { job, key };
             let mut route = RouteConfig { name, ..RouteConfig::new(Match::default(), to) };
             route.options.new_key = self.args.new_key.unwrap_or_default();
+            route.options.idempotent_methods =
+                self.args.idempotent_methods.clone().unwrap_or_default();
             return Ok(vec![route]);
         };
         let mut configs: Vec<RouteConfig> = Vec::with_capacity(routes.len());

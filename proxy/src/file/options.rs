@@ -6,6 +6,7 @@ use std::num::NonZeroUsize;
 use std::path::PathBuf;
 
 use clap::Args;
+use http::Method;
 use mandoline::gateways::{Gateway, Region};
 use mandoline::http::key::KeyFrom;
 use mandoline_cli_support::access_args::AccessArgs;
@@ -72,6 +73,16 @@ pub struct ProxyArgs {
     #[arg(long, env = "MANDOLINE_NEW_KEY", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
     #[cfg_attr(test, schemars(extend("default" = false)))]
     pub new_key: Option<bool>,
+    /// Further methods whose requests may be sent again after a task may have carried them out,
+    /// such as PUT in an exclusive job; with `routes`, set it there [default: none]
+    #[arg(
+        long,
+        env = "MANDOLINE_IDEMPOTENT_METHODS",
+        value_name = "METHOD,..",
+        value_delimiter = ','
+    )]
+    #[cfg_attr(test, schemars(with = "Option<Vec<String>>"))]
+    pub idempotent_methods: Option<Vec<Text<Method>>>,
     /// Addresses of the assigners, or of distributors [default: 127.0.0.1:7400]
     #[arg(long, env = "MANDOLINE_ASSIGNERS", value_name = "HOST:PORT,..", value_delimiter = ',')]
     #[cfg_attr(test, schemars(extend("default" = ["127.0.0.1:7400"])))]

@@ -81,7 +81,7 @@ impl ProxyFile {
                 args, from_file;
                 listen, admin, job, key, new_key, assigners, watch_peers, watch_listen, region, gateways, cache, workers,
                 hold_wait, hold_requests, hold_bytes, zone, max_staleness, llm_alone, id, handover, cache_dir,
-                ready_listen,
+                ready_listen, idempotent_methods,
             );
             args.access.overlay(from_file.access);
             args.sections = from_file.sections;
@@ -270,7 +270,7 @@ impl ProxySettings {
 
 /// Refuses settings that contradict each other about the listeners or the routes.
 fn check_conflicts(args: &ProxyArgs) -> Result<(), UserError> {
-    let ProxyArgs { job, key, new_key, cache, listen, sections, .. } = args;
+    let ProxyArgs { job, key, new_key, idempotent_methods, cache, listen, sections, .. } = args;
     if listen.is_some() && sections.listeners.is_some() {
         return Err(UserError::new("both listen and listeners are given")
             .try_this("move the address to listeners"));
@@ -278,6 +278,10 @@ fn check_conflicts(args: &ProxyArgs) -> Result<(), UserError> {
     if *new_key == Some(true) && sections.routes.is_some() {
         return Err(UserError::new("both routes and new_key are given")
             .try_this("set `new_key: true` in the route for the requests that create something"));
+    }
+    if idempotent_methods.is_some() && sections.routes.is_some() {
+        return Err(UserError::new("both routes and idempotent_methods are given")
+            .try_this("set `idempotent_methods` in the routes whose requests may run twice"));
     }
     let single = [("job", job.is_some()), ("key", key.is_some()), ("cache", cache.is_some())];
     match (&sections.routes, single.iter().find(|(_, given)| *given)) {

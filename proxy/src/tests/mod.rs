@@ -14,6 +14,7 @@ mod bodies;
 mod cut_responses;
 mod lost_owners;
 mod retries;
+mod repeated_writes;
 mod headers;
 mod web_apps;
 mod held_during_moves;

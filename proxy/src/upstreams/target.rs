@@ -56,6 +56,8 @@ pub(crate) struct RequestTarget {
     /// True if the task is releasing the key's slice, so asking it is useless. For another region
     /// its gateway checks this.
     pub(crate) is_releasing: bool,
+    /// True if the job was exclusive by that assignment.
+    pub(crate) is_exclusive: bool,
 }
 
 /// The next hop of a request.
@@ -200,6 +202,7 @@ impl OwnerLookup {
             Some(gateways) => gateways.way_of(found, failed),
         };
         let generation = found.generation();
+        let is_exclusive = found.is_exclusive();
         match way {
             RegionRoute::Straight(task) => {
                 // With several replicas, one in this region may replace the found task.
@@ -212,6 +215,7 @@ impl OwnerLookup {
                     call: RefCell::new(is_found_task.then(|| found.begin())),
                     is_spilled: is_found_task && found.is_spilled(),
                     is_releasing: found.is_releasing(),
+                    is_exclusive,
                 }
             }
             RegionRoute::Gateway(region) => RequestTarget {
@@ -222,6 +226,7 @@ impl OwnerLookup {
                 call: RefCell::default(),
                 is_spilled: false,
                 is_releasing: false,
+                is_exclusive,
             },
         }
     }

@@ -44,6 +44,8 @@ pub(super) const GOOD: &[&str] = &[
     "{routes: [{job: kv, session_cookie: cart; Max-Age=60}]}",
     "{routes: [{job: kv, new_key: true}]}",
     "{new_key: true}",
+    "{routes: [{job: kv, idempotent_methods: [PUT, DELETE]}]}",
+    "{idempotent_methods: [PUT]}",
     "{auth: {a: {jwt: {keys: keys.json}, from: 'cookie:s'}, b: {api_keys: partners.keys}}, routes: [{job: kv, auth: [a, b, anonymous]}]}",
     "{auth: {a: {jwt: {keys: keys.json, subject: client_id}}}}",
     "{auth: {a: {service: {url: 'grpc://127.0.0.1:9', timeout: 2s}}}}",
@@ -286,6 +288,7 @@ pub(super) const FAULTS: &[(&str, &str)] = &[
         "proxy.yaml:4:16: remove: host is set by the proxy itself",
     ),
     ("job: kv\nroutes:\n  - {job: kv}\n", "both routes and job are given"),
+    ("idempotent_methods: [PUT]\nroutes:\n  - {job: kv}\n", "both routes and idempotent_methods"),
     ("gateways: ['us=gw:80']\n", "gateway us=gw:80 needs the region that this proxy is in"),
     (
         "access_log:\n  to: stdout\n  format: '{client} {staus}'\n",

@@ -128,7 +128,7 @@ impl WarmCache {
         cluster.apply(&(&spec).into(), WITHIN).await?;
         let tasks = cluster.start_tasks(args.tasks.into())?;
         cluster.served("kv", tasks.len(), WITHIN).await?;
-        let proxy = cluster.start_proxy("proxy", ProxyOptions::default()).await?;
+        let proxy = cluster.start_proxy("proxy", ProxyOptions::repeating_puts()).await?;
         let workload = format!("zipf:0.99,keys={}", args.keys).parse()?;
         let load =
             DriverLoad::Generated { workload, seed: 1, rate: args.rate.to_string().parse()? };

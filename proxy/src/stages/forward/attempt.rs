@@ -101,7 +101,7 @@ pub(crate) async fn exchange(
             Ok(response) if is_broken(&response) && upstream.is_gate() => {
                 debug!("Server behind a gate broke off");
                 worker.pool.give_back_unread(response.into_body(), checkout);
-                if forwarded.has_broken.replace(true) || !forwarded.is_idempotent() {
+                if forwarded.has_broken.replace(true) || !forwarded.is_idempotent(target) {
                     return Err(AttemptError::Broken);
                 }
                 continue;
@@ -148,7 +148,10 @@ pub(crate) async fn exchange(
             (Fate::Unknown, is_reused) => {
                 // The task may have closed an idle connection just as it was used, so try a new
                 // one.
-                if forwarded.has_broken.replace(true) || !is_reused || !forwarded.is_idempotent() {
+                if forwarded.has_broken.replace(true)
+                    || !is_reused
+                    || !forwarded.is_idempotent(target)
+                {
                     return Err(AttemptError::Broken);
                 }
             }

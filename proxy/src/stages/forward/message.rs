@@ -14,6 +14,7 @@ use mandoline::http::rejection::Rejection;
 use mandoline::slicelet::COST_MAX_UNITS;
 use mandoline::{Utilisation, retry};
 use mandoline_core::key_hash::SliceKey;
+use mandoline_core::retry::Idempotence;
 use mandoline_upstream::request_head::is_host;
 use tokio::time::Instant;
 
@@ -64,9 +65,18 @@ impl ForwardedRequest<'_> {
         self.admitted.route.key().is_some()
     }
 
-    /// Returns true if sending the request twice does no harm.
-    pub(crate) fn is_idempotent(&self) -> bool {
-        self.is_inference || self.head.method.is_idempotent()
+    /// Returns true if the request may be sent again although `target` may have carried it out.
+    pub(crate) fn is_idempotent(&self, target: &RequestTarget) -> bool {
+        let method = &self.head.method;
+        let idempotence = if self.admitted.route.options().declares_idempotent(method) {
+            Idempotence::Always
+        } else if self.is_inference {
+            // A model server has only a cache, but an exclusive task may keep the conversation.
+            Idempotence::UnlessExclusive
+        } else {
+            Idempotence::of_method(method.as_str())
+        };
+        idempotence.holds(target.is_exclusive)
     }
 
     /// Returns the protocol that the connection is to be switched to, if any.

@@ -54,7 +54,7 @@ impl OwnerSearch<'_> {
     ) -> Result<RequestTarget, ProxyError> {
         let request = self.request;
         let ForwardedRequest { worker, admitted, key, body, .. } = request;
-        let is_idempotent = request.is_idempotent();
+        let is_idempotent = request.is_idempotent(target);
         let owners = &admitted.job.owners;
         let Some(failure) = error.failure() else { return Err(error.refusal(is_idempotent)) };
         let next = match retries.next(&FailedAttempt {
@@ -317,7 +317,7 @@ impl OwnerSearch<'_> {
             () = queue.departures.task_gone(target.session(), target.generation) => {}
         }
 
-        let retries = retries.after_loss(target.session(), request.is_idempotent());
+        let retries = retries.after_loss(target.session(), request.is_idempotent(target));
         let Some(retries) = retries.filter(|_| request.body.is_replayable()) else {
             // In an exclusive job its connection ends soon: see `ConnectionPool::cuts`.
             let outcome = pending_attempt.await;

@@ -214,7 +214,7 @@ fn job() -> JobName {
     "kv".parse().unwrap()
 }
 
-fn exclusive_assignment(number: u64, session: u64, address: SocketAddr) -> Assignment {
+pub(crate) fn exclusive_assignment(number: u64, session: u64, address: SocketAddr) -> Assignment {
     let mut assignment = build_assignment(number, &[(0, session, address)]);
     let owner = Replica { session: SessionId(session), since: assignment.generation };
     let replicas = Replicas::Owner(Some(owner));

@@ -9,7 +9,7 @@ mod client;
 mod backend;
 mod proxy;
 
-pub(super) use assignments::{Owners, build_assignment, generation};
+pub(super) use assignments::{Owners, build_assignment, exclusive_assignment, generation};
 pub(super) use backend::{Backend, Body, show, status, text};
 pub(super) use client::{RawConnection, talk};
 pub(super) use proxy::{Fixture, Setup, SetupChange, config, debug, key_at};

@@ -416,6 +416,14 @@ pub struct ProxyOptions {
     pub flags: Vec<String>,
 }
 
+impl ProxyOptions {
+    /// Returns the options for callers that always write the same value to a key. Their PUTs may
+    /// run twice even in an exclusive job, so none fails when a task closes its connections.
+    pub fn repeating_puts() -> Self {
+        Self { flags: split_args("--idempotent-methods PUT"), ..Self::default() }
+    }
+}
+
 /// The leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeadingNode {
