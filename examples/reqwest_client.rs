@@ -16,6 +16,7 @@ use mandoline::Clerk;
 use mandoline::http::key::KeyFrom;
 use mandoline::http::replay::{BoxError, ReplayBody};
 use mandoline::http::route::RouteLayer;
+use reqwest::redirect::Policy;
 use reqwest::{Body, Client, RequestBuilder, Response};
 use tower::util::BoxCloneSyncService;
 use tower::{Layer, ServiceExt, service_fn};
@@ -75,7 +76,10 @@ async fn main() -> Result<(), BoxError> {
 async fn connect(assigners: &str) -> Result<Sharded, BoxError> {
     let clerk = Clerk::builder("kv").sources(assigners.split(',')).start()?;
     clerk.ready().await;
-    Ok(Sharded::new(Client::new(), clerk, KeyFrom::path(1)))
+    // If reqwest followed a redirect and could not connect, routing would take the request for
+    // unsent, and repeat a write that has taken effect.
+    let plain = Client::builder().redirect(Policy::none()).build()?;
+    Ok(Sharded::new(plain, clerk, KeyFrom::path(1)))
 }
 
 fn url(key: &str) -> String {

@@ -44,13 +44,18 @@ class Client:
         self.connection = HTTPConnection("127.0.0.1", port, timeout=DEADLINE)
 
     def ask(
-        self, key: bytes | None, headers: dict[str, str] | None = None, path: str = "/", body: bytes | None = None
+        self,
+        key: bytes | None,
+        headers: dict[str, str] | None = None,
+        path: str = "/",
+        body: bytes | None = None,
+        method: str | None = None,
     ) -> Answer:
         sent: dict[str, str | bytes] = {**(headers or {})}
         if key is not None:
             sent["x-user"] = key
         try:
-            self.connection.request("POST" if body else "GET", path, body, sent)
+            self.connection.request(method or ("POST" if body else "GET"), path, body, sent)
             response = self.connection.getresponse()
             return Answer(response.status, response.read().decode(errors="replace").strip())
         except (OSError, HTTPException) as error:
