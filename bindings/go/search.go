@@ -22,12 +22,13 @@ const (
 const pauseAfterBreak = 80 * time.Millisecond
 
 type search struct {
-	clerk    *Clerk
-	key      SliceKey
-	deadline time.Time
-	pause    time.Duration
-	asked    *Task      // the task of the last attempt
-	askedBy  Generation // the generation that chose it
+	clerk       *Clerk
+	key         SliceKey
+	deadline    time.Time
+	pause       time.Duration
+	asked       *Task      // the task of the last attempt
+	askedBy     Generation // the generation that chose it
+	isExclusive bool       // whether the job was exclusive in that generation
 }
 
 func newSearch(clerk *Clerk, key SliceKey, timeout time.Duration) *search {
@@ -41,7 +42,7 @@ func (s *search) next() (*Task, error) {
 	if current.generation.after(s.askedBy) {
 		s.pause = pauseFirst
 	}
-	s.asked, s.askedBy = task, current.generation
+	s.asked, s.askedBy, s.isExclusive = task, current.generation, current.exclusive
 	return task, err
 }
 

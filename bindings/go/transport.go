@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"net/http/httptrace"
 	"slices"
+	"strings"
 	"sync/atomic"
 	"time"
 )
@@ -45,9 +46,12 @@ var defaultBase = &http.Transport{
 //
 // If a task refuses the request or is unreachable, the transport sends the request again, to the
 // key's next owner. If a request breaks off, or its task is lost before it answers, the request may
-// have had an effect. It is then sent again only if it is idempotent: by its method, or by an
-// Idempotency-Key header, as in [http.Transport]. After the second such failure the transport gives
-// up, because the request may be what crashes its tasks.
+// have had an effect. It is then sent again only if it is idempotent. After the second such failure
+// the transport gives up, because the request may be what crashes its tasks.
+//
+// GET, HEAD and OPTIONS are idempotent in any job. PUT, DELETE, TRACE and requests with an
+// Idempotency-Key header are idempotent only in an affinity job. In an exclusive job, their second
+// attempt could undo a write that another client has made after the first.
 //
 // A request with a body is sent again only if it has GetBody. [http.NewRequest] sets that for
 // bodies in memory.
@@ -61,6 +65,9 @@ type Transport struct {
 	// Timeout limits the search for a task that accepts a request. Zero means DefaultTimeout. It does
 	// not limit the wait for that task's answer: use the request's context or [http.Client.Timeout].
 	Timeout time.Duration
+	// Idempotent declares further requests idempotent, in any job. Return true only if a request does
+	// no harm when it runs again after other clients' writes. It may be nil.
+	Idempotent func(*http.Request) bool
 	// Base sends the requests. The default keeps many connections to each task, and uses no proxy. For
 	// TLS, use https URLs; the certificate must fit the task's address, or the ServerName of Base's
 	// TLS configuration.
@@ -87,7 +94,8 @@ func (t *Transport) RoundTrip(request *http.Request) (*http.Response, error) {
 	for {
 		task, failure := search.next()
 		if failure == nil {
-			response, err := t.attempt(request, body, task)
+			isIdempotent := t.isIdempotent(request, search.isExclusive)
+			response, err := t.attempt(request, body, task, isIdempotent)
 			if err == nil {
 				return response, nil
 			}
@@ -98,7 +106,7 @@ func (t *Transport) RoundTrip(request *http.Request) (*http.Response, error) {
 				brokenAt = append(brokenAt, *task)
 				search.brokeOff()
 			}
-			if len(brokenAt) == breaksMax || !t.mayRetry(request, err) {
+			if len(brokenAt) == breaksMax || !t.mayRetry(request, err, isIdempotent) {
 				return nil, failure
 			}
 			// Two idle connections broke, so all may be dead. A wrapped error means that none is left.
@@ -121,7 +129,7 @@ func (t *Transport) CloseIdleConnections() {
 
 // attempt sends the request to one task. A refusal is an error, unless the request cannot be sent
 // again.
-func (t *Transport) attempt(request *http.Request, body *requestBody, task *Task) (*http.Response, error) {
+func (t *Transport) attempt(request *http.Request, body *requestBody, task *Task, isIdempotent bool) (*http.Response, error) {
 	out := request.Clone(request.Context())
 	out.Host = cmp.Or(request.Host, request.URL.Host)
 	out.URL.Scheme, out.URL.Host = cmp.Or(request.URL.Scheme, "http"), task.Address
@@ -129,8 +137,11 @@ func (t *Transport) attempt(request *http.Request, body *requestBody, task *Task
 	if out.Body, err = body.open(); err != nil {
 		return nil, err
 	}
+	if !isIdempotent {
+		hideIdempotencyKeys(out.Header)
+	}
 	var response *http.Response
-	if isIdempotent(request) && isReplayable(request) {
+	if isIdempotent && isReplayable(request) {
 		response, err = t.sendUnlessLost(out, task)
 	} else {
 		response, err = t.base().RoundTrip(out)
@@ -209,7 +220,7 @@ func (t *Transport) sendTraced(request *http.Request, cancel context.CancelFunc)
 	return response, err
 }
 
-func (t *Transport) mayRetry(request *http.Request, err error) bool {
+func (t *Transport) mayRetry(request *http.Request, err error, isIdempotent bool) bool {
 	if request.Context().Err() != nil || !isReplayable(request) {
 		return false
 	}
@@ -217,7 +228,23 @@ func (t *Transport) mayRetry(request *http.Request, err error) bool {
 	if isUnreached(err) || errors.As(err, &refused) || errors.Is(err, errLost) {
 		return true
 	}
-	return isIdempotent(request) && t.budget.withdraw()
+	return isIdempotent && t.budget.withdraw()
+}
+
+// isIdempotent reports whether the request may take effect twice. In an affinity job it follows
+// RFC 9110, 9.2.2, and net/http's convention for other methods.
+func (t *Transport) isIdempotent(request *http.Request, isExclusive bool) bool {
+	if t.Idempotent != nil && t.Idempotent(request) {
+		return true
+	}
+	switch request.Method {
+	case "", http.MethodGet, http.MethodHead, http.MethodOptions:
+		return true
+	case http.MethodPut, http.MethodDelete, http.MethodTrace:
+		return !isExclusive
+	}
+	_, hasKey := request.Header["Idempotency-Key"]
+	return hasKey && !isExclusive
 }
 
 func (t *Transport) base() http.RoundTripper {
@@ -238,14 +265,16 @@ func isUnreached(err error) bool {
 	return errors.As(err, &network) && network.Op == "dial"
 }
 
-// isIdempotent follows RFC 9110, 9.2.2, and net/http's convention for other methods.
-func isIdempotent(request *http.Request) bool {
-	switch request.Method {
-	case "", http.MethodGet, http.MethodHead, http.MethodOptions, http.MethodTrace, http.MethodPut, http.MethodDelete:
-		return true
+// hideIdempotencyKeys keeps [http.Transport] from repeating a request by itself when a reused
+// connection breaks. That transport looks only for the canonical spelling of these headers, while
+// servers accept any.
+func hideIdempotencyKeys(header http.Header) {
+	for _, name := range []string{"Idempotency-Key", "X-Idempotency-Key"} {
+		if values, has := header[name]; has {
+			delete(header, name)
+			header[strings.ToLower(name)] = values
+		}
 	}
-	_, marked := request.Header["Idempotency-Key"]
-	return marked
 }
 
 func closeIdleConnections(transport http.RoundTripper) {

@@ -156,6 +156,56 @@ func TestOnlySafeRequestsAreSentAgain(t *testing.T) {
 	}
 }
 
+func TestAnExclusiveJobGetsAWriteAgainOnlyIfTheUserAllowsIt(t *testing.T) {
+	for _, c := range []struct {
+		method, header string
+		isAllowed      bool
+		runs           int32
+	}{
+		{"GET", "X-Other", false, 2},
+		{"PUT", "X-Other", false, 1},
+		{"DELETE", "X-Other", false, 1},
+		{"PUT", "Idempotency-Key", false, 1},
+		{"POST", "Idempotency-Key", false, 1},
+		{"POST", "X-Idempotency-Key", false, 1},
+		{"PUT", "X-Other", true, 2},
+		{"POST", "Idempotency-Key", true, 2},
+	} {
+		t.Run(fmt.Sprint(c), func(t *testing.T) {
+			// The connection is a reused one, on which net/http would repeat a request by itself.
+			var runs atomic.Int32
+			transport := withIdleConnections(t, func(r *http.Request) bool {
+				return r.Header.Get(c.header) == "7" && runs.Add(1) == 1
+			})
+			transport.Clerk.current.Load().exclusive = true
+			transport.Idempotent = func(*http.Request) bool { return c.isAllowed }
+			request := newRequest(c.method, strings.NewReader("body"))
+			request.Header.Set(c.header, "7")
+
+			response, err := transport.RoundTrip(request)
+			if err == nil {
+				discard(response)
+			}
+			equal(t, runs.Load(), c.runs)
+			equal(t, err == nil, c.runs == 2)
+			equal(t, request.Header.Get(c.header), "7")
+		})
+	}
+}
+
+func TestAWriteToAnExclusiveJobStaysWithItsLostTask(t *testing.T) {
+	withTransport(t, func(t *testing.T, r routing) {
+		r.watch.send(full("1.6", []int{1}, `"exclusive":true`))
+		put, call := r.send(newRequest("PUT", nil)), <-r.tasks
+		<-time.After(time.Second)
+		r.watch.send(full("1.7", nil, `"exclusive":true`, `"tasks":[]`))
+		r.watch.send(full("1.8", []int{2}, `"exclusive":true`))
+		r.tasks.expectNone(t)
+		call.respond(201, "")
+		equal(t, must(put()), 201)
+	})
+}
+
 func TestTheBudgetLimitsRetriesOfRequestsThatBrokeOff(t *testing.T) {
 	withTransport(t, func(t *testing.T, r routing) {
 		for r.transport.budget.withdraw() {

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use mandoline::clerk::{SnapshotGuard, State, WaitMovedError};
 use mandoline::{Address, JobName, SliceKey, Task};
+use mandoline_core::retry::Idempotence;
 use pyo3::types::{IntoPyDict, PyDict};
 use pyo3::{Bound, Py, PyAny, PyResult, Python, pyclass, pymethods};
 
@@ -21,6 +22,7 @@ pub(crate) struct Target {
     task: Arc<Task>,
     generation: mandoline::Generation,
     is_spilled: bool,
+    is_exclusive: bool,
 }
 
 #[pymethods]
@@ -54,6 +56,12 @@ impl Target {
     #[getter]
     fn is_spilled(&self) -> bool {
         self.is_spilled
+    }
+
+    /// Returns true if a request with this HTTP method may be sent again although the task may
+    /// have carried it out. In an exclusive job, that holds only for GET, HEAD and OPTIONS.
+    fn is_idempotent(&self, method: &str) -> bool {
+        Idempotence::of_method(method).holds(self.is_exclusive)
     }
 
     fn __repr__(&self) -> String {
@@ -200,7 +208,8 @@ impl Target {
     fn of(target: &mandoline::Target<SnapshotGuard>) -> Self {
         let task = Arc::clone(target.task());
         let generation = target.generation();
-        Self { task, generation, is_spilled: target.is_spilled() }
+        let is_exclusive = target.is_exclusive();
+        Self { task, generation, is_spilled: target.is_spilled(), is_exclusive }
     }
 }
 

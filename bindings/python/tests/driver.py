@@ -27,7 +27,7 @@ def send(clerk: Clerk, method: str, key: bytes) -> str:
             time.sleep(0.01)  # The task may come back, or another one may get the key.
             continue
         except OSError as error:
-            if method == "POST" or has_broken:
+            if has_broken or not target.is_idempotent(method):
                 return f"error {error}"
             has_broken = True
             time.sleep(0.08)  # A dying process accepts connections for a moment.

@@ -25,6 +25,7 @@ final class OwnerSearch {
     /** The task of the last attempt, and the generation by which it was chosen. */
     private Task asked;
     private Generation askedBy = Generation.ZERO;
+    private boolean isExclusive;
 
     OwnerSearch(Clerk clerk, long key, long timeoutNanos) {
         this.clerk = clerk;
@@ -52,7 +53,13 @@ final class OwnerSearch {
         }
         asked = tasks.isEmpty() ? asked : tasks.get(ThreadLocalRandom.current().nextInt(tasks.size()));
         askedBy = assignment.generation;
+        isExclusive = assignment.isExclusive;
         return asked;
+    }
+
+    /** Returns true if the job was exclusive when the last task was chosen. */
+    boolean isExclusive() {
+        return isExclusive;
     }
 
     /** Waits until a retry can succeed. Returns false if the time is over. */

@@ -28,14 +28,18 @@ import java.util.Set;
  * {@link #idempotent()}. After the second such failure the client gives up, because the request may
  * be what crashes its tasks. A body of unknown length is sent only once, so its caller can get a
  * refusal as the response. The body handler sees one response at most.
+ *
+ * <p>GET, HEAD and OPTIONS are idempotent in any job. PUT, DELETE and TRACE are idempotent only in an affinity job. In
+ * an exclusive job, a second attempt could undo a write that another client has made after the first.
  */
 public final class RoutingClient {
     /** The slices of a crashed task get a new owner within this time. */
     private static final Duration TIMEOUT = Duration.ofSeconds(10);
     /** Allows for one lost packet, and leaves most of the timeout for another task. */
     private static final Duration CONNECT_TIMEOUT = Duration.ofSeconds(2);
-    /** RFC 9110, 9.2.2. */
-    private static final Set<String> IDEMPOTENT_METHODS = Set.of("GET", "HEAD", "OPTIONS", "TRACE", "PUT", "DELETE");
+    private static final Set<String> READS = Set.of("GET", "HEAD", "OPTIONS");
+    /** The other idempotent methods of RFC 9110, 9.2.2. */
+    private static final Set<String> IDEMPOTENT_UNLESS_EXCLUSIVE = Set.of("PUT", "DELETE", "TRACE");
 
     private final Clerk clerk;
     private final HttpClient http;
@@ -85,7 +89,7 @@ public final class RoutingClient {
     }
 
     /**
-     * Declares that requests may take effect twice, whatever their method.
+     * Declares that requests may take effect twice, whatever their method, and even after other clients' writes.
      *
      * @return a client for such requests, which shares the connections of this one
      */
@@ -122,13 +126,12 @@ public final class RoutingClient {
      */
     public <T> HttpResponse<T> sendAt(long sliceKey, HttpRequest request, BodyHandler<T> handler)
             throws IOException, InterruptedException {
-        boolean mayRepeat = isIdempotent || IDEMPOTENT_METHODS.contains(request.method());
         var search = new OwnerSearch(clerk, sliceKey, timeoutNanos);
         budget.deposit();
         Task brokenAt = null;
         while (true) {
             Task task = search.next();
-            var attempt = new Attempt<>(task, request, handler, mayRepeat);
+            var attempt = new Attempt<>(task, request, handler, mayRepeat(request.method(), search.isExclusive()));
             var result = attempt.run(http, clerk, brokenAt == null ? budget::withdraw : () -> false);
             if (result.retry() == null) {
                 return result.response();
@@ -147,5 +150,9 @@ public final class RoutingClient {
                 throw timeout;
             }
         }
+    }
+
+    private boolean mayRepeat(String method, boolean isExclusive) {
+        return isIdempotent || READS.contains(method) || (!isExclusive && IDEMPOTENT_UNLESS_EXCLUSIVE.contains(method));
     }
 }

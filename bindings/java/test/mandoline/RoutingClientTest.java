@@ -155,6 +155,22 @@ final class RoutingClientTest {
         }
     }
 
+    static void repeatsAWriteToAnExclusiveJobOnlyIfTheUserAllowsIt() throws Exception {
+        try (var job = new Job()) {
+            job.publish(sole("1.6", 1, job.old.address()).replace("\"exclusive\":false", "\"exclusive\":true"));
+            for (String method : List.of("PUT", "DELETE")) {
+                var write = job.send(method, BODY);
+                job.old.next().socket().close();
+                fails(IOException.class, "task kv-1 at " + job.old.address(), write::get);
+            }
+
+            job.client = job.client.idempotent();
+            var response = job.send("PUT", BODY);
+            job.old.next().socket().close();
+            job.checkServedBy(job.old, response);
+        }
+    }
+
     static void countsEachLostTaskAsOneBreak() throws Exception {
         try (var job = new Job()) {
             var response = job.send("PUT", BODY);
