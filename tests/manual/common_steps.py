@@ -14,6 +14,11 @@ def expect_greeting(output: str) -> None:
     expect(output, r"^mandoline-task: (kv-\d)$", "^HTTP/1.1 200", r"^mandoline-task: \1$", "^hello")
 
 
+def expect_read_only(reader: Reader, key: str, count: int) -> None:
+    """A GET must not count, because the proxy may repeat it."""
+    expect(reader.run(f"curl -fsS 127.0.0.1:8080/{key}"), f"^{count}$")
+
+
 def save_counter(reader: Reader) -> None:
     (counter,) = (block for block in blocks("docs/keep-state.md") if block.text.startswith("// counter.mjs"))
     (reader.folder / "counter.mjs").write_text(counter.text)

@@ -3,7 +3,7 @@
 import json
 import time
 
-from common_steps import start_dev
+from common_steps import expect_read_only, start_dev
 from markdown import blocks
 from reader import Reader, expect
 from test_kinds import Other, Test
@@ -24,6 +24,7 @@ def lose_a_count_in_a_move(reader: Reader) -> None:
 
     wait_for_even_keys(reader)
     assert reader.follow("for user").split() == ["1", "2", "3", "1"]
+    expect_read_only(reader, "ann", 3)
     expect(reader.follow("explain"), "^key +ann$", "^hash +482c89484cbd62c8$", r"^task +server-\d ")
     expect(reader.follow("drain"), "^1$")
     assert "left slices behind" not in reader.run("kill -INT $!; wait $!; cat ../dev; rm ../dev")
@@ -34,6 +35,7 @@ def keep_a_count_through_moves_and_a_deploy(reader: Reader) -> None:
     reader.follow("carry: true")
     start_dev(reader, reader.take("--shuffle").text)
     assert reader.follow("for n").split() == list("12345678")
+    expect_read_only(reader, "ann", 8)
 
     # Each task has been drained once by then, so the key has certainly moved.
     reader.wait_until("[ $(grep -c 'moved all keys' ../dev) -ge 3 ]")

@@ -1,6 +1,6 @@
 """What a reader does in the guides to servers of any language, and what the text promises."""
 
-from common_steps import start_dev
+from common_steps import expect_read_only, start_dev
 from reader import ASK, Reader, expect
 from test_kinds import Other, Test
 
@@ -13,7 +13,8 @@ def run_your_server(reader: Reader) -> None:
 
     reader.follow("createServer")
     expect(reader.follow("--gate"), "^1$")
-    expect(reader.run("curl -fsS 127.0.0.1:8080/ann"), "^2$")
+    expect(reader.run("curl -fsS -X POST 127.0.0.1:8080/ann"), "^2$")
+    expect_read_only(reader, "ann", 2)
     # A person is slower than the second gate's start. The first drain needs that gate.
     reader.wait_until("[ $(mandoline task list | grep -c '^counter-.* serving ') = 2 ]")
     expect(reader.follow("task drain"), *["is drained"] * 2, "^1$")
@@ -29,6 +30,7 @@ def count_through_drains(reader: Reader) -> None:
     reader.follow("createServer")
     start_dev(reader, reader.take("mandoline dev").text)
     expect(reader.follow("task drain"), "^1$", *["is drained"] * 3, "^2$")
+    expect_read_only(reader, "visits", 2)
 
 
 def sessions(reader: Reader) -> None:
