@@ -17,6 +17,7 @@ use crate::key_engine::{
 use crate::keyed::error::StartError;
 use crate::keyed::hold::NewHolds;
 use crate::keyed::map::{Keyed, MapInner};
+use crate::keyed::running::TaskIdentity;
 use crate::keyed::task::{DrainSteps, MapTask};
 use crate::keyed::values::{Value, Values};
 use crate::runtime_thread::{CALLBACKS_MAX, spawn_thread};
@@ -94,8 +95,9 @@ impl<T: Value> Builder<T> {
     ///
     /// # Errors
     ///
-    /// Fails if a setting is invalid, or if a port or a thread cannot be opened. An unreachable
-    /// assigner is no error, because the task retries.
+    /// Fails if a setting is invalid, if a port or a thread cannot be opened, or if another map of
+    /// this process runs as the same task. An unreachable assigner is no error, because the task
+    /// retries.
     pub fn start(mut self) -> Result<Keyed<T>, StartError> {
         if self.slicelet.movable.is_some() {
             return Err(StartError::OwnState);
@@ -113,7 +115,10 @@ impl<T: Value> Builder<T> {
         if self.slicelet.assigners.is_empty() {
             return Err(slicelet::StartError::NoAssigners.into());
         }
+        TaskIdentity::of(&self.slicelet).start_once(|| self.start_threads())
+    }
 
+    fn start_threads(self) -> Result<Keyed<T>, StartError> {
         let clerk = self.clerk().start()?;
         let group = PeerGroup::default();
         let start = |builder: slicelet::Builder| builder.peer_routes(group.routes()).start();

@@ -180,6 +180,17 @@ pub enum StartError {
     /// The slicelet's builder has state of its own.
     #[error("Keyed moves its values itself: remove the call of state from the slicelet's builder")]
     OwnState,
+    /// Another map of this process runs as the same task.
+    #[error(
+        "this process already has a map for task {task} of job {job}, and two would overwrite each other's values: keep both kinds of value in one map, such as in an enum, or give the second map another job by Keyed::builder (MANDOLINE_JOB overrides the name in Keyed::from_env)"
+    )]
+    #[non_exhaustive]
+    SecondMap {
+        /// The job of both maps.
+        job: String,
+        /// The task's name.
+        task: String,
+    },
     /// The leader refuses the task, or it was shut down.
     #[error(transparent)]
     NotReady(#[from] slicelet::NotReady),

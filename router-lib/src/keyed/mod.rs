@@ -77,6 +77,7 @@ mod hold;
 mod entry;
 pub(crate) mod task;
 mod map;
+mod running;
 mod builder;
 mod body;
 mod layer;

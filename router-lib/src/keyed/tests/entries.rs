@@ -110,6 +110,28 @@ async fn a_dropped_map_ends_its_task_even_without_a_leader() {
     assert_eq!(task.outcome.get(), Some(&Ok(())));
 }
 
+#[tokio::test]
+async fn a_second_map_for_one_task_starts_only_after_the_first_has_ended() {
+    let silent = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
+    let [ours, theirs] = silent.each_ref().map(|it| it.local_addr().unwrap().to_string());
+    let task =
+        |job, name, assigner: &str| Slicelet::builder(job, name, &ours).assigners([assigner]);
+    let start = |builder| Keyed::<u64>::builder(builder).start();
+
+    let first = start(task("shop", "a", &ours)).unwrap();
+    let error = Keyed::<String>::builder(task("shop", "a", &ours)).start().unwrap_err();
+    assert!(error.to_string().contains("already has a map for task a of job shop"), "{error}");
+    for other in [task("shop", "b", &ours), task("bank", "a", &ours), task("shop", "a", &theirs)] {
+        start(other).unwrap();
+    }
+
+    first.drain().await.unwrap();
+    let after_drain = start(task("shop", "a", &ours)).unwrap();
+    assert!(matches!(start(task("shop", "a", &ours)), Err(StartError::SecondMap { .. })));
+    drop(after_drain);
+    start(task("shop", "a", &ours)).unwrap();
+}
+
 #[test]
 fn a_program_without_a_log_prints_the_causes() {
     let tests = ["a_task_of_an_affinity_job_stops", "only_values_count", "cannot_read_the_old"];
