@@ -7,7 +7,7 @@ use std::time::Duration;
 use mandoline::key_engine::{Row, Stamp, Store};
 use mandoline::keyed::{Error, Keyed, Value};
 use mandoline::testing::TestService;
-use mandoline::{Generation, JobName};
+use mandoline::{Generation, JobName, Slice};
 use mandoline_store::{Database, TakeOver};
 use mandoline_tests::paths::path_in;
 use mandoline_tests::ports::free_address;
@@ -89,6 +89,33 @@ pub(crate) async fn add_task<T: Value>(
     store: &(impl Store + Clone),
 ) -> Keyed<T> {
     service.add_keyed_with(name, |it| it.store(store.clone())).await.unwrap()
+}
+
+/// A service whose task `old` has all keys.
+pub(crate) struct Scene<T> {
+    pub(crate) service: TestService,
+    pub(crate) link: Link,
+    pub(crate) old: Keyed<T>,
+    _place: Place,
+}
+
+impl<T: Value> Scene<T> {
+    pub(crate) async fn start() -> Self {
+        let place = Place::sqlite();
+        let link = Link::to(&place).await;
+        let service = service().await;
+        let old = add_task(&service, "old", &link).await;
+        service.set_and_freeze([(Slice::FULL, "old")]).await.unwrap();
+        Self { service, link, old, _place: place }
+    }
+
+    /// Kills a task, and returns the next owner of all keys.
+    pub(crate) async fn replace<U: Value>(&self, victim: &str, next: &str) -> Keyed<U> {
+        self.service.kill(victim).await.unwrap();
+        let map = add_task(&self.service, next, &self.link).await;
+        self.service.set_and_freeze([(Slice::FULL, next)]).await.unwrap();
+        map
+    }
 }
 
 pub(crate) async fn set<T: Value>(map: &Keyed<T>, key: &str, value: T) -> Result<(), Error> {

@@ -6,40 +6,12 @@ use std::time::Duration;
 
 use futures_util::FutureExt as _;
 use futures_util::future::join_all;
+use mandoline::Slicelet;
 use mandoline::keyed::{Error, Keyed, StartError};
-use mandoline::testing::TestService;
-use mandoline::{Slice, Slicelet};
 use serde_json::json;
 use tokio::sync::oneshot;
 
-use crate::kit::{Link, Place, add_task, get, service, set, until};
-
-/// A service whose task `old` has all keys.
-struct Scene<T> {
-    service: TestService,
-    link: Link,
-    old: Keyed<T>,
-    _place: Place,
-}
-
-impl<T: mandoline::keyed::Value> Scene<T> {
-    async fn start() -> Self {
-        let place = Place::sqlite();
-        let link = Link::to(&place).await;
-        let service = service().await;
-        let old = add_task(&service, "old", &link).await;
-        service.set_and_freeze([(Slice::FULL, "old")]).await.unwrap();
-        Self { service, link, old, _place: place }
-    }
-
-    /// Kills a task, and returns the next owner of all keys.
-    async fn replace<U: mandoline::keyed::Value>(&self, victim: &str, next: &str) -> Keyed<U> {
-        self.service.kill(victim).await.unwrap();
-        let map = add_task(&self.service, next, &self.link).await;
-        self.service.set_and_freeze([(Slice::FULL, next)]).await.unwrap();
-        map
-    }
-}
+use crate::kit::{Link, Place, Scene, add_task, get, service, set, until};
 
 #[tokio::test]
 async fn values_and_deletions_outlast_a_crash() {
