@@ -6,4 +6,5 @@ mod kit;
 mod statements;
 mod maps;
 mod stored_values;
+mod responses;
 mod postgres;

@@ -76,11 +76,7 @@ impl Body for KeyedBody {
             return frame;
         }
 
-        let last = match kind {
-            StreamKind::Subscription => None,
-            StreamKind::Grpc => Some(Ok(Frame::trailers(unavailable_because(KEY_LEFT)))),
-            StreamKind::Plain => Some(Err(Error::KeyLeft.into())),
-        };
+        let last = early_end(*kind, Error::KeyLeft, KEY_LEFT);
         *self = Self::default();
         Poll::Ready(last)
     }
@@ -91,6 +87,19 @@ impl Body for KeyedBody {
 
     fn size_hint(&self) -> SizeHint {
         self.source.size_hint()
+    }
+}
+
+/// Returns the last frame of a body that cannot go on. A gRPC caller reads `message`.
+pub(super) fn early_end(
+    kind: StreamKind,
+    error: Error,
+    message: &'static str,
+) -> Option<Result<Frame<Bytes>, BoxError>> {
+    match kind {
+        StreamKind::Subscription => None,
+        StreamKind::Grpc => Some(Ok(Frame::trailers(unavailable_because(message)))),
+        StreamKind::Plain => Some(Err(error.into())),
     }
 }
 

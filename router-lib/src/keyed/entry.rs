@@ -85,7 +85,7 @@ impl<T: Value> Entry<T> {
         self.0.token
     }
 
-    pub(super) fn hold(&self) -> &Hold {
+    pub(super) fn hold(&self) -> &Arc<Hold> {
         &self.0.hold
     }
 

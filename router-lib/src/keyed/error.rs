@@ -37,9 +37,7 @@ pub enum Error {
     NotLoaded,
     /// The store has not confirmed the value that the operation saw. The entry's changes may or may
     /// not take effect: 502 or `UNAVAILABLE`.
-    #[error(
-        "the key's value was not saved, so the request may or may not have had an effect: see the task's log for the cause"
-    )]
+    #[error("{NOT_SAVED}")]
     NotSaved,
     /// The key is too long for a store: 431 or `INVALID_ARGUMENT`.
     #[error(
@@ -219,4 +217,5 @@ pub enum DrainError {
     NotExclusive,
 }
 
+pub(super) const NOT_SAVED: &str = "the key's value was not saved, so the request may or may not have had an effect: see the task's log for the cause";
 const NOT_EXCLUSIVE: &str = "Keyed needs an exclusive job, because two tasks may change the same key in an affinity job: create a job with `consistency: exclusive`";

@@ -53,7 +53,7 @@ impl Hold {
     ) -> Result<R, Error> {
         // This clone keeps the value from being exported, even if the hold is cut meanwhile.
         let permit = self.valid_permit()?;
-        let user = permit.key_use.as_ref().expect("an engine made the permit");
+        let user = user_of(&permit);
         let result = match operation(user) {
             // Boxed, so that a map without a store has small futures.
             Ok((result, Some(ticket))) => {
@@ -65,6 +65,16 @@ impl Hold {
             self.status.note_lost_keys(&[self.key.hash], LossCause::Panic);
         }
         if permit.guard.still_owned() { result } else { Err(self.cut()) }
+    }
+
+    /// Returns true if the store has all changes of the key so far.
+    pub(super) fn is_saved(&self) -> bool {
+        self.permit().is_some_and(|permit| matches!(user_of(&permit).ticket(), Ok(None)))
+    }
+
+    /// Waits until the store has the changes from before the first poll.
+    pub(super) async fn saved(&self) -> Result<(), Error> {
+        self.run(|user| Ok(((), user.ticket()?))).await
     }
 
     /// Fails if the holder's output must not go to its caller.
@@ -154,6 +164,10 @@ impl Hold {
             changed.await;
         }
     }
+}
+
+fn user_of(permit: &Permit) -> &KeyUse {
+    permit.key_use.as_ref().expect("an engine made the permit")
 }
 
 /// The holds that have no watcher yet.

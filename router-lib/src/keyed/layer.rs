@@ -26,6 +26,7 @@ use crate::keyed::body::{BodyPermit, BoxedBody, FramePoll, KeyedBody, boxed};
 use crate::keyed::entry::Entry;
 use crate::keyed::error::Error;
 use crate::keyed::map::{Keyed, REQUEST_ENTRY};
+use crate::keyed::saved_output::when_saved;
 use crate::keyed::task::MapTask;
 use crate::keyed::values::Value;
 use crate::startup_warning::warn_or_print;
@@ -35,6 +36,9 @@ use crate::startup_warning::warn_or_print;
 /// The key stays until the response's last byte. If it cannot, the layer drops the handler, and the
 /// caller gets [`Error::KeyLeft`] or an aborted body. Server-sent events for a GET end as soon as
 /// their key is about to move, because their client reconnects.
+///
+/// With a store, a response and each frame of its body wait until the key's earlier changes are
+/// saved. If that fails, the caller gets [`Error::NotSaved`] or an aborted body.
 ///
 /// A request without a key gets a 400, so add routes such as a health check after the layer. In
 /// axum, put it around the outermost router, because `nest` cuts off the beginning of the path.
@@ -176,7 +180,15 @@ impl<T: Value> KeyedLayer<T> {
             cost.finish(&mut response);
         }
         let kind = StreamKind::of(&method, response.headers());
-        Ok(response.map(|body| KeyedBody::watched(boxed(body), kind, entry)))
+        let mut response = response.map(boxed);
+        if self.map.0.task.engine.has_store() {
+            let saved = Box::pin(when_saved(response, Arc::clone(entry.hold()), kind));
+            response = match REQUEST_ENTRY.scope(Arc::clone(&entry) as _, saved).await {
+                Ok(response) => response,
+                Err(error) => return Ok(error_response(&error, is_grpc)),
+            };
+        }
+        Ok(response.map(|body| KeyedBody::watched(body, kind, entry)))
     }
 }
 

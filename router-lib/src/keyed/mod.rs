@@ -60,6 +60,10 @@
 //! tasks. Reads of a key in memory do not touch the database, and concurrent changes of one key
 //! share a save. The crate `mandoline-store` has an example.
 //!
+//! The map's layer also holds back each response, and each frame of its body, until the key's
+//! earlier changes are saved. It cannot see the messages of a WebSocket, so send only what an
+//! entry's method has returned, and never from within a closure.
+//!
 //! # Changing the type
 //!
 //! Values travel as CBOR with the names of their fields, and in a rolling restart they travel
@@ -80,6 +84,7 @@ mod map;
 mod running;
 mod builder;
 mod body;
+mod saved_output;
 mod layer;
 
 pub use crate::keyed::body::KeyedBody;
