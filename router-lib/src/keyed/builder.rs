@@ -19,7 +19,7 @@ use crate::keyed::hold::NewHolds;
 use crate::keyed::map::{Keyed, MapInner};
 use crate::keyed::running::TaskIdentity;
 use crate::keyed::task::{DrainSteps, MapTask};
-use crate::keyed::values::{Value, Values};
+use crate::keyed::values::{UpdateCheck, Value, ValueSettings, Values};
 use crate::runtime_thread::{CALLBACKS_MAX, spawn_thread};
 use crate::slicelet::{self, Slicelet};
 
@@ -40,6 +40,7 @@ pub struct Builder<T> {
     listen_address: Option<String>,
     max_keys: Option<usize>,
     store: Option<Arc<dyn Store>>,
+    checks_updates: bool,
     value: PhantomData<fn() -> T>,
 }
 
@@ -57,7 +58,15 @@ impl<T: Value> Keyed<T> {
     ///
     /// The map replaces the callbacks `on_added`, `on_finish`, `on_release` and `on_removed`.
     pub fn builder(slicelet: slicelet::Builder) -> Builder<T> {
-        Builder { slicelet, listen_address: None, max_keys: None, store: None, value: PhantomData }
+        Builder {
+            slicelet,
+            listen_address: None,
+            max_keys: None,
+            store: None,
+
+            checks_updates: true,
+            value: PhantomData,
+        }
     }
 }
 
@@ -78,6 +87,16 @@ impl<T: Value> Builder<T> {
     /// The crate `mandoline-store` opens one. All tasks of a job need the same.
     pub fn store(mut self, store: impl Store) -> Self {
         self.store = Some(Arc::new(store));
+        self
+    }
+
+    /// Makes updates of large values faster in a map without a store, at the cost of safety.
+    ///
+    /// By default, each update serialises its value, reads it back, and keeps the bytes. Without
+    /// that, a value that cannot be read back shows only when its key has to move, and a stop then
+    /// loses it.
+    pub const fn unchecked_updates(mut self) -> Self {
+        self.checks_updates = false;
         self
     }
 
@@ -135,7 +154,7 @@ impl<T: Value> Builder<T> {
         clerk: Clerk,
         start: impl FnOnce(slicelet::Builder) -> Result<Arc<Slicelet>, slicelet::StartError>,
     ) -> Result<Keyed<T>, slicelet::StartError> {
-        let values = Arc::new(Values::new(self.key_count_max(), self.store.is_some()));
+        let values = Arc::new(Values::new(self.value_settings()));
         let status = Arc::new(TaskStatus::new(Arc::default()));
         let config = self.engine_config(group)?;
         let engine = KeyEngine::new(Arc::clone(&values) as _, Arc::clone(&status), config);
@@ -172,6 +191,15 @@ impl<T: Value> Builder<T> {
     fn clerk(&self) -> clerk::Builder {
         let slicelet::Builder { job, task, assigners, connector, .. } = &self.slicelet;
         Clerk::builder(job).sources(assigners).named(task).connector(connector.clone().unshared())
+    }
+
+    fn value_settings(&self) -> ValueSettings {
+        let update_check = match self.store {
+            Some(_) => UpdateCheck::Store,
+            None if self.checks_updates => UpdateCheck::Backup,
+            None => UpdateCheck::None,
+        };
+        ValueSettings { max_keys: self.key_count_max(), update_check }
     }
 
     fn key_count_max(&self) -> usize {

@@ -4,46 +4,99 @@ use std::any::type_name;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
-use bytes::Bytes;
 use ciborium::{de, ser};
-use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_test::Configure as _;
 
 use crate::key_engine::STATE_MAX_BYTES;
 
-/// Serialises a value. The error is for operators.
-pub(super) fn encode<T: Serialize>(value: &T) -> Result<Bytes, String> {
-    let mut buffer = LimitedBuffer(Vec::new());
-    let cause = match catch_panic(|| ciborium::into_writer(value, &mut buffer)) {
-        // Without spare capacity, because the engine limits its memory by the length.
-        Some(Ok(())) => return Ok(buffer.0.into_boxed_slice().into()),
-        Some(Err(ser::Error::Io(_))) => format!("it is over {} MiB", STATE_MAX_BYTES >> 20),
-        Some(Err(ser::Error::Value(why))) => why,
-        None => "its Serialize panicked".to_owned(),
-    };
+/// The two forms that serde has for types such as `IpAddr`.
+#[derive(Clone, Copy)]
+enum Form {
+    Compact,
+    /// Only for values that cannot be read back otherwise. Below `flatten`, `tag` and `untagged`,
+    /// serde writes the form that the format asks for, but always expects this one.
+    Text,
+}
+
+/// Serialises a value. Fails unless the result can be read back. The error is for operators.
+pub(super) fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Result<Box<[u8]>, String> {
     let name = type_name::<T>();
-    Err(format!("a value of {name} cannot be serialised ({cause}): change or remove the value"))
+    let compact = write(value, Form::Compact).map_err(|cause| {
+        format!("a value of {name} cannot be serialised ({cause}): change or remove the value")
+    })?;
+    // Without spare capacity, because the engine limits its memory by the length.
+    let finish = |bytes: Vec<u8>| read_any_form::<T>(&bytes).map(discard).map(|()| bytes.into());
+    finish(compact).or_else(|cause| {
+        write(value, Form::Text).and_then(finish).map_err(|_| {
+            format!("a value of {name} cannot be read back ({cause}): change it or its type")
+        })
+    })
 }
 
 /// Reads a value that another version of the program may have written.
-pub(super) fn decode<T: DeserializeOwned>(mut bytes: &[u8]) -> Result<T, String> {
-    let cause = match catch_panic(|| ciborium::from_reader(&mut bytes)) {
+pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+    let name = type_name::<T>();
+    read_any_form(bytes).map_err(|cause| {
+        format!(
+            "this version cannot read a value as {name} ({cause}): roll back, or let the type accept the old form, such as with #[serde(default)]"
+        )
+    })
+}
+
+/// Runs the user's code, and returns `None` if it panics. The panic hook has printed the message.
+pub(super) fn catch_panic<R>(call: impl FnOnce() -> R) -> Option<R> {
+    catch_unwind(AssertUnwindSafe(call)).ok()
+}
+
+/// Drops a value, whose `Drop` is the user's code too.
+pub(super) fn discard<T>(value: T) {
+    catch_panic(|| drop(value));
+}
+
+fn write<T: Serialize>(value: &T, form: Form) -> Result<Vec<u8>, String> {
+    let mut buffer = LimitedBuffer(Vec::new());
+    let written = catch_panic(|| match form {
+        Form::Compact => ciborium::into_writer(value, &mut buffer),
+        Form::Text => ciborium::into_writer(&value.readable(), &mut buffer),
+    });
+    match written {
+        Some(Ok(())) => Ok(buffer.0),
+        Some(Err(ser::Error::Io(_))) => Err(too_large()),
+        Some(Err(ser::Error::Value(why))) => Err(why),
+        None => Err("its Serialize panicked".to_owned()),
+    }
+}
+
+fn read_any_form<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+    read(bytes).or_else(|cause| read(bytes).map(|FromText(value)| value).map_err(|_| cause))
+}
+
+fn read<T: DeserializeOwned>(mut bytes: &[u8]) -> Result<T, String> {
+    // ciborium fails if a type such as `Url` borrows a text that is longer than this buffer.
+    let mut buffer = vec![0; bytes.len()];
+    Err(match catch_panic(|| de::from_reader_with_buffer(&mut bytes, &mut buffer)) {
         Some(Ok(value)) if bytes.is_empty() => return Ok(value),
         Some(Ok(_)) => "a part of it would be left over".to_owned(),
         Some(Err(de::Error::Semantic(_, why))) => why,
         Some(Err(de::Error::Io(_) | de::Error::Syntax(_))) => "it is not CBOR".to_owned(),
         Some(Err(de::Error::RecursionLimitExceeded)) => "it is nested too deeply".to_owned(),
         None => "its Deserialize panicked".to_owned(),
-    };
-    Err(format!(
-        "this version cannot read a value as {} ({cause}): roll back, or let the type accept the old form, such as with #[serde(default)]",
-        type_name::<T>()
-    ))
+    })
 }
 
-/// Runs the user's code, and returns `None` if it panics. The panic hook has printed the message.
-pub(super) fn catch_panic<R>(call: impl FnOnce() -> R) -> Option<R> {
-    catch_unwind(AssertUnwindSafe(call)).ok()
+fn too_large() -> String {
+    format!("it is over {} MiB", STATE_MAX_BYTES >> 20)
+}
+
+/// A value that is read in [`Form::Text`].
+struct FromText<T>(T);
+
+impl<'de, T: Deserialize<'de>> Deserialize<'de> for FromText<T> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        T::deserialize(deserializer.readable()).map(Self)
+    }
 }
 
 /// A buffer that fails at the size limit, so that a huge value is never copied whole.
@@ -64,11 +117,60 @@ impl io::Write for LimitedBuffer {
 
 #[cfg(test)]
 mod tests {
+    use std::fmt::Debug;
+    use std::net::{IpAddr, Ipv4Addr};
+
+    use serde_json::json;
+
     use super::*;
+
+    const HOME: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
+
+    #[track_caller]
+    fn check_is_read_back<T: Serialize + DeserializeOwned + Debug + PartialEq>(value: &T) {
+        assert_eq!(&decode::<T>(&encode(value).unwrap()).unwrap(), value);
+    }
 
     #[test]
     fn a_nan_is_read_back() {
         assert!(decode::<f64>(&encode(&f64::NAN).unwrap()).unwrap().is_nan());
+    }
+
+    #[test]
+    fn a_long_text_that_its_type_borrows_is_read_back() {
+        check_is_read_back(&json!({"k".repeat(5_000): 1}));
+    }
+
+    #[test]
+    fn an_address_is_read_back_wherever_it_is() {
+        #[derive(Debug, PartialEq, Serialize, Deserialize)]
+        struct Peer {
+            ip: IpAddr,
+        }
+        #[derive(Debug, PartialEq, Serialize, Deserialize)]
+        #[serde(tag = "type")]
+        enum Tagged {
+            Login { ip: IpAddr },
+        }
+        #[derive(Debug, PartialEq, Serialize, Deserialize)]
+        #[serde(untagged)]
+        enum Untagged {
+            Ip(IpAddr),
+        }
+        #[derive(Debug, PartialEq, Serialize, Deserialize)]
+        struct Flat<P> {
+            #[serde(flatten)]
+            peer: P,
+        }
+
+        check_is_read_back(&Tagged::Login { ip: HOME });
+        check_is_read_back(&Untagged::Ip(HOME));
+        check_is_read_back(&Flat { peer: Peer { ip: HOME } });
+        check_is_read_back(&(HOME, Tagged::Login { ip: HOME }, u128::MAX));
+
+        // Version 0.1.1 reads like this, and knows only the compact form.
+        let plain = encode(&Peer { ip: HOME }).unwrap();
+        assert_eq!(ciborium::from_reader::<Peer, _>(&*plain).unwrap(), Peer { ip: HOME });
     }
 
     #[test]
@@ -82,9 +184,9 @@ mod tests {
     #[test]
     fn bytes_that_are_not_exactly_one_value_are_refused() {
         for (bytes, cause) in [
-            (Bytes::new(), "not CBOR"),
+            (Box::default(), "not CBOR"),
             (encode(&(1, 2, 3)).unwrap(), "left over"),
-            (encode(&"text").unwrap(), "invalid type"),
+            (encode(&"text".to_owned()).unwrap(), "invalid type"),
         ] {
             let error = decode::<(u8, u8)>(&bytes).unwrap_err();
             assert!(error.contains(cause), "{error}");

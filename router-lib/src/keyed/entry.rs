@@ -57,6 +57,8 @@ impl<T: Value> Entry<T> {
     /// Returns [`Error::Full`] without the call if the key is new and the task is at its limit. If
     /// `change` panics, the value may be half changed, so it is deleted: [`Error::ValueLost`].
     /// With a store it returns to its last saved state instead: [`Error::Panicked`].
+    ///
+    /// The update is undone if the value cannot be serialised and read back.
     pub async fn update<R>(&self, change: impl FnOnce(&mut T) -> R) -> Result<R, Error> {
         self.hold().run(|user| self.0.values.update(user, change)).await
     }

@@ -53,6 +53,12 @@ pub enum Error {
     /// A closure panicked, and the value is unchanged: 500 or `INTERNAL`.
     #[error("a closure panicked, and the key is unchanged: fix the panic in the task's log")]
     Panicked,
+    /// The changed value cannot be serialised and read back, so the update was undone: 500 or
+    /// `INTERNAL`. With a store, the error is [`Self::NotSaved`].
+    #[error(
+        "the changed value cannot be serialised and read back, so the key is unchanged: see the task's log for the cause"
+    )]
+    InvalidValue,
     /// The closure of an update panicked, so the value was deleted: 500 or `INTERNAL`.
     #[error(
         "a closure panicked while it changed the key's value, so the value is lost: fix the panic in the task's log"
@@ -112,6 +118,7 @@ impl Error {
             Self::Full { .. } => (StatusCode::INSUFFICIENT_STORAGE, Code::ResourceExhausted),
             Self::KeyEncoding => (StatusCode::BAD_REQUEST, Code::InvalidArgument),
             Self::Panicked
+            | Self::InvalidValue
             | Self::ValueLost
             | Self::NoLayer
             | Self::UnsupportedKey

@@ -42,7 +42,7 @@
 //! |---|---|
 //! | a request meets a move | it waits, and is then forwarded or refused |
 //! | a request outlasts `finish_within` (5 minutes) | a move for balance is cancelled; a drain cuts the request |
-//! | a value cannot be serialised, or is over 16 MiB | its key stays and is served, until the value changes |
+//! | a changed value cannot be serialised and read back, or is over 16 MiB | the update fails, and is undone |
 //! | the next owner cannot read a value, or is full | the key stays and is served, and the move is retried |
 //! | more than eight values of one batch fail so | the whole batch stays. With up to 1,000 bad values, a stop moves the good ones at the end of `grace` |
 //! | a stop outlasts `grace` (25 s), or no other task runs | the remaining values are lost |
@@ -69,13 +69,18 @@
 //! Values travel as CBOR with the names of their fields, and in a rolling restart they travel
 //! between versions in both directions. So give a new field `#[serde(default)]`. An old version
 //! silently drops fields that it does not know, so write to a new field only once all tasks know
-//! it. As in JSON, `Some(None)` is read back as `None`.
+//! it.
 //!
-//! A value is serialised only when it moves or is saved. `Serialize` and `Deserialize` must not
-//! block, because they cannot be interrupted, and other keys wait meanwhile.
+//! # Serialisation
+//!
+//! A value is serialised and read back after each update, unless a store lets several updates share
+//! that, or you call [`Builder::unchecked_updates`]. As in JSON, `Some(None)` is read back as
+//! `None`. `Serialize` and `Deserialize` must not block, because they cannot be interrupted, and
+//! other keys wait meanwhile.
 
 mod error;
 mod codec;
+mod slot_value;
 mod values;
 mod hold;
 mod entry;

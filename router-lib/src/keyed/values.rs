@@ -13,8 +13,9 @@ use crate::key_engine::{
     Application, Export, ExportError, ImportError, KeyUse, NamedKey, Ownership, Ticket,
     UnloadReason,
 };
-use crate::keyed::codec::{catch_panic, decode, encode};
+use crate::keyed::codec::{catch_panic, discard};
 use crate::keyed::error::Error;
+use crate::keyed::slot_value::SlotValue;
 use crate::startup_warning::warn_or_print;
 use crate::sync::lock;
 
@@ -36,29 +37,45 @@ impl<T: Default + Serialize + DeserializeOwned + Send + 'static> Value for T {}
 /// ticket.
 pub(super) struct Values<T> {
     shards: Box<[Mutex<Shard<T>>]>,
-    max_keys: usize,
-    /// With a store, the engine reports the values that cannot be exported or imported.
-    has_store: bool,
+    settings: ValueSettings,
     full: Warning,
+    failed_updates: Warning,
     failed_exports: Warning,
     failed_imports: Warning,
+}
+
+/// How a map treats its values.
+pub(super) struct ValueSettings {
+    pub(super) max_keys: usize,
+    pub(super) update_check: UpdateCheck,
+}
+
+/// Who checks that a changed value can be read back, and has the one from before.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum UpdateCheck {
+    /// The save does, and the engine reports the values that cannot be exported or imported.
+    Store,
+    /// The update does, and keeps the bytes.
+    Backup,
+    /// Nobody does before the key has to move.
+    None,
 }
 
 type Shard<T> = HashMap<Arc<str>, Slot<T>>;
 
 /// The place of a value. It is empty if the value was removed while a thread waited for the lock.
-type Slot<T> = Arc<Mutex<Option<T>>>;
+type Slot<T> = Arc<Mutex<Option<SlotValue<T>>>>;
 
 /// The result of an operation, which no caller may see before the ticket is saved.
 pub(super) type Unsaved<R> = (R, Option<Ticket>);
 
 impl<T: Value> Values<T> {
-    pub(super) fn new(max_keys: usize, has_store: bool) -> Self {
+    pub(super) fn new(settings: ValueSettings) -> Self {
         Self {
             shards: (0..SHARDS).map(|_| Mutex::default()).collect(),
-            max_keys,
-            has_store,
+            settings,
             full: Warning::default(),
+            failed_updates: Warning::default(),
             failed_exports: Warning::default(),
             failed_imports: Warning::default(),
         }
@@ -77,7 +94,7 @@ impl<T: Value> Values<T> {
         let content = slot.as_deref().map(lock);
         let ticket = user.ticket()?;
         let result = match content.as_deref() {
-            Some(Some(value)) => catch_panic(|| read(value)),
+            Some(Some(held)) => catch_panic(|| read(held.value())),
             _ => catch_panic(|| read(&T::default())),
         };
         Ok((result.ok_or(Error::Panicked)?, ticket))
@@ -92,16 +109,23 @@ impl<T: Value> Values<T> {
         loop {
             let (slot, is_new) = match self.slot(user.key()) {
                 Some(slot) => (slot, false),
-                None => (new_slot(catch_panic(T::default).ok_or(Error::Panicked)?), true),
+                None => (new_slot(catch_panic(SlotValue::default).ok_or(Error::Panicked)?), true),
             };
             let mut content = lock(&slot);
-            let Some(value) = content.as_mut() else { continue };
+            let Some(held) = content.as_mut() else { continue };
             if is_new && !self.link(user, &slot)? {
                 continue;
             }
             let ticket = user.note_change()?;
-            if let Some(result) = catch_panic(|| change(value)) {
-                return Ok((result, ticket));
+            let value = held.value_mut();
+            let changed = catch_panic(|| change(value)).ok_or(Error::Panicked);
+            let error = match changed.and_then(|it| self.check(user.key(), held).map(|()| it)) {
+                Ok(result) => return Ok((result, ticket)),
+                Err(error) => error,
+            };
+
+            if error == Error::InvalidValue && held.undo() {
+                return Err(error);
             }
 
             // The value may be half changed, so it must be neither served, moved nor saved. The
@@ -109,7 +133,7 @@ impl<T: Value> Values<T> {
             let is_in_store = user.void_copy();
             self.unlink(user);
             discard(content.take());
-            return Err(if is_new || is_in_store { Error::Panicked } else { Error::ValueLost });
+            return Err(if is_new || is_in_store { error } else { Error::ValueLost });
         }
     }
 
@@ -121,7 +145,18 @@ impl<T: Value> Values<T> {
         };
         let ticket = user.note_change()?;
         self.unlink(user);
-        Ok((content.take(), ticket))
+        Ok((content.take().map(SlotValue::into_value), ticket))
+    }
+
+    /// Fails if a changed value could not move, so that its update is not acknowledged.
+    fn check(&self, key: &NamedKey, held: &mut SlotValue<T>) -> Result<(), Error> {
+        if self.settings.update_check != UpdateCheck::Backup {
+            return Ok(());
+        }
+        held.back_up().map_err(|why| {
+            self.failed_updates.show(key, "is not updated", &why);
+            Error::InvalidValue
+        })
     }
 
     /// Adds a key's slot, and returns false if the key has one already.
@@ -133,7 +168,7 @@ impl<T: Value> Values<T> {
         }
         if user.create_state().is_err() {
             drop(shard);
-            let error = Error::Full { max_keys: self.max_keys };
+            let error = Error::Full { max_keys: self.settings.max_keys };
             self.full.show(key, "is rejected", &error.to_string());
             return Err(error);
         }
@@ -148,7 +183,7 @@ impl<T: Value> Values<T> {
     }
 
     fn warn_of_move(&self, warning: &Warning, key: &NamedKey, effect: &str, cause: &str) {
-        if !self.has_store {
+        if self.settings.update_check != UpdateCheck::Store {
             warning.show(key, effect, cause);
         }
     }
@@ -167,6 +202,7 @@ impl<T: Value> Values<T> {
 impl<T: Value> Application for Values<T> {
     async fn export(&self, key: &NamedKey) -> Result<Export<Bytes>, ExportError> {
         let Some(slot) = self.slot(key) else { return Ok(Export::Empty) };
+        let encode = SlotValue::<T>::encode;
         let unlocked = slot.try_lock().ok().map(|content| content.as_ref().map(encode));
         let encoded = match unlocked {
             Some(encoded) => encoded,
@@ -179,13 +215,7 @@ impl<T: Value> Application for Values<T> {
         let bytes = bytes
             .inspect_err(|why| self.warn_of_move(&self.failed_exports, key, "cannot leave", why))
             .map_err(ExportError::InvalidState)?;
-
-        // Once such a value was saved, no request could load the key again, even to remove it.
-        if self.has_store {
-            let unreadable = |why| format!("its new value would be unreadable, because {why}");
-            discard(decode::<T>(&bytes).map_err(unreadable).map_err(ExportError::InvalidState)?);
-        }
-        Ok(Export::State(bytes))
+        Ok(Export::State(bytes.into()))
     }
 
     async fn import(&self, key: &NamedKey, state: Bytes, _: Ownership) -> Result<(), ImportError> {
@@ -195,7 +225,8 @@ impl<T: Value> Application for Values<T> {
             discard(deleted);
             return Ok(());
         }
-        let value = decode(&state)
+        let needs_backup = self.settings.update_check == UpdateCheck::Backup;
+        let value = SlotValue::decode(&state, needs_backup)
             .inspect_err(|why| {
                 self.warn_of_move(&self.failed_imports, key, "cannot move here", why);
             })
@@ -214,13 +245,8 @@ impl<T: Value> Application for Values<T> {
     }
 }
 
-fn new_slot<T>(value: T) -> Slot<T> {
+fn new_slot<T>(value: SlotValue<T>) -> Slot<T> {
     Arc::new(Mutex::new(Some(value)))
-}
-
-/// Drops a value, whose `Drop` is the user's code too.
-fn discard<T>(value: T) {
-    catch_panic(|| drop(value));
 }
 
 /// A warning that shows even without a log. Its cause may affect every key, so it shows only when

@@ -63,7 +63,8 @@ fn entry_point() {
 
 async fn serve(control: &str) -> Result<(), Box<dyn std::error::Error>> {
     let control = TcpListener::bind(control).await?;
-    let mut builder = Keyed::<Text>::from_env("rooms")?;
+    // Like a server behind a gate, this one takes writes that cannot be exported.
+    let mut builder = Keyed::<Text>::from_env("rooms")?.unchecked_updates();
     if let Ok(seconds) = std::env::var(GRACE_SECONDS) {
         let grace = Duration::from_secs(seconds.parse()?);
         builder = builder.slicelet(|slicelet| slicelet.grace(grace));
@@ -130,6 +131,8 @@ async fn slow_add(entry: Entry<Text>) -> Result<String, Error> {
 struct Text {
     key: String,
     content: String,
+    /// Whether this process has read back its own bytes, as each export does. That is no event.
+    is_copy: bool,
 }
 
 impl Serialize for Text {
@@ -137,24 +140,30 @@ impl Serialize for Text {
         if shared().carry == CarryMode::ExportFails {
             return Err(ser::Error::custom(EXPORT_ERROR));
         }
-        (&self.key, &self.content).serialize(serializer)
+        (&self.key, &self.content, std::process::id()).serialize(serializer)
     }
 }
 
 impl<'de> Deserialize<'de> for Text {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let (key, content) = <(String, String)>::deserialize(deserializer)?;
+        let (key, content, writer) = <(String, String, u32)>::deserialize(deserializer)?;
+        if writer == std::process::id() {
+            return Ok(Self { key, content, is_copy: true });
+        }
         shared().events.push(format!("put {key}"));
         block_while(|shared| shared.carry == CarryMode::Hangs);
         if shared().carry == CarryMode::Refuses {
             return Err(de::Error::custom(IMPORT_ERROR));
         }
-        Ok(Self { key, content })
+        Ok(Self { key, content, is_copy: false })
     }
 }
 
 impl Drop for Text {
     fn drop(&mut self) {
+        if self.is_copy {
+            return;
+        }
         shared().events.push(format!("moved {}", self.key));
         block_while(|shared| shared.hook == HookMode::Hangs);
     }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mandoline_core::slice::Slice;
 
-use crate::keyed::{DrainError, Error, Keyed, Value};
+use crate::keyed::{Builder, DrainError, Error, Keyed, Value};
 use crate::testing::TestService;
 
 pub(super) const SECOND: Duration = Duration::from_secs(1);
@@ -15,8 +15,15 @@ pub(super) async fn service() -> TestService {
 
 /// Starts the task `old` with all keys, and the task `new` with none.
 pub(super) async fn pair<A: Value, B: Value>() -> (TestService, Keyed<A>, Keyed<B>) {
+    pair_with(|old| old).await
+}
+
+/// Does the same with settings for the task `old`.
+pub(super) async fn pair_with<A: Value, B: Value>(
+    describe: fn(Builder<A>) -> Builder<A>,
+) -> (TestService, Keyed<A>, Keyed<B>) {
     let service = service().await;
-    let old = service.add_keyed("old").await.unwrap();
+    let old = service.add_keyed_with("old", describe).await.unwrap();
     service.set_and_freeze([(Slice::FULL, "old")]).await.unwrap();
     let new = service.add_keyed("new").await.unwrap();
     (service, old, new)

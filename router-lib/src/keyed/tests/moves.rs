@@ -7,10 +7,10 @@ use mandoline_core::slice::Slice;
 use mandoline_core::spec::JobSpec;
 use serde::{Deserialize, Serialize, Serializer};
 
-use super::kit::{SECOND, assert_drain_loses, get, pair, service, set, until};
+use super::kit::{SECOND, assert_drain_loses, get, pair, pair_with, service, set, until};
 use crate::http::rejection::Rejection;
 use crate::key_engine::STATE_MAX_BYTES;
-use crate::keyed::Error;
+use crate::keyed::{Builder, Error};
 use crate::testing::TestService;
 
 /// A value whose text says how its serialisation goes wrong.
@@ -81,6 +81,24 @@ async fn a_move_waits_for_an_entry_and_interrupts_one_that_listens() {
 }
 
 #[tokio::test]
+async fn an_update_is_undone_if_its_value_could_not_move() {
+    let (service, old, new) = pair::<Faulty, Faulty>().await;
+    let good = Faulty("good".into());
+    set(&old, "ann", good.clone()).await.unwrap();
+    for fault in ["fails", "panics", "huge", "unreadable"] {
+        for key in ["ann", "absent"] {
+            assert_eq!(set(&old, key, Faulty(fault.into())).await, Err(Error::InvalidValue));
+        }
+        assert_eq!((get(&old, "ann").await, old.len()), (Ok(good.clone()), 1));
+    }
+
+    service.drain("old").await.unwrap();
+    assert_eq!(old.drain().await, Ok(()));
+    assert_eq!(set(&new, "ann", Faulty("fails".into())).await, Err(Error::InvalidValue));
+    assert_eq!(get(&new, "ann").await, Ok(good));
+}
+
+#[tokio::test]
 async fn a_value_that_cannot_move_is_served_until_it_can() {
     for (fault, cause) in [
         ("fails", "it has an open file"),
@@ -88,7 +106,7 @@ async fn a_value_that_cannot_move_is_served_until_it_can() {
         ("huge", "over 16 MiB"),
         ("unreadable", "its Deserialize panicked"),
     ] {
-        let (service, old, new) = pair::<Faulty, Faulty>().await;
+        let (service, old, new) = pair_with::<Faulty, Faulty>(Builder::unchecked_updates).await;
         let good = Faulty("good".into());
         set(&old, "ann", Faulty(fault.into())).await.unwrap();
         set(&old, "bob", good.clone()).await.unwrap();
@@ -107,7 +125,7 @@ async fn a_value_that_cannot_move_is_served_until_it_can() {
 
 #[tokio::test]
 async fn a_stop_saves_the_good_values_of_a_slice_with_many_bad_ones() {
-    let (service, old, new) = pair::<Faulty, Faulty>().await;
+    let (service, old, new) = pair_with::<Faulty, Faulty>(Builder::unchecked_updates).await;
     for n in 0..40 {
         let value = if n % 2 == 0 { "good" } else { "unreadable" };
         set(&old, &n.to_string(), Faulty(value.into())).await.unwrap();

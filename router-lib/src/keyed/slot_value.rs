@@ -1,0 +1,64 @@
+//! A value in memory, with all that it takes to undo a change.
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use crate::keyed::codec::{decode, discard, encode};
+
+/// The value of a key.
+#[derive(Default)]
+pub(super) struct SlotValue<T> {
+    value: T,
+    backup: Backup,
+}
+
+/// The state to which a value returns if an update fails.
+#[derive(Default)]
+enum Backup {
+    /// The store has it, or updates are unchecked.
+    #[default]
+    None,
+    Bytes(Box<[u8]>),
+}
+
+impl<T: Serialize + DeserializeOwned> SlotValue<T> {
+    /// Reads a value, and keeps its bytes as a backup if asked to.
+    pub(super) fn decode(bytes: &[u8], needs_backup: bool) -> Result<Self, String> {
+        let value = decode(bytes)?;
+        let backup = if needs_backup { Backup::Bytes(bytes.into()) } else { Backup::None };
+        Ok(Self { value, backup })
+    }
+
+    pub(super) fn encode(&self) -> Result<Box<[u8]>, String> {
+        encode(&self.value)
+    }
+
+    pub(super) const fn value(&self) -> &T {
+        &self.value
+    }
+
+    pub(super) const fn value_mut(&mut self) -> &mut T {
+        &mut self.value
+    }
+
+    pub(super) fn into_value(self) -> T {
+        self.value
+    }
+
+    /// Makes the present value the backup. Fails if it could not be read back.
+    pub(super) fn back_up(&mut self) -> Result<(), String> {
+        self.backup = Backup::Bytes(self.encode()?);
+        Ok(())
+    }
+
+    /// Returns to the backup. Returns false if there is none.
+    pub(super) fn undo(&mut self) -> bool {
+        if let Backup::Bytes(bytes) = &self.backup
+            && let Ok(before) = Self::decode(bytes, true)
+        {
+            discard(std::mem::replace(self, before));
+            return true;
+        }
+        false
+    }
+}
