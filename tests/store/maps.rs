@@ -193,6 +193,27 @@ async fn a_row_that_this_version_cannot_read_is_refused_and_left_alone() {
 }
 
 #[tokio::test]
+async fn a_rollback_keeps_new_fields_in_the_row_or_refuses_it() {
+    #[derive(Default, serde::Serialize, serde::Deserialize)]
+    struct Wallet {
+        balance: u64,
+        parent: Option<Box<Self>>,
+    }
+    let scene = Scene::<serde_json::Value>::start().await;
+    let outer = |balance: u64| json!({"balance": balance, "parent": null, "bonus": 100});
+    let inner = json!({"balance": 1, "parent": outer(1)});
+    set(&scene.old, "outer", outer(1)).await.unwrap();
+    set(&scene.old, "inner", inner.clone()).await.unwrap();
+
+    let older = scene.replace::<Wallet>("old", "older").await;
+    let pay = async |key: &str| older.entry(key).await?.update(|it| it.balance += 1).await;
+    assert_eq!([pay("outer").await, pay("inner").await], [Ok(()), Err(Error::NotLoaded)]);
+
+    let newer = scene.replace::<serde_json::Value>("older", "newer").await;
+    assert_eq!([get(&newer, "outer").await, get(&newer, "inner").await], [Ok(outer(2)), Ok(inner)]);
+}
+
+#[tokio::test]
 async fn while_the_store_is_away_only_saved_keys_are_served_and_nothing_is_lost() {
     let scene = Scene::<u64>::start().await;
     let Scene { old, link, .. } = &scene;

@@ -14,6 +14,7 @@ use crate::env::{EnvError, Environment};
 use crate::key_engine::{
     CarryConfig, EngineConfig, KeyEngine, KeyLimit, PeerGroup, Store, TaskStatus,
 };
+use crate::keyed::codec::Codec;
 use crate::keyed::error::StartError;
 use crate::keyed::hold::NewHolds;
 use crate::keyed::map::{Keyed, MapInner};
@@ -40,6 +41,7 @@ pub struct Builder<T> {
     listen_address: Option<String>,
     max_keys: Option<usize>,
     store: Option<Arc<dyn Store>>,
+    codec: Codec,
     checks_updates: bool,
     value: PhantomData<fn() -> T>,
 }
@@ -63,7 +65,7 @@ impl<T: Value> Keyed<T> {
             listen_address: None,
             max_keys: None,
             store: None,
-
+            codec: Codec::default(),
             checks_updates: true,
             value: PhantomData,
         }
@@ -87,6 +89,13 @@ impl<T: Value> Builder<T> {
     /// The crate `mandoline-store` opens one. All tasks of a job need the same.
     pub fn store(mut self, store: impl Store) -> Self {
         self.store = Some(Arc::new(store));
+        self
+    }
+
+    /// Lets this version read a value even if that drops fields which it does not know, for good.
+    /// By default it refuses such a value. The outermost struct keeps its unknown fields anyway.
+    pub const fn allow_dropped_fields(mut self) -> Self {
+        self.codec.may_drop_fields = true;
         self
     }
 
@@ -199,7 +208,7 @@ impl<T: Value> Builder<T> {
             None if self.checks_updates => UpdateCheck::Backup,
             None => UpdateCheck::None,
         };
-        ValueSettings { max_keys: self.key_count_max(), update_check }
+        ValueSettings { max_keys: self.key_count_max(), codec: self.codec, update_check }
     }
 
     fn key_count_max(&self) -> usize {

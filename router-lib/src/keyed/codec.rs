@@ -10,6 +10,15 @@ use serde::{Deserialize, Deserializer, Serialize};
 use serde_test::Configure as _;
 
 use crate::key_engine::STATE_MAX_BYTES;
+use crate::keyed::cbor::{content, has_long_header};
+use crate::keyed::fields::{RoundTrip, UnknownFields, is_struct};
+
+/// Turns values into bytes and back. Its errors are for operators.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Codec {
+    /// Whether a value is read even if that loses fields.
+    pub(super) may_drop_fields: bool,
+}
 
 /// The two forms that serde has for types such as `IpAddr`.
 #[derive(Clone, Copy)]
@@ -20,29 +29,98 @@ enum Form {
     Text,
 }
 
-/// Serialises a value. Fails unless the result can be read back. The error is for operators.
-pub(super) fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Result<Box<[u8]>, String> {
-    let name = type_name::<T>();
-    let compact = write(value, Form::Compact).map_err(|cause| {
-        format!("a value of {name} cannot be serialised ({cause}): change or remove the value")
-    })?;
-    // Without spare capacity, because the engine limits its memory by the length.
-    let finish = |bytes: Vec<u8>| read_any_form::<T>(&bytes).map(discard).map(|()| bytes.into());
-    finish(compact).or_else(|cause| {
-        write(value, Form::Text).and_then(finish).map_err(|_| {
-            format!("a value of {name} cannot be read back ({cause}): change it or its type")
+impl Codec {
+    /// Serialises a value with its unknown fields. Fails unless the result can be read back.
+    pub(super) fn encode<T: Serialize + DeserializeOwned>(
+        self,
+        value: &T,
+        unknown: &UnknownFields,
+    ) -> Result<Box<[u8]>, String> {
+        let name = type_name::<T>();
+        let compact = write(value, Form::Compact).map_err(|cause| {
+            format!("a value of {name} cannot be serialised ({cause}): change or remove the value")
+        })?;
+        self.finish::<T>(&compact, Form::Compact, unknown).or_else(|cause| {
+            let text = write(value, Form::Text);
+            text.and_then(|text| self.finish::<T>(&text, Form::Text, unknown)).map_err(|_| {
+                format!("a value of {name} cannot be read back ({cause}): change it or its type")
+            })
         })
-    })
-}
+    }
 
-/// Reads a value that another version of the program may have written.
-pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    let name = type_name::<T>();
-    read_any_form(bytes).map_err(|cause| {
-        format!(
-            "this version cannot read a value as {name} ({cause}): roll back, or let the type accept the old form, such as with #[serde(default)]"
-        )
-    })
+    /// Reads a value that another version of the program may have written.
+    pub(super) fn decode<T: Serialize + DeserializeOwned>(
+        self,
+        bytes: &[u8],
+    ) -> Result<(T, UnknownFields), String> {
+        let name = type_name::<T>();
+        let (value, form) = read_any_form(bytes).map_err(|cause| {
+            format!(
+                "this version cannot read a value as {name} ({cause}): roll back, or let the type accept the old form, such as with #[serde(default)]"
+            )
+        })?;
+        match self.unknown_fields(bytes, &value, form) {
+            Ok(unknown) => Ok((value, unknown)),
+            Err(cause) => {
+                discard(value);
+                Err(format!(
+                    "this version cannot read all of a value as {name} ({cause}): run a version that knows its fields, or call allow_dropped_fields on the map's builder"
+                ))
+            }
+        }
+    }
+
+    /// Adds the unknown fields to a serialised value, and checks that it can be read back whole.
+    fn finish<T: Serialize + DeserializeOwned>(
+        self,
+        known: &[u8],
+        form: Form,
+        unknown: &UnknownFields,
+    ) -> Result<Box<[u8]>, String> {
+        let bytes = unknown.add_to(known)?;
+        if bytes.len() > STATE_MAX_BYTES {
+            return Err(too_large());
+        }
+        let (copy, _) = read_any_form::<T>(&bytes)?;
+        let rewritten = write(&copy, form);
+        discard(copy);
+
+        // The same type has written both, so the same length means the same fields.
+        let rewritten = rewritten?;
+        if rewritten.len() != known.len() && !self.may_drop_fields {
+            let round_trip = RoundTrip { rewritten: &rewritten, rewrite: &rewriter::<T>(form) };
+            round_trip.check_nothing_is_lost(known)?;
+        }
+        // Without spare capacity, because the engine limits its memory by the length.
+        Ok(bytes.into())
+    }
+
+    /// Returns the fields to keep beside a value that was just read. Fails if others are lost.
+    fn unknown_fields<T: Serialize + DeserializeOwned>(
+        self,
+        stored: &[u8],
+        value: &T,
+        form: Form,
+    ) -> Result<UnknownFields, String> {
+        // Version 0.1.1 wrote short headers. Its programs were free to remove fields, and their
+        // values have to open all the same.
+        let is_strict = has_long_header(stored) && !self.may_drop_fields;
+        let rewritten = match write(value, form) {
+            Ok(rewritten) if content(&rewritten) != content(stored) => rewritten,
+            Err(cause) if is_strict => return Err(cause),
+            _ => return Ok(UnknownFields::default()),
+        };
+
+        let round_trip = RoundTrip { rewritten: &rewritten, rewrite: &rewriter::<T>(form) };
+        let (unknown, known) = match catch_panic(is_struct::<T>) {
+            Some(true) => round_trip.split(stored),
+            _ => (UnknownFields::default(), stored.to_vec()),
+        };
+        if is_strict {
+            round_trip.check_nothing_is_lost(&known)?;
+        }
+        Ok(unknown)
+    }
 }
 
 /// Runs the user's code, and returns `None` if it panics. The panic hook has printed the message.
@@ -53,6 +131,15 @@ pub(super) fn catch_panic<R>(call: impl FnOnce() -> R) -> Option<R> {
 /// Drops a value, whose `Drop` is the user's code too.
 pub(super) fn discard<T>(value: T) {
     catch_panic(|| drop(value));
+}
+
+fn rewriter<T: Serialize + DeserializeOwned>(form: Form) -> impl Fn(&[u8]) -> Option<Vec<u8>> {
+    move |bytes| {
+        let (value, _) = read_any_form::<T>(bytes).ok()?;
+        let rewritten = write(&value, form).ok();
+        discard(value);
+        rewritten
+    }
 }
 
 fn write<T: Serialize>(value: &T, form: Form) -> Result<Vec<u8>, String> {
@@ -69,8 +156,11 @@ fn write<T: Serialize>(value: &T, form: Form) -> Result<Vec<u8>, String> {
     }
 }
 
-fn read_any_form<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
-    read(bytes).or_else(|cause| read(bytes).map(|FromText(value)| value).map_err(|_| cause))
+fn read_any_form<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, Form), String> {
+    match read(bytes) {
+        Ok(value) => Ok((value, Form::Compact)),
+        Err(cause) => read(bytes).map(|FromText(value)| (value, Form::Text)).map_err(|_| cause),
+    }
 }
 
 fn read<T: DeserializeOwned>(mut bytes: &[u8]) -> Result<T, String> {
@@ -126,6 +216,14 @@ mod tests {
 
     const HOME: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 
+    fn encode<T: Serialize + DeserializeOwned>(value: &T) -> Result<Box<[u8]>, String> {
+        Codec::default().encode(value, &UnknownFields::default())
+    }
+
+    fn decode<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+        Codec::default().decode(bytes).map(|(value, _)| value)
+    }
+
     #[track_caller]
     fn check_is_read_back<T: Serialize + DeserializeOwned + Debug + PartialEq>(value: &T) {
         assert_eq!(&decode::<T>(&encode(value).unwrap()).unwrap(), value);
@@ -166,6 +264,8 @@ mod tests {
         check_is_read_back(&Tagged::Login { ip: HOME });
         check_is_read_back(&Untagged::Ip(HOME));
         check_is_read_back(&Flat { peer: Peer { ip: HOME } });
+        // serde turns the error into `None` here.
+        check_is_read_back(&Flat { peer: Some(Peer { ip: HOME }) });
         check_is_read_back(&(HOME, Tagged::Login { ip: HOME }, u128::MAX));
 
         // Version 0.1.1 reads like this, and knows only the compact form.

@@ -67,9 +67,9 @@
 //! # Changing the type
 //!
 //! Values travel as CBOR with the names of their fields, and in a rolling restart they travel
-//! between versions in both directions. So give a new field `#[serde(default)]`. An old version
-//! silently drops fields that it does not know, so write to a new field only once all tasks know
-//! it.
+//! between versions in both directions. So give a new field `#[serde(default)]`. A version keeps
+//! the unknown fields of the outermost struct, and writes them back. It refuses a value of which it
+//! would lose any other field, unless you call [`Builder::allow_dropped_fields`].
 //!
 //! # Serialisation
 //!
@@ -79,6 +79,8 @@
 //! other keys wait meanwhile.
 
 mod error;
+mod cbor;
+mod fields;
 mod codec;
 mod slot_value;
 mod values;

@@ -1,14 +1,16 @@
-//! A value in memory, with all that it takes to undo a change.
+//! A value in memory, with all that it takes to write it back whole, or to undo a change.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use crate::keyed::codec::{decode, discard, encode};
+use crate::keyed::codec::{Codec, discard};
+use crate::keyed::fields::UnknownFields;
 
 /// The value of a key.
 #[derive(Default)]
 pub(super) struct SlotValue<T> {
     value: T,
+    unknown: UnknownFields,
     backup: Backup,
 }
 
@@ -23,14 +25,14 @@ enum Backup {
 
 impl<T: Serialize + DeserializeOwned> SlotValue<T> {
     /// Reads a value, and keeps its bytes as a backup if asked to.
-    pub(super) fn decode(bytes: &[u8], needs_backup: bool) -> Result<Self, String> {
-        let value = decode(bytes)?;
+    pub(super) fn decode(codec: Codec, bytes: &[u8], needs_backup: bool) -> Result<Self, String> {
+        let (value, unknown) = codec.decode(bytes)?;
         let backup = if needs_backup { Backup::Bytes(bytes.into()) } else { Backup::None };
-        Ok(Self { value, backup })
+        Ok(Self { value, unknown, backup })
     }
 
-    pub(super) fn encode(&self) -> Result<Box<[u8]>, String> {
-        encode(&self.value)
+    pub(super) fn encode(&self, codec: Codec) -> Result<Box<[u8]>, String> {
+        codec.encode(&self.value, &self.unknown)
     }
 
     pub(super) const fn value(&self) -> &T {
@@ -46,15 +48,15 @@ impl<T: Serialize + DeserializeOwned> SlotValue<T> {
     }
 
     /// Makes the present value the backup. Fails if it could not be read back.
-    pub(super) fn back_up(&mut self) -> Result<(), String> {
-        self.backup = Backup::Bytes(self.encode()?);
+    pub(super) fn back_up(&mut self, codec: Codec) -> Result<(), String> {
+        self.backup = Backup::Bytes(self.encode(codec)?);
         Ok(())
     }
 
     /// Returns to the backup. Returns false if there is none.
-    pub(super) fn undo(&mut self) -> bool {
+    pub(super) fn undo(&mut self, codec: Codec) -> bool {
         if let Backup::Bytes(bytes) = &self.backup
-            && let Ok(before) = Self::decode(bytes, true)
+            && let Ok(before) = Self::decode(codec, bytes, true)
         {
             discard(std::mem::replace(self, before));
             return true;

@@ -13,7 +13,7 @@ use crate::key_engine::{
     Application, Export, ExportError, ImportError, KeyUse, NamedKey, Ownership, Ticket,
     UnloadReason,
 };
-use crate::keyed::codec::{catch_panic, discard};
+use crate::keyed::codec::{Codec, catch_panic, discard};
 use crate::keyed::error::Error;
 use crate::keyed::slot_value::SlotValue;
 use crate::startup_warning::warn_or_print;
@@ -47,6 +47,7 @@ pub(super) struct Values<T> {
 /// How a map treats its values.
 pub(super) struct ValueSettings {
     pub(super) max_keys: usize,
+    pub(super) codec: Codec,
     pub(super) update_check: UpdateCheck,
 }
 
@@ -124,7 +125,7 @@ impl<T: Value> Values<T> {
                 Err(error) => error,
             };
 
-            if error == Error::InvalidValue && held.undo() {
+            if error == Error::InvalidValue && held.undo(self.settings.codec) {
                 return Err(error);
             }
 
@@ -153,7 +154,7 @@ impl<T: Value> Values<T> {
         if self.settings.update_check != UpdateCheck::Backup {
             return Ok(());
         }
-        held.back_up().map_err(|why| {
+        held.back_up(self.settings.codec).map_err(|why| {
             self.failed_updates.show(key, "is not updated", &why);
             Error::InvalidValue
         })
@@ -202,7 +203,8 @@ impl<T: Value> Values<T> {
 impl<T: Value> Application for Values<T> {
     async fn export(&self, key: &NamedKey) -> Result<Export<Bytes>, ExportError> {
         let Some(slot) = self.slot(key) else { return Ok(Export::Empty) };
-        let encode = SlotValue::<T>::encode;
+        let codec = self.settings.codec;
+        let encode = move |held: &SlotValue<T>| held.encode(codec);
         let unlocked = slot.try_lock().ok().map(|content| content.as_ref().map(encode));
         let encoded = match unlocked {
             Some(encoded) => encoded,
@@ -226,7 +228,7 @@ impl<T: Value> Application for Values<T> {
             return Ok(());
         }
         let needs_backup = self.settings.update_check == UpdateCheck::Backup;
-        let value = SlotValue::decode(&state, needs_backup)
+        let value = SlotValue::decode(self.settings.codec, &state, needs_backup)
             .inspect_err(|why| {
                 self.warn_of_move(&self.failed_imports, key, "cannot move here", why);
             })

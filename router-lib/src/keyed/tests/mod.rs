@@ -4,3 +4,4 @@ mod kit;
 mod entries;
 mod moves;
 mod layers;
+mod versions;
