@@ -103,7 +103,7 @@ impl<T: Value> Builder<T> {
     ///
     /// By default, each update serialises its value, reads it back, and keeps the bytes. Without
     /// that, a value that cannot be read back shows only when its key has to move, and a stop then
-    /// loses it.
+    /// loses it. And a panic in an update cannot be undone: see [`super::Error::ValueLost`].
     pub const fn unchecked_updates(mut self) -> Self {
         self.checks_updates = false;
         self

@@ -54,16 +54,16 @@ impl<T: Value> Entry<T> {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::Full`] without the call if the key is new and the task is at its limit. If
-    /// `change` panics, the value may be half changed, so it is deleted: [`Error::ValueLost`].
-    /// With a store it returns to its last saved state instead: [`Error::Panicked`].
+    /// Returns [`Error::Full`] without the call if the key is new and the task is at its limit.
     ///
-    /// The update is undone if the value cannot be serialised and read back.
+    /// The update is undone if `change` panics ([`Error::Panicked`]), or if the value cannot be
+    /// serialised and read back ([`Error::InvalidValue`]). Fields that serde skips are then reset.
     pub async fn update<R>(&self, change: impl FnOnce(&mut T) -> R) -> Result<R, Error> {
         self.hold().run(|user| self.0.values.update(user, change)).await
     }
 
-    /// Deletes the value and returns it, which makes room for another key.
+    /// Deletes the value and returns it, which makes room for another key. After
+    /// [`Error::Damaged`], the returned value may be half changed.
     pub async fn remove(&self) -> Result<Option<T>, Error> {
         self.hold().run(|user| self.0.values.remove(user)).await
     }

@@ -59,11 +59,18 @@ pub enum Error {
         "the changed value cannot be serialised and read back, so the key is unchanged: see the task's log for the cause"
     )]
     InvalidValue,
-    /// The closure of an update panicked, so the value was deleted: 500 or `INTERNAL`.
+    /// An update has failed and cannot be undone, as after a panic in a map with
+    /// `unchecked_updates`. The key is [`Self::Damaged`] from then on: 500 or `INTERNAL`.
     #[error(
-        "a closure panicked while it changed the key's value, so the value is lost: fix the panic in the task's log"
+        "an update failed and cannot be undone, so the key is refused until its value is removed: fix the cause in the task's log"
     )]
     ValueLost,
+    /// An earlier update may have left the value half changed. It is neither served nor moved, and
+    /// only `remove` works: 500 or `INTERNAL`.
+    #[error(
+        "a failed update may have left the key's value half changed: call Entry::remove to use the key again"
+    )]
+    Damaged,
     /// The key is not UTF-8: 400 or `INVALID_ARGUMENT`.
     #[error("the key is not UTF-8: send it as text")]
     KeyEncoding,
@@ -120,6 +127,7 @@ impl Error {
             Self::Panicked
             | Self::InvalidValue
             | Self::ValueLost
+            | Self::Damaged
             | Self::NoLayer
             | Self::UnsupportedKey
             | Self::NotExclusive => (StatusCode::INTERNAL_SERVER_ERROR, Code::Internal),

@@ -47,7 +47,7 @@
 //! | more than eight values of one batch fail so | the whole batch stays. With up to 1,000 bad values, a stop moves the good ones at the end of `grace` |
 //! | a stop outlasts `grace` (25 s), or no other task runs | the remaining values are lost |
 //! | no assigner answers for a lease | requests are refused; values stay unless a leader declares the task lost. A stop waits for a leader until `grace` ends |
-//! | the closure of an update panics | that value is lost |
+//! | the closure of an update panics | the update fails, and is undone |
 //! | the job is an affinity job | the task serves nothing, and stops |
 //!
 //! Lost values and cut requests raise the alarm `work_lost`. A program without a `tracing`

@@ -4,6 +4,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::keyed::codec::{Codec, discard};
+use crate::keyed::error::Error;
 use crate::keyed::fields::UnknownFields;
 
 /// The value of a key.
@@ -21,6 +22,8 @@ enum Backup {
     #[default]
     None,
     Bytes(Box<[u8]>),
+    /// An update has failed without a backup, so the value may be half changed.
+    Missed,
 }
 
 impl<T: Serialize + DeserializeOwned> SlotValue<T> {
@@ -32,15 +35,16 @@ impl<T: Serialize + DeserializeOwned> SlotValue<T> {
     }
 
     pub(super) fn encode(&self, codec: Codec) -> Result<Box<[u8]>, String> {
+        self.value().map_err(|error| error.to_string())?;
         codec.encode(&self.value, &self.unknown)
     }
 
-    pub(super) const fn value(&self) -> &T {
-        &self.value
+    pub(super) const fn value(&self) -> Result<&T, Error> {
+        if self.is_damaged() { Err(Error::Damaged) } else { Ok(&self.value) }
     }
 
-    pub(super) const fn value_mut(&mut self) -> &mut T {
-        &mut self.value
+    pub(super) const fn value_mut(&mut self) -> Result<&mut T, Error> {
+        if self.is_damaged() { Err(Error::Damaged) } else { Ok(&mut self.value) }
     }
 
     pub(super) fn into_value(self) -> T {
@@ -53,7 +57,7 @@ impl<T: Serialize + DeserializeOwned> SlotValue<T> {
         Ok(())
     }
 
-    /// Returns to the backup. Returns false if there is none.
+    /// Returns to the backup. Without one, this locks the value and returns false.
     pub(super) fn undo(&mut self, codec: Codec) -> bool {
         if let Backup::Bytes(bytes) = &self.backup
             && let Ok(before) = Self::decode(codec, bytes, true)
@@ -61,6 +65,11 @@ impl<T: Serialize + DeserializeOwned> SlotValue<T> {
             discard(std::mem::replace(self, before));
             return true;
         }
+        self.backup = Backup::Missed;
         false
+    }
+
+    const fn is_damaged(&self) -> bool {
+        matches!(self.backup, Backup::Missed)
     }
 }

@@ -95,7 +95,7 @@ impl<T: Value> Values<T> {
         let content = slot.as_deref().map(lock);
         let ticket = user.ticket()?;
         let result = match content.as_deref() {
-            Some(Some(held)) => catch_panic(|| read(held.value())),
+            Some(Some(held)) => held.value().map(|value| catch_panic(|| read(value)))?,
             _ => catch_panic(|| read(&T::default())),
         };
         Ok((result.ok_or(Error::Panicked)?, ticket))
@@ -118,23 +118,21 @@ impl<T: Value> Values<T> {
                 continue;
             }
             let ticket = user.note_change()?;
-            let value = held.value_mut();
+            let value = held.value_mut()?;
             let changed = catch_panic(|| change(value)).ok_or(Error::Panicked);
             let error = match changed.and_then(|it| self.check(user.key(), held).map(|()| it)) {
                 Ok(result) => return Ok((result, ticket)),
                 Err(error) => error,
             };
 
-            if error == Error::InvalidValue && held.undo(self.settings.codec) {
-                return Err(error);
-            }
-
             // The value may be half changed, so it must be neither served, moved nor saved. The
             // engine has to know first, or it would save the missing value as a deletion.
-            let is_in_store = user.void_copy();
-            self.unlink(user);
-            discard(content.take());
-            return Err(if is_new || is_in_store { error } else { Error::ValueLost });
+            if user.void_copy() || is_new {
+                self.unlink(user);
+                discard(content.take());
+                return Err(error);
+            }
+            return Err(if held.undo(self.settings.codec) { error } else { Error::ValueLost });
         }
     }
 

@@ -6,9 +6,9 @@ use std::sync::Arc;
 
 use futures_util::FutureExt as _;
 
-use super::kit::{assert_drain_loses, get, service, set, until};
+use super::kit::{assert_drain_loses, get, pair_with, service, set, until};
 use crate::http::rejection::Rejection;
-use crate::keyed::{DrainError, Error, Keyed, StartError};
+use crate::keyed::{Builder, DrainError, Error, Keyed, StartError};
 use crate::slicelet::Slicelet;
 use crate::testing::TestService;
 
@@ -32,20 +32,47 @@ async fn only_values_count_for_the_limit_and_none_is_evicted() {
 }
 
 #[tokio::test]
-async fn a_panic_loses_only_a_value_that_it_may_have_changed() {
+async fn a_panic_leaves_the_value_as_it_was() {
     let service = service().await;
     let map = service.add_keyed::<u64>("old").await.unwrap();
-    set(&map, "bob", 2).await.unwrap();
     let ann = map.entry("ann").await.unwrap();
-    assert_eq!(ann.update::<()>(|_| panic!("on purpose")).await, Err(Error::Panicked));
-    assert_eq!(map.len(), 1);
+    assert_eq!(ann.update(change_and_panic).await, Err(Error::Panicked));
+    assert!(map.is_empty());
 
     set(&map, "ann", 1).await.unwrap();
     assert_eq!(ann.read::<()>(|_| panic!("on purpose")).await, Err(Error::Panicked));
-    assert_eq!(get(&map, "ann").await, Ok(1));
-    assert_eq!(ann.update::<()>(|_| panic!("on purpose")).await, Err(Error::ValueLost));
-    assert_eq!((get(&map, "ann").await, get(&map, "bob").await), (Ok(0), Ok(2)));
-    assert_eq!(map.task().losses(), (1, 0));
+    for _ in 0..2 {
+        assert_eq!(ann.update(change_and_panic).await, Err(Error::Panicked));
+        assert_eq!(get(&map, "ann").await, Ok(1));
+    }
+    assert_eq!(map.task().losses(), (0, 0));
+}
+
+#[tokio::test]
+async fn a_panic_in_an_unchecked_update_locks_its_key_until_the_value_is_removed() {
+    let (service, old, new) = pair_with::<u64, u64>(Builder::unchecked_updates).await;
+    for key in ["ann", "bob"] {
+        set(&old, key, 1).await.unwrap();
+    }
+    let panicked = old.entry("ann").await.unwrap().update(change_and_panic).await;
+    assert_eq!((panicked, old.task().losses()), (Err(Error::ValueLost), (1, 0)));
+
+    old.task().begin_drain();
+    let problem = || old.task().engine.last_problem().unwrap_or_default();
+    until(&service, || problem().contains("half changed")).await;
+    until(&service, || new.slicelet().owns(b"bob") && old.slicelet().owns(b"ann")).await;
+    assert_eq!(get(&new, "bob").await, Ok(1));
+
+    let ann = old.entry("ann").await.unwrap();
+    assert_eq!(ann.read(|_| ()).await, Err(Error::Damaged));
+    assert_eq!(ann.update(|_| ()).await, Err(Error::Damaged));
+    assert_eq!(ann.remove().await, Ok(Some(2)));
+    assert_eq!(ann.update(|count| *count).await, Ok(0));
+}
+
+fn change_and_panic(count: &mut u64) {
+    *count += 1;
+    panic!("on purpose");
 }
 
 #[tokio::test]
