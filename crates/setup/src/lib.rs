@@ -16,7 +16,7 @@ mod services;
 mod entrance;
 mod service_files;
 mod host_files;
-mod warnings;
+mod risks;
 mod setup;
 mod install;
 

@@ -19,11 +19,11 @@ use crate::entrance::{Entrance, routes};
 use crate::files::{self, Readers, cannot};
 use crate::host_files::HostFiles;
 use crate::layout::{Layout, READY_PORT};
+use crate::risks::{self, ClusterPlan};
 use crate::roster::{Roster, ServiceRecord};
 use crate::service_layout::ServiceLayout;
 use crate::services::{self, HostedService};
 use crate::store_url;
-use crate::warnings::{self, ClusterPlan};
 
 /// Writes a bundle of certificates and configuration for each host of your services
 ///
@@ -112,9 +112,9 @@ impl SetupArgs {
                 assigners: &old_assigners,
                 hosts: old_hosts,
             };
-            warnings.extend(warnings::of_change(&before, &after));
+            warnings.extend(risks::of_change(&before, &after));
         }
-        for warning in warnings.into_iter().chain(warnings::of_settings(&after)) {
+        for warning in warnings.into_iter().chain(risks::of_settings(&after)) {
             eprintln!("warning: {warning}");
         }
         Ok(ExitCode::SUCCESS)
@@ -317,7 +317,7 @@ fn read_cluster(dir: &Path) -> Result<Option<(Authority, Roster)>, UserError> {
 
 /// Refuses a copy of another service's file that has a route of its own, but still the same job.
 fn check_is_same_service(old: &HostedService, new: &HostedService) -> Result<(), UserError> {
-    match warnings::replaced_file(old, new) {
+    match risks::replaced_file(old, new) {
         Some(other) if routes(old)? != routes(new)? => {
             Err(UserError::new(format!("the job {} belongs to the service of {other}", old.job()))
                 .try_this(format!(
