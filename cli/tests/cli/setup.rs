@@ -157,13 +157,12 @@ fn the_files_of_a_bundle_pass_our_own_checks() {
 }
 
 #[test]
-fn a_glob_and_a_plain_port_443_are_accepted_with_warnings() {
+fn a_glob_is_accepted_with_a_warning() {
     let laptop = Laptop::new();
-    let service = "job: rooms\nkey: host\ncommand: java -jar app-*.jar\neach_host: {port: 443}\n";
+    let service = "job: rooms\nkey: host\ncommand: java -jar app-*.jar\n";
     fs::write(laptop.path("service.yaml"), service).unwrap();
-    let printed = laptop.run("setup service.yaml", 0);
+    let printed = laptop.run("setup service.yaml --force", 0);
     assert!(printed.contains("warning: service.yaml: command: no shell expands *"), "{printed}");
-    assert!(printed.contains("warning: port 443 serves plain HTTP"), "{printed}");
 }
 
 #[test]
@@ -194,7 +193,7 @@ fn the_url_of_a_store_is_in_one_private_file_and_a_later_run_keeps_it() {
         (url, 0, " changed"),
         ("", 0, "unchanged"),
     ] {
-        let mut setup = mandoline(&["setup", "service.yaml"]);
+        let mut setup = mandoline(&["setup", "service.yaml", "--force"]);
         let output = setup.env("MANDOLINE_STORE", given).current_dir(&laptop.0).output().unwrap();
         let printed = text(&output.stdout) + &text(&output.stderr);
         assert_eq!(output.status.code(), Some(code), "{printed}");

@@ -1,7 +1,9 @@
-//! `mandoline setup` with several services, and its warnings. `tests/systemd/services` installs
+//! `mandoline setup` with several services, and its refusals. `tests/systemd/services` installs
 //! such bundles.
 
+use std::collections::BTreeMap;
 use std::fs;
+use std::path::PathBuf;
 
 use mandoline_tests::command::{mandoline, text};
 use serde_json::Value;
@@ -9,6 +11,7 @@ use serde_json::Value;
 use crate::setup::Laptop;
 
 const HOST: &str = "192.0.2.1";
+const HOSTS: &str = "192.0.2.1,192.0.2.2,192.0.2.3";
 const CHAT: &str = "job: chat\nsession_cookie: visitor\ncommand: php -S {address}\n";
 const CERTIFICATE: &str = "certificate: {chain: /etc/tls/chain.pem, key: /etc/tls/key.pem}";
 
@@ -16,8 +19,39 @@ impl Laptop {
     /// Writes a service file, and runs `setup` with it.
     #[track_caller]
     fn set_up(&self, file: &str, text: &str, code: i32) -> String {
-        fs::write(self.path(file), text).unwrap();
-        self.run(&format!("setup {file}"), code)
+        self.set_up_with(&[file], text, "", code)
+    }
+
+    /// Does the same with further arguments after the file, and with the URL of a store. Asserts
+    /// that a run which fails changes no file.
+    #[track_caller]
+    fn set_up_with(&self, args: &[&str], service: &str, url: &str, code: i32) -> String {
+        fs::write(self.path(args[0]), service).unwrap();
+        let before = self.cluster_files();
+        let mut setup = mandoline(&[&["setup"], args].concat());
+        let output = setup.env("MANDOLINE_STORE", url).current_dir(self.path("")).output().unwrap();
+        let printed = text(&output.stdout) + &text(&output.stderr);
+        assert_eq!(output.status.code(), Some(code), "{service}: {printed}");
+        assert!(code == 0 || self.cluster_files() == before, "{service} has changed a file");
+        printed
+    }
+
+    fn cluster_files(&self) -> BTreeMap<PathBuf, Vec<u8>> {
+        let mut files = BTreeMap::new();
+        let mut paths = vec![self.path("cluster")];
+        while let Some(path) = paths.pop() {
+            match path.read_dir() {
+                Ok(entries) => paths.extend(entries.map(|entry| entry.unwrap().path())),
+                Err(_) => files.extend(fs::read(&path).ok().map(|bytes| (path, bytes))),
+            }
+        }
+        files
+    }
+
+    /// Replaces the cluster by a new one with this service. `hosts` has commas between them.
+    fn start_over(&self, service: &str, url: &str, hosts: &str) {
+        fs::remove_dir_all(self.path("cluster")).unwrap();
+        self.set_up_with(&["service.yaml", hosts], service, url, 0);
     }
 
     fn record(&self, name: &str) -> Value {
@@ -62,7 +96,8 @@ fn a_second_service_changes_only_the_proxys_file_and_the_access_file() {
     let of_chat = rights.lines().find(|line| line.starts_with("job-chat")).unwrap();
     assert!(of_chat.contains("serve chat") && !of_chat.contains("rooms"), "{rights}");
 
-    let printed = laptop.run("setup service.yaml --remove-service chat", 0);
+    laptop.run("setup service.yaml --remove-service chat", 2);
+    let printed = laptop.run("setup service.yaml --remove-service chat --force", 0);
     assert!(printed.contains("warning: the installs stop chat"), "{printed}");
     assert!(printed.contains("no longer trusts a load balancer"), "{printed}");
     assert_eq!(laptop.changed_since(&before), [""; 0]);
@@ -94,54 +129,136 @@ fn a_service_that_collides_with_another_is_refused_and_changes_nothing() {
 }
 
 #[test]
-fn a_change_that_fails_requests_gets_a_warning_with_the_right_order() {
-    let https = format!("job: rooms, key: path:0, command: run, each_host: {{{CERTIFICATE}}}");
-    for (changed, expected) in [
-        ("job: rooms, key: path:0, command: run --fast", None),
-        ("job: rooms, key: path:1, command: run", Some("systemctl stop mandoline-gate@rooms-1")),
-        ("job: rooms, key: path:0, command: run, linked: true", Some("`linked` changes")),
-        ("job: rooms, key: path:0, command: run, route: {host: a.test}", Some("loses a route")),
-        (&https, Some("at port 443 by HTTPS, and no longer at port 80")),
+fn a_change_that_loses_state_or_fails_requests_needs_force() {
+    let service = |more: &str| format!("{{job: rooms, key: path:0, command: run, {more}}}");
+    let plain = service("");
+    let stored = service("hook: /h, store: true");
+    let carried = service("hook: /h, carry: true, idle_after: 1h");
+    let sessions = CHAT.replace("chat", "rooms");
+    let affinity = plain.replace("rooms", "{name: rooms, consistency: affinity}");
+    let faster = |text: &str| text.replace("run", "run --fast");
+    let url = "postgres://ann@db/state";
+    for (hosts, old, new, new_url, expected) in [
+        (HOSTS, &plain, plain.replace("path:0", "path:1"), url, "stop mandoline-gate@rooms-1"),
+        (HOSTS, &plain, service("linked: true"), url, "`linked` changes"),
+        (HOSTS, &plain, service("route: {host: a.test}"), url, "loses a route"),
+        (HOSTS, &plain, service(&format!("each_host: {{{CERTIFICATE}}}")), url, "443 by HTTPS"),
+        (HOSTS, &plain, affinity, url, "the consistency of a job cannot change"),
+        (HOSTS, &carried, service("hook: /h"), url, "`carry` changes"),
+        (HOSTS, &stored, carried.clone(), url, "the store is turned off"),
+        (HOSTS, &stored, stored.clone(), "postgres://ann@db/other", "database changes"),
+        (HOSTS, &sessions, sessions.replace("php", "php8"), url, "waits for live sessions"),
+        (HOST, &carried, faster(&carried), url, "restarts the only server"),
     ] {
         let laptop = Laptop::new();
-        laptop.set_up("service.yaml", "{job: rooms, key: path:0, command: run}", 0);
-        let printed = laptop.set_up("service.yaml", &format!("{{{changed}}}"), 0);
-        let warnings: Vec<&str> = printed.lines().filter(|it| it.starts_with("warning")).collect();
-        match (expected, &warnings[..]) {
-            (None, []) => {}
-            (Some(expected), [warning]) if warning.contains(expected) => {}
-            _ => panic!("{changed}: {printed}"),
-        }
+        laptop.start_over(old, url, hosts);
+        let refusal = laptop.set_up_with(&["service.yaml"], &new, new_url, 2);
+        assert!(refusal.contains(expected) && refusal.contains("--force"), "{new}: {refusal}");
+        let printed = laptop.set_up_with(&["service.yaml", "--force"], &new, new_url, 0);
+        assert!(printed.contains(expected), "the steps are repeated: {printed}");
+        laptop.set_up_with(&["service.yaml"], &new, new_url, 0);
     }
+
+    // A new version, the adoption of a store, and another user for the same database do no harm.
+    let laptop = Laptop::new();
+    laptop.start_over(&carried, "", HOSTS);
+    let other_user = "postgres://bob:secret@db/state";
+    for (new, url) in [(&faster(&carried), ""), (&stored, url), (&stored, other_user)] {
+        let printed = laptop.set_up_with(&["service.yaml"], new, url, 0);
+        assert!(!printed.contains("warning"), "{new}: {printed}");
+    }
+}
+
+#[test]
+fn another_file_replaces_a_service_only_with_force_unless_it_was_renamed() {
+    let laptop = Laptop::new();
+    let service = |command: &str| format!("{{job: rooms, key: path:0, command: {command}}}");
+    laptop.start_over(&service("run"), "", HOSTS);
+    let refusal = laptop.set_up("other.yaml", &service("other"), 2);
+    assert!(refusal.contains("this replaces the service of"), "{refusal}");
+    laptop.set_up_with(&["other.yaml", "--force"], &service("other"), "", 0);
+
+    fs::remove_file(laptop.path("other.yaml")).unwrap();
+    laptop.set_up("renamed.yaml", &service("third"), 0);
+}
+
+#[test]
+fn a_service_is_removed_without_force_if_no_other_relies_on_it() {
+    let laptop = Laptop::new();
+    laptop.set_up("chat.yaml", &format!("{CHAT}route: {{path: /chat/*}}"), 0);
+    let printed = laptop.run("setup service.yaml --remove-service chat", 0);
+    assert!(printed.contains("warning: the installs stop chat"), "{printed}");
+}
+
+#[test]
+fn plain_http_at_port_443_is_refused_even_with_force() {
+    let laptop = Laptop::new();
+    fs::remove_dir_all(laptop.path("cluster")).unwrap();
+    let service = |more| format!("{{job: a, key: host, command: run, each_host: {{{more}}}}}");
+    let args = ["service.yaml", HOSTS, "--force"];
+    let refusal = laptop.set_up_with(&args, &service("port: 443".to_owned()), "", 2);
+    assert!(refusal.contains("error: port 443 serves plain HTTP"), "{refusal}");
+    laptop.set_up_with(&args, &service(format!("port: 443, {CERTIFICATE}")), "", 0);
 }
 
 #[test]
 fn hosts_with_the_released_package_refuse_a_service_file_that_their_gates_cannot_read() {
     let laptop = Laptop::new();
-    laptop.set_up("service.yaml", &CHAT.replace("chat", "rooms"), 0);
+    laptop.set_up_with(&["service.yaml", "--force"], &CHAT.replace("chat", "rooms"), "", 0);
     assert_eq!(laptop.record("192.0.2.1/bundle.json")["format"], 3);
 }
 
+/// Returns the file of a service with a store.
+fn stored_service(job: &str) -> String {
+    format!(
+        "{{job: {job}, key: path:0, route: {{path: /{job}/*}}, command: run, linked: true, store: true}}"
+    )
+}
+
 #[test]
-fn a_url_left_in_the_environment_does_not_replace_that_of_another_service() {
+fn two_services_get_no_common_database_user_even_with_force() {
     let laptop = Laptop::new();
-    for (job, user, code, expected) in [
-        ("rooms", "rooms", 0, ""),
-        ("carts", "rooms", 0, "rooms and carts have the same database URL"),
-        ("carts", "carts", 0, ""),
-        ("rooms", "carts", 2, "MANDOLINE_STORE has the URL of carts"),
+    laptop.start_over(&stored_service("rooms"), "postgres://rooms@db/rooms", HOSTS);
+    for (file, job, url, code) in [
+        ("carts.yaml", "carts", "postgres://rooms@db/rooms", 2),
+        ("carts.yaml", "carts", "postgres://rooms:secret@db/carts", 2),
+        ("carts.yaml", "carts", "postgres://carts@db/carts", 0),
+        // The last run has left its URL in the environment.
+        ("service.yaml", "rooms", "postgres://carts@db/carts", 2),
     ] {
-        let fields = format!("job: {job}, key: path:0, route: {{path: /{job}/*}}");
-        let file = laptop.path(if job == "rooms" { "service.yaml" } else { "carts.yaml" });
-        fs::write(&file, format!("{{{fields}, command: run, linked: true, store: true}}")).unwrap();
-        let mut setup = mandoline(&["setup"]);
-        setup.arg(file).env("MANDOLINE_STORE", format!("postgres://{user}@db/state"));
-        let output = setup.current_dir(laptop.path("")).output().unwrap();
-        let printed = text(&output.stderr);
-        assert_eq!(output.status.code(), Some(code), "{printed}");
-        assert!(printed.contains(expected), "{printed}");
+        let printed = laptop.set_up_with(&[file, "--force"], &stored_service(job), url, code);
+        let is_refused = printed.contains("rooms and carts have the same database user");
+        assert_eq!(is_refused, code == 2, "{printed}");
     }
     assert!(laptop.file_of(HOST, "credentials/store.env").contains("//rooms@"));
+}
+
+#[test]
+fn a_folder_with_unsafe_settings_is_mended_one_service_at_a_time() {
+    let laptop = Laptop::new();
+    let rooms = stored_service("rooms").replace("command", "each_host: {port: 8443}, command");
+    let url = |user: &str| format!("postgres://{user}@db/state");
+    laptop.start_over(&rooms, &url("shared"), HOSTS);
+    for job in ["carts", "games"] {
+        laptop.set_up_with(&[&format!("{job}.yaml")], &stored_service(job), &url(job), 0);
+    }
+    // Version 0.1.1 has accepted one user for all, and plain HTTP at port 443.
+    for name in ["store-carts.env", "store-games.env"] {
+        fs::copy(laptop.path("cluster/store.env"), laptop.path("cluster").join(name)).unwrap();
+    }
+    let roster = laptop.path("cluster/cluster.json");
+    fs::write(&roster, fs::read_to_string(&roster).unwrap().replace(": 8443}", ": 443}")).unwrap();
+
+    for (args, service, url, warnings) in [
+        (["service.yaml", "--renew"], rooms.replace("8443", "443"), String::new(), 4),
+        (["carts.yaml", HOST], stored_service("carts"), url("carts"), 2),
+        (["games.yaml", HOST], stored_service("games"), url("games"), 1),
+    ] {
+        let printed = laptop.set_up_with(&args, &service, &url, 0);
+        assert_eq!(printed.matches("warning:").count(), warnings, "{printed}");
+    }
+    laptop.set_up_with(&["service.yaml", "--force"], &rooms, "", 0);
+    assert!(!laptop.set_up("service.yaml", &rooms, 0).contains("warning"));
 }
 
 #[test]

@@ -59,6 +59,10 @@ pub struct SetupArgs {
     /// Issue new certificates for all hosts, valid for five years
     #[arg(long)]
     renew: bool,
+    /// Confirm a change that can lose state or fail requests, such as another key, port or store.
+    /// Without this, the command lists such changes and writes nothing
+    #[arg(long)]
+    force: bool,
     /// Folder for the CA and the bundles
     #[arg(long, default_value = "cluster", value_name = "DIR")]
     dir: PathBuf,
@@ -92,9 +96,6 @@ impl SetupArgs {
         }
         roster.change_hosts(&authority, &self.hosts, &self.remove)?;
         roster.issue_missing(&authority, &Vec::from_iter(services.iter().map(|it| &it.layout)));
-        self.write_folder(&roster, &services, is_new.then_some(&authority))?;
-        let table = self.write_bundles(&roster, &entrance, &services)?;
-        print_text(&format!("{table}\n{}", self.advice(&roster, &entrance, &services)));
 
         let assigners = &roster.assigners();
         let after = ClusterPlan {
@@ -103,18 +104,20 @@ impl SetupArgs {
             assigners,
             hosts: roster.hosts.len(),
         };
-        let mut warnings = Vec::from_iter(given.warning(&self.service));
-        if !old_services.is_empty() {
-            let entrance = &Entrance::of(&old_services)?;
-            let before = ClusterPlan {
-                services: &old_services,
-                entrance,
-                assigners: &old_assigners,
-                hosts: old_hosts,
-            };
-            warnings.extend(risks::of_change(&before, &after));
-        }
-        for warning in warnings.into_iter().chain(risks::of_settings(&after)) {
+        let old_entrance =
+            (!old_services.is_empty()).then(|| Entrance::of(&old_services)).transpose()?;
+        let before = old_entrance.as_ref().map(|entrance| ClusterPlan {
+            services: &old_services,
+            entrance,
+            assigners: &old_assigners,
+            hosts: old_hosts,
+        });
+        let warnings = risks::review(before.as_ref(), &after, self.force)?;
+
+        self.write_folder(&roster, &services, is_new.then_some(&authority))?;
+        let table = self.write_bundles(&roster, &entrance, &services)?;
+        print_text(&format!("{table}\n{}", self.advice(&roster, &entrance, &services)));
+        for warning in given.warning(&self.service).into_iter().chain(warnings) {
             eprintln!("warning: {warning}");
         }
         Ok(ExitCode::SUCCESS)
@@ -181,28 +184,10 @@ impl SetupArgs {
             }
             if let Some(old) = known.iter().find(|old| old.job() == hosted.job()) {
                 check_is_same_service(old, &hosted)?;
-                self.check_is_own_store(old, &hosted, known)?;
             }
             services.push(hosted);
         }
         Ok(services)
-    }
-
-    /// Refuses the URL of another service in place of a service's own. It was probably left in the
-    /// environment by the last run.
-    fn check_is_own_store(
-        &self,
-        old: &HostedService,
-        new: &HostedService,
-        known: &[HostedService],
-    ) -> Result<(), UserError> {
-        let is_replaced = old.store_url.is_some() && old.store_url != new.store_url;
-        let owner = known.iter().find(|it| it.store_url.is_some() && it.store_url == new.store_url);
-        let Some(owner) = owner.filter(|_| is_replaced) else { return Ok(()) };
-        let file = new.store_file(&self.dir);
-        Err(UserError::new(format!("MANDOLINE_STORE has the URL of {}", owner.job())).try_this(
-            format!("unset it. If {} is to use that URL too, edit {}", new.job(), file.display()),
-        ))
     }
 
     fn known_store_url(&self, service: &HostedService) -> Result<Option<String>, UserError> {

@@ -1,5 +1,7 @@
 //! The URL of a service's store, on its way from the operator's environment to its tasks.
 
+use std::collections::BTreeSet;
+
 use mandoline_core::user_error::UserError;
 use mandoline_store::{Error, URL_VARIABLE, url_from_env};
 
@@ -40,9 +42,67 @@ pub(crate) fn in_file_text(text: &str) -> Option<String> {
     Some(value.trim().trim_matches(['\'', '"']).to_owned())
 }
 
+/// Returns true if two URLs differ only in the user, the password or the options.
+pub(crate) fn is_same_database(one: &str, other: &str) -> bool {
+    let [one, other] = [one, other].map(DatabaseUrl::parse);
+    one.servers == other.servers && one.database == other.database
+}
+
+/// Returns true if two URLs log in to a server as the same user. A user belongs to the whole
+/// server, so it does not matter which databases they name.
+pub(crate) fn is_same_user(one: &str, other: &str) -> bool {
+    let [one, other] = [one, other].map(DatabaseUrl::parse);
+    one.user == other.user && !one.servers.is_disjoint(&other.servers)
+}
+
+/// The parts of a PostgreSQL URL that decide which rows it reaches.
+struct DatabaseUrl<'a> {
+    user: &'a str,
+    /// Each as `host:port`, or as `host` for the default port.
+    servers: BTreeSet<String>,
+    database: &'a str,
+}
+
+impl<'a> DatabaseUrl<'a> {
+    fn parse(url: &'a str) -> Self {
+        let rest = url.split_once("://").map_or(url, |(_, rest)| rest);
+        let (login, rest) = rest.split_once('@').unwrap_or(("", rest));
+        let (rest, query) = rest.split_once('?').unwrap_or((rest, ""));
+        let (servers, database) = rest.split_once('/').unwrap_or((rest, ""));
+        let option = |name: &str| {
+            query.rsplit('&').find_map(|option| option.strip_prefix(name)?.strip_prefix('='))
+        };
+
+        let user = login.split_once(':').map_or(login, |(user, _)| user);
+        let user = option("user").unwrap_or(user);
+        let servers = servers.split(',').chain(option("host")).filter(|it| !it.is_empty());
+        let servers = servers.map(|it| it.trim_end_matches(":5432").to_lowercase()).collect();
+        // PostgreSQL takes the user's name for a database that is left out.
+        let database = option("dbname").unwrap_or(database);
+        Self { user, servers, database: if database.is_empty() { user } else { database } }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn urls_are_compared_by_their_meaning() {
+        let url = "postgres://ann:secret@db/state";
+        for (other, same_user, same_database) in [
+            ("postgresql://ann:other@DB:5432/state?sslmode=require", true, true),
+            ("postgres:///?host=db&user=ann&dbname=state", true, true),
+            ("postgres://ann@db/carts", true, false),
+            ("postgres://ann@standby,db/state", true, false),
+            ("postgres://bob:ann@db/state", false, true),
+            ("postgres://state@db", false, true),
+            ("postgres://ann:secret@db:5433/state", false, false),
+        ] {
+            let found = (is_same_user(url, other), is_same_database(url, other));
+            assert_eq!(found, (same_user, same_database), "{other}");
+        }
+    }
 
     #[test]
     fn a_url_is_read_back_from_its_file() {
