@@ -113,6 +113,19 @@ pub(crate) enum JobCommand {
         #[command(flatten)]
         ask: AdminArgs,
     },
+    /// Removes `local_disks` from a job's spec, so that its keys move without their data
+    ///
+    /// `apply` and `rollback` refuse a spec that leaves this field out, because a key that moves
+    /// starts empty at its next task. Use this command if the data is no longer on the tasks'
+    /// disks, and then remove the field from your spec file too.
+    ///
+    /// Example: mandoline job remove-local-disks tenants
+    RemoveLocalDisks {
+        /// The job's name
+        name: JobName,
+        #[command(flatten)]
+        ask: AdminArgs,
+    },
     /// Deletes a job; a job that still has tasks needs --force
     ///
     /// Callers keep using the last assignment. If you create the job again, callers follow its new
@@ -164,6 +177,7 @@ pub(crate) async fn job(command: JobCommand) -> Result<ExitCode, UserError> {
         }
         JobCommand::History { name, ask } => return history(&name, &ask).await,
         JobCommand::Rollback { name, to, ask } => return rollback(&name, to, &ask).await,
+        JobCommand::RemoveLocalDisks { name, ask } => return remove_local_disks(&name, &ask).await,
         JobCommand::Delete { name, force, ask } => return delete(&name, force, &ask).await,
     }
     Ok(ExitCode::SUCCESS)
@@ -242,6 +256,20 @@ async fn rollback(name: &JobName, to: Option<u64>, ask: &AdminArgs) -> Result<Ex
         )
     };
     ask.output.print(&json, text);
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Applies the job's spec without `local_disks`. If another operator changes the job meanwhile, the
+/// assigner refuses.
+async fn remove_local_disks(name: &JobName, ask: &AdminArgs) -> Result<ExitCode, UserError> {
+    let Some((client, job)) = ask.find_job(name).await? else { return Ok(ExitCode::from(1)) };
+    let spec = job.spec.map(|spec| pb::JobSpec { local_disks: Some(0), ..spec });
+    let request = pb::ApplyJobRequest { spec, if_version: Some(job.version) };
+    let check_command = format!("mandoline job get {name}");
+    let version = client.change(request, &check_command, AdminStub::apply_job).await?.version;
+    let json = json!({ "name": name.as_str(), "version": version });
+    ask.output
+        .print(&json, format!("job {name} has no local_disks, and is at version {version}\n"));
     Ok(ExitCode::SUCCESS)
 }
 

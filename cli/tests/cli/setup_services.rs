@@ -136,6 +136,7 @@ fn a_change_that_loses_state_or_fails_requests_needs_force() {
     let carried = service("hook: /h, carry: true, idle_after: 1h");
     let sessions = CHAT.replace("chat", "rooms");
     let affinity = plain.replace("rooms", "{name: rooms, consistency: affinity}");
+    let disks = plain.replace("rooms", "{name: rooms, local_disks: 3}");
     let faster = |text: &str| text.replace("run", "run --fast");
     let url = "postgres://ann@db/state";
     for (hosts, old, new, new_url, expected) in [
@@ -144,6 +145,7 @@ fn a_change_that_loses_state_or_fails_requests_needs_force() {
         (HOSTS, &plain, service("route: {host: a.test}"), url, "loses a route"),
         (HOSTS, &plain, service(&format!("each_host: {{{CERTIFICATE}}}")), url, "443 by HTTPS"),
         (HOSTS, &plain, affinity, url, "the consistency of a job cannot change"),
+        (HOSTS, &disks, plain.clone(), url, "job remove-local-disks rooms"),
         (HOSTS, &carried, service("hook: /h"), url, "`carry` changes"),
         (HOSTS, &stored, carried.clone(), url, "the store is turned off"),
         (HOSTS, &stored, stored.clone(), "postgres://ann@db/other", "database changes"),

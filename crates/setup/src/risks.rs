@@ -180,6 +180,11 @@ fn harmful_changes_of_service(old: &HostedService, new: &HostedService) -> Vec<S
             "{job} loses a route, so those requests get 404 or reach another service. To move clients first, list the old host or path beside the new one"
         ));
     }
+    if let (Some(tasks), None) = (old.service.job.local_disks, new.service.job.local_disks) {
+        harms.push(format!(
+            "{job} loses local_disks, so its keys would move away from their data. To keep it, add `local_disks: {tasks}` to the job. Otherwise run `sudo mandoline job remove-local-disks {job}` on one host before the installs"
+        ));
+    }
     if old.service.job.consistency != new.service.job.consistency {
         harms.push(format!(
             "the consistency of a job cannot change, so the installs would fail. First run `sudo systemctl stop {}` on all hosts, and `sudo mandoline job delete {job}` on one. The state in memory is lost",

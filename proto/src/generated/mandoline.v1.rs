@@ -4116,6 +4116,7 @@ pub struct Spill {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct ApplyJobRequest {
+    /// If the job has `local_disks`, a spec without that field is refused. Set it to 0 to remove it.
     #[prost(message, optional, tag = "1")]
     pub spec: ::core::option::Option<JobSpec>,
     /// Apply only if the job is at this version (0: only if it does not exist). Absent: apply always.

@@ -4,7 +4,7 @@ use mandoline_access::caller::Caller;
 use mandoline_core::command::Command;
 use mandoline_core::feature::Feature;
 use mandoline_core::spec::JobSpec;
-use mandoline_core::state::{ClusterState, CommandError, CommandReply};
+use mandoline_core::state::{ClusterState, CommandError, CommandReply, Job};
 use mandoline_proto::assignment::job_name;
 use mandoline_proto::error::need;
 use mandoline_proto::{pb, update};
@@ -18,13 +18,15 @@ use crate::api::admin::leader_router::{
 use crate::api::admin::operator::operator_of;
 use crate::api::admin::rights::sees;
 use crate::api::admin::statuses::refused;
+use crate::raft::ProposeError;
 
 /// Creates a job, or changes its spec.
 pub(super) async fn apply(
     context: &AdminContext,
     request: Request<pb::ApplyJobRequest>,
 ) -> Result<pb::ApplyJobReply, Status> {
-    let spec = need(request.get_ref().spec.clone(), "spec")?;
+    let mut spec = need(request.get_ref().spec.clone(), "spec")?;
+    let removes_disks = spec.local_disks.take_if(|tasks| *tasks == 0).is_some();
     let spec = JobSpec::try_from(spec)?;
     for (feature, field) in Feature::needed_by(&spec) {
         // An older leader would take the spec, and drop the field.
@@ -41,10 +43,23 @@ pub(super) async fn apply(
                 return Ok(pb::ApplyJobReply { version });
             }
         }
-        let command = Command::ApplyJob { spec: spec.clone(), if_version };
-        match context.change(&by, command).await? {
-            CommandReply::Version(version) => Ok(pb::ApplyJobReply { version }),
-            other => unreachable!("a spec is answered by its version, not {other:?}"),
+        loop {
+            let state = context.consensus.state();
+            let known = state.jobs.get(&name);
+            if !removes_disks {
+                known.map_or(Ok(()), |job| check_keeps_disks(job, &spec))?;
+            }
+
+            // That check holds only for the version that it has seen.
+            let checked = if_version.unwrap_or_else(|| known.map_or(0, |job| job.version));
+            let command = Command::ApplyJob { spec: spec.clone(), if_version: Some(checked) };
+            match context.change(&by, command).await {
+                Ok(CommandReply::Version(version)) => return Ok(pb::ApplyJobReply { version }),
+                Ok(other) => unreachable!("a spec is answered by its version, not {other:?}"),
+                Err(ProposeError::Refused(CommandError::Version { .. }))
+                    if if_version.is_none() => {}
+                Err(error) => return Err(error.into()),
+            }
         }
     })
     .await?;
@@ -53,6 +68,16 @@ pub(super) async fn apply(
     };
     context.wait_until(CATCH_UP_TIMEOUT, has_applied).await;
     Ok(reply)
+}
+
+/// Refuses a spec that leaves out the job's `local_disks`. The log cannot refuse it, because a
+/// stored log may have such a change, and must replay to the same state.
+pub(super) fn check_keeps_disks(job: &Job, spec: &JobSpec) -> Result<(), Status> {
+    let (Some(tasks), None) = (job.spec.local_disks, spec.local_disks) else { return Ok(()) };
+    let name = &spec.name;
+    Err(Status::failed_precondition(format!(
+        "job {name} has local_disks and the new spec does not, so its keys would move away from their data: add `local_disks: {tasks}` to the spec. To let the keys move, first run `mandoline job remove-local-disks {name}`"
+    )))
 }
 
 /// Returns the version of the job if it has this spec already.

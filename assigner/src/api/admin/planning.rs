@@ -27,6 +27,7 @@ use tonic::{Request, Status};
 
 use crate::api::admin::context::AdminContext;
 use crate::api::admin::job_history::move_record;
+use crate::api::admin::jobs::check_keeps_disks;
 use crate::api::admin::leader_router::at_leader;
 use crate::api::admin::operator::operator_of;
 use crate::api::admin::rights::require_for;
@@ -168,7 +169,11 @@ fn unknown_plan(id: &str) -> Status {
 fn parse_change(job: &Job, change: Change) -> Result<ProposedChange, Status> {
     let name = &job.spec.name;
     match change {
-        Change::Spec(spec) => Ok(ProposedChange::Spec(Box::new(checked_spec(spec, name)?))),
+        Change::Spec(spec) => {
+            let spec = checked_spec(spec, name)?;
+            check_keeps_disks(job, &spec)?;
+            Ok(ProposedChange::Spec(Box::new(spec)))
+        }
         Change::Replicas(count) => {
             let replicas = ReplicaBounds { min: count, max: count };
             let spec = JobSpec { replicas, ..job.spec.clone() };
