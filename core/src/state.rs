@@ -47,6 +47,8 @@ pub use records::{
 
 /// The most jobs of a cluster. For more, run another cluster.
 pub const JOBS_MAX: usize = 1_000;
+/// The incarnation of every cluster until it is founded.
+const FIRST_INCARNATION: u64 = 1;
 
 /// The replicated state of the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,14 +112,14 @@ impl Default for ClusterState {
     fn default() -> Self {
         Self {
             cluster: None,
-            incarnation: 1,
+            incarnation: FIRST_INCARNATION,
             last_session: 0,
             last_node: 0,
             hold_off: false,
             jobs: BTreeMap::new(),
-            flags: Arc::new(no_flags(1)),
+            flags: Arc::new(no_flags(FIRST_INCARNATION)),
             last_pause: 0,
-            documents: Arc::new(no_documents(1)),
+            documents: Arc::new(no_documents(FIRST_INCARNATION)),
             features: BTreeSet::new(),
             last_deleted: 0,
             changes: Arc::default(),

@@ -46,6 +46,7 @@ pub struct ReceivedOpening {
 pub fn opening_message(opening: &Opening, secret: &TaskSecret) -> pb::SessionRequest {
     let job = opening.job.to_string();
     let known = opening.known.map(Into::into);
+    let home_cluster = opening.home_cluster.unwrap_or(0);
     let secret = Bytes::copy_from_slice(secret.expose());
     // Assigners send the reply `callers` only to tasks that say that they understand it.
     let takes_callers = true;
@@ -60,10 +61,19 @@ pub fn opening_message(opening: &Opening, secret: &TaskSecret) -> pb::SessionReq
                 secret,
                 takes_callers,
                 has_two_clusters,
+                home_cluster,
             })
         }
         OpeningRequest::Attach { session: SessionId(session), incarnation } => {
-            Request::Attach(pb::Attach { job, session, known, incarnation, secret, takes_callers })
+            Request::Attach(pb::Attach {
+                job,
+                session,
+                known,
+                incarnation,
+                secret,
+                takes_callers,
+                home_cluster,
+            })
         }
     };
     pb::SessionRequest { request: Some(request) }
@@ -79,21 +89,32 @@ pub fn opening(message: pb::SessionRequest) -> Result<ReceivedOpening, WireError
 }
 
 fn register(message: pb::Register) -> Result<ReceivedOpening, WireError> {
-    let pb::Register { job, info, stopped, known, secret, takes_callers, has_two_clusters } =
-        message;
+    let pb::Register {
+        job,
+        info,
+        stopped,
+        known,
+        secret,
+        takes_callers,
+        has_two_clusters,
+        home_cluster,
+    } = message;
     let info = Box::new(read(need(info, "info")?, "info")?);
     let job = read(job, "job")?;
     let stopped = read(stopped, "stopped")?;
     let request = OpeningRequest::Register { info, stopped, has_two_clusters };
-    let opening = Opening { job, known: known.map(Generation::from), request };
+    let home_cluster = (home_cluster != 0).then_some(home_cluster);
+    let opening = Opening { job, known: known.map(Generation::from), home_cluster, request };
     Ok(ReceivedOpening { opening, shown: shown_digest(&secret), takes_callers })
 }
 
 fn attach(message: pb::Attach) -> Result<ReceivedOpening, WireError> {
-    let pb::Attach { job, session, known, incarnation, secret, takes_callers } = message;
+    let pb::Attach { job, session, known, incarnation, secret, takes_callers, home_cluster } =
+        message;
     let job = read(job, "job")?;
     let request = OpeningRequest::Attach { session: read(session, "session")?, incarnation };
-    let opening = Opening { job, known: known.map(Generation::from), request };
+    let home_cluster = (home_cluster != 0).then_some(home_cluster);
+    let opening = Opening { job, known: known.map(Generation::from), home_cluster, request };
     Ok(ReceivedOpening { opening, shown: shown_digest(&secret), takes_callers })
 }
 

@@ -79,6 +79,7 @@ impl Session {
             assigners: config.assigners.clone(),
             cached: config.cached.take(),
             after_lapse: config.after_lapse,
+            has_only_copy: config.has_only_copy(),
             margin: Margin::STANDARD,
         });
         Self {

@@ -98,6 +98,7 @@ fn ways(task: &pb::Task, secret: &[u8]) -> [Request; 3] {
         known: None,
         secret: secret.clone(),
         takes_callers: false,
+        home_cluster: 0,
     };
     let register = |stopped| {
         let job = job.clone();

@@ -85,6 +85,14 @@ impl Admission {
         if let Some(step) = self.queue.pop_front() {
             return step;
         }
+        if self.opening.home_cluster.is_some_and(|home| !state.continues(home)) {
+            // A node that has only just started may not know its own cluster yet.
+            if !self.is_confirmed {
+                return self.confirm();
+            }
+            return AdmissionStep::Refuse(self.refusal_of_foreign_task());
+        }
+
         let step = match self.opening.request.clone() {
             OpeningRequest::Register { info, has_two_clusters, .. }
                 if !self.has_claimed_address =>
@@ -181,6 +189,15 @@ impl Admission {
     const fn confirm(&mut self) -> AdmissionStep {
         self.is_confirmed = true;
         AdmissionStep::ConfirmLeadership
+    }
+
+    /// Any other answer would make the task discard its state: a new session has new owners for all
+    /// keys, and `NoSuchSession` means that the keys have gone to other tasks.
+    fn refusal_of_foreign_task(&self) -> Refusal {
+        invalid(format!(
+            "this task has the only copy of state of job {} from another cluster, and would lose it by joining this one, so it keeps the state and waits: stop this assigner, and start it with its former --data-dir. If that cluster is gone for good, restart the task, which discards the state",
+            self.job()
+        ))
     }
 
     /// Refuses a new process without the store that other tasks of the job have. After their crash

@@ -24,6 +24,9 @@ pub struct Opening {
     pub job: JobName,
     /// The generation that the task has already.
     pub known: Option<Generation>,
+    /// If the task has the only copy of its keys' state: the incarnation of the cluster that gave
+    /// it those keys.
+    pub home_cluster: Option<u64>,
     /// The session that the task asks for.
     pub request: OpeningRequest,
 }

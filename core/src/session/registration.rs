@@ -81,7 +81,12 @@ impl Registration {
     }
 
     /// Returns the first message to an assigner: it attaches the session, or registers a new one.
-    pub(super) fn opening(&self, info: &TaskInfo, known: &Assignment) -> Opening {
+    pub(super) fn opening(
+        &self,
+        info: &TaskInfo,
+        known: &Assignment,
+        home_cluster: Option<u64>,
+    ) -> Opening {
         let register = |stopped| {
             let info = Box::new(info.clone());
             OpeningRequest::Register { info, stopped, has_two_clusters: false }
@@ -95,6 +100,7 @@ impl Registration {
         };
         // The predecessor's assignment may be from another cluster.
         let is_usable = known.generation > Generation::ZERO && !self.stands_in();
-        Opening { job: known.job.clone(), known: is_usable.then_some(known.generation), request }
+        let job = known.job.clone();
+        Opening { job, known: is_usable.then_some(known.generation), home_cluster, request }
     }
 }

@@ -46,6 +46,9 @@ pub struct TaskSessionConfig {
     pub cached: Option<Arc<Assignment>>,
     /// What the application does with its slices when the lease expires.
     pub after_lapse: AfterSession,
+    /// Whether only the application's memory has the state of its keys. Another cluster would give
+    /// those keys new owners, so in an exclusive job such a task stays with its own.
+    pub has_only_copy: bool,
     /// The margin for the drift of clocks.
     pub margin: Margin,
 }
@@ -55,6 +58,9 @@ pub struct TaskSessionConfig {
 pub struct TaskSession {
     info: TaskInfo,
     after_lapse: AfterSession,
+    has_only_copy: bool,
+    /// See [`Opening::home_cluster`](crate::session::Opening::home_cluster).
+    home_cluster: Option<u64>,
     link: LeaderLink,
     registration: Registration,
     holder: LeaseHolder,
@@ -86,7 +92,8 @@ pub enum DrainStage {
 impl TaskSession {
     /// Creates the session of a new process. Its first tick is due at once.
     pub fn new(config: TaskSessionConfig) -> Self {
-        let TaskSessionConfig { job, info, assigners, cached, after_lapse, margin } = config;
+        let TaskSessionConfig { job, info, assigners, cached, after_lapse, has_only_copy, margin } =
+            config;
         Self {
             link: LeaderLink::new(assigners, info.incarnation),
             registration: Registration::of_restarted(&info, cached),
@@ -98,6 +105,8 @@ impl TaskSession {
             is_hung: false,
             info,
             after_lapse,
+            has_only_copy,
+            home_cluster: None,
         }
     }
 
@@ -201,7 +210,7 @@ impl TaskSession {
                 self.note_hang(out);
             }
         } else if let Some((stream, attempt)) = self.link.dial(now) {
-            let opening = self.registration.opening(&self.info, &self.known);
+            let opening = self.registration.opening(&self.info, &self.known, self.home_cluster);
             let timeout = self.attempt_timeout();
             out.push(SessionAction::Open(NewStream { stream, attempt, opening, timeout }));
         } else if self.link.is_paused() {
@@ -420,6 +429,9 @@ impl TaskSession {
             return;
         }
         self.known = Arc::clone(&next);
+        if self.has_only_copy && self.holder.has_lease() {
+            self.home_cluster = Some(next.generation.incarnation);
+        }
         out.push(SessionAction::Publish(Arc::clone(&next), delta));
         self.notify_holder(now, LeaseEvent::Assigned(Arc::clone(&next)), out);
         if !self.holder.has_lease() {
@@ -513,6 +525,9 @@ impl TaskSession {
     fn drop_slices(&mut self, after: AfterSession, out: &mut Actions) {
         self.registration.end();
         self.departures = Departures::default();
+        if after == AfterSession::Release {
+            self.home_cluster = None;
+        }
         // If the leader does not know the session, it may belong to a new cluster with lower
         // generations. So its next assignment counts, whatever was known before.
         out.push(SessionAction::DropSlices(self.forget_assignment(), after));

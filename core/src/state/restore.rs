@@ -9,7 +9,7 @@ use crate::feature::Feature;
 use crate::generation::Generation;
 use crate::origin::{Operator, WallTime};
 use crate::pause_flags::{Flags, PauseAges};
-use crate::state::{ClusterState, OperatorChange, no_flags};
+use crate::state::{ClusterState, FIRST_INCARNATION, OperatorChange, no_flags};
 
 /// The assumed maximum of sessions minted between a backup and its restore: one a millisecond for
 /// seven weeks.
@@ -78,6 +78,20 @@ impl ClusterState {
         let by = Operator::new("mandoline snapshot restore");
         Arc::make_mut(&mut state.changes).push(OperatorChange { at: now, by, what });
         state
+    }
+
+    /// Returns true if this is the cluster with that incarnation, or may be its replacement: one
+    /// that an operator has restored from a backup since.
+    ///
+    /// The backup may be of any cluster. A backup that is restored twice does not know the cluster
+    /// in between, so a list of ancestors would refuse that cluster's tasks.
+    pub const fn continues(&self, incarnation: u64) -> bool {
+        // Only a restore skips so many sessions.
+        let is_restored = self.last_session >= RESTORE_GAP;
+        incarnation == self.incarnation
+            || (is_restored && incarnation < self.incarnation)
+            // A job that was created before its cluster had an id names no cluster.
+            || incarnation == FIRST_INCARNATION
     }
 
     /// Returns the pauses that may still run `age` after the backup. It does not know how long they

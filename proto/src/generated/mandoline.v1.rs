@@ -691,6 +691,10 @@ pub struct Register {
     /// The task's list of assigners names two clusters. An exclusive job refuses such a task.
     #[prost(bool, tag = "7")]
     pub has_two_clusters: bool,
+    /// If the task has the only copy of its keys' state: the incarnation in the generation that gave
+    /// it those keys. Another cluster refuses the task, unless it was restored since. Otherwise 0.
+    #[prost(uint64, tag = "8")]
+    pub home_cluster: u64,
 }
 /// Resumes a session over a new connection.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -711,6 +715,9 @@ pub struct Attach {
     /// As in `Register`.
     #[prost(bool, tag = "6")]
     pub takes_callers: bool,
+    /// As in `Register`.
+    #[prost(uint64, tag = "7")]
+    pub home_cluster: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Heartbeat {

@@ -4,9 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use mandoline_core::assignment::Assignment;
+use mandoline_core::consent::has_only_copy;
 use mandoline_core::health::Health;
 use mandoline_core::name::JobName;
 use mandoline_core::session::AfterSession;
+use mandoline_core::sticky::STICKY;
 use mandoline_core::task::{Address, TaskInfo};
 use mandoline_distributor::hub::Hub;
 use mandoline_proto::task_secret::TaskSecret;
@@ -81,4 +83,14 @@ pub(crate) struct SessionConfig {
     pub(crate) cached: Option<Arc<Assignment>>,
     /// What the application does with its slices when the lease expires.
     pub(crate) after_lapse: AfterSession,
+}
+
+impl SessionConfig {
+    /// Returns true if only the application's memory has the state of its keys: carried state
+    /// without a store, browser sessions, or the state of `Builder::state`.
+    pub(super) fn has_only_copy(&self) -> bool {
+        has_only_copy(&self.info)
+            || self.info.labels.contains_key(STICKY.0)
+            || self.transfers.is_some()
+    }
 }

@@ -74,6 +74,7 @@ impl SimulatedTask {
             assigners: (0..assigners).map(address_of).collect(),
             cached: None,
             after_lapse: AfterSession::Retain,
+            has_only_copy: false,
             margin: Margin::STANDARD,
         })
     }

@@ -320,7 +320,7 @@ pub(super) fn carriers<S: Carrier>(spec: &str) -> (Scene, Task<S>, Task<S>) {
     (scene, a, b)
 }
 
-fn start<S: Carrier>(scene: &Scene, name: &'static str) -> Task<S> {
+pub(super) fn start<S: Carrier>(scene: &Scene, name: &'static str) -> Task<S> {
     let mut task = S::start_task(scene, name, None);
     task.agent.event(REGISTERED, &[]);
     task

@@ -24,6 +24,7 @@ mod reload;
 mod new_keys;
 mod tls;
 mod local_disks;
+mod other_cluster;
 mod answers;
 mod spans;
 mod web_page;

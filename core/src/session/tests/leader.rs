@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::{info, kv};
-use crate::command::{Command, EndReason, NodeId};
+use crate::command::{ClusterId, Command, EndReason, NodeId};
 use crate::consent::STORE;
 use crate::feature::Feature;
 use crate::leader::LeaderEvent;
@@ -34,7 +34,8 @@ const fn attach(session: u64, incarnation: u64) -> OpeningRequest {
 }
 
 fn admission(request: OpeningRequest, shown: Option<SecretDigest>) -> Admission {
-    Admission::new(Opening { job: kv(), known: None, request }, shown, None, Some(NodeId(2)))
+    let opening = Opening { job: kv(), known: None, home_cluster: None, request };
+    Admission::new(opening, shown, None, Some(NodeId(2)))
 }
 
 /// Returns the name of an enum's variant.
@@ -128,6 +129,39 @@ fn a_new_task_needs_the_store_of_the_others() {
         let request =
             OpeningRequest::Register { info: Box::new(new), stopped, has_two_clusters: false };
         assert_eq!(admit(&mut state, admission(request.clone(), SECRET)), expected, "{request:?}");
+    }
+}
+
+#[test]
+fn a_task_with_the_only_copy_joins_only_its_own_cluster_or_a_restored_one() {
+    let founded = |incarnation| {
+        let mut state = ClusterState::default();
+        state.apply(Command::FoundCluster { id: ClusterId(7), nodes: 1, incarnation }).unwrap();
+        let spec = JobSpec { consistency: Consistency::Exclusive, ..JobSpec::new(kv()) };
+        state.apply(Command::ApplyJob { spec, if_version: None }).unwrap();
+        state
+    };
+    for (name, state, home_cluster, joins) in [
+        ("its own", founded(20), Some(20), true),
+        ("a newer one", founded(30), Some(20), false),
+        ("an older one", founded(10), Some(20), false),
+        ("one without the job", ClusterState::default(), Some(20), false),
+        ("a restored one", founded(20).restored(ClusterId(8), 30), Some(20), true),
+        ("the same backup again", founded(10).restored(ClusterId(8), 30), Some(20), true),
+        ("one that was restored before", founded(5).restored(ClusterId(8), 10), Some(20), false),
+        ("a task without state", founded(30), None, true),
+        ("a job from before the founding", founded(30), Some(1), true),
+    ] {
+        let [attached, registered] = [attach(1, 5), register(5, Some(1))].map(|request| {
+            let opening = Opening { job: kv(), known: None, home_cluster, request };
+            admit(&mut state.clone(), Admission::new(opening, SECRET, None, None))
+        });
+        if joins {
+            assert_eq!(attached, "confirm, NoSuchSession", "{name}");
+            assert!(registered.contains("register, s"), "{name}: {registered}");
+        } else {
+            assert_eq!([attached, registered], ["confirm, Invalid"; 2], "{name}");
+        }
     }
 }
 

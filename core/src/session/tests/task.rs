@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{address, info, kv};
 use crate::assignment::Assignment;
 use crate::command::NodeId;
-use crate::consent::{CARRY, GATE};
+use crate::consent::{CARRY, GATE, STORE, has_only_copy};
 use crate::delta::Delta;
 use crate::generation::Generation;
 use crate::lease::{LeaseAction, Margin};
@@ -21,6 +21,8 @@ struct Scene {
     now: Time,
     /// The assigner of each stream so far.
     streams: Vec<Address>,
+    /// The cluster that the newest stream has named.
+    home_cluster: Option<u64>,
 }
 
 impl Scene {
@@ -30,15 +32,17 @@ impl Scene {
     }
 
     fn start_as(info: TaskInfo, cached: Option<Arc<Assignment>>) -> Self {
+        let has_only_copy = has_only_copy(&info);
         let session = TaskSession::new(TaskSessionConfig {
             job: kv(),
             info,
             assigners: vec![address("a:1"), address("b:1")],
             cached,
             after_lapse: AfterSession::Retain,
+            has_only_copy,
             margin: Margin::STANDARD,
         });
-        let mut scene = Self { session, now: Time::ZERO, streams: Vec::new() };
+        let mut scene = Self { session, now: Time::ZERO, streams: Vec::new(), home_cluster: None };
         assert_eq!(scene.wait(0), "open 1 to a:1: register");
         scene
     }
@@ -99,6 +103,7 @@ impl Scene {
             Some(match action {
                 SessionAction::Open(new) => {
                     self.streams.push(new.attempt.assigners[0].clone());
+                    self.home_cluster = new.opening.home_cluster;
                     describe_stream(&new)
                 }
                 SessionAction::Send(message) => format!("{message:?}"),
@@ -346,4 +351,34 @@ fn a_refused_task_or_one_at_another_address_stands_in_for_nobody() {
     let mut scene = Scene::start(Some(Arc::new(moved)));
     scene.cut(1);
     assert_eq!(scene.cut(2), "close 2; Unreachable");
+}
+
+#[test]
+fn only_an_owner_with_the_only_copy_names_its_cluster() {
+    for (lease, labels, expected) in [
+        (LEASE, &[(CARRY, "plain")][..], Some(1)),
+        (LEASE, &[(CARRY, "plain"), (STORE, "a")], None),
+        (LEASE, &[], None),
+        (None, &[(CARRY, "plain")], None),
+    ] {
+        let mut scene = Scene::attached_with(lease, labels);
+        scene.cut(1);
+        assert_eq!(scene.home_cluster, expected, "{lease:?} {labels:?}");
+    }
+}
+
+#[test]
+fn a_task_names_its_cluster_until_it_releases_its_state() {
+    let mut scene = Scene::attached_with(LEASE, &[(CARRY, "plain")]);
+    scene.cut(1);
+    assert_eq!(scene.receive(2, refused(RefusalCode::Invalid)), "close 2; Refused");
+    let lapse = scene.wait(10_000);
+    assert!(lapse.contains("Retain slices") && lapse.contains("register after s1"), "{lapse}");
+    assert_eq!(scene.home_cluster, Some(1));
+
+    let mut scene = Scene::attached_with(LEASE, &[(CARRY, "plain")]);
+    scene.cut(1);
+    let end = scene.receive(2, refused(RefusalCode::NoSuchSession));
+    assert!(end.contains("Release slices") && end.contains("register"), "{end}");
+    assert_eq!(scene.home_cluster, None);
 }

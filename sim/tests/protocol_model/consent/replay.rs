@@ -287,6 +287,7 @@ impl RealOwner {
             assigners: vec![address("assigner")],
             cached: None,
             after_lapse: AfterSession::Retain,
+            has_only_copy: false,
             margin: Margin::STANDARD,
         });
         Self {
