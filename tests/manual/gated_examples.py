@@ -56,7 +56,7 @@ def chat(reader: Reader) -> None:
     reader.run(f"""
         MODEL=tiny OPENAI_API_KEY=none OPENAI_BASE_URL=http://127.0.0.1:8001/v1 \\
           mandoline agent --job chat --gate 127.0.0.1:9002 --admin 127.0.0.1:9102 --key path:1 \\
-          --hook /_keys --carry --idle-after 24h -- uvicorn server:app --port {{port}} &
+          --hook /_keys --carry -- uvicorn server:app --port {{port}} &
         {ASK} 127.0.0.1:9102/readyz
         mandoline task drain 127.0.0.1-9001 --wait""")
     ask = "curl -fsSN -d 'and now' 127.0.0.1:8080/sessions/$id"
