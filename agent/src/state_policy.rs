@@ -61,7 +61,7 @@ impl StatePolicy {
         matches!(self, Self::Sessions)
     }
 
-    /// Returns what a move does with sockets. Only state that moves can be copied before they close.
+    /// Returns what a move does with sockets. Only state that moves is copied before they close.
     pub const fn sockets(&self) -> Sockets {
         match self {
             Self::Unmanaged | Self::Sessions | Self::Hook(_) => Sockets::Close,

@@ -160,9 +160,9 @@ pub(crate) struct GateArgs {
     ///
     /// At 90 % of the limit, the gate starts asking the hook to evict the least recently used keys.
     /// With --carry and no store, that would lose their state. So in that case the gate starts at
-    /// half of the limit, evicts only the keys that have no state, and responds with 507 if there is
-    /// no room for a new key. A gate with a hook keeps the text of each loaded key, so this option
-    /// also limits the gate's own memory.
+    /// half of the limit, evicts only the keys that have no state, and responds with 507 if there
+    /// is no room for a new key. A gate with a hook keeps the text of each loaded key, so this
+    /// option also limits the gate's own memory.
     #[arg(long, env = "MANDOLINE_GATE_MAX_KEYS", value_name = "KEYS")]
     max_keys: Option<NonZeroUsize>,
 }

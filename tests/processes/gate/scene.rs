@@ -2,7 +2,6 @@
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
-use std::path::PathBuf;
 
 use mandoline_core::key_hash::SliceKey;
 use mandoline_tests::command::{command_of, json, mandoline, text};
@@ -20,8 +19,6 @@ use crate::gate::server::{HOOK, HookMode, Server};
 pub(super) struct Scene {
     pub(super) assigner: String,
     pub(super) node: SingleNode,
-    /// The build of the next agents and proxies.
-    pub(super) program: PathBuf,
     /// The value of `MANDOLINE_LOG` for agents and proxies.
     log_filter: &'static str,
     /// The value of `MANDOLINE_STORE` for agents and commands.
@@ -49,12 +46,12 @@ impl Scene {
         let pace = if spec.contains("report_every") { "" } else { often };
         let spec = format!("name: rooms\n{pace}{spec}");
         apply_job(&assigner, &spec);
-        Self { assigner, node, program: program().to_owned(), log_filter, store_url: None }
+        Self { assigner, node, log_filter, store_url: None }
     }
 
     pub(super) fn process(&self, command: &str, args: &[&str]) -> Process {
         let words = [command, "--job", "rooms", "--assigners", &self.assigner];
-        let mut process = command_of(&self.program, &words);
+        let mut process = command_of(program(), &words);
         process.args(args).env("MANDOLINE_LOG", self.log_filter);
         process.envs(self.store_variable());
         Process::spawn(process)
@@ -81,7 +78,7 @@ impl Scene {
         let mut agent =
             self.process("agent", &[&args, &checks[..], more, &["--", "sleep", "600"]].concat());
         agent.event("Health check failed", &[]);
-        let server = Server::start_with(local(ports[1]), hook, self.program == program());
+        let server = Server::start(local(ports[1]), hook);
         Task { name, address: local(ports[0]), agent, server }
     }
 

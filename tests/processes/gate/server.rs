@@ -106,12 +106,7 @@ impl Shared {
 
 impl Server {
     pub(super) fn start(address: SocketAddr, hook: HookMode) -> Self {
-        Self::start_with(address, hook, true)
-    }
-
-    /// A gate of 0.1.0 does not mark its calls, so its server must not require the marker.
-    pub(super) fn start_with(address: SocketAddr, hook: HookMode, requires_marker: bool) -> Self {
-        let requires_marker = requires_marker && hook != HookMode::Unguarded;
+        let requires_marker = hook != HookMode::Unguarded;
         let hook = watch::Sender::new(hook);
         let slow_requests = Semaphore::new(0);
         let shared = Arc::new(Shared {

@@ -17,7 +17,7 @@ use regex::bytes::{Captures, Regex};
 
 use super::{copy, stored};
 
-/// A copy of `tests/stored/COMMIT`. Its configurations and cached assignments have this run's addresses.
+/// A copy of `tests/stored/COMMIT`. Its configurations and caches have this run's addresses.
 pub(super) struct DataCopy {
     folder: tempfile::TempDir,
     ports: BTreeMap<u16, u16>,

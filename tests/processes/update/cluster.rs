@@ -174,8 +174,12 @@ async fn update(consistency: Consistency, kind: TaskKind) {
     for (name, program) in [("old-proxy", old), ("new-proxy", new)] {
         program.clone_into(&mut cluster.program);
         let config = path_in(&repository_path("tests/update"), "limits.yaml");
-        let flags =
+        let mut flags =
             [vec!["--config".to_owned(), config], token_flags(&cluster, "proxies")].concat();
+        // The callers' PUTs may run twice, which the released proxy assumes by itself.
+        if name == "new-proxy" {
+            flags.push("--idempotent-methods=PUT".to_owned());
+        }
         let options = ProxyOptions { flags, ..ProxyOptions::default() };
         proxies.push(cluster.start_proxy(name, options).await.unwrap());
     }
