@@ -1,4 +1,4 @@
-//! Hints: signs that a job is balanced or protected worse than it could be, each with advice.
+//! Hints: signs that a job is balanced worse than it could be, each with advice.
 //! Unlike an alarm, a hint means no harm to requests.
 //!
 //! The leader checks a job every few rounds. A condition becomes a hint once it has held at several
@@ -6,12 +6,11 @@
 
 use std::collections::BTreeMap;
 
-use crate::consent::has_only_copy;
 use crate::forecast::Forecast;
 use crate::performance::PerformanceMonitor;
 use crate::reload::siblings;
 use crate::sizes::Sizes;
-use crate::spec::{Consistency, RESUME_WITHIN_FOR_STATE};
+use crate::spec::Consistency;
 use crate::state::Job;
 use crate::task::{SessionId, Task, TaskPhase};
 
@@ -40,8 +39,6 @@ named_enum! {
         KeyTooHot = "key_too_hot",
         /// No task reports a metric of the spec.
         MetricMissing = "metric_missing",
-        /// Tasks have the only copy of their state, and a short absence would cost it.
-        StateUnprotected = "state_unprotected",
     }
 }
 
@@ -52,7 +49,7 @@ impl HintKind {
         match self {
             Self::TaskUnderused | Self::KeysKeepMoving => 4,
             Self::KeyTooHot => 2,
-            Self::TaskLimited | Self::MetricMissing | Self::StateUnprotected => 1,
+            Self::TaskLimited | Self::MetricMissing => 1,
         }
     }
 }
@@ -87,7 +84,6 @@ impl HintTracker {
             self.moving_keys(job),
             too_hot_key(job, forecast),
             missing_metric(job, sizes),
-            unprotected_state(job),
         ];
         let before = std::mem::take(&mut self.streaks);
         self.hints.clear();
@@ -203,17 +199,6 @@ fn missing_metric(job: &Job, sizes: &Sizes) -> Option<Hint> {
         kind: HintKind::MetricMissing,
         what: format!("no task reports a value above zero for {}, so the balancer ignores it", names.join(", ")),
         advice: "report it with `Builder::meter` of the Rust library, or remove it from `metrics` in the job's spec. An agent cannot report metrics".to_owned(),
-    })
-}
-
-fn unprotected_state(job: &Job) -> Option<Hint> {
-    let has_state = job.assignment.tasks.values().any(|task| has_only_copy(&task.info));
-    (has_state && job.spec.resume_within.is_none()).then(|| Hint {
-        kind: HintKind::StateUnprotected,
-        what: format!("a task that is silent for {:?} loses the state of its keys", job.spec.lease),
-        advice: format!(
-            "set `resume_within: {RESUME_WITHIN_FOR_STATE:?}` in the job's spec, if the keys of a dead host may be unavailable for that long. Otherwise set it to 0s"
-        ),
     })
 }
 

@@ -8,8 +8,7 @@
 //!    connection alone proves nothing, because the task may be about to open another. The owner in
 //!    an exclusive job is never missing before its lease is over.
 //! 3. It is *lost* if the brake agrees, which it does unless too many tasks are quiet at once. A
-//!    job may also give a missing owner time to *resume*, because its keys would start empty
-//!    elsewhere.
+//!    missing owner first gets time to *resume* if its keys would start empty elsewhere.
 //!
 //! The leader may be at fault itself. If it checks late, heartbeats may still be unread in its
 //! queue, so every task gets more time.
@@ -18,6 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use crate::brake::{Brake, BrakeLimits, CallerVerdict, HeadCount, Hold};
+use crate::spec::RESUME_WITHIN_FOR_STATE;
 use crate::task::SessionId;
 use crate::time::Time;
 
@@ -36,8 +36,10 @@ const QUIET_HALF_HEARTBEATS: u32 = 3;
 #[derive(Clone, Debug)]
 pub struct Liveness {
     heartbeat: Duration,
-    /// How long an owner may be silent before the brake judges it.
-    resume_within: Duration,
+    /// How long an owner may be silent before the brake judges it, if the job says so.
+    resume_within: Option<Duration>,
+    /// The sessions whose keys would lose their state elsewhere. They get time by default.
+    only_copies: BTreeSet<SessionId>,
     sessions: BTreeMap<SessionId, SessionHealth>,
     brake: Brake,
     /// When the missing sessions were last judged, while there are any.
@@ -86,9 +88,14 @@ impl SessionHealth {
 impl Liveness {
     /// Starts without sessions.
     pub const fn new(heartbeat: Duration, limits: BrakeLimits) -> Self {
-        let brake = Brake::new(limits);
-        let resume_within = Duration::ZERO;
-        Self { heartbeat, resume_within, sessions: BTreeMap::new(), brake, last_judged: None }
+        Self {
+            heartbeat,
+            resume_within: None,
+            only_copies: BTreeSet::new(),
+            sessions: BTreeMap::new(),
+            brake: Brake::new(limits),
+            last_judged: None,
+        }
     }
 
     /// Sets the heartbeat and the limits after a change of the job's spec.
@@ -98,8 +105,13 @@ impl Liveness {
     }
 
     /// Sets how long the session of a silent owner lasts at least.
-    pub const fn set_resume_within(&mut self, within: Duration) {
+    pub const fn set_resume_within(&mut self, within: Option<Duration>) {
         self.resume_within = within;
+    }
+
+    /// Sets the sessions that have the only copy of their state.
+    pub fn set_only_copies(&mut self, sessions: BTreeSet<SessionId>) {
+        self.only_copies = sessions;
     }
 
     /// Updates the sessions and their leases. The timeouts of new sessions start now, and ended
@@ -285,7 +297,9 @@ impl Liveness {
 
     fn may_resume(&self, now: Time, session: SessionId) -> bool {
         let health = &self.sessions[&session];
-        health.lease.is_some() && now < health.silent_since + self.resume_within
+        let default = self.only_copies.contains(&session).then_some(RESUME_WITHIN_FOR_STATE);
+        let within = self.resume_within.or(default).unwrap_or_default();
+        health.lease.is_some() && now < health.silent_since + within
     }
 
     fn is_quiet(&self, health: &SessionHealth, now: Time) -> bool {

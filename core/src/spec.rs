@@ -19,8 +19,8 @@ pub const METRICS_MAX: usize = 4;
 
 /// The longest lease. A restored cluster waits this long before any task owns a slice.
 pub const LEASE_MAX: Duration = Duration::from_secs(60);
-/// The `resume_within` of a new job whose state is only in memory. It outlasts a paused virtual
-/// machine or the restart of a switch, and is still shorter than most reboots.
+/// The default `resume_within` of a task whose state is only in memory. It outlasts a paused
+/// virtual machine or the restart of a switch, and is still shorter than most reboots.
 pub const RESUME_WITHIN_FOR_STATE: Duration = Duration::from_secs(30);
 
 /// A share or ratio in millionths, so that it is exact and the same everywhere.
@@ -338,13 +338,6 @@ impl JobSpec {
     /// Returns the lease of the job's tasks, if the job is exclusive.
     pub fn owner_lease(&self) -> Option<Duration> {
         (self.consistency == Consistency::Exclusive).then_some(self.lease)
-    }
-
-    /// Sets the defaults of a new job whose tasks have the only copy of their state.
-    pub fn protect_state(&mut self) {
-        if self.consistency == Consistency::Exclusive {
-            self.resume_within.get_or_insert(RESUME_WITHIN_FOR_STATE);
-        }
     }
 
     /// Checks every value, and the combinations.

@@ -3,7 +3,8 @@
 //! - A session is *missing* if its heartbeats have timed out (see `liveness`).
 //! - It is *lost* once the leader decides to end it. Usually a missing session is lost at once.
 //! - The brake *holds* if too many sessions are missing together (see `brake`).
-//! - A missing owner is *awaited* for the job's `resume_within`.
+//! - A missing owner is *awaited* for the job's `resume_within`, or by default if it has the only
+//!   copy of its state.
 //!
 //! While the brake holds, a missing session is lost only with a second piece of evidence. The
 //! second and the third kind also end the wait for an owner:
@@ -21,10 +22,12 @@ use crate::assignment::Assignment;
 use crate::brake::BrakeLimits;
 use crate::caller_reports::CallerReports;
 use crate::command::Command;
+use crate::consent::has_only_copy;
 use crate::leader::RETRY_AFTER;
 use crate::lease::Margin;
 use crate::liveness::Liveness;
 use crate::state::Job;
+use crate::sticky::is_sticky;
 use crate::task::{Address, SessionId, Task, TaskPhase};
 use crate::time::Time;
 
@@ -51,7 +54,8 @@ impl FailureDetector {
     /// Starts to watch a job. The timeout of every session starts now.
     pub(super) fn new(now: Time, job: &Job, margin: Margin) -> Self {
         let mut liveness = Liveness::new(job.spec.heartbeat, BrakeLimits::from(&job.spec));
-        liveness.set_resume_within(job.spec.resume_within.unwrap_or_default());
+        liveness.set_resume_within(job.spec.resume_within);
+        liveness.set_only_copies(only_copies(&job.assignment));
         liveness.sync(now, leases(&job.assignment, margin));
         Self {
             liveness,
@@ -65,6 +69,7 @@ impl FailureDetector {
     /// Updates the sessions after a change of the assignment.
     pub(super) fn sync(&mut self, now: Time, assignment: &Assignment, margin: Margin) {
         self.liveness.sync(now, leases(assignment, margin));
+        self.liveness.set_only_copies(only_copies(assignment));
         self.name_conflicts.retain(|session| assignment.tasks.contains_key(session));
         self.address_conflicts.retain(|session, _| assignment.tasks.contains_key(session));
         self.end_retries.retain(|session, _| assignment.tasks.contains_key(session));
@@ -155,6 +160,13 @@ impl FailureDetector {
         let retry = self.end_retries.values().copied().min();
         self.liveness.deadline().into_iter().chain(retry).min()
     }
+}
+
+/// Returns the sessions whose memory has the only copy of their keys' state.
+fn only_copies(assignment: &Assignment) -> BTreeSet<SessionId> {
+    let tasks = assignment.tasks.values();
+    let tasks = tasks.filter(|task| has_only_copy(&task.info) || is_sticky(&task.info));
+    tasks.map(|task| task.session).collect()
 }
 
 /// Returns the sessions with their leases by the leader's clock. A session keeps the lease it

@@ -101,7 +101,7 @@ impl JobLeader {
     /// Copies the settings and hand-offs of the job from the cluster state.
     pub(super) fn sync(&mut self, now: Time, job: &Job, state: &ClusterState) {
         self.failures.liveness.set_limits(job.spec.heartbeat, (&job.spec).into());
-        self.failures.liveness.set_resume_within(job.spec.resume_within.unwrap_or_default());
+        self.failures.liveness.set_resume_within(job.spec.resume_within);
         self.hold_off = state.hold_off && job.spec.consistency == Consistency::Exclusive;
         self.next_removal = job.deleting.then(|| self.next_removal.unwrap_or(now));
         self.sync_reloads(now, job);

@@ -34,10 +34,6 @@ pub(crate) struct Roster {
     pub(crate) valid_until: i64,
     #[serde(default)]
     pub(crate) gate_proof: GateProof,
-    /// Whether a job with `carry` gets `resume_within` by default. A folder of 0.1.0 does not,
-    /// since a later run of `setup` must not make a running job wait longer for a dead host.
-    #[serde(default)]
-    pub(crate) protects_state: bool,
     pub(crate) hosts: Vec<Host>,
     /// The hosts of the first assigners.
     pub(crate) founders: Vec<IpAddr>,
@@ -94,7 +90,6 @@ impl Roster {
             operator_token: digest(random::<32>()),
             valid_until: now() + CERTIFICATE_SECONDS,
             gate_proof: GateProof::Name,
-            protects_state: true,
             hosts: Vec::new(),
             founders: Vec::new(),
             removed: Vec::new(),

@@ -21,7 +21,7 @@ pub(crate) fn service_files(
     let mut texts = vec![
         (layout.credentials_file(), host.credentials_of(layout).to_owned()),
         (layout.service_file(), hosted.record.text.clone()),
-        (layout.job_file(), job(roster, hosted)),
+        (layout.job_file(), job_text::yaml(Some(&(&hosted.service.job).into()))),
     ];
     texts.extend(
         hosted.store_url.iter().map(|url| (layout.store_file(), store_url::file_text(url))),
@@ -38,15 +38,6 @@ pub(crate) fn run_as(user: &str) -> String {
     // The empty value drops the package's folder, and its mode too.
     let folder = format!("StateDirectory=\nStateDirectory={user}\nStateDirectoryMode=0700");
     format!("[Service]\nUser={user}\n{folder}\n")
-}
-
-fn job(roster: &Roster, HostedService { service, layout, .. }: &HostedService) -> String {
-    let mut spec = service.job.clone();
-    // With a store, the keys of a silent task lose nothing by moving on at once.
-    if service.kind.has_only_copy() && (roster.protects_state || !layout.is_first()) {
-        spec.protect_state();
-    }
-    job_text::yaml(Some(&(&spec).into()))
 }
 
 /// Returns the variables of a gate or a linked program.

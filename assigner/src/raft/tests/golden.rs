@@ -225,7 +225,7 @@ fn snapshots_are_written_and_read_as_ever() {
     check_snapshot(&state, "snapshot-reload");
     state.apply(Command::EnableFeature { feature: Feature::ResumeWithin }).unwrap();
     let mut spec = JobSpec { consistency: Consistency::Exclusive, ..JobSpec::new(job("h")) };
-    spec.protect_state();
+    spec.resume_within = Some(Duration::from_secs(30));
     state.apply(Command::ApplyJob { spec, if_version: None }).unwrap();
     check_snapshot(&state, "snapshot-resume-within");
 }

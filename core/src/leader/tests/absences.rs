@@ -2,7 +2,9 @@
 
 use super::exclusive_job::{Stage, spec};
 use super::*;
+use crate::consent::{CARRY, STORE};
 use crate::feature::Feature;
+use crate::sticky::STICKY;
 
 const A: SessionId = SessionId(1);
 
@@ -13,8 +15,7 @@ fn absent() -> Stage {
     for feature in [Feature::Resume, Feature::ResumeWithin] {
         stage.agree(Command::EnableFeature { feature });
     }
-    let mut spec = spec();
-    spec.protect_state();
+    let spec = JobSpec { resume_within: Some(Duration::from_secs(30)), ..spec() };
     stage.agree(Command::ApplyJob { spec, if_version: None });
     stage.pass(1_000, &[]);
     stage.pass(20_000, &[A]);
@@ -69,4 +70,31 @@ fn a_new_leader_waits_too() {
     stage.change_leader();
     stage.pass(20_000, &[A]);
     assert!(has_session(&stage));
+}
+
+#[test]
+fn only_a_task_with_the_only_copy_is_awaited_by_default() {
+    for (labels, resume_within, is_awaited) in [
+        (&[CARRY][..], None, true),
+        (&[STICKY.0], None, true),
+        (&[CARRY, STORE], None, false),
+        (&[], None, false),
+        (&[CARRY], Some(Duration::ZERO), false),
+    ] {
+        let mut stage = Stage::new(3);
+        stage.smooth = true;
+        stage.agree(Command::EnableFeature { feature: Feature::ResumeWithin });
+        let spec = JobSpec { resume_within, ..spec() };
+        stage.agree(Command::ApplyJob { spec, if_version: None });
+        let mut info = TaskInfo::new("new".parse().unwrap(), 9, "new:1".parse().unwrap());
+        info.labels = labels.iter().map(|name| ((*name).to_owned(), "1".to_owned())).collect();
+        stage.agree(Command::Register { job: kv(), info, stopped: None });
+        let new = SessionId(stage.state.last_session);
+
+        stage.pass(1_000, &[]);
+        stage.pass(20_000, &[new]);
+        assert_eq!(stage.assignment().tasks.contains_key(&new), is_awaited, "{labels:?}");
+        stage.pass(12_000, &[new]);
+        assert!(!stage.assignment().tasks.contains_key(&new), "{labels:?}");
+    }
 }

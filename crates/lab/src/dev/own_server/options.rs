@@ -179,7 +179,7 @@ impl OwnServer {
             eprintln!("warning: {warning}");
         }
         let route = flags.route(args.key.as_deref(), service)?;
-        let mut spec = args.job.spec(service.map_or_else(default_spec, |it| it.job.clone()))?;
+        let spec = args.job.spec(service.map_or_else(default_spec, |it| it.job.clone()))?;
         if flags.shuffle && (args.tasks < 2 || spec.local_disks.is_some()) {
             return Err(UserError::new("--shuffle cannot move any key")
                 .because("it needs two tasks or more, and a job without local_disks"));
@@ -193,10 +193,6 @@ impl OwnServer {
         kind.check_job(spec.consistency)?;
         let store_file = || flags.store.clone().unwrap_or_else(|| DEFAULT_FILE.into());
         let store = kind.has_store().then(store_file);
-        // With a store, the keys of a silent task lose nothing by moving on at once.
-        if kind.has_only_copy() {
-            spec.protect_state();
-        }
         if route.is_none() && (flags.new_key || args.listen.is_some()) {
             return Err(UserError::new("--listen and --new-key need --key")
                 .because("they are options of the proxy, which runs only if it can find the key")
