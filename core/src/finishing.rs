@@ -322,6 +322,11 @@ impl Finisher {
         std::mem::take(&mut self.has_new_demands)
     }
 
+    /// Returns true if the owner carries the state of each key to its next owner.
+    pub fn carries(&self) -> bool {
+        self.state_path == StatePath::Carry
+    }
+
     /// Returns true if the work on some keys is not finished. Then `tick` has to be called.
     pub const fn is_finishing(&self) -> bool {
         !self.pieces.is_empty()

@@ -397,9 +397,7 @@ impl Gate {
 
     /// Returns the number of hashes that the server owns.
     pub(crate) fn key_space(&self) -> u128 {
-        let Some(slicelet) = self.task().slicelet() else { return 0 };
-        let State::Attached { session, .. } = slicelet.state() else { return 0 };
-        slicelet.assignment().of(session).map(|(slice, _)| slice.width()).sum()
+        self.task().slicelet().map_or(0, |slicelet| slicelet.key_space())
     }
 
     /// Describes the work that holds the server's keys up.

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::session::State;
 use crate::slicelet::Slicelet;
@@ -14,6 +14,9 @@ use crate::slicelet::Slicelet;
 /// The wait for the last callbacks and messages after the grace period. With the default grace
 /// period, a task ends within the 30 s after which Kubernetes kills it.
 const END_TIMEOUT: Duration = Duration::from_secs(2);
+/// A drain has stalled if no key has left for this long. A batch of keys may take 8 s.
+const STALLED_AFTER: Duration = Duration::from_secs(10);
+const PROGRESS_EVERY: Duration = Duration::from_millis(100);
 /// A program may ask for a grace period without an end, which would overflow clocks.
 const GRACE_MAX: Duration = Duration::from_secs(u32::MAX as u64);
 
@@ -129,7 +132,35 @@ impl Slicelet {
             return true;
         }
         self.hurry_drain();
-        self.until_drained(deadline, ended).await
+        tokio::select! {
+            biased;
+            ended = self.control.abandoned.run_until_cancelled(ended) => ended.is_some(),
+            () = self.until_grace_is_over(deadline) => false,
+        }
+    }
+
+    /// Waits until the deadline. A task that carries state then waits on for as long as its keys
+    /// keep leaving, because it would lose the rest.
+    async fn until_grace_is_over(&self, deadline: Instant) {
+        if !self.owned.work.as_ref().is_some_and(|work| work.finisher().carries()) {
+            return sleep_until(deadline).await;
+        }
+        let mut end = deadline;
+        let mut left = self.key_space();
+        while Instant::now() < end {
+            sleep_until(end.min(Instant::now() + PROGRESS_EVERY)).await;
+            if self.key_space() < left {
+                left = self.key_space();
+                end = end.max(Instant::now() + STALLED_AFTER);
+            }
+        }
+    }
+
+    /// Returns the number of hashes that the leader has assigned to the task.
+    #[doc(hidden)]
+    pub fn key_space(&self) -> u128 {
+        let State::Attached { session, .. } = self.state() else { return 0 };
+        self.assignment().of(session).map(|(slice, _)| slice.width()).sum()
     }
 
     async fn until_drained(&self, deadline: Instant, ended: impl Future) -> bool {
