@@ -84,7 +84,6 @@ impl Scene {
         let start = |name, address| {
             let builder = Slicelet::builder("kv", name, address)
                 .assigners([assigner(&cluster)])
-                .watch_address("127.0.0.1:0")
                 .state(Arc::clone(&app));
             configure(builder).start().unwrap()
         };
@@ -133,10 +132,6 @@ fn job() -> JobSpec {
     }
 }
 
-fn finishing(builder: Builder) -> Builder {
-    builder.finish_within(TEST_TIMEOUT)
-}
-
 #[tokio::test]
 async fn slow_and_queued_transfers_lose_nothing() {
     let scene = Scene::start(job(), Fault::SlowExports, |builder| builder).await;
@@ -149,7 +144,7 @@ async fn slow_and_queued_transfers_lose_nothing() {
 
 #[tokio::test]
 async fn a_failed_bulk_pass_cancels_the_move_until_the_import_works() {
-    let scene = Scene::start(job(), Fault::ImportFails, finishing).await;
+    let scene = Scene::start(job(), Fault::ImportFails, |it| it).await;
     assert_success(&command(&scene.cluster, "task drain old --job kv"));
     let waits_for = eventually("a cancelled move", || {
         assert_eq!(scene.old.lost_slices(), 0);
@@ -177,25 +172,28 @@ async fn assert_drain_reports_loss(scene: Scene) {
 }
 
 #[tokio::test]
-async fn a_failed_bulk_pass_without_finish_within_fails_the_drain() {
-    assert_drain_reports_loss(Scene::start(job(), Fault::ImportFails, |it| it).await).await;
-}
-
-#[tokio::test]
 async fn a_failed_last_pass_fails_the_drain() {
-    assert_drain_reports_loss(Scene::start(job(), Fault::LastExportFails, finishing).await).await;
+    assert_drain_reports_loss(Scene::start(job(), Fault::LastExportFails, |it| it).await).await;
 }
 
 #[tokio::test]
 async fn a_job_without_time_to_prepare_cancels_no_move() {
     let spec = JobSpec { prepare_within: Duration::ZERO, ..job() };
-    assert_drain_reports_loss(Scene::start(spec, Fault::ImportFails, finishing).await).await;
+    assert_drain_reports_loss(Scene::start(spec, Fault::ImportFails, |it| it).await).await;
 }
 
 #[tokio::test]
 async fn the_new_owner_reports_state_that_it_cannot_use() {
-    let scene = Scene::start(job(), Fault::KeepPanics, finishing).await;
+    let scene = Scene::start(job(), Fault::KeepPanics, |it| it).await;
     scene.drain();
     scene.until_shown("check", "new lost the state of");
     assert_eq!(scene.old.lost_slices(), 0);
+}
+
+#[test]
+fn a_task_with_state_needs_a_port_off_loopback() {
+    let app = Arc::new(App { fault: Fault::None.into(), kept: Mutex::default() });
+    let builder = Slicelet::builder("kv", "far", "192.0.2.1:1").assigners(["127.0.0.1:1"]);
+    let error = builder.state(app).start().unwrap_err().to_string();
+    assert!(error.contains("set watch_address"), "{error}");
 }

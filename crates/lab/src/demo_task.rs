@@ -264,7 +264,6 @@ impl DemoTask {
             .grace(setup.grace.0)
             .probe(tokio::runtime::Handle::current())
             .connector(setup.connector)
-            .state(StoreTransfer::new(Arc::clone(&store)))
             .keep_memory()
             .on_removed(move |slices| {
                 for slice in slices {
@@ -285,7 +284,9 @@ impl DemoTask {
             is_protected.then(|| SocketAddr::new(local_address.ip(), 0))
         });
         if let Some(watch) = watch {
-            builder = builder.watch_address(&watch.to_string());
+            builder = builder
+                .watch_address(&watch.to_string())
+                .state(StoreTransfer::new(Arc::clone(&store)));
         }
         if let Some(tls) = tls {
             builder = builder.peer_tls(tls.clone());

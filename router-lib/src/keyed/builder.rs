@@ -1,7 +1,6 @@
 //! The configuration of a map, and its start.
 
 use std::marker::PhantomData;
-use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -130,20 +129,22 @@ impl<T: Value> Builder<T> {
         if self.slicelet.movable.is_some() {
             return Err(StartError::OwnState);
         }
-        let address = self.slicelet.address.parse::<SocketAddr>().ok();
-        let loopback = address.filter(|it| it.ip().is_loopback());
-        if loopback.is_none() && self.store.as_ref().is_some_and(|store| store.is_local()) {
-            return Err(StartError::LocalStore);
-        }
-        if self.slicelet.watch_address.is_none() {
-            // A default on any other address would send values over the network without TLS.
-            let address = loopback.ok_or(StartError::NoPeerPort)?;
-            self.slicelet.watch_address = Some(SocketAddr::new(address.ip(), 0).to_string());
+        self.check_store_is_shared()?;
+        if !self.slicelet.ensure_peer_port() {
+            return Err(StartError::NoPeerPort);
         }
         if self.slicelet.assigners.is_empty() {
             return Err(slicelet::StartError::NoAssigners.into());
         }
         TaskIdentity::of(&self.slicelet).start_once(|| self.start_threads())
+    }
+
+    fn check_store_is_shared(&self) -> Result<(), StartError> {
+        let is_file = self.store.as_ref().is_some_and(|store| store.is_local());
+        if is_file && self.slicelet.loopback_ip().is_none() {
+            return Err(StartError::LocalStore);
+        }
+        Ok(())
     }
 
     fn start_threads(self) -> Result<Keyed<T>, StartError> {

@@ -201,15 +201,16 @@ impl Builder {
     }
 
     /// Moves the application's state together with its slices: see [`crate::transfer`]. Other tasks
-    /// pull it from this task's port, so set a [`Builder::watch_address`]. Without one, slices from
-    /// here start empty elsewhere.
+    /// pull it from this task's port, so a task that is not on loopback needs a
+    /// [`Builder::watch_address`].
     ///
-    /// In an exclusive job, also set [`Builder::finish_within`] and [`Builder::keep_memory`].
-    /// Otherwise a failed transfer, a slow request or an outage of the assigners loses state, which
-    /// raises the alarm `work_lost`.
+    /// This turns on [`Builder::keep_memory`], and [`Builder::finish_within`] with five minutes by
+    /// default. Otherwise a failed transfer, a slow request or an outage of the assigners would
+    /// lose state in an exclusive job.
     pub fn state(mut self, state: impl Movable) -> Self {
         self.movable = Some(Arc::new(state));
-        self
+        self.finish_within.get_or_insert(DEFAULT_FINISH_WITHIN);
+        self.keep_memory()
     }
 
     /// Keeps the last assignment in this file, for affinity jobs. A task may restart while no

@@ -66,6 +66,11 @@ pub enum StartError {
         #[source]
         error: AddressError,
     },
+    /// The task transfers state and is not on loopback, but has no port for other tasks.
+    #[error(
+        "other tasks need a port to fetch this task's state: set watch_address and peer_tls on the builder"
+    )]
+    NoPeerPort,
     /// There is no assigner.
     #[error("no assigner is given: name at least one with `assigners`, such as 127.0.0.1:7400")]
     NoAssigners,

@@ -1,6 +1,6 @@
 //! The start of a task: checks its options, opens its port, and makes its session.
 
-use std::net::TcpListener;
+use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -44,11 +44,28 @@ impl Builder {
     /// Fails if a name, an address, a label or the capacity is invalid, if no assigner is named, or
     /// if the port or a thread cannot be opened. An unreachable assigner is no error, because the
     /// session retries.
-    pub fn start(self) -> Result<Slicelet, StartError> {
+    pub fn start(mut self) -> Result<Slicelet, StartError> {
         warn_if_started_by_agent();
+        if self.movable.is_some() && !self.ensure_peer_port() {
+            return Err(StartError::NoPeerPort);
+        }
         let (slicelet, work) = self.prepare()?;
         work.spawn().map_err(StartError::Thread)?;
         Ok(slicelet)
+    }
+
+    /// Gives a task on loopback a port for other tasks. Returns false if the task has none, because
+    /// a default on any other address would send state over the network without TLS.
+    pub(crate) fn ensure_peer_port(&mut self) -> bool {
+        if let Some(ip) = self.loopback_ip() {
+            self.watch_address.get_or_insert_with(|| SocketAddr::new(ip, 0).to_string());
+        }
+        self.watch_address.is_some()
+    }
+
+    /// Returns the task's address, if that is on loopback.
+    pub(crate) fn loopback_ip(&self) -> Option<IpAddr> {
+        Some(self.address.parse::<SocketAddr>().ok()?.ip()).filter(IpAddr::is_loopback)
     }
 
     /// Makes a slicelet and its session, with another transport and lease clock. The caller runs
@@ -85,12 +102,6 @@ impl Builder {
         info.pull_key = self.carry_key.or_else(own_key).filter(|_| free > 1);
         let listener = self.listen()?;
         info.watch = listener.as_ref().map(|(address, _)| address.clone());
-        if self.movable.is_some() && info.watch.is_none() {
-            tracing::warn!(
-                task = %info.name,
-                "Other tasks cannot fetch this task's state, so a drain loses it: set a port with Builder::watch_address or --watch-listen"
-            );
-        }
 
         let cached = load_at_start(&mut self.cache, |path| load_assignment(path, &job));
         let hub = Hub::new();
