@@ -278,6 +278,7 @@ impl<S: Clone> KeyTable<S> {
         let Some(entry) = self.keys.get_mut(key) else { return self.add_key(now, key) };
         match entry.state() {
             _ if entry.is_in_snapshot || entry.needs_snapshot => return false,
+            _ if entry.orphaned_until.is_some() => return false,
             KeyState::Loaded => {}
             KeyState::Cleared | KeyState::Flushing(_) => {
                 self.index.set(key, entry, KeyState::Loaded);

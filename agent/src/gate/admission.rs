@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::OptionFuture;
-use http::Response;
 use http::request::Parts;
+use http::{Method, Response};
 use mandoline::http::headers::{SPILL, remove_rare};
 use mandoline::http::key::KeyFrom;
 use mandoline::http::rejection::Rejection;
@@ -27,6 +27,7 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Code;
 use tracing::{Span, warn};
 
+use crate::gate::caller_link::{CallerLink, is_via_own_proxy};
 use crate::gate::error::GateError;
 use crate::gate::head::check_key_is_forwarded;
 use crate::gate::held_output::{Hold, OutputKind, Unsaved};
@@ -44,6 +45,7 @@ pub(super) struct Caller<'a> {
     pub(super) address: IpAddr,
     /// The names in its certificate, if it needs a right to the job.
     pub(super) names: Option<&'a [CertificateName]>,
+    pub(super) link: &'a CallerLink,
 }
 
 /// The right of a request to reach the server. A move of its key waits until it is dropped.
@@ -61,6 +63,8 @@ pub(super) struct Admission {
     pub(super) pauses_sockets: bool,
     /// Only a gate that carries state has this.
     copy: Option<MarkedCopy>,
+    /// The connection of a socket that may become an orphan: one from our proxy, that can pause.
+    proxy_link: Option<CallerLink>,
 }
 
 impl Admission {
@@ -162,7 +166,7 @@ impl Admission {
         let mut leaving = pin!(async {
             tokio::select! {
                 () = self.permit.leaving() => {}
-                Some(()) = OptionFuture::from(key_use.map(KeyUse::until_void)) => {}
+                Some(()) = OptionFuture::from(key_use.map(KeyUse::until_interrupted)) => {}
             }
         });
         poll_fn(
@@ -173,10 +177,18 @@ impl Admission {
         .await;
     }
 
+    /// Returns true if the socket's proxy has ended, so that its client is likely to return.
+    pub(super) fn is_orphan(&self) -> bool {
+        self.proxy_link.as_ref().is_some_and(CallerLink::is_broken)
+    }
+
     /// Waits until the key's state is copied, or until the key stays.
     pub(super) async fn pause(self) -> PauseEnd<Self> {
-        match self.permit.pause().await {
-            PauseEnd::Resumed(permit) => PauseEnd::Resumed(Self { permit, ..self }),
+        let is_orphan = self.is_orphan();
+        // An orphan that resumes has got no copy, and ends as any other socket does.
+        let proxy_link = self.proxy_link.filter(|_| !is_orphan);
+        match self.permit.pause(is_orphan).await {
+            PauseEnd::Resumed(permit) => PauseEnd::Resumed(Self { permit, proxy_link, ..self }),
             PauseEnd::Closing(closing) => PauseEnd::Closing(closing),
         }
     }
@@ -295,6 +307,8 @@ impl AdmissionRules {
             permit.guard.name(text);
         }
 
+        let may_be_orphaned =
+            self.pauses_sockets && head.method == Method::GET && is_via_own_proxy(&head.headers);
         Ok(Admission {
             key: hash,
             key_bytes: key.bytes.clone(),
@@ -304,6 +318,7 @@ impl AdmissionRules {
             permit,
             state: Arc::clone(&self.state),
             copy,
+            proxy_link: may_be_orphaned.then(|| caller.link.clone()),
         })
     }
 

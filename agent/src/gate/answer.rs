@@ -206,7 +206,7 @@ async fn copy_with_pauses(
             whole = pass_on => if whole.is_some() { return } else { !admission.may_respond() },
             () = frames.closed() => false,
         };
-        if !must_pause {
+        if !must_pause && !admission.is_orphan() {
             return admission.abandon();
         }
 

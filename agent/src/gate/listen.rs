@@ -32,6 +32,7 @@ use tracing::{Instrument as _, debug, warn};
 
 use crate::gate::admission::Caller;
 use crate::gate::backends::{Backends, Dispatch};
+use crate::gate::caller_link::CallerLink;
 use crate::gate::error::GateError;
 use crate::gate::forward::STREAM_WINDOW_BYTES;
 use crate::gate::head::normalize;
@@ -101,8 +102,11 @@ impl GatePort {
     async fn serve_connection(self: Arc<Self>, connection: ClientConnection) {
         let slot = connection.connect_info();
         let is_tls = connection.is_tls();
-        let service =
-            service_fn(|request| Arc::clone(&self).respond(request, slot.clone(), is_tls));
+        let link = CallerLink::default();
+        let connection = link.watch(connection);
+        let service = service_fn(|request| {
+            Arc::clone(&self).respond(request, slot.clone(), link.clone(), is_tls)
+        });
         let mut builder = auto::Builder::new(TokioExecutor::new());
         // A proxy keeps idle connections for longer than hyper's timeout for a head. The port
         // closes idle ones when it needs their slots.
@@ -132,6 +136,7 @@ impl GatePort {
         self: Arc<Self>,
         request: Request<Incoming>,
         slot: ConnectionSlot,
+        link: CallerLink,
         is_tls: bool,
     ) -> Result<Response<Either<GateBody, tonic::body::Body>>, Infallible> {
         let is_grpc = is_grpc(request.headers());
@@ -145,7 +150,7 @@ impl GatePort {
                 let _in_progress = slot.begin_request();
                 return Ok(Box::pin(peers.clone().oneshot(request)).await?.map(Either::Right));
             }
-            (Ok(names), None) => self.forward(request, &slot, names).await,
+            (Ok(names), None) => self.forward(request, &slot, &link, names).await,
         };
         let response = response.unwrap_or_else(|why| {
             if matches!(why, GateError::Forbidden(_)) && self.refusal_log.is_due(Instant::now()) {
@@ -160,6 +165,7 @@ impl GatePort {
         &self,
         request: Request<Incoming>,
         slot: &ConnectionSlot,
+        link: &CallerLink,
         names: Option<&[CertificateName]>,
     ) -> Result<GateResponse, GateError> {
         let in_progress = slot.begin_request();
@@ -174,7 +180,7 @@ impl GatePort {
             .inspect_err(log_refusal)?;
         let Dispatch { backend, admission, unanswered: _unanswered } = self
             .backends
-            .admit(&head, Caller { address: caller, names }, &span)
+            .admit(&head, Caller { address: caller, names, link }, &span)
             .instrument(span.clone())
             .await
             .inspect_err(log_refusal)?;

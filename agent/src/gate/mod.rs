@@ -25,6 +25,7 @@ mod head;
 mod sessions;
 mod held_output;
 mod error;
+mod caller_link;
 mod admission;
 mod upload;
 mod answer;

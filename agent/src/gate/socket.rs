@@ -105,7 +105,7 @@ impl Tunnel {
                 biased;
                 () = admission.until_leaving() => {}
                 end = self.carry(&admission, pending(), &mut count) => {
-                    if admission.may_respond() {
+                    if admission.may_respond() && !admission.is_orphan() {
                         return end;
                     }
                 }

@@ -69,6 +69,8 @@ pub(super) struct KeyEntry {
     pub(super) is_in_snapshot: bool,
     /// Whether the lease has lapsed during their pause, and no snapshot was tried since.
     pub(super) needs_snapshot: bool,
+    /// Set while a paused socket has lost its proxy: the end of the wait for a snapshot.
+    pub(super) orphaned_until: Option<Time>,
     pub(super) last_used: Time,
     /// The calls that have failed for the key.
     pub(super) failures: u32,
@@ -98,6 +100,7 @@ impl KeyEntry {
             paused_sockets: 0,
             is_in_snapshot: false,
             needs_snapshot: false,
+            orphaned_until: None,
             last_used: now,
             failures: 0,
             not_before: now,

@@ -12,10 +12,14 @@
 //! In a move, the copy is the one that the next owner has accepted (`sending`). When the lease runs
 //! out or the task stops, there is no batch, so the table asks for a *snapshot* of the key.
 //!
+//! A socket whose proxy has ended is an *orphan*. Its client is about to return, so the application
+//! must not take it for a departure. It pauses too, and all other sockets of its key follow it.
+//!
 //! With a store, a socket that has to close without a copy voids the working copy instead. The row
 //! has all that was acknowledged, and must not get what the application makes of the closed socket.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use crate::key_table::batch::Export;
 use crate::key_table::conditions::{Conditions, KeyRight, Pressure};
@@ -23,6 +27,10 @@ use crate::key_table::entry::{KeyState, NamedKey};
 use crate::key_table::unloading::RETRY_AFTER;
 use crate::key_table::{KeyTable, StateHome};
 use crate::time::Time;
+
+/// How long an orphan waits for a snapshot. New requests of its key wait too, and time out after
+/// twice as long.
+const ORPHAN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a paused socket does next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +53,17 @@ impl<S: Clone> KeyTable<S> {
         self.keys.get_mut(key).expect("a key stays while it has a user").paused_sockets += 1;
     }
 
+    /// Records that a paused socket has lost its proxy.
+    pub fn note_orphan(&mut self, now: Time, key: &NamedKey) {
+        let entry = self.keys.get_mut(key).expect("a key stays while it has a user");
+        entry.orphaned_until.get_or_insert(now + ORPHAN_TIMEOUT);
+    }
+
+    /// Returns true if all sockets of a key have to pause, because one of them is an orphan.
+    pub fn has_orphan(&self, key: &NamedKey) -> bool {
+        self.keys.get(key).is_some_and(|entry| entry.orphaned_until.is_some())
+    }
+
     /// Decides about a paused socket. `right` is `Owned` only if the socket has a new guard.
     pub fn next_socket_step(
         &mut self,
@@ -53,8 +72,14 @@ impl<S: Clone> KeyTable<S> {
         right: KeyRight,
         conditions: Conditions,
     ) -> SocketStep {
+        // A slow request or a busy key prevents the snapshot, and must not block the key for long.
+        let entry = self.keys.get_mut(key).expect("a key stays while it has a user");
+        let is_waiting = entry.is_in_snapshot;
+        let has_waited = entry.orphaned_until.take_if(|end| *end <= now && !is_waiting).is_some();
+
         // A snapshot would have to be saved first, and that needs both the lease and time.
-        let is_too_late = right == KeyRight::Gone || conditions.last_release == Pressure::Cut;
+        let is_too_late =
+            has_waited || right == KeyRight::Gone || conditions.last_release == Pressure::Cut;
         if self.home == StateHome::Store && is_too_late && !self.copies.contains_key(key) {
             self.void_copy(key);
         }
@@ -77,6 +102,7 @@ impl<S: Clone> KeyTable<S> {
         let is_blocked = right == KeyRight::Owned && entry.users > entry.paused_sockets;
         entry.needs_snapshot = (entry.needs_snapshot || right == KeyRight::Gone) && !is_blocked;
         let must_close = entry.needs_snapshot
+            || entry.orphaned_until.is_some()
             || conditions.pressure() != Pressure::None
             || entry.state() != KeyState::Loaded;
         if must_close && entry.not_before <= now {
@@ -92,7 +118,10 @@ impl<S: Clone> KeyTable<S> {
     pub fn end_pause(&mut self, key: &NamedKey) {
         let entry = self.keys.get_mut(key).expect("a key stays while it has a user");
         entry.paused_sockets -= 1;
-        entry.needs_snapshot &= entry.paused_sockets > 0;
+        if entry.paused_sockets == 0 {
+            entry.needs_snapshot = false;
+            entry.orphaned_until = None;
+        }
     }
 
     /// Returns true if [`Self::next_snapshot`] may have a key.

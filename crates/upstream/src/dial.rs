@@ -168,6 +168,14 @@ impl TaskSocket {
         self.set_keepalive(&keepalive, STALL_SHORT)
     }
 
+    /// Sets whether the kernel resets the connection when it is closed, also by the death of this
+    /// process. A gate tells the end of a proxy from the departure of a client by that reset.
+    pub fn reset_on_close(&self, resets: bool) {
+        let Either::Left(stream) = &self.socket else { return };
+        // If this fails, the connection is broken already.
+        drop(SockRef::from(stream).set_linger(resets.then_some(Duration::ZERO)));
+    }
+
     fn set_keepalive(&self, keepalive: &TcpKeepalive, stall: Duration) -> io::Result<()> {
         let Either::Left(stream) = &self.socket else { return Ok(()) };
         let socket = SockRef::from(stream);

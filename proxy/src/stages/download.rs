@@ -135,6 +135,8 @@ pub(crate) struct Stream {
     // Why the response breaks off.
     failure: Option<DownloadError>,
     ends_with_grpc_status: bool,
+    // True while the end of the proxy resets the task's connection.
+    resets_at_stop: bool,
     // True if a frame has arrived since the timer was set.
     has_progressed: bool,
 }
@@ -162,6 +164,7 @@ impl Stream {
             key_moved: None,
             failure: None,
             ends_with_grpc_status: false,
+            resets_at_stop: false,
             has_progressed: false,
         });
         if stream.source.is_over() {
@@ -189,6 +192,21 @@ impl Stream {
         self.key_moved = Some(Box::pin(async move { socket.moved().await }));
     }
 
+    /// Lets a gate tell the end of this proxy from the departure of the client.
+    pub(crate) fn reset_at_stop(&mut self) {
+        self.resets_at_stop = true;
+        self.checkout.iter().for_each(|checkout| checkout.reset_on_close(true));
+    }
+
+    /// Takes the task's connection, for an end that is not that of the proxy.
+    fn take_checkout(&mut self) -> Option<Box<Checkout>> {
+        let checkout = self.checkout.take()?;
+        if self.resets_at_stop {
+            checkout.reset_on_close(false);
+        }
+        Some(checkout)
+    }
+
     pub(super) const fn is_recorded(&self) -> bool {
         self.recording.is_some()
     }
@@ -214,12 +232,20 @@ impl Stream {
         if let Some(recording) = self.recording.take() {
             recording.finish();
         }
-        if let Some(mut checkout) = self.checkout.take() {
+        if let Some(mut checkout) = self.take_checkout() {
             checkout.record_break();
             self.worker.pool.give_back(*checkout);
         }
         if let Some(unread_body) = self.unread_body.take() {
             self.worker.pool.spawn(unread_body.wait_for_end_or_stall(UNREAD_BODY_TIMEOUT));
+        }
+    }
+}
+
+impl Drop for Stream {
+    fn drop(&mut self) {
+        if self.resets_at_stop && !self.worker.stopping.get() {
+            self.take_checkout();
         }
     }
 }
@@ -267,7 +293,7 @@ impl Stream {
         if self.key_moved.take_if(|moved| moved.as_mut().poll(context).is_ready()).is_some() {
             self.exchange.record.outcome = self.outcome;
             self.recording = None;
-            self.checkout = None;
+            self.take_checkout();
         }
 
         let Some(checkout) = &mut self.checkout else { return Poll::Ready(None) };
@@ -289,7 +315,7 @@ impl Stream {
             Some(Err(failure)) => {
                 self.exchange.record.outcome = RequestOutcome::Failed;
                 self.recording = None;
-                if let Some(mut checkout) = self.checkout.take() {
+                if let Some(mut checkout) = self.take_checkout() {
                     checkout.record_break();
                 }
                 // A failed HTTP/2 stream sends nothing more, so yield to let the earlier frames go

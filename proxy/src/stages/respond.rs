@@ -114,6 +114,7 @@ fn from_task(
     let coding = accepted.and_then(|accepted| accepted.begin(&mut head, has_content));
     add_own_headers(&mut admitted, &worker, &mut head);
 
+    let is_gate = checkout.upstream.is_gate();
     if head.status == StatusCode::SWITCHING_PROTOCOLS {
         let (switch, (protocol, permit)) = switch
             .zip(admitted.upgrade.take())
@@ -134,7 +135,7 @@ fn from_task(
         exchange.begin_response(head.status, &mut head.headers);
         exchange.begin_tunnel(socket.is_some());
         let task = checkout.into_stream().expect("a connection that has switched is not shared");
-        switch.set(Tunnel { worker, task, exchange, permit, socket, is_websocket });
+        switch.set(Tunnel { worker, task, exchange, permit, socket, is_websocket, is_gate });
         return Response::from_parts(head, Download::Own(None));
     }
     exchange.begin_response(head.status, &mut head.headers);
@@ -153,6 +154,9 @@ fn from_task(
     let mut stream = Stream::new(body, checkout, worker, exchange, outcome, unread_body, recording);
     if let Some(socket) = socket {
         stream.end_when_moved(socket);
+    }
+    if is_subscription && is_gate {
+        stream.reset_at_stop();
     }
     if let Some(coding) = coding {
         stream.compress(coding);

@@ -15,6 +15,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::OptionFuture;
 use mandoline::OpenSocket;
 use mandoline_upstream::dial::{Io, TaskSocket};
 use mandoline_upstream::tunnel::flow::{TunnelEnd, TunnelFlow, TunnelTraffic};
@@ -48,6 +49,8 @@ pub(crate) struct Tunnel {
     /// Counts as load of its key, and tells when the key has moved.
     pub(crate) socket: Option<OpenSocket>,
     pub(crate) is_websocket: bool,
+    /// Whether the task is a gate, which has to tell the end of this proxy from that of the client.
+    pub(crate) is_gate: bool,
 }
 
 impl ProtocolSwitch {
@@ -102,13 +105,14 @@ impl Tunnel {
         ahead: Bytes,
         stop: &CancellationToken,
     ) {
-        let Self { worker, task, mut exchange, permit: _permit, socket, is_websocket } = self;
-        let (mut task, task_ahead) = task;
+        let Self { worker, task, mut exchange, permit: _permit, socket, is_websocket, is_gate } =
+            self;
+        let (task, task_ahead) = task;
         // Without keep-alive, nobody would notice a lost machine while the client keeps sending.
         if let Err(error) = TaskSocket::of(&task).keep_alive(worker.setup().config.timeouts.stall) {
             debug!(%error, "Cannot enable keep-alive for a tunnel: the proxy may not notice a lost task");
         }
-        let _open = OpenTunnel::new(&worker);
+        let mut open = OpenTunnel::new(&worker, task, is_gate);
         let limit = worker.setup().config.timeouts.tunnel;
         let moved = async {
             match &socket {
@@ -125,7 +129,7 @@ impl Tunnel {
             }
         };
         let mut flow = TunnelFlow::new(ahead, task_ahead, is_websocket);
-        let carrying = flow.carry(&mut client, &mut task, limit, moved, count);
+        let carrying = flow.carry(&mut client, &mut open.task, limit, moved, count);
         let end = tokio::select! {
             end = carrying => end,
             () = shutdown_deadline(&worker, stop) => TunnelEnd::Stopped,
@@ -137,9 +141,13 @@ impl Tunnel {
             TunnelEnd::Stopped => worker.counters.count(CounterId::TunnelsCut),
             TunnelEnd::Over | TunnelEnd::Client(_) | TunnelEnd::Task(_) => {}
         }
+        if !matches!(end, TunnelEnd::Stopped) {
+            open.close_orderly();
+        }
         if !matches!(end, TunnelEnd::Over) {
             exchange.set_reason(&end);
-            let closing = async { tokio::join!(client.shutdown(), task.shutdown()) };
+            let task_closed = OptionFuture::from((!open.resets).then(|| open.task.shutdown()));
+            let closing = async { tokio::join!(client.shutdown(), task_closed) };
             // After the timeout, the connection closes anyway.
             drop(timeout(CLOSE_WAIT, closing).await);
         }
@@ -155,18 +163,36 @@ async fn shutdown_deadline(worker: &Worker, stop: &CancellationToken) {
     sleep(grace - grace / 10).await;
 }
 
-/// Counts an open tunnel until it is dropped.
-struct OpenTunnel<'a>(&'a Worker);
+/// The task's side of a tunnel, which counts as open until it is dropped.
+struct OpenTunnel<'a> {
+    worker: &'a Worker,
+    task: Io,
+    /// Whether closing the task's connection resets it.
+    resets: bool,
+}
 
 impl<'a> OpenTunnel<'a> {
-    fn new(worker: &'a Worker) -> Self {
+    fn new(worker: &'a Worker, task: Io, resets: bool) -> Self {
         worker.counters.count(CounterId::TunnelsOpened);
-        Self(worker)
+        if resets {
+            TaskSocket::of(&task).reset_on_close(true);
+        }
+        Self { worker, task, resets }
+    }
+
+    fn close_orderly(&mut self) {
+        if std::mem::take(&mut self.resets) {
+            TaskSocket::of(&self.task).reset_on_close(false);
+        }
     }
 }
 
 impl Drop for OpenTunnel<'_> {
     fn drop(&mut self) {
-        self.0.counters.count(CounterId::TunnelsClosed);
+        self.worker.counters.count(CounterId::TunnelsClosed);
+        // A tunnel is also dropped together with the HTTP/2 connection of its client.
+        if !self.worker.stopping.get() {
+            self.close_orderly();
+        }
     }
 }

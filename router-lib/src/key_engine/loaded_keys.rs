@@ -9,7 +9,7 @@
 //!
 //! Then each key is evicted as soon as it has no users, with retries while the task has it.
 
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -80,8 +80,10 @@ pub(super) struct LoadedKeys {
     /// Wakes the loop that calls the store.
     pub(super) has_store_steps: Notify,
     chain_ends: Box<[Notify]>,
-    /// Wakes the long requests, when some key has to be loaded again.
-    pub(super) voided: Notify,
+    /// Wakes the long requests, when some key has to be loaded again or has an orphan.
+    pub(super) interrupted: Notify,
+    /// The next sweep signals that. A proxy's end would otherwise wake all sockets for each key.
+    has_new_orphans: AtomicBool,
     pub(super) store_health: StoreHealth,
 }
 
@@ -120,9 +122,30 @@ impl KeyUse {
         self.keys.with(|table, now| table.abandon(now, &self.key));
     }
 
-    pub(super) fn pause(&mut self) {
-        self.keys.with(|table, _| table.pause_socket(&self.key));
+    /// Waits until a socket has to pause although the task owns its key.
+    pub async fn until_interrupted(&self) {
+        loop {
+            let interrupted = self.keys.interrupted.notified();
+            if self.keys.with(|table, _| table.is_void(&self.key) || table.has_orphan(&self.key)) {
+                return;
+            }
+            interrupted.await;
+        }
+    }
+
+    pub(super) fn pause(&mut self, is_orphan: bool) {
+        let is_first_orphan = self.keys.with(|table, now| {
+            table.pause_socket(&self.key);
+            let is_first = is_orphan && !table.has_orphan(&self.key);
+            if is_first {
+                table.note_orphan(now, &self.key);
+            }
+            is_first
+        });
         self.is_paused = true;
+        if is_first_orphan {
+            self.keys.has_new_orphans.store(true, Ordering::Relaxed);
+        }
     }
 
     /// Asks how the pause goes on.
@@ -201,7 +224,8 @@ impl LoadedKeys {
             wants_snapshot: Notify::new(),
             has_store_steps: Notify::new(),
             chain_ends: (0..CHAIN_SIGNALS).map(|_| Notify::new()).collect(),
-            voided: Notify::new(),
+            interrupted: Notify::new(),
+            has_new_orphans: AtomicBool::new(false),
             store_health: StoreHealth::default(),
         }
     }
@@ -354,6 +378,9 @@ impl LoadedKeys {
     }
 
     fn sweep(&self) {
+        if self.has_new_orphans.swap(false, Ordering::Relaxed) {
+            self.interrupted.notify_waiters();
+        }
         let (loaded, at_risk) = self.with(|table, now| {
             table.unload_idle(now);
             (table.loaded_keys(), table.keys_at_risk())
@@ -410,7 +437,7 @@ impl LoadedKeys {
         }
         if *voided > 0 {
             self.status.counts().reloaded_keys.fetch_add(*voided, Ordering::Relaxed);
-            self.voided.notify_waiters();
+            self.interrupted.notify_waiters();
         }
         if *rewritten > 0 {
             self.store_health.note_lost_saves();

@@ -98,10 +98,12 @@ impl Permit {
 
     /// Waits until the state of a leaving socket's key is copied, or until the key stays. The
     /// socket must pass no byte meanwhile. Only for the permits of an engine that carries state.
-    pub async fn pause(self) -> PauseEnd<Self> {
+    ///
+    /// A socket that `is_orphan` has lost its proxy, and asks for that copy although its key stays.
+    pub async fn pause(self, is_orphan: bool) -> PauseEnd<Self> {
         let Self { key_use, guard, slicelet, status, _request: request } = self;
         let mut key_use = key_use.expect("an engine made the permit");
-        key_use.pause();
+        key_use.pause(is_orphan);
         if !guard.still_owned() {
             // The table has to learn of the lapse, even if a new lease has begun already.
             key_use.next_socket_step(KeyRight::Gone);

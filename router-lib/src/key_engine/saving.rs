@@ -92,7 +92,7 @@ impl KeyUse {
     /// Waits until the key has to be loaded again, possibly for ever.
     pub async fn until_void(&self) {
         loop {
-            let voided = self.keys.voided.notified();
+            let voided = self.keys.interrupted.notified();
             if self.is_void() {
                 return;
             }

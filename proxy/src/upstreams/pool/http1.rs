@@ -148,6 +148,11 @@ impl Http1Connection {
         Pin::new(&mut *self.io.borrow_mut()).poll_read(&mut context, &mut byte).is_pending()
     }
 
+    /// See [`TaskSocket::reset_on_close`].
+    pub(crate) fn reset_on_close(&self, resets: bool) {
+        TaskSocket::of(&self.io.borrow()).reset_on_close(resets);
+    }
+
     /// Returns true if the response came before the end of the request's body. See [`Self::sent`].
     pub(crate) const fn is_sending(&self) -> bool {
         self.upload.is_some()

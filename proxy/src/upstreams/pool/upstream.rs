@@ -299,6 +299,13 @@ impl Checkout {
         matches!(self.sender, Sender::Http2(_))
     }
 
+    /// Sets whether closing the connection resets it, unless other requests share it.
+    pub(crate) fn reset_on_close(&self, resets: bool) {
+        if let Sender::Http1(connection) = &self.sender {
+            connection.reset_on_close(resets);
+        }
+    }
+
     /// Waits until the connection takes a request. An error says what is known of the request.
     pub(crate) fn poll_capacity(
         &self,
