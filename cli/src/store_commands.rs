@@ -1,4 +1,4 @@
-//! The commands `store bind`, `store show` and `store delete`.
+//! The commands `store bind`, `store remove`, `store show` and `store delete`.
 
 use std::io::Write as _;
 use std::process::ExitCode;
@@ -6,12 +6,13 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use mandoline::key_engine::{Stamp, Store as _};
+use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient};
 use mandoline_config_values::text::{one_line, printable};
 use mandoline_core::generation::Generation;
 use mandoline_core::name::JobName;
 use mandoline_core::user_error::UserError;
 use mandoline_proto::pb;
-use mandoline_store::{BindOutcome, DELETION_TIMEOUT, Database, TakeOver, url_from_env};
+use mandoline_store::{BindOutcome, DELETION_TIMEOUT, Database, Error, TakeOver, url_from_env};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -25,6 +26,9 @@ pub(crate) enum StoreCommand {
     /// Put the database's URL into the environment variable MANDOLINE_STORE, as for the tasks.
     /// There is no option for the URL, because the process list would show the password.
     ///
+    /// A new job needs no such command, because its first task binds it. Use it for a job that
+    /// Mandoline 0.1.1 has created, after `store remove`, or with --take-over.
+    ///
     /// The command creates the tables if they are missing. From then on, the store refuses the
     /// tasks of any other cluster, so that a test cluster with the same URL cannot take over the
     /// keys. The command exits with 1 if the job does not exist.
@@ -33,10 +37,24 @@ pub(crate) enum StoreCommand {
     Bind {
         /// The job's name
         job: JobName,
-        /// Take over the job's rows from the cluster that has used them so far, for example after
-        /// you have restored the assigners. Stop that cluster's tasks first
+        /// Take over rows that the database has for this name: those of another cluster, for
+        /// example after you have restored the assigners, or those of a deleted job. Stop their
+        /// tasks first
         #[arg(long)]
         take_over: bool,
+        #[command(flatten)]
+        ask: AdminArgs,
+    },
+    /// Lets a job run without its store, or with another one; its keys then start empty
+    ///
+    /// A job records the store of its first task, and refuses new tasks without that store. Use
+    /// this command if the database is gone for good, or if you no longer want the saved state.
+    /// Stop the job's tasks first. The command deletes no rows, and needs no database.
+    ///
+    /// Example: mandoline store remove carts
+    Remove {
+        /// The job's name
+        job: JobName,
         #[command(flatten)]
         ask: AdminArgs,
     },
@@ -75,13 +93,14 @@ pub(crate) enum StoreCommand {
 
 /// Runs `store`.
 pub(crate) async fn run(command: StoreCommand) -> Result<ExitCode, UserError> {
-    let url = url_from_env().map_err(UserError::new)?;
+    let url = || url_from_env().map_err(UserError::new);
     match command {
         StoreCommand::Bind { job, take_over, ask } => {
-            bind(&url, &job, if take_over { TakeOver::Yes } else { TakeOver::No }, &ask).await
+            bind(&url()?, &job, if take_over { TakeOver::Yes } else { TakeOver::No }, &ask).await
         }
-        StoreCommand::Show { job, key, raw, ask } => show(&url, &job, &key, raw, &ask).await,
-        StoreCommand::Delete { job, key, ask } => delete(&url, &job, &key, &ask).await,
+        StoreCommand::Remove { job, ask } => remove(&job, &ask).await,
+        StoreCommand::Show { job, key, raw, ask } => show(&url()?, &job, &key, raw, &ask).await,
+        StoreCommand::Delete { job, key, ask } => delete(&url()?, &job, &key, &ask).await,
     }
 }
 
@@ -91,9 +110,28 @@ async fn bind(
     take_over: TakeOver,
     ask: &AdminArgs,
 ) -> Result<ExitCode, UserError> {
-    let Some((_, status)) = ask.find_job(job).await? else { return Ok(ExitCode::from(1)) };
+    let Some((client, status)) = ask.find_job(job).await? else { return Ok(ExitCode::from(1)) };
+    let incarnation = generation_of(&status)?.incarnation;
     let database = Database::create(url).await.map_err(UserError::new)?;
-    let outcome = database.bind(job, generation_of(&status)?.incarnation, take_over).await;
+    if !status.store_id.is_empty() && status.store_id != database.id() {
+        return Err(UserError::new(format!("job {job} has another store"))
+            .because("its keys would start empty in this database")
+            .try_this(format!(
+                "check the URL. To go on without the saved state, stop all tasks and run `mandoline store remove {job}`"
+            )));
+    }
+
+    let has_old_rows = status.never_had_store
+        && database.has_rows(job, incarnation).await.map_err(UserError::new)?;
+    if has_old_rows && take_over == TakeOver::No {
+        return Err(UserError::new(Error::DeletedJob(job.clone())));
+    }
+    let outcome = database.bind(job, incarnation, take_over).await;
+    if has_old_rows && outcome.is_ok() {
+        // Tasks refuse such rows until the job has recorded its store.
+        set_store(&client, job, database.id()).await?;
+    }
+
     let (result, text) = match outcome.map_err(UserError::new)? {
         BindOutcome::Bound => ("bound", "is bound to the database"),
         BindOutcome::Unchanged => ("unchanged", "was bound to the database already"),
@@ -102,6 +140,20 @@ async fn bind(
     ask.output
         .print(&json!({ "job": job.as_str(), "result": result }), format!("job {job} {text}\n"));
     Ok(ExitCode::SUCCESS)
+}
+
+async fn remove(job: &JobName, ask: &AdminArgs) -> Result<ExitCode, UserError> {
+    let Some((client, _)) = ask.find_job(job).await? else { return Ok(ExitCode::from(1)) };
+    set_store(&client, job, "").await?;
+    let text =
+        format!("job {job} has no store; to give it one, run `mandoline store bind {job}`\n");
+    ask.output.print(&json!({ "job": job.as_str(), "result": "removed" }), text);
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn set_store(client: &AssignerClient, job: &JobName, id: &str) -> Result<(), UserError> {
+    let request = pb::SetJobStoreRequest { job: job.to_string(), store_id: id.to_owned() };
+    client.change(request, "mandoline changes", AdminStub::set_job_store).await.map(drop)
 }
 
 async fn show(

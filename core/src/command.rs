@@ -207,6 +207,13 @@ pub enum Command {
         /// The load of each slice, in order.
         loads: Vec<Load>,
     },
+    /// Sets the store that a job's new tasks need.
+    SetStore {
+        /// The job.
+        job: JobName,
+        /// The store's id. `None` removes the store.
+        id: Option<String>,
+    },
     /// Keeps a job's slices where they are, except in emergencies.
     Freeze {
         /// The job.
@@ -335,6 +342,8 @@ impl fmt::Display for Command {
             Self::StoreLoads { job, loads, .. } => {
                 write!(f, "store {} loads of {job}", loads.len())
             }
+            Self::SetStore { job, id: Some(id) } => write!(f, "set the store of {job} to {id}"),
+            Self::SetStore { job, id: None } => write!(f, "remove the store of {job}"),
             Self::Freeze { job } => write!(f, "freeze {job}"),
             Self::Unfreeze { job } => write!(f, "unfreeze {job}"),
             Self::Pin { job, slice, task } => write!(f, "pin {slice} of {job} to {task}"),

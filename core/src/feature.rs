@@ -57,6 +57,8 @@ pub enum Feature {
     ResumeWithin = 14,
     /// The command that keeps the last report of an ended session.
     LastReports = 15,
+    /// The store of a job, and the command that sets it.
+    JobStore = 16,
 }
 
 impl Feature {
@@ -75,6 +77,7 @@ impl Feature {
         Self::Reload,
         Self::ResumeWithin,
         Self::LastReports,
+        Self::JobStore,
     ];
 
     /// The features that a node with an operators' token announces.
@@ -92,6 +95,7 @@ impl Feature {
         Self::Reload,
         Self::ResumeWithin,
         Self::LastReports,
+        Self::JobStore,
         Self::OperatorToken,
     ];
 

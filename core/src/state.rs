@@ -11,6 +11,7 @@
 
 mod command_error;
 mod records;
+mod job_store;
 mod job;
 mod sessions;
 mod pins;
@@ -40,6 +41,7 @@ use crate::task::{SessionId, Task, TaskPhase};
 
 pub use command_error::CommandError;
 pub use job::{Churn, Job};
+pub use job_store::JobStore;
 pub use records::{
     CHANGES_MAX, ChangeLog, HISTORY_MAX, MoveHistory, NewestRecords, OperatorChange, PastMove,
     SPECS_MAX, SpecHistory, SpecVersion,
@@ -230,6 +232,7 @@ impl ClusterState {
             Command::StoreLoads { job, base, loads } => {
                 self.job_mut(&job)?.store_loads(base, &loads)
             }
+            Command::SetStore { job, id } => self.set_store(&job, id),
             Command::Freeze { job } => self.set_frozen(&job, true),
             Command::Unfreeze { job } => self.set_frozen(&job, false),
             Command::Pin { job, slice, task } => self.job_mut(&job)?.pin(slice, task),
@@ -248,6 +251,9 @@ impl ClusterState {
             }
             Command::EnableFeature { feature } => {
                 self.features.insert(feature);
+                if feature == Feature::JobStore {
+                    self.jobs.values_mut().for_each(Job::record_store);
+                }
                 Ok(CommandReply::Done.into())
             }
         }

@@ -80,6 +80,7 @@ commands! {
         ApplyTogether { job, base, version, commands } = ApplyTogether(ApplyTogether),
         HandOff { job, steps } = HandOff(HandOff),
         StoreLoads { job, base, loads } = StoreLoads(StoreLoads),
+        SetStore { job, id } = SetStore(SetStore),
         Freeze { job } = Freeze(JobOf),
         Unfreeze { job } = Unfreeze(JobOf),
         Pin { job, slice, task } = Pin(PinSlice),

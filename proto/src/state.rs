@@ -12,8 +12,8 @@ use mandoline_core::slice::Slice;
 use mandoline_core::slice_map::SliceMap;
 use mandoline_core::spec::Pin;
 use mandoline_core::state::{
-    Churn, ClusterState, Job, MoveHistory, OperatorChange, PastMove, SpecVersion, no_documents,
-    no_flags,
+    Churn, ClusterState, Job, JobStore, MoveHistory, OperatorChange, PastMove, SpecVersion,
+    no_documents, no_flags,
 };
 use mandoline_core::task::SessionId;
 
@@ -114,6 +114,8 @@ impl Field<pb::Job> for Job {
             specs: self.specs.iter().map(pb::SpecVersion::from).collect(),
             began: self.began.to_wire(),
             deleting: self.deleting,
+            store_id: self.store.id().unwrap_or_default().to_owned(),
+            never_had_store: self.store == JobStore::New,
         }
     }
 
@@ -134,6 +136,11 @@ impl Field<pb::Job> for Job {
             specs: Arc::new(specs.into_iter().collect()),
             began: read(job.began, "began")?,
             deleting: job.deleting,
+            store: match job.store_id {
+                id if !id.is_empty() => JobStore::Id(id),
+                _ if job.never_had_store => JobStore::New,
+                _ => JobStore::None,
+            },
         })
     }
 }

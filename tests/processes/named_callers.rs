@@ -200,6 +200,9 @@ fn message_for(call: &str, pause: u64, plan: &str) -> Vec<u8> {
         }
         "Admin/MayRestart" => pb::MayRestartRequest { job: job(), task: task() }.encode_to_vec(),
         "Admin/FreezeJob" => pb::FreezeJobRequest { job: job(), unfreeze: false }.encode_to_vec(),
+        "Admin/SetJobStore" => {
+            pb::SetJobStoreRequest { job: job(), store_id: String::new() }.encode_to_vec()
+        }
         "Admin/PinSlice" => pb::PinSliceRequest { job: job(), slice, task: task() }.encode_to_vec(),
         "Admin/UnpinSlice" => pb::UnpinSliceRequest { job: job(), slice }.encode_to_vec(),
         "Admin/BelieveLost" => pb::BelieveLostRequest { job: job() }.encode_to_vec(),

@@ -200,6 +200,7 @@ admin_calls! {
     protected {
         ApplyJob: apply_job(ApplyJobRequest) -> ApplyJobReply = jobs::apply,
         FreezeJob: freeze_job(FreezeJobRequest) -> FreezeJobReply = jobs::freeze,
+        SetJobStore: set_job_store(SetJobStoreRequest) -> SetJobStoreReply = jobs::set_store,
         PinSlice: pin_slice(PinSliceRequest) -> PinSliceReply = slices::pin,
         UnpinSlice: unpin_slice(UnpinSliceRequest) -> UnpinSliceReply = slices::unpin,
         BelieveLost: believe_lost(BelieveLostRequest) -> BelieveLostReply = tasks::declare_lost,

@@ -230,6 +230,7 @@ fn job_of(command: &Command) -> Option<&JobName> {
         | Command::ApplyTogether { job, .. }
         | Command::HandOff { job, .. }
         | Command::StoreLoads { job, .. }
+        | Command::SetStore { job, .. }
         | Command::Freeze { job }
         | Command::Unfreeze { job }
         | Command::Pin { job, .. }

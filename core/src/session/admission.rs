@@ -6,14 +6,14 @@
 use std::collections::VecDeque;
 
 use crate::command::NodeId;
-use crate::consent::lacks_store_of;
+use crate::consent::{STORE, lacks_store_of};
 use crate::generation::Generation;
 use crate::leader::LeaderEvent;
 use crate::name::JobName;
 use crate::reload::share_process;
 use crate::session::attached_session::{AttachedSession, find_task};
 use crate::session::messages::{Opening, OpeningRequest, Refusal, RefusalCode};
-use crate::state::{ClusterState, CommandError, CommandReply};
+use crate::state::{ClusterState, CommandError, CommandReply, JobStore};
 use crate::task::{Address, SecretDigest, SessionId, TaskInfo};
 
 /// The next step for the shell of a new stream. If a step fails because this node no longer leads,
@@ -200,23 +200,24 @@ impl Admission {
         ))
     }
 
-    /// Refuses a new process without the store that other tasks of the job have. After their crash
-    /// it would get their keys, and serve them as empty.
+    /// Refuses a new process without the job's store. It would serve the saved keys as empty.
     ///
     /// A process that has a session already may go on, because its state would be lost otherwise.
     fn check_store(&self, state: &ClusterState, new: &TaskInfo) -> Result<(), Refusal> {
         let Ok(job) = state.job(self.job()) else { return Ok(()) };
         let tasks = || job.assignment.tasks.values().map(|task| &task.info);
-        match tasks().find(|known| lacks_store_of(new, known)) {
-            Some(known) if !tasks().any(|known| share_process(known, new)) => {
-                Err(invalid(format!(
-                    "task {} saves the keys of job {} in a store that this task does not use: give this task the same store. To change or drop a job's store, stop all its tasks first",
-                    known.name,
-                    self.job()
-                )))
-            }
-            _ => Ok(()),
+        // A job records its store only once all assigners know how.
+        let lacks_store = match &job.store {
+            JobStore::Id(id) => new.labels.get(STORE) != Some(id),
+            JobStore::None | JobStore::New => tasks().any(|known| lacks_store_of(new, known)),
+        };
+        if !lacks_store || tasks().any(|known| share_process(known, new)) {
+            return Ok(());
         }
+        let name = self.job();
+        Err(invalid(format!(
+            "job {name} saves its keys in a store that this task does not use: give this task the same store, by the URL in MANDOLINE_STORE. To go on without the saved state, stop all tasks and run `mandoline store remove {name}`"
+        )))
     }
 
     /// Refuses a caller that speaks for a task without its secret. Tasks of earlier versions have

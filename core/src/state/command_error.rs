@@ -150,6 +150,9 @@ pub enum CommandError {
         "the tasks of job {0} have stopped, so it does not know which disk has which keys: set local_disks while all tasks run, or make a new job"
     )]
     DisksUnknown(JobName),
+    /// Running tasks use the store that the job would lose.
+    #[error("tasks of job {0} still use its store: stop them first")]
+    StoreInUse(JobName),
     /// The plan does not fit its own assignment: a bug in the planner.
     #[error("the plan does not fit: {0}")]
     PlanMismatch(#[from] EditError),

@@ -16,6 +16,7 @@ use crate::reserved_slices::ReservedSlices;
 use crate::slice::Slice;
 use crate::spec::{Consistency, JobSpec, Pin, Ratio};
 use crate::state::CommandError;
+use crate::state::job_store::JobStore;
 use crate::state::records::{MoveHistory, SpecHistory, SpecVersion};
 use crate::task::{SessionId, Task, TaskPhase};
 
@@ -52,6 +53,8 @@ pub struct Job {
     /// Whether the job is being deleted: no task joins, and the leader waits for the leases of
     /// owners to end.
     pub deleting: bool,
+    /// The store that its tasks need.
+    pub store: JobStore,
 }
 
 /// The totals of all plans since the job began.
@@ -89,6 +92,7 @@ impl Job {
             specs: Arc::default(),
             began: BTreeMap::new(),
             deleting: false,
+            store: JobStore::None,
         }
     }
 

@@ -6,7 +6,9 @@ use crate::name::JobName;
 use crate::origin::EntryOrigin;
 use crate::spec::JobSpec;
 use crate::state::job::Job;
-use crate::state::{Applied, ApplyResult, ClusterState, CommandError, CommandReply, JOBS_MAX};
+use crate::state::{
+    Applied, ApplyResult, ClusterState, CommandError, CommandReply, JOBS_MAX, JobStore,
+};
 
 impl ClusterState {
     pub(super) fn apply_job(
@@ -46,8 +48,9 @@ impl ClusterState {
         }
 
         let first = Generation { incarnation: self.incarnation, number: self.last_deleted + 1 };
-        let job =
-            self.jobs.entry(spec.name.clone()).or_insert_with(|| Job::new(spec.clone(), first));
+        let store = if self.has(Feature::JobStore) { JobStore::New } else { JobStore::None };
+        let new = || Job { store, ..Job::new(spec.clone(), first) };
+        let job = self.jobs.entry(spec.name.clone()).or_insert_with(new);
         job.set_spec(spec, origin);
 
         // A new spec needs a new generation in two cases. Callers learn the settings for spill only

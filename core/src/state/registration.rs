@@ -1,6 +1,7 @@
 //! Admits a task to a job: decides whether it gets a new session, and which old session that
 //! replaces.
 
+use crate::consent::STORE;
 use crate::feature::Feature;
 use crate::name::JobName;
 use crate::origin::EntryOrigin;
@@ -20,6 +21,7 @@ impl ClusterState {
         let new_session = SessionId(self.last_session + 1);
         let may_resume = self.has(Feature::Resume);
         let may_reload = self.has(Feature::Reload);
+        let records_store = self.has(Feature::JobStore) && info.labels.contains_key(STORE);
         let job = self.job_mut(job)?;
         if job.deleting {
             return Err(CommandError::JobIsDeleted(job.spec.name.clone()));
@@ -76,6 +78,9 @@ impl ClusterState {
             _ => job.begin_session(task, stopped),
         };
 
+        if records_store {
+            job.record_store();
+        }
         if let Some(origin) = origin {
             job.began.insert(new_session, origin.at);
         }

@@ -11,7 +11,8 @@
 //!
 //! The first `mandoline store delete` adds a fourth table, `mandoline_deletions`, with the `job`
 //! and `key` of each request, and the time at which it `expires`. It has no state, and no reader
-//! needs it, so it is no part of the format.
+//! needs it, so it is no part of the format. The same goes for `mandoline_dev_jobs`, in which
+//! `mandoline dev` notes the bindings that it has made in PostgreSQL.
 
 use std::time::Duration;
 
@@ -52,6 +53,11 @@ pub(crate) trait Backend: Send + Sync + 'static {
         before: Option<&[u8]>,
         to: Incarnation,
     ) -> Result<bool, Error>;
+
+    /// Reserves a job for a `mandoline dev`. Returns false if another one holds the job, or if no
+    /// `dev` has made its binding.
+    async fn hold_for_dev(&self, job: &str, by: Incarnation, hold: Duration)
+    -> Result<bool, Error>;
 
     /// Returns the highest stamp of a job's rows.
     async fn highest_stamp(&self, job: &str) -> Result<Option<Stamp>, Error>;

@@ -2,6 +2,7 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
 
 use mandoline::JobName;
 use mandoline::key_engine::{Row, Stamp, Store};
@@ -95,6 +96,8 @@ impl Database {
                 _ if highest.is_some_and(|it| it.token.incarnation > incarnation) => {
                     return Err(Error::NewerCluster(job.clone()));
                 }
+                // Another task of this cluster has bound the job and used a key meanwhile.
+                (true, _) if self.check_binding(job, incarnation).await.is_ok() => continue,
                 (true, TakeOver::No) => return Err(Error::OtherCluster(job.clone())),
                 (true, TakeOver::Yes) => BindOutcome::TakenOver,
                 (false, _) => BindOutcome::Bound,
@@ -103,6 +106,29 @@ impl Database {
                 return Ok(outcome);
             }
         }
+    }
+
+    /// Binds a job to the cluster of a `mandoline dev`, which has to repeat this call within `hold`
+    /// for as long as it runs. It takes over only the binding of another `dev` whose hold has
+    /// ended, so a laptop cannot take the keys of a real cluster.
+    pub async fn bind_for_dev(
+        &self,
+        job: &JobName,
+        incarnation: u64,
+        hold: Duration,
+    ) -> Result<(), Error> {
+        if !self.backend.hold_for_dev(job.as_str(), incarnation.to_be_bytes(), hold).await? {
+            return Err(Error::NotForDev(job.clone()));
+        }
+        let is_bound = self.backend.binding(job.as_str()).await?.is_some();
+        self.bind(job, incarnation, if is_bound { TakeOver::Yes } else { TakeOver::No }).await?;
+        Ok(())
+    }
+
+    /// Returns true if the cluster with this incarnation has written a row of the job.
+    pub async fn has_rows(&self, job: &JobName, incarnation: u64) -> Result<bool, Error> {
+        let highest = self.backend.highest_stamp(job.as_str()).await?;
+        Ok(highest.is_some_and(|stamp| stamp.token.incarnation == incarnation))
     }
 
     /// Returns the saved state of a key, unless it has none.

@@ -10,7 +10,7 @@ use mandoline::JobName;
 pub enum Error {
     /// The variable with the URL is unset or empty.
     #[error(
-        "MANDOLINE_STORE is not set: give it a URL such as postgres://USER:PASSWORD@HOST/DATABASE. On a laptop, start a linked program with `mandoline dev --linked --store`, and give other commands sqlite:mandoline-dev.sqlite"
+        "MANDOLINE_STORE is not set: give it a URL such as postgres://USER:PASSWORD@HOST/DATABASE, or for the store of `mandoline dev` sqlite:mandoline-dev.sqlite"
     )]
     NoUrl,
     /// The URL is invalid, or names a file that cannot be read.
@@ -39,6 +39,16 @@ pub enum Error {
         "the rows of job {0} belong to another cluster: check the URL. If this cluster was restored or replaces that one, run `mandoline store bind {0} --take-over`"
     )]
     OtherCluster(JobName),
+    /// The job is new, but a deleted job of its name has left rows.
+    #[error(
+        "the database has rows of a deleted job with the name {0}, and the new job would inherit them: to use them, run `mandoline store bind {0} --take-over`. Otherwise choose another name or database"
+    )]
+    DeletedJob(JobName),
+    /// `mandoline dev` may not take the job's rows over.
+    #[error(
+        "job {0} is bound to another cluster, which is no `mandoline dev` or is still running: stop that `dev`, or use another database or job name"
+    )]
+    NotForDev(JobName),
     /// The job's rows would refuse this cluster's statements.
     #[error(
         "the rows of job {0} were written by a cluster that was founded or restored after this one: use that cluster, or restore this one from a snapshot, which makes it the newer one"

@@ -158,6 +158,11 @@ impl Backend for Sqlite {
         Ok(self.write(move |db| db.execute(REBIND, values)).await? == 1)
     }
 
+    /// The user has named a file on their own host, and `dev` holds a lock beside it.
+    async fn hold_for_dev(&self, _: &str, _: Incarnation, _: Duration) -> Result<bool, Error> {
+        Ok(true)
+    }
+
     async fn highest_stamp(&self, job: &str) -> Result<Option<Stamp>, Error> {
         let query = "SELECT max(stamp) FROM mandoline_state WHERE job = ?1";
         let job = job.to_owned();

@@ -4202,6 +4202,12 @@ pub struct JobStatus {
     /// The processes that have lost work within the last 15 minutes, also those that are gone.
     #[prost(message, repeated, tag = "26")]
     pub losses: ::prost::alloc::vec::Vec<TaskLosses>,
+    /// The id of the store that each new task needs. Empty: the job has none.
+    #[prost(string, tag = "27")]
+    pub store_id: ::prost::alloc::string::String,
+    /// Whether the job is known never to have had a store, so that its first task may bind one.
+    #[prost(bool, tag = "28")]
+    pub never_had_store: bool,
 }
 /// The work that a process has lost since it started.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
@@ -4421,6 +4427,16 @@ pub struct FreezeJobRequest {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct FreezeJobReply {}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetJobStoreRequest {
+    #[prost(string, tag = "1")]
+    pub job: ::prost::alloc::string::String,
+    /// Empty: the job has no store from now on.
+    #[prost(string, tag = "2")]
+    pub store_id: ::prost::alloc::string::String,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetJobStoreReply {}
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct PinSliceRequest {
     #[prost(string, tag = "1")]
@@ -5449,6 +5465,31 @@ pub mod admin_client {
                 .insert(GrpcMethod::new("mandoline.v1.Admin", "FreezeJob"));
             self.inner.unary(req, path, codec).await
         }
+        /// Sets or removes the store that a job's new tasks need.
+        pub async fn set_job_store(
+            &mut self,
+            request: impl tonic::IntoRequest<super::SetJobStoreRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetJobStoreReply>,
+            tonic::Status,
+        > {
+            self.inner
+                .ready()
+                .await
+                .map_err(|e| {
+                    tonic::Status::unknown(
+                        format!("Service was not ready: {}", e.into()),
+                    )
+                })?;
+            let codec = tonic_prost::ProstCodec::default();
+            let path = http::uri::PathAndQuery::from_static(
+                "/mandoline.v1.Admin/SetJobStore",
+            );
+            let mut req = request.into_request();
+            req.extensions_mut()
+                .insert(GrpcMethod::new("mandoline.v1.Admin", "SetJobStore"));
+            self.inner.unary(req, path, codec).await
+        }
         pub async fn pin_slice(
             &mut self,
             request: impl tonic::IntoRequest<super::PinSliceRequest>,
@@ -6109,6 +6150,14 @@ pub mod admin_server {
             &self,
             request: tonic::Request<super::FreezeJobRequest>,
         ) -> std::result::Result<tonic::Response<super::FreezeJobReply>, tonic::Status>;
+        /// Sets or removes the store that a job's new tasks need.
+        async fn set_job_store(
+            &self,
+            request: tonic::Request<super::SetJobStoreRequest>,
+        ) -> std::result::Result<
+            tonic::Response<super::SetJobStoreReply>,
+            tonic::Status,
+        >;
         async fn pin_slice(
             &self,
             request: tonic::Request<super::PinSliceRequest>,
@@ -6598,6 +6647,49 @@ pub mod admin_server {
                     let inner = self.inner.clone();
                     let fut = async move {
                         let method = FreezeJobSvc(inner);
+                        let codec = tonic_prost::ProstCodec::default();
+                        let mut grpc = tonic::server::Grpc::new(codec)
+                            .apply_compression_config(
+                                accept_compression_encodings,
+                                send_compression_encodings,
+                            )
+                            .apply_max_message_size_config(
+                                max_decoding_message_size,
+                                max_encoding_message_size,
+                            );
+                        let res = grpc.unary(method, req).await;
+                        Ok(res)
+                    };
+                    Box::pin(fut)
+                }
+                "/mandoline.v1.Admin/SetJobStore" => {
+                    #[allow(non_camel_case_types)]
+                    struct SetJobStoreSvc<T: Admin>(pub Arc<T>);
+                    impl<T: Admin> tonic::server::UnaryService<super::SetJobStoreRequest>
+                    for SetJobStoreSvc<T> {
+                        type Response = super::SetJobStoreReply;
+                        type Future = BoxFuture<
+                            tonic::Response<Self::Response>,
+                            tonic::Status,
+                        >;
+                        fn call(
+                            &mut self,
+                            request: tonic::Request<super::SetJobStoreRequest>,
+                        ) -> Self::Future {
+                            let inner = Arc::clone(&self.0);
+                            let fut = async move {
+                                <T as Admin>::set_job_store(&inner, request).await
+                            };
+                            Box::pin(fut)
+                        }
+                    }
+                    let accept_compression_encodings = self.accept_compression_encodings;
+                    let send_compression_encodings = self.send_compression_encodings;
+                    let max_decoding_message_size = self.max_decoding_message_size;
+                    let max_encoding_message_size = self.max_encoding_message_size;
+                    let inner = self.inner.clone();
+                    let fut = async move {
+                        let method = SetJobStoreSvc(inner);
                         let codec = tonic_prost::ProstCodec::default();
                         let mut grpc = tonic::server::Grpc::new(codec)
                             .apply_compression_config(
@@ -7835,7 +7927,7 @@ pub struct Command {
     pub origin: ::core::option::Option<Origin>,
     #[prost(
         oneof = "command::Command",
-        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 22, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39"
+        tags = "1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 20, 21, 22, 30, 31, 32, 33, 34, 35, 36, 37, 38, 39, 40"
     )]
     pub command: ::core::option::Option<command::Command>,
 }
@@ -7906,6 +7998,9 @@ pub mod command {
         /// Only with the log feature 15.
         #[prost(message, tag = "39")]
         NoteLastReport(super::NoteLastReport),
+        /// Only with the log feature 16.
+        #[prost(message, tag = "40")]
+        SetStore(super::SetStore),
     }
 }
 /// Who asked for a change, and when.
@@ -7931,6 +8026,14 @@ pub struct ApplyTogether {
     /// None of these contains others.
     #[prost(message, repeated, tag = "4")]
     pub commands: ::prost::alloc::vec::Vec<Command>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct SetStore {
+    #[prost(string, tag = "1")]
+    pub job: ::prost::alloc::string::String,
+    /// Absent: the job has no store from now on.
+    #[prost(string, optional, tag = "2")]
+    pub id: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct NoteLastReport {
@@ -8261,6 +8364,11 @@ pub struct Job {
     pub began: ::prost::alloc::vec::Vec<SessionStart>,
     #[prost(bool, tag = "26")]
     pub deleting: bool,
+    /// Only with the log feature 16: the id of the job's store, or whether it has never had one.
+    #[prost(string, tag = "27")]
+    pub store_id: ::prost::alloc::string::String,
+    #[prost(bool, tag = "28")]
+    pub never_had_store: bool,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct DocumentVersion {

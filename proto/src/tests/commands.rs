@@ -70,6 +70,8 @@ fn commands() -> Vec<Command> {
         Command::Pin { job: job.clone(), slice: slice(5, 9), task: "t1".parse().unwrap() },
         Command::Unpin { job: job.clone(), slice: slice(5, 9) },
         Command::DeclareLost { job: job.clone(), sessions: vec![session, SessionId(9)] },
+        Command::SetStore { job: job.clone(), id: Some("4f2a".to_owned()) },
+        Command::SetStore { job: job.clone(), id: None },
         Command::Quarantine {
             job: job.clone(),
             slices: vec![slice(5, 9), slice(20, 20)],

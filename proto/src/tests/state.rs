@@ -61,6 +61,7 @@ fn state() -> ClusterState {
         quarantines: [slice(0, 9), slice(10, 10)]
             .map(|slice| Quarantine { slice, task: "t9".parse().unwrap(), crashes: vec![crash()] })
             .into(),
+        store: mandoline_core::state::JobStore::Id("4f2a".to_owned()),
         declared_lost: [SessionId(1), SessionId(7)].into(),
         departed: ["t8", "t7"].map(|name| name.parse().unwrap()).into(),
         churn: Churn { moves: 1, keys: 2, load: 3 },

@@ -9,7 +9,7 @@ use mandoline_core::caller_reports::CallerTotals;
 use mandoline_core::hints::Hint;
 use mandoline_core::load::Load;
 use mandoline_core::name::JobName;
-use mandoline_core::state::Job;
+use mandoline_core::state::{Job, JobStore};
 use mandoline_core::task::{SessionId, Task, TaskPhase};
 use mandoline_core::time::Time;
 use mandoline_proto::flags::millis;
@@ -96,6 +96,8 @@ pub(super) fn job_status(
         incidents: incidents(context, name),
         losses: losses.iter().map(Into::into).collect(),
         deleting: job.deleting,
+        store_id: job.store.id().unwrap_or_default().to_owned(),
+        never_had_store: job.store == JobStore::New,
         spec: Some((&job.spec).into()),
         version: job.version,
         generation: Some(job.assignment.generation.into()),

@@ -20,6 +20,9 @@ use crate::api::admin::rights::sees;
 use crate::api::admin::statuses::refused;
 use crate::raft::ProposeError;
 
+/// An id is a UUID. The limit keeps anything else out of the log.
+const STORE_ID_MAX_BYTES: usize = 64;
+
 /// Creates a job, or changes its spec.
 pub(super) async fn apply(
     context: &AdminContext,
@@ -158,6 +161,21 @@ pub(super) async fn freeze(
         Command::Freeze { job }
     };
     apply_at_leader!(context, request, freeze_job, command)
+}
+
+/// Sets or removes the store of a job.
+pub(super) async fn set_store(
+    context: &AdminContext,
+    request: Request<pb::SetJobStoreRequest>,
+) -> Result<pb::SetJobStoreReply, Status> {
+    let job = job_name(&request.get_ref().job)?;
+    let id = Some(request.get_ref().store_id.clone()).filter(|id| !id.is_empty());
+    if id.as_ref().is_some_and(|id| id.len() > STORE_ID_MAX_BYTES) {
+        return Err(Status::invalid_argument("store_id is too long for the id of a store"));
+    }
+    // An older node could not apply the command.
+    context.wait_for(Feature::JobStore, &CommandError::FieldTooNew("the store of a job")).await?;
+    apply_at_leader!(context, request, set_job_store, Command::SetStore { job, id })
 }
 
 /// Returns the assignment of a job, in parts.

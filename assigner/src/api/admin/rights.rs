@@ -35,6 +35,7 @@ protected! {
     ApplyJobRequest: self => Need::Operate(self.spec.as_ref().map_or("", |spec| &spec.name)),
     PlanChangeRequest: self => Need::Operate(&self.job),
     FreezeJobRequest: self => Need::Operate(&self.job),
+    SetJobStoreRequest: self => Need::Operate(&self.job),
     PinSliceRequest: self => Need::Operate(&self.job),
     UnpinSliceRequest: self => Need::Operate(&self.job),
     ReleaseSliceRequest: self => Need::Operate(&self.job),

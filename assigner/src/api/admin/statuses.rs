@@ -94,6 +94,7 @@ pub(super) fn refused(refusal: &CommandError) -> Status {
         | CommandError::CannotApplyPlans
         | CommandError::FieldTooNew(_)
         | CommandError::DisksUnknown(_)
+        | CommandError::StoreInUse(_)
         | CommandError::AlreadyFounded(_)
         | CommandError::Pinned { .. }
         | CommandError::QuarantineOverlap(_) => Code::FailedPrecondition,

@@ -228,6 +228,10 @@ fn snapshots_are_written_and_read_as_ever() {
     spec.resume_within = Some(Duration::from_secs(30));
     state.apply(Command::ApplyJob { spec, if_version: None }).unwrap();
     check_snapshot(&state, "snapshot-resume-within");
+    state.apply(Command::EnableFeature { feature: Feature::JobStore }).unwrap();
+    state.apply(Command::ApplyJob { spec: JobSpec::new(job("i")), if_version: None }).unwrap();
+    state.apply(Command::SetStore { job: job("h"), id: Some("4f2a".to_owned()) }).unwrap();
+    check_snapshot(&state, "snapshot-job-store");
 }
 
 /// Gives a task two sessions, and moves a slice from one to the other.

@@ -7,6 +7,8 @@ mod tls;
 mod url;
 mod connections;
 
+use std::time::Duration;
+
 use bytes::Bytes;
 use mandoline::key_engine::{Row, Stamp};
 use tokio_postgres::types::{FromSql, Type};
@@ -94,6 +96,22 @@ const DELETE: &str = concat!(
     RETURNING ",
     durably!()
 );
+const DEV_JOBS_TABLE: &str = "
+    DO $$ BEGIN
+        PERFORM pg_advisory_xact_lock(hashtext('mandoline_store'));
+        CREATE TABLE IF NOT EXISTS mandoline_dev_jobs (
+            job text PRIMARY KEY, incarnation bytea NOT NULL, held_until timestamptz NOT NULL
+        );
+    END $$";
+const HOLD_FOR_DEV: &str = "
+    INSERT INTO mandoline_dev_jobs AS d
+    SELECT $1, $2, now() + make_interval(secs => $3) WHERE NOT EXISTS (
+        SELECT FROM mandoline_jobs AS j LEFT JOIN mandoline_dev_jobs AS made USING (job)
+        WHERE job = $1 AND j.incarnation IS DISTINCT FROM made.incarnation
+    )
+    ON CONFLICT (job) DO UPDATE SET incarnation = $2, held_until = excluded.held_until
+    WHERE d.incarnation = $2 OR d.held_until <= now()
+    RETURNING true";
 /// The start of the server changes with each restart and each failover, also behind a pooler.
 const EPOCH: &str = "SELECT (extract(epoch FROM pg_postmaster_start_time()) * 1e6)::bigint";
 
@@ -114,9 +132,9 @@ impl Postgres {
         Ok(self.0.query(statement, parameters).await?.pop())
     }
 
-    async fn has_deletions_table(&self) -> Result<bool, Error> {
-        let query = "SELECT WHERE to_regclass('mandoline_deletions') IS NOT NULL";
-        Ok(self.row(query, &[]).await?.is_some())
+    async fn has_table(&self, name: &str) -> Result<bool, Error> {
+        let query = "SELECT WHERE to_regclass($1) IS NOT NULL";
+        Ok(self.row(query, &[(&name, Type::TEXT)]).await?.is_some())
     }
 }
 
@@ -162,6 +180,20 @@ impl Backend for Postgres {
         let parameters: [Parameter<'_>; _] =
             [(&job, Type::TEXT), (&before, Type::BYTEA), (&&to[..], Type::BYTEA)];
         Ok(self.row(REBIND, &parameters).await?.is_some())
+    }
+
+    async fn hold_for_dev(
+        &self,
+        job: &str,
+        by: Incarnation,
+        hold: Duration,
+    ) -> Result<bool, Error> {
+        if !self.has_table("mandoline_dev_jobs").await? {
+            self.row(DEV_JOBS_TABLE, &[]).await?;
+        }
+        let parameters: [Parameter<'_>; _] =
+            [(&job, Type::TEXT), (&&by[..], Type::BYTEA), (&hold.as_secs_f64(), Type::FLOAT8)];
+        Ok(self.row(HOLD_FOR_DEV, &parameters).await?.is_some())
     }
 
     async fn highest_stamp(&self, job: &str) -> Result<Option<Stamp>, Error> {
@@ -211,7 +243,7 @@ impl Backend for Postgres {
     }
 
     async fn request_deletion(&self, job: &str, key: &[u8]) -> Result<(), Error> {
-        if !self.has_deletions_table().await? {
+        if !self.has_table("mandoline_deletions").await? {
             self.row(DELETIONS_TABLE, &[]).await?;
         }
         let seconds = DELETION_TIMEOUT.as_secs_f64();
@@ -222,7 +254,7 @@ impl Backend for Postgres {
 
     async fn deletions(&self, job: &str) -> Result<Vec<(Vec<u8>, bool)>, Error> {
         // A failed query would be a line in the server's log each time.
-        if !self.has_deletions_table().await? {
+        if !self.has_table("mandoline_deletions").await? {
             return Ok(Vec::new());
         }
         let query = "SELECT key, expires > now() FROM mandoline_deletions WHERE job = $1";
