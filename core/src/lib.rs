@@ -22,6 +22,7 @@ pub mod slice;
 pub mod slice_map;
 pub mod generation;
 pub mod stamp;
+pub mod store;
 pub mod task;
 pub mod retry;
 mod session_index;

@@ -158,7 +158,7 @@ pub mod env;
 #[doc(hidden)]
 pub mod key_engine;
 pub mod http;
-#[cfg(feature = "keyed")]
+#[cfg(feature = "keyed-without-drivers")]
 pub mod keyed;
 #[cfg(feature = "testing")]
 pub mod testing;

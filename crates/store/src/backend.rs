@@ -16,7 +16,8 @@
 
 use std::time::Duration;
 
-use mandoline::key_engine::{Row, Stamp};
+use mandoline_core::stamp::Stamp;
+use mandoline_core::store::Row;
 
 use crate::error::Error;
 
@@ -32,7 +33,7 @@ pub const DELETION_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) type Incarnation = [u8; 8];
 
 /// One kind of database. A method that returns has committed its statement durably.
-#[tonic::async_trait]
+#[async_trait::async_trait]
 pub(crate) trait Backend: Send + Sync + 'static {
     /// Returns true if the database is a file of this host.
     fn is_local(&self) -> bool;

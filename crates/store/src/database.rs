@@ -4,14 +4,12 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline::JobName;
-use mandoline::key_engine::{Row, Stamp, Store};
+use mandoline_core::name::JobName;
+use mandoline_core::stamp::Stamp;
+use mandoline_core::store::{Row, Store, URL_VARIABLE};
 
 use crate::backend::{Backend, DELETE_ROWS_MAX, FORMAT};
 use crate::error::Error;
-
-/// The environment variable with the URL of the store.
-pub const URL_VARIABLE: &str = "MANDOLINE_STORE";
 
 /// A database that is set up as a store. Clones share its connections.
 #[derive(Clone)]
@@ -188,7 +186,7 @@ impl Database {
     }
 }
 
-#[tonic::async_trait]
+#[async_trait::async_trait]
 impl Store for Database {
     fn id(&self) -> &str {
         &self.id

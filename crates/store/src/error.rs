@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use mandoline::JobName;
+use mandoline_core::name::JobName;
 
 /// The reason why a database cannot be used.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]

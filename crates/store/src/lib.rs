@@ -1,6 +1,9 @@
 //! Saves the values of a `mandoline::keyed::Keyed` map in PostgreSQL or SQLite, so that no
 //! acknowledged change is lost, even if all tasks crash.
 //!
+//! A map opens the database in the variable `MANDOLINE_STORE` by itself. You need this crate only
+//! to open a database of your own choice, or to leave one of the drivers out:
+//!
 //! ```no_run
 //! # use mandoline::keyed::Keyed;
 //! # async fn start() -> Result<(), Box<dyn std::error::Error>> {
@@ -13,9 +16,7 @@
 //! # }
 //! ```
 //!
-//! On a laptop, `mandoline dev --linked --store -- cargo run` provides an SQLite file. Elsewhere,
-//! put a PostgreSQL URL into the variable `MANDOLINE_STORE`, and run `mandoline store bind JOB`
-//! once. `docs/store.md` is the manual.
+//! Run `mandoline store bind JOB` once for such a database. `docs/store.md` is the manual.
 //!
 //! The features `postgres` and `sqlite` are both on by default.
 
@@ -27,6 +28,8 @@ mod postgres;
 mod sqlite;
 mod database;
 
+pub use mandoline_core::store::URL_VARIABLE;
+
 pub use crate::backend::DELETION_TIMEOUT;
-pub use crate::database::{BindOutcome, Database, TakeOver, URL_VARIABLE, from_env, url_from_env};
+pub use crate::database::{BindOutcome, Database, TakeOver, from_env, url_from_env};
 pub use crate::error::Error;

@@ -4,7 +4,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline::key_engine::{Row, Stamp};
+use mandoline_core::stamp::Stamp;
+use mandoline_core::store::Row;
 use rusqlite::{
     Connection, ErrorCode, OpenFlags, OptionalExtension as _, TransactionBehavior, params,
 };
@@ -117,7 +118,7 @@ impl Sqlite {
     }
 }
 
-#[tonic::async_trait]
+#[async_trait::async_trait]
 impl Backend for Sqlite {
     fn is_local(&self) -> bool {
         true

@@ -183,7 +183,7 @@ fn failing_body<R: 'static>() -> Option<R> {
     }
     let failing =
         || StreamBody::new(stream::iter([Err::<Frame<Bytes>, BoxError>(KEY_LEFT.into())]));
-    #[cfg(feature = "axum")]
+    #[cfg(feature = "keyed-without-drivers")]
     if let Some(body) = cast(axum_core::body::Body::new(failing())) {
         return Some(body);
     }

@@ -4,7 +4,8 @@
 //! time, calls the [`Application`] and the [`Store`], and talks to other tasks.
 
 mod application;
-mod store;
+#[cfg(feature = "drivers")]
+mod job_store;
 mod store_health;
 mod problem_log;
 mod status;
@@ -33,16 +34,18 @@ pub use mandoline_core::key_table::{
     TableFull, Ticket, UnloadReason,
 };
 pub use mandoline_core::stamp::Stamp;
+pub use mandoline_core::store::{Row, STORE_TIMEOUT, STORED_KEY_MAX_BYTES, Store};
 
 pub use crate::key_engine::application::{
     Application, CALL_TIMEOUT, ExportError, HashedState, ImportError, Ownership, STATE_MAX_BYTES,
 };
 pub use crate::key_engine::carry::{CarryConfig, PeerGroup};
+#[cfg(feature = "drivers")]
+pub use crate::key_engine::job_store::open_job_store;
 pub use crate::key_engine::loaded_keys::KeyUse;
 pub use crate::key_engine::permit::{ClosingSocket, LoadError, PauseEnd, Permit};
 pub use crate::key_engine::saving::WorkingCopy;
 pub use crate::key_engine::status::{KeyCounts, TaskStatus};
-pub use crate::key_engine::store::{Row, STORE_TIMEOUT, STORED_KEY_MAX_BYTES, Store};
 
 /// The settings of an engine.
 pub struct EngineConfig {

@@ -6,12 +6,12 @@ use futures_util::future::OptionFuture;
 use mandoline_core::generation::Generation;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::key_table::{KeyRight, NamedKey, Pressure, SocketStep};
+use mandoline_core::store::STORE_TIMEOUT;
 use tokio::time::timeout;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
 use crate::key_engine::loaded_keys::{KeyUse, LoadedKeys};
 use crate::key_engine::status::TaskStatus;
-use crate::key_engine::store::STORE_TIMEOUT;
 use crate::slicelet::{Guard, NotOwner, Slicelet};
 
 const NOT_REGISTERED: NotOwner = NotOwner::NoLease { generation: Generation::ZERO };

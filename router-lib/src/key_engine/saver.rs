@@ -9,6 +9,7 @@ use mandoline_core::generation::Generation;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::key_table::{NamedKey, StateDigest, StepResult, StoreStep};
 use mandoline_core::name::JobName;
+use mandoline_core::store::{Row, Store};
 use mandoline_distributor::log_throttle::LogThrottle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -16,7 +17,6 @@ use tokio::time::{Instant, sleep};
 use crate::guard::Guard;
 use crate::key_engine::application::{ExportError, HashedState, ImportError, Ownership, digest_of};
 use crate::key_engine::loaded_keys::LoadedKeys;
-use crate::key_engine::store::{Row, Store};
 use crate::startup_warning::warn_or_print;
 
 /// The most chains at once. That keeps a pool of connections busy, and bounds the states in flight.

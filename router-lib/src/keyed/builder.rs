@@ -14,6 +14,7 @@ use crate::key_engine::{
     CarryConfig, EngineConfig, KeyEngine, KeyLimit, PeerGroup, Store, TaskStatus,
 };
 use crate::keyed::codec::Codec;
+use crate::keyed::default_store::open_default_store;
 use crate::keyed::error::StartError;
 use crate::keyed::hold::NewHolds;
 use crate::keyed::map::{Keyed, MapInner};
@@ -40,6 +41,8 @@ pub struct Builder<T> {
     listen_address: Option<String>,
     max_keys: Option<usize>,
     store: Option<Arc<dyn Store>>,
+    /// Whether the program has chosen a store or none, so that the environment does not.
+    has_chosen_store: bool,
     codec: Codec,
     checks_updates: bool,
     value: PhantomData<fn() -> T>,
@@ -64,6 +67,7 @@ impl<T: Value> Keyed<T> {
             listen_address: None,
             max_keys: None,
             store: None,
+            has_chosen_store: false,
             codec: Codec::default(),
             checks_updates: true,
             value: PhantomData,
@@ -84,10 +88,19 @@ impl<T: Value> Builder<T> {
         self
     }
 
-    /// Saves each change in a database before it is acknowledged, so that values outlast any crash.
-    /// The crate `mandoline-store` opens one. All tasks of a job need the same.
+    /// Saves the values in this database, and not in the one that `MANDOLINE_STORE` names. The
+    /// crate `mandoline-store` opens one. All tasks of a job need the same.
     pub fn store(mut self, store: impl Store) -> Self {
         self.store = Some(Arc::new(store));
+        self.has_chosen_store = true;
+        self
+    }
+
+    /// Keeps the values only in memory, as `MANDOLINE_STORE=memory` does. They move with their
+    /// keys, but a crash loses those of its task, and a stop of all tasks loses all.
+    pub fn memory_only(mut self) -> Self {
+        self.store = None;
+        self.has_chosen_store = true;
         self
     }
 
@@ -114,7 +127,7 @@ impl<T: Value> Builder<T> {
         self
     }
 
-    /// Starts the task on threads of its own, and returns at once.
+    /// Opens the store, starts the task on threads of its own, and returns.
     ///
     /// The task begins to take over other tasks' values, and loses them if the program exits
     /// without a drain. So call this after all set-up that is slow or may fail, and call
@@ -122,9 +135,9 @@ impl<T: Value> Builder<T> {
     ///
     /// # Errors
     ///
-    /// Fails if a setting is invalid, if a port or a thread cannot be opened, or if another map of
-    /// this process runs as the same task. An unreachable assigner is no error, because the task
-    /// retries.
+    /// Fails if a setting is invalid, if `MANDOLINE_STORE` is missing, if the store, a port or a
+    /// thread cannot be opened, or if another map of this process runs as the same task. An
+    /// unreachable assigner is no error, because the task retries.
     pub fn start(mut self) -> Result<Keyed<T>, StartError> {
         if self.slicelet.movable.is_some() {
             return Err(StartError::OwnState);
@@ -133,8 +146,10 @@ impl<T: Value> Builder<T> {
         if !self.slicelet.ensure_peer_port() {
             return Err(StartError::NoPeerPort);
         }
-        if self.slicelet.assigners.is_empty() {
-            return Err(slicelet::StartError::NoAssigners.into());
+        self.slicelet.job_and_assigners()?;
+        if !self.has_chosen_store {
+            self.store = open_default_store(&self.slicelet)?;
+            self.check_store_is_shared()?;
         }
         TaskIdentity::of(&self.slicelet).start_once(|| self.start_threads())
     }

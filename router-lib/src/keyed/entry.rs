@@ -114,7 +114,6 @@ impl<T> fmt::Debug for Entry<T> {
     }
 }
 
-#[cfg(feature = "axum")]
 impl<T: Value, S: Sync> axum_core::extract::FromRequestParts<S> for Entry<T> {
     type Rejection = Error;
 

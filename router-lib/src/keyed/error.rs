@@ -163,7 +163,6 @@ impl From<Error> for Status {
     }
 }
 
-#[cfg(feature = "axum")]
 impl axum_core::response::IntoResponse for Error {
     fn into_response(self) -> axum_core::response::Response {
         self.response(false).map(Into::into)
@@ -185,6 +184,14 @@ pub enum StartError {
         "other tasks need a port to fetch this task's values: set watch_address and peer_tls on the slicelet's builder"
     )]
     NoPeerPort,
+    /// The variable `MANDOLINE_STORE` is unset or empty.
+    #[error(
+        "MANDOLINE_STORE is not set, so a crash would lose this task's values: set it to a URL such as postgres://USER:PASSWORD@HOST/DATABASE, or to `memory` to accept that loss. In a service file, the latter is `carry: true`"
+    )]
+    NoStore,
+    /// The database in `MANDOLINE_STORE` cannot be used.
+    #[error("the map cannot use its store: {0}")]
+    Store(String),
     /// The store is a file, and the task is not on loopback.
     #[error(
         "tasks on other hosts cannot share an SQLite file: use PostgreSQL, or an address on loopback"

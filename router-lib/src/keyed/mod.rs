@@ -2,8 +2,8 @@
 //! or `axum` for the extractor.
 //!
 //! Each task has the values of its own keys in memory. When a key moves, the old owner waits for
-//! its requests, and lets it go only after the next owner has read its value. Memory has the only
-//! copy, so a crash loses a task's values, unless the map has [a store](#a-store).
+//! its requests, and lets it go only after the next owner has read its value. Each change is also
+//! saved in [a store](#a-store), so that it survives any crash.
 //!
 //! ```no_run
 //! use axum::{Router, routing::get};
@@ -38,6 +38,8 @@
 //!
 //! # Failures
 //!
+//! This table is about a map that keeps its values only in memory.
+//!
 //! | event | result |
 //! |---|---|
 //! | a request meets a move | it waits, and is then forwarded or refused |
@@ -45,7 +47,7 @@
 //! | a changed value cannot be serialised and read back, or is over 16 MiB | the update fails, and is undone |
 //! | the next owner cannot read a value, or is full | the key stays and is served, and the move is retried |
 //! | more than eight values of one batch fail so | the whole batch stays. With up to 1,000 bad values, a stop moves the good ones at the end of `grace` |
-//! | a stop outlasts `grace` (25 s), or no other task runs | the remaining values are lost |
+//! | no key leaves any more after `grace` (25 s), or no other task runs | the remaining values are lost |
 //! | no assigner answers for a lease | requests are refused; values stay unless a leader declares the task lost. A stop waits for a leader until `grace` ends |
 //! | the closure of an update panics | the update fails, and is undone |
 //! | the job is an affinity job | the task serves nothing, and stops |
@@ -55,10 +57,11 @@
 //!
 //! # A store
 //!
-//! With [`Builder::store`], each change is saved in PostgreSQL or SQLite before its operation
-//! returns. Then no acknowledged change is lost in any of the events above, nor in a crash of all
-//! tasks. Reads of a key in memory do not touch the database, and concurrent changes of one key
-//! share a save. The crate `mandoline-store` has an example.
+//! The variable `MANDOLINE_STORE` has the URL of a PostgreSQL or SQLite database, or the word
+//! `memory` for a map without a store. `mandoline dev` sets it by itself. Each change is saved
+//! before its operation returns. Then no acknowledged change is lost in any of the events above,
+//! nor in a crash of all tasks. Reads of a key in memory do not touch the database, and concurrent
+//! changes of one key share a save.
 //!
 //! The map's layer also holds back each response, and each frame of its body, until the key's
 //! earlier changes are saved. It cannot see the messages of a WebSocket, so send only what an
@@ -89,6 +92,7 @@ mod entry;
 pub(crate) mod task;
 mod map;
 mod running;
+mod default_store;
 mod builder;
 mod body;
 mod saved_output;

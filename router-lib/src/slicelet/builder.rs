@@ -302,7 +302,7 @@ impl Builder {
     }
 
     /// Serves these gRPC services too, at the port of [`Builder::watch_address`].
-    #[cfg(feature = "keyed")]
+    #[cfg(feature = "keyed-without-drivers")]
     pub(crate) fn peer_routes(mut self, routes: Routes) -> Self {
         self.peer_routes = routes;
         self

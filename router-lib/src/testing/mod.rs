@@ -47,7 +47,7 @@
 mod control_plane;
 mod connection;
 mod runtime;
-#[cfg(feature = "keyed")]
+#[cfg(feature = "keyed-without-drivers")]
 mod maps;
 
 use std::collections::BTreeMap;
@@ -93,10 +93,10 @@ pub struct TestService {
     sessions: mpsc::Sender<InProcessSession>,
     tasks: Mutex<BTreeMap<String, TestTask>>,
     clerks: Mutex<Vec<Clerk>>,
-    #[cfg(feature = "keyed")]
+    #[cfg(feature = "keyed-without-drivers")]
     maps: Mutex<BTreeMap<String, maps::TestMap>>,
     /// Lets the maps pass values to each other without a connection.
-    #[cfg(feature = "keyed")]
+    #[cfg(feature = "keyed-without-drivers")]
     peers: crate::key_engine::PeerGroup,
 }
 
@@ -203,9 +203,9 @@ impl Builder {
             sessions,
             tasks,
             clerks,
-            #[cfg(feature = "keyed")]
+            #[cfg(feature = "keyed-without-drivers")]
             maps: Mutex::default(),
-            #[cfg(feature = "keyed")]
+            #[cfg(feature = "keyed-without-drivers")]
             peers: crate::key_engine::PeerGroup::default(),
         };
         for number in 0..self.tasks {
@@ -265,7 +265,7 @@ impl TestService {
             Arc::clone(&member.slicelet)
         })?;
         self.runtime.step(Duration::ZERO).await;
-        #[cfg(feature = "keyed")]
+        #[cfg(feature = "keyed-without-drivers")]
         lock(&self.maps).remove(name);
         slicelet.die();
         self.sync_clerks().await;
@@ -289,7 +289,7 @@ impl TestService {
     /// its slices. For a task with a map, `Keyed::drain` then tells whether values were lost.
     pub async fn drain(&self, name: &str) -> Result<(), Error> {
         let slicelet = self.slicelet(name)?;
-        #[cfg(feature = "keyed")]
+        #[cfg(feature = "keyed-without-drivers")]
         self.drain_map(name).await?;
         slicelet.ask_to_drain();
         self.advance_until(&format!("task {name} has left"), || slicelet.state() == State::Stopped)

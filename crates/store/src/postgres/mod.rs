@@ -10,7 +10,8 @@ mod connections;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mandoline::key_engine::{Row, Stamp};
+use mandoline_core::stamp::Stamp;
+use mandoline_core::store::Row;
 use tokio_postgres::types::{FromSql, Type};
 
 use crate::backend::{Backend, DELETE_ROWS_MAX, DELETION_TIMEOUT, FORMAT, Incarnation, read_stamp};
@@ -138,7 +139,7 @@ impl Postgres {
     }
 }
 
-#[tonic::async_trait]
+#[async_trait::async_trait]
 impl Backend for Postgres {
     fn is_local(&self) -> bool {
         false

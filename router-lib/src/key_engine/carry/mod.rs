@@ -29,6 +29,7 @@ use mandoline_core::consent::CARRY;
 use mandoline_core::key_capacity::MoveSpeed;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::name::JobName;
+use mandoline_core::store::Store;
 use mandoline_distributor::connect::Connector;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};
@@ -43,7 +44,6 @@ use crate::key_engine::carry::restore::restore_copies;
 use crate::key_engine::carry::send::Sender;
 use crate::key_engine::carry::snapshot::take_snapshots;
 use crate::key_engine::loaded_keys::LoadedKeys;
-use crate::key_engine::store::Store;
 use crate::slicelet::Builder;
 
 pub use crate::key_engine::carry::group::PeerGroup;

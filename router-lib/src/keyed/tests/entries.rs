@@ -128,7 +128,7 @@ async fn a_dropped_map_ends_its_task_even_without_a_leader() {
     let silent = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = silent.local_addr().unwrap().to_string();
     let builder = Slicelet::builder("kv", "a", &address).assigners([&address]);
-    let map = Keyed::<u64>::builder(builder).start().unwrap();
+    let map = Keyed::<u64>::builder(builder).memory_only().start().unwrap();
     assert!(matches!(get(&map, "ann").await, Err(Error::Rejected(_))));
 
     let task = Arc::clone(map.task());
@@ -143,10 +143,11 @@ async fn a_second_map_for_one_task_starts_only_after_the_first_has_ended() {
     let [ours, theirs] = silent.each_ref().map(|it| it.local_addr().unwrap().to_string());
     let task =
         |job, name, assigner: &str| Slicelet::builder(job, name, &ours).assigners([assigner]);
-    let start = |builder| Keyed::<u64>::builder(builder).start();
+    let start = |builder| Keyed::<u64>::builder(builder).memory_only().start();
 
     let first = start(task("shop", "a", &ours)).unwrap();
-    let error = Keyed::<String>::builder(task("shop", "a", &ours)).start().unwrap_err();
+    let error =
+        Keyed::<String>::builder(task("shop", "a", &ours)).memory_only().start().unwrap_err();
     assert!(error.to_string().contains("already has a map for task a of job shop"), "{error}");
     for other in [task("shop", "b", &ours), task("bank", "a", &ours), task("shop", "a", &theirs)] {
         start(other).unwrap();

@@ -82,15 +82,9 @@ impl Builder {
     }
 
     fn prepare(mut self) -> Result<(Slicelet, BackgroundWork), StartError> {
-        let job = JobName::new(&self.job);
-        let job = job.map_err(|error| StartError::Job(self.job.clone(), error))?;
+        let (job, assigners) = self.job_and_assigners()?;
         let task = TaskName::new(&self.task);
         let task = task.map_err(|error| StartError::Task(self.task.clone(), error))?;
-        let assigners = self.assigners.iter().map(|text| address(text, "an assigner's address"));
-        let assigners: Vec<Address> = assigners.collect::<Result<_, _>>()?;
-        if assigners.is_empty() {
-            return Err(StartError::NoAssigners);
-        }
 
         let mut info = self.task_info(task)?;
         let secret = self.secret.take().unwrap_or_else(TaskSecret::random);
@@ -175,6 +169,18 @@ impl Builder {
             watch_address: session.info.watch.clone(),
         };
         Ok((slicelet, BackgroundWork { session, port, cache: self.cache }))
+    }
+
+    /// Returns the job's name and the assigners' addresses, of which there is one at least.
+    pub(crate) fn job_and_assigners(&self) -> Result<(JobName, Vec<Address>), StartError> {
+        let job = JobName::new(&self.job);
+        let job = job.map_err(|error| StartError::Job(self.job.clone(), error))?;
+        let assigners = self.assigners.iter().map(|text| address(text, "an assigner's address"));
+        let assigners: Vec<Address> = assigners.collect::<Result<_, _>>()?;
+        if assigners.is_empty() {
+            return Err(StartError::NoAssigners);
+        }
+        Ok((job, assigners))
     }
 
     /// Describes the task for the leader.

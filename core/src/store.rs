@@ -1,12 +1,17 @@
-//! What the engine asks of a database. The crate `mandoline-store` has the implementations, so that
-//! this library links none.
+//! What a task asks of a database. The crate `mandoline-store` has the implementations, and the
+//! library calls them, so the trait stands below both.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use mandoline_core::name::JobName;
-use mandoline_core::stamp::Stamp;
 
+use crate::name::JobName;
+use crate::stamp::Stamp;
+
+/// The environment variable with the URL of the store.
+pub const URL_VARIABLE: &str = "MANDOLINE_STORE";
+/// The value of that variable for a `Keyed<T>` that keeps its values only in memory.
+pub const MEMORY_ONLY: &str = "memory";
 /// The most bytes of a key in a store. PostgreSQL's index takes no entry above 2,704 bytes.
 pub const STORED_KEY_MAX_BYTES: usize = 1_024;
 /// The longest wait of a request for the store. A database restarts or fails over in less.
@@ -16,7 +21,7 @@ pub const STORE_TIMEOUT: Duration = Duration::from_secs(10);
 ///
 /// Each call has to end by itself within seconds. A call that fails may have taken effect, or may
 /// still do so later. Operators read its error, so that has the cause and what to do.
-#[tonic::async_trait]
+#[async_trait::async_trait]
 pub trait Store: Send + Sync + 'static {
     /// Returns the text that tells this database from all others.
     fn id(&self) -> &str;
