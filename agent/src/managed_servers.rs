@@ -117,11 +117,7 @@ fn check_job(agent: &AgentContext, consistency: Consistency) -> Result<(), UserE
     let Some(policy) = agent.gate.as_ref().map(Gate::policy) else {
         return if is_exclusive { Err(exclusive_job_error(job)) } else { Ok(()) };
     };
-    policy.check_job(consistency).map_err(|error| error.at(format!("job {job}")))?;
-    if policy.hook().is_some() && !is_exclusive {
-        warn!(%job, "Job is not exclusive, so a key moves before it is stored, and is lost if the hook fails; set `consistency: exclusive` to prevent that");
-    }
-    Ok(())
+    policy.check_job(consistency).map_err(|error| error.at(format!("job {job}")))
 }
 
 /// Returns the job's consistency, or `None` if the job does not exist.

@@ -132,7 +132,8 @@ impl Registrar {
     async fn try_hook(&self, gate: &Gate) -> Result<Result<(), String>, UserError> {
         // Later, a server that replaces its worker gracefully has two for a while.
         let tree = self.agent.started.get().filter(|_| !self.was_healthy).map(|it| it.tree);
-        let tried = Box::pin(gate.try_hook(tree));
+        let assigners = self.agent.client();
+        let tried = Box::pin(gate.try_hook(tree, &assigners));
         let result = match self.agent.healthy_within.filter(|_| !self.was_healthy) {
             Some(limit) => {
                 let left = limit.saturating_sub(self.began.elapsed());

@@ -23,7 +23,7 @@ use crate::command_words::CommandWords;
 use crate::gate::config::{LimitOptions, check_finish_within, check_key};
 use crate::gate::options::GateFields;
 use crate::hook_target::HookTarget;
-use crate::state_policy::{ServerKind, Spelling, StateOptions};
+use crate::state_policy::{ServerKind, Spelling, StateOptions, StateSetting, StoreUse};
 
 /// A server with its job and its key.
 #[derive(Debug)]
@@ -73,6 +73,7 @@ struct ServiceFile {
     pause_sockets: Option<bool>,
     #[serde(default)]
     store: bool,
+    state: Option<StateSetting>,
     idle_after: Option<HumanDuration>,
     finish_within: Option<HumanDuration>,
     max_keys: Option<NonZeroUsize>,
@@ -143,7 +144,7 @@ impl Service {
         self.session_cookie.is_some()
             || self.kind.is_linked()
             || self.gate.state.pause_sockets.is_some()
-            || self.kind.has_store()
+            || self.kind.store_use() == StoreUse::Yes
             || self.gate.limits.finish_within.is_some()
             || self.gate.limits.max_keys.is_some()
             || self.route.is_some()
@@ -186,9 +187,12 @@ impl Service {
         })
     }
 
+    /// Returns the kind of the service if it runs without gates, given --carry and --store.
     /// Refuses the fields that only a gate reads.
-    pub fn check_linked(&self) -> Result<(), UserError> {
-        self.gate.refuse_all()
+    pub fn as_linked(&self, carry: bool, store: bool) -> Result<ServerKind, UserError> {
+        self.gate.refuse_all()?;
+        let fields = &self.gate.state;
+        Ok(ServerKind::linked(carry || fields.carry, store || fields.store))
     }
 }
 
@@ -199,7 +203,7 @@ impl GateSettings {
             ("hook", state.hook.is_some()),
             ("health", health.is_some()),
             ("host_header", host_header.is_some()),
-            ("carry", state.carry),
+            ("state", state.state.is_some()),
             ("pause_sockets", state.pause_sockets == Some(true)),
             ("idle_after", limits.idle_after.is_some()),
             ("finish_within", limits.finish_within.is_some()),
@@ -215,13 +219,19 @@ impl ServiceFile {
         let gate = GateSettings {
             health: self.health.map(|Text(check)| check),
             host_header: self.host_header.map(|Text(host)| host),
-            state: StateOptions { hook: self.hook.map(|it| it.0), carry, pause_sockets, store },
+            state: StateOptions {
+                hook: self.hook.map(|it| it.0),
+                carry,
+                pause_sockets,
+                store,
+                state: self.state,
+            },
             limits: LimitOptions { finish_within, idle_after, max_keys },
         };
 
         let kind = if self.linked {
             gate.refuse_all()?;
-            ServerKind::Linked { has_store: store }
+            ServerKind::linked(carry, store)
         } else {
             check_key(&key, gate.state.hook.is_some())?;
             check_finish_within("finish_within", finish_within)?;
@@ -277,7 +287,7 @@ mod tests {
         for (job, expected) in [
             ("a", Consistency::Exclusive),
             ("{name: a, lease: 9s}", Consistency::Exclusive),
-            ("{name: a, consistency: affinity}", Consistency::Affinity),
+            ("{name: a, consistency: affinity}, state: rebuild", Consistency::Affinity),
         ] {
             assert_eq!(parse(&format!("key: host, job: {job}")).unwrap().job.consistency, expected);
         }
@@ -306,6 +316,8 @@ mod tests {
             ("job: {name: a, consistency: affinity}, session_cookie: s", "an exclusive job"),
             ("job: a, session_cookie: s, finish_within: 2d", "give 1s to 24h"),
             ("job: a, key: host, each_host: {certificate: {chain: /a}}", "\"key\" is missing"),
+            ("job: {name: a, consistency: affinity}, key: host", "`state: rebuild`"),
+            ("job: a, key: host, state: cache", "rebuild"),
             ("job: a, key: host, max_keys: 0", "max_keys"),
             ("job: a, key: host, each_host: {servers: 0}", "servers"),
         ] {

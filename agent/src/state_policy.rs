@@ -3,24 +3,52 @@
 //! Flags and the service file both fill [`StateOptions`], and only this file knows which of their
 //! combinations are valid. The gate, `dev` and `setup` see only the resulting [`StatePolicy`].
 
+use clap::ValueEnum;
 use mandoline_core::spec::Consistency;
 use mandoline_core::user_error::UserError;
+use serde::Deserialize;
 
 use crate::hook_target::HookTarget;
 
 /// How a gate treats the state of its server.
 #[derive(Clone, Debug)]
 pub enum StatePolicy {
-    /// The server has no hook, so it does not learn that a key has moved.
-    Unmanaged,
-    /// The keys are browser sessions of a server without a hook. They stay while they are live.
+    /// The server has no hook, so its state cannot move. A live key leaves only with its task.
+    InPlace,
+    /// The same for browser sessions, for which a drain or a reload waits, too.
     Sessions,
-    /// The hook tells the server to evict a key, and the server saves the key's state itself.
-    Hook(HookTarget),
+    /// The server can rebuild its state, as a cache can, so keys move freely.
+    Rebuilt(Option<HookTarget>),
+    /// The server saves its own state: with each change, or when the hook evicts a key.
+    SelfSaved(Option<HookTarget>),
+    /// The gate asks the hook when the server starts, and then takes `Stored` if the hook has the
+    /// three handlers, or `SelfSaved` if it only takes POST.
+    ByHook(HookTarget),
     /// The state moves with its key, and memory has the only copy.
     Carried(HookTarget, Sockets),
     /// The state moves with its key, and is saved in the job's store.
     Stored(HookTarget),
+}
+
+/// Why a server needs no help with its state.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum StateSetting {
+    /// The server can rebuild its state, as a cache can
+    Rebuild,
+    /// The server saves its own state, with each change or in its hook
+    Own,
+}
+
+/// Whether a service's tasks use a store.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum StoreUse {
+    /// They do not.
+    No,
+    /// Only the running server shows it: by the handlers of its hook, or by a `Keyed<T>`.
+    Maybe,
+    /// They do.
+    Yes,
 }
 
 /// What a move does first with a key's WebSockets and event streams.
@@ -36,8 +64,9 @@ impl StatePolicy {
     /// Returns the server's hook.
     pub const fn hook(&self) -> Option<&HookTarget> {
         match self {
-            Self::Unmanaged | Self::Sessions => None,
-            Self::Hook(hook) | Self::Carried(hook, _) | Self::Stored(hook) => Some(hook),
+            Self::InPlace | Self::Sessions => None,
+            Self::Rebuilt(hook) | Self::SelfSaved(hook) => hook.as_ref(),
+            Self::ByHook(hook) | Self::Carried(hook, _) | Self::Stored(hook) => Some(hook),
         }
     }
 
@@ -53,7 +82,7 @@ impl StatePolicy {
 
     /// Returns true if the gate knows that only the server's memory has the state.
     pub const fn has_only_copy(&self) -> bool {
-        matches!(self, Self::Sessions | Self::Carried(..))
+        matches!(self, Self::InPlace | Self::Sessions | Self::Carried(..))
     }
 
     /// Returns true if the keys are browser sessions that cannot move.
@@ -64,9 +93,9 @@ impl StatePolicy {
     /// Returns what a move does with sockets. Only state that moves is copied before they close.
     pub const fn sockets(&self) -> Sockets {
         match self {
-            Self::Unmanaged | Self::Sessions | Self::Hook(_) => Sockets::Close,
             Self::Carried(_, sockets) => *sockets,
             Self::Stored(_) => Sockets::Pause,
+            _ => Sockets::Close,
         }
     }
 
@@ -74,9 +103,14 @@ impl StatePolicy {
     pub fn check_job(&self, consistency: Consistency) -> Result<(), UserError> {
         let (need, why) = match self {
             _ if consistency == Consistency::Exclusive => return Ok(()),
-            Self::Unmanaged | Self::Hook(_) => return Ok(()),
+            Self::Rebuilt(_) => return Ok(()),
+            Self::InPlace | Self::SelfSaved(_) | Self::ByHook(_) => {
+                return Err(UserError::new("a gate needs an exclusive job, unless its server can rebuild its state")
+                    .because("in an affinity job, two servers may change the same key, so writes get lost")
+                    .try_this(format!("{EXCLUSIVE_ADVICE}. For a cache, give the gate `--state rebuild`, or write `state: rebuild` in its service file")));
+            }
             Self::Sessions => (
-                "browser sessions need an exclusive job, or a hook",
+                "browser sessions need an exclusive job",
                 "only there does a move wait for a live session",
             ),
             Self::Carried(..) => (
@@ -97,7 +131,7 @@ pub enum ServerKind {
     /// Each server links the library, which moves its state.
     Linked {
         /// Whether the program gets the URL of a store.
-        has_store: bool,
+        store: StoreUse,
     },
 }
 
@@ -115,19 +149,32 @@ impl ServerKind {
         matches!(self, Self::Linked { .. })
     }
 
-    /// Returns true if state is saved in the job's store.
-    pub const fn has_store(&self) -> bool {
+    /// Returns the kind of a linked program with these options.
+    pub const fn linked(carry: bool, store: bool) -> Self {
+        let store = match (store, carry) {
+            (true, _) => StoreUse::Yes,
+            (false, true) => StoreUse::No,
+            (false, false) => StoreUse::Maybe,
+        };
+        Self::Linked { store }
+    }
+
+    /// Returns whether state is saved in the job's store.
+    pub const fn store_use(&self) -> StoreUse {
         match self {
-            Self::Gated(policy) => policy.has_store(),
-            Self::Linked { has_store } => *has_store,
+            Self::Gated(StatePolicy::Stored(_)) => StoreUse::Yes,
+            Self::Gated(StatePolicy::ByHook(_)) => StoreUse::Maybe,
+            Self::Gated(_) => StoreUse::No,
+            Self::Linked { store } => *store,
         }
     }
 
-    /// Returns true if only the servers' memory has the state of keys.
-    pub const fn has_only_copy(&self) -> bool {
+    /// Returns true if only the servers' memory has the state of keys, given whether they have a
+    /// store.
+    pub const fn has_only_copy(&self, has_store: bool) -> bool {
         match self {
             Self::Gated(policy) => policy.has_only_copy(),
-            Self::Linked { has_store } => !*has_store,
+            Self::Linked { .. } => !has_store,
         }
     }
 
@@ -135,7 +182,7 @@ impl ServerKind {
     pub fn check_job(&self, consistency: Consistency) -> Result<(), UserError> {
         match self {
             Self::Gated(policy) => policy.check_job(consistency),
-            Self::Linked { has_store: true } if consistency != Consistency::Exclusive => {
+            Self::Linked { store: StoreUse::Yes } if consistency != Consistency::Exclusive => {
                 Err(store_needs_exclusive_job())
             }
             Self::Linked { .. } => Ok(()),
@@ -150,6 +197,7 @@ pub(crate) struct StateOptions {
     pub(crate) carry: bool,
     pub(crate) pause_sockets: Option<bool>,
     pub(crate) store: bool,
+    pub(crate) state: Option<StateSetting>,
 }
 
 /// Where options were written, so that an error spells them as the user did.
@@ -167,6 +215,7 @@ impl StateOptions {
             carry: self.carry || file.carry,
             pause_sockets: self.pause_sockets.or(file.pause_sockets),
             store: self.store || file.store,
+            state: self.state.or(file.state),
         }
     }
 
@@ -190,13 +239,26 @@ impl StateOptions {
             .because("the gate pauses sockets while it copies the state of their key"));
         }
 
+        if let Some(state) = self.state {
+            if carries {
+                let other = name(if self.store { "store" } else { "carry" });
+                return Err(UserError::new(format!("{} does not go with {other}", name("state")))
+                    .because("it says that the gate need not look after the server's state")
+                    .try_this("remove one of them"));
+            }
+            return Ok(match state {
+                StateSetting::Rebuild => StatePolicy::Rebuilt(self.hook),
+                StateSetting::Own => StatePolicy::SelfSaved(self.hook),
+            });
+        }
+
         match self.hook {
             Some(hook) if self.store => Ok(StatePolicy::Stored(hook)),
             Some(hook) if self.carry => {
                 let pauses = self.pause_sockets.unwrap_or(true);
                 Ok(StatePolicy::Carried(hook, if pauses { Sockets::Pause } else { Sockets::Close }))
             }
-            Some(hook) => Ok(StatePolicy::Hook(hook)),
+            Some(hook) => Ok(StatePolicy::ByHook(hook)),
             None if carries => {
                 let option = name(if self.store { "store" } else { "carry" });
                 let advice = match spelling {
@@ -212,7 +274,7 @@ impl StateOptions {
                     .try_this(advice))
             }
             None if has_session_cookie => Ok(StatePolicy::Sessions),
-            None => Ok(StatePolicy::Unmanaged),
+            None => Ok(StatePolicy::InPlace),
         }
     }
 }
@@ -237,6 +299,7 @@ mod tests {
             carry: has("carry"),
             pause_sockets: (has("pause") || has("close")).then(|| has("pause")),
             store: has("store"),
+            state: words.split(' ').find_map(|word| StateSetting::from_str(word, false).ok()),
         };
         let policy = match options.into_policy(has("cookie"), spelling) {
             Ok(policy) => policy,
@@ -251,10 +314,14 @@ mod tests {
     #[test]
     fn each_combination_of_options_has_one_policy() {
         for (words, expected) in [
-            ("", "Unmanaged Close any"),
-            ("close", "Unmanaged Close any"),
+            ("", "InPlace Close exclusive"),
+            ("close", "InPlace Close exclusive"),
             ("cookie", "Sessions Close exclusive"),
-            ("cookie hook", "Hook Close any"),
+            ("cookie hook", "ByHook Close exclusive"),
+            ("rebuild", "Rebuilt Close any"),
+            ("cookie hook rebuild", "Rebuilt Close any"),
+            ("own", "SelfSaved Close exclusive"),
+            ("hook own", "SelfSaved Close exclusive"),
             ("hook carry", "Carried Pause exclusive"),
             ("hook carry close", "Carried Close exclusive"),
             ("hook store", "Stored Pause exclusive"),
@@ -269,6 +336,7 @@ mod tests {
         for (words, spelling, expected) in [
             ("carry", Spelling::Flags, "--carry needs a hook"),
             ("cookie store", Spelling::Fields, "store needs a hook"),
+            ("hook own carry", Spelling::Flags, "--state does not go with --carry"),
             ("hook pause", Spelling::Flags, "--pause-sockets needs --carry"),
             ("hook pause", Spelling::Fields, "pause_sockets needs carry"),
         ] {

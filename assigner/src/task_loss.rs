@@ -86,6 +86,9 @@ impl TaskLoss {
             Some(LossCause::SessionsReset) => {
                 "to let a drain or a reload wait longer, raise `finish_within`. A stop waits only for --grace, so drain a task before you stop it"
             }
+            Some(LossCause::NoHook) => {
+                "give the server a hook, so that its state moves with its keys. If it can rebuild its state, give the gate --state rebuild"
+            }
             Some(LossCause::NoRoom) => "raise `max_keys`, add a task, or let keys expire sooner",
             Some(LossCause::OwnershipEnded) => {
                 "read the log of each task. If it was frozen or cut off, raise `resume_within` in the job's spec. A restore of the assigners also ends all ownership"

@@ -186,7 +186,8 @@ impl<'a> DrainWait<'a> {
         let before = task_named(&self.before, self.task.as_str());
         Ok(DrainState {
             moved_keys: moved_keys(&task).since(before.map(moved_keys).unwrap_or_default()),
-            has_sessions: before.is_some_and(|task| label(task, STICKY.0).is_some()),
+            has_sessions: before
+                .is_some_and(|task| label(task, STICKY.0).is_some_and(|it| it == STICKY.1)),
             task,
             lost_keys: own.keys,
             cut_responses: own.answers,

@@ -16,8 +16,10 @@ use crate::assignment::Assignment;
 use crate::key_hash::SliceKey;
 use crate::task::{SessionId, TaskInfo, TaskPhase};
 
-/// The label of a task that keeps keys while they are in use.
+/// The label of a task that keeps browser sessions while they are in use.
 pub const STICKY: (&str, &str) = ("mandoline-sticky", "yes");
+/// The same label for other keys, which do not delay a drain.
+pub const STICKY_UNTIL_DRAIN: (&str, &str) = (STICKY.0, "until-drain");
 /// The most candidates for a new key. They find a task with 2 % of all keys in 99 of 100 cases, and
 /// cost some microseconds.
 const CANDIDATES_MAX: usize = 256;

@@ -37,6 +37,8 @@ named_enum! {
         Panic = "panic",
         /// The keys were sticky and in use, but had to leave.
         SessionsReset = "sessions_reset",
+        /// The keys were in use at a server that cannot hand their state over, but had to leave.
+        NoHook = "no_hook",
     }
 }
 
@@ -52,6 +54,7 @@ impl LossCause {
             Self::OwnershipEnded => "its ownership ended before the state was stored or carried",
             Self::Panic => "an update panicked",
             Self::SessionsReset => "live sessions had to leave",
+            Self::NoHook => "live keys had to leave a server without a hook",
         }
     }
 }

@@ -91,7 +91,11 @@ async fn only_operators_read_a_key_from_a_path() {
         let agent = ["--for", &server, "--", "sh", "-c", r#"touch "$0"; exec sleep 600"#, &started];
         let _processes = match has_gate {
             true => {
-                vec![join("agent", &[&["--gate", &front, "--key", "path:1"], &agent[..]].concat())]
+                vec![join(
+                    "agent",
+                    &[&["--gate", &front, "--key", "path:1", "--state=rebuild"], &agent[..]]
+                        .concat(),
+                )]
             }
             false => vec![
                 join("agent", &agent),

@@ -23,18 +23,21 @@ use mandoline_core::task::Address;
 use mandoline_distributor::spans::record_key;
 use mandoline_upstream::new_key::{NewKey, check_segments, is_absent};
 use mandoline_upstream::spelling::PathForms;
+use tokio::sync::SetOnce;
 use tokio::time::{Instant, timeout_at};
 use tonic::Code;
 use tracing::{Span, warn};
 
 use crate::gate::caller_link::{CallerLink, is_via_own_proxy};
 use crate::gate::error::GateError;
+use crate::gate::handlers::Handlers;
 use crate::gate::head::check_key_is_forwarded;
 use crate::gate::held_output::{Hold, OutputKind, Unsaved};
 use crate::gate::key_headers::MARK;
+use crate::gate::live_keys::LiveKeys;
 use crate::gate::server_keys::{MarkedCopy, ServerKeys};
-use crate::gate::sessions;
 use crate::gate::state::GateState;
+use crate::state_policy::Sockets;
 
 /// The longest wait for the hook, or for space in the key table. A proxy holds a request as long.
 pub(super) const ADMIT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -238,10 +241,10 @@ pub(super) struct AdmissionRules {
     /// The gate's address for callers.
     pub(super) address: Address,
     pub(super) state: Arc<GateState>,
-    /// Only a server with a hook needs them.
-    pub(super) keys: Option<ServerKeys>,
-    pub(super) pauses_sockets: bool,
-    pub(super) keeps_sessions: bool,
+    /// Only a server with a hook has these two. The keys wait for the gate's policy.
+    pub(super) handlers: Option<Arc<Handlers>>,
+    pub(super) keys: SetOnce<ServerKeys>,
+    pub(super) live_keys: Option<LiveKeys>,
 }
 
 impl AdmissionRules {
@@ -249,7 +252,7 @@ impl AdmissionRules {
     pub(super) fn read_key(&self, head: &Parts, span: &Span) -> Result<RequestKey, GateError> {
         self.check_path(head.uri.path())?;
         check_key_is_forwarded(head, &self.key)?;
-        if self.keys.is_some() && head.headers.contains_key(MARK) {
+        if self.handlers.is_some() && head.headers.contains_key(MARK) {
             return Err(GateError::ForgedMark);
         }
         let key = self.find_key(head)?;
@@ -268,7 +271,8 @@ impl AdmissionRules {
         self.check_caller(caller)?;
 
         let hash = key.hash;
-        let permit = match &self.keys {
+        let keys = self.keys.get();
+        let permit = match keys {
             Some(keys) => {
                 let named = key.named()?;
                 if keys.engine.has_store() && named.text.len() > STORED_KEY_MAX_BYTES {
@@ -283,19 +287,22 @@ impl AdmissionRules {
                 };
                 timeout_at(deadline, admitted).await.transpose().ok_or(GateError::Full)?
             }
+            None if self.handlers.is_some() => {
+                return Err(Rejection::NoLease { generation: Generation::ZERO }.into());
+            }
             None => timeout_at(deadline, Permit::acquire(&self.state.task, hash)).await,
         };
         let permit = permit.map_err(|_| GateError::Unloading)?.map_err(Rejection::from);
         let permit = permit.inspect_err(|why| self.note_rejection(head, caller, why))?;
-        let (permit, copy) = match self.keys.as_ref().filter(|keys| keys.engine.carries()) {
+        let (permit, copy) = match keys.filter(|keys| keys.engine.carries()) {
             Some(keys) => {
                 let (permit, copy) = self.load(keys, permit, deadline).await?;
                 (permit, Some(copy))
             }
             None => (permit, None),
         };
-        if self.keeps_sessions {
-            sessions::note_request(&permit.slicelet, hash, &head.headers);
+        if let Some(live_keys) = self.live_keys {
+            live_keys.note_request(&permit.slicelet, hash, &head.headers);
         }
 
         // Other parts of a request often hold secrets.
@@ -307,14 +314,15 @@ impl AdmissionRules {
             permit.guard.name(text);
         }
 
+        let pauses_sockets = keys.is_some_and(|keys| keys.sockets == Sockets::Pause);
         let may_be_orphaned =
-            self.pauses_sockets && head.method == Method::GET && is_via_own_proxy(&head.headers);
+            pauses_sockets && head.method == Method::GET && is_via_own_proxy(&head.headers);
         Ok(Admission {
             key: hash,
             key_bytes: key.bytes.clone(),
             new_key: key.drawn.clone(),
             is_exclusive: permit.slicelet.assignment().is_exclusive(),
-            pauses_sockets: self.pauses_sockets,
+            pauses_sockets,
             permit,
             state: Arc::clone(&self.state),
             copy,
@@ -392,8 +400,8 @@ impl AdmissionRules {
         if has_dots || !path.starts_with('/') || path.starts_with("//") || path.contains('\\') {
             return Err(GateError::Path);
         }
-        match &self.keys {
-            Some(keys) if forms.any(|form| keys.handlers.hook.covers(form)) => {
+        match &self.handlers {
+            Some(handlers) if forms.any(|form| handlers.hook.covers(form)) => {
                 Err(GateError::HookPath)
             }
             _ => Ok(()),

@@ -82,9 +82,7 @@ impl LimitOptions {
             StatePolicy::Sessions => (SESSION_FINISH_WITHIN, SESSION_IDLE_AFTER),
             // Evicting an idle key would delete the only copy of its state.
             StatePolicy::Carried(..) => (DEFAULT_FINISH_WITHIN, Duration::MAX),
-            StatePolicy::Unmanaged | StatePolicy::Hook(_) | StatePolicy::Stored(_) => {
-                (DEFAULT_FINISH_WITHIN, DEFAULT_IDLE_AFTER)
-            }
+            _ => (DEFAULT_FINISH_WITHIN, DEFAULT_IDLE_AFTER),
         };
         GateLimits {
             finish_within: self.finish_within.map_or(finish_within, |given| given.0),

@@ -39,10 +39,24 @@ pub(super) async fn check_marker(hook: &Hook) -> Result<(), Unfit> {
     Err(Unfit::Refused(error))
 }
 
+/// Returns true if the hook has the three handlers, and false if it only takes POST. The gate does
+/// not guess, because a wrong guess of the latter would evict state that nobody has saved.
+pub(super) async fn has_handlers(handlers: &Handlers) -> Result<bool, Unfit> {
+    let outcome = match get(handlers, &made_up_key()).await.map(|response| response.status()) {
+        Ok(StatusCode::NO_CONTENT) => return Ok(true),
+        Ok(StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED) => return Ok(false),
+        Ok(status) => handlers.failure("GET", &format!("got {status}")),
+        Err(why) => why,
+    };
+    let error = UserError::new("the gate cannot tell who saves the server's state")
+        .because(outcome)
+        .try_this("if the server saves its own state, give the gate `--state own`, or write `state: own` in its service file. If it has the handlers GET and PUT, respond with 204 for an unknown key");
+    Err(Unfit::Refused(error))
+}
+
 /// Takes a key that the server cannot have through all three handlers.
 pub(super) async fn check_handlers(handlers: &Handlers) -> Result<(), Unfit> {
-    let text = format!("mandoline-probe-{:016x}", random_seed());
-    let key = NamedKey { hash: SliceKey::of(text.as_bytes()), text: text.into() };
+    let key = made_up_key();
 
     // A server without the handler may answer any path with 200.
     let unknown = get(handlers, &key).await?;
@@ -61,6 +75,11 @@ pub(super) async fn check_handlers(handlers: &Handlers) -> Result<(), Unfit> {
         return Err(handlers.failure("GET", how).into());
     }
     Ok(())
+}
+
+fn made_up_key() -> NamedKey {
+    let text = format!("mandoline-probe-{:016x}", random_seed());
+    NamedKey { hash: SliceKey::of(text.as_bytes()), text: text.into() }
 }
 
 async fn get(handlers: &Handlers, key: &NamedKey) -> Result<Response<Vec<u8>>, String> {

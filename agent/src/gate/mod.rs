@@ -22,7 +22,7 @@ mod handlers;
 pub(crate) mod contract;
 mod server_keys;
 mod head;
-mod sessions;
+mod live_keys;
 mod held_output;
 mod error;
 mod caller_link;
@@ -47,10 +47,12 @@ use mandoline::key_engine::{
 };
 use mandoline::slicelet::{Builder, Health, SessionProblem, StartError, State};
 use mandoline::{Slice, Slicelet};
+use mandoline_cli_support::assigner_client::AssignerClient;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use mandoline_upstream::health_check::{CheckFailure, HealthCheck};
 use tokio::runtime::Handle;
+use tokio::sync::SetOnce;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
@@ -59,19 +61,20 @@ use crate::child::tree::ProcessTree;
 use crate::gate::admission::AdmissionRules;
 use crate::gate::backends::Backend;
 use crate::gate::config::GateLimits;
-use crate::gate::contract::{Unfit, check_handlers, check_marker};
+use crate::gate::contract::{Unfit, check_handlers, check_marker, has_handlers};
 use crate::gate::exposure::{check_address, check_is_private};
 use crate::gate::forward::ServerClient;
 use crate::gate::handlers::Handlers;
 use crate::gate::hook::{FAILING_FOR, Hook};
+use crate::gate::live_keys::LiveKeys;
 use crate::gate::server_keys::ServerKeys;
-use crate::gate::setup::GateSetup;
+use crate::gate::setup::{GateSetup, SettledState};
 use crate::gate::silence::SilenceWatch;
 use crate::gate::state::{GateState, Standing};
 use crate::gate::tls::{TlsMode, peer_connector};
 use crate::gate::workers::{refuse_several_workers, watch_replacements, watch_workers};
 use crate::server_list::ServerUrl;
-use crate::state_policy::{Sockets, StatePolicy};
+use crate::state_policy::StatePolicy;
 use crate::task_args::RESPONSE_TIMEOUT;
 
 /// The time for callers to read what the gate has buffered, which is at most a few hundred KiB.
@@ -98,13 +101,9 @@ impl Gate {
         check_address("--for", &server.address)?;
         let GateSetup { config, address, health, host, counts, clock, .. } = &*setup;
         let state = Arc::new(GateState::new(Arc::clone(counts), *clock));
-        let keys = config.state.hook().map(|target| {
+        let handlers = config.state.hook().map(|target| {
             let hook = Hook::new(target.clone(), &server, host.clone());
-            let handlers = Arc::new(Handlers::new(hook, Arc::clone(&state)));
-            let application = Arc::clone(&handlers) as _;
-            let engine =
-                KeyEngine::new(application, Arc::clone(&state.task), engine_config(&setup));
-            ServerKeys::new(engine, handlers)
+            Arc::new(Handlers::new(hook, Arc::clone(&state)))
         });
         let backend = Arc::new(Backend {
             reload,
@@ -112,15 +111,17 @@ impl Gate {
                 key: config.key.clone(),
                 address: address.clone(),
                 state,
-                keys,
-                pauses_sockets: config.state.sockets() == Sockets::Pause,
-                keeps_sessions: config.state.keeps_sessions(),
+                handlers,
+                keys: SetOnce::new(),
+                live_keys: LiveKeys::new(&config.state, config.limits),
             },
             client: ServerClient::new(&server, config),
             unanswered: Mutex::default(),
         });
         let silence = Arc::new(SilenceWatch::new(server.address.clone(), health.clone()));
-        Ok(Self { setup, server, backend, silence })
+        let gate = Self { setup, server, backend, silence };
+        gate.make_engine();
+        Ok(gate)
     }
 
     /// Lets the port give requests to this server.
@@ -136,33 +137,68 @@ impl Gate {
 
     /// Watches the server and calls its hook, until the server has ended.
     pub(crate) async fn run(&self, tree: ProcessTree, server_ended: &CancellationToken) {
-        let hook_calls = OptionFuture::from(self.engine().map(KeyEngine::run));
+        let keys = async {
+            let engine = &self.backend.rules.keys.wait().await.engine;
+            let watch = || watch_replacements(tree, self.server(), self.state(), engine);
+            tokio::join!(engine.run(), OptionFuture::from(engine.carries().then(watch)))
+        };
         let silence = self.silence.run(self.state(), self.hook());
         let workers = watch_workers(tree, self.server(), self.state());
-        let carrier = self.engine().filter(|engine| engine.carries());
-        let replacements =
-            carrier.map(|it| watch_replacements(tree, self.server(), self.state(), it));
-        let replacements = OptionFuture::from(replacements);
-        let all = Box::pin(async { tokio::join!(hook_calls, silence, workers, replacements) });
+        let all = Box::pin(async { tokio::join!(keys, silence, workers) });
         server_ended.run_until_cancelled(all).await;
         self.note_server_end();
     }
 
     /// Tries the hook, because a server whose hook does not work must get no keys. `tree` has the
     /// server's processes, if it has to have only one worker.
-    pub(crate) async fn try_hook(&self, tree: Option<ProcessTree>) -> Result<(), Unfit> {
-        let Some(ServerKeys { handlers, .. }) = self.keys() else {
-            return Ok(self.try_request().await?);
-        };
+    pub(crate) async fn try_hook(
+        &self,
+        tree: Option<ProcessTree>,
+        assigners: &AssignerClient,
+    ) -> Result<(), Unfit> {
+        let rules = &self.backend.rules;
+        let Some(handlers) = &rules.handlers else { return Ok(self.try_request().await?) };
         handlers.hook.call(UnloadReason::Lost, &[]).await.map_err(|error| error.why)?;
-        let checked = if self.policy().carries() { check_handlers(handlers).await } else { Ok(()) };
+        let policy = self.find_policy(handlers).await;
 
-        // Several workers also fail those checks at random, so they are the cause to name.
+        // Several workers also fail the checks of the handlers at random, so they are the cause to
+        // name.
         if let Some(tree) = tree {
             refuse_several_workers(tree, self.server()).await.map_err(Unfit::Refused)?;
         }
-        checked?;
-        check_marker(&handlers.hook).await
+        let policy = policy?;
+        check_marker(&handlers.hook).await?;
+        self.setup.settle(policy, assigners).await.map_err(Unfit::Refused)?;
+        self.make_engine();
+        Ok(())
+    }
+
+    /// Makes the engine of a server with a hook, once the gate's policy is settled.
+    fn make_engine(&self) {
+        let AdmissionRules { handlers, keys, state, .. } = &self.backend.rules;
+        if let (Some(handlers), Some(settled), None) = (handlers, self.setup.settled(), keys.get())
+        {
+            let config = engine_config(&self.setup, settled);
+            let engine = KeyEngine::new(Arc::clone(handlers) as _, Arc::clone(&state.task), config);
+            drop(keys.set(ServerKeys::new(engine, Arc::clone(handlers), settled.policy.sockets())));
+        }
+    }
+
+    /// Returns the policy for this server, and checks the handlers that the policy needs.
+    async fn find_policy(&self, handlers: &Handlers) -> Result<StatePolicy, Unfit> {
+        let policy = match &self.setup.config.state {
+            // The server is recovering from a failure, and its kind is known.
+            _ if self.state().was_registered.load(Ordering::Relaxed) => self.policy().clone(),
+            StatePolicy::ByHook(hook) => match has_handlers(handlers).await? {
+                true => StatePolicy::Stored(hook.clone()),
+                false => StatePolicy::SelfSaved(Some(hook.clone())),
+            },
+            given => given.clone(),
+        };
+        if policy.carries() {
+            check_handlers(handlers).await?;
+        }
+        Ok(policy)
     }
 
     /// Demands any response of a reload's new server, if no other check does. The kernel accepts
@@ -207,8 +243,8 @@ impl Gate {
         if let Some(engine) = self.engine() {
             builder = engine.configure(builder, Handle::current());
         }
-        if self.policy().keeps_sessions() {
-            builder = sessions::configure(builder, self.setup.config.limits, &self.state().task);
+        if let Some(live_keys) = self.backend.rules.live_keys {
+            builder = live_keys.configure(builder, &self.state().task);
         }
         if self.is_on_trial() {
             // The leader begins to pass the keys as soon as it knows this server.
@@ -238,7 +274,7 @@ impl Gate {
         if let Some(engine) = self.engine() {
             engine.note_application_end();
         }
-        sessions::note_resets(self.task(), &[Slice::FULL]);
+        self.lose_live_keys();
     }
 
     /// Lets the last responses finish until `cut_at`, and stores the keys that no other task has
@@ -248,7 +284,7 @@ impl Gate {
         if let Some(engine) = self.engine() {
             engine.store_rest(cut_at).await;
         }
-        sessions::note_resets(self.task(), &[Slice::FULL]);
+        self.lose_live_keys();
     }
 
     /// Waits until callers have read the last bytes of their responses. Those that have not are cut
@@ -270,11 +306,12 @@ impl Gate {
     }
 
     pub(crate) fn policy(&self) -> &StatePolicy {
-        &self.setup.config.state
+        self.setup.policy()
     }
 
     pub(crate) fn live_sessions(&self) -> usize {
-        self.task().slicelet().map_or(0, |slicelet| slicelet.sticky_keys())
+        let slicelet = self.task().slicelet().filter(|_| self.policy().keeps_sessions());
+        slicelet.map_or(0, |slicelet| slicelet.sticky_keys())
     }
 
     pub(crate) fn is_hook_failing(&self) -> bool {
@@ -307,6 +344,12 @@ impl Gate {
         &self.server.address
     }
 
+    fn lose_live_keys(&self) {
+        if let Some(live_keys) = self.backend.rules.live_keys {
+            live_keys.note_losses(self.task(), &[Slice::FULL]);
+        }
+    }
+
     fn state(&self) -> &GateState {
         &self.backend.rules.state
     }
@@ -316,7 +359,7 @@ impl Gate {
     }
 
     fn keys(&self) -> Option<&ServerKeys> {
-        self.backend.rules.keys.as_ref()
+        self.backend.rules.keys.get()
     }
 
     fn engine(&self) -> Option<&KeyEngine> {
@@ -324,13 +367,13 @@ impl Gate {
     }
 
     fn hook(&self) -> Option<&Hook> {
-        Some(&self.keys()?.handlers.hook)
+        Some(&self.backend.rules.handlers.as_ref()?.hook)
     }
 }
 
-fn engine_config(setup: &GateSetup) -> EngineConfig {
-    let GateSetup { config, job, access, group, store, .. } = setup;
-    let carry = config.state.carries().then(|| CarryConfig {
+fn engine_config(setup: &GateSetup, SettledState { policy, store }: &SettledState) -> EngineConfig {
+    let GateSetup { config, job, access, group, .. } = setup;
+    let carry = policy.carries().then(|| CarryConfig {
         job: job.clone(),
         connector: peer_connector(access, config.tls_name.clone()),
         has_tls: config.tls.is_some(),

@@ -14,7 +14,7 @@ use mandoline_upstream::session_cookie::SessionCookie;
 use crate::gate::config::{GateConfig, LimitOptions, check_finish_within, check_key};
 use crate::gate::tls::TlsMode;
 use crate::hook_target::HookTarget;
-use crate::state_policy::{Spelling, StateOptions};
+use crate::state_policy::{Spelling, StateOptions, StateSetting};
 
 /// The gate.
 #[derive(Debug, Args)]
@@ -33,9 +33,8 @@ pub(crate) struct GateArgs {
     /// A request gets 400 if it has no key, or if the server could read its path as a different
     /// one. That is a path with a `.` or `..` segment, a backslash, or two slashes at its start.
     ///
-    /// In an affinity job, the next owner of a key does not wait for the old one. The requests in
-    /// flight finish after the move, and then the hook gets ten attempts to save the key. In such a
-    /// job, the header `mandoline-since` may also change although the key has not moved.
+    /// The job must be exclusive, unless you give `--state rebuild`. Without --hook, the state of a
+    /// key cannot move, so balancing leaves each key at its server until the key is idle.
     #[arg(
         long,
         env = "MANDOLINE_GATE",
@@ -70,7 +69,11 @@ pub(crate) struct GateArgs {
         conflicts_with = "key"
     )]
     session_cookie: Option<SessionCookie>,
-    /// The hook: a path on your server to which the gate POSTs the keys to save and evict
+    /// The hook: a path on your server at which the gate fetches, installs and evicts keys
+    ///
+    /// At its start, the gate sends the hook a GET for a made-up key. After a 204, it saves all
+    /// state in a store, as with --store. After a 405 or 501, it only POSTs the keys to save and
+    /// evict, as with `--state own`. Any other response stops the gate.
     ///
     /// A gRPC server can serve the hook at a separate address, such as
     /// http://127.0.0.1:9100/unload. Otherwise the hook shares the server's port, and the gate
@@ -89,7 +92,16 @@ pub(crate) struct GateArgs {
     /// requests for that key again.
     #[arg(long, env = "MANDOLINE_GATE_HOOK", value_name = "/PATH")]
     hook: Option<HookTarget>,
-    /// Copy each key's state to the next server when the key moves; a crash still loses the state
+    /// Say that the gate need not look after the server's state, so that keys move freely
+    ///
+    /// The hook, if there is one, then gets only POSTs. Only `rebuild` allows an affinity job.
+    /// There the next owner of a key does not wait for the old one. The requests in flight finish
+    /// after the move, and then the hook gets ten attempts to evict the key. In such a job, the
+    /// header `mandoline-since` may also change although the key has not moved.
+    #[arg(long, env = "MANDOLINE_GATE_STATE", value_enum, value_name = "HOW")]
+    state: Option<StateSetting>,
+    /// Keep state only in memory, and copy it to the next server when its key moves; a crash loses
+    /// the state
     ///
     /// The gate reads the state by GET HOOK?key=KEY, to which the server responds with the
     /// serialised state, or with 204 if it has none. The next gate writes it by PUT HOOK?key=KEY,
@@ -118,9 +130,9 @@ pub(crate) struct GateArgs {
     /// Save each key's state in a database before the server's responses and messages leave the
     /// gate, so that a crash loses no acknowledged write
     ///
-    /// Put the database's URL into the environment variable MANDOLINE_STORE, which the server does
-    /// not inherit. Run `mandoline store bind JOB` once before you start the gates. This option
-    /// includes --carry.
+    /// This is the default for a hook with the handlers that --carry describes, and the option only
+    /// insists on them. Put the database's URL into the environment variable MANDOLINE_STORE, which
+    /// the server does not inherit.
     ///
     /// The server has to respond to the hook's GET while it handles other requests.
     #[arg(long, env = "MANDOLINE_GATE_STORE")]
@@ -152,7 +164,7 @@ pub(crate) struct GateArgs {
     #[arg(long, env = "MANDOLINE_GATE_FINISH_GETS")]
     finish_gets: bool,
     /// Ask the hook to evict a key that has had no request or open socket for this long. Without a
-    /// hook, a session may move after this time [default: 5m; 30m for live sessions; never with
+    /// hook, the key may move after this time [default: 5m; 30m for live sessions; never with
     /// --carry and no store]
     #[arg(long, env = "MANDOLINE_GATE_IDLE_AFTER", value_name = "DURATION")]
     idle_after: Option<HumanDuration>,
@@ -189,7 +201,8 @@ impl GateArgs {
 
         let Self { hook, carry, pause_sockets, store, finish_within, idle_after, max_keys, .. } =
             self;
-        let state = StateOptions { hook, carry, pause_sockets, store }.or(file.state);
+        let state =
+            StateOptions { hook, carry, pause_sockets, store, state: self.state }.or(file.state);
         let state = state.into_policy(cookie.is_some(), Spelling::Flags)?;
         check_key(&key, state.hook().is_some())?;
         check_finish_within("--finish-within", finish_within)?;
@@ -214,6 +227,8 @@ impl GateArgs {
             "--key and --hook"
         } else if self.carry || self.store || self.pause_sockets == Some(true) {
             "--carry, --store and --pause-sockets"
+        } else if self.state.is_some() {
+            "--state and --key"
         } else if self.gate_tls.is_some() || !self.subscriptions.is_empty() {
             "--gate-tls and --subscriptions"
         } else {

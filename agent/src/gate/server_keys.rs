@@ -9,6 +9,7 @@ use tokio::sync::Mutex;
 
 use crate::gate::handlers::Handlers;
 use crate::gate::marks::{Mark, Presence};
+use crate::state_policy::Sockets;
 
 /// New keys are spread over this many locks. So a PUT that hangs delays few other keys, and a key
 /// needs no lock of its own.
@@ -18,6 +19,7 @@ const BEGIN_LOCKS: usize = 256;
 pub(super) struct ServerKeys {
     pub(super) engine: KeyEngine,
     pub(super) handlers: Arc<Handlers>,
+    pub(super) sockets: Sockets,
     begin_locks: Box<[Arc<Mutex<()>>]>,
 }
 
@@ -28,8 +30,9 @@ pub(super) struct MarkedCopy {
 }
 
 impl ServerKeys {
-    pub(super) fn new(engine: KeyEngine, handlers: Arc<Handlers>) -> Self {
-        Self { engine, handlers, begin_locks: (0..BEGIN_LOCKS).map(|_| Arc::default()).collect() }
+    pub(super) fn new(engine: KeyEngine, handlers: Arc<Handlers>, sockets: Sockets) -> Self {
+        let begin_locks = (0..BEGIN_LOCKS).map(|_| Arc::default()).collect();
+        Self { engine, handlers, sockets, begin_locks }
     }
 
     /// Returns the copy of a key, if the server is known to have it.

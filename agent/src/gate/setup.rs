@@ -4,20 +4,24 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
 use http::uri::Authority;
-use mandoline::key_engine::{KeyCounts, PeerGroup, Store};
+use mandoline::key_engine::{KeyCounts, PeerGroup, Store, open_job_store};
+use mandoline_cli_support::assigner_client::AssignerClient;
 use mandoline_control_port::access_config::AccessConfig;
 use mandoline_core::name::JobName;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use mandoline_distributor::clock::TokioClock;
 use mandoline_proto::task_secret::TaskSecret;
+use mandoline_store::{Error, url_from_env};
 use mandoline_upstream::health_check::HealthCheckSchedule;
+use tokio::sync::OnceCell;
 
 use crate::gate::backends::Backends;
 use crate::gate::config::GateConfig;
 use crate::gate::exposure::check_address;
 use crate::gate::listen::GatePort;
 use crate::gate::tls::GateTls;
+use crate::state_policy::StatePolicy;
 
 /// The parts of a gate that outlast a reload.
 pub(crate) struct GateSetup {
@@ -31,11 +35,18 @@ pub(crate) struct GateSetup {
     pub(super) access: AccessConfig,
     pub(super) port: Arc<GatePort>,
     pub(super) group: PeerGroup,
-    pub(super) store: Option<Arc<dyn Store>>,
+    /// Set before the first server registers. A reload does not change it.
+    settled: OnceCell<SettledState>,
     /// Proves to the leader that the sessions of all servers are of one process.
     pub(super) secret: TaskSecret,
     pub(crate) counts: Arc<KeyCounts>,
     pub(crate) clock: TokioClock,
+}
+
+/// What the gate does with state, once it has seen its first server.
+pub(super) struct SettledState {
+    pub(super) policy: StatePolicy,
+    pub(super) store: Option<Arc<dyn Store>>,
 }
 
 impl GateSetup {
@@ -54,10 +65,13 @@ impl GateSetup {
         let tls = config.tls.map(|mode| GateTls::new(mode, name, &access)).transpose()?;
         let backends = Arc::new(Backends::new(address.clone()));
         let group = PeerGroup::default();
-        let peers = config.state.carries().then(|| group.routes());
+        let may_carry = config.state.carries() || matches!(config.state, StatePolicy::ByHook(_));
+        let peers = may_carry.then(|| group.routes());
         let port = Arc::new(GatePort::new(backends, peers, tls));
         let secret = TaskSecret::random();
-        let store = if config.state.has_store() { Some(open_store(&address).await?) } else { None };
+        if config.state.has_store() {
+            store_url()?;
+        }
         Ok(Self {
             config,
             job,
@@ -67,11 +81,56 @@ impl GateSetup {
             access,
             port,
             group,
-            store,
+            settled: OnceCell::new(),
             secret,
             counts: Arc::default(),
             clock: TokioClock::start(),
         })
+    }
+
+    /// Returns the policy that the first server has settled, and before that the configured one.
+    pub(crate) fn policy(&self) -> &StatePolicy {
+        self.settled.get().map_or(&self.config.state, |settled| &settled.policy)
+    }
+
+    pub(super) fn settled(&self) -> Option<&SettledState> {
+        self.settled.get()
+    }
+
+    /// Settles the policy for the gate's life, and opens its store. Fails if a later server needs
+    /// another policy than the first, because no state could pass between them.
+    pub(super) async fn settle(
+        &self,
+        policy: StatePolicy,
+        assigners: &AssignerClient,
+    ) -> Result<(), UserError> {
+        let has_store = policy.has_store();
+        let first = async || {
+            let store = if has_store { Some(self.open_store(assigners).await?) } else { None };
+            Ok::<_, UserError>(SettledState { policy, store })
+        };
+        let settled = self.settled.get_or_try_init(first).await?;
+        if settled.policy.has_store() == has_store {
+            return Ok(());
+        }
+        let change = if has_store { "gained" } else { "lost" };
+        Err(UserError::new(format!("the server's hook has {change} the handlers GET and PUT"))
+            .because("the gate chose how to keep state when its first server started")
+            .try_this("restart the gates instead. If the server saves its own state, give them --state own"))
+    }
+
+    async fn open_store(&self, assigners: &AssignerClient) -> Result<Arc<dyn Store>, UserError> {
+        let failure = || UserError::new("the gate cannot use its store");
+        let AssignerClient { addresses, connector, .. } = assigners;
+        let store = open_job_store(&store_url()?, &self.job, addresses, connector).await;
+        let store = store.map_err(|error| failure().because(error))?;
+        let address = self.address.as_str().parse();
+        if store.is_local() && !address.is_ok_and(|it: SocketAddr| it.ip().is_loopback()) {
+            return Err(failure()
+                .because("tasks on other hosts cannot share an SQLite file")
+                .try_this("use PostgreSQL, or give --gate an address on loopback"));
+        }
+        Ok(Arc::new(store))
     }
 
     /// Serves callers, until the port fails.
@@ -84,15 +143,13 @@ impl GateSetup {
     }
 }
 
-/// Opens the store of a gate that callers reach at this address.
-async fn open_store(address: &Address) -> Result<Arc<dyn Store>, UserError> {
-    let failure = || UserError::new("the gate cannot use its store");
-    let store = mandoline_store::from_env().await.map_err(|error| failure().because(error))?;
-    let is_loopback = address.as_str().parse().is_ok_and(|it: SocketAddr| it.ip().is_loopback());
-    if store.is_local() && !is_loopback {
-        return Err(failure()
-            .because("tasks on other hosts cannot share an SQLite file")
-            .try_this("use PostgreSQL, or give --gate an address on loopback"));
+fn store_url() -> Result<String, UserError> {
+    let failure = UserError::new("the gate needs a store for its server's state");
+    match url_from_env() {
+        Ok(url) => Ok(url),
+        Err(Error::NoUrl) => Err(failure
+            .because("MANDOLINE_STORE is not set, so a crash or a stop would lose that state")
+            .try_this("set it to a URL such as postgres://USER:PASSWORD@HOST/DATABASE. To keep the state only in memory, give the gate --carry, or write `carry: true` in its service file")),
+        Err(error) => Err(failure.because(error)),
     }
-    Ok(Arc::new(store))
 }

@@ -129,13 +129,37 @@ fn a_service_that_collides_with_another_is_refused_and_changes_nothing() {
 }
 
 #[test]
+fn a_service_that_may_need_a_store_gets_the_url_unless_it_asks_for_memory() {
+    let url = "postgres://ann@db/state";
+    for (fields, url, expected) in [
+        ("hook: /h", url, Some(url)),
+        ("linked: true", url, Some(url)),
+        ("linked: true, carry: true", url, Some("memory")),
+        ("hook: /h, state: own", url, None),
+        ("hook: /h", "", None),
+    ] {
+        let laptop = Laptop::new();
+        laptop.start_over(
+            &format!("{{job: rooms, key: path:0, command: run, {fields}}}"),
+            url,
+            HOSTS,
+        );
+        let mut search = std::process::Command::new("grep");
+        search.args(["-rh", "^MANDOLINE_STORE="]).arg(laptop.path("cluster/192.0.2.1"));
+        let found = text(&search.output().unwrap().stdout).replace('\'', "");
+        assert_eq!(found.trim().strip_prefix("MANDOLINE_STORE="), expected, "{fields}");
+    }
+}
+
+#[test]
 fn a_change_that_loses_state_or_fails_requests_needs_force() {
     let service = |more: &str| format!("{{job: rooms, key: path:0, command: run, {more}}}");
     let plain = service("");
     let stored = service("hook: /h, store: true");
     let carried = service("hook: /h, carry: true, idle_after: 1h");
     let sessions = CHAT.replace("chat", "rooms");
-    let affinity = plain.replace("rooms", "{name: rooms, consistency: affinity}");
+    let affinity =
+        service("state: rebuild").replace("rooms", "{name: rooms, consistency: affinity}");
     let disks = plain.replace("rooms", "{name: rooms, local_disks: 3}");
     let faster = |text: &str| text.replace("run", "run --fast");
     let url = "postgres://ann@db/state";
@@ -146,7 +170,7 @@ fn a_change_that_loses_state_or_fails_requests_needs_force() {
         (HOSTS, &plain, service(&format!("each_host: {{{CERTIFICATE}}}")), url, "443 by HTTPS"),
         (HOSTS, &plain, affinity, url, "the consistency of a job cannot change"),
         (HOSTS, &disks, plain.clone(), url, "job remove-local-disks rooms"),
-        (HOSTS, &carried, service("hook: /h"), url, "`carry` changes"),
+        (HOSTS, &carried, service("hook: /h, state: own"), url, "`carry` changes"),
         (HOSTS, &stored, carried.clone(), url, "the store is turned off"),
         (HOSTS, &stored, stored.clone(), "postgres://ann@db/other", "database changes"),
         (HOSTS, &sessions, sessions.replace("php", "php8"), url, "waits for live sessions"),

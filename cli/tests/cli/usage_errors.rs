@@ -183,11 +183,11 @@ fn a_linked_service_goes_with_no_gate() {
     for (line, fields, expected) in [
         ("dev -- x", "", "give --linked"),
         ("dev --linked", "", "COMMAND"),
-        ("dev --linked --carry -- x", "", "--carry needs a gate"),
+        ("dev --linked --state own -- x", "", "--state needs a gate"),
         ("dev --linked --new-key -- x", "", "need --key"),
         ("dev --service a.yaml --hook /h", "linked: true", "--hook needs a gate"),
         ("dev --service a.yaml --linked", "health: /h", "a.yaml: health needs a gate"),
-        ("dev --service a.yaml", "linked: true, carry: true", "a.yaml: carry needs a gate"),
+        ("dev --service a.yaml", "linked: true, state: own", "a.yaml: state needs a gate"),
         ("agent --service a.yaml --gate 127.0.0.1:0", "linked: true", "cannot run a linked"),
     ] {
         write_file(dir.path(), "a.yaml", &format!("{{job: a, key: host, command: x, {fields}}}"));

@@ -28,6 +28,8 @@ pub struct StickyLimits {
     pub idle_after: Duration,
     /// The most sticky keys. Clients can invent any number of keys.
     pub max_keys: usize,
+    /// Whether a drain, a reload or a stop waits for the keys too. Other moves always do.
+    pub delays_leaving: bool,
 }
 
 /// The keys that stay with their owner while they are in use.
@@ -128,11 +130,12 @@ impl StickyKeys {
         }
     }
 
-    /// Decides whether moves still wait. A drain or a reload waits for `within` in all, however
-    /// often its hand-offs start over, and a stop waits until its `deadline`.
+    /// Decides whether moves still wait. If a drain or a reload waits, then for `within` in all,
+    /// however often its hand-offs start over, and a stop until its `deadline`.
     pub(super) fn update_hold(&mut self, now: Time, within: Duration, deadline: Option<Time>) {
         let mut ends = self.leaving_since.map(|since| since + within).into_iter().chain(deadline);
-        self.is_holding = !self.is_unhealthy && ends.all(|end| now < end);
+        self.is_holding =
+            !self.is_unhealthy && ends.all(|end| self.limits.delays_leaving && now < end);
     }
 
     /// Returns the keys of these ranges that moves wait for.

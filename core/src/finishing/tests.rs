@@ -44,7 +44,11 @@ impl Owner {
     /// Makes an owner that may take a minute. Its sticky keys are idle after 20 s.
     fn new(state_path: StatePath) -> Self {
         let mut finisher = Finisher::new(Duration::from_secs(60), state_path);
-        let limits = StickyLimits { idle_after: Duration::from_secs(20), max_keys: 30 };
+        let limits = StickyLimits {
+            idle_after: Duration::from_secs(20),
+            max_keys: 30,
+            delays_leaving: true,
+        };
         finisher.sticky = StickyKeys::new(limits);
         let mut assignment = Assignment::exclusive("kv".parse().unwrap(), BEGAN);
         assignment.tasks.extend([session(0, TaskPhase::Serving)]);

@@ -5,7 +5,6 @@
 
 use std::net::IpAddr;
 
-use mandoline_agent::service::Service;
 use mandoline_agent::state_policy::StatePolicy;
 use mandoline_core::user_error::UserError;
 use mandoline_proxy::config::pattern::RoutePathPattern;
@@ -143,7 +142,7 @@ fn harmful_changes(before: &ClusterPlan<'_>, after: &ClusterPlan<'_>) -> Vec<Str
                 "each install restarts the servers of {job}, which waits for live sessions for only five minutes. To wait longer, first run `sudo mandoline task drain TASK --wait` for the tasks of that host"
             ));
         } else if restarts
-            && old.service.kind.has_only_copy()
+            && old.service.kind.has_only_copy(old.store_url.is_some())
             && before.hosts == 1
             && old.layout.servers == 1
         {
@@ -213,17 +212,19 @@ fn breaking_change(
     old: &HostedService,
     new: &HostedService,
 ) -> Option<(&'static str, &'static str)> {
-    let carries = |service: &Service| service.kind.policy().map(StatePolicy::carries);
+    let carries = |hosted: &HostedService| {
+        hosted.service.kind.policy().map(|policy| policy.carries() || hosted.store_url.is_some())
+    };
     let urls = old.store_url.as_deref().zip(new.store_url.as_deref());
     Some(if old.service.key() != new.service.key() {
         ("the key changes", "hosts with different keys refuse each other's requests")
     } else if old.service.kind.is_linked() != new.service.kind.is_linked() {
         ("`linked` changes", "state cannot move between gates and linked programs")
-    } else if old.service.kind.has_store() && !new.service.kind.has_store() {
+    } else if old.store_url.is_some() && new.store_url.is_none() {
         ("the store is turned off", "the new tasks do not load what it has saved")
     } else if urls.is_some_and(|(old, new)| !is_same_database(old, new)) {
         ("the store's database changes", "no key moves between tasks with different databases")
-    } else if carries(&old.service) != carries(&new.service) {
+    } else if carries(old) != carries(new) {
         ("`carry` changes", "state moves only between gates that both have that setting")
     } else {
         return None;

@@ -2,7 +2,9 @@
 
 use std::net::{IpAddr, SocketAddr};
 
+use mandoline_agent::state_policy::{ServerKind, StoreUse};
 use mandoline_cli_support::job_text;
+use mandoline_core::store::{MEMORY_ONLY, URL_VARIABLE};
 use mandoline_distributor::node_address::CLIENT_PORT;
 
 use crate::layout::{CA_FILE, REVOKED_FILE, drop_in};
@@ -60,12 +62,16 @@ fn options(roster: &Roster, hosted: &HostedService, host: IpAddr, task: &TaskUni
         ),
     };
 
+    let is_in_memory = matches!(hosted.service.kind, ServerKind::Linked { store: StoreUse::No });
+    let store =
+        if is_in_memory { format!("{URL_VARIABLE}={MEMORY_ONLY}\n") } else { String::new() };
+
     let assigner = |host| SocketAddr::new(host, CLIENT_PORT).to_string();
     let assigners = roster.assigners().into_iter().map(assigner).collect::<Vec<_>>().join(",");
     let credentials = layout.credentials_file();
     format!(
         "\
-{own}MANDOLINE_ASSIGNERS={assigners}
+{own}{store}MANDOLINE_ASSIGNERS={assigners}
 MANDOLINE_TLS_CA={CA_FILE}
 MANDOLINE_TLS_CERT={credentials}
 MANDOLINE_TLS_KEY={credentials}

@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use clap::Args;
 use mandoline_access::certificate::now;
 use mandoline_agent::service::Service;
+use mandoline_agent::state_policy::StoreUse;
 use mandoline_cli_support::output::print_text;
 use mandoline_cli_support::text_table::TextTable;
 use mandoline_config_values::yaml_file;
@@ -31,8 +32,8 @@ use crate::store_url;
 /// This command only writes files, and connects to no host. Copy each bundle to its host, and run
 /// `mandoline install` there.
 ///
-/// A service with `store: true` needs the URL of its database in the environment variable
-/// MANDOLINE_STORE.
+/// A service with a `Keyed<T>` or with the handlers of a hook needs the URL of its database in the
+/// environment variable MANDOLINE_STORE, unless its file has `carry: true`.
 ///
 /// The folder of --dir keeps the key of the certificate authority (CA), the hosts and the services,
 /// so a later run only has to name what changes:
@@ -139,8 +140,9 @@ impl SetupArgs {
         }
         let read = |record| {
             let hosted = HostedService::new(record)?;
-            let store_url =
-                self.known_store_url(&hosted)?.filter(|_| hosted.service.kind.has_store());
+            let store_url = self
+                .known_store_url(&hosted)?
+                .filter(|_| hosted.service.kind.store_use() != StoreUse::No);
             Ok(HostedService { store_url, ..hosted })
         };
         records.into_iter().map(read).collect()
@@ -171,23 +173,38 @@ impl SetupArgs {
         let mut services = Vec::new();
         for record in services::change(known, job, &self.service, text, &self.remove_service)? {
             let mut hosted = HostedService::new(record)?;
-            if hosted.service.kind.has_store() {
-                let url = self.known_store_url(&hosted)?;
-                let url = if hosted.job() == job { Some(store_url::choose(url)?) } else { url };
-                hosted.store_url = Some(url.ok_or_else(|| {
-                    UserError::new(format!("{} is missing", hosted.store_file(&self.dir).display()))
-                        .try_this(format!(
-                            "restore it, or run this with the file of {} first",
-                            hosted.job()
-                        ))
-                })?);
-            }
+            hosted.store_url = self.store_url(&hosted, hosted.job() == job)?;
             if let Some(old) = known.iter().find(|old| old.job() == hosted.job()) {
                 check_is_same_service(old, &hosted)?;
             }
             services.push(hosted);
         }
         Ok(services)
+    }
+
+    /// Returns the URL for a service's tasks. If only a running server shows whether it needs one,
+    /// the task refuses to start without it.
+    fn store_url(
+        &self,
+        hosted: &HostedService,
+        is_given: bool,
+    ) -> Result<Option<String>, UserError> {
+        let store_use = hosted.service.kind.store_use();
+        if store_use == StoreUse::No {
+            return Ok(None);
+        }
+        let known = self.known_store_url(hosted)?;
+        let url = if is_given { store_url::choose(known)? } else { known };
+        match (&url, store_use) {
+            (None, StoreUse::Yes) if is_given => Err(store_url::missing()),
+            (None, StoreUse::Yes) => {
+                let file = hosted.store_file(&self.dir);
+                let advice =
+                    format!("restore it, or run this with the file of {} first", hosted.job());
+                Err(UserError::new(format!("{} is missing", file.display())).try_this(advice))
+            }
+            _ => Ok(url),
+        }
     }
 
     fn known_store_url(&self, service: &HostedService) -> Result<Option<String>, UserError> {

@@ -6,15 +6,11 @@ use mandoline_core::user_error::UserError;
 use mandoline_store::{Error, URL_VARIABLE, url_from_env};
 
 /// Returns the URL for the bundles. A later run needs no variable, because it has the `known` one.
-pub(crate) fn choose(known: Option<String>) -> Result<String, UserError> {
-    let failure = || UserError::new("the service has `store: true`, and needs a database");
+pub(crate) fn choose(known: Option<String>) -> Result<Option<String>, UserError> {
+    let failure = || UserError::new("the service cannot use this database");
     let url = match (url_from_env(), known) {
         (Ok(url), _) | (Err(Error::NoUrl), Some(url)) => url,
-        (Err(Error::NoUrl), None) => {
-            return Err(failure().try_this(format!(
-                "put its URL into the variable {URL_VARIABLE}, such as postgres://USER:PASSWORD@HOST/DATABASE"
-            )));
-        }
+        (Err(Error::NoUrl), None) => return Ok(None),
         (Err(error), _) => return Err(failure().because(error)),
     };
     if !url.starts_with("postgres://") && !url.starts_with("postgresql://") {
@@ -27,7 +23,14 @@ pub(crate) fn choose(known: Option<String>) -> Result<String, UserError> {
         return Err(UserError::new(format!("{URL_VARIABLE} has a quote or a control character"))
             .try_this("percent-encode it, such as %27 for a quote"));
     }
-    Ok(url)
+    Ok(Some(url))
+}
+
+/// Returns the error for a service that needs a URL, and has none.
+pub(crate) fn missing() -> UserError {
+    UserError::new("the service has `store: true`, and needs a database").try_this(format!(
+        "put its URL into the variable {URL_VARIABLE}, such as postgres://USER:PASSWORD@HOST/DATABASE"
+    ))
 }
 
 /// Returns the text of an environment file with a URL.

@@ -10,7 +10,7 @@ use std::time::Duration;
 use mandoline_core::finishing::{StickyLimits, StoreOutcome};
 use mandoline_core::report::Size;
 use mandoline_core::slice::Slice;
-use mandoline_core::sticky::STICKY;
+use mandoline_core::sticky::{STICKY, STICKY_UNTIL_DRAIN};
 use mandoline_core::task::PullKey;
 use mandoline_core::work_report::StayingKey;
 use mandoline_distributor::connect::Connector;
@@ -298,7 +298,8 @@ impl Builder {
     #[doc(hidden)]
     pub fn sticky_keys(mut self, limits: StickyLimits) -> Self {
         self.sticky = limits;
-        self.label(STICKY.0, STICKY.1)
+        let (name, value) = if limits.delays_leaving { STICKY } else { STICKY_UNTIL_DRAIN };
+        self.label(name, value)
     }
 
     /// Serves these gRPC services too, at the port of [`Builder::watch_address`].

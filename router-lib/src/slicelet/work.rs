@@ -82,7 +82,8 @@ impl Slicelet {
     }
 
     /// Reports the limit of a task whose state moves key by key, and the time that a stop needs.
-    pub(crate) fn report_capacity(&self, max_keys: usize, stop_time: Duration) {
+    #[doc(hidden)]
+    pub fn report_capacity(&self, max_keys: usize, stop_time: Duration) {
         let grace = self.work_grace();
         let mut ledger = lock(&self.owned.ledger);
         let report = ledger.carry.get_or_insert_default();

@@ -9,9 +9,7 @@
 //! serving. Each transfer needs at most [`AHEAD_MAX_BYTES`] of memory on either side, however large
 //! the state is.
 //!
-//! In an exclusive job, also set [`finish_within`](crate::slicelet::Builder::finish_within), so
-//! that a failed bulk pass cancels the move, and
-//! [`keep_memory`](crate::slicelet::Builder::keep_memory). The last pass has to end within the
+//! In an exclusive job, a failed bulk pass cancels the move. The last pass has to end within the
 //! lease. If a slice loses its state nevertheless, the task raises the alarm `work_lost`.
 //!
 //! In an affinity job the old task stops serving when the slice belongs to the new one. If it does

@@ -134,7 +134,8 @@ fn a_slice_of_many_bytes_moves_in_batches_and_a_key_above_the_limit_stays<S: Car
     let is_near = |key: &String| SliceKey::of(key.as_bytes()).0 >> 56 == 0;
     let neighbours = (0..).map(|n| format!("k{n}")).filter(is_near).take(24);
     let mut moving: Vec<_> = neighbours.map(|key| (key, "x".repeat(1 << 20))).collect();
-    moving.push(("empty".to_owned(), String::new()));
+    // Behind a gate, state has at least one byte.
+    moving.extend(a.server.behind_gate().is_none().then(|| ("empty".to_owned(), String::new())));
     for (key, text) in &moving {
         add(a.address, key, text);
     }

@@ -27,6 +27,7 @@ use tokio::runtime::Runtime;
 
 use crate::gate::EXCLUSIVE;
 use crate::gate::scene::Scene;
+use crate::gate::server::HOOK;
 
 const PROXY: &str = "the proxy";
 const GATE: &str = "a gate";
@@ -194,6 +195,9 @@ pub(super) async fn mirror(listener: TcpListener) {
 async fn describe(request: Request<Incoming>) -> Result<Response<Full<Bytes>>, hyper::Error> {
     let (mut head, body) = request.into_parts();
     let body = body.collect().await?;
+    if head.uri.path() == HOOK && !head.headers.contains_key("mandoline-hook") {
+        return Ok(Response::builder().status(403).body(Full::default()).unwrap());
+    }
     head.headers.extend(body.trailers().cloned().unwrap_or_default());
     let body = body.to_bytes();
     let fields =

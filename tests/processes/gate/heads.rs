@@ -37,7 +37,7 @@ impl Gate {
         let [address, server] = free_addresses();
         let line = format!(
             "--gate {address} --for {scheme}://{server} --key first(header:x-room,path:0) \
-             --hook {HOOK} --health tcp --every 100ms --within 60s -- sleep 600"
+             --hook {HOOK} --state own --health tcp --every 100ms --within 60s -- sleep 600"
         );
         let mut agent = scene.process("agent", &line.split(' ').collect::<Vec<_>>());
         agent.event("Health check failed", &[]);

@@ -64,7 +64,7 @@ fn entry_point() {
 async fn serve(control: &str) -> Result<(), Box<dyn std::error::Error>> {
     let control = TcpListener::bind(control).await?;
     // Like a server behind a gate, this one takes writes that cannot be exported.
-    let mut builder = Keyed::<Text>::from_env("rooms")?.unchecked_updates();
+    let mut builder = Keyed::<Text>::from_env("rooms")?.memory_only().unchecked_updates();
     if let Ok(seconds) = std::env::var(GRACE_SECONDS) {
         let grace = Duration::from_secs(seconds.parse()?);
         builder = builder.slicelet(|slicelet| slicelet.grace(grace));

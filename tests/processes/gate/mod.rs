@@ -17,6 +17,8 @@ mod contract;
 mod key_limit;
 mod paused_sockets;
 mod store;
+mod defaults;
+mod ended_proxies;
 #[cfg(target_os = "linux")]
 mod losses;
 #[cfg(target_os = "linux")]
@@ -195,7 +197,7 @@ fn the_hook_hears_of_idle_keys_and_of_the_oldest_at_the_limit() {
 #[test]
 fn in_an_affinity_job_a_move_cuts_no_answer_and_the_hook_comes_after_it() {
     let scene = Scene::start("");
-    let (a, b) = scene.two_gates();
+    let (a, b) = scene.two_different_gates(&["--state=rebuild"], &["--state=rebuild"]);
     let mut caller = Caller::send(a.address, "/ann/slow", CLOSE);
     let mut socket = Caller::socket(a.address, "ann");
     a.server.until_seen("slow ann");

@@ -4,7 +4,7 @@ use std::net::{SocketAddr, TcpListener};
 
 use mandoline_tests::command::{assert_fails, command_of};
 use mandoline_tests::http::ask;
-use mandoline_tests::paths::{program, write_file};
+use mandoline_tests::paths::{path_in, program, write_file};
 use mandoline_tests::ports::{free_address, free_addresses};
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
@@ -14,7 +14,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::browser::{Browser, BrowserKind};
 use crate::gate::carry::add;
-use crate::gate::scene::{Caller, Scene};
+use crate::gate::scene::{Caller, Scene, or_own_state};
 use crate::gate::server::{CarryMode, HEALTH, HOOK, HookMode, Server};
 use crate::gate::{CARRY, CLOSE, EXCLUSIVE, SHORT_LEASE, header};
 
@@ -42,6 +42,10 @@ impl Gate {
     }
 
     fn without_checks(scene: &Scene, more: &[&str]) -> (Self, Server) {
+        Self::with_options(scene, &[or_own_state(more), more].concat())
+    }
+
+    fn with_options(scene: &Scene, more: &[&str]) -> (Self, Server) {
         let dir = tempfile::tempdir().unwrap();
         let script = write_file(dir.path(), "version", GOOD);
         let address = free_address();
@@ -206,7 +210,7 @@ fn the_web_page_shows_both_servers_until_the_reload_ends() {
 fn keys_pass_by_the_hook_and_stay_with_their_task_in_any_job() {
     for spec in ["consistency: exclusive\nlocal_disks: 1\n", ""] {
         let scene = Scene::start(spec);
-        let (gate, old) = Gate::start(&scene, &[]);
+        let (gate, old) = Gate::start(&scene, &["--state=rebuild"]);
         let mut socket = Caller::socket(gate.address, "ann");
         let reload = gate.reload(GOOD, &[]);
         let new = Server::start(reload.address, HookMode::Works);
@@ -295,7 +299,7 @@ fn a_reload_follows_the_link_that_is_the_working_directory() {
     release("first");
     let address = free_address().to_string();
     let line = format!(
-        "agent --job rooms --assigners {} --gate {address} --key path:0 -- sh version",
+        "agent --job rooms --assigners {} --gate {address} --key path:0 --state own -- sh version",
         scene.assigner
     );
     let mut command = command_of(program(), &Vec::from_iter(line.split(' ')));
@@ -376,6 +380,25 @@ fn a_version_that_fails_as_often_as_the_old_one_passes() {
     let new = Server::start(reload.address, HookMode::Works);
     new.set_healthy(false);
     gate.count_failures_during(reload, 0, &["has passed the canary"]);
+}
+
+#[test]
+fn a_reload_never_changes_the_kind_of_the_hook() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut scene = Scene::start(EXCLUSIVE);
+    scene.store_url = Some(format!("sqlite:{}", path_in(folder.path(), "store")));
+    let (gate, _old) = Gate::with_options(&scene, &["--hook", HOOK, "--every", "100ms"]);
+
+    let reload = gate.reload(GOOD, &[]);
+    let only_post = Server::start(reload.address, HookMode::Missing);
+    only_post.set_carry(CarryMode::OnlyPost);
+    only_post.set_hook(HookMode::Works);
+    reload.ends(1, &["has lost the handlers", "nothing is lost"]);
+
+    let reload = gate.reload(GOOD, &["--no-canary"]);
+    let _new = Server::start(reload.address, HookMode::Works);
+    reload.ends(0, &[]);
+    assert_eq!(add(gate.address, "ann", "2"), "12");
 }
 
 #[test]

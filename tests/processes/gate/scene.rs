@@ -69,12 +69,23 @@ impl Scene {
     }
 
     /// Starts a gate whose command only waits. The server starts after it, as its child would.
+    /// Unless the options say otherwise, the server saves its own state.
     pub(super) fn start_gate(&self, name: &'static str, hook: HookMode, more: &[&str]) -> Task {
+        self.start_plain_gate(name, hook, &[&["--hook", HOOK], or_own_state(more), more].concat())
+    }
+
+    /// Does the same with no option for state but these.
+    pub(super) fn start_plain_gate(
+        &self,
+        name: &'static str,
+        hook: HookMode,
+        more: &[&str],
+    ) -> Task {
         let ports = free_ports(2);
         let gate = local(ports[0]).to_string();
         let server = local(ports[1]).to_string();
         let args = ["--name", name, "--gate", &gate, "--for", &server, "--key", "path:0"];
-        let checks = ["--hook", HOOK, "--every", "100ms", "--within", "60s"];
+        let checks = ["--every", "100ms", "--within", "60s"];
         let mut agent =
             self.process("agent", &[&args, &checks[..], more, &["--", "sleep", "600"]].concat());
         agent.event("Health check failed", &[]);
@@ -150,6 +161,13 @@ impl Scene {
         let printed = self.run(&format!("assignment pin rooms key:ann {}", to.name));
         assert!(!printed.contains("error"), "{printed}");
     }
+}
+
+/// Returns the option for a server that saves its own state, unless `options` have chosen another
+/// way. The server has the handlers, so its gate would otherwise want a store.
+pub(super) fn or_own_state(options: &[&str]) -> &'static [&'static str] {
+    let is_chosen = |it: &&str| ["--carry", "--store", "--state=rebuild"].contains(it);
+    if options.iter().any(is_chosen) { &[] } else { &["--state=own"] }
 }
 
 impl<S> Task<S> {

@@ -1,6 +1,6 @@
 //! A server that knows nothing of Mandoline but the hook. It records what it sees.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -60,6 +60,8 @@ pub(super) enum CarryMode {
     Missing,
     /// A GET gets 200 and no bytes for each key with memory, as after an error of a serialiser.
     ExportsNothing,
+    /// A GET gets 405, as from a hook that only takes POST.
+    OnlyPost,
     /// No response has a mark but that to a GET, as from a server for 0.1.1.
     Unmarked,
 }
@@ -264,12 +266,12 @@ async fn give(
     if let Some(mark) = shared.marks.lock().unwrap().get(&key) {
         headers.insert(MARK, mark.clone());
     }
-    let is_busy = *shared.carry.borrow() == CarryMode::Busy && memory.is_some();
-    if is_busy || *shared.hook.borrow() == HookMode::Busy {
+    if *shared.carry.borrow() == CarryMode::Busy && memory.is_some() {
         headers.insert("mandoline-busy", HeaderValue::from_static("1"));
     }
     let (status, body) = match (*shared.carry.borrow(), memory) {
         (CarryMode::Missing, _) => (StatusCode::OK, Vec::new()),
+        (CarryMode::OnlyPost, _) => (StatusCode::METHOD_NOT_ALLOWED, Vec::new()),
         (_, None) => (StatusCode::NO_CONTENT, Vec::new()),
         (CarryMode::ExportFails, Some(_)) => (StatusCode::INTERNAL_SERVER_ERROR, Vec::new()),
         (CarryMode::ExportsNothing, Some(_)) => (StatusCode::OK, Vec::new()),
@@ -357,7 +359,8 @@ async fn headers(
 
 fn gate_headers(all: &HeaderMap) -> String {
     let ours = all.iter().filter(|(name, _)| name.as_str().starts_with("mandoline"));
-    ours.map(|(name, value)| format!("{name}: {}\n", value.to_str().unwrap())).collect()
+    let lines = ours.map(|(name, value)| format!("{name}: {}\n", value.to_str().unwrap()));
+    BTreeSet::from_iter(lines).into_iter().collect()
 }
 
 /// Works until the test ends the work, even if the caller has left.

@@ -120,11 +120,13 @@ fn a_busy_key_keeps_its_sockets_and_moves_with_the_result_of_its_work() {
     let (_dir, scene, a, b) = start();
     let mut player = join_room(&a);
     a.server.set_hook(HookMode::Busy);
+    a.server.set_carry(CarryMode::Busy);
     scene.pin(&b);
     until("the move to wait", || scene.run("status").contains("1 busy key").then_some(()));
     assert!(!a.server.events().contains(&"closed ann".to_owned()));
 
     a.server.memory().get_mut("ann").unwrap().push(b'2');
+    a.server.set_carry(CarryMode::Works);
     a.server.set_hook(HookMode::Works);
     assert_eq!(player.rest(), CLOSE_FOR_CLIENT);
     b.until_served();

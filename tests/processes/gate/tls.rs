@@ -77,7 +77,7 @@ impl GuardedCluster {
 
     /// Starts a gate. Returns it with its address, and with that of its server.
     fn gate(&self, mode: &str) -> (Process, SocketAddr, SocketAddr) {
-        self.gate_with(mode, Ipv4Addr::LOCALHOST, &[])
+        self.gate_with(mode, Ipv4Addr::LOCALHOST, &["--state=rebuild"])
     }
 
     fn gate_with(

@@ -265,7 +265,8 @@ fn start_task(
         }
         Counters::Gated => {
             let mut task = mandoline(&["agent", "--job", "counters", "--name", &name]);
-            task.args(["--gate", &address, "--key", "path:1", "--hook", "/_unload", "--", "node"]);
+            task.args(["--gate", &address, "--key", "path:1", "--hook", "/_unload"]);
+            task.args(["--state", "own", "--", "node"]);
             task.arg(needed_path("MANDOLINE_COUNTER"))
                 .env("PGHOST", port_of(DATABASE, 0).ip().to_string());
             task.envs([("PGUSER", USER), ("PGDATABASE", "postgres")]);

@@ -16,6 +16,7 @@ pub(super) fn greeting(
     plane: &ControlPlane,
     server: &OwnServer,
     proxy: Option<SocketAddr>,
+    store: Option<&str>,
     took: Duration,
 ) -> String {
     let assignment = plane.newest.get();
@@ -50,10 +51,11 @@ pub(super) fn greeting(
             "kill PROCESS    # one at a time; it drains and starts again".to_owned(),
         ),
     };
+    let store_line = store.map(|name| format!("  store          {name}\n")).unwrap_or_default();
     let seconds = took.as_secs_f64();
     format!(
         "mandoline dev is ready after {seconds:.1} s: job {job} on {servers} of your servers\n\
-         {proxy_line}{servers_line}\
+         {proxy_line}{servers_line}{store_line}\
          \x20 web page       http://{assigner}/ui/\n\
          try:\n\
          \x20 a request      curl {request}\n\

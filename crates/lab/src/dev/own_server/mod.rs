@@ -3,17 +3,19 @@
 //! The gates are processes of their own, as in production, so `mandoline reload` works on them.
 //! With `--linked` there are no gates, because the server registers itself.
 
-mod store_file;
+mod store;
 pub(crate) mod options;
 mod task;
 mod readiness;
 mod shuffle;
 mod greeting;
 
+use std::future::pending;
 use std::process::ExitCode;
 
 use mandoline_agent::on_signal_or_hangup;
 use mandoline_cli_support::output::print_text;
+use mandoline_core::store::MEMORY_ONLY;
 use mandoline_core::user_error::UserError;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
@@ -24,7 +26,7 @@ use crate::dev::own_server::greeting::greeting;
 use crate::dev::own_server::options::OwnServer;
 use crate::dev::own_server::readiness::{until_keys_are_spread, until_ready};
 use crate::dev::own_server::shuffle::shuffle;
-use crate::dev::own_server::store_file::StoreFile;
+use crate::dev::own_server::store::DevStore;
 use crate::dev::own_server::task::DevTask;
 use crate::dev::proxy::DevProxy;
 use crate::dev::{DevArgs, FOREVER};
@@ -34,8 +36,8 @@ pub(super) async fn run(args: DevArgs) -> Result<ExitCode, UserError> {
     let began = Instant::now();
     let server = OwnServer::new(&args)?;
     let stop = on_signal_or_hangup()?;
-    let store = match &server.store {
-        Some(path) => Some(StoreFile::open(path).await?),
+    let mut store = match &server.store {
+        Some(path) => Some(DevStore::open(path).await?),
         None => None,
     };
     let plane = ControlPlane::start(&args, &server.spec).await?;
@@ -47,17 +49,25 @@ pub(super) async fn run(args: DevArgs) -> Result<ExitCode, UserError> {
         None => None,
     };
     let ready = CancellationToken::new();
-    let mut tasks = start_tasks(&args, &server, &plane, store.as_ref(), &ready, &stop)?;
+    let in_memory = server.kind.is_linked().then_some(MEMORY_ONLY);
+    let store_url = store.as_ref().map(|store| store.url.as_str()).or(in_memory);
+    let mut tasks = start_tasks(&args, &server, &plane, store_url, &ready, &stop)?;
 
     let serve = async {
-        until_ready(&plane, &server.launch, args.tasks).await;
+        tokio::select! {
+            () = until_ready(&plane, &server.launch, args.tasks) => {}
+            () = keep_holding(store.as_ref(), &plane) => {}
+        }
         ready.cancel();
+        store = store.take().and_then(|store| store.keep_if_used(&plane));
         until_keys_are_spread(&plane).await;
         let proxy = proxy.as_ref().map(DevProxy::address);
-        print_text(&greeting(&plane, &server, proxy, began.elapsed()));
+        let store_name = store.as_ref().map(DevStore::name);
+        print_text(&greeting(&plane, &server, proxy, store_name, began.elapsed()));
         tokio::select! {
             () = sleep(args.length.map_or(FOREVER, |length| length.0)) => {}
             () = shuffle(&plane), if args.own_server.shuffle => {}
+            () = keep_holding(store.as_ref(), &plane) => {}
         }
     };
     stop.run_until_cancelled(Box::pin(serve)).await;
@@ -75,10 +85,13 @@ pub(super) async fn run(args: DevArgs) -> Result<ExitCode, UserError> {
     if let Some(proxy) = proxy {
         proxy.stop().await;
     }
+    if let Some(store) = &store {
+        store.release(&plane).await;
+    }
     plane.stop().await;
     let (text, code) = if outcome? {
         ("stopped\n", ExitCode::SUCCESS)
-    } else if server.kind.has_only_copy() {
+    } else if server.kind.has_only_copy(store.is_some()) {
         // The last tasks have nobody to hand their state to, and may report that as a failure.
         ("stopped; the servers' state is gone\n", ExitCode::SUCCESS)
     } else {
@@ -88,17 +101,24 @@ pub(super) async fn run(args: DevArgs) -> Result<ExitCode, UserError> {
     Ok(code)
 }
 
+async fn keep_holding(store: Option<&DevStore>, plane: &ControlPlane) {
+    match store {
+        Some(store) => store.keep_holding(plane).await,
+        None => pending().await,
+    }
+}
+
 /// Starts all tasks. One that fails for good stops the whole service.
 fn start_tasks(
     args: &DevArgs,
     server: &OwnServer,
     plane: &ControlPlane,
-    store: Option<&StoreFile>,
+    store_url: Option<&str>,
     ready: &CancellationToken,
     stop: &CancellationToken,
 ) -> Result<JoinSet<Result<bool, UserError>>, UserError> {
     let prepare =
-        |number| DevTask::new(number, args.port_base, plane, server.launch.clone(), store);
+        |number| DevTask::new(number, args.port_base, plane, server.launch.clone(), store_url);
     let tasks: Vec<DevTask> = (1..=args.tasks).map(prepare).collect::<Result<_, _>>()?;
     let run = |task: DevTask| {
         let running = task.keep_running(ready.clone(), stop.clone());

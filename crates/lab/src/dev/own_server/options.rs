@@ -3,15 +3,15 @@
 use std::ffi::OsString;
 use std::path::PathBuf;
 
-use clap::{ArgGroup, Args};
+use clap::{ArgGroup, Args, ValueEnum as _};
 use mandoline_agent::check_gate_words;
 use mandoline_agent::service::{Service, refuse_gate_options};
-use mandoline_agent::state_policy::ServerKind;
+use mandoline_agent::state_policy::{ServerKind, StateSetting, StoreUse};
 use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_core::user_error::UserError;
 use mandoline_upstream::session_cookie::SessionCookie;
 
-use crate::dev::own_server::store_file::DEFAULT_FILE;
+use crate::dev::own_server::store::DEFAULT_FILE;
 use crate::dev::proxy::DevRoute;
 use crate::dev::{DevArgs, parse_key, with_short_rounds};
 
@@ -37,21 +37,23 @@ pub(crate) struct OwnServerArgs {
     /// environment. With --key, a proxy runs too
     #[arg(long, requires = "own_server")]
     linked: bool,
-    /// Save the servers' state in an SQLite file, so that it survives crashes and restarts of this
-    /// command. Behind gates, this needs --hook and includes --carry [default:
-    /// mandoline-dev.sqlite]
-    #[arg(long, value_name = "FILE", requires = "own_server")]
+    /// The SQLite file or PostgreSQL URL in which the state of a `Keyed<T>` or of a hook's handlers
+    /// is saved. With this option, a hook must have those handlers [default: mandoline-dev.sqlite]
+    #[arg(long, value_name = "FILE|URL", requires = "own_server")]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = DEFAULT_FILE)]
     store: Option<PathBuf>,
-    /// The hook: a path on your server to which the gate POSTs the keys to save and evict
+    /// The hook: a path on your server at which the gate fetches, installs and evicts keys. Without
+    /// one, balancing leaves each key at its server until the key is idle
     #[arg(long, value_name = "/PATH", requires = "own_server")]
     hook: Option<String>,
+    /// Say that the gates need not look after the servers' state, so that keys move freely
+    #[arg(long, value_enum, value_name = "HOW", requires = "own_server")]
+    state: Option<StateSetting>,
     /// A path at which a healthy server responds with 2xx [default: the server only has to accept
     /// connections]
     #[arg(long, value_name = "/PATH", requires = "own_server")]
     health: Option<String>,
-    /// Copy each key's state to the next server when the key moves, by GET and PUT at the hook's
-    /// path
+    /// Keep state only in memory, and copy it to the next server when its key moves
     #[arg(long, requires = "own_server")]
     carry: bool,
     /// With --carry, copy a key's state before closing its WebSockets and event streams [default:
@@ -112,18 +114,21 @@ impl OwnServerArgs {
         refuse_gate_options(&[
             ("--hook", self.hook.is_some()),
             ("--health", self.health.is_some()),
-            ("--carry", self.carry),
+            ("--state", self.state.is_some()),
             ("--pause-sockets", self.pause_sockets.is_some()),
         ])?;
-        if let Some((service, file)) = service.zip(self.service.as_ref()) {
-            service.check_linked().map_err(|error| error.at(file.display()))?;
-        }
+        let (carry, store) = (self.carry, self.store.is_some());
+        let kind = match service.zip(self.service.as_ref()) {
+            Some((service, file)) => {
+                service.as_linked(carry, store).map_err(|error| error.at(file.display()))?
+            }
+            None => ServerKind::linked(carry, store),
+        };
         let command = match service {
             Some(service) if self.command.is_empty() => service.command(),
             _ => self.command.clone(),
         };
-        let has_store = self.store.is_some() || service.is_some_and(|it| it.kind.has_store());
-        Ok((Launch::Linked { command }, ServerKind::Linked { has_store }))
+        Ok((Launch::Linked { command }, kind))
     }
 
     /// Returns the last arguments of each agent.
@@ -135,6 +140,8 @@ impl OwnServerArgs {
         let mut options = vec![format!("--job={}", spec.name), key];
         options.extend(self.hook.iter().map(|path| format!("--hook={path}")));
         options.extend(self.health.iter().map(|path| format!("--health={path}")));
+        let state = self.state.and_then(|state| state.to_possible_value());
+        options.extend(state.map(|state| format!("--state={}", state.get_name())));
         options.extend(self.carry.then(|| "--carry".to_owned()));
         options.extend(self.store.is_some().then(|| "--store".to_owned()));
         options.extend(self.pause_sockets.map(|pauses| format!("--pause-sockets={pauses}")));
@@ -164,7 +171,7 @@ pub(super) struct OwnServer {
     pub(super) route: Option<DevRoute>,
     pub(super) launch: Launch,
     pub(super) kind: ServerKind,
-    /// The SQLite file, if the service has a store.
+    /// The SQLite file or the PostgreSQL URL, if the servers may use a store.
     pub(super) store: Option<PathBuf>,
 }
 
@@ -192,7 +199,7 @@ impl OwnServer {
         };
         kind.check_job(spec.consistency)?;
         let store_file = || flags.store.clone().unwrap_or_else(|| DEFAULT_FILE.into());
-        let store = kind.has_store().then(store_file);
+        let store = (kind.store_use() != StoreUse::No).then(store_file);
         if route.is_none() && (flags.new_key || args.listen.is_some()) {
             return Err(UserError::new("--listen and --new-key need --key")
                 .because("they are options of the proxy, which runs only if it can find the key")

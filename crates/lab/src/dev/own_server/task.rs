@@ -22,7 +22,6 @@ use tokio_util::sync::CancellationToken;
 
 use crate::dev::control_plane::ControlPlane;
 use crate::dev::own_server::options::Launch;
-use crate::dev::own_server::store_file::StoreFile;
 use crate::free_ports::free_port;
 
 /// One of the user's servers.
@@ -43,7 +42,7 @@ impl DevTask {
         port_base: u16,
         plane: &ControlPlane,
         launch: Launch,
-        store: Option<&StoreFile>,
+        store_url: Option<&str>,
     ) -> Result<Self, UserError> {
         let name = format!("server-{number}");
         let port = port_base.checked_add(PORT_OFFSET + number).filter(|_| port_base != 0);
@@ -60,7 +59,7 @@ impl DevTask {
             address,
             assigners: assigners.join(","),
             launch,
-            store_url: store.map(|it| it.url.clone()),
+            store_url: store_url.map(str::to_owned),
         })
     }
 

@@ -1,0 +1,78 @@
+//! The keys of a server without a hook. Their state cannot move, so they stay while they are live.
+//!
+//! A key is *live* from its first request. A browser session is live only once its client returns
+//! the proxy's cookie. A crawler never does that, so it takes no room and delays no move. The
+//! library knows live keys as sticky keys (`mandoline_core::sticky`).
+
+use std::sync::{Arc, Once};
+use std::time::Duration;
+
+use http::HeaderMap;
+use mandoline::key_engine::TaskStatus;
+use mandoline::slicelet::Builder;
+use mandoline::{Slice, SliceKey, Slicelet};
+use mandoline_core::finishing::StickyLimits;
+use mandoline_core::work_report::LossCause;
+use mandoline_upstream::session_cookie::NEW_SESSION;
+use tracing::warn;
+
+use crate::gate::config::GateLimits;
+use crate::state_policy::StatePolicy;
+
+/// Keeps the live keys of a gate's server in place.
+#[derive(Clone, Copy)]
+pub(super) struct LiveKeys(StickyLimits);
+
+impl LiveKeys {
+    /// Returns `None` if keys may move freely under this policy.
+    pub(super) const fn new(policy: &StatePolicy, limits: GateLimits) -> Option<Self> {
+        let delays_leaving = match policy {
+            StatePolicy::Sessions => true,
+            StatePolicy::InPlace => false,
+            _ => return None,
+        };
+        let GateLimits { idle_after, max_keys, .. } = limits;
+        Some(Self(StickyLimits { idle_after, max_keys, delays_leaving }))
+    }
+
+    /// Lets a task keep its live keys, and report those that it loses.
+    pub(super) fn configure(self, builder: Builder, task: &Arc<TaskStatus>) -> Builder {
+        let task = Arc::clone(task);
+        builder
+            .sticky_keys(self.0)
+            // The server still has its state after an outage of the assigners.
+            .keep_memory()
+            .on_removed(move |slices| self.note_losses(&task, slices))
+    }
+
+    /// Makes the key of an admitted request live, unless the proxy has only just begun its session.
+    pub(super) fn note_request(self, slicelet: &Slicelet, key: SliceKey, headers: &HeaderMap) {
+        static FULL: Once = Once::new();
+        let is_new_session = self.are_sessions() && headers.contains_key(NEW_SESSION);
+        // A crawler must not cause an outage, so a full gate serves further keys unprotected.
+        if !is_new_session && !slicelet.add_sticky_key(key) {
+            // From here on, the leader compares the number of keys with the limit.
+            slicelet.report_capacity(self.0.max_keys, Duration::ZERO);
+            FULL.call_once(|| {
+                warn!("Server has too many live keys, so a move may reset further ones; raise --max-keys, or lower --idle-after");
+            });
+        }
+    }
+
+    /// Counts the live keys of these slices as lost.
+    pub(super) fn note_losses(self, task: &TaskStatus, slices: &[Slice]) {
+        let Some(slicelet) = task.slicelet() else { return };
+        let cause = if task.conditions().has_server_ended {
+            LossCause::ServerEnded
+        } else if self.are_sessions() {
+            LossCause::SessionsReset
+        } else {
+            LossCause::NoHook
+        };
+        task.note_lost_keys(&slicelet.take_sticky_keys(slices), cause);
+    }
+
+    const fn are_sessions(self) -> bool {
+        self.0.delays_leaving
+    }
+}
