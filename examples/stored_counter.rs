@@ -2,7 +2,7 @@
 //!
 //! After `cargo build --workspace --bins --examples`:
 //!
-//!     target/debug/mandoline dev --linked --store --key path:0 -- target/debug/examples/stored_counter
+//!     target/debug/mandoline dev --linked --key path:0 -- target/debug/examples/stored_counter
 //!     curl -X POST http://127.0.0.1:8080/ann
 
 use axum::{Router, routing::get};
@@ -24,8 +24,7 @@ async fn show(counter: Entry<u64>) -> Result<String, Error> {
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     tracing_subscriber::fmt().init();
-    let store = mandoline_store::from_env().await?;
-    let counters = Keyed::<u64>::from_env("counters")?.store(store).start()?;
+    let counters = Keyed::<u64>::from_env("counters")?.start()?;
     let listener = tokio::net::TcpListener::bind(counters.address()).await?;
     let app = Router::new().route("/{name}", get(show).post(count));
     let app = app.layer(counters.backhaul(KeyFrom::path(0)));

@@ -34,6 +34,8 @@ async function openSession(id) {
 async function unload(request, response) {
   // Only the gate can send this header.
   if (request.headers["mandoline-hook"] !== "1") return response.writeHead(403).end();
+  // This tells the gate that the server looks after its own state.
+  if (request.method !== "POST") return response.writeHead(405).end();
   const { keys, reason } = /** @type {{keys: string[], reason: string}} */ (await json(request));
   const busy = keys.filter((id) => sessions.has(id));
   if (reason === "moved" && busy.length > 0) return response.writeHead(409).end(JSON.stringify({ busy }));
@@ -49,7 +51,7 @@ async function unload(request, response) {
  * @param {ServerResponse} response
  */
 async function answer(request, response) {
-  if (request.url === "/_unload") return unload(request, response);
+  if (request.url?.split("?")[0] === "/_unload") return unload(request, response);
   if (request.url !== "/mcp") return response.end("the endpoint is /mcp\n");
   // The proxy draws this key for a request without a session, and sends the request to its owner.
   const newId = request.headers["mandoline-new-key"]?.toString();

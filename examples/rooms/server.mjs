@@ -38,10 +38,14 @@ const server = new Server({
     }
   },
   async onRequest({ request, response }) {
-    if (request.url === "/_unload" && request.headers["mandoline-hook"] !== "1") {
+    const isHook = request.url?.split("?")[0] === "/_unload";
+    if (isHook && request.headers["mandoline-hook"] !== "1") {
       // Only the gate can send this header.
       response.writeHead(403).end();
-    } else if (request.url === "/_unload") {
+    } else if (isHook && request.method !== "POST") {
+      // This tells the gate that the server saves its own state.
+      response.writeHead(405).end();
+    } else if (isHook) {
       const { keys } = /** @type {{keys: string[]}} */ (await json(request));
       await Promise.all(keys.map(unload));
       response.writeHead(204).end();

@@ -56,6 +56,8 @@ async function answer(request, response) {
   if (pathname === "/_unload") {
     // Only the gate can send this header.
     if (request.headers["mandoline-hook"] !== "1") return response.writeHead(403).end();
+    // This tells the gate that the worker looks after its own state.
+    if (request.method !== "POST") return response.writeHead(405).end();
     const { keys } = /** @type {{keys: string[]}} */ (await json(request));
     await Promise.all(keys.map((name) => items.get(name)?.stop()));
     for (const name of keys) items.delete(name);

@@ -49,7 +49,7 @@ fn the_guide_and_the_readme_show_this_program_of_at_most_25_lines() {
 
 fn start(scene: &Scene, address: SocketAddr) -> Process {
     let mut command = scene.example("backhaul", &[]);
-    command.env("MANDOLINE_LISTEN", address.to_string());
+    command.env("MANDOLINE_LISTEN", address.to_string()).env("MANDOLINE_STORE", "memory");
     let task = Process::spawn(command);
     until("a cart", || ask(address, "GET", "/carts/ann", "").filter(|it| it.status == 200));
     task

@@ -1,8 +1,9 @@
 //! `mandoline dev --linked`, with the cart service of the example `backhaul`.
 
 use std::net::SocketAddr;
+use std::path::Path;
 
-use mandoline_tests::command::{run, text};
+use mandoline_tests::command::{command_of, mandoline, run, text};
 use mandoline_tests::http::try_ask;
 use mandoline_tests::paths::write_file;
 use mandoline_tests::process::Process;
@@ -11,8 +12,11 @@ use rustix::process::{Pid, Signal, kill_process, test_kill_process};
 
 use crate::built;
 
-pub(crate) fn start(args: &[&str]) -> Process {
-    let mut dev = Process::start(&[&["dev", "--port-base", "0"], args].concat());
+/// Starts `dev` in a folder, which gets its store.
+pub(crate) fn start(folder: &Path, args: &[&str]) -> Process {
+    let mut command = mandoline(&[&["dev", "--port-base", "0"], args].concat());
+    command.current_dir(folder);
+    let mut dev = Process::spawn(command);
     dev.line("Press Ctrl-C to stop.");
     dev
 }
@@ -32,10 +36,12 @@ pub(crate) fn stop(mut dev: Process) {
 #[test]
 fn carts_of_a_service_file_outlast_a_shuffle() {
     let dir = tempfile::tempdir().unwrap();
-    let service =
-        format!("job: shop\nkey: path:1\nlinked: true\ncommand: [{:?}]", built("backhaul"));
+    let service = format!(
+        "job: shop\nkey: path:1\nlinked: true\ncarry: true\ncommand: [{:?}]",
+        built("backhaul")
+    );
     let service = write_file(dir.path(), "service.yaml", &service);
-    let mut dev = start(&["--service", &service, "--shuffle", "--tasks", "2"]);
+    let mut dev = start(dir.path(), &["--service", &service, "--shuffle", "--tasks", "2"]);
     let proxy: SocketAddr = dev.line("proxy ").trim_start_matches("http://").parse().unwrap();
     let carts = || (0..10).map(|user| format!("/carts/{user}"));
     for cart in carts() {
@@ -52,22 +58,35 @@ fn carts_of_a_service_file_outlast_a_shuffle() {
         assert!(response.body.contains(&cart), "{cart}: {response:?}");
     }
     stop(dev);
+    assert!(!dir.path().join("mandoline-dev.sqlite").exists());
 }
 
 #[test]
-fn a_crashed_task_starts_again_and_serves() {
-    let mut dev = start(&["--linked", "--tasks", "1", "--", built("backhaul").to_str().unwrap()]);
+fn a_crashed_task_starts_again_and_has_its_carts() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut dev =
+        start(dir.path(), &["--linked", "--tasks", "1", "--", built("backhaul").to_str().unwrap()]);
     let server: SocketAddr = dev.line("servers ").trim_start_matches("http://").parse().unwrap();
-    assert_eq!(try_ask(server, "GET", "/carts/ann", "").unwrap().status, 200);
+    assert_eq!(dev.line("store "), "mandoline-dev.sqlite");
+    assert_eq!(try_ask(server, "POST", "/carts/ann", "apples").unwrap().status, 200);
     let reload = run(&["reload", &server.to_string()]);
     assert!(text(&reload.stderr).contains("rolling restart"), "{reload:?}");
 
     kill_process(process_ids(&dev)[0], Signal::KILL).unwrap();
     dev.line("server-1 has ended (signal: 9");
-    until("the next process to serve", || {
+    let cart = until("the next process to serve", || {
         try_ask(server, "GET", "/carts/ann", "").ok().filter(|response| response.status == 200)
     });
+    assert_eq!(cart.body, "apples\n");
     stop(dev);
+}
+
+#[test]
+fn a_map_does_not_start_without_the_variable_of_its_store() {
+    let mut task = command_of(&built("backhaul"), &[]);
+    task.envs([("MANDOLINE_ASSIGNERS", "127.0.0.1:1"), ("MANDOLINE_LISTEN", "127.0.0.1:1")]);
+    let printed = text(&task.output().unwrap().stderr);
+    assert!(printed.contains("MANDOLINE_STORE is not set") && printed.contains("`memory`"));
 }
 
 #[test]

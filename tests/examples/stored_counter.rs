@@ -1,7 +1,8 @@
-//! The example `stored_counter`: under `mandoline dev --store`, and in a cluster by hand.
+//! The example `stored_counter`: under `mandoline dev`, and in a cluster by hand.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
+use std::path::Path;
 use std::process::Output;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -16,11 +17,10 @@ use crate::dev_linked::{self, process_ids, stop};
 use crate::{Scene, built};
 
 /// Starts `dev`, and returns the address of its proxy too.
-fn start(file: &str, more: &[&str]) -> (Process, SocketAddr) {
-    let store = format!("--store={file}");
+fn start(folder: &Path, more: &[&str]) -> (Process, SocketAddr) {
     let program = built("stored_counter");
-    let rest = ["--linked", &store, "--key", "path:0", "--", program.to_str().unwrap()];
-    let mut dev = dev_linked::start(&[more, &rest].concat());
+    let rest = ["--linked", "--key", "path:0", "--", program.to_str().unwrap()];
+    let mut dev = dev_linked::start(folder, &[more, &rest].concat());
     let proxy = dev.line("proxy ").trim_start_matches("http://").parse().unwrap();
     (dev, proxy)
 }
@@ -37,8 +37,8 @@ fn until_read(proxy: SocketAddr, key: &str) -> u64 {
 #[test]
 fn a_count_outlasts_a_crash_of_all_servers_and_a_restart_of_dev() {
     let dir = tempfile::tempdir().unwrap();
-    let file = path_in(dir.path(), "counts");
-    let (dev, proxy) = start(&file, &[]);
+    let file = path_in(dir.path(), "mandoline-dev.sqlite");
+    let (dev, proxy) = start(dir.path(), &[]);
     assert_eq!([(); 3].map(|()| ask(proxy, "POST", "ann")), [1, 2, 3].map(Some));
 
     process_ids(&dev).into_iter().for_each(|id| kill_process(id, Signal::KILL).unwrap());
@@ -50,7 +50,7 @@ fn a_count_outlasts_a_crash_of_all_servers_and_a_restart_of_dev() {
     assert_fails(&second, 2, "another `mandoline dev` is using it");
     stop(dev);
 
-    let (dev, proxy) = start(&file, &[]);
+    let (dev, proxy) = start(dir.path(), &[]);
     assert_eq!(ask(proxy, "POST", "ann"), Some(5));
     stop(dev);
 }
@@ -59,7 +59,7 @@ fn a_count_outlasts_a_crash_of_all_servers_and_a_restart_of_dev() {
 fn no_count_is_given_twice_while_keys_move_and_servers_crash() {
     const KEYS: [&str; 3] = ["a", "b", "c"];
     let dir = tempfile::tempdir().unwrap();
-    let (dev, proxy) = start(&path_in(dir.path(), "counts"), &["--shuffle"]);
+    let (dev, proxy) = start(dir.path(), &["--store=counts", "--shuffle"]);
     let is_over = AtomicBool::new(false);
     let answers = AtomicU64::new(0);
     let write = |key| {

@@ -41,13 +41,13 @@ class Service(Cluster):
     def bind(self, *options: str) -> None:
         self.mandoline("store", "bind", JOB, *options)
 
-    def gate_command(self, name: str, options: str = "--store", server: list[str] | None = None) -> list[str]:
+    def gate_command(self, name: str, options: str = "", server: list[str] | None = None) -> list[str]:
         gate, admin = self.gate_ports[name], self.admin_ports[name] = self.free_port(), self.free_port()
         line = f"agent --job {JOB} --name {name} --key path:0 --hook /_keys --admin 127.0.0.1:{admin} {options}"
         address = [] if "--gate" in options else ["--gate", f"127.0.0.1:{gate}"]
         return [*line.split(), *address, "--", *(server or lists_server(name))]
 
-    def start_gate(self, name: str, options: str = "--store", server: list[str] | None = None) -> None:
+    def start_gate(self, name: str, options: str = "", server: list[str] | None = None) -> None:
         self.commands[name] = self.gate_command(name, options, server)
         self.start(name, *self.commands[name])
         self.until_serving(name)

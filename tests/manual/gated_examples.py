@@ -25,13 +25,13 @@ def stop_with_memory(reader: Reader) -> None:
     assert "Agent ends with keys that were not stored" in reader.log.read_text(errors="replace")
     reader.run("jobs")
     # The last section has a test of its own.
-    reader.take("--store")
+    reader.take("mandoline dev")
 
 
 def start_with_store(reader: Reader) -> None:
     """Follows only the last section of a README."""
     del reader.unread[:-1]
-    reader.run(f"{reader.take('--store').text.strip()} >../dev & dev=$!")
+    reader.run(f"{reader.take('mandoline dev').text.strip()} >../dev & dev=$!")
     reader.run("until grep -qs 'is ready' ../dev; do kill -0 $dev; sleep .2; done")
 
 

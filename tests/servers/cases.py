@@ -16,7 +16,7 @@ import grpc
 from cluster import HERE, PORTS, TIMEOUT_SECONDS, Job, Process, ask, mandoline, until
 from harness import REPOSITORY
 
-HTTP = "--key path:0 --hook /_unload"
+HTTP = "--key path:0 --hook /_unload --state own"
 UVICORN = f"{HTTP} -- uvicorn asgi_app:app --port {{port}}"
 GUNICORN = f"{HTTP} --health /health --host-header shop.example -- gunicorn -b 127.0.0.1:{{port}} django_site"
 KEY = (("x-key", "ann"),)
@@ -93,7 +93,7 @@ def a_server_takes_no_input_from_a_terminal() -> None:
 def grpc_gate(job: Job, task: str, has_hook: bool) -> Process:
     port, hook = next(PORTS), next(PORTS)
     options = f"--key header:x-key --for grpc://127.0.0.1:{port} --health tcp --subscriptions test.Test/Watch"
-    options += f" --hook http://127.0.0.1:{hook}/unload" * has_hook
+    options += f" --hook http://127.0.0.1:{hook}/unload --state own" if has_hook else " --state rebuild"
     gate = job.gate(task, f"{options} -- python3 grpc_server.py {{port}} {hook}")
     gate.until_logged("Task is registered")
     return gate

@@ -2,7 +2,9 @@
 
 import subprocess
 from contextlib import closing
+from urllib.request import urlopen
 
+from harness import REPOSITORY
 from history import History, assert_store_error
 from postgres import PASSWORD
 from service import JOB, Service, lists_server
@@ -30,10 +32,10 @@ def sqlite_on_a_network(service: Service, history: History) -> None:
     subprocess.run(["ip", "address", "add", "192.0.2.1/32", "dev", "lo"], check=True)
     url = f"sqlite:{service.folder}/store.sqlite"
     assert service.run("store", "bind", JOB, url=url).returncode == 0
-    check_refused(service, "loopback", url, "--store --insecure --gate 192.0.2.1:9001")
+    check_refused(service, "loopback", url, "--insecure --gate 192.0.2.1:9001")
 
 
-def check_refused(service: Service, cause: str, url: str, options: str = "--store") -> None:
+def check_refused(service: Service, cause: str, url: str, options: str = "") -> None:
     ended = service.run(*service.gate_command("refused", options), url=url)
     assert ended.returncode == 2 and cause in ended.stderr, ended
     assert PASSWORD not in ended.stdout + ended.stderr, ended
@@ -47,6 +49,10 @@ def other_cluster(service: Service, history: History) -> None:
     # The later cluster has higher tokens, so its claim would lock the first cluster out.
     with closing(Service(service.program)) as other:
         other.open(service.database)
+        check_refused(other, "another cluster", service.database.url)
+
+        # A job that may have had a store leaves the binding to an operator.
+        other.mandoline("store", "remove", JOB)
         other.start_gate("a")
         assert_store_error(History(other).try_read("ann"), 503)
         other.until_store_fails("another cluster")
@@ -56,6 +62,34 @@ def other_cluster(service: Service, history: History) -> None:
 
     history.append("ann")
     history.check()
+
+
+def dev_on_postgres(service: Service, history: History) -> None:
+    """`dev` calls its job app. It takes over from a `dev` that has ended, and from nobody else."""
+    port = service.free_port()
+    options = f"dev --port-base 0 --tasks 1 --key path:0 --hook /_keys --store={service.database.url}".split()
+    server = ["--", "node", str(REPOSITORY / "examples/counter/counter.mjs")]
+
+    def count_and_kill(name: str) -> bytes:
+        service.start(name, *options, f"--listen=127.0.0.1:{port}", *server)
+        service.until("dev is ready", lambda: "Press Ctrl-C" in service.log(name))
+        assert PASSWORD not in service.log(name)
+        with urlopen(f"http://127.0.0.1:{port}/ann", b"") as response:
+            count: bytes = response.read()
+        check_dev_is_refused()
+        dev = service.processes.pop(name)
+        dev.kill()
+        dev.wait()
+        return count
+
+    def check_dev_is_refused(*more: str) -> None:
+        refused = service.run(*options, f"--listen=127.0.0.1:{service.free_port()}", *more, *server)
+        assert refused.returncode == 2 and "bound to another cluster" in refused.stderr, refused
+
+    assert [count_and_kill(name) for name in ["first", "second"]] == [b"1\n", b"2\n"]
+    spec = service.folder / "real.yaml"
+    spec.write_text(f"{{name: {JOB}, consistency: exclusive}}")
+    check_dev_is_refused(f"--spec={spec}")
 
 
 def wrong_handlers(service: Service, history: History) -> None:
@@ -68,4 +102,4 @@ def wrong_handlers(service: Service, history: History) -> None:
     history.check()
 
 
-CASES = [wrong_database, sqlite_on_a_network, other_cluster, wrong_handlers]
+CASES = [wrong_database, sqlite_on_a_network, other_cluster, dev_on_postgres, wrong_handlers]

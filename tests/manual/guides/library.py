@@ -39,7 +39,7 @@ def check_test_is_doctest(text: str) -> None:
 
 def store_behind_a_gate(reader: Reader) -> None:
     reader.follow("createServer")
-    dev = reader.take("--store").text
+    dev = reader.take("mandoline dev").text
     start_dev(reader, dev)
     expect(reader.run("cat ../dev"), "job app on 3 of your servers", "proxy +http://127.0.0.1:8080")
 

@@ -1,8 +1,5 @@
 """What a reader does in Quick start, and what the text promises."""
 
-import json
-import time
-
 from common_steps import expect_read_only, start_dev
 from markdown import blocks
 from reader import Reader, expect
@@ -22,17 +19,16 @@ def lose_a_count_in_a_move(reader: Reader) -> None:
     (shown,) = (block.text for block in blocks(PAGE) if "is ready" in block.text)
     assert shown.partition(" s: ")[2] in reader.run("cat ../dev")
 
-    wait_for_even_keys(reader)
     assert reader.follow("for user").split() == ["1", "2", "3", "1"]
     expect_read_only(reader, "ann", 3)
     expect(reader.follow("explain"), "^key +ann$", "^hash +482c89484cbd62c8$", r"^task +server-\d ")
-    expect(reader.follow("drain"), "^1$")
+    expect(reader.follow("drain"), "lost the state of", "^1$")
     assert "left slices behind" not in reader.run("kill -INT $!; wait $!; cat ../dev; rm ../dev")
 
 
 def keep_a_count_through_moves_and_a_deploy(reader: Reader) -> None:
     reader.follow("/_keys")
-    reader.follow("carry: true")
+    reader.follow("hook: /_keys")
     start_dev(reader, reader.take("--shuffle").text)
     assert reader.follow("for n").split() == list("12345678")
     expect_read_only(reader, "ann", 8)
@@ -40,20 +36,10 @@ def keep_a_count_through_moves_and_a_deploy(reader: Reader) -> None:
     # Each task has been drained once by then, so the key has certainly moved.
     reader.wait_until("[ $(grep -c 'moved all keys' ../dev) -ge 3 ]")
     expect(reader.follow("reload"), "^127.0.0.1:7503: reloaded in", "^visit 9$")
+    reader.run("kill -INT $!; wait $!; rm ../dev")
+    start_dev(reader, "mandoline dev --service service.yaml")
+    expect(reader.run("curl -fsS -X POST http://127.0.0.1:8080/ann"), "^visit 10$")
     reader.run("kill -INT $!; wait $!")
-
-
-def wait_for_even_keys(reader: Reader) -> None:
-    """A move would reset the count. `dev` also waits for even keys, but may give up on a busy machine."""
-    before: list[float] = []
-    while True:
-        tasks = json.loads(reader.run("mandoline task list --json"))
-        shares = [task["key_share"] for task in tasks]
-        if shares == before and min(shares) > 0.2:
-            return
-        before = shares
-        # `dev` balances every second, so shares that stay the same for this long have settled.
-        time.sleep(2)
 
 
 TESTS = [

@@ -231,8 +231,9 @@ export class Mandoline {
    * @param {Application} application
    * @returns {Record<string, string>}
    */
-  #storeVariables({ isStored }) {
-    return isStored ? { MANDOLINE_STORE: this.#storeUrl } : {};
+  #storeVariables({ isStored, isLinked }) {
+    if (isStored) return { MANDOLINE_STORE: this.#storeUrl };
+    return isLinked ? { MANDOLINE_STORE: "memory" } : {};
   }
 
   /** @param {number} port */
@@ -259,12 +260,9 @@ export class Mandoline {
   }
 
   /** Creates the job that `setup` would. @param {Application} application */
-  async #createJob({ name, isOnlyInMemory, isStored }) {
-    // A stored job waits for no frozen server, so such a server wakes up after another has loaded its keys.
-    const resume = isOnlyInMemory ? ", resume_within: 30s" : "";
-    writeFileSync(`${name}.yaml`, `{name: ${name}, consistency: exclusive${resume}}`);
+  async #createJob({ name }) {
+    writeFileSync(`${name}.yaml`, `{name: ${name}, consistency: exclusive}`);
     await until(`the job ${name}`, async () => !(await this.#command("job", "apply", `${name}.yaml`)).error);
-    if (isStored) await this.#runOrThrow("store", "bind", name);
   }
 
   /** @param {Server} server */
@@ -319,7 +317,7 @@ export class Mandoline {
 
 /** @param {Application} application */
 function hookOptions({ isOnlyInMemory, isStored }) {
-  if (isStored) return ["--hook", "/_keys", "--store", "--max-keys", String(MAX_STORED_KEYS)];
+  if (isStored) return ["--hook", "/_keys", "--max-keys", String(MAX_STORED_KEYS)];
   if (isOnlyInMemory) return ["--hook", "/_keys", "--carry", "--max-keys", String(MAX_KEYS)];
   return ["--hook", "/_unload"];
 }
