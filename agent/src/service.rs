@@ -132,6 +132,12 @@ impl Service {
         file.into_service().map_err(|error| error.at(name))
     }
 
+    /// Fails if the service would lose state in its job. Reading a file does not check that,
+    /// because flags may complete the file, and a folder of `setup` has files of earlier versions.
+    pub fn check_job(&self) -> Result<(), UserError> {
+        self.kind.check_job(self.job.consistency)
+    }
+
     /// Returns the place of the key in a request, for gates and proxies.
     pub const fn key(&self) -> &KeyFrom {
         &self.key
@@ -238,7 +244,6 @@ impl ServiceFile {
             let has_cookie = self.session_cookie.is_some();
             ServerKind::Gated(gate.state.clone().into_policy(has_cookie, Spelling::Fields)?)
         };
-        kind.check_job(self.job.consistency)?;
 
         let Self { job, session_cookie, new_key, command, route, each_host, .. } = self;
         Ok(Service { job, key, session_cookie, new_key, command, kind, gate, route, each_host })
@@ -279,7 +284,9 @@ mod tests {
     use super::*;
 
     fn parse(fields: &str) -> Result<Service, UserError> {
-        Service::parse(&format!("{{command: run, {fields}}}"), "a.yaml")
+        let service = Service::parse(&format!("{{command: run, {fields}}}"), "a.yaml")?;
+        service.check_job().map_err(|error| error.at("a.yaml"))?;
+        Ok(service)
     }
 
     #[test]

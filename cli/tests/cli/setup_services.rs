@@ -152,6 +152,19 @@ fn a_service_that_may_need_a_store_gets_the_url_unless_it_asks_for_memory() {
 }
 
 #[test]
+fn an_affinity_service_needs_the_field_state_and_an_old_folder_can_get_it() {
+    let old = "{job: {name: rooms, consistency: affinity}, key: path:0, command: run}";
+    let new = old.replace("run", "run, state: rebuild");
+    let laptop = Laptop::new();
+    laptop.start_over(&new, "", HOSTS);
+    let roster = laptop.path("cluster/cluster.json");
+    fs::write(&roster, fs::read_to_string(&roster).unwrap().replace(&new, old)).unwrap();
+
+    assert!(laptop.set_up("service.yaml", old, 2).contains("`state: rebuild`"));
+    laptop.set_up("service.yaml", &new, 0);
+}
+
+#[test]
 fn a_change_that_loses_state_or_fails_requests_needs_force() {
     let service = |more: &str| format!("{{job: rooms, key: path:0, command: run, {more}}}");
     let plain = service("");

@@ -190,8 +190,13 @@ fn harmful_changes_of_service(old: &HostedService, new: &HostedService) -> Vec<S
             old.layout.units()
         ));
     } else if let Some((change, harm)) = breaking_change(old, new) {
+        let store_step = match (&old.store_url, &new.store_url) {
+            (Some(old), Some(new)) if is_same_database(old, new) => String::new(),
+            (Some(_), _) => format!(" and `sudo mandoline store remove {job}` on one"),
+            (None, _) => String::new(),
+        };
         harms.push(format!(
-            "{change} for {job}, and {harm}. First run `sudo systemctl stop {}` on all hosts, and only then install the bundles. State that is only in memory is lost",
+            "{change} for {job}, and {harm}. First run `sudo systemctl stop {}` on all hosts{store_step}, and only then install the bundles. State that is only in memory is lost",
             old.layout.units()
         ));
     }

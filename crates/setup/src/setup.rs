@@ -75,6 +75,7 @@ impl SetupArgs {
         // Other line ends alone must not restart the gates.
         let text = yaml_file::read_text(&self.service)?.replace("\r\n", "\n");
         let given = Service::parse(&text, &self.service.display().to_string())?;
+        given.check_job().map_err(|error| error.at(self.service.display()))?;
         let job = given.job.name.as_str();
 
         // Nothing is written before all checks have passed.
