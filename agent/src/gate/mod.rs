@@ -441,7 +441,7 @@ impl Gate {
 
     /// Returns the number of hashes that the server owns.
     pub(crate) fn key_space(&self) -> u128 {
-        self.task().slicelet().map_or(0, |slicelet| slicelet.key_space())
+        self.task().slicelet().and_then(|slicelet| slicelet.key_space()).unwrap_or(0)
     }
 
     /// Describes the work that holds the server's keys up.

@@ -146,21 +146,21 @@ impl Slicelet {
             return sleep_until(deadline).await;
         }
         let mut end = deadline;
-        let mut left = self.key_space();
+        let mut left = self.key_space().unwrap_or(u128::MAX);
         while Instant::now() < end {
             sleep_until(end.min(Instant::now() + PROGRESS_EVERY)).await;
-            if self.key_space() < left {
-                left = self.key_space();
+            if let Some(less) = self.key_space().filter(|space| *space < left) {
+                left = less;
                 end = end.max(Instant::now() + STALLED_AFTER);
             }
         }
     }
 
-    /// Returns the number of hashes that the leader has assigned to the task.
+    /// Returns the number of hashes that the leader has assigned to the task, if it has a leader.
     #[doc(hidden)]
-    pub fn key_space(&self) -> u128 {
-        let State::Attached { session, .. } = self.state() else { return 0 };
-        self.assignment().of(session).map(|(slice, _)| slice.width()).sum()
+    pub fn key_space(&self) -> Option<u128> {
+        let State::Attached { session, .. } = self.state() else { return None };
+        Some(self.assignment().of(session).map(|(slice, _)| slice.width()).sum())
     }
 
     async fn until_drained(&self, deadline: Instant, ended: impl Future) -> bool {
