@@ -1,6 +1,7 @@
 //! Connects to a task, a gateway or a server, with TLS if that is configured.
 
 use std::io;
+use std::net::Shutdown;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
@@ -174,6 +175,12 @@ impl TaskSocket {
         let Either::Left(stream) = &self.socket else { return };
         // If this fails, the connection is broken already.
         drop(SockRef::from(stream).set_linger(resets.then_some(Duration::ZERO)));
+    }
+
+    /// Sends the end of the stream at once. A close alone resets a connection with unread bytes.
+    pub fn end_orderly(&self) {
+        let Either::Left(stream) = &self.socket else { return };
+        drop(SockRef::from(stream).shutdown(Shutdown::Write));
     }
 
     fn set_keepalive(&self, keepalive: &TcpKeepalive, stall: Duration) -> io::Result<()> {

@@ -244,8 +244,11 @@ impl Stream {
 
 impl Drop for Stream {
     fn drop(&mut self) {
-        if self.resets_at_stop && !self.worker.stopping.get() {
-            self.take_checkout();
+        if self.resets_at_stop
+            && !self.worker.stopping.get()
+            && let Some(checkout) = self.take_checkout()
+        {
+            checkout.end_orderly();
         }
     }
 }

@@ -79,6 +79,16 @@ fn the_departure_of_a_client_reaches_the_room() {
 }
 
 #[test]
+fn so_does_the_departure_of_a_client_that_has_stopped_reading() {
+    let room = Room::start("--carry");
+    let mut stalled = Caller::send(room.front, "/ann/flood", CLOSE);
+    assert_eq!(stalled.status(), 200);
+    room.task.server.until_seen("flooded ann");
+    drop(stalled);
+    room.assert_state_after_close("2");
+}
+
+#[test]
 fn the_other_sockets_of_the_room_close_too() {
     let room = Room::start("--store");
     let _orphan = player(room.front);

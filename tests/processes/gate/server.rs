@@ -144,6 +144,7 @@ impl Server {
             .route("/{key}/talk", any(talk))
             .route("/{key}/events", any(events))
             .route("/{key}/lobby", any(lobby))
+            .route("/{key}/flood", any(flood))
             .route("/{key}/poll", any(poll))
             .route("/{key}/room", any(room))
             .route("/{key}/socket", any(socket))
@@ -431,6 +432,20 @@ impl Drop for Occupant {
         self.shared.memory.lock().unwrap().remove(&self.key);
         self.shared.note(format!("closed {}", self.key));
     }
+}
+
+/// Streams events to an [`Occupant`] as fast as they are taken.
+async fn flood(State(shared): State<Arc<Shared>>, Path(key): Path<String>) -> Response {
+    let occupant = Occupant { shared, key };
+    let events = stream::iter(0_u64..).map(move |number| {
+        let Occupant { shared, key } = &occupant;
+        if number == 16 {
+            shared.note(format!("flooded {key}"));
+        }
+        Ok::<_, Infallible>(format!("data: {}\n\n", "x".repeat(64 << 10)))
+    });
+    let response = Response::builder().header("content-type", "text/event-stream");
+    response.body(Body::from_stream(events)).unwrap()
 }
 
 /// Streams events to an [`Occupant`].

@@ -153,6 +153,11 @@ impl Http1Connection {
         TaskSocket::of(&self.io.borrow()).reset_on_close(resets);
     }
 
+    /// See [`TaskSocket::end_orderly`].
+    pub(crate) fn end_orderly(&self) {
+        TaskSocket::of(&self.io.borrow()).end_orderly();
+    }
+
     /// Returns true if the response came before the end of the request's body. See [`Self::sent`].
     pub(crate) const fn is_sending(&self) -> bool {
         self.upload.is_some()

@@ -306,6 +306,13 @@ impl Checkout {
         }
     }
 
+    /// Closes the connection without a reset, unless other requests share it.
+    pub(crate) fn end_orderly(&self) {
+        if let Sender::Http1(connection) = &self.sender {
+            connection.end_orderly();
+        }
+    }
+
     /// Waits until the connection takes a request. An error says what is known of the request.
     pub(crate) fn poll_capacity(
         &self,
