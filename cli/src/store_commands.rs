@@ -122,17 +122,17 @@ async fn bind(
     }
 
     let has_old_rows = status.never_had_store
-        && database.has_rows(job, incarnation).await.map_err(UserError::new)?;
+        && database.last_writer(job).await.map_err(UserError::new)? == Some(incarnation);
     if has_old_rows && take_over == TakeOver::No {
         return Err(UserError::new(Error::DeletedJob(job.clone())));
     }
-    let outcome = database.bind(job, incarnation, take_over).await;
-    if has_old_rows && outcome.is_ok() {
-        // Tasks refuse such rows until the job has recorded its store.
+    let outcome = database.bind(job, incarnation, take_over).await.map_err(UserError::new)?;
+    if has_old_rows || (status.never_had_store && outcome == BindOutcome::TakenOver) {
+        // The job has state from here on, so it must not wait for a first task to record its store.
         set_store(&client, job, database.id()).await?;
     }
 
-    let (result, text) = match outcome.map_err(UserError::new)? {
+    let (result, text) = match outcome {
         BindOutcome::Bound => ("bound", "is bound to the database"),
         BindOutcome::Unchanged => ("unchanged", "was bound to the database already"),
         BindOutcome::TakenOver => ("taken_over", "has taken over its rows from another cluster"),

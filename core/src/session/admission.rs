@@ -216,7 +216,7 @@ impl Admission {
         }
         let name = self.job();
         Err(invalid(format!(
-            "job {name} saves its keys in a store that this task does not use: give this task the same store, by the URL in MANDOLINE_STORE. To go on without the saved state, stop all tasks and run `mandoline store remove {name}`"
+            "job {name} saves its keys in a store that this task does not use: give this task the same store, by the URL in MANDOLINE_STORE. To go on without the saved state, stop the tasks that use it and run `mandoline store remove {name}`"
         )))
     }
 

@@ -123,10 +123,10 @@ impl Database {
         Ok(())
     }
 
-    /// Returns true if the cluster with this incarnation has written a row of the job.
-    pub async fn has_rows(&self, job: &JobName, incarnation: u64) -> Result<bool, Error> {
+    /// Returns the incarnation of the newest cluster that has written a row of the job.
+    pub async fn last_writer(&self, job: &JobName) -> Result<Option<u64>, Error> {
         let highest = self.backend.highest_stamp(job.as_str()).await?;
-        Ok(highest.is_some_and(|stamp| stamp.token.incarnation == incarnation))
+        Ok(highest.map(|stamp| stamp.token.incarnation))
     }
 
     /// Returns the saved state of a key, unless it has none.

@@ -44,6 +44,11 @@ pub enum Error {
         "the database has rows of a deleted job with the name {0}, and the new job would inherit them: to use them, run `mandoline store bind {0} --take-over`. Otherwise choose another name or database"
     )]
     DeletedJob(JobName),
+    /// The job does not exist, so nobody has decided about the rows under its name.
+    #[error(
+        "job {0} does not exist, but the database has rows of that name: create the job first, or check the assigners' addresses"
+    )]
+    RowsWithoutJob(JobName),
     /// `mandoline dev` may not take the job's rows over.
     #[error(
         "job {0} is bound to another cluster, which is no `mandoline dev` or is still running: stop that `dev`, or use another database or job name"

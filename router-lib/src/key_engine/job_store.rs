@@ -5,7 +5,8 @@
 
 use std::time::Duration;
 
-use futures_util::future::select_ok;
+use futures_util::StreamExt as _;
+use futures_util::stream::FuturesUnordered;
 use mandoline_core::name::JobName;
 use mandoline_core::task::Address;
 use mandoline_distributor::connect::Connector;
@@ -13,6 +14,7 @@ use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
 use mandoline_store::{Database, Error, TakeOver};
 use tokio::time::timeout;
+use tonic::Code;
 
 /// The wait for the leader. After it, a task opens only a database that is set up already.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -24,40 +26,73 @@ pub async fn open_job_store(
     assigners: &[Address],
     connector: &Connector,
 ) -> Result<Database, Error> {
-    let Some(incarnation) = incarnation_if_new(job, assigners, connector).await else {
-        return Database::open(url).await;
+    let ask = || ask_leader(job, assigners, connector);
+    let answer = ask().await;
+    let database = match answer {
+        Answer::New(_) => Database::create(url).await?,
+        _ => Database::open(url).await?,
     };
-    let database = Database::create(url).await?;
-    database.bind(job, incarnation, TakeOver::No).await?;
-
-    // Another task of this job may have written rows meanwhile, but then the job is no longer new.
-    let has_rows = database.has_rows(job, incarnation).await?;
-    if has_rows && incarnation_if_new(job, assigners, connector).await.is_some() {
-        return Err(Error::DeletedJob(job.clone()));
+    match answer {
+        Answer::New(incarnation) => {
+            database.bind(job, incarnation, TakeOver::No).await?;
+            // Another task of this job may have written the rows, but then it is no longer new.
+            let has_rows = database.last_writer(job).await? == Some(incarnation);
+            if has_rows && matches!(ask().await, Answer::New(_)) {
+                return Err(Error::DeletedJob(job.clone()));
+            }
+        }
+        // The task would take keys that it cannot save, and make the job record this store.
+        Answer::WithoutStore(incarnation) => database.check_binding(job, incarnation).await?,
+        Answer::NoJob if database.last_writer(job).await?.is_some() => {
+            return Err(Error::RowsWithoutJob(job.clone()));
+        }
+        Answer::NoJob | Answer::WithStore | Answer::None => {}
     }
     Ok(database)
 }
 
-/// Returns the cluster's incarnation, if the leader confirms that the job has never had a store.
-async fn incarnation_if_new(
-    job: &JobName,
-    assigners: &[Address],
-    connector: &Connector,
-) -> Option<u64> {
-    let calls = assigners.iter().map(|at| Box::pin(status_by_leader(job, at, connector)));
-    let (status, _) = timeout(LEADER_TIMEOUT, select_ok(calls)).await.ok()?.ok()?;
-    Some(status.generation?.incarnation).filter(|_| status.never_had_store)
+/// What the assigners say about a job's store. The number is the cluster's incarnation.
+#[derive(Clone, Copy)]
+enum Answer {
+    /// The job has never had a store.
+    New(u64),
+    /// The job has none, but may have had one.
+    WithoutStore(u64),
+    /// The job has one, and the leader refuses a task with any other.
+    WithStore,
+    NoJob,
+    None,
 }
 
-async fn status_by_leader(
-    job: &JobName,
-    assigner: &Address,
-    connector: &Connector,
-) -> Result<pb::JobStatus, ()> {
-    let channel = connector.connect(assigner).await.map_err(drop)?;
+async fn ask_leader(job: &JobName, assigners: &[Address], connector: &Connector) -> Answer {
+    let calls =
+        assigners.iter().map(|it| timeout(LEADER_TIMEOUT, ask_assigner(job, it, connector)));
+    let mut calls: FuturesUnordered<_> = calls.collect();
+    let mut best = Answer::None;
+    while let Some(answer) = calls.next().await {
+        match answer {
+            // A node that is still joining knows no job, so another one may know better.
+            Ok(Answer::NoJob) => best = Answer::NoJob,
+            Ok(Answer::None) | Err(_) => {}
+            Ok(answer) => return answer,
+        }
+    }
+    best
+}
+
+async fn ask_assigner(job: &JobName, assigner: &Address, connector: &Connector) -> Answer {
+    let Ok(channel) = connector.connect(assigner).await else { return Answer::None };
     let admin = AdminClient::with_interceptor(channel, connector.authorize());
     let request = pb::GetJobRequest { name: job.to_string() };
-    let status =
-        admin.max_decoding_message_size(usize::MAX).get_job(request).await.map_err(drop)?;
-    Some(status.into_inner()).filter(|status| !status.stale).ok_or(())
+    let status = match admin.max_decoding_message_size(usize::MAX).get_job(request).await {
+        Ok(status) => status.into_inner(),
+        Err(error) if error.code() == Code::NotFound => return Answer::NoJob,
+        Err(_) => return Answer::None,
+    };
+    match status.generation.filter(|_| !status.stale) {
+        None => Answer::None,
+        Some(_) if !status.store_id.is_empty() => Answer::WithStore,
+        Some(generation) if status.never_had_store => Answer::New(generation.incarnation),
+        Some(generation) => Answer::WithoutStore(generation.incarnation),
+    }
 }

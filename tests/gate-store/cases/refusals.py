@@ -5,7 +5,7 @@ from contextlib import closing
 from urllib.request import urlopen
 
 from harness import REPOSITORY
-from history import History, assert_store_error
+from history import History
 from postgres import PASSWORD
 from service import JOB, Service, lists_server
 
@@ -53,9 +53,7 @@ def other_cluster(service: Service, history: History) -> None:
 
         # A job that may have had a store leaves the binding to an operator.
         other.mandoline("store", "remove", JOB)
-        other.start_gate("a")
-        assert_store_error(History(other).try_read("ann"), 503)
-        other.until_store_fails("another cluster")
+        check_refused(other, "another cluster", service.database.url)
         for command in [["bind", JOB], ["delete", JOB, "ann"]]:
             refused = other.run("store", *command)
             assert refused.returncode != 0 and "another cluster" in refused.stderr, refused
@@ -67,13 +65,16 @@ def other_cluster(service: Service, history: History) -> None:
 def dev_on_postgres(service: Service, history: History) -> None:
     """`dev` calls its job app. It takes over from a `dev` that has ended, and from nobody else."""
     port = service.free_port()
-    options = f"dev --port-base 0 --tasks 1 --key path:0 --hook /_keys --store={service.database.url}".split()
+    # The process list shows this URL, and another case looks for the usual password there.
+    service.database.sql("CREATE ROLE laptop SUPERUSER LOGIN PASSWORD 'open-secret'")
+    url = "postgres://laptop:open-secret@" + service.database.url.partition("@")[2]
+    options = f"dev --port-base 0 --tasks 1 --key path:0 --hook /_keys --store={url}".split()
     server = ["--", "node", str(REPOSITORY / "examples/counter/counter.mjs")]
 
     def count_and_kill(name: str) -> bytes:
         service.start(name, *options, f"--listen=127.0.0.1:{port}", *server)
         service.until("dev is ready", lambda: "Press Ctrl-C" in service.log(name))
-        assert PASSWORD not in service.log(name)
+        assert "open-secret" not in service.log(name)
         with urlopen(f"http://127.0.0.1:{port}/ann", b"") as response:
             count: bytes = response.read()
         check_dev_is_refused()

@@ -78,6 +78,7 @@ fn a_stopped_job_refuses_tasks_without_its_store_until_that_is_removed() {
     assert!(scene.run("store bind rooms").contains("has another store"));
 
     assert!(scene.run("store remove rooms").contains("has no store"));
+    assert_refused(with_hook(&scene, "d", CarryMode::Works), &["mandoline store bind rooms"]);
     assert_eq!(add(in_memory.address, "ann", "2"), "2");
 }
 
@@ -99,6 +100,17 @@ fn a_new_job_inherits_the_rows_of_a_deleted_one_only_by_a_take_over() {
 
     assert!(!scene.run("store bind rooms --take-over").contains("error"));
     let c = with_hook(&scene, "c", CarryMode::Works);
+    assert_eq!(add(c.address, "ann", "2"), "12");
+}
+
+#[test]
+fn a_job_that_has_taken_rows_over_refuses_even_a_first_task_without_them() {
+    let (_folder, old) = stopped_job();
+    let mut new = Scene::start(EXCLUSIVE);
+    new.store_url.clone_from(&old.store_url);
+    assert!(new.run("store bind rooms --take-over").contains("has taken over"));
+    new.start_gate("b", HookMode::Works, CARRY).agent.until_logged("the same store");
+    let c = with_hook(&new, "c", CarryMode::Works);
     assert_eq!(add(c.address, "ann", "2"), "12");
 }
 
