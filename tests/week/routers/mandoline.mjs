@@ -319,7 +319,7 @@ export class Mandoline {
 function hookOptions({ isOnlyInMemory, isStored }) {
   if (isStored) return ["--hook", "/_keys", "--max-keys", String(MAX_STORED_KEYS)];
   if (isOnlyInMemory) return ["--hook", "/_keys", "--carry", "--max-keys", String(MAX_KEYS)];
-  return ["--hook", "/_unload"];
+  return ["--hook", "/_unload", "--state", "own"];
 }
 
 /**

@@ -18,7 +18,6 @@ const http = createServer(async (request, response) => {
   try {
     if (pathname === "/_unload") {
       if (request.headers["mandoline-hook"] !== "1") return response.writeHead(403).end();
-      if (request.method !== "POST") return response.writeHead(405).end();
       unload(/** @type {{reason: string, keys: string[]}} */ (await json(request)));
       response.end();
     } else {
