@@ -287,6 +287,14 @@ impl DemoTask {
             builder = builder
                 .watch_address(&watch.to_string())
                 .state(StoreTransfer::new(Arc::clone(&store)));
+        } else {
+            // The library refuses state without a port. The sample is only a cache, so it runs
+            // all the same, and the callback tells the leader that a drain loses something.
+            tracing::warn!(
+                "Other tasks cannot fetch this task's state, so a drain loses it. Give the task \
+                 --tls-cert, --tls-key, --tls-ca and a token, or --insecure"
+            );
+            builder = builder.on_prepare(|_| ());
         }
         if let Some(tls) = tls {
             builder = builder.peer_tls(tls.clone());
