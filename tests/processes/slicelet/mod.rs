@@ -591,7 +591,8 @@ fn what_cannot_start_says_why() {
     let builder = || Slicelet::builder("kv", "t", "h:1").assigners(["h:2"]);
     let error = |start: Result<Slicelet, StartError>| start.unwrap_err();
     assert!(matches!(error(Slicelet::builder("k/v", "t", "h:1").start()), StartError::Job(..)));
-    assert!(matches!(error(Slicelet::builder("kv", "", "h:1").start()), StartError::Task(..)));
+    let nameless = Slicelet::builder("kv", "", "h:1").assigners(["h:2"]).start();
+    assert!(matches!(error(nameless), StartError::Task(..)));
     let nowhere = Slicelet::builder("kv", "t", "h").assigners(["h:2"]).start();
     assert!(matches!(error(nowhere), StartError::Address { .. }));
     assert!(matches!(error(builder().assigners(["h"]).start()), StartError::Address { .. }));
