@@ -76,7 +76,7 @@ def all_kinds_of_pods_work_with_ipv6_and_the_names_for_other_namespaces(chart: I
     chart.install("deploy/chart", values, jobs=("kv", "files", "counters"))
     chart.check_proxy()
 
-    chart.operate("job apply - <<<'name: files'")
+    chart.operate("job apply - <<<'{name: files, consistency: exclusive}'")
     chart.run("kubectl wait statefulset/files --for='jsonpath={.status.readyReplicas}=2' --timeout=5m")
     tasks = chart.operate("job get files --json")
     assert chart.endpoint("files-0", 9000) in tasks and '"far"' in tasks, tasks
