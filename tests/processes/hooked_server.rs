@@ -2,6 +2,7 @@
 //! /JOB/KEY` appends to the text, and other methods return the gate's headers as JSON.
 
 use std::collections::BTreeMap;
+use std::mem::take;
 use std::sync::{Arc, Mutex};
 
 use axum::Router;
@@ -10,7 +11,7 @@ use axum::middleware::map_request;
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::post;
 use bytes::Bytes;
-use http::{HeaderMap, StatusCode};
+use http::{HeaderMap, HeaderValue, StatusCode};
 use serde_json::{Value, json};
 
 pub(crate) const HOOK: &str = "/_keys";
@@ -31,6 +32,8 @@ pub(crate) struct Entry {
     pub(crate) state: Vec<u8>,
     /// The header with the mark, if the gate's PUT had one.
     mark: HeaderMap,
+    /// Whether a background job works on the key. It ends once the hook has reported it.
+    pub(crate) is_busy: bool,
 }
 
 pub(crate) fn routes(hook: Hook, memory: Memory) -> Router {
@@ -71,13 +74,20 @@ async fn require_marker(request: Request) -> Result<Request, StatusCode> {
 }
 
 async fn export(State(memory): State<Memory>, query: RawQuery) -> Response {
-    match memory.lock().unwrap().get(&key_in(query)) {
-        None => StatusCode::NO_CONTENT.into_response(),
-        Some(Entry { state, mark }) if state.is_empty() => {
-            (StatusCode::NO_CONTENT, mark.clone()).into_response()
+    let mut memory = memory.lock().unwrap();
+    let Some(Entry { state, mark, is_busy }) = memory.get_mut(&key_in(query)) else {
+        return StatusCode::NO_CONTENT.into_response();
+    };
+    let mut headers = mark.clone();
+    if take(is_busy) {
+        // Only a released gate with `--carry` sends no mark, and that gate needs a 409.
+        if mark.is_empty() {
+            return StatusCode::CONFLICT.into_response();
         }
-        Some(Entry { state, mark }) => (mark.clone(), state.clone()).into_response(),
+        headers.insert("mandoline-busy", HeaderValue::from(1));
     }
+    let status = if state.is_empty() { StatusCode::NO_CONTENT } else { StatusCode::OK };
+    (status, headers, state.clone()).into_response()
 }
 
 async fn import(
@@ -90,17 +100,26 @@ async fn import(
     if let Some(value) = headers.get(MARK) {
         mark.insert(MARK, value.clone());
     }
-    let entry = Entry { state: body.to_vec(), mark: mark.clone() };
+    let entry = Entry { state: body.to_vec(), mark: mark.clone(), is_busy: false };
     memory.lock().unwrap().insert(key_in(query), entry);
     (StatusCode::NO_CONTENT, mark)
 }
 
-async fn evict(State(memory): State<Memory>, body: Bytes) -> StatusCode {
+async fn evict(State(memory): State<Memory>, body: Bytes) -> Response {
     let call: Value = serde_json::from_slice(&body).unwrap();
-    for key in call["keys"].as_array().unwrap() {
-        memory.lock().unwrap().remove(key.as_str().unwrap());
+    let mut memory = memory.lock().unwrap();
+    let mut busy = Vec::new();
+    for key in call["keys"].as_array().unwrap().iter().map(|key| key.as_str().unwrap()) {
+        if memory.get_mut(key).is_some_and(|entry| take(&mut entry.is_busy)) {
+            busy.push(key);
+        } else {
+            memory.remove(key);
+        }
     }
-    StatusCode::NO_CONTENT
+    if busy.is_empty() {
+        return StatusCode::NO_CONTENT.into_response();
+    }
+    (StatusCode::CONFLICT, json!({ "busy": busy }).to_string()).into_response()
 }
 
 fn key_in(RawQuery(query): RawQuery) -> String {

@@ -3,19 +3,16 @@
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
-use std::sync::mpsc::{self, TryRecvError};
-use std::thread::JoinHandle;
-use std::time::Duration;
 
-use mandoline_core::spec::{Consistency, JobSpec};
 use mandoline_lab::bench::processes::{Cluster, Process, ProxyOptions, ProxyProcess};
-use mandoline_tests::command::{assert_success, command_of};
+use mandoline_tests::command::command_of;
 use mandoline_tests::http::{ask, until_ready};
-use mandoline_tests::paths::{path_in, program, released_program};
+use mandoline_tests::paths::{program, released_program};
 use mandoline_tests::ports::free_address;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};
 
-use super::{assigners, restart_node, stop};
+use super::writer::Writer;
+use super::{assigners, bind_released_store, released_cluster, restart_node, stop};
 use crate::alarms::raised;
 use crate::hooked_agents::{AgentOptions, Server};
 use crate::hooked_server::Hook;
@@ -52,12 +49,15 @@ impl Gate {
 
     /// Stops the gate, so that the other one gets all keys, and starts it with this program.
     async fn restart(&mut self, cluster: &Cluster, program: &Path) {
+        self.make_a_key_busy();
         stop(&mut self.agent).await;
+        assert!(self.server.memory.lock().unwrap().is_empty());
         *self = Self::start(cluster, self.name, self.store_url.clone(), program).await;
     }
 
     /// Replaces the server, by the command `reload` of this program.
     async fn reload(&mut self, cluster: &Cluster, program: &Path) {
+        self.make_a_key_busy();
         let command = command_of(program, &["reload", &self.server.address.to_string()]);
         let mut reload = Process::spawn(command, "reload", cluster.dir()).unwrap();
         let old_memory = Arc::clone(&self.server.memory);
@@ -66,42 +66,21 @@ impl Gate {
         assert!(ended.success(), "{ended}: {}", reload.log_tail());
         assert!(old_memory.lock().unwrap().is_empty());
     }
-}
 
-/// A client that appends to its keys in turn. Each response must have all earlier writes.
-struct Writer {
-    /// The writer stops when this is dropped, so it also ends with a test that fails.
-    running: mpsc::Sender<()>,
-    thread: JoinHandle<String>,
-}
-
-impl Writer {
-    /// Returns when each key has been written once.
-    fn start(proxy: SocketAddr) -> Self {
-        let mut expected = String::new();
-        let mut write_all = move || {
-            expected.push('x');
-            for path in paths(proxy) {
-                let response = ask(proxy, "POST", &path, "x").unwrap();
-                assert_eq!((response.status, &response.body), (200, &expected), "{path}");
-            }
-            expected.clone()
-        };
-        write_all();
-        let (running, stopped) = mpsc::channel();
-        let thread = std::thread::spawn(move || {
-            while stopped.try_recv() == Err(TryRecvError::Empty) {
-                write_all();
-            }
-            write_all()
+    /// Starts a background job on one of the server's keys, so that its move has to wait.
+    fn make_a_key_busy(&self) {
+        until("the server to have a key", || {
+            let mut memory = self.server.memory.lock().unwrap();
+            memory.values_mut().next().map(|entry| entry.is_busy = true)
         });
-        Self { running, thread }
     }
+}
 
-    /// Checks each key once more, and returns the text that all of them have.
-    fn finish(self) -> String {
-        drop(self.running);
-        self.thread.join().expect("no write failed or was lost")
+/// Appends to each key of this proxy. Each response must have the writes of all earlier rounds.
+fn append_to_all(proxy: SocketAddr, round: usize) {
+    for path in paths(proxy) {
+        let response = ask(proxy, "POST", &path, "x").unwrap();
+        assert_eq!((response.status, response.body), (200, "x".repeat(round)), "{path}");
     }
 }
 
@@ -114,25 +93,12 @@ fn paths(proxy: SocketAddr) -> impl Iterator<Item = String> {
 /// Enough for both gates to have some.
 const KEYS_PER_WRITER: usize = 30;
 
-/// Starts three released assigners with an exclusive job.
-async fn released_cluster() -> Cluster {
-    let spec = JobSpec {
-        consistency: Consistency::Exclusive,
-        report_every: Duration::from_millis(500),
-        balance_every: Duration::from_secs(2),
-        ..JobSpec::new("kv".parse().unwrap())
-    };
-    let cluster = Cluster::start(&released_program(), 3).await.unwrap();
-    cluster.apply(&(&spec).into(), TEST_TIMEOUT).await.unwrap();
-    cluster
-}
-
 /// Starts two released gates, and updates them and the assigners under writes through proxies of
-/// both versions. Returns the gates, and each proxy with the last text of its keys.
+/// both versions. Returns the gates, and each proxy with the number of its rounds.
 async fn update_under_writes(
     cluster: &mut Cluster,
     store_url: Option<String>,
-) -> ([Gate; 2], Vec<(ProxyProcess, String)>) {
+) -> ([Gate; 2], Vec<(ProxyProcess, usize)>) {
     let old = &*released_program();
     let new = program();
     let mut a = Gate::start(cluster, "a", store_url.clone(), old).await;
@@ -143,7 +109,9 @@ async fn update_under_writes(
         program.clone_into(&mut cluster.program);
         proxies.push(cluster.start_proxy(name, ProxyOptions::default()).await.unwrap());
     }
-    let writers: Vec<Writer> = proxies.iter().map(|proxy| Writer::start(proxy.address)).collect();
+    let writers: Vec<Writer> = (proxies.iter().map(|proxy| proxy.address))
+        .map(|proxy| Writer::start(move |round| append_to_all(proxy, round)))
+        .collect();
 
     // A newer package restarts nothing, so its `reload` meets the old gate.
     a.reload(cluster, new).await;
@@ -169,26 +137,23 @@ async fn update_under_writes(
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the released program"]
 async fn gates_with_carry_lose_no_write() {
-    update_under_writes(&mut released_cluster().await, None).await;
+    update_under_writes(&mut released_cluster("kv").await, None).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs the released program"]
 async fn gates_with_a_store_lose_no_write_and_have_saved_all() {
-    let mut cluster = released_cluster().await;
-    let url = format!("sqlite:{}", path_in(cluster.dir(), "store"));
-    let mut bind = command_of(&released_program(), &["store", "bind", "kv"]);
-    bind.args(["--assigners", &assigners(&cluster)]).env("MANDOLINE_STORE", &url);
-    assert_success(&bind.output().unwrap());
+    let mut cluster = released_cluster("kv").await;
+    let url = bind_released_store(&cluster, "kv");
     let (gates, proxies) = update_under_writes(&mut cluster, Some(url.clone())).await;
 
     // This kills the gates, so only the store can have the texts.
     drop(gates);
     let gate = Gate::start(&cluster, "c", Some(url), program()).await;
-    for (proxy, text) in proxies {
+    for (proxy, rounds) in proxies {
         for path in paths(proxy.address) {
             let read = || ask(gate.server.address, "POST", &path, "").filter(|it| it.status == 200);
-            assert_eq!(until("the key to be served", read).body, text, "{path}");
+            assert_eq!(until("the key to be served", read).body, "x".repeat(rounds), "{path}");
         }
     }
 }
