@@ -51,8 +51,8 @@ const examples = options.examples && resolve(options.examples);
 const linked = examples ? [...cartServices(examples), storedCounter(examples)] : [];
 const postgres = options.postgres ? new Postgres(resolve(options.postgres)) : undefined;
 const available = [...APPLICATIONS, ...linked, ...storedApplications].filter((it) => postgres || !it.isStored);
-const steps = choose(STEPS, options.steps);
 const applications = choose(available, options.applications);
+const steps = choose(STEPS, options.steps).filter(({ needs }) => !needs || applications.some(needs));
 const units = resolve(options.units ?? fileURLToPath(new URL("../../deploy/systemd", import.meta.url)));
 const router = options.ring ? new Ring() : new Mandoline(resolve(positionals[0]), units, postgres?.url);
 

@@ -5,6 +5,7 @@
 // An application with Mandoline's store may lose no write in any step, not even a victim's.
 
 import { rmSync, writeFileSync } from "node:fs";
+import { KEYS } from "./client.mjs";
 
 /**
  * @import { Application } from "./types.js"
@@ -34,6 +35,8 @@ export const STEPS = [
   { name: "bad-release", run: deployBadRelease, check: checkNoLoss },
   { name: "store-away", run: drainWithoutStore, check: (week) => week.router.checkAlarm(false) },
   { name: "crash", run: crash, check: checkCrash },
+  { name: "proxy-stops", run: (week) => restartProxies(week, "SIGTERM"), needs: (it) => it.deletesEmptyRooms },
+  { name: "proxy-dies", run: (week) => restartProxies(week, "SIGKILL"), needs: (it) => it.deletesEmptyRooms },
   { name: "stop-in-order", run: stopInOrder, stopsAllServers: true },
   // Without assigners a gate has only its lease, and must cut answers that take longer.
   { name: "stop-at-once", run: stopAtOnce, stopsAllServers: true, hasOnlyShortAnswers: true },
@@ -154,6 +157,19 @@ async function checkCrash(week) {
     if (!hasLost) throw new Error(`the audit saw no loss after the crash of ${name}`);
   }
   if (unprotected.length > 0) await week.router.checkAlarm(true);
+}
+
+/**
+ * All sockets close, so each room sees its last player leave. A player who returns too early is refused.
+ * @param {Week} week
+ * @param {NodeJS.Signals} signal
+ */
+function restartProxies(week, signal) {
+  return week.forEachApplication(async (_, application) => {
+    if (!application.deletesEmptyRooms) return;
+    week.addVictims(application, KEYS);
+    await week.router.restartProxy?.(application, signal);
+  });
 }
 
 /** @param {Week} week */

@@ -19,6 +19,8 @@ export interface Application {
   isStored?: boolean;
   /** If set, a server that starts while the file `bad-release` exists answers 500. */
   hasBadRelease?: boolean;
+  /** If set, it deletes a room as soon as the room's last connection closes. Only a stored application may. */
+  deletesEmptyRooms?: boolean;
   /** The server also gets `HOST`, `PORT` and the folder `STORE` as variables. */
   command(port: number): string[];
   variables?: Record<string, string>;
@@ -58,6 +60,8 @@ export interface Router {
   untilHasKeys(server: Server): Promise<void>;
   /** Demands that the router has told its operator of lost work, or that it has not. Ignores stored applications. */
   checkAlarm(isDue: boolean): Promise<void>;
+  /** Ends the proxy of an application by a signal, and starts it again. */
+  restartProxy?(application: Application, signal: NodeJS.Signals): Promise<void>;
   /** Demands that the router has not reported any key in its store as lost. */
   checkStoredKeys?(): Promise<void>;
   /** Deletes the state of a key from the router's store. */
@@ -72,6 +76,8 @@ export interface Step {
   /** If set, no long answer is under way during the step. */
   hasOnlyShortAnswers?: boolean;
   stopsAllServers?: boolean;
+  /** If set, the step is left out unless an application meets this condition. */
+  needs?(application: Application): boolean | undefined;
   run(week: Week): Promise<void>;
   /** Further demands, when all clients are served again. */
   check?(week: Week): Promise<void>;

@@ -28,6 +28,7 @@ export const storedApplications = [
     key: { mandoline: "path:0" },
     isStored: true,
     hasBadRelease: true,
+    deletesEmptyRooms: true,
     command: () => runTypeScript("stored-game.mts"),
     visit: play,
     read: readMoves,

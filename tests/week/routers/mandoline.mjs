@@ -30,8 +30,8 @@ export class Mandoline {
   misses = [];
   /** @type {Process[]} */
   #assigners = [];
-  /** @type {Process[]} */
-  #proxies = [];
+  /** @type {Map<Application, Process>} */
+  #proxies = new Map();
   /** The gate of each server, or the server itself if it links the library. @type {Map<Server, Process>} */
   #tasks = new Map();
   /** The latest session of each server that links the library. @type {Map<Server, number | undefined>} */
@@ -59,7 +59,7 @@ export class Mandoline {
     const isFirstStart = this.#assigners.length === 0;
     this.#assigners = NODES.map((port) => this.#spawnAssigner(port));
     if (isFirstStart) await Promise.all(applications.map((it) => this.#createJob(it)));
-    this.#proxies = applications.map((application) => this.#spawnProxy(application));
+    this.#proxies = new Map(applications.map((application) => [application, this.#spawnProxy(application)]));
     await Promise.all(servers.map((server) => this.startServer(server)));
     for (const { name, port } of applications) await untilReady(`the proxy of ${name}`, port);
   }
@@ -67,11 +67,11 @@ export class Mandoline {
   /** The order of the units. */
   async stopInOrder() {
     await this.#stopAllTasks();
-    for (const group of [this.#proxies, this.#assigners]) await this.#stop(group);
+    for (const group of [[...this.#proxies.values()], this.#assigners]) await this.#stop(group);
   }
 
   async stopAtOnce() {
-    await Promise.all([this.#stop([...this.#assigners, ...this.#proxies]), this.#stopAllTasks()]);
+    await Promise.all([this.#stop([...this.#assigners, ...this.#proxies.values()]), this.#stopAllTasks()]);
   }
 
   /** @param {Server} server */
@@ -170,6 +170,16 @@ export class Mandoline {
     revert();
     if (!error?.message.includes("fails more often")) this.misses.push(`the canary did not reject it: ${error}`);
     return [...before, ...(await keysOf(server))];
+  }
+
+  /**
+   * @param {Application} application
+   * @param {NodeJS.Signals} signal
+   */
+  async restartProxy(application, signal) {
+    await this.#proxies.get(application)?.stop(signal);
+    this.#proxies.set(application, this.#spawnProxy(application));
+    await untilReady(`the proxy of ${application.name}`, application.port);
   }
 
   /** @param {Server} server */
