@@ -41,6 +41,16 @@ def other_spelling(service: Service, history: History) -> None:
     history.check()
 
 
+def misplaced_mark(service: Service, history: History) -> None:
+    service.start_gate("a")
+    for place in ["trailer", "interim"]:
+        history.append("ann")
+        response = ask(service.port, "POST", f"/ann/{place}")
+        assert response.status == 502 and "lacks the header mandoline-mark" in response.text, response
+    history.append("ann")
+    history.check()
+
+
 def django_middleware(service: Service, history: History) -> None:
     """Django's 304 has no mark."""
     options = "--threads", "4", "--access-logfile", "-"
@@ -57,4 +67,4 @@ def django_middleware(service: Service, history: History) -> None:
     history.check()
 
 
-CASES = [graceful_reload, django_middleware, other_spelling]
+CASES = [graceful_reload, django_middleware, other_spelling, misplaced_mark]

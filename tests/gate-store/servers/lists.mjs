@@ -4,6 +4,7 @@
 //   GET /KEY           answers with the list
 //   GET /KEY/events    joins the key's room by an event stream. Members get each new id
 //   WebSocket /KEY     joins the room too. Each message is an id to append
+//   POST /KEY/trailer  has its mark only in a trailer, and /KEY/interim only in a 100 response
 //   POST /KEY/held     sends nothing until the test calls `/_test/emit`
 //
 // When its last member leaves, a room drops its list. Tests call `/_test/..` at the server's own port, which is in
@@ -39,6 +40,7 @@ const server = createServer(async (request, response) => {
 
   const key = keyOf(request);
   const entry = entryOf(key);
+  if (/\/(trailer|interim)$/.test(url.pathname)) return misplaceMark(key, url, response);
   if (option !== "unmarked") response.setHeader("mandoline-mark", markOf(key));
   if (url.pathname.endsWith("/events")) {
     response.writeHead(200, { "content-type": "text/event-stream" }).flushHeaders();
@@ -64,6 +66,16 @@ sockets.on("connection", (socket, request) => {
 });
 writeFileSync(`${name}.port`, process.env.PORT ?? "");
 server.listen(Number(process.env.PORT), process.env.HOST);
+
+/** @param {string} key @param {URL} url @param {Response} response */
+function misplaceMark(key, url, response) {
+  if (url.pathname.endsWith("/trailer")) {
+    response.setHeader("trailer", "mandoline-mark").addTrailers({ "mandoline-mark": markOf(key) });
+  } else {
+    response.socket?.write(`HTTP/1.1 100 Continue\r\nmandoline-mark: ${markOf(key)}\r\n\r\n`);
+  }
+  response.end("done");
+}
 
 /** @param {Request} request */
 function keyOf(request) {
