@@ -91,7 +91,7 @@ def all_kinds_of_pods_work_with_ipv6_and_the_names_for_other_namespaces(chart: I
 
 
 def check_store(chart: Installation, gates: list[Object]) -> None:
-    """Adds a gate with a store, and binds its job by the command that Helm prints. A count outlasts a crash."""
+    """Adds a gate with a store, which binds its job. A count outlasts a crash, and the command from Helm works."""
     # PostgreSQL does not run as root. It ends with the namespaces of this test.
     postgres = "unshare --map-user=65534 --map-group=65534 $MANDOLINE_POSTGRES"
     host = f"{chart.kubelet.prefix}1"
@@ -108,9 +108,6 @@ def check_store(chart: Installation, gates: list[Object]) -> None:
     gate_with_store = gate | {"replicas": 1, "storeSecret": {"name": "counters-store"}}
     (chart.folder / "store.json").write_text(json.dumps({"gates": [*gates, gate_with_store]}))
     notes = chart.run(f"{UPGRADE} --values store.json")
-    (bind,) = re.findall(r"MANDOLINE_STORE=.*\n.*", notes)
-    network = chart.kubelet.containers["assigner-0"].network
-    assert "is bound" in chart.run(bind.replace("mandoline store", f"ip netns exec {network} mandoline store"))
 
     until("the pod", lambda: "counters-0" in chart.kubelet.containers)
     url = f"{chart.endpoint('counters-0', 9000)}/ann"
@@ -120,6 +117,10 @@ def check_store(chart: Installation, gates: list[Object]) -> None:
     chart.kubelet.containers["counters-0"].kill()
     chart.wait_for_answer(url, "\n")
     assert chart.run(count) == "2\n"
+
+    (bind,) = re.findall(r"MANDOLINE_STORE=.*\n.*", notes)
+    network = chart.kubelet.containers["assigner-0"].network
+    assert "already" in chart.run(bind.replace("mandoline store", f"ip netns exec {network} mandoline store"))
     assert "swordfish" not in chart.run("helm get all mandoline; kubectl get pods -o yaml; cat counters-0.*/log")
 
 
