@@ -1,6 +1,6 @@
 //! What happens to the state of a server's keys when they move, or when the server ends.
 //!
-//! Flags and the service file both fill [`StateOptions`], and only this file knows which of their
+//! Flags and the service file both fill `StateOptions`, and only this file knows which of their
 //! combinations are valid. The gate, `dev` and `setup` see only the resulting [`StatePolicy`].
 
 use clap::ValueEnum;
