@@ -330,6 +330,12 @@ fn a_staged_key_gets_no_request_and_no_call_until_its_move_has_ended() {
 }
 
 #[test]
+fn a_staged_key_is_sent_on_only_after_it_has_arrived() {
+    assert_eq!(run_in_memory(evict(9), "put a, close a, batch?"), "");
+    assert_eq!(run_in_memory(evict(9), "put a, close a, arrived, batch?"), "a leaves");
+}
+
+#[test]
 fn a_key_is_staged_only_after_the_server_forgot_it_and_never_displaces_another() {
     assert_eq!(run(9, "ask a, removed, put a, ok, put a"), "Lost a, a InUse");
     let stale = "open a, abandon a, release, close a, ok, put a, ok, put a";
