@@ -195,6 +195,11 @@ impl Scene {
     }
 
     fn until_served(&self) {
+        if self.counters == Counters::Stored {
+            // A gate opens its store once its server is healthy, and exits if it cannot. The other
+            // gates may serve before that, so the next fault has to wait.
+            self.tasks.iter().flatten().for_each(|task| task.until_logged("Task is registered"));
+        }
         let before = self.clients.answers();
         until("each counter to be served", || {
             self.clients
