@@ -48,6 +48,8 @@ impl Service {
         for (index, binary) in turns {
             stop(&mut tasks[index]).await;
             tasks[index] = self.start(cluster, NAMES[index], binary);
+            // A task responds before it has registered, because it can forward requests.
+            cluster.served(self.job, tasks.len(), TEST_TIMEOUT).await.unwrap();
         }
     }
 
