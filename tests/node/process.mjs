@@ -1,8 +1,8 @@
 // Child processes for the tests in Node. Each has its output in a log file.
 
-import { spawn } from "node:child_process";
+import { execFileSync, spawn } from "node:child_process";
 import { once } from "node:events";
-import { closeSync, openSync, readdirSync, readFileSync } from "node:fs";
+import { closeSync, openSync, readFileSync } from "node:fs";
 import { resolve } from "node:path";
 import { waitFor } from "./wait.mjs";
 
@@ -57,9 +57,7 @@ export class Process {
 
   /** Kills the process that this one has started. */
   killChild() {
-    const threads = readdirSync(`/proc/${this.pid}/task`);
-    const children = threads.map((thread) => readFileSync(`/proc/${this.pid}/task/${thread}/children`, "utf8"));
-    process.kill(Number.parseInt(children.join(""), 10), "SIGKILL");
+    execFileSync("pkill", ["-KILL", "--oldest", "--parent", String(this.pid)]);
   }
 
   /** @returns {Promise<number | string>} the exit code, or the signal that ended the process */

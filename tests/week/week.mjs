@@ -9,7 +9,7 @@ import { Store } from "./store.mjs";
  * @import { Event } from "./client.mjs"
  * @import { Postgres } from "./postgres.mjs"
  * @import { Application, Router, Server, Step } from "./types.js"
- * @typedef {{step: string, seconds: number, events: Event[], misses: string[]}} Outcome
+ * @typedef {{step: string, began: Date, seconds: number, events: Event[], misses: string[]}} Outcome
  */
 
 export class Week {
@@ -53,7 +53,7 @@ export class Week {
    * @returns {Promise<Outcome>}
    */
   async take(step) {
-    const beganAt = performance.now();
+    const [began, beganAt] = [new Date(), performance.now()];
     this.victims.clear();
     this.allowsLongAnswers = !step.hasOnlyShortAnswers;
     if (step.hasOnlyShortAnswers) {
@@ -65,7 +65,7 @@ export class Week {
     await this.router.checkStoredKeys?.();
     const events = this.events.splice(0);
     const misses = [...events.filter((it) => this.#isMiss(step, it)).map(describe), ...this.router.misses.splice(0)];
-    return { step: step.name, seconds: (performance.now() - beganAt) / 1000, events, misses };
+    return { step: step.name, began, seconds: (performance.now() - beganAt) / 1000, events, misses };
   }
 
   /** Shows that the zeros of the stored applications mean something: the audit has to notice a deleted key. */

@@ -8,7 +8,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import { ENVIRONMENT } from "../../node/process.mjs";
 import { waitFor } from "../../node/wait.mjs";
 import { KEYS } from "../client.mjs";
-import { startProcess, until, untilListens } from "../harness.mjs";
+import { prioritise, startProcess, until, untilListens } from "../harness.mjs";
 import { unitVariables } from "./units.mjs";
 
 /** @import { Process } from "../../node/process.mjs" */
@@ -38,6 +38,8 @@ export class Mandoline {
   #sessions = new Map();
   /** The names of the servers that were frozen. @type {Set<string>} */
   #frozen = new Set();
+  /** The hash of each key, as 16 hexadecimal digits. @type {Map<string, string>} */
+  #hashes = new Map();
   #program;
   #units;
   #storeUrl;
@@ -62,6 +64,7 @@ export class Mandoline {
     this.#proxies = new Map(applications.map((application) => [application, this.#spawnProxy(application)]));
     await Promise.all(servers.map((server) => this.startServer(server)));
     for (const { name, port } of applications) await untilReady(`the proxy of ${name}`, port);
+    if (isFirstStart) this.#hashes = await hashKeys(applications[0].name);
   }
 
   /** The order of the units. */
@@ -137,11 +140,11 @@ export class Mandoline {
 
   /** @param {Server} server */
   async crash(server) {
-    const before = await keysOf(server);
+    const before = await this.#keysOf(server);
     if (server.application.isLinked) this.#task(server).signal("SIGKILL");
     else this.#task(server).killChild();
     // A key may have arrived between the question and the crash.
-    const after = await keysOf(server);
+    const after = await this.#keysOf(server);
     await this.#task(server).ended();
     return [...before, ...after];
   }
@@ -151,11 +154,11 @@ export class Mandoline {
    * @param {number} seconds
    */
   async freeze(server, seconds) {
-    const before = await keysOf(server);
+    const before = await this.#keysOf(server);
     this.#frozen.add(server.name);
     this.#task(server).signal("SIGSTOP");
     await sleep(seconds * 1000);
-    const after = await keysOf(server);
+    const after = await this.#keysOf(server);
     this.#task(server).signal("SIGCONT");
     return [...before, ...after];
   }
@@ -165,11 +168,11 @@ export class Mandoline {
    * @param {() => void} revert
    */
   async tryBadRelease(server, revert) {
-    const before = await keysOf(server);
+    const before = await this.#keysOf(server);
     const { error } = await waitFor("the bad reload", this.#command("reload", `127.0.0.1:${server.port}`));
     revert();
     if (!error?.message.includes("fails more often")) this.misses.push(`the canary did not reject it: ${error}`);
-    return [...before, ...(await keysOf(server))];
+    return [...before, ...(await this.#keysOf(server))];
   }
 
   /**
@@ -184,7 +187,7 @@ export class Mandoline {
 
   /** @param {Server} server */
   async untilHasKeys(server) {
-    await until(`${server.name} to have keys`, async () => (await keysOf(server)).length > 0);
+    await until(`${server.name} to have keys`, async () => (await this.#keysOf(server)).length > 0);
   }
 
   /** @param {boolean} isDue */
@@ -212,8 +215,21 @@ export class Mandoline {
    * @param {Application} application
    * @param {string} key
    */
-  deleteKey({ name }, key) {
-    return this.#runOrThrow("store", "delete", name, key);
+  async deleteKey({ name }, key) {
+    await this.#runOrThrow("store", "delete", name, key);
+  }
+
+  /**
+   * Reads the assignment once. A call for each key of each application would cost the leader of a debug build so
+   * much CPU time that, on a busy machine, leases could run out.
+   * @param {Server} server
+   */
+  async #keysOf({ application, name }) {
+    /** @type {{slices: {slice: string, replicas: {task: string}[]}[]}} */
+    const { slices } = JSON.parse(await this.#runOrThrow("assignment", "show", application.name, "--json"));
+    const isOwned = (/** @type {string} */ hash) =>
+      slices.findLast(({ slice }) => slice.slice(0, hash.length) <= hash)?.replicas.some(({ task }) => task === name);
+    return [...this.#hashes].filter(([, hash]) => isOwned(hash)).map(([key]) => key);
   }
 
   /** @param {string} alarm */
@@ -250,7 +266,7 @@ export class Mandoline {
   #spawnAssigner(port) {
     const name = `assigner-${port}`;
     const addresses = ["--listen", `127.0.0.1:${port}`, "--peer-listen", `127.0.0.1:${port + 1}`, "--peers", PEERS];
-    return this.#spawn("mandoline-assigner", name, ["assigner", "--data-dir", name, ...addresses]);
+    return prioritise(this.#spawn("mandoline-assigner", name, ["assigner", "--data-dir", name, ...addresses]));
   }
 
   /** @param {Application} application */
@@ -308,8 +324,9 @@ export class Mandoline {
 
   /** @param {string[]} words */
   async #runOrThrow(...words) {
-    const { error } = await waitFor(words.join(" "), this.#command(...words));
+    const { error, output } = await waitFor(words.join(" "), this.#command(...words));
     if (error) throw error;
+    return output;
   }
 
   /**
@@ -340,12 +357,15 @@ function untilReady(name, port) {
   return until(`${name} to be ready`, async () => (await fetch(`http://127.0.0.1:${port + PORT_OFFSET}/readyz`)).ok);
 }
 
-/** @param {Server} server */
-async function keysOf({ application, name }) {
-  const owners = KEYS.map(async (key) => {
-    const response = await fetch(`http://127.0.0.1:${NODES[0]}/api/v1/jobs/${application.name}/owner?key=${key}`);
-    await response.arrayBuffer();
-    return response.headers.get("mandoline-task");
-  });
-  return (await Promise.all(owners)).flatMap((owner, index) => (owner === name ? [KEYS[index]] : []));
+/** Asks for one key after another, so that no burst delays the leader. @param {string} job */
+async function hashKeys(job) {
+  const hashes = new Map();
+  for (const key of KEYS) {
+    const hash = await until(`an owner of ${key}`, async () => {
+      const response = await fetch(`http://127.0.0.1:${NODES[0]}/api/v1/jobs/${job}/owner?key=${key}`);
+      return response.ok ? /** @type {{slice_key: string}} */ (await response.json()).slice_key : undefined;
+    });
+    hashes.set(key, hash);
+  }
+  return hashes;
 }
