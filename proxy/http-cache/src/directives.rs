@@ -27,8 +27,7 @@ pub struct Directives {
     pub private: bool,
     /// The response is for everyone, even if its request had credentials.
     pub public: bool,
-    /// A stale response must not be used without validation. A response to a request with
-    /// credentials may be stored.
+    /// A stale response must not be used without validation.
     pub must_revalidate: bool,
     /// A stale response must not be used without validation by a shared cache.
     pub proxy_revalidate: bool,
@@ -61,6 +60,12 @@ impl Directives {
             }
         }
         directives
+    }
+
+    /// Returns true if the response says that it is the same for all users. RFC 9111 also counts
+    /// `must-revalidate`, but servers send that with personal pages too.
+    pub const fn is_for_all(&self) -> bool {
+        self.public || self.s_maxage.is_some()
     }
 
     /// Reads the header for shared caches. Returns `None` if it is missing, empty or invalid.

@@ -21,6 +21,8 @@ pub struct StoredHead {
     pub status: StatusCode,
     /// The headers, without those of a single hop and without `Age`.
     pub headers: HeaderMap,
+    /// Whether the response says that it is the same for all users.
+    pub is_for_all: bool,
     selection: Selection,
     freshness: Freshness,
     /// The arrival, on the caller's steady clock.
@@ -51,8 +53,7 @@ impl StoredHead {
         arrival: Arrival,
     ) -> Option<Self> {
         let directives = Directives::of(response);
-        let is_for_all =
-            directives.public || directives.must_revalidate || directives.s_maxage.is_some();
+        let is_for_all = directives.is_for_all();
         let is_partial = matches!(status, StatusCode::PARTIAL_CONTENT | StatusCode::NOT_MODIFIED);
         let is_uncacheable = directives.no_store
             || directives.private
@@ -68,9 +69,14 @@ impl StoredHead {
         if freshness.useful_for().is_zero() && !has_validator(response) {
             return None;
         }
+        let mut selection = Selection::of(response, request, cookies)?;
+        if !is_for_all {
+            selection = selection.without_unnamed_cookies(request)?;
+        }
         Some(Self {
             status,
-            selection: Selection::of(response, request, cookies)?,
+            is_for_all,
+            selection,
             headers: storable(response),
             freshness,
             arrived: arrival.steady,
@@ -127,7 +133,8 @@ impl StoredHead {
             *date = HeaderValue::try_from(arrived).expect("a date is visible text");
         }
         let directives = Directives::of(&headers);
-        if directives.no_store || directives.private {
+        let has_become_personal = self.is_for_all && !directives.is_for_all();
+        if directives.no_store || directives.private || has_become_personal {
             return None;
         }
         // The age is that of the confirmation.

@@ -101,8 +101,32 @@ fn a_response_to_one_user_is_not_for_all() {
     assert!(!store("cache-control: max-age=60"));
     assert!(store("cache-control: max-age=60, public"));
     assert!(store("cache-control: s-maxage=60"));
-    assert!(store("cache-control: max-age=60, must-revalidate"));
+    assert!(!store("cache-control: max-age=60, must-revalidate"));
     assert!(!store("cache-control: max-age=60, proxy-revalidate"));
+}
+
+#[test]
+fn a_cookie_needs_a_response_that_is_public_or_names_it() {
+    // Each case says whether the response answers Ann, Bob and a client without a cookie.
+    for (request, response, expected) in [
+        ("cookie: id=ann", "cache-control: max-age=60", None),
+        ("", "cache-control: max-age=60", Some([false, false, true])),
+        ("cookie: id=ann", "cache-control: max-age=60|vary: Cookie", Some([true, false, false])),
+        ("cookie: id=ann", "cache-control: max-age=60, vary-cookie=id", Some([true, false, false])),
+        ("cookie: id=ann", "cache-control: max-age=60, public", Some([true; 3])),
+        ("cookie: id=ann", "cache-control: s-maxage=60", Some([true; 3])),
+    ] {
+        let clients = ["cookie: id=ann", "cookie: id=bob", ""].map(headers);
+        let stored = store(request, 200, response);
+        let answered = stored.map(|it| clients.each_ref().map(|client| it.answers(client)));
+        assert_eq!(answered, expected, "{request} gets {response}");
+    }
+}
+
+#[test]
+fn a_public_response_leaves_the_cache_if_its_confirmation_is_not_public() {
+    let stored = store("", 200, "cache-control: public, max-age=60").unwrap();
+    assert_eq!(stored.confirmed(&headers("cache-control: max-age=60"), arrival(0)), None);
 }
 
 #[test]

@@ -108,6 +108,16 @@ impl Selection {
         Some(Self(selection))
     }
 
+    /// Limits a response that says nothing about cookies to requests without any. Returns `None`
+    /// if its own request had one, because the response may then be for that user alone.
+    pub(crate) fn without_unnamed_cookies(mut self, request: &HeaderMap) -> Option<Self> {
+        if self.names().any(|name| name == COOKIE) {
+            return Some(self);
+        }
+        self.0.push((COOKIE, VaryValue::Lines(Vec::new())));
+        (!request.contains_key(COOKIE)).then_some(self)
+    }
+
     /// Returns the names of the headers.
     pub fn names(&self) -> impl Iterator<Item = &HeaderName> {
         self.0.iter().map(|(name, _)| name)

@@ -154,7 +154,7 @@ fn at_once<T>(future: impl Future<Output = T>) -> T {
 /// Runs the stages up to the point where the request would be sent.
 async fn find(request: &mut IncomingRequest<ExplanationDraft>) -> Result<Value, ProxyError> {
     let admitted = enter(request).await?;
-    explain_cache(request, &admitted);
+    explain_cache(request, &admitted).await;
     let (_, target, _) = find_task(request, &admitted).await?;
     Ok(forward(request, &admitted.route, &target))
 }

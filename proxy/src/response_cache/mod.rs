@@ -19,6 +19,7 @@ use mandoline_distributor::lock::lock;
 use mandoline_http_cache::stored_head::Arrival;
 use quick_cache::sync::{Cache, DefaultLifecycle};
 use quick_cache::{OptionsBuilder, Weighter};
+use ring::digest::{Context, SHA256, SHA256_OUTPUT_LEN};
 use tokio::time::Instant;
 
 use crate::response_cache::fetch::PendingFetch;
@@ -81,9 +82,31 @@ struct CacheEntry {
     weight: u64,
 }
 
-/// The names of a route and a job, and an unusual spelling of the target. A task may not know that
-/// both spellings are one URL. Otherwise one client could have its 404 stored for all.
-pub(crate) type ResponseSource<'a> = [&'a str; 3];
+/// Where the response to a request comes from.
+#[derive(Clone, Copy)]
+pub(crate) struct ResponseSource<'a> {
+    /// The names of a route and a job, and an unusual spelling of the target. A task may not know
+    /// that both spellings are one URL. Otherwise one client could have its 404 stored for all.
+    pub(crate) names: [&'a str; 3],
+    /// The route's key. A response belongs to that key unless it is public, so a request without a
+    /// key shares only public responses.
+    pub(crate) key: Option<KeyDigest>,
+}
+
+/// Stands for a route's key. The hash that routes a request would not do, because a user could
+/// choose a name with the hash of another's.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct KeyDigest([u8; SHA256_OUTPUT_LEN]);
+
+impl KeyDigest {
+    pub(crate) fn of(group: &[u8], key: &[u8]) -> Self {
+        let mut digest = Context::new(&SHA256);
+        for part in [&group.len().to_ne_bytes(), group, key] {
+            digest.update(part);
+        }
+        Self(digest.finish().as_ref().try_into().expect("this is the length of SHA-256"))
+    }
+}
 
 /// The most responses for one target that differ by request headers.
 const VARIANTS_MAX: usize = 32;

@@ -7,13 +7,15 @@ use http::HeaderMap;
 use mandoline_distributor::lock::lock;
 use mandoline_http_cache::stored_head::StoredHead;
 
-use crate::response_cache::{OVERHEAD_BYTES, ResponseSource};
+use crate::response_cache::{KeyDigest, OVERHEAD_BYTES, ResponseSource};
 
 /// A stored response.
 pub(crate) struct StoredResponse {
     pub(crate) head: StoredHead,
-    /// The `ResponseSource`. Other routes and jobs may treat the same target differently.
-    source: [Box<str>; 3],
+    /// These two are the `ResponseSource`. Other routes, jobs and keys may treat the same target
+    /// differently.
+    names: [Box<str>; 3],
+    key: Option<KeyDigest>,
     body: Bytes,
     /// The body in the codings that clients have asked for. `None`: it is being encoded.
     encoded: Mutex<Vec<(&'static str, Option<Bytes>)>>,
@@ -25,8 +27,8 @@ const ENCODE_INLINE_BYTES: usize = 16 << 10;
 impl StoredResponse {
     /// Begins a response without its body.
     pub(crate) fn new(head: StoredHead, source: ResponseSource<'_>) -> Self {
-        let source = source.map(Into::into);
-        Self { head, source, body: Bytes::new(), encoded: Mutex::default() }
+        let names = source.names.map(Into::into);
+        Self { head, names, key: source.key, body: Bytes::new(), encoded: Mutex::default() }
     }
 
     pub(super) fn with_body(self, body: Bytes) -> Self {
@@ -35,19 +37,20 @@ impl StoredResponse {
 
     /// Returns the response after the task has confirmed it.
     pub(crate) fn confirmed(&self, head: StoredHead) -> Self {
-        let source = self.source.clone();
+        let names = self.names.clone();
         let body = self.body.clone();
         let mut encoded = self.encoded().clone();
         encoded.retain(|(_, body)| body.is_some());
-        Self { head, source, body, encoded: Mutex::new(encoded) }
+        Self { head, names, key: self.key, body, encoded: Mutex::new(encoded) }
     }
 
     pub(super) fn matches(&self, source: ResponseSource<'_>, request: &HeaderMap) -> bool {
-        self.source() == source && self.head.answers(request)
+        let is_for_key = self.head.is_for_all || self.key == source.key;
+        is_for_key && self.source().names == source.names && self.head.answers(request)
     }
 
     pub(super) fn source(&self) -> ResponseSource<'_> {
-        self.source.each_ref().map(|name| &**name)
+        ResponseSource { names: self.names.each_ref().map(|name| &**name), key: self.key }
     }
 
     pub(crate) fn body(&self) -> Bytes {

@@ -23,10 +23,11 @@ use crate::config::conditions::content_length;
 use crate::metrics::counters::CounterId;
 use crate::own_responses::proxy_error::ProxyError;
 use crate::response_cache::fetch::{FetchLead, Recording, WAIT_MAX, was_aborted};
-use crate::response_cache::{CacheKey, ResponseCache, ResponseSource, StoredResponse};
+use crate::response_cache::{CacheKey, KeyDigest, ResponseCache, ResponseSource, StoredResponse};
 use crate::stages::explanation_draft::ExplanationDraft;
 use crate::stages::forward::message::UpstreamResponse;
 use crate::stages::incoming_request::{Admitted, IncomingRequest};
+use crate::stages::key::peek_key;
 use crate::workers::{RouteSetup, WorkerJob};
 
 /// What becomes of a request on a route with a cache.
@@ -66,8 +67,9 @@ struct Miss {
     stale: Option<Arc<StoredResponse>>,
     /// True if responses to such requests cannot be shared.
     is_uncacheable: bool,
-    /// The last part of a [`ResponseSource`].
+    /// The parts of the [`ResponseSource`] that the route does not decide.
     spelling: Box<str>,
+    route_key: Option<KeyDigest>,
     /// Set if others wait for the response.
     lead: Option<FetchLead>,
 }
@@ -163,10 +165,11 @@ async fn find_usable(
     mut lead: Option<FetchLead>,
     has_credentials: bool,
 ) -> Result<(Arc<StoredResponse>, Option<FetchLead>), Miss> {
+    let route_key = peek_key(request, admitted).await;
     let is_refresh = lead.is_some();
     let began = Instant::now();
     let is_whole = is_whole(&request.head);
-    let source = source(&request.head.uri, admitted);
+    let source = source(&request.head.uri, admitted, route_key);
     // The response to another client rarely applies to a client with credentials.
     let mut may_wait = !has_credentials;
     let (stale, is_uncacheable) = loop {
@@ -190,7 +193,7 @@ async fn find_usable(
             },
         }
     };
-    Err(Miss { stale, is_uncacheable, spelling: source[2].into(), lead })
+    Err(Miss { stale, is_uncacheable, spelling: source.names[2].into(), route_key, lead })
 }
 
 /// Changes the headers of a request so that others may get its response, too. Returns those of the
@@ -214,12 +217,16 @@ fn make_shareable(request: &mut IncomingRequest, miss: &Miss) -> HeaderMap {
 }
 
 /// Explains what the cache of a running proxy has for a request.
-pub(crate) fn explain_cache(request: &IncomingRequest<ExplanationDraft>, admitted: &Admitted) {
-    let IncomingRequest { head, exchange: draft, .. } = request;
+pub(crate) async fn explain_cache(
+    request: &mut IncomingRequest<ExplanationDraft>,
+    admitted: &Admitted,
+) {
     let Some(cache) = &admitted.route.cache else { return };
-    if !may_be_stored(&head.method) {
+    if !may_be_stored(&request.head.method) {
         return;
     }
+    let route_key = peek_key(request, admitted).await;
+    let IncomingRequest { head, exchange: draft, .. } = &*request;
 
     draft.begin_stage("cache");
     if let Some(chosen) = &admitted.cache_key {
@@ -232,7 +239,7 @@ pub(crate) fn explain_cache(request: &IncomingRequest<ExplanationDraft>, admitte
     if !draft.is_running {
         return draft.add_sentence("it may answer, as the responses of tasks allow it");
     }
-    let source = source(&head.uri, admitted);
+    let source = source(&head.uri, admitted, route_key);
     // An explanation is for clients of both schemes.
     let found = [false, true].into_iter().find_map(|is_https| {
         cache.find(&cache_key(request, admitted, is_https), source, &head.headers).0
@@ -291,14 +298,15 @@ fn cache_key<E>(request: &IncomingRequest<E>, admitted: &Admitted, is_https: boo
     key.into()
 }
 
-/// Returns where the response to a request comes from. The last part is the target if it encodes
+/// Returns where the response to a request comes from. The last name is the target if it encodes
 /// characters that need no encoding, or the other way round. It is empty for most requests. Upper
 /// and lower case in a code are the same to every server.
-fn source<'a>(uri: &'a Uri, admitted: &'a Admitted) -> ResponseSource<'a> {
+fn source<'a>(uri: &'a Uri, admitted: &'a Admitted, key: Option<KeyDigest>) -> ResponseSource<'a> {
     let target = target(uri);
     let is_usual = || normal_target(target.as_bytes()).eq_ignore_ascii_case(target.as_bytes());
     let spelling = if admitted.cache_key.is_some() || is_usual() { "" } else { target };
-    [&admitted.route.counters.name, admitted.job.name.as_str(), spelling]
+    let names = [&admitted.route.counters.name, admitted.job.name.as_str(), spelling];
+    ResponseSource { names, key }
 }
 
 fn target(uri: &Uri) -> &str {
@@ -411,6 +419,8 @@ impl Fetch {
         // The task saw another value of such a header than the client sent.
         let is_changed = |name: &HeaderName| is_changed(request, &self.route, name);
         let head = head.filter(|head| !head.varies_by(is_changed));
+        // Each request without a key may get a new one, so such requests have nothing in common.
+        let head = head.filter(|head| head.is_for_all || self.miss.route_key.is_some());
         let length = content_length(headers);
         let recording = match head {
             Some(head) if length.is_none_or(|length| self.cache.can_store(length)) => {
@@ -432,7 +442,8 @@ impl Fetch {
     }
 
     fn source(&self) -> ResponseSource<'_> {
-        [&self.route.counters.name, self.job.name.as_str(), &self.miss.spelling]
+        let names = [&self.route.counters.name, self.job.name.as_str(), &self.miss.spelling];
+        ResponseSource { names, key: self.miss.route_key }
     }
 
     /// Lets the waiting requests go to the task themselves.

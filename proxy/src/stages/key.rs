@@ -18,6 +18,7 @@ use crate::hold::in_flight::RequestFacts;
 use crate::identity::client::Host;
 use crate::lookup::{Lookup, LookupError};
 use crate::own_responses::proxy_error::ProxyError;
+use crate::response_cache::KeyDigest;
 use crate::script::RouteScript;
 use crate::stages::incoming_request::{Admitted, Effects, IncomingRequest, KeyTranslation, Keyed};
 use crate::stages::key_body::{KeyBody, read_body};
@@ -50,6 +51,23 @@ pub(crate) async fn key<E: Effects>(
         None => direct_key(request, admitted, place, body).await,
         Some(lookup) => translated_key(request, admitted, place, body, lookup).await,
     }
+}
+
+/// Returns the key as the head of a request has it, before any lookup. The cache needs that to keep
+/// the responses for different keys apart. This counts no load, and draws no key.
+pub(crate) async fn peek_key<E: Effects>(
+    request: &mut IncomingRequest<E>,
+    admitted: &Admitted,
+) -> Option<KeyDigest> {
+    let Some(place) = admitted.route.key() else { return Some(KeyDigest::of(&[], &[])) };
+    let Some(script) = admitted.route.script_at(ScriptStage::Key) else {
+        let [group, key] = place.group_and_bytes_in(&key_input(request, &admitted.host)).ok()?;
+        return Some(KeyDigest::of(&group, &key));
+    };
+    Some(match Box::pin(scripted::key(request, admitted, Rc::clone(script))).await.ok()? {
+        ScriptKey::Grouped(group, key) => KeyDigest::of(&group, &key),
+        ScriptKey::Whole(key) => KeyDigest::of(&[], &key),
+    })
 }
 
 /// Takes the bytes at `place` as the key.
@@ -199,7 +217,7 @@ async fn run_script<E: Effects>(
     });
 
     let (key, translated) = match (scripted::key(request, admitted, script).await?, &route.lookup) {
-        (ScriptKey::Grouped(key), _) => (key, None),
+        (ScriptKey::Grouped(group, key), _) => (SliceKey::grouped(&group, &key), None),
         (ScriptKey::Whole(key), None) => (SliceKey::of(&key), None),
         (ScriptKey::Whole(key), Some(lookup)) => {
             let translated = translate(request, host, &job.name, lookup, key);

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use http::{Response, StatusCode};
 use mandoline::http::key::{KeyFrom, KeyInput};
-use mandoline_core::key_hash::{KEY_MAX_BYTES, SliceKey};
+use mandoline_core::key_hash::KEY_MAX_BYTES;
 use mandoline_lua::error::ScriptError;
 use mlua::{MultiValue, Value};
 use tokio::time::Instant;
@@ -32,8 +32,8 @@ use crate::workers::{RouteSetup, WorkerJob, WorkerSetup};
 pub(crate) enum ScriptKey {
     /// The bytes of the key.
     Whole(Vec<u8>),
-    /// The position of a key in its group.
-    Grouped(SliceKey),
+    /// A group, and a key in it.
+    Grouped(Vec<u8>, Vec<u8>),
 }
 
 /// Calls `admit(request)`, which may change headers, choose another job or answer.
@@ -115,7 +115,7 @@ fn parse_key(returned: &MultiValue) -> Result<Option<ScriptKey>, String> {
     let second = bytes(returned.get(1))?;
     Ok(first.map(|first| match second {
         None => ScriptKey::Whole(first),
-        Some(member) => ScriptKey::Grouped(SliceKey::grouped(&first, &member)),
+        Some(member) => ScriptKey::Grouped(first, member),
     }))
 }
 

@@ -12,7 +12,9 @@ use mandoline_core::purges::PURGES_DOCUMENT;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
 
-use super::harness::{Backend, Body, Fixture, Owners, Setup, SetupChange, talk, text, within};
+use super::harness::{
+    Backend, Body, Fixture, Owners, Setup, SetupChange, key_at, talk, text, within,
+};
 use crate::config::headers::HeaderKey;
 use crate::config::script::ScriptConfig;
 use crate::response_cache::{CacheLimits, ResponseCache};
@@ -149,6 +151,40 @@ async fn a_fresh_response_is_fetched_once() {
         ("GET /k/a", "200 7"),
     ] {
         assert_eq!(scene.ask(request).await, expected, "{request}");
+    }
+}
+
+#[tokio::test]
+async fn a_response_belongs_to_its_key_unless_it_is_public() {
+    let by_header: fn(&mut Setup) = |config| key_at(config, "header:x-user");
+    let by_script: fn(&mut Setup) = |config| {
+        let source = "function key(request) return request:find('header:x-user') end";
+        config.routes[0].script =
+            Some(ScriptConfig { name: "key.lua".into(), text: source.into() });
+    };
+    for change in [by_header, by_script] {
+        for (headers, expected) in [
+            ("cache-control: max-age=60", ["200 1", "200 2", "200 1", "200 2"]),
+            ("cache-control: max-age=60, public", ["200 1"; 4]),
+        ] {
+            let scene = Scene::with(headers, None, change).await;
+            for (user, expected) in ["ann", "bob", "ann", "bob"].into_iter().zip(expected) {
+                let response = scene.ask(&format!("GET /cart|x-user: {user}")).await;
+                assert_eq!(response, expected, "{user}, with {headers}");
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_response_for_a_drawn_key_or_an_unnamed_cookie_is_not_stored() {
+    for request in ["GET /cart", "GET /cart|x-user: ann|cookie: id=1"] {
+        let scene = Scene::with("cache-control: max-age=60", None, |config| {
+            config.routes[0].options.new_key = true;
+            key_at(config, "header:x-user");
+        });
+        let scene = scene.await;
+        assert_eq!([scene.ask(request).await, scene.ask(request).await], ["200 1", "200 2"]);
     }
 }
 

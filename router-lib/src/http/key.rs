@@ -151,6 +151,17 @@ impl KeyFrom {
         }
     }
 
+    /// Returns the bytes of the key's group, which are empty if it has none, and those of the key.
+    #[doc(hidden)]
+    pub fn group_and_bytes_in(&self, input: &KeyInput<'_>) -> Result<[Vec<u8>; 2], KeyError> {
+        let KeyRule::Group { group, member } = &self.0 else {
+            return Ok([Vec::new(), self.bytes_in(input)?]);
+        };
+        let fields = HeaderFields(&input.head.headers);
+        let read = |part: &KeyRecipe| part.key(&input.view(&fields), &JSON_READER).map(Vec::from);
+        Ok([read(group)?, read(member)?])
+    }
+
     /// Returns the key's bytes from the head alone.
     pub fn bytes(&self, head: &Parts) -> Result<Vec<u8>, KeyError> {
         self.bytes_in(&KeyInput { head, host: host(head), client: None, body: None })
