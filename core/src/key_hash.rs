@@ -60,6 +60,9 @@ impl fmt::Display for SliceKey {
 /// report of 256 keys small.
 pub const TEXT_MAX: usize = 64;
 
+/// The length of a new key or a session's cookie, in hexadecimal digits.
+const DRAWN_ID_DIGITS: usize = 32;
+
 /// The beginning of a key as the application writes it, at most `TEXT_MAX` bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyText {
@@ -71,6 +74,15 @@ impl KeyText {
     /// Takes the beginning of a key.
     pub fn new(key: &[u8]) -> Self {
         Self { bytes: key[..key.len().min(TEXT_MAX)].into(), is_private: false }
+    }
+
+    /// Takes the beginning of a key, unless it has the form of an id that a proxy has drawn. Such
+    /// an id is often the only secret of its room or document. Only its first request says that it
+    /// was drawn, so the form has to decide.
+    pub fn unless_drawn(key: &[u8]) -> Option<Self> {
+        let is_digit = |byte: &u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
+        let has_id = key.split(|byte| !is_digit(byte)).any(|run| run.len() >= DRAWN_ID_DIGITS);
+        (!has_id).then(|| Self::new(key))
     }
 
     /// Returns true if only operators may read the text. A text from a request's URL is private,
@@ -107,6 +119,16 @@ impl FromStr for SliceKey {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_drawn_id_has_no_text() {
+        let id = "ba7816bf8f01cfea414140de5dae2223";
+        for (key, has_text) in
+            [(id, false), (&format!("{id}.json"), false), (&id[1..], true), ("ann", true)]
+        {
+            assert_eq!(KeyText::unless_drawn(key.as_bytes()).is_some(), has_text, "{key}");
+        }
+    }
 
     #[test]
     fn keys_land_where_the_specification_says() {

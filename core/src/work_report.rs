@@ -84,7 +84,7 @@ pub struct StayingKey {
 impl StayingKey {
     /// Creates a key with its text.
     pub fn new(key: &[u8], reason: StayReason) -> Self {
-        Self { key: SliceKey::of(key), text: Some(KeyText::new(key)), reason }
+        Self { key: SliceKey::of(key), text: KeyText::unless_drawn(key), reason }
     }
 }
 

@@ -206,7 +206,7 @@ fn answers_from_wire<const CAPACITY: usize>(
 /// Reads the texts of the hot keys that have one.
 fn key_texts(hot: &[pb::HotKey]) -> Vec<(SliceKey, KeyText)> {
     let named = hot.iter().filter(|hot| !hot.text.is_empty());
-    named.map(|hot| (SliceKey(hot.key), KeyText::new(&hot.text))).collect()
+    named.filter_map(|hot| Some((SliceKey(hot.key), KeyText::unless_drawn(&hot.text)?))).collect()
 }
 
 /// Reads the load report of a session.

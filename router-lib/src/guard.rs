@@ -272,7 +272,11 @@ impl Guard {
 
     /// Records the text of the key, so that a drain can name the keys that it waits for.
     pub fn name(&self, text: &[u8]) {
-        self.change_work(|finisher, id| finisher.name(id, KeyText::new(text)));
+        self.change_work(|finisher, id| {
+            if let Some(text) = KeyText::unless_drawn(text) {
+                finisher.name(id, text);
+            }
+        });
     }
 
     fn change_work(&self, change: impl FnOnce(&mut Finisher, WorkId)) {

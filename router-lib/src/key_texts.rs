@@ -65,7 +65,8 @@ impl KeyTexts {
         let known = |key: SliceKey| {
             let slot = slots.get(key.0 as usize % SLOTS)?;
             let is_known = slot.key == key && slot.length > 0;
-            is_known.then(|| (key, KeyText::new(&slot.text[..slot.length])))
+            let text = KeyText::unless_drawn(&slot.text[..slot.length]).filter(|_| is_known)?;
+            Some((key, text))
         };
         keys.filter_map(known).collect()
     }

@@ -308,7 +308,7 @@ impl LoadedKeys {
 
     /// Describes a key that cannot move, for operators.
     pub(super) fn staying(&self, key: &NamedKey, reason: StayReason) -> StayingKey {
-        let text = self.has_public_keys.then(|| KeyText::new(key.text.as_bytes()));
+        let text = KeyText::unless_drawn(key.text.as_bytes()).filter(|_| self.has_public_keys);
         StayingKey { key: key.hash, text, reason }
     }
 
