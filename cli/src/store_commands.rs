@@ -137,8 +137,14 @@ async fn bind(
         BindOutcome::Unchanged => ("unchanged", "was bound to the database already"),
         BindOutcome::TakenOver => ("taken_over", "has taken over its rows from another cluster"),
     };
-    ask.output
-        .print(&json!({ "job": job.as_str(), "result": result }), format!("job {job} {text}\n"));
+    let mut text = format!("job {job} {text}\n");
+    let revocations = database.revocations().await.map_err(UserError::new)?;
+    if !revocations.is_empty() {
+        text += "other roles of the database can use the store's tables. Unless they belong to this service, let the tables' owner run:\n";
+        text.extend(revocations.iter().map(|statement| format!("  {statement}\n")));
+    }
+    let document = json!({ "job": job.as_str(), "result": result, "revoke": revocations });
+    ask.output.print(&document, text);
     Ok(ExitCode::SUCCESS)
 }
 

@@ -99,6 +99,62 @@ async fn the_certificate_is_checked_as_far_as_the_url_asks() {
 
 #[tokio::test]
 #[ignore = "needs PostgreSQL"]
+async fn a_database_on_another_host_has_to_prove_its_name() {
+    let mut server = start_postgres();
+    bound(&url_of(server.port())).await;
+    // Linux connects this address to loopback, but the store takes it for that of another host.
+    let url =
+        url_of(server.port()).replace("@127.0.0.1", ":s3cret@localhost") + "?hostaddr=0.0.0.0";
+    check_urls(&[
+        (format!("{url}&sslrootcert={}", tls_file("authority.pem")), Some("give sslmode=disable")),
+        (format!("{url}&sslmode=prefer"), Some("could turn TLS off")),
+        (format!("{url}&sslmode=disable"), None),
+    ])
+    .await;
+
+    server.crash();
+    server.write("data/server.crt", fs::read(tls_file("node.pem")).unwrap());
+    server.write("data/server.key", fs::read(tls_file("node.key")).unwrap());
+    server.start(&["-c", "ssl=on"]);
+    let ours = format!("sslrootcert={}", tls_file("authority.pem"));
+    check_urls(&[
+        (url.clone(), Some("sslrootcert")),
+        (format!("{url}&sslmode=require"), Some("sslmode=no-verify")),
+        (format!("{url}&sslmode=no-verify"), None),
+        (format!("{url}&{ours}"), None),
+        (format!("{url}&{ours}").replace("localhost", "other.example"), Some("not valid for name")),
+    ])
+    .await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
+async fn no_other_role_gets_the_tables_and_a_second_service_has_its_own() {
+    let server = start_postgres();
+    server.run(&format!(
+        "CREATE ROLE anon; CREATE ROLE second LOGIN;
+        ALTER DEFAULT PRIVILEGES FOR ROLE {USER} GRANT ALL ON TABLES TO anon, PUBLIC"
+    ));
+    let first = bound(&url_of(server.port())).await;
+    first.request_deletion(&job(), "ann").await.unwrap();
+    let open = "SELECT count(*) FROM pg_class
+        WHERE relname LIKE 'mandoline%' AND has_table_privilege('anon', oid, 'SELECT')";
+    assert_eq!(server.run(open), "0");
+    assert_eq!(first.revocations().await, Ok(Vec::new()));
+
+    let url = url_of(server.port()).replace(&format!("//{USER}@"), "//second@");
+    let refusal = Database::create(&url).await.unwrap_err().to_string();
+    assert!(refusal.contains("CREATE SCHEMA AUTHORIZATION"), "{refusal}");
+    server.run("CREATE SCHEMA AUTHORIZATION second");
+    let second = bound(&url).await;
+    assert_ne!(second.id(), first.id());
+    assert_eq!(second.is_deletion_pending(&job(), "ann").await, Ok(false));
+    second.request_deletion(&job(), "ann").await.unwrap();
+    check_stamps(&second).await;
+}
+
+#[tokio::test]
+#[ignore = "needs PostgreSQL"]
 async fn a_crash_of_the_server_fails_no_request_and_loses_no_asynchronous_commit() {
     // With these settings, an ordinary commit stays in the server's memory for ten seconds.
     let lazy = ["-c", "synchronous_commit=off", "-c", "wal_writer_delay=10s"];

@@ -25,6 +25,10 @@ use crate::error::Error;
 pub(crate) const FORMAT: i32 = 1;
 /// The most rows that one statement deletes, so that it ends long before its timeout.
 pub(crate) const DELETE_ROWS_MAX: u32 = 10_000;
+/// A sample comes from this many rows, so its cost does not grow with the table.
+pub(crate) const SAMPLE_AMONG: u32 = 10_000;
+/// A sample has no longer states, so that it takes little memory.
+pub(crate) const SAMPLE_STATE_MAX_BYTES: u32 = 4 << 20;
 /// How long an operator's request for a deletion lasts. That covers the move of a crashed task's
 /// keys, and a request whose command was killed surprises nobody later.
 pub const DELETION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -78,6 +82,12 @@ pub(crate) trait Backend: Send + Sync + 'static {
 
     /// Returns a key's state, if it has a row.
     async fn state(&self, job: &str, key: &[u8]) -> Result<Option<Vec<u8>>, Error>;
+
+    /// Returns the states of some rows, chosen by chance among the first [`SAMPLE_AMONG`].
+    async fn sample(&self, job: &str, count: u32) -> Result<Vec<Vec<u8>>, Error>;
+
+    /// Returns the statements that would close the tables to all but their owner and this user.
+    async fn revocations(&self) -> Result<Vec<String>, Error>;
 
     /// Adds or renews a request for a deletion.
     async fn request_deletion(&self, job: &str, key: &[u8]) -> Result<(), Error>;

@@ -135,6 +135,16 @@ impl Database {
         Ok(state.filter(|bytes| !bytes.is_empty()))
     }
 
+    /// Returns the saved states of up to `count` keys, chosen by chance.
+    pub async fn sample(&self, job: &JobName, count: u32) -> Result<Vec<Vec<u8>>, Error> {
+        self.backend.sample(job.as_str(), count).await
+    }
+
+    /// Returns a `REVOKE` for each other role of the database that can use the store's tables.
+    pub async fn revocations(&self) -> Result<Vec<String>, Error> {
+        self.backend.revocations().await
+    }
+
     /// Asks a key's owner to delete its state, within
     /// [`DELETION_TIMEOUT`](crate::DELETION_TIMEOUT). The owner has a copy in its memory, and would
     /// undo any other deletion with its next save.

@@ -13,7 +13,10 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::backend::{Backend, DELETE_ROWS_MAX, DELETION_TIMEOUT, FORMAT, Incarnation, read_stamp};
+use crate::backend::{
+    Backend, DELETE_ROWS_MAX, DELETION_TIMEOUT, FORMAT, Incarnation, SAMPLE_AMONG,
+    SAMPLE_STATE_MAX_BYTES, read_stamp,
+};
 use crate::error::Error;
 
 /// How long a statement waits for its turn, in this process and then for the file's lock.
@@ -214,6 +217,22 @@ impl Backend for Sqlite {
         let query = "SELECT state FROM mandoline_state WHERE job = ?1 AND key = ?2";
         let values = (job.to_owned(), key.to_vec());
         self.read(move |db| db.query_row(query, values, |row| row.get(0)).optional()).await
+    }
+
+    async fn sample(&self, job: &str, count: u32) -> Result<Vec<Vec<u8>>, Error> {
+        let query = "
+            SELECT state FROM mandoline_state WHERE job = ?1 AND key IN (
+                SELECT key FROM (
+                    SELECT key FROM mandoline_state
+                    WHERE job = ?1 AND length(state) BETWEEN 1 AND ?2 LIMIT ?3
+                ) ORDER BY random() LIMIT ?4
+            )";
+        let values = (job.to_owned(), SAMPLE_STATE_MAX_BYTES, SAMPLE_AMONG, count);
+        self.read(move |db| db.prepare(query)?.query_map(values, |row| row.get(0))?.collect()).await
+    }
+
+    async fn revocations(&self) -> Result<Vec<String>, Error> {
+        Ok(Vec::new())
     }
 
     async fn request_deletion(&self, job: &str, key: &[u8]) -> Result<(), Error> {

@@ -29,7 +29,7 @@ impl Database {
         let has_pooler = std::env::var_os("MANDOLINE_HISTORY_POOLER").is_some();
         let address = port_of(host, if has_pooler { 6432 } else { 5432 });
         let pooler = has_pooler.then(|| hosts.within(host, || server.start_pooler(address)));
-        let url = format!("postgres://{USER}@{address}/postgres");
+        let url = format!("postgres://{USER}@{address}/postgres?sslmode=disable");
         let database = Self { _pooler: pooler, server, host, url, settings };
         database.run(statement("schema"));
         database.run("CREATE TABLE item (key text PRIMARY KEY, value bigint)");

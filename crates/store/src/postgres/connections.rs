@@ -104,9 +104,15 @@ pub(super) fn failure(error: &tokio_postgres::Error) -> Error {
     let Some(answer) = error.as_db_error() else {
         let causes = std::iter::successors(error.source(), |&cause| cause.source());
         let text = causes.fold(error.to_string(), |text, cause| format!("{text}: {cause}"));
-        return Error::Database(format!(
-            "PostgreSQL cannot be used ({text}): check the URL, and that the primary server runs"
-        ));
+        // The driver has no kinds of error, and passes those of TLS on as text.
+        let advice = if text.contains("invalid peer certificate") {
+            "add sslrootcert=FILE with your provider's CA to the URL, and use the host name that the certificate has. To encrypt without a check, give sslmode=no-verify"
+        } else if text.contains("server does not support TLS") {
+            "turn TLS on in the server, or give sslmode=disable in a network that nobody else can reach"
+        } else {
+            "check the URL, and that the primary server runs"
+        };
+        return Error::Database(format!("PostgreSQL cannot be used ({text}): {advice}"));
     };
     let advice = match *answer.code() {
         SqlState::UNDEFINED_TABLE => return Error::NoTables,

@@ -6,6 +6,7 @@
 mod tls;
 mod url;
 mod connections;
+mod grants;
 
 use std::time::Duration;
 
@@ -14,9 +15,13 @@ use mandoline_core::stamp::Stamp;
 use mandoline_core::store::Row;
 use tokio_postgres::types::{FromSql, Type};
 
-use crate::backend::{Backend, DELETE_ROWS_MAX, DELETION_TIMEOUT, FORMAT, Incarnation, read_stamp};
+use crate::backend::{
+    Backend, DELETE_ROWS_MAX, DELETION_TIMEOUT, FORMAT, Incarnation, SAMPLE_AMONG,
+    SAMPLE_STATE_MAX_BYTES, read_stamp,
+};
 use crate::error::Error;
 use crate::postgres::connections::{Connections, Parameter, failure};
+use crate::postgres::grants::{ACCESS, OTHERS_TABLES, REVOCATIONS, drop_default_grants};
 
 /// The index serves only the deletion of empty rows. It has a column of its own, because an index
 /// that named `state` would have to be updated at each save.
@@ -71,14 +76,13 @@ const DELETE_EMPTY_ROWS: &str = "
         LIMIT $2 FOR UPDATE SKIP LOCKED
     ))
     RETURNING true";
-/// Without the lock, one of two concurrent callers would fail.
-const DELETIONS_TABLE: &str = "
-    DO $$ BEGIN
-        PERFORM pg_advisory_xact_lock(hashtext('mandoline_store'));
-        CREATE TABLE IF NOT EXISTS mandoline_deletions (
-            job text, key bytea, expires timestamptz NOT NULL, PRIMARY KEY (job, key)
-        );
-    END $$";
+const SAMPLE: &str = "
+    SELECT state FROM (
+        SELECT state FROM mandoline_state
+        WHERE job = $1 AND octet_length(state) BETWEEN 1 AND $2 LIMIT $3
+    ) AS first ORDER BY random() LIMIT $4";
+const DELETIONS_COLUMNS: &str =
+    "job text, key bytea, expires timestamptz NOT NULL, PRIMARY KEY (job, key)";
 const REQUEST_DELETION: &str = "
     INSERT INTO mandoline_deletions VALUES ($1, $2, now() + make_interval(secs => $3))
     ON CONFLICT (job, key) DO UPDATE SET expires = excluded.expires";
@@ -97,13 +101,8 @@ const DELETE: &str = concat!(
     RETURNING ",
     durably!()
 );
-const DEV_JOBS_TABLE: &str = "
-    DO $$ BEGIN
-        PERFORM pg_advisory_xact_lock(hashtext('mandoline_store'));
-        CREATE TABLE IF NOT EXISTS mandoline_dev_jobs (
-            job text PRIMARY KEY, incarnation bytea NOT NULL, held_until timestamptz NOT NULL
-        );
-    END $$";
+const DEV_JOBS_COLUMNS: &str =
+    "job text PRIMARY KEY, incarnation bytea NOT NULL, held_until timestamptz NOT NULL";
 const HOLD_FOR_DEV: &str = "
     INSERT INTO mandoline_dev_jobs AS d
     SELECT $1, $2, now() + make_interval(secs => $3) WHERE NOT EXISTS (
@@ -133,9 +132,30 @@ impl Postgres {
         Ok(self.0.query(statement, parameters).await?.pop())
     }
 
+    /// Looks only in the store's schema, because the search path may also have another service's.
     async fn has_table(&self, name: &str) -> Result<bool, Error> {
-        let query = "SELECT WHERE to_regclass($1) IS NOT NULL";
+        let query = "
+            SELECT FROM pg_class AS wanted JOIN pg_class AS store USING (relnamespace)
+            WHERE wanted.oid = to_regclass($1) AND store.oid = to_regclass('mandoline_store')";
         Ok(self.row(query, &[(&name, Type::TEXT)]).await?.is_some())
+    }
+
+    /// Creates a table that only some commands need, if it is missing.
+    async fn add_table(&self, name: &str, columns: &str) -> Result<(), Error> {
+        if self.has_table(name).await? {
+            return Ok(());
+        }
+        // Without the lock, one of two concurrent callers would fail.
+        let create = format!(
+            "DO $$ BEGIN
+                PERFORM pg_advisory_xact_lock(hashtext('mandoline_store'));
+                CREATE TABLE {name} ({columns});
+                {}
+            EXCEPTION WHEN duplicate_table THEN NULL;
+            END $$",
+            drop_default_grants(&[name], Some("mandoline_state"))
+        );
+        self.row(&create, &[]).await.map(drop)
     }
 }
 
@@ -146,6 +166,13 @@ impl Backend for Postgres {
     }
 
     async fn identity(&self) -> Result<Option<(i32, String)>, Error> {
+        let Some(access) = self.row(ACCESS, &[]).await? else { return Ok(None) };
+        match (column(&access, 0)?, column(&access, 1)?) {
+            (true, _) => {}
+            // The tables are another service's, and this user has a schema for its own.
+            (false, false) => return Ok(None),
+            (false, true) => return Err(Error::Database(OTHERS_TABLES.to_owned())),
+        }
         match self.row("SELECT format, id FROM mandoline_store", &[]).await {
             Ok(Some(row)) => Ok(Some((column(&row, 0)?, column(&row, 1)?))),
             Ok(None) | Err(Error::NoTables) => Ok(None),
@@ -161,8 +188,10 @@ impl Backend for Postgres {
                 PERFORM pg_advisory_xact_lock(hashtext('mandoline_store'));
                 {TABLES}
                 INSERT INTO mandoline_store VALUES ({FORMAT}, gen_random_uuid());
+                {}
             EXCEPTION WHEN duplicate_table THEN NULL;
-            END $$"
+            END $$",
+            drop_default_grants(&["mandoline_store", "mandoline_jobs", "mandoline_state"], None)
         );
         self.row(&create, &[]).await.map(drop)
     }
@@ -189,9 +218,7 @@ impl Backend for Postgres {
         by: Incarnation,
         hold: Duration,
     ) -> Result<bool, Error> {
-        if !self.has_table("mandoline_dev_jobs").await? {
-            self.row(DEV_JOBS_TABLE, &[]).await?;
-        }
+        self.add_table("mandoline_dev_jobs", DEV_JOBS_COLUMNS).await?;
         let parameters: [Parameter<'_>; _] =
             [(&job, Type::TEXT), (&&by[..], Type::BYTEA), (&hold.as_secs_f64(), Type::FLOAT8)];
         Ok(self.row(HOLD_FOR_DEV, &parameters).await?.is_some())
@@ -243,10 +270,19 @@ impl Backend for Postgres {
         row.map(|row| column(&row, 0)).transpose()
     }
 
+    async fn sample(&self, job: &str, count: u32) -> Result<Vec<Vec<u8>>, Error> {
+        let [bytes, among, count] = [SAMPLE_STATE_MAX_BYTES, SAMPLE_AMONG, count].map(i64::from);
+        let parameters: [Parameter<'_>; _] =
+            [(&job, Type::TEXT), (&bytes, Type::INT8), (&among, Type::INT8), (&count, Type::INT8)];
+        self.0.query(SAMPLE, &parameters).await?.iter().map(|row| column(row, 0)).collect()
+    }
+
+    async fn revocations(&self) -> Result<Vec<String>, Error> {
+        self.0.query(REVOCATIONS, &[]).await?.iter().map(|row| column(row, 0)).collect()
+    }
+
     async fn request_deletion(&self, job: &str, key: &[u8]) -> Result<(), Error> {
-        if !self.has_table("mandoline_deletions").await? {
-            self.row(DELETIONS_TABLE, &[]).await?;
-        }
+        self.add_table("mandoline_deletions", DELETIONS_COLUMNS).await?;
         let seconds = DELETION_TIMEOUT.as_secs_f64();
         let parameters: [Parameter<'_>; _] =
             [(&job, Type::TEXT), (&key, Type::BYTEA), (&seconds, Type::FLOAT8)];

@@ -69,7 +69,7 @@ impl Authorities {
         roots.add_parsable_certificates(certificates);
         if roots.is_empty() {
             return Err(
-                "no CA was found: name a PEM file with the server's CA in sslrootcert".to_owned()
+                "no CA was found: name a PEM file with the server's CA in sslrootcert, or give sslmode=no-verify to encrypt without a check".to_owned()
             );
         }
         Ok(roots)
