@@ -9,6 +9,7 @@ use mandoline_core::user_error::UserError;
 use mandoline_proxy::config::CheckedConfig;
 use mandoline_proxy::file::built_config::misspelt_stages;
 use mandoline_proxy::file::settings::ProxySettings;
+use mandoline_proxy::upstreams::certificate_review::CertificateReview;
 use mandoline_proxy::upstreams::tls;
 
 /// Checks a configuration file, and shows the order of its routes
@@ -42,13 +43,15 @@ pub(crate) fn run(args: &CheckArgs) -> Result<ExitCode, UserError> {
             UserError::new(format!("cannot use TLS at {}", listener.address)).because(error)
         })?;
     }
-    if let Some((last, others)) = settings.warnings().split_last() {
+    let CertificateReview { faults, doubts } = CertificateReview::of(&config);
+    if let Some((last, others)) = [settings.warnings(), faults].concat().split_last() {
         for warning in others {
             eprintln!("{warning}");
         }
         return Err(last.clone());
     }
-    for note in misspelt_stages(&config).into_iter().chain(unreachable_preflights(&config)) {
+    let notes = misspelt_stages(&config).into_iter().chain(unreachable_preflights(&config));
+    for note in notes.chain(doubts) {
         eprintln!("note: {}", note.line());
     }
 

@@ -14,7 +14,7 @@ use chrono::NaiveDateTime;
 use mandoline_core::text::decode_utf16;
 
 /// The readable facts of a certificate.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Certificate {
     /// The start of its validity, in seconds since 1970.
     pub not_before: i64,
@@ -24,6 +24,10 @@ pub struct Certificate {
     pub subject: String,
     /// The subject's alternative names.
     pub names: Vec<CertificateName>,
+    /// The subject of the CA that has signed it.
+    pub issuer: String,
+    /// Whether it has the timestamps of Certificate Transparency, which only public CAs add.
+    pub is_publicly_logged: bool,
 }
 
 impl Certificate {
@@ -69,7 +73,7 @@ pub fn parse(der: &[u8]) -> Option<Certificate> {
     fields.optional(VERSION);
     fields.next()?; // serial number
     fields.sequence()?; // signature algorithm
-    fields.sequence()?; // issuer
+    let issuer = subject(fields.sequence()?).unwrap_or_default();
     let mut validity = DerReader(fields.sequence()?);
     let not_before = time(validity.next()?)?;
     let not_after = time(validity.next()?)?;
@@ -78,6 +82,7 @@ pub fn parse(der: &[u8]) -> Option<Certificate> {
     fields.optional(ISSUER_ID);
     fields.optional(SUBJECT_ID);
     let mut names = Vec::new();
+    let mut is_publicly_logged = false;
     if let Some(extensions) = fields.optional(EXTENSIONS) {
         let mut extensions = DerReader(DerReader(extensions).sequence()?);
         while !extensions.0.is_empty() {
@@ -85,12 +90,13 @@ pub fn parse(der: &[u8]) -> Option<Certificate> {
             let (_, id) = extension.next()?;
             extension.optional(BOOLEAN);
             let (_, value) = extension.next()?;
+            is_publicly_logged |= id == TRANSPARENCY_TIMESTAMPS;
             if id == SUBJECT_ALT_NAME {
                 names = alternative_names(DerReader(value).sequence()?)?;
             }
         }
     }
-    Some(Certificate { not_before, not_after, subject, names })
+    Some(Certificate { not_before, not_after, subject, names, issuer, is_publicly_logged })
 }
 
 const VERSION: u8 = 0xa0;
@@ -104,6 +110,8 @@ const UTC_TIME: u8 = 0x17;
 const GENERALIZED_TIME: u8 = 0x18;
 /// 2.5.29.17
 const SUBJECT_ALT_NAME: &[u8] = &[0x55, 0x1d, 0x11];
+/// 1.3.6.1.4.1.11129.2.4.2
+const TRANSPARENCY_TIMESTAMPS: &[u8] = &[0x2b, 6, 1, 4, 1, 0xd6, 0x79, 2, 4, 2];
 
 /// A sequence of DER fields: each has a tag, a length and a value.
 struct DerReader<'a>(&'a [u8]);
@@ -269,11 +277,7 @@ mod tests {
             [(365, 15, false), (365, 13, true), (30, 7, false), (30, 5, true), (30, -1, true)]
         {
             let day = 86_400;
-            let not_before = 0;
-            let not_after = life * day;
-            let subject = String::new();
-            let names = Vec::new();
-            let certificate = Certificate { not_before, not_after, subject, names };
+            let certificate = Certificate { not_after: life * day, ..Certificate::default() };
             let now = (life - left) * day;
             assert_eq!(certificate.days_left(now), left);
             assert_eq!(certificate.is_running_out(now), runs_out, "{left} of {life} days");

@@ -148,6 +148,14 @@ pub fn authorities(path: &Path) -> Result<RootCertStore, String> {
 /// Reads the certificates in a file; at least one.
 pub fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let text = read(path)?;
+    // The parser would skip such a certificate without a word.
+    let is_misplaced = |at: usize| at > 0 && !b"\r\n".contains(&text[at - 1]);
+    if memchr::memmem::find_iter(&text, "-----BEGIN CERTIFICATE-----").any(is_misplaced) {
+        return Err(format!(
+            "in {}, -----BEGIN CERTIFICATE----- does not begin its line: put a line end between two files that you join, and indent nothing",
+            path.display()
+        ));
+    }
     let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&text).collect();
     let all =
         all.and_then(|all| if all.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(all) });

@@ -35,6 +35,7 @@ use crate::process::unknown_jobs::report_unknown_jobs;
 use crate::proxy::{Proxy, ProxyStartError};
 use crate::reload::triggers::ConfigReload;
 use crate::services::ProxyServices;
+use crate::upstreams::certificate_review::CertificateReview;
 
 /// Runs a proxy until a signal stops it, or a new process takes over.
 pub async fn run(mut args: ProxyArgs) -> Result<ExitCode, UserError> {
@@ -69,6 +70,8 @@ pub async fn run(mut args: ProxyArgs) -> Result<ExitCode, UserError> {
         documents.build(&file, FIRST_TEXTS_TIMEOUT, &mut watched).await?;
     settings.warnings().iter().for_each(log_warning);
     misspelt_stages(&built.config).iter().for_each(log_warning);
+    // One host without a certificate must not keep the others from being served.
+    CertificateReview::of(&built.config).faults.iter().for_each(log_warning);
     let (started, services) = proxy_services.start(&built.plan)?;
     proxy_services.adopt(started);
     let config = ActiveConfig { config: built.config, services };

@@ -21,6 +21,7 @@ use crate::file::settings::{ProxyFile, ProxySettings};
 use crate::file::watched_files::WatchedFiles;
 use crate::reload::needs_restart::check_reload;
 use crate::services::ProxyServices;
+use crate::upstreams::certificate_review::CertificateReview;
 
 /// Time between two checks of the file. After saving it, an operator looks at the log within a
 /// second or two.
@@ -113,6 +114,7 @@ impl ConfigReload {
             self.documents.build(&file, TEXTS_TIMEOUT, &mut self.watched).await?;
         check_reload(&self.started, &self.reloader.in_force(), &settings, &built.config)?;
         settings.warnings().iter().for_each(log_warning);
+        CertificateReview::of(&built.config).faults.iter().for_each(log_warning);
         let (started, services) = self.services.start(&built.plan)?;
         // Jobs with an assignment must not lose it through a reload.
         let ready = self.services.wait_for_replacements(&started, READY_TIMEOUT);

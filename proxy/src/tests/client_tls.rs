@@ -20,6 +20,9 @@ use super::pauses::{Operator, held, in_force, order};
 use super::tunnels;
 use crate::config::headers::HeaderRules;
 use crate::config::listener::{CertificateFiles, ClientCertificates, ListenerTls};
+use crate::config::pattern::RouteHostPattern;
+use crate::upstreams::certificate_review::CertificateReview;
+use crate::upstreams::tls::check_files;
 
 /// Returns a test file. All certificates are valid until 2120, unless their names say otherwise.
 pub(super) fn pem(name: &str) -> PathBuf {
@@ -380,4 +383,42 @@ async fn a_client_that_leaves_while_it_is_held_is_forgotten_by_tls_too() {
         (fixture.stats().held, fixture.stats().held_bytes, fixture.stats().in_flight),
         (0, 0, 0)
     );
+}
+
+#[test]
+fn a_chain_that_clients_would_refuse_is_named() {
+    let read = |name: &str| std::fs::read_to_string(pem(&format!("{name}.pem"))).unwrap();
+    let [public, issuer, first, authority] = ["public", "issuer", "first", "authority"].map(read);
+    let folder = tempfile::tempdir().unwrap();
+    let chain = folder.path().join("chain.pem");
+    for (text, key, expected) in [
+        (format!("{public}{issuer}"), "public", None),
+        (format!("{first}{authority}").replace('\n', "\r\n"), "first", None),
+        (first.clone(), "first", None),
+        (public.clone(), "public", Some("lacks the intermediate")),
+        (format!("{public}{first}"), "public", Some("lacks the intermediate")),
+        (format!("{authority}{first}"), "first", Some("wrong order")),
+        (format!("{}{authority}", first.trim_end()), "first", Some("put a line end")),
+        (format!("{first}  {authority}"), "first", Some("indent nothing")),
+    ] {
+        std::fs::write(&chain, &text).unwrap();
+        let certificates = vec![CertificateFiles { chain: chain.clone(), ..files(key) }];
+        let checked = check_files(&ListenerTls { certificates, clients: ClientCertificates::Off });
+        match (checked, expected) {
+            (Ok(()), None) => {}
+            (Err(error), Some(cause)) => assert!(error.0.contains(cause), "{error}"),
+            (checked, _) => panic!("{checked:?} for {text}"),
+        }
+    }
+}
+
+#[test]
+fn a_host_without_a_certificate_is_named() {
+    let hosts = ["shop.example", "a.shop.example", "*.shop.example", "a.b.shop.example", "other"];
+    let hosts = hosts.map(|it| it.parse::<RouteHostPattern>().unwrap());
+    let review = CertificateReview::of_files(&[&pem("public.pem")], hosts.iter(), true);
+    let faults: Vec<String> = review.faults.iter().map(|it| it.line()).collect();
+    assert_eq!(faults.len(), 2, "{faults:?}");
+    assert!(faults[0].contains("valid for a.b.shop.example,") && faults[1].contains("for other,"));
+    assert!(review.doubts[0].line().contains("lacks the certificate of its CA"));
 }

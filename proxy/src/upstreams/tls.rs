@@ -25,6 +25,7 @@ use crate::config::listener::{
 };
 use crate::file_stamp::FileStamp;
 use crate::metrics::stats::TlsStats;
+use crate::upstreams::certificate_review::check_intermediate;
 
 /// The TLS files of a listener cannot be used. The text names the file, and says what to do.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -75,7 +76,7 @@ fn load(
                 "the certificate in {file} becomes valid in {wait} s: check the clock, or wait"
             ));
         }
-        by_name.add(&Arc::new(key), &certificate.names);
+        by_name.add(key, &certificate);
         valid_until.push((files.chain.clone(), until));
     }
 
@@ -142,10 +143,20 @@ fn certified(
     let signing = provider.key_provider.load_private_key(private_key(key)?);
     let signing = signing.map_err(|error| unusable(key, "private key", &error))?;
     let certified = CertifiedKey::new(certificates, signing);
+    let has_key = |certificate: &CertificateDer<'static>| {
+        CertifiedKey::new(vec![certificate.clone()], Arc::clone(&certified.key))
+            .keys_match()
+            .is_ok()
+    };
     match certified.keys_match() {
         Ok(()) | Err(rustls::Error::InconsistentKeys(rustls::InconsistentKeys::Unknown)) => {
+            check_intermediate(chain, &certified.cert)?;
             Ok((certified, first))
         }
+        Err(_) if certified.cert.iter().any(has_key) => Err(format!(
+            "the certificates in {} are in the wrong order: put your own first, and its CAs after it",
+            chain.display()
+        )),
         Err(rustls::Error::InconsistentKeys(_)) => Err(format!(
             "the key in {} does not belong to the certificate in {}: check that both files were replaced together",
             key.display(),
@@ -155,41 +166,52 @@ fn certified(
     }
 }
 
-/// Certificates by server name.
+/// Certificates by server name, each list in the order of the configuration.
 #[derive(Debug, Default)]
 struct CertificatesByName {
-    exact: BTreeMap<String, Arc<CertifiedKey>>,
+    exact: BTreeMap<String, Vec<Candidate>>,
     /// The names after `*.`, which stands for exactly one label.
-    wildcards: BTreeMap<String, Arc<CertifiedKey>>,
-    first: Option<Arc<CertifiedKey>>,
+    wildcards: BTreeMap<String, Vec<Candidate>>,
+    all: Vec<Candidate>,
+}
+
+#[derive(Clone, Debug)]
+struct Candidate {
+    key: Arc<CertifiedKey>,
+    not_after: i64,
 }
 
 impl CertificatesByName {
-    fn add(&mut self, key: &Arc<CertifiedKey>, names: &[CertificateName]) {
-        self.first.get_or_insert_with(|| Arc::clone(key));
-        for name in names {
+    fn add(&mut self, key: CertifiedKey, certificate: &certificate::Certificate) {
+        let candidate = Candidate { key: Arc::new(key), not_after: certificate.not_after };
+        for name in &certificate.names {
             let CertificateName::Dns(name) = name else { continue };
             let (map, name) = match name.strip_prefix("*.") {
                 Some(rest) => (&mut self.wildcards, rest),
                 None => (&mut self.exact, name.as_str()),
             };
-            map.entry(name.to_owned()).or_insert_with(|| Arc::clone(key));
+            map.entry(name.to_owned()).or_default().push(candidate.clone());
         }
+        self.all.push(candidate);
     }
 
-    fn find(&self, name: Option<&str>) -> Option<&Arc<CertifiedKey>> {
-        let name = name.map(|name| name.trim_end_matches('.').to_ascii_lowercase());
-        let named = name.as_deref().and_then(|name| {
-            let wildcard = || self.wildcards.get(name.split_once('.')?.1);
-            self.exact.get(name).or_else(wildcard)
-        });
-        named.or(self.first.as_ref())
+    /// Returns the first certificate for a name that has not expired, or else the first for it. A
+    /// certificate may expire while it is in use, so each handshake decides anew.
+    fn find(&self, name: Option<&str>, now: i64) -> Option<&Arc<CertifiedKey>> {
+        let name = name.unwrap_or_default().trim_end_matches('.').to_ascii_lowercase();
+        let wildcard = name.split_once('.').and_then(|(_, rest)| self.wildcards.get(rest));
+        let lists = match [self.exact.get(&name), wildcard] {
+            [None, None] => [Some(&self.all), None],
+            named => named,
+        };
+        let candidates = lists.into_iter().flatten().flatten();
+        candidates.min_by_key(|it| it.not_after < now).map(|it| &it.key)
     }
 }
 
 impl ResolvesServerCert for CertificatesByName {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        self.find(hello.server_name()).cloned()
+        self.find(hello.server_name(), now()).cloned()
     }
 }
 
@@ -298,5 +320,31 @@ impl CertificateIdentity {
     /// Returns all names, separated by commas.
     pub(crate) fn names(&self) -> String {
         self.names.join(", ")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_valid_certificate_wins_over_an_expired_one() {
+        let provider = rustls::crypto::ring::default_provider();
+        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("src/tests/pem");
+        let files =
+            CertificateFiles { chain: folder.join("first.pem"), key: folder.join("first.key") };
+        let mut by_name = CertificatesByName::default();
+        for (name, not_after) in [("api.shop.example", 10), ("*.shop.example", 20)] {
+            let (key, certificate) = certified(&files, &provider).unwrap();
+            let names = vec![CertificateName::Dns(name.to_owned())];
+            by_name.add(key, &certificate::Certificate { not_after, names, ..certificate });
+        }
+        for name in [Some("api.shop.example"), None] {
+            let chosen = [5, 15, 25].map(|now| {
+                let key = by_name.find(name, now).unwrap();
+                by_name.all.iter().position(|it| Arc::ptr_eq(&it.key, key)).unwrap()
+            });
+            assert_eq!(chosen, [0, 1, 0], "{name:?}");
+        }
     }
 }

@@ -5,12 +5,14 @@
 
 use std::path::Path;
 
-use mandoline_agent::service::PublicCertificate;
+use mandoline_agent::service::{PublicCertificate, Service};
 use mandoline_cli_support::output::print_text;
 use mandoline_core::user_error::UserError;
 use mandoline_proxy::config::listener::{CertificateFiles, ClientCertificates, ListenerTls};
+use mandoline_proxy::upstreams::certificate_review::CertificateReview;
 use mandoline_proxy::upstreams::tls::check_files;
 
+use crate::bundle::Bundle;
 use crate::files;
 use crate::install::system::readers_in;
 use crate::layout::{CERTIFICATE_COPIES, Layout, Role, certificate_copy};
@@ -20,6 +22,26 @@ pub(super) fn check(PublicCertificate { chain, key }: &PublicCertificate) -> Res
     let certificates = vec![CertificateFiles { chain: chain.clone(), key: key.clone() }];
     check_files(&ListenerTls { certificates, clients: ClientCertificates::Off })
         .map_err(|error| UserError::new("the proxy cannot use a public certificate").because(error))
+}
+
+/// Checks that the certificates of a bundle are valid for the hosts of its services.
+pub(super) fn check_hosts(bundle: &Bundle) -> Result<(), UserError> {
+    let layout = &bundle.manifest.layout;
+    let mut hosts = Vec::new();
+    let mut has_load_balancer = false;
+    for file in layout.services().map(|service| service.service_file()) {
+        let Some(text) = bundle.texts.get(&file) else { continue };
+        let Service { route, each_host, .. } = Service::parse(text, &file)?;
+        hosts.extend(route.unwrap_or_default().host.iter().filter_map(|it| it.parse().ok()));
+        has_load_balancer |= each_host.is_some_and(|it| !it.load_balancer.is_empty());
+    }
+
+    let chains: Vec<&Path> = layout.certificates.iter().map(|it| it.chain.as_path()).collect();
+    let review = CertificateReview::of_files(&chains, hosts.iter(), !has_load_balancer);
+    for doubt in review.doubts {
+        eprintln!("note: {}", doubt.line());
+    }
+    review.faults.into_iter().next().map_or(Ok(()), Err)
 }
 
 /// Returns true if the proxy has a copy of a certificate, although that may be an older one.

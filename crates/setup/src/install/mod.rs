@@ -55,6 +55,7 @@ impl InstallArgs {
         let Some(folder) = &self.bundle else { return copy_certificates() };
         let bundle = Bundle::read(folder)?;
         check_host(&bundle.manifest)?;
+        certificates::check_hosts(&bundle)?;
         let _lock = files::lock(Path::new("/etc/mandoline"))?;
         let installation = install_files(&bundle)?;
 
