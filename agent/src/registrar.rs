@@ -239,6 +239,9 @@ impl Registrar {
             // The server is stopped once its keys have passed back.
             return slicelet.report_health(Health::Unhealthy, began);
         }
+        if let Some(gate) = &self.agent.gate {
+            gate.judge_live_keys(health, self.last_response);
+        }
         slicelet.report_health(health, began);
         if health != Health::Unhealthy {
             return;

@@ -3,21 +3,29 @@
 //! A release can pass its health check and still fail real requests. But failures alone prove
 //! nothing, because a shared database may be down, or one tenant may always fail. So each response
 //! of the new server is compared with how likely the old server would have failed it. The new
-//! server is *worse* if it has clearly more failures than that predicts.
+//! server is *worse* if it has clearly more failures than that predicts. A body that breaks off and
+//! a dropped socket are failures too. Requests without any response are compared in the same way,
+//! but apart from the failures (`waits`).
+
+mod waits;
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use crate::canary::waits::{HANGS_AFTER, UsualWaits};
 use crate::key_hash::SliceKey;
 use crate::time::Time;
+
+pub use crate::canary::waits::{Endpoint, RequestId, WaitLog};
 
 /// The responses that a log keeps: enough for the baseline of some dozens of keys.
 const RESPONSES_MAX: usize = 1_024;
 /// A server with fewer responses within this time is idle. A trial would most likely see none.
 const ACTIVE_RESPONSES: usize = 3;
 const ACTIVE_WITHIN: Duration = Duration::from_secs(30);
-/// A trial is passed after this many responses that should have been good, or after this time.
+/// A trial has seen enough after this many responses that should have been good, or after this
+/// time. It then waits only for the requests that are still in flight.
 const TRIAL_RESPONSES: f64 = 20.0;
 const TRIAL_TIME: Duration = Duration::from_secs(15);
 /// The keys that pass first. Their number doubles after each period in which they got fewer
@@ -25,6 +33,8 @@ const TRIAL_TIME: Duration = Duration::from_secs(15);
 const FIRST_KEYS: usize = 4;
 const KEYS_MAX: usize = 64;
 const WIDEN_EVERY: Duration = Duration::from_secs(1);
+/// No further key passes while a request has waited this long, because it may be going to hang.
+const SUSPECT_AFTER: Duration = Duration::from_millis(500);
 /// The new server is worse if it has this many failures above the expected number, plus this many
 /// standard deviations. So chance hardly ever rejects a good release.
 const EXCESS_FAILURES: f64 = 3.0;
@@ -36,7 +46,11 @@ const LATEST_RESPONSES: usize = 10;
 
 /// The latest responses of a server.
 #[derive(Clone, Debug, Default)]
-pub struct ResponseLog(VecDeque<Response>);
+pub struct ResponseLog {
+    responses: VecDeque<Response>,
+    /// How long its requests wait.
+    pub waits: WaitLog,
+}
 
 #[derive(Clone, Copy, Debug)]
 struct Response {
@@ -58,6 +72,9 @@ pub struct Canary {
     width: usize,
     /// When the last period ended, and the number of responses until then.
     last_period: (Time, usize),
+    usual_waits: UsualWaits,
+    /// When the trial had seen enough requests.
+    sampled_until: Option<Time>,
 }
 
 /// The result of a trial.
@@ -71,6 +88,10 @@ pub struct Verdict {
     pub failures: u32,
     /// The failures that the old server would have had, by an estimate.
     pub expected_failures: u32,
+    /// The requests that hang, if they are the reason why the new server is worse.
+    pub hanging: u32,
+    /// Whether any request has reached the new server.
+    pub has_had_requests: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -82,17 +103,17 @@ struct Tally {
 impl ResponseLog {
     /// Records a response.
     pub fn note(&mut self, now: Time, key: SliceKey, has_failed: bool) {
-        if self.0.len() == RESPONSES_MAX {
-            self.0.pop_front();
+        if self.responses.len() == RESPONSES_MAX {
+            self.responses.pop_front();
         }
-        self.0.push_back(Response { at: now, key, has_failed });
+        self.responses.push_back(Response { at: now, key, has_failed });
     }
 }
 
 impl Canary {
     /// Begins a trial, unless the old server is idle.
     pub fn begin(now: Time, old: &ResponseLog) -> Option<Self> {
-        let recent = || old.0.iter().filter(|it| now.since(it.at) < ACTIVE_WITHIN);
+        let recent = || old.responses.iter().filter(|it| now.since(it.at) < ACTIVE_WITHIN);
         if recent().count() < ACTIVE_RESPONSES {
             return None;
         }
@@ -101,11 +122,13 @@ impl Canary {
         active.sort_by_key(|(_, tally)| Reverse(tally.responses - tally.failures));
         Some(Self {
             began: now,
-            baseline: tally_by_key(old.0.iter()),
+            baseline: tally_by_key(old.responses.iter()),
             candidates: active.into_iter().take(KEYS_MAX).map(|(key, _)| key).collect(),
             has_only_new_keys: false,
             width: FIRST_KEYS,
             last_period: (now, 0),
+            usual_waits: old.waits.usual_before(now, now),
+            sampled_until: None,
         })
     }
 
@@ -138,23 +161,67 @@ impl Canary {
 
         let Tally { responses, failures } = tally;
         let excess = f64::from(failures) - expected;
-        let is_worse = excess >= EXCESS_FAILURES + EXCESS_DEVIATIONS * f64::sqrt(variance);
         let has_enough = f64::from(responses) - expected >= TRIAL_RESPONSES;
-        if is_worse || has_enough || now.since(self.began) >= TRIAL_TIME {
-            let expected_failures = expected.round() as u32;
-            return Some(Verdict { is_worse, responses, failures, expected_failures });
+        if has_enough || now.since(self.began) >= TRIAL_TIME {
+            self.sampled_until.get_or_insert(now);
         }
+        self.usual_waits.extend(old.waits.usual_before(now, self.began));
+        let is_undecided = |until| new.waits.has_undecided(now, until, &self.usual_waits);
+        let is_over = self.sampled_until.is_some_and(|until| !is_undecided(until));
 
-        let (ended, before) = self.last_period;
-        if now.since(ended) >= WIDEN_EVERY {
-            // A few more responses will decide about a server that has begun to fail.
-            let wanted = if excess >= 1.0 { 1 } else { FIRST_KEYS };
-            if new.0.len() < before + wanted {
-                self.width = self.width.saturating_mul(2);
-            }
-            self.last_period = (now, new.0.len());
+        let hanging = self.count_excess_hangs(now, old, new, is_over);
+        let is_worse = is_clear(excess, variance) || hanging > 0;
+        if is_worse || is_over {
+            return Some(Verdict {
+                is_worse,
+                responses,
+                failures,
+                expected_failures: expected.round() as u32,
+                hanging,
+                has_had_requests: new.waits.count() > 0 || !new.responses.is_empty(),
+            });
         }
+        self.widen(now, new, excess);
         None
+    }
+
+    /// Returns the new server's requests that hang, or 0 if the old server explains them.
+    fn count_excess_hangs(
+        &self,
+        now: Time,
+        old: &ResponseLog,
+        new: &ResponseLog,
+        is_over: bool,
+    ) -> u32 {
+        let hanging = new.waits.count_overdue(now, HANGS_AFTER, &self.usual_waits);
+        let answered = new.responses.len() as f64;
+
+        // The keys that have not passed show whether something that both servers share hangs. If
+        // that has only just begun, their requests have not waited as long.
+        let waiting = old.waits.count_overdue(now, HANGS_AFTER / 2, &self.usual_waits);
+        let prompt = old.waits.count_prompt(now, HANGS_AFTER);
+        let chance = f64::from(waiting) / f64::from((waiting + prompt).max(1));
+        let expected = chance * (f64::from(hanging) + answered);
+
+        // Clients that hang send no further request, so a quiet service may never have three.
+        let has_answered_none = is_over && new.responses.is_empty() && waiting == 0;
+        let is_worse = is_clear(f64::from(hanging) - expected, expected * (1.0 - chance));
+        if is_worse || has_answered_none { hanging } else { 0 }
+    }
+
+    /// Lets more keys pass after a period in which they got too few requests.
+    fn widen(&mut self, now: Time, new: &ResponseLog, excess: f64) {
+        let (ended, before) = self.last_period;
+        if now.since(ended) < WIDEN_EVERY || self.sampled_until.is_some() {
+            return;
+        }
+        // A few more responses will decide about a server that has begun to fail.
+        let wanted = if excess >= 1.0 { 1 } else { FIRST_KEYS };
+        let is_suspect = new.waits.count_overdue(now, SUSPECT_AFTER, &self.usual_waits) > 0;
+        if new.responses.len() < before + wanted && !is_suspect {
+            self.width = self.width.saturating_mul(2);
+        }
+        self.last_period = (now, new.responses.len());
     }
 
     /// Returns the new server's responses that count, each with the chance that the old server
@@ -164,10 +231,10 @@ impl Canary {
         old: &ResponseLog,
         new: &'a ResponseLog,
     ) -> impl Iterator<Item = (&'a Response, f64)> {
-        let overall = failure_rate(old.0.iter());
+        let overall = failure_rate(old.responses.iter());
         let shared = self.shared_failure_rate(old);
         let mut unknown_keys = BTreeSet::new();
-        new.0.iter().filter_map(move |response| {
+        new.responses.iter().filter_map(move |response| {
             let own = match self.baseline.get(&response.key) {
                 Some(tally) => tally.failure_rate(),
                 None if self.has_only_new_keys => overall,
@@ -182,7 +249,8 @@ impl Canary {
     /// not passed are the control group. If the estimates differ, the new server gets the benefit.
     fn shared_failure_rate(&self, old: &ResponseLog) -> f64 {
         let is_broken = |it: &Tally| it.failures == it.responses && it.failures >= BROKEN_FROM;
-        let usual = || old.0.iter().filter(|it| !self.baseline.get(&it.key).is_some_and(is_broken));
+        let usual =
+            || old.responses.iter().filter(|it| !self.baseline.get(&it.key).is_some_and(is_broken));
         let during = failure_rate(usual().filter(|it| it.at >= self.began));
         failure_rate(usual()).max(during).max(failure_rate(usual().rev().take(LATEST_RESPONSES)))
     }
@@ -199,6 +267,11 @@ impl Tally {
     }
 }
 
+/// Returns true if chance hardly explains so many failures above the expected number.
+fn is_clear(excess: f64, variance: f64) -> bool {
+    excess >= EXCESS_FAILURES + EXCESS_DEVIATIONS * variance.sqrt()
+}
+
 fn tally_by_key<'a>(responses: impl Iterator<Item = &'a Response>) -> BTreeMap<SliceKey, Tally> {
     let mut tallies = BTreeMap::<_, Tally>::new();
     responses.for_each(|response| tallies.entry(response.key).or_default().add(response));
@@ -212,103 +285,4 @@ fn failure_rate<'a>(responses: impl Iterator<Item = &'a Response>) -> f64 {
 }
 
 #[cfg(test)]
-mod tests {
-    use rand::{RngExt as _, SeedableRng as _};
-    use rand_xoshiro::Xoshiro256PlusPlus;
-
-    use super::*;
-
-    /// The chance that a request fails, by its key, the seconds since the trial began, and whether
-    /// the new server gets it.
-    type Failures = fn(u64, f64, bool) -> f64;
-
-    /// Runs 200 trials with this many requests a second for 60 keys. Returns how many rejected the
-    /// new server, and the most failures that it had in one.
-    fn run(rate: u64, fails: Failures) -> (usize, u32) {
-        let verdicts: Vec<_> = (0..200).filter_map(|seed| run_one(seed, rate, fails)).collect();
-        assert_eq!(verdicts.len(), 200);
-        let most = verdicts.iter().map(|it| it.failures).max().unwrap();
-        (verdicts.iter().filter(|it| it.is_worse).count(), most)
-    }
-
-    fn run_one(seed: u64, rate: u64, fails: Failures) -> Option<Verdict> {
-        let mut rng = Xoshiro256PlusPlus::seed_from_u64(seed);
-        let mut logs = [ResponseLog::default(), ResponseLog::default()];
-        let mut canary = None::<Canary>;
-        for step in 0..60 * rate {
-            let now = Time::from_millis(step * 1_000 / rate);
-            if step == 30 * rate {
-                canary = Canary::begin(now, &logs[0]);
-            }
-            let key = SliceKey(rng.random_range(0..60));
-            let has_passed = |it: &Canary| it.keys().is_none_or(|keys| keys.contains(&key));
-            let is_new = canary.as_ref().is_some_and(has_passed);
-            let seconds = step as f64 / rate as f64 - 30.0;
-            logs[usize::from(is_new)].note(
-                now,
-                key,
-                rng.random_bool(fails(key.0, seconds, is_new)),
-            );
-            if let Some(verdict) = canary.as_mut().and_then(|it| it.judge(now, &logs[0], &logs[1]))
-            {
-                return Some(verdict);
-            }
-        }
-        None
-    }
-
-    #[test]
-    fn a_release_that_fails_is_rejected_after_a_few_responses() {
-        for rate in [1, 10, 100] {
-            assert_eq!(run(rate, |_, _, is_new| f64::from(is_new)), (200, 3), "{rate} a second");
-        }
-        let (rejected, _) = run(30, |key, _, is_new| f64::from(is_new || key < 6));
-        assert_eq!(rejected, 200, "some tenants failed before");
-    }
-
-    #[test]
-    fn a_good_release_passes_whatever_else_fails() {
-        let cases: [(&str, Failures); 6] = [
-            ("nothing fails", |_, _, _| 0.0),
-            ("one tenant fails", |key, _, _| f64::from(key == 7)),
-            ("the database is down", |_, _, _| 1.0),
-            ("it goes down with the reload", |_, seconds, _| f64::from(seconds >= 0.0)),
-            ("it is flaky", |_, _, _| 0.5),
-            ("a few requests fail", |_, _, _| 0.03),
-        ];
-        for (case, fails) in cases {
-            for rate in [2, 30] {
-                assert_eq!(run(rate, fails).0, 0, "{case}, at {rate} a second");
-            }
-        }
-    }
-
-    #[test]
-    fn one_new_session_can_reject_a_release_but_one_unknown_tenant_cannot() {
-        let [mut old, mut new] = [ResponseLog::default(), ResponseLog::default()];
-        (0..10).for_each(|key| old.note(Time::ZERO, SliceKey(key), false));
-        (0..3).for_each(|_| new.note(Time::ZERO, SliceKey(77), true));
-        let mut canary = Canary::begin(Time::ZERO, &old).unwrap();
-        assert_eq!(canary.judge(Time::ZERO, &old, &new), None);
-
-        let mut canary = canary.with_only_new_keys();
-        assert_eq!(canary.keys(), None);
-        assert!(canary.judge(Time::ZERO, &old, &new).unwrap().is_worse);
-    }
-
-    #[test]
-    fn an_idle_server_gets_no_trial_and_quiet_keys_are_joined_by_others() {
-        let at = |seconds: u64| Time::from_millis(seconds * 1_000);
-        let mut old = ResponseLog::default();
-        (0..10).for_each(|key| old.note(at(0), SliceKey(key), false));
-        assert!(Canary::begin(at(30), &old).is_none());
-
-        let mut canary = Canary::begin(at(1), &old).unwrap();
-        let widths = [1, 2, 3, 4].map(|seconds| {
-            assert_eq!(canary.judge(at(seconds), &old, &ResponseLog::default()), None);
-            canary.keys().map(<[_]>::len)
-        });
-        assert_eq!(widths, [Some(4), Some(8), Some(10), None]);
-        assert!(!canary.judge(at(16), &old, &ResponseLog::default()).unwrap().is_worse);
-    }
-}
+mod tests;

@@ -33,7 +33,7 @@ use crate::time::Time;
 use crate::work_report::{NAMED_KEYS_MAX, PendingWork, StayReason, StayingKey};
 
 pub use crate::finishing::piece::StoreId;
-pub use crate::finishing::sticky_keys::{StickyKeys, StickyLimits};
+pub use crate::finishing::sticky_keys::{OwnerHealth, StickyKeys, StickyLimits};
 pub use crate::finishing::work_table::WorkId;
 
 /// The most slices, and the most single keys, that are closed at a time. So a drain goes at the

@@ -175,7 +175,7 @@ impl Leader {
                 leader.advance_hand_offs(now, &job, out);
             }),
             LeaderEvent::Reported { job, report } => {
-                self.with_job(&job, |leader| leader.on_report(report));
+                self.with_job(&job, |leader| leader.on_report(now, report));
             }
             LeaderEvent::Planned { job, plan } => {
                 if let Some((leader, job)) = self.sync_job(now, state, &job) {

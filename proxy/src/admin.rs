@@ -1,6 +1,9 @@
 //! The admin address for operators and probes: `/metrics`, `/livez`, `/readyz`, a status page and
 //! its JSON, explanations of requests, reloads and cache flushes. It has an address of its own, so
 //! clients cannot reach it. Nor can web pages (`core::web`).
+//!
+//! It has no TLS, so a token would cross the network as plain text. Callers on other machines
+//! therefore get only the pages without secrets, unless the proxy has `--insecure`.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -42,6 +45,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest time to wait for a worker's explanation of a request. No worker is ever busy for so
 /// long.
 const EXPLAIN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The pages for probes and scrapers, and the public key of assertions.
+const PUBLIC_PATHS: [&str; 4] = ["/livez", "/readyz", "/metrics", "/jwks.json"];
+const ONLY_ON_LOOPBACK: &str = "other machines get only /livez, /readyz, /metrics and /jwks.json: call this page at 127.0.0.1, as by `ssh -L` or `kubectl port-forward`. In a network that nobody else can reach, give the proxy --insecure\n";
 
 /// The state behind the admin address.
 pub(crate) struct AdminServer {
@@ -62,13 +68,21 @@ impl AdminServer {
         Self { serves_only_readiness: true, ..self }
     }
 
-    async fn respond(&self, request: &Request<Incoming>) -> Response<Full<Bytes>> {
+    async fn respond(
+        &self,
+        request: &Request<Incoming>,
+        is_on_loopback: bool,
+    ) -> Response<Full<Bytes>> {
         if self.serves_only_readiness {
             // HAProxy asks by OPTIONS, unless it is told otherwise.
             return match request.uri().path() {
                 "/readyz" => self.ready(),
                 _ => text(StatusCode::NOT_FOUND, "try /readyz\n"),
             };
+        }
+        let is_public = PUBLIC_PATHS.contains(&request.uri().path());
+        if !is_on_loopback && !is_public && !self.reloader.in_force().is_admin_open {
+            return text(StatusCode::FORBIDDEN, ONLY_ON_LOOPBACK);
         }
         if let Err(foreign) = self.check(request) {
             return text(StatusCode::FORBIDDEN, format!("{foreign}\n"));
@@ -244,8 +258,9 @@ pub(crate) async fn run(
     if let Ok(address) = listener.local_addr()
         && !address.ip().is_loopback()
         && !admin.serves_only_readiness
+        && admin.reloader.in_force().is_admin_open
     {
-        warn!(%address, "The admin address is reachable from other machines, which can read the configuration and reload it: listen on 127.0.0.1, or protect it with a firewall");
+        warn!(%address, "Insecure: other machines can read the configuration and reload it, so protect the admin address with a firewall");
     }
     let slots = PortConnections::new(CONNECTIONS_MAX);
     let connections = TaskTracker::new();
@@ -271,9 +286,13 @@ pub(crate) async fn run(
 }
 
 async fn connection(admin: &AdminServer, stream: TcpStream, slot: &ConnectionSlot) {
+    // The sidecar of a service mesh calls from loopback for others, but at the pod's address.
+    let is_on_loopback = [stream.local_addr(), stream.peer_addr()]
+        .iter()
+        .all(|end| end.as_ref().is_ok_and(|it| it.ip().to_canonical().is_loopback()));
     let service = service_fn(|request| async move {
         let _request = slot.begin_request();
-        Ok::<_, Infallible>(admin.respond(&request).await)
+        Ok::<_, Infallible>(admin.respond(&request, is_on_loopback).await)
     });
     let mut builder = Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);

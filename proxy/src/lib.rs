@@ -28,6 +28,7 @@ pub mod identity;
 pub mod tables;
 pub mod active_config;
 mod script;
+mod session_loads;
 mod workers;
 pub mod stages;
 pub mod explain;

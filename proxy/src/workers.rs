@@ -44,6 +44,7 @@ use crate::metrics::counters::{CounterId, Counters, RouteCounters};
 use crate::response_cache::ResponseCache;
 use crate::script::RouteScript;
 use crate::script::counts::SharedCounts;
+use crate::session_loads::SessionLoads;
 use crate::upstreams::pool::ConnectionPool;
 use crate::upstreams::target::OwnerLookup;
 
@@ -185,6 +186,7 @@ pub(crate) struct WorkerJob {
     pub(crate) owners: OwnerLookup,
     /// The requests waiting for an owner of their key.
     pub(crate) owner_queue: Rc<OwnerQueue>,
+    pub(crate) session_loads: SessionLoads,
     /// Its tasks as model servers, from the first request to a model on.
     llm: OnceCell<Arc<LlmJob>>,
 }
@@ -199,7 +201,8 @@ impl WorkerJob {
         let owners = OwnerLookup::new(clerk, config.services.gateways.clone(), transport.clone());
         let queue = OwnerQueue::new(clerk.clone(), config.timeouts.hold, queues);
         let name = Rc::new(clerk.job().clone());
-        Self { name, owners, owner_queue: Rc::new(queue), llm: OnceCell::new() }
+        let session_loads = SessionLoads::default();
+        Self { name, owners, owner_queue: Rc::new(queue), session_loads, llm: OnceCell::new() }
     }
 
     /// Returns what all workers know of its tasks as model servers.

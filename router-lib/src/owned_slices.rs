@@ -133,7 +133,7 @@ impl OwnedSlices {
 
     /// Counts the keys that stay while they are in use. A crash would lose their state.
     pub(crate) fn sticky_keys(&self) -> usize {
-        self.work.as_ref().map_or(0, |work| work.finisher().sticky.count())
+        self.work.as_ref().map_or(0, |work| work.finisher().sticky.count_live())
     }
 
     /// Returns the work that moves wait for, if the task finishes its work before a move.

@@ -43,7 +43,7 @@ def a_process_in_a_session_of_its_own_ends_with_its_gate() -> None:
 def several_workers_are_refused_with_a_hook_and_raise_the_alarm_without() -> None:
     # `check` shows one alarm of a kind for each job.
     single = [
-        Job("npm").gate("npm", f"{HTTP} -- npm start", "express"),
+        Job("npm").gate("npm", f"{HTTP} --insecure -- npm start", "express", ANYWHERE="yes"),
         Job("gunicorn").gate("a", GUNICORN),
         Job("pool").gate("a", UVICORN, POOL="yes"),
     ]

@@ -33,6 +33,10 @@ export class Dev {
     writeFileSync(join(this.folder, name), text);
   }
 
+  remove(name) {
+    rmSync(join(this.folder, name));
+  }
+
   /** Starts a further gate, and waits until it has keys. */
   async join(name, options) {
     const gate = this.#start(name, [

@@ -11,6 +11,7 @@ const counts = new Map();
 
 const server = createServer((request, response) => {
   if (version === "bad" || existsSync(`broken-${process.pid}`)) return response.writeHead(500).end();
+  if (request.url === "/robots.txt") return response.end();
   const id = /sid=([\w-]+)/.exec(request.headers.cookie)?.[1] ?? randomUUID();
   counts.set(id, (counts.get(id) ?? 0) + 1);
   response.setHeader("set-cookie", `sid=${id}`);

@@ -34,7 +34,7 @@ use crate::gate::handlers::Handlers;
 use crate::gate::head::check_key_is_forwarded;
 use crate::gate::held_output::{Hold, OutputKind, Unsaved};
 use crate::gate::key_headers::MARK;
-use crate::gate::live_keys::LiveKeys;
+use crate::gate::live_keys::{LiveKeys, NewSession};
 use crate::gate::server_keys::{MarkedCopy, ServerKeys};
 use crate::gate::state::GateState;
 use crate::state_policy::Sockets;
@@ -58,6 +58,7 @@ pub(super) struct Admission {
     pub(super) key_bytes: Option<Bytes>,
     /// The key that a proxy has drawn, if the request has none of its own.
     pub(super) new_key: Option<NewKey>,
+    pub(super) new_session: Option<NewSession>,
     pub(super) permit: Permit,
     pub(super) state: Arc<GateState>,
     /// In an affinity job two tasks may serve a key, so its responses may leave after a move.
@@ -196,6 +197,14 @@ impl Admission {
         }
     }
 
+    /// Records that the server has broken off a body or dropped a socket. A reload counts that
+    /// against a new server.
+    pub(super) fn note_broken_off(&self) {
+        if self.may_respond() {
+            self.state.note_outcome(self.key, true);
+        }
+    }
+
     /// Records that the gate waits no longer for the request's handler.
     pub(super) fn abandon(&self) {
         if let Some(key_use) = &self.permit.key_use {
@@ -301,9 +310,8 @@ impl AdmissionRules {
             }
             None => (permit, None),
         };
-        if let Some(live_keys) = self.live_keys {
-            live_keys.note_request(&permit.slicelet, hash, &head.headers);
-        }
+        let new_session =
+            self.live_keys.and_then(|it| it.note_request(&permit.slicelet, hash, &head.headers));
 
         // Other parts of a request often hold secrets.
         if self.key.is_public()
@@ -321,6 +329,7 @@ impl AdmissionRules {
             key: hash,
             key_bytes: key.bytes.clone(),
             new_key: key.drawn.clone(),
+            new_session,
             is_exclusive: permit.slicelet.assignment().is_exclusive(),
             pauses_sockets,
             permit,

@@ -136,7 +136,7 @@ impl BodyWriter {
             while let Some(frame) = body.next().await {
                 admission.state.note_response();
                 let permit = frames.reserve().await.ok()?;
-                let frame = frame.ok()?;
+                let frame = frame.inspect_err(|_| admission.note_broken_off()).ok()?;
                 if !admission.may_respond() {
                     return None;
                 }
@@ -195,7 +195,8 @@ async fn copy_with_pauses(
                 if !admission.may_respond() {
                     return None;
                 }
-                permit.send(Some(body.next().await?.ok()?));
+                let frame = body.next().await?;
+                permit.send(Some(frame.inspect_err(|_| admission.note_broken_off()).ok()?));
             }
             frames.send(None).await.ok();
             Some(())

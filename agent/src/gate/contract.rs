@@ -1,14 +1,15 @@
 //! Checks that a server keeps the contract of the hook, before the server gets its first key.
 
 use bytes::Bytes;
-use http::{Response, StatusCode};
-use mandoline::key_engine::{Application as _, ExportError, NamedKey, Ownership, UnloadReason};
+use http::{Method, Response, StatusCode};
+use mandoline::key_engine::{
+    Application as _, ExportError, ImportError, NamedKey, Ownership, UnloadReason,
+};
 use mandoline::{Generation, SliceKey};
 use mandoline_core::user_error::UserError;
 use mandoline_distributor::dial::random_seed;
 
 use crate::gate::handlers::{Handlers, PutError, UNMARKED};
-use crate::gate::hook::Hook;
 use crate::gate::key_headers::MARK;
 
 /// Why a server gets no keys.
@@ -27,14 +28,24 @@ impl From<String> for Unfit {
 
 /// Checks that only the gate can use the hook. The gate keeps callers from the hook's path, but
 /// cannot know every way in which a server finds a path.
-pub(super) async fn check_marker(hook: &Hook) -> Result<(), Unfit> {
-    if !hook.accepts_strangers().await? {
+pub(super) async fn check_marker(handlers: &Handlers, carries: bool) -> Result<(), Unfit> {
+    let hook = &handlers.hook;
+    let key = made_up_key();
+    let mut open = Vec::new();
+    let methods = [Method::POST, Method::GET, Method::PUT];
+    for method in methods.iter().filter(|it| carries || **it == Method::POST) {
+        if hook.accepts_strangers(method, &key.text).await? {
+            open.push(method.as_str());
+        }
+    }
+    if open.is_empty() {
         return Ok(());
     }
-    let error = UserError::new(format!("the hook {} accepts calls from anyone", hook.path))
-        .because("a caller who finds another path to the hook could evict or replace any key")
+    let (path, methods) = (&hook.path, open.join(" and "));
+    let error = UserError::new(format!("the hook {path} accepts {methods} from anyone"))
+        .because("a caller who finds another path to the hook could read, evict or replace any key")
         .try_this(
-            "at that path, respond with 403 unless the request has the header `mandoline-hook: 1`",
+            "at that path, respond with 403 unless the request has the header `mandoline-hook: 1`, as in `if (request.headers['mandoline-hook'] !== '1') return response.writeHead(403).end()`",
         );
     Err(Unfit::Refused(error))
 }
@@ -77,6 +88,17 @@ pub(super) async fn check_handlers(handlers: &Handlers) -> Result<(), Unfit> {
     Ok(())
 }
 
+/// Lets the server read a key's state under a key that nobody uses, and evicts that copy again.
+pub(super) async fn try_import(handlers: &Handlers, state: Bytes) -> Result<(), ImportError> {
+    let key = made_up_key();
+    let imported = handlers.import(&key, state, NO_OWNERSHIP).await;
+    if !matches!(imported, Err(ImportError::Unanswered(_))) {
+        // A hook that fails here raises its own alarm.
+        drop(handlers.evict(UnloadReason::Lost, &[key]).await);
+    }
+    imported
+}
+
 fn made_up_key() -> NamedKey {
     let text = format!("mandoline-probe-{:016x}", random_seed());
     NamedKey { hash: SliceKey::of(text.as_bytes()), text: text.into() }
@@ -87,8 +109,7 @@ async fn get(handlers: &Handlers, key: &NamedKey) -> Result<Response<Vec<u8>>, S
 }
 
 async fn check_new_key(handlers: &Handlers, key: &NamedKey) -> Result<(), Unfit> {
-    let ownership = Ownership { since: Generation::ZERO, token: Generation::ZERO };
-    match handlers.put(key, Bytes::new(), ownership).await {
+    match handlers.put(key, Bytes::new(), NO_OWNERSHIP).await {
         Ok(_) => {}
         Err(PutError::Failed(why)) => {
             return Err(format!("{why}. A PUT with an empty body begins a new key").into());
@@ -111,6 +132,7 @@ async fn check_new_key(handlers: &Handlers, key: &NamedKey) -> Result<(), Unfit>
     }
 }
 
+const NO_OWNERSHIP: Ownership = Ownership { since: Generation::ZERO, token: Generation::ZERO };
 const MARK_ADVICE: &str = "keep the PUT's mark with the key's state: `entry.mark = request.headers['mandoline-mark']`. \
 Then add `response.setHeader('mandoline-mark', entry.mark)` to the PUT, to the hook's GET, and to each write and WebSocket upgrade of that key. \
 If you have copied keys.ts or keys.py, copy today's file instead";

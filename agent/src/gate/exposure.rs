@@ -8,6 +8,20 @@ use mandoline_core::user_error::UserError;
 
 use crate::child::port::port_of;
 use crate::child::tree::TcpSocket;
+use crate::gate::tls::TlsMode;
+
+/// Checks that a gate admits only known callers, if other hosts can reach it.
+pub(super) fn check_callers_authenticate(
+    listen: SocketAddr,
+    tls: Option<TlsMode>,
+) -> Result<(), UserError> {
+    if listen.ip().is_loopback() || tls == Some(TlsMode::Mutual) {
+        return Ok(());
+    }
+    Err(UserError::new(format!("other hosts can reach the gate at {listen}, and it would admit anyone"))
+        .because("they could go around the proxy's authentication, and forge its headers")
+        .try_this("give `--gate-tls mutual` with --tls-cert, --tls-key and --tls-ca, as docs/gate.md#tls shows. While you roll that out, or in a network that nobody else can reach, give --insecure"))
+}
 
 /// Checks an address of a server that is about to start. It must be on loopback, and free.
 pub(super) fn check_address(option: &str, server: &Address) -> Result<(), UserError> {
@@ -38,7 +52,7 @@ pub(super) fn check_is_private(server: &Address) -> Result<(), UserError> {
         return Err(UserError::new(format!("the server listens on all addresses, at port {port}"))
             .because("callers could go around the gate, and forge its headers")
             .try_this(format!(
-                "let it listen only at {server}, as in app.listen(process.env.PORT, process.env.HOST)"
+                "let it listen only at {server}: in Node, write `listen(process.env.PORT, process.env.HOST)`, and give other servers an option such as `--host 127.0.0.1`. If you cannot change it, close the port by a firewall, and set MANDOLINE_INSECURE=true"
             )));
     }
     Ok(())

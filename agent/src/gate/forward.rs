@@ -3,6 +3,7 @@
 use std::error::Error as _;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use http::header::{self, HeaderMap, HeaderName};
@@ -22,6 +23,7 @@ use mandoline::http::rejection::is_grpc;
 use mandoline::http::verdict::answer_kind;
 use mandoline::key_engine::{ClosingSocket, Conditions, PauseEnd, ServerState};
 use mandoline_core::answers::AnswerKind;
+use mandoline_core::canary::Endpoint;
 use mandoline_core::user_error::chain;
 use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
@@ -38,6 +40,7 @@ use crate::gate::key_headers::{remove_forged, set_key, set_ownership, value};
 use crate::gate::reply::{
     Reply, WEBSOCKET, count, cut_error, is_websocket, pass_on_body, pass_on_socket,
 };
+use crate::gate::state::LoggedRequest;
 use crate::gate::upload::Upload;
 use crate::server_list::ServerUrl;
 
@@ -48,6 +51,9 @@ const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
 const ABANDONED_WAIT: Duration = Duration::from_secs(60);
 /// A GET without a response for this long is taken for a long poll. Ordinary requests are quicker.
 const POLL_AFTER: Duration = Duration::from_secs(3);
+/// How long a request waits for a new server that is rejected because it hangs. Its key returns to
+/// the old server only when no request is in flight.
+const HUNG_SERVER_WAIT: Duration = Duration::from_secs(1);
 /// The most bytes that wait for one stream of HTTP/2. Within a data centre this does not limit
 /// throughput.
 pub(super) const STREAM_WINDOW_BYTES: u32 = 256 << 10;
@@ -97,6 +103,8 @@ impl ServerClient {
     ) {
         let kind = self.kind_of(&request);
         let is_write = !request.method().is_safe();
+        let endpoint = Endpoint::new(request.method().as_str(), request.uri().path());
+        let logged = LoggedRequest::begin(&admission.state, endpoint);
         let (mut head, body) = request.into_parts();
         let is_socket = asked_upgrade(&head).is_some() && is_websocket(&head.headers);
         self.rewrite(&mut head, !body.is_end_stream(), is_socket, caller, &admission);
@@ -132,7 +140,13 @@ impl ServerClient {
         drop(pending);
         let latency = clock.elapsed();
         let response = match response {
-            Ok(response) => admission.check_mark(response, is_write).await,
+            Ok(response) => {
+                logged.note_head();
+                if let Some(session) = admission.new_session {
+                    session.protect(&admission.permit.slicelet, response.headers());
+                }
+                admission.check_mark(response, is_write).await
+            }
             Err(error) => Err(error),
         };
         if let Some(latency) = latency {
@@ -185,6 +199,11 @@ impl ServerClient {
                 sleep(ABANDONED_WAIT).await;
             }
         };
+        let is_on_trial = admission.state.is_on_trial.load(Ordering::Relaxed);
+        let has_hung = async {
+            sleep(HUNG_SERVER_WAIT).await;
+            admission.state.has_hung.cancelled().await;
+        };
         let late_response = tokio::select! {
             biased;
             response = &mut *pending_response => {
@@ -198,6 +217,7 @@ impl ServerClient {
             () = poll_given_up, if may_repeat => None,
             () = admission.permit.leaving(), if is_subscription => None,
             () = admission.permit.overdue() => None,
+            () = has_hung, if is_on_trial => None,
             () = caller_gone => None,
         };
 

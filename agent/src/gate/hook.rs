@@ -21,6 +21,7 @@ use serde_json::json;
 use tokio::time::{Instant, timeout};
 
 use crate::child::port::port_of;
+use crate::gate::key_headers::MARK;
 use crate::hook_target::HookTarget;
 use crate::server_list::ServerUrl;
 
@@ -110,16 +111,26 @@ impl Hook {
         result
     }
 
-    /// Returns true if the hook carries out a call that lacks the gate's marker.
-    pub(super) async fn accepts_strangers(&self) -> Result<bool, String> {
-        let (mut head, body) = self.eviction(UnloadReason::Lost, &[]);
+    /// Returns true if the hook carries out a call that lacks the gate's marker. Nobody uses `key`.
+    pub(super) async fn accepts_strangers(
+        &self,
+        method: &Method,
+        key: &str,
+    ) -> Result<bool, String> {
+        let (mut head, body) = match *method {
+            Method::POST => self.eviction(UnloadReason::Lost, &[]),
+            _ => {
+                let head = self.request(method.clone(), &format!("?key={key}"));
+                (head.header(MARK, "0").header(header::CONTENT_LENGTH, 0), Bytes::new())
+            }
+        };
         head.headers_mut().and_then(|headers| headers.remove(HOOK_MARKER));
         match timeout(HOOK_TIMEOUT, self.send(head, body, RESPONSE_MAX_BYTES)).await {
             Ok(Ok(response)) => Ok(response.status().is_success()),
             // Closing the connection is a refusal, too.
             Ok(Err(_)) => Ok(false),
             Err(_) => Err(format!(
-                "POST {} without the header mandoline-hook got no response within {HOOK_TIMEOUT:?}: respond with 403",
+                "{method} {} without the header mandoline-hook got no response within {HOOK_TIMEOUT:?}: respond with 403",
                 self.path
             )),
         }

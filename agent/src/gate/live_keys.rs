@@ -1,13 +1,13 @@
 //! The keys of a server without a hook. Their state cannot move, so they stay while they are live.
 //!
 //! A key is *live* from its first request. A browser session is live only once its client returns
-//! the proxy's cookie. A crawler never does that, so it takes no room and delays no move. The
-//! library knows live keys as sticky keys (`mandoline_core::sticky`).
+//! the proxy's cookie. A crawler never does that, so until then a session is protected only for a
+//! short time. The library knows all these keys as sticky keys (`mandoline_core::sticky`).
 
 use std::sync::{Arc, Once};
 use std::time::Duration;
 
-use http::HeaderMap;
+use http::header::{HeaderMap, SET_COOKIE};
 use mandoline::key_engine::TaskStatus;
 use mandoline::slicelet::Builder;
 use mandoline::{Slice, SliceKey, Slicelet};
@@ -18,6 +18,24 @@ use tracing::warn;
 
 use crate::gate::config::GateLimits;
 use crate::state_policy::StatePolicy;
+
+/// The protection of a new session whose first response sets a cookie of the server. Its visitor
+/// may be logging in at another site, which takes a password and perhaps a second factor.
+const LOGIN_TIME: Duration = Duration::from_secs(5 * 60);
+/// The protection of any other new session. Its page still has to load, and open its socket.
+const PAGE_LOAD_TIME: Duration = Duration::from_secs(10);
+
+/// A session that begins with a request.
+#[derive(Clone, Copy)]
+pub(super) struct NewSession(SliceKey);
+
+impl NewSession {
+    /// Protects the session from its first response on, until its client returns.
+    pub(super) fn protect(self, slicelet: &Slicelet, response: &HeaderMap) {
+        let time = if response.contains_key(SET_COOKIE) { LOGIN_TIME } else { PAGE_LOAD_TIME };
+        slicelet.add_new_sticky_key(self.0, time);
+    }
+}
 
 /// Keeps the live keys of a gate's server in place.
 #[derive(Clone, Copy)]
@@ -46,17 +64,25 @@ impl LiveKeys {
     }
 
     /// Makes the key of an admitted request live, unless the proxy has only just begun its session.
-    pub(super) fn note_request(self, slicelet: &Slicelet, key: SliceKey, headers: &HeaderMap) {
+    pub(super) fn note_request(
+        self,
+        slicelet: &Slicelet,
+        key: SliceKey,
+        headers: &HeaderMap,
+    ) -> Option<NewSession> {
         static FULL: Once = Once::new();
-        let is_new_session = self.are_sessions() && headers.contains_key(NEW_SESSION);
+        if self.are_sessions() && headers.contains_key(NEW_SESSION) {
+            return Some(NewSession(key));
+        }
         // A crawler must not cause an outage, so a full gate serves further keys unprotected.
-        if !is_new_session && !slicelet.add_sticky_key(key) {
+        if !slicelet.add_sticky_key(key) {
             // From here on, the leader compares the number of keys with the limit.
             slicelet.report_capacity(self.0.max_keys, Duration::ZERO);
             FULL.call_once(|| {
                 warn!("Server has too many live keys, so a move may reset further ones; raise --max-keys, or lower --idle-after");
             });
         }
+        None
     }
 
     /// Counts the live keys of these slices as lost.

@@ -35,7 +35,7 @@ mod forward;
 mod backends;
 mod listen;
 pub(crate) mod setup;
-mod trial;
+pub(crate) mod trial;
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
@@ -48,6 +48,7 @@ use mandoline::key_engine::{
 use mandoline::slicelet::{Builder, Health, SessionProblem, StartError, State};
 use mandoline::{Slice, Slicelet};
 use mandoline_cli_support::assigner_client::AssignerClient;
+use mandoline_core::finishing::OwnerHealth;
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use mandoline_upstream::health_check::{CheckFailure, HealthCheck};
@@ -81,6 +82,9 @@ use crate::task_args::RESPONSE_TIMEOUT;
 const LAST_READS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Each key costs a GET and a PUT. On two busy cores, a drain moves about a thousand a second.
 const MOVE_TIME_PER_KEY: Duration = Duration::from_millis(1);
+/// An unhealthy server that has sent nothing for this long keeps no live keys. Shorter silences may
+/// be a pause of its garbage collector.
+const SILENT_AFTER: Duration = Duration::from_secs(10);
 
 /// The gate of one server. Clones share it.
 #[derive(Clone)]
@@ -167,7 +171,7 @@ impl Gate {
             refuse_several_workers(tree, self.server()).await.map_err(Unfit::Refused)?;
         }
         let policy = policy?;
-        check_marker(&handlers.hook).await?;
+        check_marker(handlers, policy.carries()).await?;
         self.setup.settle(policy, assigners).await.map_err(Unfit::Refused)?;
         self.make_engine();
         Ok(())
@@ -217,15 +221,15 @@ impl Gate {
         }
     }
 
-    /// Checks that callers cannot reach the running server directly. That is an error only for a
-    /// gate that checks its callers, and otherwise an alarm.
+    /// Checks that callers cannot reach the running server directly. With `--insecure` that is
+    /// only an alarm.
     pub(crate) fn check_exposure(&self) -> Result<(), UserError> {
         let mut addresses =
             [self.server()].into_iter().chain(self.hook().map(|hook| &hook.address));
         let result = addresses.try_for_each(check_is_private);
         self.state().change_faults(|faults| faults.is_exposed = result.is_err());
         if let Err(error) = &result
-            && self.setup.config.tls != Some(TlsMode::Mutual)
+            && self.setup.access.insecure
         {
             warn!(why = error.line(), "Callers can go around the gate");
             return Ok(());
@@ -236,6 +240,22 @@ impl Gate {
     /// Records the result of a health check that `began` at this time.
     pub(crate) fn note_check(&self, began: Instant, has_passed: bool, is_unhealthy: bool) {
         self.silence.note_check(self.state(), began, has_passed, is_unhealthy);
+    }
+
+    /// Decides whether moves still wait for the live keys, after a health check.
+    pub(crate) fn judge_live_keys(&self, health: Health, last_response: Option<Instant>) {
+        let responds = last_response.max(self.last_response());
+        let responds = responds.is_some_and(|at| at.elapsed() < SILENT_AFTER);
+        let health = match health {
+            Health::Unhealthy if responds && self.standing() != Standing::Rejected => {
+                OwnerHealth::Unhealthy
+            }
+            Health::Unhealthy => OwnerHealth::Unusable,
+            _ => OwnerHealth::Healthy,
+        };
+        if let Some(slicelet) = self.task().slicelet() {
+            slicelet.set_sticky_health(health);
+        }
     }
 
     /// Starts the server's slicelet, and admits requests by it.
@@ -376,10 +396,11 @@ fn engine_config(setup: &GateSetup, SettledState { policy, store }: &SettledStat
     let carry = policy.carries().then(|| CarryConfig {
         job: job.clone(),
         connector: peer_connector(access, config.tls_name.clone()),
-        has_tls: config.tls.is_some(),
+        // Gates that have no TLS yet do not know which name to expect in the certificate.
+        has_tls: config.tls.is_some_and(|mode| mode != TlsMode::Optional),
         group: group.clone(),
         time_per_key: MOVE_TIME_PER_KEY,
-        store: store.clone(),
+        store: store.clone().map(|database| Arc::new(database) as _),
     });
     let GateLimits { max_keys, idle_after, .. } = config.limits;
     let limit = KeyLimit::Evict { max_keys, idle_after };
@@ -406,6 +427,7 @@ impl Gate {
     pub(crate) fn set_standing(&self, standing: Standing) {
         self.state().set_standing(standing);
         if let (Standing::Rejected, Some(slicelet)) = (standing, self.task().slicelet()) {
+            self.judge_live_keys(Health::Unhealthy, None);
             slicelet.report_health(Health::Unhealthy, Instant::now());
         }
     }

@@ -26,9 +26,9 @@ pub(crate) struct GateArgs {
     /// --advertise. It speaks HTTP/2 to the server if --for begins with `grpc://`, and it adds the
     /// caller's address to `x-forwarded-for`.
     ///
-    /// The agent exits with an error if another process has the server's port. A server that
-    /// listens on all addresses raises an alarm, because callers could bypass the gate. With
-    /// `--gate-tls mutual`, such a server is an error.
+    /// The agent exits with an error if another process has the server's port. Unless you give
+    /// --insecure, it also refuses a server that listens on all addresses, and an address off
+    /// loopback without `--gate-tls mutual`, because callers could then bypass the proxy.
     ///
     /// A request gets 400 if it has no key, or if the server could read its path as a different
     /// one. That is a path with a `.` or `..` segment, a backslash, or two slashes at its start.
@@ -60,8 +60,9 @@ pub(crate) struct GateArgs {
     ///
     /// Without --hook, a session stays on its server while it is live. A session becomes live when
     /// the browser first sends its cookie back, and stays live until it has had no request or open
-    /// socket for --idle-after. A drain or a reload waits for live sessions until --finish-within
-    /// expires, and a shutdown waits until --grace expires. The job must be exclusive.
+    /// socket for --idle-after. Before that it stays for up to 5 minutes. A drain or a reload waits
+    /// for live sessions until --finish-within expires, and a shutdown waits until --grace expires.
+    /// The job must be exclusive.
     #[arg(
         long,
         env = "MANDOLINE_GATE_SESSION_COOKIE",

@@ -4,7 +4,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
 use http::uri::Authority;
-use mandoline::key_engine::{KeyCounts, PeerGroup, Store, open_job_store};
+use mandoline::key_engine::{KeyCounts, PeerGroup, Store as _, open_job_store};
 use mandoline_cli_support::assigner_client::AssignerClient;
 use mandoline_control_port::access_config::AccessConfig;
 use mandoline_core::name::JobName;
@@ -12,13 +12,13 @@ use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
 use mandoline_distributor::clock::TokioClock;
 use mandoline_proto::task_secret::TaskSecret;
-use mandoline_store::{Error, url_from_env};
+use mandoline_store::{Database, Error, url_from_env};
 use mandoline_upstream::health_check::HealthCheckSchedule;
 use tokio::sync::OnceCell;
 
 use crate::gate::backends::Backends;
 use crate::gate::config::GateConfig;
-use crate::gate::exposure::check_address;
+use crate::gate::exposure::{check_address, check_callers_authenticate};
 use crate::gate::listen::GatePort;
 use crate::gate::tls::GateTls;
 use crate::state_policy::StatePolicy;
@@ -46,7 +46,7 @@ pub(crate) struct GateSetup {
 /// What the gate does with state, once it has seen its first server.
 pub(super) struct SettledState {
     pub(super) policy: StatePolicy,
-    pub(super) store: Option<Arc<dyn Store>>,
+    pub(super) store: Option<Database>,
 }
 
 impl GateSetup {
@@ -60,6 +60,9 @@ impl GateSetup {
     ) -> Result<Self, UserError> {
         if let Some(address) = config.hook_address() {
             check_address("--hook", address)?;
+        }
+        if !access.insecure {
+            check_callers_authenticate(config.listen, config.tls)?;
         }
         let name = config.tls_name.as_deref();
         let tls = config.tls.map(|mode| GateTls::new(mode, name, &access)).transpose()?;
@@ -119,7 +122,7 @@ impl GateSetup {
             .try_this("restart the gates instead. If the server saves its own state, give them --state own"))
     }
 
-    async fn open_store(&self, assigners: &AssignerClient) -> Result<Arc<dyn Store>, UserError> {
+    async fn open_store(&self, assigners: &AssignerClient) -> Result<Database, UserError> {
         let failure = || UserError::new("the gate cannot use its store");
         let AssignerClient { addresses, connector, .. } = assigners;
         let store = open_job_store(&store_url()?, &self.job, addresses, connector).await;
@@ -130,7 +133,7 @@ impl GateSetup {
                 .because("tasks on other hosts cannot share an SQLite file")
                 .try_this("use PostgreSQL, or give --gate an address on loopback"));
         }
-        Ok(Arc::new(store))
+        Ok(store)
     }
 
     /// Serves callers, until the port fails.

@@ -134,7 +134,11 @@ impl Tunnel {
     ) -> TunnelEnd {
         let Self { flow, caller, from_server, to_server, held } = self;
         let mut server = join(WhileOwned { reader: from_server, held, admission }, to_server);
-        flow.carry(caller, &mut server, IDLE_TIMEOUT, moved, count).await
+        let end = flow.carry(caller, &mut server, IDLE_TIMEOUT, moved, count).await;
+        if flow.was_dropped_by_task() {
+            admission.note_broken_off();
+        }
+        end
     }
 }
 

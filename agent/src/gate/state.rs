@@ -5,10 +5,11 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use mandoline::SliceKey;
 use mandoline::key_engine::{KeyCounts, TaskStatus};
-use mandoline_core::canary::ResponseLog;
+use mandoline_core::canary::{Endpoint, RequestId, ResponseLog};
 use mandoline_core::work_report::ServerFaults;
 use mandoline_distributor::clock::TokioClock;
 use mandoline_distributor::log_throttle::LogThrottle;
+use tokio_util::sync::CancellationToken;
 
 /// What reloads have made of a server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -29,6 +30,8 @@ pub(super) struct GateState {
     pub(super) has_responded: AtomicBool,
     /// Set while a reload tries the server, so the other servers keep most keys and run on.
     pub(super) is_on_trial: AtomicBool,
+    /// Cancelled once the trial has found that requests hang, so that they delay no key's return.
+    pub(super) has_hung: CancellationToken,
     /// The bytes of its output that wait for the store.
     pub(super) held_bytes: Arc<AtomicUsize>,
     /// For the warnings about responses without the right mark, and about new keys that fail.
@@ -48,6 +51,7 @@ impl GateState {
             was_registered: AtomicBool::new(false),
             has_responded: AtomicBool::new(false),
             is_on_trial: AtomicBool::new(false),
+            has_hung: CancellationToken::new(),
             held_bytes: Arc::default(),
             unproven_log: LogThrottle::default(),
             begin_log: LogThrottle::default(),
@@ -91,5 +95,29 @@ impl GateState {
 
     pub(super) fn note_response(&self) {
         self.has_responded.store(true, Ordering::Relaxed);
+    }
+}
+
+/// A request in the server's log, until this is dropped. The trial of a reload finds those that
+/// hang.
+pub(super) struct LoggedRequest {
+    state: Arc<GateState>,
+    id: RequestId,
+}
+
+impl LoggedRequest {
+    pub(super) fn begin(state: &Arc<GateState>, endpoint: Endpoint) -> Self {
+        let id = state.responses().waits.begin(state.clock.now(), endpoint);
+        Self { state: Arc::clone(state), id }
+    }
+
+    pub(super) fn note_head(&self) {
+        self.state.responses().waits.note_head(self.state.clock.now(), self.id);
+    }
+}
+
+impl Drop for LoggedRequest {
+    fn drop(&mut self) {
+        self.state.responses().waits.end(self.state.clock.now(), self.id);
     }
 }

@@ -5,12 +5,15 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use bytes::Bytes;
+use mandoline::key_engine::ImportError;
 use mandoline::{SliceKey, Slicelet};
 use mandoline_core::canary::ResponseLog;
 use tokio::time::{Instant, sleep};
-use tracing::info;
+use tracing::{info, warn};
 
 use crate::gate::Gate;
+use crate::gate::contract::try_import;
 use crate::gate::state::Standing;
 
 /// The memory for the state of keys that have passed to a new server, and had no request there.
@@ -20,6 +23,19 @@ const SPARES_MAX_BYTES: usize = 128 << 20;
 const RETURN_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time between two looks at that progress. No request waits for a look.
 const POLL_EVERY: Duration = Duration::from_millis(50);
+/// The saved rows that a new server has to try. So many rarely mislead about what most rows do.
+const SAMPLE_ROWS: u32 = 20;
+/// A failure after this time ends their trial, because each further row might wait for a timeout.
+const SAMPLE_TIME: Duration = Duration::from_secs(15);
+
+/// How a new server has read the saved rows that the old one can read.
+#[derive(Default)]
+pub(crate) struct RowTrial {
+    pub(crate) read: u32,
+    pub(crate) unread: u32,
+    /// The error of the last row that it could not read.
+    pub(crate) why: String,
+}
 
 impl Gate {
     /// Prepares for the reload of this new server, before it starts.
@@ -64,6 +80,55 @@ impl Gate {
     /// Returns the server's latest responses.
     pub(crate) fn responses(&self) -> ResponseLog {
         self.state().responses().clone()
+    }
+
+    /// Aborts the requests that the server does not answer at once, from here on.
+    pub(crate) fn abort_hanging_requests(&self) {
+        self.state().has_hung.cancel();
+    }
+
+    /// Lets this new server read some saved rows under throw-away keys. The canary alone would pass
+    /// a release that reads only what it has written itself, if the active keys are new or few.
+    /// A row that the `old` server cannot read either does not count.
+    pub(crate) async fn try_saved_rows(&self, old: &Self) -> RowTrial {
+        let mut trial = RowTrial::default();
+        let [Some(handlers), Some(old)] = [self, old].map(|it| it.backend.rules.handlers.as_ref())
+        else {
+            return trial;
+        };
+        let began = Instant::now();
+        for state in self.sample_rows().await {
+            let Err(error) = try_import(handlers, state.clone()).await else {
+                trial.read += 1;
+                continue;
+            };
+            // A row that may have crashed the new server must not reach the one in service.
+            if matches!(error, ImportError::Unanswered(_)) || try_import(old, state).await.is_ok() {
+                trial.unread += 1;
+                trial.why = error.to_string();
+            }
+            if began.elapsed() >= SAMPLE_TIME {
+                break;
+            }
+        }
+        trial
+    }
+
+    /// A database that is down says nothing about the release, so it gives no rows.
+    async fn sample_rows(&self) -> Vec<Bytes> {
+        let Some(store) = self.setup.settled().and_then(|it| it.store.as_ref()) else {
+            return Vec::new();
+        };
+        let rows = store.sample(&self.setup.job, SAMPLE_ROWS).await;
+        let rows = rows.inspect_err(|why| warn!(%why, "Reload cannot try saved rows"));
+        rows.into_iter().flatten().map(Bytes::from).collect()
+    }
+
+    /// Resets the live sessions of this old server after this time, unless that is due earlier.
+    pub(crate) fn limit_session_wait(&self, within: Duration) {
+        if let Some(slicelet) = self.task().slicelet() {
+            slicelet.limit_sticky_wait(within);
+        }
     }
 
     pub(crate) fn has_server_ended(&self) -> bool {

@@ -20,6 +20,8 @@ use crate::reload::socket::{ReloadOrder, ReloadReport};
 /// the state across. Then the old server stops. No key leaves the machine.
 ///
 /// In an exclusive job, a few active keys move first as a canary, for about 20 responses or 15 s.
+/// Errors, broken bodies, dropped sockets and requests that hang count against the new server. With
+/// a store, it also has to read a sample of the saved rows.
 ///
 /// The old server keeps serving if the new one does not become healthy, exits, rejects a key's
 /// state, or fails clearly more requests than the old one. The command then prints the last lines
@@ -48,6 +50,11 @@ pub struct ReloadArgs {
     /// Skip the canary: move all keys at once, however many of the new server's responses fail
     #[arg(long)]
     no_canary: bool,
+    /// Reset the live sessions of the old version after this time, as for a security fix. It counts
+    /// from the end of the canary, and also for the old servers of earlier reloads [default: the
+    /// gate's --finish-within, which is also the most]
+    #[arg(long, value_name = "DURATION")]
+    finish_within: Option<HumanDuration>,
 }
 
 impl ReloadArgs {
@@ -71,6 +78,7 @@ impl ReloadArgs {
             revision: self.revision.clone(),
             healthy_within,
             skips_canary: self.no_canary,
+            finish_within: self.finish_within.map(|it| it.0),
         };
         // A gate that refuses this user closes early, and its report says why.
         connection.send(&order).await.ok();

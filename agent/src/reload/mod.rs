@@ -103,6 +103,7 @@ impl Reloader {
             UserError::new("a reload is in progress").try_this("run this again when it has ended")
         })?;
         *reloads += 1;
+        let finish_within = order.finish_within;
         let (agent, entry) = self.prepare(order, *reloads)?;
 
         info!(address = %entry.address, "Reloading; starting a new server");
@@ -116,7 +117,7 @@ impl Reloader {
             let failure = UserError::new("the new server cannot be started");
             return Ok(Err(format!("{}{failure}", quote(&output))));
         };
-        Ok(Pass::new(&self.servers, new, operator).run(&output).await)
+        Ok(Pass::new(&self.servers, new, finish_within, operator).run(&output).await)
     }
 
     /// Returns the settings of the new server, if the gate can have one.

@@ -18,8 +18,9 @@ use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use crate::child::output::OutputTail;
-use crate::gate::is_refusal;
 use crate::gate::state::Standing;
+use crate::gate::trial::RowTrial;
+use crate::gate::{Gate, is_refusal};
 use crate::reload::socket::{Connection, ReloadReport};
 use crate::started_servers::{POLL_EVERY, RunningServer, StartedServers};
 
@@ -33,6 +34,8 @@ pub(super) struct Pass<'a> {
     servers: &'a StartedServers,
     old: Vec<Arc<RunningServer>>,
     new: Arc<RunningServer>,
+    /// How much longer the old servers keep their live sessions.
+    session_wait: Duration,
     operator: &'a mut Connection,
     /// The gate's lost keys and cut answers before the reload.
     losses_before: (u64, u64),
@@ -53,8 +56,10 @@ impl<'a> Pass<'a> {
     pub(super) fn new(
         servers: &'a StartedServers,
         new: Arc<RunningServer>,
+        session_wait: Option<Duration>,
         operator: &'a mut Connection,
     ) -> Self {
+        let longest_wait = new.gate().setup().config.limits.finish_within;
         let losses_before = losses(&new.gate().setup().counts);
         let moved_before = new.gate().setup().counts.moved_keys();
         let reported_at = Instant::now();
@@ -64,6 +69,7 @@ impl<'a> Pass<'a> {
             servers,
             old,
             new,
+            session_wait: session_wait.unwrap_or(longest_wait).min(longest_wait),
             operator,
             losses_before,
             moved_before,
@@ -106,7 +112,7 @@ impl<'a> Pass<'a> {
         let count: usize = self.old.iter().map(|server| server.gate().live_sessions()).sum();
         if count > 0 {
             let sessions = counted(count as u64, "live session");
-            let limit = HumanDuration(self.new.gate().setup().config.limits.finish_within);
+            let limit = HumanDuration(self.session_wait);
             self.report(format!(
                 "new sessions reach the new server. The old one runs on for {sessions}, for {limit} at most"
             ))
@@ -137,6 +143,7 @@ impl<'a> Pass<'a> {
         }
         self.try_new_server().await?;
         self.new.gate().end_trial();
+        self.old.iter().for_each(|server| server.gate().limit_session_wait(self.session_wait));
         self.report("the new server is healthy, and takes over the keys".to_owned()).await;
         let mut stall = StallWatch::new(self.stall_limit());
         loop {
@@ -166,14 +173,15 @@ impl<'a> Pass<'a> {
         let Some(old) = old.filter(|_| new.is_on_trial()).map(|it| it.gate().clone()) else {
             return Ok(());
         };
+        self.try_saved_rows(&old).await?;
         let Some(canary) = Canary::begin(clock.now(), &old.responses()) else { return Ok(()) };
         let (mut canary, keys) = match new.policy().keeps_sessions() {
             true => (canary.with_only_new_keys(), "new sessions"),
             false => (canary, "a few keys"),
         };
-        self.report(format!("trying the new server with {keys}, for up to 15 s")).await;
+        self.report(format!("trying the new server with {keys}, for up to 25 s")).await;
 
-        let Verdict { is_worse, responses, failures, expected_failures } = loop {
+        let verdict = loop {
             self.check_new_server().await?;
             if let Some(verdict) = canary.judge(clock.now(), &old.responses(), &new.responses()) {
                 break verdict;
@@ -181,6 +189,17 @@ impl<'a> Pass<'a> {
             new.set_canary_keys(canary.keys());
             sleep(POLL_EVERY).await;
         };
+        let Verdict { is_worse, responses, failures, expected_failures, hanging, .. } = verdict;
+        if hanging > 0 {
+            new.abort_hanging_requests();
+            let requests = counted(hanging.into(), "request");
+            let failure = UserError::new("the new server does not respond")
+                .because(format!(
+                    "{requests} got no response within 10 s, where the old one responds at once"
+                ))
+                .try_this("fix the new version. If it is meant to be so slow, give --no-canary");
+            return Err(Failure::Rejected(failure));
+        }
         let result = format!("{failures} of its {responses} responses have failed");
         if is_worse {
             let failure = UserError::new("the new server fails more often than the old one")
@@ -191,10 +210,30 @@ impl<'a> Pass<'a> {
             return Err(Failure::Rejected(failure));
         }
         let news = match responses {
-            0 => "no request has reached the new server, so it goes on untested".to_owned(),
+            _ if !verdict.has_had_requests => {
+                "no request has reached the new server, so it goes on untested".to_owned()
+            }
+            0 => "the new server has passed the canary: its requests are still waiting, as they do at the old one".to_owned(),
             _ => format!("the new server has passed the canary: {result}"),
         };
         self.report(news).await;
+        Ok(())
+    }
+
+    /// Rejects a new server that cannot read most of the saved rows, before it gets any key.
+    async fn try_saved_rows(&mut self, old: &Gate) -> Result<(), Failure> {
+        let RowTrial { read, unread, why } = self.new.gate().try_saved_rows(old).await;
+        self.check_new_server().await?;
+        let rows = counted((read + unread).into(), "saved row");
+        if unread > read {
+            let failure = UserError::new("the new server cannot read the saved state")
+                .because(format!("it has failed on {unread} of {rows}: {why}"))
+                .try_this("let the new version read the state of the old one. If that state is to be given up, give --no-canary");
+            return Err(Failure::Rejected(failure));
+        }
+        if read > 0 {
+            self.report(format!("the new server has read {read} of {rows}")).await;
+        }
         Ok(())
     }
 

@@ -28,6 +28,8 @@ pub(super) struct ReloadOrder {
     /// A command of 0.1.0 does not send it.
     #[serde(default)]
     pub(super) skips_canary: bool,
+    /// How much longer the old servers keep their live sessions.
+    pub(super) finish_within: Option<Duration>,
 }
 
 /// What a gate says about a reload.

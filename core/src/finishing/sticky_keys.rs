@@ -10,6 +10,7 @@ use crate::finishing::work_table::WorkTable;
 use crate::key_hash::SliceKey;
 use crate::reload::{reload_number, siblings};
 use crate::slice::{Slice, intersection};
+use crate::sticky::UNHEALTHY_HOLD;
 use crate::task::{SessionId, TaskPhase};
 use crate::time::Time;
 
@@ -20,6 +21,21 @@ const RANGES_MAX: usize = 16;
 /// outlasts its hand-off cannot merge with its neighbours before the next drain or reload, so
 /// balancing alone could add slices for ever. A leaving task may add as many again.
 const SLICES_PER_TASK_MAX: usize = 1_000;
+
+/// The most keys that wait for their second request, as a share of `max_keys`. A crawler makes a
+/// new one with each request, so they have room of their own.
+const NEW_KEYS_DIVISOR: usize = 10;
+
+/// What a failed health check says about an owner.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OwnerHealth {
+    /// It passes its checks.
+    Healthy,
+    /// It fails them, but still responds.
+    Unhealthy,
+    /// It does not respond, or is a release that was rejected.
+    Unusable,
+}
 
 /// The settings of an owner with sticky keys. The default allows none.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,12 +53,17 @@ pub struct StickyLimits {
 pub struct StickyKeys {
     limits: StickyLimits,
     keys: BTreeMap<SliceKey, KeyUse>,
-    /// Each key once, by the time at which it may have become idle. A request does not reorder
+    /// Each live key once, by the time at which it may have become idle. A request does not reorder
     /// this, so it costs only one look-up.
     checks: BTreeSet<(Time, SliceKey)>,
-    is_unhealthy: bool,
+    /// Each new key once, by the end of its protection.
+    new_keys: BTreeSet<(Time, SliceKey)>,
+    /// When bad health ends the wait.
+    health_limit: Option<Time>,
     /// When the task's drain or reload began.
     leaving_since: Option<Time>,
+    /// An earlier end of that wait, by an operator's order.
+    leaving_limit: Option<Time>,
     /// How many slices the job may still get.
     spare_slices: usize,
     /// Whether moves wait for the keys, as of the last tick.
@@ -50,9 +71,15 @@ pub struct StickyKeys {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct KeyUse {
-    last_used: Time,
-    check_at: Time,
+enum KeyUse {
+    /// A proxy has just made the key, and its client has yet to return it.
+    New {
+        until: Time,
+    },
+    Live {
+        last_used: Time,
+        check_at: Time,
+    },
 }
 
 impl StickyKeys {
@@ -66,34 +93,65 @@ impl StickyKeys {
         self.limits.max_keys > 0
     }
 
-    /// Makes a key sticky, while the owner has work on it. Returns false if there is no room.
+    /// Makes a key live, while the owner has work on it. Returns false if there is no room.
     pub fn add(&mut self, now: Time, key: SliceKey) -> bool {
-        let is_known = self.keys.contains_key(&key);
-        let has_room = self.keys.len() < self.limits.max_keys;
-        if !is_known && has_room {
+        let is_live = matches!(self.keys.get(&key), Some(KeyUse::Live { .. }));
+        let has_room = self.checks.len() < self.limits.max_keys;
+        if !is_live && has_room {
+            self.remove(key);
             self.insert(key, now);
         }
-        is_known || has_room
+        is_live || has_room
     }
 
-    /// Removes and returns the keys of ranges that the owner has lost.
-    pub fn take(&mut self, ranges: &[Slice]) -> Vec<SliceKey> {
-        let keys: Vec<SliceKey> = self.within(ranges).collect();
-        for key in &keys {
-            let KeyUse { check_at, .. } = self.keys.remove(key).expect("it was just found");
-            self.checks.remove(&(check_at, *key));
+    /// Keeps a key that a proxy has just made for this long, unless it becomes live before. If
+    /// there are too many such keys, the one with the least time left makes room.
+    pub fn add_new(&mut self, now: Time, key: SliceKey, protection: Duration) {
+        if self.keys.contains_key(&key) {
+            return;
         }
+        let until = now + protection.min(self.limits.idle_after);
+        self.keys.insert(key, KeyUse::New { until });
+        self.new_keys.insert((until, key));
+        if self.new_keys.len() > self.limits.max_keys.div_ceil(NEW_KEYS_DIVISOR)
+            && let Some(&(_, first)) = self.new_keys.first()
+        {
+            self.remove(first);
+        }
+    }
+
+    /// Removes the keys of ranges that the owner has lost, and returns the live ones. Most new keys
+    /// are a crawler's, so their loss raises no alarm.
+    pub fn take(&mut self, ranges: &[Slice]) -> Vec<SliceKey> {
+        let mut keys: Vec<SliceKey> = self.within(ranges).collect();
+        keys.retain(|key| matches!(self.remove(*key), Some(KeyUse::Live { .. })));
         keys
     }
 
-    /// Counts the keys.
+    /// Counts the keys, live or new.
     pub fn count(&self) -> usize {
         self.keys.len()
     }
 
-    /// Records the owner's health. No move waits for the keys of a server that cannot serve them.
-    pub const fn set_unhealthy(&mut self, is_unhealthy: bool) {
-        self.is_unhealthy = is_unhealthy;
+    /// Counts the live keys.
+    pub fn count_live(&self) -> usize {
+        self.checks.len()
+    }
+
+    /// Records the owner's health. Sessions outlast a short illness, but no move waits for a server
+    /// that cannot serve them at all.
+    pub fn set_health(&mut self, now: Time, health: OwnerHealth) {
+        let hold = match health {
+            OwnerHealth::Healthy => return self.health_limit = None,
+            OwnerHealth::Unhealthy if self.limits.delays_leaving => UNHEALTHY_HOLD,
+            OwnerHealth::Unhealthy | OwnerHealth::Unusable => Duration::ZERO,
+        };
+        self.health_limit = self.health_limit.into_iter().chain([now + hold]).min();
+    }
+
+    /// Lets the present drain or reload wait only until this time.
+    pub fn limit_leaving(&mut self, until: Time) {
+        self.leaving_limit = self.leaving_limit.into_iter().chain([until]).min();
     }
 
     /// Reads from the newest assignment whether the owner is leaving, and how many slices there
@@ -103,6 +161,9 @@ impl StickyKeys {
         let is_replaced = siblings(assignment, me)
             .any(|other| reload_number(&other.info) > reload_number(&task.info));
         let is_leaving = is_replaced || task.phase == TaskPhase::Draining;
+        if self.leaving_since.is_some() && !is_leaving {
+            self.leaving_limit = None;
+        }
         self.leaving_since = self.leaving_since.or(Some(now)).filter(|_| is_leaving);
 
         let per_task = if is_leaving { 2 * SLICES_PER_TASK_MAX } else { SLICES_PER_TASK_MAX };
@@ -112,16 +173,17 @@ impl StickyKeys {
 
     /// Records the end of a request or a socket.
     pub(super) fn note_use(&mut self, now: Time, key: SliceKey) {
-        if let Some(key_use) = self.keys.get_mut(&key) {
-            key_use.last_used = now;
+        if let Some(KeyUse::Live { last_used, .. }) = self.keys.get_mut(&key) {
+            *last_used = now;
         }
     }
 
     /// Forgets the keys that have become idle.
     pub(super) fn expire(&mut self, now: Time, work: &WorkTable) {
-        let due = self.checks.extract_if(..=(now, SliceKey(u64::MAX)), |_| true);
-        for (_, key) in due.collect::<Vec<_>>() {
-            let KeyUse { last_used, .. } = self.keys.remove(&key).expect("each check has its key");
+        let until_now = ..=(now, SliceKey::MAX);
+        let due = self.checks.range(until_now).chain(self.new_keys.range(until_now));
+        for (_, key) in due.copied().collect::<Vec<_>>() {
+            let Some(KeyUse::Live { last_used, .. }) = self.remove(key) else { continue };
             if work.has(key) {
                 self.insert(key, now);
             } else if now.since(last_used) < self.limits.idle_after {
@@ -133,9 +195,10 @@ impl StickyKeys {
     /// Decides whether moves still wait. If a drain or a reload waits, then for `within` in all,
     /// however often its hand-offs start over, and a stop until its `deadline`.
     pub(super) fn update_hold(&mut self, now: Time, within: Duration, deadline: Option<Time>) {
-        let mut ends = self.leaving_since.map(|since| since + within).into_iter().chain(deadline);
+        let leaving_end = self.leaving_since.map(|since| since + within);
+        let ends = [leaving_end, self.leaving_limit, deadline, self.health_limit];
         self.is_holding =
-            !self.is_unhealthy && ends.all(|end| self.limits.delays_leaving && now < end);
+            ends.into_iter().flatten().all(|end| self.limits.delays_leaving && now < end);
     }
 
     /// Returns the keys of these ranges that moves wait for.
@@ -170,7 +233,16 @@ impl StickyKeys {
 
     fn insert(&mut self, key: SliceKey, last_used: Time) {
         let check_at = last_used + self.limits.idle_after;
-        self.keys.insert(key, KeyUse { last_used, check_at });
+        self.keys.insert(key, KeyUse::Live { last_used, check_at });
         self.checks.insert((check_at, key));
+    }
+
+    fn remove(&mut self, key: SliceKey) -> Option<KeyUse> {
+        let key_use = self.keys.remove(&key)?;
+        match key_use {
+            KeyUse::New { until } => self.new_keys.remove(&(until, key)),
+            KeyUse::Live { check_at, .. } => self.checks.remove(&(check_at, key)),
+        };
+        Some(key_use)
     }
 }

@@ -96,7 +96,15 @@ impl Owner {
                     self.seen.push(format!("no room for {}", key.0));
                 }
             }),
-            "unhealthy" => self.finisher.sticky.set_unhealthy(true),
+            "new" => keys.for_each(|key| {
+                self.finisher.sticky.add_new(self.now, key, Duration::from_secs(10));
+            }),
+            "healthy" => self.finisher.sticky.set_health(self.now, OwnerHealth::Healthy),
+            "unhealthy" => self.finisher.sticky.set_health(self.now, OwnerHealth::Unhealthy),
+            "silent" => self.finisher.sticky.set_health(self.now, OwnerHealth::Unusable),
+            "hurry" => {
+                self.finisher.sticky.limit_leaving(self.now + Duration::from_secs(numbers[0]));
+            }
             "reset" => {
                 let keys = self.finisher.sticky.take(&[slice(numbers[0])]);
                 self.seen.push(format!("{} reset", keys.len()));
@@ -336,7 +344,42 @@ fn sticky_keys_yield_to_a_limit_a_stop_and_bad_health() {
     let reset = ("end 5, ok, reset 0", "store 5, seal 5, 1 reset");
     check(&[held, ("drain, wait 59, demand 5, wait 2, demand 5", "None, Some(Cut)"), reset]);
     check(&[held, ("stop 9, wait 8, demand 5, wait 2, demand 5", "None, Some(Cut)"), reset]);
-    check(&[held, ("unhealthy, demand 5", "Some(End)"), reset]);
+    check(&[held, ("silent, demand 5", "Some(End)"), reset]);
+}
+
+#[test]
+fn an_unhealthy_owner_that_responds_keeps_its_sessions_for_five_minutes() {
+    let ill = ("socket 5, stick 5, unhealthy, wait 290, unhealthy", "");
+    let held = ("move 0, ok, wait 9, demand 5", "store 0-4 6-99, seal 0-4 6-99, None");
+    check(&[ill, held, ("wait 2, demand 5", "Some(End)")]);
+    check(&[ill, held, ("silent, demand 5", "Some(End)")]);
+    check(&[ill, held, ("healthy, unhealthy, wait 20, demand 5", "None")]);
+}
+
+#[test]
+fn a_new_key_stays_for_a_while_and_its_loss_is_no_reset() {
+    let held = ("new 5, move 0, ok, wait 9", "store 0-4 6-99, seal 0-4 6-99");
+    check(&[held, ("wait 2", "store 5")]);
+    check(&[held, ("stick 5, wait 19", ""), ("wait 2", "store 5")]);
+    check(&[held, ("silent, ok, reset 0", "store 5, seal 5, 0 reset")]);
+}
+
+#[test]
+fn a_million_new_keys_take_bounded_room_and_none_of_the_live_ones() {
+    let mut owner = Owner::new(StatePath::Store);
+    owner.run("stick 5");
+    owner.act("new", &(100..1_000_100).collect::<Vec<_>>());
+    assert_eq!(owner.finisher.sticky.count(), 4);
+    assert_eq!(owner.run("stick 7, wait 11, reset 0"), "2 reset");
+    assert_eq!(owner.finisher.sticky.count(), 0);
+}
+
+#[test]
+fn an_operator_shortens_the_wait_of_a_reload_until_it_is_rolled_back() {
+    let began = ("socket 5, stick 5, reload, hurry 10", "");
+    let held = ("move 0, ok, wait 9, demand 5", "store 0-4 6-99, seal 0-4 6-99, None");
+    check(&[began, held, ("hurry 30, wait 2, demand 5", "Some(End)")]);
+    check(&[began, ("rollback, reload", ""), held, ("wait 2, demand 5", "None")]);
 }
 
 #[test]

@@ -9,6 +9,7 @@ mod preview;
 
 use std::sync::Arc;
 
+use crate::answers::TaskAnswers;
 use crate::assignment::Assignment;
 use crate::command::Command;
 use crate::feature::Feature;
@@ -34,6 +35,7 @@ use crate::restart::{RestartDenied, Restarts};
 use crate::returning_tasks::ReturningTasks;
 use crate::spec::Consistency;
 use crate::state::{ClusterState, Job};
+use crate::sticky::EjectedOwners;
 use crate::task::{SessionId, TaskPhase};
 use crate::time::Time;
 
@@ -57,6 +59,7 @@ pub(super) struct JobLeader {
     /// Since when some task has been reloading.
     reloading_since: Option<Time>,
     pub(super) hand_offs: HandOffTracker,
+    ejected_owners: EjectedOwners,
     pub(super) declined: DeclinedMoves,
     drain_notices: DrainNotices,
     pub(super) drain_pace: DrainPace,
@@ -86,6 +89,7 @@ impl JobLeader {
             reloads: Reloads::default(),
             reloading_since: None,
             hand_offs: HandOffTracker::default(),
+            ejected_owners: EjectedOwners::default(),
             declined: DeclinedMoves::default(),
             drain_notices: DrainNotices::default(),
             drain_pace: DrainPace::default(),
@@ -106,6 +110,7 @@ impl JobLeader {
         self.next_removal = job.deleting.then(|| self.next_removal.unwrap_or(now));
         self.sync_reloads(now, job);
 
+        self.ejected_owners.follow(&job.assignment);
         let allows_consent = state.has(Feature::Consent);
         let refused = self.hand_offs.sync(
             now,
@@ -214,7 +219,10 @@ impl JobLeader {
     }
 
     /// Handles a task's load report.
-    pub(super) fn on_report(&mut self, mut report: CheckedReport) {
+    pub(super) fn on_report(&mut self, now: Time, mut report: CheckedReport) {
+        if report.report.answers != TaskAnswers::EMPTY {
+            self.ejected_owners.note_response(now, report.session);
+        }
         self.performance
             .note_task_sample(report.session, &std::mem::take(&mut report.report.answers));
         self.served.note(&report);
@@ -234,8 +242,8 @@ impl JobLeader {
 
     /// Proposes the next steps of the job's hand-offs, if any are due.
     pub(super) fn advance_hand_offs(&mut self, now: Time, job: &JobName, out: &mut Actions) {
-        // Waiting until sticky keys are idle makes no sense on a task that fails their requests.
-        for owner in self.performance.broken_tasks() {
+        // Waiting until sticky keys are idle makes no sense on a task that goes on failing them.
+        for owner in self.ejected_owners.overdue(now, self.performance.broken_tasks()) {
             self.hand_offs.overrule_sticky(owner);
         }
 

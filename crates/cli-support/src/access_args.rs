@@ -45,8 +45,8 @@ pub struct AccessArgs {
     /// file
     #[arg(long, env = "MANDOLINE_TLS_CRL", value_name = "FILE")]
     pub tls_crl: Option<PathBuf>,
-    /// Allow plain text without a token on any address; only for networks that nobody else can
-    /// reach
+    /// Admit callers without TLS or credentials on any address; only for networks that nobody else
+    /// can reach
     #[arg(
         long,
         env = "MANDOLINE_INSECURE",

@@ -71,6 +71,16 @@ fn unsafe_settings(plan: &ClusterPlan<'_>) -> Vec<UserError> {
                 ),
         );
     }
+    let has_https = !plan.entrance.certificates.is_empty() || !plan.entrance.trusted.is_empty();
+    for hosted in plan.services.iter().filter(|_| !has_https) {
+        if hosted.service.session_cookie.as_ref().is_some_and(|it| it.needs_https()) {
+            errors.push(
+                UserError::new(format!("the session_cookie of {} needs HTTPS", hosted.job()))
+                    .because("browsers drop it over plain HTTP, so no session would last")
+                    .try_this("add each_host.certificate, or name the load balancer that ends TLS in each_host.load_balancer"),
+            );
+        }
+    }
     let stores: Vec<(&str, &str)> =
         plan.services.iter().filter_map(|it| Some((it.job(), it.store_url.as_deref()?))).collect();
     for (index, (job, url)) in stores.iter().enumerate() {

@@ -23,6 +23,8 @@ pub struct SessionCookie {
     // about it.
     attributes: Box<str>,
     is_secure: bool,
+    /// Whether it has `SameSite=None`.
+    is_cross_site: bool,
 }
 
 impl SessionCookie {
@@ -34,6 +36,16 @@ impl SessionCookie {
     /// Returns the cookie as the key of a request.
     pub const fn key(&self) -> &KeyFrom {
         &self.key
+    }
+
+    /// Returns true if browsers accept the cookie only over HTTPS.
+    pub const fn needs_https(&self) -> bool {
+        self.is_secure
+    }
+
+    /// Returns true if browsers send the cookie with all requests from other sites.
+    pub const fn is_cross_site(&self) -> bool {
+        self.is_cross_site
     }
 
     /// Returns true if a response sets a cookie of this name.
@@ -100,11 +112,14 @@ impl FromStr for SessionCookie {
                 }
                 "samesite" => {
                     let known = SAME_SITE.into_iter().find(|one| one.eq_ignore_ascii_case(value));
-                    same_site = known.ok_or_else(|| bad("SameSite", "use Strict, Lax or None"))?;
+                    same_site = known.ok_or_else(|| bad("SameSite", SAME_SITE_ADVICE))?;
                 }
                 "secure" => is_secure = true,
                 "httponly" => {}
-                "partitioned" => others += "; Partitioned",
+                "partitioned" => {
+                    others += "; Partitioned";
+                    is_secure = true;
+                }
                 _ => {
                     return Err(InvalidText(format!(
                         "a session cookie has no attribute {:?}: use Max-Age, Domain, Path, SameSite, Secure, HttpOnly or Partitioned",
@@ -113,25 +128,30 @@ impl FromStr for SessionCookie {
                 }
             }
         }
-        if name.to_ascii_lowercase().starts_with("__host-") && (has_domain || path != "/") {
+        let has_prefix = |prefix: &str| name.to_ascii_lowercase().starts_with(prefix);
+        if has_prefix("__host-") && (has_domain || path != "/") {
             let why =
                 "browsers accept a cookie named __Host-.. only with Path=/ and without Domain";
             return Err(InvalidText(why.to_owned()));
         }
+        let is_cross_site = same_site == "None";
         // Browsers accept these only with `Secure`, also behind a proxy that ends TLS and does not
         // say so.
-        let needs_secure = same_site == "None" || name.starts_with("__");
+        let needs_secure = is_cross_site || SECURE_PREFIXES.into_iter().any(has_prefix);
         Ok(Self {
             text: text.into(),
             name: name.into(),
             key: key.into(),
             attributes: format!("; Path={path}{others}; HttpOnly; SameSite={same_site}").into(),
             is_secure: is_secure || needs_secure,
+            is_cross_site,
         })
     }
 }
 
-const SAME_SITE: [&str; 3] = ["Strict", "Lax", "None"];
+const SAME_SITE: [&str; 2] = ["Lax", "None"];
+const SAME_SITE_ADVICE: &str = "use Lax or None. Browsers leave a Strict cookie out when a visitor follows a link from another site, which would end the session";
+const SECURE_PREFIXES: [&str; 3] = ["__secure-", "__host-", "__http-"];
 
 impl fmt::Display for SessionCookie {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -157,7 +177,8 @@ mod tests {
                 "c; Domain=a.example; HttpOnly",
                 "c=1; Path=/; Domain=a.example; HttpOnly; SameSite=Lax",
             ),
-            ("c; SameSite=strict", "c=1; Path=/; HttpOnly; SameSite=Strict"),
+            ("__c", "__c=1; Path=/; HttpOnly; SameSite=Lax"),
+            ("c; Partitioned", "c=1; Path=/; Partitioned; HttpOnly; SameSite=Lax; Secure"),
             ("c; samesite=none", "c=1; Path=/; HttpOnly; SameSite=None; Secure"),
             ("__Host-c", "__Host-c=1; Path=/; HttpOnly; SameSite=Lax; Secure"),
         ] {
@@ -179,7 +200,8 @@ mod tests {
             ("c; Max-Age=0", "use a number of seconds above 0"),
             ("c; Domain=a b", "use a name such as example.com"),
             ("c; Path=a", "begin it with /"),
-            ("c; SameSite=no", "use Strict, Lax or None"),
+            ("c; SameSite=no", "use Lax or None"),
+            ("c; SameSite=strict", "would end the session"),
             ("__host-c; Domain=a.example", "only with Path=/"),
         ] {
             let error = written(text).expect_err(text);

@@ -34,6 +34,7 @@ use http::header::{self, HeaderName, HeaderValue};
 use mandoline::http::key::KeyFrom;
 use mandoline_config_values::text::from_text;
 use mandoline_core::name::JobName;
+use mandoline_upstream::session_cookie::SessionCookie;
 use mandoline_upstream::transport::UpstreamTransport;
 use serde::Deserialize;
 
@@ -41,7 +42,7 @@ use crate::access_log::AccessLog;
 use crate::config::error::{ProxyConfigError, reject};
 use crate::config::id::ProxyId;
 use crate::config::limits::{ProxyLimits, check_range};
-use crate::config::listener::ListenerConfig;
+use crate::config::listener::{ListenAddress, ListenerConfig};
 use crate::config::network::IpNetwork;
 use crate::config::route::{RouteConfig, RouteDestination};
 use crate::config::route_table::{Match, RouteTable};
@@ -60,6 +61,8 @@ pub struct ProxyConfig {
     /// Further host names for the admin address. The machine's own name and names of private
     /// networks are always allowed.
     pub admin_hosts: Vec<String>,
+    /// Whether other machines get all pages of the admin address, and not only probes and metrics.
+    pub is_admin_open: bool,
     /// The jobs and pools of the routes, with the transport to their tasks and servers.
     pub jobs: BTreeMap<JobName, UpstreamTransport>,
     /// The routes. The most specific match wins, regardless of the order here.
@@ -117,6 +120,7 @@ impl ProxyConfig {
             listeners: vec![listen.into()],
             admin: None,
             admin_hosts: Vec::new(),
+            is_admin_open: false,
             jobs,
             routes,
             workers: std::thread::available_parallelism().unwrap_or(NonZeroUsize::MIN),
@@ -154,6 +158,10 @@ impl ProxyConfig {
         for (index, route) in self.routes.iter().enumerate() {
             let checked = route.check(&self.limits);
             checked.map_err(|error| ProxyConfigError::Route(index, error.to_string()))?;
+            let cookie = route.options.session_cookie.as_ref();
+            if cookie.is_some_and(SessionCookie::needs_https) && !self.may_have_https() {
+                return Err(ProxyConfigError::Route(index, COOKIE_NEEDS_HTTPS.to_owned()));
+            }
             let job = route.to.job();
             if !self.jobs.contains_key(job) {
                 let route = &route.name;
@@ -165,8 +173,20 @@ impl ProxyConfig {
         let table = RouteTable::new(self.routes.iter().map(|route| &route.matches))?;
         Ok(CheckedConfig { config: self, table })
     }
+
+    /// Returns true if something in front of the proxy may end TLS, or if the proxy does so itself.
+    fn may_have_https(&self) -> bool {
+        let is_public = |listener: &ListenerConfig| match listener.address {
+            ListenAddress::Tcp(address) => !address.ip().is_loopback(),
+            ListenAddress::Unix { .. } => false,
+        };
+        let is_plain = |it: &ListenerConfig| it.tls.is_none() && it.proxy_protocol.is_empty();
+        !self.forwarded.trusted.is_empty()
+            || !self.listeners.iter().all(|it| is_public(it) && is_plain(it))
+    }
 }
 
+const COOKIE_NEEDS_HTTPS: &str = "browsers accept this session_cookie only over HTTPS, so no session would last: add `tls` to a listener, or name the load balancer that ends TLS in `forwarded.trusted`";
 const TWO_CHAINS: &str = "both x-forwarded-for and forwarded are trusted: keep only the one that the proxies in front set themselves";
 
 /// A valid configuration.

@@ -70,6 +70,7 @@ impl ProxySettings {
         }
         config.admin = Some(local(args.admin, 7480));
         config.admin_hosts = args.access.known_host.clone().unwrap_or_default();
+        config.is_admin_open = args.access.insecure == Some(true);
         config.llm_alone = args.llm_alone;
         config.max_staleness = args.max_staleness.map(|HumanDuration(max_age)| max_age);
         config.workers = args.workers.unwrap_or(config.workers);

@@ -31,6 +31,7 @@ use crate::messages::request_body::RequestBody;
 use crate::metrics::counters::CounterId;
 use crate::own_responses::proxy_error::ProxyError;
 use crate::response_cache::fetch::FetchLead;
+use crate::session_loads::SessionLoads;
 use crate::stages::compression::AcceptedCoding;
 use crate::stages::explanation_draft::ExplanationDraft;
 use crate::stages::observe::Exchange;
@@ -169,6 +170,13 @@ pub(crate) struct Admitted {
     pub(crate) cache_key: Option<Vec<u8>>,
     /// The session that begins with this request.
     pub(crate) session: Option<Box<NewSession>>,
+}
+
+impl Admitted {
+    /// Returns where the request counts as load, if its route places new sessions by that.
+    pub(crate) fn session_loads(&self) -> Option<&SessionLoads> {
+        self.route.options().session_cookie.as_ref().map(|_| &self.job.session_loads)
+    }
 }
 
 /// The result of the stage `key`.

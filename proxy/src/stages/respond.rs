@@ -14,6 +14,7 @@ use mandoline::http::rejection::is_grpc;
 use mandoline::{OpenSocket, SliceKey, Task};
 use mandoline_core::sockets::{asks_to_close, asks_to_end_streams, has_moved};
 use mandoline_http1::head::recycle;
+use tokio::time::Instant;
 use tokio::time::timeout;
 
 use crate::config::upgrade::{OnMove, Upgrade};
@@ -123,6 +124,9 @@ fn from_task(
         let key_and_task = keyed.key.zip(checkout.upstream.task.as_ref());
         let socket =
             key_and_task.and_then(|(key, task)| open_socket(&admitted, key, task, is_websocket));
+        let counted = admitted.session_loads().zip(key_and_task);
+        let counted =
+            counted.map(|(loads, (_, task))| loads.count_socket(Instant::now(), task.session));
         if switch.is_stream() {
             // On HTTP/2 a tunnel begins with status 200, and there is no client key to confirm (RFC
             // 8441, 5).
@@ -135,7 +139,16 @@ fn from_task(
         exchange.begin_response(head.status, &mut head.headers);
         exchange.begin_tunnel(socket.is_some());
         let task = checkout.into_stream().expect("a connection that has switched is not shared");
-        switch.set(Tunnel { worker, task, exchange, permit, socket, is_websocket, is_gate });
+        switch.set(Tunnel {
+            worker,
+            task,
+            exchange,
+            permit,
+            socket,
+            counted,
+            is_websocket,
+            is_gate,
+        });
         return Response::from_parts(head, Download::Own(None));
     }
     exchange.begin_response(head.status, &mut head.headers);

@@ -9,6 +9,7 @@ use http::{Method, Request, Response, StatusCode, Version};
 use http_body::Body as _;
 use mandoline_distributor::spans::request_span;
 use tokio::task::yield_now;
+use tokio::time::Instant;
 use tracing::Instrument as _;
 
 use crate::config::script::ScriptStage;
@@ -149,8 +150,9 @@ pub(crate) async fn enter<E: Effects>(
 
     if let Some(cookie) = &admitted.route.options().session_cookie {
         let is_https = request.client.is_https();
+        let host = request.client.forwarded_host().unwrap_or(&admitted.host.0);
         admitted.session =
-            NewSession::begin(cookie, &admitted.job.owners.clerk, &mut request.head, is_https)
+            NewSession::begin(cookie, &admitted.job, &mut request.head, host, is_https)
                 .map(Box::new);
         if admitted.session.is_some() {
             request.exchange.explain(|draft| draft.session(cookie.name()));
@@ -178,6 +180,9 @@ async fn fetch_from_task(
     admitted: &Admitted,
 ) -> Result<(Keyed, UpstreamResponse), ProxyError> {
     let (keyed, mut target, turn) = find_task(request, admitted).await?;
+    if let Some(loads) = admitted.session_loads() {
+        loads.count_request(Instant::now(), target.session());
+    }
     if let Some(caller) = &admitted.caller {
         // Signed this late, because a pause can last longer than an assertion.
         let job = &admitted.job.name;

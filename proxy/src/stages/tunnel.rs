@@ -27,6 +27,7 @@ use tracing::debug;
 use crate::messages::permit::Permit;
 use crate::metrics::counters::CounterId;
 use crate::request_record::RequestOutcome;
+use crate::session_loads::CountedSocket;
 use crate::stages::observe::Exchange;
 use crate::workers::Worker;
 
@@ -48,6 +49,8 @@ pub(crate) struct Tunnel {
     pub(crate) permit: Permit,
     /// Counts as load of its key, and tells when the key has moved.
     pub(crate) socket: Option<OpenSocket>,
+    /// Counts as load of its task, on a route with sessions.
+    pub(crate) counted: Option<CountedSocket>,
     pub(crate) is_websocket: bool,
     /// Whether the task is a gate, which has to tell the end of this proxy from that of the client.
     pub(crate) is_gate: bool,
@@ -105,8 +108,16 @@ impl Tunnel {
         ahead: Bytes,
         stop: &CancellationToken,
     ) {
-        let Self { worker, task, mut exchange, permit: _permit, socket, is_websocket, is_gate } =
-            self;
+        let Self {
+            worker,
+            task,
+            mut exchange,
+            permit: _permit,
+            socket,
+            counted: _counted,
+            is_websocket,
+            is_gate,
+        } = self;
         let (task, task_ahead) = task;
         // Without keep-alive, nobody would notice a lost machine while the client keeps sending.
         if let Err(error) = TaskSocket::of(&task).keep_alive(worker.setup().config.timeouts.stall) {

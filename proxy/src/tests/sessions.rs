@@ -42,6 +42,50 @@ async fn the_second_request_of_a_session_reaches_the_task_of_the_first() {
 }
 
 #[tokio::test]
+async fn a_request_that_may_hide_a_live_cookie_gets_no_new_one() {
+    let (owners, _tasks) = halves().await;
+    let fixture = Fixture::with(owners, |config| {
+        config.routes[0].options.session_cookie = Some("cart".parse().unwrap());
+        key_at(config, "cookie:cart");
+    });
+    let cross_site = "sec-fetch-site: cross-site\r\nsec-fetch-dest:";
+    for (method, host, headers, gets_cookie) in [
+        ("GET", "a.org", &*format!("{cross_site} document"), true),
+        ("GET", "a.org", &format!("{cross_site} iframe"), false),
+        ("POST", "a.org", &format!("{cross_site} document"), false),
+        ("POST", "a.org", "sec-fetch-site: same-origin\r\norigin: null", true),
+        ("POST", "a.org", "user-agent: curl", true),
+        ("POST", "a.org:8080", "origin: http://www.a.org", true),
+        ("POST", "a.org", "origin: http://pay.example", false),
+        ("POST", "a.org", "origin: null", false),
+        ("POST", "shop.co.uk", "origin: http://pay.co.uk", false),
+        ("POST", "10.0.0.1", "origin: http://10.1.0.1", false),
+        ("POST", "[::1]:80", "origin: http://[::1]", true),
+    ] {
+        let head = format!("{method} / HTTP/1.1\r\nhost: {host}\r\n{headers}\r\n");
+        let response = fixture.talk(&format!("{head}connection: close\r\n\r\n")).await;
+        assert!(response.starts_with("HTTP/1.1 200"), "{response}");
+        assert_eq!(begun(&response).is_some(), gets_cookie, "{head}");
+    }
+}
+
+#[tokio::test]
+async fn new_sessions_go_to_the_task_with_less_load() {
+    let (owners, _tasks) = halves().await;
+    let fixture = Fixture::with(owners, |config| {
+        config.routes[0].options.session_cookie = Some("cart".parse().unwrap());
+        key_at(config, "cookie:cart");
+    });
+    for _ in 0..100 {
+        fixture.talk(&get("cookie: cart=busy\r\n")).await;
+    }
+    for _ in 0..10 {
+        let response = fixture.talk(&get("")).await;
+        assert_ne!(owner(begun(&response).unwrap().as_bytes()), owner(b"busy"));
+    }
+}
+
+#[tokio::test]
 async fn a_task_that_sets_the_cookie_itself_is_left_alone() {
     let task = Backend::serve(|request| async move {
         let lines = [("set-cookie", "cart=of-the-task"), ("set-cookie", "cartoon=1")];

@@ -1,6 +1,9 @@
 //! Hidden methods of a slicelet that only the agent's gate calls.
 
+use std::time::Duration;
+
 use mandoline_access::certificate::CertificateName;
+use mandoline_core::finishing::OwnerHealth;
 use mandoline_core::key_hash::SliceKey;
 use mandoline_core::slice::Slice;
 use mandoline_core::work_report::ServerFaults;
@@ -22,14 +25,36 @@ impl Slicelet {
         self.owned.work.as_ref().is_some_and(|work| work.finisher().sticky.add(work.now(), key))
     }
 
-    /// Forgets and returns the sticky keys of slices that the task has lost.
+    /// Keeps a key here for this long, because its client has yet to return it. Call this while you
+    /// have a guard of the key.
+    pub fn add_new_sticky_key(&self, key: SliceKey, protection: Duration) {
+        if let Some(work) = &self.owned.work {
+            work.finisher().sticky.add_new(work.now(), key, protection);
+        }
+    }
+
+    /// Records whether the server can still serve its sticky keys.
+    pub fn set_sticky_health(&self, health: OwnerHealth) {
+        if let Some(work) = &self.owned.work {
+            work.finisher().sticky.set_health(work.now(), health);
+        }
+    }
+
+    /// Lets the present drain or reload wait for sticky keys only this much longer.
+    pub fn limit_sticky_wait(&self, within: Duration) {
+        if let Some(work) = &self.owned.work {
+            work.finisher().sticky.limit_leaving(work.now() + within);
+        }
+    }
+
+    /// Forgets the sticky keys of slices that the task has lost, and returns the live ones.
     pub fn take_sticky_keys(&self, slices: &[Slice]) -> Vec<SliceKey> {
         self.owned.work.iter().flat_map(|work| work.finisher().sticky.take(slices)).collect()
     }
 
-    /// Counts the sticky keys.
+    /// Counts the sticky keys, live or new.
     pub fn sticky_keys(&self) -> usize {
-        self.owned.sticky_keys()
+        self.owned.work.as_ref().map_or(0, |work| work.finisher().sticky.count())
     }
 
     /// Checks that a verified certificate with these names may call the job. The status is

@@ -13,9 +13,6 @@ impl Slicelet {
     /// The leader moves the slices of an unhealthy task only to tasks that pass their checks
     /// meanwhile. So if all tasks are unhealthy, all keep their slices.
     pub fn report_health(&self, health: Health, began: Instant) {
-        if let Some(work) = &self.owned.work {
-            work.finisher().sticky.set_unhealthy(health == Health::Unhealthy);
-        }
         self.control.health.send_replace(Some((health, began)));
     }
 

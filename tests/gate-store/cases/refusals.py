@@ -33,6 +33,17 @@ def sqlite_on_a_network(service: Service, history: History) -> None:
     url = f"sqlite:{service.folder}/store.sqlite"
     assert service.run("store", "bind", JOB, url=url).returncode == 0
     check_refused(service, "loopback", url, "--insecure --gate 192.0.2.1:9001")
+    check_refused(service, "it would admit anyone", url, "--gate 192.0.2.1:9001")
+
+
+def other_roles(service: Service, history: History) -> None:
+    """`bind` names each role that can use the tables of an earlier version, and its statement closes them."""
+    assert "REVOKE" not in service.run("store", "bind", JOB).stdout
+    service.database.sql("CREATE ROLE anon; GRANT SELECT ON mandoline_state, mandoline_jobs TO anon")
+    statement = service.run("store", "bind", JOB).stdout.splitlines()[-1].strip()
+    assert statement == "REVOKE ALL ON mandoline_jobs, mandoline_state FROM anon;", statement
+    service.database.sql(statement)
+    assert "REVOKE" not in service.run("store", "bind", JOB).stdout
 
 
 def check_refused(service: Service, cause: str, url: str, options: str = "") -> None:
@@ -94,7 +105,7 @@ def dev_on_postgres(service: Service, history: History) -> None:
 
 
 def wrong_handlers(service: Service, history: History) -> None:
-    for option, cause in [("unmarked", "mandoline-mark"), ("open", "mandoline-hook")]:
+    for option, cause in [("unmarked", "mandoline-mark"), ("open", "mandoline-hook"), ("open-get", "accepts GET")]:
         ended = service.run(*service.gate_command(option, server=lists_server(option, option)))
         assert ended.returncode == 2 and cause in ended.stderr, ended
     service.start_gate("a")
@@ -103,4 +114,4 @@ def wrong_handlers(service: Service, history: History) -> None:
     history.check()
 
 
-CASES = [wrong_database, sqlite_on_a_network, other_cluster, dev_on_postgres, wrong_handlers]
+CASES = [wrong_database, sqlite_on_a_network, other_roles, other_cluster, dev_on_postgres, wrong_handlers]

@@ -6,6 +6,7 @@
 //   WebSocket /KEY     joins the room too. Each message is an id to append
 //   POST /KEY/trailer  has its mark only in a trailer, and /KEY/interim only in a 100 response
 //   POST /KEY/held     sends nothing until the test calls `/_test/emit`
+//   POST /KEY/ping     changes nothing. GET /KEY/poll responds after 20 s, and GET /KEY/trickle has a body of 2 s
 //
 // When its last member leaves, a room drops its list. Tests call `/_test/..` at the server's own port, which is in
 // the file NAME.port. The options are:
@@ -14,8 +15,12 @@
 //   lowercase          requests use their key in lower case, but the hook does not
 //   unmarked           only the hook's GET returns the mark
 //   open               the hook does not check that a call comes from the gate
+//   open-get           it checks that only for POST
+//
+// If there is a file `release` at its start, it names a bad release: one that `hangs` or `cuts` bodies at /KEY/ping,
+// or that `forgets` how to read its state.
 import { randomBytes } from "node:crypto";
-import { writeFileSync } from "node:fs";
+import { existsSync, readFileSync, writeFileSync } from "node:fs";
 import { createServer } from "node:http";
 import { json, text } from "node:stream/consumers";
 import { WebSocketServer } from "ws";
@@ -27,6 +32,7 @@ import { WebSocketServer } from "ws";
 /** @typedef {{ state: State, mark?: string, version: number, members: Set<Member>, held?: Response }} Entry */
 
 const [name, option] = process.argv.slice(2);
+const release = existsSync("release") ? readFileSync("release", "utf8") : "good";
 /** @type {Map<string, Entry>} */
 const entries = new Map();
 /** The keys whose GET fails, each with a status, "hang" or "unframed". @type {Map<string, string>} */
@@ -47,6 +53,13 @@ const server = createServer(async (request, response) => {
     join(key, response, (id) => response.write(`data: ${id}\n\n`));
   } else if (url.pathname.endsWith("/held")) {
     entry.held = response;
+  } else if (url.pathname.endsWith("/ping")) {
+    if (release === "cuts") response.write("po", () => setTimeout(() => response.destroy(), 100));
+    else if (release !== "hangs") response.end("pong");
+  } else if (url.pathname.endsWith("/poll")) {
+    setTimeout(() => response.end("no news"), 20_000).unref();
+  } else if (url.pathname.endsWith("/trickle")) {
+    response.write("begin", () => setTimeout(() => response.end("end"), 2_000));
   } else if (request.method === "POST") {
     const bytes = Number(url.searchParams.get("padding"));
     if (bytes) entry.state.padding = randomBytes(bytes).toString("base64").slice(0, bytes);
@@ -116,7 +129,8 @@ function join(key, connection, member) {
 
 /** @param {Request} request @param {URL} url @param {Response} response */
 async function hook(request, url, response) {
-  if (option !== "open" && request.headers["mandoline-hook"] !== "1") return response.writeHead(403).end();
+  const isOpen = option === "open" || (option === "open-get" && request.method === "GET");
+  if (!isOpen && request.headers["mandoline-hook"] !== "1") return response.writeHead(403).end();
   const key = url.searchParams.get("key") ?? "";
   if (request.method === "GET") return pack(key, request, response);
   if (request.method === "PUT") return unpack(key, request, response);
@@ -157,7 +171,7 @@ function pack(key, request, response) {
 async function unpack(key, request, response) {
   const body = await text(request);
   if (body === "fatal") process.exit(1);
-  if (body && !body.startsWith("{")) return response.writeHead(422).end("unknown format");
+  if (body && (release === "forgets" || !body.startsWith("{"))) return response.writeHead(422).end("unknown format");
 
   entries.delete(key);
   const entry = entryOf(key);

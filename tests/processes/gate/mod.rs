@@ -224,23 +224,31 @@ fn check_names_a_caller_that_sends_the_keys_of_other_tasks() {
 
 #[test]
 #[cfg_attr(not(target_os = "linux"), ignore = "needs Linux")]
-fn a_gate_refuses_a_port_in_use_and_reports_a_server_on_all_addresses() {
+fn a_gate_refuses_a_port_in_use_and_a_server_on_all_addresses() {
     let scene = Scene::start(EXCLUSIVE);
     let server = free_address();
-    let gate = || {
+    let gate = |more: &[&str]| {
         let args = ["--gate", "127.0.0.1:0", "--key", "path:0", "--for", &server.to_string()];
-        scene.process("agent", &[&args[..], &["--every", "100ms", "--", "sleep", "600"]].concat())
+        let command = ["--every", "100ms", "--", "sleep", "600"];
+        scene.process("agent", &[&args[..], more, &command].concat())
     };
-    let mut first = gate();
+    let mut first = gate(&[]);
     first.event("Health check failed", &[]);
     let listener = TcpListener::bind(server).unwrap();
-    let mut second = gate();
+    let mut second = gate(&[]);
     assert_eq!(second.ended(), Some(2));
     assert!(second.stderr().contains("a server already listens at"), "{}", second.stderr());
 
     drop(first);
     drop(listener);
-    let mut public = gate();
+    let mut refusing = gate(&[]);
+    refusing.event("Health check failed", &[]);
+    let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, server.port())).unwrap();
+    assert_eq!(refusing.ended(), Some(2));
+    assert!(refusing.stderr().contains("process.env.HOST"), "{}", refusing.stderr());
+
+    drop(listener);
+    let mut public = gate(&["--insecure"]);
     public.event("Health check failed", &[]);
     let _listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, server.port())).unwrap();
     public.event("Callers can go around the gate", &[("why", "listens on all addresses")]);

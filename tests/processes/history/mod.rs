@@ -269,7 +269,8 @@ fn start_task(
             task
         }
         Counters::Gated => {
-            let mut task = mandoline(&["agent", "--job", "counters", "--name", &name]);
+            let mut task =
+                mandoline(&["agent", "--insecure", "--job", "counters", "--name", &name]);
             task.args(["--gate", &address, "--key", "path:1", "--hook", "/_unload"]);
             task.args(["--state", "own", "--", "node"]);
             task.arg(needed_path("MANDOLINE_COUNTER"))
@@ -278,14 +279,16 @@ fn start_task(
             task
         }
         Counters::Carried => {
-            let mut task = mandoline(&["agent", "--job", "counters", "--name", &name]);
+            let mut task =
+                mandoline(&["agent", "--insecure", "--job", "counters", "--name", &name]);
             task.args(["--gate", &address, "--key", "path:1", "--hook", "/_keys", "--carry"]);
             task.args(["--idle-after", "24h", "--", "node"]);
             task.arg(repository_path("tests/carry/counter.mjs"));
             task
         }
         Counters::Stored => {
-            let mut task = mandoline(&["agent", "--job", "counters", "--name", &name]);
+            let mut task =
+                mandoline(&["agent", "--insecure", "--job", "counters", "--name", &name]);
             task.args(["--gate", &address, "--key", "path:1", "--hook", "/_keys", "--store"]);
             task.args(["--", "node"]).arg(repository_path("tests/processes/history/lists.mjs"));
             task.env("MANDOLINE_STORE", &database.url);

@@ -24,6 +24,8 @@ pub(super) struct FlowDirection {
     close_frame: Option<&'static [u8]>,
     /// The bytes written since the last `take_traffic`.
     written: u64,
+    /// Whether a read has failed, or has found the end.
+    has_sender_ended: bool,
 }
 
 /// The state of a direction. A failed write leads straight to `Done`.
@@ -62,8 +64,14 @@ impl FlowDirection {
     pub(super) fn new(ahead: Bytes, is_websocket: bool) -> Self {
         let frames = is_websocket.then(FrameCursor::default);
         let state = FlowState::Unflushed;
-        let mut direction =
-            Self { unwritten: Bytes::new(), state, frames, close_frame: None, written: 0 };
+        let mut direction = Self {
+            unwritten: Bytes::new(),
+            state,
+            frames,
+            close_frame: None,
+            written: 0,
+            has_sender_ended: false,
+        };
         direction.scan(&ahead);
         Self { unwritten: ahead, ..direction }
     }
@@ -75,6 +83,20 @@ impl FlowDirection {
 
     pub(super) const fn is_done(&self) -> bool {
         matches!(self.state, FlowState::Done)
+    }
+
+    /// Returns true if nobody has begun to end this direction.
+    pub(super) fn is_open(&self) -> bool {
+        matches!(self.state, FlowState::Flowing | FlowState::Unflushed) && !self.is_closing()
+    }
+
+    /// Returns true if the sender's connection has ended without a close frame.
+    pub(super) fn has_lost_sender(&self) -> bool {
+        self.has_sender_ended && !self.is_closing()
+    }
+
+    fn is_closing(&self) -> bool {
+        self.close_frame.is_some() || self.frames.as_ref().is_some_and(FrameCursor::has_closed)
     }
 
     /// Returns the bytes and the messages since the last call.
@@ -139,6 +161,7 @@ impl FlowDirection {
 
             let mut piece = ReadBuf::uninit(&mut buffer);
             let read = Pin::new(&mut *from).poll_read(context, &mut piece);
+            self.has_sender_ended |= read.is_ready() && piece.filled().is_empty();
             match (read.map_err(CopyError::Read)?, self.state) {
                 (Poll::Ready(()), FlowState::Discarding) if piece.filled().is_empty() => {
                     return Poll::Ready(Ok(()));

@@ -59,13 +59,19 @@ pub(super) const MOVE_WAIT: Duration = Duration::from_secs(1);
 pub struct TunnelFlow {
     up: FlowDirection,
     down: FlowDirection,
+    was_dropped_by_task: bool,
 }
 
 impl TunnelFlow {
     /// Begins with the bytes that came right after the heads.
     pub fn new(up: Bytes, down: Bytes, is_websocket: bool) -> Self {
         let direction = |ahead| FlowDirection::new(ahead, is_websocket);
-        Self { up: direction(up), down: direction(down) }
+        Self { up: direction(up), down: direction(down), was_dropped_by_task: false }
+    }
+
+    /// Returns true if the task was the first to end the tunnel, and has sent no close frame.
+    pub const fn was_dropped_by_task(&self) -> bool {
+        self.was_dropped_by_task
     }
 
     /// Copies bytes until the tunnel ends or is idle for `idle_timeout`. Calls `on_traffic` with
@@ -138,6 +144,7 @@ impl TunnelFlow {
             return Poll::Ready(TunnelEnd::Client(error));
         }
         let down = self.down.poll(context, task, client);
+        self.was_dropped_by_task |= self.down.has_lost_sender() && self.up.is_open();
         if let Poll::Ready(Err(error)) = down {
             return Poll::Ready(TunnelEnd::Task(error));
         }
