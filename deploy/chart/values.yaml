@@ -1,5 +1,5 @@
 # Every value of the chart. docs/kubernetes.md says how to install it.
-# For a first try with one assigner and no tokens: --set assigner.replicas=1,access.enabled=false
+# For a first try with one assigner, no tokens and no TLS: --set assigner.replicas=1,insecure=true,access.enabled=false,tls.secret=
 
 image:
   # Without a tag.
@@ -18,6 +18,8 @@ serviceAccount:
 # The families of the pods' addresses, in the cluster's order: [IPv4], [IPv6], [IPv4, IPv6] or [IPv6, IPv4].
 ipFamilies: [IPv4]
 
+# Allows `access.enabled: false`, an empty `tls.secret`, and gates that admit anyone. Only for a network that nobody else can reach.
+insecure: false
 access:
   # Each caller needs a token, and has only its own rights. Off: everyone who reaches the assigners has all rights.
   enabled: true
@@ -25,8 +27,8 @@ access:
   namespaces: []
 tls:
   # A secret with `tls.crt`, `tls.key` and `ca.crt`, for the names assigner-0.assigner to assigner-4.assigner. With `access.namespaces` it needs
-  # *.assigner.NAMESPACE. docs/kubernetes.md has the commands. Empty: calls to assigners are plain text.
-  secret: ''
+  # *.assigner.NAMESPACE. docs/kubernetes.md has the commands. Empty: all calls are plain text.
+  secret: mandoline
 
 assigner:
   # 1, 3 or 5. For more assigners in a running cluster, set `join`, too.
@@ -66,6 +68,8 @@ assigner:
 proxy:
   enabled: true
   replicas: 2
+  # A secret with `tls.crt` and `tls.key`, by which the proxies prove themselves to gates. It need not exist while there are none.
+  tlsSecret: proxy-tls
   # The file of the proxies: routes, and all else that docs/proxy.md has. A change needs no restart.
   config:
     routes:
@@ -106,9 +110,12 @@ agents: []
 #   hook, health   as the options of `mandoline agent`; `args` has further ones, but not `--admin`: probes and metrics use port 7490
 #   replicas       3
 #   port           of the server on loopback. Without it, the server gets HOST and PORT, or `{port}` in its command
-#   tlsSecret      a secret with `tls.crt` and `tls.key` for the name JOB.gate, from the CA of `tls.secret`. Without it, requests are plain text
+#   tlsSecret      JOB-tls: a secret with `tls.crt` and `tls.key` for the name JOB.gate, from the CA of `tls.secret`
+#   tlsMode        `mutual` admits only callers with a certificate. A running job gets there from `none` through `optional` (the gates
+#                  accept TLS) and `preferred` (the proxies use it). All three need `insecure`. Without `tls.secret`, the default is `none`
+#   insecure       true allows those modes, and a server that listens on all addresses
 #   storeSecret    {name: rooms-store, key: url} turns on `--store`, with the PostgreSQL URL in that secret. `key` is optional. It needs `hook`
-#   networkPolicy  {enabled: true} admits only the proxies and the job's own pods. `from` lists further peers, as in a NetworkPolicy
+#   networkPolicy  admits only the proxies and the job's own pods. `from` lists further peers, as in a NetworkPolicy. {enabled: false} removes it
 #   terminationGracePeriodSeconds  355; the chart sets the agent's grace 25 s below it
 # As in a pod: `affinity`, `nodeSelector`, `tolerations`, `topologySpreadConstraints`, `serviceAccountName`, `priorityClassName`, `initContainers`,
 # `podAnnotations`, `podLabels`, `extraVolumes`, `volumeClaimTemplates`. As in its container: `resources`, `extraEnv`, `envFrom`, `extraVolumeMounts`,
@@ -133,7 +140,7 @@ podDisruptionBudget:
   enabled: true
 
 networkPolicy:
-  # Only callers reach assigners, and only Prometheus reads metrics.
+  # Only callers reach assigners, only proxies reach the sample, and only Prometheus reads metrics.
   enabled: true
   prometheus:
     # The namespace of Prometheus, and the label `app.kubernetes.io/name` of its pods.

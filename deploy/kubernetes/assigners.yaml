@@ -22,7 +22,7 @@ metadata:
   name: assigner
   labels: {app: assigner, app.kubernetes.io/name: mandoline, app.kubernetes.io/instance: mandoline}
   # By this, `helm upgrade` knows whether it would replace the pods.
-  annotations: {checksum/pods: '90acc97529184f0aaf46965fcfae851cf1fb515c0c8c160d8045b41c5772e93d'}
+  annotations: {checksum/pods: '64b48149edeacb56acab43d4d363a473c767dc3efa5e745930a15403c19a9f3e'}
 spec:
   serviceName: assigner
   replicas: 3
@@ -61,19 +61,20 @@ spec:
             - {name: MANDOLINE_DATA_DIR, value: /data/assigner}
             - {name: MANDOLINE_ACCESS_FILE, value: /access/access.yaml}
             - {name: MANDOLINE_TOKEN_FILE, value: /access/token}
-            # Without it, an assigner refuses to serve other machines in plain text or without tokens.
-            - {name: MANDOLINE_INSECURE, value: 'true'}
+            - {name: MANDOLINE_TLS_CERT, value: /access/tls.crt}
+            - {name: MANDOLINE_TLS_KEY, value: /access/tls.key}
+            - {name: MANDOLINE_TLS_CA, value: /access/ca.crt}
           ports:
             - {name: clients, containerPort: 7400}
             - {name: peers, containerPort: 7401}
           # Ready: there is a leader, and this one has its log. An update waits for that before it stops the next.
           readinessProbe:
-            httpGet: {path: /readyz, port: clients}
+            httpGet: {path: /readyz, port: clients, scheme: HTTPS}
             periodSeconds: 2
             # The cluster's DNS may give the former pod's address for 30 s. Until then, the other nodes could not elect a leader with this one.
             initialDelaySeconds: 45
           livenessProbe:
-            httpGet: {path: /livez, port: clients}
+            httpGet: {path: /livez, port: clients, scheme: HTTPS}
             periodSeconds: 10
             timeoutSeconds: 5
             failureThreshold: 6
@@ -94,6 +95,7 @@ spec:
             sources:
               - configMap: {name: access}
               - secret: {name: nodes-token}
+              - secret: {name: mandoline}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -33,7 +33,7 @@ spec:
         - {port: 7400}
 ---
 # Source: mandoline/templates/policies.yaml
-# Whoever reaches the admin port may reload the proxy: it is for probes, and for what reads /metrics.
+# The admin port is for probes, and for Prometheus.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -55,6 +55,24 @@ spec:
             matchLabels: {app.kubernetes.io/name: prometheus}
       ports:
         - {port: 7480}
+---
+# Source: mandoline/templates/policies.yaml
+# The sample's port for requests checks no caller, so only the proxies and its own pods reach it.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: kv
+  labels: {app: kv, app.kubernetes.io/name: mandoline, app.kubernetes.io/instance: mandoline}
+spec:
+  podSelector:
+    matchLabels: {app: kv}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels: {app: proxy}
+        - podSelector:
+            matchLabels: {app: kv}
 ---
 # Source: mandoline/templates/policies.yaml
 # Two of three assigners decide: a drained machine takes one at a time.

@@ -57,6 +57,7 @@ spec:
           args: [proxy, --config, /etc/mandoline/proxy.yaml]
           env:
             - {name: MANDOLINE_TOKEN_FILE, value: /access/token}
+            - {name: MANDOLINE_TLS_CA, value: /access/ca.crt}
             # With the last assignments on disk, the container can restart while the assigners are down.
             - {name: MANDOLINE_CACHE_DIR, value: /last-assignments}
           ports:
@@ -92,6 +93,11 @@ spec:
             defaultMode: 0440
             sources:
               - secret: {name: proxies-token}
+              - secret: {name: mandoline, items: [{key: ca.crt, path: ca.crt}]}
+              - secret:
+                  name: proxy-tls
+                  optional: true
+                  items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]
         - name: config
           configMap: {name: proxy}
         - {name: last-assignments, emptyDir: {}}

@@ -56,6 +56,7 @@ spec:
             - {name: MANDOLINE_ADVERTISE, value: '$(POD_IP):9000'}
             - {name: MANDOLINE_ASSIGNERS, value: 'assigner-0.assigner:7400,assigner-1.assigner:7400,assigner-2.assigner:7400'}
             - {name: MANDOLINE_TOKEN_FILE, value: /access/token}
+            - {name: MANDOLINE_TLS_CA, value: /access/ca.crt}
           ports:
             - {name: http, containerPort: 9000}
           readinessProbe:
@@ -82,6 +83,7 @@ spec:
             defaultMode: 0440
             sources:
               - secret: {name: kv-token}
+              - secret: {name: mandoline, items: [{key: ca.crt, path: ca.crt}]}
 ---
 # Source: mandoline/templates/tasks.yaml
 # Makes the job, or changes it, once an assigner answers.
@@ -106,6 +108,7 @@ spec:
           env:
             - {name: MANDOLINE_ASSIGNERS, value: 'assigner-0.assigner:7400,assigner-1.assigner:7400,assigner-2.assigner:7400'}
             - {name: MANDOLINE_TOKEN_FILE, value: /access/token}
+            - {name: MANDOLINE_TLS_CA, value: /access/ca.crt}
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
           volumeMounts:
             - {name: jobs, mountPath: /jobs}
@@ -116,5 +119,6 @@ spec:
             defaultMode: 0440
             sources:
               - secret: {name: operators-token}
+              - secret: {name: mandoline, items: [{key: ca.crt, path: ca.crt}]}
         - name: jobs
           configMap: {name: jobs}

@@ -142,6 +142,10 @@ fn assigners_start_all_at_once_and_each_caller_has_its_own_rights() {
             let mut command = mandoline(&args.iter().map(String::as_str).collect::<Vec<_>>());
             for variable in container["env"].as_array().unwrap() {
                 let name = variable["name"].as_str().unwrap();
+                // The tests of the chart have certificates, and loopback needs none.
+                if name.starts_with("MANDOLINE_TLS_") {
+                    continue;
+                }
                 let value = variable["value"].as_str();
                 let value =
                     value.unwrap_or_default().replace("$(POD_NAME)", &format!("assigner-{index}"));

@@ -1,3 +1,4 @@
+{{- include "mandoline.checkAccess" . }}
 {{- $pod := include "mandoline.assignerPod" . }}
 {{- $strategy := .Values.assigner.updateStrategy | default "RollingUpdate" }}
 {{- $checksum := print $strategy $pod | sha256sum }}
@@ -90,7 +91,7 @@ spec:
             - {name: MANDOLINE_TLS_CA, value: /access/ca.crt}
             {{- end }}
             {{- if not (and .Values.access.enabled .Values.tls.secret) }}
-            # Without it, an assigner refuses to serve other machines in plain text or without tokens.
+            # The value `insecure` has allowed this. Without it, an assigner refuses to serve other machines in plain text or without tokens.
             - {name: MANDOLINE_INSECURE, value: 'true'}
             {{- end }}
             {{- with .Values.assigner.extraEnv }}

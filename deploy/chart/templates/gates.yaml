@@ -1,4 +1,6 @@
 {{- range .Values.gates }}
+{{- include "mandoline.checkTlsMode" (list $ .) }}
+{{- $tlsMode := include "mandoline.tlsMode" (list $ .) }}
 {{- $limit := .terminationGracePeriodSeconds | default 355 | int }}
 {{- $variables := list }}
 {{- range .extraEnv }}
@@ -23,6 +25,8 @@ kind: StatefulSet
 metadata:
   name: {{ .job }}
   labels: {app: {{ .job }}, {{ include "mandoline.labels" $ }}}
+  # By this, `helm upgrade` knows whether it would skip a step.
+  annotations: {mandoline/tls-mode: {{ $tlsMode }}}
 spec:
   serviceName: {{ .job }}
   replicas: {{ hasKey . "replicas" | ternary .replicas 3 }}
@@ -75,9 +79,11 @@ spec:
               valueFrom: {fieldRef: {fieldPath: status.podIP}}
             - {name: MANDOLINE_ASSIGNERS, value: '{{ include "mandoline.assigners" $ }}'}
             {{- include "mandoline.credentials" $ | trim | nindent 12 }}
-            {{- if .tlsSecret }}
-            {{- $_ := required (printf "the tlsSecret of the gate %s needs the CA in tls.secret" .job) $.Values.tls.secret }}
-            - {name: MANDOLINE_GATE_TLS, value: required}
+            {{- if or .insecure (ne $tlsMode "mutual") }}
+            - {name: MANDOLINE_INSECURE, value: 'true'}
+            {{- end }}
+            {{- if ne $tlsMode "none" }}
+            - {name: MANDOLINE_GATE_TLS, value: {{ eq $tlsMode "mutual" | ternary "mutual" "optional" }}}
             - {name: MANDOLINE_GATE_TLS_NAME, value: {{ .job }}.gate}
             - {name: MANDOLINE_TLS_CERT, value: /access/tls.crt}
             - {name: MANDOLINE_TLS_KEY, value: /access/tls.key}
@@ -116,8 +122,8 @@ spec:
             {{- end }}
       volumes:
         {{- include "mandoline.access" (list $ .job) | nindent 8 }}
-              {{- with .tlsSecret }}
-              - secret: {name: {{ . }}, items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]}
+              {{- if ne $tlsMode "none" }}
+              - secret: {name: {{ .tlsSecret | default (print .job "-tls") }}, items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]}
               {{- end }}
         {{- with .extraVolumes }}
         {{- toYaml . | nindent 8 }}
@@ -125,9 +131,9 @@ spec:
   {{- with .volumeClaimTemplates }}
   volumeClaimTemplates: {{- toYaml . | nindent 4 }}
   {{- end }}
-{{- if dig "networkPolicy" "enabled" false . }}
+{{- if dig "networkPolicy" "enabled" true . }}
 ---
-# Whoever reaches a gate goes around the proxy's authentication.
+# Only the proxies reach a gate, and nobody reaches its server.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -145,7 +151,7 @@ spec:
         # turn that on too, so the chart cannot tell.
         - podSelector:
             matchLabels: {app: {{ .job }}}
-        {{- with .networkPolicy.from }}
+        {{- with dig "networkPolicy" "from" list . }}
         {{- toYaml . | nindent 8 }}
         {{- end }}
       ports:

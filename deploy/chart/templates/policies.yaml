@@ -32,7 +32,7 @@ spec:
         - {port: 7400}
 {{- if .Values.proxy.enabled }}
 ---
-# Whoever reaches the admin port may reload the proxy: it is for probes, and for what reads /metrics.
+# The admin port is for probes, and for Prometheus.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -48,6 +48,25 @@ spec:
     - from: {{- include "mandoline.prometheus" . | nindent 8 }}
       ports:
         - {port: 7480}
+{{- end }}
+{{- if and .Values.sample.enabled .Values.proxy.enabled }}
+---
+# The sample's port for requests checks no caller, so only the proxies and its own pods reach it.
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: kv
+  labels: {app: kv, {{ include "mandoline.labels" . }}}
+spec:
+  podSelector:
+    matchLabels: {app: kv}
+  policyTypes: [Ingress]
+  ingress:
+    - from:
+        - podSelector:
+            matchLabels: {app: proxy}
+        - podSelector:
+            matchLabels: {app: kv}
 {{- end }}
 {{- end }}
 {{- if .Values.podDisruptionBudget.enabled }}

@@ -6,8 +6,9 @@
 {{- $_ := set $config "timeouts" (set $timeouts "grace" (include "mandoline.proxyGrace" $limit)) }}
 {{- end }}
 {{- range .Values.gates }}
-{{- if .tlsSecret }}
-{{- $_ := merge $config (dict "jobs" (dict .job (dict "tls" (dict "ca" "/access/ca.crt" "name" (print .job ".gate"))))) }}
+{{- if has (include "mandoline.tlsMode" (list $ .)) (list "preferred" "mutual") }}
+{{- $tls := dict "ca" "/access/ca.crt" "cert" "/access/tls.crt" "key" "/access/tls.key" "name" (print .job ".gate") }}
+{{- $_ := merge $config (dict "jobs" (dict .job (dict "tls" $tls))) }}
 {{- end }}
 {{- end }}
 # Proxies: clients ask http://proxy/kv/KEY, and each request goes to the task that owns its key.
@@ -109,6 +110,12 @@ spec:
             {{- end }}
       volumes:
         {{- include "mandoline.access" (list . "proxies") | nindent 8 }}
+              {{- if .Values.tls.secret }}
+              - secret:
+                  name: {{ .Values.proxy.tlsSecret | default "proxy-tls" }}
+                  optional: true
+                  items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]
+              {{- end }}
         - name: config
           configMap: {name: proxy}
         - {name: last-assignments, emptyDir: {}}

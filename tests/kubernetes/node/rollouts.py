@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import yaml
 from api import Object
-from chart import Chart, page_commands
+from chart import Chart
 from chat import call, talking
 from harness import REPOSITORY, Waiter
 from machine import NODE_PORT
@@ -23,7 +23,6 @@ GATE: Object = {
     "command": ["python3", "server.py"],
     "key": "path:1",
     "hook": "/_keys",
-    "tlsSecret": "chat-tls",
     "args": ["--carry"],
 }
 ROUTES = [
@@ -45,7 +44,6 @@ def install(chart: Chart) -> None:
     curl = "curl -fsS --max-time 10"
     assert chart.run(f"{curl} -X PUT -d hello {url}; {curl} {url}") == "hello"
     operate(chart, "job apply - <<<'{name: chat, consistency: exclusive}'")
-    chart.run(page_commands("CN=gate").replace("rooms", "chat"))
     set_image(chart, "1")
     wait_for(chart, "statefulset/chat")
     # The kubelet brings the changed routes to each proxy within about a minute.

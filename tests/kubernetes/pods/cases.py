@@ -36,10 +36,31 @@ def an_update_from_the_released_chart_keeps_the_cluster(chart: Installation) -> 
 
     # A gate's image brings its own program, which may stay the released one.
     chart.operate("job apply - <<<'name: files'")
-    (chart.folder / "old.json").write_text(json.dumps({"gates": [GATE | {"image": "files:released", "replicas": 1}]}))
+    old_gate = GATE | {"image": "files:released", "replicas": 1, "tlsMode": "none", "insecure": True}
+    (chart.folder / "old.json").write_text(json.dumps({"gates": [old_gate]}))
     chart.run("helm upgrade mandoline mandoline-0.2.0.tgz --reuse-values --values old.json")
     chart.run("kubectl wait statefulset/files --for='jsonpath={.status.readyReplicas}=1' --timeout=5m")
     chart.wait_for_answer(f"{chart.endpoint('files-0', 9000)}/etc/", "Directory listing")
+    check_steps_to_tls(chart, old_gate)
+
+
+def check_steps_to_tls(chart: Installation, gate: Object) -> None:
+    """A running gate gets to `mutual` only step by step, and then admits no caller without a certificate."""
+
+    def upgrade(mode: str) -> str:
+        values = {"gates": [gate | {"tlsMode": mode, "insecure": mode != "mutual"}]}
+        (chart.folder / "step.json").write_text(json.dumps(values))
+        return chart.attempt("helm upgrade mandoline mandoline-0.2.0.tgz --reuse-values --values step.json").stderr
+
+    for mode, too_far in ("optional", "preferred"), ("preferred", "mutual"):
+        assert f"to {too_far}. Give it the tlsMode" in upgrade(too_far)
+        assert "Error" not in upgrade(mode)
+    chart.wait_for_answer(chart.at_gate("files-0", "/etc/"), "Directory listing")
+    optional = chart.kubelet.containers["files-0"]
+    assert "Error" not in upgrade("mutual")
+    until("the new pod", lambda: chart.kubelet.containers["files-0"] is not optional)
+    chart.wait_for_answer(chart.at_gate("files-0", "/etc/"), "Directory listing")
+    chart.wait_for_answer(f"--no-fail {chart.endpoint('files-0', 9000)}/etc/", "this gate needs TLS")
 
 
 def an_update_while_an_assigner_is_down_keeps_the_majority(chart: Installation) -> None:
@@ -77,9 +98,16 @@ def all_kinds_of_pods_work_with_ipv6_and_the_names_for_other_namespaces(chart: I
     chart.check_proxy()
 
     chart.operate("job apply - <<<'{name: files, consistency: exclusive}'")
+    routes = [{"job": "kv", "key": "path:1"}, {"host": "files", "job": "files", "key": "path:0"}]
+    (chart.folder / "routes.json").write_text(json.dumps({"proxy": {"config": {"routes": routes}}}))
+    # A real kubelet would update the file of the running proxies.
+    chart.run(f"{UPGRADE} --values routes.json; kubectl rollout restart deployment/proxy")
     chart.run("kubectl wait statefulset/files --for='jsonpath={.status.readyReplicas}=2' --timeout=5m")
     tasks = chart.operate("job get files --json")
     assert chart.endpoint("files-0", 9000) in tasks and '"far"' in tasks, tasks
+
+    chart.wait_for_answer(f"-H 'host: files' {chart.endpoint('proxy-', 8080)}/etc/", "Directory listing")
+    chart.wait_for_answer(f"--no-fail {chart.endpoint('proxy-', 7480)}/api/state", "other machines get only")
 
     chart.run("kubectl rollout status deployment/kv-picker")
     picked = ask_picker(chart)
@@ -99,7 +127,7 @@ def check_store(chart: Installation, gates: list[Object]) -> None:
         {postgres}/initdb --no-sync --no-locale --username gates --pwfile <(echo swordfish) database
         echo 'host all all all scram-sha-256' >database/pg_hba.conf
         {postgres}/pg_ctl start -D database -l database/log -o "-F -k '' -h {host}"
-        echo 'postgres://gates:swordfish@[{host}]/postgres' >url
+        echo 'postgres://gates:swordfish@[{host}]/postgres?sslmode=disable' >url
         kubectl create secret generic counters-store --from-file=url""")
     chart.operate("job apply - <<<'{name: counters, consistency: exclusive}'")
 
@@ -110,7 +138,7 @@ def check_store(chart: Installation, gates: list[Object]) -> None:
     notes = chart.run(f"{UPGRADE} --values store.json")
 
     until("the pod", lambda: "counters-0" in chart.kubelet.containers)
-    url = f"{chart.endpoint('counters-0', 9000)}/ann"
+    url = chart.at_gate("counters-0", "/ann")
     chart.wait_for_answer(url, "0")
     count = f"curl --silent --show-error --fail --noproxy '*' -X POST {url}"
     assert chart.run(count) == "1\n"
@@ -135,7 +163,7 @@ def check_bad_image(chart: Installation) -> None:
     bad = chart.kubelet.containers["files-1"]
     assert bad.passes(bad.spec["livenessProbe"]) and not bad.passes(bad.spec["readinessProbe"])
     for key in "etc", "usr", "dev", "tmp", "access":
-        chart.wait_for_answer(f"{chart.endpoint('files-0', 9000)}/{key}/", "Directory listing")
+        chart.wait_for_answer(chart.at_gate("files-0", f"/{key}/"), "Directory listing")
     assert chart.kubelet.containers["files-0"] is first and "files-1" not in chart.kubelet.ready
 
 

@@ -41,6 +41,9 @@ class Chart:
     def install(self, chart: str, values: Object, jobs: tuple[str, ...] = ("kv",)) -> None:
         """Runs the page's first commands, with TLS. Those that need a registry are left out."""
         self.run(page_commands("CN=assigner").replace("namespace=default", f"namespace={self.namespace}"))
+        self.run(page_commands("CN=proxy"))
+        for job in jobs[1:]:
+            self.run(page_commands("CN=gate").replace("rooms", job))
         (self.folder / "values.json").write_text(json.dumps({"tls": {"secret": "mandoline"}} | values))
         script = page_commands("helm install").replace("deploy/chart", f"{chart} --values values.json")
         script = script.replace("--job kv", " ".join(f"--job {job}" for job in jobs))

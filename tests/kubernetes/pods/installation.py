@@ -24,6 +24,12 @@ class Installation(Chart):
         address = [one.address for name, one in self.kubelet.containers.items() if name.startswith(prefix)][-1]
         return f"[{address}]:{port}" if ":" in address else f"{address}:{port}"
 
+    def at_gate(self, pod: str, path: str) -> str:
+        """Returns the arguments of curl for a request to a gate, with the certificate of the proxies."""
+        host = f"{pod.rpartition('-')[0]}.gate"
+        identity = "--cacert ca.pem --cert proxy.pem --key proxy.key"
+        return f"{identity} --connect-to '::{self.endpoint(pod, 9000)}' https://{host}{path}"
+
     def wait_for_answer(self, request: str, answer: str) -> None:
         """Repeats a request until its answer has this text. `request` has the arguments of curl."""
         until(request, lambda: answer in self.attempt(f"curl --silent --fail --noproxy '*' {request}").stdout)

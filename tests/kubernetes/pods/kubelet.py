@@ -124,6 +124,10 @@ class Kubelet:
         if named := source.get("configMap"):
             data = {key: text.encode() for key, text in self.call("GET", f"configmaps/{named['name']}")["data"].items()}
         elif named := source.get("secret"):
+            if named.get("optional") and all(
+                one["metadata"]["name"] != named["name"] for one in self.call("GET", "secrets")["items"]
+            ):
+                return {}
             secret = self.call("GET", f"secrets/{named.get('name') or named['secretName']}")
             data = {key: base64.b64decode(text) for key, text in secret["data"].items()}
         else:

@@ -5,6 +5,7 @@ image: {repository: registry.example/mandoline, digest: 'sha256:9f86d081884c7d65
 imagePullSecrets: [{name: registry}]
 serviceAccount: {name: mandoline}
 ipFamilies: [IPv6, IPv4]
+insecure: false
 tls: {secret: mandoline}
 assigner:
   updateStrategy: OnDelete
@@ -15,6 +16,7 @@ assigner:
   extraVolumes: &volume [{name: more, emptyDir: {}}]
   extraVolumeMounts: &mount [{name: more, mountPath: /more}]
 proxy:
+  tlsSecret: edge
   podAnnotations: {example.com/owner: platform}
   topologySpreadConstraints: *zones
   affinity: {nodeAffinity: {requiredDuringSchedulingIgnoredDuringExecution: {nodeSelectorTerms: [{matchExpressions: [{key: gpu, operator: DoesNotExist}]}]}}}
@@ -32,6 +34,8 @@ gates:
     key: header:x-cart
     hook: /_unload
     tlsSecret: carts-tls
+    tlsMode: preferred
+    insecure: true
     storeSecret: {name: carts-db, key: uri}
     replicas: 5
     port: 8000

@@ -1,4 +1,6 @@
 # The smallest: for trying.
 assigner: {replicas: 1}
 proxy: {replicas: 1}
+insecure: true
 access: {enabled: false}
+tls: {secret: ''}

@@ -34,7 +34,7 @@ def kubernetes(reader: Reader) -> None:
     reader.wait_until("mandoline task list | grep -q '127.0.0.2:9000 *serving'")
 
     (values,) = (block for block in blocks("docs/deploy.md") if "gates:" in block.text)
-    (reader.folder / "values.yaml").write_text(values.text + "    networkPolicy: {enabled: true}\n")
+    (reader.folder / "values.yaml").write_text(values.text)
     expect(reader.run(render), r"^ {8}- podSelector:\n +matchLabels: \{app: counters}", "- --carry$")
 
     (values,) = (block for block in blocks("docs/llm.md") if "pickers:" in block.text)
@@ -50,7 +50,8 @@ OTHERS = [
     # The step `chart` leaves out `skopeo` and `kubectl run`, because they need a registry.
     Other(KUBERNETES, "helm install", "tests/kubernetes/pods/chart.py"),
     Other(KUBERNETES, "CN=assigner", "tests/kubernetes/pods/chart.py"),
-    Other(KUBERNETES, "CN=gate", "tests/kubernetes/node/rollouts.py"),
+    Other(KUBERNETES, "CN=proxy", "tests/kubernetes/pods/chart.py"),
+    Other(KUBERNETES, "CN=gate", "tests/kubernetes/pods/chart.py"),
     Other(KUBERNETES, "OnDelete", "tests/kubernetes/pods/cases.py"),
     Other(KUBERNETES, "preStop", "tests/processes/kubernetes.rs"),
 ]
