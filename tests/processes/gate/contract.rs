@@ -22,7 +22,7 @@ fn handlers_that_return_no_mark_are_refused_before_they_get_a_key() {
 fn a_hook_that_accepts_calls_from_anyone_is_refused() {
     let scene = Scene::start(EXCLUSIVE);
     let mut a = scene.start_gate("a", HookMode::Unguarded, &[]);
-    a.agent.until_logged("accepts calls from anyone");
+    a.agent.until_logged("accepts POST from anyone");
     assert_eq!(a.agent.ended(), Some(2));
 }
 
