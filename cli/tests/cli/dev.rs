@@ -1,5 +1,6 @@
 //! `mandoline dev`: a whole cluster in one process.
 
+use std::collections::BTreeSet;
 use std::net::{SocketAddr, TcpListener};
 use std::process::Command;
 
@@ -32,6 +33,17 @@ fn dev_prints_what_works_and_stops_on_ctrl_c() {
     dev.signal(Signal::INT);
     assert_eq!(dev.ended(), Some(0), "{}", dev.stderr());
     assert!(dev.stdout().contains("stopped in"), "{}", dev.stdout());
+}
+
+#[test]
+fn dev_is_ready_only_when_its_late_tasks_have_their_keys() {
+    // So many tasks seldom all register before the first assignment.
+    let mut dev = Process::start(&["dev", "--port-base", "0", "--assigners", "1", "--tasks", "30"]);
+    let node = dev.line("assigners ").split_whitespace().next().unwrap().to_owned();
+    let shown = json(&["assignment", "show", "kv", "-o", "json", "--assigners", &node]);
+    let slices = shown["slices"].as_array().unwrap();
+    let owners = slices.iter().filter_map(|slice| slice["replicas"][0]["task"].as_str());
+    assert_eq!(owners.collect::<BTreeSet<_>>().len(), 30);
 }
 
 #[test]

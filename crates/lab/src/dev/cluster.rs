@@ -25,12 +25,14 @@ pub(crate) struct DevCluster {
 }
 
 impl DevCluster {
-    /// Starts everything, and waits until every key is served.
+    /// Starts everything, and waits until every key is served by the task that keeps it.
     pub(crate) async fn start(args: &DevArgs) -> Result<Self, UserError> {
         let spec = args.job.spec(with_short_rounds(JobSpec::new(default_job())))?;
         let plane = ControlPlane::start(args, &spec).await?;
         let tasks = DevTasks::start(&plane.job, &plane.client.addresses, args.tasks)?;
         wait_for(plane.newest.served_by(args.tasks.into()), "some slices have no task yet").await?;
+        // The sample is a cache, so a key that still moved would lose the user's first value.
+        plane.until_keys_are_spread().await;
         let route = DevRoute { key: KeyFrom::path(1), new_key: false, session_cookie: None };
         let proxy = DevProxy::start(&plane, route).await?;
         Ok(Self { tasks, proxy, plane })

@@ -57,6 +57,12 @@ impl ControlPlane {
         Ok(Self { job, client, newest, listen, nodes, data })
     }
 
+    /// Waits briefly until the tasks have shared out the keys. The first task may get all keys, and
+    /// passes them on as the others join. Meanwhile, a key may move between two requests.
+    pub(crate) async fn until_keys_are_spread(&self) {
+        timeout(SPREAD_TIMEOUT, self.newest.evenly_spread()).await.ok();
+    }
+
     /// Returns the churn since the job was created.
     pub(crate) fn churn(&self) -> Churn {
         let states = self.nodes.iter().map(|node| node.consensus.state());
@@ -100,6 +106,9 @@ async fn apply_job(spec: &JobSpec, client: &AssignerClient) -> Result<(), UserEr
     Ok(())
 }
 
+/// Tasks without state share out the keys within a second. Pins, or requests that have begun early,
+/// can keep them uneven, and the service works all the same.
+const SPREAD_TIMEOUT: Duration = Duration::from_secs(3);
 /// Each task leaves by one commit.
 const LEAVE_WITHIN: Duration = Duration::from_secs(1);
 /// A start takes a second or two. After this time something is wrong, and more waiting does not

@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use crate::dev::control_plane::ControlPlane;
 use crate::dev::own_server::greeting::greeting;
 use crate::dev::own_server::options::OwnServer;
-use crate::dev::own_server::readiness::{until_keys_are_spread, until_ready};
+use crate::dev::own_server::readiness::until_ready;
 use crate::dev::own_server::shuffle::shuffle;
 use crate::dev::own_server::store::DevStore;
 use crate::dev::own_server::task::DevTask;
@@ -60,7 +60,7 @@ pub(super) async fn run(args: DevArgs) -> Result<ExitCode, UserError> {
         }
         ready.cancel();
         store = store.take().and_then(|store| store.keep_if_used(&plane));
-        until_keys_are_spread(&plane).await;
+        plane.until_keys_are_spread().await;
         let proxy = proxy.as_ref().map(DevProxy::address);
         let store_name = store.as_ref().map(DevStore::name);
         print_text(&greeting(&plane, &server, proxy, store_name, began.elapsed()));

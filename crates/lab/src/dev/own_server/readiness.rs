@@ -40,12 +40,6 @@ pub(super) async fn until_ready(plane: &ControlPlane, launch: &Launch, tasks: u1
     }
 }
 
-/// Waits briefly until the tasks have shared out the keys. The first task gets all keys, and passes
-/// them on as the others join. Meanwhile, a key may change its server between two requests.
-pub(super) async fn until_keys_are_spread(plane: &ControlPlane) {
-    timeout(SPREAD_TIMEOUT, plane.newest.evenly_spread()).await.ok();
-}
-
 async fn remind_until(reached: impl Future<Output = ()>, goal: &str) {
     let mut reached = pin!(reached);
     while timeout(REMIND_EVERY, &mut reached).await.is_err() {
@@ -53,9 +47,6 @@ async fn remind_until(reached: impl Future<Output = ()>, goal: &str) {
     }
 }
 
-/// Tasks without state share out the keys within a second. Pins, or requests that have begun early,
-/// can keep them uneven, and the service works all the same.
-const SPREAD_TIMEOUT: Duration = Duration::from_secs(3);
 /// Most servers start sooner, so their users see no reminder.
 const REMIND_EVERY: Duration = Duration::from_secs(15);
 /// A person does not notice this delay.
