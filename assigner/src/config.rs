@@ -91,7 +91,7 @@ impl AssignerConfig {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_control_port::access_config::ClusterTls;
+    use mandoline_distributor::cluster_tls::ClusterTls;
 
     use super::*;
 

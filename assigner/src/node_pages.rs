@@ -4,10 +4,10 @@ use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use mandoline_control_port::certificates::ServerTls;
 use mandoline_control_port::guard::AccessGuard;
 use mandoline_control_port::process_metrics::with_process_metrics;
 use mandoline_core::command::ClusterId;
+use mandoline_distributor::certificates::ServerTls;
 use mandoline_distributor::hub::Hub;
 
 use crate::alarms::AlarmBoard;

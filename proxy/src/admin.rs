@@ -18,10 +18,10 @@ use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use mandoline_access::cross_site::{CrossSiteError, KnownHosts, check_origin};
-use mandoline_control_port::connections::{ConnectionSlot, PortConnections};
 use mandoline_control_port::open_metrics;
 use mandoline_control_port::process_metrics::with_process_metrics;
 use mandoline_distributor::accept::Acceptor;
+use mandoline_distributor::connections::{ConnectionSlot, PortConnections};
 use serde_json::Value;
 #[cfg(target_os = "linux")]
 use socket2::SockRef;

@@ -18,7 +18,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use mandoline::http::rejection::is_grpc;
 use mandoline_access::certificate::CertificateName;
-use mandoline_control_port::connections::{ClientConnection, ConnectionSlot, PortKind, accept};
+use mandoline_distributor::connections::{ClientConnection, ConnectionSlot, PortKind, accept};
 use mandoline_distributor::log_throttle::LogThrottle;
 use mandoline_distributor::spans::{record_request_id, request_span};
 use tokio::sync::{mpsc, oneshot};
@@ -96,7 +96,7 @@ impl GatePort {
             }
         };
         let tls = self.tls.as_ref().map(|tls| Arc::clone(&tls.server));
-        tokio::join!(accept(listener, PortKind::Gate, tls, None, arrivals), serve).0
+        tokio::join!(accept(listener, PortKind::Gate, tls, arrivals), serve).0
     }
 
     async fn serve_connection(self: Arc<Self>, connection: ClientConnection) {

@@ -9,9 +9,9 @@ use clap::ValueEnum;
 use mandoline_access::certificate::CertificateName;
 use mandoline_control_port::access_config::{AccessConfig, client_tls};
 use mandoline_control_port::certificate_check::fault_of_host;
-use mandoline_control_port::certificates::ServerTls;
-use mandoline_control_port::client_certificate::ClientNames;
 use mandoline_core::user_error::UserError;
+use mandoline_distributor::certificates::ServerTls;
+use mandoline_distributor::client_certificate::ClientNames;
 use mandoline_distributor::connect::Connector;
 
 /// What the gate demands of its callers.

@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_control_port::certificates::ServerTls;
 use mandoline_control_port::guard::AccessGuard;
 use mandoline_control_port::process_metrics::open_files;
 use mandoline_core::feature::Feature;
 use mandoline_core::name::JobName;
 use mandoline_core::state::ClusterState;
 use mandoline_core::task::SessionId;
+use mandoline_distributor::certificates::ServerTls;
 use mandoline_distributor::hub::Hub;
 use rustix::process::{Resource, getrlimit};
 use tokio::time::{Instant, MissedTickBehavior, interval};

@@ -8,9 +8,9 @@ use std::future::pending;
 use std::time::Duration;
 
 use mandoline_access::caller::Caller;
-use mandoline_control_port::connections::PortKind;
 use mandoline_core::command::NodeId;
 use mandoline_distributor::connect::is_access_refusal;
+use mandoline_distributor::connections::PortKind;
 use mandoline_proto::metadata::{CALLER, RELAYED_FOR, UNREACHED_LEADER};
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_request::Request as SessionMessage;

@@ -9,11 +9,10 @@ use std::path::{Path, PathBuf};
 use mandoline_access::certificate::strip_byte_order_mark;
 use mandoline_access::join_token::{JoinToken, JoinTokenError, read_token_file};
 use mandoline_config_values::overlay;
-use mandoline_control_port::access_config::{
-    AccessConfig, ClusterTls, ClusterTlsFiles, read_revocation_lists,
-};
+use mandoline_control_port::access_config::AccessConfig;
 use mandoline_control_port::certificate_check::fault_of_files;
 use mandoline_core::user_error::UserError;
+use mandoline_distributor::cluster_tls::{ClusterTls, ClusterTlsFiles, read_revocation_lists};
 use serde::Deserialize;
 
 use crate::access_file::follow_access_file;

@@ -20,12 +20,12 @@ use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use mandoline_access::caller::Caller;
 use mandoline_access::cross_site::{CrossSiteError, KnownHosts, check_origin};
+use mandoline_distributor::connections::{ConnectionSlot, RequestInProgress};
 use serde_json::json;
 use tokio_util::sync::WaitForCancellationFutureOwned;
 use tonic::Status;
 use tonic::service::Routes;
 
-use crate::connections::{ConnectionSlot, RequestInProgress};
 use crate::guard::{AccessGuard, Admission};
 
 /// The services of a port, by their access.

@@ -4,13 +4,12 @@
 
 use mandoline_access::certificate::{self, CertificateName};
 use mandoline_access::tls_advice::advice;
+use mandoline_distributor::cluster_tls::ClusterTls;
 use rustls::RootCertStore;
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
-
-use crate::access_config::ClusterTls;
 
 /// Returns why the authority cannot be used, or why others would refuse the certificate.
 pub fn fault_of_files(tls: &ClusterTls) -> Option<String> {
@@ -65,8 +64,9 @@ pub fn fault_of_host(tls: &ClusterTls, host: &str) -> Option<String> {
 mod tests {
     use std::path::PathBuf;
 
+    use mandoline_distributor::certificates::ServerTls;
+
     use super::*;
-    use crate::certificates::ServerTls;
 
     fn tls(certificate: &str, key: &str, authority: &str) -> ClusterTls {
         let folder = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../tests/tls");

@@ -13,6 +13,7 @@ use mandoline_access::job_callers::job_callers_message;
 use mandoline_access::join_token::JoinToken;
 use mandoline_access::rights::Need;
 use mandoline_core::name::JobName;
+use mandoline_distributor::connections::{ConnectionSlot, PortKind};
 use mandoline_proto::metadata::{CALLER, NODE_PROOF, RELAYED_FOR};
 use mandoline_proto::pb;
 use tokio_util::sync::WaitForCancellationFutureOwned;
@@ -20,7 +21,6 @@ use tonic::Status;
 
 use crate::access_config::AccessConfig;
 use crate::access_file::AccessFile;
-use crate::connections::{ConnectionSlot, PortKind};
 
 /// Admits the calls of a port.
 #[derive(Clone, Debug)]

@@ -1,16 +1,11 @@
-//! The server of assigner nodes, distributors and proxies: access, certificates, connections and
-//! metrics.
+//! The server of assigner nodes, distributors and proxies: access, calls and metrics.
 //!
 //! `port` assembles it. It is a crate of its own, because programs that only look up keys serve
 //! nothing.
 
 pub mod access_file;
-pub mod client_certificate;
 pub mod access_config;
 pub mod certificate_check;
-pub mod certificates;
-pub mod connection_slots;
-pub mod connections;
 pub mod guard;
 pub mod admission;
 pub mod job_access;

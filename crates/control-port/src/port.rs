@@ -2,18 +2,23 @@
 //! stop.
 
 use std::collections::BTreeSet;
+use std::convert::Infallible;
 use std::io;
 use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::future::BoxFuture;
+use futures_util::future::{BoxFuture, OptionFuture};
 use mandoline_access::cross_site::KnownHosts;
 use mandoline_access::join_token::JoinToken;
 use mandoline_core::task::Address;
+use mandoline_distributor::certificates::{CertificateError, ServerTls};
+use mandoline_distributor::connections::{PortKind, accept};
 use mandoline_distributor::hub::Hub;
 use mandoline_distributor::serve::{DocumentsService, FlagsService, WatchService};
 use tokio::sync::mpsc;
+use tokio::task::spawn_blocking;
+use tokio::time::sleep;
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
@@ -22,11 +27,10 @@ use tonic::transport::Server;
 use tracing::warn;
 
 use crate::access_config::{AccessConfig, connector};
+use crate::access_file::AccessFile;
 use crate::admission::PortRoutes;
 use crate::autosharding::Autosharding;
 use crate::certificate_check::fault_of_name;
-use crate::certificates::{CertificateError, ServerTls};
-use crate::connections::{PortKind, accept};
 use crate::guard::AccessGuard;
 use crate::job_access::{HubSource, JobAccess};
 use crate::load_relay::LoadRelay;
@@ -124,16 +128,26 @@ async fn run_server(
     // This ends when the server stops accepting connections. The server then finishes the open
     // ones.
     let accepting = async {
-        accept(listener, port, tls, file, arrivals).await?;
+        accept(listener, port, tls, arrivals).await?;
         std::future::pending().await
     };
     tokio::select! {
         done = serving => done.map_err(ServeError::Serve),
         broken = accepting => broken,
+        Some(never) = OptionFuture::from(file.map(follow)) => match never {},
         () = async {
             stop.cancelled().await;
-            tokio::time::sleep(SHUTDOWN_TIMEOUT).await;
+            sleep(SHUTDOWN_TIMEOUT).await;
         } => Ok(()),
+    }
+}
+
+/// Reads the access file again from time to time, as long as the port is open.
+async fn follow(file: AccessFile) -> Infallible {
+    loop {
+        let file = file.clone();
+        drop(spawn_blocking(move || file.reload()).await);
+        sleep(ACCESS_RELOAD_EVERY).await;
     }
 }
 
@@ -186,6 +200,8 @@ impl FollowerPort {
 
 /// The most connections that wait for the server, which takes them at once.
 const ARRIVALS_MAX: usize = 16;
+/// The interval between two reads of the access file, as for the certificate.
+const ACCESS_RELOAD_EVERY: Duration = Duration::from_secs(10);
 /// The timeout for calls in progress after `stop`. Streams end at once, and other calls are short.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 /// The silence before a connection is pinged.
@@ -208,8 +224,9 @@ mod tests {
     use tonic::{Code, Status};
     use tower::ServiceExt as _;
 
+    use mandoline_distributor::cluster_tls::ClusterTls;
+
     use super::*;
-    use crate::access_config::ClusterTls;
 
     /// A port with watches and one page.
     fn start(access: AccessConfig) -> (String, DropGuard) {

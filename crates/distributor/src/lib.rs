@@ -6,7 +6,8 @@
 //! they are a fan-out tier. In an assigner the hub serves clients; in a slicelet or a proxy it
 //! serves peers.
 //!
-//! All servers link this crate, so it also has `accept`, by which their ports take connections.
+//! All servers link this crate, so it also has `accept` and `connections`, by which their ports
+//! take connections, with or without TLS.
 
 #[doc(hidden)]
 pub mod lock;
@@ -16,6 +17,11 @@ pub mod spans;
 pub mod accept;
 pub mod node_address;
 pub mod hub;
+pub mod cluster_tls;
+pub mod client_certificate;
+pub mod certificates;
+pub mod connection_slots;
+pub mod connections;
 pub mod serve;
 pub mod clock;
 pub mod connect;

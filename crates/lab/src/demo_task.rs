@@ -19,7 +19,7 @@ use mandoline_config_values::overlay;
 use mandoline_config_values::text::Text;
 use mandoline_config_values::units::{ByteSize, HumanDuration};
 use mandoline_config_values::yaml_file;
-use mandoline_control_port::access_config::{AccessConfig, ClusterTls};
+use mandoline_control_port::access_config::AccessConfig;
 use mandoline_control_port::access_config::{
     client_authority, client_check, connector, server_tls,
 };
@@ -27,6 +27,7 @@ use mandoline_core::key_hash::SliceKey;
 use mandoline_core::name::{JobName, TaskName};
 use mandoline_core::task::Address;
 use mandoline_core::user_error::UserError;
+use mandoline_distributor::cluster_tls::ClusterTls;
 use mandoline_distributor::connect::Connector;
 use serde::Deserialize;
 use tokio_util::sync::CancellationToken;

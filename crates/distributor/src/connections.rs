@@ -11,19 +11,18 @@ use std::net::TcpListener;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_distributor::accept::Acceptor;
-use mandoline_distributor::log_throttle::LogThrottle;
 use rustix::io::Errno;
 use rustix::process::{Resource, getrlimit};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval};
 use tracing::{debug, warn};
 
-use crate::access_file::AccessFile;
+use crate::accept::Acceptor;
 use crate::certificates::ServerTls;
 use crate::connections::stream::handshake;
+use crate::log_throttle::LogThrottle;
 
 pub use crate::connections::slot::{ConnectionSlot, PortConnections, RequestInProgress};
 pub use crate::connections::stream::ClientConnection;
@@ -65,7 +64,7 @@ impl PortKind {
 }
 
 /// One connection for each watcher of the hub, and some for other calls.
-const CLIENTS_MAX: usize = mandoline_distributor::hub::WATCHERS_MAX + 1_000;
+const CLIENTS_MAX: usize = crate::hub::WATCHERS_MAX + 1_000;
 const PEERS_MAX: usize = 256;
 const RESERVED_DESCRIPTORS: usize = 32;
 
@@ -79,7 +78,6 @@ pub async fn accept(
     listener: TcpListener,
     port: PortKind,
     tls: Option<Arc<ServerTls>>,
-    access: Option<AccessFile>,
     arrivals: mpsc::Sender<io::Result<ClientConnection>>,
 ) -> io::Result<()> {
     // A second `listen` only lengthens the queue. If it fails, the port works with the short one.
@@ -101,9 +99,6 @@ pub async fn accept(
             _ = reload_tick.tick() => {
                 if let Some(tls) = &tls {
                     tls.reload().await;
-                }
-                if let Some(access) = access.clone() {
-                    drop(spawn_blocking(move || access.reload()).await);
                 }
             }
             Some(_) = handshakes.join_next() => {}
@@ -164,7 +159,7 @@ mod tests {
     use tonic::transport::server::Connected as _;
 
     use super::*;
-    use crate::access_config::{ClusterTls, ClusterTlsFiles};
+    use crate::cluster_tls::{ClusterTls, ClusterTlsFiles};
 
     const LOCALHOST: IpAddr = IpAddr::V4(std::net::Ipv4Addr::LOCALHOST);
 

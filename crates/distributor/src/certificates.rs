@@ -19,8 +19,8 @@ use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 use tracing::{error, info, warn};
 
-use crate::access_config::{ClusterTls, read_revocation_lists};
 use crate::client_certificate::{ClientCertificates, ClientNames};
+use crate::cluster_tls::{ClusterTls, read_revocation_lists};
 
 /// A reason why the files of a certificate cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -287,7 +287,7 @@ mod tests {
     use std::path::PathBuf;
 
     use super::*;
-    use crate::access_config::ClusterTlsFiles;
+    use crate::cluster_tls::ClusterTlsFiles;
 
     fn sample(name: &str) -> Vec<u8> {
         let file = PathBuf::from(env!("CARGO_MANIFEST_DIR")).join("../../tests/tls").join(name);

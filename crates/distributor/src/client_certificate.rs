@@ -27,7 +27,7 @@ pub type ClientNames = Result<Vec<CertificateName>, &'static str>;
 
 /// Checks the certificates of clients.
 #[derive(Clone, Debug)]
-pub(crate) struct ClientCertificates {
+pub struct ClientCertificates {
     verifier: Arc<dyn ClientCertVerifier>,
     constrained: ConstrainedRoots,
 }
@@ -35,7 +35,7 @@ pub(crate) struct ClientCertificates {
 impl ClientCertificates {
     /// Trusts the authorities of a PEM file, without the certificates of the revocation lists in
     /// another one.
-    pub(crate) fn new(authorities: &[u8], revoked: &[u8]) -> Result<Self, VerifierBuilderError> {
+    pub fn new(authorities: &[u8], revoked: &[u8]) -> Result<Self, VerifierBuilderError> {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(CertificateDer::pem_slice_iter(authorities).flatten());
         let constrained = ConstrainedRoots::among(&roots.roots);
@@ -54,7 +54,7 @@ impl ClientCertificates {
     }
 
     /// Returns the names in the certificate of a client.
-    pub(crate) fn names(&self, chain: &[CertificateDer<'_>]) -> Option<ClientNames> {
+    pub fn names(&self, chain: &[CertificateDer<'_>]) -> Option<ClientNames> {
         self.names_at(chain, UnixTime::now())
     }
 
