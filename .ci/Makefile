@@ -8,7 +8,7 @@
 first := format tidy
 linters := scripts dependencies runner
 test_builds := quick-tests test-programs clippy
-with_binary := week rooms systemd llm your-proxy servers gate-store sessions manual autosharding
+with_binary := week rooms gate-store llm servers sessions systemd manual autosharding
 other_builds := released wheel
 with_test_programs := update history chart clients traces python packages
 background := simulator
@@ -19,7 +19,7 @@ release_alone := kubelet gate-store-bench
 # The groups. GitHub has one job for each of the first four, whose steps share their builds.
 group.lint := $(first) $(linters) clippy
 group.rust := quick-tests tests processes traces simulator
-group.programs := $(with_binary) week-linked clients history
+group.programs := $(with_binary) your-proxy week-linked clients history
 group.shipping := chart update python packages
 group.default := $(group.lint) $(group.rust) $(group.programs) $(group.shipping)
 group.release := $(release_builds) $(release_checks) $(release_alone)
@@ -39,13 +39,13 @@ stage-binary: stage-first
 stage-test-builds: stage-binary
 	$(call run,1,$(test_builds))
 
-# Such a step needs up to one core. If a test starves, lower the number of steps at a time.
+# Such a step needs up to one core, and there may be only two.
 stage-with-binary: stage-binary stage-linters
-	$(call run,3,$(with_binary))
+	$(call run,2,$(with_binary))
 
 # These two stages run many tests at a time by themselves, so only idle work runs beside them.
 stage-tests: stage-test-builds stage-with-binary
-	$(call run,1,tests)
+	$(call run,1,tests your-proxy)
 
 # The linked week needs a whole core during its deploy, which it does not get beside `update` and
 # `history`.
@@ -87,7 +87,7 @@ $(error there is no step '$(filter-out $(steps),$(named))'; choose from the grou
 endif
 
 # A step that is missing from the lists above would never run, and CI would be green without it.
-staged := $(first) $(linters) $(test_builds) $(with_binary) tests processes week-linked $(with_test_programs) $(background)
+staged := $(first) $(linters) $(test_builds) $(with_binary) tests your-proxy processes week-linked $(with_test_programs) $(background)
 forgotten := $(filter-out $(filter $(staged),$(group.default)) $(builds) $(group.release),$(steps))
 ifneq ($(forgotten),)
 $(error add the step '$(forgotten)' to a stage and to a group)
