@@ -24,6 +24,7 @@ pub mod generation;
 pub mod stamp;
 pub mod store;
 pub mod task;
+pub mod request_tls;
 pub mod retry;
 mod session_index;
 pub mod region;

@@ -14,7 +14,7 @@
 //! | variable | default | meaning |
 //! |---|---|---|
 //! | `MANDOLINE_ASSIGNERS` | required | `HOST:PORT` of the assigners, separated by commas |
-//! | `MANDOLINE_LISTEN` | required | `IP:PORT` at which the program serves requests |
+//! | `MANDOLINE_LISTEN` | required | `IP:PORT` at which the program serves requests, or `tls://IP:PORT` |
 //! | `MANDOLINE_JOB` | the program's | the job |
 //! | `MANDOLINE_ADVERTISE` | the listen address | `HOST:PORT` at which callers reach the task |
 //! | `MANDOLINE_NAME` | made from that address | the task's name, the same after each restart |
@@ -26,17 +26,23 @@
 //! | `MANDOLINE_TLS_CA` | no TLS | the CA of assigners and other tasks |
 //! | `MANDOLINE_TLS_CERT` | none | the task's certificate, with its key in `MANDOLINE_TLS_KEY` |
 //! | `MANDOLINE_TLS_NAME` | each task's host | the name in the certificates of all tasks of the job |
-//! | `MANDOLINE_INSECURE` | `false` | whether state may travel between hosts without TLS |
+//! | `MANDOLINE_TLS_CRL` | none | the revoked certificates, for a port with `tls://` |
+//! | `MANDOLINE_INSECURE` | `false` | whether other tasks and callers may connect without TLS |
+//!
+//! With `tls://`, the library opens the port for requests itself, and admits only callers whose
+//! certificate has the permission to call the job. It passes their connections on to the program,
+//! which listens on loopback at [`Environment::listen_address`].
 
 mod variables;
 mod tls;
 
 use std::ffi::OsString;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use mandoline_access::join_token::JoinToken;
 use mandoline_core::name::{JobName, TaskName};
+use mandoline_core::request_tls::{REQUEST_TLS, RequestTls, alpn_name};
 use mandoline_core::task::{Address, Capacity};
 use mandoline_distributor::connect::Connector;
 
@@ -46,7 +52,9 @@ use crate::env::variables::{
     ADVERTISE, ASSIGNERS, CAPACITY, INSECURE, JOB, LABELS, LISTEN, NAME, REVISION, TLS_CERT,
     TLS_NAME, TOKEN, TOKEN_FILE, Variables, WATCH_LISTEN,
 };
+use crate::slicelet::request_tls::ForwardingTls;
 use crate::slicelet::{self, Slicelet};
+use crate::terminator::{Terminator, TerminatorConfig};
 
 pub use crate::env::variables::EnvError;
 #[doc(hidden)]
@@ -67,6 +75,10 @@ pub struct Environment {
     peer_connector: Option<Connector>,
     /// Set if the task has a certificate.
     peer_tls: Option<Arc<TlsFiles>>,
+    /// The name in the certificates of all tasks, if they share one.
+    tls_name: Option<String>,
+    /// Set if the port for requests has TLS.
+    terminator: Option<TerminatorConfig>,
     is_insecure: bool,
 }
 
@@ -117,9 +129,31 @@ impl Environment {
             builder = builder.label(key, value);
         }
         if let Some(files) = self.peer_tls.clone() {
+            builder = self.with_request_tls(builder, Arc::clone(&files));
             builder = builder.peer_tls_from(Arc::new(move || files.server()));
         }
         if self.is_insecure { builder.peer_plain() } else { builder }
+    }
+
+    /// Lets a task with a certificate forward by TLS, and demand TLS if its address says so.
+    fn with_request_tls(
+        &self,
+        mut builder: slicelet::Builder,
+        files: Arc<TlsFiles>,
+    ) -> slicelet::Builder {
+        // An invalid name of the job fails the start.
+        builder.forwarding_tls = JobName::new(self.job()).ok().map(|job| ForwardingTls {
+            config: Arc::new(move || files.forwarding()),
+            name: self.tls_name.clone(),
+            protocol: alpn_name(&job),
+        });
+        let Some(config) = self.terminator.clone() else {
+            return builder.label(REQUEST_TLS, &RequestTls::Off.to_string());
+        };
+        builder.request_port =
+            Some(Box::new(|guard, owned| Ok(Box::new(Terminator::start(config, guard, owned)?))));
+        builder
+            .label(REQUEST_TLS, &RequestTls::Mutual { name: self.tls_name.as_deref() }.to_string())
     }
 
     /// Returns a builder for a clerk of the same job, in this task's zone and region.
@@ -163,12 +197,24 @@ impl Environment {
 
         let tls = TlsFiles::open(&variables)?.map(Arc::new);
         let connector = read_connector(&variables, tls.clone())?;
-        let name = variables.parse(TLS_NAME, str::parse::<String>)?;
-        let peer_connector = name.zip(tls.clone()).map(|(name, files)| {
+        let tls_name = variables.parse(TLS_NAME, str::parse::<String>)?;
+        let peer_connector = tls_name.clone().zip(tls.clone()).map(|(name, files)| {
             connector.clone().with_tls_from(move || files.client().domain_name(&name))
         });
         let peer_tls = tls.filter(|files| files.has_certificate());
         let is_insecure = variables.parse(INSECURE, str::parse::<bool>)?.unwrap_or(false);
+        let terminator = match addresses.tls_listen {
+            None => None,
+            Some(listen) => {
+                let tls = peer_tls.as_ref().map(|files| files.for_requests(&variables));
+                let tls = tls.transpose()?.flatten().ok_or(EnvError::Missing {
+                    variable: TLS_CERT,
+                    advice: "MANDOLINE_LISTEN begins with tls://, so set it together with MANDOLINE_TLS_KEY and MANDOLINE_TLS_CA",
+                })?;
+                let program = behind_tls(listen);
+                Some(TerminatorConfig { listen, program, tls, accepts_plain: is_insecure })
+            }
+        };
         if peer_tls.is_none() && !is_insecure && !addresses.peer.ip().is_loopback() {
             return Err(EnvError::Missing {
                 variable: TLS_CERT,
@@ -187,6 +233,8 @@ impl Environment {
             connector,
             peer_connector,
             peer_tls,
+            tls_name,
+            terminator,
             is_insecure,
         })
     }
@@ -195,7 +243,10 @@ impl Environment {
 /// The addresses of a task's two ports: one for requests, and one for other tasks.
 #[derive(Clone, Debug)]
 struct Addresses {
+    /// The address at which the program listens.
     listen: String,
+    /// The address at which the library takes requests by TLS, if it does.
+    tls_listen: Option<SocketAddr>,
     advertised: Address,
     peer: SocketAddr,
     /// The advertised host of `peer`, unless that port has an IP address of its own.
@@ -204,7 +255,7 @@ struct Addresses {
 
 impl Addresses {
     fn read(variables: &Variables) -> Result<Self, EnvError> {
-        let listen = variables.parse(LISTEN, parse_socket)?.ok_or(EnvError::Missing {
+        let (listen, has_tls) = variables.parse(LISTEN, parse_listen)?.ok_or(EnvError::Missing {
             variable: LISTEN,
             advice: "set it to the address at which this task serves requests, such as 10.0.0.7:9000",
         })?;
@@ -225,7 +276,9 @@ impl Addresses {
         let shares_host = peer.ip() == listen.ip() || peer.ip().is_unspecified();
         let (host, _) = advertised.as_str().rsplit_once(':').expect("an address has a port");
         let peer_host = shares_host.then(|| host.to_owned());
-        Ok(Self { listen: listen.to_string(), advertised, peer, peer_host })
+        let tls_listen = has_tls.then_some(listen);
+        let listen = tls_listen.map_or(listen, behind_tls).to_string();
+        Ok(Self { listen, tls_listen, advertised, peer, peer_host })
     }
 }
 
@@ -249,6 +302,25 @@ fn read_connector(
 /// Names a task after its address, as an agent does: `10.0.0.7-9000`.
 fn default_name(address: &Address) -> Option<TaskName> {
     TaskName::new(&address.as_str().replace('[', "v6-").replace(']', "").replace(':', "-")).ok()
+}
+
+/// Returns the address, and true if it asks for TLS. That is part of the address, and no variable
+/// of its own, so that a program with an older library fails to start instead of staying open.
+fn parse_listen(text: &str) -> Result<(SocketAddr, bool), String> {
+    let Some(text) = text.strip_prefix("tls://") else { return Ok((parse_socket(text)?, false)) };
+    let address = parse_socket(text)?;
+    if address.ip().is_unspecified() || address == behind_tls(address) {
+        return Err(format!(
+            "the program listens at {}, so tls:// needs one other IP address of this machine",
+            behind_tls(address)
+        ));
+    }
+    Ok((address, true))
+}
+
+/// Returns the address of a program behind a port with TLS.
+fn behind_tls(port: SocketAddr) -> SocketAddr {
+    (Ipv4Addr::LOCALHOST, port.port()).into()
 }
 
 fn parse_socket(text: &str) -> Result<SocketAddr, String> {

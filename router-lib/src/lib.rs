@@ -154,10 +154,11 @@ pub mod transfer;
 mod port_guard;
 mod session;
 pub mod slicelet;
-pub mod env;
 #[doc(hidden)]
 pub mod key_engine;
 pub mod http;
+mod terminator;
+pub mod env;
 #[cfg(feature = "keyed-without-drivers")]
 pub mod keyed;
 #[cfg(feature = "testing")]

@@ -4,6 +4,7 @@
 //! after each change. Until then, or without an access file at the assigners, only the task's own
 //! token counts, and plain text needs none.
 
+use std::future::pending;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
@@ -110,6 +111,20 @@ impl PortGuard {
                 "the certificate names no caller with the permission `call {job}`: add it to the access file of the assigners"
             ))),
             _ => Ok(()),
+        }
+    }
+
+    /// Waits until the leader's list no longer admits a caller with these names.
+    pub(crate) async fn until_refused(&self, names: &[CertificateName], job: &JobName) {
+        loop {
+            let replaced = self.access.load().replaced.clone();
+            if self.admit_certificate(names, job).is_err() {
+                return;
+            }
+            if self.stop.is_cancelled() {
+                return pending().await; // no further list comes
+            }
+            replaced.cancelled().await;
         }
     }
 

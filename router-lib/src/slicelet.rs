@@ -42,11 +42,13 @@ use crate::owned_slices::OwnedSlices;
 use crate::owned_slices::view::{OwnershipView, before};
 use crate::port_guard::PortGuard;
 use crate::session::{TaskControl, is_refusal};
+use crate::slicelet::request_tls::{ForwardingTls, RequestPort};
 use crate::sockets::OpenSocket;
 use crate::spill::Utilisation;
 use crate::sync::lock;
 
 mod error;
+pub(crate) mod request_tls;
 mod task_port;
 mod background;
 mod builder;
@@ -84,6 +86,8 @@ pub struct Slicelet {
     port_guard: PortGuard,
     grace: Duration,
     watch_address: Option<Address>,
+    pub(crate) request_port: Option<Box<dyn RequestPort>>,
+    pub(crate) forwarding_tls: Option<ForwardingTls>,
 }
 
 /// Whether a request is for this task.
@@ -125,6 +129,8 @@ impl Slicelet {
             port_guard: PortGuard::new(Connector::default().admit(), CancellationToken::new()),
             grace: Duration::ZERO,
             watch_address: None,
+            request_port: None,
+            forwarding_tls: None,
         }
     }
 

@@ -13,6 +13,7 @@ mod browser;
 mod callers;
 mod hooked_server;
 mod hooked_agents;
+mod guarded_cluster;
 mod stored;
 mod update;
 mod kubernetes;

@@ -96,7 +96,7 @@ impl GatePort {
             }
         };
         let tls = self.tls.as_ref().map(|tls| Arc::clone(&tls.server));
-        tokio::join!(accept(listener, PortKind::Gate, tls, arrivals), serve).0
+        tokio::join!(accept(listener, PortKind::Requests, tls, arrivals), serve).0
     }
 
     async fn serve_connection(self: Arc<Self>, connection: ClientConnection) {

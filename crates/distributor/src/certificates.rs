@@ -52,6 +52,7 @@ pub enum CertificateError {
 /// The server's side of TLS.
 pub struct ServerTls {
     tls: ClusterTls,
+    protocols: Vec<Vec<u8>>,
     active: ArcSwap<ActiveCertificate>,
     // The content of the files at the latest read, even if it could not be used.
     last_read: Mutex<PemFiles>,
@@ -90,6 +91,15 @@ impl ServerTls {
     /// Starts with the files' content from the start of the process. `asks_clients`: clients may
     /// prove their names by certificates.
     pub fn new(tls: &ClusterTls, asks_clients: bool) -> Result<Arc<Self>, CertificateError> {
+        Self::with_protocols(tls, asks_clients, vec![b"h2".to_vec(), b"http/1.1".to_vec()])
+    }
+
+    /// Does the same as [`Self::new`], with these names for ALPN, the preferred one first.
+    pub fn with_protocols(
+        tls: &ClusterTls,
+        asks_clients: bool,
+        protocols: Vec<Vec<u8>>,
+    ) -> Result<Arc<Self>, CertificateError> {
         let pem = PemFiles {
             certificate: tls.certificate.clone(),
             key: tls.key.clone(),
@@ -98,12 +108,12 @@ impl ServerTls {
                 revoked: tls.revoked.clone(),
             }),
         };
-        let active = ArcSwap::from_pointee(ActiveCertificate::new(&pem)?);
+        let active = ArcSwap::from_pointee(ActiveCertificate::new(&pem, &protocols)?);
         let last_read = Mutex::new(pem);
         let warned_at = AtomicI64::new(i64::MIN);
         let tls = tls.clone();
         let revocation_problem = Mutex::default();
-        Ok(Arc::new(Self { tls, active, last_read, warned_at, revocation_problem }))
+        Ok(Arc::new(Self { tls, protocols, active, last_read, warned_at, revocation_problem }))
     }
 
     /// Returns the acceptor for the next handshake.
@@ -211,7 +221,7 @@ impl ServerTls {
         if *last == pem {
             return;
         }
-        match ActiveCertificate::new(&pem) {
+        match ActiveCertificate::new(&pem, &self.protocols) {
             Ok(active) => {
                 self.active.swap(Arc::new(active)).replaced.cancel();
                 self.warned_at.store(i64::MIN, Ordering::Relaxed);
@@ -250,7 +260,10 @@ const WARN_EVERY_SECONDS: i64 = 86_400;
 const CHECK_EVERY_SECONDS: i64 = 86_400;
 
 impl ActiveCertificate {
-    fn new(PemFiles { certificate, key, clients }: &PemFiles) -> Result<Self, CertificateError> {
+    fn new(
+        PemFiles { certificate, key, clients }: &PemFiles,
+        protocols: &[Vec<u8>],
+    ) -> Result<Self, CertificateError> {
         let chain: Vec<CertificateDer<'static>> = CertificateDer::pem_slice_iter(certificate)
             .collect::<Result<_, _>>()
             .map_err(|_| CertificateError::Certificate)?;
@@ -275,7 +288,7 @@ impl ActiveCertificate {
         let mut config = config.with_single_cert(chain, key).map_err(|error| {
             advice(&error.to_string()).map_or_else(|| error.into(), CertificateError::Unsupported)
         })?;
-        config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+        config.alpn_protocols = protocols.to_vec();
         let config = Arc::new(config);
         let replaced = CancellationToken::new();
         Ok(Self { config, certificate: known, clients, replaced })

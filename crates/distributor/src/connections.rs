@@ -44,9 +44,9 @@ pub enum PortKind {
     Clients,
     /// The other nodes.
     Peers,
-    /// The callers of a gate. If it has TLS, it still takes plain connections, and judges their
-    /// requests itself.
-    Gate,
+    /// The callers of a gate or a linked task. If the port has TLS, it still takes plain
+    /// connections, so that it can tell them why it refuses them.
+    Requests,
 }
 
 impl PortKind {
@@ -55,7 +55,7 @@ impl PortKind {
     fn connections_max(self, descriptors: usize) -> usize {
         let peers = (descriptors / 4).min(PEERS_MAX);
         match self {
-            Self::Clients | Self::Gate => {
+            Self::Clients | Self::Requests => {
                 descriptors.saturating_sub(peers + RESERVED_DESCRIPTORS).min(CLIENTS_MAX)
             }
             Self::Peers => peers,

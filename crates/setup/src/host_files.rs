@@ -148,8 +148,8 @@ data_dir: /var/lib/mandoline-assigner
         })
     }
 
-    /// Returns how the proxy connects to a service's tasks. A linked program opens its port itself,
-    /// without TLS.
+    /// Returns how the proxy connects to a service's tasks. A linked task demands TLS by its
+    /// label, so the proxy also reaches one whose host still has a bundle of 0.1.1.
     fn proxy_job(&self, HostedService { layout, .. }: &HostedService) -> String {
         let job = json!(layout.job);
         if layout.is_linked {

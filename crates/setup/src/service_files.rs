@@ -1,6 +1,6 @@
 //! The text of each file that a host gets for one service.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use mandoline_agent::state_policy::{ServerKind, StoreUse};
 use mandoline_cli_support::job_text;
@@ -12,6 +12,11 @@ use crate::roster::{Host, Roster};
 use crate::service_layout::TaskUnit;
 use crate::services::HostedService;
 use crate::store_url;
+
+/// With this before its address, a linked program's library takes requests by mutual TLS.
+pub(crate) const TLS_SCHEME: &str = "tls://";
+/// The program itself then listens here.
+const LOOPBACK: Ipv4Addr = Ipv4Addr::LOCALHOST;
 
 /// Returns the texts, each after its path.
 pub(crate) fn service_files(
@@ -29,7 +34,7 @@ pub(crate) fn service_files(
         hosted.store_url.iter().map(|url| (layout.store_file(), store_url::file_text(url))),
     );
     for task in layout.tasks() {
-        texts.push((drop_in(&task.unit), unit(hosted, host.address, &task)));
+        texts.push((drop_in(&task.unit), unit(hosted, &task)));
         texts.push((task.options_file.clone(), options(roster, hosted, host.address, &task)));
     }
     texts
@@ -54,7 +59,7 @@ fn options(roster: &Roster, hosted: &HostedService, host: IpAddr, task: &TaskUni
             name("MANDOLINE_GATE_TLS_NAME").unwrap_or_default(),
         ),
         Some(peer_port) => format!(
-            "HOST={host}\nPORT={}\nMANDOLINE_JOB={}\nMANDOLINE_LISTEN={address}\nMANDOLINE_WATCH_LISTEN={}\n{}",
+            "HOST={LOOPBACK}\nPORT={}\nMANDOLINE_JOB={}\nMANDOLINE_LISTEN={TLS_SCHEME}{address}\nMANDOLINE_WATCH_LISTEN={}\n{}",
             task.port,
             layout.job,
             SocketAddr::new(host, peer_port),
@@ -80,7 +85,7 @@ MANDOLINE_TLS_CRL={REVOKED_FILE}
     )
 }
 
-fn unit(hosted: &HostedService, host: IpAddr, task: &TaskUnit) -> String {
+fn unit(hosted: &HostedService, task: &TaskUnit) -> String {
     let layout = &hosted.layout;
     let user = run_as(&layout.user());
     let directory = layout.directory.to_string_lossy().replace('%', "%%");
@@ -90,7 +95,7 @@ fn unit(hosted: &HostedService, host: IpAddr, task: &TaskUnit) -> String {
     let variables = layout.variables_file();
     // A gate reads the command from the service file.
     let (readers, start) = match layout.is_linked {
-        true => ("the server", start_lines(hosted, SocketAddr::new(host, task.port))),
+        true => ("the server", start_lines(hosted, (LOOPBACK, task.port).into())),
         false => ("the server and its gate", String::new()),
     };
     format!(

@@ -344,14 +344,8 @@ fn parts(layout: &Layout, host: IpAddr) -> String {
 fn describe_ports(service: &ServiceLayout) -> Option<String> {
     let ports: Vec<String> =
         service.tasks().flat_map(|it| it.ports()).map(|it| it.to_string()).collect();
-    let caution = match service.is_linked {
-        true => {
-            " Let only them reach these ports, because a linked program takes requests without TLS."
-        }
-        false if service.is_first() => return None,
-        false => "",
-    };
-    Some(format!("The hosts call {} at port {}.{caution}\n", service.job, ports.join(", ")))
+    (service.is_linked || !service.is_first())
+        .then(|| format!("The hosts call {} at port {}.\n", service.job, ports.join(", ")))
 }
 
 fn parse_host(text: &str) -> Result<IpAddr, &'static str> {

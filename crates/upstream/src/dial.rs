@@ -101,7 +101,11 @@ pub async fn dial(
     };
     let stream =
         TlsConnector::from(Arc::clone(config)).connect(name, socket).await.map_err(tls_error)?;
-    let is_http2 = stream.get_ref().1.alpn_protocol() == Some(b"h2");
+    let is_http2 = match (stream.get_ref().1.alpn_protocol(), tls.demanded_protocol.as_deref()) {
+        (chosen, None) => chosen == Some(b"h2"),
+        (chosen, demanded) if chosen == demanded => version == HttpVersion::Http2,
+        _ => return Err(tls_error(io::Error::other("it is no task of this job"))),
+    };
     if version == HttpVersion::Http2 && !is_http2 {
         return Err(ConnectError::NoHttp2(endpoint.clone()));
     }

@@ -7,6 +7,7 @@ pub mod new_key;
 pub mod session_cookie;
 pub mod descriptors;
 pub mod tls;
+pub mod demanded_tls;
 pub mod transport;
 pub mod cut;
 pub mod dial;

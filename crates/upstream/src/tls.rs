@@ -40,6 +40,8 @@ pub struct UpstreamTls {
     pub http1: Arc<ClientConfig>,
     pub(crate) http2: Arc<ClientConfig>,
     pub(crate) either: Arc<ClientConfig>,
+    /// The name for ALPN that the server has to confirm, in place of a version of HTTP.
+    pub(crate) demanded_protocol: Option<Vec<u8>>,
     /// The name that the server's certificate must have, if it is not its host.
     pub name: Option<ServerName<'static>>,
     /// The proxy's own certificate. The throttle limits log lines about an invalid one.
@@ -87,12 +89,21 @@ impl UpstreamTls {
             http1,
             http2,
             either,
+            demanded_protocol: None,
             files,
             fingerprint: content_hash,
             name,
             own_certificate,
             warning_log,
         })
+    }
+
+    /// Offers only this name for ALPN, and demands that the server confirms it.
+    pub(crate) fn demanding(mut self, protocol: Vec<u8>) -> Self {
+        for config in [&mut self.http1, &mut self.http2, &mut self.either] {
+            Arc::make_mut(config).alpn_protocols = vec![protocol.clone()];
+        }
+        Self { demanded_protocol: Some(protocol), ..self }
     }
 
     /// Returns the paths of the files.

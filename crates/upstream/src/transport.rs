@@ -10,6 +10,7 @@ use mandoline_config_values::read_from_text;
 use mandoline_config_values::text_form::TextForm;
 use mandoline_core::task::{Address, AddressError};
 
+use crate::demanded_tls::OwnCertificate;
 use crate::tls::UpstreamTls;
 
 /// The transport to the tasks of a job, or to the servers of a pool.
@@ -17,8 +18,10 @@ use crate::tls::UpstreamTls;
 pub struct UpstreamTransport {
     /// The HTTP version.
     pub protocol: UpstreamProtocol,
-    /// The TLS settings; without them the connection is unencrypted.
+    /// The TLS settings. Without them a connection is unencrypted, unless its task demands TLS.
     pub tls: Option<Arc<UpstreamTls>>,
+    /// The certificate for such a task.
+    pub own_certificate: Option<OwnCertificate>,
 }
 
 /// The HTTP version for tasks and servers.

@@ -11,6 +11,8 @@ use mandoline_config_values::yaml_file::deserializer::Spanned;
 use mandoline_core::closest::closest;
 use mandoline_core::name::JobName;
 use mandoline_core::user_error::UserError;
+use mandoline_upstream::demanded_tls::OwnCertificate;
+use mandoline_upstream::tls::UpstreamTlsFiles;
 use mandoline_upstream::transport::UpstreamTransport;
 
 use crate::active_config::ActiveConfig;
@@ -59,6 +61,9 @@ impl ProxySettings {
             let transport = own.value.transport.load(base_dir)?;
             jobs.entry(job.clone()).and_modify(|known| *known = transport);
         }
+        for (job, transport) in jobs.iter_mut().filter(|(_, it)| it.tls.is_none()) {
+            transport.own_certificate = self.own_certificate(job);
+        }
         jobs.extend(plan.pools.iter().map(|(name, pool)| (name.clone(), pool.transport.clone())));
         let mut config = ProxyConfig::with(self.listen(), jobs, routes);
         config.listeners = self.listeners();
@@ -85,6 +90,14 @@ impl ProxySettings {
         config.forwarded = sections.forwarded.clone();
         let config = config.check().map_err(|error| self.explain(&error))?;
         Ok(BuiltConfig { config, plan })
+    }
+
+    /// Returns the certificate that the proxy has for the assigners, if it has one.
+    fn own_certificate(&self, job: &JobName) -> Option<OwnCertificate> {
+        let access = &self.args.access;
+        let identity = Some(access.tls_cert.clone().zip(access.tls_key.clone())?);
+        let files = UpstreamTlsFiles { authorities: access.tls_ca.clone()?, identity, name: None };
+        Some(OwnCertificate { files, job: job.clone() })
     }
 
     /// Returns the plan of the services that the proxy needs.

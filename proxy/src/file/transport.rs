@@ -26,7 +26,7 @@ impl TransportSection {
     /// Reads the TLS files. Relative paths start at the folder `base_dir`.
     pub(crate) fn load(&self, base_dir: &Path) -> Result<UpstreamTransport, UserError> {
         let tls = self.tls.as_ref().map(|tls| tls.load(base_dir)).transpose()?;
-        Ok(UpstreamTransport { protocol: self.protocol, tls })
+        Ok(UpstreamTransport { protocol: self.protocol, tls, own_certificate: None })
     }
 }
 

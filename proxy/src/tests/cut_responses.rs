@@ -49,7 +49,10 @@ impl Scene {
                 Cut::CloseHttp1 => UpstreamProtocol::Http1,
                 Cut::CloseHttp2 | Cut::Reset(_) => UpstreamProtocol::Http2,
             };
-            config.jobs.insert("kv".parse().unwrap(), UpstreamTransport { protocol, tls: None });
+            config.jobs.insert(
+                "kv".parse().unwrap(),
+                UpstreamTransport { protocol, ..UpstreamTransport::default() },
+            );
             let limits = CacheLimits { bytes: 1 << 20, response_bytes: 1 << 10 };
             config.services.cache = Some(ResponseCache::new(limits));
             config.routes[0].options.cache = true;

@@ -50,7 +50,8 @@ fn response(body: Body) -> Response<Body> {
 
 async fn before(task: &Backend) -> Fixture {
     Fixture::with(Owners::all(task.address).await, |config| {
-        let transport = UpstreamTransport { protocol: UpstreamProtocol::Http2, tls: None };
+        let transport =
+            UpstreamTransport { protocol: UpstreamProtocol::Http2, ..UpstreamTransport::default() };
         config.jobs.insert("kv".parse().unwrap(), transport);
     })
 }
@@ -193,7 +194,8 @@ async fn a_call_that_a_pause_holds_goes_on_with_its_stream_or_leaves() {
     let (task, _) = echo().await;
     let (operator, flags) = Operator::new();
     let fixture = Fixture::with(Owners::all(task.address).await, |config| {
-        let transport = UpstreamTransport { protocol: UpstreamProtocol::Http2, tls: None };
+        let transport =
+            UpstreamTransport { protocol: UpstreamProtocol::Http2, ..UpstreamTransport::default() };
         config.jobs.insert("kv".parse().unwrap(), transport);
         config.services.flags = flags;
     });

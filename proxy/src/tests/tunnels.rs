@@ -115,7 +115,8 @@ async fn both_sides_hear_of_one_hop_and_of_nothing_else() {
     .await;
     let fixture = Fixture::with(Owners::all(backend.address).await, |config| {
         // Upgrades use HTTP/1.1 even if the job's transport is HTTP/2.
-        let transport = UpstreamTransport { protocol: UpstreamProtocol::Http2, tls: None };
+        let transport =
+            UpstreamTransport { protocol: UpstreamProtocol::Http2, ..UpstreamTransport::default() };
         config.jobs.insert("kv".parse().unwrap(), transport);
     });
     let mut connection = fixture.connect().await;

@@ -21,7 +21,8 @@ use crate::tests::harness::{Backend, Body, Fixture, Owners, Setup, show, status,
 const GET: &str = "GET /0/k HTTP/1.1\r\nhost: a.example\r\nconnection: close\r\n\r\n";
 
 fn by_http2(config: &mut Setup) {
-    let transport = UpstreamTransport { protocol: UpstreamProtocol::Http2, tls: None };
+    let transport =
+        UpstreamTransport { protocol: UpstreamProtocol::Http2, ..UpstreamTransport::default() };
     config.jobs.insert("kv".parse().unwrap(), transport);
 }
 

@@ -86,7 +86,8 @@ fn tls(name: &str, shows: Option<&str>) -> UpstreamTls {
 
 async fn before(task: &Backend, protocol: UpstreamProtocol, tls: UpstreamTls) -> Fixture {
     let by_tls = |config: &mut Setup| {
-        let transport = UpstreamTransport { protocol, tls: Some(Arc::new(tls)) };
+        let transport =
+            UpstreamTransport { protocol, tls: Some(Arc::new(tls)), own_certificate: None };
         config.jobs.insert("kv".parse().unwrap(), transport);
     };
     Fixture::with(Owners::all(task.address).await, by_tls)

@@ -3,16 +3,22 @@
 //! Each new connection reads the files again. A restart would be too late for an expired
 //! certificate, because the task needs a valid one to hand its state over.
 
+use std::error::Error;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use mandoline_access::certificate::strip_byte_order_mark;
 use mandoline_core::user_error::chain;
+use mandoline_distributor::cluster_tls::{ClusterTls, ClusterTlsFiles, read_revocation_lists};
 use mandoline_distributor::lock::lock;
+use tokio_rustls::rustls::crypto::ring::default_provider;
+use tokio_rustls::rustls::pki_types::pem::PemObject as _;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::{ClientConfig, RootCertStore};
 use tonic::transport::{Certificate, ClientTlsConfig, Endpoint, Identity, Server, ServerTlsConfig};
 
-use crate::env::variables::{EnvError, TLS_CA, TLS_CERT, TLS_KEY, Variables};
+use crate::env::variables::{EnvError, TLS_CA, TLS_CERT, TLS_CRL, TLS_KEY, Variables};
 use crate::startup_warning::warn_or_print;
 
 /// The files, with the last valid configuration from them.
@@ -39,6 +45,8 @@ struct Loaded {
     last_read: Result<Contents, EnvError>,
     client: ClientTlsConfig,
     server: Arc<ServerTlsConfig>,
+    /// For requests to other tasks. `None`: the task has no certificate.
+    forwarding: Option<ClientConfig>,
 }
 
 impl TlsFiles {
@@ -74,6 +82,36 @@ impl TlsFiles {
     /// the files change.
     pub(super) fn server(&self) -> Arc<ServerTlsConfig> {
         Arc::clone(&self.refresh().server)
+    }
+
+    /// Returns the configuration for the next connection that forwards requests.
+    pub(super) fn forwarding(&self) -> ClientConfig {
+        self.refresh().forwarding.clone().expect("only a task with a certificate forwards by TLS")
+    }
+
+    /// Returns the files for the port for requests, which follows their changes by itself. Returns
+    /// `None` if the task has no certificate.
+    pub(super) fn for_requests(
+        &self,
+        variables: &Variables,
+    ) -> Result<Option<ClusterTls>, EnvError> {
+        let Contents { authority, identity } = self.paths.read()?;
+        let Some(((certificate, key), paths)) = identity.zip(self.paths.identity.clone()) else {
+            return Ok(None);
+        };
+        let lists = variables.path(TLS_CRL);
+        let read = |path: &PathBuf| {
+            let problem = |why| format!("cannot use {}: {why}", path.display());
+            read_revocation_lists(path).map_err(|why| EnvError::invalid(TLS_CRL, problem(why)))
+        };
+        let revoked = lists.as_ref().map(read).transpose()?.unwrap_or_default();
+        let files = ClusterTlsFiles {
+            certificate: paths.0,
+            key: paths.1,
+            authority: self.paths.authority.clone(),
+            revoked: lists.unwrap_or_default(),
+        };
+        Ok(Some(ClusterTls { certificate, key, authority, revoked, files: Some(files) }))
     }
 
     fn refresh(&self) -> MutexGuard<'_, Loaded> {
@@ -133,7 +171,19 @@ impl Contents {
                 return Err(EnvError::invalid(TLS_CERT, problem));
             }
         }
-        Ok(Loaded { last_read: Ok(self), client, server: Arc::new(server) })
+        let forwarding = self.identity.as_ref().map(|(chain, key)| self.forwarding(chain, key));
+        let forwarding = forwarding.transpose().map_err(|it| EnvError::invalid(TLS_CERT, it))?;
+        Ok(Loaded { last_read: Ok(self), client, server: Arc::new(server), forwarding })
+    }
+
+    fn forwarding(&self, chain: &[u8], key: &[u8]) -> Result<ClientConfig, Box<dyn Error>> {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(CertificateDer::pem_slice_iter(&self.authority).flatten());
+        let chain = CertificateDer::pem_slice_iter(chain).collect::<Result<_, _>>()?;
+        Ok(ClientConfig::builder_with_provider(Arc::new(default_provider()))
+            .with_safe_default_protocol_versions()?
+            .with_root_certificates(roots)
+            .with_client_auth_cert(chain, PrivateKeyDer::from_pem_slice(key)?)?)
     }
 }
 

@@ -93,5 +93,6 @@ pub(super) const TOKEN_FILE: &str = "MANDOLINE_TOKEN_FILE";
 pub(super) const TLS_CA: &str = "MANDOLINE_TLS_CA";
 pub(super) const TLS_CERT: &str = "MANDOLINE_TLS_CERT";
 pub(super) const TLS_KEY: &str = "MANDOLINE_TLS_KEY";
+pub(super) const TLS_CRL: &str = "MANDOLINE_TLS_CRL";
 pub(super) const TLS_NAME: &str = "MANDOLINE_TLS_NAME";
 pub(super) const INSECURE: &str = "MANDOLINE_INSECURE";

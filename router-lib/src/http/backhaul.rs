@@ -149,7 +149,8 @@ where
 
 impl Backhaul {
     pub(crate) fn new(name: &str, slicelet: Arc<Slicelet>, routing: Routing) -> Arc<Self> {
-        let route = RouteLayer::from(routing).layer(TaskClients::new());
+        let route =
+            RouteLayer::from(routing).layer(TaskClients::new(slicelet.forwarding_tls.clone()));
         Arc::new(Self { name: name.to_owned(), slicelet, route })
     }
 

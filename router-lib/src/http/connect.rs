@@ -1,13 +1,76 @@
-//! TCP connections to tasks, with keep-alive. A machine that has vanished sends nothing, so the
-//! kernel has to probe it.
+//! Connections to tasks, with TCP keep-alive, and with TLS where a task demands it. A machine that
+//! has vanished sends nothing, so the kernel has to probe it.
 //!
 //! HTTP/2 pings would do that too. But gRPC servers treat more than two pings on a silent stream as
 //! an attack, and close the connection with `too_many_pings`. A stream may be silent for any time.
 
+use std::task::{Context, Poll};
 use std::time::Duration;
 
+use futures_util::future::BoxFuture;
+use http::Uri;
+use http::uri::Scheme;
 use hyper_util::client::legacy::connect::HttpConnector;
+use hyper_util::rt::TokioIo;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::client::TlsStream;
+use tokio_util::either::Either;
+use tower::{Service, ServiceExt as _};
 
+use crate::http::forwarding::UpstreamSocket;
+use crate::http::replay::BoxError;
+use crate::slicelet::request_tls::ForwardingTls;
+
+/// Marks a request, in its extensions, whose task demands TLS.
+#[derive(Clone, Copy)]
+pub(super) struct DemandsTls;
+
+/// A connection to a task.
+type TaskStream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
+
+/// Connects by TLS to a URI with `https`. Without a certificate it leaves TLS out, so that the
+/// task's response says what is missing.
+#[derive(Clone)]
+pub(super) struct TaskConnector {
+    tcp: HttpConnector,
+    tls: Option<ForwardingTls>,
+}
+
+impl TaskConnector {
+    pub(super) fn new(mut tcp: HttpConnector, tls: Option<ForwardingTls>) -> Self {
+        tcp.enforce_http(false);
+        Self { tcp, tls }
+    }
+
+    pub(super) async fn connect(self, uri: Uri) -> Result<TaskStream, BoxError> {
+        let stream = self.tcp.oneshot(uri.clone()).await?.into_inner();
+        let Some(tls) = self.tls.filter(|_| uri.scheme() == Some(&Scheme::HTTPS)) else {
+            return Ok(Either::Left(stream));
+        };
+        let handshake = tls.connect(uri.host().unwrap_or_default(), stream);
+        Ok(Either::Right(Box::new(timeout(HANDSHAKE_TIMEOUT, handshake).await??)))
+    }
+}
+
+/// For HTTP/1.1, whose connections have to keep early responses.
+impl Service<Uri> for TaskConnector {
+    type Response = TokioIo<UpstreamSocket<TaskStream>>;
+    type Error = BoxError;
+    type Future = BoxFuture<'static, Result<Self::Response, BoxError>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), BoxError>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, uri: Uri) -> Self::Future {
+        let connecting = self.clone().connect(uri);
+        Box::pin(async { Ok(TokioIo::new(connecting.await?.into())) })
+    }
+}
+
+/// The kernel accepts connections for a frozen task too, so a handshake needs a timeout of its own.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The idle time before the first keep-alive probe, the interval of the probes, and the number of
 /// unanswered ones that end the connection.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(10);

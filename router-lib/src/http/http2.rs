@@ -14,12 +14,11 @@ use http::{Request, Response, Uri};
 use http_body::Body;
 use hyper::body::Incoming;
 use hyper::client::conn::http2::{Builder, SendRequest};
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::{TokioExecutor, TokioTimer};
+use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use tokio::time::Instant;
-use tower::ServiceExt;
 use tracing::debug;
 
+use crate::http::connect::{DemandsTls, TaskConnector};
 use crate::http::replay::BoxError;
 use crate::sync::lock;
 
@@ -49,7 +48,7 @@ pub(super) type PendingResponse =
 
 /// The connections to all tasks.
 pub(super) struct Http2Connections<B> {
-    connector: HttpConnector,
+    connector: TaskConnector,
     tasks: Mutex<HashMap<Authority, Arc<TaskConnection<B>>>>,
 }
 
@@ -65,7 +64,7 @@ where
     B: Body<Data = Bytes> + Send + Unpin + 'static,
     B::Error: Into<BoxError>,
 {
-    pub(super) fn new(connector: HttpConnector) -> Arc<Self> {
+    pub(super) fn new(connector: TaskConnector) -> Arc<Self> {
         Arc::new(Self { connector, tasks: Mutex::default() })
     }
 
@@ -81,8 +80,10 @@ where
         mut request: Request<B>,
     ) -> Result<Response<Incoming>, BoxError> {
         let connection = self.connection(&to);
+        let demands_tls = request.extensions().get::<DemandsTls>().is_some();
+        let scheme = if demands_tls { Scheme::HTTPS } else { Scheme::HTTP };
         loop {
-            let (mut sender, is_reused) = self.sender(&to, &connection).await?;
+            let (mut sender, is_reused) = self.sender(&scheme, &to, &connection).await?;
             let mut error = match sender.try_send_request(request).await {
                 Ok(response) => return Ok(response),
                 Err(error) => error,
@@ -114,6 +115,7 @@ where
     /// Returns the connection to a task, and true if it was already open.
     async fn sender(
         &self,
+        scheme: &Scheme,
         to: &Authority,
         connection: &TaskConnection<B>,
     ) -> Result<(SendRequest<B>, bool), BoxError> {
@@ -121,15 +123,15 @@ where
         if let Some(sender) = open.as_ref().filter(|sender| !sender.is_closed()) {
             return Ok((sender.clone(), true));
         }
-        let opened = self.connect(to).await;
+        let opened = self.connect(scheme, to).await;
         let sender = opened.map_err(|source| NotConnected { to: to.clone(), source })?;
         *open = Some(sender.clone());
         Ok((sender, false))
     }
 
-    async fn connect(&self, to: &Authority) -> Result<SendRequest<B>, BoxError> {
-        let uri = Uri::builder().scheme(Scheme::HTTP).authority(to.clone()).path_and_query("/");
-        let stream = self.connector.clone().oneshot(uri.build()?).await?;
+    async fn connect(&self, scheme: &Scheme, to: &Authority) -> Result<SendRequest<B>, BoxError> {
+        let uri = Uri::builder().scheme(scheme.clone()).authority(to.clone()).path_and_query("/");
+        let stream = TokioIo::new(self.connector.clone().connect(uri.build()?).await?);
         let mut builder = Builder::new(TokioExecutor::new());
         builder
             .timer(TokioTimer::new())
@@ -181,7 +183,10 @@ pub(super) mod tests {
     async fn a_stream_may_be_silent_without_being_asked_whether_it_lives() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let client = Http2Connections::new(connector_http2(Duration::from_secs(10)));
+        let client = Http2Connections::new(TaskConnector::new(
+            connector_http2(Duration::from_secs(10)),
+            None,
+        ));
         let request = Request::get("http://shop.example/").body(Empty::<Bytes>::new()).unwrap();
         let silence = async {
             let mut stream = accept_http2_request(listener).await;

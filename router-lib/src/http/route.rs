@@ -25,6 +25,7 @@ use bytes::Bytes;
 use http::{Request, Response};
 use http_body::Body;
 use mandoline_core::generation::Generation;
+use mandoline_core::request_tls::RequestTls;
 use mandoline_core::task::{Address, SessionId};
 use tower::{Layer, Service};
 
@@ -96,6 +97,7 @@ struct NextTask {
     call: Option<Call>,
     receipt: Option<SendReceipt>,
     is_spilled: bool,
+    demands_tls: bool,
 }
 
 impl Routing {
@@ -239,6 +241,7 @@ impl Routing {
             call: is_target.then(|| target.begin()),
             receipt: if is_target { target.sent() } else { None },
             is_spilled: is_target && target.is_spilled(),
+            demands_tls: matches!(RequestTls::of(&task.info), Some(RequestTls::Mutual { .. })),
         })
     }
 }

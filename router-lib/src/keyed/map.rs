@@ -141,6 +141,9 @@ impl<T: Value> Keyed<T> {
         let task = &self.0.task;
         task.begin_drain();
         task.steps.ended.cancelled().await;
+        if let Some(port) = &task.slicelet.request_port {
+            port.flushed().await;
+        }
         task.outcome.get().expect("a task has an outcome before it ends").clone()
     }
 

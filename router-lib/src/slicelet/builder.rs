@@ -23,6 +23,7 @@ use crate::boot_clock::LeaseClock;
 use crate::owned_slices::{SliceMeter, SlicesCallback};
 use crate::port_guard::ClientCheck;
 use crate::session::hand_off_steps::HandOffCallbacks;
+use crate::slicelet::request_tls::{ForwardingTls, PortOpener};
 use crate::slicelet::task_port::TlsSource;
 use crate::transfer::State as Movable;
 
@@ -82,6 +83,8 @@ pub struct Builder {
     client_check: Option<ClientCheck>,
     peer_plain: bool,
     peer_routes: Routes,
+    pub(crate) request_port: Option<PortOpener>,
+    pub(crate) forwarding_tls: Option<ForwardingTls>,
     added: Option<SlicesCallback>,
     removed: Option<SlicesCallback>,
     meter: Option<SliceMeter>,

@@ -1,6 +1,7 @@
 //! The reasons why a slicelet did not start, or is not ready.
 
 use std::io;
+use std::net::SocketAddr;
 use std::time::Duration;
 
 use mandoline_core::name::NameError;
@@ -66,6 +67,9 @@ pub enum StartError {
         #[source]
         error: AddressError,
     },
+    /// The port for requests by TLS, which `MANDOLINE_LISTEN` names, cannot be opened.
+    #[error("cannot take requests by TLS at {0}")]
+    TlsPort(SocketAddr, #[source] io::Error),
     /// The task transfers state and is not on loopback, but has no port for other tasks.
     #[error(
         "other tasks need a port to fetch this task's state: set watch_address and peer_tls on the builder"

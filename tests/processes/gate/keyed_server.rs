@@ -24,6 +24,9 @@ use crate::gate::REGISTERED;
 use crate::gate::scene::Task;
 use crate::gate::server::{CarryMode, HookMode};
 
+/// With this variable, the server forwards the keys of other tasks.
+pub(super) const BACKHAUL: &str = "KEYED_SERVER_BACKHAUL";
+
 /// The test's end of the control port.
 pub(super) struct KeyedServer(SocketAddr);
 
@@ -83,8 +86,11 @@ async fn serve(control: &str) -> Result<(), Box<dyn std::error::Error>> {
         .route("/{key}/add", post(add).layer(DefaultBodyLimit::disable()))
         .route("/{key}/remove", post(async |entry: Entry<Text>| entry.remove().await.map(drop)))
         .route("/{key}/slow", post(slow))
-        .route("/{key}/slow-add", post(slow_add))
-        .layer(texts.ownership(KeyFrom::path(0)));
+        .route("/{key}/slow-add", post(slow_add));
+    let routes = match std::env::var(BACKHAUL) {
+        Ok(_) => routes.layer(texts.backhaul(KeyFrom::path(0))),
+        Err(_) => routes.layer(texts.ownership(KeyFrom::path(0))),
+    };
     axum::serve(listener, routes).with_graceful_shutdown(async { drained.await.unwrap() }).await?;
     Ok(texts.drain().await?)
 }

@@ -25,6 +25,8 @@ mod losses;
 mod reload;
 mod new_keys;
 mod tls;
+#[cfg(target_os = "linux")]
+mod linked_tls;
 mod local_disks;
 mod other_cluster;
 mod answers;

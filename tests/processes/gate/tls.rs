@@ -1,80 +1,21 @@
 //! A gate speaks TLS, and admits only callers with a right to its job.
 
-use std::io::{Read, Write};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
-use std::sync::Arc;
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 
-use mandoline_tests::command::run_with;
 use mandoline_tests::http::ask;
-use mandoline_tests::paths::{path_in, tls_file};
-use mandoline_tests::ports::{free_addresses, free_ports, local};
+use mandoline_tests::paths::tls_file;
+use mandoline_tests::ports::free_addresses;
 use mandoline_tests::process::Process;
 use mandoline_tests::wait::until;
 use rustix::process::Signal;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::{ClientConfig, ClientConnection, RootCertStore, StreamOwned};
-use tempfile::TempDir;
 
 use crate::gate::carry::add;
 use crate::gate::keyed_server::KeyedServer;
 use crate::gate::server::{HOOK, HookMode, Server};
 use crate::gate::{CARRY, REGISTERED};
-
-const ACCESS: &str = "callers:
-  nodes: {certificates: localhost, may: [peer, admin]}
-  ann: {certificates: 'spiffe://example.org/ann', may: call rooms}
-  carts: {certificates: 'spiffe://example.org/carts', may: call carts}
-";
-
-/// An assigner with an access file, and the job `rooms`.
-struct GuardedCluster {
-    /// The options of all its processes.
-    options: Vec<String>,
-    folder: TempDir,
-    _node: Process,
-}
+use crate::guarded_cluster::{GuardedCluster, assert_refuses_strangers, until_served, words};
 
 impl GuardedCluster {
-    fn start() -> Self {
-        Self::with_job("name: rooms")
-    }
-
-    fn with_job(spec: &str) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let path = |name: &str| path_in(folder.path(), name);
-        let authorities =
-            ["authority.pem", "callers.pem"].map(|it| std::fs::read(tls_file(it)).unwrap());
-        std::fs::write(path("ca.pem"), authorities.concat()).unwrap();
-        std::fs::write(path("access.yaml"), ACCESS).unwrap();
-        let ports = free_ports(2);
-        let mut options = vec![
-            format!("--tls-ca={}", path("ca.pem")),
-            format!("--tls-cert={}", tls_file("node.pem")),
-            format!("--tls-key={}", tls_file("node.key")),
-        ];
-        let own = [
-            format!("--data-dir={}", path("data")),
-            format!("--access-file={}", path("access.yaml")),
-            format!("--listen={}", local(ports[0])),
-            format!("--peer-listen={}", local(ports[1])),
-        ];
-        let node = Process::start(&words(&["assigner", "--init"], &[&options[..], &own].concat()));
-        options.push(format!("--assigners={}", local(ports[0])));
-        let apply = words(&["job", "apply", "-"], &options);
-        until("the job", || run_with(&apply, spec).status.success().then_some(()));
-        Self { options, folder, _node: node }
-    }
-
-    /// Returns the options as variables, such as `MANDOLINE_TLS_CA` for `--tls-ca`.
-    fn variables(&self) -> Vec<(String, String)> {
-        let variable = |option: &String| {
-            let (name, value) = option.trim_start_matches('-').split_once('=').unwrap();
-            (format!("MANDOLINE_{}", name.to_uppercase().replace('-', "_")), value.to_owned())
-        };
-        self.options.iter().map(variable).collect()
-    }
-
     /// Starts a gate. Returns it with its address, and with that of its server.
     fn gate(&self, mode: &str) -> (Process, SocketAddr, SocketAddr) {
         self.gate_with(mode, Ipv4Addr::LOCALHOST, &["--state=rebuild"])
@@ -102,58 +43,13 @@ impl GuardedCluster {
     }
 }
 
-fn words<'a>(first: &[&'a str], more: &'a [String]) -> Vec<&'a str> {
-    first.iter().copied().chain(more.iter().map(String::as_str)).collect()
-}
-
-/// Asks for a key by TLS, with the certificate of a caller. Returns the whole answer.
-fn ask_by_tls(gate: SocketAddr, caller: Option<&str>, key: &str) -> String {
-    let mut roots = RootCertStore::empty();
-    roots.add(CertificateDer::from_pem_file(tls_file("authority.pem")).unwrap()).unwrap();
-    let config = ClientConfig::builder().with_root_certificates(roots);
-    let config = match caller {
-        None => config.with_no_client_auth(),
-        Some(name) => {
-            let chain =
-                CertificateDer::from_pem_file(tls_file(&format!("caller-{name}.pem"))).unwrap();
-            let key = PrivateKeyDer::from_pem_file(tls_file("caller.key")).unwrap();
-            config.with_client_auth_cert(vec![chain], key).unwrap()
-        }
-    };
-    let client = ClientConnection::new(Arc::new(config), gate.ip().into()).unwrap();
-    let mut stream = StreamOwned::new(client, TcpStream::connect(gate).unwrap());
-    write!(stream, "GET /{key} HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n").unwrap();
-    let mut response = String::new();
-    stream.read_to_string(&mut response).unwrap();
-    response
-}
-
-fn until_served(gate: SocketAddr, caller: Option<&str>) {
-    until("the key", || ask_by_tls(gate, caller, "ann").starts_with("HTTP/1.1 200").then_some(()));
-}
-
 #[test]
 fn a_caller_without_a_right_never_reaches_the_server() {
     let cluster = GuardedCluster::start();
     let (_agent, gate, server) = cluster.gate("mutual");
     let server = Server::start(server, HookMode::Works);
     until_served(gate, Some("ann"));
-    for (caller, expected) in [
-        (None, "needs a client certificate"),
-        (Some("carts"), "`call rooms`"),
-        (Some("stranger"), "`call rooms`"),
-        (Some("expired"), "expired"),
-        (Some("revoked"), "revoked"),
-        (Some("foreign"), "authority"),
-    ] {
-        let response = ask_by_tls(gate, caller, "secret");
-        assert!(
-            response.starts_with("HTTP/1.1 403") && response.contains(expected),
-            "{caller:?}: {response}"
-        );
-    }
-    let plain = ask(gate, "GET", "/secret", "").unwrap();
-    assert!(plain.status == 403 && plain.body.contains("needs TLS"), "{plain:?}");
+    assert_refuses_strangers(gate);
     assert!(!server.events().contains(&"request secret".to_owned()));
 
     let [front, admin] = free_addresses();

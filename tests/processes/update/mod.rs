@@ -3,6 +3,7 @@
 mod writer;
 mod cluster;
 mod state;
+mod gate_tls;
 mod keyed;
 
 use std::path::Path;

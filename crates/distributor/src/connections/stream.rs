@@ -137,7 +137,7 @@ pub(super) async fn handshake(
 ) -> io::Result<ClientConnection> {
     let mut certificate_ends: Option<BoxFuture<'static, ()>> = None;
     let tls = match tls {
-        Some((_, PortKind::Gate)) if !begins_with_tls(&stream, &slot).await? => None,
+        Some((_, PortKind::Requests)) if !begins_with_tls(&stream, &slot).await? => None,
         tls => tls,
     };
     let stream = match tls {

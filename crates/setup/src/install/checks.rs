@@ -8,15 +8,20 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mandoline_cli_support::ports;
+use mandoline_core::request_tls::REQUEST_TLS;
 use mandoline_core::user_error::UserError;
 use rustix::process::geteuid;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::bundle::Manifest;
+use crate::bundle::{Bundle, Manifest};
+use crate::files;
 use crate::install::certificates::{check as check_certificate, has_copy};
+use crate::install::cluster::Cluster;
 use crate::install::system::{is_active, systemctl};
 use crate::layout::{ADMIN_PORT, ASSIGNER_UNIT, Layout, PROXY_SOCKET, PROXY_UNIT, READY_PORT};
+use crate::service_files::TLS_SCHEME;
+use crate::service_layout::TaskUnit;
 
 /// Checks that this is the bundle's host, and that it has all that the units need.
 pub(super) fn check_host(Manifest { host, layout, .. }: &Manifest) -> Result<(), UserError> {
@@ -37,6 +42,32 @@ pub(super) fn check_host(Manifest { host, layout, .. }: &Manifest) -> Result<(),
     }
     // A certificate that is in use already must not block other changes when it expires.
     layout.certificates.iter().filter(|it| !has_copy(it)).try_for_each(check_certificate)
+}
+
+/// Checks that no program of 0.1.1 is running in a linked service whose port this bundle closes.
+/// Such a program would not start again here, and could not forward to this host from another.
+pub(super) async fn check_linked_programs(bundle: &Bundle) -> Result<(), UserError> {
+    let has_tls = |text: &str| text.contains(TLS_SCHEME);
+    for service in bundle.manifest.layout.services().filter(|service| service.is_linked) {
+        let mut closes = false;
+        for TaskUnit { options_file, .. } in service.tasks() {
+            let old = files::read(Path::new(&options_file))?;
+            closes |= old.is_some_and(|old| !has_tls(&String::from_utf8_lossy(&old)))
+                && bundle.texts.get(&options_file).is_some_and(|new| has_tls(new));
+        }
+        // Without a leader, an install restarts nothing.
+        let Some(view) = (if closes { Cluster::new()?.view().await } else { None }) else {
+            continue;
+        };
+        let old = view.tasks_without_label(&service.job, REQUEST_TLS);
+        if !old.is_empty() {
+            let job = &service.job;
+            return Err(UserError::new(format!("this bundle turns TLS on for {job}, but its program cannot speak it yet, so nothing was changed"))
+                .because(format!("it has the library 0.1.1 in {}", old.join(", ")))
+                .try_this("update Mandoline on all hosts, and deploy a build with the library 0.2.0 that starts by Keyed::from_env or Environment. Then run this again"));
+        }
+    }
+    Ok(())
 }
 
 /// Checks that no other program has the ports that a host's new tasks need.

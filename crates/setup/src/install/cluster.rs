@@ -110,17 +110,27 @@ impl ClusterView {
 
     /// Returns the addresses of a job's connected tasks, those of their peer ports too.
     pub(super) fn tasks(&self, job: &str) -> Vec<SocketAddr> {
-        let jobs =
-            self.0.jobs.iter().filter(|it| it.spec.as_ref().is_some_and(|it| it.name == job));
-        let tasks = jobs.flat_map(|job| &job.tasks).filter(|task| task.connected);
-        let infos = tasks.filter_map(|it| it.task.as_ref()?.info.as_ref());
+        let infos = self.connected_tasks(job);
         infos.flat_map(|info| [info.address.parse(), info.watch.parse()]).flatten().collect()
+    }
+
+    /// Returns the names of a job's connected tasks that lack a label.
+    pub(super) fn tasks_without_label(&self, job: &str, label: &str) -> Vec<String> {
+        let tasks = self.connected_tasks(job).filter(|info| !info.labels.contains_key(label));
+        tasks.map(|info| info.name.clone()).collect()
     }
 
     /// Returns both addresses of each assigner that runs.
     pub(super) fn assigners(&self) -> impl Iterator<Item = SocketAddr> {
         let nodes = self.0.nodes.iter().filter(|node| node.reachable);
         nodes.flat_map(|it| [it.client_address.parse(), it.peer_address.parse()]).flatten()
+    }
+
+    fn connected_tasks(&self, job: &str) -> impl Iterator<Item = &pb::TaskInfo> {
+        let jobs =
+            self.0.jobs.iter().filter(move |it| it.spec.as_ref().is_some_and(|it| it.name == job));
+        let tasks = jobs.flat_map(|job| &job.tasks).filter(|task| task.connected);
+        tasks.filter_map(|it| it.task.as_ref()?.info.as_ref())
     }
 
     fn node_at(&self, host: IpAddr) -> Option<&pb::NodeStatus> {

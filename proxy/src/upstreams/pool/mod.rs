@@ -222,8 +222,8 @@ impl ConnectionPool {
         upstream: &Rc<Upstream>,
         version: HttpVersion,
     ) -> Result<Box<Checkout>, ConnectError> {
-        let tls = upstream.transport.tls.as_deref();
-        let (io, is_http2) = dial::dial(&upstream.endpoint, tls, version).await?;
+        let tls = upstream.tls()?;
+        let (io, is_http2) = dial::dial(&upstream.endpoint, tls.as_deref(), version).await?;
         upstream.opened(&TaskSocket::of(&io).cut);
         let refused = |error| ConnectError::Refused(upstream.endpoint.clone(), error);
         TaskSocket::of(&io).keep_alive_closely().map_err(refused)?;

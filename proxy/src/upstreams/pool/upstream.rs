@@ -2,6 +2,7 @@
 //! one of them.
 
 use std::cell::{Cell, OnceCell, RefCell};
+use std::io;
 use std::rc::Rc;
 use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
@@ -18,7 +19,9 @@ use mandoline_core::task::{Address, Task};
 use mandoline_http1::body::BodyReader;
 use mandoline_http1::head::ResponseHead;
 use mandoline_upstream::cut::Cut;
-use mandoline_upstream::dial::{HttpVersion, Io};
+use mandoline_upstream::demanded_tls::DemandedTls;
+use mandoline_upstream::dial::{ConnectError, HttpVersion, Io};
+use mandoline_upstream::tls::UpstreamTls;
 use mandoline_upstream::transport::{Endpoint, UpstreamProtocol, UpstreamTransport};
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -41,6 +44,7 @@ pub(crate) struct Upstream {
     pub(crate) name: HeaderValue,
     pub(crate) endpoint: Endpoint,
     pub(crate) transport: Rc<UpstreamTransport>,
+    demanded_tls: Option<Box<DemandedTls>>,
     // Oldest first.
     idle: RefCell<Vec<Idle>>,
     pub(crate) shared: SharedConnections,
@@ -151,11 +155,15 @@ impl Upstream {
         counters: Arc<TaskCounters>,
     ) -> Self {
         let name = task.map_or("", |task| task.info.name.as_str());
+        let own = transport.own_certificate.as_ref().zip(task);
         Self {
             task: task.cloned(),
             name: HeaderValue::from_str(name).expect("names fit a header"),
             endpoint,
             transport: Rc::clone(transport),
+            demanded_tls: own
+                .and_then(|(own, task)| DemandedTls::new(own, &task.info))
+                .map(Box::new),
             idle: RefCell::default(),
             shared: SharedConnections::default(),
             negotiated: Cell::new(None),
@@ -176,6 +184,13 @@ impl Upstream {
             Endpoint::Tcp(address) => Some(address),
             Endpoint::Unix(_) => None,
         }
+    }
+
+    /// Returns the TLS settings for a new connection.
+    pub(crate) fn tls(&self) -> Result<Option<Arc<UpstreamTls>>, ConnectError> {
+        let Some(demanded) = &self.demanded_tls else { return Ok(self.transport.tls.clone()) };
+        let unusable = |why| ConnectError::Tls(self.endpoint.clone(), io::Error::other(why));
+        demanded.current().map(Some).map_err(unusable)
     }
 
     /// Returns true for the gate of a server.

@@ -5,7 +5,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::uri::Authority;
+use http::uri::{Authority, Scheme};
 use http::{Request, Response, Uri, Version};
 use http_body_util::combinators::UnsyncBoxBody;
 use hyper::body::Incoming;
@@ -13,11 +13,12 @@ use hyper_util::client::legacy::Client;
 use hyper_util::rt::{TokioExecutor, TokioTimer};
 use tower::Service;
 
-use crate::http::connect::{connector, connector_http2};
-use crate::http::forwarding::{HeldBody, UpstreamConnector, hold_body, keep_early_responses};
+use crate::http::connect::{DemandsTls, TaskConnector, connector, connector_http2};
+use crate::http::forwarding::{HeldBody, hold_body};
 use crate::http::http2::{BUFFER_BYTES, Http2Connections, PendingResponse};
 use crate::http::replay::{BoxError, ReplayBody};
 use crate::http::route::ToGateway;
+use crate::slicelet::request_tls::ForwardingTls;
 
 /// The timeout for a connection to a task.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -36,14 +37,14 @@ pub(super) struct ClientAuthority(pub(super) Authority);
 /// Connections to other tasks: HTTP/2 for HTTP/2 requests, such as gRPC, and HTTP/1.1 for the rest.
 #[derive(Clone)]
 pub(super) struct TaskClients {
-    http1: Client<UpstreamConnector, HeldBody<ReplayBody<ForwardBody>>>,
-    http1_gateways: Client<UpstreamConnector, HeldBody<ReplayBody<ForwardBody>>>,
+    http1: Client<TaskConnector, HeldBody<ReplayBody<ForwardBody>>>,
+    http1_gateways: Client<TaskConnector, HeldBody<ReplayBody<ForwardBody>>>,
     http2: Arc<Http2Connections<ReplayBody<ForwardBody>>>,
 }
 
 impl TaskClients {
-    pub(super) fn new() -> Self {
-        let connector = keep_early_responses(connector(CONNECT_TIMEOUT));
+    pub(super) fn new(tls: Option<ForwardingTls>) -> Self {
+        let connector = TaskConnector::new(connector(CONNECT_TIMEOUT), tls.clone());
         let mut builder = Client::builder(TokioExecutor::new());
         builder
             .pool_timer(TokioTimer::new())
@@ -54,7 +55,8 @@ impl TaskClients {
         builder.http1_max_buf_size(BUFFER_BYTES);
         let http1 = builder.build(connector.clone());
         let http1_gateways = builder.pool_idle_timeout(GATEWAY_IDLE_TIMEOUT).build(connector);
-        let http2 = Http2Connections::new(connector_http2(CONNECT_TIMEOUT));
+        let http2 =
+            Http2Connections::new(TaskConnector::new(connector_http2(CONNECT_TIMEOUT), tls));
         Self { http1, http1_gateways, http2 }
     }
 }
@@ -74,6 +76,12 @@ impl Service<Request<ReplayBody<ForwardBody>>> for TaskClients {
             let client_authority = request.extensions().get::<ClientAuthority>().cloned();
             set_authority(&mut request, client_authority);
             return self.http2.send(to, request);
+        }
+        // The scheme chooses the connection, and is not sent.
+        if request.extensions().get::<DemandsTls>().is_some() {
+            let mut parts = std::mem::take(request.uri_mut()).into_parts();
+            parts.scheme = Some(Scheme::HTTPS);
+            *request.uri_mut() = Uri::from_parts(parts).expect("only its scheme has changed");
         }
         let is_to_gateway = request.extensions().get::<ToGateway>().is_some();
         let client = if is_to_gateway { &self.http1_gateways } else { &self.http1 };

@@ -24,20 +24,20 @@ pub fn keep_early_responses(connector: HttpConnector) -> UpstreamConnector {
 
 /// A connection to a server.
 #[derive(Debug)]
-pub struct UpstreamSocket {
-    stream: TcpStream,
+pub struct UpstreamSocket<S = TcpStream> {
+    stream: S,
     /// The error of a write, until a read has returned it.
     failed_write: Option<io::Error>,
     is_read_to_end: bool,
 }
 
-impl From<TcpStream> for UpstreamSocket {
-    fn from(stream: TcpStream) -> Self {
+impl<S> From<S> for UpstreamSocket<S> {
+    fn from(stream: S) -> Self {
         Self { stream, failed_write: None, is_read_to_end: false }
     }
 }
 
-impl UpstreamSocket {
+impl<S> UpstreamSocket<S> {
     /// Takes the result of a write of `length` bytes.
     fn defer_error(&mut self, written: io::Result<usize>, length: usize) -> io::Result<usize> {
         match written {
@@ -50,7 +50,7 @@ impl UpstreamSocket {
     }
 }
 
-impl AsyncRead for UpstreamSocket {
+impl<S: AsyncRead + Unpin> AsyncRead for UpstreamSocket<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -67,7 +67,7 @@ impl AsyncRead for UpstreamSocket {
     }
 }
 
-impl AsyncWrite for UpstreamSocket {
+impl<S: AsyncWrite + Unpin> AsyncWrite for UpstreamSocket<S> {
     fn poll_write(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -91,7 +91,9 @@ impl AsyncWrite for UpstreamSocket {
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
+        // With TLS, a flush writes too.
+        let flushed = ready!(Pin::new(&mut self.stream).poll_flush(context));
+        Poll::Ready(self.defer_error(flushed.map(|()| 0), 0).map(drop))
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -99,7 +101,7 @@ impl AsyncWrite for UpstreamSocket {
     }
 }
 
-impl Connection for UpstreamSocket {
+impl<S> Connection for UpstreamSocket<S> {
     fn connected(&self) -> Connected {
         Connected::new()
     }

@@ -23,6 +23,7 @@ use tracing::debug;
 
 use crate::clerk::Clerk;
 use crate::gateways::Region;
+use crate::http::connect::DemandsTls;
 use crate::http::grpc_timeout;
 use crate::http::headers::{HOPS, LOAD, SPILL, hops, is_broken};
 use crate::http::http2::NotConnected;
@@ -72,8 +73,11 @@ where
         task: NextTask,
         is_idempotent: bool,
     ) -> Result<Response<R>, SendError> {
-        let NextTask { to, mut call, receipt, is_spilled } = task;
-        let request = self.task_request(&to, is_spilled)?;
+        let NextTask { to, mut call, receipt, is_spilled, demands_tls } = task;
+        let mut request = self.task_request(&to, is_spilled)?;
+        if demands_tls {
+            request.extensions_mut().insert(DemandsTls);
+        }
         if let (Some(call), Some(limit)) = (&mut call, grpc_timeout::of(&self.head.headers)) {
             call.set_timeout(limit);
         }

@@ -26,7 +26,7 @@ use tower::{Layer, ServiceExt, service_fn};
 
 use super::kit::{Echo, Fleet, MIDDLE, TEST_TIMEOUT, key_in};
 use crate::http::backhaul::BackhaulLayer;
-use crate::http::connect::connector_http2;
+use crate::http::connect::{TaskConnector, connector_http2};
 use crate::http::headers::{HOPS, PROXY_STATUS};
 use crate::http::http2::Http2Connections;
 use crate::http::key::KeyFrom;
@@ -132,7 +132,7 @@ async fn whoever_is_asked_the_owner_answers() {
 #[tokio::test]
 async fn the_owner_is_told_for_which_host_a_request_by_http2_is() {
     let fleet = two_halves().await;
-    let client = Http2Connections::new(connector_http2(TEST_TIMEOUT));
+    let client = Http2Connections::new(TaskConnector::new(connector_http2(TEST_TIMEOUT), None));
     for upper in [false, true] {
         let uri = format!("http://shop.example:8080/host/{}", key_in(upper));
         let request = Request::get(uri).body(any(Empty::new())).unwrap();

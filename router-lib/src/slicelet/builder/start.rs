@@ -136,6 +136,11 @@ impl Builder {
             work.finisher().sticky = StickyKeys::new(self.sticky);
         }
 
+        let owned = Arc::new(owned);
+        let request_port =
+            self.request_port.map(|open| open(port_guard.clone(), Arc::clone(&owned)));
+        let request_port = request_port.transpose()?;
+
         let session = SessionConfig {
             job,
             info,
@@ -143,7 +148,7 @@ impl Builder {
             assigners,
             transport: LeaderTransport::Network(self.connector),
             clock: self.clock,
-            owned: Arc::new(owned),
+            owned,
             probe: self.probe,
             started: control.stop.child_token(),
             control,
@@ -167,6 +172,8 @@ impl Builder {
             control: Arc::clone(&session.control),
             grace: self.grace.unwrap_or(DEFAULT_GRACE),
             watch_address: session.info.watch.clone(),
+            request_port,
+            forwarding_tls: self.forwarding_tls,
         };
         Ok((slicelet, BackgroundWork { session, port, cache: self.cache }))
     }

@@ -1,0 +1,130 @@
+//! Copies the bytes of one connection between a caller and the program.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::io;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, copy, split};
+use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
+use tokio_util::task::TaskTracker;
+
+use crate::http::forwarding::UpstreamSocket;
+
+/// Shows whether any connection is passing the program's bytes on.
+#[derive(Default)]
+pub(super) struct Downloads {
+    /// Has a token for each piece that is read and not yet written.
+    in_flight: TaskTracker,
+    pieces: AtomicU64,
+}
+
+impl Downloads {
+    /// Waits until no connection has had anything to pass on for a moment. This has to run on the
+    /// thread of the relays, because only there does a pause prove that they have had their turn.
+    pub(super) async fn until_quiet(&self) {
+        let quiet = async {
+            let mut quiet_rounds = 0;
+            // The first round may end in the same turn in which the sockets become readable.
+            while quiet_rounds < 2 {
+                let before = self.pieces.load(Ordering::Relaxed);
+                sleep(ROUND).await;
+                let is_quiet =
+                    self.in_flight.is_empty() && self.pieces.load(Ordering::Relaxed) == before;
+                quiet_rounds = if is_quiet { quiet_rounds + 1 } else { 0 };
+            }
+        };
+        timeout(QUIET_TIMEOUT, quiet).await.unwrap_or(());
+    }
+}
+
+/// Returns once the program has closed the connection, or once either side has broken it.
+pub(super) async fn relay(
+    caller: impl AsyncRead + AsyncWrite,
+    program: TcpStream,
+    downloads: &Downloads,
+) -> io::Result<()> {
+    let (mut from_caller, mut to_caller) = split(caller);
+    // A program may refuse an upload and close. This socket then still reads the response.
+    let (mut from_program, mut to_program) = split(UpstreamSocket::from(program));
+    let upload = async {
+        copy(&mut from_caller, &mut to_program).await?;
+        // The program may have closed already, which the download notices.
+        drop(to_program.shutdown().await);
+        pending::<io::Result<Infallible>>().await
+    };
+    let download = async {
+        let mut piece = Vec::with_capacity(PIECE_BYTES);
+        while from_program.read_buf(&mut piece).await? > 0 {
+            let _in_flight = downloads.in_flight.token();
+            downloads.pieces.fetch_add(1, Ordering::Relaxed);
+            to_caller.write_all(&piece).await?;
+            to_caller.flush().await?;
+            piece.clear();
+        }
+        let _in_flight = downloads.in_flight.token();
+        to_caller.shutdown().await
+    };
+    tokio::select! {
+        biased;
+        result = download => result,
+        Err(error) = upload => Err(error),
+    }
+}
+
+/// The content of one full TLS record.
+const PIECE_BYTES: usize = 16 << 10;
+/// The shortest sleep that tokio's timer has.
+const ROUND: Duration = Duration::from_millis(1);
+/// A caller that reads nothing, or an endless stream, must not keep a program from exiting.
+const QUIET_TIMEOUT: Duration = Duration::from_secs(5);
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use futures_util::FutureExt as _;
+    use tokio::io::duplex;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// Starts a relay. Returns the caller's end, which has a small buffer, and the program's.
+    async fn start(downloads: &Arc<Downloads>) -> (tokio::io::DuplexStream, TcpStream) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let near = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (caller, relayed) = duplex(64);
+        let downloads = Arc::clone(downloads);
+        tokio::spawn(async move { relay(relayed, near, &downloads).await });
+        (caller, listener.accept().await.unwrap().0)
+    }
+
+    #[tokio::test]
+    async fn the_last_response_has_left_when_the_downloads_are_quiet() {
+        let downloads = Arc::default();
+        let (mut caller, mut program) = start(&downloads).await;
+        program.write_all(&[7; 30_000]).await.unwrap();
+        drop(program);
+        let reading = tokio::spawn(async move {
+            let mut response = Vec::new();
+            // The caller is slower than the pause by which the relays count as quiet.
+            sleep(20 * ROUND).await;
+            caller.read_to_end(&mut response).await.unwrap()
+        });
+        downloads.until_quiet().await;
+        assert_eq!(reading.now_or_never().expect("it has read all").unwrap(), 30_000);
+    }
+
+    #[tokio::test]
+    async fn a_response_arrives_although_the_program_has_refused_the_upload() {
+        let (caller, mut program) = start(&Arc::default()).await;
+        let (mut from_relay, mut to_relay) = split(caller);
+        tokio::spawn(async move { while to_relay.write_all(&[0; 64]).await.is_ok() {} });
+        program.read_u8().await.unwrap();
+        program.write_all(&[7; 1_000]).await.unwrap();
+        drop(program);
+        from_relay.read_exact(&mut [0; 1_000]).await.unwrap();
+    }
+}
