@@ -459,9 +459,13 @@ impl Slicelet {
 
 impl Drop for Slicelet {
     /// Ends the session at once, in the background. The leader gives the slices to other tasks.
-    /// [`Slicelet::shutdown`] moves them first.
+    /// [`Slicelet::shutdown`] moves them first. If the library has opened the port for requests,
+    /// this blocks until the program's last responses have left it.
     fn drop(&mut self) {
         self.control.stop.cancel();
+        if let Some(port) = &self.request_port {
+            port.flush_blocking();
+        }
     }
 }
 

@@ -92,20 +92,16 @@ impl Terminator {
 }
 
 impl RequestPort for Terminator {
-    fn flushed(&self) -> BoxFuture<'static, ()> {
-        let downloads = Arc::clone(&self.downloads);
-        let waiting = self.runtime.spawn(async move { downloads.until_quiet().await });
-        Box::pin(async { waiting.await.unwrap_or(()) })
+    fn flushed(&self) -> BoxFuture<'static, usize> {
+        let waiting = self.runtime.spawn(Arc::clone(&self.downloads).flush());
+        Box::pin(async { waiting.await.unwrap_or(0) })
     }
-}
 
-impl Drop for Terminator {
-    /// Blocks for a moment, because a program usually exits right after it drops its slicelet.
-    fn drop(&mut self) {
+    fn flush_blocking(&self) {
         let (sender, receiver) = std::sync::mpsc::channel::<()>();
-        let flushed = self.flushed();
+        let flushing = Arc::clone(&self.downloads).flush();
         drop(self.runtime.spawn(async move {
-            flushed.await;
+            flushing.await;
             drop(sender);
         }));
         let _always_closed = receiver.recv();

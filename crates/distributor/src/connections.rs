@@ -105,7 +105,7 @@ pub async fn accept(
             (stream, client) = listener.accept_with(free_descriptor) => match slots.acquire(client.ip()) {
                 Ok(slot) => {
                     #[cfg(target_os = "linux")]
-                    limit_stalls(&stream);
+                    limit_stalls(&stream, port);
                     let tls = tls.clone().map(|tls| (tls, port));
                     let arrivals = arrivals.clone();
                     handshakes.spawn(async move {
@@ -128,10 +128,15 @@ pub async fn accept(
 }
 
 #[cfg(target_os = "linux")]
-fn limit_stalls(stream: &TcpStream) {
+fn limit_stalls(stream: &TcpStream, port: PortKind) {
     let stall = u32::try_from(TCP_USER_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
     // If this fails, the client can still be served.
     let _ = rustix::net::sockopt::set_tcp_user_timeout(stream, stall);
+    // The other ports find a vanished client by the pings of HTTP/2.
+    if port == PortKind::Requests {
+        let _ = rustix::net::sockopt::set_tcp_keepidle(stream, TCP_USER_TIMEOUT);
+        let _ = rustix::net::sockopt::set_socket_keepalive(stream, true);
+    }
 }
 
 /// Rejects a client when all slots are busy. Only clients without TLS get the reason, because there

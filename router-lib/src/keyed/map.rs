@@ -141,10 +141,15 @@ impl<T: Value> Keyed<T> {
         let task = &self.0.task;
         task.begin_drain();
         task.steps.ended.cancelled().await;
-        if let Some(port) = &task.slicelet.request_port {
-            port.flushed().await;
+        let outcome = task.outcome.get().expect("a task has an outcome before it ends").clone();
+        let Some(port) = &task.slicelet.request_port else { return outcome };
+        match port.flushed().await as u64 {
+            0 => outcome,
+            responses => {
+                let cause = "their callers read too slowly".into();
+                outcome.and(Err(DrainError::WorkLost { keys: 0, responses, cause }))
+            }
         }
-        task.outcome.get().expect("a task has an outcome before it ends").clone()
     }
 
     /// Makes an entry without counting load. Operators see the text of a key that `is_public`.
@@ -208,6 +213,10 @@ fn follow_signals(task: &MapTask) -> io::Result<()> {
 impl<T> Drop for MapInner<T> {
     fn drop(&mut self) {
         self.task.steps.forced.cancel();
+        // The engine's thread may keep the slicelet until the program has exited.
+        if let Some(port) = &self.task.slicelet.request_port {
+            port.flush_blocking();
+        }
     }
 }
 

@@ -17,8 +17,12 @@ use crate::slicelet::error::StartError;
 /// A port for requests that the library has opened in front of the program.
 pub(crate) trait RequestPort: Send + Sync {
     /// Waits until the bytes that the program has written so far are on their way to the callers.
-    /// The program takes them for sent, and its exit would cut them.
-    fn flushed(&self) -> BoxFuture<'static, ()>;
+    /// The program takes them for sent, and its exit would cut them. Returns the number of
+    /// responses that it has given up on.
+    fn flushed(&self) -> BoxFuture<'static, usize>;
+
+    /// Does the same for a drop, after which a program usually exits.
+    fn flush_blocking(&self);
 }
 
 /// Opens that port, before the task registers.

@@ -3,15 +3,18 @@
 use std::convert::Infallible;
 use std::future::pending;
 use std::io;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, copy, split};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::TaskTracker;
+use tracing::info;
 
 use crate::http::forwarding::UpstreamSocket;
+use crate::startup_warning::warn_or_print;
 
 /// Shows whether any connection is passing the program's bytes on.
 #[derive(Default)]
@@ -19,24 +22,43 @@ pub(super) struct Downloads {
     /// Has a token for each piece that is read and not yet written.
     in_flight: TaskTracker,
     pieces: AtomicU64,
+    /// Set once a wait has given up, so that the next one on the way out does not begin anew.
+    has_timed_out: AtomicBool,
 }
 
 impl Downloads {
+    /// Waits until callers have read what the program has written. Returns the number of
+    /// connections that are still behind at the timeout.
+    pub(super) async fn flush(self: Arc<Self>) -> usize {
+        if timeout(REPORT_AFTER, self.until_quiet()).await.is_ok() {
+            return 0;
+        }
+        if !self.has_timed_out.load(Ordering::Relaxed) {
+            let callers = self.in_flight.len();
+            info!(callers, "Task waits for callers to read their last responses");
+            if timeout(FLUSH_TIMEOUT, self.until_quiet()).await.is_ok() {
+                return 0;
+            }
+            self.has_timed_out.store(true, Ordering::Relaxed);
+            warn_or_print(&format!(
+                "an exit cuts the responses that callers have not read within {FLUSH_TIMEOUT:?}"
+            ));
+        }
+        self.in_flight.len()
+    }
+
     /// Waits until no connection has had anything to pass on for a moment. This has to run on the
     /// thread of the relays, because only there does a pause prove that they have had their turn.
-    pub(super) async fn until_quiet(&self) {
-        let quiet = async {
-            let mut quiet_rounds = 0;
-            // The first round may end in the same turn in which the sockets become readable.
-            while quiet_rounds < 2 {
-                let before = self.pieces.load(Ordering::Relaxed);
-                sleep(ROUND).await;
-                let is_quiet =
-                    self.in_flight.is_empty() && self.pieces.load(Ordering::Relaxed) == before;
-                quiet_rounds = if is_quiet { quiet_rounds + 1 } else { 0 };
-            }
-        };
-        timeout(QUIET_TIMEOUT, quiet).await.unwrap_or(());
+    async fn until_quiet(&self) {
+        let mut quiet_rounds = 0;
+        // The first round may end in the same turn in which the sockets become readable.
+        while quiet_rounds < 2 {
+            let before = self.pieces.load(Ordering::Relaxed);
+            sleep(ROUND).await;
+            let is_quiet =
+                self.in_flight.is_empty() && self.pieces.load(Ordering::Relaxed) == before;
+            quiet_rounds = if is_quiet { quiet_rounds + 1 } else { 0 };
+        }
     }
 }
 
@@ -78,16 +100,19 @@ pub(super) async fn relay(
 const PIECE_BYTES: usize = 16 << 10;
 /// The shortest sleep that tokio's timer has.
 const ROUND: Duration = Duration::from_millis(1);
-/// A caller that reads nothing, or an endless stream, must not keep a program from exiting.
-const QUIET_TIMEOUT: Duration = Duration::from_secs(5);
+/// A shorter wait for the last responses is not worth a line in the log.
+const REPORT_AFTER: Duration = Duration::from_secs(1);
+/// As long as a move waits for a request by default. The kernel ends a connection sooner if its
+/// caller reads nothing at all.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(300);
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
+    use std::pin::pin;
 
-    use futures_util::FutureExt as _;
     use tokio::io::duplex;
     use tokio::net::TcpListener;
+    use tokio::time::pause;
 
     use super::*;
 
@@ -102,19 +127,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_last_response_has_left_when_the_downloads_are_quiet() {
+    async fn a_flush_waits_for_a_slow_caller_and_counts_one_that_is_too_slow() {
         let downloads = Arc::default();
         let (mut caller, mut program) = start(&downloads).await;
-        program.write_all(&[7; 30_000]).await.unwrap();
+        program.write_all(&[7; 1_000]).await.unwrap();
         drop(program);
-        let reading = tokio::spawn(async move {
-            let mut response = Vec::new();
-            // The caller is slower than the pause by which the relays count as quiet.
-            sleep(20 * ROUND).await;
-            caller.read_to_end(&mut response).await.unwrap()
-        });
-        downloads.until_quiet().await;
-        assert_eq!(reading.now_or_never().expect("it has read all").unwrap(), 30_000);
+        caller.read_u8().await.unwrap();
+
+        pause();
+        let mut flush = pin!(Arc::clone(&downloads).flush());
+        assert!(timeout(FLUSH_TIMEOUT, &mut flush).await.is_err());
+        assert_eq!(flush.await, 1);
+        assert_eq!(caller.read_to_end(&mut Vec::new()).await.unwrap(), 999);
+        assert_eq!(downloads.flush().await, 0);
     }
 
     #[tokio::test]

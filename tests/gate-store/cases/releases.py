@@ -44,6 +44,15 @@ def slow_release(service: Service, history: History) -> None:
     history.check()
 
 
+def release_without_database(service: Service, history: History) -> None:
+    service.start_gate("a")
+    history.append(*KEYS)
+    with traffic(service, [("POST", f"/{key}/query") for key in KEYS]):
+        reload = deploy(service, "good")
+    assert reload.returncode == 0, reload
+    history.check()
+
+
 def deploy(service: Service, release: str) -> subprocess.CompletedProcess[str]:
     (service.folder / "release").write_text(release)
     return service.run("reload", f"127.0.0.1:{service.gate_ports['a']}")
@@ -78,4 +87,4 @@ def traffic(service: Service, requests: list[tuple[str, str]]) -> Iterator[None]
         list(clients)
 
 
-CASES = [bad_releases, slow_release]
+CASES = [bad_releases, slow_release, release_without_database]

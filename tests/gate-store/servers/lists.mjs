@@ -7,6 +7,7 @@
 //   POST /KEY/trailer  has its mark only in a trailer, and /KEY/interim only in a 100 response
 //   POST /KEY/held     sends nothing until the test calls `/_test/emit`
 //   POST /KEY/ping     changes nothing. GET /KEY/poll responds after 20 s, and GET /KEY/trickle has a body of 2 s
+//   POST /KEY/query    fails in each release, as if a database that they share were down
 //
 // When its last member leaves, a room drops its list. Tests call `/_test/..` at the server's own port, which is in
 // the file NAME.port. The options are:
@@ -56,6 +57,8 @@ const server = createServer(async (request, response) => {
   } else if (url.pathname.endsWith("/ping")) {
     if (release === "cuts") response.write("po", () => setTimeout(() => response.destroy(), 100));
     else if (release !== "hangs") response.end("pong");
+  } else if (url.pathname.endsWith("/query")) {
+    response.writeHead(500).end("the database is down");
   } else if (url.pathname.endsWith("/poll")) {
     setTimeout(() => response.end("no news"), 20_000).unref();
   } else if (url.pathname.endsWith("/trickle")) {

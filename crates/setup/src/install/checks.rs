@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::io;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::path::Path;
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ use tokio::time::timeout;
 use crate::bundle::{Bundle, Manifest};
 use crate::files;
 use crate::install::certificates::{check as check_certificate, has_copy};
-use crate::install::cluster::Cluster;
+use crate::install::cluster::{Cluster, ClusterView};
 use crate::install::system::{is_active, systemctl};
 use crate::layout::{ADMIN_PORT, ASSIGNER_UNIT, Layout, PROXY_SOCKET, PROXY_UNIT, READY_PORT};
 use crate::service_files::TLS_SCHEME;
@@ -44,30 +44,45 @@ pub(super) fn check_host(Manifest { host, layout, .. }: &Manifest) -> Result<(),
     layout.certificates.iter().filter(|it| !has_copy(it)).try_for_each(check_certificate)
 }
 
-/// Checks that no program of 0.1.1 is running in a linked service whose port this bundle closes.
-/// Such a program would not start again here, and could not forward to this host from another.
-pub(super) async fn check_linked_programs(bundle: &Bundle) -> Result<(), UserError> {
-    let has_tls = |text: &str| text.contains(TLS_SCHEME);
-    for service in bundle.manifest.layout.services().filter(|service| service.is_linked) {
-        let mut closes = false;
-        for TaskUnit { options_file, .. } in service.tasks() {
-            let old = files::read(Path::new(&options_file))?;
-            closes |= old.is_some_and(|old| !has_tls(&String::from_utf8_lossy(&old)))
-                && bundle.texts.get(&options_file).is_some_and(|new| has_tls(new));
-        }
-        // Without a leader, an install restarts nothing.
-        let Some(view) = (if closes { Cluster::new()?.view().await } else { None }) else {
-            continue;
-        };
-        let old = view.tasks_without_label(&service.job, REQUEST_TLS);
-        if !old.is_empty() {
-            let job = &service.job;
-            return Err(UserError::new(format!("this bundle turns TLS on for {job}, but its program cannot speak it yet, so nothing was changed"))
-                .because(format!("it has the library 0.1.1 in {}", old.join(", ")))
-                .try_this("update Mandoline on all hosts, and deploy a build with the library 0.2.0 that starts by Keyed::from_env or Environment. Then run this again"));
+/// Checks the linked services whose ports this bundle closes, before any file changes.
+pub(super) async fn check_linked_services(bundle: &Bundle) -> Result<(), UserError> {
+    for service in bundle.manifest.layout.services() {
+        for task in service.tasks() {
+            let is_wanted =
+                bundle.texts.get(&task.options_file).is_some_and(|it| it.contains(TLS_SCHEME));
+            if !is_wanted || has_tls(&task)? {
+                continue;
+            }
+            // Its program moves to this port.
+            check_is_free((Ipv4Addr::LOCALHOST, task.port).into())?;
+            // A new host cannot ask yet, and a cluster without a leader may need this very bundle.
+            // The start checks again in both cases.
+            if Path::new(&task.options_file).exists()
+                && let Some(view) = Cluster::new()?.view().await
+            {
+                check_programs(&view, &service.job)?;
+            }
         }
     }
     Ok(())
+}
+
+/// Returns true for a linked task whose installed file lets it take requests by TLS.
+pub(super) fn has_tls(task: &TaskUnit) -> Result<bool, UserError> {
+    let options = files::read(Path::new(&task.options_file))?.unwrap_or_default();
+    Ok(String::from_utf8_lossy(&options).contains(TLS_SCHEME))
+}
+
+/// Checks that a linked service runs no program of 0.1.1. Such a program would not start with TLS,
+/// and could not forward to a task that has it.
+pub(super) fn check_programs(view: &ClusterView, job: &str) -> Result<(), UserError> {
+    let old = view.tasks_without_label(job, REQUEST_TLS);
+    if old.is_empty() {
+        return Ok(());
+    }
+    Err(UserError::new(format!("this bundle turns TLS on for {job}, but its program cannot speak it yet, so nothing was restarted"))
+        .because(format!("it has the library 0.1.1 in {}", old.join(", ")))
+        .try_this("update and restart Mandoline on all hosts, and deploy a build with the library 0.2.0 that starts by Keyed::from_env or Environment. Then run this again"))
 }
 
 /// Checks that no other program has the ports that a host's new tasks need.

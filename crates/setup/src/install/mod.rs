@@ -20,7 +20,7 @@ use rustix::fs::Mode;
 use crate::bundle::{Bundle, Manifest};
 use crate::entrance::describe_port;
 use crate::files::{self, Readers};
-use crate::install::checks::{check_host, check_linked_programs, check_new_ports, check_unused};
+use crate::install::checks::{check_host, check_linked_services, check_new_ports, check_unused};
 use crate::install::installation::Installation;
 use crate::install::start::{HostState, Starter};
 use crate::install::system::{create_users, readers_of, systemctl};
@@ -57,7 +57,7 @@ impl InstallArgs {
         check_host(&bundle.manifest)?;
         certificates::check_hosts(&bundle)?;
         let _lock = files::lock(Path::new("/etc/mandoline"))?;
-        check_linked_programs(&bundle).await?;
+        check_linked_services(&bundle).await?;
         let installation = install_files(&bundle)?;
 
         let host = bundle.manifest.host;

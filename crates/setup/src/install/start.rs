@@ -16,7 +16,7 @@ use mandoline_store::Database;
 use tokio::time::{Instant, sleep};
 
 use crate::files::{self, Readers};
-use crate::install::checks::{closed_ports, demand_open};
+use crate::install::checks::{check_programs, closed_ports, demand_open, has_tls};
 use crate::install::cluster::{Cluster, ClusterView, is_refused_at};
 use crate::install::installation::Installation;
 use crate::install::system::{is_active, last_lines, restarts, systemctl};
@@ -68,6 +68,14 @@ impl<'a> Starter<'a> {
                 // fail.
                 Some(_) => self.cluster.apply_job(&service.job, false).await?,
                 None => service.check_store().await?,
+            }
+        }
+
+        if let Some(view) = &before {
+            for service in self.layout.services() {
+                if service.tasks().next().as_ref().map_or(Ok(false), has_tls)? {
+                    check_programs(view, &service.job)?;
+                }
             }
         }
 
