@@ -8,7 +8,7 @@ use http::Request;
 use http_body_util::{BodyExt as _, Full};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use mandoline_tests::command::{run, text};
-use mandoline_tests::http::ask;
+use mandoline_tests::http::{ask, until_ready};
 use mandoline_tests::paths::tls_file;
 use mandoline_tests::ports::{free_address, free_addresses};
 use mandoline_tests::process::Process;
@@ -53,13 +53,13 @@ fn outer(program: SocketAddr) -> SocketAddr {
     ([127, 0, 0, 2], program.port()).into()
 }
 
-/// Starts a proxy that has no settings for TLS to tasks, and waits until it listens.
+/// Starts a proxy that has no settings for TLS to tasks, and waits until it has the assignment.
 fn start_proxy(cluster: &GuardedCluster) -> (Process, SocketAddr) {
     let [listen, admin] = free_addresses();
     let own = [format!("--listen={listen}"), format!("--admin={admin}")];
     let options = [&cluster.options[..], &own].concat();
     let proxy = Process::start(&words(&["proxy", "--job=rooms", "--key=path:0"], &options));
-    until("the proxy", || ask(listen, "GET", "/", ""));
+    until_ready(admin);
     (proxy, listen)
 }
 
