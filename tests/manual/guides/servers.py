@@ -14,8 +14,9 @@ def run_your_server(reader: Reader) -> None:
     reader.follow("createServer")
     expect(reader.follow("--gate"), "^1$")
     expect(reader.run("curl -fsS -X POST 127.0.0.1:8080/ann"), "^2$")
-    # A person is slower than the second gate's start. The first drain needs that gate.
-    reader.wait_until("[ $(mandoline task list | grep -c '^counter-.* serving ') = 2 ]")
+    # A person is slower than the second gate's start. The first drain needs that gate. If it comes after
+    # `ann`, the first one's phase also says that this key stays.
+    reader.wait_until("[ $(mandoline task list | grep -c '^counter-.* serving[ ,]') = 2 ]")
     expect_read_only(reader, "ann", 2)
     expect(reader.follow("task drain"), "lost the state of 1 key", "^exit code 1$", "^1$")
 
