@@ -300,7 +300,7 @@ fn the_order_test_sees_what_is_wrong() {
     assert_eq!(uses("use crate::slice::Slice;", "crate::"), ["slice"]);
     assert_eq!(uses("use crate::{key, slice::Slice};", "crate::"), ["key", "slice"]);
     assert_eq!(uses("let plan = crate::plan::make(crate::key::MIN);", "crate::"), ["plan", "key"]);
-    assert_eq!(uses("use mandoline_core::slice::Slice;", "crate::"), Vec::<String>::new());
+    assert_eq!(uses("use mandoline_core::model::slice::Slice;", "crate::"), Vec::<String>::new());
     assert_eq!(children("//! x\npub mod a;\nmod b;\n#[cfg(test)]\nmod tests;\n"), ["a", "b"]);
     let text = "#[cfg(test)]\nmod tests;\nuse a;\n#[cfg(test)]\nfn b() {\n    c();\n}\nuse d;\n";
     assert_eq!(product_lines(text).collect::<Vec<_>>(), [(3, "use a;"), (8, "use d;")]);

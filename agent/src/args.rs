@@ -7,9 +7,9 @@ use std::path::PathBuf;
 use clap::{ArgGroup, Args, Command, FromArgMatches as _};
 use mandoline_cli_support::access_args::AccessArgs;
 use mandoline_config_values::units::HumanDuration;
-use mandoline_core::name::{JobName, TaskName};
-use mandoline_core::task::Address;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::name::{JobName, TaskName};
+use mandoline_core::model::task::Address;
+use mandoline_core::model::user_error::UserError;
 
 use crate::gate::options::GateArgs;
 use crate::kubernetes::KubernetesArgs;

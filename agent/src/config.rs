@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use mandoline_cli_support::access_args::AccessArgs;
 use mandoline_cli_support::server_defaults::default_assigners;
-use mandoline_core::name::{JobName, TaskName};
-use mandoline_core::task::Address;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::name::{JobName, TaskName};
+use mandoline_core::model::task::Address;
+use mandoline_core::model::user_error::UserError;
 
 use crate::args::AgentArgs;
 use crate::child::container::refuse_container;

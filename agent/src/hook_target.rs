@@ -3,7 +3,7 @@
 use std::str::FromStr;
 
 use http::uri::PathAndQuery;
-use mandoline_core::task::{Address, AddressError};
+use mandoline_core::model::task::{Address, AddressError};
 use mandoline_upstream::spelling::plain_path;
 
 /// The address and path of the hook.

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::future::select_ok;
-use mandoline_core::task::Address;
+use mandoline_core::model::task::Address;
 use mandoline_upstream::health_check::HealthCheck;
 
 /// The choice between the address families of a DNS name.

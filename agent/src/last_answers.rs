@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mandoline_cli_support::server_defaults::LINGER;
-use mandoline_core::task::Address;
+use mandoline_core::model::task::Address;
 use mandoline_upstream::llm::server_load::MetricsPage;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};

@@ -7,7 +7,7 @@ use mandoline::Slicelet;
 use mandoline_cli_support::assigner_client::AssignerClient;
 use mandoline_cli_support::server_defaults::LINGER;
 use mandoline_cli_support::status_output::task_named;
-use mandoline_core::name::{JobName, TaskName};
+use mandoline_core::model::name::{JobName, TaskName};
 use mandoline_proto::pb;
 use tokio::time::{Instant, sleep, timeout_at};
 use tracing::{info, warn};

@@ -45,7 +45,7 @@ use futures_util::TryFutureExt as _;
 use mandoline_cli_support::ports;
 use mandoline_config_values::units::HumanDuration;
 use mandoline_control_port::access_config::connector;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_upstream::descriptors;
 use rustix::process::{Signal, kill_process};
 use tracing::{error, info};

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use mandoline_cli_support::assigner_client::AssignerClient;
 use mandoline_cli_support::status_output::similar_job;
-use mandoline_core::name::{JobName, TaskName};
-use mandoline_core::spec::Consistency;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::name::{JobName, TaskName};
+use mandoline_core::model::spec::Consistency;
+use mandoline_core::model::user_error::UserError;
 use mandoline_proto::pb;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;

@@ -10,7 +10,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_upstream::health_check::HealthCheck;
 
 /// Asks the agent of this container, and fails unless it answers with 200

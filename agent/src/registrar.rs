@@ -1,7 +1,7 @@
 //! Registers one server as a task while it is healthy.
 //!
 //! The agent reports each health check, and the leader decides whether other tasks take the slices
-//! of an unhealthy server (`mandoline_core::health`). The task leaves only when it has none left,
+//! of an unhealthy server (`mandoline_core::leader::health`). The task leaves only when it has none left,
 //! so a server never has to forget a key that no other task has had.
 
 mod drain;
@@ -14,8 +14,8 @@ use std::time::Duration;
 use mandoline::slicelet::{Health, Slicelet, State};
 use mandoline_cli_support::server_defaults::GRACE;
 use mandoline_config_values::units::HumanDuration;
-use mandoline_core::name::JobName;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::user_error::UserError;
 use mandoline_distributor::log_throttle::LogThrottle;
 use mandoline_upstream::health_check::{CheckFailure, HealthCheckSchedule, HealthTracker};
 use tokio::time::{Instant, MissedTickBehavior, interval, timeout};

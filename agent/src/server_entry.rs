@@ -4,8 +4,8 @@ use std::fmt;
 use std::str::FromStr;
 
 use mandoline_cli_support::server_defaults::Label;
-use mandoline_core::name::{NameError, TaskName};
-use mandoline_core::task::{Address, Capacity};
+use mandoline_core::model::name::{NameError, TaskName};
+use mandoline_core::model::task::{Address, Capacity};
 
 /// A server to register as a task.
 #[derive(Clone, Debug, PartialEq, Eq)]

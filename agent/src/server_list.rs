@@ -12,9 +12,9 @@ use std::str::FromStr;
 
 use clap::Args;
 use mandoline_config_values::yaml_file;
-use mandoline_core::name::TaskName;
-use mandoline_core::task::Address;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::name::TaskName;
+use mandoline_core::model::task::Address;
+use mandoline_core::model::user_error::UserError;
 use mandoline_upstream::health_check::HealthCheckSchedule;
 use tracing::warn;
 

@@ -10,9 +10,9 @@ use mandoline_cli_support::job_file::ServiceJob;
 use mandoline_config_values::text::Text;
 use mandoline_config_values::units::HumanDuration;
 use mandoline_config_values::yaml_file;
-use mandoline_core::spec::JobSpec;
-use mandoline_core::task::Address;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::spec::JobSpec;
+use mandoline_core::model::task::Address;
+use mandoline_core::model::user_error::UserError;
 use mandoline_upstream::health_check::HealthCheck;
 use mandoline_upstream::session_cookie::SessionCookie;
 use serde::de::{Deserializer, Error as _};
@@ -279,7 +279,7 @@ fn job_spec<'de, D: Deserializer<'de>>(from: D) -> Result<JobSpec, D::Error> {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::spec::Consistency;
+    use mandoline_core::model::spec::Consistency;
 
     use super::*;
 

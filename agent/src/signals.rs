@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use mandoline_cli_support::shutdown_signal;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use rustix::process::Signal;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;

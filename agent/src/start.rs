@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use mandoline_cli_support::ports;
 use mandoline_control_port::access_config::AccessConfig;
-use mandoline_core::name::{JobName, TaskName};
-use mandoline_core::task::Address;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::name::{JobName, TaskName};
+use mandoline_core::model::task::Address;
+use mandoline_core::model::user_error::UserError;
 
 use crate::config::{Mode, ServerList, TaskIdentity};
 use crate::gate::Gate;

@@ -4,8 +4,8 @@
 //! combinations are valid. The gate, `dev` and `setup` see only the resulting [`StatePolicy`].
 
 use clap::ValueEnum;
-use mandoline_core::spec::Consistency;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::spec::Consistency;
+use mandoline_core::model::user_error::UserError;
 use serde::Deserialize;
 
 use crate::hook_target::HookTarget;

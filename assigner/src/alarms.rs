@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use mandoline_core::command::NodeId;
-use mandoline_core::name::JobName;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::node_id::NodeId;
 use mandoline_core::named_enum;
 use tokio::time::Instant;
 

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use mandoline_access::join_token::JoinToken;
 use mandoline_control_port::access_config::{AccessConfig, OpenPortError};
-use mandoline_core::task::Address;
+use mandoline_core::model::task::Address;
 use mandoline_distributor::node_address::NodeAddress;
 
 /// The configuration of a node.

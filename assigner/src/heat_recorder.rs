@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mandoline_core::heat_map::{HeatColumn, HeatMaps};
-use mandoline_core::leader::NextRound;
-use mandoline_core::load::Load;
-use mandoline_core::name::JobName;
-use mandoline_core::slice::Slice;
-use mandoline_core::spec::Ratio;
-use mandoline_core::state::Job;
-use mandoline_core::task::SessionId;
+use mandoline_core::balance::heat_map::{HeatColumn, HeatMaps};
+use mandoline_core::leader::machine::NextRound;
+use mandoline_core::log::state::Job;
+use mandoline_core::model::load::Load;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::spec::Ratio;
+use mandoline_core::model::task::SessionId;
 use tokio::time::{MissedTickBehavior, interval};
 
 use crate::leader_loop::{LeaderHandle, TaskMeasurement};

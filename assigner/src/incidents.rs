@@ -10,14 +10,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mandoline_core::command::{Command, EndReason, LogEntry};
-use mandoline_core::consent::{has_only_copy, is_gate};
-use mandoline_core::name::{JobName, TaskName};
+use mandoline_core::log::command::{Command, EndReason, LogEntry};
+use mandoline_core::log::state::ClusterState;
+use mandoline_core::model::consent::{has_only_copy, is_gate};
+use mandoline_core::model::name::{JobName, TaskName};
+use mandoline_core::model::origin::WallTime;
+use mandoline_core::model::task::{SessionId, TASKS_MAX, TaskPhase};
+use mandoline_core::model::work_report::{LastReport, Losses, StateAtRisk};
 use mandoline_core::named_enum;
-use mandoline_core::origin::WallTime;
-use mandoline_core::state::ClusterState;
-use mandoline_core::task::{SessionId, TASKS_MAX, TaskPhase};
-use mandoline_core::work_report::{LastReport, Losses, StateAtRisk};
 use mandoline_proto::flags::millis;
 use mandoline_proto::pb;
 
@@ -272,9 +272,9 @@ const NAMES_MAX: usize = 3;
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use mandoline_core::origin::EntryOrigin;
-    use mandoline_core::spec::{Consistency, JobSpec};
-    use mandoline_core::task::TaskInfo;
+    use mandoline_core::model::origin::EntryOrigin;
+    use mandoline_core::model::spec::{Consistency, JobSpec};
+    use mandoline_core::model::task::TaskInfo;
 
     use super::*;
 

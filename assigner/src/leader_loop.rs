@@ -11,11 +11,11 @@ mod term;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mandoline_core::health::{Health, HealthReport};
-use mandoline_core::leader::{Leader, LeaderAction, LeaderEvent};
-use mandoline_core::name::JobName;
-use mandoline_core::state::ClusterState;
-use mandoline_core::time::Time;
+use mandoline_core::leader::health::{Health, HealthReport};
+use mandoline_core::leader::machine::{Leader, LeaderAction, LeaderEvent};
+use mandoline_core::log::state::ClusterState;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::time::Time;
 use mandoline_distributor::clock::TokioClock;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use mandoline_control_port::metric_table::{MetricRow, record};
 use mandoline_control_port::open_metrics::OpenMetricsRecorder;
-use mandoline_core::caller_reports::CallerTotals;
-use mandoline_core::state::Job;
-use mandoline_core::work_report::StoreReport;
+use mandoline_core::leader::caller_reports::CallerTotals;
+use mandoline_core::log::state::Job;
+use mandoline_core::model::work_report::StoreReport;
 use metrics::{Counter, LabelSet, counter, describe_counter, labels, with_local_recorder};
 use tonic::Code;
 
@@ -417,15 +417,15 @@ fn unserved_slices(job: &Job) -> i64 {
 mod tests {
     use std::sync::Arc;
 
-    use mandoline_core::assignment::{Replica, Replicas, SliceAssignment};
-    use mandoline_core::generation::Generation;
-    use mandoline_core::key_hash::SliceKey;
-    use mandoline_core::load::Load;
-    use mandoline_core::quarantine::Quarantine;
-    use mandoline_core::slice::Slice;
-    use mandoline_core::spec::{Consistency, JobSpec, Pin};
-    use mandoline_core::state::Churn;
-    use mandoline_core::task::{SessionId, Task, TaskInfo};
+    use mandoline_core::balance::quarantine::Quarantine;
+    use mandoline_core::log::state::Churn;
+    use mandoline_core::model::assignment::{Replica, Replicas, SliceAssignment};
+    use mandoline_core::model::generation::Generation;
+    use mandoline_core::model::key_hash::SliceKey;
+    use mandoline_core::model::load::Load;
+    use mandoline_core::model::slice::Slice;
+    use mandoline_core::model::spec::{Consistency, JobSpec, Pin};
+    use mandoline_core::model::task::{SessionId, Task, TaskInfo};
     use tokio::time::Instant;
 
     use super::*;

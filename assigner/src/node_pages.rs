@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use mandoline_control_port::guard::AccessGuard;
 use mandoline_control_port::process_metrics::with_process_metrics;
-use mandoline_core::command::ClusterId;
+use mandoline_core::log::command::ClusterId;
 use mandoline_distributor::certificates::ServerTls;
 use mandoline_distributor::hub::Hub;
 

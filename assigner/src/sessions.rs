@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use mandoline_core::command::NodeId;
-use mandoline_core::generation::Generation;
-use mandoline_core::name::JobName;
-use mandoline_core::task::SessionId;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::node_id::NodeId;
+use mandoline_core::model::task::SessionId;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 

@@ -9,7 +9,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use mandoline_control_port::open_metrics;
-use mandoline_core::command::ClusterId;
+use mandoline_core::log::command::ClusterId;
 use mandoline_proto::metadata::CLUSTER;
 
 /// The data behind the pages.

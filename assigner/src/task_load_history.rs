@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
-use mandoline_core::load::Load;
-use mandoline_core::name::{JobName, TaskName};
-use mandoline_core::state::Job;
-use mandoline_core::task::SessionId;
+use mandoline_core::log::state::Job;
+use mandoline_core::model::load::Load;
+use mandoline_core::model::name::{JobName, TaskName};
+use mandoline_core::model::task::SessionId;
 
 use crate::leader_loop::TaskMeasurement;
 

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::name::TaskName;
-use mandoline_core::work_report::{
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::name::TaskName;
+use mandoline_core::model::work_report::{
     LastReport, LossCause, Losses, StateAtRisk, counted, describe_slice_losses,
 };
 use mandoline_proto::flags::millis;

@@ -7,18 +7,18 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mandoline_core::caller_reports::{AVOIDED_MAX, CALLERS_MAX};
-use mandoline_core::command::{Command, EndReason};
-use mandoline_core::consent::{has_only_copy, is_gate};
-use mandoline_core::feature::Feature;
-use mandoline_core::key_capacity::KeyUsage;
-use mandoline_core::name::{JobName, TaskName};
-use mandoline_core::origin::WallTime;
-use mandoline_core::state::ClusterState;
-use mandoline_core::task::{SessionId, TASKS_MAX, Task, TaskPhase};
-use mandoline_core::work_report::{
+use mandoline_core::leader::caller_reports::{AVOIDED_MAX, CALLERS_MAX};
+use mandoline_core::log::command::{Command, EndReason};
+use mandoline_core::log::feature::Feature;
+use mandoline_core::log::state::ClusterState;
+use mandoline_core::model::consent::{has_only_copy, is_gate};
+use mandoline_core::model::name::{JobName, TaskName};
+use mandoline_core::model::origin::WallTime;
+use mandoline_core::model::task::{SessionId, TASKS_MAX, Task, TaskPhase};
+use mandoline_core::model::work_report::{
     LastReport, PendingWork, ServerFaults, StateAtRisk, StoreReport, WorkReport,
 };
+use mandoline_core::owner::key_capacity::KeyUsage;
 use mandoline_proto::pb;
 use tokio::time::Instant;
 
@@ -297,10 +297,10 @@ impl From<&pb::Offer> for LastRequests {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::consent::{CARRY, GATE};
-    use mandoline_core::key_hash::SliceKey;
-    use mandoline_core::spec::Consistency;
-    use mandoline_core::work_report::{LossCause, Losses};
+    use mandoline_core::model::consent::{CARRY, GATE};
+    use mandoline_core::model::key_hash::SliceKey;
+    use mandoline_core::model::spec::Consistency;
+    use mandoline_core::model::work_report::{LossCause, Losses};
 
     use super::*;
     use crate::incidents::tests::{applied, at, kv, register};

@@ -13,8 +13,8 @@ use mandoline_cli_support::access_file::{check_callers, read_access_file};
 use mandoline_cli_support::output::OutputArgs;
 use mandoline_cli_support::text_table::TextTable;
 use mandoline_config_values::text::Text;
-use mandoline_core::name::JobName;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::user_error::UserError;
 use ring::rand::{SecureRandom as _, SystemRandom};
 use serde_json::{Value, json};
 

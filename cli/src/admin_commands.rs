@@ -10,8 +10,8 @@ use mandoline_cli_support::assigner_client::{AssignerClient, ClientArgs};
 use mandoline_cli_support::output::OutputArgs;
 use mandoline_cli_support::status_output::similar_job;
 use mandoline_config_values::yaml_file::{read_stream, read_text};
-use mandoline_core::name::JobName;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::user_error::UserError;
 use mandoline_proto::pb;
 use mandoline_proxy::access_log::timestamp::timestamp;
 

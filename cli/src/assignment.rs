@@ -8,13 +8,13 @@ use clap::{Subcommand, ValueEnum};
 use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient};
 use mandoline_cli_support::status_output;
 use mandoline_cli_support::text_table::TextTable;
-use mandoline_core::assignment::{Assignment, SliceAssignment};
-use mandoline_core::hand_off::Transit;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::name::{JobName, TaskName};
-use mandoline_core::slice::Slice;
-use mandoline_core::task::SessionId;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::assignment::{Assignment, SliceAssignment};
+use mandoline_core::model::hand_off::Transit;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::name::{JobName, TaskName};
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::task::SessionId;
+use mandoline_core::model::user_error::UserError;
 use mandoline_proto::pb;
 use mandoline_proto::update::{Assembler, Update};
 use serde_json::{Value, json};
@@ -276,7 +276,7 @@ impl AssignmentPage {
     }
 
     fn json(&self) -> Value {
-        let replica = |replica: &mandoline_core::assignment::Replica| {
+        let replica = |replica: &mandoline_core::model::assignment::Replica| {
             json!({
                 "task": self.name(replica.session),
                 "session": replica.session.0,
@@ -355,18 +355,18 @@ impl AssignmentPage {
 mod tests {
     use std::sync::Arc;
 
-    use mandoline_core::assignment::{Replica, Replicas};
-    use mandoline_core::generation::Generation;
-    use mandoline_core::hand_off::{HandOffId, HandOffPhase};
-    use mandoline_core::load::Load;
-    use mandoline_core::task::{Task, TaskInfo};
+    use mandoline_core::model::assignment::{Replica, Replicas};
+    use mandoline_core::model::generation::Generation;
+    use mandoline_core::model::hand_off::{HandOffId, HandOffPhase};
+    use mandoline_core::model::load::Load;
+    use mandoline_core::model::task::{Task, TaskInfo};
 
     use super::*;
 
     fn page() -> AssignmentPage {
         let number = |number| Generation { incarnation: 1, number };
         let mut assignment = Assignment::new("kv".parse().unwrap(), number(9));
-        assignment.spill = Some(mandoline_core::spec::Ratio::percent(115));
+        assignment.spill = Some(mandoline_core::model::spec::Ratio::percent(115));
         for (id, name) in [(1, "a"), (2, "b")] {
             let session = SessionId(id);
             let address = format!("h:{id}").parse().unwrap();

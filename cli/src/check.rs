@@ -12,8 +12,8 @@ use mandoline_cli_support::status_output::{
 };
 use mandoline_cli_support::text_table::TextTable;
 use mandoline_config_values::units::age;
-use mandoline_core::task::Address;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::task::Address;
+use mandoline_core::model::user_error::UserError;
 use mandoline_proto::flags::millis;
 use mandoline_proto::pb;
 use serde_json::{Value, json};

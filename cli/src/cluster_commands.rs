@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use clap::Subcommand;
 use mandoline_cli_support::assigner_client::AdminStub;
 use mandoline_cli_support::status_output;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_distributor::node_address::NodeAddress;
 use mandoline_proto::pb;
 use serde_json::json;

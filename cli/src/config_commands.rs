@@ -10,7 +10,7 @@ use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient};
 use mandoline_cli_support::output::print_text;
 use mandoline_cli_support::text_table::TextTable;
 use mandoline_config_values::text::ChangeReason;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_proto::pb;
 use mandoline_proxy::file::sections::documents::check_document;
 use serde_json::{Value, json};

@@ -11,7 +11,7 @@ use flate2::Compression;
 use flate2::write::GzEncoder;
 use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient, ClientArgs};
 use mandoline_cli_support::status_output;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_proto::pb;
 use serde_json::Value;
 

@@ -6,11 +6,11 @@ use std::time::Duration;
 use mandoline_cli_support::assigner_client::AssignerClient;
 use mandoline_cli_support::server_defaults::LINGER;
 use mandoline_cli_support::status_output::{job_name, task_named};
-use mandoline_core::consent::{FINISH_WITHIN, GATE};
-use mandoline_core::name::TaskName;
-use mandoline_core::sticky::STICKY;
-use mandoline_core::user_error::UserError;
-use mandoline_core::work_report::{MovedKeys, counted, describe_slice_losses};
+use mandoline_core::model::consent::{FINISH_WITHIN, GATE};
+use mandoline_core::model::name::TaskName;
+use mandoline_core::model::sticky::STICKY;
+use mandoline_core::model::user_error::UserError;
+use mandoline_core::model::work_report::{MovedKeys, counted, describe_slice_losses};
 use mandoline_proto::pb;
 use tokio::time::{Instant, sleep};
 

@@ -8,9 +8,9 @@ use mandoline_cli_support::assigner_client::AdminStub;
 use mandoline_cli_support::status_output::{generation, slice, units};
 use mandoline_config_values::text::one_line;
 use mandoline_config_values::units::{HumanDuration, age};
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::name::JobName;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::user_error::UserError;
 use mandoline_proto::pb;
 use serde_json::{Value, json};
 

@@ -7,10 +7,10 @@ use mandoline_cli_support::assigner_client::AdminStub;
 use mandoline_cli_support::status_output::{has_too_few_requests, units};
 use mandoline_cli_support::text_table::TextTable;
 use mandoline_config_values::text::one_line;
-use mandoline_core::key_hash::TEXT_MAX;
-use mandoline_core::name::JobName;
-use mandoline_core::slice::Slice;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::key_hash::TEXT_MAX;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::user_error::UserError;
 use mandoline_proto::pb;
 use serde_json::{Value, json};
 
@@ -127,7 +127,7 @@ fn name(hot: &pb::Hot) -> String {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::key_hash::SliceKey;
+    use mandoline_core::model::key_hash::SliceKey;
 
     use super::*;
 

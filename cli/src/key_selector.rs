@@ -3,8 +3,8 @@
 use std::fmt;
 use std::str::FromStr;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::slice::Slice;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::slice::Slice;
 
 /// Returns the slice that has only this key.
 pub(crate) fn slice_of_key(key: &str) -> Slice {

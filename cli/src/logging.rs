@@ -9,7 +9,7 @@ use std::io::{self, IsTerminal as _};
 
 use clap::ValueEnum;
 use mandoline_config_values::text::{printable_json, without_marks};
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use tracing_subscriber::EnvFilter;
 
 /// Format of the log.

@@ -35,7 +35,7 @@ use std::sync::LazyLock;
 use clap::builder::Resettable;
 use clap::error::{ContextKind, ContextValue};
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 
 use crate::admin_commands::AdminArgs;
 use crate::logging::LogFormat;

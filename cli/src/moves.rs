@@ -7,8 +7,8 @@ use clap::Args;
 use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient};
 use mandoline_cli_support::status_output::{generation, slice, units};
 use mandoline_cli_support::text_table::TextTable;
-use mandoline_core::name::JobName;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::user_error::UserError;
 use mandoline_proto::pb;
 use serde_json::{Value, json};
 

@@ -8,9 +8,11 @@ use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient};
 use mandoline_cli_support::text_table::TextTable;
 use mandoline_config_values::text::ChangeReason;
 use mandoline_config_values::units::HumanDuration;
-use mandoline_core::name::JobName;
-use mandoline_core::pause_flags::{AtEnd, Pause, PauseId, PauseOrder, PausePhase, PauseScope};
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::user_error::UserError;
+use mandoline_core::proxies::pause_flags::{
+    AtEnd, Pause, PauseId, PauseOrder, PausePhase, PauseScope,
+};
 use mandoline_proto::flags::millis;
 use mandoline_proto::pb;
 use serde_json::{Value, json};
@@ -384,8 +386,8 @@ fn table(entries: &[PauseEntry]) -> TextTable {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
-    use mandoline_core::key_hash::SliceKey;
-    use mandoline_core::slice::Slice;
+    use mandoline_core::model::key_hash::SliceKey;
+    use mandoline_core::model::slice::Slice;
 
     use super::*;
 

@@ -12,8 +12,8 @@ use mandoline_cli_support::status_output::{
 };
 use mandoline_cli_support::text_table::TextTable;
 use mandoline_config_values::units::age;
-use mandoline_core::name::JobName;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::user_error::UserError;
 use mandoline_proto::pb;
 use mandoline_proto::pb::plan_change_request::Change;
 use serde_json::{Value, json};

@@ -4,8 +4,8 @@ use std::process::ExitCode;
 
 use clap::Args;
 use mandoline_cli_support::assigner_client::AdminStub;
-use mandoline_core::purges::{PURGES_DOCUMENT, Purge, PurgeError, PurgedResponses};
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
+use mandoline_core::proxies::purges::{PURGES_DOCUMENT, Purge, PurgeError, PurgedResponses};
 use mandoline_proto::pb;
 use percent_encoding::{AsciiSet, utf8_percent_encode};
 use serde_json::json;

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use clap::Args;
 use clap_complete::Shell;
 use mandoline_cli_support::output::print_text;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 
 /// Prints a script with which your shell completes commands and options
 ///

@@ -9,8 +9,8 @@ use mandoline_assigner::raft::backup::{self, Backup, BackupError};
 use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient};
 use mandoline_cli_support::output::OutputArgs;
 use mandoline_cli_support::text_table::TextTable;
-use mandoline_core::consent::{STORE, has_only_copy};
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::consent::{STORE, has_only_copy};
+use mandoline_core::model::user_error::UserError;
 use mandoline_proto::pb;
 use serde_json::json;
 

@@ -7,8 +7,8 @@ use clap::{Args, Subcommand};
 use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient};
 use mandoline_cli_support::status_output::{self, job_name, task_named};
 use mandoline_config_values::units::HumanDuration;
-use mandoline_core::name::{JobName, TaskName};
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::name::{JobName, TaskName};
+use mandoline_core::model::user_error::UserError;
 use mandoline_proto::pb;
 use serde_json::json;
 

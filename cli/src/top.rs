@@ -10,8 +10,8 @@ use mandoline_cli_support::assigner_client::{AssignerClient, ClientArgs};
 use mandoline_cli_support::shutdown_signal;
 use mandoline_cli_support::status_output::{job_name, similar_job, units};
 use mandoline_config_values::text::printable;
-use mandoline_core::name::JobName;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::user_error::UserError;
 use mandoline_proto::pb;
 use rustix::termios::tcgetwinsize;
 

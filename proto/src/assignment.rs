@@ -2,16 +2,16 @@
 
 use std::sync::Arc;
 
-use mandoline_core::assignment::{Assignment, Replica, Replicas, SliceAssignment};
-use mandoline_core::delta::{Delta, TaskChange};
-use mandoline_core::generation::Generation;
-use mandoline_core::hand_off::{HandOffId, HandOffPhase, Transit};
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::name::{JobName, TaskName};
-use mandoline_core::slice::Slice;
-use mandoline_core::slice_map::SliceMap;
-use mandoline_core::spec::Ratio;
-use mandoline_core::task::{SessionId, Task};
+use mandoline_core::model::assignment::{Assignment, Replica, Replicas, SliceAssignment};
+use mandoline_core::model::delta::{Delta, TaskChange};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::hand_off::{HandOffId, HandOffPhase, Transit};
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::name::{JobName, TaskName};
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::slice_map::SliceMap;
+use mandoline_core::model::spec::Ratio;
+use mandoline_core::model::task::{SessionId, Task};
 
 use crate::error::{WireError, need};
 use crate::field::{Field, invalid, message, nested, pair, read, required, unknown, values};

@@ -6,11 +6,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use mandoline_core::assignment::{Assignment, Replica, SliceAssignment};
-use mandoline_core::generation::Generation;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::slice::Slice;
-use mandoline_core::task::SessionId;
+use mandoline_core::model::assignment::{Assignment, Replica, SliceAssignment};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::task::SessionId;
 use prost::Message;
 
 use crate::external::autosharding as pb;

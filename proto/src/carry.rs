@@ -4,10 +4,10 @@ use std::io::{self, Write};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mandoline_core::hand_off::HandOffId;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::slice::Slice;
-use mandoline_core::stamp::Stamp;
+use mandoline_core::model::hand_off::HandOffId;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::owner::stamp::Stamp;
 use prost::Message as _;
 
 use crate::error::WireError;

@@ -1,10 +1,10 @@
 //! The commands of the log.
 
-use mandoline_core::command::{ClusterId, Command, EndReason, LogEntry};
-use mandoline_core::hand_off::{HandOffId, HandOffStep};
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::plan::{Edit, Move, Plan, Reason};
-use mandoline_core::quarantine::Crash;
+use mandoline_core::balance::plan::{Edit, Move, Plan, Reason};
+use mandoline_core::balance::quarantine::Crash;
+use mandoline_core::log::command::{ClusterId, Command, EndReason, LogEntry};
+use mandoline_core::model::hand_off::{HandOffId, HandOffStep};
+use mandoline_core::model::key_hash::SliceKey;
 
 use crate::error::{WireError, need};
 use crate::field::{Field, message, nested, numbered, read, unknown};

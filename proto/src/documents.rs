@@ -1,11 +1,11 @@
 //! Documents for the log, for watchers and for disks.
 
-use mandoline_core::document_store::{DocumentEdit, DocumentStore, DocumentVersion};
-use mandoline_core::documents::{
+use mandoline_core::model::generation::Generation;
+use mandoline_core::proxies::document_store::{DocumentEdit, DocumentStore, DocumentVersion};
+use mandoline_core::proxies::documents::{
     DOCUMENT_MAX_BYTES, DOCUMENTS_MAX, Document, DocumentChanges, DocumentName, DocumentRevisions,
     Documents,
 };
-use mandoline_core::generation::Generation;
 
 use crate::error::WireError;
 use crate::field::{Field, message, nested, pair, read};

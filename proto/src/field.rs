@@ -9,17 +9,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mandoline_core::caller_reports::CallerId;
-use mandoline_core::command::ClusterId;
-use mandoline_core::documents::DocumentName;
-use mandoline_core::feature::Feature;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::load::Load;
-use mandoline_core::name::{JobName, TaskName};
-use mandoline_core::origin::{Operator, WallTime};
-use mandoline_core::pause_flags::PauseId;
-use mandoline_core::spec::Ratio;
-use mandoline_core::task::{Address, SessionId};
+use mandoline_core::leader::caller_reports::CallerId;
+use mandoline_core::log::command::ClusterId;
+use mandoline_core::log::feature::Feature;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::load::Load;
+use mandoline_core::model::name::{JobName, TaskName};
+use mandoline_core::model::origin::{Operator, WallTime};
+use mandoline_core::model::spec::Ratio;
+use mandoline_core::model::task::{Address, SessionId};
+use mandoline_core::proxies::documents::DocumentName;
+use mandoline_core::proxies::pause_flags::PauseId;
 
 use crate::error::WireError;
 

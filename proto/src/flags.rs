@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mandoline_core::caller_reports::CallerId;
-use mandoline_core::pause_flags::{
+use mandoline_core::leader::caller_reports::CallerId;
+use mandoline_core::proxies::pause_flags::{
     AtEnd, Flags, PAUSES_MAX, Pause, PauseCounts, PauseId, PauseOrder, PausePhase, PauseReport,
     PauseScope,
 };

@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use mandoline_core::load::Load;
-use mandoline_core::spec::{
+use mandoline_core::model::load::Load;
+use mandoline_core::model::spec::{
     BalanceBy, Band, BandOf, Consistency, Home, JobSpec, MaxUnavailable, Metric, Ratio,
     ReplicaBounds, Spill,
 };

@@ -1,6 +1,6 @@
 //! Purges of stored responses, as operators and applications send them.
 
-use mandoline_core::purges::{Purge, PurgedResponses};
+use mandoline_core::proxies::purges::{Purge, PurgedResponses};
 
 use crate::error::{WireError, need};
 use crate::pb;

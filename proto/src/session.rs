@@ -9,16 +9,16 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mandoline_core::command::NodeId;
-use mandoline_core::consent::{CUTS_MAX, OwnerAnswer};
-use mandoline_core::generation::Generation;
-use mandoline_core::hand_off::HandOffId;
-use mandoline_core::report::Report;
+use mandoline_core::model::consent::{CUTS_MAX, OwnerAnswer};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::hand_off::HandOffId;
+use mandoline_core::model::node_id::NodeId;
+use mandoline_core::model::report::Report;
+use mandoline_core::model::task::{SecretDigest, SessionId};
 use mandoline_core::session::{
     FIRST_HEARTBEAT, FIRST_REPORT_EVERY, LeaderMessage, Opening, OpeningRequest, Refusal,
     RefusalCode, SessionSettings, TaskMessage,
 };
-use mandoline_core::task::{SecretDigest, SessionId};
 
 use crate::error::{WireError, need};
 use crate::field::{Field, read, unknown};

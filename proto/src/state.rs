@@ -2,20 +2,20 @@
 
 use std::sync::Arc;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::name::TaskName;
-use mandoline_core::origin::{EntryOrigin, WallTime};
-use mandoline_core::pause_flags::Flags;
-use mandoline_core::quarantine::Quarantine;
-use mandoline_core::reserved_slices::ReservedSlices;
-use mandoline_core::slice::Slice;
-use mandoline_core::slice_map::SliceMap;
-use mandoline_core::spec::Pin;
-use mandoline_core::state::{
+use mandoline_core::balance::quarantine::Quarantine;
+use mandoline_core::log::reserved_slices::ReservedSlices;
+use mandoline_core::log::state::{
     Churn, ClusterState, Job, JobStore, MoveHistory, OperatorChange, PastMove, SpecVersion,
     no_documents, no_flags,
 };
-use mandoline_core::task::SessionId;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::name::TaskName;
+use mandoline_core::model::origin::{EntryOrigin, WallTime};
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::slice_map::SliceMap;
+use mandoline_core::model::spec::Pin;
+use mandoline_core::model::task::SessionId;
+use mandoline_core::proxies::pause_flags::Flags;
 
 use crate::command::{cluster_bytes, cluster_id};
 use crate::error::{WireError, need};

@@ -4,16 +4,20 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mandoline_core::answers::{Answer, AnswerKind, AnswerSample};
-use mandoline_core::caller_reports::{CallerId, CallerLoad, CallerReport, CheckedCallerReport};
-use mandoline_core::health::{Health, HealthReport};
-use mandoline_core::key_hash::{KeyText, SliceKey};
-use mandoline_core::load::Load;
-use mandoline_core::name::JobName;
-use mandoline_core::report::{CheckedReport, HotKey, Report, Size};
-use mandoline_core::slice::Slice;
-use mandoline_core::sockets::SocketCount;
-use mandoline_core::task::{Capacity, PullKey, SecretDigest, SessionId, Task, TaskInfo, TaskPhase};
+use mandoline_core::leader::caller_reports::{
+    CallerId, CallerLoad, CallerReport, CheckedCallerReport,
+};
+use mandoline_core::leader::health::{Health, HealthReport};
+use mandoline_core::model::answers::{Answer, AnswerKind, AnswerSample};
+use mandoline_core::model::key_hash::{KeyText, SliceKey};
+use mandoline_core::model::load::Load;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::report::{CheckedReport, HotKey, Report, Size};
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::sockets::SocketCount;
+use mandoline_core::model::task::{
+    Capacity, PullKey, SecretDigest, SessionId, Task, TaskInfo, TaskPhase,
+};
 
 use crate::error::WireError;
 use crate::field::{Field, message, nested, numbered, pair, read};

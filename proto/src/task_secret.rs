@@ -1,6 +1,6 @@
 //! The secret by which a task proves that a session is its own.
 
-use mandoline_core::task::{PullKey, SecretDigest};
+use mandoline_core::model::task::{PullKey, SecretDigest};
 use ring::digest::{SHA256, digest};
 use ring::rand::{SecureRandom, SystemRandom};
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair as _, UnparsedPublicKey};

@@ -3,9 +3,9 @@
 use std::fmt;
 
 use bytes::Bytes;
-use mandoline_core::hand_off::HandOffId;
-use mandoline_core::name::JobName;
-use mandoline_core::task::{PullKey, SessionId};
+use mandoline_core::model::hand_off::HandOffId;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::task::{PullKey, SessionId};
 
 use crate::error::{WireError, need};
 use crate::field::{Field, message, nested, numbered, read};
@@ -343,8 +343,8 @@ impl TryFrom<pb::PullReply> for PullReply {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::generation::Generation;
-    use mandoline_core::key_hash::SliceKey;
+    use mandoline_core::model::generation::Generation;
+    use mandoline_core::model::key_hash::SliceKey;
     use prost::Message;
 
     use super::*;

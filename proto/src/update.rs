@@ -1,9 +1,9 @@
 //! The messages of a watch: a full assignment in parts, or a delta.
 
 use bytes::{Bytes, BytesMut};
-use mandoline_core::assignment::Assignment;
-use mandoline_core::delta::Delta;
-use mandoline_core::name::JobName;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::delta::Delta;
+use mandoline_core::model::name::JobName;
 use prost::Message;
 
 use crate::assignment::job_name;

@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use mandoline_core::key_hash::KeyText;
-use mandoline_core::work_report::{
+use mandoline_core::model::key_hash::KeyText;
+use mandoline_core::model::work_report::{
     CarryReport, HARMED_KEYS_MAX, LastReport, LossCause, Losses, MovedKeys, NAMED_KEYS_MAX,
     PROBLEM_MAX_CHARS, PendingWork, ServerFaults, StateAtRisk, StayReason, StayingKey, StoreReport,
     WorkReport,

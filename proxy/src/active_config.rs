@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use mandoline::Clerk;
 use mandoline::gateways::Gateways;
-use mandoline_core::name::JobName;
-use mandoline_core::pause_flags::Flags;
+use mandoline_core::model::name::JobName;
+use mandoline_core::proxies::pause_flags::Flags;
 use mandoline_upstream::llm::job::LlmJobs;
 use tokio::sync::watch;
 

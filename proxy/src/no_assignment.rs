@@ -1,7 +1,7 @@
 //! The reasons why requests of a job cannot be routed yet.
 
 use mandoline::clerk::{Clerk, State};
-use mandoline_core::name::JobName;
+use mandoline_core::model::name::JobName;
 
 /// The reasons why a job has no assignment.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::generation::Generation;
-use mandoline_core::pause_flags::{PauseCounts, PauseReport};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::proxies::pause_flags::{PauseCounts, PauseReport};
 use tokio::sync::watch;
 use tokio::time::sleep;
 

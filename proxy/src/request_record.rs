@@ -7,11 +7,11 @@ use std::time::Duration;
 use http::header::{self, HeaderValue};
 use http::request::Parts;
 use http::{Method, Uri, Version};
-use mandoline_core::generation::Generation;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::name::JobName;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::task::{Address, SessionId};
 use mandoline_core::named_enum;
-use mandoline_core::task::{Address, SessionId};
 
 named_enum! {
     /// The outcome of a request, from the client's point of view, with the name in logs and

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use mandoline::Clerk;
-use mandoline_core::name::JobName;
+use mandoline_core::model::name::JobName;
 use serde_json::{Value, json};
 use tokio::time::Instant;
 

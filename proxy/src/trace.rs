@@ -13,7 +13,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, SystemTime};
 
 use http::header::{HeaderMap, HeaderName, HeaderValue};
-use mandoline_core::spec::Ratio;
+use mandoline_core::model::spec::Ratio;
 use mandoline_proto::external::otlp_traces::any_value::Value;
 use rand::{Rng, RngExt};
 use rand_xoshiro::SplitMix64;

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use criterion::{BenchmarkId, Criterion, criterion_group, criterion_main};
 use mandoline::slicelet::Slicelet;
 use mandoline::{Assignment, Generation, JobName, SessionId, SliceKey, Task};
-use mandoline_core::assignment::{Replica, Replicas, SliceAssignment};
-use mandoline_core::slice_map::SliceMap;
-use mandoline_core::task::TaskInfo;
+use mandoline_core::model::assignment::{Replica, Replicas, SliceAssignment};
+use mandoline_core::model::slice_map::SliceMap;
+use mandoline_core::model::task::TaskInfo;
 
 /// Returns a task that owns every second of this many slices.
 fn owner(slices: u64) -> Slicelet {

@@ -5,7 +5,7 @@
 
 use std::sync::Mutex;
 
-use mandoline_core::answers::{Answer, AnswerSample};
+use mandoline_core::model::answers::{Answer, AnswerSample};
 
 use crate::counters::{lane, lanes};
 use crate::sync::lock;

@@ -19,7 +19,7 @@ use std::sync::Arc;
 #[cfg(feature = "testing")]
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use mandoline_core::time::Time;
+use mandoline_core::model::time::Time;
 use rustix::time::Timespec;
 
 /// Returns the time since the machine started, suspend included. Never goes back.

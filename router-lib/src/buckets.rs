@@ -5,7 +5,7 @@
 //! in a hundredth of the key space), a binary search takes over. Beyond 10,000 slices there are two
 //! buckets for each, so that the table fits the second-level cache.
 
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 
 /// Up to this many slices, the table has eight buckets for each; beyond it, two.
 const DENSE_SLICES_MAX: usize = 10_000;

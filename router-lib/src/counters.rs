@@ -13,10 +13,10 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use mandoline_core::load::{LOAD_MAX_UNITS, Load};
-use mandoline_core::report::HotKey;
-use mandoline_core::slice::Slice;
-use mandoline_core::slice_map::SliceMap;
+use mandoline_core::model::load::{LOAD_MAX_UNITS, Load};
+use mandoline_core::model::report::HotKey;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::slice_map::SliceMap;
 
 /// The highest cost of one request, in units. A `u64` of thousandths holds 10^10 such requests in a
 /// window.
@@ -202,7 +202,7 @@ thread_local! {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::key_hash::SliceKey;
+    use mandoline_core::model::key_hash::SliceKey;
     use rand::{Rng, RngExt, SeedableRng};
     use rand_xoshiro::SplitMix64;
 

@@ -16,11 +16,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Buf;
-use mandoline_core::assignment::Assignment;
-use mandoline_core::documents::Documents;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::name::JobName;
-use mandoline_core::user_error::chain;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::user_error::chain;
+use mandoline_core::proxies::documents::Documents;
 use mandoline_proto::error::{WireError, decode};
 use mandoline_proto::pb;
 use mandoline_proto::update::FULL_MAX_BYTES;
@@ -269,7 +269,7 @@ fn checksum(content: &[u8]) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use mandoline_core::generation::Generation;
+    use mandoline_core::model::generation::Generation;
 
     fn assignment() -> Assignment {
         let mut assignment =

@@ -12,7 +12,7 @@ use tracing::warn;
 
 use crate::disk_cache;
 
-pub use mandoline_core::documents::{Document, DocumentName, Documents};
+pub use mandoline_core::proxies::documents::{Document, DocumentName, Documents};
 
 /// A file with the documents that are in force, so that a process can start while no assigner
 /// answers.

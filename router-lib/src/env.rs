@@ -41,9 +41,9 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use mandoline_access::join_token::JoinToken;
-use mandoline_core::name::{JobName, TaskName};
-use mandoline_core::request_tls::{REQUEST_TLS, RequestTls, alpn_name};
-use mandoline_core::task::{Address, Capacity};
+use mandoline_core::model::name::{JobName, TaskName};
+use mandoline_core::model::request_tls::{REQUEST_TLS, RequestTls, alpn_name};
+use mandoline_core::model::task::{Address, Capacity};
 use mandoline_distributor::connect::Connector;
 
 use crate::clerk::{self, Clerk};

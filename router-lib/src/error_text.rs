@@ -6,7 +6,7 @@ macro_rules! debug_as_text {
     ($($error:ty),+ $(,)?) => {
         $(impl std::fmt::Debug for $error {
             fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.write_str(&mandoline_core::user_error::chain(self))
+                f.write_str(&mandoline_core::model::user_error::chain(self))
             }
         })+
     };

@@ -15,10 +15,10 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
-use mandoline_core::documents::Documents;
-use mandoline_core::generation::Generation;
-use mandoline_core::pause_flags::{Flags, PauseReport};
-use mandoline_core::task::{Address, AddressError};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::task::{Address, AddressError};
+use mandoline_core::proxies::documents::Documents;
+use mandoline_core::proxies::pause_flags::{Flags, PauseReport};
 use mandoline_distributor::connect::Connector;
 use mandoline_distributor::follow::NobodyToAsk;
 use mandoline_distributor::follow_documents::DocumentsSubject;

@@ -1,6 +1,6 @@
 //! The gateways to other regions, and their health as this process knows it.
 //!
-//! `mandoline_core::region` decides. This adds the clock, a short lock, and a log line when a
+//! `mandoline_core::model::region` decides. This adds the clock, a short lock, and a log line when a
 //! gateway fails or recovers. Only requests to other regions take the lock.
 //!
 //! ```
@@ -17,13 +17,13 @@ use std::ops::Deref;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::task::{Address, SessionId, Task};
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::task::{Address, SessionId, Task};
 use mandoline_distributor::clock::TokioClock;
 use tracing::{info, warn};
 
-use mandoline_core::region::GatewayPicker;
-pub use mandoline_core::region::{
+use mandoline_core::model::region::GatewayPicker;
+pub use mandoline_core::model::region::{
     Gateway, GatewayError, Link, Region, RegionError, RegionRoute, Regions, RegionsError,
 };
 

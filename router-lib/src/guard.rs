@@ -11,12 +11,12 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use mandoline_core::finishing::{Demand, Finisher, WorkId};
-use mandoline_core::generation::Generation;
-use mandoline_core::hand_off::HandOffId;
-use mandoline_core::key_hash::{KeyText, SliceKey};
-use mandoline_core::task::{Address, SessionId};
-use mandoline_core::time::Time;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::hand_off::HandOffId;
+use mandoline_core::model::key_hash::{KeyText, SliceKey};
+use mandoline_core::model::task::{Address, SessionId};
+use mandoline_core::model::time::Time;
+use mandoline_core::owner::finishing::{Demand, Finisher, WorkId};
 
 use crate::counters::CostError;
 use crate::guard_count::{CloseReason, GuardCount};

@@ -18,11 +18,11 @@ use std::cell::Cell;
 use std::sync::{Mutex, MutexGuard, TryLockError};
 use std::time::Duration;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::load::Load;
-use mandoline_core::report::HotKey;
-use mandoline_core::sketch::{HeavyKey, Sketch};
-use mandoline_core::slice::Slice;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::load::Load;
+use mandoline_core::model::report::HotKey;
+use mandoline_core::model::sketch::{HeavyKey, Sketch};
+use mandoline_core::model::slice::Slice;
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 

@@ -7,7 +7,7 @@
 use std::cell::Cell;
 use std::sync::Mutex;
 
-use mandoline_core::key_hash::{KeyText, SliceKey, TEXT_MAX};
+use mandoline_core::model::key_hash::{KeyText, SliceKey, TEXT_MAX};
 
 use crate::sync::lock;
 

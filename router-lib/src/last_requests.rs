@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::task::{SessionId, TaskPhase};
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::task::{SessionId, TaskPhase};
 
 use crate::sync::lock;
 

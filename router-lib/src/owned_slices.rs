@@ -7,18 +7,18 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex};
 
-use mandoline_core::answers::TASK_ANSWERS_MAX;
-use mandoline_core::assignment::{Assignment, Replica};
-use mandoline_core::finishing::Demand;
-use mandoline_core::hand_off::HandOffId;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::lease::HeldSlice;
-use mandoline_core::report::Size;
+use mandoline_core::model::answers::TASK_ANSWERS_MAX;
+use mandoline_core::model::assignment::{Assignment, Replica};
+use mandoline_core::model::hand_off::HandOffId;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::report::Size;
+use mandoline_core::model::slice::{Slice, difference, intersection, union};
+use mandoline_core::model::task::SessionId;
+use mandoline_core::model::time::Time;
+use mandoline_core::model::work_report::{PendingWork, WorkReport};
+use mandoline_core::owner::finishing::Demand;
+use mandoline_core::owner::lease::HeldSlice;
 use mandoline_core::session::AfterSession;
-use mandoline_core::slice::{Slice, difference, intersection, union};
-use mandoline_core::task::SessionId;
-use mandoline_core::time::Time;
-use mandoline_core::work_report::{PendingWork, WorkReport};
 use tokio::sync::Notify;
 
 use crate::answer_log::AnswerLog;

@@ -15,7 +15,7 @@ use mandoline_access::caller_list::{CallerList, CallerProofError};
 use mandoline_access::certificate::CertificateName;
 use mandoline_access::proven_names::{ConstrainedRoots, proven_names};
 use mandoline_access::rights::Need;
-use mandoline_core::name::JobName;
+use mandoline_core::model::name::JobName;
 use mandoline_distributor::connect::TokenVerifier;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;

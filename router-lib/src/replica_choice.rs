@@ -23,12 +23,12 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use mandoline_core::replica_choice::{
+use mandoline_core::caller::replica_choice::{
     AttemptCounts, CONSECUTIVE_FAILURES, Candidate, Ejection, Locality, Nearness, OTHERS_VALID_FOR,
     OthersInFlight, OutlierDetector, choose_replica,
 };
-use mandoline_core::task::{Capacity, SessionId, Task};
-use mandoline_core::time::Time;
+use mandoline_core::model::task::{Capacity, SessionId, Task};
+use mandoline_core::model::time::Time;
 use mandoline_distributor::clock::TokioClock;
 use tracing::warn;
 
@@ -354,11 +354,11 @@ impl Drop for Call {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::assignment::{Assignment, Replica, Replicas, SliceAssignment};
-    use mandoline_core::generation::Generation;
-    use mandoline_core::key_hash::SliceKey;
-    use mandoline_core::slice_map::SliceMap;
-    use mandoline_core::task::TaskInfo;
+    use mandoline_core::model::assignment::{Assignment, Replica, Replicas, SliceAssignment};
+    use mandoline_core::model::generation::Generation;
+    use mandoline_core::model::key_hash::SliceKey;
+    use mandoline_core::model::slice_map::SliceMap;
+    use mandoline_core::model::task::TaskInfo;
 
     use super::*;
     use crate::clerk::Clerk;

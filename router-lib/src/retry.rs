@@ -16,11 +16,11 @@
 
 use std::time::Duration;
 
-use mandoline_core::backoff::Backoff;
-use mandoline_core::generation::Generation;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::retry::{AttemptFailure, RetryPolicy, RetryWait};
-use mandoline_core::task::SessionId;
+use mandoline_core::caller::retry::{AttemptFailure, RetryPolicy, RetryWait};
+use mandoline_core::model::backoff::Backoff;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::task::SessionId;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use crate::clerk::{Clerk, SnapshotGuard, WaitMovedError};
@@ -287,10 +287,10 @@ pub type GaveUp = AttemptsError;
 mod tests {
     use std::sync::Arc;
 
-    use mandoline_core::assignment::{Assignment, Replica, Replicas, SliceAssignment};
-    use mandoline_core::slice_map::SliceMap;
-    use mandoline_core::spec::Ratio;
-    use mandoline_core::task::{Task, TaskInfo};
+    use mandoline_core::model::assignment::{Assignment, Replica, Replicas, SliceAssignment};
+    use mandoline_core::model::slice_map::SliceMap;
+    use mandoline_core::model::spec::Ratio;
+    use mandoline_core::model::task::{Task, TaskInfo};
     use mandoline_distributor::hub::Hub;
 
     use super::*;

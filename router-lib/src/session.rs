@@ -8,15 +8,15 @@ use std::sync::atomic::Ordering;
 use futures_util::FutureExt as _;
 use futures_util::future::OptionFuture;
 use mandoline_access::job_callers::job_callers;
-use mandoline_core::health::HealthReport;
-use mandoline_core::lease::{LeaseAction, Margin};
+use mandoline_core::leader::health::HealthReport;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::task::Address;
+use mandoline_core::model::time::Time;
+use mandoline_core::owner::lease::{LeaseAction, Margin};
 use mandoline_core::session::{
     DrainStage, LeaderMessage, NewStream, OpeningRequest, SessionAction, SessionEvent,
     SessionSettings, StreamEvent, TaskMessage, TaskSession, TaskSessionConfig,
 };
-use mandoline_core::slice::Slice;
-use mandoline_core::task::Address;
-use mandoline_core::time::Time;
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
 use mandoline_proto::pb::session_request::Request;

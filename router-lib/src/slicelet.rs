@@ -26,11 +26,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use mandoline_core::answers::{Answer, AnswerKind};
-use mandoline_core::assignment::Assignment;
-use mandoline_core::generation::Generation;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::task::{Address, SessionId};
+use mandoline_core::model::answers::{Answer, AnswerKind};
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::task::{Address, SessionId};
 use mandoline_distributor::connect::Connector;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -57,7 +57,7 @@ mod work;
 mod agent_hooks;
 mod shutdown;
 
-pub use mandoline_core::work_report::{StayReason, StayingKey};
+pub use mandoline_core::model::work_report::{StayReason, StayingKey};
 
 pub use crate::counters::{COST_MAX_UNITS, CostError};
 pub use crate::guard::{Guard, NotOwner};

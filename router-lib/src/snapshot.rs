@@ -8,14 +8,14 @@
 use std::ops::Deref;
 use std::sync::Arc;
 
-use mandoline_core::assignment::{Assignment, SliceAssignment};
-use mandoline_core::generation::Generation;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::name::TaskName;
-use mandoline_core::slice::Slice;
-use mandoline_core::spec::Ratio;
-use mandoline_core::spill::{SentMark, second_choice};
-use mandoline_core::task::{Address, SessionId, Task};
+use mandoline_core::caller::spill::{SentMark, second_choice};
+use mandoline_core::model::assignment::{Assignment, SliceAssignment};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::name::TaskName;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::spec::Ratio;
+use mandoline_core::model::task::{Address, SessionId, Task};
 
 use crate::buckets::Buckets;
 use crate::error_text::debug_as_text;
@@ -374,9 +374,9 @@ mod tests {
     use rand_xoshiro::SplitMix64;
 
     use super::*;
-    use mandoline_core::assignment::{Replica, Replicas};
-    use mandoline_core::slice_map::SliceMap;
-    use mandoline_core::task::TaskInfo;
+    use mandoline_core::model::assignment::{Replica, Replicas};
+    use mandoline_core::model::slice_map::SliceMap;
+    use mandoline_core::model::task::TaskInfo;
 
     fn assignment(firsts: impl IntoIterator<Item = u64>) -> Arc<Assignment> {
         let mut firsts: Vec<u64> = firsts.into_iter().chain([0]).collect();

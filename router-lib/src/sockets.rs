@@ -13,10 +13,10 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::sockets::{SOCKET_COUNTS_MAX, SocketCount, has_moved, session_at};
-use mandoline_core::task::{SessionId, Task};
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::sockets::{SOCKET_COUNTS_MAX, SocketCount, has_moved, session_at};
+use mandoline_core::model::task::{SessionId, Task};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 

@@ -11,13 +11,13 @@ use std::str::FromStr;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use mandoline_core::generation::Generation;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::spec::Ratio;
-use mandoline_core::spill::exemption::is_exempt;
-use mandoline_core::spill::{SpillChoice, SpillRouter, SpillTask};
-use mandoline_core::task::SessionId;
-use mandoline_core::text::parse_digits;
+use mandoline_core::caller::spill::exemption::is_exempt;
+use mandoline_core::caller::spill::{SpillChoice, SpillRouter, SpillTask};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::spec::Ratio;
+use mandoline_core::model::task::SessionId;
+use mandoline_core::model::text::parse_digits;
 use mandoline_distributor::clock::TokioClock;
 use tracing::debug;
 
@@ -290,10 +290,10 @@ pub(crate) const ROUTER_LANE: u16 = u16::MAX;
 mod tests {
     use std::sync::Arc;
 
-    use mandoline_core::assignment::{Assignment, Replica, SliceAssignment};
-    use mandoline_core::slice_map::SliceMap;
-    use mandoline_core::spill::exemption::{NO_SPILL, QUARANTINE};
-    use mandoline_core::task::{Task, TaskInfo};
+    use mandoline_core::caller::spill::exemption::{NO_SPILL, QUARANTINE};
+    use mandoline_core::model::assignment::{Assignment, Replica, SliceAssignment};
+    use mandoline_core::model::slice_map::SliceMap;
+    use mandoline_core::model::task::{Task, TaskInfo};
 
     use super::*;
     use crate::clerk::Clerk;

@@ -13,8 +13,8 @@ use std::sync::Arc;
 
 use futures_util::future::BoxFuture;
 use mandoline_access::certificate::CertificateName;
-use mandoline_core::name::JobName;
-use mandoline_core::request_tls::alpn_name;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::request_tls::alpn_name;
 use mandoline_distributor::certificates::ServerTls;
 use mandoline_distributor::cluster_tls::ClusterTls;
 use mandoline_distributor::connections::{ClientConnection, ConnectionSlot, PortKind, accept};

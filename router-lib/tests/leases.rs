@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use mandoline::testing::TestService;
 use mandoline::{JobName, SliceKey};
-use mandoline_core::slice::Slice;
-use mandoline_core::spec::{JobSpec, LEASE_MAX, Ratio};
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::spec::{JobSpec, LEASE_MAX, Ratio};
 
 const SECOND: Duration = Duration::from_secs(1);
 

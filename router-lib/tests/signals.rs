@@ -8,7 +8,7 @@ use futures_util::poll;
 use mandoline::SliceKey;
 use mandoline::slicelet::Shutdown;
 use mandoline::testing::TestService;
-use mandoline_core::slice::Slice;
+use mandoline_core::model::slice::Slice;
 use rustix::process::{Signal, getpid, kill_process};
 use tokio::time::timeout;
 

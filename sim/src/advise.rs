@@ -6,7 +6,7 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
-use mandoline_core::balance::Tuning;
+use mandoline_core::balance::planner::Tuning;
 
 use crate::cache_service::log_replay::ReplayOutcome;
 use crate::contest::PolicyOutcome;
@@ -392,7 +392,7 @@ const KEY_CHARS_MAX: usize = 60;
 
 /// Returns the number of tasks that the planner gives a key with this share of the load.
 fn replicas(share: f64, tasks: u32) -> u32 {
-    let ratio = |ratio: mandoline_core::spec::Ratio| f64::from(ratio.millionths()) / 1e6;
+    let ratio = |ratio: mandoline_core::model::spec::Ratio| f64::from(ratio.millionths()) / 1e6;
     let of_mean = share * f64::from(tasks);
     if of_mean <= ratio(Tuning::STANDARD.grow_above) {
         return 1;
@@ -423,7 +423,7 @@ fn format_duration(length: Duration) -> String {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::key_hash::SliceKey;
+    use mandoline_core::model::key_hash::SliceKey;
 
     use super::*;
     use crate::load_survey::tests::survey;

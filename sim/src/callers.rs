@@ -15,10 +15,10 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::spec::Ratio;
-use mandoline_core::spill::{SentMark, SpillRouter, SpillTask};
-use mandoline_core::time::Time;
+use mandoline_core::caller::spill::{SentMark, SpillRouter, SpillTask};
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::spec::Ratio;
+use mandoline_core::model::time::Time;
 use rand::{Rng, RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 

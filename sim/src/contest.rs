@@ -227,7 +227,7 @@ fn summarize(policy: String, series: Vec<IntervalFigures>, warmup: usize) -> Pol
 mod tests {
     use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
-    use mandoline_core::key_hash::SliceKey;
+    use mandoline_core::model::key_hash::SliceKey;
 
     use super::*;
     use crate::fleet::{Fleet, FleetEvents};

@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use mandoline_core::task::{Capacity, CapacityError};
+use mandoline_core::model::task::{Capacity, CapacityError};
 use rand::{Rng, RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 

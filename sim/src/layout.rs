@@ -6,8 +6,8 @@
 
 use std::ops::Deref;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::slice_map::SliceMap;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::slice_map::SliceMap;
 
 use crate::fleet::{self, FleetMember};
 use crate::interval::Interval;

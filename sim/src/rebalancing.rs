@@ -7,8 +7,8 @@
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::plan::{Move, Reason};
+use mandoline_core::balance::plan::{Move, Reason};
+use mandoline_core::model::key_hash::SliceKey;
 
 use crate::contest::imbalance;
 use crate::fleet::{self, Fleet, FleetMember};

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use mandoline_core::spec::Ratio;
+use mandoline_core::model::spec::Ratio;
 
 use crate::callers::CallerModel;
 use crate::contest::PolicyFactory;

@@ -30,7 +30,7 @@ use std::ops::RangeInclusive;
 use std::str::FromStr;
 use std::sync::Arc;
 
-use mandoline_core::closest::closest;
+use mandoline_core::model::closest::closest;
 
 use crate::fleet::{Fleet, FleetError, FleetEvents};
 use crate::interval::Interval;

@@ -7,9 +7,9 @@
 
 use std::fmt::Write as _;
 
-use mandoline_core::balance::Tuning;
-use mandoline_core::forecast::Smoothing;
-use mandoline_core::spec::{Band, JobSpec, Ratio, ReplicaBounds};
+use mandoline_core::balance::forecast::Smoothing;
+use mandoline_core::balance::planner::Tuning;
+use mandoline_core::model::spec::{Band, JobSpec, Ratio, ReplicaBounds};
 
 use crate::contest::{Contest, CpuClock, PolicyFactory, PolicyOutcome};
 use crate::policy::mandoline::Mandoline;

@@ -6,7 +6,7 @@
 //! independently of each other. No planner can foresee this noise, and a planner that chases it
 //! pays with churn.
 
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 use rand::{Rng, RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use mandoline_core::key_hash::KEY_MAX_BYTES;
+use mandoline_core::model::key_hash::KEY_MAX_BYTES;
 
 use crate::timed_request::{TimedRequest, WEIGHT_MAX};
 

@@ -6,27 +6,27 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::answers::{Answer, CallerAnswers, TaskAnswers};
-use mandoline_core::assignment::{Assignment, Replica, SliceAssignment};
-use mandoline_core::balance;
-use mandoline_core::caller_reports::key_counts::KeyCounts;
-use mandoline_core::caller_reports::{CallerId, CallerReport};
-use mandoline_core::command::{Command, EndReason};
-use mandoline_core::consent::OwnerAnswer;
-use mandoline_core::feature::Feature;
-use mandoline_core::generation::Generation;
-use mandoline_core::hand_off::HandOffPhase;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::leader::{Leader, LeaderAction, LeaderEvent};
-use mandoline_core::load::Load;
-use mandoline_core::name::JobName;
-use mandoline_core::report::Report;
-use mandoline_core::slice::Slice;
-use mandoline_core::slice_map::SliceMap;
-use mandoline_core::spec::JobSpec;
-use mandoline_core::state::{Churn, ClusterState};
-use mandoline_core::task::{SessionId, TaskInfo};
-use mandoline_core::time::Time;
+use mandoline_core::balance::planner;
+use mandoline_core::leader::caller_reports::key_counts::KeyCounts;
+use mandoline_core::leader::caller_reports::{CallerId, CallerReport};
+use mandoline_core::leader::machine::{Leader, LeaderAction, LeaderEvent};
+use mandoline_core::log::command::{Command, EndReason};
+use mandoline_core::log::feature::Feature;
+use mandoline_core::log::state::{Churn, ClusterState};
+use mandoline_core::model::answers::{Answer, CallerAnswers, TaskAnswers};
+use mandoline_core::model::assignment::{Assignment, Replica, SliceAssignment};
+use mandoline_core::model::consent::OwnerAnswer;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::hand_off::HandOffPhase;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::load::Load;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::report::Report;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::slice_map::SliceMap;
+use mandoline_core::model::spec::JobSpec;
+use mandoline_core::model::task::{SessionId, TaskInfo};
+use mandoline_core::model::time::Time;
 
 /// A tenth of the time between the reports of `mandoline dev`.
 const SHORT_STEP: Duration = Duration::from_millis(50);
@@ -304,7 +304,7 @@ impl VirtualJob {
             match action {
                 LeaderAction::Propose(command) => self.propose(command),
                 LeaderAction::Plan(round) => {
-                    let plan = balance::plan(&round);
+                    let plan = planner::plan(&round);
                     self.handle(LeaderEvent::Planned { job: self.name.clone(), plan });
                 }
                 LeaderAction::ConfirmLeadership => {

@@ -12,7 +12,7 @@ use hyper::body::Bytes;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use mandoline_core::spec::{Consistency, JobSpec};
+use mandoline_core::model::spec::{Consistency, JobSpec};
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess};
 use mandoline_proto::pb;
 use mandoline_tests::command::{assert_fails, run, text};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 use mandoline_proto::external::autosharding as pb;
 use mandoline_proto::external::autosharding::autosharding_service_client::AutoshardingServiceClient;
 use mandoline_tests::command::{assert_success, run_with};

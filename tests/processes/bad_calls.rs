@@ -1,6 +1,6 @@
 //! Invalid calls of the control API. Each gets a typed refusal with the cause, and changes nothing.
 
-use mandoline_core::spec::JobSpec;
+use mandoline_core::model::spec::JobSpec;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
 use mandoline_tests::nodes::SingleNode;

@@ -10,7 +10,7 @@ use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use mandoline::{Assignment, Clerk, Generation};
-use mandoline_core::spec::JobSpec;
+use mandoline_core::model::spec::JobSpec;
 use mandoline_proto::pb;
 use mandoline_tests::wait::TEST_TIMEOUT;
 use tokio::net::TcpStream;

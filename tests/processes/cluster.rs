@@ -1,7 +1,7 @@
 //! A cluster of processes, as on many machines: three assigners, two tasks, a proxy, and an
 //! operator's commands.
 
-use mandoline_core::spec::JobSpec;
+use mandoline_core::model::spec::JobSpec;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
 use mandoline_tests::command::{assert_success, json, run, run_with, text};

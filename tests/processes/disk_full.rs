@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use mandoline_core::spec::{Band, JobSpec, Ratio};
+use mandoline_core::model::spec::{Band, JobSpec, Ratio};
 use mandoline_lab::bench::processes::{Cluster, Process};
 use mandoline_proto::pb;
 use mandoline_tests::http::metrics_page;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use mandoline::clerk::Clerk;
 use mandoline::{Assignment, Generation};
-use mandoline_core::spec::{Band, JobSpec, Ratio};
+use mandoline_core::model::spec::{Band, JobSpec, Ratio};
 use mandoline_lab::bench::processes::{Cluster, NodeProcess};
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 
-use mandoline_core::assignment::Assignment;
+use mandoline_core::model::assignment::Assignment;
 use mandoline_lab::bench::processes::Cluster;
 use mandoline_tests::command::{mandoline, text};
 use mandoline_tests::jobs::cluster_with_job;

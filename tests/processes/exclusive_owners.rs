@@ -5,8 +5,8 @@ use std::cell::Cell;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mandoline_core::feature::Feature;
-use mandoline_core::spec::{Consistency, JobSpec};
+use mandoline_core::log::feature::Feature;
+use mandoline_core::model::spec::{Consistency, JobSpec};
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions, TaskProcess, page};
 use mandoline_proto::pb;
 use mandoline_tests::command::{assert_success, run};

@@ -4,7 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use mandoline_access::caller_token::TokenDigest;
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 use mandoline_distributor::connect::Connector;
 use mandoline_lab::bench::processes::ProxyOptions;
 use mandoline_proto::pb;

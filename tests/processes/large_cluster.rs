@@ -12,16 +12,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline_assigner::raft::backup::{self, Backup};
-use mandoline_core::command::{Command, LogEntry};
-use mandoline_core::feature::Feature;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::load::Load;
-use mandoline_core::origin::{EntryOrigin, WallTime};
-use mandoline_core::plan::{Edit, Move, Plan, Reason};
-use mandoline_core::slice::Slice;
-use mandoline_core::spec::{JobSpec, Ratio};
-use mandoline_core::state::ClusterState;
-use mandoline_core::task::{SessionId, Task, TaskInfo};
+use mandoline_core::balance::plan::{Edit, Move, Plan, Reason};
+use mandoline_core::log::command::{Command, LogEntry};
+use mandoline_core::log::feature::Feature;
+use mandoline_core::log::state::ClusterState;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::load::Load;
+use mandoline_core::model::origin::{EntryOrigin, WallTime};
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::spec::{JobSpec, Ratio};
+use mandoline_core::model::task::{SessionId, Task, TaskInfo};
 use mandoline_lab::bench::processes::{Cluster, memory_kib};
 use mandoline_proto::pb;
 use mandoline_tests::paths::program;
@@ -50,7 +50,7 @@ fn state(tasks: u64) -> ClusterState {
     for feature in Feature::ALL {
         state.apply(Command::EnableFeature { feature: *feature }).unwrap();
     }
-    let name: mandoline_core::name::JobName = "kv".parse().unwrap();
+    let name: mandoline_core::model::name::JobName = "kv".parse().unwrap();
     // Without rounds of the balancer, the rest is what pages cost.
     let balance_every = Duration::from_secs(3_600);
     let heartbeat = Duration::from_secs(60);

@@ -7,8 +7,8 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::key_recipe::LLM_SESSION;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::key_recipe::LLM_SESSION;
 use mandoline_lab::bench::processes::Cluster;
 use mandoline_proto::pb;
 use mandoline_tests::command::{run, text};

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 use mandoline_tests::command::{assert_fails, assert_success, mandoline, text};
 use mandoline_tests::http::{ask, metrics_page};
 use mandoline_tests::nodes::SingleNode;

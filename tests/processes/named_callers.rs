@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 use http_body_util::{BodyExt as _, Full};
-use mandoline_core::spec::JobSpec;
+use mandoline_core::model::spec::JobSpec;
 use mandoline_proto::pb;
 use mandoline_tests::command::{assert_success, json, run, run_with, text};
 use mandoline_tests::http::ask;

@@ -3,8 +3,8 @@
 
 use std::fs;
 
-use mandoline_core::feature::Feature;
-use mandoline_core::spec::JobSpec;
+use mandoline_core::log::feature::Feature;
+use mandoline_core::model::spec::JobSpec;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
 use mandoline_tests::command::{assert_success, json, run, run_with};

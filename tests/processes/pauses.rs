@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline::flags::Follower;
-use mandoline_core::pause_flags::{Flags, PauseCounts, PauseId, PausePhase, PauseReport};
+use mandoline_core::proxies::pause_flags::{Flags, PauseCounts, PauseId, PausePhase, PauseReport};
 use mandoline_tests::command::{assert_success, run, text};
 use mandoline_tests::http::{ask, metrics_page};
 use mandoline_tests::nodes::{Nodes, SingleNode};
@@ -40,7 +40,7 @@ fn follow(source: &str, cache: Option<&Path>) -> Follower {
 /// Formats the pauses that a follower knows, as `1 holding, 2 releasing`.
 fn shown(follower: &Follower) -> String {
     let flags: Arc<Flags> = follower.flags().borrow().clone();
-    let pause = |pause: &mandoline_core::pause_flags::Pause| {
+    let pause = |pause: &mandoline_core::proxies::pause_flags::Pause| {
         let phase = match pause.phase {
             PausePhase::Holding => "holding",
             PausePhase::Releasing { .. } => "releasing",

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::thread;
 use std::time::Duration;
 
-use mandoline_core::spec::{Consistency, JobSpec};
+use mandoline_core::model::spec::{Consistency, JobSpec};
 use mandoline_lab::bench::processes::{ProxyOptions, TaskProcess};
 use mandoline_tests::command::run;
 use mandoline_tests::http::{HttpResponse, ask};

@@ -14,7 +14,7 @@ use mandoline::http::backhaul::BackhaulLayer;
 use mandoline::http::key::KeyFrom;
 use mandoline::http::route::Routing;
 use mandoline::{Clerk, Slicelet};
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 use mandoline_tests::command::{assert_fails, assert_success, run, text};
 use mandoline_tests::http::{metrics_page, until_ready};
 use mandoline_tests::jobs::until_job_applied;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use mandoline_core::command::NodeId;
+use mandoline_core::model::node_id::NodeId;
 use mandoline_distributor::connect::{Connector, SourceChannel};
 use mandoline_distributor::dial::leader_request;
 use mandoline_proto::metadata::{CALLER, RELAYED_FOR};

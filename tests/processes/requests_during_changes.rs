@@ -18,7 +18,7 @@ use mandoline::Clerk;
 use mandoline::http::channel::Channel;
 use mandoline::http::key::KeyFrom;
 use mandoline::http::route::{Idempotent, RouteLayer, Routing};
-use mandoline_core::spec::JobSpec;
+use mandoline_core::model::spec::JobSpec;
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions};
 use mandoline_tests::http::ask;
 use mandoline_tests::jobs::cluster_with_job;

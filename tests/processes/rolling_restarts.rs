@@ -1,9 +1,9 @@
 //! Real tasks restart one after another under load, each when the restart check allows it.
-//! No request fails. `core/src/leader/tests/rollouts.rs` checks how much load moves.
+//! No request fails. `core/src/leader/machine/tests/rollouts.rs` checks how much load moves.
 
 use std::time::Duration;
 
-use mandoline_core::spec::{Consistency, JobSpec};
+use mandoline_core::model::spec::{Consistency, JobSpec};
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions, TaskProcess};
 use mandoline_proto::pb;
 use mandoline_tests::command::{run, text};

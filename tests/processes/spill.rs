@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use mandoline::Clerk;
-use mandoline_core::spec::{JobSpec, Ratio, Spill};
+use mandoline_core::model::spec::{JobSpec, Ratio, Spill};
 use mandoline_lab::bench::processes::{Cluster, ProxyOptions};
 use mandoline_proto::pb;
 use mandoline_tests::jobs::cluster_with_job;

@@ -6,9 +6,9 @@ use std::fmt::Write as _;
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::key_recipe::{KeyRecipe, NoJson, RequestView};
-use mandoline_core::key_source::RequestParts;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::key_recipe::{KeyRecipe, NoJson, RequestView};
+use mandoline_core::model::key_source::RequestParts;
 use mandoline_tests::command::{assert_success, run_with};
 use mandoline_tests::http::ask;
 use mandoline_tests::nodes::Nodes;

@@ -3,7 +3,7 @@
 use std::ffi::OsString;
 use std::path::Path;
 
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 
 /// The programs whose containers are no descendants of theirs.
 const CLIENTS: [&str; 4] = ["docker", "docker-compose", "podman", "nerdctl"];

@@ -9,7 +9,7 @@ use std::io;
 use std::process::{Command, ExitStatus};
 use std::time::Duration;
 
-use mandoline_core::task::Address;
+use mandoline_core::model::task::Address;
 use rustix::process::Pid;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;

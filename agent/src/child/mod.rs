@@ -23,8 +23,8 @@ use std::sync::{Arc, LazyLock, Once, OnceLock};
 use std::time::Duration;
 
 use mandoline::env::STARTED_BY_AGENT;
-use mandoline_core::task::Address;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::task::Address;
+use mandoline_core::model::user_error::UserError;
 use rustix::process::{
     Pid, Resource, Signal, WaitOptions, getrlimit, kill_process, kill_process_group,
     test_kill_process, wait,

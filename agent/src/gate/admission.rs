@@ -19,7 +19,7 @@ use mandoline::key_engine::{
 };
 use mandoline::{Generation, SliceKey, Slicelet};
 use mandoline_access::certificate::CertificateName;
-use mandoline_core::task::Address;
+use mandoline_core::model::task::Address;
 use mandoline_distributor::spans::record_key;
 use mandoline_upstream::new_key::{NewKey, check_segments, is_absent};
 use mandoline_upstream::spelling::PathForms;

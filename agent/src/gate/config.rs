@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use mandoline::http::key::{KeyFrom, KeyInput};
 use mandoline_config_values::units::HumanDuration;
-use mandoline_core::task::Address;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::task::Address;
+use mandoline_core::model::user_error::UserError;
 
 use crate::gate::tls::TlsMode;
 use crate::state_policy::StatePolicy;

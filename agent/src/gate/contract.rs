@@ -6,7 +6,7 @@ use mandoline::key_engine::{
     Application as _, ExportError, ImportError, NamedKey, Ownership, UnloadReason,
 };
 use mandoline::{Generation, SliceKey};
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_distributor::dial::random_seed;
 
 use crate::gate::handlers::{Handlers, PutError, UNMARKED};

@@ -3,8 +3,8 @@
 use std::net::{SocketAddr, TcpStream, ToSocketAddrs as _};
 use std::time::Duration;
 
-use mandoline_core::task::Address;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::task::Address;
+use mandoline_core::model::user_error::UserError;
 
 use crate::child::port::port_of;
 use crate::child::tree::TcpSocket;

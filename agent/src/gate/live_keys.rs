@@ -2,7 +2,7 @@
 //!
 //! A key is *live* from its first request. A browser session is live only once its client returns
 //! the proxy's cookie. A crawler never does that, so until then a session is protected only for a
-//! short time. The library knows all these keys as sticky keys (`mandoline_core::sticky`).
+//! short time. The library knows all these keys as sticky keys (`mandoline_core::model::sticky`).
 
 use std::sync::{Arc, Once};
 use std::time::Duration;
@@ -11,8 +11,8 @@ use http::header::{HeaderMap, SET_COOKIE};
 use mandoline::key_engine::TaskStatus;
 use mandoline::slicelet::Builder;
 use mandoline::{Slice, SliceKey, Slicelet};
-use mandoline_core::finishing::StickyLimits;
-use mandoline_core::work_report::LossCause;
+use mandoline_core::model::work_report::LossCause;
+use mandoline_core::owner::finishing::StickyLimits;
 use mandoline_upstream::session_cookie::NEW_SESSION;
 use tracing::warn;
 

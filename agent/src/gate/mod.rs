@@ -48,9 +48,9 @@ use mandoline::key_engine::{
 use mandoline::slicelet::{Builder, Health, SessionProblem, StartError, State};
 use mandoline::{Slice, Slicelet};
 use mandoline_cli_support::assigner_client::AssignerClient;
-use mandoline_core::finishing::OwnerHealth;
-use mandoline_core::task::Address;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::task::Address;
+use mandoline_core::model::user_error::UserError;
+use mandoline_core::owner::finishing::OwnerHealth;
 use mandoline_upstream::health_check::{CheckFailure, HealthCheck};
 use tokio::runtime::Handle;
 use tokio::sync::SetOnce;

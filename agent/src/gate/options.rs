@@ -7,8 +7,8 @@ use clap::Args;
 use clap::builder::BoolishValueParser;
 use mandoline::http::key::KeyFrom;
 use mandoline_config_values::units::HumanDuration;
-use mandoline_core::task::Address;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::task::Address;
+use mandoline_core::model::user_error::UserError;
 use mandoline_upstream::session_cookie::SessionCookie;
 
 use crate::gate::config::{GateConfig, LimitOptions, check_finish_within, check_key};

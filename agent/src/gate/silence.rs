@@ -10,7 +10,7 @@ use std::time::Duration;
 use mandoline::Slicelet;
 use mandoline::key_engine::{Pressure, ServerState};
 use mandoline::slicelet::State;
-use mandoline_core::task::{Address, TaskPhase};
+use mandoline_core::model::task::{Address, TaskPhase};
 use mandoline_upstream::health_check::HealthCheck;
 use mandoline_upstream::health_check::HealthCheckSchedule;
 use tokio::time::{Instant, sleep, timeout};

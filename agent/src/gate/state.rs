@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard};
 
 use mandoline::SliceKey;
 use mandoline::key_engine::{KeyCounts, TaskStatus};
-use mandoline_core::canary::{Endpoint, RequestId, ResponseLog};
-use mandoline_core::work_report::ServerFaults;
+use mandoline_core::model::work_report::ServerFaults;
+use mandoline_core::owner::canary::{Endpoint, RequestId, ResponseLog};
 use mandoline_distributor::clock::TokioClock;
 use mandoline_distributor::log_throttle::LogThrottle;
 use tokio_util::sync::CancellationToken;

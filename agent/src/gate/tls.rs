@@ -9,7 +9,7 @@ use clap::ValueEnum;
 use mandoline_access::certificate::CertificateName;
 use mandoline_control_port::access_config::{AccessConfig, client_tls};
 use mandoline_control_port::certificate_check::fault_of_host;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_distributor::certificates::ServerTls;
 use mandoline_distributor::client_certificate::ClientNames;
 use mandoline_distributor::connect::Connector;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use mandoline::key_engine::ImportError;
 use mandoline::{SliceKey, Slicelet};
-use mandoline_core::canary::ResponseLog;
+use mandoline_core::owner::canary::ResponseLog;
 use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 

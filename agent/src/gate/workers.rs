@@ -11,8 +11,8 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use mandoline::key_engine::KeyEngine;
-use mandoline_core::task::Address;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::task::Address;
+use mandoline_core::model::user_error::UserError;
 use rustix::io::Errno;
 use rustix::process::{Pid, test_kill_process};
 use tokio::task::spawn_blocking;

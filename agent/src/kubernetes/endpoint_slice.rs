@@ -1,7 +1,7 @@
 //! An EndpointSlice, as the API server writes it, and the pods in it.
 
 use mandoline_cli_support::server_defaults::Label;
-use mandoline_core::task::Address;
+use mandoline_core::model::task::Address;
 use serde::Deserialize;
 
 use crate::server_entry::{ServerEntry, name_from_address};

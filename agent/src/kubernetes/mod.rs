@@ -13,9 +13,9 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use clap::Args;
-use mandoline_core::backoff::Backoff;
-use mandoline_core::task::Address;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::backoff::Backoff;
+use mandoline_core::model::task::Address;
+use mandoline_core::model::user_error::UserError;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
 

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mandoline_core::name::TaskName;
+use mandoline_core::model::name::TaskName;
 use tokio::time::Instant;
 
 use crate::kubernetes::endpoint_slice::{Pod, PodPhase, UnusablePod};

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mandoline::Generation;
 use mandoline::slicelet::{Shutdown, Slicelet, State};
-use mandoline_core::name::TaskName;
+use mandoline_core::model::name::TaskName;
 use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 

@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use clap::Args;
 use mandoline_config_values::text::printable;
 use mandoline_config_values::units::HumanDuration;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 
 use crate::reload::connect::connect;
 use crate::reload::socket::{ReloadOrder, ReloadReport};

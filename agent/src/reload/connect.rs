@@ -5,7 +5,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use rustix::process::geteuid;
 
 use crate::reload::socket::Connection;

@@ -13,9 +13,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::name::TaskName;
-use mandoline_core::reload::SIBLINGS_MAX;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::name::TaskName;
+use mandoline_core::model::reload::SIBLINGS_MAX;
+use mandoline_core::model::user_error::UserError;
 use mandoline_upstream::health_check::HealthCheck;
 use rustix::process::geteuid;
 use tokio::sync::Mutex;

@@ -11,9 +11,9 @@ use std::time::Duration;
 use mandoline::key_engine::KeyCounts;
 use mandoline::slicelet::{SessionProblem, State};
 use mandoline_config_values::units::HumanDuration;
-use mandoline_core::canary::{Canary, Verdict};
-use mandoline_core::user_error::UserError;
-use mandoline_core::work_report::{MovedKeys, counted, describe_losses};
+use mandoline_core::model::user_error::UserError;
+use mandoline_core::model::work_report::{MovedKeys, counted, describe_losses};
+use mandoline_core::owner::canary::{Canary, Verdict};
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 

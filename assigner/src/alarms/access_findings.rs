@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mandoline_access::certificate;
 use mandoline_control_port::guard::AccessGuard;
-use mandoline_core::command::NodeId;
+use mandoline_core::model::node_id::NodeId;
 
 use crate::alarms::{AlarmKind, AlarmSubject, Finding};
 use crate::raft::RaftStatus;

@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use mandoline_control_port::guard::AccessGuard;
 use mandoline_control_port::process_metrics::open_files;
-use mandoline_core::feature::Feature;
-use mandoline_core::name::JobName;
-use mandoline_core::state::ClusterState;
-use mandoline_core::task::SessionId;
+use mandoline_core::log::feature::Feature;
+use mandoline_core::log::state::ClusterState;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::task::SessionId;
 use mandoline_distributor::certificates::ServerTls;
 use mandoline_distributor::hub::Hub;
 use rustix::process::{Resource, getrlimit};

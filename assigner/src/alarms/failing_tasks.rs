@@ -8,9 +8,9 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::name::JobName;
-use mandoline_core::task::{SessionId, TaskInfo};
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::task::{SessionId, TaskInfo};
 use mandoline_proto::pb;
 use tokio::time::Instant;
 
@@ -140,7 +140,7 @@ const REPORT_LIFETIME_WINDOWS: u32 = 3;
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::spec::Consistency;
+    use mandoline_core::model::spec::Consistency;
 
     use super::*;
     use crate::incidents::tests::{applied, kv};

@@ -3,18 +3,18 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mandoline_core::brake::CallerVerdict;
-use mandoline_core::caller_reports::CallerTotals;
-use mandoline_core::command::NodeId;
-use mandoline_core::consent::{carries, is_keyed};
-use mandoline_core::hand_off::HandOffPhase;
-use mandoline_core::key_capacity::KeyUsage;
-use mandoline_core::name::{JobName, TaskName};
-use mandoline_core::origin::WallTime;
-use mandoline_core::region::REGION;
-use mandoline_core::state::{ClusterState, Job};
-use mandoline_core::task::{SessionId, TaskPhase};
-use mandoline_core::work_report::{PendingWork, ServerFaults, StoreReport};
+use mandoline_core::leader::brake::CallerVerdict;
+use mandoline_core::leader::caller_reports::CallerTotals;
+use mandoline_core::log::state::{ClusterState, Job};
+use mandoline_core::model::consent::{carries, is_keyed};
+use mandoline_core::model::hand_off::HandOffPhase;
+use mandoline_core::model::name::{JobName, TaskName};
+use mandoline_core::model::node_id::NodeId;
+use mandoline_core::model::origin::WallTime;
+use mandoline_core::model::region::REGION;
+use mandoline_core::model::task::{SessionId, TaskPhase};
+use mandoline_core::model::work_report::{PendingWork, ServerFaults, StoreReport};
+use mandoline_core::owner::key_capacity::KeyUsage;
 use mandoline_distributor::hub::watcher_list::LaggingWatcher;
 
 use crate::alarms::{AlarmKind, AlarmSubject, Finding};
@@ -395,7 +395,7 @@ pub(super) fn caller_findings(lagging: Vec<LaggingWatcher>) -> Vec<Finding> {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::spec::Consistency;
+    use mandoline_core::model::spec::Consistency;
 
     use super::*;
     use crate::incidents::tests::{applied, at, kv, register};

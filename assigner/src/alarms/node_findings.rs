@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mandoline_core::command::NodeId;
-use mandoline_core::feature::Feature;
+use mandoline_core::log::feature::Feature;
+use mandoline_core::model::node_id::NodeId;
 
 use crate::alarms::{AlarmKind, AlarmSubject, Finding};
 use crate::raft::disk_writer::SLOW_DISK;

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use mandoline_core::pause_tracker::PROXY_TIMEOUT;
+use mandoline_core::leader::pause_tracker::PROXY_TIMEOUT;
 use mandoline_proto::pb;
 use tokio::time::Instant;
 

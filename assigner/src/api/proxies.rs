@@ -5,7 +5,7 @@
 
 use mandoline_access::caller::Caller;
 use mandoline_access::rights::Need;
-use mandoline_core::pause_tracker::{PAUSE_REPORT_EVERY, PauseReportError};
+use mandoline_core::leader::pause_tracker::{PAUSE_REPORT_EVERY, PauseReportError};
 use mandoline_distributor::connections::PortKind;
 use mandoline_proto::flags::{millis, pause_report};
 use mandoline_proto::pb;

@@ -8,7 +8,7 @@ use std::future::pending;
 use std::time::Duration;
 
 use mandoline_access::caller::Caller;
-use mandoline_core::command::NodeId;
+use mandoline_core::model::node_id::NodeId;
 use mandoline_distributor::connect::is_access_refusal;
 use mandoline_distributor::connections::PortKind;
 use mandoline_proto::metadata::{CALLER, RELAYED_FOR, UNREACHED_LEADER};

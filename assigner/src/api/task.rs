@@ -23,7 +23,7 @@ use futures_util::stream::{self, Empty};
 use mandoline_access::caller::Caller;
 use mandoline_access::rights::Need;
 use mandoline_control_port::guard::AccessGuard;
-use mandoline_core::command::NodeId;
+use mandoline_core::model::node_id::NodeId;
 use mandoline_core::session::Admission;
 use mandoline_distributor::connections::{ConnectionSlot, PortKind};
 use mandoline_distributor::hub::Hub;

@@ -3,9 +3,9 @@
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 
-use mandoline_core::delta::Delta;
-use mandoline_core::hand_off::Transit;
-use mandoline_core::name::JobName;
+use mandoline_core::model::delta::Delta;
+use mandoline_core::model::hand_off::Transit;
+use mandoline_core::model::name::JobName;
 use mandoline_distributor::hub::Hub;
 use mandoline_distributor::spans::move_span;
 use tokio::sync::Notify;

@@ -3,23 +3,23 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mandoline_core::caller_reports::{
+use mandoline_core::balance::hot_keys::HotRange;
+use mandoline_core::balance::sizes::MetricValues;
+use mandoline_core::leader::caller_reports::{
     CallerId, CallerLimitError, CallerTotals, CheckedCallerReport,
 };
-use mandoline_core::hints::Hint;
-use mandoline_core::hot_keys::HotRange;
-use mandoline_core::leader::{Leader, LeaderEvent, NextRound};
-use mandoline_core::load::Load;
-use mandoline_core::name::{JobName, TaskName};
-use mandoline_core::pause_flags::{PauseId, PauseReport};
-use mandoline_core::pause_tracker::{PauseProgress, PauseReportError};
-use mandoline_core::performance::TaskPerformance;
-use mandoline_core::restart::RestartDenied;
-use mandoline_core::sizes::MetricValues;
-use mandoline_core::sockets::TaskSockets;
-use mandoline_core::state::CommandError;
-use mandoline_core::task::{SessionId, TaskInfo};
-use mandoline_core::time::Time;
+use mandoline_core::leader::hints::Hint;
+use mandoline_core::leader::machine::{Leader, LeaderEvent, NextRound};
+use mandoline_core::leader::pause_tracker::{PauseProgress, PauseReportError};
+use mandoline_core::leader::performance::TaskPerformance;
+use mandoline_core::leader::restart::RestartDenied;
+use mandoline_core::log::state::CommandError;
+use mandoline_core::model::load::Load;
+use mandoline_core::model::name::{JobName, TaskName};
+use mandoline_core::model::sockets::TaskSockets;
+use mandoline_core::model::task::{SessionId, TaskInfo};
+use mandoline_core::model::time::Time;
+use mandoline_core::proxies::pause_flags::{PauseId, PauseReport};
 use mandoline_distributor::clock::TokioClock;
 use tokio::sync::{mpsc, oneshot};
 

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mandoline_core::brake::Hold;
-use mandoline_core::caller_reports::CallerTotals;
-use mandoline_core::leader::Leader;
-use mandoline_core::name::JobName;
-use mandoline_core::time::Time;
+use mandoline_core::leader::brake::Hold;
+use mandoline_core::leader::caller_reports::CallerTotals;
+use mandoline_core::leader::machine::Leader;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::time::Time;
 use tokio::time::Instant;
 
 /// A brake that holds.

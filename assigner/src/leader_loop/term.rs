@@ -6,13 +6,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::balance::{self, Round};
-use mandoline_core::command::Command;
-use mandoline_core::leader::{Leader, LeaderAction, LeaderEvent};
-use mandoline_core::load::Load;
-use mandoline_core::plan::{Edit, Move, Plan};
-use mandoline_core::spec::Ratio;
-use mandoline_core::time::Time;
+use mandoline_core::balance::plan::{Edit, Move, Plan};
+use mandoline_core::balance::planner::{self, Round};
+use mandoline_core::leader::machine::{Leader, LeaderAction, LeaderEvent};
+use mandoline_core::log::command::Command;
+use mandoline_core::model::load::Load;
+use mandoline_core::model::spec::Ratio;
+use mandoline_core::model::time::Time;
 use mandoline_distributor::spans::move_span;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -151,7 +151,7 @@ fn plan(round: &Round) -> LeaderEvent {
     let base = round.assignment.generation;
     // A bug in the planner must not stop the job for good. No slices move this time, and the next
     // round tries again.
-    let plan = catch_unwind(AssertUnwindSafe(|| balance::plan(round))).unwrap_or_else(|_| {
+    let plan = catch_unwind(AssertUnwindSafe(|| planner::plan(round))).unwrap_or_else(|_| {
         tracing::error!(%job, generation = %base, "The planner panicked; no slices move this round");
         let none = Ratio::from_millionths(0);
         Plan { base, edits: Vec::new(), imbalance: (none, none), total: Load::ZERO, patience: 0 }

@@ -9,8 +9,8 @@ use std::io::{self, Read as _, Write};
 use std::path::{Path, PathBuf};
 
 use bytes::{BufMut, Bytes, BytesMut};
-use mandoline_core::origin::WallTime;
-use mandoline_core::state::ClusterState;
+use mandoline_core::log::state::ClusterState;
+use mandoline_core::model::origin::WallTime;
 use mandoline_proto::error::need;
 use mandoline_proto::pb;
 use tempfile::NamedTempFile;
@@ -157,8 +157,8 @@ pub fn pending(dir: &Path) -> io::Result<Option<PathBuf>> {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::command::Command;
-    use mandoline_core::spec::JobSpec;
+    use mandoline_core::log::command::Command;
+    use mandoline_core::model::spec::JobSpec;
 
     use super::*;
 

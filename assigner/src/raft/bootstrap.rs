@@ -21,7 +21,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::command::{ClusterId, NodeId};
+use mandoline_core::log::command::ClusterId;
+use mandoline_core::model::node_id::NodeId;
 use tokio::time::Instant;
 use tonic::Status;
 

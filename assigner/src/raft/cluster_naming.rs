@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use mandoline_core::command::Command;
+use mandoline_core::log::command::Command;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;
 

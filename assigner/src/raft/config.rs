@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline_control_port::access_file::AccessFile;
-use mandoline_core::feature::Feature;
+use mandoline_core::log::feature::Feature;
 use tonic::metadata::MetadataMap;
 use tonic::transport::Endpoint;
 

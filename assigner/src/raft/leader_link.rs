@@ -1,6 +1,6 @@
 //! A follower's connection to the leader's peer port, for the calls that it relays.
 
-use mandoline_core::command::NodeId;
+use mandoline_core::model::node_id::NodeId;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::sleep;
 use tonic::metadata::MetadataMap;

@@ -1,7 +1,7 @@
 //! Polls each member every second for its identity. So this node learns the distance of the others,
 //! and the features that they support.
 //!
-//! A feature is a part of the log that older versions cannot read (`mandoline_core::feature`).
+//! A feature is a part of the log that older versions cannot read (`mandoline_core::log::feature`).
 //! Three rules keep the state the same on all members during an update:
 //!
 //! * The leader writes [`Command::EnableFeature`] only after every member has reported its support
@@ -17,8 +17,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use mandoline_core::command::{Command, NodeId};
-use mandoline_core::feature::Feature;
+use mandoline_core::log::command::Command;
+use mandoline_core::log::feature::Feature;
+use mandoline_core::model::node_id::NodeId;
 use mandoline_proto::command::cluster_bytes;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::time::timeout;

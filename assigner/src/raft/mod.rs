@@ -56,9 +56,9 @@ use std::fmt;
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 
-use mandoline_core::command::NodeId;
-use mandoline_core::feature::Feature;
-use mandoline_core::state::ClusterState;
+use mandoline_core::log::feature::Feature;
+use mandoline_core::log::state::ClusterState;
+use mandoline_core::model::node_id::NodeId;
 use mandoline_proto::pb::peer_server::PeerServer;
 use openraft::errors::ForwardToLeader;
 use tokio::sync::{OnceCell, watch};

@@ -20,7 +20,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::stream::{self, BoxStream};
 use futures_util::{Stream, StreamExt};
-use mandoline_core::command::NodeId;
+use mandoline_core::model::node_id::NodeId;
 use mandoline_proto::pb;
 use mandoline_proto::pb::peer_client::PeerClient;
 use openraft::OptionalSend;

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline_control_port::access_file::AccessFile;
-use mandoline_core::command::NodeId;
-use mandoline_core::feature::Feature;
+use mandoline_core::log::feature::Feature;
+use mandoline_core::model::node_id::NodeId;
 use tokio::sync::{Mutex as AsyncMutex, SetOnce, watch};
 use tokio::time::Instant;
 

@@ -10,7 +10,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
-use mandoline_core::command::{ClusterId, NodeId};
+use mandoline_core::log::command::ClusterId;
+use mandoline_core::model::node_id::NodeId;
 use mandoline_proto::pb;
 use mandoline_proto::pb::peer_client::PeerClient;
 use tokio::time::Instant;

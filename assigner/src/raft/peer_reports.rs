@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mandoline_core::command::NodeId;
-use mandoline_core::origin::WallTime;
+use mandoline_core::model::node_id::NodeId;
+use mandoline_core::model::origin::WallTime;
 use mandoline_proto::pb;
 
 /// What a member says about itself.

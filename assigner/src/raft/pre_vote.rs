@@ -4,7 +4,7 @@
 //! changes nothing unless a majority agrees. So only the voters need to apply the tolerance for
 //! stalls (see `stalls`).
 
-use mandoline_core::command::NodeId;
+use mandoline_core::model::node_id::NodeId;
 use openraft::RaftMetrics;
 use tokio::time::timeout;
 

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::command::{Command, LogEntry};
-use mandoline_core::feature::Feature;
-use mandoline_core::origin::{EntryOrigin, Operator};
-use mandoline_core::state::{ApplyResult, CommandError};
+use mandoline_core::log::command::{Command, LogEntry};
+use mandoline_core::log::feature::Feature;
+use mandoline_core::log::state::{ApplyResult, CommandError};
+use mandoline_core::model::origin::{EntryOrigin, Operator};
 use mandoline_proto::pb;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardToLeader, LinearizableReadError, RaftError};

@@ -7,7 +7,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::command::NodeId;
+use mandoline_core::model::node_id::NodeId;
 use openraft::RaftMetrics;
 use openraft::async_runtime::watch::WatchReceiver;
 use tokio::sync::watch;

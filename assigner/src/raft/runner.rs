@@ -6,7 +6,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use mandoline_core::command::NodeId;
+use mandoline_core::model::node_id::NodeId;
 use mandoline_proto::flags::millis;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Config as OpenraftConfig, RaftMetrics, SnapshotPolicy};

@@ -17,7 +17,7 @@
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mandoline_core::command::NodeId;
+use mandoline_core::model::node_id::NodeId;
 use tokio::time::Instant;
 
 use crate::raft::recent_times::RecentPeak;

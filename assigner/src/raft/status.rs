@@ -3,7 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mandoline_core::command::{ClusterId, NodeId};
+use mandoline_core::log::command::ClusterId;
+use mandoline_core::model::node_id::NodeId;
 use openraft::RaftMetrics;
 use tokio::time::Instant;
 

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use mandoline_core::command::LogEntry;
-use mandoline_core::state::{ApplyResult, CommandError};
+use mandoline_core::log::command::LogEntry;
+use mandoline_core::log::state::{ApplyResult, CommandError};
 
 /// The addresses of a member.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -6,8 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use mandoline_core::command::{ClusterId, LogEntry, NodeId};
-use mandoline_core::feature::Feature;
+use mandoline_core::log::command::{ClusterId, LogEntry};
+use mandoline_core::log::feature::Feature;
+use mandoline_core::model::node_id::NodeId;
 use mandoline_proto::command::{cluster_bytes, cluster_id};
 use mandoline_proto::error::{WireError, need};
 use mandoline_proto::pb;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mandoline::clerk::{SnapshotGuard, State, WaitMovedError};
 use mandoline::{Address, JobName, SliceKey, Task};
-use mandoline_core::retry::Idempotence;
+use mandoline_core::caller::retry::Idempotence;
 use pyo3::types::{IntoPyDict, PyDict};
 use pyo3::{Bound, Py, PyAny, PyResult, Python, pyclass, pymethods};
 

@@ -5,7 +5,7 @@ use std::error::Error;
 
 use mandoline::slicelet::{NotOwner, NotReady};
 use mandoline::snapshot::NoTask;
-use mandoline_core::user_error::chain;
+use mandoline_core::model::user_error::chain;
 use pyo3::prelude::PyAnyMethods;
 use pyo3::types::{PyModule, PyTuple};
 use pyo3::{Bound, IntoPyObject, PyErr, PyResult, Python};

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use mandoline_core::task::Address;
+use mandoline_core::model::task::Address;
 use mandoline_proto::pb;
 
 use crate::check::NodeResult;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use mandoline_cli_support::text_table::TextTable;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_proxy::config::CheckedConfig;
 use mandoline_proxy::file::built_config::misspelt_stages;
 use mandoline_proxy::file::settings::ProxySettings;

@@ -14,8 +14,8 @@ use hyper::client::conn::http1;
 use hyper_util::rt::TokioIo;
 use mandoline_cli_support::output::OutputArgs;
 use mandoline_config_values::text::Text;
-use mandoline_core::task::Address;
-use mandoline_core::user_error::{UserError, chain};
+use mandoline_core::model::task::Address;
+use mandoline_core::model::user_error::{UserError, chain};
 use mandoline_proxy::explain::dry_run::{DryRun, Explanation};
 use mandoline_proxy::explain::explain_request::ExplainRequest;
 use mandoline_proxy::file::settings::ProxySettings;
@@ -193,7 +193,7 @@ route     no assignment of the job carts has come in yet
 observe   the access log tells of 1% of such requests, and of any that fails
           127.0.0.1 is not trusted to use the header mandoline-explain
 ";
-        let key = mandoline_core::key_hash::SliceKey::of(b"bob").to_string();
+        let key = mandoline_core::model::key_hash::SliceKey::of(b"bob").to_string();
         assert_eq!(output, expected.replace("KEY", &key));
         assert_eq!(value["stages"][2]["key"], key);
         assert_eq!(value["end"], Value::Null);

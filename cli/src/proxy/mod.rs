@@ -8,7 +8,7 @@ pub(crate) mod shield_command;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_proxy::file::SCHEMA;
 use mandoline_proxy::file::options::ProxyArgs;
 use mandoline_proxy::process;

@@ -12,7 +12,7 @@ use mandoline_cli_support::output::{OutputArgs, print_text};
 use mandoline_cli_support::progress::ProgressLine;
 use mandoline_cli_support::text_table::TextTable;
 use mandoline_config_values::text::Text;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_proxy::access_log::timestamp::timestamp;
 use mandoline_proxy::config::shield::{ShieldConfig, ShieldDecision};
 use mandoline_proxy::explain::shield_trial::{ShieldTrial, TrialRequest};

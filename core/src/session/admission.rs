@@ -5,16 +5,16 @@
 
 use std::collections::VecDeque;
 
-use crate::command::NodeId;
-use crate::consent::{STORE, lacks_store_of};
-use crate::generation::Generation;
-use crate::leader::LeaderEvent;
-use crate::name::JobName;
-use crate::reload::share_process;
+use crate::leader::machine::LeaderEvent;
+use crate::log::state::{ClusterState, CommandError, CommandReply, JobStore};
+use crate::model::consent::{STORE, lacks_store_of};
+use crate::model::generation::Generation;
+use crate::model::name::JobName;
+use crate::model::node_id::NodeId;
+use crate::model::reload::share_process;
+use crate::model::task::{Address, SecretDigest, SessionId, TaskInfo};
 use crate::session::attached_session::{AttachedSession, find_task};
 use crate::session::messages::{Opening, OpeningRequest, Refusal, RefusalCode};
-use crate::state::{ClusterState, CommandError, CommandReply, JobStore};
-use crate::task::{Address, SecretDigest, SessionId, TaskInfo};
 
 /// The next step for the shell of a new stream. If a step fails because this node no longer leads,
 /// the shell redirects the task.

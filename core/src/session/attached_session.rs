@@ -3,12 +3,13 @@
 //! A session has one stream, the newest. So the shell ends the session's earlier stream, and
 //! reports the end of a stream only if no newer one has taken the session.
 
-use crate::command::{Command, EndReason, NodeId};
-use crate::leader::LeaderEvent;
-use crate::name::JobName;
+use crate::leader::machine::LeaderEvent;
+use crate::log::command::{Command, EndReason};
+use crate::log::state::{ClusterState, CommandError, Job};
+use crate::model::name::JobName;
+use crate::model::node_id::NodeId;
+use crate::model::task::{SessionId, Task, TaskPhase};
 use crate::session::messages::{LeaderMessage, SessionSettings, TaskMessage};
-use crate::state::{ClusterState, CommandError, Job};
-use crate::task::{SessionId, Task, TaskPhase};
 
 type Actions = Vec<AttachedAction>;
 

@@ -14,14 +14,14 @@
 
 use std::collections::BTreeMap;
 
-use crate::assignment::Assignment;
-use crate::consent::{CUTS_MAX, OwnerAnswer};
-use crate::generation::Generation;
-use crate::hand_off::{HandOffId, HandOffPhase, Transit};
+use crate::model::assignment::Assignment;
+use crate::model::consent::{CUTS_MAX, OwnerAnswer};
+use crate::model::generation::Generation;
+use crate::model::hand_off::{HandOffId, HandOffPhase, Transit};
+use crate::model::slice::{Slice, difference, intersection, union};
+use crate::model::task::SessionId;
 use crate::session::messages::TaskMessage;
 use crate::session::task_event::SessionAction;
-use crate::slice::{Slice, difference, intersection, union};
-use crate::task::SessionId;
 
 /// The hand-offs that have asked for this owner's consent, and are not over.
 #[derive(Clone, Debug, Default)]
@@ -181,9 +181,9 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::assignment::SliceAssignment;
-    use crate::hand_off::HandOffPhase::{Finishing, Preparing, Releasing};
-    use crate::key_hash::SliceKey;
+    use crate::model::assignment::SliceAssignment;
+    use crate::model::hand_off::HandOffPhase::{Finishing, Preparing, Releasing};
+    use crate::model::key_hash::SliceKey;
 
     const ME: SessionId = SessionId(1);
 

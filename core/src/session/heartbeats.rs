@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::time::Time;
+use crate::model::time::Time;
 
 /// The most unanswered heartbeats: far more than the timeout allows.
 const UNANSWERED_MAX: u64 = 16;

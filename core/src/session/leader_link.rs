@@ -6,13 +6,15 @@
 
 use std::time::Duration;
 
-use crate::command::NodeId;
-use crate::dialer::{Attempt, Dialer, RETURN_EVERY, RefusalCause, detour_after, hang_up_after};
+use crate::caller::dialer::{
+    Attempt, Dialer, RETURN_EVERY, RefusalCause, detour_after, hang_up_after,
+};
+use crate::model::node_id::NodeId;
+use crate::model::task::Address;
+use crate::model::time::Time;
 use crate::session::heartbeats::Heartbeats;
 use crate::session::messages::{FIRST_HEARTBEAT, SessionSettings};
 use crate::session::task_event::{SessionAction, StreamId};
-use crate::task::Address;
-use crate::time::Time;
 
 type Actions = Vec<SessionAction>;
 

@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use crate::command::NodeId;
-use crate::consent::OwnerAnswer;
-use crate::generation::Generation;
-use crate::hand_off::HandOffId;
-use crate::health::HealthReport;
-use crate::name::JobName;
-use crate::report::CheckedReport;
-use crate::state::CommandError;
-use crate::task::{Address, SessionId, TaskInfo};
+use crate::leader::health::HealthReport;
+use crate::log::state::CommandError;
+use crate::model::consent::OwnerAnswer;
+use crate::model::generation::Generation;
+use crate::model::hand_off::HandOffId;
+use crate::model::name::JobName;
+use crate::model::node_id::NodeId;
+use crate::model::report::CheckedReport;
+use crate::model::task::{Address, SessionId, TaskInfo};
 
 /// The time between heartbeats until the leader sends the job's.
 pub const FIRST_HEARTBEAT: Duration = Duration::from_secs(1);

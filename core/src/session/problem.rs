@@ -1,7 +1,7 @@
 //! The reasons why a task has no connection to the leader.
 
+use crate::model::task::{Address, SessionId};
 use crate::session::messages::{Refusal, RefusalCode};
-use crate::task::{Address, SessionId};
 
 /// The beginning of the problem of an assigner that answers, but refuses the token, the certificate
 /// or a right of the task.

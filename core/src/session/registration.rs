@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use crate::assignment::Assignment;
-use crate::generation::Generation;
+use crate::model::assignment::Assignment;
+use crate::model::generation::Generation;
+use crate::model::task::{SessionId, TaskInfo};
 use crate::session::messages::{Opening, OpeningRequest};
-use crate::task::{SessionId, TaskInfo};
 
 /// How the leader knows this task.
 #[derive(Clone, Debug)]

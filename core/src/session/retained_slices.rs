@@ -3,12 +3,12 @@
 //! The state of a slice is still right if no other task has owned the slice since. The next
 //! session's assignment shows that by the same `since` (`docs/internals/protocol.md`, rule 9).
 
-use crate::assignment::Assignment;
-use crate::generation::Generation;
-use crate::lease::HeldSlice;
-use crate::slice::{Slice, union};
-use crate::slice_map::SliceMap;
-use crate::task::SessionId;
+use crate::model::assignment::Assignment;
+use crate::model::generation::Generation;
+use crate::model::slice::{Slice, union};
+use crate::model::slice_map::SliceMap;
+use crate::model::task::SessionId;
+use crate::owner::lease::HeldSlice;
 
 /// What the application does with its slices after a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,13 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use crate::assignment::Assignment;
-use crate::hand_off::HandOffId;
-use crate::key_hash::SliceKey;
-use crate::lease::HeldSlice;
-use crate::slice::Slice;
-use crate::task::SessionId;
-use crate::time::Time;
+use crate::model::assignment::Assignment;
+use crate::model::hand_off::HandOffId;
+use crate::model::key_hash::SliceKey;
+use crate::model::slice::Slice;
+use crate::model::task::SessionId;
+use crate::model::time::Time;
+use crate::owner::lease::HeldSlice;
 
 /// How long a cancelled move is reported. A drain retries sooner, so its alarm stays on.
 const CANCELLED_FOR: Duration = Duration::from_secs(60);
@@ -86,9 +86,9 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::assignment::{Replica, Replicas, SliceAssignment};
-    use crate::generation::Generation;
-    use crate::task::{Task, TaskInfo};
+    use crate::model::assignment::{Replica, Replicas, SliceAssignment};
+    use crate::model::generation::Generation;
+    use crate::model::task::{Task, TaskInfo};
 
     const ME: SessionId = SessionId(1);
 

@@ -3,17 +3,17 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::assignment::Assignment;
-use crate::delta::Delta;
-use crate::dialer::Attempt;
-use crate::generation::Generation;
-use crate::hand_off::HandOffId;
-use crate::lease::LeaseAction;
+use crate::caller::dialer::Attempt;
+use crate::model::assignment::Assignment;
+use crate::model::delta::Delta;
+use crate::model::generation::Generation;
+use crate::model::hand_off::HandOffId;
+use crate::model::slice::Slice;
+use crate::model::task::{Address, SessionId};
+use crate::owner::lease::LeaseAction;
 use crate::session::messages::{LeaderMessage, Opening, SessionSettings, TaskMessage};
 use crate::session::problem::SessionProblem;
 use crate::session::retained_slices::AfterSession;
-use crate::slice::Slice;
-use crate::task::{Address, SessionId};
 
 /// The number of a stream within one process. The session ignores streams that it has closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

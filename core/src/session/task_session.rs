@@ -8,13 +8,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::assignment::Assignment;
-use crate::consent::{finish_within, is_keyed};
-use crate::delta::Delta;
-use crate::dialer::RefusalCause;
-use crate::generation::Generation;
-use crate::lease::{LeaseAction, LeaseEvent, LeaseHolder, Margin};
-use crate::name::JobName;
+use crate::caller::dialer::RefusalCause;
+use crate::model::assignment::Assignment;
+use crate::model::consent::{finish_within, is_keyed};
+use crate::model::delta::Delta;
+use crate::model::generation::Generation;
+use crate::model::name::JobName;
+use crate::model::task::{Address, SessionId, TaskInfo};
+use crate::model::time::Time;
+use crate::owner::lease::{LeaseAction, LeaseEvent, LeaseHolder, Margin};
 use crate::session::departures::Departures;
 use crate::session::leader_link::{LeaderLink, StreamRole};
 use crate::session::messages::{LeaderMessage, Refusal, RefusalCode, SessionSettings, TaskMessage};
@@ -22,8 +24,6 @@ use crate::session::problem::SessionProblem;
 use crate::session::registration::Registration;
 use crate::session::retained_slices::AfterSession;
 use crate::session::task_event::{NewStream, SessionAction, SessionEvent, StreamEvent};
-use crate::task::{Address, SessionId, TaskInfo};
-use crate::time::Time;
 
 /// The longest timeout of an attempt. A registration takes one commit, and at worst an election.
 const ATTEMPT_TIMEOUT_MAX: Duration = Duration::from_secs(2);

@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use chrono::NaiveDateTime;
-use mandoline_core::text::decode_utf16;
+use mandoline_core::model::text::decode_utf16;
 
 /// The readable facts of a certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use mandoline_core::name::JobName;
+use mandoline_core::model::name::JobName;
 use mandoline_proto::pb;
 use tracing::warn;
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use mandoline_core::internal_jobs::internal_spec;
+use mandoline_core::model::internal_jobs::internal_spec;
 use mandoline_core::named_enum;
 
 use crate::error::CallersError;

@@ -4,7 +4,7 @@
 //! I/O error. So they are found by their text. The tests of the control port's `certificate_check`
 //! do that with real certificates.
 
-use mandoline_core::user_error::chain;
+use mandoline_core::model::user_error::chain;
 
 /// Writes an error with its sources in one line. Advice replaces the words of the TLS library.
 pub fn describe(error: &dyn std::error::Error) -> String {

@@ -11,7 +11,7 @@ use mandoline_access::join_token::{JoinToken, JoinTokenError, read_token_file};
 use mandoline_config_values::overlay;
 use mandoline_control_port::access_config::AccessConfig;
 use mandoline_control_port::certificate_check::fault_of_files;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_distributor::cluster_tls::{ClusterTls, ClusterTlsFiles, read_revocation_lists};
 use serde::Deserialize;
 

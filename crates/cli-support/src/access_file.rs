@@ -10,7 +10,7 @@ use mandoline_access::rights::Right;
 use mandoline_config_values::text::Text;
 use mandoline_config_values::yaml_file;
 use mandoline_control_port::access_file::AccessFile;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use serde::Deserialize;
 
 #[derive(Debug, Deserialize)]

@@ -2,7 +2,7 @@
 //! gives their JSON Schema.
 //!
 //! `spec_fields!` lists the fields, once for all three. So each field is written down in three
-//! places: in `core/src/spec.rs`, on the wire (`admin.proto` with `proto/src/job.rs`), and in this
+//! places: in `core/src/model/spec.rs`, on the wire (`admin.proto` with `proto/src/job.rs`), and in this
 //! list.
 //!
 //! Missing fields have the defaults of [`JobSpec::new`], and unknown fields are errors.
@@ -11,9 +11,9 @@ mod field_form;
 
 use std::collections::BTreeMap;
 
-use mandoline_core::name::JobName;
-use mandoline_core::spec::{Consistency, JobSpec};
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::spec::{Consistency, JobSpec};
+use mandoline_core::model::user_error::UserError;
 use serde_json::{Map, Value, json};
 
 use crate::job_file::field_form::{
@@ -230,9 +230,9 @@ fn field_schema<F: FieldForm>(description: &str, default: &F::Setting) -> Value 
 mod tests {
     use std::time::Duration;
 
-    use mandoline_core::load::Load;
-    use mandoline_core::slice::Slice;
-    use mandoline_core::spec::{
+    use mandoline_core::model::load::Load;
+    use mandoline_core::model::slice::Slice;
+    use mandoline_core::model::spec::{
         BalanceBy, Band, BandOf, Consistency, Home, MaxUnavailable, Metric, Ratio, ReplicaBounds,
         Spill,
     };

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mandoline_core::spec::JobSpec;
+use mandoline_core::model::spec::JobSpec;
 use mandoline_proto::pb;
 use serde_json::{Value, json};
 
@@ -86,8 +86,8 @@ fn is_plain(text: &str) -> bool {
 mod tests {
     use std::time::Duration;
 
-    use mandoline_core::slice::Slice;
-    use mandoline_core::spec::{
+    use mandoline_core::model::slice::Slice;
+    use mandoline_core::model::spec::{
         BalanceBy, Band, BandOf, Consistency, Home, MaxUnavailable, Metric, Ratio, ReplicaBounds,
         Spill,
     };
@@ -112,7 +112,7 @@ mod tests {
         check(&JobSpec {
             band: Band::Fixed { ratio: Ratio::from_millionths(25_000), of: BandOf::Hint },
             churn_budget: Ratio::from_millionths(5),
-            max_load_hint: Some(mandoline_core::load::Load::from_milli(1_500)),
+            max_load_hint: Some(mandoline_core::model::load::Load::from_milli(1_500)),
             reservation: Ratio::percent(10),
             replicas: ReplicaBounds { min: 2, max: ReplicaBounds::ALL },
             spread: Some("0/zone".to_owned()),
@@ -120,7 +120,7 @@ mod tests {
                 .iter()
                 .enumerate()
                 .map(|(at, region)| {
-                    let first = mandoline_core::key_hash::SliceKey(2 * at as u64);
+                    let first = mandoline_core::model::key_hash::SliceKey(2 * at as u64);
                     let slice = Slice::new(first, first).unwrap();
                     Home { slice, region: (*region).to_owned() }
                 })

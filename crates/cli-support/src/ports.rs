@@ -6,7 +6,7 @@
 use std::fs;
 use std::net::{SocketAddr, TcpListener};
 
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 
 /// Listens on `address`. `option` is the flag that sets the address. If the port is taken, the
 /// error names its process.

@@ -3,8 +3,8 @@
 use std::str::FromStr;
 use std::time::Duration;
 
-use mandoline_core::name::JobName;
-use mandoline_core::task::Address;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::task::Address;
 
 use mandoline_config_values::units::HumanDuration;
 

@@ -1,7 +1,7 @@
 //! Shutdown: the first Ctrl-C or SIGTERM starts an orderly shutdown, the second ends the process
 //! immediately.
 
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 

@@ -17,7 +17,7 @@ pub use crate::status_output::values::{
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::spec::{JobSpec, Metric, Ratio};
+    use mandoline_core::model::spec::{JobSpec, Metric, Ratio};
     use mandoline_proto::pb;
     use serde_json::{Value, json};
 

@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 
-use mandoline_core::name::JobName;
-use mandoline_core::region::{Gateway, Region};
-use mandoline_core::task::Address;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::region::{Gateway, Region};
+use mandoline_core::model::task::Address;
 
 use crate::units::{HumanDuration, Percentage};
 

@@ -5,7 +5,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use mandoline_core::spec::Ratio;
+use mandoline_core::model::spec::Ratio;
 use serde::Serializer;
 use serde::de::{Deserialize, Deserializer, Error as _};
 

@@ -16,8 +16,8 @@ use bytes::Bytes;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use mandoline_access::caller::Caller;
 use mandoline_access::rights::Need;
-use mandoline_core::assignment::Assignment;
-use mandoline_core::name::JobName;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::name::JobName;
 use mandoline_distributor::hub::Subscription;
 use mandoline_proto::autosharding::{encode_chunks, packed_generation};
 use mandoline_proto::external::autosharding::autosharding_service_server::{

@@ -12,7 +12,7 @@ use mandoline_access::caller_list::{CallerList, CallerProofError, NamedCaller};
 use mandoline_access::job_callers::job_callers_message;
 use mandoline_access::join_token::JoinToken;
 use mandoline_access::rights::Need;
-use mandoline_core::name::JobName;
+use mandoline_core::model::name::JobName;
 use mandoline_distributor::connections::{ConnectionSlot, PortKind};
 use mandoline_proto::metadata::{CALLER, NODE_PROOF, RELAYED_FOR};
 use mandoline_proto::pb;

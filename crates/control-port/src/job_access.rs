@@ -8,8 +8,8 @@ use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use mandoline_access::caller::Caller;
 use mandoline_access::rights::Need;
-use mandoline_core::assignment::Assignment;
-use mandoline_core::name::{JobName, NameError};
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::name::{JobName, NameError};
 use mandoline_distributor::hub::Hub;
 
 use crate::admission::error_response;

@@ -13,11 +13,11 @@ use axum::body::to_bytes;
 use axum::extract::{Request, State};
 use axum::http::StatusCode;
 use axum::routing::post;
-use mandoline_core::assignment::Assignment;
-use mandoline_core::caller_reports::key_counts::{KEYS_MAX, KeyCounts};
-use mandoline_core::caller_reports::{CallerId, CallerReport};
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::load::{LOAD_MAX_UNITS, Load};
+use mandoline_core::leader::caller_reports::key_counts::{KEYS_MAX, KeyCounts};
+use mandoline_core::leader::caller_reports::{CallerId, CallerReport};
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::load::{LOAD_MAX_UNITS, Load};
 use serde_json::{Map, Value};
 use tokio::time::timeout;
 
@@ -128,7 +128,7 @@ fn truncate(text: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::generation::Generation;
+    use mandoline_core::model::generation::Generation;
 
     use super::*;
 

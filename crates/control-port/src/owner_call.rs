@@ -11,10 +11,10 @@ use axum::http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderName, HeaderValue};
 use axum::http::request::Parts;
 use axum::response::Response;
 use axum::routing::any;
-use mandoline_core::assignment::Assignment;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::key_source::{Headers, KeyError, KeyResult, KeySource, RequestParts};
-use mandoline_core::task::TaskInfo;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::key_source::{Headers, KeyError, KeyResult, KeySource, RequestParts};
+use mandoline_core::model::task::TaskInfo;
 use mandoline_proto::metadata;
 
 use crate::job_access::{JobAccess, JobRequestError};

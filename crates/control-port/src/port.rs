@@ -11,7 +11,7 @@ use std::time::Duration;
 use futures_util::future::{BoxFuture, OptionFuture};
 use mandoline_access::cross_site::KnownHosts;
 use mandoline_access::join_token::JoinToken;
-use mandoline_core::task::Address;
+use mandoline_core::model::task::Address;
 use mandoline_distributor::certificates::{CertificateError, ServerTls};
 use mandoline_distributor::connections::{PortKind, accept};
 use mandoline_distributor::hub::Hub;

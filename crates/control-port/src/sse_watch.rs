@@ -20,8 +20,8 @@ use axum::routing::get;
 use axum::{Extension, Router};
 use futures_util::future::BoxFuture;
 use futures_util::{Stream, stream};
-use mandoline_core::generation::Generation;
-use mandoline_core::watch::{PING_AFTER, PING_TIMEOUT};
+use mandoline_core::caller::watch::{PING_AFTER, PING_TIMEOUT};
+use mandoline_core::model::generation::Generation;
 use mandoline_distributor::hub::leader_contact::LEADERLESS;
 use mandoline_distributor::hub::shared_text::SharedText;
 use mandoline_distributor::hub::{Subscription, SubscriptionUpdate};
@@ -176,12 +176,12 @@ mod tests {
     use std::sync::Arc;
 
     use futures_util::FutureExt;
-    use mandoline_core::assignment::{Assignment, Replica, SliceAssignment};
-    use mandoline_core::delta::{Delta, TaskChange};
-    use mandoline_core::name::JobName;
-    use mandoline_core::slice::Slice;
-    use mandoline_core::slice_map::SliceMap;
-    use mandoline_core::task::{SessionId, Task, TaskInfo};
+    use mandoline_core::model::assignment::{Assignment, Replica, SliceAssignment};
+    use mandoline_core::model::delta::{Delta, TaskChange};
+    use mandoline_core::model::name::JobName;
+    use mandoline_core::model::slice::Slice;
+    use mandoline_core::model::slice_map::SliceMap;
+    use mandoline_core::model::task::{SessionId, Task, TaskInfo};
     use mandoline_distributor::hub::Hub;
     use serde_json::Value;
 
@@ -212,7 +212,7 @@ mod tests {
         };
         assignment.slices = SliceMap::uniform(assigned);
         for nth in 1..slices {
-            assignment.slices.split(mandoline_core::key_hash::SliceKey(nth << 40));
+            assignment.slices.split(mandoline_core::model::key_hash::SliceKey(nth << 40));
         }
         Arc::new(assignment)
     }

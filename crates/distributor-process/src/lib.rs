@@ -31,10 +31,10 @@ use mandoline_control_port::metric_table::{MetricRow, record};
 use mandoline_control_port::open_metrics::{self, OpenMetricsRecorder};
 use mandoline_control_port::port::FollowerPort;
 use mandoline_control_port::process_metrics::with_process_metrics;
-use mandoline_core::assignment::Assignment;
-use mandoline_core::name::JobName;
-use mandoline_core::task::Address;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::task::Address;
+use mandoline_core::model::user_error::UserError;
 use metrics::{LabelSet, labels};
 use serde::Deserialize;
 use tokio::sync::watch;
@@ -288,7 +288,7 @@ const JOBS: [MetricRow<JobReading>; 3] = [
 mod tests {
     use std::time::Duration;
 
-    use mandoline_core::generation::Generation;
+    use mandoline_core::model::generation::Generation;
 
     use super::*;
 

@@ -8,7 +8,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use futures_util::{Stream, stream};
-use mandoline_core::backoff::Backoff;
+use mandoline_core::model::backoff::Backoff;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep_until};
 

@@ -1,6 +1,6 @@
 //! The clock for the state machines of `core`. It is tokio's clock, so tests can pause it.
 
-use mandoline_core::time::Time;
+use mandoline_core::model::time::Time;
 use tokio::time::Instant;
 
 /// Measures time since its start.

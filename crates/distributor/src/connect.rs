@@ -13,8 +13,8 @@ use std::sync::{Arc, Mutex, Once, Weak};
 use std::time::Duration;
 
 use mandoline_access::join_token::{JoinToken, read_token_file};
-use mandoline_core::task::Address;
-use mandoline_core::watch::{PING_AFTER, PING_TIMEOUT};
+use mandoline_core::caller::watch::{PING_AFTER, PING_TIMEOUT};
+use mandoline_core::model::task::Address;
 use mandoline_proto::metadata::CLUSTER;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;

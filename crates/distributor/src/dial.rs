@@ -4,9 +4,9 @@
 use std::hash::{BuildHasher, RandomState};
 
 use futures_util::future::select_ok;
-use mandoline_core::command::NodeId;
-use mandoline_core::dialer::HEAD_START;
-use mandoline_core::task::Address;
+use mandoline_core::caller::dialer::HEAD_START;
+use mandoline_core::model::node_id::NodeId;
+use mandoline_core::model::task::Address;
 use mandoline_proto::metadata::UNREACHED_LEADER;
 use tokio::time::sleep;
 use tonic::Request;

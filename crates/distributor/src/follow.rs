@@ -8,12 +8,12 @@ use std::sync::Arc;
 
 use futures_util::{Stream, StreamExt, stream};
 use mandoline_access::tls_advice::describe;
-use mandoline_core::assignment::Assignment;
-use mandoline_core::delta::Delta;
-use mandoline_core::generation::Generation;
-use mandoline_core::name::JobName;
-use mandoline_core::task::Address;
-use mandoline_core::watch::{StreamId, WatchAction, WatchEvent, WatchState, Watcher};
+use mandoline_core::caller::watch::{StreamId, WatchAction, WatchEvent, WatchState, Watcher};
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::delta::Delta;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::task::Address;
 use mandoline_proto::metadata::LEADERLESS;
 use mandoline_proto::pb;
 use mandoline_proto::pb::assignments_client::AssignmentsClient;

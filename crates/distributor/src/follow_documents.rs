@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::documents::Documents;
-use mandoline_core::generation::Generation;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::proxies::documents::Documents;
 use mandoline_proto::documents::{DocumentAssembler, revision_messages};
 use mandoline_proto::error::WireError;
 use mandoline_proto::pb;

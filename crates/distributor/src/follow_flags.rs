@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::generation::Generation;
-use mandoline_core::pause_flags::Flags;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::proxies::pause_flags::Flags;
 use mandoline_proto::error::WireError;
 use mandoline_proto::pb;
 use mandoline_proto::pb::flags_watch_client::FlagsWatchClient;
@@ -58,7 +58,9 @@ mod tests {
     use crate::follow_subject::SubjectFollower;
     use crate::hub::Hub;
     use crate::tests::{TestNode, generation, soon};
-    use mandoline_core::pause_flags::{AtEnd, Pause, PauseId, PauseOrder, PausePhase, PauseScope};
+    use mandoline_core::proxies::pause_flags::{
+        AtEnd, Pause, PauseId, PauseOrder, PausePhase, PauseScope,
+    };
     use tokio::sync::watch;
     use tokio_util::sync::CancellationToken;
 

@@ -9,10 +9,10 @@ use std::hash::BuildHasher;
 use std::time::Duration;
 
 use mandoline_access::tls_advice::describe;
-use mandoline_core::backoff::Backoff;
-use mandoline_core::generation::Generation;
-use mandoline_core::task::Address;
-use mandoline_core::time::jitter;
+use mandoline_core::model::backoff::Backoff;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::task::Address;
+use mandoline_core::model::time::jitter;
 use mandoline_proto::error::WireError;
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;

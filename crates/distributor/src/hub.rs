@@ -18,12 +18,12 @@ mod subscription;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::delta::Delta;
-use mandoline_core::documents::{DocumentRevisions, Documents};
-use mandoline_core::generation::Generation;
-use mandoline_core::name::JobName;
-use mandoline_core::pause_flags::Flags;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::delta::Delta;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::name::JobName;
+use mandoline_core::proxies::documents::{DocumentRevisions, Documents};
+use mandoline_core::proxies::pause_flags::Flags;
 use mandoline_proto::flags::encode_flags;
 use tokio::sync::{OnceCell, watch};
 use tonic::Status;

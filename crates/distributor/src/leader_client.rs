@@ -4,11 +4,11 @@
 use std::time::Duration;
 
 use mandoline_access::tls_advice::describe;
-use mandoline_core::caller_reports::CallerReport;
-use mandoline_core::command::NodeId;
-use mandoline_core::dialer::{Attempt, Dialer};
-use mandoline_core::name::JobName;
-use mandoline_core::task::Address;
+use mandoline_core::caller::dialer::{Attempt, Dialer};
+use mandoline_core::leader::caller_reports::CallerReport;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::node_id::NodeId;
+use mandoline_core::model::task::Address;
 use mandoline_proto::pb;
 use mandoline_proto::pb::offer_reply::Reply;
 use mandoline_proto::pb::tasks_client::TasksClient;

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use mandoline_core::task::{Address, AddressError};
+use mandoline_core::model::task::{Address, AddressError};
 
 /// The default port for callers and operators.
 pub const CLIENT_PORT: u16 = 7400;

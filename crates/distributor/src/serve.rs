@@ -19,7 +19,7 @@ use http_body::Frame as BodyFrame;
 use http_body_util::{BodyExt, Limited, StreamBody};
 use mandoline_access::caller::Caller;
 use mandoline_access::rights::Need;
-use mandoline_core::generation::Generation;
+use mandoline_core::model::generation::Generation;
 use mandoline_proto::assignment::job_name;
 use mandoline_proto::documents::revisions;
 use mandoline_proto::error::{WireError, decode};

@@ -7,10 +7,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use http::HeaderValue;
-use mandoline_core::assignment::Assignment;
-use mandoline_core::hand_off::HandOffId;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::name::JobName;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::hand_off::HandOffId;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::name::JobName;
 use tracing::field::{Empty, display};
 use tracing::{Span, debug_span};
 

@@ -23,10 +23,10 @@ use mandoline_control_port::access_config::AccessConfig;
 use mandoline_control_port::access_config::{
     client_authority, client_check, connector, server_tls,
 };
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::name::{JobName, TaskName};
-use mandoline_core::task::Address;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::name::{JobName, TaskName};
+use mandoline_core::model::task::Address;
+use mandoline_core::model::user_error::UserError;
 use mandoline_distributor::cluster_tls::ClusterTls;
 use mandoline_distributor::connect::Connector;
 use serde::Deserialize;

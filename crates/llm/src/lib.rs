@@ -1,4 +1,4 @@
-//! Chooses the model server for a request of an LLM session. This is [`mandoline_core::spill`] for
+//! Chooses the model server for a request of an LLM session. This is [`mandoline_core::caller::spill`] for
 //! long and costly requests.
 //!
 //! A session belongs to the owner of its slice, which has its prompt in the cache. The load of a

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::task::SessionId;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::task::SessionId;
 
 /// The last turn of a session.
 #[derive(Clone, Copy, Debug)]

@@ -4,14 +4,14 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::generation::Generation;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::region::REGION;
-use mandoline_core::spill::exemption::{is_exempt, keeps_quarantine};
-use mandoline_core::spill::mix;
-use mandoline_core::task::{SessionId, Task, TaskPhase};
-use mandoline_core::time::Time;
+use mandoline_core::caller::spill::exemption::{is_exempt, keeps_quarantine};
+use mandoline_core::caller::spill::mix;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::region::REGION;
+use mandoline_core::model::task::{SessionId, Task, TaskPhase};
+use mandoline_core::model::time::Time;
 
 use crate::alone::{self, CachedAt};
 use crate::among_others;
@@ -262,7 +262,7 @@ impl LlmRouter {
 
 /// Returns the servers in a key's own order, which is the same for all routers. Its owners come
 /// first, then the others of their region that take new work. The order is that of
-/// [`mandoline_core::spill`]. A pinned or quarantined key has only its owners.
+/// [`mandoline_core::caller::spill`]. A pinned or quarantined key has only its owners.
 pub fn key_order(assignment: &Assignment, key: SliceKey) -> Vec<&Arc<Task>> {
     let owners = &assignment.slices.get(key).1.replicas;
     let is_owner = |task: &Task| owners.of(task.session).is_some();

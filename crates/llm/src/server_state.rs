@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mandoline_core::time::Time;
+use mandoline_core::model::time::Time;
 
 /// The load that a model server reports, for all routers together.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]

@@ -8,9 +8,9 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use mandoline::clerk::{Clerk, State};
-use mandoline_core::assignment::Assignment;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::task::{SessionId, Task};
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::task::{SessionId, Task};
 use mandoline_llm::server_choice::key_order;
 use mandoline_proto::external::envoy_ext_proc::ProcessingRequest;
 use mandoline_proto::external::envoy_ext_proc::processing_request::Request;

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use mandoline_cli_support::access_args::with_certificate;
 use mandoline_control_port::access_config::AccessConfig;
 use mandoline_control_port::port::PortSecurity;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 
 /// Without these options, the port has the certificate and the callers of the cluster.
 #[derive(Debug, clap::Args)]

@@ -7,9 +7,9 @@ use bytes::Bytes;
 use http::header::{CONTENT_ENCODING, CONTENT_LENGTH, HOST, UPGRADE};
 use http::request::Parts;
 use mandoline::http::key::{KeyFrom, KeyInput};
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::key_recipe::key_without_session;
-use mandoline_core::key_source::KeyError;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::key_recipe::key_without_session;
+use mandoline_core::model::key_source::KeyError;
 use mandoline_proto::external::envoy_ext_proc::HeaderMutation;
 use mandoline_upstream::llm::request::is_upload;
 

@@ -3,7 +3,7 @@
 
 use std::iter::successors;
 
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 use quick_cache::sync::Cache;
 
 /// The parent of each session that has named one.

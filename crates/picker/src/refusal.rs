@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 use http::request::Parts;
 use mandoline_config_values::units::ByteSize;
-use mandoline_core::key_source::KeyError;
+use mandoline_core::model::key_source::KeyError;
 use mandoline_proto::external::envoy_ext_proc::processing_response::Response;
 use mandoline_proto::external::envoy_ext_proc::{
     GrpcStatus, HeaderMutation, HttpStatus, ImmediateResponse, ProcessingResponse,

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
 use mandoline_access::certificate::now;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use serde::{Deserialize, Serialize};
 
 use crate::files::{self, Readers, Record, cannot, digest};

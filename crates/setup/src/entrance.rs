@@ -9,7 +9,7 @@ use std::str::FromStr;
 
 use mandoline_agent::service::{HostSettings, PublicCertificate};
 use mandoline_config_values::invalid_text::InvalidText;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_distributor::node_address::{CLIENT_PORT, PEER_PORT};
 use mandoline_proxy::config::network::IpNetwork;
 use mandoline_proxy::config::pattern::{RouteHostPattern, RoutePathPattern};

@@ -6,7 +6,7 @@ use std::os::unix::fs::{PermissionsExt as _, fchown};
 use std::path::Path;
 
 use mandoline_access::caller_token::TokenDigest;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::Value;

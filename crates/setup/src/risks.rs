@@ -6,7 +6,7 @@
 use std::net::IpAddr;
 
 use mandoline_agent::state_policy::StatePolicy;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_proxy::config::pattern::RoutePathPattern;
 
 use crate::entrance::{Entrance, HTTPS_PORT, routes};

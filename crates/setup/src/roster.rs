@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 
 use mandoline_access::certificate::now;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use ring::rand::{SystemRandom, generate};
 use serde::{Deserialize, Serialize};
 

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use mandoline_agent::state_policy::{ServerKind, StoreUse};
 use mandoline_cli_support::job_text;
-use mandoline_core::store::{MEMORY_ONLY, URL_VARIABLE};
+use mandoline_core::owner::store::{MEMORY_ONLY, URL_VARIABLE};
 use mandoline_distributor::node_address::CLIENT_PORT;
 
 use crate::layout::{CA_FILE, REVOKED_FILE, drop_in};

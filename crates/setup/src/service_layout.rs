@@ -7,7 +7,7 @@ use std::num::NonZeroU8;
 use std::path::{Path, PathBuf};
 
 use mandoline_agent::service::Service;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use serde::{Deserialize, Serialize};
 
 use crate::files::digest;

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use mandoline_agent::service::Service;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 
 use crate::roster::ServiceRecord;
 use crate::service_layout::{SERVICES_MAX, ServiceLayout};

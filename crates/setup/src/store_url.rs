@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_store::{Error, URL_VARIABLE, url_from_env};
 
 /// Returns the URL for the bundles. A later run needs no variable, because it has the `known` one.

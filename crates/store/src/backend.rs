@@ -16,8 +16,8 @@
 
 use std::time::Duration;
 
-use mandoline_core::stamp::Stamp;
-use mandoline_core::store::Row;
+use mandoline_core::owner::stamp::Stamp;
+use mandoline_core::owner::store::Row;
 
 use crate::error::Error;
 

@@ -4,9 +4,9 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::name::JobName;
-use mandoline_core::stamp::Stamp;
-use mandoline_core::store::{Row, Store, URL_VARIABLE};
+use mandoline_core::model::name::JobName;
+use mandoline_core::owner::stamp::Stamp;
+use mandoline_core::owner::store::{Row, Store, URL_VARIABLE};
 
 use crate::backend::{Backend, DELETE_ROWS_MAX, FORMAT};
 use crate::error::Error;

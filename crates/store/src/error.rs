@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use mandoline_core::name::JobName;
+use mandoline_core::model::name::JobName;
 
 /// The reason why a database cannot be used.
 #[derive(Clone, PartialEq, Eq, thiserror::Error)]

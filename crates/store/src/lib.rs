@@ -28,7 +28,7 @@ mod postgres;
 mod sqlite;
 mod database;
 
-pub use mandoline_core::store::URL_VARIABLE;
+pub use mandoline_core::owner::store::URL_VARIABLE;
 
 pub use crate::backend::DELETION_TIMEOUT;
 pub use crate::database::{BindOutcome, Database, TakeOver, from_env, url_from_env};

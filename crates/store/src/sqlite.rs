@@ -4,8 +4,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::stamp::Stamp;
-use mandoline_core::store::Row;
+use mandoline_core::owner::stamp::Stamp;
+use mandoline_core::owner::store::Row;
 use rusqlite::{
     Connection, ErrorCode, OpenFlags, OptionalExtension as _, TransactionBehavior, params,
 };

@@ -1,13 +1,13 @@
-//! TLS to a task that demands it by its label (`core/src/request_tls.rs`), in a job without TLS
+//! TLS to a task that demands it by its label (`core/src/model/request_tls.rs`), in a job without TLS
 //! settings. The proxy then shows the certificate that it has for the assigners.
 
 use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::name::JobName;
-use mandoline_core::request_tls::{RequestTls, alpn_name};
-use mandoline_core::task::TaskInfo;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::request_tls::{RequestTls, alpn_name};
+use mandoline_core::model::task::TaskInfo;
 use tokio::time::Instant;
 
 use crate::tls::{UpstreamTls, UpstreamTlsFiles};

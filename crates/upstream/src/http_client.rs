@@ -10,8 +10,8 @@ use http_body_util::{BodyExt, Empty, Limited};
 use hyper::client::conn::http1::{self, SendRequest};
 use hyper_util::rt::TokioIo;
 use mandoline_config_values::invalid_text::InvalidText;
-use mandoline_core::task::Address;
-use mandoline_core::user_error::chain;
+use mandoline_core::model::task::Address;
+use mandoline_core::model::user_error::chain;
 
 use crate::dial::{ConnectError, HttpVersion, dial};
 use crate::tls::UpstreamTls;

@@ -4,7 +4,7 @@
 //! gate computes it from that seed. A client that forges the seed still cannot choose the key.
 
 use http::header::{HeaderMap, HeaderName, HeaderValue};
-use mandoline_core::key_source::KeyError;
+use mandoline_core::model::key_source::KeyError;
 use ring::digest::{SHA256, digest};
 use ring::rand::{SystemRandom, generate};
 

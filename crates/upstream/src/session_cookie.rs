@@ -8,7 +8,7 @@ use mandoline::http::key::KeyFrom;
 use mandoline_config_values::invalid_text::{InvalidText, shown};
 use mandoline_config_values::read_from_text;
 use mandoline_config_values::text_form::TextForm;
-use mandoline_core::key_source::KeySource;
+use mandoline_core::model::key_source::KeySource;
 
 /// In a request to a task: the proxy has just made the cookie, so the client has yet to return it.
 pub const NEW_SESSION: HeaderName = HeaderName::from_static("mandoline-new-session");

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use mandoline_config_values::invalid_text::InvalidText;
 use mandoline_config_values::read_from_text;
 use mandoline_config_values::text_form::TextForm;
-use mandoline_core::task::{Address, AddressError};
+use mandoline_core::model::task::{Address, AddressError};
 
 use crate::demanded_tls::OwnCertificate;
 use crate::tls::UpstreamTls;

@@ -7981,7 +7981,7 @@ pub mod command {
         /// The id of the pause.
         #[prost(uint64, tag = "32")]
         ClearPause(u64),
-        /// The number of a feature in `core/src/feature.rs`.
+        /// The number of a feature in `core/src/log/feature.rs`.
         #[prost(uint32, tag = "33")]
         Enable(u32),
         #[prost(message, tag = "34")]

@@ -1,13 +1,13 @@
 //! Assignments, deltas and hand-offs.
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::consent::{CUTS_MAX, OwnerAnswer};
-use mandoline_core::delta::{Delta, TaskChange};
-use mandoline_core::hand_off::{HandOffId, HandOffPhase, Transit};
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::consent::{CUTS_MAX, OwnerAnswer};
+use mandoline_core::model::delta::{Delta, TaskChange};
+use mandoline_core::model::hand_off::{HandOffId, HandOffPhase, Transit};
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::spec::Ratio;
+use mandoline_core::model::task::SessionId;
 use mandoline_core::session::TaskMessage;
-use mandoline_core::spec::Ratio;
-use mandoline_core::task::SessionId;
 
 use crate::pb;
 use crate::session::task_message;
@@ -69,7 +69,7 @@ fn a_full_assignment_travels_in_parts() {
     assert_eq!(assembler.take_bytes(last), Ok(Some(Update::Full(large))));
     // Deltas can follow.
     assert_eq!(assembler.take_bytes(&encode_delta(&delta())), Ok(Some(Update::Delta(delta()))));
-    let job: mandoline_core::name::JobName = "kv".parse().unwrap();
+    let job: mandoline_core::model::name::JobName = "kv".parse().unwrap();
     assert_eq!(assembler.take_bytes(&encode_unknown(&job)), Ok(Some(Update::Unknown(job))));
 }
 

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-use mandoline_core::command::{ClusterId, Command, EndReason, LogEntry};
-use mandoline_core::feature::Feature;
-use mandoline_core::hand_off::{HandOffId, HandOffStep};
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::load::Load;
-use mandoline_core::origin::EntryOrigin;
-use mandoline_core::pause_flags::PauseId;
-use mandoline_core::plan::{Edit, Plan};
-use mandoline_core::spec::{Consistency, JobSpec, MaxUnavailable, Ratio};
-use mandoline_core::task::SessionId;
+use mandoline_core::balance::plan::{Edit, Plan};
+use mandoline_core::log::command::{ClusterId, Command, EndReason, LogEntry};
+use mandoline_core::log::feature::Feature;
+use mandoline_core::model::hand_off::{HandOffId, HandOffStep};
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::load::Load;
+use mandoline_core::model::origin::EntryOrigin;
+use mandoline_core::model::spec::{Consistency, JobSpec, MaxUnavailable, Ratio};
+use mandoline_core::model::task::SessionId;
+use mandoline_core::proxies::pause_flags::PauseId;
 
 use crate::pb;
 use crate::tests::check_round_trip;
@@ -27,7 +27,7 @@ fn exclusive() -> JobSpec {
 }
 
 fn commands() -> Vec<Command> {
-    let job: mandoline_core::name::JobName = "kv".parse().unwrap();
+    let job: mandoline_core::model::name::JobName = "kv".parse().unwrap();
     let session = SessionId(4);
     let edits = vec![
         Edit::Split { at: SliceKey(5), low: Load::from_milli(1) },

@@ -3,23 +3,23 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::assignment::{Assignment, Replica, Replicas, SliceAssignment};
-use mandoline_core::document_store::DocumentEdit;
-use mandoline_core::generation::Generation;
-use mandoline_core::hand_off::{HandOffId, HandOffPhase, Transit};
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::load::Load;
-use mandoline_core::origin::{EntryOrigin, Operator, WallTime};
-use mandoline_core::pause_flags::{
-    AtEnd, Flags, Pause, PauseId, PauseOrder, PausePhase, PauseScope,
-};
-use mandoline_core::plan::{Move, Reason};
-use mandoline_core::quarantine::Crash;
-use mandoline_core::slice::Slice;
-use mandoline_core::spec::{
+use mandoline_core::balance::plan::{Move, Reason};
+use mandoline_core::balance::quarantine::Crash;
+use mandoline_core::model::assignment::{Assignment, Replica, Replicas, SliceAssignment};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::hand_off::{HandOffId, HandOffPhase, Transit};
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::load::Load;
+use mandoline_core::model::origin::{EntryOrigin, Operator, WallTime};
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::spec::{
     BalanceBy, Band, BandOf, Home, JobSpec, MaxUnavailable, Metric, Ratio, ReplicaBounds, Spill,
 };
-use mandoline_core::task::{PullKey, SecretDigest, SessionId, Task, TaskInfo, TaskPhase};
+use mandoline_core::model::task::{PullKey, SecretDigest, SessionId, Task, TaskInfo, TaskPhase};
+use mandoline_core::proxies::document_store::DocumentEdit;
+use mandoline_core::proxies::pause_flags::{
+    AtEnd, Flags, Pause, PauseId, PauseOrder, PausePhase, PauseScope,
+};
 
 pub(super) const NOW: Generation = Generation { incarnation: 1, number: 7 };
 

@@ -1,7 +1,7 @@
 //! Flags, and the pause reports of proxies.
 
-use mandoline_core::caller_reports::CallerId;
-use mandoline_core::pause_flags::{
+use mandoline_core::leader::caller_reports::CallerId;
+use mandoline_core::proxies::pause_flags::{
     Flags, HOST_MAX_BYTES, METHOD_MAX_BYTES, METHODS_MAX, PATH_MAX_BYTES, PAUSES_MAX, Pause,
     PauseCounts, PauseId, PausePhase, PauseReport, WHY_MAX_BYTES,
 };

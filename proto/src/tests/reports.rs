@@ -2,13 +2,15 @@
 
 use std::time::Duration;
 
-use mandoline_core::answers::{Answer, AnswerKind, CallerAnswers};
-use mandoline_core::caller_reports::{CallerId, CallerLoad, CallerReport, CheckedCallerReport};
-use mandoline_core::key_hash::{KeyText, SliceKey};
-use mandoline_core::load::Load;
-use mandoline_core::report::{CheckedReport, HotKey, Report, Size};
-use mandoline_core::sockets::SocketCount;
-use mandoline_core::task::SessionId;
+use mandoline_core::leader::caller_reports::{
+    CallerId, CallerLoad, CallerReport, CheckedCallerReport,
+};
+use mandoline_core::model::answers::{Answer, AnswerKind, CallerAnswers};
+use mandoline_core::model::key_hash::{KeyText, SliceKey};
+use mandoline_core::model::load::Load;
+use mandoline_core::model::report::{CheckedReport, HotKey, Report, Size};
+use mandoline_core::model::sockets::SocketCount;
+use mandoline_core::model::task::SessionId;
 
 use crate::pb;
 use crate::task;
@@ -70,7 +72,7 @@ fn offers_come_back() {
             70,
         ),
     };
-    let job: mandoline_core::name::JobName = "kv".parse().unwrap();
+    let job: mandoline_core::model::name::JobName = "kv".parse().unwrap();
     let message = task::caller_report_message(&job, &offer);
     let checked = CheckedCallerReport::try_from(offer).unwrap();
     check_round_trip(&(job, checked), message, task::caller_report);

@@ -1,6 +1,6 @@
 //! Job specs, also between nodes of different versions.
 
-use mandoline_core::spec::{Band, BandOf, JobSpec, Ratio};
+use mandoline_core::model::spec::{Band, BandOf, JobSpec, Ratio};
 
 use crate::error::decode;
 use crate::pb;

@@ -2,18 +2,18 @@
 
 use std::sync::Arc;
 
-use mandoline_core::command::ClusterId;
-use mandoline_core::document_store::{DocumentEdit, DocumentStore};
-use mandoline_core::feature::Feature;
-use mandoline_core::origin::EntryOrigin;
-use mandoline_core::quarantine::Quarantine;
-use mandoline_core::reserved_slices::ReservedSlices;
-use mandoline_core::slice_map::SliceMap;
-use mandoline_core::spec::{JobSpec, Pin};
-use mandoline_core::state::{
+use mandoline_core::balance::quarantine::Quarantine;
+use mandoline_core::log::command::ClusterId;
+use mandoline_core::log::feature::Feature;
+use mandoline_core::log::reserved_slices::ReservedSlices;
+use mandoline_core::log::state::{
     Churn, ClusterState, Job, MoveHistory, OperatorChange, PastMove, SpecVersion,
 };
-use mandoline_core::task::SessionId;
+use mandoline_core::model::origin::EntryOrigin;
+use mandoline_core::model::slice_map::SliceMap;
+use mandoline_core::model::spec::{JobSpec, Pin};
+use mandoline_core::model::task::SessionId;
+use mandoline_core::proxies::document_store::{DocumentEdit, DocumentStore};
 
 use crate::pb;
 use crate::tests::check_round_trip;
@@ -61,7 +61,7 @@ fn state() -> ClusterState {
         quarantines: [slice(0, 9), slice(10, 10)]
             .map(|slice| Quarantine { slice, task: "t9".parse().unwrap(), crashes: vec![crash()] })
             .into(),
-        store: mandoline_core::state::JobStore::Id("4f2a".to_owned()),
+        store: mandoline_core::log::state::JobStore::Id("4f2a".to_owned()),
         declared_lost: [SessionId(1), SessionId(7)].into(),
         departed: ["t8", "t7"].map(|name| name.parse().unwrap()).into(),
         churn: Churn { moves: 1, keys: 2, load: 3 },

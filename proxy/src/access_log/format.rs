@@ -323,9 +323,9 @@ mod tests {
     use std::time::{Duration, UNIX_EPOCH};
 
     use http::Request;
-    use mandoline_core::generation::Generation;
-    use mandoline_core::key_hash::SliceKey;
-    use mandoline_core::task::SessionId;
+    use mandoline_core::model::generation::Generation;
+    use mandoline_core::model::key_hash::SliceKey;
+    use mandoline_core::model::task::SessionId;
 
     use super::*;
     use crate::request_record::RequestOutcome;

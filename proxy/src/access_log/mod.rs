@@ -10,7 +10,7 @@ pub mod writer;
 
 use std::time::{Duration, SystemTime};
 
-use mandoline_core::spec::Ratio;
+use mandoline_core::model::spec::Ratio;
 use rand::RngExt;
 use rand_xoshiro::SplitMix64;
 
@@ -57,7 +57,7 @@ impl AccessLog {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::generation::Generation;
+    use mandoline_core::model::generation::Generation;
     use rand::SeedableRng;
 
     use super::*;

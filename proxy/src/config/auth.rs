@@ -6,7 +6,7 @@ use std::sync::Arc;
 use http::header::{self, HeaderMap};
 use http::request::Parts;
 use mandoline::http::key::{KeyFrom, KeyInput};
-use mandoline_core::key_source::KeyError;
+use mandoline_core::model::key_source::KeyError;
 
 /// The location of a credential in a request.
 #[derive(Clone, Debug)]

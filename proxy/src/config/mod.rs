@@ -33,7 +33,7 @@ use std::time::Duration;
 use http::header::{self, HeaderName, HeaderValue};
 use mandoline::http::key::KeyFrom;
 use mandoline_config_values::text::from_text;
-use mandoline_core::name::JobName;
+use mandoline_core::model::name::JobName;
 use mandoline_upstream::session_cookie::SessionCookie;
 use mandoline_upstream::transport::UpstreamTransport;
 use serde::Deserialize;

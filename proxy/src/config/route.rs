@@ -6,7 +6,7 @@ use http::Method;
 use mandoline::http::key::KeyFrom;
 use mandoline_config_values::text::Text;
 use mandoline_config_values::units::{ByteSize, HumanDuration};
-use mandoline_core::name::JobName;
+use mandoline_core::model::name::JobName;
 use mandoline_upstream::session_cookie::SessionCookie;
 use mandoline_upstream::transport::UpstreamProtocol;
 use serde::Deserialize;

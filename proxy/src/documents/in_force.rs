@@ -6,10 +6,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline::documents::{DocumentCache, DocumentName, Documents};
-use mandoline_core::documents::DocumentRevisions;
-use mandoline_core::generation::Generation;
-use mandoline_core::purges::PURGES_DOCUMENT;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::user_error::UserError;
+use mandoline_core::proxies::documents::DocumentRevisions;
+use mandoline_core::proxies::purges::PURGES_DOCUMENT;
 use tokio::sync::watch;
 use tokio::task::block_in_place;
 use tokio::time::timeout;

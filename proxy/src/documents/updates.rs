@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mandoline::documents::{DocumentName, Documents};
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 
 /// The documents for a configuration.
 #[derive(Debug)]

@@ -8,8 +8,8 @@ use std::path::Path;
 use mandoline::Generation;
 use mandoline::documents::{Document, DocumentName, Documents};
 use mandoline_config_values::yaml_file;
-use mandoline_core::documents::DOCUMENTS_MAX;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
+use mandoline_core::proxies::documents::DOCUMENTS_MAX;
 
 /// Reads all documents in a folder and below. Ignores hidden files.
 pub(crate) fn read(folder: &Path) -> Result<Documents, UserError> {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use mandoline::documents::Documents;
 use mandoline_config_values::yaml_file;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 
 use crate::file::remote_texts::{
     REMOTE_TEXT_MAX_BYTES, RemoteText, RemoteTexts, check, split_checksum,

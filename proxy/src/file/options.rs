@@ -12,8 +12,8 @@ use mandoline::http::key::KeyFrom;
 use mandoline_cli_support::access_args::AccessArgs;
 use mandoline_config_values::text::Text;
 use mandoline_config_values::units::{ByteSize, HumanDuration};
-use mandoline_core::name::JobName;
-use mandoline_core::task::Address;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::task::Address;
 use serde::Deserialize;
 
 use crate::config::id::ProxyId;

@@ -13,7 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use mandoline_config_values::yaml_file::decode_text;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_upstream::http_client::{ServiceUrl, http_get};
 use ring::digest::{SHA256, digest};
 use tokio::sync::watch;

@@ -12,9 +12,9 @@ use mandoline_cli_support::server_defaults::{default_assigners, default_job};
 use mandoline_config_values::overlay;
 use mandoline_config_values::text::{Text, unwrap_texts};
 use mandoline_config_values::yaml_file;
-use mandoline_core::name::JobName;
-use mandoline_core::task::Address;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::task::Address;
+use mandoline_core::model::user_error::UserError;
 use tokio::runtime::Handle;
 use tokio::task::block_in_place;
 

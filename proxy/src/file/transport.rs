@@ -5,7 +5,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_upstream::tls::{UpstreamTls, UpstreamTlsFiles};
 use mandoline_upstream::transport::{UpstreamProtocol, UpstreamTransport};
 use serde::Deserialize;

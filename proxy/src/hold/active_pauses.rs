@@ -15,9 +15,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::generation::Generation;
-use mandoline_core::pause_flags::{AtEnd, Flags, Pause, PauseId, PausePhase};
-use mandoline_core::ramp::Ramp;
+use mandoline_core::caller::ramp::Ramp;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::proxies::pause_flags::{AtEnd, Flags, Pause, PauseId, PausePhase};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info};

@@ -5,7 +5,7 @@
 use std::cell::RefCell;
 use std::collections::VecDeque;
 
-use mandoline_core::pause_flags::{PauseId, PauseScope, RequestAttributes};
+use mandoline_core::proxies::pause_flags::{PauseId, PauseScope, RequestAttributes};
 use tokio::time::Instant;
 
 use crate::hold::in_flight::RequestFacts;
@@ -85,7 +85,7 @@ mod tests {
 
     use http::Method;
     use http::header::HeaderValue;
-    use mandoline_core::slice::Slice;
+    use mandoline_core::model::slice::Slice;
 
     use super::*;
 

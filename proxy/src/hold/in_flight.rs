@@ -12,9 +12,9 @@ use http::Method;
 use http::header::HeaderValue;
 use http::request::Parts;
 use http::uri::PathAndQuery;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::name::JobName;
-use mandoline_core::pause_flags::{PauseScope, RequestAttributes};
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::name::JobName;
+use mandoline_core::proxies::pause_flags::{PauseScope, RequestAttributes};
 use slab::Slab;
 
 use crate::config::pattern::{normalize_path, without_port};

@@ -3,7 +3,7 @@
 //!
 //! They wait here instead of failing, in queues that all work the same way. A new assignment or the
 //! end of a pause wakes the queue. It releases the requests in order of arrival, at the pace of a
-//! ramp (`mandoline_core::ramp`), to protect the tasks from a burst. Each request then looks up its
+//! ramp (`mandoline_core::caller::ramp`), to protect the tasks from a burst. Each request then looks up its
 //! task again.
 //!
 //! The number and size of held requests are limited for each pause and in total, and so is the time
@@ -26,9 +26,9 @@ use std::future::pending;
 use std::time::Duration;
 
 use http::request::Parts;
-use mandoline_core::generation::Generation;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::task::SessionId;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::task::SessionId;
 use tokio::time::{Instant, sleep_until};
 
 use crate::hold::owner_queue::{OWNER_WAIT, OwnerQueue, WaitCondition};

@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use mandoline::Clerk;
 use mandoline::clerk::is_settled;
-use mandoline_core::assignment::Assignment;
-use mandoline_core::generation::Generation;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::task::SessionId;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::task::SessionId;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 

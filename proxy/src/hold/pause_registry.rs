@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use mandoline_core::generation::Generation;
-use mandoline_core::pause_flags::{AtEnd, Flags, Pause, PauseId, PauseOrder, PausePhase};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::proxies::pause_flags::{AtEnd, Flags, Pause, PauseId, PauseOrder, PausePhase};
 use mandoline_distributor::lock::lock;
 use tokio::sync::watch;
 use tokio::time::Instant;

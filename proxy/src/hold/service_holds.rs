@@ -5,8 +5,8 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::name::JobName;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::name::JobName;
 use mandoline_distributor::lock::lock;
 use tokio::time::Instant;
 

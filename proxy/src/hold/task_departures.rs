@@ -8,10 +8,10 @@ use std::cell::{Cell, RefCell};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::generation::Generation;
-use mandoline_core::reload::share_process;
-use mandoline_core::task::{SessionId, Task};
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::reload::share_process;
+use mandoline_core::model::task::{SessionId, Task};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 

@@ -7,9 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::ramp::{BURST, Ramp};
-use mandoline_core::time::Time;
+use mandoline_core::caller::ramp::{BURST, Ramp};
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::time::Time;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::Instant;
 

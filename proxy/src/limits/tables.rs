@@ -6,8 +6,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use mandoline::slicelet::{Claim, Owner, Slicelet};
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::task::Address;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::task::Address;
 use mandoline_proto::pb;
 use mandoline_shield::client_hash::{ClientHash, ClientParts};
 use mandoline_shield::loans::{LoanAnswer, LoanQuestion, LoanTable};

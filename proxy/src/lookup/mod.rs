@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use mandoline_config_values::units::{AsBytes, AsDuration};
-use mandoline_core::key_hash::KEY_MAX_BYTES;
+use mandoline_core::model::key_hash::KEY_MAX_BYTES;
 use mandoline_distributor::lock::lock;
 use mandoline_distributor::log_throttle::LogThrottle;
 use serde::Deserialize;

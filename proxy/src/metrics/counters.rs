@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use mandoline_core::task::{Address, SessionId};
+use mandoline_core::model::task::{Address, SessionId};
 use mandoline_distributor::lock::lock;
 
 use crate::request_record::{RequestOutcome, RequestRecord};

@@ -162,10 +162,10 @@ mod tests {
     use std::fmt;
 
     use mandoline::gateways::{Gateway, Gateways};
-    use mandoline_core::generation::Generation;
-    use mandoline_core::key_hash::SliceKey;
-    use mandoline_core::pause_flags::{PauseId, PauseScope};
-    use mandoline_core::task::{Address, SessionId};
+    use mandoline_core::model::generation::Generation;
+    use mandoline_core::model::key_hash::SliceKey;
+    use mandoline_core::model::task::{Address, SessionId};
+    use mandoline_core::proxies::pause_flags::{PauseId, PauseScope};
 
     use super::*;
     use crate::metrics::counters::{CounterId, Counters, TaskCounterId};

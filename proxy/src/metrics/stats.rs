@@ -9,10 +9,10 @@ use std::time::Duration;
 
 use mandoline::Clerk;
 use mandoline::gateways::GatewayStats;
-use mandoline_core::generation::Generation;
-use mandoline_core::name::JobName;
-use mandoline_core::pause_flags::{PauseId, PauseScope};
-use mandoline_core::task::{Address, SessionId};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::task::{Address, SessionId};
+use mandoline_core::proxies::pause_flags::{PauseId, PauseScope};
 use mandoline_distributor::lock::lock;
 
 use crate::lookup::LookupStats;

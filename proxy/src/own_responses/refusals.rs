@@ -7,7 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::StatusCode;
 use http::header::{HeaderMap, HeaderValue};
-use mandoline_core::pause_flags::PauseId;
+use mandoline_core::proxies::pause_flags::PauseId;
 use mandoline_identity::token::TokenError;
 use mandoline_shield::challenge::{ANSWERS, ProofError};
 

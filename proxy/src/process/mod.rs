@@ -15,7 +15,7 @@ use mandoline_config_values::text::Text;
 use mandoline_config_values::yaml_file::log_warning;
 use mandoline_control_port::access_config::AccessConfig;
 use mandoline_control_port::port::FollowerPort;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_upstream::descriptors;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use mandoline_cli_support::ports;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use tokio_util::sync::CancellationToken;
 
 use crate::config::CheckedConfig;

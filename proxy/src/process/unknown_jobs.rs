@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use mandoline::Clerk;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use tokio::time::sleep;
 
 use crate::no_assignment::NoAssignment;

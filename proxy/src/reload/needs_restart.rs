@@ -1,7 +1,7 @@
 //! The settings that a reload cannot change: those of sockets, threads and the proxy's own access.
 //! For all others, `crate::services` starts what is new and keeps the rest running.
 
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 
 use crate::config::ProxyConfig;
 use crate::config::listener::ListenerConfig;

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline_config_values::yaml_file::log_warning;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio::time::{MissedTickBehavior, interval};

@@ -6,7 +6,7 @@
 use std::collections::VecDeque;
 
 use mandoline::documents::{Document, Documents};
-use mandoline_core::purges::{PURGES_DOCUMENT, Purge, PurgeLog, PurgedResponses};
+use mandoline_core::proxies::purges::{PURGES_DOCUMENT, Purge, PurgeLog, PurgedResponses};
 use mandoline_http_cache::stored_head::StoredHead;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;

@@ -13,7 +13,7 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Request, StatusCode};
 use mandoline::http::key::{KeyFrom, KeyInput};
-use mandoline_core::name::JobName;
+use mandoline_core::model::name::JobName;
 use mlua::{BString, Error, Function, Lua, LuaString, Result, Table, Value};
 
 use crate::config::headers::{FieldName, HeaderKey};

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mandoline_core::purges::Purge;
-use mandoline_core::task::Address;
+use mandoline_core::model::task::Address;
+use mandoline_core::proxies::purges::Purge;
 use mandoline_distributor::connect::Connector;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;

@@ -10,12 +10,12 @@ use std::sync::Arc;
 
 use mandoline::Hub;
 use mandoline::clerk::Clerk;
-use mandoline_core::assignment::{Assignment, Replica, Replicas, SliceAssignment};
-use mandoline_core::generation::Generation;
-use mandoline_core::name::{JobName, TaskName};
-use mandoline_core::slice_map::SliceMap;
-use mandoline_core::task::{Address, SessionId, Task, TaskInfo};
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::assignment::{Assignment, Replica, Replicas, SliceAssignment};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::name::{JobName, TaskName};
+use mandoline_core::model::slice_map::SliceMap;
+use mandoline_core::model::task::{Address, SessionId, Task, TaskInfo};
+use mandoline_core::model::user_error::UserError;
 use mandoline_upstream::health_check::{HealthCheckSchedule, HealthTracker};
 use mandoline_upstream::tls::UpstreamTls;
 use mandoline_upstream::transport::UpstreamTransport;

@@ -11,7 +11,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use mandoline_config_values::invalid_text::InvalidText;
 use mandoline_config_values::text_form::TextForm;
-use mandoline_core::user_error::chain;
+use mandoline_core::model::user_error::chain;
 use mandoline_proto::external::otlp_traces::any_value::Value;
 use mandoline_proto::external::otlp_traces::trace_service_client::TraceServiceClient;
 use mandoline_proto::external::otlp_traces::{
@@ -165,7 +165,7 @@ fn pb_attribute(name: &str, value: Value) -> KeyValue {
 #[cfg(test)]
 mod tests {
     use http_body_util::BodyExt as _;
-    use mandoline_core::spec::Ratio;
+    use mandoline_core::model::spec::Ratio;
     use mandoline_proto::external::otlp_traces::ExportTraceServiceResponse;
     use mandoline_proto::external::otlp_traces::trace_service_server::{
         TraceService, TraceServiceServer,
@@ -214,7 +214,7 @@ mod tests {
 
         let sink = start(&format!("http://{address}").parse().unwrap(), "p1".to_owned());
         // Nobody serves any key, which is enough for a trace.
-        let job: mandoline_core::name::JobName = "kv".parse().unwrap();
+        let job: mandoline_core::model::name::JobName = "kv".parse().unwrap();
         let clerk = mandoline::Clerk::follow_hub(&mandoline::Hub::new(), job.clone()).unwrap();
         let listen = "127.0.0.1:0".parse().unwrap();
         let config = ProxyConfig::new(listen, "path:1".parse().unwrap(), job);

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Method, StatusCode, Uri};
-use mandoline_core::purges::normal_target;
+use mandoline_core::proxies::purges::normal_target;
 use mandoline_http_cache::conditional::{add_conditions, remove_conditions};
 use mandoline_http_cache::freshness::Usability;
 use mandoline_http_cache::stored_head::StoredHead;

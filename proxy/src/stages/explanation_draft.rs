@@ -11,9 +11,9 @@ use http::Response;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use mandoline::gateways::Gateways;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::name::JobName;
-use mandoline_core::task::Task;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::task::Task;
 use mandoline_shield::task_turns::TurnCounts;
 use serde_json::{Map, Value, json};
 

@@ -13,7 +13,7 @@ use http::{Request, Version, header};
 use http_body::Body as _;
 use mandoline::Generation;
 use mandoline::http::headers::HOPS;
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 use tokio::time::{Instant, sleep};
 
 use crate::config::shield::ShieldDecision;

@@ -7,9 +7,9 @@
 use std::rc::Rc;
 
 use mandoline::http::key::{KeyFrom, KeyInput};
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::key_source::KeyError;
-use mandoline_core::name::JobName;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::key_source::KeyError;
+use mandoline_core::model::name::JobName;
 use mandoline_upstream::llm::request::{LlmRequest, is_upload};
 use mandoline_upstream::new_key::{NewKey, check_segments, is_absent};
 

@@ -15,7 +15,7 @@ use std::sync::Arc;
 
 use http::header::{CONTENT_ENCODING, HeaderMap};
 use mandoline::http::key::{KeyFrom, KeyInput};
-use mandoline_core::key_source::KeyError;
+use mandoline_core::model::key_source::KeyError;
 use mandoline_upstream::decoder::{DecodeError, decode};
 use tokio::sync::Mutex;
 use tokio::task::{JoinError, spawn_blocking};

@@ -4,8 +4,8 @@
 use std::future::pending;
 
 use http::request::Parts;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::pause_flags::PauseId;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::proxies::pause_flags::PauseId;
 use tokio::time::Instant;
 use tracing::debug;
 

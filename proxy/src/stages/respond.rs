@@ -12,7 +12,7 @@ use mandoline::http::grpc_end;
 use mandoline::http::headers::is_event_stream;
 use mandoline::http::rejection::is_grpc;
 use mandoline::{OpenSocket, SliceKey, Task};
-use mandoline_core::sockets::{asks_to_close, asks_to_end_streams, has_moved};
+use mandoline_core::model::sockets::{asks_to_close, asks_to_end_streams, has_moved};
 use mandoline_http1::head::recycle;
 use tokio::time::Instant;
 use tokio::time::timeout;

@@ -3,8 +3,8 @@
 use std::future::pending;
 use std::rc::Rc;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::region::REGION;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::region::REGION;
 use tracing::debug;
 
 use crate::hold::OwnerWait;

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use http::{Response, StatusCode};
 use mandoline::http::key::{KeyFrom, KeyInput};
-use mandoline_core::key_hash::KEY_MAX_BYTES;
+use mandoline_core::model::key_hash::KEY_MAX_BYTES;
 use mandoline_lua::error::ScriptError;
 use mlua::{MultiValue, Value};
 use tokio::time::Instant;

@@ -8,9 +8,9 @@ use http::request::Parts;
 use http::{Method, Uri};
 use mandoline::http::headers::lists;
 use mandoline::http::key::KeyInput;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::key_source::KeyError;
-use mandoline_core::sticky::choose_new_key;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::key_source::KeyError;
+use mandoline_core::model::sticky::choose_new_key;
 use mandoline_upstream::session_cookie::{NEW_SESSION, SessionCookie};
 use tokio::time::Instant;
 

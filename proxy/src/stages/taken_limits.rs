@@ -7,7 +7,7 @@ use http::HeaderMap;
 use http::header::{HeaderName, HeaderValue};
 use http::request::Parts;
 use mandoline::http::key::KeyInput;
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 use mandoline_shield::client_hash::{ClientHash, ClientParts};
 use mandoline_shield::rate::{RateExceeded, RateTaken};
 use mandoline_shield::slot_table::SlotState;

@@ -17,7 +17,7 @@ use http_body_util::{BodyExt, Empty, Limited};
 use mandoline::http::key::{KeyFrom, KeyInput};
 use mandoline_config_values::invalid_text::InvalidText;
 use mandoline_config_values::text_form::TextForm;
-use mandoline_core::key_source::KeyError;
+use mandoline_core::model::key_source::KeyError;
 use mandoline_upstream::http_client::{HttpConnection, ServiceUrl, connect};
 use mandoline_upstream::tls::UpstreamTls;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};

@@ -6,7 +6,7 @@ use std::future::{Future, pending};
 use std::rc::Rc;
 use std::sync::Arc;
 
-use mandoline_core::user_error::chain;
+use mandoline_core::model::user_error::chain;
 use mandoline_distributor::lock::lock;
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;

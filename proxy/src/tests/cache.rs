@@ -8,7 +8,7 @@ use futures_util::FutureExt as _;
 use http::{HeaderMap, Response};
 use mandoline::Generation;
 use mandoline::documents::{Document, Documents};
-use mandoline_core::purges::PURGES_DOCUMENT;
+use mandoline_core::proxies::purges::PURGES_DOCUMENT;
 use tokio::sync::{Notify, Semaphore};
 use tokio::task::JoinSet;
 

@@ -4,8 +4,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 
-use mandoline_core::generation::Generation;
-use mandoline_core::hand_off::HandOffPhase;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::hand_off::HandOffPhase;
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 use tokio::sync::watch;

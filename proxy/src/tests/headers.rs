@@ -29,7 +29,7 @@ async fn heads_are_changed_both_ways_and_nobody_can_forge_what_is_set() {
     let head =
         "GET /kv/a HTTP/1.1\r\nhost: h\r\nx-internal: 1\r\nx-client: forged\r\nx-client: twice\r\n";
     let response = fixture.talk(&format!("{head}connection: close\r\n\r\n")).await;
-    let key = mandoline_core::key_hash::SliceKey::of(b"a");
+    let key = mandoline_core::model::key_hash::SliceKey::of(b"a");
     for line in [
         "\nx-client: 127.0.0.1\n".to_owned(),
         format!("\nx-place: kv {key}\n"),

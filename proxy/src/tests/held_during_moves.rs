@@ -6,9 +6,9 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use http::Response;
-use mandoline_core::hand_off::HandOffPhase;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::task::SessionId;
+use mandoline_core::model::hand_off::HandOffPhase;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::task::SessionId;
 use socket2::SockRef;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{Notify, mpsc};

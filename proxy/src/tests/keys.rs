@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 
 use super::clock::{Clock, LIMIT};
 use super::harness::{Backend, Fixture, Owners, key_at, talk};

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline::slicelet::Slicelet;
-use mandoline_core::task::SessionId;
+use mandoline_core::model::task::SessionId;
 use mandoline_distributor::connect::Connector;
 use mandoline_proto::pb;
 use mandoline_proto::pb::limits_server::{Limits, LimitsServer};

@@ -463,7 +463,7 @@ async fn a_body_that_holds_the_key_or_waits_is_bounded_too() {
     // No task serves the key yet, so the request waits.
     let other = Backend::echo("other").await;
     let owners = Owners::none();
-    let step = mandoline_core::hand_off::HandOffPhase::Releasing;
+    let step = mandoline_core::model::hand_off::HandOffPhase::Releasing;
     owners.hand_over(1, step, (1, backend.address), (2, other.address)).await;
     let fixture = Fixture::with(owners, |config| config.limits.body_bytes = 1024);
     let response = fixture.talk(&chunked(2048)).await;

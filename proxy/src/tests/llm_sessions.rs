@@ -3,7 +3,7 @@
 use http::Request;
 use http_body_util::BodyExt;
 use hyper::body::Incoming;
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 use mandoline_upstream::llm::server_load::MetricsPage;
 use tokio::sync::mpsc;
 

@@ -3,8 +3,8 @@
 
 use std::sync::Arc;
 
-use mandoline_core::consent::CARRY;
-use mandoline_core::task::SessionId;
+use mandoline_core::model::consent::CARRY;
+use mandoline_core::model::task::SessionId;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 

@@ -3,11 +3,11 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use mandoline_core::assignment::{Assignment, Replica};
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::sockets::CLOSE_ON_MOVE;
-use mandoline_core::spec::Ratio;
-use mandoline_core::task::SessionId;
+use mandoline_core::model::assignment::{Assignment, Replica};
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::sockets::CLOSE_ON_MOVE;
+use mandoline_core::model::spec::Ratio;
+use mandoline_core::model::task::SessionId;
 use mandoline_upstream::tunnel::frames::CLOSE_FOR_CLIENT;
 use tokio::io::AsyncReadExt as _;
 

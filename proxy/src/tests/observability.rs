@@ -7,7 +7,7 @@ use std::time::Duration;
 use futures_util::future::select;
 use http::Method;
 use mandoline_config_values::units::HumanDuration;
-use mandoline_core::pause_flags::{
+use mandoline_core::proxies::pause_flags::{
     AtEnd, Flags, Pause, PauseId, PauseOrder, PausePhase, PauseScope,
 };
 use serde_json::{Value, json};
@@ -96,7 +96,7 @@ async fn a_trusted_client_is_told_what_became_of_its_request() {
     };
     let fixture = trusts("127.0.0.0/8").await;
     let response = fixture.talk(&asks).await;
-    let key = mandoline_core::key_hash::SliceKey::of(b"a").0;
+    let key = mandoline_core::model::key_hash::SliceKey::of(b"a").0;
     let explanation = format!(
         "mandoline-explain: route=\"kv\"; key={key:016x}; owner=s1; generation=1.1; tries=1; held=0.000000; upstream_time=0."
     );

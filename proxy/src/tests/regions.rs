@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use mandoline::gateways::Gateways;
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 

@@ -5,8 +5,8 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 use http::Method;
 use mandoline_config_values::text::Text;
-use mandoline_core::consent::GATE;
-use mandoline_core::task::SessionId;
+use mandoline_core::model::consent::GATE;
+use mandoline_core::model::task::SessionId;
 
 use super::harness::{Backend, Fixture, Owners, RawConnection, Setup, exclusive_assignment, until};
 

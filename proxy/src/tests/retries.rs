@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
 use http::StatusCode;
-use mandoline_core::task::SessionId;
+use mandoline_core::model::task::SessionId;
 use tokio::sync::{Notify, mpsc};
 
 use super::clock::{Clock, REFUSED_AT_START};

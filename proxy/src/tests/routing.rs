@@ -1,6 +1,6 @@
 //! The choice of the task, the request that it receives, and the response to the client.
 
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 
 use super::harness::{Backend, Fixture, Owners, key_at, status};
 

@@ -5,10 +5,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 use http::header::HeaderValue;
-use mandoline_core::slice::Slice;
-use mandoline_core::spec::Ratio;
-use mandoline_core::spill::exemption::NO_SPILL;
-use mandoline_core::task::SessionId;
+use mandoline_core::caller::spill::exemption::NO_SPILL;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::spec::Ratio;
+use mandoline_core::model::task::SessionId;
 
 use super::harness::{Backend, Fixture, Owners, build_assignment, generation, status, text, until};
 use mandoline::http::headers::{LOAD, SPILL};

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mandoline_core::spec::Ratio;
+use mandoline_core::model::spec::Ratio;
 use mandoline_proto::external::otlp_traces::any_value::Value;
 use tokio::sync::mpsc;
 

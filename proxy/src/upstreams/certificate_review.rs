@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use mandoline_access::certificate::{self, Certificate, CertificateName};
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_upstream::tls::certificates;
 use rustls::pki_types::CertificateDer;
 

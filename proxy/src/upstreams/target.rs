@@ -10,7 +10,7 @@ use mandoline::clerk::State;
 use mandoline::gateways::{Gateways, Region, RegionRoute};
 use mandoline::snapshot::Snapshot;
 use mandoline::{Call, Clerk, Generation, SendReceipt, SessionId, SliceKey, Utilisation};
-use mandoline_core::task::Task;
+use mandoline_core::model::task::Task;
 use mandoline_llm::server_choice::ServerChoice;
 use mandoline_upstream::transport::UpstreamTransport;
 use tokio::time::{Instant, timeout_at};

@@ -4,10 +4,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use futures_util::future::OptionFuture;
-use mandoline_core::name::JobName;
-use mandoline_core::replica_choice::Locality;
-use mandoline_core::task::{Address, AddressError};
-use mandoline_core::watch::{WatchProblem, WatchState};
+use mandoline_core::caller::replica_choice::Locality;
+use mandoline_core::caller::watch::{WatchProblem, WatchState};
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::task::{Address, AddressError};
 use mandoline_distributor::connect::Connector;
 use mandoline_distributor::dial::random_seed;
 use mandoline_distributor::follow::{AssignmentFollower, FollowerEvent, WatchUpstreams};

@@ -4,10 +4,10 @@ use std::fmt;
 use std::io;
 use std::time::Duration;
 
-use mandoline_core::generation::Generation;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::name::{JobName, NameError};
-use mandoline_core::task::AddressError;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::name::{JobName, NameError};
+use mandoline_core::model::task::AddressError;
 use mandoline_distributor::follow::NobodyToAsk;
 
 use crate::clerk::state::State;

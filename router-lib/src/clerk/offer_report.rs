@@ -13,14 +13,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use mandoline_core::answers::CALLER_ANSWERS_MAX;
-use mandoline_core::caller_reports::{
+use mandoline_core::leader::caller_reports::{
     AVOIDED_MAX, CALLER_TEXTS_MAX, CallerId, CallerLoad, CallerReport, heaviest,
 };
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::load::Load;
-use mandoline_core::name::JobName;
-use mandoline_core::task::{Address, SessionId};
+use mandoline_core::model::answers::CALLER_ANSWERS_MAX;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::load::Load;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::task::{Address, SessionId};
 use mandoline_distributor::connect::Connector;
 use mandoline_distributor::leader_client::LeaderClient;
 use mandoline_proto::pb;
@@ -278,11 +278,11 @@ impl OfferReporter {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::assignment::Assignment;
-    use mandoline_core::caller_reports::CALLER_SLICES_MAX;
-    use mandoline_core::generation::Generation;
-    use mandoline_core::report::HotKey;
-    use mandoline_core::slice::Slice;
+    use mandoline_core::leader::caller_reports::CALLER_SLICES_MAX;
+    use mandoline_core::model::assignment::Assignment;
+    use mandoline_core::model::generation::Generation;
+    use mandoline_core::model::report::HotKey;
+    use mandoline_core::model::slice::Slice;
 
     use super::*;
 

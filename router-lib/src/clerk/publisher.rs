@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use mandoline_core::assignment::Assignment;
-use mandoline_core::watch::WatchState;
+use mandoline_core::caller::watch::WatchState;
+use mandoline_core::model::assignment::Assignment;
 use mandoline_distributor::clock::TokioClock;
 use mandoline_distributor::follow::FollowerEvent;
 use tokio::sync::watch;

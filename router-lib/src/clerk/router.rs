@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use arc_swap::ArcSwap;
 use arc_swap::cache::Cache;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::spec::Ratio;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::spec::Ratio;
 
 use crate::clerk::Clerk;
 use crate::snapshot::{NoTask, SendReceipt, Snapshot, Target};

@@ -4,8 +4,8 @@ use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use mandoline_core::time::Time;
-use mandoline_core::watch::WatchState;
+use mandoline_core::caller::watch::WatchState;
+use mandoline_core::model::time::Time;
 
 /// How up to date a clerk is, and since when.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,12 +1,12 @@
 //! Clerks against real sockets, with nodes that die and come back.
 
 use super::*;
-use mandoline_core::assignment::{Replica, SliceAssignment};
-use mandoline_core::delta::{Delta, TaskChange};
-use mandoline_core::hand_off::{HandOffId, HandOffPhase, Transit};
-use mandoline_core::slice::Slice;
-use mandoline_core::task::{Address, SessionId, Task, TaskInfo};
-use mandoline_core::watch::WatchProblem;
+use mandoline_core::caller::watch::WatchProblem;
+use mandoline_core::model::assignment::{Replica, SliceAssignment};
+use mandoline_core::model::delta::{Delta, TaskChange};
+use mandoline_core::model::hand_off::{HandOffId, HandOffPhase, Transit};
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::task::{Address, SessionId, Task, TaskInfo};
 use mandoline_distributor::connect::Connector;
 use mandoline_distributor::serve::WatchService;
 use std::fs;

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::generation::Generation;
-use mandoline_core::hand_off::HandOffPhase;
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::hand_off::HandOffPhase;
+use mandoline_core::model::key_hash::SliceKey;
 
 use crate::clerk::error::{NotReady, WaitMovedError, WaitTimeout};
 use crate::clerk::{Clerk, SnapshotGuard};

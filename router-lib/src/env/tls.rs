@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use mandoline_access::certificate::strip_byte_order_mark;
-use mandoline_core::user_error::chain;
+use mandoline_core::model::user_error::chain;
 use mandoline_distributor::cluster_tls::{ClusterTls, ClusterTlsFiles, read_revocation_lists};
 use mandoline_distributor::lock::lock;
 use tokio_rustls::rustls::crypto::ring::default_provider;

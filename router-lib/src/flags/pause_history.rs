@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use mandoline_core::pause_flags::{Flags, PauseAges, PauseId};
+use mandoline_core::proxies::pause_flags::{Flags, PauseAges, PauseId};
 use mandoline_proto::error::{WireError, need};
 use mandoline_proto::flags::millis;
 use mandoline_proto::pb;
@@ -84,8 +84,8 @@ pub(super) fn wall_millis() -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::generation::Generation;
-    use mandoline_core::pause_flags::{AtEnd, Pause, PauseOrder, PausePhase, PauseScope};
+    use mandoline_core::model::generation::Generation;
+    use mandoline_core::proxies::pause_flags::{AtEnd, Pause, PauseOrder, PausePhase, PauseScope};
 
     use super::*;
     use crate::disk_cache;

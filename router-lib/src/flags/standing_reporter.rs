@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use mandoline_core::caller_reports::CallerId;
-use mandoline_core::generation::Generation;
-use mandoline_core::pause_flags::{PauseCounts, PauseReport};
-use mandoline_core::pause_tracker::PAUSE_REPORT_EVERY;
-use mandoline_core::task::Address;
+use mandoline_core::leader::caller_reports::CallerId;
+use mandoline_core::leader::pause_tracker::PAUSE_REPORT_EVERY;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::task::Address;
+use mandoline_core::proxies::pause_flags::{PauseCounts, PauseReport};
 use mandoline_distributor::connect::Connector;
 use mandoline_distributor::dial::random_seed;
 use mandoline_distributor::leader_client::LeaderClient;
@@ -132,7 +132,7 @@ fn is_urgent(last_report: &PauseReport, report: &PauseReport) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::pause_flags::PauseId;
+    use mandoline_core::proxies::pause_flags::PauseId;
 
     use super::*;
 

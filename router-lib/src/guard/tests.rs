@@ -6,12 +6,12 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use futures_util::FutureExt as _;
-use mandoline_core::assignment::{Assignment, Replica, Replicas, SliceAssignment};
-use mandoline_core::hand_off::{HandOffPhase, Transit};
-use mandoline_core::lease::{LeaseAction, LeaseEvent, LeaseHolder, Margin};
+use mandoline_core::model::assignment::{Assignment, Replica, Replicas, SliceAssignment};
+use mandoline_core::model::hand_off::{HandOffPhase, Transit};
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::task::{Task, TaskInfo};
+use mandoline_core::owner::lease::{LeaseAction, LeaseEvent, LeaseHolder, Margin};
 use mandoline_core::session::AfterSession;
-use mandoline_core::slice::Slice;
-use mandoline_core::task::{Task, TaskInfo};
 use tokio::time::timeout;
 
 use super::*;

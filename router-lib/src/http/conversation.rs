@@ -8,8 +8,8 @@
 use std::borrow::Cow;
 use std::fmt;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::key_source::KeyError;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::key_source::KeyError;
 use serde::de::{DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
 /// Returns the hash of the beginning of the prompt in a request's body.

@@ -15,7 +15,7 @@ use http::{Method, Response, StatusCode};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::StreamBody;
 use http_body_util::combinators::{BoxBody, UnsyncBoxBody};
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 use tonic::Status;
 
 use crate::guard::Guard;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use http::header::HeaderMap;
-use mandoline_core::text::parse_digits;
+use mandoline_core::model::text::parse_digits;
 
 const GRPC_TIMEOUT: &str = "grpc-timeout";
 

@@ -4,9 +4,9 @@
 
 use std::fmt;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::key_recipe;
-use mandoline_core::key_source::KeyError;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::key_recipe;
+use mandoline_core::model::key_source::KeyError;
 use serde::de::{
     DeserializeSeed, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor,
 };
@@ -127,7 +127,7 @@ fn array_index(name: &str) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::key_recipe::JsonReader as _;
+    use mandoline_core::model::key_recipe::JsonReader as _;
 
     use super::*;
 

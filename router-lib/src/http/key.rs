@@ -7,9 +7,9 @@ use std::str::FromStr;
 
 use http::header::{self, HeaderMap, HeaderValue};
 use http::request::Parts;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::key_recipe::{KeyRecipe, RecipeError, RequestView, group_and_member};
-use mandoline_core::key_source::{self, KeyError, KeySource};
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::key_recipe::{KeyRecipe, RecipeError, RequestView, group_and_member};
+use mandoline_core::model::key_source::{self, KeyError, KeySource};
 
 /// The key of a typed call. Put it into the request's extensions, for [`KeyFrom::typed`].
 ///
@@ -242,7 +242,8 @@ impl<'a> KeyInput<'a> {
 #[cfg(feature = "json")]
 const JSON_READER: crate::http::json_field::SerdeJson = crate::http::json_field::SerdeJson;
 #[cfg(not(feature = "json"))]
-const JSON_READER: mandoline_core::key_recipe::NoJson = mandoline_core::key_recipe::NoJson;
+const JSON_READER: mandoline_core::model::key_recipe::NoJson =
+    mandoline_core::model::key_recipe::NoJson;
 
 fn host(head: &Parts) -> Option<&str> {
     let authority = head.uri.authority().map(http::uri::Authority::as_str);

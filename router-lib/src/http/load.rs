@@ -24,8 +24,8 @@ use std::task::{Context, Poll};
 
 use http::header::{CONTENT_LENGTH, HeaderValue};
 use http::{Request, Response, request};
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::key_source::KeyError;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::key_source::KeyError;
 use tokio::time::Instant;
 use tower::{Layer, Service};
 

@@ -20,10 +20,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Response, StatusCode};
-use mandoline_core::generation::Generation;
-use mandoline_core::hand_off::HandOffId;
-use mandoline_core::key_source::KeyError;
-use mandoline_core::task::Address;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::hand_off::HandOffId;
+use mandoline_core::model::key_source::KeyError;
+use mandoline_core::model::task::Address;
 use mandoline_proto::external::rpc_status::{self, Any, ErrorInfo};
 use prost::Message;
 use tonic::metadata::MetadataMap;
@@ -227,7 +227,8 @@ mod tests {
 
     fn all() -> Vec<Rejection> {
         let generation = GENERATION_7;
-        let id = HandOffId { began: generation, first: mandoline_core::key_hash::SliceKey(9) };
+        let id =
+            HandOffId { began: generation, first: mandoline_core::model::key_hash::SliceKey(9) };
         let owner = Some("10.0.0.1:80".parse().unwrap());
         vec![
             Rejection::NotOwner { owner, generation },

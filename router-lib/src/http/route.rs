@@ -24,9 +24,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body::Body;
-use mandoline_core::generation::Generation;
-use mandoline_core::request_tls::RequestTls;
-use mandoline_core::task::{Address, SessionId};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::request_tls::RequestTls;
+use mandoline_core::model::task::{Address, SessionId};
 use tower::{Layer, Service};
 
 use crate::clerk::{Clerk, SnapshotGuard};

@@ -7,7 +7,7 @@
 
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::{Response, StatusCode};
-use mandoline_core::answers::AnswerKind;
+use mandoline_core::model::answers::AnswerKind;
 
 use crate::http::headers::STORE_ERROR;
 use crate::replica_choice::Verdict;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use mandoline_core::generation::Generation;
-use mandoline_core::key_table::{Export, NamedKey, StateDigest, UnloadReason};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::owner::key_table::{Export, NamedKey, StateDigest, UnloadReason};
 use ring::digest::{SHA256, digest};
 
 /// The most bytes of one key's serialised state.

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
-use mandoline_core::name::JobName;
-use mandoline_core::task::Address;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::task::Address;
 use mandoline_distributor::connect::Connector;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;

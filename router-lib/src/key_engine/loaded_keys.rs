@@ -14,15 +14,15 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use mandoline_core::key_hash::KeyText;
-use mandoline_core::key_table::{
+use mandoline_core::model::key_hash::KeyText;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::time::Time;
+use mandoline_core::model::work_report::{LossCause, MovedKeys, StayReason, StayingKey};
+use mandoline_core::owner::key_table::{
     KeyLimit, KeyReport, KeyRight, KeyTable, NamedKey, SocketStep, StateHome, TableFull,
     UnloadCall, UnloadReason,
 };
-use mandoline_core::slice::Slice;
-use mandoline_core::stamp::Stamp;
-use mandoline_core::time::Time;
-use mandoline_core::work_report::{LossCause, MovedKeys, StayReason, StayingKey};
+use mandoline_core::owner::stamp::Stamp;
 use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};

@@ -18,8 +18,8 @@ mod carry;
 use std::sync::Arc;
 
 use futures_util::future::OptionFuture;
-use mandoline_core::consent::STORE;
-use mandoline_core::key_table::StateHome;
+use mandoline_core::model::consent::STORE;
+use mandoline_core::owner::key_table::StateHome;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 use tracing::debug;
@@ -29,12 +29,12 @@ use crate::key_engine::loaded_keys::LoadedKeys;
 use crate::key_engine::saver::Saver;
 use crate::slicelet::{Builder, NotOwner};
 
-pub use mandoline_core::key_table::{
+pub use mandoline_core::owner::key_table::{
     Conditions, CopyVoid, Export, KeyLimit, NamedKey, Pressure, ServerState, StateDigest,
     TableFull, Ticket, UnloadReason,
 };
-pub use mandoline_core::stamp::Stamp;
-pub use mandoline_core::store::{Row, STORE_TIMEOUT, STORED_KEY_MAX_BYTES, Store};
+pub use mandoline_core::owner::stamp::Stamp;
+pub use mandoline_core::owner::store::{Row, STORE_TIMEOUT, STORED_KEY_MAX_BYTES, Store};
 
 pub use crate::key_engine::application::{
     Application, CALL_TIMEOUT, ExportError, HashedState, ImportError, Ownership, STATE_MAX_BYTES,

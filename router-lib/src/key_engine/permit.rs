@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use futures_util::future::OptionFuture;
-use mandoline_core::generation::Generation;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::key_table::{KeyRight, NamedKey, Pressure, SocketStep};
-use mandoline_core::store::STORE_TIMEOUT;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::owner::key_table::{KeyRight, NamedKey, Pressure, SocketStep};
+use mandoline_core::owner::store::STORE_TIMEOUT;
 use tokio::time::timeout;
 use tokio_util::task::task_tracker::TaskTrackerToken;
 

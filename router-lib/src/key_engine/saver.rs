@@ -5,11 +5,11 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mandoline_core::generation::Generation;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::key_table::{NamedKey, StateDigest, StepResult, StoreStep};
-use mandoline_core::name::JobName;
-use mandoline_core::store::{Row, Store};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::name::JobName;
+use mandoline_core::owner::key_table::{NamedKey, StateDigest, StepResult, StoreStep};
+use mandoline_core::owner::store::{Row, Store};
 use mandoline_distributor::log_throttle::LogThrottle;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};

@@ -4,8 +4,8 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use futures_util::future::select;
-use mandoline_core::generation::Generation;
-use mandoline_core::key_table::{CopyVoid, Export, FlushStatus, NamedKey, Ticket};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::owner::key_table::{CopyVoid, Export, FlushStatus, NamedKey, Ticket};
 use tokio::time::timeout;
 
 use crate::key_engine::application::{CALL_TIMEOUT, ExportError};

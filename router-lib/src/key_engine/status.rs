@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::key_table::{Conditions, KeyRight, Pressure};
-use mandoline_core::work_report::{LossCause, MovedKeys};
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::work_report::{LossCause, MovedKeys};
+use mandoline_core::owner::key_table::{Conditions, KeyRight, Pressure};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::task::TaskTracker;

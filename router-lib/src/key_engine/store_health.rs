@@ -3,7 +3,7 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
-use mandoline_core::work_report::StoreReport;
+use mandoline_core::model::work_report::StoreReport;
 use mandoline_distributor::log_throttle::LogThrottle;
 use tokio::time::Instant;
 

@@ -4,7 +4,7 @@ use std::marker::PhantomData;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use mandoline_core::name::JobName;
+use mandoline_core::model::name::JobName;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 

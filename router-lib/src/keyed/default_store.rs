@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mandoline_core::store::{MEMORY_ONLY, Store, URL_VARIABLE};
+use mandoline_core::owner::store::{MEMORY_ONLY, Store, URL_VARIABLE};
 
 use crate::keyed::error::StartError;
 use crate::slicelet;

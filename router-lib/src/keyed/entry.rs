@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use http::Extensions;
-use mandoline_core::generation::Generation;
+use mandoline_core::model::generation::Generation;
 
 use crate::keyed::error::Error;
 use crate::keyed::hold::Hold;

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
-use mandoline_core::key_hash::{KEY_MAX_BYTES, SliceKey};
-use mandoline_core::key_source::KeyError;
+use mandoline_core::model::key_hash::{KEY_MAX_BYTES, SliceKey};
+use mandoline_core::model::key_source::KeyError;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 

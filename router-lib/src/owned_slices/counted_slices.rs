@@ -5,9 +5,9 @@
 
 use std::sync::Arc;
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::slice::Slice;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::slice::Slice;
 
 use crate::buckets::Buckets;
 use crate::counters::SliceCounters;

@@ -3,13 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::generation::Generation;
-use mandoline_core::hand_off::HandOffId;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::lease::HeldSlice;
-use mandoline_core::slice::{Slice, union};
-use mandoline_core::slice_map::SliceMap;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::hand_off::HandOffId;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::slice::{Slice, union};
+use mandoline_core::model::slice_map::SliceMap;
+use mandoline_core::owner::lease::HeldSlice;
 
 use crate::guard_count::{GuardCount, SliceGuards};
 use crate::owned_slices::lease_end::LeaseEnd;

@@ -3,13 +3,13 @@
 use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
-use mandoline_core::finishing::{Finisher, StatePath};
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::session::StateLedger;
-use mandoline_core::time::Time;
-use mandoline_core::work_report::{
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::time::Time;
+use mandoline_core::model::work_report::{
     CarryReport, LossCause, Losses, PendingWork, ServerFaults, StoreReport, WorkReport,
 };
+use mandoline_core::owner::finishing::{Finisher, StatePath};
+use mandoline_core::session::StateLedger;
 use tokio::time::Instant;
 
 use crate::boot_clock::LeaseClock;

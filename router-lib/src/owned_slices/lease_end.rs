@@ -3,8 +3,8 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use mandoline_core::task::SessionId;
-use mandoline_core::time::Time;
+use mandoline_core::model::task::SessionId;
+use mandoline_core::model::time::Time;
 
 use crate::boot_clock::LeaseClock;
 

@@ -4,12 +4,12 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
-use mandoline_core::generation::Generation;
-use mandoline_core::load::Load;
-use mandoline_core::report::{Report, Size};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::load::Load;
+use mandoline_core::model::report::{Report, Size};
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::spec::METRICS_MAX;
 use mandoline_core::session::FIRST_REPORT_EVERY;
-use mandoline_core::slice::Slice;
-use mandoline_core::spec::METRICS_MAX;
 use tokio::time::{Instant, sleep_until};
 
 use crate::counters::per_second;
@@ -188,10 +188,10 @@ fn merge_neighbours(mut slices: Vec<(Slice, Load)>, max: usize) -> Vec<(Slice, L
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::assignment::Assignment;
-    use mandoline_core::key_hash::SliceKey;
-    use mandoline_core::report::HotKey;
-    use mandoline_core::task::SessionId;
+    use mandoline_core::model::assignment::Assignment;
+    use mandoline_core::model::key_hash::SliceKey;
+    use mandoline_core::model::report::HotKey;
+    use mandoline_core::model::task::SessionId;
 
     use super::*;
     use crate::owned_slices::SlicesCallback;

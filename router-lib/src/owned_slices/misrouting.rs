@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-use mandoline_core::generation::Generation;
-use mandoline_core::report::MISROUTING_MAX;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::report::MISROUTING_MAX;
 use tokio::time::Instant;
 
 /// A caller misroutes after this many refusals, so a few requests by hand raise no alarm,

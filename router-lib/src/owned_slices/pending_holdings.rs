@@ -5,13 +5,13 @@
 
 use std::sync::Arc;
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::generation::Generation;
-use mandoline_core::hand_off::HandOffId;
-use mandoline_core::lease::HeldSlice;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::hand_off::HandOffId;
+use mandoline_core::model::slice::{Slice, difference, union};
+use mandoline_core::model::slice_map::SliceMap;
+use mandoline_core::owner::lease::HeldSlice;
 use mandoline_core::session::{AfterSession, RetainedSlices, still_held};
-use mandoline_core::slice::{Slice, difference, union};
-use mandoline_core::slice_map::SliceMap;
 
 use crate::owned_slices::holdings::{Holdings, unannounced_parts};
 use crate::owned_slices::lease_end::LeaseEnd;

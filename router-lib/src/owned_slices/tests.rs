@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
-use mandoline_core::assignment::{Replica, Replicas, SliceAssignment};
-use mandoline_core::generation::Generation;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::slice_map::SliceMap;
-use mandoline_core::task::{Task, TaskInfo};
+use mandoline_core::model::assignment::{Replica, Replicas, SliceAssignment};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::slice_map::SliceMap;
+use mandoline_core::model::task::{Task, TaskInfo};
 
 use super::*;
 

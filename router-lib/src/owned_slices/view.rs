@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::generation::Generation;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::slice::{Slice, difference, intersection, union};
-use mandoline_core::task::{Address, SessionId};
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::slice::{Slice, difference, intersection, union};
+use mandoline_core::model::task::{Address, SessionId};
 
 use crate::hot::HotKeyFinder;
 use crate::owned_slices::counted_slices::CountedSlices;

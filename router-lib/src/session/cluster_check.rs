@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use mandoline_core::task::Address;
+use mandoline_core::model::task::Address;
 use mandoline_distributor::connect::Connector;
 use tokio::time::{Instant, timeout};
 

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize};
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::consent::has_only_copy;
-use mandoline_core::health::Health;
-use mandoline_core::name::JobName;
+use mandoline_core::leader::health::Health;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::consent::has_only_copy;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::sticky::STICKY;
+use mandoline_core::model::task::{Address, TaskInfo};
 use mandoline_core::session::AfterSession;
-use mandoline_core::sticky::STICKY;
-use mandoline_core::task::{Address, TaskInfo};
 use mandoline_distributor::hub::Hub;
 use mandoline_proto::task_secret::TaskSecret;
 use tokio::runtime::Handle;

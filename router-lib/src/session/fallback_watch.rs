@@ -9,8 +9,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::generation::Generation;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::generation::Generation;
 use mandoline_distributor::clock::TokioClock;
 use mandoline_distributor::follow::{AssignmentFollower, FollowerEvent, WatchUpstreams};
 use tokio::sync::watch;

@@ -10,12 +10,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::finishing::{FinishAction, StoreId, StoreOutcome};
-use mandoline_core::generation::Generation;
-use mandoline_core::hand_off::HandOffId;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::hand_off::HandOffId;
+use mandoline_core::model::slice::{Slice, union};
+use mandoline_core::model::task::TaskPhase;
+use mandoline_core::owner::finishing::{FinishAction, StoreId, StoreOutcome};
 use mandoline_core::session::{SessionEvent, TaskSession};
-use mandoline_core::slice::{Slice, union};
-use mandoline_core::task::TaskPhase;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until};
 

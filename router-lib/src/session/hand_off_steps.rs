@@ -5,12 +5,12 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::hand_off::{HandOffId, HandOffPhase};
-use mandoline_core::lease::{DepartingSlice, IncomingSlice};
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::hand_off::{HandOffId, HandOffPhase};
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::task::SessionId;
+use mandoline_core::owner::lease::{DepartingSlice, IncomingSlice};
 use mandoline_core::session::SessionEvent;
-use mandoline_core::slice::Slice;
-use mandoline_core::task::SessionId;
 use mandoline_distributor::spans::move_span;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -211,12 +211,12 @@ mod tests {
     use std::sync::{Mutex, OnceLock, mpsc as std_mpsc};
     use std::time::Duration;
 
-    use mandoline_core::assignment::{Replica, Replicas, SliceAssignment};
-    use mandoline_core::generation::Generation;
-    use mandoline_core::hand_off::Transit;
-    use mandoline_core::key_hash::SliceKey;
-    use mandoline_core::task::{SecretDigest, Task, TaskInfo};
-    use mandoline_core::time::Time;
+    use mandoline_core::model::assignment::{Replica, Replicas, SliceAssignment};
+    use mandoline_core::model::generation::Generation;
+    use mandoline_core::model::hand_off::Transit;
+    use mandoline_core::model::key_hash::SliceKey;
+    use mandoline_core::model::task::{SecretDigest, Task, TaskInfo};
+    use mandoline_core::model::time::Time;
     use mandoline_distributor::connect::Connector;
     use mandoline_proto::task_secret::TaskSecret;
     use tokio::net::TcpListener;

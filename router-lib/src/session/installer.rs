@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::task::SessionId;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::task::SessionId;
 use tokio::task::{JoinError, JoinHandle};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;

@@ -12,12 +12,12 @@ use bytes::Bytes;
 use futures_util::future::OptionFuture;
 use futures_util::stream::{Stream, StreamExt};
 use mandoline_access::tls_advice::describe;
-use mandoline_core::command::NodeId;
-use mandoline_core::hand_off::HandOffId;
+use mandoline_core::model::hand_off::HandOffId;
+use mandoline_core::model::node_id::NodeId;
+use mandoline_core::model::task::Address;
 use mandoline_core::session::{
     LeaderMessage, NewStream, Refusal, RefusalCode, StreamEvent, StreamId, TaskMessage,
 };
-use mandoline_core::task::Address;
 use mandoline_distributor::connect::{Connector, SourceChannel, is_access_refusal};
 use mandoline_distributor::dial::{first_connection, leader_request};
 use mandoline_proto::pb;
@@ -359,8 +359,8 @@ const CLOSED: &str = "it closed the stream";
 #[cfg(test)]
 mod tests {
     use futures_util::{FutureExt, stream};
-    use mandoline_core::generation::Generation;
-    use mandoline_core::key_hash::SliceKey;
+    use mandoline_core::model::generation::Generation;
+    use mandoline_core::model::key_hash::SliceKey;
 
     use super::*;
 

@@ -2,10 +2,10 @@
 
 use std::sync::Arc;
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::lease::{HeldSlice, LeaseAction};
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::task::SessionId;
+use mandoline_core::owner::lease::{HeldSlice, LeaseAction};
 use mandoline_core::session::{AfterSession, TaskSession};
-use mandoline_core::task::SessionId;
 use mandoline_distributor::spans::move_span;
 
 use crate::boot_clock::LeaseClock;

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use mandoline_core::name::{JobName, TaskName};
+use mandoline_core::model::name::{JobName, TaskName};
+use mandoline_core::model::task::Address;
 use mandoline_core::session::{SessionProblem, SessionSettings};
-use mandoline_core::task::Address;
 use tokio::time::Instant;
 
 /// The shortest time between two warnings that an assigner refuses this process.

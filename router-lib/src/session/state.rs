@@ -1,7 +1,7 @@
 //! The state of a task's connection to the leader, as the application sees it.
 
+use mandoline_core::model::task::{Address, SessionId};
 use mandoline_core::session::{REFUSES_TASK, SessionProblem};
-use mandoline_core::task::{Address, SessionId};
 use tokio::time::Instant;
 
 /// The state of a task's connection to the leader.

@@ -11,11 +11,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::hand_off::HandOffId;
-use mandoline_core::lease::IncomingSlice;
-use mandoline_core::name::JobName;
-use mandoline_core::task::{SessionId, Task};
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::hand_off::HandOffId;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::task::{SessionId, Task};
+use mandoline_core::owner::lease::IncomingSlice;
 use mandoline_distributor::connect::Connector;
 use mandoline_proto::task_secret::PullKeyPair;
 use tokio::runtime::Handle;
@@ -364,15 +364,15 @@ pub(crate) const fn moves_last_changes(task: &Task) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::generation::Generation;
+    use mandoline_core::model::generation::Generation;
     use std::future::pending;
     use std::io;
 
-    use mandoline_core::assignment::{Replica, Replicas, SliceAssignment};
-    use mandoline_core::hand_off::{HandOffPhase, Transit};
-    use mandoline_core::key_hash::SliceKey;
-    use mandoline_core::slice::Slice;
-    use mandoline_core::task::TaskInfo;
+    use mandoline_core::model::assignment::{Replica, Replicas, SliceAssignment};
+    use mandoline_core::model::hand_off::{HandOffPhase, Transit};
+    use mandoline_core::model::key_hash::SliceKey;
+    use mandoline_core::model::slice::Slice;
+    use mandoline_core::model::task::TaskInfo;
     use mandoline_proto::task_secret::TaskSecret;
 
     use super::*;

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use mandoline_access::certificate::CertificateName;
-use mandoline_core::finishing::OwnerHealth;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::slice::Slice;
-use mandoline_core::work_report::ServerFaults;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::work_report::ServerFaults;
+use mandoline_core::owner::finishing::OwnerHealth;
 use tonic::Status;
 
 use crate::slicelet::Slicelet;

@@ -7,12 +7,12 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::finishing::{StickyLimits, StoreOutcome};
-use mandoline_core::report::Size;
-use mandoline_core::slice::Slice;
-use mandoline_core::sticky::{STICKY, STICKY_UNTIL_DRAIN};
-use mandoline_core::task::PullKey;
-use mandoline_core::work_report::StayingKey;
+use mandoline_core::model::report::Size;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::sticky::{STICKY, STICKY_UNTIL_DRAIN};
+use mandoline_core::model::task::PullKey;
+use mandoline_core::model::work_report::StayingKey;
+use mandoline_core::owner::finishing::{StickyLimits, StoreOutcome};
 use mandoline_distributor::connect::Connector;
 use mandoline_proto::task_secret::TaskSecret;
 use tokio::runtime::Handle;

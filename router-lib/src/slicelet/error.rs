@@ -4,8 +4,8 @@ use std::io;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use mandoline_core::name::NameError;
-use mandoline_core::task::{AddressError, CapacityError, TaskInfoError};
+use mandoline_core::model::name::NameError;
+use mandoline_core::model::task::{AddressError, CapacityError, TaskInfoError};
 
 use crate::error_text::debug_as_text;
 use crate::session::{SessionProblem, State, next_step};

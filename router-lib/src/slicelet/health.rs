@@ -2,7 +2,7 @@
 
 use std::sync::atomic::Ordering;
 
-pub use mandoline_core::health::Health;
+pub use mandoline_core::leader::health::Health;
 use tokio::time::Instant;
 
 use crate::slicelet::Slicelet;

@@ -1,4 +1,4 @@
-//! The two ends of TLS for requests between a job's tasks (`core/src/request_tls.rs`).
+//! The two ends of TLS for requests between a job's tasks (`core/src/model/request_tls.rs`).
 
 use std::io;
 use std::sync::Arc;

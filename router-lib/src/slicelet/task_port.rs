@@ -316,9 +316,9 @@ mod tests {
     use mandoline_access::caller_token::TokenDigest;
     use mandoline_access::certificate;
     use mandoline_access::job_callers::job_callers;
-    use mandoline_core::assignment::Assignment;
-    use mandoline_core::generation::Generation;
-    use mandoline_core::name::JobName;
+    use mandoline_core::model::assignment::Assignment;
+    use mandoline_core::model::generation::Generation;
+    use mandoline_core::model::name::JobName;
     use mandoline_distributor::connect::Connector;
     use mandoline_proto::pb;
     use mandoline_proto::pb::assignments_client::AssignmentsClient;

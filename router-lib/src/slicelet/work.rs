@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::work_report::{CarryReport, LossCause, MovedKeys, StoreReport};
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::work_report::{CarryReport, LossCause, MovedKeys, StoreReport};
 
 use crate::guard::{Guard, NotOwner};
 use crate::slicelet::Slicelet;

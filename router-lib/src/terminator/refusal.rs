@@ -14,7 +14,7 @@ use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
-use mandoline_core::generation::Generation;
+use mandoline_core::model::generation::Generation;
 use mandoline_distributor::connections::ClientConnection;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;

@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use mandoline_core::command::Command;
-use mandoline_core::generation::Generation;
+use mandoline_core::log::command::Command;
+use mandoline_core::model::generation::Generation;
 use mandoline_core::session::{
     Admission, AdmissionStep, AttachedAction, AttachedSession, LeaderMessage, Refusal, RefusalCode,
 };

@@ -7,21 +7,21 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::balance;
-use mandoline_core::command::Command;
-use mandoline_core::feature::Feature;
-use mandoline_core::generation::Generation;
-use mandoline_core::leader::{Leader, LeaderAction, LeaderEvent};
-use mandoline_core::load::Load;
-use mandoline_core::name::JobName;
-use mandoline_core::report::CheckedReport;
+use mandoline_core::balance::planner;
+use mandoline_core::leader::machine::{Leader, LeaderAction, LeaderEvent};
+use mandoline_core::log::command::Command;
+use mandoline_core::log::feature::Feature;
+use mandoline_core::log::state::{ClusterState, CommandError, CommandReply, Job};
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::load::Load;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::report::CheckedReport;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::spec::JobSpec;
+use mandoline_core::model::task::SessionId;
+use mandoline_core::model::time::Time;
 use mandoline_core::session::AttachedSession;
-use mandoline_core::slice::Slice;
-use mandoline_core::spec::JobSpec;
-use mandoline_core::state::{ClusterState, CommandError, CommandReply, Job};
-use mandoline_core::task::SessionId;
-use mandoline_core::time::Time;
 use mandoline_distributor::hub::Hub;
 use tokio::sync::mpsc;
 
@@ -193,7 +193,7 @@ impl ControlPlane {
             // A single node always leads.
             LeaderAction::ConfirmLeadership => Some(LeaderEvent::LeadershipConfirmed(true)),
             LeaderAction::Plan(round) => {
-                Some(LeaderEvent::Planned { job: self.job.clone(), plan: balance::plan(&round) })
+                Some(LeaderEvent::Planned { job: self.job.clone(), plan: planner::plan(&round) })
             }
             LeaderAction::Grant { session, request, generation, .. } => {
                 inner.notify(session, LeaderNotice::Grant(request, generation));

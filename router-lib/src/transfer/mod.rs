@@ -64,8 +64,8 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::hand_off::HandOffId;
-use mandoline_core::slice::Slice;
+use mandoline_core::model::hand_off::HandOffId;
+use mandoline_core::model::slice::Slice;
 use mandoline_proto::transfer::CHUNK_MAX_BYTES;
 
 pub use mandoline_proto::transfer::{Party, Pass, PullRefusal, RefusalCode};

@@ -8,10 +8,10 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use mandoline_core::backoff::Backoff;
-use mandoline_core::name::JobName;
-use mandoline_core::task::{Address, Task};
-use mandoline_core::user_error::chain;
+use mandoline_core::model::backoff::Backoff;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::task::{Address, Task};
+use mandoline_core::model::user_error::chain;
 use mandoline_distributor::connect::{Connector, is_loopback};
 use mandoline_proto::pb;
 use mandoline_proto::pb::transfers_client::TransfersClient;

@@ -13,8 +13,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
 use futures_util::stream::{self, Stream};
-use mandoline_core::hand_off::HandOffId;
-use mandoline_core::name::JobName;
+use mandoline_core::model::hand_off::HandOffId;
+use mandoline_core::model::name::JobName;
 use mandoline_distributor::connect::TokenVerifier;
 use mandoline_proto::pb;
 use mandoline_proto::pb::transfers_server::{Transfers, TransfersServer};

@@ -5,8 +5,8 @@ use std::borrow::Cow;
 use std::net::IpAddr;
 use std::str::FromStr;
 
-use mandoline_core::key_hash::KEY_MAX_BYTES;
-use mandoline_core::key_source::{KeyError, KeySource, RequestParts};
+use mandoline_core::model::key_hash::KEY_MAX_BYTES;
+use mandoline_core::model::key_source::{KeyError, KeySource, RequestParts};
 
 use crate::access_log::LogProblem;
 use crate::access_log::request::LoggedRequest;

@@ -18,7 +18,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::time::Duration;
 
-use mandoline_core::key_hash::KEY_MAX_BYTES;
+use mandoline_core::model::key_hash::KEY_MAX_BYTES;
 
 use crate::access_log::columns::Columns;
 use crate::access_log::json::JsonLine;

@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mandoline_core::answers::{Answer, AnswerKind};
-use mandoline_core::command::EndReason;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::load::Load;
-use mandoline_core::spec::JobSpec;
-use mandoline_core::task::SessionId;
+use mandoline_core::log::command::EndReason;
+use mandoline_core::model::answers::{Answer, AnswerKind};
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::load::Load;
+use mandoline_core::model::spec::JobSpec;
+use mandoline_core::model::task::SessionId;
 
 use crate::fleet::FleetMember;
 use crate::layout::Layout;

@@ -3,8 +3,8 @@
 use std::collections::HashSet;
 use std::time::Duration;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::spec::JobSpec;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::spec::JobSpec;
 
 use crate::cache_service::balancer::{self, Balancer};
 use crate::cache_service::service::{CacheService, RequestTally};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 
 use crate::cache_service::balancer::{Balancer, TaskResponse};
 use crate::layout::Layout;
@@ -137,7 +137,7 @@ impl RequestTally {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::spec::JobSpec;
+    use mandoline_core::model::spec::JobSpec;
 
     use super::*;
     use crate::cache_service::balancer;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 
 /// The second of a case's change. By then the job has settled.
 pub(super) const CHANGE_AT: u32 = 300;

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::spec::JobSpec;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::spec::JobSpec;
 
 use crate::cache_service::balancer;
 use crate::cache_service::service::CacheService;

@@ -1,7 +1,7 @@
 //! After each change, Mandoline is at least as even as a ring, at about a ring's hit rate.
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::spec::JobSpec;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::spec::JobSpec;
 
 use crate::changes::case::{CaseEvent, ChangeCase, KeyPopularity};
 use crate::changes::experiment::ChangeExperiment;

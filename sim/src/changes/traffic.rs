@@ -1,6 +1,6 @@
 //! The requests of a case, second by second. They arrive at random, as those of many users do.
 
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 use rand::{Rng, RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 

@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::load::Load;
-use mandoline_core::slice_map::SliceMap;
-use mandoline_core::task::SessionId;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::load::Load;
+use mandoline_core::model::slice_map::SliceMap;
+use mandoline_core::model::task::SessionId;
 
 use crate::percentile::Percentiles;
 
@@ -86,11 +86,11 @@ pub(in crate::chaos) fn measure(
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::assignment::{Replica, SliceAssignment};
-    use mandoline_core::generation::Generation;
-    use mandoline_core::key_hash::SliceKey;
-    use mandoline_core::slice::Slice;
-    use mandoline_core::task::{Task, TaskInfo};
+    use mandoline_core::model::assignment::{Replica, SliceAssignment};
+    use mandoline_core::model::generation::Generation;
+    use mandoline_core::model::key_hash::SliceKey;
+    use mandoline_core::model::slice::Slice;
+    use mandoline_core::model::task::{Task, TaskInfo};
 
     use super::*;
 

@@ -13,17 +13,17 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::balance::{self, BalancePolicy, Round};
-use mandoline_core::command::{Command, EndReason};
-use mandoline_core::load::Load;
-use mandoline_core::name::{JobName, TaskName};
-use mandoline_core::report::HotKey;
-use mandoline_core::slice::Slice;
-use mandoline_core::slice_map::SliceMap;
-use mandoline_core::spec::{Band, BandOf, JobSpec, Ratio};
-use mandoline_core::state::{ClusterState, CommandError};
-use mandoline_core::task::TaskInfo;
+use mandoline_core::balance::planner::{self, BalancePolicy, Round};
+use mandoline_core::log::command::{Command, EndReason};
+use mandoline_core::log::state::{ClusterState, CommandError};
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::load::Load;
+use mandoline_core::model::name::{JobName, TaskName};
+use mandoline_core::model::report::HotKey;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::slice_map::SliceMap;
+use mandoline_core::model::spec::{Band, BandOf, JobSpec, Ratio};
+use mandoline_core::model::task::TaskInfo;
 
 use crate::chaos::measures::{Measures, measure};
 use crate::chaos::recording::RecordedRound;
@@ -151,7 +151,7 @@ impl ReplayedJob {
     ) -> Result<Duration, CommandError> {
         let round = self.round(recorded)?;
         let started_at = clock();
-        let plan = balance::plan(&round);
+        let plan = planner::plan(&round);
         let took = clock().saturating_sub(started_at);
         self.state.apply(Command::ApplyPlan { job: job(), plan })?;
         Ok(took)

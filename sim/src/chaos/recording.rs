@@ -5,12 +5,12 @@
 //! So a single hot key, recorded as the run from `k` to `k` and a zero byte, becomes a run of one
 //! key.
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::load::Load;
-use mandoline_core::name::{NameError, TaskName};
-use mandoline_core::slice_map::SliceMap;
-use mandoline_core::spec::{Ratio, ReplicaBounds};
-use mandoline_core::state::CommandError;
+use mandoline_core::log::state::CommandError;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::load::Load;
+use mandoline_core::model::name::{NameError, TaskName};
+use mandoline_core::model::slice_map::SliceMap;
+use mandoline_core::model::spec::{Ratio, ReplicaBounds};
 use serde::Deserialize;
 
 use crate::chaos::measures::Measures;

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::time::Time;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::time::Time;
 
 use crate::check::{CheckResult, Inspection, Observation};
 

@@ -1,7 +1,7 @@
 //! Coverage: in every assignment, each key lies in exactly one slice. Each slice names only tasks
 //! of the assignment, none twice.
 
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 
 use crate::check::{CheckResult, Observation};
 

@@ -4,9 +4,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mandoline_core::assignment::{Assignment, SliceAssignment};
-use mandoline_core::generation::Generation;
-use mandoline_core::slice::Slice;
+use mandoline_core::model::assignment::{Assignment, SliceAssignment};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::slice::Slice;
 
 use crate::check::{CheckResult, Observation};
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use mandoline_core::hand_off::HandOffId;
+use mandoline_core::model::hand_off::HandOffId;
 
 use crate::check::{CheckResult, Observation};
 

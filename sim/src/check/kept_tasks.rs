@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mandoline_core::task::{SessionId, TaskPhase};
-use mandoline_core::time::Time;
+use mandoline_core::model::task::{SessionId, TaskPhase};
+use mandoline_core::model::time::Time;
 
 use crate::check::{CheckResult, Observation, ServiceView};
 

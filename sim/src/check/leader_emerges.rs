@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use mandoline_core::time::Time;
+use mandoline_core::model::time::Time;
 
 use crate::check::{CheckResult, Observation};
 

@@ -1,9 +1,9 @@
 //! Retained state is current: a task may keep its state after its lease has ended. It may use that
 //! state again only if no other task has had the slice since.
 
-use mandoline_core::generation::Generation;
-use mandoline_core::slice::Slice;
-use mandoline_core::slice_map::SliceMap;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::slice_map::SliceMap;
 
 use crate::check::{CheckResult, Observation};
 

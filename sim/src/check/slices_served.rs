@@ -3,9 +3,9 @@
 
 use std::time::Duration;
 
-use mandoline_core::slice::Slice;
-use mandoline_core::slice_map::SliceMap;
-use mandoline_core::time::Time;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::slice_map::SliceMap;
+use mandoline_core::model::time::Time;
 
 use crate::check::{CheckResult, Observation};
 

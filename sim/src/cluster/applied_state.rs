@@ -3,13 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mandoline_core::assignment::{Assignment, Replica, SliceAssignment};
-use mandoline_core::command::Command;
-use mandoline_core::hand_off::{HandOffId, HandOffPhase, HandOffStep, Transit};
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::name::JobName;
-use mandoline_core::slice::Slice;
-use mandoline_core::state::{ApplyResult, ClusterState, CommandError, Job};
+use mandoline_core::log::command::Command;
+use mandoline_core::log::state::{ApplyResult, ClusterState, CommandError, Job};
+use mandoline_core::model::assignment::{Assignment, Replica, SliceAssignment};
+use mandoline_core::model::hand_off::{HandOffId, HandOffPhase, HandOffStep, Transit};
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::slice::Slice;
 
 use crate::cluster::flaw::Flaw;
 

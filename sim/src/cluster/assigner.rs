@@ -14,14 +14,15 @@ mod sessions;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::command::{Command, NodeId};
-use mandoline_core::leader::{Leader, LeaderEvent};
-use mandoline_core::name::JobName;
+use mandoline_core::caller::watch::LEADERLESS_AFTER;
+use mandoline_core::leader::machine::{Leader, LeaderEvent};
+use mandoline_core::log::command::Command;
+use mandoline_core::log::state::ClusterState;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::node_id::NodeId;
+use mandoline_core::model::time::jitter;
 use mandoline_core::session::LeaderMessage;
-use mandoline_core::state::ClusterState;
-use mandoline_core::time::jitter;
-use mandoline_core::watch::LEADERLESS_AFTER;
 
 use crate::check::Observation;
 use crate::cluster::applied_state::AppliedState;

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::name::JobName;
-use mandoline_core::time::Time;
-use mandoline_core::watch::{self, StreamId as Ask, WatchAction, WatchEvent, Watcher};
+use mandoline_core::caller::watch::{self, StreamId as Ask, WatchAction, WatchEvent, Watcher};
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::time::Time;
 use rand::{Rng, RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 

@@ -1,7 +1,7 @@
 //! The clock of a machine. It starts at any time and drifts from true time. Like `CLOCK_BOOTTIME`,
 //! it goes on while processes are paused or down.
 
-use mandoline_core::time::Time;
+use mandoline_core::model::time::Time;
 
 /// The clock of one machine.
 #[derive(Clone, Debug)]

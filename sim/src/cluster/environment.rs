@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::balance::{self, Round};
-use mandoline_core::command::Command;
-use mandoline_core::plan::Plan;
-use mandoline_core::slice::Slice;
-use mandoline_core::time::Time;
+use mandoline_core::balance::plan::Plan;
+use mandoline_core::balance::planner::{self, Round};
+use mandoline_core::log::command::Command;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::time::Time;
 use rand::RngExt;
 use rand_xoshiro::SplitMix64;
 
@@ -373,7 +373,7 @@ impl Environment {
 
     /// Makes a plan, and delivers it after a realistic delay.
     pub(crate) fn start_planning(&mut self, term: u64, round: &Round) {
-        let plan = Box::new(balance::plan_with(round, &TUNING));
+        let plan = Box::new(planner::plan_with(round, &TUNING));
         let duration = Duration::from_millis(1 + self.prng.random_range(0..PLAN_MILLIS));
         self.schedule_in_process(duration, ProcessEvent::PlanReady { term, plan });
     }

@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 use std::ops::AddAssign;
 use std::sync::Arc;
 
-use mandoline_core::assignment::{Assignment, SliceAssignment};
-use mandoline_core::hand_off::{HandOffId, Transit};
+use mandoline_core::model::assignment::{Assignment, SliceAssignment};
+use mandoline_core::model::hand_off::{HandOffId, Transit};
+use mandoline_core::model::slice::Slice;
 use mandoline_core::named_enum;
-use mandoline_core::slice::Slice;
 
 use crate::cluster::fault_scenario::FaultKind;
 

@@ -3,7 +3,7 @@
 use std::str::FromStr;
 use std::time::Duration;
 
-use mandoline_core::name::JobName;
+use mandoline_core::model::name::JobName;
 use mandoline_core::named_enum;
 use rand::RngExt;
 use rand_xoshiro::SplitMix64;

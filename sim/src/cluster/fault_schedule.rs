@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use mandoline_core::time::Time;
+use mandoline_core::model::time::Time;
 use rand::{Rng, RngExt};
 use rand_xoshiro::SplitMix64;
 

@@ -4,9 +4,9 @@
 //! The network delivers some writes very late. A new owner advances the fence before its first
 //! read. After that, no write of an earlier owner gets through.
 
-use mandoline_core::generation::Generation;
-use mandoline_core::slice::Slice;
-use mandoline_core::slice_map::SliceMap;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::slice_map::SliceMap;
 
 use crate::check::Observation;
 use crate::cluster::environment::{Environment, ProcessInput};

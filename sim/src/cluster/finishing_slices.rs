@@ -5,11 +5,11 @@
 
 use std::time::Duration;
 
-use mandoline_core::generation::Generation;
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::slice::{Slice, difference, union};
+use mandoline_core::model::time::Time;
 use mandoline_core::session::SessionEvent;
-use mandoline_core::slice::{Slice, difference, union};
-use mandoline_core::time::Time;
 
 use crate::cluster::environment::Environment;
 use crate::cluster::event_counts::CountedEvent;

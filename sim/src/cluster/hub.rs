@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::delta::Delta;
-use mandoline_core::generation::Generation;
-use mandoline_core::time::Time;
-use mandoline_core::watch::LEADERLESS_STAY;
+use mandoline_core::caller::watch::LEADERLESS_STAY;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::delta::Delta;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::time::Time;
 
 use crate::cluster::environment::Environment;
 use crate::cluster::flaw::Flaw;

@@ -3,8 +3,8 @@
 
 use std::collections::BTreeMap;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::slice::Slice;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::slice::Slice;
 use rand::RngExt;
 use rand_xoshiro::SplitMix64;
 

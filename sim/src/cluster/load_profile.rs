@@ -1,10 +1,10 @@
 //! The load that tasks report. It differs by part of the key space and shifts at times, so the
 //! balancer has work to do.
 
-use mandoline_core::balance::Tuning;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::load::Load;
-use mandoline_core::slice::Slice;
+use mandoline_core::balance::planner::Tuning;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::load::Load;
+use mandoline_core::model::slice::Slice;
 use rand::RngExt;
 use rand_xoshiro::SplitMix64;
 

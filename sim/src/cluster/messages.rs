@@ -4,15 +4,15 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::command::NodeId;
-use mandoline_core::delta::Delta;
-use mandoline_core::generation::Generation;
-use mandoline_core::hand_off::HandOffId;
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::delta::Delta;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::hand_off::HandOffId;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::node_id::NodeId;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::task::{Address, SessionId};
 use mandoline_core::session::{LeaderMessage, Opening, TaskMessage};
-use mandoline_core::slice::Slice;
-use mandoline_core::task::{Address, SessionId};
 
 use crate::cluster::key_counters::KeyCounters;
 use crate::cluster::replicated_log::LogMessage;

@@ -17,10 +17,10 @@
 //! * A plan takes up to 150 ms. A proposal waits for up to two seconds, and fails after five with
 //!   an unknown result.
 //!
-//! [`ClusterState`]: mandoline_core::state::ClusterState
-//! [`Leader`]: mandoline_core::leader::Leader
+//! [`ClusterState`]: mandoline_core::log::state::ClusterState
+//! [`Leader`]: mandoline_core::leader::machine::Leader
 //! [session]: mandoline_core::session
-//! [`Watcher`]: mandoline_core::watch::Watcher
+//! [`Watcher`]: mandoline_core::caller::watch::Watcher
 
 mod clock;
 mod network;

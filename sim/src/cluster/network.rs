@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use mandoline_core::time::{Time, jitter};
+use mandoline_core::model::time::{Time, jitter};
 use rand::RngExt;
 use rand_xoshiro::SplitMix64;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mandoline_core::command::NodeId;
+use mandoline_core::model::node_id::NodeId;
 use mandoline_core::session::{Opening, TaskMessage};
 
 use crate::cluster::environment::Environment;

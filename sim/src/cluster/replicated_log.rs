@@ -32,8 +32,8 @@ mod election;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::command::Command;
-use mandoline_core::time::Time;
+use mandoline_core::log::command::Command;
+use mandoline_core::model::time::Time;
 use rand_xoshiro::SplitMix64;
 
 pub(crate) use crate::cluster::replicated_log::messages::{LogEnd, LogMessage, SimulatedLogEntry};

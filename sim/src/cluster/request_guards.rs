@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use mandoline_core::generation::Generation;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::lease::{HeldSlice, LeaseHolder};
-use mandoline_core::slice::{Slice, union};
-use mandoline_core::time::Time;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::slice::{Slice, union};
+use mandoline_core::model::time::Time;
+use mandoline_core::owner::lease::{HeldSlice, LeaseHolder};
 
 /// The guard of one request.
 #[derive(Clone, Copy, Debug)]

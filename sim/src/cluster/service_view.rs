@@ -1,8 +1,8 @@
 //! Works out what a cluster owes its clerks over the present links, and what it gives them.
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::name::JobName;
-use mandoline_core::slice::{Slice, union};
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::slice::{Slice, union};
 
 use crate::check::{ClerkService, ServiceView};
 use crate::cluster::assigner::SimulatedAssigner;

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::command::{ClusterId, Command};
-use mandoline_core::feature::Feature;
-use mandoline_core::name::JobName;
-use mandoline_core::slice::Slice;
-use mandoline_core::spec::{Consistency, JobSpec, Ratio};
-use mandoline_core::state::ClusterState;
-use mandoline_core::time::Time;
+use mandoline_core::log::command::{ClusterId, Command};
+use mandoline_core::log::feature::Feature;
+use mandoline_core::log::state::ClusterState;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::spec::{Consistency, JobSpec, Ratio};
+use mandoline_core::model::time::Time;
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 

@@ -6,12 +6,12 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mandoline_core::hand_off::HandOffId;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::lease::IncomingSlice;
-use mandoline_core::slice::Slice;
-use mandoline_core::task::SessionId;
-use mandoline_core::time::Time;
+use mandoline_core::model::hand_off::HandOffId;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::task::SessionId;
+use mandoline_core::model::time::Time;
+use mandoline_core::owner::lease::IncomingSlice;
 
 use crate::cluster::environment::Environment;
 use crate::cluster::flaw::Flaw;

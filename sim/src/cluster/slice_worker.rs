@@ -8,15 +8,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::generation::Generation;
-use mandoline_core::hand_off::HandOffId;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::lease::{DepartingSlice, HeldSlice, LeaseHolder};
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::hand_off::HandOffId;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::slice::{Slice, difference};
+use mandoline_core::model::task::SessionId;
+use mandoline_core::model::time::Time;
+use mandoline_core::owner::lease::{DepartingSlice, HeldSlice, LeaseHolder};
 use mandoline_core::session::{AfterSession, RetainedSlices, SessionEvent};
-use mandoline_core::slice::{Slice, difference};
-use mandoline_core::task::SessionId;
-use mandoline_core::time::Time;
 use rand::RngExt;
 
 use crate::check::Observation;
@@ -365,7 +365,7 @@ fn enclosing(held: &[HeldSlice], slice: Slice) -> Option<&HeldSlice> {
 mod tests {
     use std::sync::Arc;
 
-    use mandoline_core::task::{Task, TaskInfo};
+    use mandoline_core::model::task::{Task, TaskInfo};
     use rand::SeedableRng;
     use rand_xoshiro::SplitMix64;
 

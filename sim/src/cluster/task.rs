@@ -6,19 +6,19 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::consent::{FINISH_WITHIN, OwnerAnswer, consent_within};
-use mandoline_core::hand_off::HandOffId;
-use mandoline_core::lease::{LeaseAction, Margin};
-use mandoline_core::name::{JobName, TaskName};
-use mandoline_core::report::Report;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::consent::{FINISH_WITHIN, OwnerAnswer, consent_within};
+use mandoline_core::model::hand_off::HandOffId;
+use mandoline_core::model::name::{JobName, TaskName};
+use mandoline_core::model::report::Report;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::task::{SessionId, TaskInfo};
+use mandoline_core::model::time::Time;
+use mandoline_core::owner::lease::{LeaseAction, Margin};
 use mandoline_core::session::{
     AfterSession, DrainStage, LeaderMessage, SessionAction, SessionEvent, SessionProblem,
     StreamEvent, TaskMessage, TaskSession, TaskSessionConfig,
 };
-use mandoline_core::slice::Slice;
-use mandoline_core::task::{SessionId, TaskInfo};
-use mandoline_core::time::Time;
 use rand::{Rng, RngExt};
 
 use crate::check::Observation;

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
+use mandoline_core::model::task::Address;
+use mandoline_core::model::time::Time;
 use mandoline_core::session::{NewStream, SessionEvent, StreamEvent, StreamId, TaskMessage};
-use mandoline_core::task::Address;
-use mandoline_core::time::Time;
 
 use crate::cluster::environment::Environment;
 use crate::cluster::messages::{StreamMessage, machine_at};

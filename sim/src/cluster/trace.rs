@@ -3,8 +3,8 @@
 
 use std::fmt;
 
-use mandoline_core::slice::Slice;
-use mandoline_core::time::Time;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::time::Time;
 
 /// A line of a trace.
 #[derive(Clone, Debug, PartialEq, Eq)]

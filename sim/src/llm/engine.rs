@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::time::Time;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::time::Time;
 use mandoline_llm::server_choice::TokenUsage;
 use mandoline_llm::server_state::ServerLoad;
 

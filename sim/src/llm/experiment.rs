@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::spec::JobSpec;
-use mandoline_core::time::Time;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::spec::JobSpec;
+use mandoline_core::model::time::Time;
 use mandoline_llm::server_state::ServerLoad;
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;

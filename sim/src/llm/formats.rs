@@ -6,8 +6,8 @@ use std::error::Error;
 use std::path::Path;
 use std::time::Duration;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::time::Time;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::time::Time;
 use serde::Deserialize;
 use serde_json::{Number, Value};
 

@@ -4,10 +4,10 @@
 use std::collections::HashMap;
 use std::time::Duration;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::spec::JobSpec;
-use mandoline_core::task::SessionId;
-use mandoline_core::time::Time;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::spec::JobSpec;
+use mandoline_core::model::task::SessionId;
+use mandoline_core::model::time::Time;
 use mandoline_llm::server_choice::{Affinity, LlmCall, LlmRouter, Prompt, TokenUsage};
 use mandoline_llm::server_state::ServerLoad;
 

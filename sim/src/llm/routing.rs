@@ -1,6 +1,6 @@
 //! The interface of a routing policy, and the two policies that ignore load.
 
-use mandoline_core::time::Time;
+use mandoline_core::model::time::Time;
 use mandoline_llm::server_choice::TokenUsage;
 use mandoline_llm::server_state::ServerLoad;
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mandoline_core::spec::{Band, BandOf, JobSpec, Ratio, Spill};
+use mandoline_core::model::spec::{Band, BandOf, JobSpec, Ratio, Spill};
 
 use crate::fleet::Fleet;
 use crate::llm::engine::EngineModel;

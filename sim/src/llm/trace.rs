@@ -3,8 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::time::Time;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::time::Time;
 use rand::{Rng, RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 

@@ -6,18 +6,18 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::balance;
-use mandoline_core::command::{Command, EndReason};
-use mandoline_core::delta::Delta;
-use mandoline_core::leader::{Leader, LeaderAction, LeaderEvent};
-use mandoline_core::load::Load;
-use mandoline_core::name::JobName;
-use mandoline_core::report::Report;
-use mandoline_core::spec::{JobSpec, ReplicaBounds};
-use mandoline_core::state::{ClusterState, CommandReply, Job};
-use mandoline_core::task::SessionId;
-use mandoline_core::time::Time;
+use mandoline_core::balance::planner;
+use mandoline_core::leader::machine::{Leader, LeaderAction, LeaderEvent};
+use mandoline_core::log::command::{Command, EndReason};
+use mandoline_core::log::state::{ClusterState, CommandReply, Job};
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::delta::Delta;
+use mandoline_core::model::load::Load;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::report::Report;
+use mandoline_core::model::spec::{JobSpec, ReplicaBounds};
+use mandoline_core::model::task::SessionId;
+use mandoline_core::model::time::Time;
 
 use crate::outage::key_load::KeyLoad;
 use crate::outage::scenario::{OutagePhase, OutageScenario, PhaseCost};
@@ -228,7 +228,7 @@ impl SimulatedJob {
                 LeaderAction::Plan(round) => {
                     let planned = LeaderEvent::Planned {
                         job: self.name.clone(),
-                        plan: balance::plan(&round),
+                        plan: planner::plan(&round),
                     };
                     self.schedule(self.now + self.cost(PLAN_EACH), JobEvent::Leader(planned));
                 }

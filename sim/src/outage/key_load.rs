@@ -1,6 +1,6 @@
 //! A steady load that is uneven over the keys, and cheap to add up for any slice.
 
-use mandoline_core::slice::Slice;
+use mandoline_core::model::slice::Slice;
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use mandoline_core::task::{SessionId, TaskInfo};
+use mandoline_core::model::task::{SessionId, TaskInfo};
 
 /// The processes. Each keeps its name and its region over restarts.
 #[derive(Debug)]

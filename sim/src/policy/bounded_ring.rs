@@ -15,7 +15,7 @@
 //! Churn is load on a task that did not serve that key in the interval before. A key without
 //! requests then counts as served by its own task, as it does for the planners.
 
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 use rand::SeedableRng;
 use rand_xoshiro::SplitMix64;
 

@@ -12,7 +12,7 @@
 
 use std::collections::BTreeSet;
 
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 
 use crate::fleet::{self, FleetMember};
 use crate::layout::{Holders, Layout, share_of};

@@ -9,16 +9,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::assignment::{Assignment, SliceAssignment};
-use mandoline_core::balance::{self, BalancePolicy, Round as Planning, Tuning};
-use mandoline_core::forecast::{Forecast, Smoothing};
-use mandoline_core::generation::Generation;
-use mandoline_core::load::Load;
-use mandoline_core::load_table::LoadTable;
-use mandoline_core::plan::{self, Edit, Move};
-use mandoline_core::report::{HOT_MAX, HotKey, Report};
-use mandoline_core::spec::{Band, JobSpec, Ratio, ReplicaBounds};
-use mandoline_core::task::{Capacity, SessionId, Task, TaskInfo};
+use mandoline_core::balance::forecast::{Forecast, Smoothing};
+use mandoline_core::balance::load_table::LoadTable;
+use mandoline_core::balance::plan::{self, Edit, Move};
+use mandoline_core::balance::planner::{self, BalancePolicy, Round as Planning, Tuning};
+use mandoline_core::model::assignment::{Assignment, SliceAssignment};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::load::Load;
+use mandoline_core::model::report::{HOT_MAX, HotKey, Report};
+use mandoline_core::model::spec::{Band, JobSpec, Ratio, ReplicaBounds};
+use mandoline_core::model::task::{Capacity, SessionId, Task, TaskInfo};
 
 use crate::fleet::{self, FleetMember};
 use crate::interval::Interval;
@@ -244,7 +244,7 @@ impl Planner for Mandoline {
             fresh: self.forecast.is_fresh(),
             ..Planning::new(Arc::clone(&self.assignment), self.loads.clone(), policy)
         };
-        self.edits = balance::plan_with(&planning, &self.tuning).edits;
+        self.edits = planner::plan_with(&planning, &self.tuning).edits;
         drop(planning);
         if self.edits.is_empty() {
             return;
@@ -268,7 +268,7 @@ impl Planner for Mandoline {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::key_hash::SliceKey;
+    use mandoline_core::model::key_hash::SliceKey;
     use rand::{Rng, SeedableRng};
     use rand_xoshiro::SplitMix64;
 

@@ -141,7 +141,7 @@ impl<P: Planner> CompetingPolicy for PlannerPolicy<P> {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::key_hash::SliceKey;
+    use mandoline_core::model::key_hash::SliceKey;
 
     use super::*;
     use crate::layout::Holders;

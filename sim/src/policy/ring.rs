@@ -8,7 +8,7 @@
 //! A point is XXH3-64 of the task's id and the number of the virtual node. Other implementations
 //! hash other data, with the same spread.
 
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 
 use crate::fleet::FleetMember;
 use crate::layout::{Holders, Layout};

@@ -380,7 +380,7 @@ const STEPS_PER_TASK: usize = 50;
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::key_hash::SliceKey;
+    use mandoline_core::model::key_hash::SliceKey;
 
     use super::*;
     use crate::interval::Interval;

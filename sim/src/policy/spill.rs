@@ -7,10 +7,10 @@
 
 use std::collections::{HashMap, HashSet};
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::slice::Slice;
-use mandoline_core::spec::Ratio;
-use mandoline_core::time::Time;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::spec::Ratio;
+use mandoline_core::model::time::Time;
 use rand::{Rng, SeedableRng};
 use rand_xoshiro::SplitMix64;
 

@@ -6,7 +6,7 @@
 
 use std::ops::Range;
 
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 
 use crate::fleet::{self, FleetMember};
 use crate::layout::{Holders, Layout};
@@ -136,7 +136,7 @@ fn quotas(members: &[FleetMember]) -> Vec<u128> {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::slice_map::SliceMap;
+    use mandoline_core::model::slice_map::SliceMap;
 
     use super::*;
 

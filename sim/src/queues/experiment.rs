@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::spec::{BalanceBy, Consistency, JobSpec};
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::spec::{BalanceBy, Consistency, JobSpec};
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 

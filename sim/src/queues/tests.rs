@@ -1,6 +1,6 @@
 //! Slow and failing servers cost few requests, and other trouble makes no keys swing.
 
-use mandoline_core::spec::{Consistency, JobSpec};
+use mandoline_core::model::spec::{Consistency, JobSpec};
 
 use crate::queues::case::QueueCase;
 use crate::queues::experiment::QueueExperiment;

@@ -14,22 +14,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::assignment::{Assignment, Replica};
-use mandoline_core::command::{ClusterId, Command as CoreCommand, EndReason};
-use mandoline_core::feature::Feature;
-use mandoline_core::generation::Generation as CoreGeneration;
-use mandoline_core::hand_off::{HandOffId, HandOffPhase, HandOffStep as CoreAct};
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::leader::{self, Leader};
-use mandoline_core::lease::{self, LeaseHolder, LeaseTable, Margin, Renewal};
-use mandoline_core::load::Load;
-use mandoline_core::name::JobName;
-use mandoline_core::plan::{Edit, Move, Plan, Reason};
-use mandoline_core::slice::Slice;
-use mandoline_core::spec::{Consistency, JobSpec, LEASE_MAX, Ratio};
-use mandoline_core::state::{ClusterState, CommandReply};
-use mandoline_core::task::{SessionId, TaskInfo};
-use mandoline_core::time::Time;
+use mandoline_core::balance::plan::{Edit, Move, Plan, Reason};
+use mandoline_core::leader::machine::{self, Leader};
+use mandoline_core::log::command::{ClusterId, Command as CoreCommand, EndReason};
+use mandoline_core::log::feature::Feature;
+use mandoline_core::log::state::{ClusterState, CommandReply};
+use mandoline_core::model::assignment::{Assignment, Replica};
+use mandoline_core::model::generation::Generation as CoreGeneration;
+use mandoline_core::model::hand_off::{HandOffId, HandOffPhase, HandOffStep as CoreAct};
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::load::Load;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::spec::{Consistency, JobSpec, LEASE_MAX, Ratio};
+use mandoline_core::model::task::{SessionId, TaskInfo};
+use mandoline_core::model::time::Time;
+use mandoline_core::owner::lease::{self, LeaseHolder, LeaseTable, Margin, Renewal};
 
 use crate::agreed_state::{AgreedState, Command, Generation, Session, Transit};
 use crate::model::{ModelAction, Protocol, SLOW};
@@ -135,12 +135,12 @@ impl RealLeader {
             }
         }
         self.admit(now, job);
-        let event = leader::LeaderEvent::Applied { job: job.clone() };
+        let event = machine::LeaderEvent::Applied { job: job.clone() };
         self.leader.handle(now, state, event, &mut Vec::new());
     }
 
     /// Returns its proposals if it received this event and ticked now.
-    fn proposals(&self, now: Time, event: Option<leader::LeaderEvent>) -> Vec<CoreCommand> {
+    fn proposals(&self, now: Time, event: Option<machine::LeaderEvent>) -> Vec<CoreCommand> {
         let mut leader = self.leader.clone();
         let mut out = Vec::new();
         if let Some(event) = event {
@@ -148,7 +148,7 @@ impl RealLeader {
         }
         leader.tick(now, &self.state, &mut out);
         let proposed = out.into_iter().filter_map(|action| match action {
-            leader::LeaderAction::Propose(command) => Some(command),
+            machine::LeaderAction::Propose(command) => Some(command),
             _ => None,
         });
         proposed.collect()
@@ -476,20 +476,21 @@ impl RealReplay {
             Command::Lapsed { id } => {
                 // The next owner must be heard first: a slice never goes to a task that is away.
                 let to = before.now().transit.expect("the model has a hand-off").to;
-                let heartbeat = leader::LeaderEvent::Heartbeat { job, session: self.sessions[&to] };
+                let heartbeat =
+                    machine::LeaderEvent::Heartbeat { job, session: self.sessions[&to] };
                 (steps(self.id(id), CoreAct::Lapsed), Some(heartbeat))
             }
             Command::Release { id } => {
                 let to = before.now().transit.expect("the model has a hand-off").to;
                 let id = self.id(id);
                 let session = self.sessions[&to];
-                let event = leader::LeaderEvent::Ready { job, session, id };
+                let event = machine::LeaderEvent::Ready { job, session, id };
                 (steps(id, CoreAct::Release), Some(event))
             }
             Command::Acknowledged { id, by } => {
                 let id = self.id(id);
                 let session = self.sessions[&by];
-                let event = leader::LeaderEvent::Acknowledged { job, session, id };
+                let event = machine::LeaderEvent::Acknowledged { job, session, id };
                 (steps(id, CoreAct::Acknowledged { by: session }), Some(event))
             }
         };

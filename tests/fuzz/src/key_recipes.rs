@@ -6,9 +6,9 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD_NO_PAD;
 use http::Request;
 use mandoline::http::key::{KeyFrom, KeyInput};
-use mandoline_core::key_hash::KEY_MAX_BYTES;
-use mandoline_core::key_recipe::KeyRecipe;
-use mandoline_core::key_source::KeyError;
+use mandoline_core::model::key_hash::KEY_MAX_BYTES;
+use mandoline_core::model::key_recipe::KeyRecipe;
+use mandoline_core::model::key_source::KeyError;
 use serde_json::Value;
 
 use crate::common::fields;

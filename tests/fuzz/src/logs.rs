@@ -3,7 +3,7 @@
 
 use std::fs;
 
-use mandoline_core::key_hash::KEY_MAX_BYTES;
+use mandoline_core::model::key_hash::KEY_MAX_BYTES;
 use mandoline_sim::access_log::{AccessLogFormat, KeyPart};
 use mandoline_sim::llm;
 use mandoline_sim::replay::LoadReplay;

@@ -1,8 +1,8 @@
 //! A recorded event of a watch, as a server-sent event and as a gRPC message.
 
-use mandoline_core::generation::Generation;
-use mandoline_core::hand_off::HandOffId;
-use mandoline_core::slice::Slice;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::hand_off::HandOffId;
+use mandoline_core::model::slice::Slice;
 use mandoline_proto::pb;
 use mandoline_proto::pb::task_change::Change;
 use mandoline_proto::pb::update::Update;

@@ -15,7 +15,7 @@ use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
-use mandoline_core::generation::Generation;
+use mandoline_core::model::generation::Generation;
 use mandoline_proto::pb;
 use mandoline_proto::pb::assignments_server::{Assignments, AssignmentsServer};
 use tokio::net::TcpListener;

@@ -8,7 +8,7 @@ use hyper_util::rt::TokioExecutor;
 use mandoline::Clerk;
 use mandoline::http::key::{Key, KeyFrom};
 use mandoline::http::route::{RouteLayer, Routing};
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 use mandoline_tests::command::text;
 use mandoline_tests::wait::TEST_TIMEOUT;
 use tower::{Layer as _, ServiceExt as _};

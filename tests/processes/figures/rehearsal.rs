@@ -4,11 +4,11 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::load::Load;
-use mandoline_core::slice_map::SliceMap;
-use mandoline_core::spec::JobSpec;
-use mandoline_core::task::SessionId;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::load::Load;
+use mandoline_core::model::slice_map::SliceMap;
+use mandoline_core::model::spec::JobSpec;
+use mandoline_core::model::task::SessionId;
 use mandoline_sim::percentile::Percentiles;
 use mandoline_sim::timed_request::TimedRequest;
 use mandoline_sim::virtual_job::{Reporters, VirtualJob};

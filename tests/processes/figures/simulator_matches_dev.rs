@@ -16,10 +16,10 @@ use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Duration;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::slice_map::SliceMap;
-use mandoline_core::spec::JobSpec;
-use mandoline_core::task::SessionId;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::slice_map::SliceMap;
+use mandoline_core::model::spec::JobSpec;
+use mandoline_core::model::task::SessionId;
 use mandoline_sim::replay::LoadReplay;
 use mandoline_sim::timed_request::TimedRequest;
 use mandoline_tests::command::{json, mandoline};

@@ -1,6 +1,6 @@
 //! A planned move waits for a key's answers and for its store.
 
-use mandoline_core::task::LABELS_MAX;
+use mandoline_core::model::task::LABELS_MAX;
 use mandoline_tests::command::text;
 use mandoline_tests::http::{ask, metrics_page};
 use mandoline_tests::ports::free_address;

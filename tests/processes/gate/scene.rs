@@ -3,7 +3,7 @@
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 use mandoline_tests::command::{command_of, json, mandoline, text};
 use mandoline_tests::http::{HttpResponse, ask, until_ready};
 use mandoline_tests::jobs::apply_job;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use mandoline::clerk::Clerk;
 use mandoline::http::key::KeyFrom;
-use mandoline_core::command::Command;
+use mandoline_core::log::command::Command;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
 use mandoline_proto::pb::offer_reply::Reply as OfferReply;
@@ -265,7 +265,7 @@ async fn a_task_that_drowns_and_one_that_lies_are_told_by_their_callers() {
             } else {
                 60.0
             };
-            let own = assignment.of(mandoline_core::task::SessionId(*session));
+            let own = assignment.of(mandoline_core::model::task::SessionId(*session));
             let slices = own.map(|(slice, _)| pb::SliceLoad { slice: Some(slice.into()), load });
             raw.send(TaskMessage::Report(pb::Report {
                 generation: Some(assignment.generation.into()),

@@ -10,9 +10,9 @@ use mandoline_assigner::raft::config::{
 };
 use mandoline_assigner::raft::disk::Storage;
 use mandoline_assigner::raft::types::ClusterMember;
-use mandoline_core::assignment::Replica;
-use mandoline_core::feature::Feature;
-use mandoline_core::hand_off::Transit;
+use mandoline_core::log::feature::Feature;
+use mandoline_core::model::assignment::Replica;
+use mandoline_core::model::hand_off::Transit;
 use mandoline_proto::pb;
 use mandoline_tests::command::{assert_success, generation_of, text};
 use mandoline_tests::http::ask;

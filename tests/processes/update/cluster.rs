@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Command, Output};
 use std::time::Duration;
 
-use mandoline_core::spec::{Consistency, JobSpec};
+use mandoline_core::model::spec::{Consistency, JobSpec};
 use mandoline_lab::bench::processes::{Cluster, ClusterAccess, Process, ProxyOptions};
 use mandoline_tests::command::{assert_success, text};
 use mandoline_tests::paths::{path_in, program, released_program, repository_path};

@@ -9,7 +9,7 @@ mod keyed;
 use std::path::Path;
 use std::time::Duration;
 
-use mandoline_core::spec::{Consistency, JobSpec};
+use mandoline_core::model::spec::{Consistency, JobSpec};
 use mandoline_lab::bench::processes::{Cluster, Process};
 use mandoline_tests::command::{assert_success, command_of};
 use mandoline_tests::paths::{path_in, released_program};

@@ -4,7 +4,7 @@ mod examples;
 mod reference;
 
 use mandoline_config_values::yaml_file;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_proxy::file::SCHEMA;
 use mandoline_proxy::file::settings::ProxySettings;
 use serde_json::Value;

@@ -4,10 +4,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline_access::caller::CallCounts;
-use mandoline_core::command::Command;
-use mandoline_core::feature::Feature;
-use mandoline_core::origin::Operator;
-use mandoline_core::state::{ClusterState, CommandError, CommandReply};
+use mandoline_core::log::command::Command;
+use mandoline_core::log::feature::Feature;
+use mandoline_core::log::state::{ClusterState, CommandError, CommandReply};
+use mandoline_core::model::origin::Operator;
 use tokio::time::timeout;
 use tonic::Status;
 use tracing::info;

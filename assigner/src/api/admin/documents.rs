@@ -3,12 +3,12 @@
 
 use mandoline_access::caller::Caller;
 use mandoline_access::rights::Need;
-use mandoline_core::command::Command;
-use mandoline_core::document_store::{DocumentEdit, DocumentError, DocumentVersion};
-use mandoline_core::documents::DocumentName;
-use mandoline_core::feature::Feature;
-use mandoline_core::purges::Purge;
-use mandoline_core::state::{ClusterState, CommandReply};
+use mandoline_core::log::command::Command;
+use mandoline_core::log::feature::Feature;
+use mandoline_core::log::state::{ClusterState, CommandReply};
+use mandoline_core::proxies::document_store::{DocumentEdit, DocumentError, DocumentVersion};
+use mandoline_core::proxies::documents::DocumentName;
+use mandoline_core::proxies::purges::Purge;
 use mandoline_proto::documents::document_name;
 use mandoline_proto::metadata::FORWARDED;
 use mandoline_proto::pb;

@@ -1,19 +1,19 @@
 //! Where a key is, how it came there, and what the balancer thinks of it.
 
 use mandoline_access::caller::Caller;
-use mandoline_core::assignment::Replica;
-use mandoline_core::balance::Round;
-use mandoline_core::hand_off::HandOffPhase;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::leader::NextRound;
-use mandoline_core::load::Load;
-use mandoline_core::origin::WallTime;
-use mandoline_core::outlook::Outlook;
-use mandoline_core::slice::Slice;
-use mandoline_core::spec::Metric;
-use mandoline_core::state::{CommandError, Job};
-use mandoline_core::task::SessionId;
-use mandoline_core::work_report::StoreReport;
+use mandoline_core::balance::planner::Round;
+use mandoline_core::leader::machine::NextRound;
+use mandoline_core::leader::outlook::Outlook;
+use mandoline_core::log::state::{CommandError, Job};
+use mandoline_core::model::assignment::Replica;
+use mandoline_core::model::hand_off::HandOffPhase;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::load::Load;
+use mandoline_core::model::origin::WallTime;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::spec::Metric;
+use mandoline_core::model::task::SessionId;
+use mandoline_core::model::work_report::StoreReport;
 use mandoline_proto::assignment::job_name;
 use mandoline_proto::flags::millis;
 use mandoline_proto::pb;

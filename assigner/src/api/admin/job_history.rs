@@ -1,9 +1,9 @@
 //! The records of a job and of the cluster: moves, earlier specs, and changes by operators.
 
-use mandoline_core::name::TaskName;
-use mandoline_core::origin::{EntryOrigin, Operator};
-use mandoline_core::state::{Job, PastMove, SpecVersion};
-use mandoline_core::task::SessionId;
+use mandoline_core::log::state::{Job, PastMove, SpecVersion};
+use mandoline_core::model::name::TaskName;
+use mandoline_core::model::origin::{EntryOrigin, Operator};
+use mandoline_core::model::task::SessionId;
 use mandoline_proto::assignment::job_name;
 use mandoline_proto::pb;
 use tonic::{Request, Status};

@@ -3,19 +3,19 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use mandoline_core::balance::{RoundPreview, preview};
-use mandoline_core::generation::Generation;
-use mandoline_core::hot_keys::HotRange;
-use mandoline_core::leader::NextRound;
-use mandoline_core::load::Load;
-use mandoline_core::name::TaskName;
-use mandoline_core::plan::{Move, Reason};
-use mandoline_core::reload::reload_number;
-use mandoline_core::slice::Slice;
-use mandoline_core::spec::Ratio;
-use mandoline_core::state::{Job, PastMove};
-use mandoline_core::task::{SessionId, Task, TaskPhase};
-use mandoline_core::work_report::StoreReport;
+use mandoline_core::balance::hot_keys::HotRange;
+use mandoline_core::balance::plan::{Move, Reason};
+use mandoline_core::balance::planner::{RoundPreview, preview};
+use mandoline_core::leader::machine::NextRound;
+use mandoline_core::log::state::{Job, PastMove};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::load::Load;
+use mandoline_core::model::name::TaskName;
+use mandoline_core::model::reload::reload_number;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::spec::Ratio;
+use mandoline_core::model::task::{SessionId, Task, TaskPhase};
+use mandoline_core::model::work_report::StoreReport;
 use mandoline_proto::pb;
 use serde_json::{Value, json};
 
@@ -300,13 +300,13 @@ mod tests {
     use std::sync::Arc;
     use std::time::Duration;
 
-    use mandoline_core::balance::{self, BalancePolicy, Round};
-    use mandoline_core::command::Command;
-    use mandoline_core::name::JobName;
-    use mandoline_core::reload::RELOAD;
-    use mandoline_core::spec::JobSpec;
-    use mandoline_core::state::ClusterState;
-    use mandoline_core::task::TaskInfo;
+    use mandoline_core::balance::planner::{self, BalancePolicy, Round};
+    use mandoline_core::log::command::Command;
+    use mandoline_core::log::state::ClusterState;
+    use mandoline_core::model::name::JobName;
+    use mandoline_core::model::reload::RELOAD;
+    use mandoline_core::model::spec::JobSpec;
+    use mandoline_core::model::task::TaskInfo;
 
     use super::*;
 
@@ -344,13 +344,13 @@ mod tests {
         let assignment = Arc::clone(&state.jobs[&kv].assignment);
         let loads = vec![Load::ZERO; assignment.slices.count()];
         let first = Round { fresh: true, ..Round::new(assignment, loads, policy()) };
-        let plan = balance::plan(&first);
+        let plan = planner::plan(&first);
         let placed = plan.moves().count();
         state.apply(Command::ApplyPlan { job: kv.clone(), plan }).unwrap();
 
         let job = &state.jobs[&kv];
         let hot = *job.assignment.tasks.keys().next().unwrap();
-        let load = |(_, assigned): (_, &mandoline_core::assignment::SliceAssignment)| {
+        let load = |(_, assigned): (_, &mandoline_core::model::assignment::SliceAssignment)| {
             Load::from_milli(if assigned.replicas.of(hot).is_some() { 3_000 } else { 1_000 })
         };
         let loads = job.assignment.slices.iter().map(load).collect();

@@ -4,14 +4,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use mandoline_access::caller::Caller;
-use mandoline_core::brake::CallerVerdict;
-use mandoline_core::caller_reports::CallerTotals;
-use mandoline_core::hints::Hint;
-use mandoline_core::load::Load;
-use mandoline_core::name::JobName;
-use mandoline_core::state::{Job, JobStore};
-use mandoline_core::task::{SessionId, Task, TaskPhase};
-use mandoline_core::time::Time;
+use mandoline_core::leader::brake::CallerVerdict;
+use mandoline_core::leader::caller_reports::CallerTotals;
+use mandoline_core::leader::hints::Hint;
+use mandoline_core::log::state::{Job, JobStore};
+use mandoline_core::model::load::Load;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::task::{SessionId, Task, TaskPhase};
+use mandoline_core::model::time::Time;
 use mandoline_proto::flags::millis;
 use mandoline_proto::pb;
 

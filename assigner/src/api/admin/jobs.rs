@@ -1,10 +1,10 @@
 //! Jobs: their specs and their status, and the assignment of their slices.
 
 use mandoline_access::caller::Caller;
-use mandoline_core::command::Command;
-use mandoline_core::feature::Feature;
-use mandoline_core::spec::JobSpec;
-use mandoline_core::state::{ClusterState, CommandError, CommandReply, Job};
+use mandoline_core::log::command::Command;
+use mandoline_core::log::feature::Feature;
+use mandoline_core::log::state::{ClusterState, CommandError, CommandReply, Job};
+use mandoline_core::model::spec::JobSpec;
 use mandoline_proto::assignment::job_name;
 use mandoline_proto::error::need;
 use mandoline_proto::{pb, update};

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use mandoline_access::caller::Caller;
 use mandoline_control_port::access_config::MESSAGE_MAX_BYTES;
-use mandoline_core::backoff::Backoff;
-use mandoline_core::task::Address;
+use mandoline_core::model::backoff::Backoff;
+use mandoline_core::model::task::Address;
 use mandoline_distributor::connect::{Connector, TokenInjector, check_responds};
 use mandoline_proto::metadata::{CALLER, FORWARDED, OPERATOR};
 use mandoline_proto::pb;

@@ -1,7 +1,7 @@
 //! The members of the cluster, and the transfer of its leadership.
 
-use mandoline_core::command::NodeId;
-use mandoline_core::task::Address;
+use mandoline_core::model::node_id::NodeId;
+use mandoline_core::model::task::Address;
 use mandoline_proto::error::WireError;
 use mandoline_proto::pb;
 use tonic::{Request, Status};

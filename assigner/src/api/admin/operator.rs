@@ -1,7 +1,7 @@
 //! The operator behind a call, for the record of changes.
 
 use mandoline_access::caller::Caller;
-use mandoline_core::origin::{OPERATOR_MAX_BYTES, Operator};
+use mandoline_core::model::origin::{OPERATOR_MAX_BYTES, Operator};
 use mandoline_distributor::connections::ConnectionSlot;
 use mandoline_proto::metadata::{FORWARDED, OPERATOR};
 use tonic::Request;

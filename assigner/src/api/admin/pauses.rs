@@ -9,10 +9,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline_access::caller::Caller;
-use mandoline_core::command::Command;
-use mandoline_core::pause_flags::{PauseId, PauseOrder, check_release};
-use mandoline_core::pause_tracker::PauseProgress;
-use mandoline_core::state::{CommandError, CommandReply};
+use mandoline_core::leader::pause_tracker::PauseProgress;
+use mandoline_core::log::command::Command;
+use mandoline_core::log::state::{CommandError, CommandReply};
+use mandoline_core::proxies::pause_flags::{PauseId, PauseOrder, check_release};
 use mandoline_proto::error::{WireError, need};
 use mandoline_proto::flags::{millis, pause_id};
 use mandoline_proto::pb;

@@ -5,18 +5,20 @@ use std::collections::BTreeMap;
 
 use mandoline_access::caller::Caller;
 use mandoline_access::rights::Need;
-use mandoline_core::assignment::{Assignment, SliceAssignment};
-use mandoline_core::balance::{RoundPreview, TaskPreview};
-use mandoline_core::feature::Feature;
-use mandoline_core::load::Load;
-use mandoline_core::name::{JobName, TaskName};
-use mandoline_core::plan::{Move, Plan};
-use mandoline_core::saved_plan::{PlanExecution, SavedPlan, SavedPlanError};
-use mandoline_core::slice_map::SliceMap;
-use mandoline_core::spec::{JobSpec, ReplicaBounds};
-use mandoline_core::state::{CommandError, CommandReply, Job, PastMove};
-use mandoline_core::task::{SessionId, Task};
-use mandoline_core::what_if::{ChangePreview, ProposedChange, preview_change, preview_creation};
+use mandoline_core::balance::plan::{Move, Plan};
+use mandoline_core::balance::planner::{RoundPreview, TaskPreview};
+use mandoline_core::leader::saved_plan::{PlanExecution, SavedPlan, SavedPlanError};
+use mandoline_core::leader::what_if::{
+    ChangePreview, ProposedChange, preview_change, preview_creation,
+};
+use mandoline_core::log::feature::Feature;
+use mandoline_core::log::state::{CommandError, CommandReply, Job, PastMove};
+use mandoline_core::model::assignment::{Assignment, SliceAssignment};
+use mandoline_core::model::load::Load;
+use mandoline_core::model::name::{JobName, TaskName};
+use mandoline_core::model::slice_map::SliceMap;
+use mandoline_core::model::spec::{JobSpec, ReplicaBounds};
+use mandoline_core::model::task::{SessionId, Task};
 use mandoline_proto::assignment::job_name;
 use mandoline_proto::error::{WireError, need};
 use mandoline_proto::flags::millis;
@@ -272,11 +274,11 @@ fn reply(preview: &ChangePreview) -> pb::PlanChangeReply {
 
 /// Returns the slices after a plan, with all hand-offs done.
 fn slices_after(assignment: &Assignment, plan: &Plan) -> SliceMap<SliceAssignment> {
-    let applied = mandoline_core::plan::apply(
+    let applied = mandoline_core::balance::plan::apply(
         &plan.edits,
         &assignment.slices,
         plan.base.next(),
-        &mandoline_core::plan::never_hands_over,
+        &mandoline_core::balance::plan::never_hands_over,
     );
     applied.map_or_else(|_| assignment.slices.clone(), |(slices, _)| slices)
 }

@@ -3,11 +3,13 @@
 
 use std::time::Duration;
 
-use mandoline_core::command::Command;
-use mandoline_core::document_store::{DocumentEdit, DocumentError};
-use mandoline_core::documents::DocumentName;
-use mandoline_core::purges::{PURGES_DOCUMENT, PURGES_MAX_BYTES, Purge, PurgeError, PurgeLog};
-use mandoline_core::state::{ClusterState, CommandError, CommandReply};
+use mandoline_core::log::command::Command;
+use mandoline_core::log::state::{ClusterState, CommandError, CommandReply};
+use mandoline_core::proxies::document_store::{DocumentEdit, DocumentError};
+use mandoline_core::proxies::documents::DocumentName;
+use mandoline_core::proxies::purges::{
+    PURGES_DOCUMENT, PURGES_MAX_BYTES, Purge, PurgeError, PurgeLog,
+};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
@@ -130,9 +132,9 @@ mod tests {
     use std::sync::{Arc, Mutex};
 
     use futures_util::future::join_all;
-    use mandoline_core::command::NodeId;
-    use mandoline_core::feature::Feature;
-    use mandoline_core::purges::PurgedResponses;
+    use mandoline_core::log::feature::Feature;
+    use mandoline_core::model::node_id::NodeId;
+    use mandoline_core::proxies::purges::PurgedResponses;
     use tokio::task::JoinSet;
 
     use super::*;

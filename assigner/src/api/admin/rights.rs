@@ -2,8 +2,8 @@
 
 use mandoline_access::caller::Caller;
 use mandoline_access::rights::Need;
-use mandoline_core::name::JobName;
-use mandoline_core::pause_flags::Pause;
+use mandoline_core::model::name::JobName;
+use mandoline_core::proxies::pause_flags::Pause;
 use mandoline_proto::pb;
 use tonic::Status;
 

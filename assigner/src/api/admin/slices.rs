@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use mandoline_access::caller::Caller;
-use mandoline_core::command::Command;
-use mandoline_core::key_hash::KeyText;
-use mandoline_core::slice::Slice;
+use mandoline_core::log::command::Command;
+use mandoline_core::model::key_hash::KeyText;
+use mandoline_core::model::slice::Slice;
 use mandoline_proto::assignment::{job_name, task_name};
 use mandoline_proto::error::{WireError, need};
 use mandoline_proto::pb;

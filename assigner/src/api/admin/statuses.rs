@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use mandoline_core::document_store::DocumentError;
-use mandoline_core::state::CommandError;
+use mandoline_core::log::state::CommandError;
+use mandoline_core::proxies::document_store::DocumentError;
 use mandoline_proto::metadata::NOT_LEADER;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};

@@ -5,7 +5,7 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mandoline_core::saved_plan::SavedPlan;
+use mandoline_core::leader::saved_plan::SavedPlan;
 use tokio::time::Instant;
 
 /// The most plans to keep. The oldest goes first.

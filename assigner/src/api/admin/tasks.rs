@@ -1,11 +1,11 @@
 //! Tasks: drains and restarts, and tasks that are missing.
 
-use mandoline_core::command::Command;
-use mandoline_core::key_capacity::{RoomShortage, SlowStop, check_stop};
-use mandoline_core::name::TaskName;
-use mandoline_core::reload::siblings;
-use mandoline_core::state::Job;
-use mandoline_core::task::SessionId;
+use mandoline_core::log::command::Command;
+use mandoline_core::log::state::Job;
+use mandoline_core::model::name::TaskName;
+use mandoline_core::model::reload::siblings;
+use mandoline_core::model::task::SessionId;
+use mandoline_core::owner::key_capacity::{RoomShortage, SlowStop, check_stop};
 use mandoline_proto::assignment::{job_name, task_name};
 use mandoline_proto::pb;
 use tonic::{Request, Status};

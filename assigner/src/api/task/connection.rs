@@ -5,15 +5,15 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use futures_util::future::OptionFuture;
-use mandoline_core::command::Command;
-use mandoline_core::generation::Generation;
-use mandoline_core::leader::LeaderEvent;
+use mandoline_core::leader::machine::LeaderEvent;
+use mandoline_core::log::command::Command;
+use mandoline_core::log::state::{ApplyResult, ClusterState};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::sockets::asks_to_close;
+use mandoline_core::model::work_report::WorkReport;
 use mandoline_core::session::{
     AttachedAction, AttachedSession, LeaderMessage, Refusal, RefusalCode, TaskMessage,
 };
-use mandoline_core::sockets::asks_to_close;
-use mandoline_core::state::{ApplyResult, ClusterState};
-use mandoline_core::work_report::WorkReport;
 use mandoline_distributor::hub::Subscription;
 use mandoline_proto::error::WireError;
 use mandoline_proto::pb;

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 
 use futures_util::future::{join_all, try_join_all};
-use mandoline_core::command::{ClusterId, NodeId};
+use mandoline_core::log::command::ClusterId;
+use mandoline_core::model::node_id::NodeId;
 use mandoline_proto::command::cluster_id;
 use mandoline_proto::pb;
 use openraft::errors::{InitializeError, RaftError};

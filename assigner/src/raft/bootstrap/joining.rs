@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mandoline_core::command::NodeId;
+use mandoline_core::model::node_id::NodeId;
 use mandoline_proto::command::cluster_id;
 use mandoline_proto::pb;
 use openraft::async_runtime::watch::WatchReceiver;

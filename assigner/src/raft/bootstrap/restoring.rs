@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::Bytes;
-use mandoline_core::state::ClusterState;
+use mandoline_core::log::state::ClusterState;
 use mandoline_proto::pb;
 use prost::Message;
 

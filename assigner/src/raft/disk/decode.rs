@@ -1,6 +1,6 @@
 //! Decodes and checks the records of a node's file.
 
-use mandoline_core::feature::Feature;
+use mandoline_core::log::feature::Feature;
 use mandoline_proto::pb;
 use redb::ReadableTable;
 

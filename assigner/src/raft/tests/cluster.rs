@@ -4,11 +4,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use mandoline_core::command::Command;
-use mandoline_core::generation::Generation;
-use mandoline_core::load::Load;
-use mandoline_core::state::{ClusterState, CommandError};
-use mandoline_core::task::TaskInfo;
+use mandoline_core::log::command::Command;
+use mandoline_core::log::state::{ClusterState, CommandError};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::load::Load;
+use mandoline_core::model::task::TaskInfo;
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -2,10 +2,11 @@
 //! are rejected then.
 
 use bytes::Bytes;
-use mandoline_core::command::{Command, NodeId};
-use mandoline_core::feature::Feature;
-use mandoline_core::origin::Operator;
-use mandoline_core::state::ClusterState;
+use mandoline_core::log::command::Command;
+use mandoline_core::log::feature::Feature;
+use mandoline_core::log::state::ClusterState;
+use mandoline_core::model::node_id::NodeId;
+use mandoline_core::model::origin::Operator;
 use mandoline_proto::pb;
 use prost::Message;
 

@@ -9,22 +9,22 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mandoline_core::command::{Command, LogEntry};
-use mandoline_core::document_store::DocumentEdit;
-use mandoline_core::feature::Feature;
-use mandoline_core::generation::Generation;
-use mandoline_core::hand_off::{HandOffId, HandOffStep};
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::load::Load;
-use mandoline_core::origin::{EntryOrigin, Operator, WallTime};
-use mandoline_core::plan::{Edit, Move, Plan, Reason};
-use mandoline_core::slice::Slice;
-use mandoline_core::spec::{
+use mandoline_core::balance::plan::{Edit, Move, Plan, Reason};
+use mandoline_core::log::command::{Command, LogEntry};
+use mandoline_core::log::feature::Feature;
+use mandoline_core::log::state::{ClusterState, CommandReply};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::hand_off::{HandOffId, HandOffStep};
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::load::Load;
+use mandoline_core::model::origin::{EntryOrigin, Operator, WallTime};
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::spec::{
     BalanceBy, Band, BandOf, Consistency, Home, JobSpec, Metric, Ratio, ReplicaBounds, Spill,
 };
-use mandoline_core::state::{ClusterState, CommandReply};
-use mandoline_core::task::{SecretDigest, SessionId, TaskInfo};
-use mandoline_core::work_report::{LastReport, LossCause, Losses, StateAtRisk};
+use mandoline_core::model::task::{SecretDigest, SessionId, TaskInfo};
+use mandoline_core::model::work_report::{LastReport, LossCause, Losses, StateAtRisk};
+use mandoline_core::proxies::document_store::DocumentEdit;
 use mandoline_proto::pb;
 use prost::Message;
 

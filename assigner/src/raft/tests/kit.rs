@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use mandoline_core::command::Command;
-use mandoline_core::feature::Feature;
-use mandoline_core::name::JobName;
-use mandoline_core::spec::{Band, JobSpec, Ratio};
-use mandoline_core::state::{ApplyResult, CommandReply};
+use mandoline_core::log::command::Command;
+use mandoline_core::log::feature::Feature;
+use mandoline_core::log::state::{ApplyResult, CommandReply};
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::spec::{Band, JobSpec, Ratio};
 use tokio::runtime::Runtime;
 use tokio::time::Instant;
 use tokio_stream::wrappers::TcpListenerStream;

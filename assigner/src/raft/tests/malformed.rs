@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::stream;
-use mandoline_core::command::NodeId;
+use mandoline_core::model::node_id::NodeId;
 use mandoline_proto::pb;
 use mandoline_proto::pb::peer_client::PeerClient;
 use prost::Message;

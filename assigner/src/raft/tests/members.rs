@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::FutureExt;
-use mandoline_core::command::{ClusterId, Command, NodeId};
-use mandoline_core::feature::Feature;
+use mandoline_core::log::command::{ClusterId, Command};
+use mandoline_core::log::feature::Feature;
+use mandoline_core::model::node_id::NodeId;
 use mandoline_proto::pb;
 use openraft::ChangeMembers;
 use tonic::Status;

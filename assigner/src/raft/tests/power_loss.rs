@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use mandoline_core::command::Command;
-use mandoline_core::generation::Generation;
-use mandoline_core::name::TaskName;
-use mandoline_core::state::{ClusterState, CommandReply};
-use mandoline_core::task::{SessionId, TaskInfo};
+use mandoline_core::log::command::Command;
+use mandoline_core::log::state::{ClusterState, CommandReply};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::name::TaskName;
+use mandoline_core::model::task::{SessionId, TaskInfo};
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 use tokio_util::sync::CancellationToken;
@@ -100,7 +100,10 @@ async fn write(node: &Consensus, acknowledged: &Arc<Mutex<Acknowledged>>, life: 
     }
 }
 
-async fn propose(node: &Consensus, command: Command) -> Option<mandoline_core::state::ApplyResult> {
+async fn propose(
+    node: &Consensus,
+    command: Command,
+) -> Option<mandoline_core::log::state::ApplyResult> {
     loop {
         match node.propose(command.clone()).await {
             Ok(applied) => return Some(applied),

@@ -1,6 +1,6 @@
 //! Nodes that return with less data than before, or at another address.
 
-use mandoline_core::command::NodeId;
+use mandoline_core::model::node_id::NodeId;
 
 use super::kit::{NodeOptions, RaftTestCluster, RunningNode, TestHost, apply, start, until};
 use crate::raft::bootstrap::RaftStartError;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::command::NodeId;
+use mandoline_core::model::node_id::NodeId;
 use tokio::time::timeout;
 
 use super::far_peers::apart;

@@ -4,7 +4,8 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use mandoline_core::command::{ClusterId, NodeId};
+use mandoline_core::log::command::ClusterId;
+use mandoline_core::model::node_id::NodeId;
 use openraft::StorageError;
 use openraft::storage::{RaftLogReader, RaftLogStorage, RaftLogStorageExt};
 use openraft::testing::log::{StoreBuilder, Suite};

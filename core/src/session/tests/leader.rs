@@ -3,14 +3,15 @@
 use std::time::Duration;
 
 use super::{info, kv};
-use crate::command::{ClusterId, Command, EndReason, NodeId};
-use crate::consent::STORE;
-use crate::feature::Feature;
-use crate::leader::LeaderEvent;
+use crate::leader::machine::LeaderEvent;
+use crate::log::command::{ClusterId, Command, EndReason};
+use crate::log::feature::Feature;
+use crate::log::state::ClusterState;
+use crate::model::consent::STORE;
+use crate::model::node_id::NodeId;
+use crate::model::spec::{Consistency, JobSpec};
+use crate::model::task::{SecretDigest, SessionId, TaskInfo};
 use crate::session::*;
-use crate::spec::{Consistency, JobSpec};
-use crate::state::ClusterState;
-use crate::task::{SecretDigest, SessionId, TaskInfo};
 
 const SECRET: Option<SecretDigest> = Some(SecretDigest(9));
 

@@ -3,8 +3,8 @@
 mod task;
 mod leader;
 
-use crate::name::JobName;
-use crate::task::{Address, TaskInfo};
+use crate::model::name::JobName;
+use crate::model::task::{Address, TaskInfo};
 
 fn kv() -> JobName {
     "kv".parse().unwrap()

@@ -4,15 +4,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{address, info, kv};
-use crate::assignment::Assignment;
-use crate::command::NodeId;
-use crate::consent::{CARRY, GATE, STORE, has_only_copy};
-use crate::delta::Delta;
-use crate::generation::Generation;
-use crate::lease::{LeaseAction, Margin};
+use crate::model::assignment::Assignment;
+use crate::model::consent::{CARRY, GATE, STORE, has_only_copy};
+use crate::model::delta::Delta;
+use crate::model::generation::Generation;
+use crate::model::node_id::NodeId;
+use crate::model::task::{Address, SessionId, Task, TaskInfo};
+use crate::model::time::Time;
+use crate::owner::lease::{LeaseAction, Margin};
 use crate::session::*;
-use crate::task::{Address, SessionId, Task, TaskInfo};
-use crate::time::Time;
 
 const LEASE: Option<Duration> = Some(Duration::from_secs(5));
 

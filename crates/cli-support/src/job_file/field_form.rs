@@ -6,9 +6,9 @@ use std::fmt::Debug;
 use std::str::FromStr;
 use std::time::Duration;
 
-use mandoline_core::load::Load;
-use mandoline_core::slice::Slice;
-use mandoline_core::spec::{
+use mandoline_core::model::load::Load;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::spec::{
     BalanceBy, Band, BandOf, Consistency, Home, MaxUnavailable, Metric, Ratio, ReplicaBounds, Spill,
 };
 use serde::Deserialize;

@@ -1,10 +1,10 @@
 //! Reads, derives and formats the single values of a status that both tables and JSON show.
 
-use mandoline_core::closest::{closest, suggestion};
-use mandoline_core::load::Load;
-use mandoline_core::pause_flags::PauseId;
-use mandoline_core::slice::Slice;
-use mandoline_core::work_report::StoreReport;
+use mandoline_core::model::closest::{closest, suggestion};
+use mandoline_core::model::load::Load;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::work_report::StoreReport;
+use mandoline_core::proxies::pause_flags::PauseId;
 use mandoline_proto::pb;
 
 /// Returns the name of a job.

@@ -12,7 +12,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::{fmt, iter, slice};
 
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use serde::de::value::MapDeserializer;
 use serde::de::{
     Deserialize, DeserializeSeed, Deserializer, Error as _, Expected, IntoDeserializer, MapAccess,

@@ -14,14 +14,14 @@ pub mod deserializer;
 
 use std::path::Path;
 
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use serde::de::DeserializeOwned;
 use tracing::warn;
 
 use crate::yaml_file::deserializer::{NodeDeserializer, ReadContext};
 
 pub use crate::yaml_file::text_encoding::{decode_text, read_start, read_stream, read_text};
-pub use mandoline_core::closest::closest;
+pub use mandoline_core::model::closest::closest;
 
 /// The value of a file, with warnings.
 #[derive(Debug)]

@@ -3,7 +3,7 @@
 
 use std::fmt;
 
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use serde::de::{self, Expected, Unexpected};
 
 use crate::yaml_file::closest;

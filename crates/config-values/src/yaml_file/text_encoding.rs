@@ -5,8 +5,8 @@ use std::io::{self, Read};
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::Path;
 
-use mandoline_core::text::decode_utf16;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::text::decode_utf16;
+use mandoline_core::model::user_error::UserError;
 
 /// The size limit of a file. It is far above any configuration, and keeps a wrong path from filling
 /// the memory.

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use axum::body::Bytes;
-use mandoline_core::assignment::{Assignment, Replica, SliceAssignment};
-use mandoline_core::delta::{Delta, TaskChange};
-use mandoline_core::hand_off::Transit;
-use mandoline_core::slice::Slice;
-use mandoline_core::task::{Task, TaskPhase};
+use mandoline_core::model::assignment::{Assignment, Replica, SliceAssignment};
+use mandoline_core::model::delta::{Delta, TaskChange};
+use mandoline_core::model::hand_off::Transit;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::task::{Task, TaskPhase};
 use mandoline_distributor::hub::Frame;
 use mandoline_distributor::hub::shared_text::SharedText;
 use mandoline_proto::update::{Assembler, Update};

@@ -6,8 +6,8 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex};
 
-use mandoline_core::documents::{DocumentChanges, DocumentRevisions, Documents};
-use mandoline_core::generation::Generation;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::proxies::documents::{DocumentChanges, DocumentRevisions, Documents};
 use mandoline_proto::documents::change_messages;
 use prost::Message;
 use tokio::sync::watch;

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use mandoline_core::watch::{LEADERLESS_AFTER, LEADERLESS_STAY};
+use mandoline_core::caller::watch::{LEADERLESS_AFTER, LEADERLESS_STAY};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 

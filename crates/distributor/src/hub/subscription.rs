@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::generation::Generation;
-use mandoline_core::name::JobName;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::name::JobName;
 use mandoline_proto::update::encode_unknown;
 use tokio::sync::watch;
 

@@ -4,10 +4,10 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex};
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::delta::Delta;
-use mandoline_core::generation::Generation;
-use mandoline_core::name::JobName;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::delta::Delta;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::name::JobName;
 use mandoline_proto::update::{encode_delta, encode_full};
 use tokio::sync::{OnceCell, watch};
 use tokio::task::spawn_blocking;

@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 
-use mandoline_core::generation::Generation;
-use mandoline_core::name::JobName;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::name::JobName;
 
 use crate::lock::lock;
 

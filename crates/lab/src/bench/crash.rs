@@ -13,8 +13,8 @@ use std::time::Duration;
 
 use anyhow::{anyhow, bail};
 use clap::Args;
-use mandoline_core::spec::{Consistency, JobSpec};
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::spec::{Consistency, JobSpec};
+use mandoline_core::model::user_error::UserError;
 use mandoline_proto::pb;
 use serde_json::json;
 use tokio::time::{Instant, sleep};

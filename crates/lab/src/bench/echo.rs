@@ -33,7 +33,7 @@ use mandoline::http::key::KeyFrom;
 use mandoline::http::replay::BoxError;
 use mandoline::{Address, Clerk, Slicelet};
 use mandoline_cli_support::shutdown_signal;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_distributor::accept::Acceptor;
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;

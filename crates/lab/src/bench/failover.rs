@@ -17,10 +17,10 @@ use std::time::Duration;
 
 use clap::Args;
 use mandoline::clerk::Clerk;
-use mandoline_core::assignment::Assignment;
-use mandoline_core::generation::Generation;
-use mandoline_core::spec::{Band, JobSpec, Ratio};
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::spec::{Band, JobSpec, Ratio};
+use mandoline_core::model::user_error::UserError;
 use mandoline_proto::pb;
 use serde_json::{Value, json};
 use tokio::sync::watch;

@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::Args;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::slice::Slice;
-use mandoline_core::spec::{Consistency, JobSpec};
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::spec::{Consistency, JobSpec};
+use mandoline_core::model::user_error::UserError;
 use mandoline_proto::pb;
 use serde_json::json;
 use tokio::time::{Instant, timeout};

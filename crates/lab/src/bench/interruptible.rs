@@ -1,7 +1,7 @@
 //! Runs a benchmark until its end or a signal.
 
 use mandoline_cli_support::shutdown_signal;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 
 /// Exit code after a signal.
 pub(crate) const STOPPED: u8 = 130;

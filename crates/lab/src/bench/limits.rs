@@ -14,9 +14,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
-use mandoline_core::internal_jobs::LIMITS_JOB;
-use mandoline_core::spec::JobSpec;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::internal_jobs::LIMITS_JOB;
+use mandoline_core::model::spec::JobSpec;
+use mandoline_core::model::user_error::UserError;
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};

@@ -28,7 +28,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use mandoline_cli_support::command_future::CommandFuture;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 
 /// Measures how Mandoline performs on this machine
 #[derive(Debug, Args)]

@@ -22,10 +22,10 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use clap::Args;
 use mandoline::clerk::Clerk;
-use mandoline_core::assignment::Assignment;
-use mandoline_core::spec::{Consistency, JobSpec};
-use mandoline_core::task::SessionId;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::spec::{Consistency, JobSpec};
+use mandoline_core::model::task::SessionId;
+use mandoline_core::model::user_error::UserError;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 

@@ -18,10 +18,10 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use clap::Args;
-use mandoline_core::pause_flags::{AtEnd, PauseOrder, PauseScope};
-use mandoline_core::pause_tracker::PROXY_TIMEOUT;
-use mandoline_core::spec::JobSpec;
-use mandoline_core::user_error::UserError;
+use mandoline_core::leader::pause_tracker::PROXY_TIMEOUT;
+use mandoline_core::model::spec::JobSpec;
+use mandoline_core::model::user_error::UserError;
+use mandoline_core::proxies::pause_flags::{AtEnd, PauseOrder, PauseScope};
 use mandoline_proto::pb;
 use mandoline_upstream::descriptors;
 use serde_json::{Value, json};

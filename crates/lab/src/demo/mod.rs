@@ -16,9 +16,9 @@ pub(crate) mod testing {
 
     use mandoline::Utilisation;
     use mandoline::slicelet::{Claim, CostError, NotOwner, Owner};
-    use mandoline_core::generation::Generation;
-    use mandoline_core::key_hash::SliceKey;
-    use mandoline_core::slice::Slice;
+    use mandoline_core::model::generation::Generation;
+    use mandoline_core::model::key_hash::SliceKey;
+    use mandoline_core::model::slice::Slice;
 
     use crate::demo::server::KeyOwnership;
 

@@ -25,9 +25,9 @@ use mandoline::Utilisation;
 use mandoline::http::headers::{LOAD, SPILL};
 use mandoline::http::rejection::Rejection;
 use mandoline::slicelet::{Claim, CostError, Guard, NotOwner, Slicelet};
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::key_source::{Headers, KeyError, KeySource, RequestParts};
-use mandoline_core::name::TaskName;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::key_source::{Headers, KeyError, KeySource, RequestParts};
+use mandoline_core::model::name::TaskName;
 use mandoline_distributor::accept::Acceptor;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
@@ -396,7 +396,7 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::slice::Slice;
+    use mandoline_core::model::slice::Slice;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
     use super::*;

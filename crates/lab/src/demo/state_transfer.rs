@@ -16,9 +16,9 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use mandoline::transfer::{HandOff, Pass, Sink, Source, State};
-use mandoline_core::hand_off::HandOffId;
-use mandoline_core::key_hash::{KEY_MAX_BYTES, SliceKey};
-use mandoline_core::slice::Slice;
+use mandoline_core::model::hand_off::HandOffId;
+use mandoline_core::model::key_hash::{KEY_MAX_BYTES, SliceKey};
+use mandoline_core::model::slice::Slice;
 
 use crate::demo::server::VALUE_MAX_BYTES;
 use crate::demo::store::{Store, StoreEntry};
@@ -239,8 +239,8 @@ mod tests {
     use mandoline::transfer::Party;
     use mandoline::transfer::pull::{Import, Origin, PullError, Puller};
     use mandoline::transfer::serve::{Exports, PendingExport, PendingExports};
-    use mandoline_core::generation::Generation;
-    use mandoline_core::task::SessionId;
+    use mandoline_core::model::generation::Generation;
+    use mandoline_core::model::task::SessionId;
     use tokio::sync::watch;
     use tokio::time::Instant;
     use tonic::transport::Server;
@@ -289,7 +289,7 @@ mod tests {
             let hand_offs = BTreeMap::from([(id, leaving)]);
             let (outgoing, watched) =
                 watch::channel(PendingExports { me: Some(OLD), known: id.began, hand_offs });
-            let job: mandoline_core::name::JobName = "kv".parse().unwrap();
+            let job: mandoline_core::model::name::JobName = "kv".parse().unwrap();
             let leaves = Arc::new(StoreTransfer::new(Arc::clone(&old)));
             let exports = Exports::new(job.clone(), Some(leaves), watched);
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

@@ -11,9 +11,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use mandoline::transfer::HandOff;
-use mandoline_core::hand_off::HandOffId;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::slice::Slice;
+use mandoline_core::model::hand_off::HandOffId;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::slice::Slice;
 
 /// The values of a task.
 #[derive(Debug)]
@@ -335,7 +335,7 @@ mod tests {
     #[test]
     fn what_changes_in_a_slice_that_leaves_is_noted_until_that_is_over() {
         let store = Store::new(1 << 20);
-        let began = mandoline_core::generation::Generation { incarnation: 1, number: 1 };
+        let began = mandoline_core::model::generation::Generation { incarnation: 1, number: 1 };
         let slice = Slice::new(SliceKey::MIN, SliceKey(u64::MAX / 2)).unwrap();
         let hand_off = HandOff { id: HandOffId { began, first: SliceKey::MIN }, slice };
         let within = (0..).map(|n: u8| [n]).filter(|key| slice.contains(SliceKey::of(key)));

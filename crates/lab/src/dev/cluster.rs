@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use mandoline::http::key::KeyFrom;
 use mandoline_cli_support::server_defaults::default_job;
-use mandoline_core::assignment::Assignment;
-use mandoline_core::spec::JobSpec;
-use mandoline_core::state::Churn;
-use mandoline_core::task::Address;
-use mandoline_core::user_error::UserError;
+use mandoline_core::log::state::Churn;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::spec::JobSpec;
+use mandoline_core::model::task::Address;
+use mandoline_core::model::user_error::UserError;
 
 use crate::dev::control_plane::{ControlPlane, wait_for};
 use crate::dev::proxy::{DevProxy, DevRoute};

@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient};
 use mandoline_cli_support::ports;
-use mandoline_core::name::JobName;
-use mandoline_core::spec::JobSpec;
-use mandoline_core::state::Churn;
-use mandoline_core::user_error::UserError;
+use mandoline_core::log::state::Churn;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::spec::JobSpec;
+use mandoline_core::model::user_error::UserError;
 use mandoline_distributor::connect::Connector;
 use mandoline_proto::pb;
 use tokio::time::timeout;

@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 
 /// A directory for data.
 #[derive(Debug)]

@@ -3,10 +3,10 @@
 use std::collections::VecDeque;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::name::JobName;
-use mandoline_core::task::SessionId;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::task::SessionId;
 use mandoline_distributor::hub::Hub;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -160,10 +160,10 @@ pub(super) fn lock(history: &Mutex<AssignmentHistory>) -> MutexGuard<'_, Assignm
 mod tests {
     use std::time::Duration;
 
-    use mandoline_core::assignment::Replica;
-    use mandoline_core::generation::Generation;
-    use mandoline_core::slice::Slice;
-    use mandoline_core::task::{Task, TaskInfo};
+    use mandoline_core::model::assignment::Replica;
+    use mandoline_core::model::generation::Generation;
+    use mandoline_core::model::slice::Slice;
+    use mandoline_core::model::task::{Task, TaskInfo};
 
     use super::*;
 

@@ -3,9 +3,9 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::state::Churn;
-use mandoline_core::task::TaskPhase;
+use mandoline_core::log::state::Churn;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::task::TaskPhase;
 use serde_json::{Value, json};
 
 use crate::dev::cluster::DevCluster;

@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 
 use mandoline_cli_support::ports;
-use mandoline_core::name::JobName;
-use mandoline_core::task::Address;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::task::Address;
+use mandoline_core::model::user_error::UserError;
 use tokio::task::JoinSet;
 
 use crate::demo_task::{DemoTask, DemoTaskConfig};

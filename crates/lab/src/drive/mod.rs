@@ -24,7 +24,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Method, StatusCode};
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 use mandoline_sim::access_log::{AccessLogFormat, KeyPart};
 use mandoline_sim::input_lines::InputError;
 use mandoline_sim::timed_request::TimedRequest;
@@ -364,7 +364,7 @@ const NOT_UNRESERVED: &AsciiSet =
 mod tests {
     use std::io::Write;
 
-    use mandoline_core::slice::Slice;
+    use mandoline_core::model::slice::Slice;
     use mandoline_sim::input_lines::InputProblem;
     use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use tokio::net::TcpListener;

@@ -7,9 +7,9 @@ use std::time::Duration;
 use clap::Args;
 use mandoline_cli_support::progress::ProgressLine;
 use mandoline_config_values::units::HumanDuration;
-use mandoline_core::name::JobName;
-use mandoline_core::spec::JobSpec;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::spec::JobSpec;
+use mandoline_core::model::user_error::UserError;
 use mandoline_sim::access_log::{AccessLogFormat, KeyPart};
 use mandoline_sim::advise::{Advice, LoadSurvey};
 use mandoline_sim::cache_service::log_replay::{self, LogReplay, ReplayOutcome};
@@ -295,8 +295,8 @@ fn to_json<'a>(
 #[cfg(test)]
 mod tests {
     use mandoline_cli_support::job_file;
-    use mandoline_core::key_hash::SliceKey;
-    use mandoline_core::spec::ReplicaBounds;
+    use mandoline_core::model::key_hash::SliceKey;
+    use mandoline_core::model::spec::ReplicaBounds;
     use mandoline_sim::interval::Interval;
 
     use super::*;

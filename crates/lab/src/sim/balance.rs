@@ -8,7 +8,7 @@ use std::str::FromStr;
 use clap::{Args, ValueEnum};
 use mandoline_cli_support::progress::ProgressLine;
 use mandoline_config_values::units::HumanDuration;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_sim::access_log::{AccessLogFormat, KeyPart};
 use mandoline_sim::contest::{Contest, PolicyFactory, PolicyOutcome};
 use mandoline_sim::fleet::{Fleet, FleetEvents};

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use clap::Args;
 use mandoline_cli_support::progress::ProgressLine;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_sim::cluster::fault_scenario::{FaultKind, FaultScenario, FaultScenarioError};
 use mandoline_sim::cluster::flaw::Flaw;
 use mandoline_sim::cluster::simulated_cluster;

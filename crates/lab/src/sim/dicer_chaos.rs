@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use mandoline_cli_support::progress::ProgressLine;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_sim::chaos::{self, ChaosReport, PlannerSummary};
 use mandoline_sim::percentile::Percentiles;
 use serde::Serialize;

@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use clap::{Args, value_parser};
 use mandoline_cli_support::progress::ProgressLine;
-use mandoline_core::assignment::Assignment;
-use mandoline_core::delta::Delta;
-use mandoline_core::state::JOBS_MAX;
-use mandoline_core::task::TASKS_MAX;
-use mandoline_core::user_error::UserError;
+use mandoline_core::log::state::JOBS_MAX;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::delta::Delta;
+use mandoline_core::model::task::TASKS_MAX;
+use mandoline_core::model::user_error::UserError;
 use mandoline_distributor::hub::DELTA_SLICES_MAX;
 use mandoline_proto::update::{encode_delta, encode_full};
 use mandoline_sim::outage::job;

@@ -8,7 +8,7 @@ use clap::Args;
 use mandoline_cli_support::job_file;
 use mandoline_cli_support::progress::ProgressLine;
 use mandoline_config_values::yaml_file;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_sim::fleet::Fleet;
 use mandoline_sim::llm::engine::EngineModel;
 use mandoline_sim::llm::experiment::{LlmExperiment, LlmOutcome, LlmPolicy};

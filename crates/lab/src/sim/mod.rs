@@ -23,7 +23,7 @@ use std::process::ExitCode;
 
 use clap::{Args, Subcommand};
 use mandoline_cli_support::command_future::CommandFuture;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use serde::Serialize;
 
 /// Compares balancers on recorded or generated load, without a cluster

@@ -5,8 +5,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use mandoline_cli_support::progress::ProgressLine;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::user_error::UserError;
 use mandoline_sim::access_log::{AccessLogFormat, KeyPart};
 use mandoline_sim::input_lines::{InputError, InputProblem};
 use mandoline_sim::interval::{self, FoldError, Interval};

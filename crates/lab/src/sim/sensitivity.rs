@@ -5,7 +5,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use mandoline_cli_support::progress::ProgressLine;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_sim::sensitivity::Study;
 
 use crate::cpu_clock;

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mandoline_core::assignment::{Replica, Replicas, SliceAssignment};
-use mandoline_core::slice_map::SliceMap;
-use mandoline_core::spec::Ratio;
-use mandoline_core::spill::exemption::{NO_SPILL, QUARANTINE};
-use mandoline_core::task::TaskInfo;
+use mandoline_core::caller::spill::exemption::{NO_SPILL, QUARANTINE};
+use mandoline_core::model::assignment::{Replica, Replicas, SliceAssignment};
+use mandoline_core::model::slice_map::SliceMap;
+use mandoline_core::model::spec::Ratio;
+use mandoline_core::model::task::TaskInfo;
 
 use super::*;
 

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use mandoline_agent::service::{PublicCertificate, Service};
 use mandoline_cli_support::output::print_text;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_proxy::config::listener::{CertificateFiles, ClientCertificates, ListenerTls};
 use mandoline_proxy::upstreams::certificate_review::CertificateReview;
 use mandoline_proxy::upstreams::tls::check_files;

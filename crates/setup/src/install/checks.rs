@@ -8,8 +8,8 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mandoline_cli_support::ports;
-use mandoline_core::request_tls::REQUEST_TLS;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::request_tls::REQUEST_TLS;
+use mandoline_core::model::user_error::UserError;
 use rustix::process::geteuid;
 use tokio::net::TcpStream;
 use tokio::time::timeout;

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use serde::{Deserialize, Serialize};
 
 use crate::bundle::{Bundle, Manifest, below};

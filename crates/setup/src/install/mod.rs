@@ -14,7 +14,7 @@ use std::process::ExitCode;
 use clap::Args;
 use mandoline_cli_support::output::print_text;
 use mandoline_cli_support::ports;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use rustix::fs::Mode;
 
 use crate::bundle::{Bundle, Manifest};

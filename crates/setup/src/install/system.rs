@@ -2,7 +2,7 @@
 
 use std::process::{Command, Stdio};
 
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 
 use crate::files::Readers;
 use crate::layout::{Layout, Role};

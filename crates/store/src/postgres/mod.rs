@@ -11,8 +11,8 @@ mod grants;
 use std::time::Duration;
 
 use bytes::Bytes;
-use mandoline_core::stamp::Stamp;
-use mandoline_core::store::Row;
+use mandoline_core::owner::stamp::Stamp;
+use mandoline_core::owner::store::Row;
 use tokio_postgres::types::{FromSql, Type};
 
 use crate::backend::{

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mandoline::Clerk;
-use mandoline_core::name::JobName;
-use mandoline_core::task::{SessionId, Task};
-use mandoline_core::time::Time;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::task::{SessionId, Task};
+use mandoline_core::model::time::Time;
 use mandoline_distributor::clock::TokioClock;
 use mandoline_distributor::lock::lock;
 use mandoline_llm::server_choice::LlmRouter;

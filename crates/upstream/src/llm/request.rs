@@ -6,10 +6,10 @@ use std::sync::Arc;
 use http::header::{self, HeaderMap};
 use http::request::Parts;
 use http::{Method, StatusCode};
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::key_recipe::key_without_session;
-use mandoline_core::task::{SessionId, Task};
-use mandoline_core::time::Time;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::key_recipe::key_without_session;
+use mandoline_core::model::task::{SessionId, Task};
+use mandoline_core::model::time::Time;
 use mandoline_llm::server_choice::{
     Affinity, LlmCall, LlmRouter, Prompt, ServerChoice, TokenUsage,
 };

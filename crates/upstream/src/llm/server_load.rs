@@ -4,7 +4,7 @@
 //! vLLM sends that header only if the request has `endpoint-load-metrics-format: TEXT`, which a
 //! route can add. TensorRT-LLM has its page at `/prometheus/metrics`.
 
-use mandoline_core::task::Address;
+use mandoline_core::model::task::Address;
 use mandoline_llm::server_state::ServerLoad;
 
 use crate::http_client::{ServiceUrl, http_get};

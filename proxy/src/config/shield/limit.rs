@@ -10,7 +10,7 @@ use http::header::HeaderValue;
 use mandoline::http::key::KeyFrom;
 use mandoline_config_values::invalid_text::InvalidText;
 use mandoline_config_values::text_form::TextForm;
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 use mandoline_shield::rate::{RateLimit, RequestRate};
 
 use crate::config::conditions::RequestConditions;

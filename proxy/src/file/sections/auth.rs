@@ -11,7 +11,7 @@ use mandoline_config_values::text::Text;
 use mandoline_config_values::units::AsDuration;
 use mandoline_config_values::yaml_file;
 use mandoline_config_values::yaml_file::deserializer::Spanned;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_identity::api_keys::ApiKeys;
 use mandoline_identity::key_set::{KeySet, KeySetOrigin};
 use mandoline_identity::token::{AssertionSigner, TokenRules};

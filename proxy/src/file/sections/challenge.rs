@@ -7,7 +7,7 @@ use std::sync::LazyLock;
 use std::time::Duration;
 
 use mandoline_config_values::units::HumanDuration;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_shield::challenge::{Challenge, PassKeys};
 use serde::Deserialize;
 

@@ -11,9 +11,9 @@ use mandoline_config_values::text::{Text, TextOr};
 use mandoline_config_values::text_form::TextForm;
 use mandoline_config_values::yaml_file::deserializer::Spanned;
 use mandoline_config_values::yaml_file::{self, ParsedFile};
-use mandoline_core::name::JobName;
-use mandoline_core::purges::PURGES_DOCUMENT;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::user_error::UserError;
+use mandoline_core::proxies::purges::PURGES_DOCUMENT;
 use serde::Deserialize;
 
 use crate::config::limits::ProxyLimits;

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use http::header::{HeaderName, HeaderValue};
 use mandoline_config_values::units::{ByteSize, HumanDuration};
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use serde::Deserialize;
 
 use crate::config::{PauseExemptions, ProxyConfig};

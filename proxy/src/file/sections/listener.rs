@@ -6,7 +6,7 @@ use std::str::FromStr;
 use mandoline_config_values::read_from_text;
 use mandoline_config_values::text::from_text;
 use mandoline_config_values::text_form::TextForm;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use serde::Deserialize;
 
 use crate::config::listener::{

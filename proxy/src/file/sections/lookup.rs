@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use mandoline_config_values::text::Text;
 use mandoline_config_values::yaml_file;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_upstream::transport::Endpoint;
 use serde::Deserialize;
 

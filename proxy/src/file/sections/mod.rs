@@ -20,7 +20,7 @@ use std::collections::BTreeMap;
 
 use mandoline_config_values::text::Text;
 use mandoline_config_values::yaml_file::deserializer::Spanned;
-use mandoline_core::name::JobName;
+use mandoline_core::model::name::JobName;
 use serde::Deserialize;
 
 use crate::config::DebugHeader;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use mandoline_config_values::read_from_text;
 use mandoline_config_values::text_form::TextForm;
 use mandoline_config_values::yaml_file::closest;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 
 use crate::config::shield::SHIELD_NAME_MAX_BYTES as NAME_MAX_BYTES;
 

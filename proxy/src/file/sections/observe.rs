@@ -5,8 +5,8 @@ use std::str::FromStr;
 use mandoline_config_values::text::{Text, from_text};
 use mandoline_config_values::units::{HumanDuration, Percentage};
 use mandoline_config_values::yaml_file::deserializer::Spanned;
-use mandoline_core::spec::Ratio;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::spec::Ratio;
+use mandoline_core::model::user_error::UserError;
 use serde::Deserialize;
 
 use crate::access_log::AccessLog;

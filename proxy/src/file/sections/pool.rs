@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use mandoline_config_values::text::{Text, from_text, unwrap_texts};
 use mandoline_config_values::units::AsDuration;
-use mandoline_core::name::JobName;
-use mandoline_core::task::Address;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::task::Address;
+use mandoline_core::model::user_error::UserError;
 use mandoline_upstream::health_check::HealthCheckSchedule;
 use mandoline_upstream::health_check::{HealthCheck, HealthThresholds};
 use mandoline_upstream::transport::UpstreamTransport;

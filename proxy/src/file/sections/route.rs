@@ -9,8 +9,8 @@ use http::header::{HeaderName, HeaderValue};
 use mandoline::http::key::KeyFrom;
 use mandoline_config_values::text::Text;
 use mandoline_config_values::yaml_file::deserializer::Spanned;
-use mandoline_core::name::JobName;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::user_error::UserError;
 use mandoline_upstream::session_cookie::SessionCookie;
 use serde::Deserialize;
 

@@ -14,7 +14,7 @@ use mandoline_config_values::text_form::TextForm;
 use mandoline_config_values::units::ByteSize;
 use mandoline_config_values::yaml_file;
 use mandoline_config_values::yaml_file::deserializer::Spanned;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_shield::networks::NetworkSet;
 use mandoline_shield::patterns::{LetterCase, TextPatterns};
 use mandoline_shield::rate::RequestRate;

@@ -12,8 +12,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use bytes::Bytes;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::{StatusCode, Version};
-use mandoline_core::task::Address;
-use mandoline_core::user_error::{UserError, chain};
+use mandoline_core::model::task::Address;
+use mandoline_core::model::user_error::{UserError, chain};
 use mandoline_proto::external::envoy_auth::authorization_client::AuthorizationClient;
 use mandoline_proto::external::envoy_auth::{
     self as pb, AttributeContext, CheckRequest, CheckResponse, DeniedHttpResponse,

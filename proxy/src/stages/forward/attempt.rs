@@ -15,7 +15,7 @@ use mandoline::gateways::Region;
 use mandoline::http::headers::{hops, is_broken};
 use mandoline::http::verdict::{answer_kind, verdict};
 use mandoline::{RequestCounter, Verdict};
-use mandoline_core::answers::{self, AnswerKind};
+use mandoline_core::model::answers::{self, AnswerKind};
 use mandoline_upstream::dial::{ConnectError, HttpVersion};
 use mandoline_upstream::llm::first_token::has_no_token;
 use tokio::time::Instant;

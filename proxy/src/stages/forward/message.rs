@@ -13,8 +13,8 @@ use mandoline::http::headers::{
 use mandoline::http::rejection::Rejection;
 use mandoline::slicelet::COST_MAX_UNITS;
 use mandoline::{Utilisation, retry};
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::retry::Idempotence;
+use mandoline_core::caller::retry::Idempotence;
+use mandoline_core::model::key_hash::SliceKey;
 use mandoline_upstream::request_head::is_host;
 use tokio::time::Instant;
 

@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use http::StatusCode;
 use mandoline::http::rejection::is_grpc;
-use mandoline_core::generation::Generation;
-use mandoline_core::task::SessionId;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::task::SessionId;
 use mandoline_upstream::llm::request::{LlmRequest, is_inference};
 use tokio::time::sleep;
 use tracing::debug;

@@ -6,10 +6,10 @@
 
 use std::time::Duration;
 
-use mandoline_core::backoff::Backoff;
-use mandoline_core::generation::Generation;
-use mandoline_core::retry::{AttemptFailure, RetryPolicy, RetryWait};
-use mandoline_core::task::SessionId;
+use mandoline_core::caller::retry::{AttemptFailure, RetryPolicy, RetryWait};
+use mandoline_core::model::backoff::Backoff;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::task::SessionId;
 use mandoline_upstream::dial::ConnectError;
 
 use crate::own_responses::proxy_error::ProxyError;

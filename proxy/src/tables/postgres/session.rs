@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use futures_util::TryStreamExt as _;
-use mandoline_core::user_error::chain;
+use mandoline_core::model::user_error::chain;
 use mandoline_upstream::dial::{ConnectError, HttpVersion, Io, dial, name_of};
 use mandoline_upstream::tls::UpstreamTls;
 use tokio::io::{AsyncRead, AsyncWrite};

@@ -6,14 +6,14 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use mandoline::{Clerk, Hub};
-use mandoline_core::assignment::{Assignment, Replica, Replicas, SliceAssignment};
-use mandoline_core::generation::Generation;
-use mandoline_core::hand_off::{HandOffId, HandOffPhase, Transit};
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::name::JobName;
-use mandoline_core::slice_map::SliceMap;
-use mandoline_core::spec::Ratio;
-use mandoline_core::task::{SessionId, Task, TaskInfo};
+use mandoline_core::model::assignment::{Assignment, Replica, Replicas, SliceAssignment};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::hand_off::{HandOffId, HandOffPhase, Transit};
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::slice_map::SliceMap;
+use mandoline_core::model::spec::Ratio;
+use mandoline_core::model::task::{SessionId, Task, TaskInfo};
 
 use crate::tests::harness::waits::DEADLINE;
 
@@ -112,8 +112,8 @@ impl Owners {
     pub(crate) async fn assign_to_sibling(&self, number: u64, session: u64, address: SocketAddr) {
         let mut info =
             TaskInfo::new("gate".parse().unwrap(), session, address.to_string().parse().unwrap());
-        info.secret_digest = Some(mandoline_core::task::SecretDigest(1));
-        info.labels.insert(mandoline_core::reload::RELOAD.to_owned(), session.to_string());
+        info.secret_digest = Some(mandoline_core::model::task::SecretDigest(1));
+        info.labels.insert(mandoline_core::model::reload::RELOAD.to_owned(), session.to_string());
         let mut assignment = exclusive_assignment(number, session, address);
         let session = SessionId(session);
         assignment.tasks.insert(session, Arc::new(Task::new(session, info)));

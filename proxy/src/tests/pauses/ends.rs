@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mandoline_core::pause_flags::{AtEnd, PauseOrder};
+use mandoline_core::proxies::pause_flags::{AtEnd, PauseOrder};
 
 use crate::tests::clock::{LIMIT, STEP};
 use crate::tests::harness::{Backend, Owners, until};

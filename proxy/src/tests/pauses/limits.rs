@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mandoline_core::pause_flags::PauseOrder;
+use mandoline_core::proxies::pause_flags::PauseOrder;
 use tokio::time::Instant;
 
 use crate::tests::harness::{Backend, Owners, Setup};

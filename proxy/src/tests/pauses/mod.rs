@@ -11,7 +11,7 @@ mod shutdown;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use mandoline_core::pause_flags::{
+use mandoline_core::proxies::pause_flags::{
     AtEnd, Flags, Pause, PauseId, PauseOrder, PausePhase, PauseScope,
 };
 use tokio::sync::watch;

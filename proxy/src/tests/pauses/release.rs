@@ -151,7 +151,10 @@ async fn a_hand_off_in_a_pause_keeps_the_order_of_both() {
     }
     let from = (1, old.address);
     let to = (2, new.address);
-    fixture.owners.hand_over(2, mandoline_core::hand_off::HandOffPhase::Releasing, from, to).await;
+    fixture
+        .owners
+        .hand_over(2, mandoline_core::model::hand_off::HandOffPhase::Releasing, from, to)
+        .await;
     operator.end(1, Duration::ZERO);
     until("all to wait for their slice", || {
         fixture.stats().held == 9 && stats(&fixture, 1).unwrap().released == 9

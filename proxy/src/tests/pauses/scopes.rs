@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::pause_flags::{PauseCounts, PauseId, PauseReport};
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::proxies::pause_flags::{PauseCounts, PauseId, PauseReport};
 use tokio::sync::{Notify, watch};
 
 use crate::config::PauseExemptions;

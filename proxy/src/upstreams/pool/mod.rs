@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use mandoline::RequestUnderWay;
-use mandoline_core::task::{Address, SessionId, Task};
+use mandoline_core::model::task::{Address, SessionId, Task};
 use mandoline_upstream::dial::{self, ConnectError, HttpVersion, TaskSocket};
 use mandoline_upstream::transport::{Endpoint, UpstreamTransport};
 use tokio::time::{Instant, sleep, timeout};

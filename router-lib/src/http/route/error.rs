@@ -1,8 +1,8 @@
 //! The reasons why a routed request has no response.
 
-use mandoline_core::generation::Generation;
-use mandoline_core::key_source::KeyError;
-use mandoline_core::task::Address;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::key_source::KeyError;
+use mandoline_core::model::task::Address;
 
 use crate::clerk::StaleAssignment;
 use crate::gateways::{Gateway, Region};

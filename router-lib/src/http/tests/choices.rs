@@ -6,10 +6,10 @@ use std::sync::Arc;
 use bytes::Bytes;
 use http::{Request, Response};
 use http_body_util::Empty;
-use mandoline_core::assignment::{Assignment, Replica, Replicas, SliceAssignment};
-use mandoline_core::generation::Generation;
-use mandoline_core::slice_map::SliceMap;
-use mandoline_core::task::{SessionId, Task, TaskInfo};
+use mandoline_core::model::assignment::{Assignment, Replica, Replicas, SliceAssignment};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::slice_map::SliceMap;
+use mandoline_core::model::task::{SessionId, Task, TaskInfo};
 use tower::{Layer, ServiceExt, service_fn};
 
 use crate::clerk::Clerk;

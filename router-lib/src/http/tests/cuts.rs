@@ -9,7 +9,7 @@ use futures_util::{FutureExt as _, stream};
 use http::{Request, Response};
 use http_body::{Body, Frame};
 use http_body_util::{BodyExt as _, Full, StreamBody};
-use mandoline_core::generation::Generation;
+use mandoline_core::model::generation::Generation;
 use tower::{Layer as _, Service as _, service_fn};
 
 use crate::http::key::KeyFrom;

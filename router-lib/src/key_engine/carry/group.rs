@@ -5,8 +5,8 @@
 
 use std::sync::{Arc, Mutex, Weak};
 
-use mandoline_core::slice::union;
-use mandoline_core::task::Task;
+use mandoline_core::model::slice::union;
+use mandoline_core::model::task::Task;
 use mandoline_proto::carry::CarryOffer;
 use mandoline_proto::pb;
 use mandoline_proto::pb::carry_server::{Carry, CarryServer};

@@ -25,11 +25,11 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::consent::CARRY;
-use mandoline_core::key_capacity::MoveSpeed;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::name::JobName;
-use mandoline_core::store::Store;
+use mandoline_core::model::consent::CARRY;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::name::JobName;
+use mandoline_core::owner::key_capacity::MoveSpeed;
+use mandoline_core::owner::store::Store;
 use mandoline_distributor::connect::Connector;
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep};

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::time::Duration;
 
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::slice::Slice;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::slice::Slice;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout_at};
 

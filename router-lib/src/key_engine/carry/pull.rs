@@ -4,7 +4,7 @@ use std::io::{self, Read as _};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use mandoline_core::user_error::chain;
+use mandoline_core::model::user_error::chain;
 use mandoline_proto::carry::{CarriedBatch, CarryOffer};
 use tokio::time::Instant;
 

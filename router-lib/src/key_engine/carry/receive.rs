@@ -5,11 +5,11 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 use futures_util::future::join_all;
-use mandoline_core::assignment::Assignment;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::key_table::{CallPace, KeyOrigin, NamedKey, Placement, StageError};
-use mandoline_core::slice::Slice;
-use mandoline_core::task::{Task, TaskPhase};
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::task::{Task, TaskPhase};
+use mandoline_core::owner::key_table::{CallPace, KeyOrigin, NamedKey, Placement, StageError};
 use mandoline_distributor::spans::move_span;
 use mandoline_proto::carry::{CarriedBatch, CarriedKey, CarryOffer, CarryReceipt, CarryRefusal};
 use tokio::runtime::Handle;

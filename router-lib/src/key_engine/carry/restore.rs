@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt as _, stream};
-use mandoline_core::key_table::{KeyRight, NamedKey};
+use mandoline_core::owner::key_table::{KeyRight, NamedKey};
 use tokio::time::sleep;
 use tracing::warn;
 

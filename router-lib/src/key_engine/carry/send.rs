@@ -4,11 +4,11 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use mandoline_core::consent::lacks_store_of;
-use mandoline_core::finishing::StoreOutcome;
-use mandoline_core::key_capacity::MoveSpeed;
-use mandoline_core::key_table::{Batch, CallPace, Export, NamedKey};
-use mandoline_core::slice::Slice;
+use mandoline_core::model::consent::lacks_store_of;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::owner::finishing::StoreOutcome;
+use mandoline_core::owner::key_capacity::MoveSpeed;
+use mandoline_core::owner::key_table::{Batch, CallPace, Export, NamedKey};
 use mandoline_distributor::spans::move_span;
 use mandoline_proto::carry::{CarriedBatch, CarriedKey, CarryReceipt};
 use tokio::time::Instant;

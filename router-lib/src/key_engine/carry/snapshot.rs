@@ -1,7 +1,7 @@
 //! Copies the state of keys whose sockets have to close outside of a move.
 
 use futures_util::future::join_all;
-use mandoline_core::key_table::{Export, NamedKey};
+use mandoline_core::owner::key_table::{Export, NamedKey};
 use tracing::warn;
 
 use crate::key_engine::carry::limits::MemoryBudget;

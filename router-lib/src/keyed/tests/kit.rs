@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mandoline_core::slice::Slice;
+use mandoline_core::model::slice::Slice;
 
 use crate::keyed::{Builder, DrainError, Error, Keyed, Value};
 use crate::testing::TestService;

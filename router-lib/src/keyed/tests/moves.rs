@@ -3,8 +3,8 @@
 use std::pin::pin;
 
 use futures_util::FutureExt as _;
-use mandoline_core::slice::Slice;
-use mandoline_core::spec::JobSpec;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::spec::JobSpec;
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::kit::{SECOND, assert_drain_loses, get, pair, pair_with, service, set, until};

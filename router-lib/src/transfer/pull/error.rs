@@ -1,6 +1,6 @@
 //! The reasons why a pass failed, and why one of its connections ended.
 
-use mandoline_core::task::Address;
+use mandoline_core::model::task::Address;
 use mandoline_proto::error::WireError;
 use mandoline_proto::transfer::{Party, PullRefusal, RefusalCode};
 

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use mandoline_core::assignment::{Assignment, SliceAssignment};
-use mandoline_core::generation::Generation;
-use mandoline_core::hand_off::{HandOffId, HandOffPhase};
-use mandoline_core::slice::Slice;
-use mandoline_core::task::PullKey;
+use mandoline_core::model::assignment::{Assignment, SliceAssignment};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::hand_off::{HandOffId, HandOffPhase};
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::task::PullKey;
 use mandoline_proto::transfer::{Party, Pass};
 
 /// The slices about to leave this task, as the slicelet knows them.

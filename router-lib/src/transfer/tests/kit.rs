@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 
-use mandoline_core::generation::Generation;
-use mandoline_core::hand_off::HandOffId;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::slice::Slice;
-use mandoline_core::task::{Address, SessionId};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::hand_off::HandOffId;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::task::{Address, SessionId};
 use mandoline_distributor::connect::{Connector, TokenVerifier};
 use tokio::net::TcpListener;
 use tokio::sync::watch;

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use mandoline_core::assignment::{Assignment, SliceAssignment};
-use mandoline_core::generation::Generation;
-use mandoline_core::hand_off::{HandOffId, HandOffPhase, Transit};
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::slice::Slice;
-use mandoline_core::task::{PullKey, SessionId, Task, TaskInfo};
+use mandoline_core::model::assignment::{Assignment, SliceAssignment};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::hand_off::{HandOffId, HandOffPhase, Transit};
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::task::{PullKey, SessionId, Task, TaskInfo};
 
 use crate::transfer::pull::Origin;
 use crate::transfer::serve::{PendingExport, PendingExports};

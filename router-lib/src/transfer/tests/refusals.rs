@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use mandoline_core::task::SessionId;
+use mandoline_core::model::task::SessionId;
 use mandoline_distributor::connect::Connector;
 use mandoline_proto::task_secret::TaskSecret;
 use tokio::sync::watch;

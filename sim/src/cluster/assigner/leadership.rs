@@ -4,11 +4,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::leader::{Leader, LeaderAction, LeaderEvent};
-use mandoline_core::lease::Margin;
+use mandoline_core::leader::machine::{Leader, LeaderAction, LeaderEvent};
+use mandoline_core::log::state::ClusterState;
+use mandoline_core::model::time::Time;
+use mandoline_core::owner::lease::Margin;
 use mandoline_core::session::AttachedSession;
-use mandoline_core::state::ClusterState;
-use mandoline_core::time::Time;
 use rand::RngExt;
 
 use crate::cluster::assigner::{LeaderTerm, LeadershipQuestion, SimulatedAssigner};

@@ -4,10 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::command::{Command, EndReason};
-use mandoline_core::leader::LeaderEvent;
+use mandoline_core::leader::machine::LeaderEvent;
+use mandoline_core::log::command::{Command, EndReason};
+use mandoline_core::log::state::{ApplyResult, CommandError};
 use mandoline_core::session::AttachedSession;
-use mandoline_core::state::{ApplyResult, CommandError};
 
 use crate::check::Observation;
 use crate::cluster::assigner::{PendingProposal, ProposalOrigin, SimulatedAssigner};

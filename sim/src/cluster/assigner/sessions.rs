@@ -4,15 +4,16 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mandoline_core::command::{Command, NodeId};
-use mandoline_core::generation::Generation;
-use mandoline_core::hand_off::{HandOffId, HandOffPhase, HandOffStep};
+use mandoline_core::log::command::Command;
+use mandoline_core::log::state::{ClusterState, CommandError, CommandReply};
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::hand_off::{HandOffId, HandOffPhase, HandOffStep};
+use mandoline_core::model::node_id::NodeId;
+use mandoline_core::model::task::SessionId;
 use mandoline_core::session::{
     Admission, AdmissionStep, AttachedAction, AttachedSession, LeaderMessage, Opening,
     OpeningRequest, TaskMessage,
 };
-use mandoline_core::state::{ClusterState, CommandError, CommandReply};
-use mandoline_core::task::SessionId;
 
 use crate::cluster::assigner::{LeadershipQuestion, ProposalOrigin, SimulatedAssigner};
 use crate::cluster::environment::Environment;

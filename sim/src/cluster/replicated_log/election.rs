@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use mandoline_core::time::Time;
+use mandoline_core::model::time::Time;
 use rand::RngExt;
 use rand_xoshiro::SplitMix64;
 

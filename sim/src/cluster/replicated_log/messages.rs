@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use mandoline_core::command::Command;
+use mandoline_core::log::command::Command;
 
 /// An entry of the log.
 #[derive(Clone, Debug)]

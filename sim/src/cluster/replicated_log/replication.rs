@@ -2,8 +2,8 @@
 
 use std::sync::Arc;
 
-use mandoline_core::command::Command;
-use mandoline_core::time::Time;
+use mandoline_core::log::command::Command;
+use mandoline_core::model::time::Time;
 
 use crate::cluster::replicated_log::messages::{LogEnd, LogMessage, SimulatedLogEntry};
 use crate::cluster::replicated_log::{HEARTBEAT_EVERY, LogRole, SimulatedLog, reached_by_majority};

@@ -9,27 +9,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::assignment::Assignment;
-use mandoline_core::command::{Command as CoreCommand, EndReason};
-use mandoline_core::consent::{FINISH_WITHIN, OwnerAnswer};
-use mandoline_core::feature::Feature;
-use mandoline_core::generation::Generation as CoreGeneration;
-use mandoline_core::hand_off::{HandOffId, HandOffPhase, HandOffStep};
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::leader::{Leader, LeaderAction, LeaderEvent};
-use mandoline_core::lease::Margin;
-use mandoline_core::load::Load;
-use mandoline_core::name::JobName;
-use mandoline_core::plan::{Edit, Move, Plan, Reason};
+use mandoline_core::balance::plan::{Edit, Move, Plan, Reason};
+use mandoline_core::leader::machine::{Leader, LeaderAction, LeaderEvent};
+use mandoline_core::log::command::{Command as CoreCommand, EndReason};
+use mandoline_core::log::feature::Feature;
+use mandoline_core::log::state::ClusterState;
+use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::consent::{FINISH_WITHIN, OwnerAnswer};
+use mandoline_core::model::generation::Generation as CoreGeneration;
+use mandoline_core::model::hand_off::{HandOffId, HandOffPhase, HandOffStep};
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::load::Load;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::slice::Slice;
+use mandoline_core::model::spec::{Consistency, JobSpec, LEASE_MAX, Ratio};
+use mandoline_core::model::task::{Address, SessionId, TaskInfo};
+use mandoline_core::model::time::Time;
+use mandoline_core::owner::lease::Margin;
 use mandoline_core::session::{
     AfterSession, LeaderMessage, SessionAction, SessionEvent, SessionSettings, StreamEvent,
     StreamId, TaskMessage, TaskSession, TaskSessionConfig,
 };
-use mandoline_core::slice::Slice;
-use mandoline_core::spec::{Consistency, JobSpec, LEASE_MAX, Ratio};
-use mandoline_core::state::ClusterState;
-use mandoline_core::task::{Address, SessionId, TaskInfo};
-use mandoline_core::time::Time;
 
 use crate::agreed_state::Generation;
 use crate::consent::assignment::{Command, Id, KEYS, Key, Phase, START, Step, Task};

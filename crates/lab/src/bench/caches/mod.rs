@@ -16,7 +16,7 @@ use clap::Args;
 use futures_util::future::try_join_all;
 use mandoline_cli_support::text_table::TextTable;
 use mandoline_config_values::units::HumanDuration;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use mandoline_sim::workload::Workload;
 use serde_json::{Value, json};
 

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::bail;
-use mandoline_core::spec::{JobSpec, Ratio, Spill};
+use mandoline_core::model::spec::{JobSpec, Ratio, Spill};
 use tempfile::TempDir;
 
 use crate::bench::processes::{

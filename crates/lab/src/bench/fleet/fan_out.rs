@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use futures_util::future::try_join_all;
-use mandoline_core::generation::Generation;
+use mandoline_core::model::generation::Generation;
 use mandoline_proto::pb;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};

@@ -16,8 +16,8 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::{Args, ValueEnum, value_parser};
-use mandoline_core::task::TASKS_MAX;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::task::TASKS_MAX;
+use mandoline_core::model::user_error::UserError;
 use mandoline_distributor::hub::WATCHERS_MAX;
 use mandoline_upstream::descriptors;
 use serde::Serialize;

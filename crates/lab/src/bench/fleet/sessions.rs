@@ -4,8 +4,8 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use mandoline_core::generation::Generation;
-use mandoline_core::spec::JobSpec;
+use mandoline_core::model::generation::Generation;
+use mandoline_core::model::spec::JobSpec;
 use mandoline_proto::flags::millis;
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::Context as _;
-use mandoline_core::generation::Generation;
+use mandoline_core::model::generation::Generation;
 use mandoline_proto::flags::millis;
 use mandoline_proto::pb;
 use mandoline_proto::pb::tasks_client::TasksClient;

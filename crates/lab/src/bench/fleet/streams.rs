@@ -10,7 +10,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use anyhow::{Context as _, bail, ensure};
-use mandoline_core::generation::Generation;
+use mandoline_core::model::generation::Generation;
 use tonic_prost::prost::Message;
 
 /// Opens a connection. Its socket does not block.

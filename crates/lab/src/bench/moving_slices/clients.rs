@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::anyhow;
 use mandoline::clerk::Clerk;
 use mandoline::retry::Attempts;
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 use tokio::sync::Semaphore;

@@ -6,9 +6,9 @@ use std::time::Duration;
 
 use anyhow::Context;
 use mandoline::clerk::Clerk;
-use mandoline_core::assignment::{Assignment, Replica};
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::slice::Slice;
+use mandoline_core::model::assignment::{Assignment, Replica};
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::slice::Slice;
 use mandoline_proto::pb;
 use rand::{RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;

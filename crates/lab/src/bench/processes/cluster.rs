@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, anyhow, bail};
-use mandoline_core::task::Address;
+use mandoline_core::model::task::Address;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
 use tokio::time::{Instant, sleep, timeout};

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::bail;
 use clap::ValueEnum;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 

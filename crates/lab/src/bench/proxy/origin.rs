@@ -23,7 +23,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use hyper_util::server::conn::auto;
 use mandoline::Slicelet;
 use mandoline_cli_support::shutdown_signal;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 

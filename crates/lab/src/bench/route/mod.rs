@@ -18,8 +18,8 @@ use std::process::ExitCode;
 use clap::Args;
 use mandoline::Clerk;
 use mandoline_cli_support::shutdown_signal;
-use mandoline_core::key_hash::SliceKey;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::key_hash::SliceKey;
+use mandoline_core::model::user_error::UserError;
 use serde_json::{Map, json};
 
 use crate::bench::route::sample::{LookupKey, assignment, keys};

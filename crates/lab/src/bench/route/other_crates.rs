@@ -7,7 +7,7 @@ use hashring::HashRing;
 use hrw_hash::{HrwNode, HrwNodes};
 use jumphash::{CustomJumpHasher, JumpHasher};
 use maglev::{ConsistentHasher, Maglev};
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 
 use super::{LookupContender, LookupContenderKind};
 

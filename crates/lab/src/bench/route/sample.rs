@@ -3,9 +3,9 @@
 use std::sync::Arc;
 
 use mandoline::{Assignment, Generation, SessionId, SliceKey, Task};
-use mandoline_core::assignment::{Replica, SliceAssignment};
-use mandoline_core::slice_map::SliceMap;
-use mandoline_core::task::TaskInfo;
+use mandoline_core::model::assignment::{Replica, SliceAssignment};
+use mandoline_core::model::slice_map::SliceMap;
+use mandoline_core::model::task::TaskInfo;
 use rand::{Rng, RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 

@@ -12,9 +12,9 @@ use mandoline_cli_support::access_args::AccessArgs;
 use mandoline_cli_support::assigner_client::AssignerClient;
 use mandoline_control_port::access_config::connector;
 use mandoline_control_port::process_metrics::with_process_metrics;
-use mandoline_core::name::JobName;
-use mandoline_core::task::Address;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::name::JobName;
+use mandoline_core::model::task::Address;
+use mandoline_core::model::user_error::UserError;
 
 use crate::bench::interruptible::failed;
 use crate::bench::metrics_page::MetricsPage;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mandoline::http::key::KeyFrom;
 use mandoline_cli_support::server_defaults::default_assigners;
-use mandoline_core::key_source::KeySource;
+use mandoline_core::model::key_source::KeySource;
 
 use crate::dev::control_plane::ControlPlane;
 use crate::dev::own_server::options::{Launch, OwnServer};

@@ -15,8 +15,8 @@ use std::process::ExitCode;
 
 use mandoline_agent::on_signal_or_hangup;
 use mandoline_cli_support::output::print_text;
-use mandoline_core::store::MEMORY_ONLY;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::user_error::UserError;
+use mandoline_core::owner::store::MEMORY_ONLY;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;

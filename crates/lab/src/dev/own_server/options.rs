@@ -7,8 +7,8 @@ use clap::{ArgGroup, Args, ValueEnum as _};
 use mandoline_agent::check_gate_words;
 use mandoline_agent::service::{Service, refuse_gate_options};
 use mandoline_agent::state_policy::{ServerKind, StateSetting, StoreUse};
-use mandoline_core::spec::{Consistency, JobSpec};
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::spec::{Consistency, JobSpec};
+use mandoline_core::model::user_error::UserError;
 use mandoline_upstream::session_cookie::SessionCookie;
 
 use crate::dev::own_server::store::DEFAULT_FILE;

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use mandoline_cli_support::assigner_client::AdminStub;
 use mandoline_cli_support::output::print_text;
-use mandoline_core::task::Task;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::task::Task;
+use mandoline_core::model::user_error::UserError;
 use mandoline_proto::pb;
 use tokio::time::{sleep, timeout};
 

@@ -5,8 +5,8 @@ use std::fs::{File, TryLockError, remove_file};
 use std::path::{Path, absolute};
 use std::time::Duration;
 
-use mandoline_core::consent::STORE;
-use mandoline_core::user_error::UserError;
+use mandoline_core::model::consent::STORE;
+use mandoline_core::model::user_error::UserError;
 use mandoline_store::{Database, Error};
 use tokio::time::{Instant, sleep};
 

@@ -1,7 +1,7 @@
 //! The result of a whole run in a few sentences. Its figures are P50, MAX and LOAD% of the table
 //! that compares all policies.
 
-use mandoline_core::plan::Reason;
+use mandoline_core::balance::plan::Reason;
 use mandoline_sim::percentile::Percentiles;
 use mandoline_sim::rebalancing::{Balance, RoundRecord};
 

@@ -2,8 +2,8 @@
 
 use std::collections::HashMap;
 
-use mandoline_core::key_hash::{SliceKey, TEXT_MAX};
-use mandoline_core::plan::Reason;
+use mandoline_core::balance::plan::Reason;
+use mandoline_core::model::key_hash::{SliceKey, TEXT_MAX};
 use mandoline_sim::rebalancing::{Event, MoveGroup, RoundRecord};
 
 /// The names of keys, which the planner knows only by their hashes.

@@ -2,7 +2,7 @@
 
 mod recorded;
 
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 
 use super::*;
 use crate::interval::Interval;

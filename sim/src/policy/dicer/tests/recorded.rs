@@ -5,7 +5,7 @@
 //! spread includes the reserved load. Churn counts each new replica of a key, even if it replaces
 //! one of another task.
 
-use mandoline_core::key_hash::SliceKey;
+use mandoline_core::model::key_hash::SliceKey;
 use serde::Deserialize;
 
 use super::{Dicer, DicerConfig, initial_layout};

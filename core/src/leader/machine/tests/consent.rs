@@ -1,0 +1,295 @@
+//! Hand-offs that wait for the owner's consent.
+
+use rand::{Rng, SeedableRng};
+use rand_xoshiro::SplitMix64;
+
+use super::exclusive_job::{Stage, spec};
+use super::*;
+use crate::leader::caller_reports::{CallerId, CallerReport};
+use crate::log::feature::Feature;
+use crate::model::answers::{Answer, AnswerKind, CallerAnswers};
+use crate::model::consent::{CARRY, FINISH_WITHIN, OwnerAnswer, STORE};
+use crate::model::sticky::STICKY;
+
+const A: SessionId = SessionId(1);
+const B: SessionId = SessionId(2);
+const MINUTE: u64 = 60_000;
+
+/// Returns a job whose tasks have these values of the label.
+fn job(features: &[Feature], labels: &[Option<&str>]) -> Stage {
+    let mut state = ClusterState::default();
+    for feature in features {
+        state.apply(Command::EnableFeature { feature: *feature }).unwrap();
+    }
+    state.apply(Command::ApplyJob { spec: spec(), if_version: None }).unwrap();
+    let mut stage = Stage::of(state);
+    for (task, label) in (1..).zip(labels) {
+        join(&mut stage, task, *label);
+    }
+    stage.hand_over_all();
+    stage
+}
+
+fn consenting(tasks: usize) -> Stage {
+    job(&[Feature::Consent], &vec![Some("300"); tasks])
+}
+
+fn join(stage: &mut Stage, task: u64, label: Option<&str>) -> SessionId {
+    let labels = label.map(|seconds| (FINISH_WITHIN.to_owned(), seconds.to_owned()));
+    stage.register_with(task, labels.into_iter().collect())
+}
+
+/// Lets the next owners prepare for all slices on their way.
+fn prepare_all(stage: &mut Stage) {
+    let preparing = stage.transits().into_iter().filter(|it| it.step == HandOffPhase::Preparing);
+    preparing.for_each(|transit| stage.answer(transit));
+}
+
+fn phases(stage: &Stage) -> BTreeSet<HandOffPhase> {
+    stage.transits().iter().map(|transit| transit.step).collect()
+}
+
+fn answer(stage: &mut Stage, session: SessionId, id: HandOffId, answer: OwnerAnswer) {
+    stage.happen(LeaderEvent::Answered { job: kv(), session, id, answer });
+}
+
+/// Cuts a key out of its hand-off, and returns the hand-off of the key.
+fn cut_out(stage: &mut Stage, key: SliceKey) -> Transit {
+    let transit = |stage: &Stage| *stage.assignment().get(key).1.transit.as_deref().unwrap();
+    let Transit { id, from, .. } = transit(stage);
+    answer(stage, from.unwrap(), id, OwnerAnswer::Divide(vec![key, key.next().unwrap()]));
+    transit(stage)
+}
+
+/// Completes all hand-offs but that of one key.
+fn hand_over_all_but(stage: &mut Stage, busy: Transit) {
+    while let Some(other) = stage.transits().into_iter().find(|transit| transit.id != busy.id) {
+        stage.answer(other);
+    }
+}
+
+fn owner(stage: &Stage, key: SliceKey) -> SessionId {
+    stage.assignment().get(key).1.replicas.as_slice()[0].session
+}
+
+/// Returns a key in the middle of a slice on its way.
+fn moving_key(stage: &Stage) -> SliceKey {
+    stage.assignment().get(stage.transits()[0].id.first).0.middle().unwrap()
+}
+
+/// Lets the task `A` decline to give up a key that is on its way to `B`, and returns that key. A
+/// pin makes the leader ask for the move again as soon as it may.
+fn decline_and_pin_a_key(stage: &mut Stage) -> SliceKey {
+    prepare_all(stage);
+    let key = moving_key(stage);
+    let busy = cut_out(stage, key);
+    hand_over_all_but(stage, busy);
+    answer(stage, A, busy.id, OwnerAnswer::Decline);
+    let slice = Slice::new(key, key).unwrap();
+    stage.agree(Command::Pin { job: kv(), slice, task: "t2".parse().unwrap() });
+    key
+}
+
+/// Lets a caller report for 40 s that all requests to the task `A` fail, which ejects it.
+fn eject_a(stage: &mut Stage) {
+    let window = Duration::from_secs(5);
+    for _ in 0..8 {
+        let response = |number: u64| {
+            let key = SliceKey::of(&number.to_le_bytes());
+            let task = owner(stage, key);
+            let kind = if task == A { AnswerKind::Failed } else { AnswerKind::Timed };
+            Answer { key, task, took: Duration::from_millis(50), kind }
+        };
+        let answers = CallerAnswers::new((0..200).map(response), 200);
+        let report = CallerReport { answers, ..CallerReport::empty(CallerId(1), window) };
+        stage.leader.receive_caller_report(stage.now, &kv(), report.try_into().unwrap());
+        stage.pass(5_000, &[]);
+    }
+}
+
+#[test]
+fn consent_needs_the_feature_and_the_label_of_both_tasks() {
+    use HandOffPhase::{Finishing, Releasing};
+    for (features, labels, expected) in [
+        (&[Feature::Consent][..], [Some("300"), Some("1")], Finishing),
+        (&[Feature::Consent], [Some("300"), None], Releasing),
+        (&[Feature::Consent], [None, Some("300")], Releasing),
+        (&[Feature::Consent], [Some("5m"), Some("300")], Releasing),
+        (&[], [Some("300"), Some("300")], Releasing),
+    ] {
+        let mut stage = job(features, &labels);
+        stage.drain(A);
+        prepare_all(&mut stage);
+        assert_eq!(phases(&stage), [expected].into(), "{features:?} {labels:?}");
+    }
+}
+
+#[test]
+fn a_busy_key_follows_its_neighbours_with_the_same_token() {
+    let mut stage = consenting(2);
+    stage.drain(A);
+    prepare_all(&mut stage);
+    let key = moving_key(&stage);
+    let busy = cut_out(&mut stage, key);
+    hand_over_all_but(&mut stage, busy);
+    stage.pass(4 * MINUTE, &[]);
+    assert_eq!((owner(&stage, key), owner(&stage, key.next().unwrap())), (A, B));
+    assert_eq!((stage.slices_of(A), stage.drained.len()), (1, 0));
+
+    stage.hand_over_all();
+    assert_eq!(stage.drained, [A]);
+    let assignment = stage.assignment();
+    for key in [key.previous().unwrap(), key, key.next().unwrap()] {
+        assert_eq!(assignment.get(key).1.token, busy.id.began);
+    }
+}
+
+#[test]
+fn only_the_owner_answers_and_only_while_it_is_asked() {
+    let mut stage = consenting(2);
+    stage.drain(A);
+    let id = stage.transits()[0].id;
+    answer(&mut stage, A, id, OwnerAnswer::Clear);
+    assert_eq!(phases(&stage), [HandOffPhase::Preparing].into());
+
+    prepare_all(&mut stage);
+    let before = stage.assignment();
+    let outside = before.get(id.first).0.last().next().unwrap();
+    answer(&mut stage, B, id, OwnerAnswer::Clear);
+    answer(&mut stage, A, id, OwnerAnswer::Divide(vec![id.first, outside]));
+    answer(&mut stage, A, id, OwnerAnswer::Divide(Vec::new()));
+    assert_eq!(stage.assignment(), before);
+}
+
+#[test]
+fn an_owner_that_lives_and_does_not_answer_keeps_its_slice() {
+    let mut stage = consenting(1);
+    join(&mut stage, 2, Some("300"));
+    prepare_all(&mut stage);
+    let key = moving_key(&stage);
+    stage.pass(3 * MINUTE, &[]);
+    let busy = cut_out(&mut stage, key);
+    stage.pass(4 * MINUTE - 1, &[]);
+    assert!(stage.transits().contains(&busy));
+    stage.pass(1, &[]);
+    assert!(!stage.transits().contains(&busy), "a division does not extend the time");
+    assert_eq!(owner(&stage, key), A);
+}
+
+#[test]
+fn a_silent_owner_loses_its_slices_after_one_lease() {
+    let mut stage = consenting(2);
+    stage.drain(A);
+    prepare_all(&mut stage);
+    stage.pass(5_100, &[A]);
+    assert_eq!((stage.slices_of(A), stage.transits().len()), (0, 0));
+}
+
+#[test]
+fn a_declined_key_stays_for_ten_minutes_unless_its_owner_drains() {
+    for drains in [false, true] {
+        let mut stage = consenting(1);
+        join(&mut stage, 2, Some("300"));
+        let key = decline_and_pin_a_key(&mut stage);
+        let is_moving = |stage: &Stage| stage.assignment().get(key).1.transit.is_some();
+        stage.pass(9 * MINUTE, &[]);
+        assert!(!is_moving(&stage) && owner(&stage, key) == A);
+        if drains {
+            stage.drain(A);
+        } else {
+            stage.pass(2 * MINUTE, &[]);
+        }
+        assert!(is_moving(&stage), "drains: {drains}");
+    }
+}
+
+#[test]
+fn an_ejected_owner_has_no_say_over_its_keys_if_they_are_only_sticky() {
+    for is_sticky in [false, true] {
+        let labels = [(FINISH_WITHIN, "300")].into_iter().chain(is_sticky.then_some(STICKY));
+        let labels: BTreeMap<_, _> = labels.map(|(name, it)| (name.into(), it.into())).collect();
+        let mut stage = job(&[Feature::Consent], &[]);
+        stage.register_with(1, labels.clone());
+        stage.hand_over_all();
+        stage.register_with(2, labels.clone());
+        let key = decline_and_pin_a_key(&mut stage);
+
+        eject_a(&mut stage);
+        prepare_all(&mut stage);
+        stage.pass(10_000, &[]);
+        assert_eq!(owner(&stage, key), if is_sticky { B } else { A }, "sticky: {is_sticky}");
+    }
+}
+
+#[test]
+fn a_drain_asks_again_for_a_declined_slice_but_not_at_once() {
+    let mut stage = consenting(2);
+    stage.drain(A);
+    prepare_all(&mut stage);
+    let declined = stage.transits()[0];
+    hand_over_all_but(&mut stage, declined);
+    answer(&mut stage, A, declined.id, OwnerAnswer::Decline);
+    stage.pass(4_000, &[]);
+    assert_eq!(stage.transits(), []);
+    stage.pass(MINUTE, &[]);
+    assert!(stage.transits().iter().any(|transit| transit.from == Some(A)));
+}
+
+#[test]
+fn memory_that_has_to_be_carried_goes_only_to_a_task_that_takes_it() {
+    let carrier = &[(FINISH_WITHIN, "300"), (CARRY, "plain")][..];
+    let [stored, stored_elsewhere] = ["1", "2"].map(|id| [carrier, &[(STORE, id)]].concat());
+    for (features, owner, next, moves) in [
+        (&[Feature::Consent][..], carrier, carrier, true),
+        (&[Feature::Consent], carrier, &carrier[..1], false),
+        (&[Feature::Consent], carrier, &[], false),
+        (&[], carrier, carrier, false),
+        (&[Feature::Consent], carrier, &stored, true),
+        (&[Feature::Consent], &stored, &stored, true),
+        (&[Feature::Consent], &stored, carrier, false),
+        (&[Feature::Consent], &stored, &stored_elsewhere, false),
+    ] {
+        let mut stage = job(features, &[]);
+        for (task, labels) in [(1, owner), (2, next)] {
+            let labels = labels.iter().map(|&(name, value)| (name.to_owned(), value.to_owned()));
+            stage.register_with(task, labels.collect());
+        }
+        stage.hand_over_all();
+        stage.drain(A);
+        stage.hand_over_all();
+        assert_eq!(stage.assignment().has_nothing_for(A), moves, "{features:?} {next:?}");
+        let stayed = stage.assignment().of(B).next().is_none();
+        assert_eq!(stayed, !moves, "{features:?} {next:?}");
+    }
+}
+
+#[test]
+fn rollouts_with_busy_keys_leave_no_debris() {
+    let mut prng = SplitMix64::seed_from_u64(1);
+    let mut stage = consenting(3);
+    // No balancing round falls between the restarts of a rollout.
+    for rollout in 0..20 {
+        for task in 1..=3 {
+            let session = *stage.assignment().tasks.keys().next().unwrap();
+            stage.drain(session);
+            prepare_all(&mut stage);
+            for _ in 0..300 {
+                let key = SliceKey(prng.next_u64());
+                if owner(&stage, key) == session {
+                    cut_out(&mut stage, key);
+                }
+            }
+            // Steps gather while a command is in progress, which saves thousands of generations.
+            stage.smooth = false;
+            stage.hand_over_all();
+            stage.smooth = true;
+            stage.agree(Command::EndSession { job: kv(), session, reason: EndReason::Left });
+            join(&mut stage, task, Some("300"));
+            stage.hand_over_all();
+        }
+        stage.pass(MINUTE, &[]);
+        stage.hand_over_all();
+        let count = stage.assignment().slices.count();
+        assert!(count < 3 * 100, "{count} slices after rollout {rollout}");
+    }
+}

@@ -1,0 +1,60 @@
+//! The store that a job has recorded.
+//!
+//! A task without that store would serve the saved keys as empty. The labels of the running tasks
+//! cannot prevent that after a full stop, so the job keeps the id of its first task's store.
+
+use crate::log::feature::Feature;
+use crate::log::state::{Applied, ClusterState, CommandError, CommandReply, Job};
+use crate::model::consent::STORE;
+use crate::model::name::JobName;
+
+/// What a job knows about its store.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub enum JobStore {
+    /// The job has none, but some database may have its rows: its store was removed, or the job is
+    /// older than `Feature::JobStore`. So only an operator may bind it to a database.
+    #[default]
+    None,
+    /// The job has never had a store, so its first task may bind it.
+    New,
+    /// Each new task needs the store with this id.
+    Id(String),
+}
+
+impl JobStore {
+    /// Returns the id of the store that new tasks need.
+    pub fn id(&self) -> Option<&str> {
+        match self {
+            Self::Id(id) => Some(id),
+            Self::None | Self::New => None,
+        }
+    }
+}
+
+impl Job {
+    /// Records the store of the running tasks, if they have one.
+    pub(super) fn record_store(&mut self) {
+        if let Some(id) = self.store_of_tasks() {
+            self.store = JobStore::Id(id.to_owned());
+        }
+    }
+
+    fn store_of_tasks(&self) -> Option<&str> {
+        self.assignment.tasks.values().find_map(|task| Some(task.info.labels.get(STORE)?.as_str()))
+    }
+}
+
+impl ClusterState {
+    /// Sets or removes a job's store on behalf of an operator.
+    pub(super) fn set_store(&mut self, name: &JobName, id: Option<String>) -> Applied {
+        if !self.has(Feature::JobStore) {
+            return Err(CommandError::FieldTooNew("the store of a job"));
+        }
+        let job = self.job_mut(name)?;
+        if job.store_of_tasks().is_some_and(|used| Some(used) != id.as_deref()) {
+            return Err(CommandError::StoreInUse(name.clone()));
+        }
+        job.store = id.map_or(JobStore::None, JobStore::Id);
+        Ok(CommandReply::Done.into())
+    }
+}

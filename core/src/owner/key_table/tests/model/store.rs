@@ -1,0 +1,448 @@
+//! The model's store, and its requests: they wait for their key, and then for their ticket.
+//!
+//! A statement may fail before or after its effect, or take effect much later. Writes choose among
+//! three values, one of which deletes the key, so a state often changes back to an earlier one.
+//!
+//! A request that fails may or may not have an effect. So a key may have the value of the last
+//! write that a caller has seen, or of any later one. That has to hold for each read, and for each
+//! row after each step, because all tasks may crash at any time.
+//!
+//! Half of the runs have a gate. It takes all output for a change, and its server has timers, drops
+//! rooms whose sockets close, and sometimes forgets a key. An operator deletes keys in all runs.
+//!
+//! The exception is a failover, which sets the row of a loaded key back. Its owner then has the
+//! only copy, so no fault may hit that copy until the owner is done with the store.
+
+use super::{Attempt, KEYS, Step, Task, Version, Work, World, named};
+use crate::model::generation::Generation;
+use crate::owner::key_table::entry::KeyState;
+use crate::owner::key_table::{
+    Export, FlushStatus, KeyRight, NamedKey, StateDigest, StepResult, StoreStep, Ticket,
+};
+use crate::owner::stamp::Stamp;
+
+const DELETED: u8 = 0;
+/// The value after a write that has panicked halfway, after a write to a key that the server had
+/// forgotten, and of a room that has lost its sockets. No caller or row may ever have it.
+const WRONG: u8 = 3;
+
+pub(super) struct StoreModel {
+    pub(super) is_gate: bool,
+    rows: [Row; KEYS],
+    /// The rows of a replica that lags.
+    replica: [Row; KEYS],
+    /// The key whose row a failover has set back, with its owner.
+    set_back: Option<(usize, usize)>,
+    /// The statements that their task has given up, and that may still take effect.
+    delayed: Vec<Statement>,
+    /// The value of each write, by its version. Version 0 is that of a new key.
+    values: Vec<u8>,
+    /// For each key, the last write that a caller has seen, and all later ones.
+    possible: [Vec<Version>; KEYS],
+    /// The states that moves have exported. A table has only their indexes.
+    exported: Vec<(Version, Stamp)>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Row {
+    stamp: Stamp,
+    version: Stamp,
+    write: Version,
+}
+
+/// A step of the table, with the write that the step before has returned.
+#[derive(Clone, Copy)]
+pub(super) struct Statement {
+    key: usize,
+    step: StoreStep,
+    write: Version,
+    /// Whether an export has found the mark missing.
+    lacks_mark: bool,
+    is_deletion: bool,
+}
+
+pub(super) enum StoreWork {
+    Step(Statement),
+    /// A snapshot that waits for the flush of its key.
+    Snapshot(usize),
+    /// A response that a gate has yet to read from its server.
+    Unread {
+        key: usize,
+        token: Generation,
+        seen: Version,
+    },
+    /// A response that shows a write, and is held until its ticket is saved.
+    Response {
+        key: usize,
+        token: Generation,
+        seen: Version,
+        ticket: Option<Ticket>,
+    },
+}
+
+impl StoreWork {
+    pub(super) const fn has_guard_of(&self, wanted: usize) -> bool {
+        matches!(self, Self::Response { key, .. } | Self::Unread { key, .. } if *key == wanted)
+    }
+}
+
+impl World {
+    pub(super) const STORE_STEPS: [Step; 8] = [
+        Self::fail_over,
+        Self::act_unseen,
+        Self::begin_deletion,
+        Self::begin_store_step,
+        Self::begin_store_step,
+        Self::land_delayed_statement,
+        Self::finish_any_work,
+        Self::finish_any_work,
+    ];
+
+    fn database(&mut self) -> &mut StoreModel {
+        self.store.as_mut().unwrap()
+    }
+
+    /// Returns false while memory has the only copy of a key.
+    pub(super) fn may_lose_memory(&self) -> bool {
+        self.store.as_ref().is_none_or(|store| store.set_back.is_none())
+    }
+
+    /// Checks that a crash of all tasks would lose nothing.
+    pub(super) fn check_rows(&mut self) {
+        let Some(store) = &mut self.store else { return };
+        store.set_back.take_if(|(key, owner)| {
+            let entry = self.tasks[*owner].table.keys.get(&named(*key));
+            !entry.and_then(|it| it.stored.as_ref()).is_some_and(|it| it.has_work())
+        });
+        for (key, row) in store.rows.iter().enumerate() {
+            let is_set_back = store.set_back.is_some_and(|it| it.0 == key);
+            assert!(is_set_back || store.is_possible(key, row.write), "the row of {key} is stale");
+        }
+    }
+
+    fn fail_over(&mut self, me: usize) {
+        let key = self.below(KEYS);
+        if self.below(20) == 0 {
+            let store = self.database();
+            store.replica[key] = store.rows[key];
+        }
+
+        let table = &self.tasks[me].table;
+        let entry = table.keys.get(&named(key)).filter(|it| it.state() == KeyState::Loaded);
+        let stored = entry.and_then(|it| it.stored.as_ref());
+        let is_loaded = stored.is_some_and(|it| it.version().is_some() && !it.is_running())
+            && table.copy(&named(key)).is_none()
+            && !self.tasks[me].application.lacks_mark[key]
+            && self.right(me, key) == KeyRight::Owned;
+        if is_loaded && self.may_lose_memory() && self.fails(10) {
+            let store = self.database();
+            store.rows[key] = store.replica[key];
+            store.set_back = Some((key, me));
+            // These were on their way to the old server.
+            store.delayed.clear();
+            self.tasks.iter_mut().for_each(|task| task.table.check_all_rows());
+        }
+    }
+
+    /// Lets a gate's server forget a key, or change it by a timer.
+    fn act_unseen(&mut self, me: usize) {
+        let key = self.below(KEYS);
+        let has_state = self.tasks[me].application.memory.contains_key(&key);
+        if !self.database().is_gate || !has_state || !self.may_lose_memory() || !self.fails(15) {
+            return;
+        }
+        if self.below(2) == 0 {
+            self.tasks[me].application.memory.remove(&key);
+            self.tasks[me].application.lacks_mark[key] = true;
+        } else if self.tasks[me].has_guard(key) && !self.tasks[me].table.is_void(&named(key)) {
+            let value = self.below(3) as u8;
+            self.write_value(me, key, value);
+        }
+    }
+
+    fn begin_deletion(&mut self, me: usize) {
+        let key = self.below(KEYS);
+        if self.right(me, key) != KeyRight::Owned || !self.may_lose_memory() || !self.fails(60) {
+            return;
+        }
+        let token = self.tasks[me].announced[key].unwrap();
+        if let Some(stamp) = self.tasks[me].table.begin_deletion(&named(key), token) {
+            let deletion =
+                Statement { is_deletion: true, ..Statement::new(key, StoreStep::Save(stamp)) };
+            self.database().delayed.push(deletion);
+        }
+    }
+
+    fn begin_store_step(&mut self, me: usize) {
+        let rights: [KeyRight; KEYS] = std::array::from_fn(|key| self.right(me, key));
+        if let Some((key, step)) =
+            self.tasks[me].table.next_store_step(|key| rights[key.0 as usize])
+        {
+            self.tasks[me].begin(Statement::new(key.hash.0 as usize, step));
+        }
+    }
+
+    fn land_delayed_statement(&mut self, _: usize) {
+        if let count @ 1.. = self.database().delayed.len()
+            && self.below(20) == 0
+        {
+            let index = self.below(count);
+            let mut statement = self.database().delayed.swap_remove(index);
+            self.database().execute(&mut statement);
+        }
+    }
+
+    pub(super) fn serve_from_store(&mut self, me: usize, key: usize, token: Generation) {
+        let response = match self.tasks[me].table.load(&named(key), token) {
+            Ok(true) => self.handle(me, key, token).map(Work::Store),
+            Ok(false) if !self.fails(30) => Some(Work::Request { key, token: Some(token) }),
+            _ => None,
+        };
+        self.go_on(me, key, response);
+    }
+
+    /// Runs a handler. It may run just after its task has lost the key.
+    fn handle(&mut self, me: usize, key: usize, token: Generation) -> Option<StoreWork> {
+        let found = self.tasks[me].in_memory(key);
+        let lacks_mark = self.tasks[me].application.lacks_mark[key];
+        if self.has_lease(me, key, token) && !lacks_mark {
+            assert!(self.database().is_possible(key, found), "{key} is stale");
+        }
+        if self.database().is_gate {
+            let value = self.below(4) as u8;
+            let is_read = value == WRONG && !lacks_mark;
+            let seen = if is_read { found } else { self.write_value(me, key, value) };
+            return Some(StoreWork::Unread { key, token, seen });
+        }
+        if self.below(3) == 0 {
+            let ticket = self.tasks[me].table.ticket(&named(key)).unwrap();
+            return Some(StoreWork::Response { key, token, seen: found, ticket });
+        }
+
+        let panics = self.may_lose_memory() && self.fails(40);
+        let value = if panics { WRONG } else { self.below(3) as u8 };
+        let seen = self.database().add_write(key, value);
+        let task = &mut self.tasks[me];
+        let ticket = task.table.note_change(&named(key)).ok();
+        task.application.put(key, seen);
+        if value == DELETED {
+            task.table.clear_state(&named(key));
+        } else if value == WRONG {
+            task.table.void_copy(&named(key));
+            return None;
+        }
+        Some(StoreWork::Response { key, token, seen, ticket })
+    }
+
+    /// Changes a key in a gate's server. The result is wrong if the state before was.
+    fn write_value(&mut self, me: usize, key: usize, value: u8) -> Version {
+        let before = self.tasks[me].in_memory(key);
+        let is_wrong =
+            self.tasks[me].application.lacks_mark[key] || self.database().value(before) == WRONG;
+        let write = self.database().add_write(key, if is_wrong { WRONG } else { value });
+        self.tasks[me].application.put(key, write);
+        write
+    }
+
+    pub(super) fn finish_store_work(&mut self, me: usize, work: StoreWork) {
+        let (key, token, seen, ticket) = match work {
+            StoreWork::Step(statement) => return self.finish_step(me, statement),
+            StoreWork::Snapshot(key) => return self.continue_snapshot(me, key),
+            StoreWork::Unread { key, token, seen } => {
+                let ticket = self.tasks[me].table.note_change(&named(key)).ok();
+                let response =
+                    ticket.map(|it| StoreWork::Response { key, token, seen, ticket: Some(it) });
+                return self.go_on(me, key, response.map(Work::Store));
+            }
+            StoreWork::Response { key, token, seen, ticket } => (key, token, seen, ticket),
+        };
+        let is_saved =
+            ticket.map_or(Ok(true), |it| self.tasks[me].table.has_saved(&named(key), it));
+        if is_saved == Ok(true) && self.has_lease(me, key, token) {
+            assert_ne!(self.database().value(seen), WRONG, "a caller sees a wrong {key}");
+            self.database().possible[key].retain(|write| *write >= seen);
+            self.history.served[key] += 1;
+        }
+        let is_held = is_saved == Ok(false) && !self.fails(10);
+        self.go_on(me, key, is_held.then_some(Work::Store(work)));
+    }
+
+    fn finish_step(&mut self, me: usize, mut statement: Statement) {
+        let key = statement.key;
+        let result = match statement.step {
+            _ if self.fails(8) => {
+                self.database().delayed.push(statement);
+                StepResult::Failed
+            }
+            StoreStep::Import => {
+                self.tasks[me].application.put(key, statement.write);
+                self.tasks[me].application.lacks_mark[key] = false;
+                StepResult::Imported
+            }
+            StoreStep::Export(_) => {
+                // The application answers at any time between the call and its result.
+                if self.below(2) == 0 {
+                    self.tasks[me].export_into(&mut statement);
+                }
+                match statement.lacks_mark {
+                    true => StepResult::Refused,
+                    false => StepResult::Exported(self.database().digest(statement.write)),
+                }
+            }
+            _ => self.database().execute(&mut statement),
+        };
+
+        let result = if self.fails(15) { StepResult::Failed } else { result };
+        if let Some(step) = self.tasks[me].table.end_store_step(self.now, &named(key), result) {
+            self.tasks[me].begin(Statement { step, ..statement });
+        }
+    }
+
+    fn go_on(&mut self, me: usize, key: usize, next: Option<Work>) {
+        match next {
+            Some(work) => self.tasks[me].in_flight.push(work),
+            None => drop(self.tasks[me].table.leave(self.now, &named(key))),
+        }
+    }
+
+    fn has_lease(&self, me: usize, key: usize, token: Generation) -> bool {
+        self.owns(me, key) && self.tasks[me].announced[key] == Some(token)
+    }
+
+    // --- Moves.
+
+    pub(super) fn continue_flush(&mut self, me: usize, attempt: Attempt) -> Option<Attempt> {
+        let mut is_pending = false;
+        for key in attempt.closed.iter().copied() {
+            let is_moving = self.tasks[me].known.keys[key].moving_since == Some(attempt.began);
+            if !is_moving || !self.owns(me, key) {
+                return None;
+            }
+            let table = &mut self.tasks[me].table;
+            is_pending |= table.copy(&named(key)).is_none()
+                && table.flush(&named(key)) == FlushStatus::Pending;
+        }
+        if is_pending { Some(attempt) } else { self.offer(me, attempt.began, attempt.closed) }
+    }
+
+    fn continue_snapshot(&mut self, me: usize, key: usize) {
+        // This needs no fault: if a move copies the key meanwhile, its flush never gets a turn.
+        let times_out = self.below(30) == 0;
+        if self.tasks[me].table.flush(&named(key)) == FlushStatus::Pending && !times_out {
+            return self.tasks[me].in_flight.push(Work::Store(StoreWork::Snapshot(key)));
+        }
+        let export = self.export_saved(me, &named(key));
+        self.tasks[me].table.end_snapshot(self.now, &named(key), export);
+    }
+
+    /// Returns `None` unless the key is flushed.
+    pub(super) fn export_saved(&mut self, me: usize, key: &NamedKey) -> Option<Export<Version>> {
+        let task = &mut self.tasks[me];
+        let write = task.in_memory(key.hash.0 as usize);
+        let status = task.table.flush(key);
+        task.table.end_flush(key);
+        let store = self.store.as_mut().unwrap();
+        match status {
+            FlushStatus::Saved(_) if task.application.lacks_mark[key.hash.0 as usize] => {
+                task.table.note_forgotten(key);
+                Some(Export::Empty)
+            }
+            FlushStatus::Saved(version) if store.value(write) != DELETED => {
+                store.exported.push((write, version));
+                Some(Export::State(store.exported.len() as Version - 1))
+            }
+            FlushStatus::Saved(_) | FlushStatus::NoCopy => Some(Export::Empty),
+            FlushStatus::Pending | FlushStatus::Failing => None,
+        }
+    }
+}
+
+impl Statement {
+    const fn new(key: usize, step: StoreStep) -> Self {
+        Self { key, step, write: 0, lacks_mark: false, is_deletion: false }
+    }
+}
+
+impl Task {
+    fn begin(&mut self, mut statement: Statement) {
+        if let StoreStep::Export(_) = statement.step {
+            self.export_into(&mut statement);
+        }
+        self.in_flight.push(Work::Store(StoreWork::Step(statement)));
+    }
+
+    fn export_into(&self, statement: &mut Statement) {
+        statement.write = self.in_memory(statement.key);
+        statement.lacks_mark = self.application.lacks_mark[statement.key];
+    }
+
+    fn in_memory(&self, key: usize) -> Version {
+        self.application.memory.get(&key).copied().unwrap_or(0)
+    }
+}
+
+impl StoreModel {
+    pub(super) fn new(is_gate: bool) -> Self {
+        Self {
+            is_gate,
+            rows: [Row::default(); KEYS],
+            replica: [Row::default(); KEYS],
+            set_back: None,
+            delayed: Vec::new(),
+            values: vec![DELETED],
+            possible: [(); KEYS].map(|()| vec![0]),
+            exported: Vec::new(),
+        }
+    }
+
+    pub(super) fn import(&self, task: &mut Task, key: usize, index: Version, token: Generation) {
+        let (write, version) = self.exported[index as usize];
+        task.application.put(key, write);
+        task.application.lacks_mark[key] = false;
+        task.table.note_carried(&named(key), token, Some(version), self.digest(write));
+    }
+
+    fn execute(&mut self, statement: &mut Statement) -> StepResult {
+        let row = self.rows[statement.key];
+        match statement.step {
+            StoreStep::Claim(stamp) if stamp >= row.stamp => {
+                self.rows[statement.key].stamp = stamp;
+                statement.write = row.write;
+                StepResult::Claimed(row.version, self.digest(row.write))
+            }
+            StoreStep::Save(stamp) if stamp >= row.stamp => {
+                if statement.is_deletion {
+                    self.possible[statement.key].clear();
+                    statement.write = self.add_write(statement.key, DELETED);
+                }
+                self.rows[statement.key] = Row { stamp, version: stamp, write: statement.write };
+                StepResult::Saved
+            }
+            StoreStep::Check => StepResult::Checked(row.version),
+            _ => StepResult::Refused,
+        }
+    }
+
+    pub(super) fn add_wrong_write(&mut self, key: usize) -> Version {
+        self.add_write(key, WRONG)
+    }
+
+    fn add_write(&mut self, key: usize, value: u8) -> Version {
+        let write = self.values.len() as Version;
+        self.values.push(value);
+        self.possible[key].extend((value != WRONG).then_some(write));
+        write
+    }
+
+    fn is_possible(&self, key: usize, write: Version) -> bool {
+        self.possible[key].iter().any(|it| self.value(*it) == self.value(write))
+    }
+
+    fn value(&self, write: Version) -> u8 {
+        self.values[write as usize]
+    }
+
+    fn digest(&self, write: Version) -> StateDigest {
+        StateDigest([self.value(write); 32])
+    }
+}

@@ -1,0 +1,10 @@
+//! What the owner of a key decides: whether it may serve the key, what happens to the key's state,
+//! and when it lets the key go.
+
+pub mod stamp;
+pub mod store;
+pub mod canary;
+pub mod finishing;
+pub mod key_table;
+pub mod key_capacity;
+pub mod lease;

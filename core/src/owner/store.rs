@@ -1,0 +1,66 @@
+//! What a task asks of a database. The crate `mandoline-store` has the implementations, and the
+//! library calls them, so the trait stands below both.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+
+use crate::model::name::JobName;
+use crate::owner::stamp::Stamp;
+
+/// The environment variable with the URL of the store.
+pub const URL_VARIABLE: &str = "MANDOLINE_STORE";
+/// The value of that variable for a `Keyed<T>` that keeps its values only in memory.
+pub const MEMORY_ONLY: &str = "memory";
+/// The most bytes of a key in a store. PostgreSQL's index takes no entry above 2,704 bytes.
+pub const STORED_KEY_MAX_BYTES: usize = 1_024;
+/// The longest wait of a request for the store. A database restarts or fails over in less.
+pub const STORE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A database with one row for each key of a job. Empty bytes stand for a key without state.
+///
+/// Each call has to end by itself within seconds. A call that fails may have taken effect, or may
+/// still do so later. Operators read its error, so that has the cause and what to do.
+#[async_trait::async_trait]
+pub trait Store: Send + Sync + 'static {
+    /// Returns the text that tells this database from all others.
+    fn id(&self) -> &str;
+
+    /// Returns true if tasks on other hosts cannot share the database.
+    fn is_local(&self) -> bool;
+
+    /// Raises the stamp of a key's row, which it creates if need be, and returns the row. Returns
+    /// `None` if the row has a higher stamp. Fails unless the job is bound to the stamp's cluster.
+    async fn claim(&self, job: &JobName, key: &str, stamp: Stamp) -> Result<Option<Row>, String>;
+
+    /// Commits a key's state, with the stamp as its version. Returns false if the row is missing or
+    /// has a higher stamp.
+    async fn save(&self, job: &JobName, key: &str, row: Row) -> Result<bool, String>;
+
+    /// Returns the version of a key's row, or [`Stamp::ZERO`] if there is none.
+    async fn version(&self, job: &JobName, key: &str) -> Result<Stamp, String>;
+
+    /// Returns a number that changes whenever the database may have lost commits, such as the time
+    /// at which its server has started.
+    async fn epoch(&self) -> Result<i64, String>;
+
+    /// Deletes some rows without state that no statement has touched for a day. Returns true if
+    /// there may be more.
+    async fn delete_empty_rows(&self, job: &JobName) -> Result<bool, String>;
+
+    /// Returns the keys whose deletion an operator waits for.
+    async fn requested_deletions(&self, job: &JobName) -> Result<Vec<String>, String>;
+
+    /// Saves an empty state, and ends the operator's request in the same transaction. Does nothing
+    /// if the request is over, or if the row has a higher stamp.
+    async fn delete(&self, job: &JobName, key: &str, stamp: Stamp) -> Result<(), String>;
+}
+
+/// A key's state in the store.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Row {
+    /// The stamp of the save that has written the state. [`Stamp::ZERO`] if there was none.
+    pub version: Stamp,
+    /// The serialised state.
+    pub state: Bytes,
+}

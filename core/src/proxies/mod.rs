@@ -1,0 +1,6 @@
+//! What all proxies of a cluster share: pauses, documents and purges.
+
+pub mod pause_flags;
+pub mod documents;
+pub mod document_store;
+pub mod purges;
