@@ -280,12 +280,12 @@ fn few_commands_link_the_assigner() {
     let allowed = [
         "cli/src/assigner_node.rs",
         "cli/src/snapshots.rs",
-        "crates/lab/src/dev/",
+        "cli/dev/src/dev/",
         // It takes only the charts of the web page.
-        "crates/lab/src/sim/rounds/report.rs",
+        "cli/dev/src/sim/rounds/report.rs",
     ];
     let broken = sources().into_iter().filter(|(name, text)| {
-        let is_command = ["cli/src/", "crates/lab/src/", "crates/cli-support/src/"]
+        let is_command = ["cli/src/", "cli/dev/src/", "crates/cli-support/src/"]
             .iter()
             .any(|c| name.starts_with(c));
         let is_allowed = allowed.iter().any(|path| name.starts_with(path));

@@ -62,7 +62,7 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum CliCommand {
-    Dev(Box<mandoline_lab::dev::DevArgs>),
+    Dev(Box<mandoline_dev::dev::DevArgs>),
     Setup(mandoline_setup::SetupArgs),
     Install(mandoline_setup::InstallArgs),
     /// Shows the assigner nodes and their leader, and each job with its tasks and load
@@ -127,8 +127,8 @@ enum CliCommand {
     Picker(Box<mandoline_picker::PickerArgs>),
     #[command(subcommand)]
     Demo(DemoCommand),
-    Bench(mandoline_lab::bench::BenchArgs),
-    Sim(mandoline_lab::sim::SimArgs),
+    Bench(mandoline_dev::bench::BenchArgs),
+    Sim(mandoline_dev::sim::SimArgs),
     Completions(shell_files::CompletionsArgs),
     #[command(hide = true)]
     Man(shell_files::ManArgs),
@@ -148,7 +148,7 @@ fn long_version() -> &'static str {
 /// Runs the sample service, an in-memory cache
 #[derive(Debug, Subcommand)]
 enum DemoCommand {
-    Task(Box<mandoline_lab::demo_task::TaskArgs>),
+    Task(Box<mandoline_dev::demo_task::TaskArgs>),
 }
 
 impl CliCommand {
@@ -262,7 +262,7 @@ fn start(cli: Cli) -> Result<ExitCode, UserError> {
     let code = runtime.block_on(async {
         // These futures are large, and the stack of `main` is limited, so they are boxed.
         match cli.command {
-            CliCommand::Dev(args) => mandoline_lab::dev::run(*args).await,
+            CliCommand::Dev(args) => mandoline_dev::dev::run(*args).await,
             CliCommand::Setup(args) => args.run(),
             CliCommand::Install(args) => Box::pin(args.run()).await,
             CliCommand::Status(args) => Box::pin(cluster_commands::status(args)).await,
@@ -295,9 +295,9 @@ fn start(cli: Cli) -> Result<ExitCode, UserError> {
                 Box::pin(mandoline_distributor_process::run(*args)).await
             }
             CliCommand::Picker(args) => Box::pin(mandoline_picker::run(*args)).await,
-            CliCommand::Demo(DemoCommand::Task(args)) => mandoline_lab::demo_task::run(*args).await,
-            CliCommand::Bench(command) => mandoline_lab::bench::run(command).await,
-            CliCommand::Sim(command) => mandoline_lab::sim::run(command).await,
+            CliCommand::Demo(DemoCommand::Task(args)) => mandoline_dev::demo_task::run(*args).await,
+            CliCommand::Bench(command) => mandoline_dev::bench::run(command).await,
+            CliCommand::Sim(command) => mandoline_dev::sim::run(command).await,
             CliCommand::Completions(args) => Ok(shell_files::completions(args, Cli::command())),
             CliCommand::Man(args) => shell_files::man(&args, Cli::command()),
         }

@@ -13,7 +13,7 @@ use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use mandoline_core::model::spec::{Consistency, JobSpec};
-use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess};
+use mandoline_dev::bench::processes::{Cluster, ProxyOptions, ProxyProcess};
 use mandoline_proto::pb;
 use mandoline_tests::command::{assert_fails, run, text};
 use mandoline_tests::http::until_ready;

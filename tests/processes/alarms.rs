@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mandoline::Slicelet;
 use mandoline_core::model::spec::{JobSpec, Ratio};
-use mandoline_lab::bench::processes::{self, Cluster, ProxyOptions, page};
+use mandoline_dev::bench::processes::{self, Cluster, ProxyOptions, page};
 use mandoline_proto::pb;
 use mandoline_proto::pb::assignments_client::AssignmentsClient;
 use mandoline_tests::command::{run, text};

@@ -10,7 +10,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use mandoline_core::model::spec::{Band, JobSpec, Ratio};
-use mandoline_lab::bench::processes::{Cluster, Process};
+use mandoline_dev::bench::processes::{Cluster, Process};
 use mandoline_proto::pb;
 use mandoline_tests::http::metrics_page;
 use mandoline_tests::jobs::cluster_with_job;

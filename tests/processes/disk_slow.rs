@@ -3,7 +3,7 @@
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use mandoline_lab::bench::processes::{Cluster, Process};
+use mandoline_dev::bench::processes::{Cluster, Process};
 use mandoline_proto::pb;
 use mandoline_tests::command::json;
 use mandoline_tests::http::metrics_page;

@@ -11,7 +11,7 @@ use std::time::Duration;
 use mandoline::clerk::Clerk;
 use mandoline::{Assignment, Generation};
 use mandoline_core::model::spec::{Band, JobSpec, Ratio};
-use mandoline_lab::bench::processes::{Cluster, NodeProcess};
+use mandoline_dev::bench::processes::{Cluster, NodeProcess};
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
 use mandoline_proto::pb::session_reply::Reply;

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mandoline_core::log::feature::Feature;
 use mandoline_core::model::spec::{Consistency, JobSpec};
-use mandoline_lab::bench::processes::{Cluster, ProxyOptions, TaskProcess, page};
+use mandoline_dev::bench::processes::{Cluster, ProxyOptions, TaskProcess, page};
 use mandoline_proto::pb;
 use mandoline_tests::command::{assert_success, run};
 use mandoline_tests::jobs::cluster_with_job;

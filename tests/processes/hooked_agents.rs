@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::routing::get;
 use http::StatusCode;
-use mandoline_lab::bench::processes::{Process, free_port};
+use mandoline_dev::bench::processes::{Process, free_port};
 use mandoline_tests::command::command_of;
 use mandoline_tests::wait::until;
 use tokio::net::TcpListener;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use mandoline_access::caller_token::TokenDigest;
 use mandoline_core::model::key_hash::SliceKey;
+use mandoline_dev::bench::processes::ProxyOptions;
 use mandoline_distributor::connect::Connector;
-use mandoline_lab::bench::processes::ProxyOptions;
 use mandoline_proto::pb;
 use mandoline_proto::pb::admin_client::AdminClient;
 use mandoline_tests::command::{run, run_with, text};

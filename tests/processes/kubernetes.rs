@@ -5,7 +5,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use mandoline_core::model::spec::JobSpec;
-use mandoline_lab::bench::processes::Cluster;
+use mandoline_dev::bench::processes::Cluster;
 use mandoline_proto::pb::{JobStatus, TaskStatus};
 use mandoline_tests::command::{assert_success, mandoline, run, run_with, text};
 use mandoline_tests::http::until_ready;

@@ -22,7 +22,7 @@ use mandoline_core::model::origin::{EntryOrigin, WallTime};
 use mandoline_core::model::slice::Slice;
 use mandoline_core::model::spec::{JobSpec, Ratio};
 use mandoline_core::model::task::{SessionId, Task, TaskInfo};
-use mandoline_lab::bench::processes::{Cluster, memory_kib};
+use mandoline_dev::bench::processes::{Cluster, memory_kib};
 use mandoline_proto::pb;
 use mandoline_tests::paths::program;
 use mandoline_tests::wait::{TEST_TIMEOUT, until};

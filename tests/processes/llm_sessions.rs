@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::key_recipe::LLM_SESSION;
-use mandoline_lab::bench::processes::Cluster;
+use mandoline_dev::bench::processes::Cluster;
 use mandoline_proto::pb;
 use mandoline_tests::command::{run, text};
 use mandoline_tests::http::{ask, until_ready};

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::thread;
 
 use mandoline_core::model::spec::JobSpec;
-use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
+use mandoline_dev::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
 use mandoline_tests::command::{assert_success, run};
 use mandoline_tests::http::{HttpResponse, ask, metrics_page, try_ask};
 use mandoline_tests::jobs::cluster_with_task;

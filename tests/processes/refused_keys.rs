@@ -6,7 +6,7 @@ use std::thread;
 use std::time::Duration;
 
 use mandoline_core::model::spec::{Consistency, JobSpec};
-use mandoline_lab::bench::processes::{ProxyOptions, TaskProcess};
+use mandoline_dev::bench::processes::{ProxyOptions, TaskProcess};
 use mandoline_tests::command::run;
 use mandoline_tests::http::{HttpResponse, ask};
 use mandoline_tests::jobs::{cluster_with_job, cluster_with_task};

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use mandoline_core::model::spec::{JobSpec, ReplicaBounds};
-use mandoline_lab::bench::processes::{Cluster, ProxyOptions};
+use mandoline_dev::bench::processes::{Cluster, ProxyOptions};
 use mandoline_proto::pb;
 use mandoline_tests::command::{json, run, text};
 use mandoline_tests::http::{ask as get, metrics_page};

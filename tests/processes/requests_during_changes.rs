@@ -19,7 +19,7 @@ use mandoline::http::channel::Channel;
 use mandoline::http::key::KeyFrom;
 use mandoline::http::route::{Idempotent, RouteLayer, Routing};
 use mandoline_core::model::spec::JobSpec;
-use mandoline_lab::bench::processes::{Cluster, ProxyOptions};
+use mandoline_dev::bench::processes::{Cluster, ProxyOptions};
 use mandoline_tests::http::ask;
 use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::ports::{free_ports, local};

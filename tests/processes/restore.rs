@@ -4,7 +4,7 @@
 use std::path::Path;
 
 use mandoline_core::model::spec::{Consistency, JobSpec};
-use mandoline_lab::bench::processes::{Cluster, Process, ProxyOptions, TaskProcess};
+use mandoline_dev::bench::processes::{Cluster, Process, ProxyOptions, TaskProcess};
 use mandoline_proto::pb;
 use mandoline_tests::command::{generation_of, run, run_with, text};
 use mandoline_tests::jobs::cluster_with_job;

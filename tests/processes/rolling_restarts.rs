@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use mandoline_core::model::spec::{Consistency, JobSpec};
-use mandoline_lab::bench::processes::{Cluster, ProxyOptions, TaskProcess};
+use mandoline_dev::bench::processes::{Cluster, ProxyOptions, TaskProcess};
 use mandoline_proto::pb;
 use mandoline_tests::command::{run, text};
 use mandoline_tests::http::ask;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use mandoline::Clerk;
 use mandoline_core::model::spec::{JobSpec, Ratio, Spill};
-use mandoline_lab::bench::processes::{Cluster, ProxyOptions};
+use mandoline_dev::bench::processes::{Cluster, ProxyOptions};
 use mandoline_proto::pb;
 use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::wait::TEST_TIMEOUT;

@@ -1,7 +1,7 @@
 //! A task dies or drains. Measures which requests notice, and for how long.
 
 use mandoline::clerk::Clerk;
-use mandoline_lab::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
+use mandoline_dev::bench::processes::{Cluster, ProxyOptions, ProxyProcess, TaskProcess};
 use mandoline_tests::jobs::cluster_with_job;
 use mandoline_tests::wait::TEST_TIMEOUT;
 use rustix::process::Signal;

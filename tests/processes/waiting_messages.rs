@@ -2,7 +2,7 @@
 
 use std::process::Output;
 
-use mandoline_lab::bench::processes::free_ports_in_a_row;
+use mandoline_dev::bench::processes::free_ports_in_a_row;
 use mandoline_tests::command::{assert_success, json, mandoline, run, run_with, text};
 use mandoline_tests::http::{ask, until_ready};
 use mandoline_tests::nodes::spawn_node;

@@ -1,6 +1,6 @@
 //! Creates jobs, and starts tasks of the sample service. `assigners` is the value of `--assigners`.
 
-use mandoline_lab::bench::processes::{Cluster, TaskProcess};
+use mandoline_dev::bench::processes::{Cluster, TaskProcess};
 use mandoline_proto::pb;
 
 use crate::command::{assert_success, run_with};

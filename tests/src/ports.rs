@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use mandoline_lab::bench::processes::free_port;
+use mandoline_dev::bench::processes::free_port;
 
 /// Returns free ports that no other test gets.
 pub fn free_ports(count: usize) -> Vec<u16> {

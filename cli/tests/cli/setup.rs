@@ -27,7 +27,7 @@ impl Laptop {
     /// Replaces the cluster by a stored one of this format, whose keys are all P-384.
     pub(super) fn restore(&self, format: u8) {
         for name in ["ca.key", "cluster.json"] {
-            let stored = repository_path(&format!("crates/setup/golden/{format}/{name}"));
+            let stored = repository_path(&format!("cli/setup/golden/{format}/{name}"));
             fs::copy(stored, self.path("cluster").join(name)).unwrap();
         }
     }

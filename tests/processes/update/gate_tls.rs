@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use mandoline_lab::bench::processes::Process as Agent;
+use mandoline_dev::bench::processes::Process as Agent;
 use mandoline_tests::command::command_of;
 use mandoline_tests::http::{ask, until_ready};
 use mandoline_tests::paths::{program, released_program, tls_file};

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::path::Path;
 
-use mandoline_lab::bench::processes::{Cluster, Process, ProxyOptions, ProxyProcess};
+use mandoline_dev::bench::processes::{Cluster, Process, ProxyOptions, ProxyProcess};
 use mandoline_tests::command::command_of;
 use mandoline_tests::http::ask;
 use mandoline_tests::paths::{program, released_program};

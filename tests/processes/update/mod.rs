@@ -10,7 +10,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use mandoline_core::model::spec::{Consistency, JobSpec};
-use mandoline_lab::bench::processes::{Cluster, Process};
+use mandoline_dev::bench::processes::{Cluster, Process};
 use mandoline_tests::command::{assert_success, command_of};
 use mandoline_tests::paths::{path_in, released_program};
 use mandoline_tests::wait::TEST_TIMEOUT;

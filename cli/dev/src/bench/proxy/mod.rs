@@ -4,7 +4,7 @@
 //! All proxies run at the same time, each with one worker on the first core, and are loaded in
 //! turns or together. The load and the tasks use the second core. The kernel counts the CPU
 //! time of each proxy's threads. A ratio is the median of the ratios in each round, so other work
-//! on the machine affects both sides alike. The configurations are in `crates/lab/bench/proxy/`.
+//! on the machine affects both sides alike. The configurations are in `cli/dev/bench/proxy/`.
 
 pub(in crate::bench) mod origin;
 pub(in crate::bench) mod cpu;
@@ -39,7 +39,7 @@ use crate::bench::proxy::ratios::{RoundCosts, median};
 
 /// Measures the CPU time of a request in the proxy, compared with nginx and HAProxy
 ///
-/// Needs their Debian packages, and names the missing ones; see crates/lab/bench/proxy/README.md.
+/// Needs their Debian packages, and names the missing ones; see cli/dev/bench/proxy/README.md.
 /// Everything runs on loopback and stops with this command. The figures hold for this machine at
 /// this moment, so they do not change the exit code: it is 1 only if requests failed. A proxy that
 /// serves no request ends the run with an error.

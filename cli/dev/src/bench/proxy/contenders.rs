@@ -64,7 +64,7 @@ struct ContenderProfile {
     load: LoadKind,
 }
 
-/// Names a file of `crates/lab/bench/proxy`.
+/// Names a file of `cli/dev/bench/proxy`.
 macro_rules! configuration {
     ($file:literal) => {
         include_str!(concat!("../../../bench/proxy/", $file))
