@@ -9,14 +9,12 @@ use std::time::Duration;
 
 use mandoline::Slicelet;
 use mandoline_cli_support::assigner_client::AssignerClient;
-use mandoline_core::balance::hot_keys::PRIVATE_KEY_TEXTS;
-use mandoline_core::model::consent::GATE;
+use mandoline_core::model::abilities::{Abilities, OnMove, PeerTransport, TaskState};
 use mandoline_core::model::name::{JobName, TaskName};
-use mandoline_core::model::reload::RELOAD;
-use mandoline_core::model::sockets::{CLOSE_ON_MOVE, END_STREAMS_ON_MOVE};
-use mandoline_core::model::task::{Address, Capacity, LABELS_MAX, RECOVERED, TaskInfo};
+use mandoline_core::model::task::{Address, Capacity, PullKey, SecretDigest, TaskInfo};
 use mandoline_core::model::user_error::UserError;
 use mandoline_distributor::connect::Connector;
+use mandoline_proto::task_labels::set_user_labels;
 use mandoline_upstream::health_check::HealthCheckSchedule;
 use tracing::{error, warn};
 
@@ -24,7 +22,6 @@ use crate::child::ServerEnd;
 use crate::child::tree::ProcessTree;
 use crate::gate::Gate;
 use crate::server_entry::ServerEntry;
-use crate::state_policy::StatePolicy;
 use crate::task_args::{SocketsOnMove, TaskInfoArgs};
 
 /// Timeout for calls to assigners.
@@ -120,10 +117,9 @@ impl AgentContext {
                 .revision(&self.info.revision)
                 .grace(self.info.grace.0)
                 .probe(tokio::runtime::Handle::current());
-        let reload = self.gate.as_ref().map(Gate::reload).filter(|number| *number > 0);
-        let reload = reload.map(|number| number.to_string());
-        for (key, value) in self.labels(entry, has_recovered, reload.as_deref()) {
-            builder = builder.label(key, value);
+        builder = builder.abilities(Abilities { has_recovered, ..self.abilities() });
+        for label in self.info.label.iter().chain(&entry.labels) {
+            builder = builder.label(&label.key, &label.value);
         }
         let slicelet = match &self.gate {
             Some(gate) => gate.register(builder),
@@ -132,44 +128,19 @@ impl AgentContext {
         slicelet.map_err(|error| not_registered(entry, &error))
     }
 
-    /// Returns a task's labels: the user's, and as many of the agent's own as fit.
-    fn labels<'a>(
-        &'a self,
-        entry: &'a ServerEntry,
-        has_recovered: bool,
-        reload: Option<&'a str>,
-    ) -> BTreeMap<&'a str, &'a str> {
-        let labels = self.info.label.iter().chain(&entry.labels);
-        let mut labels: BTreeMap<&str, &str> = labels.map(|it| (&*it.key, &*it.value)).collect();
-        let on_move = self.info.on_move;
-        let has_gate = self.gate.is_some();
-        let agent_labels = [
-            (CLOSE_ON_MOVE, on_move != SocketsOnMove::Keep),
-            (END_STREAMS_ON_MOVE, on_move == SocketsOnMove::CloseAll),
-            (RECOVERED, has_recovered),
-            (PRIVATE_KEY_TEXTS, has_gate),
-            (GATE, has_gate),
-            ((RELOAD, reload.unwrap_or_default()), reload.is_some()),
-        ];
-        // The last labels are reserved for the task's secret, and for a gate's time to finish its
-        // work. A gate that carries needs two more, and one for a store.
-        let policy = self.gate.as_ref().map(Gate::policy);
-        let carries = policy.is_some_and(StatePolicy::carries);
-        let has_store = policy.is_some_and(StatePolicy::has_store);
-        let reserved =
-            1 + usize::from(has_gate) + 2 * usize::from(carries) + usize::from(has_store);
-        let max_labels = LABELS_MAX - reserved;
-        if carries && labels.len() > max_labels {
-            warn!(task = %entry.name, max_labels, "Task has too many labels for --carry, so no key can move; remove some");
+    /// Returns the abilities that all tasks of this agent have. A gate adds those for its state.
+    fn abilities(&self) -> Abilities {
+        Abilities {
+            is_gate: self.gate.is_some(),
+            has_private_key_texts: self.gate.is_some(),
+            reload: self.gate.as_ref().map_or(0, Gate::reload),
+            on_move: match self.info.on_move {
+                SocketsOnMove::Close => OnMove::CloseSockets,
+                SocketsOnMove::CloseAll => OnMove::CloseAll,
+                SocketsOnMove::Keep => OnMove::Keep,
+            },
+            ..Abilities::default()
         }
-        for ((label, value), _) in agent_labels.into_iter().filter(|(_, is_wanted)| *is_wanted) {
-            if labels.len() < max_labels {
-                labels.insert(label, value);
-            } else {
-                warn!(task = %entry.name, label, "Task has too many labels, so it lacks one of the agent's");
-            }
-        }
-        labels
     }
 
     /// Returns a client for calls to the assigners.
@@ -186,12 +157,23 @@ impl AgentContext {
     ) -> Result<(), UserError> {
         for entry in entries {
             let mut info = TaskInfo::new(entry.name.clone(), 0, entry.address.clone());
-            let labels = self.info.label.iter().chain(&entry.labels);
-            info.labels = labels.map(|label| (label.key.clone(), label.value.clone())).collect();
             info.revision.clone_from(&self.info.revision);
             info.capacity =
                 Capacity::new(self.info.capacity).map_err(|error| not_registered(entry, &error))?;
-            info.check().map_err(|error| not_registered(entry, &error))?;
+            info.secret_digest = Some(SecretDigest(0));
+            info.abilities = self.abilities();
+            if info.abilities.is_gate {
+                // What a gate does with state depends on its server, and may change at a reload.
+                // So its labels must fit beside the most that a gate can have.
+                info.pull_key = Some(PullKey([0; 32]));
+                info.abilities.finish_within = Some(Duration::ZERO);
+                info.abilities.state =
+                    TaskState::Stored { transport: PeerTransport::Tls, store: String::new() };
+            }
+
+            let labels = self.info.label.iter().chain(&entry.labels);
+            let labels = labels.map(|label| (label.key.clone(), label.value.clone())).collect();
+            set_user_labels(&mut info, labels).map_err(|error| not_registered(entry, &error))?;
         }
         Ok(())
     }

@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use mandoline_core::log::command::{Command, EndReason, LogEntry};
 use mandoline_core::log::state::ClusterState;
-use mandoline_core::model::consent::{has_only_copy, is_gate};
 use mandoline_core::model::name::{JobName, TaskName};
 use mandoline_core::model::origin::WallTime;
 use mandoline_core::model::task::{SessionId, TASKS_MAX, TaskPhase};
@@ -95,13 +94,14 @@ impl SessionEnd {
             _ => Some(IncidentKind::TaskLost),
         };
         let at = entry.origin.as_ref()?.at;
-        let has_lost_state = incident == Some(IncidentKind::TaskLost) && has_only_copy(&task.info);
+        let has_lost_state =
+            incident == Some(IncidentKind::TaskLost) && task.info.abilities.state.is_only_copy();
         let presumed_report = has_lost_state.then(|| {
             Arc::new(LastReport {
                 task: task.info.name.clone(),
                 session,
                 process: task.info.incarnation,
-                is_gate: is_gate(&task.info),
+                is_gate: task.info.abilities.is_gate,
                 losses: Losses::default(),
                 at_risk: Some(StateAtRisk::default()),
             })

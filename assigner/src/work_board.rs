@@ -11,7 +11,6 @@ use mandoline_core::leader::caller_reports::{AVOIDED_MAX, CALLERS_MAX};
 use mandoline_core::log::command::{Command, EndReason};
 use mandoline_core::log::feature::Feature;
 use mandoline_core::log::state::ClusterState;
-use mandoline_core::model::consent::{has_only_copy, is_gate};
 use mandoline_core::model::name::{JobName, TaskName};
 use mandoline_core::model::origin::WallTime;
 use mandoline_core::model::task::{SessionId, TASKS_MAX, Task, TaskPhase};
@@ -111,8 +110,8 @@ impl WorkBoard {
             let work = ProcessWork {
                 task: task.info.name.clone(),
                 session: task.session,
-                has_only_copy: has_only_copy(&task.info),
-                is_gate: is_gate(&task.info),
+                has_only_copy: task.info.abilities.state.is_only_copy(),
+                is_gate: task.info.abilities.is_gate,
                 report,
                 is_final,
                 received,
@@ -297,7 +296,7 @@ impl From<&pb::Offer> for LastRequests {
 
 #[cfg(test)]
 mod tests {
-    use mandoline_core::model::consent::{CARRY, GATE};
+    use mandoline_core::model::abilities::{PeerTransport, TaskState};
     use mandoline_core::model::key_hash::SliceKey;
     use mandoline_core::model::spec::Consistency;
     use mandoline_core::model::work_report::{LossCause, Losses};
@@ -331,7 +330,7 @@ mod tests {
     #[test]
     fn a_node_that_has_never_led_knows_the_losses_of_an_ended_session() {
         let Command::Register { job, mut info, .. } = register("b", 2, None) else { panic!() };
-        info.labels.insert(CARRY.to_owned(), "plain".to_owned());
+        info.abilities.state = TaskState::Carried(PeerTransport::Plain);
         let start = vec![
             Command::EnableFeature { feature: Feature::LastReports },
             Command::Register { job, info, stopped: None },
@@ -372,7 +371,7 @@ mod tests {
         let (log, state) = applied(Consistency::Exclusive, 100, Vec::new());
         let linked = Task::clone(&state.jobs[&kv()].assignment.tasks[&SessionId(1)]);
         let mut gate = linked.clone();
-        gate.info.labels.insert(GATE.0.to_owned(), GATE.1.to_owned());
+        gate.info.abilities.is_gate = true;
         for (task, setting) in [(gate, "--grace"), (linked, "`grace` in your program")] {
             let board = WorkBoard::default();
             board.record(&kv(), &task, report(0, &[SliceKey(1)], 0));

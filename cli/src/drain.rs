@@ -6,12 +6,12 @@ use std::time::Duration;
 use mandoline_cli_support::assigner_client::AssignerClient;
 use mandoline_cli_support::server_defaults::LINGER;
 use mandoline_cli_support::status_output::{job_name, task_named};
-use mandoline_core::model::consent::{FINISH_WITHIN, GATE};
+use mandoline_core::model::abilities::{Abilities, Stickiness, TaskState};
 use mandoline_core::model::name::TaskName;
-use mandoline_core::model::sticky::STICKY;
 use mandoline_core::model::user_error::UserError;
 use mandoline_core::model::work_report::{MovedKeys, counted, describe_slice_losses};
 use mandoline_proto::pb;
+use mandoline_proto::task_labels;
 use tokio::time::{Instant, sleep};
 
 /// The default timeout, in addition to the time that the task may take to finish its work.
@@ -156,8 +156,7 @@ impl<'a> DrainWait<'a> {
 
     fn finish_within(&self) -> Option<Duration> {
         let task = task_named(&self.before, self.task.as_str())?;
-        let seconds: u32 = label(task, FINISH_WITHIN)?.parse().ok()?;
-        Some(Duration::from_secs(seconds.into()))
+        abilities(task).finish_within
     }
 
     /// Returns true for a task of an exclusive job that prepares for slices, as all tasks with
@@ -172,7 +171,7 @@ impl<'a> DrainWait<'a> {
         let mut task = task_named(&job, self.task.as_str()).cloned().unwrap_or_default();
         // A gate waits for its open responses itself. So ignore the count of the proxies, which
         // includes responses that only a slow client keeps open.
-        if label(&task, GATE.0).is_some() {
+        if abilities(&task).is_gate {
             task.last_requests = 0;
         }
 
@@ -186,8 +185,9 @@ impl<'a> DrainWait<'a> {
         let before = task_named(&self.before, self.task.as_str());
         Ok(DrainState {
             moved_keys: moved_keys(&task).since(before.map(moved_keys).unwrap_or_default()),
-            has_sessions: before
-                .is_some_and(|task| label(task, STICKY.0).is_some_and(|it| it == STICKY.1)),
+            has_sessions: before.is_some_and(|task| {
+                abilities(task).state == TaskState::Sticky(Stickiness::Sessions)
+            }),
             task,
             lost_keys: own.keys,
             cut_responses: own.answers,
@@ -221,8 +221,9 @@ const fn moved_keys(task: &pb::TaskStatus) -> MovedKeys {
     MovedKeys { with_state: task.moved_keys, empty: task.moved_empty_keys }
 }
 
-fn label<'a>(task: &'a pb::TaskStatus, name: &str) -> Option<&'a String> {
-    task.task.as_ref()?.info.as_ref()?.labels.get(name)
+fn abilities(task: &pb::TaskStatus) -> Abilities {
+    let info = task.task.as_ref().and_then(|task| task.info.as_ref());
+    info.map(task_labels::abilities).unwrap_or_default()
 }
 
 async fn job_status(client: &AssignerClient, job: &str) -> Result<pb::JobStatus, UserError> {

@@ -9,7 +9,6 @@ use mandoline_assigner::raft::backup::{self, Backup, BackupError};
 use mandoline_cli_support::assigner_client::{AdminStub, AssignerClient};
 use mandoline_cli_support::output::OutputArgs;
 use mandoline_cli_support::text_table::TextTable;
-use mandoline_core::model::consent::{STORE, has_only_copy};
 use mandoline_core::model::user_error::UserError;
 use mandoline_proto::pb;
 use serde_json::json;
@@ -174,13 +173,13 @@ fn restore(file: &Path, data_dir: &Path) -> Result<(), UserError> {
     );
     for (name, job) in &backup.state.jobs {
         let tasks = || job.assignment.tasks.values().map(|task| &task.info);
-        if tasks().any(|task| task.labels.contains_key(STORE)) {
+        if tasks().any(|task| task.abilities.state.store().is_some()) {
             eprintln!(
                 "warning: the store of job {name} refuses the restored cluster, so run \
                  `mandoline store bind {name} --take-over` once the node has started"
             );
         }
-        if tasks().any(has_only_copy) {
+        if tasks().any(|task| task.abilities.state.is_only_copy()) {
             eprintln!(
                 "warning: when the node starts, the tasks of job {name} discard the state in their memory, because \
                  their keys get new owners. To keep it, bring a majority of the old nodes back instead"

@@ -41,6 +41,7 @@ pub mod error;
 mod field;
 pub mod assignment;
 pub mod task_secret;
+pub mod task_labels;
 pub mod task;
 pub mod session;
 pub mod work_report;

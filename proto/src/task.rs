@@ -1,6 +1,5 @@
 //! Tasks and their reports.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,100 +14,46 @@ use mandoline_core::model::name::JobName;
 use mandoline_core::model::report::{CheckedReport, HotKey, Report, Size};
 use mandoline_core::model::slice::Slice;
 use mandoline_core::model::sockets::SocketCount;
-use mandoline_core::model::task::{
-    Capacity, PullKey, SecretDigest, SessionId, Task, TaskInfo, TaskPhase,
-};
+use mandoline_core::model::task::{Capacity, SessionId, Task, TaskInfo, TaskPhase};
 
 use crate::error::WireError;
 use crate::field::{Field, message, nested, numbered, pair, read};
 use crate::pb;
-
-/// The label with the digest of a task's secret, as 32 lower-case hexadecimal digits.
-///
-/// It is a label because assigners of earlier versions store labels, and lose fields that they do
-/// not know. So a task that registers while a cluster is updated is protected as soon as the leader
-/// knows this label.
-pub const SECRET_LABEL: &str = "mandoline-secret-digest";
-
-/// Takes the digest of the task's secret out of its labels. Any other text under this name stays a
-/// label: earlier versions may have stored it.
-fn take_secret_digest(labels: &mut BTreeMap<String, String>) -> Option<SecretDigest> {
-    let text = labels.get(SECRET_LABEL)?;
-    let digest = SecretDigest(u128::from_str_radix(text, 16).ok()?);
-    if *text != digest_text(digest) {
-        return None;
-    }
-    labels.remove(SECRET_LABEL);
-    Some(digest)
-}
-
-/// The label with the public key for a task's pulls of state, as 64 lower-case hexadecimal digits.
-/// It is a label because assigners of earlier versions would lose an unknown field.
-pub const PULL_KEY_LABEL: &str = "mandoline-pull-key";
-
-/// Takes the key out of the task's labels. Any other text under this name stays a label.
-fn take_pull_key(labels: &mut BTreeMap<String, String>) -> Option<PullKey> {
-    let text = labels.get(PULL_KEY_LABEL)?;
-    let (high, low) = text.split_at_checked(32)?;
-    let half = |digits| u128::from_str_radix(digits, 16).map(u128::to_be_bytes).ok();
-    let key = PullKey([half(high)?, half(low)?].concat().try_into().ok()?);
-    if *text != key_text(key) {
-        return None;
-    }
-    labels.remove(PULL_KEY_LABEL);
-    Some(key)
-}
-
-fn key_text(PullKey(key): PullKey) -> String {
-    key.iter().map(|byte| format!("{byte:02x}")).collect()
-}
-
-fn digest_text(SecretDigest(digest): SecretDigest) -> String {
-    format!("{digest:032x}")
-}
+use crate::task_labels::{take_own_labels, to_labels};
 
 impl Field<pb::TaskInfo> for TaskInfo {
     fn to_wire(&self) -> pb::TaskInfo {
-        let mut labels = self.labels.clone();
-        if let Some(digest) = self.secret_digest {
-            labels.insert(SECRET_LABEL.to_owned(), digest_text(digest));
-        }
-        if let Some(key) = self.pull_key {
-            labels.insert(PULL_KEY_LABEL.to_owned(), key_text(key));
-        }
         pb::TaskInfo {
             name: self.name.to_string(),
             incarnation: self.incarnation,
             address: self.address.to_string(),
             watch: self.watch.to_wire(),
-            labels,
+            labels: to_labels(self),
             capacity: self.capacity.thousandths(),
             revision: self.revision.clone(),
             prepares: self.prepares,
         }
     }
 
-    fn from_wire(mut info: pb::TaskInfo) -> Result<Self, WireError> {
-        let secret_digest = take_secret_digest(&mut info.labels);
-        let pull_key = take_pull_key(&mut info.labels);
+    fn from_wire(info: pb::TaskInfo) -> Result<Self, WireError> {
         let capacity = match info.capacity {
             0 => Capacity::ONE,
             thousandths => Capacity::new(f64::from(thousandths) / 1_000.0)
                 .map_err(|error| WireError::new("capacity", error))?,
         };
-        let info = Self {
-            name: read(info.name, "name")?,
-            incarnation: info.incarnation,
-            address: read(info.address, "address")?,
+        let name = read(info.name, "name")?;
+        let address = read(info.address, "address")?;
+        let mut info = Self {
             watch: read(info.watch, "watch")?,
             labels: info.labels,
             capacity,
             revision: info.revision,
             prepares: info.prepares,
-            secret_digest,
-            pull_key,
+            ..Self::new(name, info.incarnation, address)
         };
+        // The limits apply to all labels of the message, so they are checked first.
         info.check().map_err(|error| WireError::new("task", error))?;
+        take_own_labels(&mut info);
         Ok(info)
     }
 }
@@ -150,8 +95,8 @@ impl Field<pb::HotKey> for HotKey {
     }
 }
 
-/// Writes keys and groups as two lists. An older leader would take a group in the first one for a
-/// key.
+/// Writes keys and groups as two lists. A leader of 0.1.1 would take a group in the first one for
+/// a key.
 fn hot_to_wire(
     hot: &[HotKey],
     texts: &[(SliceKey, KeyText)],

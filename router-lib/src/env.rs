@@ -42,7 +42,7 @@ use std::sync::Arc;
 
 use mandoline_access::join_token::JoinToken;
 use mandoline_core::model::name::{JobName, TaskName};
-use mandoline_core::model::request_tls::{REQUEST_TLS, RequestTls, alpn_name};
+use mandoline_core::model::request_tls::{RequestTls, alpn_name};
 use mandoline_core::model::task::{Address, Capacity};
 use mandoline_distributor::connect::Connector;
 
@@ -148,12 +148,13 @@ impl Environment {
             protocol: alpn_name(&job),
         });
         let Some(config) = self.terminator.clone() else {
-            return builder.label(REQUEST_TLS, &RequestTls::Off.to_string());
+            builder.abilities.request_tls = Some(RequestTls::Off);
+            return builder;
         };
         builder.request_port =
             Some(Box::new(|guard, owned| Ok(Box::new(Terminator::start(config, guard, owned)?))));
+        builder.abilities.request_tls = Some(RequestTls::Mutual { name: self.tls_name.clone() });
         builder
-            .label(REQUEST_TLS, &RequestTls::Mutual { name: self.tls_name.as_deref() }.to_string())
     }
 
     /// Returns a builder for a clerk of the same job, in this task's zone and region.

@@ -11,7 +11,6 @@ use std::str::FromStr;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use mandoline_core::caller::spill::exemption::is_exempt;
 use mandoline_core::caller::spill::{SpillChoice, SpillRouter, SpillTask};
 use mandoline_core::model::generation::Generation;
 use mandoline_core::model::key_hash::SliceKey;
@@ -159,8 +158,9 @@ impl CallerSpill {
         let holders = snapshot.holders(key)?;
         spill.read_in_flight(snapshot, holders);
         let now = spill.clock.now();
-        let must_stay =
-            holders.iter().any(|task_index| is_exempt(&snapshot.tasks[*task_index as usize], key));
+        let must_stay = holders
+            .iter()
+            .any(|task_index| snapshot.tasks[*task_index as usize].info.exemption.covers(key));
         let mut choice = if must_stay {
             spill.router.choose_holder(now, holders)
         } else {
@@ -290,8 +290,8 @@ pub(crate) const ROUTER_LANE: u16 = u16::MAX;
 mod tests {
     use std::sync::Arc;
 
-    use mandoline_core::caller::spill::exemption::{NO_SPILL, QUARANTINE};
     use mandoline_core::model::assignment::{Assignment, Replica, SliceAssignment};
+    use mandoline_core::model::exemption::Exemption;
     use mandoline_core::model::slice_map::SliceMap;
     use mandoline_core::model::task::{Task, TaskInfo};
 
@@ -437,7 +437,7 @@ mod tests {
     fn an_exempt_key_stays_with_its_overloaded_owner() {
         let mut fixture = Arc::unwrap_or_clone(assignment(CAP));
         let owner = Arc::make_mut(fixture.tasks.get_mut(&SessionId(1)).unwrap());
-        owner.info.labels.insert(NO_SPILL.to_owned(), QUARANTINE.to_owned());
+        owner.info.exemption = Exemption::Quarantine;
         let clerk = Clerk::frozen(Arc::new(fixture));
         assert!((0..1_000).all(|_| clerk.route(b"x").unwrap().session() == SessionId(1)));
     }

@@ -11,7 +11,7 @@ use http::request::Parts;
 use mandoline::SliceKey;
 use mandoline::http::rejection::Rejection;
 use mandoline_core::model::assignment::Assignment;
-use mandoline_core::model::reload::{reload_number, siblings};
+use mandoline_core::model::reload::siblings;
 use mandoline_core::model::task::{Address, SessionId};
 use tokio::time::{Instant, sleep};
 use tokio_util::task::TaskTracker;
@@ -149,7 +149,7 @@ impl Backends {
     /// Returns the number of a session's reload, if the session is of this gate.
     fn reload_of(&self, assignment: &Assignment, session: SessionId) -> Option<u64> {
         let task = &assignment.tasks.get(&session)?.info;
-        (task.address == self.address).then(|| reload_number(task))
+        (task.address == self.address).then_some(task.abilities.reload)
     }
 
     fn lock(&self) -> MutexGuard<'_, Arc<[Arc<Backend>]>> {

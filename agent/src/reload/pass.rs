@@ -281,9 +281,8 @@ impl<'a> Pass<'a> {
         } else {
             match gate.session() {
                 Some(State::Alone { why: SessionProblem::NameTaken(_), .. }) => {
-                    UserError::new("the leader gives the task no second session").try_this(
-                        "update all assigners. If they are up to date, remove labels of the task",
-                    )
+                    UserError::new("the leader gives the task no second session")
+                        .try_this("run `mandoline task list` to see which task has its name")
                 }
                 Some(State::Alone { why, .. }) if is_refusal(&why) => {
                     UserError::new("the leader refuses the new server").because(why)

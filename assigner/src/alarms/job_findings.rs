@@ -6,7 +6,6 @@ use std::time::Duration;
 use mandoline_core::leader::brake::CallerVerdict;
 use mandoline_core::leader::caller_reports::CallerTotals;
 use mandoline_core::log::state::{ClusterState, Job};
-use mandoline_core::model::consent::{carries, is_keyed};
 use mandoline_core::model::hand_off::HandOffPhase;
 use mandoline_core::model::name::{JobName, TaskName};
 use mandoline_core::model::node_id::NodeId;
@@ -188,7 +187,7 @@ pub(super) fn work_findings(
         let (problem, check) = match (work.unstored_keys, work.unsent_slices) {
             (0, 0) => return None,
             (0, _) => ("transfer slices", READ_LOGS),
-            _ if is_keyed(info) => ("transfer values", READ_LOGS),
+            _ if info.abilities.is_keyed() => ("transfer values", READ_LOGS),
             _ => (
                 "store keys",
                 "read the task's log, which has the error of your server's hook or of the store",
@@ -275,11 +274,11 @@ pub(super) fn server_findings(
 /// memory.
 fn drains_without_carrier(job: &Job) -> Vec<Finding> {
     let assignment = &job.assignment;
-    let others = assignment.serving_tasks().filter(|task| !carries(&task.info));
+    let others = assignment.serving_tasks().filter(|task| !task.info.abilities.state.is_carried());
     let others: Vec<&str> = others.map(|task| task.info.name.as_str()).collect();
     let draining = assignment.tasks.values().filter(|task| {
         task.phase == TaskPhase::Draining
-            && carries(&task.info)
+            && task.info.abilities.state.is_carried()
             && !others.is_empty()
             && !assignment.has_nothing_for(task.session)
     });

@@ -13,9 +13,6 @@ use crate::model::report::{HotKey, Report};
 use crate::model::slice::Slice;
 use crate::model::task::SessionId;
 
-/// The label by which a task asks that only operators read the texts of its keys. Gates have it.
-pub const PRIVATE_KEY_TEXTS: (&str, &str) = ("mandoline-key-texts", "private");
-
 /// A hot key or range of keys.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HotRange {
@@ -80,10 +77,8 @@ impl HotKeys {
         let mut hot = hottest(assignment, loads.into_iter().collect(), limit);
         let texts = self.tasks.values().flat_map(|newest| &newest.texts);
         add_texts(&mut hot, texts);
-        let (label, value) = PRIVATE_KEY_TEXTS;
-        let mut labels = assignment.tasks.values().filter_map(|task| task.info.labels.get(label));
-        // Keys move, so the label of one task applies to its whole job.
-        if labels.any(|given| given == value) {
+        // Keys move, so the wish of one task applies to its whole job.
+        if assignment.tasks.values().any(|task| task.info.abilities.has_private_key_texts) {
             hot.iter_mut().filter_map(|hot| hot.text.as_mut()).for_each(KeyText::make_private);
         }
         hot

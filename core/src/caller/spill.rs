@@ -41,7 +41,6 @@
 //! `sim` tests this with callers that each see a part of the requests and get responses late:
 //! `policy::spill`.
 
-pub mod exemption;
 mod window;
 mod gauge;
 mod memory;
@@ -53,11 +52,11 @@ use rand::{Rng, RngExt, SeedableRng};
 use rand_xoshiro::SplitMix64;
 
 use crate::caller::replica_choice::draw_two;
-use crate::caller::spill::exemption::{is_exempt, keeps_quarantine};
 use crate::caller::spill::gauge::TaskGauge;
 use crate::caller::spill::memory::{NO_TASK, SpillMemory};
 use crate::caller::spill::window::LoadWindow;
 use crate::model::assignment::Assignment;
+use crate::model::exemption::Exemption;
 use crate::model::key_hash::SliceKey;
 use crate::model::region::REGION;
 use crate::model::spec::Ratio;
@@ -101,7 +100,8 @@ impl SpillTask {
             name: hash(task.info.name.as_str()),
             capacity: f64::from(task.info.capacity.thousandths()) / 1_000.0,
             region: task.info.labels.get(REGION).map_or(0, |region| hash(region)),
-            is_open: task.phase == TaskPhase::Serving && !keeps_quarantine(task),
+            is_open: task.phase == TaskPhase::Serving
+                && task.info.exemption != Exemption::Quarantine,
         }
     }
 
@@ -130,7 +130,7 @@ pub fn second_choice(
     let is_owner = |task: &Task| owners.of(task.session).is_some();
     let owner = SpillTask::of(assignment.tasks.get(&unreached).filter(|task| is_owner(task))?);
     let tasks = assignment.tasks.values();
-    if tasks.clone().any(|task| is_owner(task) && is_exempt(task, key)) {
+    if tasks.clone().any(|task| is_owner(task) && task.info.exemption.covers(key)) {
         return None;
     }
     let others = tasks.filter(|task| !is_owner(task)).map(|task| SpillTask::of(task));

@@ -19,7 +19,7 @@ use crate::model::generation::Generation;
 use crate::model::key_hash::SliceKey;
 use crate::model::name::TaskName;
 use crate::model::slice::Slice;
-use crate::model::task::{RECOVERED, SessionId, Task, TaskPhase};
+use crate::model::task::{SessionId, Task, TaskPhase};
 use crate::model::time::Time;
 
 /// How long a task may be away: enough to restart its machine. Later its data is of little use.
@@ -99,8 +99,7 @@ impl FormerSlices {
             }
         }
 
-        let returns =
-            |task: &Task| job.spec.return_slices || task.info.labels.contains_key(RECOVERED.0);
+        let returns = |task: &Task| job.spec.return_slices || task.info.abilities.has_recovered;
         for task in
             after.serving_tasks().filter(|it| returns(it) && !self.evicted.contains(&it.session))
         {

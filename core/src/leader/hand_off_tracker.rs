@@ -27,7 +27,6 @@ use crate::model::hand_off::{HandOffId, HandOffPhase, HandOffStep, Transit};
 use crate::model::key_hash::SliceKey;
 use crate::model::name::JobName;
 use crate::model::slice::Slice;
-use crate::model::sticky::is_sticky;
 use crate::model::task::{SessionId, TaskPhase};
 use crate::model::time::Time;
 use crate::owner::lease::Margin;
@@ -127,7 +126,7 @@ impl HandOffTracker {
                 _ => TrackedHandOff {
                     slice,
                     transit,
-                    is_sticky: owner.is_some_and(|task| is_sticky(&task.info)),
+                    is_sticky: owner.is_some_and(|task| task.info.abilities.state.is_sticky()),
                     after_preparing,
                     deadline,
                     batch_until: now + batch_delay(transit.step, assignment.tasks.len()),

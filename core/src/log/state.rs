@@ -21,7 +21,7 @@ mod registration;
 mod job_commands;
 mod proxy_commands;
 mod describe;
-mod spill_labels;
+mod exemptions;
 mod restore;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -154,7 +154,7 @@ impl ClusterState {
         });
         let before = self.assignment_before_cancellations(&command);
 
-        let result = self.apply_and_label(command, origin)?;
+        let result = self.apply_and_exempt(command, origin)?;
 
         // A move enters the history when it is planned, so it has to leave the history again if its
         // hand-off is aborted.
@@ -315,7 +315,7 @@ impl ClusterState {
         let before = Arc::clone(&before.assignment);
         let mut next = self.clone();
         for command in commands {
-            next.apply_and_label(command, origin.cloned())?;
+            next.apply_and_exempt(command, origin.cloned())?;
         }
 
         // The commands may have made several generations, but watchers get a single delta.

@@ -2,7 +2,7 @@
 //!
 //! A release gives the owner at most one lease to finish its work on a slice, which is too short
 //! for long requests. But that limit is only needed for an owner that has stopped sending
-//! heartbeats. So an owner with the label [`FINISH_WITHIN`] gets the phase `Finishing` before the
+//! heartbeats. So an owner with `Abilities::finish_within` gets the phase `Finishing` before the
 //! release. Its lease is renewed as usual while it finishes its work, and it tells the leader when
 //! it is done (`docs/internals/protocol.md`, section 3).
 
@@ -11,18 +11,7 @@ use std::time::Duration;
 use crate::model::assignment::{Assignment, SliceAssignment};
 use crate::model::hand_off::Transit;
 use crate::model::key_hash::SliceKey;
-use crate::model::task::TaskInfo;
 
-/// The label with the seconds that a task may take to finish its work on a moving slice.
-pub const FINISH_WITHIN: &str = "mandoline-finish-within";
-/// The label of a gate. A gate always answers `Expect: 100-continue`, once it has admitted the
-/// request.
-pub const GATE: (&str, &str) = ("mandoline-gate", "yes");
-/// The label of a task that sends its keys' state to the next owner, and accepts the state of other
-/// tasks. Its value says how they connect: `plain` or `tls`.
-pub const CARRY: &str = "mandoline-carry";
-/// The label of a task that saves its keys in a store. Its value is the id of that database.
-pub const STORE: &str = "mandoline-store";
 /// The most cuts in one answer, 36 KB on the wire. An owner asks for the rest afterwards.
 pub const CUTS_MAX: usize = 4_096;
 
@@ -37,47 +26,15 @@ pub enum OwnerAnswer {
     Decline,
 }
 
-/// Returns how long a task may take to finish its work, if it asks for that.
-pub fn finish_within(task: &TaskInfo) -> Option<Duration> {
-    let seconds: u32 = task.labels.get(FINISH_WITHIN)?.parse().ok()?;
-    Some(Duration::from_secs(seconds.into()))
-}
-
-/// Returns true if a task has the label [`GATE`].
-pub fn is_gate(task: &TaskInfo) -> bool {
-    task.labels.contains_key(GATE.0)
-}
-
-/// Returns true if a task has the label [`CARRY`].
-pub fn carries(task: &TaskInfo) -> bool {
-    task.labels.contains_key(CARRY)
-}
-
-/// Returns true if a task carries state and has no store, so its memory has the only copy.
-pub fn has_only_copy(task: &TaskInfo) -> bool {
-    carries(task) && !task.labels.contains_key(STORE)
-}
-
-/// Returns true if a task has a `Keyed<T>`: it carries state, and is no gate.
-pub fn is_keyed(task: &TaskInfo) -> bool {
-    carries(task) && !is_gate(task)
-}
-
-/// Returns true if a task would miss the state that an owner has saved, because it has another
-/// store or none. It would serve those keys as empty.
-pub fn lacks_store_of(task: &TaskInfo, owner: &TaskInfo) -> bool {
-    owner.labels.get(STORE).is_some_and(|store| task.labels.get(STORE) != Some(store))
-}
-
 /// Returns how long the owner may take, if a hand-off needs its consent. The next owner must have
-/// the label too, because earlier versions cannot follow a slice that is divided on its way.
+/// `finish_within` too. Stored logs replay by this rule, and so do assigners of 0.1.1.
 pub fn consent_within(assignment: &Assignment, transit: &Transit) -> Option<Duration> {
     let owner = assignment.tasks.get(&transit.from?)?;
     let next = assignment.tasks.get(&transit.to)?;
-    if !assignment.is_exclusive() || finish_within(&next.info).is_none() {
+    if !assignment.is_exclusive() || next.info.abilities.finish_within.is_none() {
         return None;
     }
-    finish_within(&owner.info)
+    owner.info.abilities.finish_within
 }
 
 /// Returns true if a slice's owner carries state, but this hand-off could not deliver it.
@@ -91,13 +48,15 @@ pub(crate) fn loses_memory(
     let Some(owner) = transit.from.and_then(|from| assignment.tasks.get(&from)) else {
         return false;
     };
-    if !carries(&owner.info) {
+    if !owner.info.abilities.state.is_carried() {
         return false;
     }
 
     let next = assignment.tasks.get(&transit.to);
-    let next_accepts_state =
-        next.is_some_and(|next| carries(&next.info) && !lacks_store_of(&next.info, &owner.info));
+    let next_accepts_state = next.is_some_and(|next| {
+        next.info.abilities.state.is_carried()
+            && !next.info.abilities.state.lacks_store_of(&owner.info.abilities.state)
+    });
 
     // The owner sends the state before it consents, so a hand-off without consent sends none.
     let has_consent = allows_consent && consent_within(assignment, transit).is_some();

@@ -7,22 +7,15 @@
 use crate::model::assignment::Assignment;
 use crate::model::task::{SessionId, Task, TaskInfo};
 
-/// The label with the number of the reload that has started a session's server.
-pub const RELOAD: &str = "mandoline-reload";
 /// The most sessions of one task. A server stays for as long as it has a key, so a third one may
 /// have to take over from two.
 pub const SIBLINGS_MAX: usize = 4;
-
-/// Returns the number of a session's reload. The first server of a gate has 0.
-pub fn reload_number(task: &TaskInfo) -> u64 {
-    task.labels.get(RELOAD).and_then(|number| number.parse().ok()).unwrap_or(0)
-}
 
 /// Returns true if a registration may join a session as its sibling.
 pub fn may_join(known: &TaskInfo, new: &TaskInfo) -> bool {
     (&known.name, &known.address) == (&new.name, &new.address)
         && known.secret_digest.is_some_and(|digest| new.secret_digest == Some(digest))
-        && reload_number(known) != reload_number(new)
+        && known.abilities.reload != new.abilities.reload
 }
 
 /// Returns true if two sessions serve from one gate or one program: they are siblings, or one has

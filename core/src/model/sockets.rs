@@ -11,26 +11,8 @@ use crate::model::key_hash::SliceKey;
 use crate::model::slice::Slice;
 use crate::model::task::{SessionId, Task};
 
-/// The label by which a task asks proxies to close its sockets when their keys move. It is a label
-/// because assigners of earlier versions store labels, and lose fields that they do not know.
-pub const CLOSE_ON_MOVE: (&str, &str) = ("mandoline-on-move", "close");
-/// The label by which a task asks proxies to end its event streams when their keys move. It applies
-/// to streams that answer a GET.
-pub const END_STREAMS_ON_MOVE: (&str, &str) = ("mandoline-streams-on-move", "close");
 /// The most counts in one report, 150 KB on the wire. The largest counts are reported.
 pub const SOCKET_COUNTS_MAX: usize = 4_096;
-
-/// Returns true if a task has the label [`CLOSE_ON_MOVE`].
-pub fn asks_to_close(task: &Task) -> bool {
-    let (label, value) = CLOSE_ON_MOVE;
-    task.info.labels.get(label).is_some_and(|given| given == value)
-}
-
-/// Returns true if a task has the label [`END_STREAMS_ON_MOVE`].
-pub fn asks_to_end_streams(task: &Task) -> bool {
-    let (label, value) = END_STREAMS_ON_MOVE;
-    task.info.labels.get(label).is_some_and(|given| given == value)
-}
 
 /// Returns true if a socket to `task` is in the wrong place: other servers have its key, or the key
 /// is being released.

@@ -16,16 +16,13 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use crate::model::abilities::{Stickiness, TaskState};
 use crate::model::assignment::Assignment;
 use crate::model::key_hash::SliceKey;
 use crate::model::reload::siblings;
-use crate::model::task::{SessionId, TaskInfo, TaskPhase};
+use crate::model::task::{SessionId, TaskPhase};
 use crate::model::time::Time;
 
-/// The label of a task that keeps browser sessions while they are in use.
-pub const STICKY: (&str, &str) = ("mandoline-sticky", "yes");
-/// The same label for other keys, which do not delay a drain.
-pub const STICKY_UNTIL_DRAIN: (&str, &str) = (STICKY.0, "until-drain");
 /// The most candidates for a new key. They find a task with 2 % of all keys in 99 of 100 cases, and
 /// cost some microseconds.
 const CANDIDATES_MAX: usize = 256;
@@ -36,11 +33,6 @@ const SHARE_SAMPLES: usize = 64;
 pub(crate) const UNHEALTHY_HOLD: Duration = Duration::from_secs(5 * 60);
 /// An ejection takes up to this long. A server that has not responded within it may be frozen.
 const RESPONDS_WITHIN: Duration = Duration::from_secs(30);
-
-/// Returns true if a task has the label [`STICKY`].
-pub fn is_sticky(task: &TaskInfo) -> bool {
-    task.labels.contains_key(STICKY.0)
-}
 
 /// Chooses a new key that is not about to move, and returns its number. `candidate` returns the
 /// hash of the random key with a number, and `load` a task's present load in any unit.
@@ -114,7 +106,7 @@ impl EjectedOwners {
     pub(crate) fn follow(&mut self, assignment: &Assignment) {
         let tasks = assignment.tasks.values();
         let tasks =
-            tasks.filter(|it| it.info.labels.get(STICKY.0).is_some_and(|it| it == STICKY.1));
+            tasks.filter(|it| it.info.abilities.state == TaskState::Sticky(Stickiness::Sessions));
         let known = |task| (task, self.responded_at.get(&task).copied().flatten());
         self.responded_at = tasks.map(|task| known(task.session)).collect();
     }
@@ -146,6 +138,7 @@ mod tests {
     use crate::model::hand_off::{HandOffId, HandOffPhase, Transit};
     use crate::model::slice::Slice;
     use crate::model::task::Task;
+    use crate::model::task::TaskInfo;
 
     const DRAINING: u64 = 4;
 

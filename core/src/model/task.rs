@@ -6,12 +6,15 @@ use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::model::abilities::Abilities;
+use crate::model::exemption::Exemption;
 use crate::model::name::TaskName;
 
 /// The longest label key, label value or revision, in bytes. That is twice the limit of Kubernetes
 /// for label names.
 pub const LABEL_MAX_BYTES: usize = 128;
-/// The most labels of a task.
+/// The most labels of a task in a message. A task that starts may have a few less, because its
+/// other fields take some of that room.
 pub const LABELS_MAX: usize = 32;
 /// The most tasks of a job.
 pub const TASKS_MAX: usize = 10_000;
@@ -127,7 +130,7 @@ pub struct TaskInfo {
     pub address: Address,
     /// The address at which peers can watch assignments, if there is one.
     pub watch: Option<Address>,
-    /// Labels such as `zone` and `region`.
+    /// The user's labels, such as `zone` and `region`.
     pub labels: BTreeMap<String, String>,
     /// The capacity.
     pub capacity: Capacity,
@@ -142,6 +145,10 @@ pub struct TaskInfo {
     /// The key that signs the task's pulls of state. `None`: it pulls none, or shows the token of
     /// the old owner.
     pub pull_key: Option<PullKey>,
+    /// What the task can do, and what it asks for.
+    pub abilities: Abilities,
+    /// Its keys that must not spill. The assigners set this.
+    pub exemption: Exemption,
 }
 
 /// Why a task's description was refused.
@@ -155,9 +162,17 @@ pub enum TaskInfoError {
         /// Its length.
         len: usize,
     },
-    /// There are more than `LABELS_MAX` labels.
-    #[error("{0} labels are too many: use at most {LABELS_MAX}")]
-    Labels(usize),
+    /// There are too many labels.
+    #[error("{count} labels are too many: this task may have {max}")]
+    Labels {
+        /// The number of labels.
+        count: usize,
+        /// The most that this task may have.
+        max: usize,
+    },
+    /// A label has a name that only Mandoline may use.
+    #[error("the label {0} is reserved for Mandoline: remove it, or give it another name")]
+    ReservedLabel(&'static str),
 }
 
 impl TaskInfo {
@@ -174,25 +189,34 @@ impl TaskInfo {
             prepares: false,
             secret_digest: None,
             pull_key: None,
+            abilities: Abilities::default(),
+            exemption: Exemption::None,
         }
     }
 
     /// Checks the limits for labels and the revision.
     pub fn check(&self) -> Result<(), TaskInfoError> {
-        // The digest of the secret and the key are stored among the labels.
-        let own = [self.secret_digest.is_some(), self.pull_key.is_some()].map(usize::from);
-        let labels = self.labels.len() + own.iter().sum::<usize>();
-        if labels > LABELS_MAX {
-            return Err(TaskInfoError::Labels(labels));
+        if self.labels.len() > LABELS_MAX {
+            return Err(TaskInfoError::Labels { count: self.labels.len(), max: LABELS_MAX });
         }
-        let keys = self.labels.keys().map(|key| ("a label's key", key));
-        let values = self.labels.values().map(|value| ("a label's value", value));
-        let long = keys
-            .chain(values)
-            .chain([("the revision", &self.revision)])
-            .find(|(_, t)| t.len() > LABEL_MAX_BYTES);
-        long.map_or(Ok(()), |(field, text)| Err(TaskInfoError::TooLong { field, len: text.len() }))
+        check_label_lengths(&self.labels)?;
+        check_length("the revision", &self.revision)
     }
+}
+
+/// Checks that no key or value is longer than `LABEL_MAX_BYTES`.
+pub fn check_label_lengths(labels: &BTreeMap<String, String>) -> Result<(), TaskInfoError> {
+    labels.iter().try_for_each(|(key, value)| {
+        check_length("a label's key", key)?;
+        check_length("a label's value", value)
+    })
+}
+
+const fn check_length(field: &'static str, text: &str) -> Result<(), TaskInfoError> {
+    if text.len() > LABEL_MAX_BYTES {
+        return Err(TaskInfoError::TooLong { field, len: text.len() });
+    }
+    Ok(())
 }
 
 /// A task in an assignment.
@@ -208,10 +232,6 @@ pub struct Task {
     /// in an affinity job.
     pub lease: Option<Duration>,
 }
-
-/// The label of a task whose server has failed some health checks, and passes them again. It gets
-/// its slices back. Assigners of earlier versions store a label, and ignore it.
-pub const RECOVERED: (&str, &str) = ("mandoline-health", "recovered");
 
 impl Task {
     /// Creates a serving task of an affinity job.
@@ -260,6 +280,6 @@ mod tests {
         info.revision = "r".repeat(129);
         assert_eq!(info.check(), Err(TaskInfoError::TooLong { field: "the revision", len: 129 }));
         info.labels = (0..33).map(|n| (n.to_string(), String::new())).collect();
-        assert_eq!(info.check(), Err(TaskInfoError::Labels(33)));
+        assert_eq!(info.check(), Err(TaskInfoError::Labels { count: 33, max: 32 }));
     }
 }

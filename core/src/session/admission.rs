@@ -7,7 +7,6 @@ use std::collections::VecDeque;
 
 use crate::leader::machine::LeaderEvent;
 use crate::log::state::{ClusterState, CommandError, CommandReply, JobStore};
-use crate::model::consent::{STORE, lacks_store_of};
 use crate::model::generation::Generation;
 use crate::model::name::JobName;
 use crate::model::node_id::NodeId;
@@ -208,8 +207,10 @@ impl Admission {
         let tasks = || job.assignment.tasks.values().map(|task| &task.info);
         // A job records its store only once all assigners know how.
         let lacks_store = match &job.store {
-            JobStore::Id(id) => new.labels.get(STORE) != Some(id),
-            JobStore::None | JobStore::New => tasks().any(|known| lacks_store_of(new, known)),
+            JobStore::Id(id) => new.abilities.state.store() != Some(id),
+            JobStore::None | JobStore::New => {
+                tasks().any(|known| new.abilities.state.lacks_store_of(&known.abilities.state))
+            }
         };
         if !lacks_store || tasks().any(|known| share_process(known, new)) {
             return Ok(());

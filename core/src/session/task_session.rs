@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use crate::caller::dialer::RefusalCause;
 use crate::model::assignment::Assignment;
-use crate::model::consent::{finish_within, is_keyed};
 use crate::model::delta::Delta;
 use crate::model::generation::Generation;
 use crate::model::name::JobName;
@@ -437,7 +436,7 @@ impl TaskSession {
         if !self.holder.has_lease() {
             out.push(SessionAction::Install(self.registration.served_session(), next));
         } else if let Some(me) = self.id()
-            && finish_within(&self.info).is_some()
+            && self.info.abilities.finish_within.is_some()
         {
             // After the holder's actions, so that a key that has moved does not open here.
             let answers = self.departures.follow(me, &next, out);
@@ -509,7 +508,7 @@ impl TaskSession {
     /// a move can save state that is carried. A gate gains nothing by that, because it has let its
     /// server evict all keys before the lease's end.
     fn resumes_drain(&self) -> bool {
-        matches!(self.drain, DrainStage::Asked { .. }) && is_keyed(&self.info)
+        matches!(self.drain, DrainStage::Asked { .. }) && self.info.abilities.is_keyed()
     }
 
     /// Drops the slices of an ended session. The next attempt registers a new one, but a draining

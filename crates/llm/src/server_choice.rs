@@ -4,9 +4,9 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use mandoline_core::caller::spill::exemption::{is_exempt, keeps_quarantine};
 use mandoline_core::caller::spill::mix;
 use mandoline_core::model::assignment::Assignment;
+use mandoline_core::model::exemption::Exemption;
 use mandoline_core::model::generation::Generation;
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::region::REGION;
@@ -271,11 +271,11 @@ pub fn key_order(assignment: &Assignment, key: SliceKey) -> Vec<&Arc<Task>> {
         Reverse((is_owner(task), mix(key.0 ^ SliceKey::of(task.info.name.as_str().as_bytes()).0)))
     });
     let region = order.first().and_then(|task| task.info.labels.get(REGION));
-    let may_spill = !order.iter().any(|task| is_owner(task) && is_exempt(task, key));
+    let may_spill = !order.iter().any(|task| is_owner(task) && task.info.exemption.covers(key));
     let takes_spill = |task: &Task| {
         task.phase == TaskPhase::Serving
             && task.info.labels.get(REGION) == region
-            && !keeps_quarantine(task)
+            && task.info.exemption != Exemption::Quarantine
     };
     order.retain(|task| is_owner(task) || may_spill && takes_spill(task));
     order

@@ -1,4 +1,4 @@
-//! TLS to a task that demands it by its label (`core/src/model/request_tls.rs`), in a job without TLS
+//! TLS to a task that demands it (`core/src/model/request_tls.rs`), in a job without TLS
 //! settings. The proxy then shows the certificate that it has for the assigners.
 
 use std::cell::RefCell;
@@ -35,9 +35,9 @@ pub struct DemandedTls {
 impl DemandedTls {
     /// Returns `None` unless the task demands TLS.
     pub fn new(own: &OwnCertificate, task: &TaskInfo) -> Option<Self> {
-        let RequestTls::Mutual { name } = RequestTls::of(task)? else { return None };
+        let RequestTls::Mutual { name } = task.abilities.request_tls.as_ref()? else { return None };
         let mut own = own.clone();
-        own.files.name = name.map(str::to_owned);
+        own.files.name.clone_from(name);
         Some(Self { own, loaded: RefCell::default() })
     }
 

@@ -12,7 +12,7 @@ use mandoline::http::grpc_end;
 use mandoline::http::headers::is_event_stream;
 use mandoline::http::rejection::is_grpc;
 use mandoline::{OpenSocket, SliceKey, Task};
-use mandoline_core::model::sockets::{asks_to_close, asks_to_end_streams, has_moved};
+use mandoline_core::model::sockets::has_moved;
 use mandoline_http1::head::recycle;
 use tokio::time::Instant;
 use tokio::time::timeout;
@@ -196,7 +196,7 @@ fn open_socket(
     let closes = match route.options().on_move {
         Some(OnMove::Close | OnMove::CloseAll) => !(may_spill && has_moved(&assignment, key, task)),
         Some(OnMove::Keep) => false,
-        None => is_websocket && asks_to_close(task) && !may_spill,
+        None => is_websocket && task.info.abilities.on_move.closes_sockets() && !may_spill,
     };
     (closes || !route.is_llm).then(|| clerk.open_socket(key, Arc::clone(task), closes))
 }
@@ -210,7 +210,7 @@ fn open_subscription(admitted: &Admitted, key: SliceKey, task: &Arc<Task>) -> Op
     let ends = match route.options().on_move {
         Some(OnMove::CloseAll) => !(may_spill && has_moved(&assignment, key, task)),
         Some(OnMove::Close | OnMove::Keep) => false,
-        None => asks_to_end_streams(task) && !may_spill,
+        None => task.info.abilities.on_move.ends_streams() && !may_spill,
     };
     ends.then(|| clerk.open_socket(key, Arc::clone(task), true))
 }

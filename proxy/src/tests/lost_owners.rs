@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use mandoline_core::model::consent::CARRY;
+use mandoline_core::model::abilities::{PeerTransport, TaskState};
 use mandoline_core::model::task::SessionId;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
@@ -306,7 +306,9 @@ async fn only_a_task_with_a_map_is_told_that_the_proxy_would_retry() {
     for is_keyed in [false, true] {
         let mut assignment = build_assignment(1, &[(0, 1, task.address)]);
         let info = &mut Arc::make_mut(assignment.tasks.get_mut(&SessionId(1)).unwrap()).info;
-        info.labels.extend(is_keyed.then(|| (CARRY.to_owned(), "plain".to_owned())));
+        if is_keyed {
+            info.abilities.state = TaskState::Carried(PeerTransport::Plain);
+        }
         let fixture = Fixture::with(Owners::none(), |_| ());
         fixture.owners.publish(assignment).await;
         let seen = fixture.talk(GET).await;

@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use mandoline_core::model::abilities;
 use mandoline_core::model::assignment::{Assignment, Replica};
 use mandoline_core::model::key_hash::SliceKey;
-use mandoline_core::model::sockets::CLOSE_ON_MOVE;
 use mandoline_core::model::spec::Ratio;
 use mandoline_core::model::task::SessionId;
 use mandoline_upstream::tunnel::frames::CLOSE_FOR_CLIENT;
@@ -23,9 +23,8 @@ const FRAME: &str = "\x01\x05hello";
 /// Returns an assignment whose tasks have the mark of an agent.
 pub(super) fn marked(number: u64, runs: &[(u64, u64, SocketAddr)]) -> Assignment {
     let mut assignment = build_assignment(number, runs);
-    let (label, value) = CLOSE_ON_MOVE;
     for task in assignment.tasks.values_mut() {
-        Arc::make_mut(task).info.labels.insert(label.to_owned(), value.to_owned());
+        Arc::make_mut(task).info.abilities.on_move = abilities::OnMove::CloseSockets;
     }
     assignment
 }

@@ -5,7 +5,6 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 use http::Method;
 use mandoline_config_values::text::Text;
-use mandoline_core::model::consent::GATE;
 use mandoline_core::model::task::SessionId;
 
 use super::harness::{Backend, Fixture, Owners, RawConnection, Setup, exclusive_assignment, until};
@@ -62,7 +61,7 @@ async fn is_repeated(method: &str, fault: Fault, change: fn(&mut Setup)) -> bool
     let mut assignment = exclusive_assignment(2, 1, owner.address);
     if fault == Fault::BrokenBehindGate {
         let info = &mut Arc::make_mut(assignment.tasks.get_mut(&SessionId(1)).unwrap()).info;
-        info.labels.insert(GATE.0.to_owned(), GATE.1.to_owned());
+        info.abilities.is_gate = true;
     }
     let fixture = Fixture::with(Owners::none(), change);
     fixture.owners.publish(assignment).await;

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 
 use http::header::HeaderValue;
-use mandoline_core::caller::spill::exemption::NO_SPILL;
+use mandoline_core::model::exemption::Exemption;
 use mandoline_core::model::slice::Slice;
 use mandoline_core::model::spec::Ratio;
 use mandoline_core::model::task::SessionId;
@@ -111,7 +111,7 @@ async fn without_owner(other: &Backend, spill: Option<Ratio>, pin: Option<Slice>
     );
     assignment.spill = spill;
     let owner = Arc::make_mut(assignment.tasks.get_mut(&SessionId(1)).unwrap());
-    owner.info.labels.extend(pin.map(|pin| (NO_SPILL.to_owned(), pin.to_string())));
+    owner.info.exemption = pin.map_or(Exemption::None, |pin| Exemption::Pins(vec![pin]));
     let fixture = Fixture::new(Owners::none());
     fixture.owners.publish(assignment).await;
     fixture

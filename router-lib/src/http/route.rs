@@ -241,7 +241,7 @@ impl Routing {
             call: is_target.then(|| target.begin()),
             receipt: if is_target { target.sent() } else { None },
             is_spilled: is_target && target.is_spilled(),
-            demands_tls: matches!(RequestTls::of(&task.info), Some(RequestTls::Mutual { .. })),
+            demands_tls: matches!(task.info.abilities.request_tls, Some(RequestTls::Mutual { .. })),
         })
     }
 }

@@ -18,7 +18,6 @@ mod carry;
 use std::sync::Arc;
 
 use futures_util::future::OptionFuture;
-use mandoline_core::model::consent::STORE;
 use mandoline_core::owner::key_table::StateHome;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
@@ -99,10 +98,6 @@ impl KeyEngine {
     pub fn configure(&self, builder: Builder, runtime: Handle) -> Builder {
         let [finish_keys, release_keys, remove_keys] = [&self.keys; 3].map(Arc::clone);
         let [finish_runtime, release_runtime] = [&runtime; 2].map(Handle::clone);
-        let builder = match &self.saver {
-            Some(saver) => builder.label(STORE, saver.store.id()),
-            None => builder,
-        };
         let builder = builder
             // State outlasts an outage of the assigners.
             .keep_memory()

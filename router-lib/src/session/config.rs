@@ -5,9 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize};
 
 use mandoline_core::leader::health::Health;
 use mandoline_core::model::assignment::Assignment;
-use mandoline_core::model::consent::has_only_copy;
 use mandoline_core::model::name::JobName;
-use mandoline_core::model::sticky::STICKY;
 use mandoline_core::model::task::{Address, TaskInfo};
 use mandoline_core::session::AfterSession;
 use mandoline_distributor::hub::Hub;
@@ -89,8 +87,8 @@ impl SessionConfig {
     /// Returns true if only the application's memory has the state of its keys: carried state
     /// without a store, browser sessions, or the state of `Builder::state`.
     pub(super) fn has_only_copy(&self) -> bool {
-        has_only_copy(&self.info)
-            || self.info.labels.contains_key(STICKY.0)
+        self.info.abilities.state.is_only_copy()
+            || self.info.abilities.state.is_sticky()
             || self.transfers.is_some()
     }
 }

@@ -2,14 +2,15 @@
 
 mod start;
 
+use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mandoline_core::model::abilities::{Abilities, Stickiness, TaskState};
 use mandoline_core::model::report::Size;
 use mandoline_core::model::slice::Slice;
-use mandoline_core::model::sticky::{STICKY, STICKY_UNTIL_DRAIN};
 use mandoline_core::model::task::PullKey;
 use mandoline_core::model::work_report::StayingKey;
 use mandoline_core::owner::finishing::{StickyLimits, StoreOutcome};
@@ -73,7 +74,8 @@ pub struct Builder {
     pub(crate) task: String,
     pub(crate) address: String,
     pub(crate) assigners: Vec<String>,
-    labels: Vec<(String, String)>,
+    labels: BTreeMap<String, String>,
+    pub(crate) abilities: Abilities,
     capacity: Option<f64>,
     revision: String,
     pub(crate) watch_address: Option<String>,
@@ -117,9 +119,17 @@ impl Builder {
         self
     }
 
-    /// Adds a label for the placement of slices, such as `zone`.
+    /// Adds a label for the placement of slices, such as `zone`. Each task has room for 20 labels,
+    /// and [`Builder::start`] fails if it has too many.
     pub fn label(mut self, key: &str, value: &str) -> Self {
-        self.labels.push((key.to_owned(), value.to_owned()));
+        self.labels.insert(key.to_owned(), value.to_owned());
+        self
+    }
+
+    /// Sets the abilities of an agent's task. Call it before the settings that add to them.
+    #[doc(hidden)]
+    pub fn abilities(mut self, abilities: Abilities) -> Self {
+        self.abilities = abilities;
         self
     }
 
@@ -301,8 +311,10 @@ impl Builder {
     #[doc(hidden)]
     pub fn sticky_keys(mut self, limits: StickyLimits) -> Self {
         self.sticky = limits;
-        let (name, value) = if limits.delays_leaving { STICKY } else { STICKY_UNTIL_DRAIN };
-        self.label(name, value)
+        let stickiness =
+            if limits.delays_leaving { Stickiness::Sessions } else { Stickiness::UntilDrain };
+        self.abilities.state = TaskState::Sticky(stickiness);
+        self
     }
 
     /// Serves these gRPC services too, at the port of [`Builder::watch_address`].

@@ -81,7 +81,7 @@ pub enum StartError {
     /// The capacity is out of range.
     #[error(transparent)]
     Capacity(#[from] CapacityError),
-    /// A label or the revision is too long, or there are too many labels.
+    /// A label or the revision is too long, a label is reserved, or there are too many labels.
     #[error(transparent)]
     Info(#[from] TaskInfoError),
     /// The port for watchers could not be opened.

@@ -318,7 +318,7 @@ impl ExportsInner {
                 format!("the pull lacks the signature of {}", pull.puller)
             }
             None if !has_token => format!(
-                "{} has no key in its labels: give it the token of this task, or remove one of its labels",
+                "{} has no key to sign its pulls: give it the token of this task",
                 pull.puller
             ),
             _ => return Ok(()),

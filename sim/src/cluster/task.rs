@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline_core::model::assignment::Assignment;
-use mandoline_core::model::consent::{FINISH_WITHIN, OwnerAnswer, consent_within};
+use mandoline_core::model::consent::{OwnerAnswer, consent_within};
 use mandoline_core::model::hand_off::HandOffId;
 use mandoline_core::model::name::{JobName, TaskName};
 use mandoline_core::model::report::Report;
@@ -66,7 +66,7 @@ impl SimulatedTask {
         let mut info =
             TaskInfo { prepares: true, ..TaskInfo::new(name, 0, address_of(machine_id)) };
         if finishes {
-            info.labels.insert(FINISH_WITHIN.to_owned(), FINISH_LIMIT.as_secs().to_string());
+            info.abilities.finish_within = Some(FINISH_LIMIT);
         }
         Self::with_config(TaskSessionConfig {
             job,

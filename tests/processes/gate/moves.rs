@@ -1,9 +1,10 @@
 //! A planned move waits for a key's answers and for its store.
 
+use mandoline::Slicelet;
 use mandoline_core::model::task::LABELS_MAX;
 use mandoline_tests::command::text;
 use mandoline_tests::http::{ask, metrics_page};
-use mandoline_tests::ports::free_address;
+use mandoline_tests::ports::{free_address, free_addresses};
 use mandoline_tests::wait::until;
 use mandoline_upstream::tunnel::frames::CLOSE_FOR_CLIENT;
 use rustix::process::Signal;
@@ -73,16 +74,34 @@ fn a_move_that_asks_for_no_consent_cuts_in_time_to_store_the_key() {
     let a = scene.start_gate("a", HookMode::Works, &[]);
     a.until_served();
     scene.pin(&a);
-    // With no room for the label of consent, it looks like a gate of an earlier version.
-    let labels: Vec<String> = (0..LABELS_MAX).map(|n| format!("l{n}=1")).collect();
-    let mut b = scene.start_gate("b", HookMode::Works, &["--label", &labels.join(",")]);
-    b.agent.event("Task is registered", &[]);
+    // A move waits for consent only if the next owner has `finish_within` too.
+    let b = Slicelet::builder("rooms", "b", &free_address().to_string());
+    let b = b.assigners([&scene.assigner]).start().unwrap();
+    until("the task to be listed", || scene.run("task list").contains("\nb ").then_some(()));
     let mut talk = Caller::post(a.address, "/ann/talk", 0);
     assert_eq!(talk.status(), 200);
-    scene.pin(&b);
+    scene.run("assignment pin rooms key:ann b");
     assert!(text(&talk.rest()).ends_with("data: hello\n\n\r\n"), "it has no last chunk");
-    b.until_served();
+    until("the next owner to serve", || b.acquire(b"ann").ok());
     assert_eq!(recent_events(&a), ["moved ann"]);
+}
+
+#[test]
+fn a_task_whose_labels_do_not_fit_does_not_start() {
+    let scene = Scene::start(EXCLUSIVE);
+    let labels: Vec<String> = (0..LABELS_MAX).map(|n| format!("l{n}=1")).collect();
+    let [listen, server] = free_addresses().map(|address| address.to_string());
+    let gate = ["--name", "a", "--gate", &listen, "--for", &server, "--key", "path:0"];
+    let more = ["--label", &labels.join(","), "--", "sleep", "600"];
+    let mut agent = scene.process("agent", &[&gate[..], &more].concat());
+    assert_eq!(agent.ended(), Some(2));
+    let error = agent.stderr();
+    assert!(error.contains("32 labels are too many: this task may have 21"), "{error}");
+
+    let task = Slicelet::builder("rooms", "b", &listen).assigners([&scene.assigner]);
+    let task = (0..LABELS_MAX).fold(task, |task, n| task.label(&format!("l{n}"), "1"));
+    let error = task.start().map(drop).unwrap_err();
+    assert_eq!(error.to_string(), "32 labels are too many: this task may have 28");
 }
 
 #[test]

@@ -11,7 +11,6 @@ use mandoline_core::log::state::{Job, PastMove};
 use mandoline_core::model::generation::Generation;
 use mandoline_core::model::load::Load;
 use mandoline_core::model::name::TaskName;
-use mandoline_core::model::reload::reload_number;
 use mandoline_core::model::slice::Slice;
 use mandoline_core::model::spec::Ratio;
 use mandoline_core::model::task::{SessionId, Task, TaskPhase};
@@ -139,7 +138,7 @@ fn reload_roles(job: &Job) -> BTreeMap<SessionId, &'static str> {
 
     let mut roles = BTreeMap::new();
     for mut siblings in by_name.into_values().filter(|siblings| siblings.len() > 1) {
-        siblings.sort_by_key(|task| Reverse(reload_number(&task.info)));
+        siblings.sort_by_key(|task| Reverse(task.info.abilities.reload));
         for (rank, task) in siblings.iter().enumerate() {
             roles.insert(task.session, if rank == 0 { "new" } else { "old" });
         }
@@ -304,7 +303,6 @@ mod tests {
     use mandoline_core::log::command::Command;
     use mandoline_core::log::state::ClusterState;
     use mandoline_core::model::name::JobName;
-    use mandoline_core::model::reload::RELOAD;
     use mandoline_core::model::spec::JobSpec;
     use mandoline_core::model::task::TaskInfo;
 
@@ -318,9 +316,9 @@ mod tests {
             .apply(Command::ApplyJob { spec: JobSpec::new(kv.clone()), if_version: None })
             .unwrap();
         let mut job = state.job(&kv).unwrap().clone();
-        for (session, name, reload) in [(1, "a", "2"), (2, "a", "1"), (3, "b", "5")] {
+        for (session, name, reload) in [(1, "a", 2), (2, "a", 1), (3, "b", 5)] {
             let mut info = TaskInfo::new(name.parse().unwrap(), session, "h:1".parse().unwrap());
-            info.labels.insert(RELOAD.to_owned(), reload.to_owned());
+            info.abilities.reload = reload;
             let task = Arc::new(Task::new(SessionId(session), info));
             Arc::make_mut(&mut job.assignment).tasks.insert(task.session, task);
         }

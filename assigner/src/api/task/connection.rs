@@ -9,7 +9,6 @@ use mandoline_core::leader::machine::LeaderEvent;
 use mandoline_core::log::command::Command;
 use mandoline_core::log::state::{ApplyResult, ClusterState};
 use mandoline_core::model::generation::Generation;
-use mandoline_core::model::sockets::asks_to_close;
 use mandoline_core::model::work_report::WorkReport;
 use mandoline_core::session::{
     AttachedAction, AttachedSession, LeaderMessage, Refusal, RefusalCode, TaskMessage,
@@ -378,5 +377,5 @@ impl SessionConnection {
 fn has_agent_label(state: &ClusterState, session: &AttachedSession) -> bool {
     let job = state.jobs.get(session.job());
     job.and_then(|job| job.assignment.tasks.get(&session.id()))
-        .is_some_and(|task| asks_to_close(task))
+        .is_some_and(|task| task.info.abilities.on_move.closes_sockets())
 }

@@ -206,7 +206,7 @@ fn snapshots_are_written_and_read_as_ever() {
         .unwrap();
     check_snapshot(&state, "snapshot-no-spill");
     let mut info = TaskInfo::new("gate".parse().unwrap(), 1, "gate:1".parse().unwrap());
-    info.labels.insert("mandoline-key-texts".into(), "private".into());
+    info.abilities.has_private_key_texts = true;
     state.apply(Command::Register { job: job("c"), info, stopped: None }).unwrap();
     check_snapshot(&state, "snapshot-key-texts");
     state.apply(Command::EnableFeature { feature: Feature::Consent }).unwrap();
@@ -240,7 +240,7 @@ fn pass_to_a_sibling(state: &mut ClusterState) {
     for reload in 0..2 {
         let mut info = TaskInfo::new("gate".parse().unwrap(), reload, "gate:1".parse().unwrap());
         info.secret_digest = Some(SecretDigest(7));
-        info.labels.insert("mandoline-reload".into(), reload.to_string());
+        info.abilities.reload = reload;
         state.apply(Command::Register { job: job("f"), info, stopped: None }).unwrap();
         let to = Some(SessionId(state.last_session));
         let mut plan = move_all(state.jobs[&job("f")].assignment.generation, from, to);
@@ -262,7 +262,7 @@ fn divide_a_moving_slice(state: &mut ClusterState) {
     for name in ["old", "new"] {
         let mut info =
             TaskInfo::new(name.parse().unwrap(), 1, format!("{name}:1").parse().unwrap());
-        info.labels.insert("mandoline-finish-within".into(), "300".into());
+        info.abilities.finish_within = Some(Duration::from_secs(300));
         state.apply(Command::Register { job: job("d"), info, stopped: None }).unwrap();
         let to = Some(SessionId(state.last_session));
         let plan = move_all(state.jobs[&job("d")].assignment.generation, from, to);

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use mandoline_cli_support::ports;
-use mandoline_core::model::request_tls::REQUEST_TLS;
 use mandoline_core::model::user_error::UserError;
 use rustix::process::geteuid;
 use tokio::net::TcpStream;
@@ -76,7 +75,7 @@ pub(super) fn has_tls(task: &TaskUnit) -> Result<bool, UserError> {
 /// Checks that a linked service runs no program of 0.1.1. Such a program would not start with TLS,
 /// and could not forward to a task that has it.
 pub(super) fn check_programs(view: &ClusterView, job: &str) -> Result<(), UserError> {
-    let old = view.tasks_without_label(job, REQUEST_TLS);
+    let old = view.tasks_without_tls_support(job);
     if old.is_empty() {
         return Ok(());
     }

@@ -10,6 +10,7 @@ use mandoline_core::model::spec::JobSpec;
 use mandoline_core::model::user_error::UserError;
 use mandoline_distributor::node_address::CLIENT_PORT;
 use mandoline_proto::pb;
+use mandoline_proto::task_labels::abilities;
 use mandoline_store::{BindOutcome, Database, TakeOver};
 use tonic::{Code, Response};
 
@@ -114,9 +115,9 @@ impl ClusterView {
         infos.flat_map(|info| [info.address.parse(), info.watch.parse()]).flatten().collect()
     }
 
-    /// Returns the names of a job's connected tasks that lack a label.
-    pub(super) fn tasks_without_label(&self, job: &str, label: &str) -> Vec<String> {
-        let tasks = self.connected_tasks(job).filter(|info| !info.labels.contains_key(label));
+    /// Returns the names of a job's connected tasks that cannot speak TLS to other tasks.
+    pub(super) fn tasks_without_tls_support(&self, job: &str) -> Vec<String> {
+        let tasks = self.connected_tasks(job).filter(|info| abilities(info).request_tls.is_none());
         tasks.map(|info| info.name.clone()).collect()
     }
 

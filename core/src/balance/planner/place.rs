@@ -9,7 +9,6 @@ use crate::balance::planner::draft::Draft;
 use crate::balance::planner::ids::{HolderId, LOAD, PartId};
 use crate::balance::planner::key_space;
 use crate::balance::planner::merge::cold_runs;
-use crate::model::consent::finish_within;
 use crate::model::task::{Task, TaskPhase};
 
 /// Fills vacancies, the heaviest first, each with the least loaded task. Cold slices go to the task
@@ -70,8 +69,9 @@ fn add_replicas(draft: &mut Draft<'_>, part: PartId, wanted: usize) {
 /// its busy keys, and the pieces can merge only after one plan has moved them to one task.
 fn leaving_runs(draft: &Draft<'_>) -> Vec<Range<usize>> {
     let assignment = &draft.round.assignment;
-    let divides =
-        |task: &Task| task.phase == TaskPhase::Draining && finish_within(&task.info).is_some();
+    let divides = |task: &Task| {
+        task.phase == TaskPhase::Draining && task.info.abilities.finish_within.is_some()
+    };
     if !assignment.is_exclusive() || !assignment.tasks.values().any(|task| divides(task)) {
         return Vec::new();
     }

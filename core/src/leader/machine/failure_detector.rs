@@ -25,8 +25,6 @@ use crate::leader::machine::RETRY_AFTER;
 use crate::log::command::Command;
 use crate::log::state::Job;
 use crate::model::assignment::Assignment;
-use crate::model::consent::has_only_copy;
-use crate::model::sticky::is_sticky;
 use crate::model::task::{Address, SessionId, Task, TaskPhase};
 use crate::model::time::Time;
 use crate::owner::lease::Margin;
@@ -165,7 +163,9 @@ impl FailureDetector {
 /// Returns the sessions whose memory has the only copy of their keys' state.
 fn only_copies(assignment: &Assignment) -> BTreeSet<SessionId> {
     let tasks = assignment.tasks.values();
-    let tasks = tasks.filter(|task| has_only_copy(&task.info) || is_sticky(&task.info));
+    let tasks = tasks.filter(|task| {
+        task.info.abilities.state.is_only_copy() || task.info.abilities.state.is_sticky()
+    });
     tasks.map(|task| task.session).collect()
 }
 

@@ -12,7 +12,6 @@ use crate::leader::health::{Health, HealthTable};
 use crate::model::assignment::{Assignment, Replica};
 use crate::model::load::Load;
 use crate::model::name::TaskName;
-use crate::model::reload::reload_number;
 use crate::model::spec::Ratio;
 use crate::model::task::{SessionId, Task, TaskPhase};
 
@@ -25,14 +24,14 @@ impl Reloads {
     /// other tasks as usual.
     pub(super) fn find(assignment: &Assignment, health: &HealthTable) -> Self {
         let mut tasks: BTreeMap<&TaskName, Vec<&Task>> = BTreeMap::new();
-        if assignment.tasks.values().any(|task| reload_number(&task.info) > 0) {
+        if assignment.tasks.values().any(|task| task.info.abilities.reload > 0) {
             for task in assignment.tasks.values() {
                 tasks.entry(&task.info.name).or_default().push(task);
             }
         }
         let mut receivers = BTreeMap::new();
         for sessions in tasks.values_mut() {
-            sessions.sort_by_key(|task| reload_number(&task.info));
+            sessions.sort_by_key(|task| task.info.abilities.reload);
             let serving = || sessions.iter().filter(|task| task.phase == TaskPhase::Serving);
             let fit = serving().rfind(|task| health.of(task.session) != Some(Health::Unhealthy));
             let Some(receiver) = fit.or_else(|| serving().next()) else { continue };

@@ -5,7 +5,6 @@
 
 use crate::log::feature::Feature;
 use crate::log::state::{Applied, ClusterState, CommandError, CommandReply, Job};
-use crate::model::consent::STORE;
 use crate::model::name::JobName;
 
 /// What a job knows about its store.
@@ -40,7 +39,7 @@ impl Job {
     }
 
     fn store_of_tasks(&self) -> Option<&str> {
-        self.assignment.tasks.values().find_map(|task| Some(task.info.labels.get(STORE)?.as_str()))
+        self.assignment.tasks.values().find_map(|task| task.info.abilities.state.store())
     }
 }
 

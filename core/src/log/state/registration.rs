@@ -3,7 +3,6 @@
 
 use crate::log::feature::Feature;
 use crate::log::state::{Applied, ApplyResult, ClusterState, CommandError, CommandReply};
-use crate::model::consent::STORE;
 use crate::model::name::JobName;
 use crate::model::origin::EntryOrigin;
 use crate::model::reload::{SIBLINGS_MAX, may_join};
@@ -21,7 +20,7 @@ impl ClusterState {
         let new_session = SessionId(self.last_session + 1);
         let may_resume = self.has(Feature::Resume);
         let may_reload = self.has(Feature::Reload);
-        let records_store = self.has(Feature::JobStore) && info.labels.contains_key(STORE);
+        let records_store = self.has(Feature::JobStore) && info.abilities.state.store().is_some();
         let job = self.job_mut(job)?;
         if job.deleting {
             return Err(CommandError::JobIsDeleted(job.spec.name.clone()));

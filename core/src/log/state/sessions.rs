@@ -11,7 +11,7 @@ use crate::model::assignment::{Replica, SliceAssignment};
 use crate::model::delta::{Delta, TaskChange};
 use crate::model::hand_off::Transit;
 use crate::model::name::TaskName;
-use crate::model::reload::{may_join, reload_number, siblings};
+use crate::model::reload::{may_join, siblings};
 use crate::model::slice::Slice;
 use crate::model::task::{SessionId, TASKS_MAX, Task, TaskPhase};
 
@@ -74,7 +74,7 @@ impl Job {
     /// Ends a session. If it has a sibling, the task lives on, and keeps its slices.
     pub(super) fn end_session(&mut self, session: SessionId, reason: EndReason) -> Delta {
         let left = self.without(session);
-        let rank = |task: &&Task| (task.phase == TaskPhase::Serving, reload_number(&task.info));
+        let rank = |task: &&Task| (task.phase == TaskPhase::Serving, task.info.abilities.reload);
         if let Some(heir) = siblings(&self.assignment, session).max_by_key(rank) {
             let slices = self.assignment.of(session).map(|(slice, _)| slice).collect();
             let slices =

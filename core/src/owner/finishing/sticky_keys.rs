@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use crate::model::assignment::Assignment;
 use crate::model::key_hash::SliceKey;
-use crate::model::reload::{reload_number, siblings};
+use crate::model::reload::siblings;
 use crate::model::slice::{Slice, intersection};
 use crate::model::sticky::UNHEALTHY_HOLD;
 use crate::model::task::{SessionId, TaskPhase};
@@ -159,7 +159,7 @@ impl StickyKeys {
     pub fn follow(&mut self, now: Time, assignment: &Assignment, me: SessionId) {
         let Some(task) = assignment.tasks.get(&me) else { return };
         let is_replaced = siblings(assignment, me)
-            .any(|other| reload_number(&other.info) > reload_number(&task.info));
+            .any(|other| other.info.abilities.reload > task.info.abilities.reload);
         let is_leaving = is_replaced || task.phase == TaskPhase::Draining;
         if self.leaving_since.is_some() && !is_leaving {
             self.leaving_limit = None;

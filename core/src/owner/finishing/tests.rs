@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use super::*;
 use crate::model::assignment::{Assignment, SliceAssignment};
-use crate::model::reload::RELOAD;
 use crate::model::task::{SessionId, Task, TaskInfo, TaskPhase};
 
 const BEGAN: Generation = Generation { incarnation: 1, number: 7 };
@@ -23,7 +22,7 @@ const ME: SessionId = SessionId(1);
 /// Returns the session of the owner's task that a reload has started. The owner is number 0.
 fn session(reload: u64, phase: TaskPhase) -> (SessionId, Arc<Task>) {
     let mut info = TaskInfo::new("a".parse().unwrap(), reload, "a:1".parse().unwrap());
-    info.labels.insert(RELOAD.to_owned(), reload.to_string());
+    info.abilities.reload = reload;
     let session = SessionId(ME.0 + reload);
     (session, Arc::new(Task { phase, ..Task::new(session, info) }))
 }

@@ -7,7 +7,7 @@ use crate::leader::machine::LeaderEvent;
 use crate::log::command::{ClusterId, Command, EndReason};
 use crate::log::feature::Feature;
 use crate::log::state::ClusterState;
-use crate::model::consent::STORE;
+use crate::model::abilities::{Abilities, PeerTransport, TaskState};
 use crate::model::node_id::NodeId;
 use crate::model::spec::{Consistency, JobSpec};
 use crate::model::task::{SecretDigest, SessionId, TaskInfo};
@@ -107,10 +107,15 @@ fn only_the_process_itself_speaks_for_its_session() {
 
 #[test]
 fn a_new_task_needs_the_store_of_the_others() {
+    let stored =
+        |id: &str| TaskState::Stored { transport: PeerTransport::Plain, store: id.to_owned() };
     let task = |number: u64, store: Option<&str>| TaskInfo {
         name: format!("task-{number}").parse().unwrap(),
         address: format!("10.0.0.{number}:80").parse().unwrap(),
-        labels: store.iter().map(|id| (STORE.to_owned(), (*id).to_owned())).collect(),
+        abilities: Abilities {
+            state: store.map_or(TaskState::Unmanaged, stored),
+            ..Abilities::default()
+        },
         ..info(number)
     };
     for (new, stopped, expected) in [

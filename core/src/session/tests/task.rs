@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::{address, info, kv};
+use crate::model::abilities::{Abilities, PeerTransport, TaskState};
 use crate::model::assignment::Assignment;
-use crate::model::consent::{CARRY, GATE, STORE, has_only_copy};
 use crate::model::delta::Delta;
 use crate::model::generation::Generation;
 use crate::model::node_id::NodeId;
@@ -32,7 +32,7 @@ impl Scene {
     }
 
     fn start_as(info: TaskInfo, cached: Option<Arc<Assignment>>) -> Self {
-        let has_only_copy = has_only_copy(&info);
+        let has_only_copy = info.abilities.state.is_only_copy();
         let session = TaskSession::new(TaskSessionConfig {
             job: kv(),
             info,
@@ -49,13 +49,11 @@ impl Scene {
 
     /// Starts a process that has session 1 on stream 1, with generation 3.
     fn attached(lease: Option<Duration>) -> Self {
-        Self::attached_with(lease, &[])
+        Self::attached_with(lease, Abilities::default())
     }
 
-    fn attached_with(lease: Option<Duration>, labels: &[(&str, &str)]) -> Self {
-        let mut info = info(5);
-        info.labels.extend(labels.iter().map(|&(name, value)| (name.into(), value.into())));
-        let mut scene = Self::start_as(info, None);
+    fn attached_with(lease: Option<Duration>, abilities: Abilities) -> Self {
+        let mut scene = Self::start_as(TaskInfo { abilities, ..info(5) }, None);
         scene.receive(1, attached(1, lease));
         scene.happen(1, StreamEvent::Full(assignment(3)));
         scene.receive(1, grant(1));
@@ -177,6 +175,10 @@ fn refused(code: RefusalCode) -> LeaderMessage {
     LeaderMessage::Refused(Refusal { code, message: String::new() })
 }
 
+fn keyed() -> Abilities {
+    Abilities { state: TaskState::Carried(PeerTransport::Plain), ..Abilities::default() }
+}
+
 #[test]
 fn a_task_follows_a_redirect_and_serves_after_its_first_grant() {
     let mut scene = Scene::start(None);
@@ -253,9 +255,8 @@ fn an_ended_session_gives_way_to_a_new_one_unless_the_task_drains() {
 
 #[test]
 fn a_drain_outlasts_the_lease_only_if_that_can_save_state() {
-    const CARRIES: (&str, &str) = (CARRY, "plain");
-    for labels in [&[][..], &[CARRIES, GATE]] {
-        let mut scene = Scene::attached_with(LEASE, labels);
+    for abilities in [Abilities::default(), Abilities { is_gate: true, ..keyed() }] {
+        let mut scene = Scene::attached_with(LEASE, abilities);
         scene.drain(false);
         assert_eq!(
             scene.handle(SessionEvent::LeaseFoundExpired),
@@ -265,7 +266,7 @@ fn a_drain_outlasts_the_lease_only_if_that_can_save_state() {
     }
 
     for is_asked_before in [true, false] {
-        let mut scene = Scene::attached_with(LEASE, &[CARRIES]);
+        let mut scene = Scene::attached_with(LEASE, keyed());
         if is_asked_before {
             scene.drain(false);
         }
@@ -355,28 +356,29 @@ fn a_refused_task_or_one_at_another_address_stands_in_for_nobody() {
 
 #[test]
 fn only_an_owner_with_the_only_copy_names_its_cluster() {
-    for (lease, labels, expected) in [
-        (LEASE, &[(CARRY, "plain")][..], Some(1)),
-        (LEASE, &[(CARRY, "plain"), (STORE, "a")], None),
-        (LEASE, &[], None),
-        (None, &[(CARRY, "plain")], None),
+    let stored = TaskState::Stored { transport: PeerTransport::Plain, store: "a".to_owned() };
+    for (lease, abilities, expected) in [
+        (LEASE, keyed(), Some(1)),
+        (LEASE, Abilities { state: stored, ..keyed() }, None),
+        (LEASE, Abilities::default(), None),
+        (None, keyed(), None),
     ] {
-        let mut scene = Scene::attached_with(lease, labels);
+        let mut scene = Scene::attached_with(lease, abilities.clone());
         scene.cut(1);
-        assert_eq!(scene.home_cluster, expected, "{lease:?} {labels:?}");
+        assert_eq!(scene.home_cluster, expected, "{lease:?} {abilities:?}");
     }
 }
 
 #[test]
 fn a_task_names_its_cluster_until_it_releases_its_state() {
-    let mut scene = Scene::attached_with(LEASE, &[(CARRY, "plain")]);
+    let mut scene = Scene::attached_with(LEASE, keyed());
     scene.cut(1);
     assert_eq!(scene.receive(2, refused(RefusalCode::Invalid)), "close 2; Refused");
     let lapse = scene.wait(10_000);
     assert!(lapse.contains("Retain slices") && lapse.contains("register after s1"), "{lapse}");
     assert_eq!(scene.home_cluster, Some(1));
 
-    let mut scene = Scene::attached_with(LEASE, &[(CARRY, "plain")]);
+    let mut scene = Scene::attached_with(LEASE, keyed());
     scene.cut(1);
     let end = scene.receive(2, refused(RefusalCode::NoSuchSession));
     assert!(end.contains("Release slices") && end.contains("register"), "{end}");

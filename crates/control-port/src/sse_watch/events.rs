@@ -10,8 +10,9 @@ use mandoline_core::model::slice::Slice;
 use mandoline_core::model::task::{Task, TaskPhase};
 use mandoline_distributor::hub::Frame;
 use mandoline_distributor::hub::shared_text::SharedText;
+use mandoline_proto::task_labels::routing_labels;
 use mandoline_proto::update::{Assembler, Update};
-use serde_json::{Map, Value, json};
+use serde_json::{Value, json};
 
 /// The slices or tasks in one piece. It takes a tenth of a millisecond, and some 64 KiB.
 pub(super) const ITEMS_PER_PIECE: usize = 256;
@@ -111,13 +112,12 @@ fn delta_json(delta: &Delta) -> Value {
 }
 
 fn task_json(task: &Task) -> Value {
-    let labels = task.info.labels.iter().map(|(key, value)| (key.clone(), json!(value)));
     json!({
         "session": task.session.0,
         "task": task.info.name.as_str(),
         "address": task.info.address.as_str(),
         "watch": task.info.watch.as_ref().map(|address| address.as_str()),
-        "labels": labels.collect::<Map<_, _>>(),
+        "labels": routing_labels(&task.info),
         "capacity": f64::from(task.info.capacity.thousandths()) / 1e3,
         "revision": task.info.revision,
         "phase": match task.phase {

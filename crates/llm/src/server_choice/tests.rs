@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mandoline_core::caller::spill::exemption::{NO_SPILL, QUARANTINE};
 use mandoline_core::model::assignment::{Replica, Replicas, SliceAssignment};
+use mandoline_core::model::exemption::Exemption;
 use mandoline_core::model::slice_map::SliceMap;
 use mandoline_core::model::spec::Ratio;
 use mandoline_core::model::task::TaskInfo;
@@ -323,7 +323,7 @@ fn no_session_leaves_a_quarantine_or_enters_one() {
     for (keeper, expected) in [(OWNER, vec![1]), (SessionId(2), vec![1, 3, 4])] {
         let mut assignment = Job::shared().assignment;
         let keeper = Arc::make_mut(assignment.tasks.get_mut(&keeper).unwrap());
-        keeper.info.labels.insert(NO_SPILL.into(), QUARANTINE.into());
+        keeper.info.exemption = Exemption::Quarantine;
         let servers = key_order(&assignment, SliceKey(7)).into_iter().map(|task| task.session.0);
         assert_eq!(BTreeSet::from_iter(servers), BTreeSet::from_iter(expected));
     }

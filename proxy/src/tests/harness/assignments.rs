@@ -113,7 +113,7 @@ impl Owners {
         let mut info =
             TaskInfo::new("gate".parse().unwrap(), session, address.to_string().parse().unwrap());
         info.secret_digest = Some(mandoline_core::model::task::SecretDigest(1));
-        info.labels.insert(mandoline_core::model::reload::RELOAD.to_owned(), session.to_string());
+        info.abilities.reload = session;
         let mut assignment = exclusive_assignment(number, session, address);
         let session = SessionId(session);
         assignment.tasks.insert(session, Arc::new(Task::new(session, info)));

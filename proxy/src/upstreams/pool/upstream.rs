@@ -14,7 +14,6 @@ use http::{HeaderMap, Method, Response};
 use http_body::{Frame, SizeHint};
 use mandoline::http::verdict;
 use mandoline::{Call, RequestCounter, RequestUnderWay, Verdict};
-use mandoline_core::model::consent::{is_gate, is_keyed};
 use mandoline_core::model::task::{Address, Task};
 use mandoline_http1::body::BodyReader;
 use mandoline_http1::head::ResponseHead;
@@ -195,12 +194,12 @@ impl Upstream {
 
     /// Returns true for the gate of a server.
     pub(crate) fn is_gate(&self) -> bool {
-        self.task.as_ref().is_some_and(|task| is_gate(&task.info))
+        self.task.as_ref().is_some_and(|task| task.info.abilities.is_gate)
     }
 
     /// Returns true for a task with a `Keyed<T>`.
     pub(crate) fn is_keyed(&self) -> bool {
-        self.task.as_ref().is_some_and(|task| is_keyed(&task.info))
+        self.task.as_ref().is_some_and(|task| task.info.abilities.is_keyed())
     }
 
     /// Returns the HTTP version for a request. `protocol` is the route's setting, if it has one.

@@ -25,7 +25,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mandoline_core::model::consent::CARRY;
+use mandoline_core::model::abilities::{PeerTransport, TaskState};
 use mandoline_core::model::key_hash::SliceKey;
 use mandoline_core::model::name::JobName;
 use mandoline_core::owner::key_capacity::MoveSpeed;
@@ -36,7 +36,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::key_engine::carry::group::Member;
 use crate::key_engine::carry::outbox::Outbox;
-use crate::key_engine::carry::peers::{PLAIN, Peers, TLS};
+use crate::key_engine::carry::peers::Peers;
 use crate::key_engine::carry::priority::WaitingRequest;
 use crate::key_engine::carry::probe::probe_keys;
 use crate::key_engine::carry::receive::Receiver;
@@ -74,33 +74,40 @@ pub(super) struct Carrier {
     peers: Arc<Peers>,
     sender: Arc<Sender>,
     member: Arc<Member>,
-    has_tls: bool,
+    /// What the task tells others about its state.
+    state: TaskState,
 }
 
 impl Carrier {
     pub(super) fn new(keys: &Arc<LoadedKeys>, config: CarryConfig) -> Self {
-        let CarryConfig { job, connector, has_tls, group, time_per_key, .. } = config;
+        let CarryConfig { job, connector, has_tls, group, time_per_key, store } = config;
+        let transport = if has_tls { PeerTransport::Tls } else { PeerTransport::Plain };
+        let state = store.map_or(TaskState::Carried(transport), |store| TaskState::Stored {
+            transport,
+            store: store.id().to_owned(),
+        });
         let peers = Arc::new(Peers::new(job, Arc::clone(&keys.status), connector));
         let outbox = Outbox::new(Arc::clone(&peers), group.clone());
         let receiver = Arc::new(Receiver::new(Arc::clone(keys), Arc::clone(&peers)));
         let member = group.join(Member { receiver, exports: outbox.exports.clone() });
         let speed = MoveSpeed::assuming(time_per_key);
         let sender = Arc::new(Sender::new(Arc::clone(keys), Arc::clone(&peers), outbox, speed));
-        Self { keys: Arc::clone(keys), peers, sender, member, has_tls }
+        Self { keys: Arc::clone(keys), peers, sender, member, state }
     }
 
     /// Lets a slicelet's moves carry state.
-    pub(super) fn configure(&self, builder: Builder, runtime: Handle) -> Builder {
+    pub(super) fn configure(&self, mut builder: Builder, runtime: Handle) -> Builder {
         let sender = Arc::clone(&self.sender);
         let receiver = Arc::clone(&self.member.receiver);
         receiver.run_on(&runtime);
-        builder
-            .label(CARRY, if self.has_tls { TLS } else { PLAIN })
-            .on_added(move |slices| receiver.note_added(slices))
-            .on_carry(self.peers.pull_key, move |ranges| {
+        builder.abilities.state = self.state.clone();
+        builder.on_added(move |slices| receiver.note_added(slices)).on_carry(
+            self.peers.pull_key,
+            move |ranges| {
                 let outcome = runtime.block_on(Box::pin(sender.send(ranges)));
                 outcome.ok_or_else(|| io::Error::other("the sender has logged the cause"))
-            })
+            },
+        )
     }
 
     /// Cleans up after moves, probes for empty keys and takes snapshots, for ever.

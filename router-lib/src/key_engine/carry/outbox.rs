@@ -81,7 +81,7 @@ impl Outbox {
         batch: CarriedBatch,
     ) -> Result<(), String> {
         let Move { id, from, to } = hand_off;
-        let key = to.info.pull_key.ok_or("it has too many labels: remove some")?;
+        let key = to.info.pull_key.ok_or("it has no key to sign its pulls: update it")?;
         let export = PendingExport {
             slice: offer.ranges[0],
             to: party(to),

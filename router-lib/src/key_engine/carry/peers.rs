@@ -5,8 +5,8 @@ use std::collections::btree_map::Entry;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use mandoline_core::model::abilities::PeerTransport;
 use mandoline_core::model::assignment::Assignment;
-use mandoline_core::model::consent::{CARRY, is_gate};
 use mandoline_core::model::generation::Generation;
 use mandoline_core::model::hand_off::HandOffId;
 use mandoline_core::model::key_hash::SliceKey;
@@ -25,10 +25,6 @@ use crate::transfer::Party;
 /// How long a connection takes new batches. That is enough for hundreds of them, and the next one
 /// then has the current certificates.
 const REUSE_FOR: Duration = Duration::from_secs(30);
-
-/// The values of the label [`CARRY`].
-pub(super) const TLS: &str = "tls";
-pub(super) const PLAIN: &str = "plain";
 
 /// This task among the others.
 pub(super) struct Peers {
@@ -106,10 +102,10 @@ impl Peers {
         lock(&self.connections).retain(|_, (_, made)| made.elapsed() < REUSE_FOR);
     }
 
-    /// Returns the connector for another task, whose label says whether it uses TLS.
+    /// Returns the connector for another task, which says whether it uses TLS.
     pub(super) fn connector_for(&self, task: &Task) -> Connector {
-        match task.info.labels.get(CARRY).map(String::as_str) {
-            Some(TLS) => self.connector.clone(),
+        match task.info.abilities.state.transport() {
+            Some(PeerTransport::Tls) => self.connector.clone(),
             _ => self.connector.plain(),
         }
     }
@@ -118,7 +114,7 @@ impl Peers {
 /// Returns where a task takes offers and pulls. A gate does so at its port for requests. In a
 /// program that links the library, that port is the application's, so the slicelet's port serves.
 pub(super) fn peer_address(task: &Task) -> &Address {
-    task.info.watch.as_ref().filter(|_| !is_gate(&task.info)).unwrap_or(&task.info.address)
+    task.info.watch.as_ref().filter(|_| !task.info.abilities.is_gate).unwrap_or(&task.info.address)
 }
 
 /// Returns a task as a side of a transfer.

@@ -4,7 +4,6 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use mandoline_core::model::consent::lacks_store_of;
 use mandoline_core::model::slice::Slice;
 use mandoline_core::owner::finishing::StoreOutcome;
 use mandoline_core::owner::key_capacity::MoveSpeed;
@@ -81,7 +80,7 @@ impl Sender {
 
     async fn attempt(&self, hand_off: &Move, ranges: &[Slice]) -> Result<StoreOutcome, String> {
         // A leader cancels such a move too, unless it is older than 0.1.1.
-        if lacks_store_of(&hand_off.to.info, &hand_off.from.info) {
+        if hand_off.to.info.abilities.state.lacks_store_of(&hand_off.from.info.abilities.state) {
             let task = &hand_off.to.info.name;
             return Err(format!("task {task} does not use this task's store: give it the same"));
         }

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline_core::model::assignment::Assignment;
-use mandoline_core::model::consent::FINISH_WITHIN;
 use mandoline_core::model::generation::Generation;
 use mandoline_core::model::name::{JobName, TaskName};
-use mandoline_core::model::task::{Address, Capacity, LABELS_MAX, TaskInfo};
+use mandoline_core::model::task::{Address, Capacity, TaskInfo};
 use mandoline_core::owner::finishing::{StatePath, StickyKeys};
 use mandoline_core::session::AfterSession;
 use mandoline_distributor::dial::random_seed;
 use mandoline_distributor::hub::Hub;
+use mandoline_proto::task_labels::set_user_labels;
 use mandoline_proto::task_secret::TaskSecret;
 use tokio::sync::watch;
 
@@ -86,14 +86,8 @@ impl Builder {
         let task = TaskName::new(&self.task);
         let task = task.map_err(|error| StartError::Task(self.task.clone(), error))?;
 
-        let mut info = self.task_info(task)?;
         let secret = self.secret.take().unwrap_or_else(TaskSecret::random);
-        // The digest and the key travel as labels. Earlier versions refuse a task with more labels
-        // than this.
-        let free = LABELS_MAX - info.labels.len();
-        info.secret_digest = (free > 0).then(|| secret.digest());
-        let own_key = || self.movable.is_some().then(|| secret.pull_key_pair().public());
-        info.pull_key = self.carry_key.or_else(own_key).filter(|_| free > 1);
+        let mut info = self.task_info(task, &secret)?;
         let listener = self.listen()?;
         info.watch = listener.as_ref().map(|(address, _)| address.clone());
 
@@ -191,23 +185,21 @@ impl Builder {
     }
 
     /// Describes the task for the leader.
-    fn task_info(&mut self, name: TaskName) -> Result<TaskInfo, StartError> {
+    fn task_info(&mut self, name: TaskName, secret: &TaskSecret) -> Result<TaskInfo, StartError> {
         let address = address(&self.address, "the task's address")?;
         let mut info = TaskInfo::new(name, random_seed(), address);
-        info.labels = std::mem::take(&mut self.labels).into_iter().collect();
-        // With this label alone, the task's slices would never move.
-        info.labels.remove(FINISH_WITHIN);
-        match self.finish_within.map(|within| within.as_secs_f64().ceil().to_string()) {
-            Some(_) if info.labels.len() >= LABELS_MAX => tracing::warn!(
-                task = %info.name,
-                "Task has too many labels, so its moves do not wait for its work; remove one"
-            ),
-            seconds => info.labels.extend(seconds.map(|it| (FINISH_WITHIN.to_owned(), it))),
-        }
         info.capacity = self.capacity.map_or(Ok(Capacity::ONE), Capacity::new)?;
         info.revision = std::mem::take(&mut self.revision);
         info.prepares = self.calls.prepare.is_some() || self.movable.is_some();
-        info.check()?;
+        info.secret_digest = Some(secret.digest());
+        let own_key = || self.movable.is_some().then(|| secret.pull_key_pair().public());
+        info.pull_key = self.carry_key.or_else(own_key);
+
+        let whole_seconds =
+            |limit: Duration| Duration::from_secs(limit.as_secs_f64().ceil() as u64);
+        info.abilities = std::mem::take(&mut self.abilities);
+        info.abilities.finish_within = self.finish_within.map(whole_seconds);
+        set_user_labels(&mut info, std::mem::take(&mut self.labels))?;
         Ok(info)
     }
 

@@ -68,11 +68,11 @@ async fn a_task_proves_that_the_hand_off_names_it() {
         (true, "same", None, no_signature),
         (true, "same", Some(1), no_signature),
         (true, "other", None, no_token),
-        // A task of an earlier version has no key.
+        // A task of 0.1.1 has no key if its labels left no room.
         (false, "same", None, ""),
         (false, "same", Some(0), ""),
         (false, "other", None, no_token),
-        (false, "other", Some(0), "has no key in its labels: give it the token"),
+        (false, "other", Some(0), "has no key to sign its pulls: give it the token"),
     ] {
         let limits = Limits { tries: 1, ..Limits::default() };
         let old = Old::serve_to(App::new(10, 0), limits, with("same").admit()).await;

@@ -15,7 +15,7 @@ use mandoline_core::log::command::{Command as CoreCommand, EndReason};
 use mandoline_core::log::feature::Feature;
 use mandoline_core::log::state::ClusterState;
 use mandoline_core::model::assignment::Assignment;
-use mandoline_core::model::consent::{FINISH_WITHIN, OwnerAnswer};
+use mandoline_core::model::consent::OwnerAnswer;
 use mandoline_core::model::generation::Generation as CoreGeneration;
 use mandoline_core::model::hand_off::{HandOffId, HandOffPhase, HandOffStep};
 use mandoline_core::model::key_hash::SliceKey;
@@ -375,7 +375,7 @@ fn address(host: &str) -> Address {
 
 fn info(name: &str) -> TaskInfo {
     let mut info = TaskInfo::new(name.parse().expect("it is a name"), 1, address(name));
-    info.labels.insert(FINISH_WITHIN.to_owned(), FINISH_LIMIT.as_secs().to_string());
+    info.abilities.finish_within = Some(FINISH_LIMIT);
     info
 }
 

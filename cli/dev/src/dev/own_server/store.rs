@@ -5,7 +5,6 @@ use std::fs::{File, TryLockError, remove_file};
 use std::path::{Path, absolute};
 use std::time::Duration;
 
-use mandoline_core::model::consent::STORE;
 use mandoline_core::model::user_error::UserError;
 use mandoline_store::{Database, Error};
 use tokio::time::{Instant, sleep};
@@ -84,7 +83,7 @@ impl DevStore {
     /// only made in case they would.
     pub(super) fn keep_if_used(self, plane: &ControlPlane) -> Option<Self> {
         let assignment = plane.newest.get()?;
-        if assignment.tasks.values().any(|task| task.info.labels.contains_key(STORE)) {
+        if assignment.tasks.values().any(|task| task.info.abilities.state.store().is_some()) {
             return Some(self);
         }
         drop(self.database);

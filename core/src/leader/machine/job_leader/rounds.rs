@@ -15,7 +15,6 @@ use crate::log::command::Command;
 use crate::log::state::Job;
 use crate::model::assignment::Assignment;
 use crate::model::load::Load;
-use crate::model::sticky::is_sticky;
 use crate::model::time::Time;
 
 /// How long reloads suspend balancing: twice as long as a response may take by default. Without a
@@ -57,7 +56,11 @@ impl JobLeader {
     /// its sticky keys. If they stayed, requests for those keys would go on failing.
     fn forget_declines_of_broken_tasks(&mut self, assignment: &Assignment) {
         for session in self.performance.broken_tasks() {
-            if assignment.tasks.get(&session).is_some_and(|task| is_sticky(&task.info)) {
+            if assignment
+                .tasks
+                .get(&session)
+                .is_some_and(|task| task.info.abilities.state.is_sticky())
+            {
                 self.declined.forget(session);
             }
         }

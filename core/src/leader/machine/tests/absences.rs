@@ -3,8 +3,7 @@
 use super::exclusive_job::{Stage, spec};
 use super::*;
 use crate::log::feature::Feature;
-use crate::model::consent::{CARRY, STORE};
-use crate::model::sticky::STICKY;
+use crate::model::abilities::{PeerTransport, Stickiness, TaskState};
 
 const A: SessionId = SessionId(1);
 
@@ -74,12 +73,13 @@ fn a_new_leader_waits_too() {
 
 #[test]
 fn only_a_task_with_the_only_copy_is_awaited_by_default() {
-    for (labels, resume_within, is_awaited) in [
-        (&[CARRY][..], None, true),
-        (&[STICKY.0], None, true),
-        (&[CARRY, STORE], None, false),
-        (&[], None, false),
-        (&[CARRY], Some(Duration::ZERO), false),
+    let transport = PeerTransport::Plain;
+    for (state, resume_within, is_awaited) in [
+        (TaskState::Carried(transport), None, true),
+        (TaskState::Sticky(Stickiness::UntilDrain), None, true),
+        (TaskState::Stored { transport, store: "a".to_owned() }, None, false),
+        (TaskState::Unmanaged, None, false),
+        (TaskState::Carried(transport), Some(Duration::ZERO), false),
     ] {
         let mut stage = Stage::new(3);
         stage.smooth = true;
@@ -87,14 +87,14 @@ fn only_a_task_with_the_only_copy_is_awaited_by_default() {
         let spec = JobSpec { resume_within, ..spec() };
         stage.agree(Command::ApplyJob { spec, if_version: None });
         let mut info = TaskInfo::new("new".parse().unwrap(), 9, "new:1".parse().unwrap());
-        info.labels = labels.iter().map(|name| ((*name).to_owned(), "1".to_owned())).collect();
+        info.abilities.state = state.clone();
         stage.agree(Command::Register { job: kv(), info, stopped: None });
         let new = SessionId(stage.state.last_session);
 
         stage.pass(1_000, &[]);
         stage.pass(20_000, &[new]);
-        assert_eq!(stage.assignment().tasks.contains_key(&new), is_awaited, "{labels:?}");
+        assert_eq!(stage.assignment().tasks.contains_key(&new), is_awaited, "{state:?}");
         stage.pass(12_000, &[new]);
-        assert!(!stage.assignment().tasks.contains_key(&new), "{labels:?}");
+        assert!(!stage.assignment().tasks.contains_key(&new), "{state:?}");
     }
 }

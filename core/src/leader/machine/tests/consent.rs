@@ -7,36 +7,34 @@ use super::exclusive_job::{Stage, spec};
 use super::*;
 use crate::leader::caller_reports::{CallerId, CallerReport};
 use crate::log::feature::Feature;
+use crate::model::abilities::{Abilities, PeerTransport, Stickiness, TaskState};
 use crate::model::answers::{Answer, AnswerKind, CallerAnswers};
-use crate::model::consent::{CARRY, FINISH_WITHIN, OwnerAnswer, STORE};
-use crate::model::sticky::STICKY;
+use crate::model::consent::OwnerAnswer;
 
 const A: SessionId = SessionId(1);
 const B: SessionId = SessionId(2);
 const MINUTE: u64 = 60_000;
 
-/// Returns a job whose tasks have these values of the label.
-fn job(features: &[Feature], labels: &[Option<&str>]) -> Stage {
+fn job(features: &[Feature], tasks: &[Abilities]) -> Stage {
     let mut state = ClusterState::default();
     for feature in features {
         state.apply(Command::EnableFeature { feature: *feature }).unwrap();
     }
     state.apply(Command::ApplyJob { spec: spec(), if_version: None }).unwrap();
     let mut stage = Stage::of(state);
-    for (task, label) in (1..).zip(labels) {
-        join(&mut stage, task, *label);
+    for (task, abilities) in (1..).zip(tasks) {
+        stage.register_with(task, abilities.clone());
     }
     stage.hand_over_all();
     stage
 }
 
 fn consenting(tasks: usize) -> Stage {
-    job(&[Feature::Consent], &vec![Some("300"); tasks])
+    job(&[Feature::Consent], &vec![finishing(TaskState::Unmanaged); tasks])
 }
 
-fn join(stage: &mut Stage, task: u64, label: Option<&str>) -> SessionId {
-    let labels = label.map(|seconds| (FINISH_WITHIN.to_owned(), seconds.to_owned()));
-    stage.register_with(task, labels.into_iter().collect())
+fn finishing(state: TaskState) -> Abilities {
+    Abilities { finish_within: Some(Duration::from_secs(300)), state, ..Abilities::default() }
 }
 
 /// Lets the next owners prepare for all slices on their way.
@@ -110,17 +108,18 @@ fn eject_a(stage: &mut Stage) {
 #[test]
 fn consent_needs_the_feature_and_the_label_of_both_tasks() {
     use HandOffPhase::{Finishing, Releasing};
-    for (features, labels, expected) in [
+    let abilities =
+        |finishes| if finishes { finishing(TaskState::Unmanaged) } else { Abilities::default() };
+    for (features, finishes, expected) in [
         (&[Feature::Consent][..], [Some("300"), Some("1")], Finishing),
-        (&[Feature::Consent], [Some("300"), None], Releasing),
-        (&[Feature::Consent], [None, Some("300")], Releasing),
-        (&[Feature::Consent], [Some("5m"), Some("300")], Releasing),
-        (&[], [Some("300"), Some("300")], Releasing),
+        (&[Feature::Consent], [true, false], Releasing),
+        (&[Feature::Consent], [false, true], Releasing),
+        (&[], [true, true], Releasing),
     ] {
-        let mut stage = job(features, &labels);
+        let mut stage = job(features, &finishes.map(abilities));
         stage.drain(A);
         prepare_all(&mut stage);
-        assert_eq!(phases(&stage), [expected].into(), "{features:?} {labels:?}");
+        assert_eq!(phases(&stage), [expected].into(), "{features:?} {finishes:?}");
     }
 }
 
@@ -164,7 +163,7 @@ fn only_the_owner_answers_and_only_while_it_is_asked() {
 #[test]
 fn an_owner_that_lives_and_does_not_answer_keeps_its_slice() {
     let mut stage = consenting(1);
-    join(&mut stage, 2, Some("300"));
+    stage.register_with(2, finishing(TaskState::Unmanaged));
     prepare_all(&mut stage);
     let key = moving_key(&stage);
     stage.pass(3 * MINUTE, &[]);
@@ -189,7 +188,7 @@ fn a_silent_owner_loses_its_slices_after_one_lease() {
 fn a_declined_key_stays_for_ten_minutes_unless_its_owner_drains() {
     for drains in [false, true] {
         let mut stage = consenting(1);
-        join(&mut stage, 2, Some("300"));
+        stage.register_with(2, finishing(TaskState::Unmanaged));
         let key = decline_and_pin_a_key(&mut stage);
         let is_moving = |stage: &Stage| stage.assignment().get(key).1.transit.is_some();
         stage.pass(9 * MINUTE, &[]);
@@ -206,12 +205,12 @@ fn a_declined_key_stays_for_ten_minutes_unless_its_owner_drains() {
 #[test]
 fn an_ejected_owner_has_no_say_over_its_keys_if_they_are_only_sticky() {
     for is_sticky in [false, true] {
-        let labels = [(FINISH_WITHIN, "300")].into_iter().chain(is_sticky.then_some(STICKY));
-        let labels: BTreeMap<_, _> = labels.map(|(name, it)| (name.into(), it.into())).collect();
+        let sticky = TaskState::Sticky(Stickiness::Sessions);
+        let abilities = finishing(if is_sticky { sticky } else { TaskState::Unmanaged });
         let mut stage = job(&[Feature::Consent], &[]);
-        stage.register_with(1, labels.clone());
+        stage.register_with(1, abilities.clone());
         stage.hand_over_all();
-        stage.register_with(2, labels.clone());
+        stage.register_with(2, abilities.clone());
         let key = decline_and_pin_a_key(&mut stage);
 
         eject_a(&mut stage);
@@ -237,12 +236,14 @@ fn a_drain_asks_again_for_a_declined_slice_but_not_at_once() {
 
 #[test]
 fn memory_that_has_to_be_carried_goes_only_to_a_task_that_takes_it() {
-    let carrier = &[(FINISH_WITHIN, "300"), (CARRY, "plain")][..];
-    let [stored, stored_elsewhere] = ["1", "2"].map(|id| [carrier, &[(STORE, id)]].concat());
+    let transport = PeerTransport::Plain;
+    let carrier = &finishing(TaskState::Carried(transport));
+    let [stored, stored_elsewhere] =
+        ["1", "2"].map(|id| finishing(TaskState::Stored { transport, store: id.to_owned() }));
     for (features, owner, next, moves) in [
         (&[Feature::Consent][..], carrier, carrier, true),
-        (&[Feature::Consent], carrier, &carrier[..1], false),
-        (&[Feature::Consent], carrier, &[], false),
+        (&[Feature::Consent], carrier, &finishing(TaskState::Unmanaged), false),
+        (&[Feature::Consent], carrier, &Abilities::default(), false),
         (&[], carrier, carrier, false),
         (&[Feature::Consent], carrier, &stored, true),
         (&[Feature::Consent], &stored, &stored, true),
@@ -250,10 +251,8 @@ fn memory_that_has_to_be_carried_goes_only_to_a_task_that_takes_it() {
         (&[Feature::Consent], &stored, &stored_elsewhere, false),
     ] {
         let mut stage = job(features, &[]);
-        for (task, labels) in [(1, owner), (2, next)] {
-            let labels = labels.iter().map(|&(name, value)| (name.to_owned(), value.to_owned()));
-            stage.register_with(task, labels.collect());
-        }
+        stage.register_with(1, owner.clone());
+        stage.register_with(2, next.clone());
         stage.hand_over_all();
         stage.drain(A);
         stage.hand_over_all();
@@ -284,7 +283,7 @@ fn rollouts_with_busy_keys_leave_no_debris() {
             stage.hand_over_all();
             stage.smooth = true;
             stage.agree(Command::EndSession { job: kv(), session, reason: EndReason::Left });
-            join(&mut stage, task, Some("300"));
+            stage.register_with(task, finishing(TaskState::Unmanaged));
             stage.hand_over_all();
         }
         stage.pass(MINUTE, &[]);

@@ -3,6 +3,7 @@
 use std::collections::VecDeque;
 
 use super::*;
+use crate::model::abilities::Abilities;
 use crate::model::consent::OwnerAnswer;
 
 pub(super) const LEASE: Duration = Duration::from_secs(5);
@@ -128,18 +129,14 @@ impl Stage {
     }
 
     pub(super) fn register(&mut self, task: u64) -> SessionId {
-        self.register_with(task, BTreeMap::new())
+        self.register_with(task, Abilities::default())
     }
 
-    pub(super) fn register_with(
-        &mut self,
-        task: u64,
-        labels: BTreeMap<String, String>,
-    ) -> SessionId {
+    pub(super) fn register_with(&mut self, task: u64, abilities: Abilities) -> SessionId {
         let name = format!("t{task}");
         let address = format!("h:{task}");
         let info = TaskInfo::new(name.parse().unwrap(), task, address.parse().unwrap());
-        let info = TaskInfo { labels, ..info };
+        let info = TaskInfo { abilities, ..info };
         self.agree(Command::Register { job: kv(), info, stopped: None });
         let session = SessionId(self.state.last_session);
         self.happen(LeaderEvent::Connected { job: kv(), session });

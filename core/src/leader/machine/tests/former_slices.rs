@@ -3,7 +3,6 @@
 use super::*;
 use crate::log::feature::Feature;
 use crate::model::spec::ReplicaBounds;
-use crate::model::task::RECOVERED;
 
 /// Returns a job of four tasks under load, and their sessions.
 fn job(return_slices: bool) -> (Scene, [SessionId; 4]) {
@@ -63,7 +62,7 @@ fn a_server_that_has_just_recovered_gets_its_keys_in_any_job() {
         scene.stop(first, EndReason::Left);
         scene.pass(away, &[], even);
         let mut info = TaskInfo::new("t1".parse().unwrap(), 7, "h:1".parse().unwrap());
-        info.labels.insert(RECOVERED.0.to_owned(), RECOVERED.1.to_owned());
+        info.abilities.has_recovered = true;
         scene.join(info);
         scene.pass(120, &[], even);
         assert_eq!(owners(&scene) == before, gets_them, "after {away} s");

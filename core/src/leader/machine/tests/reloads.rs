@@ -9,8 +9,9 @@ use crate::leader::hints::{HintKind, HintTracker};
 use crate::leader::performance::PerformanceMonitor;
 use crate::log::command::ClusterId;
 use crate::log::feature::Feature;
-use crate::model::consent::{FINISH_WITHIN, OwnerAnswer};
-use crate::model::reload::{RELOAD, SIBLINGS_MAX};
+use crate::model::abilities::Abilities;
+use crate::model::consent::OwnerAnswer;
+use crate::model::reload::SIBLINGS_MAX;
 use crate::model::task::{SecretDigest, TaskPhase};
 
 const OLD: SessionId = SessionId(1);
@@ -38,9 +39,9 @@ fn all_kinds() -> [Stage; 3] {
 fn gate(task: u64, reload: u64) -> TaskInfo {
     let [name, address] = [format!("t{task}"), format!("h:{task}")];
     let info = TaskInfo::new(name.parse().unwrap(), task * 100 + reload, address.parse().unwrap());
-    let labels = [(RELOAD, reload), (FINISH_WITHIN, 300)];
-    let labels = labels.map(|(key, value)| (key.to_owned(), value.to_string())).into();
-    TaskInfo { labels, secret_digest: Some(SecretDigest(task.into())), ..info }
+    let finish_within = Some(Duration::from_secs(300));
+    let abilities = Abilities { reload, finish_within, ..Abilities::default() };
+    TaskInfo { abilities, secret_digest: Some(SecretDigest(task.into())), ..info }
 }
 
 fn register(info: TaskInfo) -> Command {

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::caller::spill::second_choice;
-use crate::model::task::LABELS_MAX;
+use crate::model::exemption::Exemption;
 
 const OWNER: SessionId = SessionId(1);
 
@@ -82,7 +82,7 @@ fn pinned_keys_have_no_second_choice_however_many_they_are() {
     assert_eq!(exempt_keys(&state), [10, 50, 51, 52, 90]);
     apply(&mut state, Command::Unpin { job: kv(), slice: only(50) });
     apply(&mut state, set_spill(false));
-    assert!(state.jobs[&kv()].assignment.tasks[&OWNER].info.labels.is_empty());
+    assert_eq!(state.jobs[&kv()].assignment.tasks[&OWNER].info.exemption, Exemption::None);
     apply(&mut state, set_spill(true));
     assert_eq!(exempt_keys(&state), [10, 52, 90]);
 }
@@ -101,17 +101,16 @@ fn no_key_leaves_or_enters_a_quarantine_even_after_its_task_restarts() {
 }
 
 #[test]
-fn a_label_needs_the_feature_and_room() {
+fn an_exemption_needs_the_feature_and_room() {
     let mut state = spilling(info("a", 1, 1));
     state.features.clear();
     assert_eq!(state.apply(pin(7)).unwrap().delta, None);
-    let labels = (0..LABELS_MAX).map(|n| (n.to_string(), String::new())).collect();
-    let mut state = spilling(TaskInfo { labels, ..info("a", 1, 1) });
+    let mut state = spilling(TaskInfo { exemption: Exemption::NoRoom, ..info("a", 1, 1) });
     assert_eq!(state.apply(pin(7)).unwrap().delta, None);
 }
 
 #[test]
-fn a_pin_from_before_an_update_is_labelled_when_the_loads_are_stored() {
+fn a_pin_from_before_an_update_is_exempt_once_the_loads_are_stored() {
     let mut state = spilling(info("a", 1, 1));
     state.features.remove(&Feature::SpillExemptions);
     state.apply(pin(7)).unwrap();

@@ -3,7 +3,6 @@
 use std::fmt::Write;
 
 use super::*;
-use crate::model::consent::FINISH_WITHIN;
 use crate::model::key_hash::SliceKey;
 
 /// Applies the commands in `text` to a job with these tasks, and checks the result of each. Tasks
@@ -100,8 +99,9 @@ impl Scene {
             ["merge"] => self.change(Edit::Merge(Slice::FULL)),
             ["join", name] => Command::Register { job, info: process(name), stopped: None },
             ["join", name, "finishing"] => {
-                let labels = [(FINISH_WITHIN.to_owned(), "300".to_owned())].into();
-                Command::Register { job, info: TaskInfo { labels, ..process(name) }, stopped: None }
+                let mut info = process(name);
+                info.abilities.finish_within = Some(Duration::from_secs(300));
+                Command::Register { job, info, stopped: None }
             }
             ["again", name] => {
                 let stopped = Some(self.session(name));

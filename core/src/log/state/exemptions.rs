@@ -1,28 +1,28 @@
-//! Keeps the labels of `spill::exemption` in line with a job's pins and quarantines.
+//! Keeps each task's `Exemption` in line with a job's pins and quarantines.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use crate::caller::spill::exemption::{NO_SPILL, QUARANTINE, pins_label};
 use crate::log::command::Command;
 use crate::log::feature::Feature;
 use crate::log::state::job::Job;
 use crate::log::state::{Applied, ClusterState};
 use crate::model::delta::{Delta, TaskChange};
+use crate::model::exemption::Exemption;
 use crate::model::name::TaskName;
 use crate::model::origin::EntryOrigin;
 use crate::model::slice::Slice;
 use crate::model::task::Task;
 
 impl ClusterState {
-    /// Applies a command, and updates the labels of its job in the same generation.
-    pub(super) fn apply_and_label(
+    /// Applies a command, and updates the exemptions of its job in the same generation.
+    pub(super) fn apply_and_exempt(
         &mut self,
         command: Command,
         origin: Option<EntryOrigin>,
     ) -> Applied {
-        // Other commands that affect the labels have a delta, which names the job. Stored loads
-        // bring the labels to a balanced job whose pins are older than the feature.
+        // Other commands that affect exemptions have a delta, which names the job. In a stored log,
+        // `StoreLoads` brings them to a job that was pinned before the feature was enabled.
         let named_job = match &command {
             Command::Pin { job, .. }
             | Command::Unpin { job, .. }
@@ -36,19 +36,19 @@ impl ClusterState {
             && let Some(job) =
                 named_job.as_ref().or(changed_job).and_then(|job| self.jobs.get_mut(job))
         {
-            job.update_labels(&mut result.delta);
+            job.update_exemptions(&mut result.delta);
         }
         Ok(result)
     }
 }
 
 impl Job {
-    /// Adds the changed labels to the delta of the newest generation, or else makes a generation.
-    fn update_labels(&mut self, delta: &mut Option<Delta>) {
-        let labels = self.wanted_labels();
+    /// Adds the changed tasks to the delta of the newest generation, or else makes a generation.
+    fn update_exemptions(&mut self, delta: &mut Option<Delta>) {
+        let wanted = self.wanted_exemptions();
         let tasks = self.assignment.tasks.values();
         let changed: Vec<Arc<Task>> =
-            tasks.filter_map(|task| relabel(task, labels.get(&task.info.name))).collect();
+            tasks.filter_map(|task| with_exemption(task, wanted.get(&task.info.name))).collect();
         for task in changed {
             let changes =
                 &mut delta.get_or_insert_with(|| self.advance_generation(vec![], vec![])).tasks;
@@ -58,7 +58,7 @@ impl Job {
         }
     }
 
-    fn wanted_labels(&self) -> BTreeMap<&TaskName, String> {
+    fn wanted_exemptions(&self) -> BTreeMap<&TaskName, Exemption> {
         if self.spec.spill.is_none() {
             return BTreeMap::new();
         }
@@ -66,24 +66,20 @@ impl Job {
         for pin in &self.pins {
             pins.entry(&pin.task).or_default().push(pin.slice);
         }
-        let mut labels: BTreeMap<_, _> =
-            pins.into_iter().map(|(task, pins)| (task, pins_label(pins))).collect();
-        labels.extend(self.quarantines.iter().map(|it| (&it.task, QUARANTINE.to_owned())));
-        labels
+        let mut wanted: BTreeMap<_, _> =
+            pins.into_iter().map(|(task, pins)| (task, Exemption::of_pins(pins))).collect();
+        wanted.extend(self.quarantines.iter().map(|it| (&it.task, Exemption::Quarantine)));
+        wanted
     }
 }
 
-/// Returns a task with this value of the label, unless it has the value already, or too many
-/// labels.
-fn relabel(task: &Task, value: Option<&String>) -> Option<Arc<Task>> {
-    if task.info.labels.get(NO_SPILL) == value {
+/// Returns a task with this exemption, unless it has that already, or can have none.
+fn with_exemption(task: &Task, wanted: Option<&Exemption>) -> Option<Arc<Task>> {
+    let wanted = wanted.unwrap_or(&Exemption::None);
+    if task.info.exemption == *wanted || task.info.exemption == Exemption::NoRoom {
         return None;
     }
     let mut task = task.clone();
-    match value {
-        Some(value) => task.info.labels.insert(NO_SPILL.to_owned(), value.clone()),
-        None => task.info.labels.remove(NO_SPILL),
-    };
-    // Callers refuse an assignment in which a task has too many labels.
-    task.info.check().is_ok().then(|| Arc::new(task))
+    task.info.exemption = wanted.clone();
+    Some(Arc::new(task))
 }
