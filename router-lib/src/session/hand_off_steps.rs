@@ -19,7 +19,7 @@ use tracing::{Instrument as _, debug};
 use crate::owned_slices::OwnedSlices;
 use crate::runtime_thread::track_callback;
 use crate::session::finish_driver::FinishCallback;
-use crate::session::transfer_driver::{TransferDriver, moves_last_changes};
+use crate::session::transfer_driver::TransferDriver;
 use crate::transfer::pull::Origin;
 
 /// The application's callback for one slice.
@@ -102,9 +102,8 @@ impl HandOffSteps {
 
         let is_exclusive = known.is_exclusive();
         let old = from.and_then(|from| known.tasks.get(&from));
-        let has_whole_state = is_exclusive || old.is_none_or(|task| moves_last_changes(task));
         match &self.transfers {
-            Some(transfers) if from.is_some() && has_whole_state => {
+            Some(transfers) if from.is_some() => {
                 let origin = old.and_then(|task| Origin::of(task));
                 let prepared = transfers.prepare(me, &incoming, origin, is_exclusive, call);
                 self.run(SessionEvent::Prepared(id), prepared);
@@ -215,7 +214,7 @@ mod tests {
     use mandoline_core::model::generation::Generation;
     use mandoline_core::model::hand_off::Transit;
     use mandoline_core::model::key_hash::SliceKey;
-    use mandoline_core::model::task::{SecretDigest, Task, TaskInfo};
+    use mandoline_core::model::task::{Task, TaskInfo};
     use mandoline_core::model::time::Time;
     use mandoline_distributor::connect::Connector;
     use mandoline_proto::task_secret::TaskSecret;
@@ -314,7 +313,6 @@ mod tests {
             let name = format!("t{}", session.0).parse().unwrap();
             let mut info = TaskInfo::new(name, 1, address.parse().unwrap());
             info.watch = Some(address.parse().unwrap());
-            info.secret_digest = Some(SecretDigest(1));
             fixture.tasks.insert(session, Arc::new(Task::new(session, info)));
         }
         for IncomingSlice { id, slice, from } in (0..SLICES).map(incoming) {

@@ -188,7 +188,7 @@ impl TransferDriver {
             export.due = Pass::Last;
             new.is_some_and(|new| new.since == id.began)
                 && view.session.is_none_or(|me| assigned.replicas.of(me).is_none())
-                && new_owner.is_some_and(|task| moves_last_changes(task))
+                && new_owner.is_some()
                 && self.0.exports.has_sent_bulk(*id)
         });
         switched
@@ -354,12 +354,6 @@ impl TransferDriver {
             Err(why) => tracing::info!(%id, %why, "The slice's state was not sent"),
         }
     }
-}
-
-/// Returns true if a task of an affinity job sends and fetches the last changes of a slice.
-/// Versions without secrets do not, and waiting for them would leave the slice without an owner.
-pub(crate) const fn moves_last_changes(task: &Task) -> bool {
-    task.info.secret_digest.is_some()
 }
 
 #[cfg(test)]
