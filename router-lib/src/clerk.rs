@@ -259,13 +259,6 @@ impl Clerk {
         }
     }
 
-    /// The former name of [`Self::record_utilisation`].
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `record_utilisation`")]
-    pub fn heard(&self, sent: SendReceipt, utilisation: Utilisation) {
-        self.record_utilisation(sent, utilisation);
-    }
-
     /// Counts a request as it is sent, with its cost: 1, unless your tasks count in another unit.
     /// Does nothing without [`Builder::report_offered`]. Never waits. Allocates only for the first
     /// request after a pause.
@@ -455,28 +448,3 @@ impl Deref for SnapshotGuard {
         &self.0
     }
 }
-
-/// The former name of [`WaitMovedError`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `WaitMovedError`")]
-pub type NotMoved = WaitMovedError;
-
-/// The former name of [`RouteWithinError`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `RouteWithinError`")]
-pub type NotWithin = RouteWithinError;
-
-/// The former name of [`StaleAssignment`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `StaleAssignment`")]
-pub type TooOld = StaleAssignment;
-
-/// The former name of [`WaitTimeout`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `WaitTimeout`")]
-pub type TimedOut = WaitTimeout;
-
-/// The former name of [`SnapshotGuard`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `SnapshotGuard`")]
-pub type Held = SnapshotGuard;

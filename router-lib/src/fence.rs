@@ -123,11 +123,6 @@ impl Default for Fence {
     }
 }
 
-/// The former name of [`StaleToken`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `StaleToken`")]
-pub type Stale = StaleToken;
-
 #[cfg(test)]
 mod tests {
     use rand::{RngExt, SeedableRng};

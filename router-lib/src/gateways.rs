@@ -137,8 +137,3 @@ impl fmt::Debug for Gateways {
         f.debug_tuple("Gateways").field(&self.0.regions).finish()
     }
 }
-
-/// The former name of [`RegionRoute`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `RegionRoute`")]
-pub type Way<'a> = RegionRoute<'a>;

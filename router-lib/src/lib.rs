@@ -119,12 +119,6 @@ mod sync;
 mod guard_count;
 pub mod fence;
 pub mod replica_choice;
-/// The former name of [`replica_choice`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `replica_choice`")]
-pub mod choice {
-    pub use crate::replica_choice::*;
-}
 mod buckets;
 pub mod snapshot;
 mod startup_warning;
@@ -141,12 +135,6 @@ pub mod clerk;
 pub mod documents;
 pub mod flags;
 pub mod retry;
-/// The former name of [`retry`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `retry`")]
-pub mod tries {
-    pub use crate::retry::*;
-}
 pub mod gateways;
 mod owned_slices;
 mod guard;
@@ -180,9 +168,6 @@ pub use mandoline_distributor::hub::Hub;
 pub use mandoline_distributor::serve::WatchService;
 pub use replica_choice::{Call, Verdict};
 pub use slicelet::{Claim, Slicelet};
-#[doc(hidden)]
-#[allow(deprecated)]
-pub use snapshot::Sent;
 pub use snapshot::{NoTask, SendReceipt, Target};
 pub use sockets::OpenSocket;
 pub use spill::Utilisation;

@@ -287,13 +287,6 @@ impl Call {
         self.late_at = Some(self.began + limit.mul_f64(0.9));
     }
 
-    /// The former name of [`Self::set_timeout`].
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `set_timeout`")]
-    pub fn waits(&mut self, limit: Duration) {
-        self.set_timeout(limit);
-    }
-
     /// Records how many requests the task has served in all, from its response (`mandoline-load`).
     /// The difference to this caller's own requests is the load by others.
     pub fn record_served(&self, served: u64) {
@@ -304,13 +297,6 @@ impl Call {
         if let Some(others) = estimate.update(now, served, sent, now.since(self.began)) {
             self.health.others.set(others, now);
         }
-    }
-
-    /// The former name of [`Self::record_served`].
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `record_served`")]
-    pub fn heard(&self, served: u64) {
-        self.record_served(served);
     }
 
     /// Ends the call and records its result. Only drop the call if the result says nothing about
@@ -331,13 +317,6 @@ impl Call {
             let until = (health.clock.now() + UNREACHED_FOR).as_nanos();
             health.unreached_until.store(until.max(health.ejected_until.load(Relaxed)), Relaxed);
         }
-    }
-
-    /// The former name of [`Self::finish`].
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `finish`")]
-    pub fn ends(self, verdict: Verdict) {
-        self.finish(verdict);
     }
 }
 

@@ -211,13 +211,6 @@ impl<'a> Attempts<'a> {
         timeout_at(self.deadline, task_appears).await.unwrap_or(false)
     }
 
-    /// The former name of [`Self::wait_for_task`].
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `wait_for_task`")]
-    pub async fn anyone(&self) -> bool {
-        self.wait_for_task().await
-    }
-
     /// Finds the task for a retry, and waits until the retry can succeed.
     async fn after(&mut self, refusal: Refusal) -> Result<Target<SnapshotGuard>, AttemptsError> {
         let failed_task = if refusal == Refusal::Unreached { self.last_task } else { None };
@@ -272,16 +265,6 @@ impl<'a> Attempts<'a> {
         }
     }
 }
-
-/// The former name of [`Attempts`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `Attempts`")]
-pub type Tries<'a> = Attempts<'a>;
-
-/// The former name of [`AttemptsError`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `AttemptsError`")]
-pub type GaveUp = AttemptsError;
 
 #[cfg(test)]
 mod tests {

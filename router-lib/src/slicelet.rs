@@ -478,8 +478,3 @@ impl fmt::Debug for Slicelet {
             .finish_non_exhaustive()
     }
 }
-
-/// The former name of [`SessionProblem`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `SessionProblem`")]
-pub type Why = SessionProblem;

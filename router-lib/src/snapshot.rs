@@ -363,11 +363,6 @@ impl<H: Deref<Target = Snapshot>> std::fmt::Debug for Target<H> {
     }
 }
 
-/// The former name of [`SendReceipt`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `SendReceipt`")]
-pub type Sent = SendReceipt;
-
 #[cfg(test)]
 mod tests {
     use rand::{Rng, RngExt, SeedableRng};

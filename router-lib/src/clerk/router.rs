@@ -65,13 +65,6 @@ impl Router {
         }
     }
 
-    /// The former name of [`Self::record_utilisation`].
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `record_utilisation`")]
-    pub fn heard(&mut self, sent: SendReceipt, utilisation: Utilisation) {
-        self.record_utilisation(sent, utilisation);
-    }
-
     /// Returns the clerk of this handle.
     pub fn clerk(&self) -> &Clerk {
         &self.clerk

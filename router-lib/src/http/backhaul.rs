@@ -260,8 +260,3 @@ fn relay_upgraded(client: OnUpgrade, task: OnUpgrade) {
         }
     });
 }
-
-/// The former name of [`BackhaulBody`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `BackhaulBody`")]
-pub type Answered<R> = BackhaulBody<R>;

@@ -77,13 +77,6 @@ impl Builder {
         self
     }
 
-    /// The former name of [`Self::timeout`].
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `timeout`")]
-    pub const fn patience(self, timeout: Duration) -> Self {
-        self.timeout(timeout)
-    }
-
     /// Fails calls while the assignment may be older than this: see [`Routing::max_staleness`]. By
     /// default any age is accepted.
     pub const fn max_staleness(mut self, max_age: Duration) -> Self {
@@ -298,8 +291,3 @@ impl Service<Request<ReplayBody<Body>>> for TaskChannels {
         })
     }
 }
-
-/// The former name of [`ResponseFuture`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `ResponseFuture`")]
-pub type Answering = ResponseFuture;

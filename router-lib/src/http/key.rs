@@ -312,14 +312,6 @@ impl key_source::Headers for HeaderFields<'_> {
     }
 }
 
-/// The former name of [`KeyInput`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `KeyInput`")]
-pub type Asked<'a> = KeyInput<'a>;
-
-#[doc(hidden)] // The former name. No type alias, since that has no constructor.
-pub use self::HeaderFields as Fields;
-
 #[cfg(test)]
 mod tests {
     use http::Request;

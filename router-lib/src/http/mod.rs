@@ -42,24 +42,12 @@
 //! own 421 or 503 lacks the `mandoline-` fields, and reaches the caller unchanged.
 
 pub mod headers;
-/// The former name of [`headers`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `headers`")]
-pub mod names {
-    pub use crate::http::headers::*;
-}
 #[cfg(feature = "json")]
 mod conversation;
 #[cfg(feature = "json")]
 mod json_field;
 pub mod key;
 pub mod rejection;
-/// The former name of [`rejection`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `rejection`")]
-pub mod refused {
-    pub use crate::http::rejection::*;
-}
 pub mod replay;
 mod retry_budget;
 #[doc(hidden)] // Shared with the proxy and the gate.
@@ -77,12 +65,6 @@ pub mod stall;
 pub mod channel;
 pub mod load;
 pub mod ownership;
-/// The former name of [`ownership`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `ownership`")]
-pub mod own {
-    pub use crate::http::ownership::*;
-}
 pub mod backhaul;
 
 #[cfg(test)]

@@ -241,21 +241,3 @@ where
         Box::pin(async move { Ok(accepted.into_response(response.await?)) })
     }
 }
-
-#[doc(hidden)] // The former name. No type alias, since that has no constructor.
-pub use self::KeyGuard as Own;
-
-/// The former name of [`OwnershipLayer`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `OwnershipLayer`")]
-pub type OwnLayer = OwnershipLayer;
-
-/// The former name of [`OwnershipService`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `OwnershipService`")]
-pub type TakeIn<S> = OwnershipService<S>;
-
-/// The former name of [`ResponseBody`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `ResponseBody`")]
-pub type Answer<R> = ResponseBody<R>;

@@ -214,11 +214,6 @@ pub fn is_grpc(headers: &HeaderMap) -> bool {
         .is_some_and(|rest| rest.is_empty() || matches!(rest[0], b'+' | b';'))
 }
 
-/// The former name of [`Rejection`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `Rejection`")]
-pub type Refused = Rejection;
-
 #[cfg(test)]
 mod tests {
     use super::*;

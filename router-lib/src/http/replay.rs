@@ -205,11 +205,6 @@ where
     }
 }
 
-/// The former name of [`ReplayBody`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `ReplayBody`")]
-pub type Replay<B> = ReplayBody<B>;
-
 #[cfg(test)]
 mod tests {
     use std::convert::Infallible;

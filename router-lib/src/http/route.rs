@@ -114,13 +114,6 @@ impl Routing {
         Self(Arc::new(RoutingConfig { clerk, key, timeout, max_staleness, budget, gateways }))
     }
 
-    /// The former name of [`Self::with_timeout`].
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `with_timeout`")]
-    pub fn with_patience(clerk: Clerk, key: KeyFrom, timeout: Duration) -> Self {
-        Self::with_timeout(clerk, key, timeout)
-    }
-
     /// Fails requests with [`RouteError::TooOld`] while the assignment may be older than this.
     /// Without a limit the clerk uses its last assignment, however old. Most of that is still
     /// right, and a wrong task refuses the request.
@@ -346,8 +339,3 @@ where
         Box::pin(self.routing.clone().send(self.client.clone(), request))
     }
 }
-
-/// The former name of [`DEFAULT_TIMEOUT`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `DEFAULT_TIMEOUT`")]
-pub const PATIENCE: Duration = DEFAULT_TIMEOUT;

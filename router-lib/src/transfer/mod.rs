@@ -75,16 +75,6 @@ mod source;
 pub mod serve;
 pub mod pull;
 
-/// The former name of [`PassStats`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `PassStats`")]
-pub type Moved = PassStats;
-
-/// The former name of [`PullRefusal`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `PullRefusal`")]
-pub type Refusal = PullRefusal;
-
 /// Compiles the example of the page.
 #[cfg(doctest)]
 #[doc = include_str!("../../../docs/state-transfer.md")]

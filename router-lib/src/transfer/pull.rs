@@ -453,8 +453,3 @@ fn check_begun(origin: &Origin, at: u64, found: Party, offset: u64) -> Result<()
     }
     Ok(())
 }
-
-/// The former name of [`PullStats`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `PullStats`")]
-pub type Pulled = PullStats;

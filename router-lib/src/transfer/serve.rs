@@ -465,13 +465,3 @@ impl Transfers for Exports {
         Self::answer_among(std::slice::from_ref(self), request).await
     }
 }
-
-/// The former name of [`PendingExports`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `PendingExports`")]
-pub type Outgoing = PendingExports;
-
-/// The former name of [`PendingExport`].
-#[doc(hidden)]
-#[deprecated(note = "renamed to `PendingExport`")]
-pub type Leaving = PendingExport;
