@@ -45,24 +45,6 @@ impl AdminArgs {
     }
 }
 
-/// A job as a word. Some commands took it as `--job` before.
-#[derive(Debug, Args)]
-pub(crate) struct JobArg {
-    /// The job's name
-    // clap lets a required argument be missing if one that excludes it is there.
-    #[arg(required = true)]
-    job: Option<JobName>,
-    #[arg(long = "job", value_name = "JOB", conflicts_with = "job", hide = true)]
-    job_option: Option<JobName>,
-}
-
-impl JobArg {
-    /// Returns the job's name.
-    pub(crate) fn name(self) -> JobName {
-        self.job.or(self.job_option).expect("clap requires one of them")
-    }
-}
-
 /// Prints that the job does not exist, and returns the exit code.
 pub(crate) async fn no_such_job(client: &AssignerClient, job: &JobName) -> ExitCode {
     let jobs = client.status().await.unwrap_or_default().jobs;

@@ -14,7 +14,7 @@ use mandoline_core::model::user_error::UserError;
 use mandoline_proto::pb;
 use serde_json::{Value, json};
 
-use crate::admin_commands::{AdminArgs, JobArg, time};
+use crate::admin_commands::{AdminArgs, time};
 use crate::moves::{move_json, moves_table};
 
 /// Shows which task owns a key, since when, why it moved there, and whether it will stay
@@ -28,15 +28,14 @@ use crate::moves::{move_json, moves_table};
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct ExplainArgs {
-    #[command(flatten)]
-    job: JobArg,
+    /// The job's name
+    job: JobName,
     /// The key, as the application writes it
+    // clap lets a required argument be missing if one that excludes it is there.
     #[arg(required = true)]
     key: Option<String>,
-    #[arg(long = "key", value_name = "KEY", conflicts_with = "key", hide = true)]
-    key_option: Option<String>,
     /// Explain the key with this hash, as other commands print it, in place of KEY
-    #[arg(long, value_name = "HEX", conflicts_with_all = ["key", "key_option"])]
+    #[arg(long, value_name = "HEX", conflicts_with = "key")]
     slice_key: Option<SliceKey>,
     #[command(flatten)]
     ask: AdminArgs,
@@ -44,9 +43,7 @@ pub(crate) struct ExplainArgs {
 
 /// Runs `explain`.
 pub(crate) async fn run(args: ExplainArgs) -> Result<ExitCode, UserError> {
-    let ExplainArgs { job, key, key_option, slice_key, ask } = args;
-    let job = job.name();
-    let key = key.or(key_option);
+    let ExplainArgs { job, key, slice_key, ask } = args;
     let request = pb::ExplainKeyRequest {
         job: job.to_string(),
         key: key.clone().unwrap_or_default().into_bytes().into(),

@@ -80,62 +80,16 @@ fn directives(wanted: &str, quiet: &str) -> String {
             _ => directives.push(directive),
         }
     }
-    // Of two directives for one target, the later one wins. So a crate comes before its modules.
-    let mut by_depth = directives.clone();
-    by_depth.sort_by_key(|directive| directive.matches("::").count());
-    let mut text: String = by_depth.iter().flat_map(|it| for_moved_targets(it, wanted)).collect();
-    text += &directives.join(",");
+    let mut text = directives.join(",");
     if !wanted.contains(quiet) {
         text = format!("{text},{quiet}=off");
     }
     text
 }
 
-/// Returns directives, each with a comma, for the moved modules that this one matched in released
-/// versions. A directive matches each target that begins with its name.
-fn for_moved_targets(directive: &str, filter: &str) -> impl Iterator<Item = String> {
-    let (name, rest) = directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len()));
-    // A filter that names today's crate was written for today's targets.
-    let names_crate_of = move |target: &str| match target.split("::").next() {
-        // The library's name is the beginning of all others.
-        Some("mandoline") => filter.contains("mandoline::"),
-        name => name.is_some_and(|name| filter.contains(name)),
-    };
-    let moved = MOVED_TARGETS.iter().filter(move |(_, new)| !names_crate_of(new));
-    moved.filter_map(move |(old, new)| match name.strip_prefix(old) {
-        Some(module) => Some(format!("{new}{module}{rest},")),
-        None => (old.starts_with(name) && !new.starts_with(name)).then(|| format!("{new}{rest},")),
-    })
-}
-
-/// The targets of released versions whose modules have moved, with their targets of today.
-const MOVED_TARGETS: [(&str, &str); 6] = [
-    ("mandoline_agent::gate", "mandoline::key_engine"),
-    ("mandoline_server", "mandoline_control_port"),
-    ("mandoline_input", "mandoline_config_values"),
-    ("mandoline_terminal", "mandoline_cli_support"),
-    ("mandoline_proxy::llm", "mandoline_upstream::llm"),
-    ("mandoline_proxy::upstreams::pool::dial", "mandoline_upstream::dial"),
-];
-
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn the_targets_of_released_versions_keep_matching() {
-        for (wanted, added) in [
-            ("mandoline_server::guard=off", "mandoline_control_port::guard=off,"),
-            ("mandoline_input", "mandoline_config_values,"),
-            ("mandoline_proxy=warn", "mandoline_upstream::llm=warn,mandoline_upstream::dial=warn,"),
-            ("mandoline_proxy::stages=warn", ""),
-            ("mandoline_agent=debug", "mandoline::key_engine=debug,"),
-            ("mandoline=warn", ""),
-            ("mandoline_proxy=warn,mandoline_upstream=debug", ""),
-        ] {
-            assert_eq!(directives(wanted, "RAFT"), format!("{added}{wanted},RAFT=off"));
-        }
-    }
 
     #[test]
     fn a_level_is_for_our_own_crates_and_raft_speaks_only_when_asked() {

@@ -18,7 +18,7 @@ use mandoline_proto::pb;
 use mandoline_proto::pb::plan_change_request::Change;
 use serde_json::{Value, json};
 
-use crate::admin_commands::{AdminArgs, JobArg, no_such_job, time};
+use crate::admin_commands::{AdminArgs, no_such_job, time};
 use crate::moves::move_json;
 
 /// How many moves the text output shows. JSON has up to 1,000.
@@ -38,8 +38,8 @@ const MOVES_SHOWN: usize = 20;
 #[derive(Debug, Args)]
 #[command(verbatim_doc_comment)]
 pub(crate) struct WhatIfArgs {
-    #[command(flatten)]
-    job: JobArg,
+    /// The job's name
+    job: JobName,
     #[command(flatten)]
     change: ChangeArgs,
     #[command(flatten)]
@@ -81,7 +81,7 @@ pub(crate) async fn run(args: WhatIfArgs) -> Result<ExitCode, UserError> {
         (None, Some(count)) => Change::Replicas(count),
         (None, None) => Change::Drain(pb::DrainTasks { tasks: drain }),
     };
-    show_plan(&job.name(), change, &ask).await
+    show_plan(&job, change, &ask).await
 }
 
 /// Asks for a plan, and prints it.

@@ -12,7 +12,7 @@ use mandoline_core::model::user_error::UserError;
 use mandoline_proto::pb;
 use serde_json::json;
 
-use crate::admin_commands::{AdminArgs, JobArg, no_such_job};
+use crate::admin_commands::{AdminArgs, no_such_job};
 use crate::drain::DrainWait;
 
 /// Lists and drains tasks: the processes that serve a job
@@ -22,8 +22,6 @@ pub(crate) enum TaskCommand {
     List {
         /// List only the tasks of this job
         job: Option<JobName>,
-        #[arg(long = "job", value_name = "JOB", conflicts_with = "job", hide = true)]
-        job_option: Option<JobName>,
         #[command(flatten)]
         ask: AdminArgs,
     },
@@ -82,8 +80,8 @@ pub(crate) enum TaskCommand {
     /// Example: mandoline task believe-lost kv
     #[command(verbatim_doc_comment)]
     BelieveLost {
-        #[command(flatten)]
-        job: JobArg,
+        /// The job's name
+        job: JobName,
         #[command(flatten)]
         ask: AdminArgs,
     },
@@ -131,16 +129,13 @@ impl TaskSelector {
 /// Runs `task`.
 pub(crate) async fn task(command: TaskCommand) -> Result<ExitCode, UserError> {
     match command {
-        TaskCommand::List { job, job_option, ask } => {
-            return list_tasks(job.or(job_option), &ask).await;
-        }
+        TaskCommand::List { job, ask } => return list_tasks(job, &ask).await,
         TaskCommand::Drain { which, wait, within, without_data, ask } => {
             let request = pb::DrainTaskRequest { without_data, ..Default::default() };
             return drain_task(&which, request, wait, within.map(|it| it.0), &ask).await;
         }
         TaskCommand::MayRestart { which, ask } => return may_restart(&which, &ask).await,
         TaskCommand::BelieveLost { job, ask } => {
-            let job = job.name();
             let request = pb::BelieveLostRequest { job: job.to_string() };
             let check_command = format!("mandoline job get {job}");
             let tasks =

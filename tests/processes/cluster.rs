@@ -46,7 +46,7 @@ fn a_cluster_of_processes_does_the_main_job() {
     (0..32).for_each(|key| proxy.serves(key));
     tasks[0].signal(Signal::TERM);
     assert_eq!(tasks[0].ended(), Some(0), "{}", tasks[0].stderr());
-    let left = cluster.json(&["task", "list", "--job", "kv"]);
+    let left = cluster.json(&["task", "list", "kv"]);
     assert_eq!(left.as_array().unwrap().len(), 1, "{left}");
 
     moves_leadership(&mut cluster);

@@ -36,7 +36,7 @@ fn shield_test_names_the_default_rule_that_refuses_a_logged_request() {
 fn a_key_is_explained_by_its_hash_and_slices_can_be_sorted() {
     let node = SingleNode::with_job("name: kv");
     let by_text = node.json(&["explain", "kv", "user-17"]);
-    let by_hash = node.json(&["explain", "--job", "kv", "--slice-key", "7d94013a73497c81"]);
+    let by_hash = node.json(&["explain", "kv", "--slice-key", "7d94013a73497c81"]);
     assert_eq!([&by_text["slice_key"], &by_hash["slice_key"]], ["7d94013a73497c81"; 2]);
 
     let sorted = node.json(&["assignment", "show", "kv", "--sort", "load"]);

@@ -40,7 +40,7 @@ fn the_story_of_a_key_agrees_with_the_recorded_moves() {
     let mut lost = 0;
     for number in 0..100 {
         let key = format!("user-{number}");
-        let explanation = scene.json(&["explain", "--job", "kv", "--key", &key]);
+        let explanation = scene.json(&["explain", "kv", &key]);
         let at = explanation["slice_key"].as_str().unwrap();
         let concerns = |step: &&Value| {
             let (first, last) = step["slice"].as_str().unwrap().split_once("..").unwrap();
@@ -64,7 +64,7 @@ fn the_story_of_a_key_agrees_with_the_recorded_moves() {
         assert!(explanation["last_move"]["reason"] != "lost" || from == "kv-0", "{explanation}");
     }
     assert!(lost > 5, "a third of the keys were on the lost task: {lost}");
-    scene.refused(&["explain", "--job", "nope", "--key", "a"], 1, "there is no job nope");
+    scene.refused(&["explain", "nope", "a"], 1, "there is no job nope");
     drop(third);
 }
 

@@ -62,8 +62,8 @@ fn most_tasks_stopped_at_once_lose_nothing_until_somebody_knows_better() {
         .map(|index| Process::start(&task_args(&node, &format!("kv-{index}"), "127.0.0.1:0")))
         .collect();
     serving(&node, 5);
-    assert_fails(&node.to(&["task", "believe-lost", "--job", "kv"]), 2, "its brake is off");
-    assert_fails(&node.to(&["task", "believe-lost", "--job", "nope"]), 2, "there is no job nope");
+    assert_fails(&node.to(&["task", "believe-lost", "kv"]), 2, "its brake is off");
+    assert_fails(&node.to(&["task", "believe-lost", "nope"]), 2, "there is no job nope");
     assert_eq!(metric(&node, "brake_holding"), "0");
 
     let stop = |signal| tasks[..3].iter().for_each(|task| task.signal(signal));
@@ -101,7 +101,7 @@ fn most_tasks_stopped_at_once_lose_nothing_until_somebody_knows_better() {
 
     stop(Signal::STOP);
     held(3);
-    let output = node.run(&["task", "believe-lost", "--job", "kv"]);
+    let output = node.run(&["task", "believe-lost", "kv"]);
     assert_success(&output);
     assert_eq!(text(&output.stdout), "confirmed as lost: kv-0, kv-1, kv-2\n");
     until("the others to serve everything", || {

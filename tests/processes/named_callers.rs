@@ -571,8 +571,7 @@ fn a_task_does_not_get_the_address_of_another_team() {
     let address = free_address().to_string();
     let task = ["demo", "task", "--job", "sessions", "--name", "sess-0", "--listen", &address];
     let _task = node.spawn("sessions", &task);
-    let tasks =
-        |job: &str| text(&node.run("operators", &["task", "list", "--job", job], "").stdout);
+    let tasks = |job: &str| text(&node.run("operators", &["task", "list", job], "").stdout);
     until("the task to register", || tasks("sessions").contains("sess-0").then_some(()));
 
     let runtime = tokio::runtime::Runtime::new().unwrap();
@@ -599,7 +598,7 @@ fn the_job_of_another_team_is_refused_and_not_called_missing() {
         &["job", "history", "sessions"],
         &["job", "delete", "sessions"],
         &["assignment", "show", "sessions"],
-        &["task", "list", "--job", "sessions"],
+        &["task", "list", "sessions"],
         // The answer does not tell whether a job exists.
         &["job", "get", "unknown"],
     ] {

@@ -65,9 +65,8 @@ fn a_hundred_plans_on_a_live_cluster_are_applied_or_refused_with_the_change() {
     let mut moved = 0;
     for round in 0..100 {
         let task = format!("kv-{}", prng.random_range(0..4_u64));
-        let drain = ["what-if", "--job", "kv", "--drain", &task];
-        let replicas =
-            ["what-if", "--job", "kv", "--replicas", if round % 2 == 0 { "1" } else { "2" }];
+        let drain = ["what-if", "kv", "--drain", &task];
+        let replicas = ["what-if", "kv", "--replicas", if round % 2 == 0 { "1" } else { "2" }];
         let drains = prng.random_range(0..3_u64) > 0;
         let plan = scene.json(if drains { &drain } else { &replicas });
         let Some(id) = plan["plan"].as_str() else { continue };
@@ -111,7 +110,7 @@ fn a_hundred_plans_on_a_live_cluster_are_applied_or_refused_with_the_change() {
 #[test]
 fn a_plan_that_cannot_be_says_why() {
     let scene = Scene::start();
-    let of = |change: &[&str]| [&["what-if", "--job", "kv"], change].concat().join(" ");
+    let of = |change: &[&str]| [&["what-if", "kv"], change].concat().join(" ");
     let refused = |change: &[&str], expected| {
         let command = of(change);
         scene.refused(&command.split(' ').collect::<Vec<_>>(), 2, expected);
@@ -121,9 +120,9 @@ fn a_plan_that_cannot_be_says_why() {
     refused(&["--drain", "kv-9"], "has no task kv-9");
     refused(&["--tasks", "-2"], "name them with --drain");
     refused(&["--tasks", "+1", "--replicas", "2"], "cannot be used with");
-    scene.refused(&["what-if", "--job", "no", "--tasks", "+1"], 1, "there is no job no");
+    scene.refused(&["what-if", "no", "--tasks", "+1"], 1, "there is no job no");
     scene.refused(&["job", "apply", "--plan", "zz"], 2, "there is no plan zz");
-    let more = scene.json(&["what-if", "--job", "kv", "--tasks", "+2"]);
+    let more = scene.json(&["what-if", "kv", "--tasks", "+2"]);
     assert_eq!((&more["plan"], more["tasks"].as_array().unwrap().len()), (&Value::Null, 4));
     let spec = "name: kv\nmax_load_hint: 0.001\nheartbeat: 500ms\n";
     assert!(scene.run_with(&["job", "plan", "-"], spec).contains("job apply --plan"));

@@ -77,7 +77,7 @@ fn an_assigner_has_everything_that_its_disk_held() {
             let changes = of(&["audit"]);
             assert_eq!(changes[5]["what"], "drain kv-1 of kv, apply a plan to kv");
             assert_eq!(changes[5]["at"], "2026-12-23T12:13:52.551Z");
-            let key = of(&["explain", "--job", "kv", "--key", "greeting"]);
+            let key = of(&["explain", "kv", "greeting"]);
             assert!(key["last_move"]["at"].as_str().unwrap().starts_with("2026-12-23T12:13:5"));
             assert_eq!(of(&["job", "history", "kv"])[0]["version"], 1);
         }

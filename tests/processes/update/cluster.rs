@@ -215,7 +215,7 @@ async fn update(consistency: Consistency, kind: TaskKind) {
             "config list",
             "job history kv",
             "audit",
-            "explain --job kv --key 1",
+            "explain kv 1",
             "hot kv",
         ] {
             operate(program, &cluster, command);
