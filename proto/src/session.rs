@@ -264,7 +264,8 @@ impl Field<pb::Attached> for SessionSettings {
             lease_ms: self.lease.to_wire(),
             leader: node(self.leader),
             relay: node(self.relay),
-            takes_health: self.takes_health,
+            // Without this, a task of 0.1.1 reports no health checks.
+            takes_health: true,
             waits_for_state: self.waits_for_state,
         }
     }
@@ -281,7 +282,6 @@ impl Field<pb::Attached> for SessionSettings {
             lease: read(attached.lease_ms, "lease_ms")?,
             leader: node(attached.leader),
             relay: node(attached.relay),
-            takes_health: attached.takes_health,
             waits_for_state: attached.waits_for_state,
         })
     }

@@ -200,11 +200,8 @@ impl Session {
     }
 
     fn report_health(&mut self) {
-        let control = &self.config.control;
-        let Some((health, began)) = *control.health.borrow() else { return };
-        if !control.leader_ignores_health.load(Ordering::Relaxed) {
-            self.link.send(TaskMessage::Health(HealthReport { health, age: began.elapsed() }));
-        }
+        let Some((health, began)) = *self.config.control.health.borrow() else { return };
+        self.link.send(TaskMessage::Health(HealthReport { health, age: began.elapsed() }));
     }
 
     /// Returns true if the task's moves should wait for slow transfers, and be cancelled after
@@ -377,7 +374,6 @@ impl Session {
         started.cancel();
         state.send_replace(State::Attached { session: settings.session, leader });
         control.serves_for_predecessor.store(false, Ordering::Relaxed);
-        control.leader_ignores_health.store(!settings.takes_health, Ordering::Relaxed);
         self.report_health();
     }
 

@@ -27,7 +27,6 @@ use mandoline_core::model::node_id::NodeId;
 use mandoline_core::session::Admission;
 use mandoline_distributor::connections::{ConnectionSlot, PortKind};
 use mandoline_distributor::hub::Hub;
-use mandoline_distributor::log_throttle::LogThrottle;
 use mandoline_proto::assignment::job_name;
 use mandoline_proto::error::need;
 use mandoline_proto::flags::millis;
@@ -96,7 +95,6 @@ impl TaskService {
             guard,
             stop,
             read_timeout: READ_TIMEOUT,
-            old_agent_log: LogThrottle::default(),
         };
         let broken_links = BrokenLinks::default();
         Self { context: Arc::new(context), streams, port: PortKind::Clients, broken_links }

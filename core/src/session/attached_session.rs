@@ -57,7 +57,6 @@ impl AttachedSession {
             lease: task.lease,
             leader,
             relay,
-            takes_health: true,
             waits_for_state: task.lease.is_some() && !job.spec.prepare_within.is_zero(),
         };
         Self { job: job.spec.name.clone(), incarnation: task.info.incarnation, settings }

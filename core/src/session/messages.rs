@@ -120,12 +120,10 @@ pub struct SessionSettings {
     pub report_every: Duration,
     /// How long the task may serve after a heartbeat. `None` in an affinity job.
     pub lease: Option<Duration>,
-    /// The leader. An older leader does not name itself.
+    /// The leader's id, by which the task can ask another node for a relay.
     pub leader: Option<NodeId>,
     /// The node that relays the session.
     pub relay: Option<NodeId>,
-    /// Whether the leader understands [`TaskMessage::Health`].
-    pub takes_health: bool,
     /// Whether moves wait for the state of their slices. If so, the leader understands
     /// [`TaskMessage::ExportProgress`], and an owner may decline a move whose transfer has failed.
     pub waits_for_state: bool,

@@ -927,7 +927,7 @@ pub mod session_request {
         /// stream ends without this, the relay was lost.
         #[prost(message, tag = "10")]
         Disconnected(super::Disconnected),
-        /// Only to a leader that says `takes_health`.
+        /// After each health check of the task's server, and after each `attached`.
         #[prost(message, tag = "11")]
         Health(super::HealthReport),
         /// Only for a hand-off that `is_finishing`.
@@ -963,7 +963,7 @@ pub struct Attached {
     /// The id of the node that relays the session, or 0.
     #[prost(uint64, tag = "6")]
     pub relay: u64,
-    /// The leader understands the request `health`. An older relay drops both.
+    /// Always true, because a task of 0.1.1 sends the request `health` only then.
     #[prost(bool, tag = "7")]
     pub takes_health: bool,
     /// Moves wait for the state of their slices: the job is exclusive, its `prepare_within` is not 0,

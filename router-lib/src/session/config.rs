@@ -47,8 +47,6 @@ pub(crate) struct TaskControl {
     pub(crate) serves_for_predecessor: AtomicBool,
     /// The result of the latest health check, and when that check began.
     pub(crate) health: watch::Sender<Option<(Health, Instant)>>,
-    /// True if the latest leader was too old for health reports.
-    pub(crate) leader_ignores_health: AtomicBool,
     /// True if the session ends because the task's server has died.
     pub(crate) has_crashed: AtomicBool,
 }

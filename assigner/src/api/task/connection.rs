@@ -32,8 +32,6 @@ use crate::work_board::WorkBoard;
 
 /// The most replies in the queue. A task that asks faster than it reads is disconnected.
 const REPLY_QUEUE_MAX: usize = 64;
-/// An agent reports a health check as soon as it has attached, so long before this heartbeat.
-const HEALTH_DUE_BY_HEARTBEAT: u32 = 3;
 
 type SessionReplySender = mpsc::Sender<Result<pb::SessionReply, Status>>;
 type PendingProposal = Pin<Box<dyn Future<Output = Result<ApplyResult, ProposeError>> + Send>>;
@@ -54,8 +52,6 @@ pub(super) struct SessionConnection {
     draining: Option<PendingProposal>,
     /// Cancelled when the task has to learn the callers of its job again.
     callers_replaced: CancellationToken,
-    /// The heartbeats of an agent that has reported no health check yet.
-    unchecked_heartbeats: Option<u32>,
     /// If set, the connection sends its queued replies and then ends.
     ending: Option<DisconnectReason>,
 }
@@ -87,8 +83,6 @@ impl SessionConnection {
         Ok(Self {
             attachment: context.sessions.attach(session.job(), session.id(), session.relay()),
             read_deadline: Instant::now() + context.read_timeout,
-            unchecked_heartbeats: has_agent_label(&context.consensus.state(), &session)
-                .then_some(0),
             context,
             term,
             role,
@@ -170,8 +164,6 @@ impl SessionConnection {
             None => {}
         }
         match &message {
-            TaskMessage::Heartbeat(_) => self.warn_of_old_agent(),
-            TaskMessage::Health(_) => self.unchecked_heartbeats = None,
             TaskMessage::Report(report) if report.clamped_keys > 0 => {
                 let clamped = report.clamped_keys;
                 let problem = format!(
@@ -343,19 +335,6 @@ impl SessionConnection {
         self.queue_reply(Reply::Warning(problem.to_string()));
     }
 
-    /// Counts a heartbeat, and warns once if the agent's first health check is overdue.
-    fn warn_of_old_agent(&mut self) {
-        let Some(count) = &mut self.unchecked_heartbeats else { return };
-        *count += 1;
-        if *count != HEALTH_DUE_BY_HEARTBEAT {
-            return;
-        }
-        self.unchecked_heartbeats = None;
-        if self.context.old_agent_log.is_due(Instant::now()) {
-            tracing::warn!(job = %self.session.job(), session = %self.session.id(), "Task reports neither health checks nor crashes, so it counts as healthy; if an agent runs it, update that agent");
-        }
-    }
-
     fn queue_reply(&mut self, reply: Reply) {
         if self.reply_queue.is_empty() {
             self.read_deadline = Instant::now() + self.context.read_timeout;
@@ -371,11 +350,4 @@ impl SessionConnection {
         permit.send(Ok(pb::SessionReply { reply: self.reply_queue.pop_front() }));
         self.read_deadline = Instant::now() + self.context.read_timeout;
     }
-}
-
-/// Returns true if the task has the label that agents of all versions set by default.
-fn has_agent_label(state: &ClusterState, session: &AttachedSession) -> bool {
-    let job = state.jobs.get(session.job());
-    job.and_then(|job| job.assignment.tasks.get(&session.id()))
-        .is_some_and(|task| task.info.abilities.on_move.closes_sockets())
 }

@@ -14,7 +14,6 @@ use mandoline_core::model::name::JobName;
 use mandoline_core::model::task::{Address, SessionId, Task, TaskInfo};
 use mandoline_core::session::{Admission, AdmissionStep, AttachedSession, Refusal, RefusalCode};
 use mandoline_distributor::hub::Hub;
-use mandoline_distributor::log_throttle::LogThrottle;
 use mandoline_proto::pb;
 use mandoline_proto::pb::session_reply::Reply;
 use tokio::time::timeout;
@@ -41,7 +40,6 @@ pub(super) struct SessionContext {
     pub(super) stop: CancellationToken,
     /// The timeout for a task to read a waiting reply.
     pub(super) read_timeout: Duration,
-    pub(super) old_agent_log: LogThrottle,
 }
 
 impl SessionContext {

@@ -84,7 +84,6 @@ impl TestNode {
             guard: AccessGuard::new(access),
             stop: stop.clone(),
             read_timeout,
-            old_agent_log: <_>::default(),
         };
         let service = TaskService {
             context: Arc::new(context),
@@ -220,7 +219,7 @@ async fn a_task_learns_who_may_follow_its_job() {
     }
     drop((requests, replies));
 
-    // A task of an earlier version would not understand it.
+    // A task that does not ask for the callers gets none.
     let (requests, mut replies) = open_session(&node, register(&job)).await;
     assert!(matches!(next(&mut replies).await, Reply::Attached(_)));
     *content.lock().unwrap() = callers("ann");

@@ -158,7 +158,6 @@ fn settings(session: u64, lease: Option<Duration>) -> SessionSettings {
         lease,
         leader: Some(NodeId(1)),
         relay: None,
-        takes_health: true,
         waits_for_state: lease.is_some(),
     }
 }

@@ -315,7 +315,6 @@ impl RealOwner {
                 lease: Some(LEASE_MAX),
                 leader: None,
                 relay: None,
-                takes_health: false,
                 waits_for_state: false,
             })));
             assert_eq!(self.session.id(), Some(session), "the task has opened a stream");
