@@ -213,7 +213,7 @@ impl LeaderLoop {
         for action in out.drain(..) {
             match action {
                 LeaderAction::Propose(command) => {
-                    let report = self.work.last_report_for(&self.consensus.state(), &command);
+                    let report = self.work.last_report_for(&command);
                     for command in report.into_iter().chain([command]) {
                         leading.propose(&self.consensus, command);
                     }

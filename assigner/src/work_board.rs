@@ -9,8 +9,6 @@ use std::time::Duration;
 
 use mandoline_core::leader::caller_reports::{AVOIDED_MAX, CALLERS_MAX};
 use mandoline_core::log::command::{Command, EndReason};
-use mandoline_core::log::feature::Feature;
-use mandoline_core::log::state::ClusterState;
 use mandoline_core::model::name::{JobName, TaskName};
 use mandoline_core::model::origin::WallTime;
 use mandoline_core::model::task::{SessionId, TASKS_MAX, Task, TaskPhase};
@@ -198,7 +196,7 @@ impl WorkBoard {
 
     /// Returns the command that tells all nodes what a session has lost, if `end` ends one. There
     /// is none if the session has lost nothing, and nobody would presume so.
-    pub(crate) fn last_report_for(&self, state: &ClusterState, end: &Command) -> Option<Command> {
+    pub(crate) fn last_report_for(&self, end: &Command) -> Option<Command> {
         let (job, session, is_lost) = match end {
             Command::EndSession { job, session, reason } => {
                 (job, *session, *reason == EndReason::Lost)
@@ -207,8 +205,7 @@ impl WorkBoard {
             _ => return None,
         };
         let jobs = self.lock();
-        let mut processes =
-            jobs.get(job).filter(|_| state.has(Feature::LastReports))?.processes.iter();
+        let mut processes = jobs.get(job)?.processes.iter();
         let (id, process) = processes.find(|(_, process)| process.session == session)?;
         if matches!(end, Command::Register { info, .. } if info.incarnation == *id) {
             // The process resumes its session, and goes on reporting.
@@ -331,15 +328,12 @@ mod tests {
     fn a_node_that_has_never_led_knows_the_losses_of_an_ended_session() {
         let Command::Register { job, mut info, .. } = register("b", 2, None) else { panic!() };
         info.abilities.state = TaskState::Carried(PeerTransport::Plain);
-        let start = vec![
-            Command::EnableFeature { feature: Feature::LastReports },
-            Command::Register { job, info, stopped: None },
-        ];
+        let start = vec![Command::Register { job, info, stopped: None }];
         let (_, state) = applied(Consistency::Exclusive, 100, start.clone());
         let task = &state.jobs[&kv()].assignment.tasks[&SessionId(2)];
         let end = Command::EndSession { job: kv(), session: SessionId(2), reason: EndReason::Lost };
         let summary = |leader: &WorkBoard| {
-            let last = leader.last_report_for(&state, &end).into_iter().chain([end.clone()]);
+            let last = leader.last_report_for(&end).into_iter().chain([end.clone()]);
             let (log, _) =
                 applied(Consistency::Exclusive, 100, start.iter().cloned().chain(last).collect());
             loss_summary(&WorkBoard::default().losses(&kv(), &log, at(100))).map(|it| it.what)
@@ -352,7 +346,7 @@ mod tests {
         );
         leader.record(&kv(), task, report(9, &[], 0));
         assert_eq!(summary(&leader).unwrap(), "b went away, and may have lost the state of 9 keys");
-        let restart = |process| leader.last_report_for(&state, &register("b", process, Some(2)));
+        let restart = |process| leader.last_report_for(&register("b", process, Some(2)));
         assert!(restart(3).is_some() && restart(2).is_none(), "only a new process ends the state");
         leader.record_final(&kv(), task, report(9, &[], 0));
         assert_eq!(summary(&leader), None);

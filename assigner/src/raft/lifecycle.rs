@@ -12,11 +12,11 @@ use tokio_util::task::TaskTracker;
 use crate::raft::address_book::AddressBook;
 use crate::raft::bootstrap::restoring::check_restore;
 use crate::raft::bootstrap::{self, RaftStartError};
-use crate::raft::cluster_naming::name_cluster;
 use crate::raft::config::{Bootstrap, RaftConfig};
 use crate::raft::disk::{self, RaftDisk, Storage};
 use crate::raft::disk_writer::DiskWriter;
 use crate::raft::failure::{FailureReporter, NodeFailure};
+use crate::raft::first_entries::write_first_entries;
 use crate::raft::foreign_calls::{ForeignCalls, StartKind, check_unmarked};
 use crate::raft::leadership::{LEADER_TRANSFER_TIMEOUT, NEXT_LEADER_TIMEOUT, step_down};
 use crate::raft::log::RaftLog;
@@ -73,7 +73,7 @@ impl Consensus {
     fn spawn_tasks(&self, publisher: watch::Sender<RaftRole>, reporter: FailureReporter) {
         let node = || Arc::clone(&self.node);
         self.spawn(run_bootstrap(node(), reporter.clone()));
-        self.spawn(name_cluster(node(), self.role()));
+        self.spawn(write_first_entries(node(), self.role()));
         self.spawn(poll_members(node(), reporter.clone()));
         self.spawn(finish_interrupted_changes(node()));
         self.spawn(watch_disk(node(), reporter.clone()));

@@ -1,14 +1,14 @@
 //! Polls each member every second for its identity. So this node learns the distance of the others,
 //! and the features that they support.
 //!
-//! A feature is a part of the log that older versions cannot read (`mandoline_core::log::feature`).
+//! A member of 0.1.1 cannot read the parts of the log that are newer than [`Feature::BASELINE`].
 //! Three rules keep the state the same on all members during an update:
 //!
-//! * The leader writes [`Command::EnableFeature`] only after every member has reported its support
-//!   in the same round.
+//! * The leader writes [`Command::EnableFeature`] for such a feature only after every member has
+//!   reported its support in the same round.
 //! * A node that lacks an enabled feature is not admitted, and gets the reason.
-//! * Older versions reject `EnableFeature` itself, and also the format of a snapshot with features.
-//!   So an older version that returns all the same stops at that point of the log.
+//! * A node rejects an entry or a snapshot with a feature that it does not know. So a member that
+//!   is downgraded stops at that point of the log.
 
 use std::collections::BTreeSet;
 use std::convert::Infallible;
@@ -195,8 +195,8 @@ fn report_unreachable(node: &RaftNode, members: usize, missing: &BTreeSet<NodeId
     }
 }
 
-/// Enables the features that all founders support, before the cluster has its first job. If a
-/// founder does not answer in time, the next polls enable them.
+/// Enables the other features that all founders support, before the cluster has its first job. If
+/// a founder does not answer in time, the next polls enable them.
 pub(crate) async fn enable_at_founding(node: &RaftNode, raft: &Raft) {
     let others = others(node, raft);
     let poll_all = join_all(others.iter().map(|(id, address)| poll_member(node, *id, address)));

@@ -152,13 +152,13 @@ impl Consensus {
         node: NodeId,
         member: ClusterMember,
     ) -> Result<u64, MemberError> {
-        self.until_named().await;
+        self.wait_for_first_entries().await;
         if node.0 == 0 || node.0 > self.state().last_node {
             return Err(MemberError::NotMinted(node));
         }
         let raft = self.running()?;
-        // A node that is not up yet cannot name its features. If it is too old, the log itself
-        // keeps it out.
+        // A node that is not up yet cannot name its features. If it lacks one, it stops at the log
+        // entry that enables that feature.
         if let Ok(reply) = self.node.dialer.hello(&member.peer).await {
             let known = wire::features(&reply.features);
             self.node.check_features(node, &known).map_err(MemberError::TooOld)?;

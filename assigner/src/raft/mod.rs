@@ -42,7 +42,7 @@ mod role;
 mod pre_vote;
 pub mod peer_service;
 pub(crate) mod member_poll;
-mod cluster_naming;
+mod first_entries;
 mod log_compaction;
 mod status;
 mod leader_link;

@@ -93,11 +93,9 @@ impl PeerService {
     async fn record_change(&self, raft: &Raft, by: Operator, what: String) {
         let mut entry = LogEntry::from(Command::NoteChange { what: what.as_str().into() });
         tracing::info!(operator = %by, change = what, "A node changed the members");
-        if self.0.state.get().has(Feature::Origins) {
-            entry.origin = Some(EntryOrigin { at: wall_time(), by: Some(by) });
-            // The change itself has succeeded, and the log file names it in any case.
-            drop(tokio::time::timeout(REPLY_TIMEOUT, raft.client_write(Arc::new(entry))).await);
-        }
+        entry.origin = Some(EntryOrigin { at: wall_time(), by: Some(by) });
+        // The change itself has succeeded, and the log file names it in any case.
+        drop(tokio::time::timeout(REPLY_TIMEOUT, raft.client_write(Arc::new(entry))).await);
     }
 
     /// Admits a call from a member, and returns Raft.

@@ -4,7 +4,6 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mandoline_core::log::command::{Command, LogEntry};
-use mandoline_core::log::feature::Feature;
 use mandoline_core::log::state::{ApplyResult, CommandError};
 use mandoline_core::model::origin::{EntryOrigin, Operator};
 use mandoline_proto::pb;
@@ -17,6 +16,7 @@ use prost::Message;
 use tokio::time::{Instant, timeout, timeout_at};
 
 use crate::raft::Consensus;
+use crate::raft::first_entries::has_first_entries;
 use crate::raft::node::LEADER_RETRY_EVERY;
 use crate::raft::role::LeaderAddress;
 use crate::raft::runner::Raft;
@@ -88,11 +88,11 @@ impl Consensus {
         let search_deadline = (Instant::now() + self.node.raft.step_down_timeout()).min(deadline);
 
         loop {
-            let raft = self.node.raft.current().filter(|raft| !self.is_unnamed(raft));
+            let raft = self.node.raft.current().filter(|raft| !self.lacks_first_entries(raft));
             let forward = match raft {
                 None => ForwardToLeader::empty(),
                 Some(raft) => {
-                    self.add_origin(&mut entry, by.as_ref());
+                    add_origin(&mut entry, by.as_ref());
                     let response = timeout_at(deadline, raft.client_write(entry.clone())).await;
 
                     // Only the reply that this node is not the leader allows another attempt. After
@@ -135,9 +135,11 @@ impl Consensus {
     ) -> Result<ApplyResult, ProposeError> {
         let mut entry = Arc::new(LogEntry::from(command));
         check_size(&entry)?;
-        self.add_origin(&mut entry, None);
+        self.wait_for_first_entries().await;
+        add_origin(&mut entry, None);
 
-        let raft = self.node.raft.current().ok_or(ProposeError::NotLeader { leader: None })?;
+        let raft = self.node.raft.current().filter(|raft| !self.lacks_first_entries(raft));
+        let raft = raft.ok_or(ProposeError::NotLeader { leader: None })?;
         let leader = LeaderId::new(term, raft.metrics().borrow_watched().id);
         let (responder, receiver) = ProgressResponder::complete_only();
         let write = raft.write(entry).with_leader(leader).responder(responder);
@@ -188,38 +190,37 @@ impl Consensus {
         }
     }
 
-    /// Adds the time and the operator to an entry, once every member supports that feature.
-    fn add_origin(&self, entry: &mut Arc<LogEntry>, by: Option<&Operator>) {
-        if entry.origin.is_none() && self.node.state.get().has(Feature::Origins) {
-            let origin = EntryOrigin { at: wall_time(), by: by.cloned() };
-            Arc::make_mut(entry).origin = Some(origin);
-        }
-    }
-
-    /// Waits until the leader of a new cluster has stored its id and the ids of its first members,
-    /// but not for longer than two elections.
-    pub(super) async fn until_named(&self) {
+    /// Waits until a new leader has written the first entries, but not for longer than two
+    /// elections.
+    pub(super) async fn wait_for_first_entries(&self) {
         let deadline = Instant::now() + 2 * self.node.raft.timings().election_max;
-        while self.node.raft.current().is_some_and(|raft| self.is_unnamed(&raft))
+        while self.node.raft.current().is_some_and(|raft| self.lacks_first_entries(&raft))
             && Instant::now() < deadline
         {
             tokio::time::sleep(LEADER_RETRY_EVERY).await;
         }
     }
 
-    /// Returns true if the cluster has no id yet. The id comes before all else, because generations
-    /// begin with the cluster's incarnation.
-    fn is_unnamed(&self, raft: &Raft) -> bool {
+    /// Returns true if this node may have to write the first entries before it can propose.
+    fn lacks_first_entries(&self, raft: &Raft) -> bool {
         let metrics = raft.metrics();
         let metrics = metrics.borrow_watched();
         let has_other_leader = metrics.current_leader.is_some_and(|leader| leader != metrics.id);
-        !has_other_leader && self.node.state.get().cluster.is_none()
+        !has_other_leader && !has_first_entries(&self.node)
     }
 
     /// Returns the error for a call that Raft did not finish: the node has stopped, or another Raft
     /// has replaced this one.
     fn interruption(&self) -> ProposeError {
         if self.has_ended() { ProposeError::Stopped } else { ProposeError::Unknown }
+    }
+}
+
+/// Adds the time and the operator to an entry, unless an earlier attempt has done that.
+fn add_origin(entry: &mut Arc<LogEntry>, by: Option<&Operator>) {
+    if entry.origin.is_none() {
+        let origin = EntryOrigin { at: wall_time(), by: by.cloned() };
+        Arc::make_mut(entry).origin = Some(origin);
     }
 }
 

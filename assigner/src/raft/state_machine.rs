@@ -375,8 +375,7 @@ pub(crate) fn snapshot_header(meta: SnapshotMeta, bytes: &[u8]) -> SnapshotHeade
     SnapshotHeader { format, meta, length, checksum: record::snapshot_checksum(bytes) }
 }
 
-/// Returns the format of a state. A state with features has a format of its own, so that older
-/// versions reject it and do not lose the features.
+/// Returns the format of a state. A stored state from before the first feature keeps the format 1.
 fn snapshot_format(bytes: &[u8]) -> u32 {
     let features = pb::StateFeatures::decode(bytes).map_or_else(|_| Vec::new(), |it| it.features);
     if features.is_empty() { 1 } else { SNAPSHOT_FORMAT }

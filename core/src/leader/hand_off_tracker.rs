@@ -76,8 +76,7 @@ struct TrackedHandOff {
 }
 
 impl HandOffTracker {
-    /// Updates the hand-offs after a change of the assignment. `allows_consent` tells whether
-    /// `Feature::Consent` is on.
+    /// Updates the hand-offs after a change of the assignment.
     ///
     /// A hand-off that would lose its owner's state is aborted. Returns the slice and the owner of
     /// each hand-off that this call has aborted for that reason.
@@ -87,7 +86,6 @@ impl HandOffTracker {
         assignment: &Assignment,
         prepare_timeout: Duration,
         margin: Margin,
-        allows_consent: bool,
     ) -> Vec<(Slice, SessionId)> {
         self.prepare_timeout = prepare_timeout;
         let mut refused = Vec::new();
@@ -100,7 +98,7 @@ impl HandOffTracker {
             let Some(transit) = assigned.transit.as_deref().copied() else { continue };
             let slice = assignment.slices.slice_at(index);
             let owner = transit.from.and_then(|from| assignment.tasks.get(&from));
-            let consent = if allows_consent { consent_within(assignment, &transit) } else { None };
+            let consent = consent_within(assignment, &transit);
 
             let deadline = match transit.step {
                 HandOffPhase::Preparing => now + prepare_timeout,
@@ -137,8 +135,7 @@ impl HandOffTracker {
 
             if is_leaving(assignment, transit.to) {
                 hand_off.due = Some(HandOffStep::Abort);
-            } else if loses_memory(assignment, assigned, allows_consent)
-                && hand_off.due != Some(HandOffStep::Abort)
+            } else if loses_memory(assignment, assigned) && hand_off.due != Some(HandOffStep::Abort)
             {
                 hand_off.due = Some(HandOffStep::Abort);
                 refused.extend(transit.from.map(|owner| (slice, owner)));

@@ -8,6 +8,10 @@
 //! [`Command::EnableFeature`](crate::log::command::Command::EnableFeature). [`ClusterState::has`] gives
 //! the same answer on every node at the same position in the log.
 //!
+//! The features in [`Feature::BASELINE`] need no such wait, because every member knows them. A
+//! leader turns them on before any other command, so only [`ClusterState::apply`] checks them: a
+//! stored log has entries from before each one.
+//!
 //! To add a feature:
 //!
 //! 1. Add a variant with the next number, and add it to [`Feature::ALL`]. Never reuse a number.
@@ -18,9 +22,7 @@
 //! [`ClusterState::has`]: crate::log::state::ClusterState::has
 //! [`ClusterState::apply`]: crate::log::state::ClusterState::apply
 
-use crate::model::spec::{BalanceBy, JobSpec};
-
-/// An addition to the log that older versions cannot read.
+/// An addition to the log, which a node must know before it can apply the later entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u32)]
 pub enum Feature {
@@ -62,6 +64,24 @@ pub enum Feature {
 }
 
 impl Feature {
+    /// The features that every node of 0.1.1 announces. That is the oldest version that can be in a
+    /// cluster with this one.
+    pub const BASELINE: &'static [Self] = &[
+        Self::Resume,
+        Self::Documents,
+        Self::Origins,
+        Self::Together,
+        Self::ReturnSlices,
+        Self::CancelledMoves,
+        Self::SpillExemptions,
+        Self::Consent,
+        Self::LocalDisks,
+        Self::BalanceBy,
+        Self::Reload,
+        Self::ResumeWithin,
+        Self::LastReports,
+    ];
+
     /// The features that this version announces.
     pub const ALL: &'static [Self] = &[
         Self::Resume,
@@ -99,17 +119,6 @@ impl Feature {
         Self::OperatorToken,
     ];
 
-    /// Returns the features that a spec needs, each with the field that needs it.
-    pub fn needed_by(spec: &JobSpec) -> impl Iterator<Item = (Self, &'static str)> + use<> {
-        let fields = [
-            spec.return_slices.then_some((Self::ReturnSlices, "return_slices")),
-            spec.local_disks.map(|_| (Self::LocalDisks, "local_disks")),
-            (spec.balance_by == BalanceBy::Counts).then_some((Self::BalanceBy, "balance_by")),
-            spec.resume_within.map(|_| (Self::ResumeWithin, "resume_within")),
-        ];
-        fields.into_iter().flatten()
-    }
-
     /// Returns the number under which the feature is stored and sent.
     pub const fn number(self) -> u32 {
         self as u32
@@ -130,6 +139,7 @@ mod tests {
     fn each_feature_is_found_by_its_own_number() {
         let all = Feature::ALL_WITH_OPERATOR_TOKEN;
         assert!(all.starts_with(Feature::ALL));
+        assert!(Feature::ALL.starts_with(Feature::BASELINE));
         for feature in [Feature::Trial].iter().chain(all) {
             assert_eq!(Feature::from_number(feature.number()), Some(*feature));
         }

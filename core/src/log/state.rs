@@ -7,7 +7,7 @@
 //! The state may have changed between the proposal of a command and its turn in the log, so each
 //! command is checked here, whatever its sender has checked. During an upgrade, nodes of different
 //! versions must still reach the same state. That is why a new rule applies only once its
-//! [`Feature`] is on.
+//! [`Feature`] is on. The check stays for good, because a stored log must replay to the same state.
 
 mod command_error;
 mod records;
@@ -179,6 +179,7 @@ impl ClusterState {
         else {
             return None;
         };
+        // A stored log has entries from before this feature, which left the history as it was.
         if !self.has(Feature::CancelledMoves) {
             return None;
         }
@@ -226,6 +227,7 @@ impl ClusterState {
                 self.apply_together(&job, (base, version), commands, origin.as_ref())
             }
             Command::HandOff { job, steps } => {
+                // A stored log has hand-offs from before this feature, which asked for no consent.
                 let allows_consent = self.has(Feature::Consent);
                 self.job_mut(&job)?.hand_off(&steps, allows_consent)
             }
@@ -303,8 +305,9 @@ impl ClusterState {
         commands: Vec<Command>,
         origin: Option<&EntryOrigin>,
     ) -> Applied {
+        // A stored log may have this command from before the feature, where it was refused.
         if !self.has(Feature::Together) {
-            return Err(CommandError::CannotApplyPlans);
+            return Err(CommandError::FeatureOff(Feature::Together));
         }
         let before = self.job(name)?;
         if (before.assignment.generation, before.version) != base {

@@ -38,12 +38,7 @@ pub fn consent_within(assignment: &Assignment, transit: &Transit) -> Option<Dura
 }
 
 /// Returns true if a slice's owner carries state, but this hand-off could not deliver it.
-/// `allows_consent` tells whether `Feature::Consent` is on.
-pub(crate) fn loses_memory(
-    assignment: &Assignment,
-    assigned: &SliceAssignment,
-    allows_consent: bool,
-) -> bool {
+pub(crate) fn loses_memory(assignment: &Assignment, assigned: &SliceAssignment) -> bool {
     let Some(transit) = assigned.transit.as_deref() else { return false };
     let Some(owner) = transit.from.and_then(|from| assignment.tasks.get(&from)) else {
         return false;
@@ -59,7 +54,7 @@ pub(crate) fn loses_memory(
     });
 
     // The owner sends the state before it consents, so a hand-off without consent sends none.
-    let has_consent = allows_consent && consent_within(assignment, transit).is_some();
+    let has_consent = consent_within(assignment, transit).is_some();
 
     // The next owner uses the state only if its token is the generation in which the hand-off
     // began, because that proves the consent. Tokens must grow, so it can get that token only if

@@ -257,8 +257,7 @@ pub struct JobSpec {
     /// served them meanwhile.
     ///
     /// The slices go back at once, whatever `churn_budget` and `fill_rate` say. Without this, a
-    /// restarted task gets the slices of the next task that leaves. An assigner that is too old for
-    /// the field ignores it.
+    /// restarted task gets the slices of the next task that leaves.
     pub return_slices: bool,
     /// Set if the data of a key lies on the disk of its task. Then only an operator moves a slice
     /// to a task of another name. The first placement waits for this many tasks.

@@ -89,9 +89,6 @@ pub enum DocumentError {
     /// There are too many documents.
     #[error("too many documents: the limit is {DOCUMENTS_MAX}")]
     TooMany,
-    /// A node of the cluster does not know documents yet.
-    #[error("some assigner nodes are too old to have documents: update them first")]
-    NotSupported,
 }
 
 impl DocumentEdit {

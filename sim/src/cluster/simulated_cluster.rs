@@ -550,8 +550,8 @@ fn founding_commands(
     spec.check().expect("the spec of a simulated job is good");
 
     let mut commands = vec![Command::FoundCluster { id: ClusterId(1), nodes: 3, incarnation: 1 }];
-    let needed = Feature::needed_by(&spec).map(|(feature, _)| feature);
-    let features = [Feature::Resume, Feature::Consent].into_iter().chain(needed);
+    let resume_within = spec.resume_within.map(|_| Feature::ResumeWithin);
+    let features = [Feature::Resume, Feature::Consent].into_iter().chain(resume_within);
     commands.extend(features.map(|feature| Command::EnableFeature { feature }));
     commands.push(Command::ApplyJob { spec, if_version: None });
     commands.into_iter().map(Arc::new).collect()

@@ -64,7 +64,7 @@ impl AdminContext {
     pub(super) async fn note_change(&self, by: &Operator, what: String) {
         let note = Command::NoteChange { what: what.as_str().into() };
         // The change itself has succeeded. The log file names it in any case.
-        if !self.consensus.state().has(Feature::Origins) || self.change(by, note).await.is_err() {
+        if self.change(by, note).await.is_err() {
             info!(operator = %by, change = what, "An operator made a change");
         }
     }
@@ -76,8 +76,8 @@ impl AdminContext {
         self.consensus.state().cluster.map(drop).ok_or_else(not_joined)
     }
 
-    /// Waits for a moment until all nodes support a feature. Older nodes could not read its
-    /// commands.
+    /// Waits for a moment until all nodes support a feature that is newer than
+    /// [`Feature::BASELINE`]. A node of 0.1.1 could not read its commands.
     pub(super) async fn wait_for(
         &self,
         feature: Feature,

@@ -4,7 +4,6 @@
 use mandoline_access::caller::Caller;
 use mandoline_access::rights::Need;
 use mandoline_core::log::command::Command;
-use mandoline_core::log::feature::Feature;
 use mandoline_core::log::state::{ClusterState, CommandReply};
 use mandoline_core::proxies::document_store::{DocumentEdit, DocumentError, DocumentVersion};
 use mandoline_core::proxies::documents::DocumentName;
@@ -34,7 +33,6 @@ pub(super) async fn set(
         why: why.into(),
     };
     edit.check().map_err(|error| refused(&error.into()))?;
-    context.wait_for(Feature::Documents, &DocumentError::NotSupported.into()).await?;
     let by = operator_of(&request);
     let reply: pb::SetDocumentReply = at_leader!(context, request, set_document, async {
         let command = Command::EditDocument { edit: edit.clone() };
@@ -63,7 +61,6 @@ pub(super) async fn purge(
     if purges.is_empty() {
         return Err(Status::invalid_argument("there is nothing to purge"));
     }
-    context.wait_for(Feature::Documents, &DocumentError::NotSupported.into()).await?;
     if !request.metadata().contains_key(FORWARDED) {
         Caller::of(request.extensions()).count_purge();
     }

@@ -31,10 +31,6 @@ pub(super) async fn apply(
     let mut spec = need(request.get_ref().spec.clone(), "spec")?;
     let removes_disks = spec.local_disks.take_if(|tasks| *tasks == 0).is_some();
     let spec = JobSpec::try_from(spec)?;
-    for (feature, field) in Feature::needed_by(&spec) {
-        // An older leader would take the spec, and drop the field.
-        context.wait_for(feature, &CommandError::FieldTooNew(field)).await?;
-    }
     let name = spec.name.clone();
     let if_version = request.get_ref().if_version;
     let by = operator_of(&request);
@@ -173,8 +169,7 @@ pub(super) async fn set_store(
     if id.as_ref().is_some_and(|id| id.len() > STORE_ID_MAX_BYTES) {
         return Err(Status::invalid_argument("store_id is too long for the id of a store"));
     }
-    // An older node could not apply the command.
-    context.wait_for(Feature::JobStore, &CommandError::FieldTooNew("the store of a job")).await?;
+    context.wait_for(Feature::JobStore, &CommandError::JobStoreUnsupported).await?;
     apply_at_leader!(context, request, set_job_store, Command::SetStore { job, id })
 }
 
@@ -197,7 +192,6 @@ pub(super) async fn delete(
     let job = job_name(&request.get_ref().job)?;
     let by = operator_of(&request);
     let force = request.get_ref().force;
-    context.wait_for(Feature::Origins, &CommandError::CannotDeleteJobs).await?;
     at_leader!(context, request, delete_job, async {
         context.change(&by, Command::DeleteJob { job: job.clone(), force }).await?;
         Ok(pb::DeleteJobReply { gone: context.consensus.state().job(&job).is_err() })

@@ -11,7 +11,6 @@ use mandoline_core::leader::saved_plan::{PlanExecution, SavedPlan, SavedPlanErro
 use mandoline_core::leader::what_if::{
     ChangePreview, ProposedChange, preview_change, preview_creation,
 };
-use mandoline_core::log::feature::Feature;
 use mandoline_core::log::state::{CommandError, CommandReply, Job, PastMove};
 use mandoline_core::model::assignment::{Assignment, SliceAssignment};
 use mandoline_core::model::load::Load;
@@ -93,7 +92,6 @@ pub(super) async fn apply(
     let id = request.get_ref().plan.clone();
     let by = operator_of(&request);
     let caller = Caller::of(request.extensions());
-    context.wait_for(Feature::Together, &CommandError::CannotApplyPlans).await?;
     at_leader!(context, request, apply_plan, async {
         let (plan, age) = context.plans.get(&id).ok_or_else(|| unknown_plan(&id))?;
         require_for(&caller, Need::Operate(plan.job().as_str()), "plan")?;

@@ -84,15 +84,14 @@ pub(super) fn refused(refusal: &CommandError) -> Status {
         | CommandError::NoSuchPause(_)
         | CommandError::Document(DocumentError::NoSuchDocument(_)) => Code::NotFound,
         CommandError::Version { .. }
-        | CommandError::Document(DocumentError::Version { .. } | DocumentError::NotSupported)
+        | CommandError::Document(DocumentError::Version { .. })
         | CommandError::Consistency { .. }
         | CommandError::JobHasTasks { .. }
         | CommandError::JobIsDeleted(_)
         | CommandError::JobStays(_)
-        | CommandError::CannotDeleteJobs
         | CommandError::PlanOutdated(_)
-        | CommandError::CannotApplyPlans
-        | CommandError::FieldTooNew(_)
+        | CommandError::FeatureOff(_)
+        | CommandError::JobStoreUnsupported
         | CommandError::DisksUnknown(_)
         | CommandError::StoreInUse(_)
         | CommandError::AlreadyFounded(_)

@@ -288,8 +288,7 @@ impl SessionConnection {
         match end {
             DisconnectReason::Left(leave) => {
                 // The report goes first, because the assigners may stop once the task has left.
-                let report =
-                    context.leader.work.last_report_for(&context.consensus.state(), &leave);
+                let report = context.leader.work.last_report_for(&leave);
                 if let Some(report) = report {
                     drop(timeout(REGISTER_TIMEOUT, context.consensus.propose(report)).await);
                 }

@@ -81,7 +81,7 @@ impl SessionContext {
         self.create_internal_job(&job).await;
         let stopped = self.leader.replaced_session(job.clone(), info.clone(), stopped).await;
         let register = Command::Register { job, info, stopped };
-        if let Some(report) = self.leader.work.last_report_for(&self.consensus.state(), &register) {
+        if let Some(report) = self.leader.work.last_report_for(&register) {
             drop(timeout(REGISTER_TIMEOUT, self.consensus.propose(report)).await);
         }
         match timeout(REGISTER_TIMEOUT, self.consensus.propose(register)).await {

@@ -73,7 +73,7 @@ pub(super) async fn restore_cluster(
     Ok(())
 }
 
-/// Checks that every founder knows the features of the state. An older version would lose them.
+/// Checks that every founder knows the features of the state, which one of 0.1.1 may not.
 async fn check_founders(
     node: &RaftNode,
     members: &BTreeMap<u64, ClusterMember>,

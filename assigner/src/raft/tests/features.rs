@@ -1,5 +1,4 @@
-//! Log features that older versions cannot read: the time of their first use, and the nodes that
-//! are rejected then.
+//! Log features: the time of their first use, and the nodes that are rejected then.
 
 use bytes::Bytes;
 use mandoline_core::log::command::Command;
@@ -14,7 +13,7 @@ use super::kit::{NodeOptions, RaftTestCluster, TestHost, apply, job, start, unti
 use super::storage::snapshot_meta;
 use crate::raft::bootstrap::RaftStartError;
 use crate::raft::config::{Bootstrap, SnapshotSchedule};
-use crate::raft::{MemberError, NodeFailure, state_machine};
+use crate::raft::{MemberError, NodeFailure, ProposeError, state_machine};
 
 #[tokio::test]
 async fn a_feature_is_on_once_the_last_node_was_updated_and_older_ones_are_kept_out_from_then() {
@@ -52,6 +51,30 @@ async fn a_feature_is_on_once_the_last_node_was_updated_and_older_ones_are_kept_
 }
 
 #[tokio::test]
+async fn a_leader_of_a_stored_log_enables_the_baseline_before_any_command_though_a_member_is_down()
+{
+    let mut cluster = RaftTestCluster::start(3, SnapshotSchedule::default()).await;
+    cluster.propose(apply("a")).await;
+    for at in 0..3 {
+        cluster.kill(at);
+    }
+
+    cluster.features = Feature::ALL;
+    cluster.up(0).await;
+    cluster.up(1).await;
+    let leader = cluster.node(cluster.leader().await);
+    let deletion = leader.propose(Command::DeleteJob { job: job("a"), force: false }).await;
+    assert!(!matches!(deletion, Err(ProposeError::Refused(_))), "{deletion:?}");
+
+    cluster.propose(apply("b")).await;
+    cluster.all_have("b", 1).await;
+    for (_, node) in cluster.running() {
+        let features = node.consensus.state().features.clone();
+        assert!(features.iter().eq(Feature::BASELINE), "newer ones wait: {features:?}");
+    }
+}
+
+#[tokio::test]
 async fn the_first_change_of_a_new_cluster_is_recorded() {
     let dir = tempfile::tempdir().unwrap();
     let mut host = TestHost::new(dir.path(), "n1");
@@ -68,7 +91,7 @@ async fn the_first_change_of_a_new_cluster_is_recorded() {
 }
 
 #[test]
-fn a_snapshot_with_features_has_a_format_that_older_versions_refuse() {
+fn a_snapshot_with_features_has_a_format_of_its_own() {
     let format = |state: &ClusterState| {
         let bytes = Bytes::from(pb::State::from(state).encode_to_vec());
         let head = state_machine::snapshot_header(snapshot_meta(), &bytes);

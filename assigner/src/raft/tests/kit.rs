@@ -114,7 +114,7 @@ pub(crate) struct NodeOptions {
     pub(crate) storage: Option<Storage>,
     pub(crate) snapshots: SnapshotSchedule,
     pub(crate) transport: PeerTransport,
-    /// The features that the node reports; none, as in the first release.
+    /// The features that the node reports; by default none, so that the log has few entries.
     pub(crate) features: &'static [Feature],
     pub(crate) timings: Timings,
 }

@@ -27,7 +27,6 @@ use crate::leader::performance::PerformanceMonitor;
 use crate::leader::restart::{RestartDenied, Restarts};
 use crate::leader::returning_tasks::ReturningTasks;
 use crate::log::command::Command;
-use crate::log::feature::Feature;
 use crate::log::state::{ClusterState, Job};
 use crate::model::answers::TaskAnswers;
 use crate::model::assignment::Assignment;
@@ -111,14 +110,8 @@ impl JobLeader {
         self.sync_reloads(now, job);
 
         self.ejected_owners.follow(&job.assignment);
-        let allows_consent = state.has(Feature::Consent);
-        let refused = self.hand_offs.sync(
-            now,
-            &job.assignment,
-            job.spec.prepare_within,
-            self.margin,
-            allows_consent,
-        );
+        let refused =
+            self.hand_offs.sync(now, &job.assignment, job.spec.prepare_within, self.margin);
         // Without this, the next plan would begin the same move again.
         for (slice, owner) in refused {
             self.declined.note(now, slice, owner);

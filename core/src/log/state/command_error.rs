@@ -2,6 +2,7 @@
 
 use crate::balance::plan::EditError;
 use crate::log::command::ClusterId;
+use crate::log::feature::Feature;
 use crate::model::closest::suggestion;
 use crate::model::generation::Generation;
 use crate::model::hand_off::{HandOffId, HandOffStep};
@@ -68,9 +69,6 @@ pub enum CommandError {
     /// Nobody has asked to delete the job.
     #[error("job {0} is not being deleted")]
     JobStays(JobName),
-    /// Some nodes cannot read the command.
-    #[error("some assigner nodes are too old to delete jobs: update them first")]
-    CannotDeleteJobs,
     /// The description of the task is invalid.
     #[error(transparent)]
     Task(#[from] TaskInfoError),
@@ -139,12 +137,14 @@ pub enum CommandError {
     /// The job has changed since an operator saw the plan.
     #[error("job {0} has changed since the plan was made: make the plan again")]
     PlanOutdated(JobName),
-    /// Some nodes cannot read the command.
-    #[error("some assigner nodes are too old to apply a plan: update them first")]
-    CannotApplyPlans,
-    /// Some nodes would lose the field.
-    #[error("some assigner nodes are too old for {0}: update them first")]
-    FieldTooNew(&'static str),
+    /// The command is from before its feature was on. Only a stored log has such commands.
+    #[error("the log feature {0:?} was not on yet")]
+    FeatureOff(Feature),
+    /// Some nodes may not know `Feature::JobStore`.
+    #[error(
+        "the cluster cannot record the store of a job while an assigner node runs 0.1.1 or does not answer: update or start that node"
+    )]
+    JobStoreUnsupported,
     /// The job cannot get `local_disks`, because it does not know the last tasks of its keys.
     #[error(
         "the tasks of job {0} have stopped, so it does not know which disk has which keys: set local_disks while all tasks run, or make a new job"

@@ -32,6 +32,7 @@ impl ClusterState {
         };
         let mut result = self.apply_command(command, origin)?;
         let changed_job = result.delta.as_ref().map(|delta| &delta.job);
+        // A stored log has entries from before this feature, which changed no labels.
         if self.has(Feature::SpillExemptions)
             && let Some(job) =
                 named_job.as_ref().or(changed_job).and_then(|job| self.jobs.get_mut(job))

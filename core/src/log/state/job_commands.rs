@@ -18,9 +18,6 @@ impl ClusterState {
         origin: Option<EntryOrigin>,
     ) -> Applied {
         spec.check()?;
-        if let Some((_, field)) = Feature::needed_by(&spec).find(|(it, _)| !self.has(*it)) {
-            return Err(CommandError::FieldTooNew(field));
-        }
 
         let known = self.jobs.get(&spec.name);
         if known.is_some_and(|job| job.deleting) {
@@ -62,8 +59,9 @@ impl ClusterState {
     }
 
     pub(super) fn delete_job(&mut self, name: &JobName, force: bool) -> Applied {
+        // A stored log may have this command from before the feature, where it was refused.
         if !self.has(Feature::Origins) {
-            return Err(CommandError::CannotDeleteJobs);
+            return Err(CommandError::FeatureOff(Feature::Origins));
         }
         let job = self.job_mut(name)?;
         let tasks = &job.assignment.tasks;

@@ -47,7 +47,7 @@ impl ClusterState {
     /// Sets or removes a job's store on behalf of an operator.
     pub(super) fn set_store(&mut self, name: &JobName, id: Option<String>) -> Applied {
         if !self.has(Feature::JobStore) {
-            return Err(CommandError::FieldTooNew("the store of a job"));
+            return Err(CommandError::JobStoreUnsupported);
         }
         let job = self.job_mut(name)?;
         if job.store_of_tasks().is_some_and(|used| Some(used) != id.as_deref()) {

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use crate::log::feature::Feature;
 use crate::log::state::{Applied, ClusterState, CommandError, CommandReply};
-use crate::proxies::document_store::{DocumentEdit, DocumentError};
+use crate::proxies::document_store::DocumentEdit;
 use crate::proxies::pause_flags::{
     PAUSES_MAX, Pause, PauseId, PauseOrder, PausePhase, check_release,
 };
@@ -61,8 +61,9 @@ impl ClusterState {
     }
 
     pub(super) fn edit_document(&mut self, edit: DocumentEdit) -> Applied {
+        // A stored log may have this command from before the feature, where it was refused.
         if !self.has(Feature::Documents) {
-            return Err(DocumentError::NotSupported.into());
+            return Err(CommandError::FeatureOff(Feature::Documents));
         }
         let (store, version) = self.documents.edited(edit)?;
         if store.version != self.documents.version {

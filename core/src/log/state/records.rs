@@ -87,7 +87,7 @@ pub struct PastMove {
     pub generation: Generation,
     /// The move.
     pub step: Move,
-    /// Who asked for it, and when. `None` if an earlier version wrote it.
+    /// Who asked for it, and when. `None` in a stored move from before `Feature::Origins`.
     pub origin: Option<EntryOrigin>,
     /// The name of the task that stopped serving the slice. For a slice whose task was lost, it is
     /// that task.

@@ -18,6 +18,7 @@ impl ClusterState {
     ) -> Applied {
         info.check()?;
         let new_session = SessionId(self.last_session + 1);
+        // A stored log has registrations from before each of these features.
         let may_resume = self.has(Feature::Resume);
         let may_reload = self.has(Feature::Reload);
         let records_store = self.has(Feature::JobStore) && info.abilities.state.store().is_some();

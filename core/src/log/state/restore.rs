@@ -48,6 +48,7 @@ impl ClusterState {
         for job in state.jobs.values_mut() {
             let before = Arc::clone(&job.assignment);
             job.restart(Generation { incarnation, number: 1 });
+            // A stored backup may be from before this feature.
             if self.has(Feature::CancelledMoves) {
                 job.forget_cancelled_moves(&before, before.slices.iter().map(|(slice, _)| slice));
             }

@@ -5,7 +5,6 @@ use std::time::Duration;
 use super::{info, kv};
 use crate::leader::machine::LeaderEvent;
 use crate::log::command::{ClusterId, Command, EndReason};
-use crate::log::feature::Feature;
 use crate::log::state::ClusterState;
 use crate::model::abilities::{Abilities, PeerTransport, TaskState};
 use crate::model::node_id::NodeId;
@@ -200,7 +199,6 @@ fn a_task_with_a_local_disk_drains_only_after_an_operator_has_said_so() {
         actions(|out| session.receive(state, TaskMessage::Drain { hurry: false }, out))
     };
     assert_eq!(stop(&state), "Drain");
-    state.apply(Command::EnableFeature { feature: Feature::LocalDisks }).unwrap();
     let spec = JobSpec { local_disks: Some(1), ..state.jobs[&kv()].spec.clone() };
     state.apply(Command::ApplyJob { spec, if_version: None }).unwrap();
     assert!(stop(&state).starts_with("Drained"));

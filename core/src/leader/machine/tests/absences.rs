@@ -11,9 +11,7 @@ const A: SessionId = SessionId(1);
 fn absent() -> Stage {
     let mut stage = Stage::new(3);
     stage.smooth = true;
-    for feature in [Feature::Resume, Feature::ResumeWithin] {
-        stage.agree(Command::EnableFeature { feature });
-    }
+    stage.agree(Command::EnableFeature { feature: Feature::Resume });
     let spec = JobSpec { resume_within: Some(Duration::from_secs(30)), ..spec() };
     stage.agree(Command::ApplyJob { spec, if_version: None });
     stage.pass(1_000, &[]);
@@ -83,7 +81,6 @@ fn only_a_task_with_the_only_copy_is_awaited_by_default() {
     ] {
         let mut stage = Stage::new(3);
         stage.smooth = true;
-        stage.agree(Command::EnableFeature { feature: Feature::ResumeWithin });
         let spec = JobSpec { resume_within, ..spec() };
         stage.agree(Command::ApplyJob { spec, if_version: None });
         let mut info = TaskInfo::new("new".parse().unwrap(), 9, "new:1".parse().unwrap());

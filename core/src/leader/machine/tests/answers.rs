@@ -6,7 +6,6 @@ use crate::leader::caller_reports::{CallerId, CallerReport};
 use crate::leader::machine::tests::{Scene, even, holder, kv};
 use crate::leader::performance::TaskLimit;
 use crate::log::command::Command;
-use crate::log::feature::Feature;
 use crate::model::answers::AnswerKind::{Failed, Timed, Untimed};
 use crate::model::answers::{Answer, AnswerKind, CallerAnswers};
 use crate::model::key_hash::SliceKey;
@@ -51,7 +50,7 @@ fn ask(scene: &mut Scene, seconds: u64, behaviour: Behaviour) {
     }
 }
 
-/// Reports the answers of five seconds. Another caller reports none, as older ones do.
+/// Reports the answers of five seconds. Another caller reports none.
 fn report(scene: &mut Scene, answers: Vec<Answer>) {
     let total = answers.len() as u64;
     let answers = CallerAnswers::new(answers, total);
@@ -211,9 +210,6 @@ fn a_freeze_a_pin_and_the_spec_keep_the_keys_of_a_failing_task() {
         apply(JobSpec { local_disks: Some(4), ..JobSpec::new(kv()) }),
     ] {
         let mut scene = start(|_| ());
-        for feature in [Feature::BalanceBy, Feature::LocalDisks] {
-            scene.state.apply(Command::EnableFeature { feature }).unwrap();
-        }
         scene.propose(command.clone());
         ask(&mut scene, 60, FIRST_FAILS);
         assert!(scene.keys_of(SessionId(1)) > 0.2, "{command:?}");

@@ -15,11 +15,9 @@ const A: SessionId = SessionId(1);
 const B: SessionId = SessionId(2);
 const MINUTE: u64 = 60_000;
 
-fn job(features: &[Feature], tasks: &[Abilities]) -> Stage {
+fn job(tasks: &[Abilities]) -> Stage {
     let mut state = ClusterState::default();
-    for feature in features {
-        state.apply(Command::EnableFeature { feature: *feature }).unwrap();
-    }
+    state.apply(Command::EnableFeature { feature: Feature::Consent }).unwrap();
     state.apply(Command::ApplyJob { spec: spec(), if_version: None }).unwrap();
     let mut stage = Stage::of(state);
     for (task, abilities) in (1..).zip(tasks) {
@@ -30,7 +28,7 @@ fn job(features: &[Feature], tasks: &[Abilities]) -> Stage {
 }
 
 fn consenting(tasks: usize) -> Stage {
-    job(&[Feature::Consent], &vec![finishing(TaskState::Unmanaged); tasks])
+    job(&vec![finishing(TaskState::Unmanaged); tasks])
 }
 
 fn finishing(state: TaskState) -> Abilities {
@@ -106,20 +104,17 @@ fn eject_a(stage: &mut Stage) {
 }
 
 #[test]
-fn consent_needs_the_feature_and_the_label_of_both_tasks() {
+fn consent_needs_the_label_of_both_tasks() {
     use HandOffPhase::{Finishing, Releasing};
     let abilities =
         |finishes| if finishes { finishing(TaskState::Unmanaged) } else { Abilities::default() };
-    for (features, finishes, expected) in [
-        (&[Feature::Consent][..], [Some("300"), Some("1")], Finishing),
-        (&[Feature::Consent], [true, false], Releasing),
-        (&[Feature::Consent], [false, true], Releasing),
-        (&[], [true, true], Releasing),
-    ] {
-        let mut stage = job(features, &finishes.map(abilities));
+    for (finishes, expected) in
+        [([true, true], Finishing), ([true, false], Releasing), ([false, true], Releasing)]
+    {
+        let mut stage = job(&finishes.map(abilities));
         stage.drain(A);
         prepare_all(&mut stage);
-        assert_eq!(phases(&stage), [expected].into(), "{features:?} {finishes:?}");
+        assert_eq!(phases(&stage), [expected].into(), "{finishes:?}");
     }
 }
 
@@ -207,7 +202,7 @@ fn an_ejected_owner_has_no_say_over_its_keys_if_they_are_only_sticky() {
     for is_sticky in [false, true] {
         let sticky = TaskState::Sticky(Stickiness::Sessions);
         let abilities = finishing(if is_sticky { sticky } else { TaskState::Unmanaged });
-        let mut stage = job(&[Feature::Consent], &[]);
+        let mut stage = job(&[]);
         stage.register_with(1, abilities.clone());
         stage.hand_over_all();
         stage.register_with(2, abilities.clone());
@@ -240,25 +235,24 @@ fn memory_that_has_to_be_carried_goes_only_to_a_task_that_takes_it() {
     let carrier = &finishing(TaskState::Carried(transport));
     let [stored, stored_elsewhere] =
         ["1", "2"].map(|id| finishing(TaskState::Stored { transport, store: id.to_owned() }));
-    for (features, owner, next, moves) in [
-        (&[Feature::Consent][..], carrier, carrier, true),
-        (&[Feature::Consent], carrier, &finishing(TaskState::Unmanaged), false),
-        (&[Feature::Consent], carrier, &Abilities::default(), false),
-        (&[], carrier, carrier, false),
-        (&[Feature::Consent], carrier, &stored, true),
-        (&[Feature::Consent], &stored, &stored, true),
-        (&[Feature::Consent], &stored, carrier, false),
-        (&[Feature::Consent], &stored, &stored_elsewhere, false),
+    for (owner, next, moves) in [
+        (carrier, carrier, true),
+        (carrier, &finishing(TaskState::Unmanaged), false),
+        (carrier, &Abilities::default(), false),
+        (carrier, &stored, true),
+        (&stored, &stored, true),
+        (&stored, carrier, false),
+        (&stored, &stored_elsewhere, false),
     ] {
-        let mut stage = job(features, &[]);
+        let mut stage = job(&[]);
         stage.register_with(1, owner.clone());
         stage.register_with(2, next.clone());
         stage.hand_over_all();
         stage.drain(A);
         stage.hand_over_all();
-        assert_eq!(stage.assignment().has_nothing_for(A), moves, "{features:?} {next:?}");
+        assert_eq!(stage.assignment().has_nothing_for(A), moves, "{next:?}");
         let stayed = stage.assignment().of(B).next().is_none();
-        assert_eq!(stayed, !moves, "{features:?} {next:?}");
+        assert_eq!(stayed, !moves, "{next:?}");
     }
 }
 

@@ -58,7 +58,7 @@ fn an_exclusive_job_stays_until_its_leases_are_over() {
 }
 
 #[test]
-fn older_nodes_never_see_a_deletion() {
+fn a_stored_deletion_from_before_its_feature_stays_refused() {
     let mut state = with_job();
-    assert_eq!(refuse(&mut state, delete(false)), CommandError::CannotDeleteJobs);
+    assert_eq!(refuse(&mut state, delete(false)), CommandError::FeatureOff(Feature::Origins));
 }

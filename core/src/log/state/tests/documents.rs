@@ -128,9 +128,10 @@ fn a_new_name_displaces_the_one_deleted_first() {
 }
 
 #[test]
-fn older_nodes_must_know_documents_first() {
+fn a_stored_edit_from_before_its_feature_stays_refused() {
     let mut state = with_job();
-    assert_eq!(refused(&mut state, edit("a", Some("one"))), DocumentError::NotSupported);
+    let command = Command::EditDocument { edit: edit("a", Some("one")) };
+    assert_eq!(refuse(&mut state, command), CommandError::FeatureOff(Feature::Documents));
 }
 
 #[test]

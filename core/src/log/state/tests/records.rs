@@ -121,7 +121,11 @@ fn a_cancelled_move_leaves_the_history() {
         ("drain b, end a", &leaves),
     ] {
         assert_eq!(&after(Feature::ALL, steps), expected, "{steps}");
-        assert_eq!(after(&[Feature::Origins], steps), stays, "beside an older node: {steps}");
+        assert_eq!(
+            after(&[Feature::Origins], steps),
+            stays,
+            "in a log from before the feature: {steps}"
+        );
     }
     assert_eq!(history(&handing_over(Feature::ALL).state.restored(ClusterId(2), 2)), leaves);
 }

@@ -97,14 +97,3 @@ fn there_are_only_so_many_jobs() {
     let one_more = Command::ApplyJob { spec: JobSpec::new(kv()), if_version: None };
     assert!(matches!(refuse(&mut state, one_more), CommandError::Limit { max: JOBS_MAX, .. }));
 }
-
-#[test]
-fn return_slices_waits_until_all_nodes_know_it() {
-    let mut state = with_job();
-    let spec = JobSpec { return_slices: true, ..JobSpec::new(kv()) };
-    let apply = Command::ApplyJob { spec, if_version: None };
-    assert_eq!(refuse(&mut state, apply.clone()), CommandError::FieldTooNew("return_slices"));
-    state.apply(Command::EnableFeature { feature: Feature::ReturnSlices }).unwrap();
-    state.apply(apply).unwrap();
-    assert!(state.jobs[&kv()].spec.return_slices);
-}
