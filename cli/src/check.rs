@@ -18,7 +18,7 @@ use mandoline_proto::flags::millis;
 use mandoline_proto::pb;
 use serde_json::{Value, json};
 use tokio::time::Instant;
-use tonic::{Code, Request, Response};
+use tonic::Request;
 
 use crate::admin_commands::AdminArgs;
 use crate::check::diagnosis::{all_alarms, clusters_differ};
@@ -44,12 +44,6 @@ struct NodeCheck {
     alarms: Vec<pb::Alarm>,
     /// Refused calls and purges since the node started, by caller.
     calls: Vec<pb::CallCount>,
-    /// `None` if the node's version lacks the call `Check`.
-    timing: Option<NodeTiming>,
-}
-
-#[derive(Clone, Copy)]
-struct NodeTiming {
     round_trip_ms: f64,
     /// How far the node's clock is ahead of this machine's.
     clock_ahead_ms: i64,
@@ -99,13 +93,12 @@ impl ClusterCheck {
     pub(crate) fn json(&self) -> Value {
         let node = |(node, reply): &NodeResult| {
             let check = reply.as_ref().ok();
-            let timing = check.and_then(|check| check.timing);
             json!({
                 "node": node.node,
                 "address": node.client_address,
                 "version": check.map(|check| &check.version),
-                "round_trip_ms": timing.map(|timing| timing.round_trip_ms),
-                "clock_ahead_ms": timing.map(|timing| timing.clock_ahead_ms),
+                "round_trip_ms": check.map(|check| check.round_trip_ms),
+                "clock_ahead_ms": check.map(|check| check.clock_ahead_ms),
                 "error": reply.as_ref().err(),
             })
         };
@@ -193,13 +186,12 @@ impl ClusterCheck {
         let mut table = TextTable::new(&["NODE", "ADDRESS", "VERSION", "ROUND-TRIP", "CLOCK"]);
         for (node, reply) in &self.nodes {
             let check = reply.as_ref().ok();
-            let timing = check.and_then(|check| check.timing);
             table.row([
                 format!("n{}", node.node),
                 node.client_address.clone(),
                 check.map_or_else(String::new, |check| check.version.clone()),
-                timing.map_or_else(String::new, |it| format!("{:.1}ms", it.round_trip_ms)),
-                timing.map_or_else(String::new, |it| {
+                check.map_or_else(String::new, |it| format!("{:.1}ms", it.round_trip_ms)),
+                check.map_or_else(String::new, |it| {
                     format!("{:+.1}s", it.clock_ahead_ms as f64 / 1e3)
                 }),
             ]);
@@ -227,29 +219,22 @@ async fn ask_node(client: &AssignerClient, node: &pb::NodeStatus) -> Result<Node
     let address = node.client_address.parse().map_err(UserError::new)?;
     // The first call waits for the connection, so the second one is measured.
     let call = async |admin: &mut AdminStub, request: Request<pb::CheckRequest>| {
-        let first = admin.check(pb::CheckRequest {}).await;
-        if first.as_ref().is_err_and(|status| status.code() == Code::Unimplemented) {
-            return Ok(Response::new(None));
-        }
+        admin.check(pb::CheckRequest {}).await?;
         let started_at = Instant::now();
         let reply = admin.check(request).await?;
-        Ok(reply.map(|reply| Some((reply, started_at.elapsed()))))
+        Ok(reply.map(|reply| (reply, started_at.elapsed())))
     };
-    let Some((reply, round_trip)) = client.only(address).ask(pb::CheckRequest {}, call).await?
-    else {
-        return Ok(NodeCheck { version: "older".to_owned(), ..NodeCheck::default() });
-    };
+    let (reply, round_trip) = client.only(address).ask(pb::CheckRequest {}, call).await?;
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, millis);
     let sent = now.saturating_sub(millis(round_trip / 2));
     let signed = |time: u64| i64::try_from(time).unwrap_or(i64::MAX);
-    let clock_ahead_ms = signed(reply.at_ms) - signed(sent);
-    let timing = Some(NodeTiming { round_trip_ms: round_trip.as_secs_f64() * 1e3, clock_ahead_ms });
     Ok(NodeCheck {
         version: reply.version,
         leads: reply.leads,
         alarms: reply.alarms,
         calls: reply.calls,
-        timing,
+        round_trip_ms: round_trip.as_secs_f64() * 1e3,
+        clock_ahead_ms: signed(reply.at_ms) - signed(sent),
     })
 }
 

@@ -98,8 +98,7 @@ pub(crate) fn moves_table(moves: &[pb::MoveRecord]) -> TextTable {
 /// changes its address is listed by its id and address.
 ///
 /// Trust only the last address in a line, because a caller can put other addresses into its name.
-/// Without an access file or an operators' token, a caller can forge the last address too. During
-/// an upgrade, it can be the address of an older assigner that forwarded the call.
+/// Without an access file or an operators' token, a caller can forge the last address too.
 ///
 /// Example: mandoline audit --newest 20
 #[derive(Debug, Args)]

@@ -131,10 +131,7 @@ pub(crate) async fn apply_plan(plan: String, ask: &AdminArgs) -> Result<ExitCode
 fn applied_text(reply: &pb::ApplyPlanReply) -> String {
     let pb::ApplyPlanReply { job, version, moves, age_ms, made, notes, .. } = reply;
     let mut page = format!("job {job} is at version {version}; slices moved: {moves}\n");
-    // Older assigners do not tell the age.
-    if *age_ms > 0 {
-        page.push_str(&format!("The plan was made {} ago.\n", age(Duration::from_millis(*age_ms))));
-    }
+    page.push_str(&format!("The plan was made {} ago.\n", age(Duration::from_millis(*age_ms))));
     if *made > 0 {
         page.push_str(&format!("note: the balancer has made {made} of its moves since\n"));
     }

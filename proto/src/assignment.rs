@@ -90,8 +90,8 @@ impl From<HandOffId> for pb::HandOffId {
 message!(HandOffId = HandOffId { began, first });
 message!(Replica = Replica { session, since });
 
-/// Earlier versions refuse a phase that they do not know. So they see `Finishing` as `Preparing`,
-/// which means the same to a caller.
+/// `Finishing` is written as `Preparing` with a flag, because stored data has that form, and 0.1.1
+/// reads no other. To a caller, both phases mean the same.
 impl Field<pb::Transit> for Transit {
     fn to_wire(&self) -> pb::Transit {
         let step = match self.step {

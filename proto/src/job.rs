@@ -1,5 +1,5 @@
-//! Job specs. A field that an older writer did not have is absent, and keeps its meaning from that
-//! time.
+//! Job specs. A stored spec may be from before a field existed. The absent field then keeps its
+//! meaning from that time.
 
 use std::time::Duration;
 

@@ -306,7 +306,7 @@ fn default_name(address: &Address) -> Option<TaskName> {
 }
 
 /// Returns the address, and true if it asks for TLS. That is part of the address, and no variable
-/// of its own, so that a program with an older library fails to start instead of staying open.
+/// of its own, so that a program with the library 0.1.1 fails to start instead of staying open.
 fn parse_listen(text: &str) -> Result<(SocketAddr, bool), String> {
     let Some(text) = text.strip_prefix("tls://") else { return Ok((parse_socket(text)?, false)) };
     let address = parse_socket(text)?;

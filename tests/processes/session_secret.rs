@@ -135,7 +135,7 @@ async fn only_the_process_that_registered_a_task_speaks_for_its_session() {
     let task = task.connector(connector).start().unwrap();
     let session = attached(&task).await;
 
-    // A task of an earlier version has no secret. It registers, and attaches by its numbers alone.
+    // A task of 0.1.1 may have no secret. It registers, and attaches by its numbers alone.
     let info = pb::TaskInfo {
         name: "old".to_owned(),
         incarnation: 7,
@@ -169,7 +169,7 @@ async fn only_the_process_that_registered_a_task_speaks_for_its_session() {
                 other => panic!("{first:?}: {other:?}"),
             }
         }
-        // The caller leaves out the digest, as an earlier version would.
+        // The caller leaves out the digest, as a task of 0.1.1 may.
         let mut plain = seen.clone();
         plain.info.as_mut().unwrap().labels.clear();
         for first in ways(&plain, b"") {

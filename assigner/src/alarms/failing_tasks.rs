@@ -23,7 +23,7 @@ pub(crate) struct BrokenLinks(Arc<Mutex<LinkReports>>);
 
 type LinkReports = BTreeMap<(JobName, u64), LinkReport>;
 
-/// The addresses of the callers that cannot connect to each task. An older relay names no address.
+/// The addresses of the callers that cannot connect to each task, as far as they are known.
 pub(super) type UnreachedTasks = BTreeMap<SessionId, Vec<Option<IpAddr>>>;
 
 /// The part of a caller's load report that is about its connections.

@@ -197,7 +197,7 @@ fn foreign_cluster(me: NodeId, status: &RaftStatus) -> Option<Finding> {
 fn clocks_that_differ(leader: NodeId, members: &[MemberStatus]) -> Vec<Finding> {
     let others = members.iter().filter(|member| member.node != leader);
     let others = others.filter_map(|member| Some((member.node, member.report.as_ref()?)));
-    let others = others.filter_map(|(node, report)| Some((node, report.clock_ahead_ms?)));
+    let others = others.map(|(node, report)| (node, report.clock_ahead_ms));
     // The leader comes first, so it wins if several times have as many nodes.
     let clocks: Vec<(NodeId, i64)> = std::iter::once((leader, 0)).chain(others).collect();
     let differs = |a: i64, b: i64| a.abs_diff(b) > CLOCK_DIFFERENCE_MS;
@@ -238,7 +238,7 @@ fn member_behind(member: &MemberStatus, status: &RaftStatus) -> Option<Finding> 
 fn has_other_version(member: &MemberStatus, features: &[u32]) -> bool {
     member.report.as_ref().is_some_and(|report| {
         let known = report.features.iter().filter(|it| **it != Feature::OperatorToken.number());
-        report.version.as_deref() != Some(env!("CARGO_PKG_VERSION")) || !known.eq(features)
+        report.version != env!("CARGO_PKG_VERSION") || !known.eq(features)
     })
 }
 
@@ -250,8 +250,8 @@ fn lacks_operator_token(member: &MemberStatus) -> bool {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::raft::PeerReport;
     use crate::raft::types::ClusterMember;
+    use crate::raft::{PeerReport, WriteTimes};
 
     pub(in crate::alarms) fn healthy() -> NodeFacts {
         let member = |id| MemberStatus {
@@ -262,10 +262,10 @@ pub(super) mod tests {
             matched: None,
             reachable: true,
             report: (id != 1).then(|| PeerReport {
-                version: Some(env!("CARGO_PKG_VERSION").to_owned()),
+                version: env!("CARGO_PKG_VERSION").to_owned(),
                 features: vec![2, 3],
-                clock_ahead_ms: Some(-900),
-                disk: None,
+                clock_ahead_ms: -900,
+                disk: WriteTimes { shortest: Duration::ZERO, longest: Duration::ZERO },
                 access_file: None,
                 lacks_quorum: false,
             }),
@@ -316,7 +316,7 @@ pub(super) mod tests {
             let one = facts.status.members.pop().unwrap();
             let other = |(index, ahead): (usize, &i64)| {
                 let mut member = MemberStatus { node: NodeId(index as u64 + 2), ..one.clone() };
-                member.report.as_mut().unwrap().clock_ahead_ms = Some(*ahead);
+                member.report.as_mut().unwrap().clock_ahead_ms = *ahead;
                 member
             };
             facts.status.members.extend(clocks.iter().enumerate().map(other));
@@ -379,7 +379,7 @@ pub(super) mod tests {
         report(&mut facts).features.push(Feature::OperatorToken.number());
         assert!(node_findings(&facts).is_empty());
         let mut facts = healthy();
-        report(&mut facts).clock_ahead_ms = Some(2_500);
+        report(&mut facts).clock_ahead_ms = 2_500;
         report(&mut facts).features = vec![];
         let found: Vec<_> = node_findings(&facts).into_iter().map(|it| it.what).collect();
         assert!(found[0].contains("different version") && found[1].contains("2.5 s ahead of"));

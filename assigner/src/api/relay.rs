@@ -77,8 +77,8 @@ pub(crate) struct Relay {
 }
 
 impl Relay {
-    /// Makes a call at the leader. Returns `None` if the leader was not reached, or is too old to
-    /// take relayed calls. The caller then gets a redirect.
+    /// Makes a call at the leader. Returns `None` if the leader was not reached. The caller then
+    /// gets a redirect.
     pub(crate) async fn call<Q, A, F>(
         &self,
         message: Q,

@@ -117,7 +117,7 @@ async fn leave_slow_disk(node: &RaftNode, raft: &Raft, is_reachable: impl Fn(Nod
     let successors = raft.voter_ids().map(NodeId).filter(|voter| is_reachable(*voter));
     // All disks may have become slow at once, so the slowest of a successor's latest writes counts.
     let successors = successors.filter_map(|successor| {
-        let disk = node.peer_reports.get(successor)?.disk?;
+        let disk = node.peer_reports.get(successor)?.disk;
         Some((disk.longest, successor))
     });
     if let Some((faster, successor)) = successors.min()

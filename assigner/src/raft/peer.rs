@@ -24,7 +24,7 @@ use crate::raft::address_book::AddressBook;
 use crate::raft::config::PeerTransport;
 use crate::raft::wire::NodeIdentity;
 
-/// The version of the protocol between nodes. A change that an older node would misread raises it.
+/// The version of the protocol between nodes. A change that 0.1.1 would misread raises it.
 pub const PROTOCOL: u64 = 1;
 
 const PROTOCOL_KEY: &str = "mandoline-protocol";
@@ -125,7 +125,7 @@ impl PeerRejection {
 pub(crate) const FOREIGN: &str = "foreign-cluster";
 /// The node was removed from the cluster.
 pub(crate) const REMOVED: &str = "removed";
-/// The node's version is too old for the log.
+/// The node lacks a feature of the log.
 pub(crate) const TOO_OLD: &str = "too-old";
 /// The node lacks the operators' token.
 pub(crate) const NO_OPERATOR_TOKEN: &str = "no-operator-token";

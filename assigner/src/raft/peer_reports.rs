@@ -1,8 +1,5 @@
 //! What the other members report about themselves each second: their version, their clock and their
 //! disk.
-//!
-//! Members of older versions leave fields out, which arrive as zero or as empty text. Those values
-//! become `None` here, so that no other code mistakes them for measurements.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,15 +12,15 @@ use mandoline_proto::pb;
 /// What a member says about itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerReport {
-    /// Its version of mandoline, if it reports one.
-    pub version: Option<String>,
+    /// Its version of mandoline.
+    pub version: String,
     /// The numbers of the log features that it supports.
     pub features: Vec<u32>,
-    /// How far its clock is ahead of this node's in milliseconds, if it reports its time. The delay
-    /// of the reply makes this slightly too low.
-    pub clock_ahead_ms: Option<i64>,
-    /// The speed of its disk, if it reports that.
-    pub disk: Option<WriteTimes>,
+    /// How far its clock is ahead of this node's in milliseconds. The delay of the reply makes this
+    /// slightly too low.
+    pub clock_ahead_ms: i64,
+    /// The speed of its disk.
+    pub disk: WriteTimes,
     /// The fingerprint of its access file, if it has one.
     pub access_file: Option<u64>,
     /// Whether it acts as the leader, although no quorum responds to it.
@@ -42,28 +39,19 @@ pub struct WriteTimes {
 impl PeerReport {
     /// Reads a reply that arrived at `now`.
     pub(crate) fn new(reply: &pb::RaftHelloReply, now: WallTime) -> Self {
-        // A member that reports its disk sends at least 1 ms, however fast the disk is.
-        let disk = (reply.write_ms != 0).then(|| WriteTimes {
-            shortest: Duration::from_millis(reply.write_ms),
-            longest: Duration::from_millis(reply.longest_write_ms),
-        });
-
+        let signed = |ms: u64| i64::try_from(ms).unwrap_or(i64::MAX);
         Self {
-            version: (!reply.version.is_empty()).then(|| reply.version.clone()),
+            version: reply.version.clone(),
             features: reply.features.clone(),
-            clock_ahead_ms: clock_ahead_ms(reply.at_ms, now),
-            disk,
+            clock_ahead_ms: signed(reply.at_ms) - signed(now.as_millis()),
+            disk: WriteTimes {
+                shortest: Duration::from_millis(reply.write_ms),
+                longest: Duration::from_millis(reply.longest_write_ms),
+            },
             access_file: (reply.access_file != 0).then_some(reply.access_file),
             lacks_quorum: reply.lacks_quorum,
         }
     }
-}
-
-fn clock_ahead_ms(peer_time_ms: u64, now: WallTime) -> Option<i64> {
-    if peer_time_ms == 0 {
-        return None;
-    }
-    Some(i64::try_from(peer_time_ms).ok()? - i64::try_from(now.as_millis()).ok()?)
 }
 
 /// The latest report of each other member.
@@ -92,8 +80,7 @@ impl PeerReports {
     /// Returns the longest of a member's latest writes. Callers add it to a timeout, so it is zero
     /// if it is unknown.
     pub(crate) fn longest_write(&self, node: NodeId) -> Duration {
-        let disk = self.reports().get(&node).and_then(|report| report.disk);
-        disk.map_or(Duration::ZERO, |disk| disk.longest)
+        self.reports().get(&node).map_or(Duration::ZERO, |report| report.disk.longest)
     }
 
     /// Returns the time within which a majority of the members has finished a write. A commit needs
@@ -105,9 +92,7 @@ impl PeerReports {
         own: Duration,
         time: impl Fn(WriteTimes) -> Duration,
     ) -> Duration {
-        // A member that does not report its disk counts as fast, so it lengthens no timeout.
-        let mut times: Vec<Duration> =
-            self.reports().values().map(|it| it.disk.map_or(Duration::ZERO, &time)).collect();
+        let mut times: Vec<Duration> = self.reports().values().map(|it| time(it.disk)).collect();
         if times.is_empty() {
             // We know of no other member whose writes we would wait for.
             return Duration::ZERO;
@@ -144,6 +129,5 @@ mod tests {
         assert_eq!(majority(900, &[5, 6]), ms(6));
         assert_eq!(majority(5, &[800, 900]), ms(800));
         assert_eq!(majority(5, &[800]), ms(800));
-        assert_eq!(majority(5, &[0, 900]), ms(5), "an older member does not say");
     }
 }

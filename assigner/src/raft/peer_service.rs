@@ -265,7 +265,7 @@ impl Peer for PeerService {
             founded: self.0.is_founded().await,
             at_ms: wall_time().as_millis(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            // Zero would mean that this version does not say.
+            // A node of 0.1.1 takes zero for an unknown time.
             write_ms: millis(self.0.writer.write_time()).max(1),
             longest_write_ms: millis(self.0.writer.longest_write()),
             access_file: self.0.access_file.as_ref().map_or(0, AccessFile::fingerprint),
@@ -456,7 +456,7 @@ impl Peer for PeerService {
         let request = request.into_inner();
         let pre = request.pre;
         let own = raft.metrics().borrow_watched().clone();
-        let request = wire::vote_request(request, own.vote)?;
+        let request = wire::vote_request(request)?;
         let reply = if !pre {
             raft.vote(request).await
         } else if refuses_pre_vote(&self.0, &own).await {

@@ -240,22 +240,18 @@ pub(crate) fn pb_vote_request(request: &VoteRequest<Types>, pre: bool) -> pb::Ra
     pb::RaftVoteRequest {
         vote: Some(pb_vote(&request.vote)),
         last_log_id: request.last_log_id.as_ref().map(pb_log_id),
+        // A node of 0.1.1 reads `transferred_by` only with this flag.
         transfer: request.leadership_transfer_from.is_some(),
         transferred_by: request.leadership_transfer_from.as_ref().map(pb_vote),
         pre,
     }
 }
 
-/// Decodes a request for a vote. An older node does not say which leader asked for its election.
-/// Then `own`, the vote of this node, stands for that leader.
-pub(crate) fn vote_request(
-    wire: pb::RaftVoteRequest,
-    own: Vote,
-) -> Result<VoteRequest<Types>, WireError> {
+pub(crate) fn vote_request(wire: pb::RaftVoteRequest) -> Result<VoteRequest<Types>, WireError> {
     Ok(VoteRequest {
         vote: vote(need(wire.vote, "vote")?),
         last_log_id: wire.last_log_id.map(log_id),
-        leadership_transfer_from: wire.transfer.then(|| wire.transferred_by.map_or(own, vote)),
+        leadership_transfer_from: wire.transferred_by.map(vote),
     })
 }
 

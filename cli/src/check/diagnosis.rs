@@ -84,13 +84,12 @@ fn unreachable(node: &pb::NodeStatus) -> pb::Alarm {
     }
 }
 
-/// Returns an alarm if the addresses belong to several clusters. An older node that has not joined
-/// names none.
+/// Returns an alarm if the addresses belong to several clusters.
 pub(super) fn clusters_differ(
     replies: impl Iterator<Item = (Address, String)>,
 ) -> Option<pb::Alarm> {
     let mut clusters: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for (address, cluster) in replies.filter(|(_, cluster)| !cluster.is_empty()) {
+    for (address, cluster) in replies {
         clusters.entry(cluster).or_default().push(address.to_string());
     }
     let all = clusters.iter().map(|(cluster, at)| format!("{cluster} at {}", at.join(" and ")));

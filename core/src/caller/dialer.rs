@@ -164,8 +164,8 @@ impl<A: Clone + PartialEq> Dialer<A> {
         }
     }
 
-    /// Records that the leader answered at an address of its own. An older leader does not name
-    /// itself.
+    /// Records that the leader answered at an address of its own. `leader` is its id, if the
+    /// caller knows that.
     pub fn reached(&mut self, leader: Option<NodeId>, address: A) {
         self.leader = leader.map(|leader| (leader, address));
         self.unreached_leader = None;

@@ -70,7 +70,7 @@ pub const PEER_TIMEOUT: Duration = Duration::from_secs(30);
 /// one, is shorter.
 pub const LEADERLESS_AFTER: Duration = Duration::from_secs(3);
 /// How long such a source keeps a new stream. It is a little over `BACKOFF_MAX`, so that watchers
-/// of all versions take the stream for a good one, and ask the next source without a long pause.
+/// take the stream for a good one, and ask the next source without a long pause.
 pub const LEADERLESS_STAY: Duration = Duration::from_millis(5_500);
 
 /// The identity of a stream. It grows with each `Ask`.

@@ -75,7 +75,7 @@ pub fn check_stop<'a>(
         if is_own || task.phase == TaskPhase::Draining {
             leaving_keys = leaving_keys.saturating_add(usage.map_or(0, |it| it.keys));
         } else {
-            // A task of 0.1.0 reports no limit. Refusing for that would stop its rolling update.
+            // A task that has not reported its limit yet is no reason to refuse.
             let room = usage.map_or(u64::MAX, |it| it.carry.max_keys.saturating_sub(it.keys));
             let least = rooms.entry(&task.info.name).or_insert(room);
             *least = room.min(*least);

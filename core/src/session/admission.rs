@@ -221,8 +221,8 @@ impl Admission {
         )))
     }
 
-    /// Refuses a caller that speaks for a task without its secret. Tasks of earlier versions have
-    /// none.
+    /// Refuses a caller that speaks for a task without its secret. A task in a stored log may have
+    /// none, and so may one of 0.1.1 with many labels.
     fn check_secret(&self, task: &TaskInfo) -> Result<(), Refusal> {
         if task.secret_digest.is_none() || task.secret_digest == self.secret_digest {
             return Ok(());

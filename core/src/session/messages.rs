@@ -124,7 +124,7 @@ pub struct SessionSettings {
     pub leader: Option<NodeId>,
     /// The node that relays the session.
     pub relay: Option<NodeId>,
-    /// Whether moves wait for the state of their slices. If so, the leader understands
+    /// Whether moves wait for the state of their slices. If so, the task sends
     /// [`TaskMessage::ExportProgress`], and an owner may decline a move whose transfer has failed.
     pub waits_for_state: bool,
 }

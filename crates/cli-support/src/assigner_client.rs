@@ -136,11 +136,9 @@ impl AssignerClient {
             replies.push(tokio::time::timeout(CURRENT_STATUS_TIMEOUT, call));
         }
         while let Some(reply) = replies.next().await {
-            // An older node never marks its reply as stale. So check for a reachable leader,
-            // because only a leader knows which nodes are reachable.
             if let Ok(Ok(reply)) = reply
                 && reply.cluster == first.cluster
-                && reply.nodes.iter().any(|node| node.leader && node.reachable)
+                && !reply.stale
             {
                 return Ok(reply);
             }
@@ -388,7 +386,7 @@ fn explain_refusal(address: &Address, status: &Status) -> UserError {
         }
         Code::Unimplemented => wrong_port(
             address,
-            "another program answers there, or an assigner that is older than this command",
+            "another program answers there, or an assigner of 0.1.1, which lacks this call",
         ),
         _ => UserError::new(status.message()),
     }

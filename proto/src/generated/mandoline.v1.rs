@@ -861,7 +861,7 @@ pub struct Drain {
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct Leave {
-    /// The task's server has died. An older leader takes this for an ordinary stop.
+    /// The task's server has died.
     #[prost(bool, tag = "1")]
     pub crashed: bool,
     /// As in `Heartbeat`.
@@ -957,7 +957,7 @@ pub struct Attached {
     /// The time that a task may serve after its latest renewal, by heartbeats; 0 in an affinity job.
     #[prost(uint64, tag = "4")]
     pub lease_ms: u64,
-    /// The id of the leader. An older leader sends none, and takes no relayed sessions.
+    /// The id of the leader.
     #[prost(uint64, tag = "5")]
     pub leader: u64,
     /// The id of the node that relays the session, or 0.
@@ -966,8 +966,8 @@ pub struct Attached {
     /// Always true, because a task of 0.1.1 sends the request `health` only then.
     #[prost(bool, tag = "7")]
     pub takes_health: bool,
-    /// Moves wait for the state of their slices: the job is exclusive, its `prepare_within` is not 0,
-    /// and the leader understands the request `export_progress`. An older relay drops the field.
+    /// Moves wait for the state of their slices: the job is exclusive, and its `prepare_within` is
+    /// not 0. Only then does the task send `export_progress`.
     #[prost(bool, tag = "8")]
     pub waits_for_state: bool,
 }
@@ -2844,7 +2844,6 @@ pub struct LendReply {
     #[prost(message, repeated, tag = "1")]
     pub answers: ::prost::alloc::vec::Vec<LimitAnswer>,
     /// The slots that the proxy has from now on. They come back after 15 seconds without a question.
-    /// Earlier versions leave this out: then each proxy counts for itself.
     #[prost(uint32, repeated, tag = "2")]
     pub slots: ::prost::alloc::vec::Vec<u32>,
 }
@@ -4193,7 +4192,7 @@ pub struct JobStatus {
     /// Empty unless the leader answers.
     #[prost(message, repeated, tag = "23")]
     pub hints: ::prost::alloc::vec::Vec<Hint>,
-    /// The leader did not answer, so this is what another node has stored. Older nodes do not say.
+    /// The leader did not answer, so this is what another node has stored.
     #[prost(bool, tag = "24")]
     pub stale: bool,
     /// At most one entry of each kind.
@@ -4707,8 +4706,7 @@ pub struct PlanChangeReply {
     /// Whether the job does not exist yet. Then the plan creates it.
     #[prost(bool, tag = "12")]
     pub creates: bool,
-    /// The time by the leader's clock, in milliseconds since 1970. Zero: an older version made the
-    /// plan.
+    /// The time by the leader's clock, in milliseconds since 1970.
     #[prost(uint64, tag = "13")]
     pub made_at_ms: u64,
 }
@@ -4770,7 +4768,7 @@ pub struct CheckReply {
     pub alarms: ::prost::alloc::vec::Vec<Alarm>,
     #[prost(message, repeated, tag = "5")]
     pub calls: ::prost::alloc::vec::Vec<CallCount>,
-    /// Whether the node is the leader. Older nodes do not say.
+    /// Whether the node is the leader.
     #[prost(bool, tag = "6")]
     pub leads: bool,
 }
@@ -4855,7 +4853,7 @@ pub struct MoveRecord {
     pub from_task: ::prost::alloc::string::String,
     #[prost(string, tag = "6")]
     pub to_task: ::prost::alloc::string::String,
-    /// A text, so that an older reader can show a newer reason.
+    /// A text, so that a reader can show a reason that a future version adds.
     #[prost(string, tag = "7")]
     pub reason: ::prost::alloc::string::String,
     /// In thousandths of a unit per second: the load of the slice, and of the task that loses it,
@@ -4960,8 +4958,7 @@ pub struct StatusReply {
     /// The ids of the pauses, in order, from the answering node's state.
     #[prost(uint64, repeated, tag = "9")]
     pub pauses: ::prost::alloc::vec::Vec<u64>,
-    /// The leader did not answer, so `nodes` and `jobs` are what the answering node has stored. Older
-    /// nodes do not say.
+    /// The leader did not answer, so `nodes` and `jobs` are what the answering node has stored.
     #[prost(bool, tag = "10")]
     pub stale: bool,
     /// If the reply is stale: the time since the node heard a leader, if it has since its start.
@@ -8280,7 +8277,7 @@ pub struct PastMove {
     pub generation: ::core::option::Option<Generation>,
     #[prost(message, optional, tag = "2")]
     pub r#move: ::core::option::Option<Move>,
-    /// Absent: an earlier version wrote it.
+    /// Absent in stored data from before the log feature 4.
     #[prost(message, optional, tag = "3")]
     pub origin: ::core::option::Option<Origin>,
     /// The names of the tasks, if the origin is known.
@@ -8422,7 +8419,7 @@ pub struct State {
     pub jobs: ::prost::alloc::vec::Vec<Job>,
     #[prost(bool, tag = "6")]
     pub hold_off: bool,
-    /// Absent in the snapshots of older nodes: there are no flags.
+    /// Absent in stored snapshots from before pauses existed: there are no flags.
     #[prost(message, optional, tag = "30")]
     pub flags: ::core::option::Option<Flags>,
     #[prost(uint64, tag = "31")]
@@ -8693,8 +8690,7 @@ pub struct RaftIdentity {
 /// The metadata of a snapshot, with its length and checksum.
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct RaftSnapshotHead {
-    /// The format of the bytes: 1 is a `State` without features, 2 is one with features. Older nodes
-    /// would lose the features.
+    /// The format of the bytes: 1 is a `State` without features, 2 is one with features.
     #[prost(uint32, tag = "1")]
     pub format: u32,
     #[prost(message, optional, tag = "2")]
@@ -8736,14 +8732,13 @@ pub struct RaftHelloReply {
     /// 0: none.
     #[prost(uint64, tag = "7")]
     pub acknowledged: u64,
-    /// The time by the node's clock, in milliseconds since 1970. Older nodes send none.
+    /// The time by the node's clock, in milliseconds since 1970.
     #[prost(uint64, tag = "8")]
     pub at_ms: u64,
     /// The node's version of mandoline.
     #[prost(string, tag = "9")]
     pub version: ::prost::alloc::string::String,
-    /// How long the node's disk takes for a write with its syncs, in milliseconds, rounded up. Older
-    /// nodes send none.
+    /// How long the node's disk takes for a write with its syncs, in milliseconds, rounded up.
     #[prost(uint64, tag = "10")]
     pub write_ms: u64,
     /// The longest of its latest writes, in milliseconds.
@@ -8839,7 +8834,7 @@ pub struct RaftVoteRequest {
     /// A pre-vote: the answer promises nothing.
     #[prost(bool, tag = "4")]
     pub pre: bool,
-    /// With `transfer`: the vote of that leader. Older nodes send none.
+    /// With `transfer`: the vote of that leader.
     #[prost(message, optional, tag = "5")]
     pub transferred_by: ::core::option::Option<RaftVote>,
 }

@@ -7,7 +7,7 @@ use crate::pb;
 use crate::tests::fixtures::full_spec;
 
 #[test]
-fn a_spec_that_an_older_node_wrote_means_what_it_meant() {
+fn a_stored_spec_without_later_fields_means_what_it_meant() {
     // The bytes of the first release: fields 1 to 8, all of them set.
     let old = "0a026b7610a08d0618d0860320012801\
                30e8073888274090\

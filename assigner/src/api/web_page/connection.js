@@ -19,12 +19,12 @@
  * @typedef {{key: string, load: number, share: number, tasks: string[]}} HotKey
  * @typedef {{name: string, what: string, advice: string}} Hint
  * @typedef {{name: string, version: number, generation: string, tasks: number, slices: number, unserved: number,
- *   frozen: boolean, load: number, hold: string | null, next_moves: number | null, next_reasons?: Reasons | null,
- *   ceiling: number | null, curve: number[], busiest: Task[], moves: Move[], rounds?: Round[],
- *   idlest?: Task | null, busiest_now?: number | null, hot?: HotKey[], hints?: Hint[], callers?: number | null,
+ *   frozen: boolean, load: number, hold: string | null, next_moves: number | null, next_reasons: Reasons | null,
+ *   ceiling: number | null, curve: number[], busiest: Task[], moves: Move[], rounds: Round[],
+ *   idlest: Task | null, busiest_now: number | null, hot: HotKey[], hints: Hint[], callers: number | null,
  *   move_marks: [minute: number, reason: string, count: number][], now: number[], heat: HeatColumn[],
- *   incidents?: Hint[], gone?: {name: string, why: string, at: number}[], notable?: Task[],
- *   moving?: MovingSlices[], slices_moving?: number, task_loads?: [at: number, loads: Record<string, number>][]}} Job
+ *   incidents: Hint[], gone: {name: string, why: string, at: number}[], notable: Task[],
+ *   moving: MovingSlices[], slices_moving: number, task_loads: [at: number, loads: Record<string, number>][]}} Job
  * @typedef {{cluster: string | null, leader: number | null, at: number, nodes: Node[], jobs: JobLine[],
  *   pauses: Pause[], alarms: Alarm[], job?: Job}} ClusterData
  * @typedef {{node: number, data: ClusterData}} News

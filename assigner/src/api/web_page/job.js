@@ -55,14 +55,14 @@ export class JobView {
 
     this.#updateFacts(job, data);
     this.alarms.update(data.alarms.filter(concernsJob));
-    this.incidents.update(job.incidents ?? []);
+    this.incidents.update(job.incidents);
     this.pauses.update(data.pauses.filter(concernsJob));
     this.tasks.update(job, data.at);
     this.loads.update(job, data.at);
-    this.hotKeys.update(job.hot ?? [], data.leader !== null);
+    this.hotKeys.update(job.hot, data.leader !== null);
     this.moves.update(job);
-    this.hints.update(job.hints ?? []);
-    const gone = job.gone ?? [];
+    this.hints.update(job.hints);
+    const gone = job.gone;
     this.goneSection.hidden = gone.length === 0;
     this.gone.update(gone.map(({ name, why, at }) => [name, why, length(Math.max(data.at - at, 0) / 1_000)]));
     this.history.update(job, Math.floor(data.at / 60_000));
@@ -80,7 +80,7 @@ export class JobView {
       "Load per second": number(job.load),
       Tasks: number(job.tasks),
       Slices: number(job.slices),
-      "Proxies and callers": orUnknown(job.callers ?? null),
+      "Proxies and callers": orUnknown(job.callers),
     };
     for (const [index, [name, value]] of Object.entries(facts).entries()) {
       const fact = this.facts.children[index];

@@ -98,7 +98,7 @@ export class MoveList {
 
   /** @param {import("./connection.js").Job} job */
   update(job) {
-    const moving = job.moving ?? [];
+    const moving = job.moving;
     this.table.element.hidden = moving.length === 0;
     this.table.update(
       moving.map(({ from, to, slices, phase }) => [
@@ -108,11 +108,10 @@ export class MoveList {
         WAITS_FOR[phase] ?? phase,
       ]),
     );
-    const omitted = (job.slices_moving ?? 0) - moving.reduce((sum, group) => sum + group.slices, 0);
+    const omitted = job.slices_moving - moving.reduce((sum, group) => sum + group.slices, 0);
     const more = omitted > 0 ? `Other tasks are moving ${slices(omitted)}.` : "";
-    const none = job.moving ? "No move is in progress." : "The leader is too old to list the moves in progress.";
-    setText(this.remark, moving.length === 0 ? none : more);
-    this.rounds.update((job.rounds ?? []).slice(0, ROUNDS_MAX), job.moves);
+    setText(this.remark, moving.length === 0 ? "No move is in progress." : more);
+    this.rounds.update(job.rounds.slice(0, ROUNDS_MAX), job.moves);
   }
 }
 

@@ -74,7 +74,7 @@ export class TaskList {
  * @param {Job} job
  */
 function mostRelevant(job) {
-  const notable = job.notable ?? [];
+  const notable = job.notable;
   const others = job.busiest.filter((task) => !notable.some(({ session }) => session === task.session));
   return [...notable, ...others].slice(0, ROWS_MAX);
 }
@@ -119,8 +119,7 @@ export class LoadHistory {
   constructor() {
     this.canvas = element("canvas", { class: "lines", role: "img", "aria-label": "Each task's load over time" });
     this.legend = new LineLegend();
-    this.remark = element("p");
-    this.element = section("Load over time", {}, this.canvas, this.legend.element, this.remark);
+    this.element = section("Load over time", {}, this.canvas, this.legend.element);
   }
 
   /**
@@ -128,8 +127,7 @@ export class LoadHistory {
    * @param {number} now
    */
   update(job, now) {
-    setText(this.remark, job.task_loads ? "" : "The leader is of an older version, which does not send these loads.");
-    for (const [at, loads] of job.task_loads ?? []) this.#samples.set(at, loads);
+    for (const [at, loads] of job.task_loads) this.#samples.set(at, loads);
     // Samples after `now` come from a leader whose clock was ahead.
     for (const at of this.#samples.keys())
       if (at < now - SPAN_MAX_MS || at > now + SPAN_MIN_MS) this.#samples.delete(at);

@@ -75,7 +75,7 @@ field_form! {
     schema: { "$ref": "#/$defs/duration" }
 }
 
-/// A duration that is printed only if it was given, so that older versions can apply the output.
+/// A duration that is printed only if it was given.
 #[derive(Debug, Deserialize)]
 #[serde(transparent)]
 pub(super) struct OptionalDuration(HumanDuration);
@@ -87,7 +87,7 @@ field_form! {
     schema: { "$ref": "#/$defs/duration" }
 }
 
-// It is left out if it is off, so that older versions can apply the output.
+// Few jobs turn such a field on, so it is printed only then.
 field_form! {
     bool => bool,
     read: Ok,
@@ -376,7 +376,7 @@ pub(super) enum BalanceByField {
     Counts,
 }
 
-// The default is not printed, so that older versions can apply the output.
+// Few jobs set this field, so its default is not printed.
 field_form! {
     BalanceByField => BalanceBy,
     read: |given| Ok(match given {
