@@ -1,1 +1,0 @@
-from mandoline_sharding.aio import *
