@@ -16,28 +16,65 @@ use crate::model::time::Time;
 /// The tasks that wait for their share. Soft state: a new leader lets no task stand by.
 #[derive(Clone, Debug)]
 pub(super) struct Standby {
-    serving: BTreeSet<SessionId>,
-    draining: BTreeSet<SessionId>,
-    /// When a task last stopped after a drain.
-    last_stop: Option<Time>,
-    /// When a task last joined as a step of a rollout.
-    last_restart: Option<Time>,
-    /// The last task to leave did so after the wait for it had ended.
-    is_rollout_slow: bool,
+    /// The tasks at the last `sync`, from which the next one learns who has joined or left.
+    tasks: TasksByPhase,
+    rollout: Rollout,
     /// The tasks that have joined since load was last evened out, each with the end of its wait.
     waiting: BTreeMap<SessionId, Time>,
     /// When load was last evened out.
     last_fill: Time,
 }
 
+#[derive(Clone, Debug)]
+struct TasksByPhase {
+    serving: BTreeSet<SessionId>,
+    draining: BTreeSet<SessionId>,
+}
+
+/// What the leader has seen of a job's rollouts. Nothing tells it that one begins or ends, so it
+/// takes a task that joins soon after a stop for a restart.
+///
+/// ```text
+///          a task stops              a task restarts          a task leaves late
+/// Unseen ---------------> Stopped -------------------> Quick --------------------> Slow
+///                                                            <--------------------
+///                                                         a task leaves at another time
+/// ```
+#[derive(Clone, Copy, Debug)]
+enum Rollout {
+    /// No task has stopped after a drain.
+    Unseen,
+    /// A task has stopped at this time, but none has restarted. The job may only have shrunk.
+    Stopped(Time),
+    /// The next task will probably leave while a restarted one waits, or the pace is unknown.
+    Quick(LastStep),
+    /// The last task to leave did so after the wait for it had ended, and so will the next one.
+    Slow(LastStep),
+}
+
+/// The latest events of a rollout.
+#[derive(Clone, Copy, Debug)]
+struct LastStep {
+    stop: Time,
+    restart: Time,
+}
+
+/// When a task that joins gets its share.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fill {
+    /// In the next round, because the job grows.
+    NextRound,
+    /// From the next task that drains, or in the first round after the wait.
+    AfterWait,
+    /// In an early round, because the wait would be in vain.
+    Early,
+}
+
 impl Standby {
     pub(super) fn new(now: Time, assignment: &Assignment) -> Self {
         Self {
-            serving: sessions(assignment, TaskPhase::Serving),
-            draining: sessions(assignment, TaskPhase::Draining),
-            last_stop: None,
-            last_restart: None,
-            is_rollout_slow: false,
+            tasks: TasksByPhase::of(assignment),
+            rollout: Rollout::Unseen,
             waiting: BTreeMap::new(),
             last_fill: now,
         }
@@ -46,39 +83,36 @@ impl Standby {
     /// Follows a change of the job. Returns when to begin an early round, if a task has joined a
     /// slow rollout.
     pub(super) fn sync(&mut self, now: Time, job: &Job) -> Option<Time> {
-        if self.draining.iter().any(|session| !job.assignment.tasks.contains_key(session)) {
-            self.last_stop = Some(now);
-        }
+        let before = std::mem::replace(&mut self.tasks, TasksByPhase::of(&job.assignment));
         let full_wait = (job.spec.balance_every * WAIT_ROUNDS).min(WAIT_MAX);
-        let serving = sessions(&job.assignment, TaskPhase::Serving);
-        for leaving in self.serving.difference(&serving) {
+
+        if before.draining.iter().any(|session| !job.assignment.tasks.contains_key(session)) {
+            self.rollout.note_stop(now);
+        }
+
+        for leaving in before.serving.difference(&self.tasks.serving) {
             // The slices of a draining task fill one task that waits.
             let has_slices = job.assignment.of(*leaving).next().is_some();
             if self.waiting.remove(leaving).is_none() && has_slices {
                 self.waiting.pop_last();
             }
-            let step = self.last_restart.map(|restart| now.since(restart));
-            self.is_rollout_slow = step.is_some_and(|step| full_wait < step && step < STEP_MAX);
+            self.rollout.note_leave(now, full_wait);
         }
 
-        let is_restart = self.last_stop.is_some_and(|stop| now.since(stop) < RESTART_WITHIN);
-        // Until a task reports on its returned slices, they also count at the tasks that stood in.
-        let fills_early = is_restart && self.is_rollout_slow && !job.spec.return_slices;
-        let wait = if fills_early {
-            EARLY_FILL_AFTER.min(full_wait)
-        } else if is_restart || job.spec.return_slices {
-            full_wait
-        } else {
-            Duration::ZERO
-        };
-        let has_new_task = !serving.is_subset(&self.serving);
-        if has_new_task && is_restart {
-            self.last_restart = Some(now);
+        if self.tasks.serving.is_subset(&before.serving) {
+            return None;
         }
-        self.waiting.extend(serving.difference(&self.serving).map(|new| (*new, now + wait)));
-        self.serving = serving;
-        self.draining = sessions(&job.assignment, TaskPhase::Draining);
-        (has_new_task && fills_early).then_some(now + wait)
+        let usual_fill = self.rollout.note_join(now);
+        // Until a task reports on its returned slices, they also count at the tasks that stood in.
+        let fill = if job.spec.return_slices { Fill::AfterWait } else { usual_fill };
+        let until = match fill {
+            Fill::NextRound => now,
+            Fill::AfterWait => now + full_wait,
+            Fill::Early => now + EARLY_FILL_AFTER.min(full_wait),
+        };
+        let joined = self.tasks.serving.difference(&before.serving);
+        self.waiting.extend(joined.map(|session| (*session, until)));
+        (fill == Fill::Early).then_some(until)
     }
 
     /// Returns until when load is not evened out: the end of the first wait, if it is still ahead.
@@ -99,8 +133,49 @@ impl Standby {
     }
 }
 
-fn sessions(assignment: &Assignment, phase: TaskPhase) -> BTreeSet<SessionId> {
-    assignment.tasks.values().filter(|task| task.phase == phase).map(|task| task.session).collect()
+impl TasksByPhase {
+    fn of(assignment: &Assignment) -> Self {
+        let sessions = |phase: TaskPhase| {
+            let tasks = assignment.tasks.values().filter(|task| task.phase == phase);
+            tasks.map(|task| task.session).collect()
+        };
+        Self { serving: sessions(TaskPhase::Serving), draining: sessions(TaskPhase::Draining) }
+    }
+}
+
+impl Rollout {
+    /// Records that a task has stopped after its drain.
+    const fn note_stop(&mut self, now: Time) {
+        match self {
+            Self::Unseen | Self::Stopped(_) => *self = Self::Stopped(now),
+            Self::Quick(step) | Self::Slow(step) => step.stop = now,
+        }
+    }
+
+    /// Records that a task has ceased to serve. The time since the last restart gives the pace.
+    fn note_leave(&mut self, now: Time, full_wait: Duration) {
+        let (Self::Quick(step) | Self::Slow(step)) = *self else { return };
+        let pause = now.since(step.restart);
+        let is_late = full_wait < pause && pause < STEP_MAX;
+        *self = if is_late { Self::Slow(step) } else { Self::Quick(step) };
+    }
+
+    /// Records that a task has joined, and returns when to fill it.
+    fn note_join(&mut self, now: Time) -> Fill {
+        let is_recent = |stop: Time| now.since(stop) < RESTART_WITHIN;
+        let restarted = |stop: Time| LastStep { stop, restart: now };
+        match *self {
+            Self::Stopped(stop) | Self::Quick(LastStep { stop, .. }) if is_recent(stop) => {
+                *self = Self::Quick(restarted(stop));
+                Fill::AfterWait
+            }
+            Self::Slow(LastStep { stop, .. }) if is_recent(stop) => {
+                *self = Self::Slow(restarted(stop));
+                Fill::Early
+            }
+            _ => Fill::NextRound,
+        }
+    }
 }
 
 /// A task that joins this soon after a stop is probably a step of a rollout. Autoscalers take
