@@ -48,7 +48,7 @@ fn neither_the_proxy_nor_the_gate_accepts_a_new_key_for_an_ambiguous_path() {
     }
 }
 
-/// A proxy of an earlier version passes these headers on, as this caller does.
+/// A third-party proxy passes these headers on, as this caller does.
 #[test]
 fn no_caller_chooses_a_new_key() {
     let scene = Scene::start(EXCLUSIVE);
