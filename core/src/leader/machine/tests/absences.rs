@@ -11,7 +11,9 @@ const A: SessionId = SessionId(1);
 fn absent() -> Stage {
     let mut stage = Stage::new(3);
     stage.smooth = true;
-    stage.agree(Command::EnableFeature { feature: Feature::Resume });
+    for feature in [Feature::Resume, Feature::ResumeWithin] {
+        stage.agree(Command::EnableFeature { feature });
+    }
     let spec = JobSpec { resume_within: Some(Duration::from_secs(30)), ..spec() };
     stage.agree(Command::ApplyJob { spec, if_version: None });
     stage.pass(1_000, &[]);
@@ -81,6 +83,7 @@ fn only_a_task_with_the_only_copy_is_awaited_by_default() {
     ] {
         let mut stage = Stage::new(3);
         stage.smooth = true;
+        stage.agree(Command::EnableFeature { feature: Feature::ResumeWithin });
         let spec = JobSpec { resume_within, ..spec() };
         stage.agree(Command::ApplyJob { spec, if_version: None });
         let mut info = TaskInfo::new("new".parse().unwrap(), 9, "new:1".parse().unwrap());

@@ -1,6 +1,7 @@
 //! In a job with `return_slices`, a task that comes back gets its own slices.
 
 use super::*;
+use crate::log::feature::Feature;
 use crate::model::spec::ReplicaBounds;
 
 /// Returns a job of four tasks under load, and their sessions.
@@ -10,6 +11,7 @@ fn job(return_slices: bool) -> (Scene, [SessionId; 4]) {
 
 fn job_with(spec: JobSpec) -> (Scene, [SessionId; 4]) {
     let mut scene = Scene::new();
+    scene.propose(Command::EnableFeature { feature: Feature::ReturnSlices });
     scene.propose(Command::ApplyJob { spec, if_version: None });
     let sessions = [1, 2, 3, 4].map(|id| scene.register(id));
     scene.pass(30, &[], even);

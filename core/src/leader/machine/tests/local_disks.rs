@@ -3,10 +3,12 @@
 use super::*;
 use crate::leader::health::{Health, HealthReport};
 use crate::log::command::ClusterId;
+use crate::log::feature::Feature;
 
 fn empty_job(consistency: Consistency) -> Scene {
     let mut scene = Scene::new();
     scene.state.jobs.clear();
+    scene.propose(Command::EnableFeature { feature: Feature::LocalDisks });
     let spec = JobSpec { consistency, local_disks: Some(3), ..JobSpec::new(kv()) };
     scene.propose(Command::ApplyJob { spec, if_version: None });
     scene
@@ -108,6 +110,7 @@ fn a_restored_cluster_knows_the_disk_of_each_key() {
 #[test]
 fn a_job_gets_local_disks_only_while_it_knows_the_task_of_each_key() {
     let mut scene = Scene::new();
+    scene.propose(Command::EnableFeature { feature: Feature::LocalDisks });
     let session = scene.register(1);
     let spec = JobSpec { local_disks: Some(1), ..JobSpec::new(kv()) };
     let apply = Command::ApplyJob { spec, if_version: None };
