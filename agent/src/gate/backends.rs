@@ -6,7 +6,6 @@
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
-use http::header::{FORWARDED, VIA};
 use http::request::Parts;
 use mandoline::SliceKey;
 use mandoline::http::rejection::Rejection;
@@ -102,13 +101,15 @@ impl Backends {
         let key = list[0].rules.read_key(head, span)?;
         let deadline = Instant::now() + ADMIT_TIMEOUT;
         let mut pause = PAUSE_MIN;
+        let mut unanswered = Vec::new();
         loop {
-            let (backend, unanswered) = match &*list {
-                [only] => (only, Vec::new()),
-                all => (
-                    self.owner(all, key.hash),
-                    all.iter().map(|it| it.unanswered().token()).collect(),
-                ),
+            // The tokens last through all attempts, so the session that the caller chose does too.
+            if list.len() > 1 && unanswered.is_empty() {
+                unanswered.extend(list.iter().map(|it| it.unanswered().token()));
+            }
+            let backend = match &*list {
+                [only] => only,
+                all => self.owner(all, key.hash),
             };
             let refusal = match backend.rules.admit(head, &key, caller, deadline).await {
                 Ok(admission) => {
@@ -117,7 +118,7 @@ impl Backends {
                 Err(GateError::Rejected(why)) if !matches!(why, Rejection::NoKey(_)) => why,
                 Err(error) => return Err(error),
             };
-            if is_from_proxy(head) || !self.is_passing(key.hash) || deadline <= Instant::now() {
+            if !self.is_passing(key.hash) || deadline <= Instant::now() {
                 return Err(refusal.into());
             }
             sleep(pause).await;
@@ -155,12 +156,6 @@ impl Backends {
     fn lock(&self) -> MutexGuard<'_, Arc<[Arc<Backend>]>> {
         self.list.lock().expect("no holder of this lock panics")
     }
-}
-
-/// A `mandoline proxy` sets both headers, and repeats a refused request on a connection of the next
-/// session. It has to, because early builds of 0.1.0 cut the connections of an ended session.
-fn is_from_proxy(head: &Parts) -> bool {
-    head.headers.contains_key(VIA) && head.headers.contains_key(FORWARDED)
 }
 
 /// Each session has a stream of its own, so one may know of a pass before the other.

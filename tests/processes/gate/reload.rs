@@ -160,6 +160,30 @@ fn reloads_under_load_fail_no_request_and_lose_no_write() {
 }
 
 #[test]
+fn a_request_from_another_proxy_waits_at_the_gate_while_its_key_passes() {
+    let scene = Scene::start(EXCLUSIVE);
+    let (gate, _old) = Gate::start(&scene, CARRY);
+    let done = CancellationToken::new();
+    // Mandoline's proxy sends these headers too, but other proxies do not retry a refusal.
+    let ask_until_done = |key: usize| {
+        let headers = "via: 1.1 edge\r\nforwarded: for=192.0.2.1\r\nconnection: close";
+        while !done.is_cancelled() {
+            assert_eq!(Caller::send(gate.address, &format!("/k{key}"), headers).status(), 200);
+        }
+    };
+    let mut servers = Vec::new();
+    std::thread::scope(|scope| {
+        let _ends_callers = done.clone().drop_guard();
+        let _callers = [0, 1, 2, 3].map(|key| scope.spawn(move || ask_until_done(key)));
+        for _ in 0..2 {
+            let reload = gate.reload(GOOD, &["--no-canary"]);
+            servers.push(Server::start(reload.address, HookMode::Works));
+            reload.ends(0, &["reloaded in"]);
+        }
+    });
+}
+
+#[test]
 fn a_key_passes_after_its_answer_and_other_changes_are_refused_meanwhile() {
     let scene = Scene::start(EXCLUSIVE);
     let (mut gate, old) = Gate::start(&scene, CARRY);
