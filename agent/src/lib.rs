@@ -27,7 +27,6 @@ mod args;
 mod config;
 mod start;
 mod admin;
-mod probe;
 mod last_traffic;
 mod registrar;
 mod managed_servers;
@@ -67,7 +66,6 @@ pub use crate::child::is_ended_by;
 pub use crate::child::linked::LinkedProgram;
 pub use crate::child::reaper::{REAPER_COMMAND, ReaperArgs};
 pub use crate::config::check_gate_words;
-pub use crate::probe::ProbeArgs;
 pub use crate::reload::command::ReloadArgs;
 pub use crate::signals::on_signal_or_hangup;
 

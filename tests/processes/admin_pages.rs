@@ -2,7 +2,6 @@
 
 use std::net::TcpListener;
 
-use mandoline_tests::command::{assert_fails, assert_success, mandoline};
 use mandoline_tests::http::{ask, metrics_page, until_ready};
 use mandoline_tests::nodes::SingleNode;
 use mandoline_tests::paths::{program, write_file};
@@ -25,13 +24,11 @@ async fn a_gate_has_probes_and_metrics() {
         store_url: None,
         log_folder: node.data.path(),
     };
-    let (mut gate, _server) = options.start("a").await;
+    let (_gate, _server) = options.start("a").await;
     until_ready(admin);
 
     for path in ["/livez", "/readyz"] {
-        // The chart runs this command in the gate's image.
-        let mut probe = mandoline(&["--version", "probe", path]);
-        assert_success(&probe.env("MANDOLINE_AGENT_ADMIN", admin.to_string()).output().unwrap());
+        assert_eq!(ask(admin, "GET", path, "").unwrap().status, 200, "{path}");
     }
     let page = metrics_page(admin);
     for (name, kind) in [
@@ -49,9 +46,6 @@ async fn a_gate_has_probes_and_metrics() {
         assert!(sample.contains(r#"job="kv""#), "{sample}");
     }
     assert!(page.contains("\nprocess_resident_memory_bytes "), "{page}");
-
-    gate.kill();
-    assert_fails(&["probe", "/livez", "--admin", &admin.to_string()], 2, "fails the probe");
 }
 
 #[test]

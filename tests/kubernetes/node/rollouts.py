@@ -5,11 +5,10 @@ import subprocess
 import time
 from collections.abc import Callable
 
-import yaml
 from api import Object
 from chart import Chart
 from chat import call, talking
-from harness import REPOSITORY, Waiter
+from harness import Waiter
 from machine import NODE_PORT
 
 # Only a test that hangs reaches this limit.
@@ -98,21 +97,10 @@ def check_bad_image(chart: Chart, tag: str, has_failed: Callable[[], bool]) -> N
 
 
 def set_image(chart: Chart, tag: str) -> None:
-    gate = GATE | slow_probes() | {"image": f"registry.example/chat:{tag}"}
+    gate = GATE | {"image": f"registry.example/chat:{tag}"}
     values = {"gates": [gate], "proxy": {"config": {"routes": ROUTES}}}
     (chart.folder / "gates.json").write_text(json.dumps(values))
     chart.run("helm upgrade mandoline deploy/chart --reuse-values --values gates.json --set sample.enabled=false")
-
-
-def slow_probes() -> Object:
-    """The chart's probes with the same durations, but a fifth as often: in an emulator they would take a whole core."""
-    lines = (REPOSITORY / "deploy/chart/templates/_probes.tpl").read_text().splitlines()
-    probes: Object = yaml.safe_load("\n".join(line for line in lines if "Probe: " in line))
-    for probe in probes.values():
-        probe["periodSeconds"] *= 5
-        for count in probe.keys() & {"successThreshold", "failureThreshold"}:
-            probe[count] = (probe[count] - 1) // 5 + 1
-    return probes
 
 
 def wait_for(chart: Chart, workload: str) -> None:

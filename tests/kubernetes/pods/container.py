@@ -49,7 +49,6 @@ class Container:
         (root / "mandoline").touch()
         self.connect()
         self.process: subprocess.Popen[bytes] | None = None
-        self.last_probed = 0.0
         self.last_passed: float | None = None
 
     def expand(self, text: str) -> str:
@@ -89,20 +88,13 @@ class Container:
         probe = self.spec.get("readinessProbe")
         if not probe:
             return True
-        # A command costs too much CPU time to run it more often than a kubelet does.
-        is_due = "exec" not in probe or time.monotonic() - self.last_probed >= probe["periodSeconds"]
-        if is_due:
-            self.last_probed = time.monotonic()
-        if is_due and self.passes(probe):
+        if self.passes(probe):
             self.last_passed = time.monotonic()
             return True
         tolerated: int = (probe["failureThreshold"] - 1) * probe["periodSeconds"]
         return self.last_passed is not None and time.monotonic() - self.last_passed < tolerated
 
     def passes(self, probe: Object) -> bool:
-        if "exec" in probe:
-            command = self.enter + probe["exec"]["command"]
-            return subprocess.run(command, env=self.environment, capture_output=True, check=False).returncode == 0
         check = probe.get("httpGet") or probe["tcpSocket"]
         (port,) = (port["containerPort"] for port in self.spec["ports"] if port["name"] == check["port"])
         try:
