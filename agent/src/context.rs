@@ -199,14 +199,6 @@ impl AgentContext {
         }
         if losses > 0 && of_server == ExitCode::SUCCESS { ExitCode::from(1) } else { of_server }
     }
-
-    /// Returns true if an unhealthy server may leave under a leader that takes no health reports.
-    /// The last check of the others decides, since servers that fail together reach the threshold
-    /// one after the other.
-    pub(crate) fn may_leave(&self) -> bool {
-        self.listed.load(Ordering::Relaxed) == 1
-            || self.serving().values().any(|task| task.check == LastCheck::Passed)
-    }
 }
 
 fn not_registered(entry: &ServerEntry, error: &dyn std::error::Error) -> UserError {

@@ -249,11 +249,6 @@ impl Registrar {
         let task = &self.entry.name;
         if is_relieved(slicelet) {
             self.drain(DrainCause::Unhealthy).await;
-        } else if slicelet.leader_ignores_health() && self.agent.may_leave() {
-            if self.unhealthy_log.is_due(Instant::now()) {
-                warn!(%task, "Leader is too old to compare the health of tasks, so this one leaves in any case: update the assigners");
-            }
-            self.drain(DrainCause::Unhealthy).await;
         } else if self.unhealthy_log.is_due(Instant::now()) {
             warn!(%task, "Task stays registered until a healthy task has taken its slices");
         }
@@ -326,11 +321,7 @@ impl Registrar {
     async fn report_crash(&mut self) {
         let Some(slicelet) = self.slicelet.take() else { return };
         let task = &self.entry.name;
-        if slicelet.leader_ignores_health() {
-            warn!(%task, "Task is leaving, but the leader is too old to count the crash of its server: update the assigners");
-        } else {
-            warn!(%task, "Task is leaving, and reports the crash of its server");
-        }
+        warn!(%task, "Task is leaving, and reports the crash of its server");
         if let Some(gate) = &self.agent.gate {
             gate.unregister();
         }

@@ -392,7 +392,7 @@ impl AdmissionRules {
         };
         let drawn = NewKey::from_seed(&head.headers).filter(|_| is_absent(&miss));
         let key = drawn.ok_or(Rejection::NoKey(miss))?;
-        // Proxies of 0.1.0 draw a key for any path, and a direct caller can send a seed too.
+        // A proxy checks the path before it draws a key, but a direct caller can send a seed too.
         if self.key.reads_path() {
             check_segments(head.uri.path())?;
         }

@@ -74,7 +74,7 @@ impl Listener {
 fn no_gate(gate: SocketAddr) -> UserError {
     let user = if cfg!(target_os = "linux") { "" } else { " as its user," };
     UserError::new(format!("no gate of this machine takes reloads at {gate}")).try_this(format!(
-        "run this where the gate runs,{user} with the address of its --gate; `mandoline status` lists the tasks. A gate of an earlier version needs a restart. A program that links the library has no gate: deploy it by a rolling restart, with SIGTERM for one task at a time",
+        "run this where the gate runs,{user} with the address of its --gate; `mandoline status` lists the tasks. A program that links the library has no gate: deploy it by a rolling restart, with SIGTERM for one task at a time",
     ))
 }
 

@@ -25,8 +25,6 @@ const SEND_TIMEOUT: Duration = Duration::from_secs(1);
 pub(super) struct ReloadOrder {
     pub(super) revision: Option<String>,
     pub(super) healthy_within: Option<Duration>,
-    /// A command of 0.1.0 does not send it.
-    #[serde(default)]
     pub(super) skips_canary: bool,
     /// How much longer the old servers keep their live sessions.
     pub(super) finish_within: Option<Duration>,
