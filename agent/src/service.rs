@@ -23,7 +23,7 @@ use crate::command_words::CommandWords;
 use crate::gate::config::{LimitOptions, check_finish_within, check_key};
 use crate::gate::options::GateFields;
 use crate::hook_target::HookTarget;
-use crate::state_policy::{ServerKind, Spelling, StateOptions, StateSetting, StoreUse};
+use crate::state_policy::{ServerKind, Spelling, StateOptions, StateSetting};
 
 /// A server with its job and its key.
 #[derive(Debug)]
@@ -133,7 +133,7 @@ impl Service {
     }
 
     /// Fails if the service would lose state in its job. Reading a file does not check that,
-    /// because flags may complete the file, and a folder of `setup` has files of earlier versions.
+    /// because flags may complete the file, and a stored folder of `setup` has to open.
     pub fn check_job(&self) -> Result<(), UserError> {
         self.kind.check_job(self.job.consistency)
     }
@@ -141,20 +141,6 @@ impl Service {
     /// Returns the place of the key in a request, for gates and proxies.
     pub const fn key(&self) -> &KeyFrom {
         &self.key
-    }
-
-    /// Returns true if the file has a field that 0.1.0 would refuse.
-    pub fn has_fields_of_0_1_1(&self) -> bool {
-        let is_for_hosts =
-            |it: &HostSettings| it.certificate.is_some() || !it.load_balancer.is_empty();
-        self.session_cookie.is_some()
-            || self.kind.is_linked()
-            || self.gate.state.pause_sockets.is_some()
-            || self.kind.store_use() == StoreUse::Yes
-            || self.gate.limits.finish_within.is_some()
-            || self.gate.limits.max_keys.is_some()
-            || self.route.is_some()
-            || self.each_host.as_ref().is_some_and(is_for_hosts)
     }
 
     /// Returns the command for a server at this address, with its port in place of `{port}`.

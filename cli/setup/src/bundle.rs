@@ -9,7 +9,7 @@ use mandoline_access::certificate::now;
 use mandoline_core::model::user_error::UserError;
 use serde::{Deserialize, Serialize};
 
-use crate::files::{self, Readers, Record, cannot, digest};
+use crate::files::{self, Readers, cannot, digest};
 use crate::layout::Layout;
 
 /// The files of one host.
@@ -29,12 +29,6 @@ pub(crate) struct Manifest {
     pub(crate) version: i64,
     pub(crate) layout: Layout,
     pub(crate) digests: BTreeMap<String, String>,
-}
-
-impl Record for Manifest {
-    fn needs_newest_format(&self) -> bool {
-        self.layout.needs_newest_format()
-    }
 }
 
 impl Bundle {

@@ -51,18 +51,10 @@ pub(crate) fn remove(path: &Path) -> Result<(), UserError> {
     unless_missing(fs::remove_file(path)).map(drop).map_err(cannot("remove", path))
 }
 
-/// The content of `cluster.json`, `bundle.json` or `installed.json`.
-pub(crate) trait Record: Serialize {
-    /// Returns true if a version that knows only format 2 would misread it.
-    fn needs_newest_format(&self) -> bool;
-}
-
-/// Writes a record with the number of its format. That is the older one if possible, so that hosts
-/// can be updated after the operator's machine.
-pub(crate) fn write_record(path: &Path, record: &impl Record) -> Result<(), UserError> {
+/// Writes `cluster.json`, `bundle.json` or `installed.json`, with the number of its format.
+pub(crate) fn write_record(path: &Path, record: &impl Serialize) -> Result<(), UserError> {
     let mut json = serde_json::to_value(record).expect("records have only text as keys");
-    let format = if record.needs_newest_format() { FORMAT } else { ONE_SERVICE_FORMAT };
-    json["format"] = format.into();
+    json["format"] = FORMAT.into();
     write(path, &format!("{json:#}\n"), Readers::Nobody)
 }
 
@@ -109,8 +101,5 @@ fn unless_missing<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     }
 }
 
-/// The newest format of records.
+/// The format that is written. Stored records of formats 1 and 2 only lack some of its fields.
 const FORMAT: u64 = 3;
-/// It has one service behind gates, and no public certificate. Format 1 also knows no gates with a
-/// name in their certificates.
-const ONE_SERVICE_FORMAT: u64 = 2;

@@ -21,7 +21,7 @@ pub(crate) struct Layout {
     /// With certificates, the proxy serves HTTPS.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) certificates: Vec<PublicCertificate>,
-    /// Format 2 has only this service, with its fields beside those above.
+    /// Stored records have the fields of this service beside those above.
     #[serde(flatten)]
     pub(crate) oldest_service: ServiceLayout,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -53,13 +53,6 @@ impl Layout {
 
     pub(crate) const fn has_https(&self) -> bool {
         !self.certificates.is_empty()
-    }
-
-    /// Returns true if a version that knows only format 2 could not run it.
-    pub(crate) const fn needs_newest_format(&self) -> bool {
-        !self.later_services.is_empty()
-            || !self.oldest_service.is_first()
-            || self.oldest_service.has_new_fields
     }
 }
 

@@ -13,7 +13,7 @@ use ring::rand::{SystemRandom, generate};
 use serde::{Deserialize, Serialize};
 
 use crate::authority::{Authority, CERTIFICATE_SECONDS, GateProof, ServerName, Subject};
-use crate::files::{Record, digest};
+use crate::files::digest;
 use crate::layout::Role;
 use crate::service_layout::ServiceLayout;
 
@@ -24,7 +24,7 @@ pub(crate) struct Roster {
     pub(crate) cluster: String,
     /// The job of the first service.
     pub(crate) job: String,
-    /// The oldest first. A roster of 0.1.0 lacks this, and only its bundles have the service file.
+    /// The oldest first. A stored roster may lack this; then its bundles have the service file.
     #[serde(default)]
     pub(crate) services: Vec<ServiceRecord>,
     pub(crate) ca_certificate: String,
@@ -71,12 +71,6 @@ impl Host {
             return &self.credentials[&Role::Gate];
         }
         &self.service_credentials[&service.job]
-    }
-}
-
-impl Record for Roster {
-    fn needs_newest_format(&self) -> bool {
-        self.services.iter().any(|service| service.number > 0)
     }
 }
 

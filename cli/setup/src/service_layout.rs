@@ -23,9 +23,6 @@ pub(crate) struct ServiceLayout {
     pub(crate) servers: u8,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(crate) is_linked: bool,
-    /// A gate of 0.1.0 could not read its service file, so such a host must refuse the bundle.
-    #[serde(default, skip_serializing_if = "is_default")]
-    pub(crate) has_new_fields: bool,
 }
 
 /// One of a service's tasks on a host: a gate with its server, or a linked program.
@@ -54,7 +51,6 @@ impl ServiceLayout {
             directory,
             servers: servers.map_or(1, NonZeroU8::get),
             is_linked: service.kind.is_linked(),
-            has_new_fields: service.has_fields_of_0_1_1(),
         })
     }
 

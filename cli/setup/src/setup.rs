@@ -149,7 +149,7 @@ impl SetupArgs {
         records.into_iter().map(read).collect()
     }
 
-    /// Finds the service of a folder of 0.1.0.
+    /// Finds the service of a stored folder whose roster lists none, as 0.1.0 wrote it.
     fn record_from_bundles(&self, roster: &Roster) -> Result<Option<ServiceRecord>, UserError> {
         for host in &roster.hosts {
             let file = below(&self.bundle_folder(host.address), "/etc/mandoline/service.yaml");

@@ -75,7 +75,7 @@ impl Laptop {
 fn a_second_service_changes_only_the_proxys_file_and_the_access_file() {
     let laptop = Laptop::new();
     let before = laptop.record("192.0.2.1/bundle.json");
-    assert_eq!(laptop.formats(), [2, 2], "hosts with the released package can install it");
+    assert_eq!(laptop.formats(), [3, 3], "hosts with the released package can install it");
 
     let more = "route: {path: /chat/*}\neach_host:\n  load_balancer: [192.0.2.9]\n";
     let printed = laptop.set_up("chat.yaml", &format!("{CHAT}{more}"), 0);
@@ -83,7 +83,6 @@ fn a_second_service_changes_only_the_proxys_file_and_the_access_file() {
     assert!(!printed.contains("warning"), "{printed}");
     let shared = ["/etc/mandoline/access.yaml", "/etc/mandoline/proxy.yaml"];
     assert_eq!(laptop.changed_since(&before), shared);
-    assert_eq!(laptop.formats(), [3, 3]);
 
     let etc = "cluster/192.0.2.1/etc/mandoline";
     let proxy = laptop.file_of(HOST, "proxy.yaml");
@@ -238,13 +237,6 @@ fn plain_http_at_port_443_is_refused_even_with_force() {
     let refusal = laptop.set_up_with(&args, &service("port: 443".to_owned()), "", 2);
     assert!(refusal.contains("error: port 443 serves plain HTTP"), "{refusal}");
     laptop.set_up_with(&args, &service(format!("port: 443, {CERTIFICATE}")), "", 0);
-}
-
-#[test]
-fn hosts_with_the_released_package_refuse_a_service_file_that_their_gates_cannot_read() {
-    let laptop = Laptop::new();
-    laptop.set_up_with(&["service.yaml", "--force"], &CHAT.replace("chat", "rooms"), "", 0);
-    assert_eq!(laptop.record("192.0.2.1/bundle.json")["format"], 3);
 }
 
 /// Returns the file of a service with a store.

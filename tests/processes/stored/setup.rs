@@ -75,6 +75,8 @@ fn a_stored_folder_keeps_its_hosts_certificates_revocations_services_and_token()
         let mut roster = read_json(&data, "setup/cluster.json");
         // This field only chose a default for `resume_within`, which the leader has for all jobs.
         roster.as_object_mut().unwrap().remove("protects_state");
+        // `setup` writes each record in the newest format.
+        roster["format"] = 3.into();
         // `setup` records where it has last found each service file.
         let services = roster.get_mut("services").and_then(Value::as_array_mut);
         for service in services.into_iter().flatten() {

@@ -11,7 +11,7 @@ use mandoline_core::model::user_error::UserError;
 use serde::{Deserialize, Serialize};
 
 use crate::bundle::{Bundle, Manifest, below};
-use crate::files::{self, Readers, Record, cannot, digest};
+use crate::files::{self, Readers, cannot, digest};
 
 /// The content of `installed.json`.
 #[derive(Serialize, Deserialize)]
@@ -19,12 +19,6 @@ pub(super) struct Installation {
     pub(super) manifest: Manifest,
     /// The files that no process is known to have read yet, each with the digest of its old text.
     replaced: BTreeMap<String, String>,
-}
-
-impl Record for Installation {
-    fn needs_newest_format(&self) -> bool {
-        self.manifest.needs_newest_format()
-    }
 }
 
 impl Installation {
