@@ -114,11 +114,9 @@ const GATE: [MetricRow<KeyCounts>; 5] = [
     MetricRow::gauge("mandoline_agent_keys_loaded", "Keys that the server has loaded.", |gate| {
         gate.loaded_keys.load(Relaxed) as i64
     }),
-    MetricRow::counter(
-        "mandoline_agent_keys_lost",
-        "Keys that the server did not store.",
-        |gate| gate.lost_keys.load(Relaxed),
-    ),
+    MetricRow::counter("mandoline_agent_keys_lost", "Keys whose state was lost.", |gate| {
+        gate.lost_keys.load(Relaxed)
+    }),
     MetricRow::counter(
         "mandoline_agent_keys_carried",
         "Keys that have arrived with their state.",

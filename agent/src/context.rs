@@ -194,7 +194,7 @@ impl AgentContext {
         if losses > 0 {
             error!(
                 losses,
-                "Agent ends with keys that were not stored, or responses that were aborted"
+                "Agent ends with keys that lost their state, or responses that were aborted"
             );
         }
         if losses > 0 && of_server == ExitCode::SUCCESS { ExitCode::from(1) } else { of_server }

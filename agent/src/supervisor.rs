@@ -95,7 +95,7 @@ impl Supervisor {
             && (!has_served || TcpStream::connect(self.server.as_str()).await.is_ok());
         match &self.agent.gate {
             Some(gate) => {
-                // Other tasks get the keys next, so no survivor may store them any more.
+                // Other tasks get the keys next, so no survivor may write their state any more.
                 self.child.tree.kill();
                 gate.return_spares().await;
             }

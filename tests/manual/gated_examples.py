@@ -22,7 +22,7 @@ def enter(reader: Reader, example: str) -> None:
 def stop_with_memory(reader: Reader) -> None:
     """The last gate exits with 1. The shell lists a job that has ended only once."""
     reader.follow("kill")
-    assert "Agent ends with keys that were not stored" in reader.log.read_text(errors="replace")
+    assert "Agent ends with keys that lost their state" in reader.log.read_text(errors="replace")
     reader.run("jobs")
     # The last section has a test of its own.
     reader.take("mandoline dev")

@@ -269,7 +269,7 @@ impl AdmissionRules {
         Ok(key)
     }
 
-    /// Admits a request for a key of this server. It waits while the key is being stored.
+    /// Admits a request for a key of this server. It waits while the key is being evicted.
     pub(super) async fn admit(
         &self,
         head: &Parts,

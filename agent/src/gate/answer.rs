@@ -161,7 +161,7 @@ impl BodyWriter {
         }
         drop(frames);
 
-        // A lost key will not be stored, so this wait delays no store.
+        // The hook saves nothing for a lost key, so this wait puts no state at risk.
         let is_lost = !admission.may_respond();
         body.stop_holding();
         let discard_rest = async { while let Some(Ok(_)) = body.next().await {} };

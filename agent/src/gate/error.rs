@@ -33,7 +33,7 @@ pub(super) enum GateError {
     HookPath,
     #[error("the key is not UTF-8, so the server's hook could not name it")]
     KeyEncoding,
-    #[error("the server is still storing this key, or making room for it: retry in a moment")]
+    #[error("the server is still evicting this key, or making room for it: retry in a moment")]
     Unloading,
     #[error("the server accepts no connection: retry in a moment")]
     Unreachable(Generation),

@@ -244,8 +244,8 @@ impl ServerClient {
         if std::mem::replace(reply, oneshot::channel().0).send(Err(error)).is_ok() {
             admission.note_cut();
         }
-        // A lost key will not be stored, so there is time to let its handler finish before the hook
-        // is called.
+        // The hook saves nothing for a lost key, so there is time to let its handler finish before
+        // the key is evicted.
         let late_response = match late_response {
             None if !admission.may_respond() => {
                 timeout(ABANDONED_WAIT, pending_response).await.ok().and_then(Result::ok)

@@ -48,7 +48,7 @@ pub(super) struct HookError {
     pub(super) has_responded: bool,
 }
 
-/// The body of a response with 409. The server has stored the other keys of the call.
+/// The body of a response with 409. The server has evicted the other keys of the call.
 #[derive(Deserialize)]
 struct BusyResponse {
     busy: BTreeSet<String>,
@@ -137,7 +137,7 @@ impl Hook {
     }
 
     /// Returns true if the server gives any response to a call without keys. That says nothing
-    /// about its store.
+    /// about its database.
     pub(super) async fn is_responsive(&self) -> bool {
         let result = self.call_unrecorded(UnloadReason::Lost, &[]).await;
         result.err().is_none_or(|error| error.has_responded)
@@ -232,7 +232,7 @@ impl Hook {
 
 /// Reads the busy keys from a response. The error says what to do.
 ///
-/// A name that was not asked for may be a misspelling of a busy key. So nothing counts as stored
+/// A name that was not asked for may be a misspelling of a busy key. So nothing counts as evicted
 /// then.
 fn busy_keys(
     status: StatusCode,

@@ -297,7 +297,7 @@ impl Gate {
         self.lose_live_keys();
     }
 
-    /// Lets the last responses finish until `cut_at`, and stores the keys that no other task has
+    /// Lets the last responses finish until `cut_at`, and evicts the keys that no other task has
     /// taken. Call this after the drain, while the session lasts.
     pub(crate) async fn release_rest(&self, cut_at: Instant) {
         self.task().finish_requests(cut_at).await;

@@ -1,7 +1,7 @@
 //! Gives up a server that answers nothing at all, once its keys have to leave.
 //!
 //! The gate renews the lease for its server, so a frozen server would hold a drain up to its limit.
-//! A server that is slow, or whose store hangs, still answers something, and keeps its time.
+//! A server that is slow, or whose database hangs, still answers something, and keeps its time.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Mutex, MutexGuard};
@@ -20,7 +20,7 @@ use crate::gate::hook::Hook;
 use crate::gate::state::GateState;
 
 /// The silence after which a server with a hook is given up. With the last probe that is within a
-/// minute. A server without a hook has nothing to store, so one check without a response is enough.
+/// minute. A server without a hook has nothing to evict, so one check without a response is enough.
 const HOOK_SILENCE: Duration = Duration::from_secs(50);
 /// The timeout of a call without keys.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
