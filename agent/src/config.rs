@@ -12,14 +12,14 @@ use mandoline_core::model::task::Address;
 use mandoline_core::model::user_error::UserError;
 
 use crate::args::AgentArgs;
+use crate::args::gate::GateFields;
+use crate::args::task::{HealthArgs, SocketsOnMove, TaskInfoArgs};
 use crate::child::container::refuse_container;
 use crate::gate::config::GateConfig;
-use crate::gate::options::GateFields;
 use crate::kubernetes::KubernetesArgs;
 use crate::server_list::{ServerArgs, ServerUrl};
 use crate::service::Service;
 use crate::state_policy::StatePolicy;
-use crate::task_args::{HealthArgs, SocketsOnMove, TaskInfoArgs};
 
 /// What an agent does.
 pub(crate) struct AgentConfig {

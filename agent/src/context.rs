@@ -18,11 +18,11 @@ use mandoline_proto::task_labels::set_user_labels;
 use mandoline_upstream::health_check::HealthCheckSchedule;
 use tracing::{error, warn};
 
+use crate::args::task::{SocketsOnMove, TaskInfoArgs};
 use crate::child::ServerEnd;
 use crate::child::tree::ProcessTree;
 use crate::gate::Gate;
 use crate::server_entry::ServerEntry;
-use crate::task_args::{SocketsOnMove, TaskInfoArgs};
 
 /// Timeout for calls to assigners.
 const ASSIGNER_TIMEOUT: Duration = Duration::from_secs(5);

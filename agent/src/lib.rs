@@ -14,7 +14,6 @@ mod server_entry;
 mod kubernetes;
 mod server_list;
 mod child;
-mod task_args;
 pub mod hook_target;
 pub mod state_policy;
 mod gate;

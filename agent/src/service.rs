@@ -18,10 +18,10 @@ use mandoline_upstream::session_cookie::SessionCookie;
 use serde::de::{Deserializer, Error as _};
 use serde::{Deserialize, Serialize};
 
+use crate::args::gate::GateFields;
 use crate::child::port::with_port;
 use crate::command_words::CommandWords;
 use crate::gate::config::{LimitOptions, check_finish_within, check_key};
-use crate::gate::options::GateFields;
 use crate::hook_target::HookTarget;
 use crate::state_policy::{ServerKind, Spelling, StateOptions, StateSetting};
 

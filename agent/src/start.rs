@@ -10,14 +10,14 @@ use mandoline_core::model::name::{JobName, TaskName};
 use mandoline_core::model::task::Address;
 use mandoline_core::model::user_error::UserError;
 
+use crate::args::gate::{address_of, free_address};
+use crate::args::task::{HealthArgs, MIN_INTERVAL};
 use crate::config::{Mode, ServerList, TaskIdentity};
 use crate::gate::Gate;
 use crate::gate::config::GateConfig;
-use crate::gate::options::{address_of, free_address};
 use crate::gate::setup::GateSetup;
 use crate::server_entry::ServerEntry;
 use crate::server_list::{ServerSource, ServerUrl, default_name};
-use crate::task_args::{HealthArgs, MIN_INTERVAL};
 
 /// The servers of an agent that is about to run.
 pub(crate) struct OpenServers {

@@ -10,9 +10,8 @@
 
 mod key_headers;
 pub(crate) mod hook;
-mod tls;
+pub(crate) mod tls;
 pub(crate) mod config;
-pub(crate) mod options;
 mod exposure;
 pub(crate) mod state;
 mod silence;
@@ -58,6 +57,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
+use crate::args::task::RESPONSE_TIMEOUT;
 use crate::child::tree::ProcessTree;
 use crate::gate::admission::AdmissionRules;
 use crate::gate::backends::Backend;
@@ -76,7 +76,6 @@ use crate::gate::tls::{TlsMode, peer_connector};
 use crate::gate::workers::{refuse_several_workers, watch_replacements, watch_workers};
 use crate::server_list::ServerUrl;
 use crate::state_policy::StatePolicy;
-use crate::task_args::RESPONSE_TIMEOUT;
 
 /// The time for callers to read what the gate has buffered, which is at most a few hundred KiB.
 const LAST_READS_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,5 +1,8 @@
 //! The command line of `mandoline agent`.
 
+pub(crate) mod task;
+pub(crate) mod gate;
+
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -11,10 +14,10 @@ use mandoline_core::model::name::{JobName, TaskName};
 use mandoline_core::model::task::Address;
 use mandoline_core::model::user_error::UserError;
 
-use crate::gate::options::GateArgs;
+use crate::args::gate::GateArgs;
+use crate::args::task::{HealthArgs, TaskInfoArgs};
 use crate::kubernetes::KubernetesArgs;
 use crate::server_list::ServerArgs;
-use crate::task_args::{HealthArgs, TaskInfoArgs};
 
 /// Runs a sidecar that registers your HTTP or gRPC servers as the tasks of a job
 ///
