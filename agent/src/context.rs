@@ -18,11 +18,11 @@ use mandoline_proto::task_labels::set_user_labels;
 use mandoline_upstream::health_check::HealthCheckSchedule;
 use tracing::{error, warn};
 
-use crate::args::task::{SocketsOnMove, TaskInfoArgs};
 use crate::child::ServerEnd;
 use crate::child::tree::ProcessTree;
 use crate::gate::Gate;
 use crate::server_entry::ServerEntry;
+use crate::task_config::{SocketsOnMove, TaskConfig};
 
 /// Timeout for calls to assigners.
 const ASSIGNER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,7 +34,7 @@ pub(crate) struct AgentContext {
     pub(crate) connector: Connector,
     /// The server's address for callers, if it differs from the address for health checks.
     pub(crate) advertise: Option<Address>,
-    pub(crate) info: TaskInfoArgs,
+    pub(crate) info: TaskConfig,
     pub(crate) health: HealthCheckSchedule,
     /// The agent fails if a server is not healthy within this time. `None` means no limit.
     pub(crate) healthy_within: Option<Duration>,
@@ -115,7 +115,7 @@ impl AgentContext {
                 .connector(self.connector.clone())
                 .capacity(capacity.unwrap_or(self.info.capacity))
                 .revision(&self.info.revision)
-                .grace(self.info.grace.0)
+                .grace(self.info.grace)
                 .probe(tokio::runtime::Handle::current());
         builder = builder.abilities(Abilities { has_recovered, ..self.abilities() });
         for label in self.info.label.iter().chain(&entry.labels) {

@@ -9,11 +9,13 @@
 //! its load.
 
 mod problems;
+mod local_address;
 mod ip_family;
 mod server_entry;
 mod kubernetes;
 mod server_list;
 mod child;
+mod task_config;
 pub mod hook_target;
 pub mod state_policy;
 mod gate;
@@ -22,9 +24,6 @@ mod signals;
 mod command_words;
 pub mod service;
 mod context;
-mod args;
-mod config;
-mod start;
 mod admin;
 mod last_traffic;
 mod registrar;
@@ -33,6 +32,9 @@ mod last_answers;
 mod supervisor;
 mod started_servers;
 mod reload;
+mod config;
+mod start;
+mod args;
 
 use std::future::pending;
 use std::process::ExitCode;
@@ -41,7 +43,6 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use futures_util::TryFutureExt as _;
 use mandoline_cli_support::ports;
-use mandoline_config_values::units::HumanDuration;
 use mandoline_control_port::access_config::connector;
 use mandoline_core::model::user_error::UserError;
 use mandoline_upstream::descriptors;
@@ -49,22 +50,18 @@ use rustix::process::{Signal, kill_process};
 use tracing::{error, info};
 
 use crate::admin::serve_admin;
-use crate::child::directory::WorkingDirectory;
-use crate::child::{ServerEnd, find_process};
-use crate::config::{AgentConfig, ProcessConfig};
+use crate::child::ServerEnd;
 use crate::context::AgentContext;
 use crate::last_answers::wait_for_last_requests;
-use crate::managed_servers::{TasksAtEnd, register_all};
+use crate::managed_servers::{FollowedList, TasksAtEnd, register_all};
 use crate::reload::serve_reloads;
 use crate::signals::{StopNotice, exit_with_parent, signals};
-use crate::start::{OpenGate, OpenServers};
-use crate::started_servers::{Launch, StartedServers};
+use crate::start::{ChildServer, ExternalServers, OpenGate, OpenServers, Processes};
 
-pub use crate::args::AgentArgs;
+pub use crate::args::{AgentArgs, check_gate_service, check_gate_words};
 pub use crate::child::is_ended_by;
 pub use crate::child::linked::LinkedProgram;
 pub use crate::child::reaper::{REAPER_COMMAND, ReaperArgs};
-pub use crate::config::check_gate_words;
 pub use crate::reload::command::ReloadArgs;
 pub use crate::signals::on_signal_or_hangup;
 
@@ -73,22 +70,9 @@ pub async fn run(args: AgentArgs) -> Result<ExitCode, UserError> {
     if let Some(parent) = args.child_of {
         drop(tokio::spawn(exit_with_parent(parent)));
     }
-    let config = AgentConfig::try_from(args)?;
-    if let Some(why) = &config.warning {
-        tracing::warn!(why, "The service file may not mean what it says");
-    }
-    let access = config.access.load()?;
-    let OpenServers { source, entries, every, server, advertise, gate } =
-        OpenServers::open(&config.job, config.mode, config.identity, &config.health, &access)
-            .await?;
-    let is_grpc = server.as_ref().is_some_and(|server| server.grpc);
-    let server = server.map(|server| server.address);
-    let ProcessConfig { command, directory, stop_within, finish_answers, then_stop } =
-        config.process;
-    let directory = WorkingDirectory::find(directory);
-    let chooses_port = gate.as_ref().is_some_and(|gate| gate.has_chosen_port);
-    let launch = Launch { command, directory, chooses_port, stop_within };
-    let started = Arc::new(StartedServers::new(launch));
+    let (config, access) = args.load()?;
+    let OpenServers { list, advertise, processes } =
+        OpenServers::open(&config.job, config.mode, &config.health, &access).await?;
 
     let agent = Arc::new(AgentContext {
         job: config.job,
@@ -96,10 +80,10 @@ pub async fn run(args: AgentArgs) -> Result<ExitCode, UserError> {
         connector: connector(&access),
         advertise,
         info: config.task,
-        health: config.health.schedule(is_grpc),
-        healthy_within: config.health.healthy_within.map(|HumanDuration(limit)| limit),
-        finish_answers,
-        gate: gate.as_ref().map(|it| it.gate.clone()),
+        health: config.health,
+        healthy_within: config.healthy_within,
+        finish_answers: config.finish_answers,
+        gate: processes.gate().cloned(),
         started: OnceLock::new(),
         is_silent: AtomicBool::default(),
         server_end: ServerEnd::default(),
@@ -109,9 +93,12 @@ pub async fn run(args: AgentArgs) -> Result<ExitCode, UserError> {
     });
     let stop_notice = StopNotice::default();
     if let Some(address) = config.admin {
-        let (first, started) = (Arc::clone(&agent), Arc::clone(&started));
-        let current =
-            move || Arc::clone(started.in_service().first().map_or(&first, |it| &it.agent));
+        let first = Arc::clone(&agent);
+        let started = processes.child().map(|child| Arc::clone(&child.started));
+        let current = move || {
+            let oldest = started.iter().flat_map(|it| it.in_service()).next();
+            Arc::clone(oldest.as_ref().map_or(&first, |server| &server.agent))
+        };
         let admin_server = serve_admin(
             ports::bind(address, "metrics", "--admin")?,
             Arc::new(current),
@@ -123,36 +110,49 @@ pub async fn run(args: AgentArgs) -> Result<ExitCode, UserError> {
         ));
     }
 
-    let then_stop = then_stop.map(find_process).transpose()?;
-    if started.launch.command.is_empty() {
-        let stop = on_signal_or_hangup()?;
-        if register_all(Arc::clone(&agent), source, entries, every, stop).await?
-            == TasksAtEnd::Registered
-        {
-            info!("Agent stopped; the next agent takes the tasks over");
-            std::process::exit(0);
-        }
-        let model_server = server.zip(agent.finish_answers);
-        if then_stop.is_some() || model_server.is_some() {
-            wait_for_last_requests(&agent, model_server).await;
-        }
-        if let Some(other) = then_stop {
-            // An error means that it has already ended.
-            kill_process(other, Signal::TERM).ok();
-        }
-        info!("Agent stopped");
-        return Ok(agent.exit_code(ExitCode::SUCCESS));
+    match processes {
+        Processes::External(servers) => run_beside(agent, list, servers).await,
+        Processes::Child(server) => run_child(agent, list, server, &stop_notice).await,
     }
+}
 
-    let server = server.expect("a command goes with one server");
-    let signals = signals(&stop_notice)?;
-    let register =
-        |stop| register_all(Arc::clone(&agent), source, entries, every, stop).map_ok(drop);
-    if started.start(Arc::clone(&agent), server, None, register).await?.is_none() {
+/// Registers servers that another program starts, until a signal arrives.
+async fn run_beside(
+    agent: Arc<AgentContext>,
+    list: FollowedList,
+    ExternalServers { address, then_stop }: ExternalServers,
+) -> Result<ExitCode, UserError> {
+    let stop = on_signal_or_hangup()?;
+    if register_all(Arc::clone(&agent), list, stop).await? == TasksAtEnd::Registered {
+        info!("Agent stopped; the next agent takes the tasks over");
+        std::process::exit(0);
+    }
+    let model_server = address.zip(agent.finish_answers);
+    if then_stop.is_some() || model_server.is_some() {
+        wait_for_last_requests(&agent, model_server).await;
+    }
+    if let Some(other) = then_stop {
+        // An error means that it has already ended.
+        kill_process(other, Signal::TERM).ok();
+    }
+    info!("Agent stopped");
+    Ok(agent.exit_code(ExitCode::SUCCESS))
+}
+
+/// Starts the server, and runs its gate if it has one, until the last server has ended.
+async fn run_child(
+    agent: Arc<AgentContext>,
+    list: FollowedList,
+    ChildServer { address, started, gate }: ChildServer,
+    stop_notice: &StopNotice,
+) -> Result<ExitCode, UserError> {
+    let signals = signals(stop_notice)?;
+    let register = |stop| register_all(Arc::clone(&agent), list, stop).map_ok(drop);
+    if started.start(Arc::clone(&agent), address, None, register).await?.is_none() {
         return Ok(ExitCode::from(2));
     }
     let gate = async {
-        let Some(OpenGate { gate, listener, bound, task, .. }) = gate else {
+        let Some(OpenGate { gate, listener, bound, task }) = gate else {
             return pending().await;
         };
         // Each proxied socket takes two file descriptors.

@@ -24,15 +24,29 @@ use crate::problems::is_new;
 use crate::registrar::{exclusive_job_error, keep_registered};
 use crate::server_entry::ServerEntry;
 use crate::server_list::ServerSource;
+use crate::task_config::MIN_INTERVAL;
+
+/// A list of servers that is ready to be followed.
+pub(crate) struct FollowedList {
+    pub(crate) source: ServerSource,
+    /// The servers at the start.
+    pub(crate) entries: Vec<ServerEntry>,
+    /// How often to read the source again.
+    pub(crate) every: Duration,
+}
+
+impl FollowedList {
+    pub(crate) fn of_one(entry: ServerEntry) -> Self {
+        // A fixed list is never read again, so any interval does.
+        Self { source: ServerSource::Fixed, entries: vec![entry], every: MIN_INTERVAL }
+    }
+}
 
 /// Registers the servers until `stop` is cancelled or one fails, then drains all. Pods of
-/// Kubernetes keep their slices. Begins with `entries`, and reads the list again at the interval
-/// `every`.
+/// Kubernetes keep their slices.
 pub(crate) async fn register_all(
     agent: Arc<AgentContext>,
-    mut list: ServerSource,
-    entries: Vec<ServerEntry>,
-    every: Duration,
+    FollowedList { mut source, entries, every }: FollowedList,
     stop: CancellationToken,
 ) -> Result<TasksAtEnd, UserError> {
     agent.check(&entries)?;
@@ -44,7 +58,7 @@ pub(crate) async fn register_all(
     let (failures, mut failure_receiver) = mpsc::channel(1);
     let mut managed = ManagedServers {
         agent,
-        is_list_complete: !matches!(list, ServerSource::Dns(_)),
+        is_list_complete: !matches!(source, ServerSource::Dns(_)),
         failures,
         servers: BTreeMap::new(),
         leaving: BTreeMap::new(),
@@ -57,7 +71,7 @@ pub(crate) async fn register_all(
     let failure = loop {
         let read = async {
             tick.tick().await;
-            list.poll().await
+            source.poll().await
         };
         tokio::select! {
             () = stop.cancelled() => break None,
@@ -66,7 +80,7 @@ pub(crate) async fn register_all(
         }
     };
 
-    if failure.is_none() && matches!(list, ServerSource::EndpointSlices(_)) {
+    if failure.is_none() && matches!(source, ServerSource::EndpointSlices(_)) {
         return Ok(TasksAtEnd::Registered);
     }
     managed.drain_all().await;
@@ -245,7 +259,7 @@ const RETRY_EVERY: Duration = Duration::from_secs(1);
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::tests::context;
+    use crate::args::tests::context;
     use crate::context::{LastCheck, ServingTask};
 
     #[tokio::test]

@@ -308,7 +308,7 @@ impl Registrar {
                 gate.note_server_end();
             } else if self.slicelet.is_none() {
                 // In an affinity job, answers go on after an unhealthy server has left.
-                gate.release_rest(Instant::now() + self.agent.info.grace.0.min(GRACE.0)).await;
+                gate.release_rest(Instant::now() + self.agent.info.grace.min(GRACE.0)).await;
             }
         }
         if self.agent.server_end.is_crash() {
@@ -371,7 +371,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn only_a_server_that_has_answered_and_then_is_silent_for_a_minute_is_not_alive() {
-        let agent = Arc::new(crate::config::tests::context("--job kv --for a:1"));
+        let agent = Arc::new(crate::args::tests::context("--job kv --for a:1"));
         let own = rustix::process::getpid();
         let tree = ProcessTree { reaper: own, main: own };
         agent.started.get_or_init(|| StartedServer { tree, has_chosen_port: false });

@@ -10,7 +10,6 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use clap::Args;
 use mandoline_config_values::yaml_file;
 use mandoline_core::model::name::TaskName;
 use mandoline_core::model::task::Address;
@@ -19,48 +18,16 @@ use mandoline_upstream::health_check::HealthCheckSchedule;
 use tracing::warn;
 
 use crate::ip_family::FamilyChooser;
-use crate::kubernetes::{KubernetesArgs, ServiceName, ServicePods, api_server};
+use crate::kubernetes::ServicePods;
+use crate::kubernetes::service::{KubernetesService, api_server};
 use crate::server_entry::{ServerEntry, name_from_address};
 
-/// The servers. Exactly one of these options is required, unless a gate chooses the server's port.
-#[derive(Debug, Args)]
-#[group(multiple = false)]
-pub(crate) struct ServerArgs {
-    /// Register one server, at http://HOST:PORT, https://HOST:PORT, grpc://HOST:PORT,
-    /// tcp://HOST:PORT or HOST:PORT
-    #[arg(long = "for", env = "MANDOLINE_FOR", value_name = "URL", required_unless_present_any = ["tasks", "dns", "file", "endpoint_slices", "gate", "service"])]
-    pub(crate) server: Option<ServerUrl>,
-    /// Register each server in this list
-    #[arg(long, env = "MANDOLINE_TASKS", value_name = "NAME=HOST:PORT,..", value_delimiter = ',')]
-    pub(crate) tasks: Option<Vec<ServerEntry>>,
-    /// Register each address of this DNS name as a task
-    ///
-    /// A DNS response may contain only some of the addresses, so a server leaves the list only when
-    /// it is unhealthy and was missing from three responses in a row. If another service could get
-    /// that server's address, give --health a path that only your service serves.
-    ///
-    /// The agent uses one address family: IPv4 if a server is healthy there at the start, and IPv6
-    /// otherwise. It switches when only servers of the other family respond. If some servers have
-    /// only IPv4 and others only IPv6, use --tasks or --file.
-    #[arg(long, env = "MANDOLINE_DNS", value_name = "HOST:PORT")]
-    dns: Option<Address>,
-    /// Register the servers in this file, and follow its changes. Each line has NAME=HOST:PORT, and
-    /// then labels such as zone=a
-    ///
-    /// `#` starts a comment. A change takes effect once the agent has read it twice, so a
-    /// half-written file does no harm. If the file becomes unreadable, has an invalid line or names
-    /// no task, the tasks stay as they were. A server whose address or labels change drains and
-    /// registers again, so its keys move.
-    #[arg(long, env = "MANDOLINE_FILE", value_name = "FILE")]
-    file: Option<PathBuf>,
-    /// Register each pod of this Kubernetes service as a task with the pod's name, and follow the
-    /// service's changes
-    ///
-    /// A pod becomes a task when it is ready and healthy, and its zone becomes the label `zone`.
-    /// The task drains when its pod is not ready or is terminating, unless no other pod is ready. A
-    /// pod that disappears from the service leaves the job after 10 s.
-    #[arg(long, env = "MANDOLINE_ENDPOINT_SLICES", value_name = "NAMESPACE/SERVICE")]
-    pub(crate) endpoint_slices: Option<ServiceName>,
+/// Where the agent finds its servers, if it may have several.
+pub(crate) enum ServerList {
+    Fixed(Vec<ServerEntry>),
+    File(PathBuf),
+    Dns(Address),
+    EndpointSlices(KubernetesService),
 }
 
 /// The address of one server, and its protocol.
@@ -105,7 +72,7 @@ pub(crate) fn default_name(address: &Address) -> Result<TaskName, UserError> {
 }
 
 /// Checks that no two tasks share a name or an address. The assigner would refuse that.
-fn check_distinct(entries: &[ServerEntry]) -> Result<(), String> {
+pub(crate) fn check_distinct(entries: &[ServerEntry]) -> Result<(), String> {
     let mut used_names = BTreeMap::new();
     entries.iter().try_for_each(|entry| take_names(&mut used_names, entry))
 }
@@ -151,7 +118,7 @@ fn parse_file(text: &str, name: &str) -> Result<Vec<ServerEntry>, UserError> {
     Ok(entries)
 }
 
-/// The source of the list of servers.
+/// A list of servers that the agent follows.
 pub(crate) enum ServerSource {
     Fixed,
     File(ServerFile),
@@ -162,34 +129,24 @@ pub(crate) enum ServerSource {
 impl ServerSource {
     /// Returns the source, and the list at the start.
     pub(crate) fn open(
-        servers: ServerArgs,
-        kubernetes: KubernetesArgs,
-        name: Option<TaskName>,
+        list: ServerList,
         health: &HealthCheckSchedule,
     ) -> Result<(Self, Vec<ServerEntry>), UserError> {
-        if let Some(ServerUrl { address, .. }) = servers.server {
-            let name = match name {
-                Some(name) => name,
-                None => default_name(&address)?,
-            };
-            return Ok((Self::Fixed, vec![ServerEntry::new(name, address)]));
-        }
-        if let Some(entries) = servers.tasks {
-            check_distinct(&entries)
-                .map_err(|error| UserError::new(format!("--tasks: {error}")))?;
-            return Ok((Self::Fixed, entries));
-        }
-        if let Some(path) = servers.file {
-            let (server_file, entries) = ServerFile::open(&path)?;
-            return Ok((Self::File(server_file), entries));
-        }
-        if let Some(service) = servers.endpoint_slices {
-            let pods = ServicePods::new(service, kubernetes, api_server()?);
-            return Ok((Self::EndpointSlices(Box::new(pods)), Vec::new()));
-        }
-        let name = servers.dns.expect("clap requires one of them");
-        let choice = FamilyChooser::new(health.check.clone(), health.timeout);
-        Ok((Self::Dns(DnsServers { name, known: BTreeMap::new(), choice }), Vec::new()))
+        Ok(match list {
+            ServerList::Fixed(entries) => (Self::Fixed, entries),
+            ServerList::File(path) => {
+                let (server_file, entries) = ServerFile::open(&path)?;
+                (Self::File(server_file), entries)
+            }
+            ServerList::Dns(name) => {
+                let choice = FamilyChooser::new(health.check.clone(), health.timeout);
+                (Self::Dns(DnsServers { name, known: BTreeMap::new(), choice }), Vec::new())
+            }
+            ServerList::EndpointSlices(service) => {
+                let pods = ServicePods::new(service, api_server()?);
+                (Self::EndpointSlices(Box::new(pods)), Vec::new())
+            }
+        })
     }
 
     /// Reads the source again. Returns the list if it may have changed, or the reason why the tasks

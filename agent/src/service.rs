@@ -18,7 +18,6 @@ use mandoline_upstream::session_cookie::SessionCookie;
 use serde::de::{Deserializer, Error as _};
 use serde::{Deserialize, Serialize};
 
-use crate::args::gate::GateFields;
 use crate::child::port::with_port;
 use crate::command_words::CommandWords;
 use crate::gate::config::{LimitOptions, check_finish_within, check_key};
@@ -52,6 +51,15 @@ pub(crate) struct GateSettings {
     pub(crate) host_header: Option<Authority>,
     state: StateOptions,
     limits: LimitOptions,
+}
+
+/// The settings of a gate that a service file has. Flags override them.
+#[derive(Debug, Default)]
+pub(crate) struct GateFields {
+    pub(crate) key: Option<KeyFrom>,
+    pub(crate) session_cookie: Option<SessionCookie>,
+    pub(crate) state: StateOptions,
+    pub(crate) limits: LimitOptions,
 }
 
 /// The file, before its fields are checked against each other.
@@ -164,19 +172,24 @@ impl Service {
         given.unwrap_or_else(|| format!("/opt/{}", self.job.name).into())
     }
 
-    /// Returns the settings for a gate. Fails for a linked service.
-    pub(crate) fn gate_fields(&self) -> Result<GateFields, UserError> {
+    /// Fails for a linked service, which the agent cannot run.
+    pub(crate) fn check_is_gated(&self) -> Result<(), UserError> {
         if self.kind.is_linked() {
             return Err(UserError::new("`mandoline agent` cannot run a linked service")
                 .because("it puts each server behind a gate, but a linked program registers itself")
                 .try_this("start the program directly, with the environment variables in docs/configuration.md, or try it with `mandoline dev --service FILE`"));
         }
-        Ok(GateFields {
+        Ok(())
+    }
+
+    /// Returns the settings for a gate.
+    pub(crate) fn gate_fields(&self) -> GateFields {
+        GateFields {
             key: Some(self.key.clone()),
             session_cookie: self.session_cookie.clone(),
             state: self.gate.state.clone(),
             limits: self.gate.limits,
-        })
+        }
     }
 
     /// Returns the kind of the service if it runs without gates, given --carry and --store.

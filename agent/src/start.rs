@@ -9,26 +9,49 @@ use mandoline_control_port::access_config::AccessConfig;
 use mandoline_core::model::name::{JobName, TaskName};
 use mandoline_core::model::task::Address;
 use mandoline_core::model::user_error::UserError;
+use mandoline_upstream::health_check::HealthCheckSchedule;
+use rustix::process::Pid;
 
-use crate::args::gate::{address_of, free_address};
-use crate::args::task::{HealthArgs, MIN_INTERVAL};
-use crate::config::{Mode, ServerList, TaskIdentity};
+use crate::child::directory::WorkingDirectory;
+use crate::child::find_process;
+use crate::config::{GatedServer, Mode, ServerCommand, ServerProcess, SingleServer};
 use crate::gate::Gate;
-use crate::gate::config::GateConfig;
 use crate::gate::setup::GateSetup;
+use crate::local_address::{address_of, free_address};
+use crate::managed_servers::FollowedList;
 use crate::server_entry::ServerEntry;
-use crate::server_list::{ServerSource, ServerUrl, default_name};
+use crate::server_list::{ServerList, ServerSource, ServerUrl, default_name};
+use crate::started_servers::{Launch, StartedServers};
+use crate::task_config::MIN_INTERVAL;
 
 /// The servers of an agent that is about to run.
 pub(crate) struct OpenServers {
-    pub(crate) source: ServerSource,
-    pub(crate) entries: Vec<ServerEntry>,
-    /// How often to read the source again.
-    pub(crate) every: Duration,
-    /// The server, if there can be only one.
-    pub(crate) server: Option<ServerUrl>,
-    /// Its address for callers, if that differs.
+    pub(crate) list: FollowedList,
+    /// The address of a single server for callers, if that differs.
     pub(crate) advertise: Option<Address>,
+    pub(crate) processes: Processes,
+}
+
+/// The processes of an agent's servers.
+pub(crate) enum Processes {
+    External(ExternalServers),
+    Child(ChildServer),
+}
+
+/// Servers that another program starts.
+#[derive(Default)]
+pub(crate) struct ExternalServers {
+    /// The server's address, if there can be only one.
+    pub(crate) address: Option<Address>,
+    /// The process that gets SIGTERM after the drain.
+    pub(crate) then_stop: Option<Pid>,
+}
+
+/// A server that the agent is about to start.
+pub(crate) struct ChildServer {
+    pub(crate) address: Address,
+    /// Empty so far.
+    pub(crate) started: Arc<StartedServers>,
     pub(crate) gate: Option<OpenGate>,
 }
 
@@ -39,88 +62,116 @@ pub(crate) struct OpenGate {
     /// The listener's address.
     pub(crate) bound: SocketAddr,
     pub(crate) task: TaskName,
-    /// Whether the agent has chosen the server's port.
-    pub(crate) has_chosen_port: bool,
 }
 
 impl OpenServers {
     pub(crate) async fn open(
         job: &JobName,
         mode: Mode,
-        identity: TaskIdentity,
-        health: &HealthArgs,
+        health: &HealthCheckSchedule,
         access: &AccessConfig,
     ) -> Result<Self, UserError> {
         match mode {
-            Mode::Register(list) => Self::open_list(list, identity, health),
-            Mode::Gate(config, server) => {
-                Self::open_gate(job, config, server, identity, health, access).await
-            }
+            Mode::RegisterList { list, every } => Self::open_list(list, every, health),
+            Mode::RegisterOne(server) => Self::open_one(server),
+            Mode::Gate(server) => Self::open_gate(job, *server, health, access).await,
         }
     }
 
     fn open_list(
         list: ServerList,
-        TaskIdentity { name, advertise }: TaskIdentity,
-        health: &HealthArgs,
+        every: Duration,
+        health: &HealthCheckSchedule,
     ) -> Result<Self, UserError> {
-        let server = list.servers.server.clone();
-        let health = health.schedule(server.as_ref().is_some_and(|server| server.grpc));
-        let (source, entries) = ServerSource::open(list.servers, list.kubernetes, name, &health)?;
+        let (source, entries) = ServerSource::open(list, health)?;
         let every = match source {
             // It waits for changes itself.
             ServerSource::EndpointSlices(_) => MIN_INTERVAL,
-            _ => list.every.max(MIN_INTERVAL),
+            _ => every,
         };
-        Ok(Self { source, entries, every, server, advertise, gate: None })
+        let processes = Processes::External(ExternalServers::default());
+        Ok(Self { list: FollowedList { source, entries, every }, advertise: None, processes })
+    }
+
+    fn open_one(
+        SingleServer { entry, advertise, process }: SingleServer,
+    ) -> Result<Self, UserError> {
+        let address = entry.address.clone();
+        let processes = match process {
+            ServerProcess::Child(command) => {
+                let started = Arc::new(StartedServers::new(launch(command)));
+                Processes::Child(ChildServer { address, started, gate: None })
+            }
+            ServerProcess::External { then_stop } => {
+                let then_stop = then_stop.map(find_process).transpose()?;
+                Processes::External(ExternalServers { address: Some(address), then_stop })
+            }
+        };
+        Ok(Self { list: FollowedList::of_one(entry), advertise, processes })
     }
 
     /// Opens the gate's port. It becomes the task's address and its default name.
     async fn open_gate(
         job: &JobName,
-        config: GateConfig,
-        server: Option<ServerUrl>,
-        TaskIdentity { name, advertise }: TaskIdentity,
-        health: &HealthArgs,
+        GatedServer { gate: config, url, name, advertise, command }: GatedServer,
+        health: &HealthCheckSchedule,
         access: &AccessConfig,
     ) -> Result<Self, UserError> {
         let listener = ports::bind(config.listen, "callers", "--gate")?;
         let bound = listener.local_addr().unwrap_or(config.listen);
-        let address = advertise.unwrap_or_else(|| address_of(bound));
-        let task = name.map_or_else(|| default_name(&address), Ok)?;
-        let has_chosen_port = server.is_none();
-        let server = match server {
+        let advertise = advertise.unwrap_or_else(|| address_of(bound));
+        let task = name.map_or_else(|| default_name(&advertise), Ok)?;
+        let launch = Launch { chooses_port: url.is_none(), ..launch(command) };
+        let url = match url {
             Some(given) => given,
             None => ServerUrl { address: free_address()?, grpc: false, tls: false },
         };
 
-        let schedule = health.schedule(server.grpc);
-        let host = health.host_header.clone();
+        let address = url.address.clone();
         let setup =
-            GateSetup::new(config, job.clone(), address.clone(), schedule, host, access.clone());
-        let gate = Gate::new(Arc::new(setup.await?), server.clone(), 0)?;
+            GateSetup::new(config, job.clone(), advertise.clone(), health.clone(), access.clone());
+        let gate = Gate::new(Arc::new(setup.await?), url, 0)?;
         Ok(Self {
-            source: ServerSource::Fixed,
-            entries: vec![ServerEntry::new(task.clone(), server.address.clone())],
-            // A fixed list is never read again.
-            every: MIN_INTERVAL,
-            server: Some(server),
-            advertise: Some(address),
-            gate: Some(OpenGate { gate, listener, bound, task, has_chosen_port }),
+            list: FollowedList::of_one(ServerEntry::new(task.clone(), address.clone())),
+            advertise: Some(advertise),
+            processes: Processes::Child(ChildServer {
+                address,
+                started: Arc::new(StartedServers::new(launch)),
+                gate: Some(OpenGate { gate, listener, bound, task }),
+            }),
         })
     }
+}
+
+impl Processes {
+    pub(crate) fn gate(&self) -> Option<&Gate> {
+        Some(&self.child()?.gate.as_ref()?.gate)
+    }
+
+    pub(crate) const fn child(&self) -> Option<&ChildServer> {
+        match self {
+            Self::Child(child) => Some(child),
+            Self::External(_) => None,
+        }
+    }
+}
+
+/// Returns the launch of a server whose port the user has given.
+fn launch(ServerCommand { words, directory, stop_within }: ServerCommand) -> Launch {
+    let directory = WorkingDirectory::find(directory);
+    Launch { command: words, directory, chooses_port: false, stop_within }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::args::tests::config;
     use crate::config::AgentConfig;
-    use crate::config::tests::config;
 
     async fn open(line: &str) -> Result<OpenServers, String> {
-        let AgentConfig { job, mode, identity, health, .. } = config(line)?;
+        let AgentConfig { job, mode, health, .. } = config(line)?;
         let access = AccessConfig::default();
-        let opened = OpenServers::open(&job, mode, identity, &health, &access).await;
+        let opened = OpenServers::open(&job, mode, &health, &access).await;
         opened.map_err(|error| error.to_string())
     }
 
@@ -160,7 +211,7 @@ mod tests {
     #[tokio::test]
     async fn a_task_without_a_name_has_that_of_its_address() {
         let opened = open("--job kv --for http://127.0.0.1:9000").await.unwrap();
-        assert_eq!(opened.entries[0].name.as_str(), "127.0.0.1-9000");
+        assert_eq!(opened.list.entries[0].name.as_str(), "127.0.0.1-9000");
         let long = format!("--job kv --for http://{}:1", "x".repeat(70));
         assert!(open(&long).await.err().unwrap().contains("try: --name kv-0"));
         let twice = open("--job kv --tasks a=b:1,a=b:2").await.err().unwrap();

@@ -1,25 +1,26 @@
 //! The gate's flags, and how they combine with a service file.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::net::SocketAddr;
 use std::num::NonZeroUsize;
 
 use clap::Args;
 use clap::builder::BoolishValueParser;
+use http::uri::Authority;
 use mandoline::http::key::KeyFrom;
 use mandoline_config_values::units::HumanDuration;
-use mandoline_core::model::task::Address;
 use mandoline_core::model::user_error::UserError;
 use mandoline_upstream::session_cookie::SessionCookie;
 
 use crate::gate::config::{GateConfig, LimitOptions, check_finish_within, check_key};
 use crate::gate::tls::TlsMode;
 use crate::hook_target::HookTarget;
+use crate::service::GateFields;
 use crate::state_policy::{Spelling, StateOptions, StateSetting};
 
 /// The gate.
 #[derive(Debug, Args)]
 #[command(next_help_heading = "The gate")]
-pub(crate) struct GateArgs {
+pub(super) struct GateArgs {
     /// Run as a proxy at this address, and forward only requests for keys that the server owns
     ///
     /// The gate accepts HTTP/1.1, WebSocket, HTTP/2 and gRPC. If it listens on 0.0.0.0, also give
@@ -180,42 +181,38 @@ pub(crate) struct GateArgs {
     max_keys: Option<NonZeroUsize>,
 }
 
-/// The settings of a gate that a service file has. Flags override them.
-#[derive(Debug, Default)]
-pub(crate) struct GateFields {
-    pub(crate) key: Option<KeyFrom>,
-    pub(crate) session_cookie: Option<SessionCookie>,
-    pub(crate) state: StateOptions,
-    pub(crate) limits: LimitOptions,
-}
-
 impl GateArgs {
     /// Returns the gate's settings, or `None` for an agent without a gate.
-    pub(crate) fn into_config(self, file: GateFields) -> Result<Option<GateConfig>, UserError> {
+    pub(super) fn to_config(
+        &self,
+        file: GateFields,
+        host_header: Option<Authority>,
+    ) -> Result<Option<GateConfig>, UserError> {
         let Some(listen) = self.gate else { return self.check_unused().map(|()| None) };
-        let (key, cookie) = match (self.key, self.session_cookie) {
+        let (key, cookie) = match (&self.key, &self.session_cookie) {
             (None, None) => (file.key, file.session_cookie),
-            flags => flags,
+            (key, cookie) => (key.clone(), cookie.clone()),
         };
         let key = key.or_else(|| cookie.as_ref().map(|cookie| cookie.key().clone()));
         let key = key.expect("clap requires a key or a service file with --gate");
 
-        let Self { hook, carry, pause_sockets, store, finish_within, idle_after, max_keys, .. } =
-            self;
-        let state =
-            StateOptions { hook, carry, pause_sockets, store, state: self.state }.or(file.state);
-        let state = state.into_policy(cookie.is_some(), Spelling::Flags)?;
+        let Self {
+            carry, pause_sockets, store, state, finish_within, idle_after, max_keys, ..
+        } = *self;
+        let flags = StateOptions { hook: self.hook.clone(), carry, pause_sockets, store, state };
+        let state = flags.or(file.state).into_policy(cookie.is_some(), Spelling::Flags)?;
         check_key(&key, state.hook().is_some())?;
         check_finish_within("--finish-within", finish_within)?;
         let limits = LimitOptions { finish_within, idle_after, max_keys }.or(file.limits);
         Ok(Some(GateConfig {
             listen,
             tls: self.gate_tls,
-            tls_name: self.gate_tls_name,
+            tls_name: self.gate_tls_name.clone(),
+            host_header,
             key,
             limits: limits.with_defaults(&state),
             state,
-            subscriptions: self.subscriptions,
+            subscriptions: self.subscriptions.clone(),
             finishes_gets: self.finish_gets,
         }))
     }
@@ -250,19 +247,4 @@ fn parse_method(text: &str) -> Result<String, &'static str> {
         }
         _ => Err("give SERVICE/METHOD, with the package, such as chat.v1.Chat/Watch"),
     }
-}
-
-/// Returns a free address on loopback, for a server without `--for`.
-pub(crate) fn free_address() -> Result<Address, UserError> {
-    let bound = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).and_then(|it| it.local_addr());
-    let cannot = |error| UserError::new("cannot find a port for the server").because(error);
-    Ok(address_of(bound.map_err(cannot)?))
-}
-
-/// Converts the address of a bound socket.
-pub(crate) fn address_of(mut socket: SocketAddr) -> Address {
-    if let SocketAddr::V6(v6) = &mut socket {
-        v6.set_scope_id(0);
-    }
-    socket.to_string().parse().expect("a bound socket has a port")
 }

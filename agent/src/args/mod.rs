@@ -1,7 +1,13 @@
-//! The command line of `mandoline agent`.
+//! The command line of `mandoline agent`, and its one conversion into an [`AgentConfig`].
+//!
+//! A service file supplies the options that no flag sets. `dev` and `setup` run the same
+//! conversion, so they refuse what a gate would refuse.
 
-pub(crate) mod task;
-pub(crate) mod gate;
+mod servers;
+mod task;
+mod gate;
+#[cfg(test)]
+pub(crate) mod tests;
 
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -9,15 +15,25 @@ use std::path::PathBuf;
 
 use clap::{ArgGroup, Args, Command, FromArgMatches as _};
 use mandoline_cli_support::access_args::AccessArgs;
+use mandoline_cli_support::server_defaults::default_assigners;
 use mandoline_config_values::units::HumanDuration;
+use mandoline_control_port::access_config::AccessConfig;
 use mandoline_core::model::name::{JobName, TaskName};
 use mandoline_core::model::task::Address;
 use mandoline_core::model::user_error::UserError;
+use tracing::warn;
 
 use crate::args::gate::GateArgs;
+use crate::args::servers::{KubernetesArgs, ServerArgs};
 use crate::args::task::{HealthArgs, TaskInfoArgs};
-use crate::kubernetes::KubernetesArgs;
-use crate::server_list::ServerArgs;
+use crate::child::container::refuse_container;
+use crate::config::{AgentConfig, GatedServer, Mode, ServerCommand, ServerProcess, SingleServer};
+use crate::gate::config::GateConfig;
+use crate::server_entry::ServerEntry;
+use crate::server_list::{ServerUrl, default_name};
+use crate::service::{GateFields, Service};
+use crate::state_policy::StatePolicy;
+use crate::task_config::{MIN_INTERVAL, SocketsOnMove};
 
 /// Runs a sidecar that registers your HTTP or gRPC servers as the tasks of a job
 ///
@@ -63,26 +79,26 @@ pub struct AgentArgs {
     /// A service file: YAML with the job, key, command, hook and health check of the server behind
     /// a gate. Flags and environment variables override the file
     #[arg(long, env = "MANDOLINE_SERVICE_FILE", value_name = "FILE", requires = "gate")]
-    pub(crate) service: Option<PathBuf>,
+    service: Option<PathBuf>,
     /// The job that the servers join as tasks
     #[arg(long, env = "MANDOLINE_JOB", required_unless_present = "service")]
-    pub(crate) job: Option<JobName>,
+    job: Option<JobName>,
     #[command(flatten)]
-    pub(crate) servers: ServerArgs,
+    servers: ServerArgs,
     #[command(flatten)]
-    pub(crate) kubernetes: KubernetesArgs,
+    kubernetes: KubernetesArgs,
     /// The task's name, which should stay the same across restarts [default: its address, such as
     /// 127.0.0.1-9000]
     #[arg(long, env = "MANDOLINE_NAME")]
-    pub(crate) name: Option<TaskName>,
+    name: Option<TaskName>,
     /// The address at which callers reach the server, if it differs from the one in --for
     #[arg(long, env = "MANDOLINE_ADVERTISE", value_name = "HOST:PORT")]
-    pub(crate) advertise: Option<Address>,
+    advertise: Option<Address>,
     #[command(flatten)]
-    pub(crate) health: HealthArgs,
+    health: HealthArgs,
     /// How often to read the file of --file, or to resolve the name of --dns
     #[arg(long, env = "MANDOLINE_LIST_EVERY", default_value = "2s", value_name = "DURATION")]
-    pub(crate) list_every: HumanDuration,
+    list_every: HumanDuration,
     /// Addresses of the assigners [default: 127.0.0.1:7400]
     #[arg(
         long,
@@ -91,15 +107,15 @@ pub struct AgentArgs {
         value_name = "HOST:PORT,..",
         value_delimiter = ','
     )]
-    pub(crate) assigners: Option<Vec<Address>>,
+    assigners: Option<Vec<Address>>,
     #[command(flatten)]
-    pub(crate) task: TaskInfoArgs,
+    task: TaskInfoArgs,
     /// Serve /metrics, /livez and /readyz at this address, without TLS [default: no such port]
     #[arg(long, env = "MANDOLINE_AGENT_ADMIN", value_name = "IP:PORT")]
-    pub(crate) admin: Option<SocketAddr>,
+    admin: Option<SocketAddr>,
     /// Send SIGTERM to the process with this id after the drain
     #[arg(long, value_name = "PID", conflicts_with = "command")]
-    pub(crate) then_stop: Option<u32>,
+    then_stop: Option<u32>,
     /// Exit immediately when the process with this id is no longer the parent
     #[arg(long, value_name = "PID", hide = true)]
     pub(crate) child_of: Option<u32>,
@@ -109,10 +125,10 @@ pub struct AgentArgs {
     /// the agent cannot use that page, it logs a warning and does not wait. A server that was
     /// started as COMMAND may use the rest of this time to exit after its SIGTERM.
     #[arg(long, env = "MANDOLINE_FINISH_ANSWERS", value_name = "DURATION")]
-    pub(crate) finish_answers: Option<HumanDuration>,
+    finish_answers: Option<HumanDuration>,
     /// How long COMMAND may take to stop before the agent kills it
     #[arg(long, env = "MANDOLINE_STOP_WITHIN", default_value = "10s", value_name = "DURATION")]
-    pub(crate) stop_within: HumanDuration,
+    stop_within: HumanDuration,
     /// The command that starts your server; the agent exits with the server's exit code
     ///
     /// The agent replaces `{port}` by the server's port, in each word that has no spaces or quotes.
@@ -132,16 +148,139 @@ pub struct AgentArgs {
     /// If an agent with --gate gets SIGKILL, all processes of its server are killed too. Without
     /// --gate they keep running. To start a new version beside the old one, use `mandoline reload`.
     #[arg(last = true, value_name = "COMMAND")]
-    pub(crate) command: Vec<OsString>,
+    command: Vec<OsString>,
     #[command(flatten)]
-    pub(crate) access: AccessArgs,
+    access: AccessArgs,
     #[command(flatten)]
-    pub(crate) gate: GateArgs,
+    gate: GateArgs,
 }
 
 impl AgentArgs {
+    /// Reads the files that the flags name, and returns all settings of the agent.
+    pub(crate) fn load(self) -> Result<(AgentConfig, AccessConfig), UserError> {
+        let service = self.read_service()?;
+        let config = self.to_config(service.as_ref())?;
+        if let Some(why) = service.zip(self.service).and_then(|(it, path)| it.warning(&path)) {
+            warn!(why, "The service file may not mean what it says");
+        }
+        Ok((config, self.access.load()?))
+    }
+
+    /// Reads the service file, which has to describe a server behind a gate.
+    fn read_service(&self) -> Result<Option<Service>, UserError> {
+        let Some(path) = &self.service else { return Ok(None) };
+        let service = Service::read(path)?;
+        service.check_is_gated().map_err(|error| error.at(path.display()))?;
+        Ok(Some(service))
+    }
+
+    fn to_config(&self, service: Option<&Service>) -> Result<AgentConfig, UserError> {
+        let job = self.job.as_ref().or(service.map(|service| &service.job.name));
+        let is_grpc = self.servers.server.as_ref().is_some_and(|server| server.grpc);
+        Ok(AgentConfig {
+            job: job.expect("clap requires a job or a service file").clone(),
+            mode: self.mode(service)?,
+            task: self.task.to_config(),
+            health: self.health.schedule(service, is_grpc),
+            healthy_within: self.health.healthy_within.map(|limit| limit.0),
+            finish_answers: self.finish_answers.map(|limit| limit.0),
+            assigners: self.assigners.clone().unwrap_or_else(default_assigners),
+            admin: self.admin,
+        })
+    }
+
+    fn mode(&self, service: Option<&Service>) -> Result<Mode, UserError> {
+        self.kubernetes.check(&self.servers)?;
+        let fields = service.map_or_else(GateFields::default, Service::gate_fields);
+        let gate = self.gate.to_config(fields, self.health.host_header(service))?;
+        let command = self.server_command(service);
+        match (gate, &self.servers.server) {
+            (Some(gate), _) => {
+                let command =
+                    command.expect("clap requires a command or a service file with --gate");
+                Ok(Mode::Gate(Box::new(self.gated_server(gate, command)?)))
+            }
+            (None, Some(url)) => self.single_server(url, command).map(Mode::RegisterOne),
+            (None, None) => {
+                self.refuse_single_server_options(command.as_ref())?;
+                let list = self.servers.to_list(&self.kubernetes)?;
+                Ok(Mode::RegisterList { list, every: self.list_every.0.max(MIN_INTERVAL) })
+            }
+        }
+    }
+
+    /// Returns `None` if the agent does not start its server.
+    fn server_command(&self, service: Option<&Service>) -> Option<ServerCommand> {
+        let words = if self.command.is_empty() { service?.command() } else { self.command.clone() };
+        let directory = service.map(Service::directory);
+        Some(ServerCommand { words, directory, stop_within: self.stop_within.0 })
+    }
+
+    fn gated_server(
+        &self,
+        gate: GateConfig,
+        command: ServerCommand,
+    ) -> Result<GatedServer, UserError> {
+        if self.task.on_move == SocketsOnMove::Keep {
+            return Err(UserError::new("--on-move keep does not go with --gate")
+                .because("a gate closes the sockets of each key that leaves"));
+        }
+        let url = self.servers.server.clone();
+        if url.as_ref().is_some_and(|url| url.tls) {
+            return Err(UserError::new("the gate speaks to its server without TLS")
+                .try_this("--for http://127.0.0.1:9000"));
+        }
+        let listen = gate.listen;
+        if listen.ip().is_unspecified() && self.advertise.is_none() {
+            return Err(UserError::new(format!("callers cannot connect to {listen}"))
+                .try_this(format!("name this machine: --advertise HOST:{}", listen.port())));
+        }
+        refuse_container(&command.words)?;
+        Ok(GatedServer {
+            gate,
+            url,
+            name: self.name.clone(),
+            advertise: self.advertise.clone(),
+            command,
+        })
+    }
+
+    fn single_server(
+        &self,
+        ServerUrl { address, .. }: &ServerUrl,
+        command: Option<ServerCommand>,
+    ) -> Result<SingleServer, UserError> {
+        let name = self.name.clone().map_or_else(|| default_name(address), Ok)?;
+        let process = match command {
+            Some(command) => ServerProcess::Child(command),
+            None => ServerProcess::External { then_stop: self.then_stop },
+        };
+        let entry = ServerEntry::new(name, address.clone());
+        Ok(SingleServer { entry, advertise: self.advertise.clone(), process })
+    }
+
+    /// Refuses the options for one server, in an agent that may have several.
+    fn refuse_single_server_options(
+        &self,
+        command: Option<&ServerCommand>,
+    ) -> Result<(), UserError> {
+        let options = [
+            ("--name", self.name.is_some()),
+            ("--advertise", self.advertise.is_some()),
+            ("--then-stop", self.then_stop.is_some()),
+            ("--finish-answers", self.finish_answers.is_some()),
+            ("a command", command.is_some()),
+        ];
+        match options.iter().find(|(_, is_given)| *is_given) {
+            Some((option, _)) => Err(UserError::new(format!("{option} goes with one server"))
+                .because("--tasks, --dns, --file and --endpoint-slices can have several servers")
+                .try_this("--for http://127.0.0.1:9000")),
+            None => Ok(()),
+        }
+    }
+
     /// Parses the arguments of an agent that gets none of its options from the environment.
-    pub(crate) fn from_words(words: &[OsString]) -> Result<Self, UserError> {
+    fn from_words(words: &[OsString]) -> Result<Self, UserError> {
         let command = Self::augment_args(Command::new("agent").no_binary_name(true));
         let matches = command.mut_args(|arg| arg.env(None)).try_get_matches_from(words);
         matches.and_then(|it| Self::from_arg_matches(&it)).map_err(|error| {
@@ -150,3 +289,27 @@ impl AgentArgs {
         })
     }
 }
+
+/// Checks the arguments of a gate, except for `--gate`, and returns what it would do with state.
+/// The environment is not read.
+pub fn check_gate_words(words: &[OsString]) -> Result<StatePolicy, UserError> {
+    let args = AgentArgs::from_words(&[&[ANY_GATE.into()], words].concat())?;
+    match args.to_config(args.read_service()?.as_ref())?.mode {
+        Mode::Gate(server) => Ok(server.gate.state),
+        _ => unreachable!("the arguments have --gate"),
+    }
+}
+
+/// Checks that a gate would start with this service file and no other flags. A linked service has
+/// no gate, so it passes.
+pub fn check_gate_service(service: &Service) -> Result<(), UserError> {
+    if service.kind.is_linked() {
+        return Ok(());
+    }
+    // The caller has read the file already, so its name only satisfies clap.
+    let args = AgentArgs::from_words(&[ANY_GATE.into(), "--service=service.yaml".into()])?;
+    args.to_config(Some(service)).map(drop)
+}
+
+/// A gate's address, for checks that do not depend on it.
+const ANY_GATE: &str = "--gate=127.0.0.1:0";

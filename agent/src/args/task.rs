@@ -1,39 +1,33 @@
 //! The options that apply to each server: the properties of its task, and its health check.
 
-use std::time::Duration;
-
-use clap::{Args, ValueEnum};
+use clap::Args;
 use http::uri::Authority;
 use mandoline_cli_support::server_defaults::{GRACE, Label};
 use mandoline_config_values::units::HumanDuration;
 use mandoline_upstream::health_check::{HealthCheck, HealthCheckSchedule, HealthThresholds};
 
-/// The shortest time between two checks or reads. It prevents a flood of them after a typo in an
-/// option.
-pub(crate) const MIN_INTERVAL: Duration = Duration::from_millis(10);
-/// The kernel accepts a connection at once, however busy the server is.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A short timeout would take the keys from the busiest server, although it is alive. SGLang's
-/// check always takes over a second, and vLLM's takes several under load.
-pub(crate) const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
+use crate::service::Service;
+use crate::task_config::{
+    CONNECT_TIMEOUT, MIN_INTERVAL, RESPONSE_TIMEOUT, SocketsOnMove, TaskConfig,
+};
 
 /// What assigners learn of the tasks.
-#[derive(Clone, Debug, Args)]
-pub(crate) struct TaskInfoArgs {
+#[derive(Debug, Args)]
+pub(super) struct TaskInfoArgs {
     /// How much load each server can take, as a multiple of an ordinary task
     ///
     /// In the file of --file, each server can have its own value, such as capacity=3. If that value
     /// is not a number from 0.001 to 1000000, the agent logs a warning and uses this option
     /// instead.
     #[arg(long, env = "MANDOLINE_CAPACITY", default_value_t = 1.0, value_name = "TIMES")]
-    pub(crate) capacity: f64,
+    capacity: f64,
     /// Labels that the job's placement rules can use, such as zone=a,region=eu. In the file of
     /// --file, each server can have more
     #[arg(long, env = "MANDOLINE_LABELS", value_name = "KEY=VALUE,..", value_delimiter = ',')]
-    pub(crate) label: Vec<Label>,
+    label: Vec<Label>,
     /// The version of your server. During a rollout, slices move to the tasks with the newest one
     #[arg(long, env = "MANDOLINE_REVISION", default_value = "", hide_default_value = true)]
-    pub(crate) revision: String,
+    revision: String,
     /// How long a shutdown waits for a server's slices to move to other tasks
     ///
     /// Within this time the agent also waits for requests in flight, and for the WebSockets that
@@ -41,38 +35,39 @@ pub(crate) struct TaskInfoArgs {
     /// after half of this time it moves all the rest at once. If the assigners have no leader, the
     /// agent waits for 8 s at most.
     #[arg(long, env = "MANDOLINE_GRACE", default_value_t = GRACE, value_name = "DURATION")]
-    pub(crate) grace: HumanDuration,
+    grace: HumanDuration,
     /// What proxies do with a server's WebSockets when their key moves. A route's `on_move`
     /// overrides this option
     #[arg(long, env = "MANDOLINE_ON_MOVE", value_enum, default_value_t = SocketsOnMove::Close)]
-    pub(crate) on_move: SocketsOnMove,
+    pub(super) on_move: SocketsOnMove,
 }
 
-/// What the tasks ask of proxies.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum SocketsOnMove {
-    /// Close them, so clients reconnect to the new owner
-    Close,
-    /// Close them, and also end server-sent event streams that respond to a GET
-    CloseAll,
-    /// Leave them open, although the clients of one room may then be on two servers
-    Keep,
+impl TaskInfoArgs {
+    pub(super) fn to_config(&self) -> TaskConfig {
+        TaskConfig {
+            capacity: self.capacity,
+            label: self.label.clone(),
+            revision: self.revision.clone(),
+            grace: self.grace.0,
+            on_move: self.on_move,
+        }
+    }
 }
 
 /// The health checks.
 #[derive(Debug, Args)]
-pub(crate) struct HealthArgs {
+pub(super) struct HealthArgs {
     /// How to check a server's health [default: grpc for a grpc:// server, else tcp]
     ///
     /// With `tcp`, the server has to accept a connection. With `/PATH` or `http://HOST:PORT/PATH`,
     /// it has to respond with 2xx. With `grpc` or `grpc:SERVICE`, its grpc.health.v1 has to return
     /// SERVING.
     #[arg(long, env = "MANDOLINE_HEALTH", value_name = "CHECK")]
-    pub(crate) health: Option<HealthCheck>,
+    health: Option<HealthCheck>,
     /// The Host header to send in health checks and calls of the hook, for a server that accepts
     /// only its own name [default: the server's address]
     #[arg(long, env = "MANDOLINE_HOST_HEADER", value_name = "NAME")]
-    pub(crate) host_header: Option<Authority>,
+    host_header: Option<Authority>,
     /// How often to check each server's health
     #[arg(long, env = "MANDOLINE_EVERY", default_value = "1s", value_name = "DURATION")]
     every: HumanDuration,
@@ -92,17 +87,22 @@ pub(crate) struct HealthArgs {
     unhealthy_after: u32,
     /// Exit with 2 if a server does not become healthy within this time [default: no limit]
     #[arg(long, env = "MANDOLINE_HEALTHY_WITHIN", value_name = "DURATION")]
-    pub(crate) healthy_within: Option<HumanDuration>,
+    pub(super) healthy_within: Option<HumanDuration>,
 }
 
 impl HealthArgs {
+    /// Returns the header `Host` for calls to the server, from the flag or the service file.
+    pub(super) fn host_header(&self, service: Option<&Service>) -> Option<Authority> {
+        self.host_header.clone().or_else(|| service?.gate.host_header.clone())
+    }
+
     /// Returns the schedule. A gRPC server answers its own health check, if the user names no
     /// other.
-    pub(crate) fn schedule(&self, is_grpc: bool) -> HealthCheckSchedule {
+    pub(super) fn schedule(&self, service: Option<&Service>, is_grpc: bool) -> HealthCheckSchedule {
         let default_check =
             if is_grpc { HealthCheck::Grpc(String::new()) } else { HealthCheck::Connect };
-        let check =
-            self.health.clone().unwrap_or(default_check).with_host(self.host_header.clone());
+        let given = self.health.clone().or_else(|| service?.gate.health.clone());
+        let check = given.unwrap_or(default_check).with_host(self.host_header(service));
         let within = if check == HealthCheck::Connect { CONNECT_TIMEOUT } else { RESPONSE_TIMEOUT };
         HealthCheckSchedule {
             check,

@@ -5,6 +5,7 @@ use std::num::NonZeroUsize;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
+use http::uri::Authority;
 use mandoline::http::key::{KeyFrom, KeyInput};
 use mandoline_config_values::units::HumanDuration;
 use mandoline_core::model::task::Address;
@@ -33,6 +34,8 @@ pub(crate) struct GateConfig {
     pub(crate) tls: Option<TlsMode>,
     /// The host name in the certificates of all gates of the job.
     pub(crate) tls_name: Option<String>,
+    /// The header `Host` of the gate's own calls to its server.
+    pub(crate) host_header: Option<Authority>,
     pub(crate) key: KeyFrom,
     pub(crate) state: StatePolicy,
     pub(crate) limits: GateLimits,

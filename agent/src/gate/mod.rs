@@ -57,7 +57,6 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
-use crate::args::task::RESPONSE_TIMEOUT;
 use crate::child::tree::ProcessTree;
 use crate::gate::admission::AdmissionRules;
 use crate::gate::backends::Backend;
@@ -76,6 +75,7 @@ use crate::gate::tls::{TlsMode, peer_connector};
 use crate::gate::workers::{refuse_several_workers, watch_replacements, watch_workers};
 use crate::server_list::ServerUrl;
 use crate::state_policy::StatePolicy;
+use crate::task_config::RESPONSE_TIMEOUT;
 
 /// The time for callers to read what the gate has buffered, which is at most a few hundred KiB.
 const LAST_READS_TIMEOUT: Duration = Duration::from_secs(5);
@@ -102,10 +102,10 @@ impl Gate {
         reload: u64,
     ) -> Result<Self, UserError> {
         check_address("--for", &server.address)?;
-        let GateSetup { config, address, health, host, counts, clock, .. } = &*setup;
+        let GateSetup { config, address, health, counts, clock, .. } = &*setup;
         let state = Arc::new(GateState::new(Arc::clone(counts), *clock));
         let handlers = config.state.hook().map(|target| {
-            let hook = Hook::new(target.clone(), &server, host.clone());
+            let hook = Hook::new(target.clone(), &server, config.host_header.clone());
             Arc::new(Handlers::new(hook, Arc::clone(&state)))
         });
         let backend = Arc::new(Backend {
@@ -207,11 +207,12 @@ impl Gate {
     /// Demands any response of a reload's new server, if no other check does. The kernel accepts
     /// connections even for a server that hangs.
     async fn try_request(&self) -> Result<(), String> {
-        let GateSetup { health, host, .. } = &*self.setup;
+        let GateSetup { health, config, .. } = &*self.setup;
         if self.reload() == 0 || self.server.grpc || health.check != HealthCheck::Connect {
             return Ok(());
         }
-        let check = HealthCheck::Http { at: None, path: "/".to_owned(), host: host.clone() };
+        let check =
+            HealthCheck::Http { at: None, path: "/".to_owned(), host: config.host_header.clone() };
         match check.probe(self.server(), RESPONSE_TIMEOUT).await {
             Err(CheckFailure::Unanswered(why)) => {
                 Err(format!("GET / at {why}; to ask for another path, give the gate --health"))

@@ -3,7 +3,6 @@
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
 
-use http::uri::Authority;
 use mandoline::key_engine::{KeyCounts, PeerGroup, Store as _, open_job_store};
 use mandoline_cli_support::assigner_client::AssignerClient;
 use mandoline_control_port::access_config::AccessConfig;
@@ -30,8 +29,6 @@ pub(crate) struct GateSetup {
     /// The gate's address for callers.
     pub(super) address: Address,
     pub(super) health: HealthCheckSchedule,
-    /// The header `Host` of the hook's calls.
-    pub(super) host: Option<Authority>,
     pub(super) access: AccessConfig,
     pub(super) port: Arc<GatePort>,
     pub(super) group: PeerGroup,
@@ -55,7 +52,6 @@ impl GateSetup {
         job: JobName,
         address: Address,
         health: HealthCheckSchedule,
-        host: Option<Authority>,
         access: AccessConfig,
     ) -> Result<Self, UserError> {
         if let Some(address) = config.hook_address() {
@@ -80,7 +76,6 @@ impl GateSetup {
             job,
             address,
             health,
-            host,
             access,
             port,
             group,

@@ -1,83 +1,27 @@
 //! The pods of a Kubernetes service, from its EndpointSlices.
 
 mod endpoint_slice;
+pub(crate) mod service;
 mod pod_tasks;
 mod slice_watch;
 #[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;
-use std::fmt;
-use std::path::PathBuf;
-use std::str::FromStr;
 use std::time::Duration;
 
-use clap::Args;
 use mandoline_core::model::backoff::Backoff;
 use mandoline_core::model::task::Address;
 use mandoline_core::model::user_error::UserError;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::warn;
 
-use crate::kubernetes::endpoint_slice::{EndpointSlice, address_of};
+use crate::kubernetes::endpoint_slice::EndpointSlice;
 use crate::kubernetes::pod_tasks::PodTasks;
+use crate::kubernetes::service::{KubernetesService, ServiceName};
 use crate::kubernetes::slice_watch::{ApiStatus, SliceChange, SliceClient, SliceWatch};
 use crate::problems::is_new;
 use crate::server_entry::ServerEntry;
-
-/// Details of `--endpoint-slices`.
-#[derive(Debug, Args)]
-pub(crate) struct KubernetesArgs {
-    /// With --endpoint-slices, the name of the service's port, if the service has several
-    ///
-    /// A pod without this port does not become a task, and the agent logs the reason.
-    // Not MANDOLINE_PORT: Kubernetes sets that in each pod if there is a service `mandoline`.
-    #[arg(long, env = "MANDOLINE_PORT_NAME", value_name = "NAME")]
-    pub(crate) port: Option<String>,
-    /// The folder with `token` and `ca.crt` for the Kubernetes API server
-    ///
-    /// The agent finds the API server by KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT, which
-    /// you have to set yourself outside a cluster. If the API server fails or refuses a request,
-    /// the agent retries with a backoff of 0.5 to 30 seconds, or after the time in Retry-After.
-    #[arg(
-        long,
-        env = "MANDOLINE_SERVICE_ACCOUNT",
-        default_value = "/var/run/secrets/kubernetes.io/serviceaccount",
-        value_name = "FOLDER"
-    )]
-    service_account: PathBuf,
-}
-
-/// The name of a service.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ServiceName {
-    namespace: String,
-    name: String,
-}
-
-impl FromStr for ServiceName {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<Self, String> {
-        let is_label = |name: &str| {
-            let is_plain =
-                |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
-            (1..=63).contains(&name.len()) && name.bytes().all(is_plain)
-        };
-        match text.split_once('/') {
-            Some((namespace, name)) if is_label(namespace) && is_label(name) => {
-                Ok(Self { namespace: namespace.to_owned(), name: name.to_owned() })
-            }
-            _ => Err(format!("{text:?} is no service: give NAMESPACE/SERVICE, such as default/kv")),
-        }
-    }
-}
-
-impl fmt::Display for ServiceName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.namespace, self.name)
-    }
-}
 
 /// The pods of a service, kept up to date.
 pub(crate) struct ServicePods {
@@ -95,16 +39,17 @@ pub(crate) struct ServicePods {
 }
 
 impl ServicePods {
-    pub(crate) fn new(service: ServiceName, args: KubernetesArgs, server: Address) -> Self {
+    pub(crate) fn new(service: KubernetesService, server: Address) -> Self {
+        let KubernetesService { name: service, port, account } = service;
         let ServiceName { namespace, name } = &service;
         let list = format!(
             "/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices?labelSelector=kubernetes.io/service-name%3D{name}"
         );
-        let client = SliceClient { server, account: args.service_account, list, retry_at: None };
+        let client = SliceClient { server, account, list, retry_at: None };
         let retries = Retries { began: Instant::now(), backoff: None, last_problem: None };
         Self {
             service,
-            port: args.port,
+            port,
             client,
             watch: Default::default(),
             slices: Default::default(),
@@ -181,22 +126,6 @@ impl ServicePods {
             (false, false) => None,
         }
     }
-}
-
-/// Returns the address of the API server, from the variables that Kubernetes sets in each pod.
-pub(crate) fn api_server() -> Result<Address, UserError> {
-    let variable = |name: &str| {
-        std::env::var(name).map_err(|_| {
-            UserError::new(format!("--endpoint-slices needs a Kubernetes API server, but {name} is not set"))
-                .try_this("run the agent in the cluster, or set KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT")
-        })
-    };
-    let host = variable("KUBERNETES_SERVICE_HOST")?;
-    let port = variable("KUBERNETES_SERVICE_PORT")?;
-    address_of(&host, port).map_err(|error| {
-        UserError::new("KUBERNETES_SERVICE_HOST and KUBERNETES_SERVICE_PORT name no server")
-            .because(error)
-    })
 }
 
 /// The pauses between connections. They grow until a connection lasts.

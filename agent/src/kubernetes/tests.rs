@@ -66,8 +66,9 @@ async fn follow(responses: impl IntoIterator<Item = MockResponse>) -> (ServicePo
     let account = tempfile::tempdir().unwrap();
     std::fs::write(account.path().join("ca.crt"), tls("authority.pem")).unwrap();
     std::fs::write(account.path().join("token"), "sesame\n").unwrap();
-    let args = KubernetesArgs { port: None, service_account: account.path().to_owned() };
-    (ServicePods::new("default/kv".parse().unwrap(), args, server), account)
+    let name = "default/kv".parse().unwrap();
+    let service = KubernetesService { name, port: None, account: account.path().to_owned() };
+    (ServicePods::new(service, server), account)
 }
 
 fn slice(name: &str, endpoints: &Value) -> Value {

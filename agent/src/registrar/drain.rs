@@ -39,7 +39,7 @@ pub(super) async fn drain_task(
     if cause == DrainCause::Unhealthy {
         slicelet.hurry_drain();
     }
-    let deadline = Instant::now() + agent.info.grace.0;
+    let deadline = Instant::now() + agent.info.grace;
     let cut_at = Instant::now() + slicelet.work_grace();
     let finish_requests = async {
         let has_leader = match slicelet.state() {

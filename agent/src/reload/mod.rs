@@ -22,10 +22,10 @@ use tokio::sync::Mutex;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
 
-use crate::args::gate::free_address;
 use crate::child::output::OutputTail;
 use crate::child::port::names_port;
 use crate::context::AgentContext;
+use crate::local_address::free_address;
 use crate::registrar::keep_registered;
 use crate::reload::pass::{Pass, quote};
 use crate::reload::socket::{Connection, ReloadOrder, ReloadReport, listen};

@@ -6,6 +6,7 @@ use std::process::ExitCode;
 
 use clap::Args;
 use mandoline_access::certificate::now;
+use mandoline_agent::check_gate_service;
 use mandoline_agent::service::Service;
 use mandoline_agent::state_policy::StoreUse;
 use mandoline_cli_support::output::print_text;
@@ -75,7 +76,8 @@ impl SetupArgs {
         // Other line ends alone must not restart the gates.
         let text = yaml_file::read_text(&self.service)?.replace("\r\n", "\n");
         let given = Service::parse(&text, &self.service.display().to_string())?;
-        given.check_job().map_err(|error| error.at(self.service.display()))?;
+        let checked = given.check_job().and_then(|()| check_gate_service(&given));
+        checked.map_err(|error| error.at(self.service.display()))?;
         let job = given.job.name.as_str();
 
         // Nothing is written before all checks have passed.
