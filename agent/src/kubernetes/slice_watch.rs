@@ -19,17 +19,18 @@ use tonic::transport::{Certificate, Channel, ClientTlsConfig};
 use tower::ServiceExt as _;
 
 use crate::kubernetes::endpoint_slice::EndpointSlice;
+use crate::kubernetes::service::ServiceName;
 
 /// The API client for the EndpointSlices of a service.
 #[derive(Debug)]
 pub(crate) struct SliceClient {
-    pub(crate) server: Address,
+    server: Address,
     /// The folder with the token and the CA certificate. Both are replaced while the agent runs.
-    pub(crate) account: PathBuf,
+    account: PathBuf,
     /// The path and query of the list.
-    pub(crate) list: String,
+    list: String,
     /// The server has asked not to be called before then.
-    pub(crate) retry_at: Option<Instant>,
+    retry_at: Option<Instant>,
 }
 
 /// A change of a slice.
@@ -64,6 +65,14 @@ struct ListMetadata {
 }
 
 impl SliceClient {
+    pub(crate) fn new(server: Address, account: PathBuf, service: &ServiceName) -> Self {
+        let ServiceName { namespace, name } = service;
+        let list = format!(
+            "/apis/discovery.k8s.io/v1/namespaces/{namespace}/endpointslices?labelSelector=kubernetes.io/service-name%3D{name}"
+        );
+        Self { server, account, list, retry_at: None }
+    }
+
     /// Lists the slices, and begins to watch for changes of that list.
     pub(crate) async fn open(&mut self) -> Result<(Vec<EndpointSlice>, SliceWatch), UserError> {
         if let Some(retry_at) = self.retry_at {

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::path::Path;
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::extract::Request;
@@ -32,7 +33,7 @@ fn tls(file: &str) -> Vec<u8> {
 
 /// Starts a server that gives these answers, one to each request. An agent asks for a list and a
 /// watch in turn.
-async fn follow(responses: impl IntoIterator<Item = MockResponse>) -> (ServicePods, TempDir) {
+async fn serve(responses: impl IntoIterator<Item = MockResponse>) -> (Address, TempDir) {
     let responses = Arc::new(Mutex::new(VecDeque::from_iter(responses)));
     let mock = move |request: Request| {
         let is_watch = request.uri().query().unwrap().contains("&watch=1&resourceVersion=7");
@@ -57,15 +58,21 @@ async fn follow(responses: impl IntoIterator<Item = MockResponse>) -> (ServicePo
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let server = listener.local_addr().unwrap().to_string().parse().unwrap();
     let identity = Identity::from_pem(tls("node.pem"), tls("node.key"));
-    let serve = Server::builder()
+    let serving = Server::builder()
         .tls_config(ServerTlsConfig::new().identity(identity))
         .unwrap()
         .add_routes(Routes::from(axum::Router::new().fallback(mock)))
         .serve_with_incoming(TcpListenerStream::new(listener));
-    drop(tokio::spawn(serve));
+    drop(tokio::spawn(serving));
     let account = tempfile::tempdir().unwrap();
     std::fs::write(account.path().join("ca.crt"), tls("authority.pem")).unwrap();
     std::fs::write(account.path().join("token"), "sesame\n").unwrap();
+    (server, account)
+}
+
+/// Follows the service of such a server.
+async fn follow(responses: impl IntoIterator<Item = MockResponse>) -> (ServicePods, TempDir) {
+    let (server, account) = serve(responses).await;
     let name = "default/kv".parse().unwrap();
     let service = KubernetesService { name, port: None, account: account.path().to_owned() };
     (ServicePods::new(service, server), account)
@@ -111,9 +118,9 @@ async fn changes_arrive_as_the_server_reports_them() {
     for expected in [&["kv-0"][..], &["kv-0", "kv-1"], &["kv-1"], &["kv-1"]] {
         assert_eq!(names(&pods.poll().await), expected);
     }
-    assert!(pods.last_notice.take().unwrap().contains("pod without a name has no address"));
+    assert!(pods.log.last_of_pods.take().unwrap().contains("pod without a name has no address"));
     assert_eq!(names(&pods.poll().await), ["kv-1"]);
-    assert_eq!(pods.retries.last_problem, None);
+    assert_eq!(pods.log.last_of_watch, None);
 }
 
 #[tokio::test]
@@ -150,7 +157,7 @@ async fn a_server_that_misbehaves_takes_no_task_down() {
             assert_eq!(names(&tasks), ["kv-0"]);
             tasks = pods.poll().await;
         }
-        let problem = pods.retries.last_problem.take().unwrap();
+        let problem = pods.log.last_of_watch.take().unwrap();
         assert!(
             problem.starts_with("service default/kv: ") && problem.contains(expected_error),
             "{problem}"
@@ -161,14 +168,16 @@ async fn a_server_that_misbehaves_takes_no_task_down() {
 
 #[tokio::test]
 async fn a_server_that_asks_for_a_pause_gets_it() {
-    let (mut pods, _account) =
-        follow([MockResponse::Close(429, "Too many requests\n".to_owned())]).await;
+    let (server, account) =
+        serve([MockResponse::Close(429, "Too many requests\n".to_owned())]).await;
+    let mut client =
+        SliceClient::new(server, account.path().into(), &"default/kv".parse().unwrap());
     let started_at = Instant::now();
-    let refusal = pods.client.open().await.err().unwrap().line();
+    let refusal = client.open().await.err().unwrap().line();
     assert!(refusal.ends_with("429 Too Many Requests: Too many requests"), "{refusal}");
     tokio::time::pause();
     // The server has no further answer, so this ends with the timeout of 10 s.
-    assert!(pods.client.open().await.is_err());
+    assert!(client.open().await.is_err());
     assert!(started_at.elapsed() >= Duration::from_secs(20));
 }
 
@@ -186,5 +195,5 @@ async fn a_service_may_have_no_slice_or_a_thousand_pods() {
     assert_eq!(pods.poll().await.len(), 1_000);
     let (mut pods, _account) = follow([list(&[]), MockResponse::KeepOpen(Vec::new())]).await;
     assert!(pods.poll().await.is_empty());
-    assert!(pods.last_notice.unwrap().starts_with("it does not exist"));
+    assert!(pods.log.last_of_pods.unwrap().starts_with("it does not exist"));
 }
